@@ -326,6 +326,17 @@ impl Pd {
         Ok(keyspace.id)
     }
 
+    /// Versions that only reads below it see may be gone.
+    pub async fn gc_safe_point(&self) -> Result<Ts, Error> {
+        let mut call = self.begin();
+        let answer = self.shared.ask(&mut call, |link, header| {
+            let mut client = link.client.clone();
+            let request = pdpb::GetGcSafePointRequest { header: Some(header) };
+            async move { client.get_gc_safe_point(request).await }
+        });
+        Ok(Ts(answer.await?.safe_point))
+    }
+
     /// Moves the safe point of garbage collection towards `target`; never back, and never past what services hold on to.
     /// Returns where it is. All locks up to `target` must be resolved before.
     pub async fn update_gc_safe_point(&self, target: Ts) -> Result<Ts, Error> {
@@ -697,6 +708,7 @@ answers!(
     pdpb::GetRegionResponse,
     pdpb::ScanRegionsResponse,
     pdpb::SplitRegionsResponse,
+    pdpb::GetGcSafePointResponse,
     pdpb::UpdateGcSafePointResponse,
     keyspacepb::LoadKeyspaceResponse,
 );

@@ -35,6 +35,7 @@
 //! Blocks carry checksums, checked on every read from disk. What `lsm-tree` does not check is checked by `verify` at start.
 
 mod background;
+mod filter;
 mod log;
 mod ranges;
 mod record;
@@ -56,7 +57,8 @@ use lsm_tree::{
 };
 use parking_lot::Mutex;
 
-use crate::{Batch, Cf, Compression, Engine, EngineConfig, Error, Op, Result, Snapshot, metrics};
+use crate::filter::Filters;
+use crate::{Batch, Cf, Compression, Engine, EngineConfig, Error, Filter, Op, Result, Snapshot, metrics};
 use background::Background;
 use log::{Log, Writer};
 use snapshot::{Readers, View};
@@ -88,6 +90,7 @@ struct Core {
     front: Mutex<Front>,
     log: Log,
     readers: Readers,
+    filters: Arc<Filters>,
     background: Background,
     poisoned: AtomicBool,
     _lock: File,
@@ -117,7 +120,8 @@ impl FjallEngine {
             None => create(dir)?,
         };
         let seqno = SequenceNumberCounter::new(1);
-        let trees = open_trees(dir, config, &seqno)?;
+        let filters = Arc::default();
+        let trees = open_trees(dir, config, &seqno, &filters)?;
         let memtables = trees.each_ref().map(|tree| tree.active_memtable());
         let mut bytes = 0;
         let persisted = trees.each_ref().map(|tree| tree.get_highest_persisted_seqno().unwrap_or(0));
@@ -144,6 +148,7 @@ impl FjallEngine {
             front: Mutex::new(front),
             log: Log::new(found.last),
             readers: Readers::default(),
+            filters,
             background: Background::default(),
             poisoned: AtomicBool::new(false),
             _lock: lock,
@@ -254,18 +259,18 @@ fn create(dir: &Path) -> Result<u32> {
     Ok(key)
 }
 
-fn open_trees(dir: &Path, config: &EngineConfig, seqno: &SequenceNumberCounter) -> Result<[AnyTree; 4]> {
+fn open_trees(dir: &Path, config: &EngineConfig, seqno: &SequenceNumberCounter, filters: &Arc<Filters>) -> Result<[AnyTree; 4]> {
     let cache = Arc::new(Cache::with_capacity_bytes(config.cache_size.0));
     let files = Arc::new(DescriptorTable::new(OPEN_FILES));
     let mut trees = Vec::with_capacity(Cf::ALL.len());
     for cf in Cf::ALL {
         verify::verify_tree(&dir.join(cf.name()))?;
-        trees.push(open_tree(dir, cf, config, seqno, Some((&cache, &files)))?);
+        trees.push(open_tree(dir, cf, config, seqno, Some((&cache, &files, filters)))?);
     }
     Ok(trees.try_into().unwrap_or_else(|_| unreachable!("one tree per family")))
 }
 
-type Shared<'a> = (&'a Arc<Cache>, &'a Arc<DescriptorTable>);
+type Shared<'a> = (&'a Arc<Cache>, &'a Arc<DescriptorTable>, &'a Arc<Filters>);
 
 fn open_tree(
     dir: &Path,
@@ -285,8 +290,11 @@ fn open_tree(
         .filter_policy(FilterPolicy::all(FilterPolicyEntry::Bloom(
             BloomConstructionPolicy::BitsPerKey(10.0),
         )));
-    if let Some((cache, files)) = shared {
-        tree = tree.use_cache(cache.clone()).use_descriptor_table(Some(files.clone()));
+    if let Some((cache, files, filters)) = shared {
+        tree = tree
+            .use_cache(cache.clone())
+            .use_descriptor_table(Some(files.clone()))
+            .with_compaction_filter_factory(Some(filter::factory(filters, cf)));
     }
     tree.open().map_err(|e| tree_error("open tables", dir, e))
 }
@@ -421,6 +429,10 @@ impl Engine for FjallEngine {
 
     fn ingest(&self, cf: Cf, pairs: &mut dyn Iterator<Item = (Bytes, Bytes)>) -> Result<()> {
         ranges::ingest(&self.core, cf, pairs)
+    }
+
+    fn set_filter(&self, cf: Cf, filter: Filter) {
+        self.core.filters.set(cf, filter);
     }
 
     fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<u64> {

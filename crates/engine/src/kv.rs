@@ -30,7 +30,8 @@ pub struct Context {
     pub cluster: ClusterId,
 }
 
-/// One change. `DeleteRange` is not atomic with its neighbours' visibility, but is redone whole after a crash.
+/// One change. `DeleteRange` is not atomic, but is done before what follows it shows, and redone whole after a crash. It deletes what
+/// each copy holds there. Ranges that may hold many keys go in a write of nothing else, which other regions do not wait for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Modify {
     Put { cf: Cf, key: Bytes, value: Bytes },

@@ -1,8 +1,8 @@
 //! Storage behind one narrow door, and the trait [`Kv`](kv::Kv) through which everything above meets replication.
 //!
 //! [`Engine`]: named column families, an atomic batch over several of them, consistent snapshots, cursors in both directions,
-//! delete range, ordered bulk ingest, approximate sizes, durability on demand. Three living implementations run one
-//! conformance and one crash suite: memory (the oracle, and what the simulator uses), fjall (the default), RocksDB (feature
+//! delete range, ordered bulk ingest, compaction filters, approximate sizes, durability on demand. Three living implementations run
+//! one conformance and one crash suite: memory (the oracle, and what the simulator uses), fjall (the default), RocksDB (feature
 //! `rocksdb`). Data comes from `raftstore` (applied entries, raft snapshots) and goes back to it through snapshots.
 //!
 //! Invariants:
@@ -13,6 +13,7 @@
 
 mod config;
 pub mod disk;
+mod filter;
 mod fjall;
 pub mod keys;
 pub mod kv;
@@ -30,6 +31,7 @@ use bytes::Bytes;
 #[cfg(feature = "rocksdb")]
 pub use self::rocksdb::RocksEngine;
 pub use config::{Compression, EngineConfig, Kind};
+pub use filter::{Filter, Pass};
 pub use fjall::FjallEngine;
 pub use memory::{Fault, MemEngine};
 
@@ -234,6 +236,10 @@ pub trait Engine: Send + Sync + fmt::Debug + 'static {
     /// Panics when the keys do not ascend strictly.
     fn ingest(&self, cf: Cf, pairs: &mut dyn Iterator<Item = (Bytes, Bytes)>) -> Result<()>;
 
+    /// Lets compactions of `cf` drop what `filter` tells, in place of the one before, until the engine is closed. A dropped pair is
+    /// gone as if it had been deleted. Snapshots that were taken before this call keep it; later ones may lose it at any time.
+    fn set_filter(&self, cf: Cf, filter: Filter);
+
     /// About how many bytes on disk and in memory the keys in `[start, end)` take. Reads no data.
     fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<u64>;
 
@@ -244,7 +250,8 @@ pub trait Engine: Send + Sync + fmt::Debug + 'static {
     fn name(&self) -> &'static str;
 }
 
-/// A consistent view. Cheap to share; keeps old versions alive while it lives.
+/// A consistent view, but for what a [filter](Engine::set_filter) that is older than it drops. Cheap to share; keeps old versions alive
+/// while it lives.
 pub trait Snapshot: Send + Sync + 'static {
     fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>>;
 

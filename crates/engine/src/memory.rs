@@ -12,7 +12,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::{Batch, Cf, Cursor, Engine, Error, Op, Result, Snapshot};
+use crate::filter::Filters;
+use crate::{Batch, Cf, Cursor, Engine, Error, Filter, Op, Result, Snapshot};
 
 /// Deletes of a range and ingested pairs count as batches of this many changes, so that a crash may fall in between.
 const CHUNK: usize = 64;
@@ -35,6 +36,7 @@ pub enum Fault {
 #[derive(Clone, Default)]
 pub struct MemEngine {
     state: Arc<Mutex<State>>,
+    filters: Arc<Filters>,
 }
 
 impl MemEngine {
@@ -71,7 +73,24 @@ impl MemEngine {
         state.revert_to(keep);
         MemEngine {
             state: Arc::new(Mutex::new(state)),
+            filters: Arc::default(),
         }
+    }
+
+    /// Does what a compaction of tables with the keys that `takes` picks would: drops what the filter of `cf` tells, and says how many.
+    /// Nothing is compacted unasked.
+    pub fn compact(&self, cf: Cf, mut takes: impl FnMut(&[u8]) -> bool) -> usize {
+        let (mut state, mut drops) = (self.state.lock(), self.filters.begin(cf));
+        let pairs = state.families[cf as usize].iter();
+        let dropped: Vec<Op> = pairs
+            .filter(|(key, versions)| versions.value.as_ref().is_some_and(|value| takes(key) && drops(key, value)))
+            .map(|(key, _)| Op::Delete { cf, key: key.clone() })
+            .collect();
+        let count = dropped.len();
+        if count > 0 {
+            state.write(dropped.into_iter());
+        }
+        count
     }
 
     /// Makes the next write or sync fail.
@@ -342,6 +361,10 @@ impl Engine for MemEngine {
             state.write(chunk.into_iter());
         }
         Ok(())
+    }
+
+    fn set_filter(&self, cf: Cf, filter: Filter) {
+        self.filters.set(cf, filter);
     }
 
     fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<u64> {

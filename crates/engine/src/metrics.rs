@@ -39,6 +39,13 @@ pub static FLUSH_SECONDS: LazyLock<Histogram> =
 pub static COMPACTIONS: LazyLock<IntCounterVec> =
     LazyLock::new(|| counters("ferrite_engine_compactions_total", "Compactions that changed tables", &["cf"]));
 
+pub static FILTERED: LazyLock<IntCounter> = LazyLock::new(|| {
+    counter(
+        "ferrite_engine_filtered_pairs_total",
+        "Pairs that compactions dropped as garbage: old versions",
+    )
+});
+
 /// 1 once the engine takes no more writes.
 pub static POISONED: LazyLock<IntGauge> = LazyLock::new(|| {
     gauge(

@@ -4,22 +4,31 @@
 //! callers itself. A crash leaves a prefix over all families: before a family's memtable becomes a table, RocksDB syncs the
 //! closed logs whenever there is more than one family, and it recovers to a point in time, refusing tables that are ahead of it.
 //! Unlike the default engine it cannot tell a damaged middle of the log from a lost tail; both end the recovery there.
+//!
+//! What a compaction filter drops is gone from RocksDB's snapshots too, so each of ours holds later filters back while it lives.
 
+use std::ffi::CStr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
+use rocksdb::compaction_filter::{CompactionFilter, Decision};
+use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRawIterator, DBRecoveryMode,
     ErrorKind, IngestExternalFileOptions, Options, Range, ReadOptions, SnapshotWithThreadMode, SstFileWriter, WriteBatch,
     WriteOptions,
 };
 
-use crate::{Ascending, Batch, Cf, Compression, Cursor, Engine, EngineConfig, Error, Op, Result, Snapshot};
+use crate::filter::{Filters, Generation};
+use crate::{Ascending, Batch, Cf, Compression, Cursor, Engine, EngineConfig, Error, Filter, Op, Pass, Result, Snapshot};
 
 /// An ingestion writes files of about this size.
 const INGEST_FILE_BYTES: usize = 64 << 20;
+
+/// A range of fewer keys is deleted key by key: each tombstone of a range slows the reads of its family until it is compacted away.
+const RANGE_KEYS_MIN: usize = 256;
 
 /// RocksDB as an engine.
 pub struct RocksEngine {
@@ -31,6 +40,7 @@ pub struct RocksEngine {
 struct Core {
     db: DB,
     dir: PathBuf,
+    filters: Arc<Filters>,
     poisoned: AtomicBool,
 }
 
@@ -39,11 +49,17 @@ impl RocksEngine {
     pub fn open(dir: &Path, config: &EngineConfig) -> Result<RocksEngine> {
         std::fs::create_dir_all(dir).map_err(|e| Error::from_io("create directory", dir, e))?;
         let options = options(config);
-        let families = Cf::ALL.map(|cf| ColumnFamilyDescriptor::new(cf.name(), options.clone()));
+        let filters: Arc<Filters> = Arc::default();
+        let families = Cf::ALL.map(|cf| {
+            let mut options = options.clone();
+            options.set_compaction_filter_factory(OfFamily(filters.clone(), cf));
+            ColumnFamilyDescriptor::new(cf.name(), options)
+        });
         let db = DB::open_cf_descriptors(&options, dir, families).map_err(|e| error("open", dir, e))?;
         let core = Core {
             db,
             dir: dir.to_owned(),
+            filters,
             poisoned: AtomicBool::new(false),
         };
         Ok(RocksEngine {
@@ -69,6 +85,37 @@ fn options(config: &EngineConfig) -> Options {
         Compression::Lz4 => DBCompressionType::Lz4,
     });
     options
+}
+
+/// [`Filters`] as RocksDB wants them.
+struct OfFamily(Arc<Filters>, Cf);
+
+impl CompactionFilterFactory for OfFamily {
+    type Filter = OfCompaction;
+
+    fn create(&mut self, _: CompactionFilterContext) -> OfCompaction {
+        OfCompaction(self.0.begin(self.1))
+    }
+
+    fn name(&self) -> &CStr {
+        c"ferrite"
+    }
+}
+
+struct OfCompaction(Pass);
+
+impl CompactionFilter for OfCompaction {
+    fn filter(&mut self, _level: u32, key: &[u8], value: &[u8]) -> Decision {
+        if (self.0)(key, value) {
+            Decision::Remove
+        } else {
+            Decision::Keep
+        }
+    }
+
+    fn name(&self) -> &CStr {
+        c"ferrite"
+    }
 }
 
 /// RocksDB tells the kind of an error coarsely, and the rest in words.
@@ -173,6 +220,14 @@ impl Engine for RocksEngine {
 
     fn delete_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<()> {
         self.core.alive()?;
+        let (mut cursor, mut few) = (self.snapshot().cursor(cf, start, end)?, Batch::new());
+        while few.len() < RANGE_KEYS_MIN {
+            match cursor.next()? {
+                Some((key, _)) => few.delete(cf, key),
+                None if few.is_empty() => return Ok(()),
+                None => return self.write(few),
+            }
+        }
         let end = match end {
             b"" => match self.core.last_key(cf) {
                 Some(last) => [&last[..], b"\0"].concat(),
@@ -219,6 +274,10 @@ impl Engine for RocksEngine {
         Ok(())
     }
 
+    fn set_filter(&self, cf: Cf, filter: Filter) {
+        self.core.filters.set(cf, filter);
+    }
+
     /// Without what is still in memory: RocksDB tells that only for whole families.
     fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<u64> {
         let last;
@@ -257,10 +316,12 @@ impl Engine for RocksEngine {
 struct Pinned {
     snapshot: SnapshotWithThreadMode<'static, DB>,
     core: Arc<Core>,
+    _filters: Generation,
 }
 
 impl Pinned {
     fn new(core: &Arc<Core>) -> Pinned {
+        let filters = core.filters.hold();
         let snapshot = core.db.snapshot();
         // SAFETY: the snapshot borrows `core.db`, which stays where it is inside its `Arc` for as long as `Pinned` holds that, and
         // `Pinned` drops the snapshot before it lets go of it.
@@ -270,6 +331,7 @@ impl Pinned {
         Pinned {
             snapshot,
             core: core.clone(),
+            _filters: filters,
         }
     }
 

@@ -29,6 +29,8 @@ suite! {
     ingest_few_and_many
     ingest_refuses_disorder
     sizes_are_about_right
+    compactions_drop_what_the_filter_tells
+    a_filter_spares_snapshots_that_are_older
     empty_and_long_keys_are_refused
     reopen_keeps_everything
     readers_see_batches_whole
@@ -612,6 +614,80 @@ fn run_acts(kind: Kind, acts: &[Act]) {
             assert_eq!(home.engine().get(cf, key).unwrap().as_deref(), Some(value.as_slice()));
         }
     }
+}
+
+/// Pairs whose key ends in `0`, in tables of their own and over older values.
+fn write_garbage(engine: &Arc<dyn Engine>) {
+    for value in ["older", "garbage"] {
+        for n in 0..200 {
+            for cf in [Cf::Write, Cf::Default] {
+                put(engine, cf, &format!("{n:03}0"), value);
+            }
+        }
+        write_between(engine);
+    }
+}
+
+/// More than a memtable holds, all over the keys.
+fn write_between(engine: &Arc<dyn Engine>) {
+    for n in 0..200 {
+        for cf in [Cf::Write, Cf::Default] {
+            put(engine, cf, &format!("{n:03}1"), &"x".repeat(400));
+        }
+    }
+}
+
+/// Drops the garbage, and fails the test if it is shown keys out of order.
+fn garbage_filter(is_disordered: Arc<AtomicBool>) -> engine::Filter {
+    Arc::new(move || {
+        let (is_disordered, mut last) = (is_disordered.clone(), Vec::new());
+        Box::new(move |key, value| {
+            is_disordered.fetch_or(*key <= *last, Ordering::Relaxed);
+            last = key.to_vec();
+            value == b"garbage"
+        })
+    })
+}
+
+fn count_ending_in(snapshot: &dyn Snapshot, cf: Cf, digit: char) -> usize {
+    keys(snapshot, cf, "", "").iter().filter(|key| key.ends_with(digit)).count()
+}
+
+fn write_until_garbage_is_gone(home: &Home) -> bool {
+    (0..500).any(|_| {
+        write_between(home.engine());
+        home.let_compact(Cf::Write);
+        count_ending_in(&*home.engine().snapshot(), Cf::Write, '0') == 0
+    })
+}
+
+fn compactions_drop_what_the_filter_tells(kind: Kind) {
+    let mut home = Home::new(kind);
+    write_garbage(home.engine());
+    let is_disordered = Arc::new(AtomicBool::new(false));
+    home.engine().set_filter(Cf::Write, garbage_filter(is_disordered.clone()));
+    assert!(write_until_garbage_is_gone(&home), "garbage stays, or older values came back");
+    assert!(!is_disordered.load(Ordering::Relaxed));
+    home.engine().sync().unwrap();
+    home.reopen();
+    let snapshot = home.engine().snapshot();
+    let counts = |cf| ['0', '1'].map(|digit| count_ending_in(&*snapshot, cf, digit));
+    assert_eq!((counts(Cf::Write), counts(Cf::Default)), ([0, 200], [200, 200]));
+}
+
+fn a_filter_spares_snapshots_that_are_older(kind: Kind) {
+    let home = Home::new(kind);
+    write_garbage(home.engine());
+    let older = home.engine().snapshot();
+    home.engine().set_filter(Cf::Write, garbage_filter(Arc::default()));
+    for _ in 0..30 {
+        write_between(home.engine());
+        home.let_compact(Cf::Write);
+    }
+    let kept = contents(&*older, Cf::Write);
+    assert_eq!(kept.values().filter(|value| *value == b"garbage").count(), 200);
+    drop(older);
+    assert!(write_until_garbage_is_gone(&home));
 }
 
 fn like_a_model(kind: Kind) {

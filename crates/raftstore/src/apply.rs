@@ -7,7 +7,7 @@ mod merge;
 
 use std::sync::Arc;
 
-use base::{PeerId, RegionId};
+use base::{PeerId, RegionId, Ts};
 use bytes::Bytes;
 use engine::kv::{Error as KvError, Modify, Reply};
 use engine::{Batch, Cf, Engine, keys};
@@ -326,7 +326,10 @@ impl Applier {
                     Err(refused) => Err(refused),
                 };
             } else if command.digest != 0 {
-                outcome.digests.push(self.digest(position, command.digest)?);
+                let (number, safe_point) = (command.digest, Ts(command.digest_safe_point));
+                outcome
+                    .digests
+                    .push(self.digest(position, digest::Wanted { number, safe_point })?);
             } else if is_merge(&command) {
                 admin_result = self.apply_merge(position, command, applied, outcome)?;
             } else {
@@ -348,10 +351,10 @@ impl Applier {
         Ok(())
     }
 
-    fn digest(&mut self, position: LogPosition, number: u64) -> Result<digest::Job> {
+    fn digest(&mut self, position: LogPosition, wanted: digest::Wanted) -> Result<digest::Job> {
         self.write_batch()?;
         Ok(digest::Job {
-            number,
+            wanted,
             index: position.index,
             region: self.region.clone(),
             data: self.engine.snapshot(),
@@ -407,7 +410,9 @@ impl Applier {
             Modify::Delete { cf, key } => self.batch.delete(cf, keys::data_key(&key)),
             Modify::DeleteRange { cf, start, end } => {
                 // Not part of the batch: what came before it must be there first, and it is redone whole after a crash.
-                self.write_batch()?;
+                if !self.batch.is_empty() {
+                    self.write_batch()?;
+                }
                 let end = if end.is_empty() { &self.region.end_key } else { &end };
                 let (start, end) = (keys::data_key(&start), keys::data_end_key(end));
                 self.engine.delete_range(cf, &start, &end).map_err(|source| Error::Engine {

@@ -13,6 +13,8 @@ use proto::ferrite_raft::{Change, Command, ConfChange, change, conf_change};
 use proto::metapb::{Peer, PeerRole, Region, RegionEpoch};
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
 
+use crate::digest;
+
 pub use conf_change::{Kind as ConfKind, One as ConfOne};
 
 /// Why an administrative request was not carried out.
@@ -75,13 +77,17 @@ pub(crate) fn change_from_wire(change: Change) -> Option<Modify> {
     })
 }
 
-/// Context of an entry that deletes a range, which may hold millions of keys: tells it from the others before they are read.
+/// Context of an entry that does nothing but delete ranges, which may hold millions of keys: tells it from the others before they are read.
 pub const RANGE_CONTEXT: &[u8] = b"range";
+
+/// Whether these changes do nothing but delete ranges.
+pub fn is_of_ranges(changes: &[Modify]) -> bool {
+    !changes.is_empty() && changes.iter().all(|change| matches!(change, Modify::DeleteRange { .. }))
+}
 
 /// The context that an entry with these changes has.
 pub fn context_of(changes: &[Modify]) -> Vec<u8> {
-    let mut changes = changes.iter();
-    match changes.any(|change| matches!(change, Modify::DeleteRange { .. })) {
+    match is_of_ranges(changes) {
         true => RANGE_CONTEXT.to_vec(),
         false => Vec::new(),
     }
@@ -99,9 +105,10 @@ pub fn encode_changes(epoch: RegionEpoch, changes: Vec<Modify>) -> Vec<u8> {
 }
 
 /// Encodes the wish for a digest at the entry that holds it.
-pub fn encode_digest(number: u64) -> Vec<u8> {
+pub fn encode_digest(wanted: digest::Wanted) -> Vec<u8> {
     Command {
-        digest: number,
+        digest: wanted.number,
+        digest_safe_point: wanted.safe_point.0,
         ..Command::default()
     }
     .encode_to_vec()

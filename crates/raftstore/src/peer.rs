@@ -103,9 +103,9 @@ pub enum Event {
         order: Order,
         reply: AdminReply,
     },
-    /// Have each replica compute a digest of its data at one entry, kept under this number. The answer tells that the entry is applied here.
+    /// Have each replica compute a digest of its data at one entry. The answer tells that the entry is applied here.
     Digest {
-        number: u64,
+        wanted: crate::digest::Wanted,
         reply: AdminReply,
     },
     /// Stand for election now, without waiting for the timeout.
@@ -457,7 +457,7 @@ impl Peer {
             Event::Begin(region) => self.on_begin(now, *region, fx),
             Event::TransferLeader { to, reply } => self.on_transfer_leader(now, to, reply, fx),
             Event::Rescue { order, reply } => self.on_rescue(order, reply, fx),
-            Event::Digest { number, reply } => self.on_digest(now, number, reply, fx),
+            Event::Digest { wanted, reply } => self.on_digest(now, wanted, reply, fx),
             Event::Campaign => self.on_campaign(),
             Event::Lead if self.node.raft.leader_id == raft::INVALID_ID => self.on_campaign(),
             Event::Lead => {}

@@ -32,7 +32,7 @@ use crate::beats::Beats;
 use crate::command::ConfOne;
 use crate::config::Config;
 use crate::delegate::Delegate;
-use crate::digest::{Digest, Digests};
+use crate::digest::{self, Digest, Digests};
 use crate::log::RaftLog;
 use crate::peer::{AdminReply, Effects, Event, Peer, Report, SplitWanted};
 use crate::registry::{Born, Registry};
@@ -71,6 +71,7 @@ pub struct Parts {
     pub transport: Arc<dyn Transport>,
     pub reporter: Arc<dyn Reporter>,
     pub answer: Answerer,
+    pub garbage: digest::Garbage,
     /// Differs at each start.
     pub seed: u64,
     /// Called with what the store cannot go on after; must not return control to the store for long: it ends the process.
@@ -109,6 +110,7 @@ pub(crate) struct Shared {
     control: Sender<control::Control>,
     background: Sender<background::Job>,
     digests: Digests,
+    garbage: digest::Garbage,
     shutdown: Shutdown,
 }
 
@@ -170,6 +172,7 @@ impl RaftStore {
             control,
             background,
             digests: Digests::default(),
+            garbage: parts.garbage,
             shutdown: Shutdown::default(),
         });
         let recovered = shared.store.lock().recover(MonoTime::now())?;
@@ -341,8 +344,8 @@ impl RaftStore {
     }
 
     /// Has each replica of a region that this store leads compute a digest at one and the same entry of its log.
-    pub fn begin_digest(&self, region: RegionId, number: u64, reply: AdminReply) {
-        self.shared.send_request(region, Event::Digest { number, reply });
+    pub fn begin_digest(&self, region: RegionId, wanted: digest::Wanted, reply: AdminReply) {
+        self.shared.send_request(region, Event::Digest { wanted, reply });
     }
 
     /// This store's digest of that number, once it is computed.

@@ -138,8 +138,12 @@ impl Rescue for RescueService {
             return Err(Status::invalid_argument("a digest has a number other than zero"));
         }
         let region = RegionId(request.region_id);
+        let wanted = digest::Wanted {
+            number: request.number,
+            safe_point: base::Ts(request.safe_point),
+        };
         if request.begins
-            && let Err(refused) = self.begin_digest(region, request.number).await
+            && let Err(refused) = self.begin_digest(region, wanted).await
         {
             return Ok(Response::new(DigestAnswer {
                 refused,
@@ -165,10 +169,10 @@ impl Rescue for RescueService {
 
 impl RescueService {
     /// Returns once the entry that asks for the digest is applied here.
-    async fn begin_digest(&self, region: RegionId, number: u64) -> Result<(), String> {
+    async fn begin_digest(&self, region: RegionId, wanted: digest::Wanted) -> Result<(), String> {
         let (answer, answered) = oneshot::channel();
         self.raft
-            .begin_digest(region, number, Box::new(move |done| drop(answer.send(done))));
+            .begin_digest(region, wanted, Box::new(move |done| drop(answer.send(done))));
         match tokio::time::timeout(PATIENCE, answered).await {
             Ok(Ok(done)) => done.map_err(|refused| refused.to_string()),
             Ok(Err(_)) | Err(_) => Err("no answer in time".to_owned()),

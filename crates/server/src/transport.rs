@@ -2,7 +2,8 @@
 //!
 //! Lossy by design, as raft repairs: a full queue drops the newest message, a broken stream what was queued for it. Nothing here
 //! blocks a raft thread. Messages come from `raftstore` through [`raftstore::Transport`] and go, on the other side, through [`service`] into
-//! that store.
+//! that store. With them goes the gc safe point, so that a store which cannot reach the placement driver refuses reads of what its
+//! leaders have collected.
 
 mod frames;
 mod link;
@@ -27,6 +28,7 @@ use tls::Dialer;
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
+use txn::gc::SafePoint;
 
 use crate::config::TransportConfig;
 use link::Queue;
@@ -51,6 +53,7 @@ struct Inner {
     /// Raft threads are not the runtime's: they start links through it.
     runtime: tokio::runtime::Handle,
     cluster: ClusterId,
+    safe_point: SafePoint,
     config: TransportConfig,
     resolve: Resolve,
     snapshots: Arc<FileSnapshots>,
@@ -64,6 +67,7 @@ impl Network {
     /// For a store of `cluster`; call it on the runtime that shall carry the traffic. `snapshots` holds what raft wants sent.
     pub fn new(
         cluster: ClusterId,
+        safe_point: SafePoint,
         config: &TransportConfig,
         resolve: Resolve,
         snapshots: Arc<FileSnapshots>,
@@ -72,6 +76,7 @@ impl Network {
         Network(Arc::new(Inner {
             runtime: tokio::runtime::Handle::current(),
             cluster,
+            safe_point,
             config: config.clone(),
             resolve,
             snapshots,

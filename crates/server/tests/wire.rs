@@ -38,6 +38,7 @@ async fn serve() -> SocketAddr {
     let kv = Arc::new(MemKv::whole());
     let clock = Arc::new(AtomicU64::new(1000));
     let txn = Txn::new(txn::Parts {
+        safe_point: Default::default(),
         kv: kv.clone(),
         engine: kv.engine().clone(),
         api: ApiVersion::V1,

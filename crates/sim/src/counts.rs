@@ -123,7 +123,7 @@ const MEMBERS: [&str; 14] = [
 const OPERATIONS: [&str; 2] = ["refused_stale_command", "merge_given_up"];
 
 /// Of transactions besides.
-const TRANSACTIONS: [&str; 17] = [
+const TRANSACTIONS: [&str; 18] = [
     "client_died",
     "operation_unknown",
     "met_lock",
@@ -141,6 +141,7 @@ const TRANSACTIONS: [&str; 17] = [
     "stale_read_held_back",
     "promise_met_lock_in_memory",
     "version_collected",
+    "version_compacted_away",
 ];
 
 impl Counts {

@@ -152,6 +152,11 @@ fn newest_version_collected_is_caught() {
 }
 
 #[test]
+fn delete_collected_alone_is_caught() {
+    must_catch("delete-collected-alone");
+}
+
+#[test]
 fn tso_bound_not_persisted_is_caught() {
     must_catch("tso-bound-not-persisted");
 }

@@ -15,6 +15,7 @@ use base::Ts;
 use parking_lot::RwLock;
 
 use crate::error::{Error, Result};
+use crate::gc::SafePoint;
 use crate::key::Key;
 use crate::lock::Lock;
 use crate::mvcc::ReadOptions;
@@ -24,8 +25,7 @@ struct Table {
     max_ts: AtomicU64,
     /// No read may go beyond; zero: not known yet.
     limit: AtomicU64,
-    /// Versions that only reads below it see may be gone.
-    collected: AtomicU64,
+    collected: SafePoint,
     /// At least the number of locks: raised before they enter, lowered after they left. Spares readers the lock below.
     count: AtomicUsize,
     locks: RwLock<BTreeMap<Key, Lock>>,
@@ -38,9 +38,12 @@ pub struct Concurrency {
 
 impl Concurrency {
     /// `max_ts`: at or above every timestamp that this store read at in an earlier life, or the scheduler's synchronisation covers it.
-    pub fn new(max_ts: Ts) -> Concurrency {
-        let table = Table::default();
-        table.max_ts.store(max_ts.0, SeqCst);
+    pub fn new(max_ts: Ts, collected: SafePoint) -> Concurrency {
+        let table = Table {
+            max_ts: AtomicU64::new(max_ts.0),
+            collected,
+            ..Table::default()
+        };
         Concurrency { table: Arc::new(table) }
     }
 
@@ -75,12 +78,12 @@ impl Concurrency {
 
     /// Versions that no snapshot at or after `safe_point` sees are about to go.
     pub fn raise_collected(&self, safe_point: Ts) {
-        self.table.collected.fetch_max(safe_point.0, SeqCst);
+        self.table.collected.raise(safe_point);
     }
 
     /// [`Error::TsCollected`] for a transaction or a snapshot at `ts`, of which a part may be gone. Ask after the view of the data was taken.
     pub fn check_collected(&self, ts: Ts) -> Result<()> {
-        let safe_point = Ts(self.table.collected.load(SeqCst));
+        let safe_point = self.table.collected.get();
         match ts < safe_point {
             true => Err(Error::TsCollected { ts, safe_point }),
             false => Ok(()),
@@ -198,7 +201,7 @@ mod tests {
 
     #[test]
     fn min_commit_ts_passes_every_read_before_and_locks_every_read_after() {
-        let concurrency = Concurrency::new(Ts(10));
+        let concurrency = Concurrency::new(Ts(10), Default::default());
         for ts in [Ts(30), Ts(20), Ts::MAX] {
             concurrency.raise_max_ts(ts).expect("no limit is known");
         }
@@ -217,7 +220,7 @@ mod tests {
 
     #[test]
     fn a_timestamp_that_no_tso_gave_is_refused_and_not_noted() {
-        let concurrency = Concurrency::new(Ts(10));
+        let concurrency = Concurrency::new(Ts(10), Default::default());
         concurrency.raise_limit(Ts(100));
         concurrency.raise_limit(Ts(90));
         concurrency.raise_max_ts(Ts(100)).expect("at the limit");
@@ -232,7 +235,7 @@ mod tests {
 
     #[test]
     fn min_commit_ts_is_above_the_transactions_own_timestamps_and_not_below_the_floor() {
-        let concurrency = Concurrency::new(Ts(1));
+        let concurrency = Concurrency::new(Ts(1), Default::default());
         assert_eq!(concurrency.lock_keys(vec![lock("a", 25)], Ts(0)).0, Ts(26));
         assert_eq!(concurrency.lock_keys(vec![lock("a", 25)], Ts(40)).0, Ts(40));
         let (key, mut lock) = lock("a", 25);
@@ -242,7 +245,7 @@ mod tests {
 
     #[test]
     fn ranges_are_half_open() {
-        let concurrency = Concurrency::new(Ts(1));
+        let concurrency = Concurrency::new(Ts(1), Default::default());
         let (_, _guard) = concurrency.lock_keys(vec![lock("b", 5), lock("d", 5)], Ts(0));
         let range = |start: &str, end: &str| {
             let bound = |name: &str| match name {
@@ -267,7 +270,7 @@ mod tests {
 
     #[test]
     fn readers_and_prewrites_on_threads_never_miss_each_other() {
-        let concurrency = Arc::new(Concurrency::new(Ts(1)));
+        let concurrency = Arc::new(Concurrency::new(Ts(1), Default::default()));
         let rounds = 2000;
         for round in 1..=rounds {
             let ts = Ts(round * 10);

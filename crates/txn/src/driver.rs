@@ -48,7 +48,7 @@ pub struct Driver {
 
 impl Driver {
     pub fn new(config: Config) -> Driver {
-        let concurrency = Arc::new(Concurrency::new(Ts(1)));
+        let concurrency = Arc::new(Concurrency::new(Ts(1), Default::default()));
         Driver {
             scheduler: Scheduler::new(config, concurrency.clone()),
             concurrency,

@@ -1,17 +1,25 @@
-//! [`Worker`]: collects garbage in the regions that are led here, one slice after the other, with a rest after each.
+//! Garbage collection, in two ways (`docs/rfcs/0008-garbage-by-compaction-and-by-search.md`). Each store's compactions drop overwritten
+//! records as they come by ([`filter`]). What they cannot or do not get to, [`Worker`] searches for in the regions that are led here, one
+//! slice after the other, with a rest after each, and deletes by ordinary writes.
 //!
 //! A round begins when the safe point has moved, and goes over the regions that its shell lists then, but for those that were clean and that
 //! nobody wrote to since: to look at them would read the whole store, and wake regions at rest. It submits [`Command::Collect`] to
 //! the scheduler like a client would; a slice is bounded in keys, records and bytes, and never more than one is under way. A region
 //! that moves or splits meanwhile is left to the next round, here or wherever it is led then.
 
+mod sieve;
+
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 use base::{MonoTime, RegionId, Ts};
 use bytes::Bytes;
 use engine::kv;
 
+pub(crate) use self::sieve::{Sieve, Verdict};
+pub use self::sieve::{filter, garbage};
 use crate::command::{Command, Output};
 use crate::error::{Error, Result};
 use crate::metrics;
@@ -22,6 +30,25 @@ const REST: u32 = 2;
 const PAUSE: Duration = Duration::from_secs(1);
 /// Failures of one slice after which its region is left to the next round.
 const FAILURES_MAX: u32 = 5;
+
+/// The gc safe point as a store knows it: versions that only reads below it see may be gone. Clones share it.
+///
+/// It is raised before the store drops anything by it, and before the store takes in data of another that did.
+#[derive(Clone, Debug, Default)]
+pub struct SafePoint(Arc<AtomicU64>);
+
+impl SafePoint {
+    pub fn get(&self) -> Ts {
+        Ts(self.0.load(SeqCst))
+    }
+
+    pub fn raise(&self, to: Ts) {
+        // Told with each message of raft, and read by each reader: mostly there is nothing to write.
+        if to > self.get() {
+            self.0.fetch_max(to.0, SeqCst);
+        }
+    }
+}
 
 /// A region that is led here.
 #[derive(Clone, Debug)]

@@ -19,5 +19,7 @@ base::planted_bugs! {
         SafeTsPastLocks = "safe-ts-past-locks",
         /// Of the versions at or below a safe point not even the newest is kept.
         NewestVersionCollected = "newest-version-collected",
+        /// A delete is collected with what it hides at the leader, though other copies may hold more.
+        DeleteCollectedAlone = "delete-collected-alone",
     }
 }

@@ -64,6 +64,11 @@ impl Home {
         self.dir.path()
     }
 
+    /// Lets the engine in memory compact; the others do so by themselves as they are written to.
+    pub fn let_compact(&self, cf: Cf) {
+        self.memory.compact(cf, |_| true);
+    }
+
     /// Closes cleanly and opens again. Snapshots of before must be gone.
     pub fn reopen(&mut self) {
         self.engine = None;

@@ -46,13 +46,18 @@ impl Peer {
             Err(error) => return fx.answers.push((reply, Err(error))),
         };
         let under = (region::epoch(&self.region), self.term());
-        if self.gather.bytes + bytes > GATHER_BYTES || (self.gather.epoch, self.gather.term) != under {
+        // Long ranges are told by an entry that holds nothing else.
+        let is_alone = command::is_of_ranges(&changes);
+        if is_alone || self.gather.bytes + bytes > GATHER_BYTES || (self.gather.epoch, self.gather.term) != under {
             self.flush_writes(now, fx);
         }
         (self.gather.epoch, self.gather.term) = under;
         self.gather.bytes += bytes;
         self.gather.changes.extend(changes);
         self.gather.replies.push(reply);
+        if is_alone {
+            self.flush_writes(now, fx);
+        }
     }
 
     fn check_write(&self, now: MonoTime, ctx: &Context, changes: &[Modify], deadline: MonoTime) -> Result<usize, Error> {
@@ -184,10 +189,10 @@ impl Peer {
             .map_err(|_| self.why_dropped().into())
     }
 
-    pub(super) fn on_digest(&mut self, now: MonoTime, number: u64, reply: AdminReply, fx: &mut Effects) {
+    pub(super) fn on_digest(&mut self, now: MonoTime, wanted: crate::digest::Wanted, reply: AdminReply, fx: &mut Effects) {
         self.flush_writes(now, fx);
         let proposed = self.check_may_change().and_then(|()| {
-            let data = command::encode_digest(number);
+            let data = command::encode_digest(wanted);
             self.node.propose(Vec::new(), data).map_err(|_| self.why_dropped().into())
         });
         match proposed {

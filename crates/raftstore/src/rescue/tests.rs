@@ -333,7 +333,9 @@ fn equal_data_gives_equal_digests() {
         Disk::default().with(&range(1, "", ""), log()),
         Disk::default().with(&range(1, "", ""), log()),
     );
-    let digest = |disk: &Disk| digest::digest(&*disk.engine.snapshot(), &range(1, "", "")).expect("memory reads");
+    let digest = |disk: &Disk| {
+        digest::digest(&*disk.engine.snapshot(), &range(1, "", ""), digest::NO_GARBAGE, base::Ts(0)).expect("memory reads")
+    };
     one.open().apply_log(ID).expect("it applies");
     assert_ne!(digest(&one), digest(&other));
     other.open().apply_log(ID).expect("it applies");

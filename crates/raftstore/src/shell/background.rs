@@ -39,7 +39,7 @@ pub(super) fn start(shared: Arc<Shared>, inbox: Receiver<Job>) -> JoinHandle<()>
                     Ok(())
                 }
                 Ok(Job::Digest(job)) => {
-                    if let Err(error) = shared.digests.compute(&job) {
+                    if let Err(error) = shared.digests.compute(&job, shared.garbage) {
                         warn!(region_id = job.region.id, error = %base::log::chain(&error), "compute a digest");
                     }
                     Ok(())

@@ -108,6 +108,7 @@ fn start_store(net: &Arc<Net>, dir: &Path, id: u64, regions: &[Region]) -> RaftS
         ..Config::default()
     };
     let started = RaftStore::start(Parts {
+        garbage: digest::NO_GARBAGE,
         store: StoreId(id),
         cluster: ClusterId(7),
         config,
@@ -325,7 +326,11 @@ fn a_region_divides_on_all_stores_and_goes_on() {
 fn digests(cluster: &Cluster, region: RegionId, number: u64) -> Vec<Digest> {
     must("an entry that asks for digests", || {
         let (store, _) = cluster.leader_of(region)?;
-        wait::<std::result::Result<(), AdminError>>(|reply| store.begin_digest(region, number, reply))?.ok()
+        let wanted = digest::Wanted {
+            number,
+            ..Default::default()
+        };
+        wait::<std::result::Result<(), AdminError>>(|reply| store.begin_digest(region, wanted, reply))?.ok()
     });
     let stores = cluster.stores();
     let digest = |store: &RaftStore| must("a digest", || store.digest(region, number));

@@ -43,6 +43,8 @@ pub struct Made {
     number: u64,
     region: Region,
     data: Arc<dyn Snapshot>,
+    /// Of the chunks as they were read first.
+    checksums: Mutex<Vec<u32>>,
 }
 
 impl Made {
@@ -51,16 +53,28 @@ impl Made {
         self.number
     }
 
-    /// Gives its parts from this chunk on, always the same ones.
+    /// Gives its parts from this chunk on, always the same ones. Fails where they would differ, as a compaction dropped garbage since: the
+    /// chunks would begin elsewhere, and a receiver that holds some of before would miss pairs.
     pub fn read(&self, first_chunk: u64, give: &mut dyn FnMut(Part) -> io::Result<()>) -> io::Result<()> {
-        let mut before = first_chunk;
+        let mut chunk = 0;
         super::write_parts(&*self.data, &self.region, &mut |part| match part {
-            Part::Chunk { .. } if before > 0 => {
-                before -= 1;
-                Ok(())
+            Part::Chunk { crc, .. } => {
+                self.check_chunk(chunk, crc)?;
+                chunk += 1;
+                if chunk as u64 > first_chunk { give(part) } else { Ok(()) }
             }
-            part => give(part),
+            Part::Tail { .. } => give(part),
         })
+    }
+
+    fn check_chunk(&self, chunk: usize, crc: u32) -> io::Result<()> {
+        let mut checksums = self.checksums.lock();
+        match checksums.get(chunk) {
+            None => checksums.push(crc),
+            Some(first) if *first == crc => {}
+            Some(_) => return Err(super::bad("garbage was dropped from it since it was read first")),
+        }
+        Ok(())
     }
 }
 
@@ -210,6 +224,7 @@ impl Snapshots for FileSnapshots {
             number: RandomState::new().hash_one((job.key.region, job.key.position.index)),
             region: job.region.clone(),
             data: job.data.clone(),
+            checksums: Mutex::default(),
         });
         let mut made = self.made.lock();
         made.retain(|_, (_, made)| made.strong_count() > 0);

@@ -137,3 +137,36 @@ fn damage_is_an_error() {
         );
     }
 }
+
+/// A view that later writes reach into, as RocksDB's compactions do.
+struct Shifting(Arc<MemEngine>);
+
+impl Snapshot for Shifting {
+    fn get(&self, cf: Cf, key: &[u8]) -> engine::Result<Option<Bytes>> {
+        self.0.get(cf, key)
+    }
+
+    fn cursor(&self, cf: Cf, start: &[u8], end: &[u8]) -> engine::Result<Box<dyn engine::Cursor>> {
+        self.0.snapshot().cursor(cf, start, end)
+    }
+}
+
+/// The chunks would begin one pair later, with the same sizes: a receiver would miss a pair and not notice.
+#[test]
+fn is_not_taken_up_again_once_a_pair_is_gone_from_it() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let (source, snapshots) = (filled(1000), FileSnapshots::open(dir.path()).expect("open"));
+    let job = Generate {
+        key: KEY,
+        region: region(),
+        data: Arc::new(Shifting(source.clone())),
+    };
+    let _kept = snapshots.generate(&job).expect("generate");
+    let made = snapshots.made(KEY).expect("made");
+    made.read(0, &mut |_| Ok(())).expect("memory reads");
+    let mut batch = Batch::new();
+    batch.delete(Cf::Default, keys::data_key(b"k000001"));
+    source.write(batch).expect("memory takes it");
+    let refused = made.read(2, &mut |_| panic!("a part is given")).expect_err("it changed");
+    assert!(refused.to_string().contains("garbage was dropped"), "{refused}");
+}

@@ -1,12 +1,12 @@
 //! `region --compare`: whether the replicas of regions hold the same, while they serve. Each computes a digest at one and the same entry of its region's
-//! log, so writes meanwhile do no harm.
+//! log, so writes meanwhile do no harm. Garbage up to the gc safe point is left out: each drops it in its own time.
 
 use std::collections::HashMap;
 use std::io::Write;
 use std::time::Duration;
 
 use anyhow::Context;
-use base::{MonoTime, RegionId};
+use base::{MonoTime, RegionId, Ts};
 use client::RawClient;
 use proto::ferrite_rescue::rescue_client::RescueClient;
 use proto::ferrite_rescue::{DigestAnswer, DigestRequest};
@@ -22,6 +22,8 @@ use crate::node::random_id;
 /// For one region: it may have to elect a leader first, and read all its data.
 const PATIENCE: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(20);
+/// Comparisons of one region, while the safe point moves on during each.
+const TRIES: usize = 3;
 /// Between two words on how far the work is.
 const NEWS: Duration = Duration::from_secs(5);
 
@@ -92,7 +94,25 @@ struct Work<'a> {
 
 impl Work<'_> {
     /// `None` if the region is gone by now.
-    async fn compare(&mut self, mut region: pdpb::Region) -> anyhow::Result<Option<Verdict>> {
+    async fn compare(&mut self, region: pdpb::Region) -> anyhow::Result<Option<Verdict>> {
+        for _ in 1..TRIES {
+            let safe_point = self.client.pd().gc_safe_point().await?;
+            if !safe_point.is_some() {
+                // A placement driver that was made anew does not know how far stores have collected.
+                break;
+            }
+            let verdict = self.compare_at(region.clone(), safe_point).await?;
+            let differ = verdict.as_ref().is_some_and(|verdict| !verdict.differ.is_empty());
+            if !differ || self.client.pd().gc_safe_point().await? == safe_point {
+                return Ok(verdict);
+            }
+        }
+        // Without all that any safe point lets go.
+        self.compare_at(region, Ts::MAX).await
+    }
+
+    /// Copies may seem to differ if one has collected beyond `safe_point` meanwhile.
+    async fn compare_at(&mut self, mut region: pdpb::Region, safe_point: Ts) -> anyhow::Result<Option<Verdict>> {
         let until = MonoTime::now() + PATIENCE;
         let id = region.region.as_ref().map_or(0, |region| region.id);
         let (request, first) = loop {
@@ -102,6 +122,7 @@ impl Work<'_> {
                 region_id: id,
                 number: random_id(),
                 begins: true,
+                safe_point: safe_point.0,
             };
             let leader = region.leader.map_or(0, |leader| leader.store_id);
             let refused = match self.ask(leader, request).await {

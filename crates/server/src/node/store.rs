@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use ::txn::gc::Led;
+use ::txn::gc::{Led, SafePoint};
 use anyhow::Context;
 use base::{ClusterId, MonoTime, RegionId, StoreId, Ts, WallTime, codec};
 use bytes::Bytes;
@@ -123,9 +123,14 @@ impl StoreNode {
             .await
             .context("register the store with the placement driver")?;
 
+        // Before anybody reads, or is sent data: an earlier life may have collected up to there.
+        let safe_point = SafePoint::default();
+        safe_point.raise(link.gc_safe_point(deadline()).await.context("ask for the gc safe point")?);
+
         let cluster = link.cluster();
         let network = Network::new(
             cluster,
+            safe_point.clone(),
             &config.transport,
             resolve(link.clone()),
             disk.snapshots.clone(),
@@ -149,6 +154,7 @@ impl StoreNode {
                 loads: loads.clone(),
             }),
             answer: Box::new(move |answer| drop(runtime.spawn(async move { answer() }))),
+            garbage: ::txn::gc::garbage,
             seed: random_id(),
             fatal: Box::new(|error| end_process(STORE, error)),
         };
@@ -158,7 +164,7 @@ impl StoreNode {
         let deliver: service::Deliver = Arc::new(move |messages| into.on_messages(messages));
         let into = raft.clone();
         let begin: service::Begin = Arc::new(move |message| into.receive_snapshot(message));
-        let receiver = service::Receiver::new(cluster, id, deliver, begin, &config.transport);
+        let receiver = service::Receiver::new(cluster, id, safe_point.clone(), deliver, begin, &config.transport);
         let (_, health) = tonic_health::server::health_reporter();
         let api = config.server.api_version;
         let asks = Arc::new(Cluster {
@@ -175,6 +181,7 @@ impl StoreNode {
             detectors: asks.clone(),
             leaders: Arc::new(LeaderStores::new(raft.clone(), link.clone(), security.dialer.clone())),
             scheduler: Default::default(),
+            safe_point,
         }));
         let running = Running {
             raft: raft.clone(),

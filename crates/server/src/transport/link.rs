@@ -17,6 +17,7 @@ use tokio::io::{AsyncWrite as _, WriteHalf};
 use tokio::sync::Notify;
 use tokio_util::codec::FramedRead;
 use tracing::{debug, info, warn};
+use txn::gc::SafePoint;
 
 use super::{Network, frames, metrics};
 
@@ -157,6 +158,7 @@ impl Queue {
 /// The sending half of a connection.
 struct Out {
     cluster: ClusterId,
+    safe_point: SafePoint,
     connection: WriteHalf<Box<dyn tls::Stream>>,
     /// Not taken by the connection yet.
     bytes: BytesMut,
@@ -175,8 +177,12 @@ impl Out {
             return Poll::Ready(Ok(()));
         }
         metrics::SENT.inc_by(messages.len() as u64);
-        let cluster_id = self.cluster.0;
-        frames::put(&RaftBatch { cluster_id, messages }, &mut self.bytes);
+        let batch = RaftBatch {
+            cluster_id: self.cluster.0,
+            messages,
+            safe_point: self.safe_point.get().0,
+        };
+        frames::put(&batch, &mut self.bytes);
         self.is_idle = false;
         self.poll_rest(cx)
     }
@@ -239,6 +245,7 @@ async fn connection(network: &Network, store: StoreId, queue: &Queue) -> Result<
     let (answers, connection) = tokio::io::split(connection);
     *queue.out.lock() = Some(Out {
         cluster: network.0.cluster,
+        safe_point: network.0.safe_point.clone(),
         connection,
         bytes: BytesMut::from(&frames::PREFACE[..]),
         is_idle: false,

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{ClusterId, StoreId};
+use base::{ClusterId, StoreId, Ts};
 use bytes::Bytes;
 use engine::Cf;
 use futures::{FutureExt as _, SinkExt as _, StreamExt as _};
@@ -18,6 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio_util::codec::Framed;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
+use txn::gc::SafePoint;
 
 use super::pace::Pace;
 use super::transfers::{Stream, Transfers};
@@ -41,18 +42,27 @@ pub struct Receiver {
     pub store: StoreId,
     pub deliver: Deliver,
     pub begin: Begin,
+    safe_point: SafePoint,
     places: Arc<Semaphore>,
     transfers: Transfers,
     pace: Arc<Pace>,
 }
 
 impl Receiver {
-    pub fn new(cluster: ClusterId, store: StoreId, deliver: Deliver, begin: Begin, config: &TransportConfig) -> Receiver {
+    pub fn new(
+        cluster: ClusterId,
+        store: StoreId,
+        safe_point: SafePoint,
+        deliver: Deliver,
+        begin: Begin,
+        config: &TransportConfig,
+    ) -> Receiver {
         Receiver {
             cluster,
             store,
             deliver,
             begin,
+            safe_point,
             places: Arc::new(Semaphore::new(config.snapshots_max)),
             transfers: Transfers::default(),
             pace: Arc::new(Pace::new(config.snapshot_rate)),
@@ -105,6 +115,7 @@ impl Receiver {
             .try_for_each(|message| self.check_store(message))
             .map_err(refused)?;
         metrics::RECEIVED.inc_by(batch.messages.len() as u64);
+        self.safe_point.raise(Ts(batch.safe_point));
         (self.deliver)(batch.messages);
         Ok(())
     }
@@ -169,6 +180,7 @@ impl Receiver {
             .message
             .ok_or_else(|| Status::invalid_argument("head without its message"))?;
         self.check_store(&message)?;
+        self.safe_point.raise(Ts(head.safe_point));
         let (stream, held) = self.transfers.begin(head.transfer).await;
         let mut receiving = match held.filter(|held| held.chunks() == head.first_chunk) {
             Some(held) => held,

@@ -166,6 +166,7 @@ async fn send_rest(
         message: Some(message),
         transfer,
         first_chunk,
+        safe_point: network.0.safe_point.get().0,
     };
     let head = futures::stream::iter([SnapshotPart {
         part: Some(WirePart::Head(head)),

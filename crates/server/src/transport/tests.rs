@@ -4,7 +4,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use base::{MonoTime, RegionId};
+use base::{MonoTime, RegionId, Ts};
 use engine::MemEngine;
 use engine::{Batch, Cf, Engine, keys};
 use futures::FutureExt;
@@ -46,6 +46,8 @@ fn message(index: u64) -> RaftMessage {
 struct Sink {
     got: Arc<Mutex<Vec<RaftMessage>>>,
     snapshots: Arc<FileSnapshots>,
+    /// As it was when the last message was delivered.
+    safe_point: SafePoint,
     listener: listen::Listener,
     _dir: tempfile::TempDir,
 }
@@ -57,20 +59,26 @@ impl Sink {
         let snapshots = Arc::new(FileSnapshots::open(dir.path()).expect("a fresh directory"));
         let got = Arc::new(Mutex::new(Vec::new()));
         let into = got.clone();
-        let deliver: service::Deliver = Arc::new(move |messages| into.lock().extend(messages));
+        let (told, safe_point) = (SafePoint::default(), SafePoint::default());
+        let (known, at_delivery) = (told.clone(), safe_point.clone());
+        let deliver: service::Deliver = Arc::new(move |messages| {
+            at_delivery.raise(known.get());
+            into.lock().extend(messages);
+        });
         let folder = snapshots.clone();
         let begin: service::Begin = Arc::new(move |message| {
             let meta = message.snapshot.as_ref().expect("a raft snapshot");
             let key = raftstore::message::snapshot_key(RegionId(message.region_id), meta);
             folder.receive(key, meta.region.as_ref().expect("its region"))
         });
-        let receiver = service::Receiver::new(cluster, RECEIVER, deliver, begin, &TransportConfig::default());
+        let receiver = service::Receiver::new(cluster, RECEIVER, told, deliver, begin, &TransportConfig::default());
         let routes = tonic::service::Routes::new(receiver.clone().into_service()).into_axum_router();
         let beside = Some(receiver.into_protocol());
         let listener = listen::serve_beside(port, routes, beside, 100, None).expect("a bound socket can be served");
         Sink {
             got,
             snapshots,
+            safe_point,
             listener,
             _dir: dir,
         }
@@ -96,7 +104,14 @@ fn network(address: SocketAddr, dir: &tempfile::TempDir) -> Network {
         ..TransportConfig::default()
     };
     let snapshots = Arc::new(FileSnapshots::open(dir.path()).expect("a fresh directory"));
-    Network::new(CLUSTER, &config, resolve, snapshots, tls::Dialer::plain())
+    Network::new(
+        CLUSTER,
+        SafePoint::default(),
+        &config,
+        resolve,
+        snapshots,
+        tls::Dialer::plain(),
+    )
 }
 
 fn free_port() -> TcpListener {
@@ -263,6 +278,22 @@ async fn a_raft_snapshot_arrives_whole_before_its_message() {
     assert_eq!(last.as_deref(), Some(&[1999_usize as u8; 1000][..]));
 }
 
+/// Else a store that cannot reach the placement driver would answer stale reads without the versions that its leader collected.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_safe_point_arrives_before_what_was_collected_by_it() {
+    let (port, dir) = (free_port(), tempfile::tempdir().expect("a temporary directory"));
+    let network = network(port.local_addr().expect("it has an address"), &dir);
+    let sink = Sink::start(CLUSTER, port);
+    network.0.safe_point.raise(Ts(5));
+    network.send(vec![message(1)]);
+    must("the message arrives", || sink.indexes() == [1]).await;
+    assert_eq!(sink.safe_point.get(), Ts(5));
+    network.0.safe_point.raise(Ts(8));
+    let (message, generated) = make_snapshot(&network, 10);
+    assert!(send_snapshot(&network, message, generated.key).await);
+    assert_eq!(sink.safe_point.get(), Ts(8));
+}
+
 /// Passes connections on to `address`. Those named by `cuts`, in order, end after so many bytes; those after them live.
 async fn cutting(address: SocketAddr, cuts: &'static [u64], passed: Arc<AtomicU64>) -> SocketAddr {
     let door = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
@@ -331,7 +362,7 @@ async fn a_damaged_or_missing_raft_snapshot_is_refused() {
             cluster_id: CLUSTER.0,
             message: Some(message.clone()),
             transfer: 1,
-            first_chunk: 0,
+            ..SnapshotHead::default()
         };
         let head = SnapshotPart {
             part: Some(WirePart::Head(head)),

@@ -1,4 +1,5 @@
-//! Collects old versions on the regions that this store leads, up to the placement driver's gc safe point: drives [`Worker`].
+//! Collects old versions up to the placement driver's gc safe point: tells the engine's compactions of it, and drives [`Worker`] over the
+//! regions that this store leads.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,13 +31,11 @@ pub async fn run(txn: Arc<Txn>, source: Arc<dyn Source>) {
     let follow = follow(&txn, &*source, told);
     let collect = async {
         let mut worker = Worker::default();
-        // The other stores have heard of it too by then, so that none serves what is collected here.
         while let Ok(safe_point) = known
             .wait_for(|safe_point| worker.wants(*safe_point))
             .await
             .map(|known| *known)
         {
-            tokio::time::sleep(2 * POLL).await;
             round(&txn, &mut worker, safe_point, source.regions()).await;
         }
     };
@@ -50,8 +49,11 @@ async fn follow(txn: &Txn, source: &dyn Source, told: watch::Sender<Ts>) {
     loop {
         polls.tick().await;
         let safe_point = source.safe_point().await;
-        txn.concurrency.raise_collected(safe_point);
-        told.send_replace(safe_point);
+        if safe_point > *told.borrow() {
+            txn.concurrency.raise_collected(safe_point);
+            txn::gc::filter(&*txn.engine, safe_point);
+            told.send_replace(safe_point);
+        }
     }
 }
 

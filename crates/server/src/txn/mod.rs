@@ -68,6 +68,7 @@ pub struct Parts {
     pub detectors: Arc<dyn deadlock::Detectors>,
     pub leaders: Arc<dyn replica::Leaders>,
     pub scheduler: Config,
+    pub safe_point: txn::gc::SafePoint,
 }
 
 /// Transactions of one store.
@@ -106,7 +107,7 @@ impl Txn {
     /// Call it on the runtime that shall carry the work.
     pub fn new(parts: Parts) -> Txn {
         // What an earlier process read at is below the timestamp that each region asks the TSO for before its first async commit.
-        let concurrency = Arc::new(Concurrency::new(Ts(0)));
+        let concurrency = Arc::new(Concurrency::new(Ts(0), parts.safe_point));
         let deadlocks = Arc::new(deadlock::Deadlocks::new(parts.detectors));
         let (waits, inbox) = deadlock::queue();
         let shell = Shell::start(
@@ -239,6 +240,7 @@ mod tests {
 
     fn timed(kv: Arc<MemKv>, timestamps: Timestamps) -> Txn {
         Txn::new(Parts {
+            safe_point: Default::default(),
             engine: kv.engine().clone(),
             kv,
             api: ApiVersion::V1,

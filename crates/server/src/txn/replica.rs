@@ -261,8 +261,7 @@ impl Txn {
         }
         self.note_read(options.ts).await?;
         let view = self.leader_view_of(call, options, ranges).await?.map_err(region)?;
-        // The replica's store may not have heard yet that its part of the log collects what it would read. Who names no time asks for
-        // the index alone.
+        // Spares the replica the wait for a read that it would refuse. Who names no time asks for the index alone.
         if options.ts.is_some() {
             self.concurrency.check_collected(options.ts)?;
         }

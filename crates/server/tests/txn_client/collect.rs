@@ -1,5 +1,6 @@
 //! Old versions go by themselves, locks that stand in the way with them, until a client says that this is its own business.
 
+use std::io::Write;
 use std::time::Duration;
 
 use base::Ts;
@@ -21,12 +22,6 @@ fn header(client: &TxnClient) -> Option<pdpb::RequestHeader> {
         cluster_id: client.pd().cluster_id(),
         ..Default::default()
     })
-}
-
-async fn gc_safe_point(client: &TxnClient, pd: &mut PdClient<tonic::transport::Channel>) -> Ts {
-    let request = pdpb::GetGcSafePointRequest { header: header(client) };
-    let answer = pd.get_gc_safe_point(request).await.expect("the placement driver answers");
-    Ts(answer.into_inner().safe_point)
 }
 
 /// A read of what may be gone is refused.
@@ -99,10 +94,13 @@ async fn old_versions_go_by_themselves() {
         .await
         .expect("the placement driver answers");
     // What a round that was under way still did; then nothing any more, for as long as two rounds take.
-    let mut stands = gc_safe_point(&client, &mut pd).await;
+    let mut stands = client.pd().gc_safe_point().await.expect("the placement driver answers");
     must_become("the safe point stands", async || {
         tokio::time::sleep(Duration::from_secs(2)).await;
-        let before = std::mem::replace(&mut stands, gc_safe_point(&client, &mut pd).await);
+        let before = std::mem::replace(
+            &mut stands,
+            client.pd().gc_safe_point().await.expect("the placement driver answers"),
+        );
         before == stands
     })
     .await;
@@ -173,4 +171,70 @@ async fn a_commit_cut_short_outlives_collection_by_another_keyspace() {
     })
     .await;
     assert_eq!(client.snapshot(Ts::MAX).get("z").await.expect("get"), Some("kept".into()));
+}
+
+/// Puts or deletes keys of the first region, in one transaction.
+async fn write_all(client: &TxnClient, keys: impl Iterator<Item = String>, value: Option<&str>) -> Ts {
+    let mut txn = client.begin(TxnOptions::default());
+    for key in keys {
+        match value {
+            Some(value) => txn.put(key, value.to_owned()).await.expect("put"),
+            None => txn.delete(key).await.expect("delete"),
+        }
+    }
+    txn.commit().await.expect("commit").expect("something was written")
+}
+
+async fn must_collect(client: &TxnClient, up_to: Ts) {
+    client.gc(up_to).await.expect("gc");
+    must_be_too_old(client, Ts(up_to.0 - 1)).await;
+}
+
+fn must_be_equal(setup: &Setup) {
+    let compared = setup.cluster.ctl(&["region", "--compare"]);
+    assert!(compared.status.success(), "{}", String::from_utf8_lossy(&compared.stdout));
+}
+
+/// One store compacts and the others do not, so that they come to hold different garbage.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn compactions_drop_old_versions_and_copies_stay_equal() {
+    let mut setup = Setup::v1();
+    // Not the one that leads the first region now: after its restart the placement driver would still say so.
+    let leader = setup.spread_leaders().await[1];
+    let node = setup.node_of(leader);
+    writeln!(setup.config, "[engine]\nmemtable-size = \"1MiB\"").expect("write");
+    setup.cluster.restart_with(node, &[]);
+    setup.must_lead(leader, 0).await;
+    let (client, value) = (setup.own().await, "v".repeat(200));
+    let key = |n: usize| format!("a{n:04}");
+    let overwritten = || (0..2000).step_by(10).map(key);
+    write_all(&client, (0..2000).map(key), Some(&value)).await;
+    must_collect(&client, write_all(&client, overwritten(), Some("new")).await).await;
+
+    let metric = |name: &str| setup.cluster.nodes[node].metric(name);
+    let mut round = 0;
+    must_become("compactions dropped the old versions", async || {
+        round += 1;
+        write_all(&client, (0..2000).map(|n| format!("{}-{round}", key(n))), Some(&value)).await;
+        metric("ferrite_engine_filtered_pairs_total") >= 200.0
+    })
+    .await;
+    assert_eq!(metric("ferrite_txn_gc_records_total"), 0.0, "so few are not worth a write");
+    must_be_equal(&setup);
+
+    must_collect(&client, write_all(&client, overwritten(), None).await).await;
+    must_become("the deletes are collected", async || {
+        metric("ferrite_txn_gc_records_total") >= 200.0
+    })
+    .await;
+    must_be_equal(&setup);
+    let other = setup
+        .cluster
+        .stores()
+        .into_iter()
+        .find(|other| *other != node)
+        .expect("three stores");
+    setup.must_lead(setup.cluster.nodes[other].store_id(), 0).await;
+    let found = client.snapshot(Ts::MAX).batch_get(overwritten()).await.expect("get");
+    assert!(found.is_empty(), "{} deleted keys came back", found.len());
 }

@@ -23,7 +23,8 @@ const BORDERS: [&str; 2] = ["g", "p"];
 struct Setup {
     cluster: Cluster,
     api: Api,
-    _config: tempfile::NamedTempFile,
+    /// Read by each process when it starts.
+    config: tempfile::NamedTempFile,
 }
 
 impl Setup {
@@ -52,11 +53,7 @@ impl Setup {
         let path = config.path().display().to_string();
         let cluster = Cluster::three(&["--api-version", version, "--config", &path]);
         cluster.must_be_replicated();
-        Setup {
-            cluster,
-            api,
-            _config: config,
-        }
+        Setup { cluster, api, config }
     }
 
     /// The process that runs this store.

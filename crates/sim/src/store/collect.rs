@@ -10,6 +10,7 @@ use ::txn::mvcc::{self, ReadOptions};
 use ::txn::scheduler::{self, InMemory};
 use base::{MonoTime, RegionId, Ts};
 use bytes::Bytes;
+use engine::Cf;
 use engine::kv::{self, Context, SnapshotRef};
 
 use super::requests::{Answer, Asker};
@@ -81,6 +82,7 @@ impl Store {
 
     /// Versions below it may go.
     pub(super) fn on_safe_point(&mut self, now: MonoTime, safe_point: Ts, out: &mut Out) {
+        self.compact(safe_point);
         if !self.txns.collector.wants(safe_point) {
             return;
         }
@@ -94,6 +96,15 @@ impl Store {
         };
         let regions = self.delegates.values().map(led).collect();
         self.step_collector(now, gc::Event::SafePoint { safe_point, regions }, out);
+    }
+
+    /// A compaction comes by, or not, and has some of the records in its tables: copies come to hold different garbage.
+    fn compact(&mut self, safe_point: Ts) {
+        self.txns.concurrency.raise_collected(safe_point);
+        gc::filter(&self.data.engine, safe_point);
+        let share = *self.rng.pick(&[0.0, 0.7, 1.0]);
+        let dropped = self.data.engine.compact(Cf::Write, |_| self.rng.chance(share));
+        self.counts.add_many("version_compacted_away", dropped as u64);
     }
 
     pub(super) fn step_collector(&mut self, now: MonoTime, event: gc::Event, out: &mut Out) {

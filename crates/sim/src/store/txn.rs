@@ -70,7 +70,7 @@ pub(super) struct Txns {
 
 impl Txns {
     pub(super) fn new(pessimistic_in_memory: bool, rng: &mut Rng) -> Txns {
-        let concurrency = Arc::new(Concurrency::new(Ts(0)));
+        let concurrency = Arc::new(Concurrency::new(Ts(0), Default::default()));
         let config = scheduler::Config {
             in_memory_pessimistic: pessimistic_in_memory,
             ..scheduler::Config::default()

@@ -20,7 +20,7 @@ pub struct Replica {
     pub first_index: u64,
     pub last_index: u64,
     pub members: usize,
-    /// Of all column families that hold users' data.
+    /// Of all column families that hold users' data, without the garbage that each copy drops in its own time.
     pub pairs: Vec<(Cf, Bytes, Bytes)>,
 }
 
@@ -48,7 +48,8 @@ impl World {
         let snapshot = running.data().engine.snapshot();
         let pairs_of = |cf| {
             let mut cursor = snapshot.cursor(cf, &start, &end).expect("memory reads");
-            std::iter::from_fn(move || cursor.next().expect("memory reads"))
+            let mut is_garbage = txn::gc::garbage(cf, self.pins.collected());
+            std::iter::from_fn(move || cursor.next().expect("memory reads")).filter(move |(key, value)| !is_garbage(key, value))
         };
         let pairs = Cf::DATA
             .into_iter()

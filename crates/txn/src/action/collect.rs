@@ -1,24 +1,21 @@
-//! Garbage collection: drops the records that no read at or above a safe point can tell from absent ones.
+//! Searches for garbage and deletes it on all copies: what [compactions](crate::gc::filter) cannot drop, and what they let heap up.
 //!
-//! At or below the safe point a key needs its newest version and nothing else, and not even that if it is a delete. It goes in two steps,
-//! as a sweep over locks does: the first looks for keys with garbage, the second reads them again under their latches, since a late
-//! rollback may rewrite a record that it met (an overlapped one) and must not bring back what is collected.
-//!
-//! Locks protect nothing here: the value of a running transaction has no record yet, and the safe point moves only after all locks
-//! below it are resolved.
+//! It goes in two steps, as a sweep over locks does: the first looks for keys with garbage, the second reads them again under their
+//! latches, since a late rollback may rewrite a record that it met (an overlapped one) and must not bring back what is collected.
 
 use base::Ts;
 use bytes::Bytes;
-use engine::Cf;
 use engine::kv::Modify;
+use engine::{Cf, Cursor};
 
 use super::Action;
 use crate::command::{Command, Output};
 use crate::error::Result;
+use crate::gc::{Sieve, Verdict};
 use crate::key::Key;
 use crate::mvcc::Versions;
 use crate::planted::{self, Bug};
-use crate::write::{Write, WriteKind};
+use crate::write::Write;
 
 /// Keys with garbage that one step does.
 const BATCH: usize = 256;
@@ -26,53 +23,67 @@ const BATCH: usize = 256;
 const LOOKED_AT_MAX: usize = 4096;
 /// Bytes of keys that one step deletes, about.
 const DELETED_BYTES_MAX: usize = 256 << 10;
-/// Records above the safe point that are passed one by one before the rest of them is jumped over.
+/// Records of a key above the safe point that are passed one by one before the rest of them is jumped over.
 const NEWER_MAX: usize = 8;
-
-/// Goes over the records of one key, newest first.
-struct Sieve {
-    safe_point: Ts,
-    /// The newest version at or below the safe point was met.
-    covered: bool,
-}
+/// Records of a key that are left to compactions: scans step over each.
+const LEFT_OF_KEY_MAX: usize = 8;
+/// Garbage is left to compactions while it is less than one in so many records of a slice.
+const LEFT_SHARE: usize = 4;
 
 /// What a search for garbage found.
 struct Found {
-    /// Some of the keys with garbage.
-    keys: Vec<Key>,
+    /// Keys with garbage, and how much of it compactions can drop: none if they cannot drop all.
+    keys: Vec<(Key, Option<usize>)>,
+    looked_at: usize,
     /// Where to look on if that is not all.
     next: Option<Bytes>,
     /// Of [`Output::Collected`]: the oldest record above the safe point, which hides others or is a delete once the safe point is there.
     due: Ts,
 }
 
-#[derive(PartialEq, Eq)]
-enum Verdict {
-    Keep,
-    Drop,
-    /// To be dropped, but only after all that it hides.
-    DropLast,
-}
+type Pair = (Bytes, Bytes);
 
-impl Sieve {
-    fn new(safe_point: Ts) -> Sieve {
-        let covered = planted::on(Bug::NewestVersionCollected);
-        Sieve { safe_point, covered }
+impl Found {
+    /// Looks at the records of one key from its `first` on. Returns the first of the next key.
+    fn look_at_key(&mut self, cursor: &mut dyn Cursor, first: Pair, safe_point: Ts) -> Result<Option<Pair>> {
+        let (key, _) = Key::split(&first.0)?;
+        let (mut sieve, mut newer, mut left) = (Sieve::new(safe_point), 0, 0);
+        let mut next = Some(first);
+        while let Some((versioned, record)) = &next
+            && let (of, ts) = Key::split(versioned)?
+            && of == key
+        {
+            self.looked_at += 1;
+            match sieve.judge(ts, &Write::decode(record)?) {
+                Verdict::Keep if ts <= safe_point => {}
+                Verdict::Keep if newer < NEWER_MAX => (newer, self.due) = (newer + 1, self.due.min(ts)),
+                Verdict::Keep => {
+                    // Those that are jumped over are older.
+                    self.due = safe_point;
+                    next = cursor.seek(&key.at(safe_point))?;
+                    continue;
+                }
+                Verdict::Drop if left < LEFT_OF_KEY_MAX => left += 1,
+                Verdict::Drop | Verdict::DropWithValue | Verdict::DropLast => {
+                    let end = key.versions_end();
+                    self.keys.push((key, None));
+                    return Ok(cursor.seek(&end)?);
+                }
+            }
+            next = cursor.next()?;
+        }
+        if left > 0 {
+            self.keys.push((key, Some(left)));
+        }
+        Ok(next)
     }
 
-    fn judge(&mut self, ts: Ts, write: &Write) -> Verdict {
-        if ts > self.safe_point {
-            return Verdict::Keep;
-        }
-        if self.covered {
-            return Verdict::Drop;
-        }
-        self.covered = write.is_version();
-        match write.kind {
-            WriteKind::Put => Verdict::Keep,
-            WriteKind::Delete => Verdict::DropLast,
-            WriteKind::Lock | WriteKind::Rollback => Verdict::Drop,
-        }
+    /// The keys that are worth a write.
+    fn worthwhile(&self) -> Vec<Key> {
+        let left: usize = self.keys.iter().filter_map(|(_, left)| *left).sum();
+        let is_heaped = left * LEFT_SHARE >= self.looked_at;
+        let keys = self.keys.iter().filter(|(_, left)| is_heaped || left.is_none());
+        keys.map(|(key, _)| key.clone()).collect()
     }
 }
 
@@ -82,7 +93,8 @@ impl Action<'_> {
         if !keys.is_empty() {
             return self.collect_keys(safe_point, keys, scan);
         }
-        let Found { keys, next, due } = self.look_for_garbage(safe_point, scan)?;
+        let found = self.look_for_garbage(safe_point, scan)?;
+        let (keys, Found { next, due, .. }) = (found.worthwhile(), found);
         if !keys.is_empty() {
             let scan = next.clone();
             self.next = Some(Command::Collect { safe_point, keys, scan });
@@ -90,95 +102,77 @@ impl Action<'_> {
         Ok(Output::Collected { deleted: 0, next, due })
     }
 
+    fn look_for_garbage(&self, safe_point: Ts, from: Option<&Bytes>) -> Result<Found> {
+        let mut cursor = self.input.snapshot.cursor(Cf::Write, from.map_or(b"", |from| from), b"")?;
+        let mut found = Found {
+            keys: Vec::new(),
+            looked_at: 0,
+            next: None,
+            due: Ts::MAX,
+        };
+        let mut next = cursor.next()?;
+        while let Some(first) = next {
+            if found.keys.len() == BATCH || found.looked_at >= LOOKED_AT_MAX {
+                found.next = Some(Key::split(&first.0)?.0.encoded().clone());
+                break;
+            }
+            next = found.look_at_key(&mut *cursor, first, safe_point)?;
+        }
+        Ok(found)
+    }
+
     fn collect_keys(&mut self, safe_point: Ts, keys: &[Key], scan: Option<&Bytes>) -> Result<Output> {
-        let mut bytes = 0;
-        for key in keys {
+        let (mut bytes, mut deletes, mut next) = (0, Vec::new(), scan);
+        'keys: for key in keys {
             let mut versions = Versions::open(self.input.snapshot, key, safe_point)?;
             let (mut sieve, mut last) = (Sieve::new(safe_point), None);
             while let Some((ts, write)) = versions.next()? {
                 match sieve.judge(ts, &write) {
                     Verdict::Keep => {}
-                    Verdict::Drop => bytes += self.drop_record(key, ts, &write),
-                    Verdict::DropLast => last = Some((ts, write)),
+                    Verdict::Drop => bytes += self.drop_pair(Cf::Write, key.at(ts)),
+                    Verdict::DropWithValue => {
+                        bytes += self.drop_pair(Cf::Write, key.at(ts)) + self.drop_pair(Cf::Default, key.at(write.start_ts));
+                    }
+                    Verdict::DropLast => last = Some(ts),
                 }
                 if bytes > DELETED_BYTES_MAX {
-                    return Ok(self.collected(safe_point, Some(key.encoded())));
+                    next = Some(key.encoded());
+                    break 'keys;
                 }
             }
-            if let Some((ts, write)) = last {
-                bytes += self.drop_record(key, ts, &write);
-            }
+            // It is named three times.
+            bytes += last.map_or(0, |_| 3 * key.encoded().len());
+            deletes.extend(last.map(|ts| (key, ts)));
         }
-        Ok(self.collected(safe_point, scan))
-    }
-
-    fn collected(&self, safe_point: Ts, next: Option<&Bytes>) -> Output {
+        self.drop_deletes(&deletes);
         let is_record = |change: &&Modify| matches!(change, Modify::Delete { cf: Cf::Write, .. });
-        Output::Collected {
+        Ok(Output::Collected {
             deleted: self.changes.iter().filter(is_record).count() as u64,
             next: next.cloned(),
             // It was written to just now.
             due: safe_point,
+        })
+    }
+
+    /// Drops the records of deletes, each after all that lies below it on whichever copy: another may still hold a put that was compacted
+    /// away here, which would be read again.
+    fn drop_deletes(&mut self, deletes: &[(&Key, Ts)]) {
+        if !planted::on(Bug::DeleteCollectedAlone) {
+            self.changes.extend(deletes.iter().map(|(key, ts)| Modify::DeleteRange {
+                cf: Cf::Write,
+                start: key.at(Ts(ts.0.saturating_sub(1))),
+                end: key.versions_end(),
+            }));
+        }
+        for (key, ts) in deletes {
+            self.drop_pair(Cf::Write, key.at(*ts));
         }
     }
 
-    /// Returns the bytes of the keys deleted.
-    fn drop_record(&mut self, key: &Key, ts: Ts, write: &Write) -> usize {
-        let record = (Cf::Write, key.at(ts));
-        let long = write.kind == WriteKind::Put && write.short_value.is_none();
-        let value = long.then(|| (Cf::Default, key.at(write.start_ts)));
-        let mut bytes = 0;
-        for (cf, key) in std::iter::once(record).chain(value) {
-            bytes += key.len();
-            self.changes.push(Modify::Delete { cf, key });
-        }
+    /// Returns the bytes of the key.
+    fn drop_pair(&mut self, cf: Cf, key: Bytes) -> usize {
+        let bytes = key.len();
+        self.changes.push(Modify::Delete { cf, key });
         bytes
-    }
-
-    fn look_for_garbage(&self, safe_point: Ts, from: Option<&Bytes>) -> Result<Found> {
-        let from = from.cloned().unwrap_or_default();
-        let mut cursor = self.input.snapshot.cursor(Cf::Write, &from, b"")?;
-        let mut found = Found {
-            keys: Vec::new(),
-            next: None,
-            due: Ts::MAX,
-        };
-        let mut at: Option<(Key, Sieve)> = None;
-        let mut newer = 0;
-        let mut looked_at = 0;
-        let mut next = cursor.next()?;
-        while let Some((versioned, record)) = next {
-            let (key, ts) = Key::split(&versioned)?;
-            let same = at.take().filter(|(last, _)| *last == key);
-            if same.is_none() {
-                if found.keys.len() == BATCH || looked_at >= LOOKED_AT_MAX {
-                    found.next = Some(key.encoded().clone());
-                    return Ok(found);
-                }
-                newer = 0;
-            }
-            looked_at += 1;
-            if ts > safe_point {
-                newer += 1;
-                found.due = found.due.min(ts);
-            }
-            let mut sieve = same.map_or(Sieve::new(safe_point), |(_, sieve)| sieve);
-            let garbage = sieve.judge(ts, &Write::decode(&record)?) != Verdict::Keep;
-            next = if garbage {
-                let next = cursor.seek(&key.versions_end())?;
-                found.keys.push(key);
-                next
-            } else if newer > NEWER_MAX && ts > safe_point {
-                let next = cursor.seek(&key.at(safe_point))?;
-                at = Some((key, sieve));
-                // Those that are jumped over are older.
-                found.due = safe_point;
-                next
-            } else {
-                at = Some((key, sieve));
-                cursor.next()?
-            };
-        }
-        Ok(found)
     }
 }

@@ -156,7 +156,7 @@ impl Store {
     fn new() -> Store {
         Store {
             kv: MemKv::whole(),
-            concurrency: Concurrency::new(Ts(1)),
+            concurrency: Concurrency::new(Ts(1), Default::default()),
             memory: BTreeMap::new(),
             ceilings: Ceilings::default(),
             in_memory_pessimistic: false,

@@ -59,6 +59,25 @@ fn collect_at(driver: &mut Driver, worker: &mut Worker, safe_point: u64, applied
     slices
 }
 
+/// Does what a compaction of the records that `takes` picks would; returns how many went.
+fn compact(driver: &Driver, safe_point: u64, mut takes: impl FnMut(&[u8]) -> bool) -> usize {
+    let (engine, mut dropped) = (driver.kv.engine(), engine::Batch::new());
+    let mut cursor = engine.snapshot().cursor(Cf::Write, b"", b"").expect("memory reads");
+    let mut is_garbage = garbage(Cf::Write, Ts(safe_point));
+    while let Some((key, record)) = cursor.next().expect("memory reads") {
+        if takes(&key) && is_garbage(&key, &record) {
+            dropped.delete(Cf::Write, key);
+        }
+    }
+    let count = dropped.len();
+    engine.write(dropped).expect("memory takes it");
+    count
+}
+
+fn short(ts: u64) -> Write {
+    Write::new(WriteKind::Put, Ts(ts), Some("v".into()))
+}
+
 fn rows(driver: &Driver, cf: Cf) -> usize {
     let mut cursor = driver.view().cursor(cf, b"", b"").expect("memory reads");
     std::iter::from_fn(|| cursor.next().expect("memory reads")).count()
@@ -106,8 +125,12 @@ fn reads_at_or_above_the_safe_point_see_the_same_and_garbage_is_gone() {
             (safe_point..=120).flat_map(read).collect()
         };
         let before = read_all(&driver);
+        compact(&driver, safe_point, |_| random(2) == 0);
+        assert_eq!(read_all(&driver), before, "seed {seed}: after a compaction of some tables");
         let mut worker = Worker::default();
         collect(&mut driver, &mut worker, safe_point);
+        assert_eq!(read_all(&driver), before, "seed {seed}: after the search");
+        compact(&driver, safe_point, |_| true);
         assert_eq!(read_all(&driver), before, "seed {seed}");
         let mut values = 0;
         for user in &users {
@@ -185,10 +208,9 @@ fn many_keys_go_in_slices_with_rests_between() {
 #[test]
 fn clean_regions_are_looked_at_only_when_written_or_due() {
     let mut driver = Driver::new(Config::default());
-    let put = |ts: u64| Write::new(WriteKind::Put, Ts(ts), Some("v".into()));
     let mut changes = Vec::new();
-    record(&mut changes, "a", 11, put(10));
-    record(&mut changes, "a", 41, put(40));
+    record(&mut changes, "a", 11, short(10));
+    record(&mut changes, "a", 41, short(40));
     driver.store(changes);
     let mut worker = Worker::default();
     let mut slices = |driver: &mut Driver, safe_point, applied| collect_at(driver, &mut worker, safe_point, applied);
@@ -216,12 +238,79 @@ fn hot_keys_above_the_safe_point_are_jumped_over() {
     record(&mut changes, "next", 5, Write::rollback(Ts(5), true));
     driver.store(changes);
     let mut worker = Worker::default();
-    collect(&mut driver, &mut worker, 31);
+    collect(&mut driver, &mut worker, 201);
     assert_eq!(
         rows(&driver, Cf::Write),
-        98,
-        "the versions 10 and 20 and the rollback are gone"
+        82,
+        "nineteen versions are gone; the rollback is left to compactions"
     );
+}
+
+/// A hundred keys, of which `overwritten` have an older version.
+fn with_old_versions(overwritten: usize) -> Driver {
+    let (driver, mut changes) = (Driver::new(Config::default()), Vec::new());
+    for at in 0..100 {
+        record(&mut changes, &format!("k{at:02}"), 21, short(20));
+        if at < overwritten {
+            record(&mut changes, &format!("k{at:02}"), 11, short(10));
+        }
+    }
+    driver.store(changes);
+    driver
+}
+
+#[test]
+fn a_little_garbage_is_left_to_compactions_and_a_heap_is_not() {
+    for (overwritten, searched, compacted) in [(33, 0, 33), (34, 34, 0)] {
+        let (mut driver, mut worker) = (with_old_versions(overwritten), Worker::default());
+        collect(&mut driver, &mut worker, 30);
+        assert_eq!(worker.counts().deleted, searched);
+        assert_eq!(compact(&driver, 30, |_| true), compacted);
+        assert_eq!(rows(&driver, Cf::Write), 100);
+    }
+}
+
+#[test]
+fn deletes_and_long_values_are_left_to_the_search() {
+    let (mut driver, mut changes) = (with_old_versions(0), Vec::new());
+    record(&mut changes, "k00", 11, Write::new(WriteKind::Put, Ts(10), None));
+    record(&mut changes, "gone", 11, Write::new(WriteKind::Delete, Ts(10), None));
+    driver.store(changes);
+    assert_eq!(compact(&driver, 30, |_| true), 0);
+    collect(&mut driver, &mut Worker::default(), 30);
+    assert_eq!((rows(&driver, Cf::Write), rows(&driver, Cf::Default)), (100, 0));
+}
+
+/// The leader's compaction dropped a put that another copy still holds.
+#[test]
+fn a_deleted_key_does_not_come_back_on_a_copy_that_was_not_compacted() {
+    let mut changes = Vec::new();
+    record(&mut changes, "k", 11, short(10));
+    record(&mut changes, "k", 21, Write::new(WriteKind::Delete, Ts(20), None));
+    let [mut leader, follower] = [(); 2].map(|()| Driver::new(Config::default()));
+    leader.store(changes.clone());
+    follower.store(changes);
+    assert_eq!(compact(&leader, 30, |_| true), 1);
+    leader.hold_writes = true;
+    leader.submit(Command::Collect {
+        safe_point: Ts(30),
+        keys: Vec::new(),
+        scan: Some(Bytes::new()),
+    });
+    follower.store(leader.held.pop_front().expect("the delete is collected").changes);
+    assert_eq!(rows(&follower, Cf::Write), 0);
+}
+
+#[test]
+fn compactions_keep_what_is_no_record_of_a_transaction() {
+    let rollback = Write::rollback(Ts(5), false).encode();
+    let at_5 = |encoded: &'static [u8]| engine::keys::data_key(&crate::Key::from_encoded(encoded.into()).at(Ts(5)));
+    let of_txn = engine::keys::data_key(&key("k").at(Ts(5)));
+    assert!(garbage(Cf::Write, Ts(30))(&of_txn, &rollback));
+    assert!(!garbage(Cf::Default, Ts(30))(&of_txn, &rollback));
+    assert!(!garbage(Cf::Write, Ts(30))(&of_txn, b"damaged"));
+    assert!(!garbage(Cf::Write, Ts(30))(&at_5(b"a raw key"), &rollback));
+    assert!(!garbage(Cf::Write, Ts(30))(b"z", &rollback));
 }
 
 #[test]

@@ -2,17 +2,21 @@
 
 use std::io::Write;
 
-use base::RegionId;
+use base::{RegionId, Ts};
 use bytes::Bytes;
-use engine::{Cf, Cursor, Engine, keys};
+use engine::{Cf, Engine, keys};
 use proto::metapb::{PeerRole, Region};
 use raftstore::digest;
 use raftstore::offline::{self, Facts};
 use serde_json::{Value, json};
+use txn::gc;
 
 use super::{Disk, border, stores};
 use crate::ctl::output::{Field, Output};
 use crate::ctl::text::Form;
+
+/// Only the placement driver knows how far stores may have collected: copies are compared without what any safe point lets them drop.
+const ANY_SAFE_POINT: Ts = Ts::MAX;
 
 pub fn regions(disk: &Disk, out: &mut Output<impl Write>) -> anyhow::Result<bool> {
     let rows = disk.facts()?.iter().map(|facts| short(facts, out.form)).collect();
@@ -87,7 +91,7 @@ pub fn region(disk: &Disk, out: &mut Output<impl Write>, id: RegionId) -> anyhow
         ),
     ]);
     if facts.state.holds_range() {
-        for family in digest::digest(&*disk.engine.snapshot(), &facts.region)? {
+        for family in digest::digest(&*disk.engine.snapshot(), &facts.region, digest::NO_GARBAGE, Ts::default())? {
             let (keys, bytes) = match family.cf {
                 Cf::Default => ("default_keys", "default_bytes"),
                 Cf::Lock => ("lock_keys", "lock_bytes"),
@@ -124,7 +128,7 @@ fn wanted(disk: &Disk, region: Option<RegionId>) -> anyhow::Result<Vec<Facts>> {
 pub fn digests(disk: &Disk, out: &mut Output<impl Write>, region: Option<RegionId>) -> anyhow::Result<bool> {
     let all = wanted(disk, region)?;
     for facts in &all {
-        let families = digest::digest(&*disk.engine.snapshot(), &facts.region)?;
+        let families = digest::digest(&*disk.engine.snapshot(), &facts.region, gc::garbage, ANY_SAFE_POINT)?;
         out.row(vec![
             ("region", facts.region.id.into()),
             ("applied", facts.applied.index.into()),
@@ -172,11 +176,15 @@ pub fn compare(disk: &Disk, other: &Disk, out: &mut Output<impl Write>, region: 
 /// The first place at which two stores differ, in the form of region keys.
 fn first_difference(one: &dyn Engine, other: &dyn Engine, region: &Region) -> anyhow::Result<Option<(Cf, Bytes)>> {
     let (start, end) = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));
-    let open = |engine: &dyn Engine, cf| engine.snapshot().cursor(cf, &start, &end);
+    let open = |engine: &dyn Engine, cf| -> engine::Result<_> {
+        let (mut cursor, mut is_garbage) = (engine.snapshot().cursor(cf, &start, &end)?, gc::garbage(cf, ANY_SAFE_POINT));
+        let pairs = std::iter::from_fn(move || cursor.next().transpose());
+        Ok(pairs.filter(move |pair| !pair.as_ref().is_ok_and(|(key, value)| is_garbage(key, value))))
+    };
     for cf in Cf::DATA {
-        let (mut a, mut b): (Box<dyn Cursor>, Box<dyn Cursor>) = (open(one, cf)?, open(other, cf)?);
+        let (mut a, mut b) = (open(one, cf)?, open(other, cf)?);
         loop {
-            let (left, right) = (a.next()?, b.next()?);
+            let (left, right) = (a.next().transpose()?, b.next().transpose()?);
             if left == right {
                 if left.is_none() {
                     break;
