@@ -20,6 +20,7 @@ pub mod gc;
 pub mod group;
 pub mod hot;
 pub mod keyspaces;
+mod leases;
 pub mod log;
 pub mod machine;
 pub mod merges;
@@ -40,6 +41,7 @@ mod testkit;
 pub mod tso;
 pub mod wishes;
 
+pub use leases::lease_label;
 pub use machine::{Effects, Event, Machine, Options, Status, Wanted};
 pub use operator::{Operator, Progress, Why};
 pub use regions::{DownPeer, Flow, KeyRange, Lookup, RegionInfo};

@@ -20,6 +20,7 @@ use proto::ferrite_pd::schedule::Kind as Schedule;
 use crate::etcd::Etcd;
 use crate::gc::Gc;
 use crate::keyspaces::Keyspaces;
+use crate::leases;
 use crate::regions::{Directory, RegionInfo};
 use crate::request::Reply;
 use crate::scheduling::Scheduling;
@@ -203,16 +204,17 @@ impl State {
         if known.is_some_and(is_tombstone) {
             return Err(Error::StoreTombstone { store: id });
         }
-        let taken = self
+        let mut others = self
             .stores
             .values()
-            .find(|other| other.id != store.id && other.address == store.address && !is_tombstone(other));
-        if let Some(other) = taken {
+            .filter(|other| other.id != store.id && !is_tombstone(other));
+        if let Some(other) = others.clone().find(|other| other.address == store.address) {
             return Err(Error::AddressTaken {
                 address: store.address,
                 store: StoreId(other.id),
             });
         }
+        others.try_for_each(|other| leases::check(&store, other))?;
         store.state = known.map_or(StoreState::Up as i32, |known| known.state);
         store.node_state = known.map_or(NodeState::Serving as i32, |known| known.node_state);
         self.stores.insert(id, store);

@@ -7,16 +7,16 @@ use base::{ByteSize, Span, section};
 section! { "raft",
     /// How regions replicate.
     pub struct Config {
-        /// Length of a raft tick. From "10ms" to "10s". Fixed at start; equal on all stores.
+        /// Length of a raft tick. From "10ms" to "10s". Fixed at start; best equal on all stores.
         pub tick: Span = Span::millis(100),
         /// Ticks a follower waits at least before it campaigns; each peer draws its own wait between this and half as much again.
-        /// More than `heartbeat-ticks`, else healthy leaders fall. Fixed at start; equal on all stores.
+        /// More than `heartbeat-ticks`, else healthy leaders fall. Fixed at start; best equal on all stores.
         pub election_ticks: u32 = 10,
         /// Ticks between a leader's heartbeats. Fixed at start.
         pub heartbeat_ticks: u32 = 2,
         /// How long a leader may answer reads alone after a quorum last heard it. At most
-        /// `(election-ticks - 2) * tick`, so that no other leader can be elected meanwhile. "0ms" sends every read to a quorum.
-        /// Fixed at start.
+        /// `(election-ticks - 2) * tick` of every store, so that no other leader can be elected meanwhile: a store that does not fit
+        /// the others is refused. "0ms" sends every read to a quorum. Fixed at start.
         pub lease: Span = Span::millis(800),
         /// Largest raft entry, and so largest write request. At most "64MiB". Fixed at start.
         pub entry_max: ByteSize = ByteSize::mib(8),
@@ -63,6 +63,11 @@ impl Config {
         self.tick.0 * self.election_ticks
     }
 
+    /// The longest lease of a leader that peers here surely wait out before they vote for another.
+    pub fn lease_max(&self) -> Duration {
+        self.tick.0 * self.election_ticks.saturating_sub(2)
+    }
+
     /// Ticks between two looks around of a peer that hibernates.
     pub fn doze_ticks(&self) -> u64 {
         let ticks = self.region_heartbeat.0.as_nanos() / self.tick.0.as_nanos();
@@ -93,7 +98,7 @@ impl Config {
                 self.election_ticks, self.heartbeat_ticks
             ),
         );
-        let lease_max = tick * self.election_ticks.saturating_sub(2);
+        let lease_max = self.lease_max();
         check(
             self.lease.0 <= lease_max,
             format!(

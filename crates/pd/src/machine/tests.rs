@@ -315,6 +315,22 @@ fn an_unsynced_bootstrap_is_lost_or_kept_whole() {
 }
 
 #[test]
+fn timings_of_stores_change_only_in_steps_that_keep_reads_fresh() {
+    let mut bench = Bench::bootstrapped();
+    let mut put = |id, taken, allowed| {
+        let labels = vec![crate::lease_label(
+            Duration::from_millis(taken),
+            Duration::from_millis(allowed),
+        )];
+        bench.ask(Request::PutStore(Store { labels, ..store(id) })).is_ok()
+    };
+    assert!(put(2, 800, 800) && put(3, 800, 800));
+    assert!(!put(2, 2000, 2000), "the other elects while this one's lease holds");
+    assert!(!put(2, 300, 300), "this one elects while the other's lease holds");
+    assert!(put(2, 800, 2000) && put(3, 2000, 2000) && put(2, 2000, 2000));
+}
+
+#[test]
 fn stores_keep_what_is_not_theirs_to_tell() {
     let mut bench = Bench::bootstrapped();
     bench.must_ask(Request::PutStore(store(2)));

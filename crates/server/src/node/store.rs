@@ -112,7 +112,7 @@ impl StoreNode {
             version: CLUSTER_VERSION.to_owned(),
             git_hash: crate::COMMIT.to_owned(),
             start_timestamp: WallTime::now().seconds() as i64,
-            labels: labels(&config.server.labels, config.server.api_version),
+            labels: labels(config),
             deploy_path: std::env::current_exe().map_or_else(|_| String::new(), |path| path.display().to_string()),
             ..Store::default()
         };
@@ -272,14 +272,17 @@ impl StoreNode {
     }
 }
 
-/// Labels as the configuration has them, `key=value`, and one of our own.
-fn labels(given: &[String], api: ApiVersion) -> Vec<StoreLabel> {
+/// Labels as the configuration has them, `key=value`, and those of our own.
+fn labels(config: &Config) -> Vec<StoreLabel> {
     let label = |(key, value): (&str, &str)| StoreLabel {
         key: key.to_owned(),
         value: value.to_owned(),
     };
-    let given = given.iter().filter_map(|text| text.split_once('='));
-    given.chain([(API_LABEL, api.name())]).map(label).collect()
+    let given = config.server.labels.iter().filter_map(|text| text.split_once('='));
+    let labels = given.chain([(API_LABEL, config.server.api_version.name())]).map(label);
+    labels
+        .chain([pd::lease_label(config.raft.lease.0, config.raft.lease_max())])
+        .collect()
 }
 
 /// A store of another API version than the cluster's would take keys and values for what they are not, and sweep away some of them.

@@ -58,6 +58,24 @@ fn directory_in_use() {
 }
 
 #[test]
+fn lease_longer_than_other_stores_wait() {
+    let [dir, other] = [(); 2].map(|()| tempfile::tempdir().expect("a temporary directory"));
+    let mut first = Server::start(other.path(), &[]);
+    let pd = first.logged("placement driver serves", "address");
+    first.logged("store serves", "address");
+    let file = dir.path().join("ferrite.toml");
+    std::fs::write(&file, "[raft]\nelection-ticks = 50\nlease = \"4s\"\n").expect("write the file");
+    let args = ["--join", &pd, "--config", file.to_str().expect("a plain path")];
+    let output = run_in(&dir.path().join("data"), &args);
+    let said = crate::stderr(&output);
+    assert_eq!(output.status.code(), Some(2), "{said}");
+    assert!(
+        said.contains("raft.lease = 4000ms, but store 1 waits out 800ms only"),
+        "{said}"
+    );
+}
+
+#[test]
 fn directory_that_cannot_be_made() {
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
     assert_refused(&run_in(&file.path().join("data"), &[]), "make directory");

@@ -1,0 +1,48 @@
+//! Whether the timings of stores fit each other: no store's leaders may read under a lease for longer than another store's peers wait
+//! before they elect somebody else. Timings need not be equal, so they can be changed store by store.
+
+use std::time::Duration;
+
+use proto::metapb::{Store, StoreLabel};
+
+use crate::Error;
+
+/// Tells of a store `TAKEN/ALLOWED`, in milliseconds: the lease of its leaders, and the longest that its peers wait out.
+const LABEL: &str = "raft-lease-ms";
+
+/// What a store registers with.
+pub fn lease_label(taken: Duration, allowed: Duration) -> StoreLabel {
+    StoreLabel {
+        key: LABEL.to_owned(),
+        value: format!("{}/{}", taken.as_millis(), allowed.as_millis()),
+    }
+}
+
+fn of(store: &Store) -> Option<(u64, u64)> {
+    let label = store.labels.iter().find(|label| label.key == LABEL)?;
+    let (taken, allowed) = label.value.split_once('/')?;
+    Some((taken.parse().ok()?, allowed.parse().ok()?))
+}
+
+/// Refuses a store under which, or under whose timing, reads could be stale. Stores that tell nothing fit all.
+pub(crate) fn check(new: &Store, other: &Store) -> Result<(), Error> {
+    let Some(((taken, allowed), (other_taken, other_allowed))) = of(new).zip(of(other)) else {
+        return Ok(());
+    };
+    let reason = if taken > other_allowed {
+        format!(
+            "raft.lease = {taken}ms, but store {} waits out {other_allowed}ms only, so reads could be stale: shorten it, or first raise \
+             raft.election-ticks on all stores",
+            other.id
+        )
+    } else if other_taken > allowed {
+        format!(
+            "(raft.election-ticks - 2) * raft.tick = {allowed}ms, but store {} has a lease of {other_taken}ms, so reads could be stale: \
+             raise it, or first shorten raft.lease on all stores",
+            other.id
+        )
+    } else {
+        return Ok(());
+    };
+    Err(Error::Invalid { reason })
+}
