@@ -17,7 +17,6 @@ use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
-use tonic::transport::server::Connected;
 use tracing::{debug, warn};
 
 use super::metrics::HANDSHAKES;
@@ -41,7 +40,6 @@ pub struct Connection {
     seen: Bytes,
     /// Nothing is read after it.
     cut: Pin<Box<WaitForCancellationFutureOwned>>,
-    peer: <TcpStream as Connected>::ConnectInfo,
     _place: OwnedSemaphorePermit,
 }
 
@@ -58,20 +56,19 @@ impl Connection {
         places: Arc<Semaphore>,
         cut: &CancellationToken,
     ) -> io::Result<Connection> {
-        let peer = io.connect_info();
+        let peer = io.peer_addr().ok();
         let mut io: Box<dyn Stream> = match tls {
             None => Box::new(io),
-            Some(tls) => Box::new(shake_hands(io, tls, peer.remote_addr()).await?),
+            Some(tls) => Box::new(shake_hands(io, tls, peer).await?),
         };
         let seen = look(&mut io, SILENCE_MAX).await.inspect_err(|error| {
-            debug!(peer = ?peer.remote_addr(), %error, "connection ended before it said what it speaks");
+            debug!(?peer, %error, "connection ended before it said what it speaks");
         })?;
         Ok(Connection {
             io,
             seen,
             // A token of its own: all that wait for one share a mutex.
             cut: Box::pin(cut.child_token().cancelled_owned()),
-            peer,
             _place: places.acquire_owned().await.expect("the semaphore is never closed"),
         })
     }
@@ -137,14 +134,6 @@ async fn linger(mut io: TcpStream) {
         io::Result::Ok(())
     };
     let _best_effort = tokio::time::timeout(LINGER, drain).await;
-}
-
-impl Connected for Connection {
-    type ConnectInfo = <TcpStream as Connected>::ConnectInfo;
-
-    fn connect_info(&self) -> Self::ConnectInfo {
-        self.peer.clone()
-    }
 }
 
 impl AsyncRead for Connection {

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use axum::http::Request;
 use axum::routing::any;
 use base::MonoTime;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

@@ -193,21 +193,19 @@ impl StoreNode {
         let tikv = TikvService::new(kv, txn.clone(), Identity { cluster, store: id }, api).with_splits(Arc::new(splits.clone()));
         let raw = tikv.raw();
         let routes = tonic::service::Routes::new(tikv.replica_reads())
-            .add_service(tikv.into_server())
             .add_service(receiver.clone().into_service())
             .add_service(DeadlockService(txn.clone()).into_server())
             .add_service(RescueService::new(raft.clone(), link.clone()).into_server())
             .add_service(health)
             .into_axum_router()
             .fallback(listen::unknown_route);
-        let listener = listen::serve_beside(
-            port,
+        let served = listen::Served {
             routes,
-            Some(receiver.into_protocol()),
-            config.server.connections_max,
-            security.acceptor.clone(),
-        )
-        .context("serve the store")?;
+            tikv: Some(tikv.into_server()),
+            beside: Some(receiver.into_protocol()),
+        };
+        let listener = listen::serve(port, served, config.server.connections_max, security.acceptor.clone());
+        let listener = listener.context("serve the store")?;
         let source = asks.clone();
         let led = move || source.regions().into_iter().map(|led| led.ctx).collect();
         let collector = tokio::spawn(txn::gc::run(txn, asks));

@@ -118,7 +118,7 @@ impl TikvService {
         ReplicaReadsServer::new(self.clone())
     }
 
-    /// The service for a tonic router, with its limits on messages set.
+    /// The service for a listener, with its limits on messages set.
     pub fn into_server(self) -> TikvServer {
         TikvServer::new(self)
             .max_decoding_message_size(listen::MESSAGE_MAX)

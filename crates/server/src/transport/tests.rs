@@ -74,7 +74,12 @@ impl Sink {
         let receiver = service::Receiver::new(cluster, RECEIVER, told, deliver, begin, &TransportConfig::default());
         let routes = tonic::service::Routes::new(receiver.clone().into_service()).into_axum_router();
         let beside = Some(receiver.into_protocol());
-        let listener = listen::serve_beside(port, routes, beside, 100, None).expect("a bound socket can be served");
+        let served = listen::Served {
+            routes,
+            tikv: None,
+            beside,
+        };
+        let listener = listen::serve(port, served, 100, None).expect("a bound socket can be served");
         Sink {
             got,
             snapshots,
