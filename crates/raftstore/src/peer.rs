@@ -522,8 +522,9 @@ impl Peer {
         let Some(raft) = crate::message::from_wire(message) else {
             return;
         };
-        // An error means a message that raft does not take from this sender in this state: dropping it is what is wanted.
         let from = raft.from;
+        self.spare_commit_message(raft.index);
+        // An error means a message that raft does not take from this sender in this state: dropping it is what is wanted.
         let _dropped = self.node.step(raft);
         if is_snapshot && self.forget_unwanted_snapshot() {
             self.refuse_snapshot(position, fx);

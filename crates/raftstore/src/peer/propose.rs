@@ -129,6 +129,13 @@ impl Peer {
         }
     }
 
+    /// Before what may commit the log up to `index`. If more follows, followers hear of that with it, or with its commit: a message of its
+    /// own and the answer to it would be half of all that a busy region sends.
+    pub(super) fn spare_commit_message(&mut self, index: u64) {
+        let is_followed = index < self.last_index() || !self.gather.is_empty();
+        self.node.skip_bcast_commit(is_followed);
+    }
+
     /// Why the crate dropped a proposal. It was not appended, so it may be tried again safely.
     pub(super) fn why_dropped(&self) -> Error {
         match self.is_leader() {

@@ -122,6 +122,7 @@ impl Peer {
             self.unpersisted.pop_front();
         }
         if number > self.ready_base {
+            self.spare_commit_message(self.last_index());
             self.node.on_persist_ready(number - self.ready_base);
         }
         if let Some(incoming) = self

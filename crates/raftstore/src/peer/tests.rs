@@ -498,3 +498,43 @@ fn a_destroyed_peer_answers_everybody() {
     }
     assert!(matches!(read.lock().take(), Some(Err(Error::RegionNotFound { .. }))));
 }
+
+#[test]
+fn a_commit_has_a_message_of_its_own_only_when_nothing_follows() {
+    let mut peer = lead_three_of_seed(1);
+    let mut commits_told = |events: Vec<Event>| {
+        let fx = peer.step(START, events);
+        let sent = settle(&mut peer, START, fx).send.into_iter();
+        let to_follower = sent.filter(|message| message.to.is_some_and(|to| to.id == 2));
+        to_follower.map(|message| message.commit).collect::<Vec<_>>()
+    };
+    let put = |key| write(key, Box::new(|_| ()));
+    assert_eq!(
+        (commits_told(vec![put("7")]), commits_told(vec![put("8")])),
+        (vec![6], vec![6])
+    );
+    assert_eq!(commits_told(vec![acknowledged(7, 6)]), [0; 0], "the commit of 8 will tell");
+    assert_eq!(commits_told(vec![put("9"), acknowledged(8, 6)]), [8], "with the entry 9");
+    assert_eq!(commits_told(vec![acknowledged(9, 6)]), [9]);
+}
+
+/// Those of garbage collection are short, and must not wait behind long ones of other regions.
+#[test]
+fn only_writes_of_nothing_but_ranges_are_applied_aside() {
+    let range = Modify::DeleteRange {
+        cf: engine::Cf::Default,
+        start: "a".into(),
+        end: "b".into(),
+    };
+    let mixed = [put("c"), vec![range.clone()]].concat();
+    let writes = [put("a"), vec![range], put("b"), mixed].map(|changes| Event::Write {
+        ctx: ctx(),
+        changes,
+        deadline: MonoTime(u64::MAX),
+        reply: Box::new(|_| ()),
+    });
+    let fx = lead_alone().step(START, writes);
+    let entries = fx.writes.iter().flat_map(|write| &write.entries);
+    let aside: Vec<bool> = entries.map(|entry| entry.context == crate::command::RANGE_CONTEXT).collect();
+    assert_eq!(aside, [false, true, false]);
+}
