@@ -1,5 +1,5 @@
 //! [`FjallEngine`]: the default engine. Log-structured merge trees of the fjall project (crate `lsm-tree`), one per column family,
-//! under a log of our own (`log`, `record`).
+//! under a log and memtables of our own (`log`, `record`, `memtable`).
 //!
 //! Why not the crate `fjall`, which puts a journal over the same trees: its journal refuses to open after a power cut that tore
 //! the last batch; takes a damaged tag inside for its end, and so loses what was synced; syncs under the lock that writers
@@ -29,7 +29,8 @@
 //! # Why readers see batches whole
 //! A reader takes `visible` as its number and sees entries below. `lsm-tree` numbers its own changes of tables from the same
 //! counter, and keeps, for each reader, the tables of the last change below its number. `Readers` tells it how far back
-//! that must go; a number is taken and registered in one step, so no change can go between.
+//! that must go; a number is taken and registered in one step, so no change can go between. In that step the reader also takes the memtables of the moment,
+//! which are newer than the tables that it sees or hold the same: a memtable is withdrawn from readers only as its tables are shown to them.
 //!
 //! # Damage
 //! Blocks carry checksums, checked on every read from disk. What `lsm-tree` does not check is checked by `verify` at start.
@@ -37,6 +38,8 @@
 mod background;
 mod filter;
 mod log;
+mod memtable;
+mod merge;
 mod ranges;
 mod record;
 mod snapshot;
@@ -47,24 +50,26 @@ use std::hash::{BuildHasher, Hasher};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use lsm_tree::config::{BloomConstructionPolicy, CompressionPolicy, FilterPolicy, FilterPolicyEntry};
-use lsm_tree::{
-    AbstractTree, AnyTree, Cache, CompressionType, DescriptorTable, InternalValue, Memtable, SequenceNumberCounter, ValueType,
-};
+use lsm_tree::{AbstractTree, AnyTree, Cache, CompressionType, DescriptorTable, SequenceNumberCounter};
 use parking_lot::Mutex;
 
 use crate::filter::Filters;
-use crate::{Batch, Cf, Compression, Engine, EngineConfig, Error, Filter, Op, Result, Snapshot, metrics};
+use crate::{Batch, Cf, Compression, Engine, EngineConfig, Error, Filter, Result, Snapshot, metrics};
 use background::Background;
 use log::{Log, Writer};
-use snapshot::{Readers, View};
+use memtable::Memory;
+use snapshot::{Place, Readers, View};
 
 /// Files of tables kept open.
 const OPEN_FILES: usize = 512;
+
+/// Readers get copies of shorter keys and values, and share longer ones with what holds them.
+const SHARE_FROM: usize = 1024;
 
 /// Holds [`FORMAT`]; stands once all else does.
 pub(crate) const FORMAT_FILE: &str = "FORMAT";
@@ -84,8 +89,6 @@ struct Core {
     config: EngineConfig,
     /// Numbers batches and changes of tables.
     seqno: SequenceNumberCounter,
-    /// Readers see entries below this.
-    visible: AtomicU64,
     /// The writer lock. Taken before the locks of `log` and `background`.
     front: Mutex<Front>,
     log: Log,
@@ -99,8 +102,8 @@ struct Core {
 /// What a writer needs.
 struct Front {
     log: Writer,
-    memtables: [Arc<Memtable>; 4],
-    /// Bytes in `memtables`.
+    memory: Memory,
+    /// Bytes in the active memtables.
     bytes: u64,
 }
 
@@ -122,32 +125,29 @@ impl FjallEngine {
         let seqno = SequenceNumberCounter::new(1);
         let filters = Arc::default();
         let trees = open_trees(dir, config, &seqno, &filters)?;
-        let memtables = trees.each_ref().map(|tree| tree.active_memtable());
+        let memory = Memory::default();
         let mut bytes = 0;
         let persisted = trees.each_ref().map(|tree| tree.get_highest_persisted_seqno().unwrap_or(0));
         let found = log::replay(&dir.join("log"), key, |seqno, ops| {
-            for op in &ops {
-                let cf = op.cf() as usize;
-                if seqno > persisted[cf] {
-                    bytes += memtables[cf].insert(entry(op, seqno)).0;
-                }
+            for cf in Cf::ALL.into_iter().filter(|cf| seqno > persisted[*cf as usize]) {
+                bytes += memory.insert(cf, seqno, &ops);
             }
         })?;
         seqno.fetch_max(persisted.into_iter().max().unwrap_or(0).max(found.last) + 1);
+        let readers = Readers::new(seqno.get(), memory.clone());
         let front = Front {
             log: Writer::create(&dir.join("log"), key, &found)?,
-            memtables,
+            memory,
             bytes,
         };
         let core = Arc::new(Core {
             dir: dir.to_owned(),
             trees,
             config: config.clone(),
-            visible: AtomicU64::new(seqno.get()),
             seqno,
             front: Mutex::new(front),
             log: Log::new(found.last),
-            readers: Readers::default(),
+            readers,
             filters,
             background: Background::default(),
             poisoned: AtomicBool::new(false),
@@ -319,20 +319,11 @@ fn tree_error(act: &'static str, dir: &Path, error: lsm_tree::Error) -> Error {
     }
 }
 
-fn entry(op: &Op, seqno: u64) -> InternalValue {
-    match op {
-        Op::Put { key, value, .. } => InternalValue::from_components(&**key, &**value, seqno, ValueType::Value),
-        Op::Delete { key, .. } => InternalValue::new_tombstone(&**key, seqno),
-    }
-}
-
-/// Copies short values, and shares long ones with the block that holds them.
-fn to_bytes(slice: lsm_tree::Slice) -> Bytes {
-    const SHARE_FROM: usize = 1024;
+fn to_bytes(slice: &lsm_tree::Slice) -> Bytes {
     if slice.len() < SHARE_FROM {
-        Bytes::copy_from_slice(&slice)
+        Bytes::copy_from_slice(slice)
     } else {
-        Bytes::from_owner(slice)
+        Bytes::from_owner(slice.clone())
     }
 }
 
@@ -365,10 +356,10 @@ impl Core {
         self.alive()?;
         let seqno = self.seqno.next();
         front.log.append(seqno, batch.ops()).map_err(|e| self.fail(e))?;
-        for op in batch.ops() {
-            front.bytes += front.memtables[op.cf() as usize].insert(entry(op, seqno)).0;
+        for cf in Cf::ALL {
+            front.bytes += front.memory.insert(cf, seqno, batch.ops());
         }
-        self.visible.store(seqno + 1, Ordering::Release);
+        self.readers.show_batch(seqno);
         if front.bytes >= self.config.memtable_size.0 {
             self.maybe_seal(&mut front)?;
         }
@@ -384,17 +375,9 @@ impl Core {
         self.log.sync(target, &self.front).map_err(|e| self.fail(e))
     }
 
-    fn get(&self, cf: Cf, key: &[u8], seqno: u64) -> Result<Option<Bytes>> {
-        if key.is_empty() {
-            return Ok(None);
-        }
-        let value = self.tree(cf).get(key, seqno).map_err(|e| tree_error("read", &self.dir, e))?;
-        Ok(value.map(to_bytes))
-    }
-
-    /// Lets readers see changes of tables that were made since the last batch, and so lets go of what they replaced.
-    fn show_tables(&self, _front: &mut Front) {
-        self.visible.store(self.seqno.get(), Ordering::Release); // under the writer lock: no batch is half applied
+    /// Lets readers see the memtables and tables as they are now, and so lets go of what these replaced.
+    fn show(&self, front: &mut Front) {
+        self.readers.show(self.seqno.get(), front.memory.clone()); // under the writer lock: no batch is half applied
     }
 }
 
@@ -413,10 +396,7 @@ impl Engine for FjallEngine {
     }
 
     fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>> {
-        let seqno = self.core.readers.enter(&self.core.visible);
-        let value = self.core.get(cf, key, seqno);
-        self.core.readers.leave(seqno);
-        value
+        Place::new(&self.core).get(cf, key)
     }
 
     fn snapshot(&self) -> Arc<dyn Snapshot> {

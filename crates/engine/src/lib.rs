@@ -175,6 +175,11 @@ impl Batch {
         Batch::default()
     }
 
+    /// Makes room for so many more changes.
+    pub fn reserve(&mut self, changes: usize) {
+        self.ops.reserve(changes);
+    }
+
     pub fn put(&mut self, cf: Cf, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         let (key, value) = (key.into(), value.into());
         self.bytes += key.len() + value.len();

@@ -32,6 +32,7 @@ suite! {
     compactions_drop_what_the_filter_tells
     a_filter_spares_snapshots_that_are_older
     empty_and_long_keys_are_refused
+    what_is_put_and_deleted_again_hides_older_values
     reopen_keeps_everything
     readers_see_batches_whole
     syncs_from_many_threads
@@ -673,6 +674,29 @@ fn compactions_drop_what_the_filter_tells(kind: Kind) {
     let snapshot = home.engine().snapshot();
     let counts = |cf| ['0', '1'].map(|digit| count_ending_in(&*snapshot, cf, digit));
     assert_eq!((counts(Cf::Write), counts(Cf::Default)), ([0, 200], [200, 200]));
+}
+
+/// As locks are. Such changes need not reach the tables, unless these have the key.
+fn what_is_put_and_deleted_again_hides_older_values(kind: Kind) {
+    let mut home = Home::new(kind);
+    // Each is beyond what the memtables may hold while others are flushed.
+    let flush = |engine| (0..3).for_each(|_| write_between(engine));
+    put(home.engine(), Cf::Lock, "stored", "old");
+    flush(home.engine());
+    let before = home.engine().snapshot();
+    let mut batch = Batch::new();
+    for key in ["stored", "new"] {
+        batch.put(Cf::Lock, key, "short-lived");
+        batch.delete(Cf::Lock, key);
+    }
+    home.engine().write(batch).unwrap();
+    flush(home.engine());
+    assert_eq!(keys(&*before, Cf::Lock, "", ""), ["stored"]);
+    assert!(contents(&*home.engine().snapshot(), Cf::Lock).is_empty());
+    drop(before);
+    home.engine().sync().unwrap();
+    home.reopen();
+    assert!(contents(&*home.engine().snapshot(), Cf::Lock).is_empty());
 }
 
 fn a_filter_spares_snapshots_that_are_older(kind: Kind) {

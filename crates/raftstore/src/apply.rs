@@ -390,6 +390,8 @@ impl Applier {
                 .extend(command.changes.iter().cloned().filter_map(command::change_from_wire));
             self.replay.drain(..self.replay.len().saturating_sub(8));
         }
+        // With the apply state.
+        self.batch.reserve(command.changes.len() + 1);
         for change in command.changes {
             let change = command::change_from_wire(change).ok_or_else(|| Error::Inconsistent {
                 region: RegionId(self.region.id),

@@ -1,15 +1,17 @@
 //! The two threads behind the engine: one makes tables of full memtables, one compacts tables. And what a writer does when they
 //! cannot follow: it waits, bounded by their progress, or is told that the disk is full.
 
+use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use lsm_tree::compaction::Leveled;
-use lsm_tree::{AbstractTree, AnyTree};
+use lsm_tree::{AbstractTree, AnyTree, InternalValue, ValueType};
 use parking_lot::{Condvar, Mutex};
 
+use super::memtable::{Entry, Memtable};
 use super::{Core, Front, log, tree_error};
 use crate::{Cf, Error, Result, metrics};
 
@@ -23,7 +25,7 @@ const RUNS_MAX: usize = 24;
 /// They do with so many: `lsm-tree` notes their number in a byte, and would not open a family with more than that holds.
 const RUNS_END: usize = 200;
 
-/// Size at which compaction begins another table, unless memtables are smaller. Small tables make short compactions, which a stop
+/// Size at which compaction begins another table, unless half a memtable is less. Small tables make short compactions, which a stop
 /// has to wait for, and sharp estimates of sizes.
 const TABLE_BYTES_MAX: u64 = 32 << 20;
 
@@ -191,10 +193,8 @@ impl Core {
 
     fn seal(&self, front: &mut Front) -> Result<Sealed> {
         let segment = front.log.seal()?;
-        for tree in &self.trees {
-            tree.rotate_memtable();
-        }
-        front.memtables = self.trees.each_ref().map(|tree| tree.active_memtable());
+        front.memory.sealed = std::mem::take(&mut front.memory.active).map(Some);
+        self.show(front);
         let bytes = std::mem::take(&mut front.bytes);
         Ok(Sealed {
             last: front.log.last(),
@@ -239,18 +239,51 @@ impl Core {
         let _timer = metrics::FLUSH_SECONDS.start_timer();
         self.check_space(sealed.bytes)?;
         self.log.sync(sealed.last, &self.front)?;
-        for tree in &self.trees {
-            let lock = tree.get_flush_lock();
-            tree.flush(&lock, self.readers.oldest(&self.visible))
-                .map_err(|e| tree_error("flush", &self.dir, e))?;
+        let memory = self.readers.memory();
+        for cf in Cf::ALL {
+            if let Some(memtable) = &memory.sealed[cf as usize] {
+                self.make_tables(cf, memtable)?;
+            }
         }
         let mut front = self.front.lock();
         front.log.set_flushed(sealed.last, sealed.segment);
-        self.show_tables(&mut front);
+        front.memory.sealed = Default::default();
+        self.show(&mut front);
         drop(front);
         self.log.sync_marks(&self.front)?;
         log::remove_until(&self.dir.join("log"), sealed.segment)?;
         self.forget_old_tables()
+    }
+
+    /// Makes tables of a memtable that takes no more writes, unless that was done. Those before it must be tables already.
+    ///
+    /// Readers who see the tables are past all of its batches, so only the last state of each key goes there. What was put and deleted again,
+    /// as locks are, leaves nothing at all unless tables have the key.
+    pub(super) fn make_tables(&self, cf: Cf, memtable: &Arc<Memtable>) -> Result<()> {
+        let tree = self.tree(cf);
+        let _flushing = tree.get_flush_lock();
+        if memtable.is_flushed.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let stored = |entry: Entry| match entry.value {
+            Some(value) => {
+                let value = InternalValue::from_components(&*entry.key, &*value, entry.seqno, ValueType::Value);
+                Ok(Some(value))
+            }
+            None if entry.began_by_put && !tree.contains_key(&entry.key, u64::MAX)? => Ok(None),
+            None => Ok(Some(InternalValue::new_tombstone(&*entry.key, entry.seqno))),
+        };
+        let entries = memtable.walk([Bound::Unbounded; 2], u64::MAX, true);
+        let mut entries = entries.map(stored).filter_map(std::result::Result::transpose).peekable();
+        let error = |e| tree_error("flush", &self.dir, e);
+        if entries.peek().is_some()
+            && let Some((tables, _)) = tree.flush_to_tables(entries).map_err(error)?
+        {
+            tree.register_tables(&tables, None, None, &[], self.readers.oldest())
+                .map_err(error)?;
+        }
+        memtable.is_flushed.store(true, Ordering::Relaxed);
+        Ok(())
     }
 
     fn after_flush(&self) {
@@ -276,7 +309,7 @@ impl Core {
     /// Removes lists of tables, and tables, that no reader can need.
     fn forget_old_tables(&self) -> Result<()> {
         for (cf, tree) in Cf::ALL.iter().zip(&self.trees) {
-            let oldest = self.readers.oldest(&self.visible);
+            let oldest = self.readers.oldest();
             let outcome = tree.get_version_history_lock().maintenance(&self.dir.join(cf.name()), oldest);
             outcome.map_err(|e| tree_error("remove old tables", &self.dir, e))?;
         }
@@ -293,7 +326,7 @@ impl Core {
     }
 
     fn table_bytes(&self) -> u64 {
-        TABLE_BYTES_MAX.min(self.config.memtable_size.0)
+        TABLE_BYTES_MAX.min(self.config.memtable_size.0 / 2)
     }
 
     fn run_compactions(&self) {
@@ -355,14 +388,14 @@ impl Core {
         while !self.background.state.lock().stop {
             self.check_space(self.compaction_bytes(tree))?;
             let before = tree.current_version().id();
-            let oldest = self.readers.oldest(&self.visible);
+            let oldest = self.readers.oldest();
             tree.compact(strategy.clone(), oldest)
                 .map_err(|e| tree_error("compact", &self.dir, e))?;
             if tree.current_version().id() == before {
                 break;
             }
             metrics::COMPACTIONS.with_label_values(&[cf.name()]).inc();
-            self.show_tables(&mut self.front.lock());
+            self.show(&mut self.front.lock());
             self.forget_old_tables()?;
             let runs = self.runs();
             self.background.update(|state| state.runs = runs);

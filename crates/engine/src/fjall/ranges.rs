@@ -2,19 +2,18 @@
 
 use std::fs::File;
 use std::io;
-use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use lsm_tree::{AbstractTree, InternalValue, Memtable, ValueType};
+use lsm_tree::AbstractTree;
 
 use super::snapshot::View;
 use super::{Core, tree_error};
-use crate::{Ascending, Batch, Cf, Error, KEY_BYTES_MAX, Result, Snapshot};
+use crate::{Ascending, Batch, Cf, Error, Result, Snapshot};
 
 /// A delete goes in batches of about this many keys, so that writers come in between.
 const DELETE_KEYS: usize = 512;
-/// Batches that look at one view: as long as it is there, nothing that was written since goes from memory.
+/// Batches that look at one view: as long as it is there, no table that was replaced since goes from the disk.
 const DELETE_BATCHES: usize = 64;
 
 /// A load shorter than this goes the way of batches: cheaper than tables of its own and a flush.
@@ -79,16 +78,19 @@ pub fn ingest(core: &Arc<Core>, cf: Cf, pairs: &mut dyn Iterator<Item = (Bytes, 
     core.sync()?;
     let mut front = core.front.lock();
     core.alive()?;
-    // Flushes this family's memtable, hence the sync; its tables get a number of their own, hence no batch in between.
+    // Memtables would hide what is loaded, and are flushed first, hence the sync; its tables get a number of their own, hence no batch in between.
     front.log.sync_locked().map_err(|e| core.fail(e))?;
+    let before = front.memory.clone();
+    for memtable in before.of(cf).rev() {
+        core.make_tables(cf, memtable).map_err(|e| core.fail(e))?;
+    }
+    front.memory.sealed[cf as usize] = None;
+    front.bytes -= std::mem::take(&mut front.memory.active[cf as usize]).bytes();
     let outcome = tables.finish().map_err(error);
-    front.memtables = core.trees.each_ref().map(|tree| tree.active_memtable());
-    front.bytes = front.memtables.iter().map(|memtable| memtable.size()).sum();
-    outcome?;
-    core.show_tables(&mut front);
+    core.show(&mut front);
     drop(front);
     core.tables_changed();
-    Ok(())
+    outcome
 }
 
 /// Bytes of tables that wait for the disk at most.
@@ -134,13 +136,13 @@ impl Steady<'_> {
     }
 }
 
-/// Counts tables by the share of their keys' range that lies inside, and what is in memory by its entries.
+/// Counts tables by the share of their keys' range that lies inside, and what is in memory by a sample of its keys.
 pub fn approximate_size(core: &Core, cf: Cf, start: &[u8], end: &[u8]) -> u64 {
     if !end.is_empty() && start >= end {
         return 0;
     }
     let tree = core.tree(cf);
-    let mut bytes = memtable_bytes(&tree.active_memtable(), start, end);
+    let mut bytes = core.readers.memory().active[cf as usize].bytes_in(start, end);
     for table in tree.current_version().iter_tables() {
         let range = &table.metadata.key_range;
         let (min, max): (&[u8], &[u8]) = (range.min(), range.max());
@@ -175,36 +177,6 @@ fn position(min: &[u8], max: &[u8], key: &[u8]) -> f64 {
     } else {
         0.5
     }
-}
-
-/// Bytes of the entries in a range; of long ranges from the first entries and the share of the range that they cover.
-fn memtable_bytes(memtable: &Memtable, start: &[u8], end: &[u8]) -> u64 {
-    const ENTRIES_MAX: usize = 2000;
-    // Entries order by key, then newest first.
-    let before =
-        |key: &[u8]| InternalValue::from_components(&key[..key.len().min(KEY_BYTES_MAX)], b"", u64::MAX, ValueType::Value).key;
-    let low = if start.is_empty() {
-        Bound::Unbounded
-    } else {
-        Bound::Included(before(start))
-    };
-    let high = if end.is_empty() {
-        Bound::Unbounded
-    } else {
-        Bound::Excluded(before(end))
-    };
-    let mut entries = memtable.items.range((low, high));
-    let mut bytes = 0;
-    let mut last = None;
-    for entry in entries.by_ref().take(ENTRIES_MAX) {
-        bytes += (entry.key().user_key.len() + entry.value().len()) as u64;
-        last = Some(entry);
-    }
-    let (Some(last), Some(back)) = (last, entries.next_back()) else {
-        return bytes;
-    };
-    let covered = position(start, &back.key().user_key, &last.key().user_key).max(0.01);
-    ((bytes as f64 / covered) as u64).min(memtable.size())
 }
 
 #[cfg(test)]

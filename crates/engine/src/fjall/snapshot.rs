@@ -6,100 +6,130 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use lsm_tree::{AbstractTree, Guard, IterGuardImpl, Slice};
+use lsm_tree::AbstractTree;
 use parking_lot::Mutex;
 
+use super::memtable::Memory;
+use super::merge::{Found, Merged};
 use super::{Core, to_bytes, tree_error};
 use crate::{Cf, Cursor, KEY_BYTES_MAX, Result, Snapshot};
 
-/// The numbers at which somebody reads, with how many do.
-#[derive(Default)]
+/// Who reads, and what a reader gets who comes now.
 pub struct Readers {
-    numbers: Mutex<BTreeMap<u64, usize>>,
+    /// Readers see entries below this.
+    visible: AtomicU64,
+    state: Mutex<State>,
+}
+
+struct State {
+    /// The numbers at which somebody reads, with how many do.
+    numbers: BTreeMap<u64, usize>,
+    memory: Arc<Memory>,
 }
 
 impl Readers {
-    /// Takes the number of everything visible. Until [`leave`](Readers::leave), what it sees stays.
-    pub fn enter(&self, visible: &AtomicU64) -> u64 {
-        let mut numbers = self.numbers.lock();
-        let number = visible.load(Ordering::Acquire);
-        *numbers.entry(number).or_insert(0) += 1;
-        number
-    }
-
-    pub fn leave(&self, number: u64) {
-        let mut numbers = self.numbers.lock();
-        let count = numbers.get_mut(&number).expect("left as often as entered");
-        *count -= 1;
-        if *count == 0 {
-            numbers.remove(&number);
+    pub fn new(visible: u64, memory: Memory) -> Readers {
+        let (numbers, memory) = (BTreeMap::new(), Arc::new(memory));
+        Readers {
+            visible: AtomicU64::new(visible),
+            state: Mutex::new(State { numbers, memory }),
         }
     }
 
+    /// All of this batch is in the memtables that were shown last.
+    pub fn show_batch(&self, seqno: u64) {
+        self.visible.store(seqno + 1, Ordering::Release);
+    }
+
+    /// From now on readers get these memtables, and the tables that go with them.
+    pub fn show(&self, visible: u64, memory: Memory) {
+        let mut state = self.state.lock();
+        self.visible.store(visible, Ordering::Release);
+        let before = std::mem::replace(&mut state.memory, Arc::new(memory));
+        // Freeing takes its time.
+        drop((state, before));
+    }
+
+    /// The memtables of this moment.
+    pub fn memory(&self) -> Arc<Memory> {
+        self.state.lock().memory.clone()
+    }
+
     /// No reader is, or will be, below this number.
-    pub fn oldest(&self, visible: &AtomicU64) -> u64 {
-        let numbers = self.numbers.lock();
-        numbers
-            .first_key_value()
-            .map_or_else(|| visible.load(Ordering::Acquire), |(number, _)| *number)
+    pub fn oldest(&self) -> u64 {
+        let state = self.state.lock();
+        let first = state.numbers.first_key_value();
+        first.map_or_else(|| self.visible.load(Ordering::Acquire), |(number, _)| *number)
     }
 }
 
-/// A reader's place; shared by a snapshot and its cursors.
-struct Place {
+/// A reader's place: everything that was visible when it was taken, and stays until it is dropped.
+pub struct Place {
     core: Arc<Core>,
     seqno: u64,
+    memory: Arc<Memory>,
+}
+
+impl Place {
+    pub fn new(core: &Arc<Core>) -> Place {
+        let mut state = core.readers.state.lock();
+        let seqno = core.readers.visible.load(Ordering::Acquire);
+        *state.numbers.entry(seqno).or_insert(0) += 1;
+        let (core, memory) = (core.clone(), state.memory.clone());
+        Place { core, seqno, memory }
+    }
+
+    pub fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>> {
+        if key.is_empty() {
+            return Ok(None);
+        }
+        if let Some(value) = self.memory.of(cf).find_map(|memtable| memtable.get(key, self.seqno)) {
+            return Ok(value);
+        }
+        let stored = self.core.tree(cf).get(key, self.seqno);
+        Ok(stored
+            .map_err(|e| tree_error("read", &self.core.dir, e))?
+            .as_ref()
+            .map(to_bytes))
+    }
 }
 
 impl Drop for Place {
     fn drop(&mut self) {
-        self.core.readers.leave(self.seqno);
+        let numbers = &mut self.core.readers.state.lock().numbers;
+        let count = numbers.get_mut(&self.seqno).expect("left as often as entered");
+        *count -= 1;
+        if *count == 0 {
+            numbers.remove(&self.seqno);
+        }
     }
 }
 
+/// A snapshot, which shares its place with its cursors.
 pub struct View(Arc<Place>);
 
 impl View {
     pub fn new(core: &Arc<Core>) -> View {
-        let seqno = core.readers.enter(&core.visible);
-        View(Arc::new(Place {
-            core: core.clone(),
-            seqno,
-        }))
+        View(Arc::new(Place::new(core)))
     }
 }
 
 impl Snapshot for View {
     fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>> {
-        self.0.core.get(cf, key, self.0.seqno)
+        self.0.get(cf, key)
     }
 
     fn cursor(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<Box<dyn Cursor>> {
-        let (start, end) = (start.into(), end.into());
         Ok(Box::new(TreeCursor {
-            place: self.0.clone(),
-            cf,
-            start,
-            end,
-            run: Run::None,
+            range: Range {
+                place: self.0.clone(),
+                cf,
+                start: start.into(),
+                end: end.into(),
+            },
             at: At::Fresh,
         }))
     }
-}
-
-type Pairs = Box<dyn DoubleEndedIterator<Item = IterGuardImpl> + Send>;
-
-/// An iterator of the tree, good for moves in one direction from where the cursor stands.
-enum Run {
-    None,
-    Forward(Pairs),
-    Backward(Pairs),
-}
-
-enum At {
-    Fresh,
-    Pair(Slice, Slice),
-    Past,
 }
 
 /// To start an iterator costs as much as some hundred steps. So a seek to what lies a few keys ahead steps there.
@@ -120,155 +150,116 @@ fn high_border(high: Bound<&[u8]>) -> Bound<&[u8]> {
     }
 }
 
+type Pair = (Bytes, Bytes);
+
 struct TreeCursor {
+    range: Range,
+    at: At,
+}
+
+/// What a cursor may see.
+struct Range {
     place: Arc<Place>,
     cf: Cf,
     start: Box<[u8]>,
     end: Box<[u8]>,
-    run: Run,
-    at: At,
 }
 
-impl TreeCursor {
-    fn upper(&self) -> Bound<&[u8]> {
-        if self.end.is_empty() {
-            Bound::Unbounded
-        } else {
-            Bound::Excluded(&self.end)
-        }
-    }
+enum At {
+    Fresh,
+    /// With what follows it in the direction of the last move.
+    Pair(Found, Merged),
+    Past,
+}
 
-    fn pairs(&self, low: Bound<&[u8]>, high: Bound<&[u8]>) -> Pairs {
+impl Range {
+    /// Stands on the first pair from `from` on, in a direction.
+    fn enter(&self, from: Bound<&[u8]>, forward: bool) -> Result<At> {
+        let start = Bound::Included(&*self.start);
+        let end = match self.end.is_empty() {
+            true => Bound::Unbounded,
+            false => Bound::Excluded(&*self.end),
+        };
+        let (low, high) = match from {
+            Bound::Included(key) | Bound::Excluded(key) if forward && *key >= *self.start => (from, end),
+            Bound::Included(key) | Bound::Excluded(key) if !forward && (self.end.is_empty() || *key < *self.end) => (start, from),
+            _ => (start, end),
+        };
         let (low, high) = (low_border(low), high_border(high));
         if let (Bound::Included(a) | Bound::Excluded(a), Bound::Included(b) | Bound::Excluded(b)) = (low, high)
             && (a > b || (a == b && !matches!((low, high), (Bound::Included(_), Bound::Included(_)))))
         {
-            return Box::new(std::iter::empty());
+            return Ok(At::Past);
         }
-        self.place
-            .core
-            .tree(self.cf)
-            .range::<&[u8], _>((low, high), self.place.seqno, None)
+        let Place { core, seqno, memory } = &*self.place;
+        self.step(Merged::new(
+            memory.of(self.cf),
+            core.tree(self.cf),
+            [low, high],
+            *seqno,
+            forward,
+        ))
     }
 
-    /// Takes what a run gave and stands on it.
-    fn stand(&mut self, guard: Option<IterGuardImpl>) -> Result<Option<(Bytes, Bytes)>> {
-        let Some(guard) = guard else {
-            self.at = At::Past;
-            return Ok(None);
+    fn step(&self, mut run: Merged) -> Result<At> {
+        let pair = run.next().map_err(|e| tree_error("read", &self.place.core.dir, e))?;
+        Ok(pair.map_or(At::Past, |found| At::Pair(found, run)))
+    }
+}
+
+impl TreeCursor {
+    /// To the following pair in a direction. After an error it stands past the end.
+    fn go(&mut self, forward: bool) -> Result<Option<Pair>> {
+        self.at = match std::mem::replace(&mut self.at, At::Past) {
+            At::Past => At::Past,
+            At::Fresh => self.range.enter(Bound::Unbounded, forward)?,
+            At::Pair(_, run) if run.is_forward() == forward => self.range.step(run)?,
+            At::Pair(found, _) => self.range.enter(Bound::Excluded(found.key()), forward)?,
         };
-        let (key, value) = match guard.into_inner() {
-            Ok(pair) => pair,
-            Err(e) => {
-                // What a run does after an error is not told: begin anew.
-                (self.run, self.at) = (Run::None, At::Past);
-                return Err(tree_error("read", &self.place.core.dir, e));
-            }
+        Ok(self.pair())
+    }
+
+    /// To `key`, or the first pair beyond it in a direction.
+    fn go_to(&mut self, key: &[u8], forward: bool) -> Result<Option<Pair>> {
+        let is_short = |at: &[u8]| if forward { at < key } else { at > key };
+        let mut at = std::mem::replace(&mut self.at, At::Past);
+        let mut is_near =
+            matches!(&at, At::Pair(at, run) if run.is_forward() == forward && (is_short(at.key()) || at.key() == key));
+        let mut steps = 0;
+        self.at = loop {
+            at = match at {
+                _ if !is_near => break self.range.enter(Bound::Included(key), forward)?,
+                At::Pair(found, run) if is_short(found.key()) => self.range.step(run)?,
+                arrived => break arrived,
+            };
+            steps += 1;
+            is_near = steps <= SEEK_STEPS;
         };
-        let pair = (to_bytes(key.clone()), to_bytes(value.clone()));
-        self.at = At::Pair(key, value);
-        Ok(Some(pair))
+        Ok(self.pair())
     }
 
-    fn run_forward(&mut self, mut pairs: Pairs) -> Result<Option<(Bytes, Bytes)>> {
-        let first = pairs.next();
-        self.run = Run::Forward(pairs);
-        self.stand(first)
-    }
-
-    fn run_backward(&mut self, mut pairs: Pairs) -> Result<Option<(Bytes, Bytes)>> {
-        let last = pairs.next_back();
-        self.run = Run::Backward(pairs);
-        self.stand(last)
-    }
-
-    /// Steps towards `key`, which lies ahead in the run's direction. `None` if it is not near.
-    fn step_to(&mut self, key: &[u8], forward: bool) -> Option<Result<Option<(Bytes, Bytes)>>> {
-        for _ in 0..SEEK_STEPS {
-            let guard = match &mut self.run {
-                Run::Forward(pairs) => pairs.next(),
-                Run::Backward(pairs) => pairs.next_back(),
-                Run::None => return None,
-            };
-            let Some(guard) = guard else { return Some(self.stand(None)) };
-            let (found, value) = match guard.into_inner() {
-                Ok(pair) => pair,
-                Err(_) => return None, // a new run meets the error again, or not
-            };
-            let arrived = if forward { *found >= *key } else { *found <= *key };
-            self.at = At::Pair(found, value);
-            if arrived {
-                return Some(Ok(self.pair()));
-            }
-        }
-        None
-    }
-
-    fn pair(&self) -> Option<(Bytes, Bytes)> {
+    fn pair(&self) -> Option<Pair> {
         match &self.at {
-            At::Pair(key, value) => Some((to_bytes(key.clone()), to_bytes(value.clone()))),
+            At::Pair(found, _) => Some(found.hand_out()),
             At::Fresh | At::Past => None,
         }
     }
 }
 
 impl Cursor for TreeCursor {
-    fn seek(&mut self, key: &[u8]) -> Result<Option<(Bytes, Bytes)>> {
-        if let (Run::Forward(_), At::Pair(at, _)) = (&self.run, &self.at) {
-            if **at == *key {
-                return Ok(self.pair());
-            }
-            if **at < *key
-                && let Some(outcome) = self.step_to(key, true)
-            {
-                return outcome;
-            }
-        }
-        let from = key.max(&self.start);
-        let pairs = self.pairs(Bound::Included(from), self.upper());
-        self.run_forward(pairs)
+    fn seek(&mut self, key: &[u8]) -> Result<Option<Pair>> {
+        self.go_to(key, true)
     }
 
-    fn seek_for_prev(&mut self, key: &[u8]) -> Result<Option<(Bytes, Bytes)>> {
-        if let (Run::Backward(_), At::Pair(at, _)) = (&self.run, &self.at) {
-            if **at == *key {
-                return Ok(self.pair());
-            }
-            if **at > *key
-                && let Some(outcome) = self.step_to(key, false)
-            {
-                return outcome;
-            }
-        }
-        let inside = self.end.is_empty() || *key < *self.end;
-        let upper = if inside { Bound::Included(key) } else { self.upper() };
-        let pairs = self.pairs(Bound::Included(&self.start), upper);
-        self.run_backward(pairs)
+    fn seek_for_prev(&mut self, key: &[u8]) -> Result<Option<Pair>> {
+        self.go_to(key, false)
     }
 
-    fn next(&mut self) -> Result<Option<(Bytes, Bytes)>> {
-        let pairs = match (&mut self.run, &self.at) {
-            (_, At::Past) => return Ok(None),
-            (_, At::Fresh) => self.pairs(Bound::Included(&self.start), self.upper()),
-            (Run::Forward(pairs), At::Pair(..)) => {
-                let guard = pairs.next();
-                return self.stand(guard);
-            }
-            (_, At::Pair(key, _)) => self.pairs(Bound::Excluded(key), self.upper()),
-        };
-        self.run_forward(pairs)
+    fn next(&mut self) -> Result<Option<Pair>> {
+        self.go(true)
     }
 
-    fn prev(&mut self) -> Result<Option<(Bytes, Bytes)>> {
-        let pairs = match (&mut self.run, &self.at) {
-            (_, At::Past) => return Ok(None),
-            (_, At::Fresh) => self.pairs(Bound::Included(&self.start), self.upper()),
-            (Run::Backward(pairs), At::Pair(..)) => {
-                let guard = pairs.next_back();
-                return self.stand(guard);
-            }
-            (_, At::Pair(key, _)) => self.pairs(Bound::Included(&self.start), Bound::Excluded(key)),
-        };
-        self.run_backward(pairs)
+    fn prev(&mut self) -> Result<Option<Pair>> {
+        self.go(false)
     }
 }

@@ -1,0 +1,404 @@
+//! [`Memtable`]: what was written to a family and is in no table yet (RFC 9).
+//!
+//! Keys are found by their hash, and put in order only for those who walk over them. Most copies of a region are never read, and
+//! most lookups are of one key: then a write is an append, and the keys are sorted once, all together, when they become a table.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::hash::{BuildHasher, Hasher};
+use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+
+use bytes::{Bytes, BytesMut};
+use hashbrown::HashTable;
+use parking_lot::RwLock;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::SHARE_FROM;
+use crate::{Cf, Op};
+
+/// What a change counts for beside its key and value.
+const CHANGE_BYTES: u64 = 64;
+/// Short keys and values lie one behind the other in pieces of this size.
+const PIECE_BYTES: usize = 32 << 10;
+/// The first walks sort what came since the last one. From so many on the writer does, so that readers need not wait.
+const WALKS_LAZY: u32 = 8;
+/// Keys that a walk takes at once: few at first, as most end soon.
+const STEP_MIN: usize = 2;
+const STEP_MAX: usize = 64;
+/// Keys that an estimate of size looks at.
+const SAMPLE: usize = 4096;
+
+/// The memtables of all families at one moment.
+#[derive(Clone, Default)]
+pub struct Memory {
+    /// Take the writes.
+    pub active: [Arc<Memtable>; 4],
+    /// Older ones that are becoming tables.
+    pub sealed: [Option<Arc<Memtable>>; 4],
+}
+
+impl Memory {
+    /// Takes those changes of a batch that are of `cf`. Returns the bytes that they count for.
+    pub fn insert(&self, cf: Cf, seqno: u64, ops: &[Op]) -> u64 {
+        self.active[cf as usize].insert(seqno, ops.iter().filter(|op| op.cf() == cf))
+    }
+
+    /// Those of a family, the newer first.
+    pub fn of(&self, cf: Cf) -> impl DoubleEndedIterator<Item = &Arc<Memtable>> {
+        std::iter::once(&self.active[cf as usize]).chain(&self.sealed[cf as usize])
+    }
+}
+
+/// One writer at a time, any number of readers. Nothing is ever taken out.
+pub struct Memtable {
+    /// Of hashes, so that nobody can choose keys that collide.
+    seed: u64,
+    entries: RwLock<Entries>,
+    /// The first so many slots, by their keys. Its lock is taken before the other.
+    order: RwLock<BTreeMap<Bytes, u32>>,
+    walks: AtomicU32,
+    /// Whether it has become tables. Under the flush lock of its tree.
+    pub is_flushed: AtomicBool,
+}
+
+#[derive(Default)]
+struct Entries {
+    /// One for each key, in the order in which they came.
+    slots: Vec<Slot>,
+    versions: Vec<Version>,
+    /// Hash of a key and its slot.
+    by_hash: HashTable<(u32, u32)>,
+    /// Apart from the values, so that sorting touches little memory.
+    key_piece: BytesMut,
+    value_piece: BytesMut,
+    bytes: u64,
+}
+
+struct Slot {
+    key: Bytes,
+    newest: u32,
+    began_by_put: bool,
+}
+
+struct Version {
+    seqno: u64,
+    /// `None` for a deletion.
+    value: Option<Bytes>,
+    older: Option<u32>,
+}
+
+/// The state of a key as a reader sees it.
+pub struct Entry {
+    pub key: Bytes,
+    pub seqno: u64,
+    /// `None` if it is deleted.
+    pub value: Option<Bytes>,
+    /// The first change that this memtable has of the key is a put.
+    pub began_by_put: bool,
+}
+
+impl Default for Memtable {
+    fn default() -> Memtable {
+        Memtable {
+            // The standard library's hash seed is the system's randomness.
+            seed: std::hash::RandomState::new().build_hasher().finish(),
+            entries: RwLock::default(),
+            order: RwLock::default(),
+            walks: AtomicU32::new(0),
+            is_flushed: AtomicBool::new(false),
+        }
+    }
+}
+
+impl Memtable {
+    /// Takes changes of one batch, whose number is not below any before. Returns the bytes that they count for.
+    fn insert<'a>(&self, seqno: u64, ops: impl Iterator<Item = &'a Op>) -> u64 {
+        let mut ops = ops.peekable();
+        if ops.peek().is_none() {
+            return 0;
+        }
+        let mut entries = self.entries.write();
+        let bytes = ops.map(|op| entries.insert(self.hash(op.key()), seqno, op)).sum();
+        entries.bytes += bytes;
+        drop(entries);
+        if self.walks.load(Ordering::Relaxed) >= WALKS_LAZY {
+            self.sort();
+        }
+        bytes
+    }
+
+    /// What the batches below `seqno` left of `key`; `None` if they did not touch it, `Some(None)` if they deleted it.
+    pub fn get(&self, key: &[u8], seqno: u64) -> Option<Option<Bytes>> {
+        let hash = self.hash(key);
+        let entries = self.entries.read();
+        let slot = &entries.slots[entries.find(hash, key)?];
+        Some(entries.version(slot, seqno)?.value.as_ref().map(hand_out))
+    }
+
+    /// What the batches below `seqno`, which are all here, left between two borders that are in order. Its keys and values hold
+    /// others in memory: [`hand_out`].
+    pub fn walk(self: &Arc<Self>, borders: [Bound<&[u8]>; 2], seqno: u64, forward: bool) -> Walk {
+        if self.walks.load(Ordering::Relaxed) < WALKS_LAZY {
+            self.walks.fetch_add(1, Ordering::Relaxed);
+        }
+        self.sort();
+        let mut walk = Walk {
+            memtable: self.clone(),
+            seqno,
+            forward,
+            rest: None,
+            taken: VecDeque::new(),
+            step: STEP_MIN,
+        };
+        walk.take_from(borders);
+        walk
+    }
+
+    /// What all its changes count for.
+    pub fn bytes(&self) -> u64 {
+        self.entries.read().bytes
+    }
+
+    /// About the bytes of the pairs in `[start, end)`; an empty end is none.
+    pub fn bytes_in(&self, start: &[u8], end: &[u8]) -> u64 {
+        let entries = self.entries.read();
+        let (count, sample) = (entries.slots.len(), entries.slots.len().min(SAMPLE));
+        // Not at even distances, with which keys that take turns between ranges could keep step.
+        let draw = |number: usize| number * count / sample + (spread(number as u32) >> 32) as usize % (count / sample);
+        let drawn = (0..sample).map(|number| &entries.slots[draw(number)]);
+        let inside = drawn.filter(|slot| *slot.key >= *start && (end.is_empty() || *slot.key < *end));
+        let value = |slot: &Slot| entries.versions[slot.newest as usize].value.as_ref().map_or(0, Bytes::len);
+        let bytes: usize = inside.map(|slot| slot.key.len() + value(slot)).sum();
+        (bytes as u64 * count as u64).checked_div(sample as u64).unwrap_or(0)
+    }
+
+    fn hash(&self, key: &[u8]) -> u32 {
+        xxh3_64_with_seed(key, self.seed) as u32
+    }
+
+    /// Brings all keys into `order`. Neither lookups nor a writer that does not sort wait for that.
+    fn sort(&self) {
+        let count = self.entries.read().slots.len();
+        if self.order.read().len() >= count {
+            return;
+        }
+        let mut order = self.order.write();
+        let entries = self.entries.read();
+        let unsorted = entries.slots[order.len()..].iter().map(|slot| slot.key.clone());
+        let mut new: Vec<(Bytes, u32)> = unsorted.zip(order.len() as u32..).collect();
+        drop(entries);
+        new.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+        match new.len() > order.len() / 8 {
+            true => order.append(&mut new.into_iter().collect()),
+            false => order.extend(new),
+        }
+    }
+}
+
+/// The table wants all 64 bits to differ.
+fn spread(hash: u32) -> u64 {
+    u64::from(hash).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+}
+
+/// A key or value of a memtable for somebody who may keep it: a short one would hold its whole piece in memory.
+pub fn hand_out(bytes: &Bytes) -> Bytes {
+    match bytes.len() < SHARE_FROM {
+        true => Bytes::copy_from_slice(bytes),
+        false => bytes.clone(),
+    }
+}
+
+/// A copy: what is written is often part of a far larger message.
+fn keep(piece: &mut BytesMut, bytes: &[u8]) -> Bytes {
+    if bytes.len() >= SHARE_FROM {
+        return Bytes::copy_from_slice(bytes);
+    }
+    if piece.capacity() < bytes.len() {
+        *piece = BytesMut::with_capacity(PIECE_BYTES);
+    }
+    piece.extend_from_slice(bytes);
+    piece.split().freeze()
+}
+
+impl Entries {
+    fn find(&self, hash: u32, key: &[u8]) -> Option<usize> {
+        let is_it = |&(other, slot): &(u32, u32)| other == hash && self.slots[slot as usize].key == key;
+        self.by_hash.find(spread(hash), is_it).map(|&(_, slot)| slot as usize)
+    }
+
+    fn insert(&mut self, hash: u32, seqno: u64, op: &Op) -> u64 {
+        let value = match op {
+            Op::Put { value, .. } => Some(keep(&mut self.value_piece, value)),
+            Op::Delete { .. } => None,
+        };
+        let bytes = op.key().len() + value.as_ref().map_or(0, Bytes::len);
+        let newest = u32::try_from(self.versions.len()).expect("a memtable holds some GiB at most");
+        let older = match self.find(hash, op.key()) {
+            Some(slot) => Some(std::mem::replace(&mut self.slots[slot].newest, newest)),
+            None => {
+                let place = (hash, self.slots.len() as u32);
+                self.by_hash.insert_unique(spread(hash), place, |&(hash, _)| spread(hash));
+                self.slots.push(Slot {
+                    key: keep(&mut self.key_piece, op.key()),
+                    newest,
+                    began_by_put: value.is_some(),
+                });
+                None
+            }
+        };
+        self.versions.push(Version { seqno, value, older });
+        bytes as u64 + CHANGE_BYTES
+    }
+
+    /// The newest below `seqno`.
+    fn version(&self, slot: &Slot, seqno: u64) -> Option<&Version> {
+        let mut version = &self.versions[slot.newest as usize];
+        while version.seqno >= seqno {
+            version = &self.versions[version.older? as usize];
+        }
+        Some(version)
+    }
+}
+
+/// Goes over a range in one direction. Holds no lock between its steps.
+pub struct Walk {
+    memtable: Arc<Memtable>,
+    seqno: u64,
+    forward: bool,
+    /// Borders of what was not taken yet, unless that is nothing.
+    rest: Option<[Bound<Bytes>; 2]>,
+    taken: VecDeque<Entry>,
+    step: usize,
+}
+
+impl Walk {
+    /// The key that comes next.
+    pub fn peek(&mut self) -> Option<&Bytes> {
+        if self.taken.is_empty()
+            && let Some(rest) = self.rest.take()
+        {
+            self.take_from(rest.each_ref().map(|border| border.as_ref().map(|key| &**key)));
+        }
+        self.taken.front().map(|entry| &entry.key)
+    }
+
+    fn take_from(&mut self, [low, high]: [Bound<&[u8]>; 2]) {
+        let order = self.memtable.order.read();
+        let entries = self.memtable.entries.read();
+        let entry = |(_, &slot): (&Bytes, &u32)| {
+            let slot = &entries.slots[slot as usize];
+            entries.version(slot, self.seqno).map(|version| Entry {
+                key: slot.key.clone(),
+                seqno: version.seqno,
+                value: version.value.clone(),
+                began_by_put: slot.began_by_put,
+            })
+        };
+        let seen = order.range::<[u8], _>((low, high)).filter_map(entry);
+        match self.forward {
+            true => self.taken.extend(seen.take(self.step)),
+            false => self.taken.extend(seen.rev().take(self.step)),
+        }
+        if let Some(last) = self.taken.get(self.step - 1) {
+            let passed = Bound::Excluded(last.key.clone());
+            self.rest = Some(match self.forward {
+                true => [passed, high.map(Bytes::copy_from_slice)],
+                false => [low.map(Bytes::copy_from_slice), passed],
+            });
+        }
+        self.step = (self.step * 4).min(STEP_MAX);
+    }
+}
+
+impl Iterator for Walk {
+    type Item = Entry;
+
+    fn next(&mut self) -> Option<Entry> {
+        self.peek()?;
+        self.taken.pop_front()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::RangeBounds;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn key(number: u16) -> Bytes {
+        number.to_be_bytes().to_vec().into()
+    }
+
+    fn op(number: u16, value: Option<Bytes>) -> Op {
+        let (cf, key) = (Cf::Default, key(number));
+        match value {
+            Some(value) => Op::Put { cf, key, value },
+            None => Op::Delete { cf, key },
+        }
+    }
+
+    proptest! {
+        /// Walks begin after some batches, so that keys are sorted by readers and by the writer, and end after all.
+        #[test]
+        fn readers_see_the_batches_below_their_number(
+            batches in prop::collection::vec((prop::collection::vec((0..200u16, any::<bool>()), 1..20), any::<bool>()), 1..40),
+            (low, high, forward) in (0..100u16, 100..200u16, any::<bool>()),
+        ) {
+            let (memtable, mut model, mut readers) = (Arc::<Memtable>::default(), BTreeMap::new(), Vec::new());
+            let (low, high) = (key(low), key(high));
+            let borders = [Bound::Excluded(&low[..]), Bound::Included(&high[..])];
+            for (seqno, (changes, is_read)) in (1..).zip(batches) {
+                let mut ops = Vec::new();
+                for (place, (number, is_put)) in changes.into_iter().enumerate() {
+                    let value = is_put.then(|| Bytes::from(format!("{seqno}.{place}").repeat(place * place)));
+                    ops.push(op(number, value.clone()));
+                    model.insert(key(number), value);
+                }
+                memtable.insert(seqno, ops.iter());
+                if is_read {
+                    readers.push((seqno + 1, memtable.walk(borders, seqno + 1, forward), model.clone()));
+                }
+            }
+            for (seqno, walk, model) in readers {
+                for key in (0..200).map(key) {
+                    prop_assert_eq!(memtable.get(&key, seqno), model.get(&key).cloned());
+                }
+                let is_inside = |key: &Bytes| RangeBounds::<[u8]>::contains(&(borders[0], borders[1]), &key[..]);
+                let mut wanted: Vec<_> = model.into_iter().filter(|(key, _)| is_inside(key)).collect();
+                if !forward {
+                    wanted.reverse();
+                }
+                prop_assert_eq!(walk.map(|entry| (entry.key, entry.value)).collect::<Vec<_>>(), wanted);
+            }
+        }
+    }
+
+    #[test]
+    fn nothing_is_sorted_until_somebody_walks_and_the_writer_does_it_where_many_do() {
+        let memtable = Arc::<Memtable>::default();
+        for number in 0..WALKS_LAZY as u16 {
+            memtable.insert(1, [op(number, None)].iter());
+            assert_eq!(memtable.order.read().len(), usize::from(number));
+            memtable.walk([Bound::Unbounded; 2], 2, true);
+        }
+        memtable.insert(1, [op(100, None)].iter());
+        assert_eq!(memtable.order.read().len(), WALKS_LAZY as usize + 1);
+    }
+
+    #[test]
+    fn sizes_are_right_where_keys_take_turns_between_ranges() {
+        let memtable = Memtable::default();
+        assert_eq!(memtable.bytes_in(b"", b""), 0);
+        let count = 4 * SAMPLE as u16;
+        for number in 0..count {
+            let value = Some(Bytes::from_static(&[0; 98]));
+            memtable.insert(1, [op(((number % 4) << 14) | (number / 4), value)].iter());
+        }
+        assert_eq!(memtable.bytes_in(b"", b""), u64::from(count) * 100);
+        let quarter = memtable.bytes_in(&key(1 << 14), &key(2 << 14)) as f64 / (f64::from(count) * 25.0);
+        assert!((0.9..1.1).contains(&quarter), "{quarter}");
+    }
+}
