@@ -6,6 +6,7 @@
 //! - [`ApplyTask`]s of a region run in order, each answered by [`Event::Applied`];
 //! - `serve` takes its snapshot of the engine after the step that gave it.
 
+mod backlog;
 mod election;
 mod hibernate;
 mod maintain;
@@ -307,6 +308,7 @@ pub struct Peer {
     gather: propose::Gather,
     proposals: VecDeque<Proposal>,
     reads: read::Reads,
+    backlog: backlog::Backlog,
     /// Numbers of writes under way, oldest first.
     unpersisted: VecDeque<u64>,
     /// The ready with which the last term or vote came.
@@ -401,6 +403,7 @@ impl Peer {
             gather: propose::Gather::default(),
             proposals: VecDeque::new(),
             reads,
+            backlog: backlog::Backlog::default(),
             unpersisted: VecDeque::new(),
             new_term: 0,
             ready_base: now.0,
@@ -428,6 +431,7 @@ impl Peer {
         self.maybe_flush_writes(now, &mut fx);
         self.flush_reads(now, &mut fx);
         self.collect_ready(now, &mut fx);
+        self.pace_applier(now, &mut fx);
         // Before followers can hear of what this step committed.
         self.lease.end().set_behind(self.is_behind());
         fx

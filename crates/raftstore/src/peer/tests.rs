@@ -538,3 +538,35 @@ fn only_writes_of_nothing_but_ranges_are_applied_aside() {
     let aside: Vec<bool> = entries.map(|entry| entry.context == crate::command::RANGE_CONTEXT).collect();
     assert_eq!(aside, [false, true, false]);
 }
+
+#[test]
+fn a_busy_follower_applies_many_entries_at_once() {
+    let mut peer = peer(&[1, 2, 3]);
+    // The leader sends the entry behind `last`, or none, and says that `last` is committed.
+    let mut told = |millis, last: u64, sends: bool| {
+        let append = from_peer(2, raft::eraftpb::MessageType::MsgAppend, 5, |message| {
+            let entry = proto::ferrite_raft::Entry {
+                term: 5,
+                index: last + 1,
+                ..Default::default()
+            };
+            (message.index, message.commit) = (last, last);
+            message.entries.extend(sends.then_some(entry));
+        });
+        let now = START + Duration::from_millis(millis);
+        let mut fx = peer.step(now, [append]);
+        let persisted = fx.writes.iter().map(|write| Event::Persisted { ready: write.ready });
+        fx.apply.append(&mut peer.step(now, persisted).apply);
+        let indexes = |task| match task {
+            ApplyTask::Entries(entries) => entries.into_iter().map(|entry| entry.index),
+            _ => panic!("there are only entries"),
+        };
+        fx.apply.into_iter().flat_map(indexes).collect::<Vec<_>>()
+    };
+    for last in 5..8 {
+        assert!(told(0, last, true).is_empty());
+    }
+    assert_eq!(told(25, 8, true), [6, 7, 8], "they have waited long enough");
+    assert!(told(26, 9, true).is_empty());
+    assert_eq!(told(27, 10, false), [9, 10], "nothing follows");
+}
