@@ -321,7 +321,7 @@ pub enum ResolveLock {
     /// Every lock of the region that belongs to one of these `(start_ts, commit_ts)`, in ascending order of `start_ts`.
     Region {
         txns: Vec<(Ts, Ts)>,
-        /// Locks found, by their transactions' `start_ts`; empty in a request.
+        /// Locks found, or named by the request, with their transactions' `start_ts`.
         found: Vec<(Key, Ts)>,
         /// Set: when those are done, look for more from this encoded key on (empty at first). As [`Command::PessimisticRollback`]'s.
         scan: Option<Bytes>,

@@ -50,18 +50,45 @@ pub(crate) static DEADLOCKS: LazyLock<IntCounter> =
 pub(crate) static COLLECTED: LazyLock<IntCounter> =
     LazyLock::new(|| counter("ferrite_txn_gc_records_total", "records that garbage collection deleted"));
 
-pub(crate) fn on_answer(command: &str, seconds: f64, result: &Result<Output>) {
-    COMMANDS.with_label_values(&[command, outcome(result)]).inc();
-    COMMAND.with_label_values(&[command]).observe(seconds);
-    if let Ok(Output::Prewritten(done)) = result
-        && done.locked.is_empty()
-    {
-        let way = match (done.one_phase_commit_ts.is_some(), done.min_commit_ts.is_some()) {
-            (true, _) => "one-phase",
-            (false, true) => "async",
-            (false, false) => "ordinary",
-        };
-        PREWRITES.with_label_values(&[way]).inc();
+/// The metrics of a kind of answer.
+struct Answered {
+    labels: (&'static str, &'static str, Option<&'static str>),
+    commands: IntCounter,
+    seconds: Histogram,
+    prewrites: Option<IntCounter>,
+}
+
+/// Counts answers. Keeps the metrics of the kinds that were given, which are few: to find them by their labels takes longer than to count.
+#[derive(Default)]
+pub(crate) struct Answers(Vec<Answered>);
+
+impl Answers {
+    pub fn count(&mut self, command: &'static str, seconds: f64, result: &Result<Output>) {
+        let labels = (command, outcome(result), way(result));
+        let at = self.0.iter().position(|known| known.labels == labels).unwrap_or_else(|| {
+            self.0.push(Answered {
+                labels,
+                commands: COMMANDS.with_label_values(&[command, labels.1]),
+                seconds: COMMAND.with_label_values(&[command]),
+                prewrites: labels.2.map(|way| PREWRITES.with_label_values(&[way])),
+            });
+            self.0.len() - 1
+        });
+        let known = &self.0[at];
+        known.commands.inc();
+        known.seconds.observe(seconds);
+        known.prewrites.iter().for_each(IntCounter::inc);
+    }
+}
+
+/// Of a prewrite that was done.
+fn way(result: &Result<Output>) -> Option<&'static str> {
+    match result {
+        Ok(Output::Prewritten(done)) if !done.locked.is_empty() => None,
+        Ok(Output::Prewritten(done)) if done.one_phase_commit_ts.is_some() => Some("one-phase"),
+        Ok(Output::Prewritten(done)) if done.min_commit_ts.is_some() => Some("async"),
+        Ok(Output::Prewritten(_)) => Some("ordinary"),
+        _ => None,
     }
 }
 

@@ -47,6 +47,9 @@ use wait::Queues;
 /// How often a wait for a lock is looked at again, and told the deadlock detector again, though nothing was seen to happen.
 pub const WAIT_RETOLD: Duration = Duration::from_secs(1);
 
+/// Each command looks into maps some twenty times. Seeded by chance, so their order must not matter.
+type QuickMap<K, V> = HashMap<K, V, foldhash::fast::RandomState>;
+
 /// One command under way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TaskId(pub u64);
@@ -187,7 +190,7 @@ pub struct Scheduler {
     config: Config,
     concurrency: Arc<Concurrency>,
     next_task: u64,
-    tasks: HashMap<TaskId, Task>,
+    tasks: QuickMap<TaskId, Box<Task>>,
     latches: Latches,
     memory: MemoryLocks,
     ceilings: Ceilings,
@@ -201,6 +204,7 @@ pub struct Scheduler {
     syncing: BTreeMap<Reign, Vec<TaskId>>,
     /// When tasks are due, at most one entry each.
     alarms: BTreeSet<(MonoTime, TaskId)>,
+    answered: metrics::Answers,
 }
 
 #[derive(Default)]
@@ -215,7 +219,7 @@ impl Scheduler {
             config,
             concurrency,
             next_task: 0,
-            tasks: HashMap::new(),
+            tasks: QuickMap::default(),
             latches: Latches::default(),
             memory: MemoryLocks::default(),
             ceilings: Ceilings::default(),
@@ -224,6 +228,7 @@ impl Scheduler {
             room: Room::default(),
             syncing: BTreeMap::new(),
             alarms: BTreeSet::new(),
+            answered: metrics::Answers::default(),
         }
     }
 
@@ -236,7 +241,7 @@ impl Scheduler {
                 command,
                 deadline,
                 reply,
-            } => self.on_submit(now, Task::new(now, ctx, command, deadline, reply), &mut fx),
+            } => self.on_submit(now, Task::new(now, ctx, command, deadline, reply).into(), &mut fx),
             Event::Snapshot { task, result } => self.on_snapshot(now, task, result, &mut fx),
             Event::Ran(ran) => self.on_ran(now, ran, &mut fx),
             Event::Written { task, result } => self.on_written(now, task, result, &mut fx),

@@ -4,7 +4,7 @@
 //! led here answers for a snapshot at once, so a command runs from its arrival to its proposal on one thread. Short jobs run on the
 //! threads of the network, long ones on threads that may block.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -61,29 +61,22 @@ impl Shell {
     /// once would nest as deep as commands wait for each other.
     pub fn on(self: &Arc<Self>, event: Event) {
         thread_local! {
-            static WAITING: RefCell<Option<Waiting>> = const { RefCell::new(None) };
+            static IS_BUSY: Cell<bool> = const { Cell::new(false) };
+            static WAITING: RefCell<Waiting> = const { RefCell::new(VecDeque::new()) };
         }
-        let nested = WAITING.with_borrow_mut(|waiting| {
-            let nested = waiting.is_some();
-            waiting.get_or_insert_default().push_back((self.clone(), event));
-            nested
-        });
-        if nested {
-            return;
+        if IS_BUSY.replace(true) {
+            return WAITING.with_borrow_mut(|waiting| waiting.push_back((self.clone(), event)));
         }
-        let next = || {
-            WAITING.with_borrow_mut(|waiting| {
-                let next = waiting.as_mut().and_then(VecDeque::pop_front);
-                if next.is_none() {
-                    *waiting = None;
-                }
-                next
-            })
-        };
-        while let Some((shell, event)) = next() {
-            let effects = shell.scheduler.lock().step(MonoTime::now(), event);
-            shell.carry_out(effects);
+        self.step(event);
+        while let Some((shell, event)) = WAITING.with_borrow_mut(VecDeque::pop_front) {
+            shell.step(event);
         }
+        IS_BUSY.set(false);
+    }
+
+    fn step(self: &Arc<Self>, event: Event) {
+        let effects = self.scheduler.lock().step(MonoTime::now(), event);
+        self.carry_out(effects);
     }
 
     /// A look at the scheduler as it is now.

@@ -7,7 +7,6 @@
 //! one by one; the others of the region share a floor.
 
 use std::collections::BTreeMap;
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use base::{RegionId, Ts};
 use engine::Cf;
@@ -168,7 +167,7 @@ impl Ceilings {
 
 /// The same in every run. Who knows it can only drive keys out.
 fn hash(key: &Key) -> usize {
-    BuildHasherDefault::<DefaultHasher>::default().hash_one(key) as usize
+    farmhash::fingerprint64(key.encoded()) as usize
 }
 
 #[cfg(test)]

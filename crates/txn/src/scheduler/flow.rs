@@ -18,7 +18,7 @@ use crate::planted::{self, Bug};
 type KvResult<T> = std::result::Result<T, kv::Error>;
 
 impl Scheduler {
-    pub(super) fn on_submit(&mut self, now: MonoTime, task: Task, fx: &mut Effects) {
+    pub(super) fn on_submit(&mut self, now: MonoTime, task: Box<Task>, fx: &mut Effects) {
         let id = TaskId(self.next_task);
         self.next_task += 1;
         let fits = self.queue.is_empty() && self.has_room(task.bytes);
@@ -348,9 +348,10 @@ impl Scheduler {
 
     /// Answers unless that was done.
     fn answer(&mut self, now: MonoTime, id: TaskId, result: Result<Output>, fx: &mut Effects) {
-        let task = self.task(id);
+        let task = self.tasks.get_mut(&id).expect("under way");
         if let Some(reply) = task.reply.take() {
-            metrics::on_answer(task.command.name(), now.since(task.submitted).as_secs_f64(), &result);
+            self.answered
+                .count(task.command.name(), now.since(task.submitted).as_secs_f64(), &result);
             // A conflict brings the client back with a newer timestamp, and it is the oldest: the others leave it some time.
             let conflict = matches!(result, Err(Error::WriteConflict { .. }));
             let turn = task.lock_wait.as_mut().filter(|wait| wait.has_turn);

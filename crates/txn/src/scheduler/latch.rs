@@ -9,11 +9,11 @@
 //! before, and wrote after the range was deleted, would leave a record of a value that is gone. Commands that look for locks all over a
 //! region claim nothing while they look, as what they find may change at once; they then claim the keys found and read them again.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 
 use base::RegionId;
 
-use super::TaskId;
+use super::{QuickMap, TaskId};
 use crate::key::Key;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -102,8 +102,8 @@ impl Latch {
 /// The latches of one store. Bounded by the commands under way.
 #[derive(Debug, Default)]
 pub struct Latches {
-    latches: HashMap<Place, Latch>,
-    claims: HashMap<TaskId, Claim>,
+    latches: QuickMap<Place, Latch>,
+    claims: QuickMap<TaskId, Claim>,
 }
 
 impl Latches {
