@@ -200,11 +200,11 @@ pub fn resolve_lock(request: &wire::ResolveLockRequest, keys: Keys) -> Result<Co
         txns.push((start_ts, commit_ts));
     }
     txns.sort_unstable();
-    Ok(Command::ResolveLock(ResolveLock::Region {
-        txns,
-        found: Vec::new(),
-        scan: Some(Bytes::new()),
-    }))
+    let named = |info: &wire::TxnInfo| Some(keys.key(info.ferrite_key.as_ref()?).map(|key| (key, Ts(info.txn))));
+    let found: Option<Result<Vec<_>>> = request.txn_infos.iter().map(named).collect();
+    let found = found.transpose()?.unwrap_or_default();
+    let scan = found.is_empty().then(Bytes::new);
+    Ok(Command::ResolveLock(ResolveLock::Region { txns, found, scan }))
 }
 
 pub fn committed(output: Output) -> Result<wire::CommitResponse> {

@@ -690,8 +690,19 @@ async fn locks_are_found_and_resolved() {
             status,
             ..Default::default()
         };
+        let named = |txn, status, name| TxnInfo {
+            ferrite_key: client.keys(&[name]).pop(),
+            ..info(txn, status)
+        };
+        client.must_prewrite(client.puts(&[("g", "g"), ("h", "h")], 45)).await;
+        let only_these = ResolveLockRequest {
+            txn_infos: vec![named(45, 55, "g"), named(45, 55, "c"), named(30, 60, "d")],
+            ..Default::default()
+        };
+        assert_eq!(client.resolve(only_these).await, Default::default());
+        assert_eq!(found(client.scan_lock(find(100, 0)).await), [20, 40, 15, 45]);
         let many = ResolveLockRequest {
-            txn_infos: vec![info(30, 60), info(20, 0), info(15, 0)],
+            txn_infos: vec![named(45, 55, "g"), info(30, 60), info(20, 0), info(15, 0)],
             ..Default::default()
         };
         assert_eq!(client.resolve(many).await, Default::default());
