@@ -3,6 +3,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::future::Future;
 use std::sync::Arc;
+use std::task::Poll;
 
 use futures::stream;
 use parking_lot::Mutex;
@@ -17,7 +18,7 @@ use crate::error::{NeverSent, is_refusal};
 
 /// Requests that wait to be put on the stream; further callers wait to be let in.
 const WAITING_MAX: usize = 4096;
-/// Requests sent in one message. What came together leaves together; nothing waits for more to come.
+/// Requests sent in one message. What came together leaves together; nothing waits for a clock.
 const BATCH_MAX: usize = 128;
 /// And their bytes: well below what stores take in one message, 16 MiB. A request with more does not go on a stream, which it could end for all.
 pub(crate) const BATCH_BYTES_MAX: usize = 4 << 20;
@@ -46,6 +47,10 @@ impl InFlight {
             Ok(waiters) => drop(waiters.insert(id, waiter)),
             Err(ended) => drop(waiter.send(Err(ended.clone()))),
         }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.0.lock().as_ref().is_ok_and(HashMap::is_empty)
     }
 
     fn take(&self, id: u64) -> Option<Waiter> {
@@ -132,6 +137,8 @@ struct Outgoing {
     taken: VecDeque<Entry>,
     in_flight: Arc<InFlight>,
     next_id: u64,
+    /// Whether the last request had company.
+    is_busy: bool,
 }
 
 impl Outgoing {
@@ -141,19 +148,26 @@ impl Outgoing {
             taken: VecDeque::new(),
             in_flight,
             next_id: 1,
+            is_busy: false,
         }
     }
 
     async fn next(&mut self) -> Option<tikvpb::BatchCommandsRequest> {
         if self.taken.is_empty() {
             self.taken.push_back(self.requests.recv().await?);
+            if self.is_busy {
+                let_others_run().await;
+            }
             while self.taken.len() < BATCH_MAX
                 && let Ok(next) = self.requests.try_recv()
             {
                 self.taken.push_back(next);
             }
+            self.is_busy = self.taken.len() > 1 || !self.in_flight.is_empty();
         }
         let mut batch = tikvpb::BatchCommandsRequest::default();
+        batch.requests.reserve(self.taken.len());
+        batch.request_ids.reserve(self.taken.len());
         let mut bytes = 0;
         while let Some(entry) = self.taken.pop_front() {
             // Who gave up meanwhile is not sent for.
@@ -174,6 +188,20 @@ impl Outgoing {
         }
         Some(batch)
     }
+}
+
+/// Goes behind the tasks that are ready to run. Callers that were answered together come again together, but the first of them wakes whoever
+/// sends, and that runs next. Unlike tokio's `yield_now` this makes no system call.
+pub(crate) async fn let_others_run() {
+    let mut has_yielded = false;
+    let turn = std::future::poll_fn(|cx| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    });
+    turn.await;
 }
 
 /// Hands out answers until the stream ends; returns why it did.

@@ -93,6 +93,13 @@ impl Router {
         self.learn(told.map_err(|error| call.failed(error))?)
     }
 
+    /// The id of the region that holds a key, given in wire form, if it is known to be led by a store of Ferrite.
+    pub fn region_on_ferrite(&self, key: &Bytes) -> Option<u64> {
+        let border = self.form.border(key);
+        let region = self.cache.lock().find(&border)?;
+        self.stores.is_ferrite(region.store()).then_some(region.meta.id)
+    }
+
     /// What the placement driver knows of a region that is in doubt; as it was if that does not say so soon.
     async fn sure(&self, call: &mut Call, known: Arc<Region>) -> Arc<Region> {
         if !known.is_in_doubt() {
@@ -598,7 +605,7 @@ type Part<I> = (Arc<Region>, Vec<I>);
 pub(crate) const PART_BYTES_MAX: usize = 1 << 20;
 pub(crate) const PART_ITEMS_MAX: usize = 1024;
 /// Requests of one call that are under way at the same time; the rest wait their turn.
-const PARTS_AT_ONCE: usize = 32;
+pub(crate) const PARTS_AT_ONCE: usize = 32;
 
 /// A region error in words. Stores need not fill the text, so the kind is told.
 fn describe(error: &errorpb::Error) -> String {

@@ -27,7 +27,8 @@ pub(crate) struct Store {
     pub address: String,
     pub is_ferrite: bool,
     lines: Vec<Line>,
-    next: AtomicUsize,
+    /// Turns taken so far by reads, and by writes: see [`Store::line`].
+    turns: [AtomicUsize; 2],
     batched: bool,
     made: MonoTime,
     /// When it answered last, as a [`MonoTime`].
@@ -36,6 +37,8 @@ pub(crate) struct Store {
 
 /// Calls may have less time than a new connection takes.
 const CONNECTS_WITHIN: Duration = Duration::from_millis(700);
+
+const TURN_BYTES: usize = 256 << 10;
 
 /// One connection, with its stream of batched requests once there was one.
 struct Line {
@@ -58,7 +61,7 @@ impl Store {
             address,
             is_ferrite: meta.labels.iter().any(|label| label.key == proto::API_LABEL),
             lines,
-            next: AtomicUsize::new(0),
+            turns: Default::default(),
             batched: options.batch_commands,
             made: MonoTime::now(),
             answered: AtomicU64::new(0),
@@ -75,11 +78,21 @@ impl Store {
         self.answered.load(Ordering::Relaxed) <= since.0 && MonoTime::now().since(self.made) >= CONNECTS_WITHIN
     }
 
+    /// Connections take turns. Batched writes that follow each other keep to one for [`TURN_BYTES`]: they leave in one message then, and their
+    /// answers, which are small and ready at the same time, come in one. What reads bring is not known before.
+    fn line(&self, effect: Effect, bytes: usize) -> &Line {
+        let turn = match self.batched && effect != Effect::Read {
+            true => self.turns[1].fetch_add(bytes.min(TURN_BYTES), Ordering::Relaxed) / TURN_BYTES,
+            false => self.turns[0].fetch_add(1, Ordering::Relaxed),
+        };
+        &self.lines[turn % self.lines.len()]
+    }
+
     /// One try of a request, without deadline. Mostly it joins others, and is on its way before this returns: what is awaited then does not hold
     /// it. `alone`, as a large one always, goes one that may have ended a stream for all others: it hears so itself then.
     pub fn send<R: Request>(&self, request: R, alone: bool) -> impl Future<Output = Result<R::Answer, Status>> + Send + use<R> {
-        let line = &self.lines[self.next.fetch_add(1, Ordering::Relaxed) % self.lines.len()];
         let bytes = request.encoded_len();
+        let line = self.line(request.effect(), bytes);
         let command = match self.batched && !alone && bytes <= BATCH_BYTES_MAX {
             true => request.into_command(),
             false => Err(request),
@@ -194,6 +207,11 @@ impl Stores {
             });
         }
         Store::new(meta, &self.options, self.pd.dialer()).map(Arc::new)
+    }
+
+    /// False also of a store that was never asked.
+    pub fn is_ferrite(&self, id: StoreId) -> bool {
+        self.known.lock().get(&id).is_some_and(|known| known.store.is_ferrite)
     }
 
     /// Lets PD be asked again for a store that does not answer, or not as it should. If PD does not know, it stays as it is.

@@ -10,6 +10,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use crate::Error;
+use crate::batch::let_others_run;
 use crate::pd::{Link, Shared};
 
 /// Callers that may wait for their turn; further ones wait to be let in.
@@ -51,11 +52,18 @@ struct TsoStream {
 async fn serve(pd: Arc<Shared>, mut waiters: mpsc::Receiver<Waiter>) {
     let mut stream = None;
     let mut batch = Vec::new();
+    let mut is_busy = false;
     loop {
         batch.clear();
         if waiters.recv_many(&mut batch, BATCH_MAX).await == 0 {
             return;
         }
+        if is_busy {
+            let_others_run().await;
+            let room = BATCH_MAX - batch.len();
+            batch.extend(std::iter::from_fn(|| waiters.try_recv().ok()).take(room));
+        }
+        is_busy = batch.len() > 1;
         // Who gave up meanwhile needs no timestamp.
         batch.retain(|waiter| !waiter.is_closed());
         if batch.is_empty() {

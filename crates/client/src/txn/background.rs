@@ -8,10 +8,16 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Pieces of work at the same time. When so many run, the next is for its caller.
 const AT_ONCE: u32 = 1024;
+
+/// Time to clean up behind a transaction. What is not done by then others do when they meet the locks.
+pub(crate) const CLEAN_UP: Duration = Duration::from_secs(30);
+
+/// Held by a piece of work until it is done.
+pub(crate) type Slot = OwnedSemaphorePermit;
 
 pub(crate) struct Background(Arc<Semaphore>);
 
@@ -33,7 +39,7 @@ impl Background {
 
     /// Starts `work` if there is room, for callers that cannot wait. Returns it if there is none.
     pub fn try_run(&self, work: BoxFuture<'static, ()>) -> Result<(), BoxFuture<'static, ()>> {
-        let (Ok(runtime), Ok(slot)) = (Handle::try_current(), self.0.clone().try_acquire_owned()) else {
+        let (Ok(runtime), Some(slot)) = (Handle::try_current(), self.slot()) else {
             return Err(work);
         };
         runtime.spawn(async move {
@@ -41,6 +47,11 @@ impl Background {
             drop(slot);
         });
         Ok(())
+    }
+
+    /// Room for a piece of work that the caller sees to, if there is any.
+    pub fn slot(&self) -> Option<Slot> {
+        self.0.clone().try_acquire_owned().ok()
     }
 
     /// Returns once all work that was begun before is done.

@@ -8,8 +8,9 @@ use bytes::Bytes;
 use proto::kvrpcpb::{self, LockInfo};
 
 use super::Core;
+use super::background::CLEAN_UP;
 use super::fault::{Fault, check, locked};
-use super::heart::{OwnHeart, ttl_ms};
+use super::heart::{Life, OwnHeart};
 use super::plan::{Next, Plan, Step};
 use super::resolve::Purpose;
 use crate::Error;
@@ -17,15 +18,12 @@ use crate::call::Call;
 use crate::retry::Cause;
 use crate::route::{PART_BYTES_MAX, PART_ITEMS_MAX};
 
-/// Time to clean up behind a transaction. What is not done by then others do when they meet the locks.
-const CLEAN_UP: Duration = Duration::from_secs(30);
-
 /// Commits, and returns the commit timestamp. After an error other than [`Error::Undetermined`] it is not committed and never will be.
 pub(crate) async fn commit(core: Arc<Core>, plan: Plan, begun: MonoTime, mut call: Call) -> Result<Ts, Error> {
-    let heart = OwnHeart::new();
+    let (heart, life) = (OwnHeart::new(), Life::new(begun, plan.parts()));
     let mut older = None;
     let decide = async {
-        match core.prewrite(&plan, begun, &heart, &mut older, &mut call).await {
+        match core.prewrite(&plan, life, &heart, &mut older, &mut call).await {
             Ok(Next::CommitPrimary) => Box::pin(core.commit_primary(&plan, &mut call)).await,
             Ok(Next::Committed(ts)) => Ok((ts, plan.keys().cloned().collect())),
             Ok(Next::Done(ts)) => Ok((ts, Vec::new())),
@@ -35,7 +33,7 @@ pub(crate) async fn commit(core: Arc<Core>, plan: Plan, begun: MonoTime, mut cal
     let decided = tokio::select! {
         biased;
         decided = decide => decided,
-        never = heart.beat(&core, &plan.primary, plan.start_ts, begun) => match never {},
+        never = heart.beat(&core, &plan.primary, plan.start_ts, life) => match never {},
     };
     match decided {
         Ok((commit_ts, rest)) => {
@@ -70,19 +68,18 @@ impl Core {
     async fn prewrite(
         self: &Arc<Self>,
         plan: &Plan,
-        begun: MonoTime,
+        life: Life,
         heart: &OwnHeart,
         older: &mut Option<LockInfo>,
         call: &mut Call,
     ) -> Result<Next, Error> {
-        let mut unlocked = plan.steps.clone();
+        let (mut unlocked, mut later) = plan.order();
         let mut answers = Vec::new();
         loop {
-            let size = |step: &Step| step.mutation.key.len() + step.mutation.value.len();
-            let make = |steps: &[Step]| plan.prewrite(steps, ttl_ms(begun));
+            let make = |steps: &[Step]| plan.prewrite(steps, life.ttl_ms());
             let parts = self
                 .router
-                .many(call, unlocked, |step| (&step.mutation.key, size(step)), make)
+                .many(call, unlocked, |step| (&step.mutation.key, step.bytes()), make)
                 .await?;
             let (mut again, mut locks) = (Vec::new(), Vec::new());
             for (steps, mut answer) in parts {
@@ -100,7 +97,11 @@ impl Core {
             }
             if again.is_empty() {
                 heart.set(true);
-                return Ok(plan.next(&answers));
+                if later.is_empty() {
+                    return Ok(plan.next(&answers));
+                }
+                unlocked = std::mem::take(&mut later);
+                continue;
             }
             let last = locked(&locks[0], &self.router.form);
             match Box::pin(self.resolve(call, locks, Purpose::Write)).await?.waiting {
@@ -188,7 +189,7 @@ impl Core {
 
     /// The second phase for keys of a transaction that is committed.
     async fn commit_later(self: &Arc<Self>, start_ts: Ts, commit_ts: Ts, keys: Vec<Bytes>, patience: Duration) {
-        if keys.is_empty() {
+        if keys.is_empty() || self.commit_in_company(start_ts, commit_ts, &keys) {
             return;
         }
         let core = self.clone();

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use proto::kvrpcpb::{self, LockInfo};
 
 use super::fault::{Fault, locked};
-use super::heart::{Heart, TTL, ttl_ms};
+use super::heart::{Heart, Life, TTL};
 use super::resolve::Purpose;
 use super::{Core, LockWait};
 use crate::Error;
@@ -48,7 +48,7 @@ pub(crate) type Values = BTreeMap<Bytes, Option<Bytes>>;
 pub(crate) struct Attempt<'a> {
     pub core: &'a Arc<Core>,
     pub start_ts: Ts,
-    pub begun: MonoTime,
+    pub life: Life,
     /// Whether the timestamp for updates was taken in this call.
     pub is_fresh: bool,
     /// One key, and no lock is held yet, nor may be: it cannot close a circle.
@@ -64,7 +64,7 @@ impl Locks {
         let new: BTreeSet<Bytes> = keys.difference(&self.keys).cloned().collect();
         self.asked.extend(new.iter().cloned());
         // Beats while others are waited for: those that are locked by then would end before.
-        let start = || Heart::start(attempt.core.clone(), primary.clone(), attempt.start_ts, attempt.begun);
+        let start = || Heart::start(attempt.core.clone(), primary.clone(), attempt.start_ts, attempt.life);
         let heart = self.heart.is_none().then(start);
         let outcome = attempt.run(&mut call, &primary, self, keys.clone()).await;
         self.asked.retain(|key| !new.contains(key));
@@ -188,7 +188,7 @@ impl Attempt<'_> {
             mutations: keys.iter().map(mutation).collect(),
             primary_lock: primary.clone(),
             start_version: self.start_ts.0,
-            lock_ttl: ttl_ms(self.begun),
+            lock_ttl: self.life.ttl_ms(),
             for_update_ts: locks.for_update_ts.0,
             is_first_lock: self.is_first,
             // Zero would be the store's own time, less than that is none.

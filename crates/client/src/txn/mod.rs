@@ -14,6 +14,7 @@ mod gc;
 mod heart;
 mod locks;
 mod options;
+mod outbox;
 mod plan;
 mod resolve;
 mod snapshot;
@@ -53,6 +54,7 @@ pub(crate) struct Core {
     router: Router,
     fates: resolve::Fates,
     background: background::Background,
+    outbox: outbox::Outbox,
 }
 
 impl TxnClient {
@@ -64,6 +66,7 @@ impl TxnClient {
                 router: Router::connect(endpoints, options, Mode::Txn).await?,
                 fates: Default::default(),
                 background: Default::default(),
+                outbox: Default::default(),
             }),
         })
     }

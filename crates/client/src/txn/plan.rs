@@ -9,9 +9,14 @@ use base::Ts;
 use bytes::Bytes;
 use proto::kvrpcpb::{self, prewrite_request::PessimisticAction};
 
+use crate::route::{PART_BYTES_MAX, PART_ITEMS_MAX};
+
 /// Bounds of async commit: all keys are named in the primary's lock.
 const ASYNC_KEYS_MAX: usize = 256;
 const ASYNC_KEY_BYTES_MAX: usize = 4096;
+/// A transaction that fills so many requests has locks that live as long as calls usually wait, or longer. Readers must be able to pass them,
+/// for which its primary must be locked, and not for an async commit.
+const LARGE_PARTS: usize = 4;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
@@ -33,6 +38,12 @@ pub(crate) struct Plan {
 pub(crate) struct Step {
     pub mutation: kvrpcpb::Mutation,
     pub check: PessimisticAction,
+}
+
+impl Step {
+    pub fn bytes(&self) -> usize {
+        self.mutation.key.len() + self.mutation.value.len()
+    }
 }
 
 /// What follows once all keys are prewritten.
@@ -100,6 +111,21 @@ impl Plan {
         written.map(|step| &step.mutation.key)
     }
 
+    /// How many requests its steps fill, by their bytes or by their number.
+    pub fn parts(&self) -> usize {
+        let bytes: usize = self.steps.iter().map(Step::bytes).sum();
+        (bytes / PART_BYTES_MAX).max(self.steps.len() / PART_ITEMS_MAX)
+    }
+
+    /// The steps that are prewritten first, and those that wait for them. The primary of a large transaction goes ahead alone: only its lock can be
+    /// kept alive, and as long as it has none, whoever meets another that has outlived its time ends the transaction.
+    pub fn order(&self) -> (Vec<Step>, Vec<Step>) {
+        if self.parts() < LARGE_PARTS {
+            return (self.steps.clone(), Vec::new());
+        }
+        self.steps.iter().cloned().partition(|step| step.mutation.key == self.primary)
+    }
+
     /// Whether it ends rather than wait for a lock of that transaction. `holds`: it has locks itself.
     pub fn gives_way_to(&self, holder: u64, holds: bool) -> bool {
         let optimistic = !self.for_update_ts.is_some();
@@ -111,7 +137,8 @@ impl Plan {
     pub fn may_commit_async(&self) -> bool {
         let bytes: usize = self.keys().map(Bytes::len).sum();
         let all_are_locked = self.keys().count() == self.steps.len();
-        all_are_locked && self.steps.len() <= ASYNC_KEYS_MAX && bytes <= ASYNC_KEY_BYTES_MAX
+        let is_small = self.steps.len() <= ASYNC_KEYS_MAX && bytes <= ASYNC_KEY_BYTES_MAX && self.parts() < LARGE_PARTS;
+        all_are_locked && is_small
     }
 
     /// The first phase for `steps`, which are some of the plan's.
@@ -247,6 +274,15 @@ mod tests {
         assert_eq!(plan.next(&[answer(0, 19)]), Next::Done(Ts(19)));
         assert_eq!(plan.next(&[answer(15, 0)]), Next::Committed(Ts(15)), "fell back to async");
         assert_eq!(plan.next(&[answer(0, 0)]), Next::CommitPrimary, "fell back to two phases");
+    }
+
+    #[test]
+    fn a_large_transaction_locks_its_primary_first_and_does_not_commit_async() {
+        let mut plan = plan(20, &["a"]);
+        assert!(plan.order().1.is_empty() && plan.may_commit_async());
+        plan.steps[1].mutation.value = vec![0; LARGE_PARTS * PART_BYTES_MAX].into();
+        assert_eq!(plan.order(), (plan.steps[..1].to_vec(), plan.steps[1..].to_vec()));
+        assert!(!plan.may_commit_async());
     }
 
     #[test]

@@ -51,7 +51,7 @@ impl Fates {
         self.0.lock().get(&start_ts).copied()
     }
 
-    fn put(&self, start_ts: u64, fate: Fate) {
+    pub fn put(&self, start_ts: u64, fate: Fate) {
         let mut fates = self.0.lock();
         fates.insert(start_ts, fate);
         if fates.len() > FATES_MAX {

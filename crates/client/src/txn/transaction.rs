@@ -15,6 +15,7 @@ use proto::kvrpcpb::KvPair;
 use super::background::Unstoppable;
 use super::buffer::Buffer;
 use super::commit::commit;
+use super::heart::Life;
 use super::locks::{Attempt, Locks, Values, Want};
 use super::plan::Plan;
 use super::start::Start;
@@ -343,7 +344,7 @@ impl Transaction {
         let attempt = Attempt {
             core: &self.core,
             start_ts,
-            begun: begun.at,
+            life: Life::new(begun.at, 0),
             is_fresh,
             is_first: keys.len() == 1 && self.locks.primary.is_none() && self.locks.asked.is_empty(),
             want: Want {

@@ -541,6 +541,15 @@ impl Mvcc {
     /// Of `keys`, or of all between the bounds if there are none.
     pub fn resolve(&mut self, request: &kvrpcpb::ResolveLockRequest, bounds: (&Bytes, &Bytes)) -> Result<(), Fault> {
         let (start_ts, commit_ts) = (request.start_version, request.commit_version);
+        for info in &request.txn_infos {
+            let named = kvrpcpb::ResolveLockRequest {
+                start_version: info.txn,
+                commit_version: info.status,
+                keys: vec![info.ferrite_key.clone().expect("our client names the key")],
+                ..Default::default()
+            };
+            self.resolve(&named, bounds)?;
+        }
         let within = |key: &Bytes| match request.keys.is_empty() {
             true => key >= bounds.0 && (bounds.1.is_empty() || key < bounds.1),
             false => request.keys.contains(key),

@@ -102,7 +102,9 @@ impl FakeStore {
             Cmd::ScanLock(request) => Answer::ScanLock(self.txn_scan_lock(request)),
             Cmd::ResolveLock(request) => {
                 let bounds = self.bounds(&request.context);
-                Answer::ResolveLock(within!(self, request, refs(&request.keys), ResolveLockResponse, |state| {
+                let named = request.txn_infos.iter().filter_map(|info| info.ferrite_key.clone());
+                let keys: Vec<_> = named.chain(request.keys.iter().cloned()).collect();
+                Answer::ResolveLock(within!(self, request, refs(&keys), ResolveLockResponse, |state| {
                     kvrpcpb::ResolveLockResponse {
                         error: state.mvcc.resolve(request, (&bounds.0, &bounds.1)).err(),
                         ..Default::default()

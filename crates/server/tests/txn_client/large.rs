@@ -9,7 +9,7 @@ use bytes::Bytes;
 use client::{Api, ScanOptions, TxnClient, TxnOptions};
 use futures::TryStreamExt;
 
-use super::Setup;
+use super::{Setup, must_become};
 use crate::common::goal;
 
 const VALUE_BYTES: usize = 64 << 10;
@@ -20,8 +20,6 @@ const SECONDS_MAX: f64 = 120.0;
 /// What a store may take for it, whatever its size: requests, entries that are not applied yet, and memtables come to 250 to 370 MiB. One that
 /// kept it as a whole besides would take 520 for the smallest.
 const GROWTH_MIB_MAX: f64 = 440.0;
-/// Others may end a transaction of which nothing was heard for so long.
-const LOCK_TIME: Duration = Duration::from_secs(3);
 
 fn key(number: u64) -> Bytes {
     // On all sides of the borders.
@@ -41,7 +39,7 @@ fn value(number: u64) -> Bytes {
     (0..VALUE_BYTES / 8).flat_map(word).collect()
 }
 
-/// All of it or nothing is seen while it is written, its locks outlive their first time, and the stores' memory is bounded.
+/// All of it or nothing is seen while it is written, readers do not end it, and the stores' memory is bounded.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_transaction_is_written_in_bounded_memory() {
     let mib: u64 = std::env::var("FERRITE_TXN_LARGE_MIB").map_or(MIB, |text| text.parse().expect("a number of MiB"));
@@ -99,11 +97,43 @@ async fn a_large_transaction_is_written_in_bounded_memory() {
     // Unoptimised and beside other tests the clock proves nothing; the optimised run is the one that counts.
     let is_quick = goal("txn_large_s", took.as_secs_f64(), SECONDS_MAX);
     assert!(is_quick || cfg!(debug_assertions), "{mib} MiB took {took:?}");
-    assert!(
-        took > LOCK_TIME || mib <= MIB,
-        "nothing shows that locks are kept alive: {took:?}"
-    );
     must_be_there(&client, commit_ts, keys).await;
+}
+
+/// Only the primary's lock can be kept alive, and beats wait behind the transaction's own requests.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_transaction_locks_its_primary_first_and_for_longer() {
+    const KEYS: u64 = 520;
+    let setup = Setup::v1();
+    let client = setup.own().await;
+    let mut txn = client.begin(TxnOptions::default());
+    // It begins before those that hold it up, so it waits for them.
+    assert_eq!(txn.get(key(0)).await.expect("get"), None);
+    let pairs = (0..KEYS).map(|number| (key(number), value(number)));
+    txn.batch_put(pairs).await.expect("put");
+    let hold = async |key| {
+        let mut holder = client.begin(TxnOptions::pessimistic());
+        holder.put(key, "held").await.expect("lock");
+        holder
+    };
+    let (of_primary, of_another) = (hold(key(0)).await, hold(key(1)).await);
+    let committed = tokio::spawn(txn.commit());
+    let prewritten = || {
+        let locks = setup.cluster.told(&["locks"]).into_iter();
+        locks.filter(|lock| lock["type"] == "put").collect::<Vec<_>>()
+    };
+
+    let has_waited = |&(cause, times): &(&str, u64)| cause == "locked" && times > 0;
+    must_become("it waits", async || client.metrics().retries.iter().any(has_waited)).await;
+    assert_eq!(prewritten().len(), 0, "keys are locked before the primary");
+    of_primary.rollback().await.expect("roll back");
+    must_become("it locks", async || prewritten().len() > 1).await;
+    for lock in prewritten() {
+        assert!(lock["ttl_ms"].as_u64().expect("a number") >= 19_000, "{lock}");
+    }
+    of_another.rollback().await.expect("roll back");
+    let commit_ts = committed.await.expect("no panic").expect("commit");
+    must_be_there(&client, commit_ts.expect("something was written"), KEYS).await;
 }
 
 /// The most memory that each store ever had in use.
