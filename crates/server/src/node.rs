@@ -52,6 +52,9 @@ pub fn run_process(config: &Config, work: impl Future<Output = anyhow::Result<()
     base::log::init(&config.log.level, config.log.format).map_err(Failure::LogLevel)?;
     thread::abort_on_panic();
     raise_file_limit();
+    if config.server.batch_scheduling {
+        schedule_in_batches();
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(config.grpc_threads())
         .thread_name("grpc")
@@ -224,6 +227,24 @@ fn raise_file_limit() {
         warn!(%error, "raise the limit of open files");
     }
 }
+
+/// For this thread and all that it starts. A request goes through several threads, and one that is woken would else take the core of the one
+/// that has more for it.
+#[cfg(target_os = "linux")]
+#[allow(unsafe_code)]
+fn schedule_in_batches() {
+    // SAFETY: both calls concern the calling thread. Zeros are a valid `sched_param`, of which the kernel keeps no pointer.
+    let is_refused = unsafe {
+        let param: libc::sched_param = std::mem::zeroed();
+        libc::sched_getscheduler(0) == libc::SCHED_OTHER && libc::sched_setscheduler(0, libc::SCHED_BATCH, &param) != 0
+    };
+    if is_refused {
+        warn!(error = %std::io::Error::last_os_error(), "schedule threads in batches");
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+fn schedule_in_batches() {}
 
 /// What tells a process to stop: SIGTERM from a supervisor, SIGINT from a terminal.
 pub struct StopSignal {

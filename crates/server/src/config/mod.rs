@@ -114,6 +114,10 @@ section! { "server",
         pub allow_insecure: bool = false,
         /// Threads that serve the network; 0 means one per core, at most 8. Bound 256. Fixed at start.
         pub grpc_threads: usize = 0,
+        /// While all cores are busy, a thread that gets work lets the one that runs finish its turn (Linux's `SCHED_BATCH`): more is done at a time,
+        /// and more in all. `false` gives quicker answers where other programs keep the cores busy. A policy that the process was started with
+        /// stays. Fixed at start.
+        pub batch_scheduling: bool = true,
         /// Connections served at once on one listener; more wait in the system's queue. Bound 10 to 1000000. Fixed at start.
         pub connections_max: usize = 10_000,
         /// How long a stop waits for running requests before it cuts them off. Bound 1 m. Fixed at start.

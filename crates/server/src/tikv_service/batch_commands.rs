@@ -2,8 +2,8 @@
 //! clients comes this way.
 //!
 //! A command is polled once where it was read; most reads are answered by that, at the price of a function call. Gets of one region
-//! that follow each other share a snapshot. What has to wait goes to a task of its own, so that its progress never hangs on a client
-//! that does not read its answers. Answers that are ready together leave together. At most [`STREAM_COMMANDS_MAX`] commands of a stream are unanswered: beyond, the stream
+//! that follow each other share a snapshot. What has to wait goes to another task, so that its progress never hangs on a client
+//! that does not read its answers: a read to one of its own, as it may have much to do; all writes to one, as they only wait, and end together. Answers that are ready together leave together. At most [`STREAM_COMMANDS_MAX`] commands of a stream are unanswered: beyond, the stream
 //! is not read, and HTTP/2 makes the client wait. Requests for pessimistic locks count by themselves, up to [`STREAM_LOCKS_MAX`], since what they
 //! wait for may come behind them. When the client has sent all, the stream ends with the last answer.
 
@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use futures::Stream;
 use futures::future::BoxFuture;
+use futures::{FutureExt as _, Stream, StreamExt as _};
 use prost::Message;
 use proto::kvrpcpb::{RawGetRequest, RawGetResponse};
 use proto::tikvpb::batch_commands_request::request::Cmd as Request;
@@ -22,6 +22,7 @@ use proto::tikvpb::batch_commands_response::Response as Answer;
 use proto::tikvpb::batch_commands_response::response::Cmd as Response;
 use proto::tikvpb::{BatchCommandsEmptyRequest, BatchCommandsEmptyResponse, BatchCommandsRequest, BatchCommandsResponse};
 use tokio::sync::mpsc;
+use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::Arrival;
@@ -38,6 +39,9 @@ const DELAY_MAX: Duration = Duration::from_secs(1);
 /// The id a command came with, and how it ended. `Err` ends the stream.
 type Outcome = (u64, Result<Answer, Status>);
 
+/// A command on its way.
+type Work = BoxFuture<'static, Result<Answer, Status>>;
+
 /// The answers of one stream.
 pub struct BatchCommands<S = Streaming<BatchCommandsRequest>> {
     handlers: Arc<Handlers>,
@@ -52,6 +56,8 @@ pub struct BatchCommands<S = Streaming<BatchCommandsRequest>> {
     waiting_locks: usize,
     answered: mpsc::Receiver<Outcome>,
     answer: mpsc::Sender<Outcome>,
+    /// To the task that awaits writes, once there was one. Bounded by `waiting`.
+    writes: Option<mpsc::UnboundedSender<(u64, Work)>>,
     ready: BatchCommandsResponse,
     ready_bytes: usize,
 }
@@ -71,6 +77,7 @@ where
             waiting_locks: 0,
             answered,
             answer,
+            writes: None,
             ready: BatchCommandsResponse::default(),
             ready_bytes: 0,
         }
@@ -141,13 +148,42 @@ where
         let (handlers, arrival) = (self.handlers.clone(), self.arrival);
         if let Some(Request::RawGet(request)) = command {
             let (ids, requests) = self.gets_from(id, request);
-            let work = Box::pin(async move { handlers.raw_gets(requests, arrival).await });
-            return self.begin(cx, ids.len(), work, |outcome| each(ids, outcome));
+            let mut work = Box::pin(async move { handlers.raw_gets(requests, arrival).await });
+            if let Poll::Ready(done) = work.as_mut().poll(cx) {
+                return each(ids, done).into_iter().try_for_each(|outcome| self.collect(outcome));
+            }
+            let answer = self.wait_for(ids.len());
+            tokio::spawn(async move { each(ids, work.await).into_iter().for_each(|outcome| tell(&answer, outcome)) });
+            return Ok(());
         }
-        let (is_lock, before) = (matches!(command, Some(Request::PessimisticLock(_))), self.waiting);
-        self.begin(cx, 1, run(handlers, command, arrival), move |outcome| [(id, outcome)])?;
-        self.waiting_locks += if is_lock { self.waiting - before } else { 0 };
+        let is_lock = matches!(command, Some(Request::PessimisticLock(_)));
+        let is_write = command.as_ref().is_some_and(is_plain_write);
+        let mut work = run(handlers, command, arrival);
+        if let Poll::Ready(done) = work.as_mut().poll(cx) {
+            return self.collect((id, done));
+        }
+        self.waiting_locks += usize::from(is_lock);
+        let answer = self.wait_for(1);
+        // For one alone a task is the shorter way.
+        if !is_write || self.waiting == 1 {
+            tokio::spawn(async move { tell(&answer, (id, work.await)) });
+            return Ok(());
+        }
+        let writes = self.writes.get_or_insert_with(|| {
+            let (writes, begun) = mpsc::unbounded_channel();
+            tokio::spawn(await_writes(begun, answer));
+            writes
+        });
+        // Its task ends before the stream only with the runtime.
+        let _sent = writes.send((id, work));
         Ok(())
+    }
+
+    /// So many commands go on in another task, which tells of them here.
+    fn wait_for(&mut self, commands: usize) -> mpsc::Sender<Outcome> {
+        BATCH_WAITING.inc_by(commands as u64);
+        self.waiting += commands;
+        self.answer.clone()
     }
 
     /// A get and those read behind it that mean the same region in the same way, as many as there is room for.
@@ -165,37 +201,13 @@ where
         (ids, gets)
     }
 
-    /// Polls the work of `count` commands once; what is not done then goes on in a task.
-    fn begin<T, O>(
-        &mut self,
-        cx: &mut Context<'_>,
-        count: usize,
-        mut work: BoxFuture<'static, T>,
-        outcomes: impl FnOnce(T) -> O + Send + 'static,
-    ) -> Result<(), Status>
-    where
-        T: Send + 'static,
-        O: IntoIterator<Item = Outcome, IntoIter: Send>,
-    {
-        match work.as_mut().poll(cx) {
-            Poll::Ready(done) => outcomes(done).into_iter().try_for_each(|outcome| self.collect(outcome)),
-            Poll::Pending => {
-                BATCH_WAITING.inc_by(count as u64);
-                self.waiting += count;
-                let answer = self.answer.clone();
-                tokio::spawn(async move {
-                    for outcome in outcomes(work.await) {
-                        // The channel has room for every command. It is closed when the client has gone.
-                        let _sent = answer.try_send(outcome);
-                    }
-                });
-                Ok(())
-            }
-        }
-    }
-
     fn collect(&mut self, (id, outcome): Outcome) -> Result<(), Status> {
         let answer = outcome?;
+        if self.ready.responses.is_empty() {
+            let expected = (1 + self.answered.len() + self.read.len()).min(ANSWERS_MAX);
+            self.ready.request_ids.reserve(expected);
+            self.ready.responses.reserve(expected);
+        }
         self.ready_bytes += answer.encoded_len();
         self.ready.request_ids.push(id);
         self.ready.responses.push(answer);
@@ -230,6 +242,26 @@ where
     }
 }
 
+fn tell(answer: &mpsc::Sender<Outcome>, outcome: Outcome) {
+    // The channel has room for every command. It is closed when the client has gone.
+    let _sent = answer.try_send(outcome);
+}
+
+/// Whether all that is left to do for it, once it was polled, is as a rule to wait for a raft entry.
+fn is_plain_write(command: &Request) -> bool {
+    use Request::*;
+    matches!(command, RawPut(_) | RawDelete(_) | Prewrite(_) | Commit(_) | ResolveLock(_))
+}
+
+/// Until the stream is gone and all of them have ended.
+fn await_writes(begun: mpsc::UnboundedReceiver<(u64, Work)>, answer: mpsc::Sender<Outcome>) -> impl Future<Output = ()> + Send {
+    let writes = UnboundedReceiverStream::new(begun).map(|(id, work)| work.map(move |done| (id, done)));
+    writes.buffer_unordered(STREAM_COMMANDS_MAX).for_each(move |outcome| {
+        tell(&answer, outcome);
+        std::future::ready(())
+    })
+}
+
 /// The answers of gets that ran together, each with its id.
 fn each(ids: Vec<u64>, outcome: Result<Vec<RawGetResponse>, Status>) -> Vec<Outcome> {
     let answer = |response| Answer {
@@ -246,7 +278,7 @@ fn each(ids: Vec<u64>, outcome: Result<Vec<RawGetResponse>, Status>) -> Vec<Outc
 
 /// Runs one command. What is not served is answered without a body, which clients report as unknown, so that it does not end
 /// the other commands of the stream. A future for each kind: one for all would be as large as the largest, and copied as such.
-fn run(handlers: Arc<Handlers>, command: Option<Request>, arrival: Arrival) -> BoxFuture<'static, Result<Answer, Status>> {
+fn run(handlers: Arc<Handlers>, command: Option<Request>, arrival: Arrival) -> Work {
     macro_rules! handle {
         ($command:ident, $handler:ident, $request:ident) => {
             Box::pin(async move {
