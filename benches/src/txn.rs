@@ -11,14 +11,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use base::MonoTime;
 use bytes::Bytes;
 use client::{ClientOptions, RawClient, TxnClient};
+use rand::SeedableRng as _;
+use rand::rngs::SmallRng;
 
-use self::table::{Cell, Results};
-use self::worker::{Target, TxnWorker, Way};
+use self::table::{Cell, InTurns, Results};
+use self::worker::{Target, TxnWorker, Way, Work};
 use crate::kv::etcd::Etcd;
 use crate::kv::ferrite::{Cluster, STORES};
-use crate::kv::load::{self, Plan, Sample};
+use crate::kv::load::{self, Plan, Sample, Worker as _};
 use crate::kv::process::wait_for;
 use crate::kv::sub_dir;
 use crate::report::{Goal, Origin};
@@ -120,8 +123,11 @@ async fn measure(args: &Args, dir: &Path) -> Result<Results> {
             }
             let sample = systems.measure(cell, args).await.with_context(|| cell.to_string())?;
             eprintln!("round {} of {rounds}: {cell}: {}", round + 1, table::one_line(&sample));
-            results.0.entry(cell).or_default().push(sample);
+            results.cells.entry(cell).or_default().push(sample);
         }
+    }
+    if results.cells.contains_key(&Cell::LONE_ONE_PHASE) {
+        results.in_turns = Some(systems.in_turns(args, rounds as u32).await?);
     }
     Ok(results)
 }
@@ -173,6 +179,47 @@ impl Systems {
             false => Some(Etcd::start(&dir_of("etcd")?, args.connections).await?),
         };
         Ok(Systems { cluster, txn, raw, etcd })
+    }
+
+    /// One client's latencies, where the ways take turns every few milliseconds: they differ by less than the machine does from one second to
+    /// the next.
+    async fn in_turns(&self, args: &Args, rounds: u32) -> Result<InTurns> {
+        const TURN: usize = 32;
+        let targets = [
+            Target::Raw(self.raw.clone()),
+            Target::Stamped(self.raw.clone()),
+            Target::Txn(self.txn.clone(), Way::OnePhase.options()),
+        ];
+        let mut workers = targets.map(|target| TxnWorker {
+            target,
+            work: Work::OneKey,
+            value: Bytes::from(vec![b'v'; args.value_bytes]),
+        });
+        let end = MonoTime::now() + args.plan().span * rounds * workers.len() as u32;
+        // A task, as the clients of all other cells are.
+        let measured = tokio::spawn(async move {
+            let mut chance = SmallRng::seed_from_u64(end.0);
+            let mut latencies = [(); 3].map(|()| Vec::new());
+            while latencies[0].is_empty() || MonoTime::now() < end {
+                for (worker, latencies) in workers.iter_mut().zip(&mut latencies) {
+                    for _ in 0..TURN {
+                        let begun = MonoTime::now();
+                        worker.work(&mut chance).await?;
+                        latencies.push(MonoTime::now().since(begun).as_micros() as u32);
+                    }
+                }
+            }
+            let [raw_put, stamped_put, one_phase] = latencies.map(|mut all| {
+                all.sort_unstable();
+                all[all.len() / 2]
+            });
+            Ok(InTurns {
+                raw_put,
+                stamped_put,
+                one_phase,
+            })
+        });
+        measured.await?
     }
 
     async fn measure(&self, cell: Cell, args: &Args) -> Result<Sample> {

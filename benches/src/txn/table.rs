@@ -17,6 +17,14 @@ pub struct Cell {
     pub way: Way,
 }
 
+impl Cell {
+    pub const LONE_ONE_PHASE: Cell = Cell {
+        work: Work::OneKey,
+        clients: 1,
+        way: Way::OnePhase,
+    };
+}
+
 impl fmt::Display for Cell {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} × {}, {}", self.work.name(), self.clients, self.way.name())
@@ -61,12 +69,29 @@ const GOALS: [&str; 3] = [
     "txn_one_phase_p50_vs_raw_put_1",
 ];
 
+/// Medians in µs of one client that writes one key, in ways that took short turns.
+#[derive(Clone, Copy)]
+pub struct InTurns {
+    pub raw_put: u32,
+    pub stamped_put: u32,
+    pub one_phase: u32,
+}
+
+impl InTurns {
+    fn beside_raw_put(self, micros: u32) -> f64 {
+        f64::from(micros) / f64::from(self.raw_put)
+    }
+}
+
 #[derive(Default)]
-pub struct Results(pub BTreeMap<Cell, Vec<Sample>>);
+pub struct Results {
+    pub cells: BTreeMap<Cell, Vec<Sample>>,
+    pub in_turns: Option<InTurns>,
+}
 
 impl Results {
     fn median(&self, work: Work, clients: usize, way: Way) -> Option<Sample> {
-        self.0
+        self.cells
             .get(&Cell { work, clients, way })
             .map(|samples| Sample::median(samples))
     }
@@ -82,10 +107,8 @@ impl Results {
                 goals.push(Goal::at_least(name, ours.per_second / etcd.per_second, 2.0));
             }
         }
-        let one = |way| self.median(Work::OneKey, 1, way);
-        if let (Some(ours), Some(raw)) = (one(Way::OnePhase), one(Way::RawPut)) {
-            let share = f64::from(ours.p50_us) / f64::from(raw.p50_us);
-            goals.push(Goal::at_most(GOALS[2], share, 1.3));
+        if let Some(turns) = self.in_turns {
+            goals.push(Goal::at_most(GOALS[2], turns.beside_raw_put(turns.one_phase), 1.3));
         }
         goals
     }
@@ -106,9 +129,8 @@ impl Results {
             // A lock and a record in each region.
             bounds.push(bound(GOALS[1], put.per_second / 4.0 / etcd.per_second));
         }
-        let one = |way| self.median(Work::OneKey, 1, way);
-        if let (Some(stamped), Some(put)) = (one(Way::StampedPut), one(Way::RawPut)) {
-            bounds.push(bound(GOALS[2], f64::from(stamped.p50_us) / f64::from(put.p50_us)));
+        if let Some(turns) = self.in_turns {
+            bounds.push(bound(GOALS[2], turns.beside_raw_put(turns.stamped_put)));
         }
         bounds
     }
@@ -132,7 +154,7 @@ impl Results {
             "spread",
         ];
         let mut table = Table::new(&columns);
-        for (cell, samples) in &self.0 {
+        for (cell, samples) in &self.cells {
             let sample = Sample::median(samples);
             table.row(vec![
                 cell.work.name().to_owned(),
@@ -145,11 +167,17 @@ impl Results {
                 format!("±{:.0} %", spread(samples) * 100.0),
             ]);
         }
-        table.markdown()
+        let in_turns = self.in_turns.map(|turns| {
+            format!(
+                "\nOne client in short turns, p50 µs: raw put {}; timestamp, raw put {}; one phase {}.\n",
+                turns.raw_put, turns.stamped_put, turns.one_phase
+            )
+        });
+        table.markdown() + &in_turns.unwrap_or_default()
     }
 
     pub fn json(&self) -> Value {
-        let cells = self.0.iter().map(|(cell, samples)| {
+        let cells = self.cells.iter().map(|(cell, samples)| {
             let sample = Sample::median(samples);
             json!({
                 "work": cell.work.name(), "way": cell.way.name(), "clients": cell.clients, "per_second": sample.per_second,
@@ -179,20 +207,20 @@ mod tests {
             }]
         };
         let cell = |work, clients, way| Cell { work, clients, way };
-        let results = |one_phase_us| {
-            Results(
-                [
-                    (cell(Work::TwoKeys, 64, Way::OnePhase), sample(3000.0, 1)),
-                    (cell(Work::TwoKeys, 64, Way::Etcd), sample(1000.0, 1)),
-                    (cell(Work::OneKey, 64, Way::RawPut), sample(10000.0, 1)),
-                    (cell(Work::TwoRegions, 64, Way::Async), sample(2000.0, 1)),
-                    (cell(Work::TwoRegions, 64, Way::Etcd), sample(1000.0, 1)),
-                    (cell(Work::OneKey, 1, Way::OnePhase), sample(1.0, one_phase_us)),
-                    (cell(Work::OneKey, 1, Way::RawPut), sample(1.0, 100)),
-                    (cell(Work::OneKey, 1, Way::StampedPut), sample(1.0, 110)),
-                ]
-                .into(),
-            )
+        let results = |one_phase| Results {
+            in_turns: Some(InTurns {
+                raw_put: 100,
+                stamped_put: 110,
+                one_phase,
+            }),
+            cells: [
+                (cell(Work::TwoKeys, 64, Way::OnePhase), sample(3000.0, 1)),
+                (cell(Work::TwoKeys, 64, Way::Etcd), sample(1000.0, 1)),
+                (cell(Work::OneKey, 64, Way::RawPut), sample(10000.0, 1)),
+                (cell(Work::TwoRegions, 64, Way::Async), sample(2000.0, 1)),
+                (cell(Work::TwoRegions, 64, Way::Etcd), sample(1000.0, 1)),
+            ]
+            .into(),
         };
         let lines: Vec<_> = results(140).goals().iter().map(Goal::line).collect();
         let wanted = [
