@@ -1,5 +1,7 @@
 //! Transactions against a cluster made of plain maps: every way of a commit, others' locks, and what happens when something breaks.
 
+#[path = "txn/company.rs"]
+mod company;
 mod fake;
 
 use std::sync::Arc;
@@ -628,35 +630,6 @@ async fn a_pessimistic_lock_that_was_left_is_taken_away() {
         fake.mvcc().records(b"a").is_empty(),
         "its transaction may still go on without the lock"
     );
-}
-
-/// A genuine TiKV would search its regions for the locks of each such request.
-#[tokio::test]
-async fn second_phases_share_requests_on_ferrite_alone() {
-    const COUNT: u64 = 40;
-    for is_tikv in [false, true] {
-        let (fake, client) = start_v1().await;
-        fake.is_tikv.store(is_tikv, Ordering::SeqCst);
-        let write = |number| {
-            let changes = ["a", "h"].map(|first| (format!("{first}{number}").into(), Some("1".into())));
-            client.write(changes.into(), TxnOptions::default())
-        };
-        let commits = futures::future::try_join_all((0..COUNT).map(write)).await.expect("write");
-        client.settled().await;
-        assert!(fake.mvcc().locks().is_empty());
-        let metrics = client.metrics();
-        let sent = |name| metrics.command(name).map_or(0, |command| command.total());
-        match is_tikv {
-            true => assert_eq!((sent("kv_commit"), sent("kv_resolve_lock")), (2 * COUNT, 0)),
-            false => assert!(sent("kv_commit") == 0 && sent("kv_resolve_lock") < COUNT, "{metrics:?}"),
-        }
-        for (number, commit_ts) in commits.into_iter().flatten().enumerate() {
-            for (ts, is_there) in [(Ts(commit_ts.0 - 1), false), (commit_ts, true)] {
-                let found = client.snapshot(ts).get(format!("h{number}")).await.expect("get");
-                assert_eq!(found.is_some(), is_there);
-            }
-        }
-    }
 }
 
 #[tokio::test]

@@ -231,7 +231,7 @@ fn raise_file_limit() {
 /// For this thread and all that it starts. A request goes through several threads, and one that is woken would else take the core of the one
 /// that has more for it.
 #[cfg(target_os = "linux")]
-#[allow(unsafe_code)]
+#[allow(unsafe_code)] // neither the standard library nor rustix has the call
 fn schedule_in_batches() {
     // SAFETY: both calls concern the calling thread. Zeros are a valid `sched_param`, of which the kernel keeps no pointer.
     let is_refused = unsafe {

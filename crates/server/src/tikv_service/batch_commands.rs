@@ -170,6 +170,7 @@ where
             return Ok(());
         }
         let writes = self.writes.get_or_insert_with(|| {
+            // Bounded by the commands of a stream that may wait.
             let (writes, begun) = mpsc::unbounded_channel();
             tokio::spawn(await_writes(begun, answer));
             writes

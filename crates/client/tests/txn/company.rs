@@ -1,0 +1,32 @@
+//! Second phases of many transactions in one request.
+
+use super::*;
+
+/// A genuine TiKV would search its regions for the locks of each such request.
+#[tokio::test]
+async fn second_phases_share_requests_on_ferrite_alone() {
+    const COUNT: u64 = 40;
+    for is_tikv in [false, true] {
+        let (fake, client) = start_v1().await;
+        fake.is_tikv.store(is_tikv, Ordering::SeqCst);
+        let write = |number| {
+            let changes = ["a", "h"].map(|first| (format!("{first}{number}").into(), Some("1".into())));
+            client.write(changes.into(), TxnOptions::default())
+        };
+        let commits = futures::future::try_join_all((0..COUNT).map(write)).await.expect("write");
+        client.settled().await;
+        assert!(fake.mvcc().locks().is_empty());
+        let metrics = client.metrics();
+        let sent = |name| metrics.command(name).map_or(0, |command| command.total());
+        match is_tikv {
+            true => assert_eq!((sent("kv_commit"), sent("kv_resolve_lock")), (2 * COUNT, 0)),
+            false => assert!(sent("kv_commit") == 0 && sent("kv_resolve_lock") < COUNT, "{metrics:?}"),
+        }
+        for (number, commit_ts) in commits.into_iter().flatten().enumerate() {
+            for (ts, is_there) in [(Ts(commit_ts.0 - 1), false), (commit_ts, true)] {
+                let found = client.snapshot(ts).get(format!("h{number}")).await.expect("get");
+                assert_eq!(found.is_some(), is_there);
+            }
+        }
+    }
+}
