@@ -68,7 +68,17 @@ struct Transaction {
     bypass: RefCell<BTreeSet<Ts>>,
     /// Transactions whose locks reads see through: they are committed.
     access: RefCell<BTreeSet<Ts>>,
-    alive: Rc<Cell<bool>>,
+    heart: Rc<Cell<Heart>>,
+}
+
+/// Whether the primary's lock is kept alive.
+#[derive(Clone, Copy)]
+enum Heart {
+    Beats,
+    /// While a prewrite waits for another's lock, as in our client. No store sees such a wait, so of those who wait in a circle one must outlive
+    /// its time.
+    StandsStill,
+    Ended,
 }
 
 /// Runs a script. `progress` tells at any time what happened so far.
@@ -85,10 +95,10 @@ pub async fn run(session: Session, mode: Mode, script: Script, progress: Rc<RefC
         locked: Vec::new(),
         bypass: RefCell::default(),
         access: RefCell::default(),
-        alive: Rc::new(Cell::new(true)),
+        heart: Rc::new(Cell::new(Heart::Beats)),
     };
     let stop = transaction.attempt(&script).await.err();
-    transaction.alive.set(false);
+    transaction.heart.set(Heart::Ended);
     let (kind, why) = match stop {
         None => (Kind::Ok, String::new()),
         Some(Stop::Failed(why)) => (Kind::Fail, why),
@@ -177,13 +187,15 @@ impl Transaction {
         if !self.mode.heartbeat {
             return;
         }
-        let (session, start_ts, ttl_ms, alive) = (self.session.clone(), self.start_ts, self.mode.ttl_ms, self.alive.clone());
+        let (session, start_ts, ttl_ms, heart) = (self.session.clone(), self.start_ts, self.mode.ttl_ms, self.heart.clone());
         let began = session.port.now();
         self.session.port.spawn(async move {
             loop {
                 session.port.sleep(Duration::from_millis(ttl_ms / 3 + 1)).await;
-                if !alive.get() {
-                    return;
+                match heart.get() {
+                    Heart::Beats => {}
+                    Heart::StandsStill => continue,
+                    Heart::Ended => return,
                 }
                 let advise_ttl_ms = session.port.now().since(began).as_millis() as u64 + 2 * ttl_ms;
                 let act = || {

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use txn::command::{Assertion, AssertionLevel, Commit, Mutation, PessimisticCheck, Prewrite, Prewritten};
 use txn::{Command, Error, Key, Output};
 
-use super::{Stop, Transaction, output, unknown};
+use super::{Heart, Stop, Transaction, output, unknown};
 use crate::message::TxnAct;
 use crate::planted::Bug;
 use crate::txn_client::session::{Session, Trouble};
@@ -103,10 +103,12 @@ impl Transaction {
             }
             for locked in met {
                 failures += 1;
+                self.heart.set(Heart::StandsStill);
                 let cleared = self.clear(&locked, failures).await;
                 cleared.map_err(|trouble| self.stop_prewrite(trouble))?;
             }
         }
+        self.heart.set(Heart::Beats);
         Ok(done)
     }
 
