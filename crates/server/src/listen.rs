@@ -11,6 +11,7 @@ mod http;
 mod metrics;
 #[cfg(test)]
 mod tests;
+mod writes;
 
 use std::io;
 use std::net::SocketAddr;

@@ -13,7 +13,7 @@ use axum::response::IntoResponse;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use hyper::body::Incoming;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use proto::tikvpb::tikv_server::TikvServer;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
@@ -21,7 +21,7 @@ use tonic::body::Body;
 use tower::Service as _;
 use tracing::debug;
 
-use super::Connection;
+use super::{Connection, writes};
 
 /// Requests at once on one connection, as other servers of this wire allow; clients open several connections.
 const STREAMS_MAX: u32 = 1024;
@@ -57,7 +57,8 @@ pub(super) struct Http {
 impl Http {
     /// Until the peer closes the connection, or its requests have ended after `stop`.
     pub fn serve(self, connection: Connection, stop: CancellationToken) -> BoxFuture<'static, ()> {
-        let mut builder = Builder::new(TokioExecutor::new());
+        let (starter, mut writes) = writes::pair();
+        let mut builder = Builder::new(starter.clone());
         // With a timer, who sends half a head is left after half a minute.
         builder.http1().timer(TokioTimer::new());
         builder
@@ -73,14 +74,17 @@ impl Http {
             .keep_alive_interval(KEEPALIVE)
             .keep_alive_timeout(KEEPALIVE * 2);
         let mut stopped = Some(Box::pin(stop.clone().cancelled_owned()));
-        let answer = hyper::service::service_fn(move |request| self.answer(request, &stop));
+        let answer = hyper::service::service_fn(move |request: Request<Incoming>| {
+            starter.announce(request.uri().path());
+            self.answer(request, &stop)
+        });
         let mut served = Box::pin(builder.serve_connection(TokioIo::new(connection), answer).into_owned());
         // Of an async block that held hyper's connection the compiler could not prove that it may be sent.
         Box::pin(std::future::poll_fn(move |cx| {
             if stopped.take_if(|stopped| stopped.as_mut().poll(cx).is_ready()).is_some() {
                 served.as_mut().graceful_shutdown();
             }
-            if let Err(error) = ready!(served.as_mut().poll(cx)) {
+            if let Err(error) = ready!(writes.poll_with(cx, |cx| served.as_mut().poll(cx))) {
                 debug!(%error, "connection broke");
             }
             Poll::Ready(())

@@ -1,4 +1,4 @@
-//! Who is silent keeps nobody out, and a stop leaves nothing behind.
+//! Who is silent keeps nobody out, a stop leaves nothing behind, and requests run where they should.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -82,4 +82,23 @@ async fn requests_that_outlast_the_drain_are_ended() {
     assert!(!listener.stop(Duration::from_millis(20)).await, "both still ran");
     must_run(&count, 0).await;
     assert!(answer.await.expect("no panic").is_err(), "the client is told");
+}
+
+/// Which rests on the order in which hyper asks for answers and starts them.
+#[tokio::test]
+async fn raw_writes_share_the_task_of_their_connection_and_nothing_else_does() {
+    const PATHS: [&str; 2] = ["/tikvpb.Tikv/RawPut", "/tikvpb.Tikv/RawGet"];
+    let tell_task = any(|| async { [("task", tokio::task::id().to_string())] });
+    let port = bind(([127, 0, 0, 1], 0).into(), "--addr").expect("a free port");
+    let listener = serve(port, Router::new().fallback(tell_task), 1, None).expect("a bound socket can be served");
+    let channel = Endpoint::from_shared(format!("http://{}", listener.address)).expect("an address");
+    let channel = channel.connect().await.expect("connects");
+    let task_of = async |path| {
+        let request = Request::post(path).body(tonic::body::Body::empty()).expect("a request");
+        channel.clone().oneshot(request).await.expect("is answered").headers()["task"].clone()
+    };
+
+    let tasks = futures::future::join_all(PATHS.into_iter().cycle().take(20).map(task_of)).await;
+    let sharing = |task| tasks.iter().filter(|&other| other == task).count();
+    assert_eq!(tasks.iter().map(sharing).collect::<Vec<_>>(), [10, 1].repeat(10));
 }
