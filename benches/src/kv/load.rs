@@ -9,6 +9,7 @@ use base::MonoTime;
 use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+use tokio::runtime::{Builder, Runtime};
 
 use super::caller::Caller;
 
@@ -100,6 +101,15 @@ impl Sample {
             cpu_us: median(|sample| sample.cpu_us),
             errors: samples.iter().map(|sample| sample.errors).sum(),
         }
+    }
+}
+
+/// Where clients run: on half of the cores. For one, tokio's simpler scheduler does, under which requests that are ready together leave together;
+/// the other one sends each by a system call of its own.
+pub fn runtime() -> std::io::Result<Runtime> {
+    match std::thread::available_parallelism()?.get() / 2 {
+        0 | 1 => Builder::new_current_thread().enable_all().build(),
+        threads => Builder::new_multi_thread().worker_threads(threads).enable_all().build(),
     }
 }
 
