@@ -1,5 +1,7 @@
 //! One client of the benchmark: what it writes, and through what.
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use client::{Hint, RawClient, TxnClient, TxnOptions};
@@ -85,7 +87,7 @@ impl Way {
     }
 
     pub fn options(self) -> TxnOptions {
-        match self {
+        let options = match self {
             Way::OnePhase => TxnOptions::default(),
             Way::Async => TxnOptions {
                 one_phase: false,
@@ -93,6 +95,11 @@ impl Way {
             },
             Way::Pessimistic => TxnOptions::pessimistic(),
             _ => TxnOptions::two_phase(),
+        };
+        TxnOptions {
+            // Who loses conflicts for seconds, as under contention on a slow machine, is a figure and no reason to end the run.
+            deadline: Some(Duration::from_secs(60)),
+            ..options
         }
     }
 }
