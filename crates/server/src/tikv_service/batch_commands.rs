@@ -3,9 +3,12 @@
 //!
 //! A command is polled once where it was read; most reads are answered by that, at the price of a function call. Gets of one region
 //! that follow each other share a snapshot. What has to wait goes to another task, so that its progress never hangs on a client
-//! that does not read its answers: a read to one of its own, as it may have much to do; all writes to one, as they only wait, and end together. Answers that are ready together leave together. At most [`STREAM_COMMANDS_MAX`] commands of a stream are unanswered: beyond, the stream
-//! is not read, and HTTP/2 makes the client wait. Requests for pessimistic locks count by themselves, up to [`STREAM_LOCKS_MAX`], since what they
-//! wait for may come behind them. When the client has sent all, the stream ends with the last answer.
+//! that does not read its answers: a read to one of its own, as it may have much to do, and so does a write that is alone; other writes all to
+//! one, as they only wait, and end together. Answers that are ready together leave together.
+//!
+//! At most [`STREAM_COMMANDS_MAX`] commands of a stream are unanswered: beyond, the stream is not read, and HTTP/2 makes the client wait.
+//! Requests for pessimistic locks count by themselves, up to [`STREAM_LOCKS_MAX`], since what they wait for may come behind them. When the client
+//! has sent all, the stream ends with the last answer.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -143,48 +146,56 @@ where
         Ok(())
     }
 
-    /// Runs a command as far as it goes now, and with a get those that follow it.
+    /// Runs a command as far as it goes now.
     fn start(&mut self, cx: &mut Context<'_>, id: u64, command: Option<Request>) -> Result<(), Status> {
-        let (handlers, arrival) = (self.handlers.clone(), self.arrival);
         if let Some(Request::RawGet(request)) = command {
-            let (ids, requests) = self.gets_from(id, request);
-            let mut work = Box::pin(async move { handlers.raw_gets(requests, arrival).await });
-            if let Poll::Ready(done) = work.as_mut().poll(cx) {
-                return each(ids, done).into_iter().try_for_each(|outcome| self.collect(outcome));
-            }
-            let answer = self.wait_for(ids.len());
-            tokio::spawn(async move { each(ids, work.await).into_iter().for_each(|outcome| tell(&answer, outcome)) });
-            return Ok(());
+            return self.start_gets(cx, id, request);
         }
         let is_lock = matches!(command, Some(Request::PessimisticLock(_)));
-        let is_write = command.as_ref().is_some_and(is_plain_write);
-        let mut work = run(handlers, command, arrival);
+        let has_company = self.waiting > 0 && command.as_ref().is_some_and(is_plain_write);
+        let mut work = run(self.handlers.clone(), command, self.arrival);
         if let Poll::Ready(done) = work.as_mut().poll(cx) {
             return self.collect((id, done));
         }
+        self.wait_for(1);
         self.waiting_locks += usize::from(is_lock);
-        let answer = self.wait_for(1);
-        // For one alone a task is the shorter way.
-        if !is_write || self.waiting == 1 {
+        if has_company {
+            // Its task ends before the stream only with the runtime.
+            let _sent = self.writes().send((id, work));
+        } else {
+            let answer = self.answer.clone();
             tokio::spawn(async move { tell(&answer, (id, work.await)) });
-            return Ok(());
         }
-        let writes = self.writes.get_or_insert_with(|| {
-            // Bounded by the commands of a stream that may wait.
-            let (writes, begun) = mpsc::unbounded_channel();
-            tokio::spawn(await_writes(begun, answer));
-            writes
-        });
-        // Its task ends before the stream only with the runtime.
-        let _sent = writes.send((id, work));
         Ok(())
     }
 
-    /// So many commands go on in another task, which tells of them here.
-    fn wait_for(&mut self, commands: usize) -> mpsc::Sender<Outcome> {
+    /// The same for a get and those that follow it.
+    fn start_gets(&mut self, cx: &mut Context<'_>, id: u64, first: RawGetRequest) -> Result<(), Status> {
+        let (handlers, arrival) = (self.handlers.clone(), self.arrival);
+        let (ids, requests) = self.gets_from(id, first);
+        let mut work = Box::pin(async move { handlers.raw_gets(requests, arrival).await });
+        if let Poll::Ready(done) = work.as_mut().poll(cx) {
+            return each(ids, done).into_iter().try_for_each(|outcome| self.collect(outcome));
+        }
+        self.wait_for(ids.len());
+        let answer = self.answer.clone();
+        tokio::spawn(async move { each(ids, work.await).into_iter().for_each(|outcome| tell(&answer, outcome)) });
+        Ok(())
+    }
+
+    /// So many commands go on in another task, which tells of them by `answer`.
+    fn wait_for(&mut self, commands: usize) {
         BATCH_WAITING.inc_by(commands as u64);
         self.waiting += commands;
-        self.answer.clone()
+    }
+
+    fn writes(&mut self) -> &mpsc::UnboundedSender<(u64, Work)> {
+        self.writes.get_or_insert_with(|| {
+            // Bounded by the commands of a stream that may wait.
+            let (writes, begun) = mpsc::unbounded_channel();
+            tokio::spawn(await_writes(begun, self.answer.clone()));
+            writes
+        })
     }
 
     /// A get and those read behind it that mean the same region in the same way, as many as there is room for.
