@@ -3,6 +3,8 @@
 #[path = "txn/company.rs"]
 mod company;
 mod fake;
+#[path = "txn/heart.rs"]
+mod heart;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -630,23 +632,6 @@ async fn a_pessimistic_lock_that_was_left_is_taken_away() {
         fake.mvcc().records(b"a").is_empty(),
         "its transaction may still go on without the lock"
     );
-}
-
-#[tokio::test]
-async fn locks_live_as_long_as_their_transaction() {
-    let (fake, client) = start_v1().await;
-    let mut txn = client.begin(TxnOptions::pessimistic());
-    txn.put("a", "1").await.expect("put");
-    let ttl = fake.mvcc().locks()[0].1.lock_ttl;
-    let beaten = async {
-        while fake.mvcc().locks()[0].1.lock_ttl <= ttl {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(5), beaten)
-        .await
-        .expect("the heart beats");
-    txn.commit().await.expect("commit");
 }
 
 #[tokio::test]

@@ -2,7 +2,6 @@ use std::time::Duration;
 
 use base::{ClusterId, MonoTime, RegionId, StoreId, Ts, WallTime};
 use bytes::Bytes;
-use proptest::prelude::*;
 use proto::metapb::{Peer, PeerRole, Region, RegionEpoch, Store, StoreState};
 use proto::pdpb::StoreStats;
 
@@ -14,6 +13,7 @@ use crate::stores::Liveness;
 mod etcd;
 mod keyspaces;
 mod placement;
+mod unique;
 
 /// A machine over a log in memory, with clocks that tests turn.
 struct Bench {
@@ -744,73 +744,4 @@ fn counts_out_of_bounds_are_refused() {
             "{request:?}"
         );
     }
-}
-
-#[derive(Clone, Debug)]
-enum Act {
-    Tso(u32),
-    Alloc(u64),
-    Wall(i64),
-    Sync,
-    Snapshot,
-    Crash(usize),
-}
-
-fn act() -> impl Strategy<Value = Act> {
-    prop_oneof![
-        6 => prop_oneof![1..100_u32, Just(tso::BATCH_MAX)].prop_map(Act::Tso),
-        3 => (1..250_u64).prop_map(Act::Alloc),
-        3 => prop_oneof![-5_000..5_000_i64, Just(-3_600_000), Just(3_600_000)].prop_map(Act::Wall),
-        4 => Just(Act::Sync),
-        1 => Just(Act::Snapshot),
-        2 => (0..4_usize).prop_map(Act::Crash),
-    ]
-}
-
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(400))]
-
-    /// Whatever the disk and the clock do: no id twice, and each batch of timestamps above all before it.
-    #[test]
-    fn timestamps_and_ids_are_never_handed_out_twice(acts in prop::collection::vec(act(), 1..120)) {
-        let mut bench = Bench::new();
-        let (mut last, mut ids) = (Ts(0), std::collections::BTreeSet::new());
-        for act in acts {
-            match act {
-                Act::Tso(count) => { bench.send(Request::Tso { count }); }
-                Act::Alloc(count) => { bench.send(Request::AllocIds { count }); }
-                Act::Wall(by) => bench.wall = WallTime(bench.wall.0.saturating_add_signed(by)),
-                Act::Sync => bench.settle(),
-                Act::Snapshot => { bench.settle(); bench.snapshot(); }
-                Act::Crash(kept) => bench.crash(kept.min(bench.log.unsynced())),
-            }
-            for (_, reply) in bench.replies.drain(..) {
-                match reply.unwrap() {
-                    Reply::Timestamps { last: of_batch, count } => {
-                        let first = Ts(of_batch.0 + 1 - u64::from(count));
-                        prop_assert_eq!(first.physical_ms(), of_batch.physical_ms(), "a batch is of one millisecond");
-                        prop_assert!(first > last, "{:?} after {:?}", first, last);
-                        last = of_batch;
-                    }
-                    Reply::Ids { first, count } => for id in first..first + count {
-                        prop_assert!(id != 0 && ids.insert(id), "id {} twice", id);
-                    },
-                    other => prop_assert!(false, "{:?}", other),
-                }
-            }
-        }
-    }
-}
-
-/// The checks above must be able to fail.
-#[cfg(feature = "planted")]
-#[test]
-fn the_planted_bug_repeats_timestamps() {
-    base::planted::plant(Some(Bug::TsoBoundNotPersisted.name()));
-    let mut bench = Bench::new();
-    let before = bench.must_tso(1);
-    bench.crash(0);
-    let after = bench.must_tso(1);
-    base::planted::plant(None);
-    assert!(after <= before, "{after:?} after {before:?}");
 }

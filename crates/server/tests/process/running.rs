@@ -1,5 +1,6 @@
 //! A process that runs: its status port, and how it stops.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use rustix::process::Signal;
@@ -118,4 +119,22 @@ fn a_disk_that_is_almost_full_takes_deletes_alone() {
     let mut server = start(0, &data);
     assert_eq!(ctl(&mut server, &["put", "a", "2"]), (true, String::new()));
     assert!(!ctl(&mut server, &["get", "b"]).0);
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn threads_are_scheduled_in_batches_unless_told_otherwise() {
+    for (setting, wanted) in [("", libc::SCHED_BATCH), ("batch-scheduling = false", libc::SCHED_OTHER)] {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let config = dir.path().join("ferrite.toml");
+        std::fs::write(&config, format!("[server]\n{setting}")).expect("a file can be written");
+        let mut server = Server::start(&dir.path().join("data"), &["--config", config.to_str().expect("text")]);
+        server.status_url();
+        let threads = std::fs::read_dir(format!("/proc/{}/task", server.child.id())).expect("it runs");
+        let states = threads.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("stat")).ok());
+        // The policy is the 41st field, and the name, which has no space here, the second (proc_pid_stat(5)).
+        let policy = |state: String| state.split(' ').nth(40).and_then(|field| field.parse().ok());
+        let policies: BTreeSet<_> = states.filter(|state| state.contains("(grpc)")).map(policy).collect();
+        assert_eq!(policies, BTreeSet::from([Some(wanted)]), "with {setting:?}");
+    }
 }

@@ -1,0 +1,38 @@
+//! Locks live as long as their transaction.
+
+use super::*;
+
+/// Until there is one lock, and then until it is given more time.
+async fn must_beat(fake: &Fake) {
+    let ttl = || fake.mvcc().locks().first().map(|(_, lock)| lock.lock_ttl);
+    let beaten = async {
+        let mut first = None;
+        while first.is_none() || ttl() <= first {
+            first = first.or_else(ttl);
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    let beaten = tokio::time::timeout(Duration::from_secs(5), beaten).await;
+    beaten.expect("the heart beats");
+}
+
+#[tokio::test]
+async fn it_beats_between_calls() {
+    let (fake, client) = start_v1().await;
+    let mut txn = client.begin(TxnOptions::pessimistic());
+    txn.put("a", "1").await.expect("put");
+    must_beat(&fake).await;
+    txn.commit().await.expect("commit");
+}
+
+#[tokio::test]
+async fn it_beats_while_a_commit_waits_for_a_store() {
+    let (fake, client) = start_v1().await;
+    let mut txn = client.begin(TxnOptions::default());
+    txn.batch_put([("a", "1"), ("h", "1")]).await.expect("put");
+    fake.mute.store(2, Ordering::SeqCst);
+    tokio::select! {
+        ended = txn.commit() => panic!("it ended with {ended:?}"),
+        () = must_beat(&fake) => {}
+    }
+}
