@@ -31,6 +31,9 @@ const STREAM_WINDOW: u32 = 2 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 /// Headers of one request; clients send a few hundred bytes.
 const HEADERS_MAX: u32 = 64 << 10;
+/// Streams that are reset for the peer's faults before its connection is ended: they take memory while it does not read (RUSTSEC-2024-0003). Far
+/// above hyper's default, as they are counted over all of a connection's life, which may be months.
+const RESETS_MAX: usize = 1 << 16;
 /// A silent peer is asked for a sign of life after this long, and dropped if none comes for twice that.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 
@@ -65,8 +68,7 @@ impl Http {
             .http2()
             .timer(TokioTimer::new())
             .auto_date_header(false)
-            // They are counted over all of a connection's life, which may be months.
-            .max_local_error_reset_streams(None)
+            .max_local_error_reset_streams(RESETS_MAX)
             .max_concurrent_streams(STREAMS_MAX)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
@@ -75,7 +77,7 @@ impl Http {
             .keep_alive_timeout(KEEPALIVE * 2);
         let mut stopped = Some(Box::pin(stop.clone().cancelled_owned()));
         let answer = hyper::service::service_fn(move |request: Request<Incoming>| {
-            starter.announce(request.uri().path());
+            starter.announce(&request);
             self.answer(request, &stop)
         });
         let mut served = Box::pin(builder.serve_connection(TokioIo::new(connection), answer).into_owned());

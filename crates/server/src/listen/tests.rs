@@ -6,10 +6,24 @@ use axum::http::Request;
 use axum::routing::any;
 use base::MonoTime;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tonic::transport::Endpoint;
+use tonic::body::Body;
+use tonic::transport::{Channel, Endpoint};
 use tower::ServiceExt as _;
 
 use super::*;
+
+/// Runs in the task of its connection.
+const PUT: &str = "/tikvpb.Tikv/RawPut";
+const GET: &str = "/tikvpb.Tikv/RawGet";
+
+async fn connect(listener: &Listener) -> Channel {
+    let endpoint = Endpoint::from_shared(format!("http://{}", listener.address)).expect("an address");
+    endpoint.connect().await.expect("connects")
+}
+
+fn post(path: &str) -> Request<Body> {
+    Request::post(path).body(Body::empty()).expect("a request")
+}
 
 /// A request that runs, counted as long as it does.
 struct Running(Arc<AtomicUsize>);
@@ -67,38 +81,64 @@ async fn requests_that_outlast_the_drain_are_ended() {
         }
     });
     let port = bind(([127, 0, 0, 1], 0).into(), "--addr").expect("a free port");
-    let listener = serve(port, Router::new().route("/wait", wait_for_ever), 10, None).expect("a bound socket can be served");
+    let listener = serve(port, Router::new().fallback(wait_for_ever), 10, None).expect("a bound socket can be served");
 
     // Neither of the clients goes away by itself.
     let mut http1 = TcpStream::connect(listener.address).await.expect("connects");
     let head = b"GET /wait HTTP/1.1\r\nhost: localhost\r\n\r\n";
     http1.write_all(head).await.expect("asks");
-    let http2 = Endpoint::from_shared(format!("http://{}", listener.address)).expect("an address");
-    let http2 = http2.connect().await.expect("connects");
-    let request = Request::post("/wait").body(tonic::body::Body::empty()).expect("a request");
-    let answer = tokio::spawn(http2.clone().oneshot(request));
+    let http2 = connect(&listener).await;
+    let answers = [PUT, GET].map(|path| tokio::spawn(http2.clone().oneshot(post(path))));
+    must_run(&count, 3).await;
+
+    assert!(!listener.stop(Duration::from_millis(20)).await, "all still ran");
+    must_run(&count, 0).await;
+    for answer in answers {
+        assert!(answer.await.expect("no panic").is_err(), "the client is told");
+    }
+}
+
+#[tokio::test]
+async fn a_stop_waits_for_requests_but_not_for_those_that_were_given_up() {
+    let (count, go_on) = (Arc::new(AtomicUsize::new(0)), CancellationToken::new());
+    let (counted, told) = (count.clone(), go_on.clone());
+    let wait = any(move || {
+        let running = Running::new(&counted);
+        async move {
+            told.cancelled().await;
+            drop(running);
+        }
+    });
+    let port = bind(([127, 0, 0, 1], 0).into(), "--addr").expect("a free port");
+    let listener = serve(port, Router::new().fallback(wait), 1, None).expect("a bound socket can be served");
+    let (address, channel) = (listener.address, connect(&listener).await);
+    let ask = || [PUT, GET].map(|path| tokio::spawn(channel.clone().oneshot(post(path))));
+    let (awaited, given_up) = (ask(), ask());
+    must_run(&count, 4).await;
+    given_up.iter().for_each(JoinHandle::abort);
     must_run(&count, 2).await;
 
-    assert!(!listener.stop(Duration::from_millis(20)).await, "both still ran");
-    must_run(&count, 0).await;
-    assert!(answer.await.expect("no panic").is_err(), "the client is told");
+    let stopped = tokio::spawn(listener.stop(Duration::from_secs(20)));
+    while TcpStream::connect(address).await.is_ok() {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    go_on.cancel();
+    for answer in awaited {
+        assert!(answer.await.expect("no panic").expect("is answered").status().is_success());
+    }
+    assert!(stopped.await.expect("no panic"), "nothing was cut off");
 }
 
 /// Which rests on the order in which hyper asks for answers and starts them.
 #[tokio::test]
 async fn raw_writes_share_the_task_of_their_connection_and_nothing_else_does() {
-    const PATHS: [&str; 2] = ["/tikvpb.Tikv/RawPut", "/tikvpb.Tikv/RawGet"];
     let tell_task = any(|| async { [("task", tokio::task::id().to_string())] });
     let port = bind(([127, 0, 0, 1], 0).into(), "--addr").expect("a free port");
     let listener = serve(port, Router::new().fallback(tell_task), 1, None).expect("a bound socket can be served");
-    let channel = Endpoint::from_shared(format!("http://{}", listener.address)).expect("an address");
-    let channel = channel.connect().await.expect("connects");
-    let task_of = async |path| {
-        let request = Request::post(path).body(tonic::body::Body::empty()).expect("a request");
-        channel.clone().oneshot(request).await.expect("is answered").headers()["task"].clone()
-    };
+    let channel = connect(&listener).await;
+    let task_of = async |path| channel.clone().oneshot(post(path)).await.expect("is answered").headers()["task"].clone();
 
-    let tasks = futures::future::join_all(PATHS.into_iter().cycle().take(20).map(task_of)).await;
+    let tasks = futures::future::join_all([PUT, GET].repeat(10).into_iter().map(task_of)).await;
     let sharing = |task| tasks.iter().filter(|&other| other == task).count();
     assert_eq!(tasks.iter().map(sharing).collect::<Vec<_>>(), [10, 1].repeat(10));
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
+use axum::http::Request;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -35,8 +36,10 @@ pub(super) struct Starter(Arc<Shared>);
 
 impl Starter {
     /// Tells what is started next: hyper asks for an answer's future, and starts it before it asks again.
-    pub fn announce(&self, path: &str) {
-        self.0.next_is_write.store(WRITES.contains(&path), Ordering::Relaxed);
+    pub fn announce<B>(&self, request: &Request<B>) {
+        // To inflate one may take long.
+        let is_write = WRITES.contains(&request.uri().path()) && !request.headers().contains_key("grpc-encoding");
+        self.0.next_is_write.store(is_write, Ordering::Relaxed);
     }
 }
 
