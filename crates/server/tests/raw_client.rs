@@ -557,3 +557,16 @@ async fn everything_killed_at_once() {
         assert_eq!(text(client.scan(key(0)..key(1_000), 1_000).await.expect("scan")), expected);
     }
 }
+
+/// Go's and Java's clients ask so whether a store that failed them is back.
+#[tokio::test]
+async fn a_store_tells_that_it_is_healthy() {
+    use tonic_health::pb::health_check_response::ServingStatus;
+    use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
+    let cluster = Cluster::one(&[]);
+    let address = cluster.told(&["store"])[0]["address"].as_str().expect("has one").to_owned();
+    let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}")).expect("an address");
+    let mut health = HealthClient::new(endpoint.connect().await.expect("connects"));
+    let told = health.check(HealthCheckRequest::default()).await.expect("is answered");
+    assert_eq!(told.into_inner().status(), ServingStatus::Serving);
+}

@@ -18,11 +18,12 @@ use proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use server::config::ApiVersion;
+use server::listen;
 use server::tikv_service::{Identity, TikvService};
 use server::txn::deadlock::Detectors;
 use server::txn::{self, Txn};
 use tokio_stream::StreamExt;
-use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
@@ -30,7 +31,7 @@ use tonic::{Code, Request, Status};
 const CLUSTER: u64 = 42;
 
 /// Serves regions in memory on a free port, until the test's runtime ends.
-async fn serve() -> SocketAddr {
+fn serve() -> SocketAddr {
     let identity = Identity {
         cluster: ClusterId(CLUSTER),
         store: StoreId(1),
@@ -48,13 +49,14 @@ async fn serve() -> SocketAddr {
         scheduler: Default::default(),
     });
     let service = TikvService::new(kv, Arc::new(txn), identity, ApiVersion::V1).into_server();
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let address = listener.local_addr().expect("bound");
-    let server = tonic::transport::Server::builder()
-        .add_service(service)
-        .serve_with_incoming(TcpListenerStream::new(listener));
-    tokio::spawn(server);
-    address
+    let served = listen::Served {
+        tikv: Some(service),
+        ..axum::Router::new().fallback(listen::unknown_route).into()
+    };
+    let port = listen::bind(([127, 0, 0, 1], 0).into(), "--addr").expect("a free port");
+    listen::serve(port, served, 1024, None)
+        .expect("a bound socket can be served")
+        .address
 }
 
 /// Deadlocks are detected on the one store.
@@ -224,7 +226,7 @@ const RPCS: [&str; 33] = [
 /// No message, however broken, is taken for a request: neither answered with data nor the end of the server.
 #[tokio::test]
 async fn malformed_messages() {
-    let channel = connect(serve().await).await;
+    let channel = connect(serve()).await;
     let broken: [&'static [u8]; 6] = [
         // A field without its value, a length beyond the message, a wire type that does not exist,
         b"\x0a",
@@ -257,7 +259,7 @@ async fn malformed_messages() {
 #[tokio::test]
 async fn noise() {
     use prost::Message;
-    let channel = connect(serve().await).await;
+    let channel = connect(serve()).await;
     let requests = [
         put("key", "value").encode_to_vec(),
         RawCasRequest {
@@ -292,7 +294,7 @@ async fn noise() {
 
 #[tokio::test]
 async fn huge_keys_and_messages() {
-    let mut client = TikvClient::new(connect(serve().await).await).max_encoding_message_size(usize::MAX);
+    let mut client = TikvClient::new(connect(serve()).await).max_encoding_message_size(usize::MAX);
     let huge = vec![b'k'; (16 << 20) - 100];
     for answer in [
         client
@@ -332,7 +334,7 @@ async fn huge_keys_and_messages() {
 
 #[tokio::test]
 async fn another_cluster_and_unknown_rpcs() {
-    let mut client = TikvClient::new(connect(serve().await).await);
+    let mut client = TikvClient::new(connect(serve()).await);
     let mut request = get("k");
     request.context.as_mut().expect("set").cluster_id = CLUSTER + 1;
     assert_eq!(
@@ -359,7 +361,7 @@ fn message(commands: impl IntoIterator<Item = (u64, Cmd)>) -> BatchCommandsReque
 async fn a_stream_of_batches() {
     const ROUNDS: u64 = 100;
     const EACH: u64 = 100;
-    let mut client = TikvClient::new(connect(serve().await).await);
+    let mut client = TikvClient::new(connect(serve()).await);
     let (send, sent) = tokio::sync::mpsc::channel(4);
     let mut answers = client
         .batch_commands(ReceiverStream::new(sent))
@@ -408,7 +410,7 @@ async fn a_stream_of_batches() {
 /// A transaction over the wire, one phase unary, the other in a batch; the answer to a batch comes with its id.
 #[tokio::test]
 async fn a_transaction() {
-    let mut client = TikvClient::new(connect(serve().await).await);
+    let mut client = TikvClient::new(connect(serve()).await);
     let prewritten = client.kv_prewrite(prewrite("k", "v", 10)).await.expect("served").into_inner();
     assert_eq!(prewritten, Default::default());
     let read = |version| GetRequest {
@@ -450,7 +452,7 @@ async fn a_transaction() {
 /// A client may hang up in the middle of anything.
 #[tokio::test]
 async fn clients_that_hang_up() {
-    let address = serve().await;
+    let address = serve();
     for n in 0..20u64 {
         let mut client = TikvClient::new(connect(address).await);
         let puts = message((0..100).map(|id| (id, Cmd::RawPut(put(format!("{n}-{id}"), "v")))));

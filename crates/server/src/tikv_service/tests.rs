@@ -6,6 +6,7 @@ mod model;
 mod ops;
 mod txn;
 mod txn_errors;
+mod txn_options;
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -6,7 +6,7 @@ use std::process::Stdio;
 
 use tls::authority::{Authority, Files};
 
-use crate::{Server, assert_refused, ferrite, run, run_in, stderr};
+use crate::{Server, assert_refused, ferrite, must, run, run_in, stderr};
 
 #[test]
 fn files_that_cannot_be_used_are_told_before_anything_starts() {
@@ -79,8 +79,8 @@ fn files_that_cannot_be_used_are_told_before_anything_starts() {
 }
 
 #[test]
-fn a_playground_makes_its_own_authority() {
-    let mut command = ferrite(&["playground", "--tls", "--stores", "1", "--free-ports", "--json"]);
+fn a_playground_of_three_stores_makes_its_own_authority() {
+    let mut command = ferrite(&["playground", "--tls", "--free-ports", "--json"]);
     let mut child = command.stdout(Stdio::piped()).spawn().expect("the binary runs");
     let mut line = String::new();
     let read = BufReader::new(child.stdout.take().expect("a pipe")).read_line(&mut line);
@@ -100,6 +100,11 @@ fn a_playground_makes_its_own_authority() {
     let put = ctl(&[&["put", "greeting", "hello"], &flags[..]].concat());
     assert!(put.status.success(), "{}", stderr(&put));
     assert_eq!(ctl(&[&["get", "greeting"], &flags[..]].concat()).stdout, b"hello\n");
+    must("each store has a copy", || {
+        let region = ctl(&[&["region", "--json"], &flags[..]].concat()).stdout;
+        let region: serde_json::Value = serde_json::from_slice(&region).ok()?;
+        (region["voters"].as_array()?.len() == 3).then_some(())
+    });
     let bare = ctl(&["get", "greeting", "--ca-path", flags[1]]);
     assert_eq!(bare.status.code(), Some(2));
     assert!(

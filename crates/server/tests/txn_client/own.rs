@@ -217,6 +217,20 @@ async fn deadlocks_over_stores_while_the_detector_moves() {
     }
 }
 
+/// They were in the memory of the old leader alone.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pessimistic_locks_go_with_a_leadership_that_is_handed_over() {
+    let setup = Setup::v1();
+    let client = setup.own().await;
+    let leaders = setup.spread_leaders().await;
+    let mut holder = client.begin(TxnOptions::pessimistic());
+    holder.put("a", "1").await.expect("lock");
+    setup.must_lead(leaders[1], 0).await;
+    let locks = ctl_json(&setup, &["locks"]);
+    assert_eq!(locks.iter().map(|lock| &lock["key"]).collect::<Vec<_>>(), ["a"]);
+    holder.commit().await.expect("commit");
+}
+
 fn amount(value: &Bytes) -> i64 {
     String::from_utf8_lossy(value).parse().expect("a number")
 }
@@ -329,6 +343,16 @@ async fn ctl_mvcc_and_locks() {
     assert_eq!(rows[0]["start_ts"], held_since);
     assert_eq!(of(&rows[1..3], "commit_ts"), [second.0, first.0]);
     assert_eq!((&rows[2]["value"], &rows[3]["value"]), (&"1".into(), &long.as_str().into()));
+    // For people: a head, and a line for each.
+    for (args, head, lines) in [(&["mvcc", "a"][..], "commit_ts", 4), (&["locks"], "primary", 2)] {
+        let told = String::from_utf8(setup.cluster.ctl(args).stdout).expect("text");
+        let told: Vec<_> = told.lines().map(str::to_lowercase).collect();
+        assert!(
+            told[0].contains(head) && told[1].contains(&held_since.to_string()),
+            "{told:#?}"
+        );
+        assert_eq!(told.len(), 1 + lines, "{told:#?}");
+    }
 
     let waiter = {
         let client = client.clone();

@@ -1,0 +1,170 @@
+//! The rarer fields of transactions' requests reach the actions, and what comes of them reaches the client.
+
+use super::txn::{Client, clients};
+use super::*;
+use prewrite_request::{ForUpdateTsConstraint, PessimisticAction};
+use write_conflict::Reason;
+
+/// A timestamp at which locks of the tests' transactions have outlived their time.
+const LATE: u64 = 10_000 << 18;
+
+fn reason(error: &KeyError) -> Reason {
+    error.conflict.as_ref().expect("is a conflict").reason()
+}
+
+/// The prewrite of a pessimistic transaction, of one key.
+fn pessimistic(client: &Client, name: &str, start_ts: u64, action: PessimisticAction) -> PrewriteRequest {
+    PrewriteRequest {
+        for_update_ts: start_ts,
+        pessimistic_actions: vec![action.into()],
+        ..client.puts(&[(name, "new")], start_ts)
+    }
+}
+
+#[tokio::test]
+async fn read_committed_with_check_is_told_of_all_that_is_newer() {
+    for client in clients() {
+        client.must_put(&[("a", "1")], 10, 20).await;
+        client.must_prewrite(client.puts(&[("b", "2")], 40)).await;
+        let context = Context {
+            isolation_level: IsolationLevel::RcCheckTs.into(),
+            ..client.store.context_of(1)
+        };
+        let get = |name, ts| GetRequest {
+            context: Some(context.clone().into()),
+            ..client.get_of(name, ts)
+        };
+        assert_eq!(client.get(get("a", 30)).await.value, text("1"));
+        for newer in [get("a", 15), get("b", 30)] {
+            assert_eq!(reason(&client.get(newer).await.error.expect("refused")), Reason::RcCheckTs);
+        }
+    }
+}
+
+#[tokio::test]
+async fn readers_see_through_locks_that_they_know_to_be_committed() {
+    for client in clients() {
+        client.must_prewrite(client.puts(&[("a", "1")], 10)).await;
+        let context = Context {
+            committed_locks: vec![10],
+            ..client.store.context_of(1)
+        };
+        let request = GetRequest {
+            context: Some(context.into()),
+            ..client.get_of("a", 30)
+        };
+        assert_eq!(client.get(request).await.value, text("1"));
+    }
+}
+
+#[tokio::test]
+async fn conflicts_tell_their_reason() {
+    for client in clients() {
+        client.must_put(&[("a", "1")], 10, 20).await;
+        let rollback = BatchRollbackRequest {
+            start_version: 30,
+            keys: client.keys(&["b"]),
+            ..Default::default()
+        };
+        assert_eq!(client.rollback(rollback).await.error, None);
+        let unlocked = |action| pessimistic(&client, "a", 15, action);
+        // Of a key that was not locked nothing is checked the first time.
+        let again = Context {
+            is_retry_request: true,
+            ..client.store.context_of(1)
+        };
+        let retried = PrewriteRequest {
+            context: Some(again.into()),
+            ..unlocked(PessimisticAction::SkipPessimisticCheck)
+        };
+        for (request, wanted) in [
+            (retried, Reason::NotLockedKeyConflict),
+            (client.puts(&[("b", "2")], 30), Reason::SelfRolledBack),
+            (unlocked(PessimisticAction::DoConstraintCheck), Reason::LazyUniquenessCheck),
+        ] {
+            assert_eq!(reason(&client.prewrite(request).await.errors[0]), wanted);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_cleanup_ends_a_lock_once_its_time_is_over() {
+    for client in clients() {
+        client.must_prewrite(client.puts(&[("a", "1")], 10)).await;
+        let at = |current_ts| CleanupRequest {
+            key: client.key("a"),
+            start_version: 10,
+            current_ts,
+            ..Default::default()
+        };
+        assert!(client.cleanup(at(11)).await.error.expect("it lives").locked.is_some());
+        assert_eq!(client.cleanup(at(LATE)).await, CleanupResponse::default());
+        assert_eq!(client.must_get("a", LATE).await, None);
+    }
+}
+
+#[tokio::test]
+async fn what_is_not_there_is_not_locked_if_the_client_says_so() {
+    for client in clients() {
+        let request = PessimisticLockRequest {
+            lock_only_if_exists: true,
+            return_values: true,
+            ..client.locks_of("a", 10, 10)
+        };
+        let answer = client.lock(request).await;
+        assert_eq!((answer.errors, answer.not_founds), (vec![], vec![true]));
+        assert_eq!(client.lock(client.locks_of("a", 11, 11)).await.errors, []);
+    }
+}
+
+#[tokio::test]
+async fn a_prewrite_wants_the_very_lock_that_its_client_took() {
+    for client in clients() {
+        assert_eq!(client.lock(client.locks_of("a", 10, 12)).await.errors, []);
+        let expecting = |expected_for_update_ts| PrewriteRequest {
+            for_update_ts: 12,
+            for_update_ts_constraints: vec![ForUpdateTsConstraint {
+                index: 0,
+                expected_for_update_ts,
+            }],
+            ..pessimistic(&client, "a", 10, PessimisticAction::DoPessimisticCheck)
+        };
+        let refused = client.prewrite(expecting(11)).await.errors;
+        assert!(refused[0].abort.contains("PessimisticLockNotFound"), "{refused:?}");
+        client.must_prewrite(expecting(12)).await;
+    }
+}
+
+#[tokio::test]
+async fn a_commit_that_would_come_too_late_falls_back_to_two_phases() {
+    for client in clients() {
+        client.must_get("a", 50).await;
+        let request = PrewriteRequest {
+            use_async_commit: true,
+            try_one_pc: true,
+            max_commit_ts: 20,
+            ..client.puts(&[("a", "1")], 10)
+        };
+        let answer = client.must_prewrite(request).await;
+        assert_eq!((answer.min_commit_ts, answer.one_pc_commit_ts), (0, 0));
+        client.must_commit(&["a"], 10, 60).await;
+    }
+}
+
+#[tokio::test]
+async fn a_pessimistic_lock_that_outlived_its_time_goes_without_a_record() {
+    for client in clients() {
+        assert_eq!(client.lock(client.locks_of("a", 10, 10)).await.errors, []);
+        let check = CheckTxnStatusRequest {
+            primary_key: client.key("a"),
+            lock_ts: 10,
+            current_ts: LATE,
+            rollback_if_not_exist: true,
+            resolving_pessimistic_lock: true,
+            ..Default::default()
+        };
+        for wanted in [Action::TtlExpirePessimisticRollback, Action::LockNotExistDoNothing] {
+            assert_eq!(client.status(check.clone()).await.action(), wanted);
+        }
+    }
+}
