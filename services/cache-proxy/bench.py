@@ -13,7 +13,8 @@ import json, os, re, selectors, shutil, socket, statistics, subprocess, sys, tem
 ROUNDS = int(os.environ.get("BENCH_ROUNDS", "7"))
 SCALE = float(os.environ.get("BENCH_SCALE", "1"))
 REDIS, MEMCACHED = [17001, 17002, 17003, 17004], [17005, 17006, 17007, 17008]
-OURS, TWEM, OURS_MC, TWEM_MC, FLOOR = 17100, 17101, 17102, 17103, 17104
+OURS, TWEM, OURS_MC, TWEM_MC = 17100, 17101, 17102, 17103
+FLOORS = {64: 17104, 1024: 17105}  # by the size of values
 TARGETS = "ours", "nutcracker", "direct", "floor"
 KEYS = 10_000
 goals, procs = [], {}
@@ -73,9 +74,11 @@ def start(binary, base):
     for port in REDIS + MEMCACHED + [OURS, TWEM, OURS_MC, TWEM_MC]:
         wait_port(port)
     source = os.path.join(os.path.dirname(os.path.abspath(__file__)), "floor.c")
-    subprocess.run([program("cc"), "-O2", "-o", f"{base}/floor", source, "-luring"], check=True)
-    spawn("floor", f"{base}/floor", str(FLOOR), *map(str, REDIS))
-    wait_port(FLOOR)
+    for size, port in FLOORS.items():
+        framed = len(f"${size}\r\n\r\n") + size
+        subprocess.run([program("cc"), "-O2", f"-DVALUE={framed}", "-o", f"{base}/floor{size}", source, "-luring"], check=True)
+        spawn(f"floor{size}", f"{base}/floor{size}", str(port), *map(str, REDIS))
+        wait_port(port)
 
 
 def key(number):
@@ -148,7 +151,7 @@ def stolen():
 def sample(target, port, load, size, depth, requests, command):
     """CPU of a request at the target and at the servers, in microseconds, then what the load tells. Taken again, a few times at most, where the host
     took more than a thirtieth of the processors meanwhile: caches are cold after that."""
-    own = [] if target == "direct" else [target]
+    own = {"direct": [], "floor": [f"floor{size}"]}.get(target, [target])
     servers = [server for server in procs if server.startswith("redis" if load is redis_load else "memcached")]
     for _ in range(4):
         begun, taken, before, before_servers = time.perf_counter(), stolen(), cpu(own), cpu(servers)
@@ -159,37 +162,42 @@ def sample(target, port, load, size, depth, requests, command):
     return *used, *told
 
 
-def measure(name, size, depth, requests, command=(), ports=(OURS, TWEM, REDIS[0]), load=redis_load):
-    """Rounds in which ours, nutcracker, a server alone and maybe the floor take turns. Gives our CPU of a request as a share of nutcracker's."""
+def measure(name, size, depth, requests, command=(), ports=(OURS, TWEM, REDIS[0]), load=redis_load, rounds=ROUNDS):
+    """Rounds in which ours, nutcracker, a server alone and maybe the floor take turns. Gives our CPU of a request as a share of nutcracker's in
+    the same round, the median: the machine's speed changes from one to the next."""
     rows = {target: [] for target in TARGETS[: len(ports)]}
     requests = int(requests * SCALE)
-    for _ in range(ROUNDS):
+    for _ in range(rounds):
         for target, port in zip(rows, ports):
             rows[target].append(sample(target, port, load, size, depth, requests, command))
-    used = {}
     for target, row in rows.items():
-        used[target], at_servers, rate, p50, p99 = (statistics.median(column) for column in zip(*row))
+        used, at_servers, rate, p50, p99 = (statistics.median(column) for column in zip(*row))
         print(
-            f"{name:26} {target:11} cpu {used[target]:6.2f} us  servers {at_servers:6.2f} us  {rate / 1000:7.1f} k/s  "
+            f"{name:26} {target:11} cpu {used:6.2f} us  servers {at_servers:6.2f} us  {rate / 1000:7.1f} k/s  "
             f"p50 {p50:6.2f} ms  p99 {p99:6.2f} ms",
             flush=True,
         )
-    if "floor" in used:
-        print(f"{name}: CPU {used['ours'] / used['nutcracker']:.2f} of nutcracker's, the floor's {used['floor'] / used['nutcracker']:.2f}", flush=True)
-    return used["ours"] / max(used["nutcracker"], 0.01)
+    shares = {target: sorted(own[0] / other[0] for own, other in zip(row, rows["nutcracker"])) for target, row in rows.items()}
+    ours = shares["ours"]
+    if "floor" in rows:
+        spread = f"half of the rounds {ours[rounds // 4]:.3f} to {ours[-1 - rounds // 4]:.3f}"
+        floor = statistics.median(shares["floor"])
+        print(f"{name}: CPU {statistics.median(ours):.3f} of nutcracker's ({spread}), the floor's {floor:.3f}", flush=True)
+    return statistics.median(ours)
 
 
-def pipeline(depth, requests, wanted):
+def pipeline(depth, requests, wanted, rounds=ROUNDS):
+    """Goals are judged with small values, in so many rounds. Large ones cost every proxy the same copies by the system: see their floor."""
     # One after the other: what `SET` leaves behind is what `GET` finds.
-    for size in (64, 1024):
-        seed(OURS, size), seed(REDIS[0], size)
-        if size == 64:
-            seed(FLOOR, size)  # it spreads keys in a way of its own
-        for verb in ("GET", "SET"):
-            ports = (OURS, TWEM, REDIS[0], FLOOR)[: 4 if size == 64 else 3]
-            ratio = measure(f"{verb} {size} B, pipeline {depth}", size, depth, requests, ["-t", verb.lower()], ports)
-            if size == 64:
-                goal(f"cpu_{verb.lower()}_pipeline_{depth}_vs_nutcracker", ratio, wanted)
+    for size, floor in FLOORS.items():
+        ports, is_judged = (OURS, TWEM, REDIS[0], floor), size == 64
+        # Each spreads keys in a way of its own.
+        seed(OURS, size), seed(REDIS[0], size), seed(floor, size)
+        for verb in ("get", "set"):
+            name = f"{verb.upper()} {size} B, pipeline {depth}"
+            ratio = measure(name, size, depth, requests, ["-t", verb], ports, rounds=rounds if is_judged else ROUNDS)
+            if is_judged:
+                goal(f"cpu_{verb}_pipeline_{depth}_vs_nutcracker", ratio, wanted)
 
 
 def mget():
@@ -239,7 +247,8 @@ def memory():
 
 SECTIONS = {
     "pipeline-1": lambda: pipeline(1, 20_000, 0.75),
-    "pipeline-16": lambda: pipeline(16, 120_000, 0.20),
+    # This goal lies so close to the floor that few rounds would leave it to chance.
+    "pipeline-16": lambda: pipeline(16, 120_000, 0.20, rounds=3 * ROUNDS),
     "pipeline-64": lambda: pipeline(64, 250_000, 0.15),
     "mget": mget,
     "memcached": memcached,

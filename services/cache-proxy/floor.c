@@ -1,5 +1,6 @@
 /* The least that a proxy has to do between redis-benchmark and some redis-servers: the bench's measure of what is left to win.
  *
+ *   cc -DVALUE=BYTES: the length of a value with the protocol's frame
  *   floor PORT SERVERPORT...
  *
  * It moves requests and replies of the benchmark's known lengths by io_uring, all of a turn in one call of the system, and does nothing else: no
@@ -17,7 +18,7 @@
 #include <unistd.h>
 
 enum { ROOM = 16 << 10, ROOMS = 1024, FLIGHT = 1 << 18, CONNS = 4096, KEY_AT = 18, KEY = 16 };
-enum { GET = 36, SET = 107, VALUE = 71, SHORT = 5 }; /* requests and replies with keys of 16 and values of 64 bytes */
+enum { GET = 36, SET = GET + VALUE, SHORT = 5 }; /* requests and replies with keys of 16 bytes */
 enum { LOAD = 4, GATHERED = 16 }; /* messages in a turn from which on the proxy gathers, and the most that it waits for */
 enum { SEND = 1 }; /* marks a completion, beside the address of the connection; that of the listener has none */
 
