@@ -90,7 +90,7 @@ section! { "pools",
         pub name: String = String::new(),
         /// Address for clients, `IP:PORT`. Changes on reload.
         pub listen: String = String::new(),
-        /// What clients speak: `redis` or `memcached`. Changes on reload.
+        /// What clients speak: `redis` or `memcached`. Fixed at start; a pool of a new name may have another.
         pub protocol: Protocol = Protocol::Redis,
         /// What stands behind: `servers`, `cluster` (Redis Cluster), `sentinel` or `ferrite`. Changes on reload.
         pub backend: Backend = Backend::Servers,

@@ -3,7 +3,9 @@
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::Sender;
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use cache_proxy::hash::slot;
 
@@ -61,10 +63,7 @@ fn cluster(masters: usize, replicas: usize) -> Cluster {
 }
 
 fn start(cluster: &Cluster, options: &str) -> Proxy {
-    let proxy = Proxy::start(&pool(
-        &[&cluster.nodes[0]],
-        &format!("backend = \"cluster\"\nrefresh-interval = \"1s\"\n{options}"),
-    ));
+    let proxy = Proxy::start(&pool(&[&cluster.nodes[0]], &format!("backend = \"cluster\"\n{options}")));
     let mut client = proxy.client();
     eventually("slots are known", || client.ask("GET x") == "(nil)");
     proxy
@@ -73,7 +72,8 @@ fn start(cluster: &Cluster, options: &str) -> Proxy {
 #[test]
 fn plain_clients_use_a_cluster_through_a_reshard_and_a_masters_death() {
     let mut cluster = cluster(3, 1);
-    let proxy = start(&cluster, "");
+    // Only redirections and failures tell it of changes.
+    let proxy = start(&cluster, "refresh-interval = \"1h\"");
     let mut client = proxy.client();
     let keys: Vec<_> = (0..200).map(|number| format!("k{number}")).collect();
     let pairs: Vec<_> = keys.iter().map(|key| format!("{key} 0")).collect();
@@ -89,6 +89,7 @@ fn plain_clients_use_a_cluster_through_a_reshard_and_a_masters_death() {
     assert!(client.ask("CLUSTER NODES").contains("myself,master"));
     assert!(client.ask("CLUSTER SHARDS").contains("online"));
     assert!(client.ask("SELECT 1").starts_with("!ERR DB index"));
+    crate::private::must_deliver_sharded(&proxy);
     let is_over = Arc::new(AtomicBool::new(false));
     let others = ["one", "two", "three"].map(|name| load(&proxy, name, &keys[..60], &is_over));
     reshard(&cluster, &mut client, &keys);
@@ -99,32 +100,57 @@ fn plain_clients_use_a_cluster_through_a_reshard_and_a_masters_death() {
     }
     writes_keep_their_order_when_a_slot_moves(&cluster);
     crate::clients::python("redis-cluster", &proxy.addrs[0], &[]);
-    // A master dies: errors meanwhile, never a wrong answer.
-    let mut known: Vec<i64> = keys
-        .iter()
-        .map(|key| client.ask(&format!("GET {key}")).parse().expect("a number"))
-        .collect();
-    cluster.nodes[1].process.kill();
-    let mut failures = 0;
-    eventually("the replica took over", || {
-        let mut all_well = true;
-        for (key, known) in keys.iter().zip(&mut known) {
-            match client.ask(&format!("INCR {key}")) {
-                answer if answer.starts_with('!') => {
-                    failures += 1;
-                    all_well = false;
-                }
-                answer => {
-                    let value: i64 = answer.parse().expect("a number");
-                    // A write whose reply was lost may have been made.
-                    assert!(value > *known && value <= *known + 50, "{key}: {value} after {known}");
-                    *known = value;
-                }
-            }
-        }
-        all_well
+    a_master_dies_under_load(&mut cluster, &proxy, &keys);
+}
+
+/// Errors meanwhile, never a wrong answer.
+fn a_master_dies_under_load(cluster: &mut Cluster, proxy: &Proxy, keys: &[String]) {
+    let (begun, all_have_begun) = std::sync::mpsc::channel();
+    let counters = ["four", "five", "six", "seven"].map(|name| {
+        let keys = keys.iter().map(|key| format!("{{{key}}}{name}")).collect();
+        let (client, begun) = (proxy.client(), begun.clone());
+        base::thread::spawn(name, move || count_through_a_failover(client, keys, &begun))
     });
-    assert!(failures > 0);
+    drop(begun);
+    assert_eq!(all_have_begun.iter().take(counters.len()).count(), counters.len());
+    cluster.nodes[1].process.kill();
+    for counter in counters {
+        counter.join().expect("every answer was right");
+    }
+}
+
+/// Increments all keys in one pipeline after the other, until some have failed and all succeed again.
+fn count_through_a_failover(mut client: Client, keys: Vec<String>, begun: &Sender<()>) {
+    // Far from each other, so that no key's answer passes for another's.
+    let first = |at: usize| at as u64 * 1_000_000;
+    for (at, key) in keys.iter().enumerate() {
+        assert_eq!(client.ask(&format!("SET {key} {}", first(at))), "OK");
+    }
+    let mut possible: Vec<_> = (0..keys.len()).map(|at| first(at)..=first(at)).collect();
+    let (deadline, mut has_failed) = (base::MonoTime::now() + Duration::from_secs(60), false);
+    for round in 0.. {
+        assert!(base::MonoTime::now() < deadline, "the replica does not take over");
+        keys.iter().for_each(|key| client.command(&format!("INCR {key}")));
+        let mut is_well = true;
+        for (at, possible) in possible.iter_mut().enumerate() {
+            let answer = client.answer();
+            if answer.starts_with('!') {
+                // It may have been made, once; and Redis answers before a replica has what it did.
+                *possible = first(at)..=possible.end() + 1;
+                is_well = false;
+                continue;
+            }
+            let value: u64 = answer.parse().expect("a number");
+            assert!(possible.contains(&(value - 1)), "{}: {value} after {possible:?}", keys[at]);
+            *possible = value..=value;
+        }
+        has_failed |= !is_well;
+        if round == 20 {
+            begun.send(()).expect("is awaited");
+        } else if round > 20 && has_failed && is_well {
+            return;
+        }
+    }
 }
 
 /// A client that writes and reads in pipelines until told to end: a key of its own in each slot of `keys`. Returns how many rounds it did.
@@ -234,7 +260,7 @@ fn writes_keep_their_order_when_a_slot_moves(cluster: &Cluster) {
 #[test]
 fn replicas_answer_reads_where_the_pool_says_so() {
     let cluster = cluster(3, 1);
-    let proxy = start(&cluster, "reads = \"prefer-replica\"");
+    let proxy = start(&cluster, "refresh-interval = \"1s\"\nreads = \"prefer-replica\"");
     let mut client = proxy.client();
     for number in 0..50 {
         assert_eq!(client.ask(&format!("SET r{number} {number}")), "OK");
@@ -279,7 +305,7 @@ fn hedged_reads_do_not_wait_for_a_slow_server(cluster: &Cluster, replicas: &[&Se
         format!("[{}]", values.join(" "))
     );
     let took = base::MonoTime::now().since(began);
-    assert!(took < std::time::Duration::from_secs(10), "{took:?}");
+    assert!(took < Duration::from_secs(10), "{took:?}");
     let page = http(&proxy.addrs[1], "/metrics");
     let line = page.lines().find(|line| line.contains("hedges_total{"));
     let count: u64 = line.and_then(|line| line.rsplit(' ').next()?.parse().ok()).expect("a count");

@@ -1,10 +1,12 @@
 //! The proxy before real servers: Debian's redis-server, memcached and nutcracker.
 
+mod admin;
 mod clients;
 mod cluster;
 mod ferrite;
 mod frames;
 mod harness;
+mod insight;
 mod items;
 mod memcached;
 mod operation;
@@ -12,4 +14,5 @@ mod parser;
 mod private;
 mod redis;
 mod sentinel;
+mod start;
 mod twemproxy;

@@ -494,8 +494,6 @@ fn tls_on_both_sides() {
     assert_eq!(ask(&["GET", "a"]), "1");
     // Another certificate at the same place: clients that trust nothing else are served.
     make("proxy");
-    assert_ne!(ask(&["GET", "a"]), "1");
-    proxy.process.signal(rustix::process::Signal::HUP);
     eventually("the new certificate is shown", || ask(&["GET", "a"]) == "1");
     // Who shows no certificate is not served any more once clients must have one.
     let [own, own_key] = make("client");

@@ -210,9 +210,8 @@ fn blocking_commands_keep_the_order_of_a_pipeline() {
     assert_eq!(a.answer(), "1");
     assert_eq!(a.answer(), "[q first]");
     assert_eq!(b.ask("GET after"), "(nil)");
-    eventually("it waits longer than ordinary requests may", || {
-        !b.ask("CLIENT ID").is_empty() && b.ask("GET after") == "(nil)"
-    });
+    // Longer than ordinary requests may wait.
+    assert_eq!(b.ask("BLPOP other 0.3"), "(nil)");
     assert_eq!(b.ask("LPUSH q second"), "1");
     assert_eq!([a.answer(), a.answer(), a.answer()], ["[q second]", "OK", "1"]);
     assert_eq!(a.ask("BLPOP q 0.05"), "(nil)");
@@ -265,8 +264,28 @@ fn who_monitors_and_subscribes_has_one_connection_for_it() {
     let count = |other: &mut Client, wanted: &str| other.ask("INFO clients").contains(&format!("private_connections:{wanted}\r"));
     assert!(count(&mut other, "1"));
     assert_eq!(other.ask("PUBLISH news 1"), "1");
+    assert_eq!(other.ask("SET watched 1"), "OK");
+    while !client.answer().ends_with(r#""SET" "watched" "1""#) {}
     drop(client);
     eventually("it goes with its client", || count(&mut other, "0"));
+}
+
+#[test]
+fn messages_of_sharded_channels_find_their_subscribers() {
+    let servers = [redis(), redis(), redis()];
+    must_deliver_sharded(&Proxy::start(&pool(&servers.each_ref(), "")));
+}
+
+/// On channels of all servers.
+pub fn must_deliver_sharded(proxy: &Proxy) {
+    let mut publisher = proxy.client();
+    for channel in (0..20).map(|number| format!("{number}news")) {
+        let mut subscriber = proxy.client();
+        let subscribed = subscriber.ask(&format!("SSUBSCRIBE {channel}"));
+        assert_eq!(subscribed, format!("[ssubscribe {channel} 1]"));
+        assert_eq!(publisher.ask(&format!("SPUBLISH {channel} hello")), "1");
+        assert_eq!(subscriber.answer(), format!("[smessage {channel} hello]"));
+    }
 }
 
 #[test]
