@@ -110,6 +110,7 @@ async fn write(client: &TxnClient, options: TxnOptions, key: &'static str, value
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_copy_answers() {
     let setup = Setup::v1();
+    setup.spread_leaders().await;
     let client = setup.own().await;
     let mut copies = Copies::of(&setup, "a").await;
     let mut written = Vec::new();
@@ -220,6 +221,7 @@ fn values(pairs: &[KvPair]) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stale_reads_outlive_the_leader_and_wait_for_locks() {
     let mut setup = Setup::v1();
+    setup.spread_leaders().await;
     let client = setup.own().await;
     let commit_ts = write(&client, TxnOptions::default(), "a", "old".to_owned()).await;
     let mut copies = Copies::of(&setup, "a").await;
