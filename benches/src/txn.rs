@@ -90,8 +90,7 @@ pub fn run(args: &Args) -> Result<bool> {
         args.dir.display()
     );
     eprintln!("{}", origin.line());
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    let results = runtime.block_on(measure(args, dir.path()))?;
+    let results = load::runtime()?.block_on(measure(args, dir.path()))?;
     let goals = results.goals();
     let markdown = format!("{}\n\n{}", origin.line(), results.markdown());
     println!("{markdown}");
