@@ -140,8 +140,8 @@ section! { "pools",
         pub users: Vec<UserConfig> = Vec::new(),
         /// For connecting to a server with its handshake. Bound 10ms to 1m. Changes on reload.
         pub timeout_connect: Span = Span::secs(1),
-        /// For a request at a server; the connection is closed then, since replies have no other name than their order. Blocking commands are
-        /// exempt. Bound 10ms to 10m. Changes on reload.
+        /// For writing a request to a server and reading its reply; the connection is closed then, since replies have no other name than their
+        /// order. Blocking commands are exempt. Bound 10ms to 10m. Changes on reload.
         pub timeout_request: Span = Span::secs(2),
         /// How long a client may say nothing and take no replies; 0s: for ever. Who waits for a reply or is subscribed may. Changes on reload.
         pub timeout_client: Span = Span::secs(0),

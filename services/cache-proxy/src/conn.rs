@@ -283,7 +283,7 @@ impl Conn {
     }
 
     /// Hands over the short replies at the front of `bytes`, which nearly all are. Returns their bytes.
-    fn take_short(&self, bytes: &[u8]) -> usize {
+    fn take_short(&self, bytes: &[u8], reply_max: usize) -> usize {
         if self.listener.borrow().is_some() {
             return 0;
         }
@@ -294,7 +294,7 @@ impl Conn {
             .filter(|first| !first.is_patient)
             .map(|first| first.sent);
         let (mut at, mut count) = (0, 0);
-        while let Some(reply) = reply::short(bytes.get(at..).unwrap_or_default())
+        while let Some(reply) = reply::short(bytes.get(at..).unwrap_or_default(), reply_max)
             && let Some(pending) = inner.pending.front()
         {
             // It stays where it lies: to move it would cost more than to read it.
@@ -517,8 +517,9 @@ fn poll_replies(
             let round = inbox.poll_round::<Fault>(cx, stream, scratch, |bytes| {
                 let found = match scanner {
                     Scanner::Resp(scanner) => {
-                        let taken = if scanner.is_between() { conn.take_short(bytes) } else { 0 };
-                        if taken > 0 {
+                        if scanner.is_between()
+                            && let taken @ 1.. = conn.take_short(bytes, reply_max)
+                        {
                             return Ok(Step::Took(taken));
                         }
                         scanner.scan(bytes, reply_max)?

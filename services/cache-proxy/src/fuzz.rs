@@ -174,6 +174,7 @@ pub fn resp_reply(data: &[u8]) {
     });
     for whole in &all {
         assert_eq!(reply::length(whole), Some(whole.len()));
+        assert!(reply::short(whole, BYTES_MAX).is_none_or(|short| short == whole));
         let _control_plane = Value::read(whole);
         same_reply(whole);
     }

@@ -123,9 +123,7 @@ impl Early {
         if start + reply.len() > EARLY_MAX {
             return None;
         }
-        if self.count == 0 {
-            self.bytes = spare::take(0);
-        }
+        spare::reserve(&mut self.bytes, reply.len());
         self.bytes.extend_from_slice(reply);
         self.count += 1;
         Some(start as u32)

@@ -70,11 +70,17 @@ impl Socket {
         Ok(taken.map_or_else(|tcp| Socket::Epoll(Stream::Tcp(tcp)), Socket::Uring))
     }
 
-    fn poll_read(&mut self, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    /// Reads once and shows that to `see`, nothing at the end: where it lies if the ring has it, else in `scratch`.
+    fn poll_read<T>(&mut self, cx: &mut Context<'_>, scratch: &mut [u8], see: impl FnOnce(&[u8]) -> T) -> Poll<io::Result<T>> {
+        let (mut into, mut lent) = (ReadBuf::new(scratch), None);
         match self {
-            Socket::Epoll(stream) => stream.poll_read(cx, into),
-            Socket::Uring(stream) => stream.poll_read(cx, into),
+            Socket::Epoll(stream) => ready!(stream.poll_read(cx, &mut into))?,
+            Socket::Uring(stream) => match stream.lend() {
+                None => ready!(stream.poll_read(cx, &mut into))?,
+                some => lent = some,
+            },
         }
+        Poll::Ready(Ok(see(lent.as_deref().unwrap_or(into.filled()))))
     }
 
     fn poll_write(&mut self, cx: &mut Context<'_>, parts: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
@@ -273,9 +279,10 @@ pub enum Round {
     End,
 }
 
-/// Room for the next read of a frame that is not whole: as much as is there already, within these bounds. Who announces a large frame must
-/// send it first.
-const ROOM: (usize, usize) = (16 * 1024, 1024 * 1024);
+/// Bytes that a frame which is not whole gets at least of what comes next. It may not know yet how many it wants.
+const MORE_MIN: usize = 128;
+/// Room that is made for such a frame beyond what is there, at most: who announces a large one must send it first.
+const AHEAD_MAX: usize = 16 * 1024;
 
 impl In {
     /// Whether bytes are held.
@@ -283,8 +290,7 @@ impl In {
         self.own.is_empty()
     }
 
-    /// Shows what is held from before to `step`, then, if that pauses nowhere, reads once and shows that. `step` gets the bytes and, where it
-    /// may take them over without a copy, the buffer that they lie in.
+    /// Shows what is held from before to `step`, then, if that pauses nowhere, reads once and shows that. Returns the bytes that were read.
     pub fn poll_round<E: From<io::Error>>(
         &mut self,
         cx: &mut Context<'_>,
@@ -292,20 +298,62 @@ impl In {
         scratch: &mut [u8],
         mut step: impl FnMut(&[u8]) -> Result<Step, E>,
     ) -> Poll<Result<(Round, usize), E>> {
-        if !self.own.is_empty() && self.own.len() >= self.wanted && self.drain(&mut step)? {
+        if !self.own.is_empty() && self.show(&[], &mut step)? == Round::Paused {
             return Poll::Ready(Ok((Round::Paused, 0)));
         }
-        if !self.own.is_empty() {
-            return self.poll_more(cx, stream, step);
+        stream.poll_read(cx, scratch, |bytes| match bytes {
+            [] => Ok((Round::End, 0)),
+            bytes => Ok((self.show(bytes, &mut step)?, bytes.len())),
+        })?
+    }
+
+    /// Reads on, up to so many bytes, although nothing may be understood now; ready when the other side is done.
+    pub fn poll_end(
+        &mut self,
+        cx: &mut Context<'_>,
+        stream: &mut Socket,
+        scratch: &mut [u8],
+        bytes_max: usize,
+    ) -> Poll<io::Result<()>> {
+        while self.own.len() < bytes_max {
+            let before = self.own.len();
+            ready!(stream.poll_read(cx, scratch, |bytes| self.own.extend_from_slice(bytes)))?;
+            if self.own.len() == before {
+                return Poll::Ready(Ok(()));
+            }
         }
-        let mut into = ReadBuf::new(scratch);
-        ready!(stream.poll_read(cx, &mut into))?;
-        let bytes = into.filled();
-        let count = bytes.len();
-        if count == 0 {
-            return Poll::Ready(Ok((Round::End, 0)));
+        Poll::Pending
+    }
+
+    /// Shows `step` what is held and `bytes` behind it, and holds what is left. Only frames that began earlier are copied together; the others
+    /// are understood where they lie.
+    fn show<E>(&mut self, bytes: &[u8], step: &mut impl FnMut(&[u8]) -> Result<Step, E>) -> Result<Round, E> {
+        // So many of `bytes` were put behind what was held.
+        let mut copied = 0;
+        while self.own.len() > copied {
+            let rest = bytes.get(copied..).unwrap_or_default();
+            if self.own.len() < self.wanted {
+                if rest.is_empty() {
+                    return Ok(Round::Again);
+                }
+                let more = (self.wanted - self.own.len()).max(copied).max(MORE_MIN);
+                let more = rest.get(..more).unwrap_or(rest);
+                self.own.extend_from_slice(more);
+                copied += more.len();
+                continue;
+            }
+            self.wanted = 0;
+            match step(&self.own)? {
+                Step::Took(took) => self.own.advance(took),
+                Step::More(wanted) => self.wanted = wanted.max(self.own.len() + 1),
+                Step::Pause => {
+                    self.own.extend_from_slice(rest);
+                    return Ok(Round::Paused);
+                }
+            }
         }
-        let mut rest = bytes;
+        let mut rest = bytes.get(copied - self.own.len()..).unwrap_or_default();
+        self.own = BytesMut::new();
         while !rest.is_empty() {
             match step(rest)? {
                 Step::Took(took) => rest = rest.get(took..).unwrap_or_default(),
@@ -315,78 +363,18 @@ impl In {
                 }
                 Step::Pause => {
                     self.keep(rest, 0);
-                    return Poll::Ready(Ok((Round::Paused, count)));
+                    return Ok(Round::Paused);
                 }
             }
         }
-        Poll::Ready(Ok((Round::Again, count)))
+        Ok(Round::Again)
     }
 
     fn keep(&mut self, rest: &[u8], wanted: usize) {
         self.wanted = wanted;
+        let missing = wanted.saturating_sub(rest.len());
+        self.own.reserve(rest.len() + missing.clamp(MORE_MIN, AHEAD_MAX));
         self.own.extend_from_slice(rest);
-    }
-
-    fn poll_more<E: From<io::Error>>(
-        &mut self,
-        cx: &mut Context<'_>,
-        stream: &mut Socket,
-        mut step: impl FnMut(&[u8]) -> Result<Step, E>,
-    ) -> Poll<Result<(Round, usize), E>> {
-        let count = ready!(self.poll_fill(cx, stream))?;
-        if count == 0 {
-            return Poll::Ready(Ok((Round::End, 0)));
-        }
-        let paused = self.own.len() >= self.wanted && self.drain(&mut step)?;
-        Poll::Ready(Ok((if paused { Round::Paused } else { Round::Again }, count)))
-    }
-
-    /// Reads on, up to so many bytes, although nothing may be understood now; ready when the other side is done.
-    pub fn poll_end(&mut self, cx: &mut Context<'_>, stream: &mut Socket, bytes_max: usize) -> Poll<io::Result<()>> {
-        while self.own.len() < bytes_max {
-            if ready!(self.poll_fill(cx, stream))? == 0 {
-                return Poll::Ready(Ok(()));
-            }
-        }
-        Poll::Pending
-    }
-
-    /// Reads once, behind what is held.
-    fn poll_fill(&mut self, cx: &mut Context<'_>, stream: &mut Socket) -> Poll<io::Result<usize>> {
-        let before = self.own.len();
-        let missing = self.wanted.saturating_sub(before).max(4096);
-        self.own.resize(before + missing.min(before.clamp(ROOM.0, ROOM.1)), 0);
-        let mut into = ReadBuf::new(self.own.get_mut(before..).unwrap_or_default());
-        let polled = stream.poll_read(cx, &mut into);
-        let count = into.filled().len();
-        self.own.truncate(before + count);
-        polled.map_ok(|()| count)
-    }
-
-    /// Shows what is held until it is understood; true if `step` paused.
-    fn drain<E>(&mut self, step: &mut impl FnMut(&[u8]) -> Result<Step, E>) -> Result<bool, E> {
-        let mut at = 0;
-        let mut paused = false;
-        while at < self.own.len() {
-            match step(self.own.get(at..).unwrap_or_default())? {
-                Step::Took(took) => at += took,
-                Step::More(wanted) => {
-                    self.wanted = wanted;
-                    break;
-                }
-                Step::Pause => {
-                    self.wanted = 0;
-                    paused = true;
-                    break;
-                }
-            }
-        }
-        self.own.advance(at);
-        if self.own.is_empty() {
-            self.own = BytesMut::new();
-            self.wanted = 0;
-        }
-        Ok(paused)
     }
 }
 
@@ -492,6 +480,42 @@ mod tests {
             drop(server);
         };
         tokio::join!(reading, sending);
+    }
+
+    /// Frames that tell their length in their first two bytes, cut into reads of every size, with a pause before every third.
+    #[test]
+    fn frames_are_shown_whole_and_once_and_only_those_that_were_cut_are_copied() {
+        let frame = |len: u16| [&len.to_be_bytes()[..], &vec![len as u8; usize::from(len) - 2]].concat();
+        let frames = [2, 700, 3, 3, 129, 2000, 40, 40, 40, 300, 2].map(frame);
+        let stream = frames.concat();
+        for (size, pauses) in (1..=stream.len()).flat_map(|size| [(size, false), (size, true)]) {
+            let (mut inbox, mut found, mut copies, mut steps) = (In::default(), Vec::new(), 0, 0);
+            let mut step = |bytes: &[u8]| {
+                let len = bytes.first_chunk().map_or(2, |len| usize::from(u16::from_be_bytes(*len)));
+                let Some(frame) = bytes.get(..len) else {
+                    return Ok::<_, ()>(Step::More(len));
+                };
+                steps += 1;
+                if pauses && steps % 3 == 0 {
+                    return Ok(Step::Pause);
+                }
+                copies += usize::from(!stream.as_ptr_range().contains(&bytes.as_ptr()));
+                found.push(frame.to_vec());
+                Ok(Step::Took(len))
+            };
+            for read in stream.chunks(size) {
+                let mut round = inbox.show(read, &mut step);
+                while round == Ok(Round::Paused) {
+                    round = inbox.show(&[], &mut step);
+                }
+            }
+            assert_eq!(found, frames, "reads of {size}");
+            assert!(
+                pauses || copies < stream.chunks(size).len(),
+                "{copies} copies in reads of {size}"
+            );
+            assert_eq!(inbox.own.capacity(), 0, "a quiet connection holds no buffer");
+        }
     }
 
     #[test]

@@ -225,7 +225,7 @@ impl Client {
         // Requests behind a blocking one must not hide that the client left.
         if self.reading == Reading::Blocked
             && self.speaker.is_blocked()
-            && let Poll::Ready(ended) = self.inbox.poll_end(cx, &mut self.stream, AHEAD_MAX)
+            && let Poll::Ready(ended) = scratch(|scratch| self.inbox.poll_end(cx, &mut self.stream, scratch, AHEAD_MAX))
         {
             return Err(ended.map_or_else(End::Io, |()| End::Left));
         }

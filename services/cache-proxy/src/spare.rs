@@ -8,29 +8,37 @@ const SIZE_MIN: usize = 1024;
 const SIZES: usize = 7;
 /// Bytes that a thread keeps of each size: large ones, which a burst leaves behind, must not take the place of the small ones.
 const KEPT_MAX: usize = 256 * 1024;
+/// Room that is made ahead at most. Beyond the sizes that are kept it still spares a buffer to grow step by step.
+const ROOM_MAX: usize = 512 * 1024;
 
 thread_local! {
     /// By size: those for a server, which carry what many clients ask, would otherwise grow anew each time.
     static SPARE: RefCell<[Vec<Vec<u8>>; SIZES]> = const { RefCell::new([const { Vec::new() }; SIZES]) };
 }
 
-/// An empty buffer with room for so many bytes, or as many as the largest has.
+/// An empty buffer with room for so many bytes, or [`ROOM_MAX`].
 pub fn take(room: usize) -> Vec<u8> {
-    let size = room.div_ceil(SIZE_MIN).clamp(1, 1 << (SIZES - 1)).next_power_of_two();
+    let size = room.clamp(1, ROOM_MAX).div_ceil(SIZE_MIN).next_power_of_two();
     let kept = SPARE.with_borrow_mut(|spare| spare.get_mut(size.ilog2() as usize).and_then(Vec::pop));
     kept.unwrap_or_else(|| Vec::with_capacity(SIZE_MIN * size))
 }
 
 /// Makes room for `more` bytes behind those of `buffer`, in another one if need be.
+#[inline]
 pub fn reserve(buffer: &mut Vec<u8>, more: usize) {
+    if more > buffer.capacity() - buffer.len() {
+        grow(buffer, more);
+    }
+}
+
+fn grow(buffer: &mut Vec<u8>, more: usize) {
     let len = buffer.len() + more;
     if len > SIZE_MIN << (SIZES - 1) {
-        buffer.reserve(more);
-    } else if len > buffer.capacity() {
-        let mut larger = take(len);
-        larger.extend_from_slice(buffer);
-        give(std::mem::replace(buffer, larger));
+        return buffer.reserve(more);
     }
+    let mut larger = take(len);
+    larger.extend_from_slice(buffer);
+    give(std::mem::replace(buffer, larger));
 }
 
 /// Takes a buffer back, whatever it holds.
@@ -61,7 +69,7 @@ mod tests {
         give(large);
         assert_eq!(take(0).capacity(), SIZE_MIN);
         assert_eq!(take(8 * SIZE_MIN + 1).capacity(), 16 * SIZE_MIN);
-        assert_eq!(take(usize::MAX).capacity(), 64 * SIZE_MIN);
+        assert_eq!(take(usize::MAX).capacity(), ROOM_MAX);
         let again = take(4097);
         assert_eq!((again.as_ptr(), again.capacity()), (at, room));
     }

@@ -13,8 +13,9 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::net::Shutdown;
-use std::ops::RangeInclusive;
+use std::ops::{Deref, RangeInclusive};
 use std::os::fd::{AsRawFd as _, RawFd};
+use std::ptr::NonNull;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -36,7 +37,7 @@ const SUBMISSIONS: u32 = 1024;
 /// Completions between two looks; the kernel keeps more than that, for a price.
 const COMPLETIONS: u32 = 8192;
 /// Bytes that a socket takes before the kernel has sent them.
-const OUTGOING_MAX: usize = 256 * 1024;
+const OUTGOING_MAX: usize = 512 * 1024;
 
 /// Bytes that are kept for a task that has not run for long, be the thread ever so busy: more stay with the sender.
 const KEPT_MAX: usize = 256 * 1024;
@@ -465,6 +466,28 @@ impl Ring {
     }
 }
 
+/// Bytes in a buffer of the ring, which the kernel gets back when they are dropped.
+pub struct Lent {
+    ring: &'static RefCell<Ring>,
+    buffer: u16,
+    bytes: NonNull<[u8]>,
+}
+
+impl Deref for Lent {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        // SAFETY: buffers are never freed, and nobody writes to this one before it is given back, which only `drop` does: no socket lists it.
+        unsafe { self.bytes.as_ref() }
+    }
+}
+
+impl Drop for Lent {
+    fn drop(&mut self) {
+        self.ring.borrow_mut().buffers.give(self.buffer);
+    }
+}
+
 /// A TCP connection of this thread's ring.
 pub struct UringStream {
     socket: Rc<Socket>,
@@ -483,6 +506,15 @@ impl UringStream {
             socket: Rc::new(Socket { tcp, state }),
             ring,
         }))
+    }
+
+    /// The next bytes that came, if they still lie where the kernel put them.
+    pub fn lend(&mut self) -> Option<Lent> {
+        let incoming = &mut self.socket.state.borrow_mut().incoming;
+        let Part { buffer, start, end } = incoming.parts.pop_front_if(|_| incoming.kept.is_empty())?;
+        let ring = self.ring;
+        let bytes = NonNull::from(ring.borrow().buffers.bytes(buffer, start..end));
+        Some(Lent { ring, buffer, bytes })
     }
 
     /// Reads once; nothing at the end.

@@ -63,7 +63,7 @@ pub fn short_bulk(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
     (bytes.get(end..)?.first_chunk()? == b"\r\n").then_some((start, end))
 }
 
-/// The header at `at` that begins with `kind` and has a number of one or two digits, with the place after it. `None` says nothing: most headers
+/// The header at `at` that begins with `kind` and has a number of up to four digits, with the place after it. `None` says nothing: most headers
 /// are so, and all others are left to a slower reader.
 pub fn short_header(bytes: &[u8], at: usize, kind: u8) -> Option<(usize, usize)> {
     let digit = |byte: u8| Some(usize::from(byte.wrapping_sub(b'0'))).filter(|digit| *digit <= 9);
@@ -71,6 +71,18 @@ pub fn short_header(bytes: &[u8], at: usize, kind: u8) -> Option<(usize, usize)>
         [first, one, b'\r', b'\n', _] if first == kind => Some((digit(one)?, at + 4)),
         // With a zero in front it is left to the slower reader, which refuses it.
         [first, ten, one, b'\r', b'\n'] if first == kind && ten != b'0' => Some((10 * digit(ten)? + digit(one)?, at + 5)),
+        [first, b'1'..=b'9', ..] if first == kind => longer_header(bytes, at),
         _ => None,
     }
+}
+
+/// One of three or four digits. Apart, so that the way of the shortest stays short.
+#[inline(never)]
+fn longer_header(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
+    let (digits, len) = match bytes.get(at..)?.first_chunk::<7>()? {
+        [_, digits @ .., b'\r', b'\n', _] => (&digits[..], 6),
+        [_, digits @ .., b'\r', b'\n'] => (&digits[..], 7),
+        _ => return None,
+    };
+    Some((usize::try_from(number(digits)?).ok()?, at + len))
 }

@@ -66,12 +66,12 @@ impl ReplyScanner {
 
 /// The most usual replies, whole at the front of `bytes`: a short value, none, `OK`. `None` says nothing.
 #[inline]
-pub fn short(bytes: &[u8]) -> Option<&[u8]> {
+pub fn short(bytes: &[u8], bytes_max: usize) -> Option<&[u8]> {
     let len = match bytes.first_chunk::<5>()? {
         b"+OK\r\n" | b"$-1\r\n" => 5,
         _ => short_header(bytes, 0, b'$').map(|(length, start)| start + length + 2)?,
     };
-    bytes.get(..len)
+    bytes.get(..len).filter(|_| len <= bytes_max)
 }
 
 /// One element without its children.
@@ -301,7 +301,7 @@ mod tests {
             for end in [cut, bytes.len()] {
                 loop {
                     let rest = &bytes[at..end];
-                    let whole = match short(rest).filter(|_| scanner.is_between()) {
+                    let whole = match short(rest, 1 << 20).filter(|_| scanner.is_between()) {
                         Some(reply) => reply.len(),
                         None => match scanner.scan(rest, 1 << 20) {
                             Ok(Found::Reply(len)) => len,
