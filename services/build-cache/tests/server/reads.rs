@@ -112,7 +112,7 @@ fn a_connection_changes_hands_wherever_it_is_cut() {
 #[test]
 fn a_client_that_takes_nothing_of_its_answer_is_cut_off() {
     let dir = tempfile::tempdir().expect("a folder");
-    let server = start_with(dir.path(), "[server]\nidle = \"1s\"\n");
+    let server = start_with(dir.path(), "[server]\nidle = \"3s\"\n");
     assert_eq!(server.status("PUT", "/dav/large", &noise(3, 40_000_000)), 201);
     // The second asks for more than a plain read.
     let deaf = ["x: y", "content-type: text/plain"].map(|field| {

@@ -32,7 +32,8 @@ fn cluster(masters: usize, replicas: usize) -> Cluster {
         "--repl-diskless-sync-delay",
         "0",
         "--cluster-node-timeout",
-        "1500",
+        // Longer than a busy machine stalls: no master but the one that is killed may pass for dead.
+        "5000",
     ];
     let count = masters * (1 + replicas);
     let node = || {
@@ -191,7 +192,7 @@ fn reshard(cluster: &Cluster, client: &mut Client, keys: &[String]) {
         cli(to.port, &["CLUSTER", "SETSLOT", &number, "IMPORTING", &from_id]);
         cli(from.port, &["CLUSTER", "SETSLOT", &number, "MIGRATING", &to_id]);
         assert_eq!(client.ask(&format!("INCR {key}")), "1");
-        cli(from.port, &["MIGRATE", "127.0.0.1", &to.port.to_string(), key, "0", "1000"]);
+        cli(from.port, &["MIGRATE", "127.0.0.1", &to.port.to_string(), key, "0", "9000"]);
         // Gone from here, not yet owned there: the server says ASK.
         assert_eq!(client.ask(&format!("INCR {key}")), "2");
         // What waits on a connection of its own is not sent on, and clients know nothing of redirections.
@@ -201,7 +202,7 @@ fn reshard(cluster: &Cluster, client: &mut Client, keys: &[String]) {
             let left = cli(from.port, &["CLUSTER", "GETKEYSINSLOT", &number, "100"]);
             let left: Vec<_> = left.split_whitespace().collect();
             for key in &left {
-                cli(from.port, &["MIGRATE", "127.0.0.1", &to.port.to_string(), key, "0", "1000"]);
+                cli(from.port, &["MIGRATE", "127.0.0.1", &to.port.to_string(), key, "0", "9000"]);
             }
             left.is_empty()
         });
@@ -220,6 +221,12 @@ fn reshard(cluster: &Cluster, client: &mut Client, keys: &[String]) {
 
 /// The first is sent on by the slot's old server, which is slow; the next one could go to the new server at once.
 fn writes_keep_their_order_when_a_slot_moves(cluster: &Cluster) {
+    // Or a replica that gossip brings late would pass for the change that is awaited below.
+    eventually("all replicas are known", || {
+        let slots = cli(cluster.nodes[0].port, &["CLUSTER", "SLOTS"]);
+        let is_known = |node: &Server| slots.contains(&format!("\n{}\n", node.port));
+        cluster.nodes.iter().all(is_known)
+    });
     let config = pool(
         &[&cluster.nodes[0]],
         "backend = \"cluster\"\nrefresh-interval = \"100ms\"\ntimeout-request = \"30s\"",

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use base::MonoTime;
 use conformance::playground::{self, Playground};
 
 use crate::harness::*;
@@ -120,23 +121,31 @@ fn strings(proxy: &Proxy) {
     }
 }
 
+/// `e` was given so many seconds after `began`: it has them still, less those that have passed. `TTL` rounds to the nearest.
+fn must_live(client: &mut Client, seconds: u64, began: MonoTime) {
+    let left: u64 = client.ask("TTL e").parse().expect("a time");
+    let passed = (MonoTime::now().since(began) + Duration::from_millis(510)).as_secs();
+    assert!((left..=left + passed).contains(&seconds), "{left} of {seconds}");
+}
+
 #[allow(clippy::disallowed_methods)] // lets a time to live pass, which nobody tells
 fn expiry(proxy: &Proxy) {
     let mut client = proxy.client();
+    let began = MonoTime::now();
+    for words in ["SET e x EX 100", "SET e y KEEPTTL"] {
+        says(&mut client, &[(words, "OK")]);
+        must_live(&mut client, 100, began);
+    }
+    says(&mut client, &[("PERSIST e", "1"), ("TTL e", "-1")]);
+    let began = MonoTime::now();
+    says(&mut client, &[("EXPIRE e 50", "1"), ("EXPIRE e 60 NX", "0")]);
+    must_live(&mut client, 50, began);
+    let began = MonoTime::now();
+    says(&mut client, &[("GETEX e PX 90000", "y")]);
+    must_live(&mut client, 90, began);
     says(
         &mut client,
         &[
-            ("SET e x EX 100", "OK"),
-            ("TTL e", "100"),
-            ("SET e y KEEPTTL", "OK"),
-            ("TTL e", "100"),
-            ("PERSIST e", "1"),
-            ("TTL e", "-1"),
-            ("EXPIRE e 50", "1"),
-            ("EXPIRE e 60 NX", "0"),
-            ("TTL e", "50"),
-            ("GETEX e PX 90000", "y"),
-            ("TTL e", "90"),
             ("TTL none", "-2"),
             ("SET e x PX 60", "OK"),
             ("SETEX f 100 v", "OK"),

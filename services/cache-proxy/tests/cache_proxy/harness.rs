@@ -178,11 +178,18 @@ impl Proxy {
     }
 }
 
-/// A pool of Redis servers with further options.
+/// A pool of Redis servers with further options. Unless they say otherwise it outwaits a machine that stalls, and gives up before a
+/// [`Client`] does.
 pub fn pool(servers: &[&Server], options: &str) -> String {
     let list: Vec<_> = servers.iter().map(|server| format!("{:?}", server.addr)).collect();
+    let mut patience = String::new();
+    for (name, span) in [("timeout-connect", "10s"), ("timeout-request", "15s")] {
+        if !options.contains(name) {
+            patience += &format!("{name} = \"{span}\"\n");
+        }
+    }
     format!(
-        "[server]\nthreads = 2\n[[pools]]\nname = \"main\"\nlisten = \"127.0.0.1:0\"\nservers = [{}]\n{options}\n",
+        "[server]\nthreads = 2\n[[pools]]\nname = \"main\"\nlisten = \"127.0.0.1:0\"\nservers = [{}]\n{patience}{options}\n",
         list.join(", ")
     )
 }

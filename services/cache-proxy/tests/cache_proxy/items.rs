@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use base::MonoTime;
 use conformance::playground::{self, Playground};
 
 use crate::clients::python;
@@ -21,9 +22,15 @@ fn items_answer_as_memcached_answers() {
     let cluster = Playground::start(&playground::ferrite().expect("is built"), &[]).expect("starts");
     let (proxy, server) = (proxy(&cluster), memcached());
     let mut pair = [proxy.client(), Client::connect(&server.addr)];
+    let mut given = MonoTime::now();
     for request in TEXT.iter().chain(META) {
+        if request.contains(" T") {
+            given = MonoTime::now();
+        }
         let [ours, theirs] = pair.each_mut().map(|client| text(client, request));
-        assert_eq!(ours, theirs, "{request:?}");
+        let passed = MonoTime::now().since(given).as_secs();
+        // The clock of memcached goes in whole seconds, which end at any moment, and may be late.
+        assert_eq!(as_given(&ours, passed), as_given(&theirs, passed + 2), "{request:?}");
     }
     compared_in_text(&mut pair);
     let mut pair = [proxy.client(), Client::connect(&server.addr)];
@@ -135,6 +142,16 @@ fn text(client: &mut Client, request: &str) -> Vec<String> {
             line => lines.push(line),
         }
     }
+}
+
+/// `lines` with each time to live as it was given, in half minutes, if no more than `passed` seconds of it are gone.
+fn as_given(lines: &[String], passed: u64) -> Vec<String> {
+    let restore = |word: &str| match word.strip_prefix('t').and_then(|left| left.parse::<u64>().ok()) {
+        Some(left) if left.next_multiple_of(30) <= left + passed => format!("t{}", left.next_multiple_of(30)),
+        _ => word.to_owned(),
+    };
+    let restore_all = |line: &String| line.split(' ').map(restore).collect::<Vec<_>>().join(" ");
+    lines.iter().map(restore_all).collect()
 }
 
 /// What `gets` and the flag `c` tell is what `cas` and the flag `C` want.
@@ -285,9 +302,12 @@ fn only_ours(proxy: &Proxy) {
     ] {
         assert_eq!(text(&mut client, request), wanted, "{request}");
     }
+    let began = MonoTime::now();
     text(&mut client, "set s 0 60 2\r\n12");
     let told = text(&mut client, "me s").concat();
-    assert!(told.starts_with("ME s exp=60 cas=") && told.ends_with(" size=2"), "{told}");
+    let passed = MonoTime::now().since(began).as_secs();
+    let has_time = (0..=passed).any(|gone| told.starts_with(&format!("ME s exp={} cas=", 60 - gone)));
+    assert!(has_time && told.ends_with(" size=2"), "{told}");
 }
 
 fn memccapable(proxy: &Proxy) {
@@ -295,7 +315,7 @@ fn memccapable(proxy: &Proxy) {
     for mode in ["-a", "-b"] {
         let tool = program("memccapable", "libmemcached-tools");
         let ran = Command::new(tool)
-            .args(["-h", "127.0.0.1", "-p", port, mode])
+            .args(["-h", "127.0.0.1", "-p", port, "-t", "15", mode])
             .output()
             .expect("runs");
         let text = String::from_utf8_lossy(&ran.stdout).into_owned() + &String::from_utf8_lossy(&ran.stderr);

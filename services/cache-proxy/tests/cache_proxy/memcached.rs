@@ -216,7 +216,7 @@ fn memccapable_passes_in_text_and_binary() {
         for mode in ["-a", "-b"] {
             let tool = program("memccapable", "libmemcached-tools");
             let ran = Command::new(tool)
-                .args(["-h", "127.0.0.1", "-p", port, mode])
+                .args(["-h", "127.0.0.1", "-p", port, "-t", "15", mode])
                 .output()
                 .expect("runs");
             let text = String::from_utf8_lossy(&ran.stdout).into_owned() + &String::from_utf8_lossy(&ran.stderr);

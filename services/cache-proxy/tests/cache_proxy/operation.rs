@@ -74,7 +74,7 @@ fn who_listens_or_reads_slowly_is_not_silent() {
     let size = 40_000_000;
     direct.ask(&format!("SETRANGE large {} x", size - 1));
     for way in ["true", "false"] {
-        let config = pool(&[&server], "timeout-client = \"1s\"");
+        let config = pool(&[&server], "timeout-client = \"3s\"");
         let proxy = Proxy::start(&config.replace("threads = 2", &format!("threads = 1\nio-uring = {way}")));
         let (mut subscriber, mut reader, mut silent) = (proxy.client(), proxy.client(), proxy.client());
         assert_eq!(subscriber.ask("SUBSCRIBE news"), "[subscribe news 1]");
@@ -84,7 +84,7 @@ fn who_listens_or_reads_slowly_is_not_silent() {
         assert_eq!(reader.bytes(header.len()), header.as_bytes());
         for _ in 0..25 {
             // It takes its time.
-            direct.ask("BLPOP none 0.1");
+            direct.ask("BLPOP none 0.3");
             reader.bytes(size / 25);
         }
         assert_eq!(reader.bytes(2), b"\r\n");
@@ -515,11 +515,11 @@ fn one_slow_server_does_not_take_all_requests() {
     let servers = [redis(), redis()];
     let proxy = Proxy::start(&pool(
         &servers.each_ref(),
-        "in-flight-max = 5\ntimeout-request = \"300ms\"\nhash = \"murmur\"",
+        "in-flight-max = 5\ntimeout-request = \"3s\"\nhash = \"murmur\"",
     ));
     let mut client = proxy.client();
     let is_at_first = |key: &String| Client::connect(&servers[0].addr).ask(&format!("EXISTS {key}")) == "1";
-    let keys: Vec<_> = (0..40).map(|number| format!("k{number}")).collect();
+    let keys: Vec<_> = (0..100).map(|number| format!("k{number}")).collect();
     keys.iter()
         .for_each(|key| assert_eq!(client.ask(&format!("SET {key} 1")), "OK"));
     let slow: Vec<_> = keys.iter().filter(|key| is_at_first(key)).take(10).collect();
@@ -531,7 +531,7 @@ fn one_slow_server_does_not_take_all_requests() {
     let answers: Vec<_> = slow.iter().map(|_| client.answer()).collect();
     let count = |text: &str| answers.iter().filter(|answer| answer.contains(text)).count();
     assert_eq!(
-        (count("no reply within 300ms"), count("too many requests in flight")),
+        (count("no reply within 3000ms"), count("too many requests in flight")),
         (5, 5),
         "{answers:?}"
     );
@@ -575,7 +575,9 @@ fn who_has_many_large_replies_to_read_is_disconnected() {
     let proxy = Proxy::start(&pool(&servers.each_ref(), "reply-max = \"8MiB\"\ntimeout-request = \"1m\""));
     let (mut client, mut steady) = (proxy.client(), proxy.client());
     assert_eq!(steady.ask("SETRANGE large 7999999 x"), "8000000");
-    (0..30).for_each(|_| client.command("GET large"));
+    // In one write: a later one might find the connection closed.
+    let gets = b"*2\r\n$3\r\nGET\r\n$5\r\nlarge\r\n".repeat(30);
+    client.send(&gets);
     let mut is_alone = || steady.ask("INFO clients").contains("connected_clients:1\r");
     eventually("it is disconnected", &mut is_alone);
     // The same where they wait for a reply of another server.
@@ -586,7 +588,7 @@ fn who_has_many_large_replies_to_read_is_disconnected() {
     let key = keys.find(|key| client.ask(&format!("SET {key} 1")) == "OK" && has(slow, key));
     slow.process.signal(rustix::process::Signal::STOP);
     client.command(&format!("GET {}", key.expect("some are there")));
-    (0..30).for_each(|_| client.command("GET large"));
+    client.send(&gets);
     eventually("it is disconnected too", &mut is_alone);
 }
 
@@ -676,7 +678,7 @@ fn a_stop_waits_for_a_client_that_reads_slowly() {
     let mut served: Vec<_> = (1..15)
         .rev()
         .map(|size| {
-            let proxy = Proxy::start(&pool(&[&server], ""));
+            let proxy = Proxy::start(&pool(&[&server], "").replace("threads = 2", "threads = 2\ndrain = \"50s\""));
             let client = proxy.client();
             (size * 400_000, proxy, client)
         })

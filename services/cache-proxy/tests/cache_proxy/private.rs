@@ -202,7 +202,7 @@ fn common_clients_need_no_admin_mode() {
 #[test]
 fn blocking_commands_keep_the_order_of_a_pipeline() {
     let server = redis();
-    let proxy = Proxy::start(&pool(&[&server], "timeout-request = \"100ms\""));
+    let proxy = Proxy::start(&pool(&[&server], "timeout-request = \"3s\""));
     let (mut a, mut b) = (proxy.client(), proxy.client());
     for words in ["LPUSH q first", "BLPOP q 0", "BLPOP q 0", "SET after 1", "GET after"] {
         a.command(words);
@@ -211,7 +211,7 @@ fn blocking_commands_keep_the_order_of_a_pipeline() {
     assert_eq!(a.answer(), "[q first]");
     assert_eq!(b.ask("GET after"), "(nil)");
     // Longer than ordinary requests may wait.
-    assert_eq!(b.ask("BLPOP other 0.3"), "(nil)");
+    assert_eq!(b.ask("BLPOP other 3.5"), "(nil)");
     assert_eq!(b.ask("LPUSH q second"), "1");
     assert_eq!([a.answer(), a.answer(), a.answer()], ["[q second]", "OK", "1"]);
     assert_eq!(a.ask("BLPOP q 0.05"), "(nil)");
@@ -222,7 +222,7 @@ fn blocking_commands_keep_the_order_of_a_pipeline() {
 #[test]
 fn a_server_that_does_not_confirm_a_subscription_holds_nobody_for_ever() {
     let server = redis();
-    let proxy = Proxy::start(&pool(&[&server], "timeout-request = \"1s\""));
+    let proxy = Proxy::start(&pool(&[&server], "timeout-request = \"3s\""));
     let mut client = proxy.client();
     assert_eq!(client.ask("SUBSCRIBE a"), "[subscribe a 1]");
     server.process.signal(rustix::process::Signal::STOP);

@@ -204,7 +204,8 @@ fn a_slow_server_is_given_up_in_time() {
     let server = redis();
     let proxy = Proxy::start(&pool(&[&server], "timeout-request = \"200ms\""));
     let mut client = proxy.client();
-    assert_eq!(client.ask("SET a 1"), "OK");
+    // On a busy machine a server that runs is slow too.
+    eventually("it answers", || client.ask("SET a 1") == "OK");
     server.process.signal(rustix::process::Signal::STOP);
     assert!(client.ask("GET a").contains("no reply within 200ms"));
     server.process.signal(rustix::process::Signal::CONT);

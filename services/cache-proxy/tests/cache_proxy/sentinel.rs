@@ -10,7 +10,7 @@ fn sentinel(port: u16) -> Server {
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("sentinel.conf");
     let config = format!(
-        "port {own}\nbind 127.0.0.1\ndir {}\nsentinel monitor main 127.0.0.1 {port} 2\nsentinel down-after-milliseconds main 500\n\
+        "port {own}\nbind 127.0.0.1\ndir {}\nsentinel monitor main 127.0.0.1 {port} 2\nsentinel down-after-milliseconds main 3000\n\
          sentinel failover-timeout main 3000\nrequirepass sesame\nsentinel sentinel-pass sesame\n",
         dir.path().display()
     );

@@ -23,18 +23,29 @@ fn it_serves_without_a_file_and_gives_up_a_silent_server() {
     assert!(client.ask("GET greeting").starts_with('!'));
 }
 
+/// The request is larger than what the system holds for a server that reads nothing, so that it is never written whole.
+#[test]
+fn a_write_that_a_server_does_not_take_is_given_up() {
+    let server = redis();
+    let proxy = Proxy::start(&pool(&[&server], "").replace("timeout-request", "# timeout-request"));
+    let mut client = proxy.client();
+    assert_eq!(client.ask("SET small 1"), "OK");
+    server.process.signal(Signal::STOP);
+    let value = "v".repeat(30 << 20);
+    client.send(format!("*3\r\n$3\r\nSET\r\n$5\r\nlarge\r\n${}\r\n{value}\r\n", value.len()).as_bytes());
+    let told = client.answer();
+    assert!(told.contains("no reply within 2000ms"), "{told}");
+}
+
 /// The system takes the connection for a server that stands still; its handshake never ends.
 #[test]
 fn a_server_that_does_not_let_in_is_given_up_sooner_than_a_request() {
     let server = redis_with(&["--requirepass", "inner"]);
     server.process.signal(Signal::STOP);
     let options = "server-password = \"inner\"\ntimeout-request = \"10m\"";
-    assert!(
-        Proxy::start(&pool(&[&server], options))
-            .client()
-            .ask("GET a")
-            .starts_with('!')
-    );
+    // By the proxy's own default, not that of the tests.
+    let config = pool(&[&server], options).replace("timeout-connect", "# timeout-connect");
+    assert!(Proxy::start(&config).client().ask("GET a").starts_with('!'));
 }
 
 #[test]

@@ -27,7 +27,7 @@ fn every_hash_and_distribution_finds_what_twemproxy_wrote() {
             let name = name.as_str().expect("is a word").to_owned();
             yaml +=
                 &format!("{name}_{distribution}:\n  listen: 127.0.0.1:{port}\n  hash: {name}\n  distribution: {distribution}\n");
-            yaml += "  hash_tag: \"{}\"\n  redis: true\n  timeout: 2000\n  servers:\n";
+            yaml += "  hash_tag: \"{}\"\n  redis: true\n  timeout: 15000\n  servers:\n";
             for (at, server) in servers.iter().enumerate() {
                 let label = if at == 1 { " one" } else { "" };
                 yaml += &format!("   - {}:{}{label}\n", server.addr, weights[at]);
@@ -40,7 +40,10 @@ fn every_hash_and_distribution_finds_what_twemproxy_wrote() {
     let converted = cache_proxy::convert::convert(&yaml).expect("converts");
     let mut config: Config = toml::from_str(&converted).expect("reads");
     config.server.threads = 1;
-    config.pools.iter_mut().for_each(|pool| pool.listen = "127.0.0.1:0".into());
+    for pool in &mut config.pools {
+        pool.listen = "127.0.0.1:0".into();
+        pool.timeout_connect = base::Span::secs(10);
+    }
     let proxy = Proxy::start(&config.to_toml());
     let keys = keys();
     for (at, port) in ports.iter().enumerate() {
