@@ -165,8 +165,10 @@ impl Attempt<'_> {
 
     async fn wait_for(&self, call: &mut Call, blocking: Vec<LockInfo>, give_up: MonoTime) -> Result<(), Error> {
         let last = locked(&blocking[0], &self.core.router.form);
+        // Who waits as long as the call may is told by its pause that the deadline has passed.
+        let is_given_up = || !matches!(self.want.wait, LockWait::Deadline) && MonoTime::now() >= give_up;
         match self.core.resolve(call, blocking, Purpose::Write).await?.waiting {
-            Some(lock) if MonoTime::now() >= give_up => Err(locked(&lock, &self.core.router.form)),
+            Some(lock) if is_given_up() => Err(locked(&lock, &self.core.router.form)),
             Some(lock) => call.pause(Cause::Locked, 0, locked(&lock, &self.core.router.form)).await,
             None => call.again(last).await,
         }
