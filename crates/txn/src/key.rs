@@ -90,6 +90,14 @@ mod tests {
         assert!(key.is_of(b"account") && !key.is_of(b"accounT") && !key.is_of(b"account\0"));
     }
 
+    /// What stands in `docs/format.md`.
+    #[test]
+    fn golden_bytes() {
+        let (key, whole) = (Key::from_user(b"account"), Key::from_user(b"accounts"));
+        let golden = crate::golden::lines(include_str!("../golden/keys.hex"));
+        assert_eq!(golden, [key.encoded().clone(), key.at(Ts(9)), whole.encoded().clone()]);
+    }
+
     #[test]
     fn damaged_keys_are_errors() {
         assert!(Key::split(&Bytes::from_static(b"short")).is_err());

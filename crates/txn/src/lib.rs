@@ -23,6 +23,8 @@ mod driver;
 pub mod error;
 mod fields;
 pub mod gc;
+#[cfg(test)]
+mod golden;
 pub mod key;
 pub mod lock;
 mod metrics;

@@ -162,10 +162,6 @@ pub struct Locked {
 mod tests {
     use super::*;
 
-    fn hex(bytes: &[u8]) -> String {
-        bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-    }
-
     fn put() -> Lock {
         Lock {
             short_value: Some("v".into()),
@@ -188,33 +184,23 @@ mod tests {
     /// What stands in `docs/format.md`. A change here must still read what older versions wrote.
     #[test]
     fn golden_bytes() {
-        let golden = [
-            (put(), "50 0000000000000005 b817 02706b 76 0176"),
-            (
-                Lock::new(LockKind::Delete, "pk".into(), Ts(5), 3000),
-                "44 0000000000000005 b817 02706b",
-            ),
-            (
-                Lock::new(LockKind::Lock, "".into(), Ts(1 << 60), 0),
-                "4c 1000000000000000 00 00",
-            ),
-            (
-                Lock {
-                    for_update_ts: Ts(6),
-                    ..Lock::new(LockKind::Pessimistic, "pk".into(), Ts(5), 3000)
-                },
-                "53 0000000000000005 b817 02706b 66 0000000000000006",
-            ),
-            (
-                full(),
-                "50 0000000000000005 b817 02706b 61 02 026b31 00 66 0000000000000006 6d 0000000000000007 \
-                 73 ac02 76 0176 77",
-            ),
+        let locks = [
+            put(),
+            Lock::new(LockKind::Delete, "pk".into(), Ts(5), 3000),
+            Lock::new(LockKind::Lock, "".into(), Ts(1 << 60), 0),
+            Lock {
+                for_update_ts: Ts(6),
+                ..Lock::new(LockKind::Pessimistic, "pk".into(), Ts(5), 3000)
+            },
+            full(),
         ];
-        for (lock, bytes) in golden {
-            assert_eq!(hex(&lock.encode()), bytes.replace(' ', ""), "{lock:?}");
-            assert_eq!(Lock::decode(&lock.encode()).expect("own encoding"), lock);
-        }
+        let golden = crate::golden::lines(include_str!("../golden/locks.hex"));
+        assert_eq!(golden, locks.each_ref().map(Lock::encode));
+        let read: Vec<Lock> = golden
+            .iter()
+            .map(|bytes| Lock::decode(bytes).expect("once written"))
+            .collect();
+        assert_eq!(read, locks);
     }
 
     #[test]

@@ -132,10 +132,6 @@ impl WriteKind {
 mod tests {
     use super::*;
 
-    fn hex(bytes: &[u8]) -> String {
-        bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-    }
-
     /// What stands in `docs/format.md`. A change here must still read what older versions wrote.
     #[test]
     fn golden_bytes() {
@@ -148,24 +144,24 @@ mod tests {
             last_version: Some(Ts(3)),
             ..Write::new(WriteKind::Lock, Ts(5), None)
         };
-        let golden = [
-            (far, "4c 0000000000000005 6c 0000000000000003"),
-            (put, "50 0000000000000005 76 0176"),
-            (marked, "50 0000000000000005 6f 76 0176"),
-            (Write::new(WriteKind::Put, Ts(1 << 60), None), "50 1000000000000000"),
-            (
-                Write::new(WriteKind::Put, Ts(5), Some("".into())),
-                "50 0000000000000005 76 00",
-            ),
-            (Write::new(WriteKind::Delete, Ts(5), None), "44 0000000000000005"),
-            (Write::new(WriteKind::Lock, Ts(5), None), "4c 0000000000000005"),
-            (Write::rollback(Ts(5), false), "52 0000000000000005"),
-            (Write::rollback(Ts(5), true), "52 0000000000000005 70"),
+        let records = [
+            far,
+            put,
+            marked,
+            Write::new(WriteKind::Put, Ts(1 << 60), None),
+            Write::new(WriteKind::Put, Ts(5), Some("".into())),
+            Write::new(WriteKind::Delete, Ts(5), None),
+            Write::new(WriteKind::Lock, Ts(5), None),
+            Write::rollback(Ts(5), false),
+            Write::rollback(Ts(5), true),
         ];
-        for (write, bytes) in golden {
-            assert_eq!(hex(&write.encode()), bytes.replace(' ', ""), "{write:?}");
-            assert_eq!(Write::decode(&write.encode()).expect("own encoding"), write);
-        }
+        let golden = crate::golden::lines(include_str!("../golden/records.hex"));
+        assert_eq!(golden, records.each_ref().map(Write::encode));
+        let read: Vec<Write> = golden
+            .iter()
+            .map(|bytes| Write::decode(bytes).expect("once written"))
+            .collect();
+        assert_eq!(read, records);
     }
 
     #[test]
