@@ -22,9 +22,12 @@ use self::worker::{Target, TxnWorker, Way, Work};
 use crate::kv::etcd::Etcd;
 use crate::kv::ferrite::{Cluster, STORES};
 use crate::kv::load::{self, Plan, Sample, Worker as _};
-use crate::kv::process::wait_for;
+use crate::kv::process::{stolen, wait_for};
 use crate::kv::sub_dir;
 use crate::report::{Goal, Origin};
+
+/// Times that one sample is taken again.
+const RETAKES_MAX: usize = 4;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -120,7 +123,7 @@ async fn measure(args: &Args, dir: &Path) -> Result<Results> {
             if args.only.as_ref().is_some_and(|only| !cell.to_string().contains(only)) {
                 continue;
             }
-            let sample = systems.measure(cell, args).await.with_context(|| cell.to_string())?;
+            let sample = systems.undisturbed(cell, args).await.with_context(|| cell.to_string())?;
             eprintln!("round {} of {rounds}: {cell}: {}", round + 1, table::one_line(&sample));
             results.cells.entry(cell).or_default().push(sample);
         }
@@ -219,6 +222,21 @@ impl Systems {
             })
         });
         measured.await?
+    }
+
+    /// A cell that a goal is judged by is measured again, a few times at most, where a host took more than a twentieth of the processors
+    /// meanwhile. What was measured has no say in that.
+    async fn undisturbed(&self, cell: Cell, args: &Args) -> Result<Sample> {
+        for _ in 0..if cell.is_judged() && !args.quick { RETAKES_MAX } else { 0 } {
+            let (begun, before) = (MonoTime::now(), stolen());
+            let sample = self.measure(cell, args).await?;
+            let share = (stolen() - before).div_duration_f64(MonoTime::now().since(begun));
+            if share <= 0.05 {
+                return Ok(sample);
+            }
+            eprintln!("{cell}: again, as the host took {:.0} % of the processors", 100.0 * share);
+        }
+        self.measure(cell, args).await
     }
 
     async fn measure(&self, cell: Cell, args: &Args) -> Result<Sample> {

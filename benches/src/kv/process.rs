@@ -98,6 +98,14 @@ fn cpu_of_stat(stat: &str) -> Option<Duration> {
     Some(Duration::from_millis(ticks * 10))
 }
 
+/// For how long a host of this virtual machine has given each of its processors to others, on average: field 9 of `/proc/stat`, `steal`.
+pub fn stolen() -> Duration {
+    let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
+    let ticks = stat.split_whitespace().nth(8).and_then(|ticks| ticks.parse::<u64>().ok());
+    let processors = stat.lines().filter(|line| line.starts_with("cpu")).skip(1).count();
+    Duration::from_millis(ticks.unwrap_or(0) * 10) / processors.max(1) as u32
+}
+
 /// `count` different ports on loopback that were free a moment ago.
 pub fn free_ports(count: usize) -> Result<Vec<u16>> {
     let listeners: Vec<_> = (0..count)

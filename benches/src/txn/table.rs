@@ -23,6 +23,12 @@ impl Cell {
         clients: 1,
         way: Way::OnePhase,
     };
+
+    /// Whether a goal of throughput is judged by it.
+    pub fn is_judged(self) -> bool {
+        let is_beside_etcd = |&(_, work, way): &(&str, Work, Way)| self.work == work && [way, Way::Etcd].contains(&self.way);
+        self.clients == 64 && BESIDE_ETCD.iter().any(is_beside_etcd)
+    }
 }
 
 impl fmt::Display for Cell {
@@ -69,6 +75,12 @@ const GOALS: [&str; 3] = [
     "txn_one_phase_p50_vs_raw_put_1",
 ];
 
+/// Goals of throughput, with the way in which our client commits such work unless told otherwise.
+const BESIDE_ETCD: [(&str, Work, Way); 2] = [
+    (GOALS[0], Work::TwoKeys, Way::OnePhase),
+    (GOALS[1], Work::TwoRegions, Way::Async),
+];
+
 /// Medians in µs of one client that writes one key, in ways that took short turns.
 #[derive(Clone, Copy)]
 pub struct InTurns {
@@ -99,10 +111,7 @@ impl Results {
     /// The goals of what was measured; what was left out is not judged, and [`Results::unmeasured`] says so.
     pub fn goals(&self) -> Vec<Goal> {
         let mut goals = Vec::new();
-        for (name, work, way) in [
-            (GOALS[0], Work::TwoKeys, Way::OnePhase),
-            (GOALS[1], Work::TwoRegions, Way::Async),
-        ] {
+        for (name, work, way) in BESIDE_ETCD {
             if let (Some(ours), Some(etcd)) = (self.median(work, 64, way), self.median(work, 64, Way::Etcd)) {
                 goals.push(Goal::at_least(name, ours.per_second / etcd.per_second, 2.0));
             }
