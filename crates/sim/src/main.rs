@@ -1,6 +1,7 @@
 //! `ferrite-sim`: runs seeds of the simulator and says what they came to.
 
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use clap::Parser;
@@ -121,7 +122,11 @@ fn run_many(args: &Args, planted: Option<Bug>) -> bool {
     };
     let workload = plan.workload;
     let began = base::MonoTime::now();
-    let summary = campaign(plan, move |report| tell_failure(workload, report));
+    let done = AtomicU64::new(0);
+    let summary = campaign(plan, move |report| {
+        tell_failure(workload, report);
+        tell_progress(done.fetch_add(1, Ordering::Relaxed) + 1, plan.seeds, began);
+    });
     let real = base::MonoTime::now().since(began);
     let seconds = |span: Duration| format!("{:.1}s", span.as_secs_f64());
     println!(
@@ -136,6 +141,16 @@ fn run_many(args: &Args, planted: Option<Bug>) -> bool {
     let (lines, met) = goals(&plan, &summary);
     lines.iter().for_each(|line| println!("{line}"));
     met
+}
+
+/// After each thousand seeds.
+fn tell_progress(done: u64, seeds: u64, began: base::MonoTime) {
+    if done.is_multiple_of(1000) && done < seeds {
+        let left = base::MonoTime::now()
+            .since(began)
+            .mul_f64((seeds - done) as f64 / done as f64);
+        eprintln!("{done} of {seeds} seeds, about {} min to go", left.as_secs().div_ceil(60));
+    }
 }
 
 fn tell_failure(workload: Workload, report: &Report) {
