@@ -108,6 +108,18 @@ impl Cluster {
         Ok(cluster)
     }
 
+    /// From now on leaders are not spread. That would follow each fault, and a client cannot find a store that is new to it while the
+    /// placement driver is gone.
+    pub fn keep_leaders(&self) -> Result<()> {
+        let mut ctl = Command::new(&self.nodes[0].binary);
+        ctl.args(["ctl", "--pd-addr", self.endpoint.as_str(), "--timeout", "30s"]);
+        ctl.args(["scheduler", "remove", "balance-leader"]);
+        let output = ctl.output().context("start ferrite ctl")?;
+        let told = String::from_utf8_lossy(&output.stderr);
+        anyhow::ensure!(output.status.success(), "remove balance-leader: {told}");
+        Ok(())
+    }
+
     /// Lets a fault strike, or end. `key` is one that it shall concern.
     pub fn fault(&mut self, fault: &str, key: &[u8]) -> Result<()> {
         match fault {

@@ -55,6 +55,7 @@ pub fn run(setup: &Setup) -> Result<bool> {
         .filter(spans)
         .flat_map(|case| setup.runners.iter().map(|(language, _)| prefix(case, language) + "m"));
     let mut cluster = Cluster::start(&setup.ferrite, &borders.collect::<Vec<_>>())?;
+    cluster.keep_leaders()?;
     let mut players = Vec::new();
     for (language, command) in &setup.runners {
         players.push(Player {

@@ -382,12 +382,9 @@ async fn leaders_move_and_regions_split_while_clients_write() {
 #[tokio::test]
 async fn a_mute_store_costs_no_more_than_the_deadline() {
     for options in setups() {
-        let options = ClientOptions {
-            deadline: Duration::from_millis(300),
-            ..options
-        };
         let (fake, client) = start(options).await;
         client.put("k", "v").await.expect("put");
+        let client = client.with_deadline(Duration::from_millis(300));
         fake.mute.store(1, Ordering::SeqCst);
         let began = MonoTime::now();
         let read = client.get("k").await.expect_err("nobody answers");
@@ -601,14 +598,19 @@ async fn timestamps_are_unique_and_grow() {
 
 #[tokio::test]
 async fn a_placement_driver_that_does_not_lead_is_waited_for() {
+    // It holds for connecting and for the last get, too.
+    let given = Duration::from_secs(2);
     let options = ClientOptions {
-        deadline: Duration::from_millis(300),
+        deadline: given,
         ..Default::default()
     };
     let (fake, client) = start(options).await;
     fake.pd_follows.store(true, Ordering::SeqCst);
     let error = client.get("k").await.expect_err("no region known");
-    assert!(matches!(error, Error::DeadlineExceeded { attempts: 2.., .. }), "{error:?}");
+    assert!(
+        matches!(error, Error::DeadlineExceeded { attempts: 2.., deadline, .. } if deadline == given),
+        "{error:?}"
+    );
     fake.pd_follows.store(false, Ordering::SeqCst);
     assert_eq!(client.get("k").await.expect("get"), None);
 }
@@ -631,11 +633,13 @@ async fn wrong_addresses_are_told_apart() {
         .expect("connect");
     let other = Fake::start(false).await;
     other.cluster.store(fake::CLUSTER + 1, Ordering::SeqCst);
-    let mixed = connect(&[fake.endpoint(), other.endpoint()]).await;
+    let both = [fake.endpoint(), other.endpoint()];
+    let mixed = RawClient::connect(&both, ClientOptions::default()).await;
+    let mixed = mixed.err().expect("they are of two clusters");
     assert!(matches!(mixed, Error::WrongCluster { .. }), "{mixed:?}");
     let v2 = ClientOptions {
         api: Api::V2(Keyspace::Id(1 << 24)),
-        ..options()
+        ..Default::default()
     };
     let error = RawClient::connect(&[fake.endpoint()], v2).await.err().expect("out of range");
     assert!(matches!(error, Error::BadKeyspace { .. }), "{error:?}");

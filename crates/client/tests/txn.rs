@@ -395,7 +395,9 @@ async fn the_younger_gives_way() {
 /// Optimistic transactions that want the same keys of different regions, at once: none waits for one that waits for it, until it is dead.
 #[tokio::test]
 async fn many_optimistic_transactions_on_few_keys() {
+    let deadline = Duration::from_secs(30);
     let (fake, client) = start_v1().await;
+    let client = client.with_deadline(deadline);
     let begun = base::MonoTime::now();
     let mut writers = tokio::task::JoinSet::new();
     for writer in 0..8 {
@@ -421,9 +423,9 @@ async fn many_optimistic_transactions_on_few_keys() {
     }
     client.settled().await;
     assert!(fake.mvcc().locks().is_empty());
-    // Of those who wait in a circle one would have to be dead for three seconds.
+    // The fake's clock stands still and no lock outlives its time: who waited in a circle would do so until the deadline.
     let took = base::MonoTime::now().since(begun);
-    assert!(took < Duration::from_secs(3), "took {took:?}");
+    assert!(took < deadline / 2, "took {took:?}");
 }
 
 #[tokio::test]
@@ -469,6 +471,12 @@ async fn what_the_dead_left_is_ended_as_the_primary_says() {
     }
 }
 
+/// Whether the deadline came while a request was under way, which hides what the call had waited for.
+fn is_cut_short(error: &Error) -> bool {
+    let is_in_try = |last: Option<&Error>| matches!(last, None | Some(Error::Rpc { .. }));
+    matches!(error, Error::DeadlineExceeded { last, .. } | Error::Undetermined { last } if is_in_try(last.as_deref()))
+}
+
 #[tokio::test]
 async fn a_secondary_whose_primary_never_came_is_rolled_back_once_outlived() {
     let (fake, client) = start_hasty().await;
@@ -479,7 +487,13 @@ async fn a_secondary_whose_primary_never_came_is_rolled_back_once_outlived() {
         txn.put("h", "mine").await.expect("put");
         txn.commit().await
     };
-    let error = write(client.clone()).await.expect_err("its primary may be on its way");
+    let mut error = write(client.clone()).await.expect_err("its primary may be on its way");
+    // Mostly the deadline comes between two tries; the slower they are, the more often within one.
+    for _ in 0..4 {
+        if is_cut_short(&error) {
+            error = write(client.clone()).await.expect_err("its primary may be on its way");
+        }
+    }
     assert!(
         matches!(&error, Error::DeadlineExceeded { last: Some(last), .. } if matches!(**last, Error::Locked { .. })),
         "{error:?}"

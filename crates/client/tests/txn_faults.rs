@@ -73,8 +73,15 @@ async fn a_lock_after_one_that_was_given_up_is_not_the_first() {
     let mut holder = client.begin(TxnOptions::pessimistic());
     holder.put("a", "held").await.expect("put");
     let mut txn = client.begin(TxnOptions::pessimistic());
-    let given_up = tokio::time::timeout(Duration::from_millis(100), txn.put("a", "v")).await;
-    assert!(given_up.is_err(), "{given_up:?}");
+    let has_asked = async {
+        while fake.mvcc().lock_requests.len() < 2 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::select! {
+        ended = txn.put("a", "v") => panic!("it ended with {ended:?}"),
+        () = has_asked => {}
+    }
     txn.put("b", "v").await.expect("put");
     let asked = fake.mvcc().lock_requests.clone();
     assert!(asked[1].is_first_lock, "{asked:?}");

@@ -14,7 +14,7 @@ use base::MonoTime;
 use common::{Cluster, PATIENCE};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use tikv_client::{Config, KvPair, RawClient};
+use tikv_client::{Backoff, Config, KvPair, RawClient};
 
 /// Records of the large tests.
 const RECORDS: u32 = 100_000;
@@ -27,11 +27,13 @@ async fn connect(cluster: &Cluster) -> RawClient {
     connect_with(cluster, Config::default()).await
 }
 
+/// By itself the client gives up after a second and a half, which is less than an election may take. Its scans stay that hasty.
 async fn connect_with(cluster: &Cluster, config: Config) -> RawClient {
     let config = config.with_timeout(Duration::from_secs(10));
     RawClient::new_with_config(cluster.endpoints(), config)
         .await
         .expect("the client connects")
+        .with_backoff(Backoff::no_jitter_backoff(2, 500, 40))
 }
 
 /// A key that sorts by number.
@@ -553,6 +555,8 @@ async fn everything_killed_at_once() {
         cluster.nodes.iter_mut().for_each(|node| node.start());
         cluster.nodes.iter_mut().for_each(|node| node.must_be_ready());
         let client = connect(&cluster).await;
+        // Stores are ready before they have elected a leader, and a scan does not wait for long.
+        client.get(key(0)).await.expect("somebody leads");
         let expected: Vec<_> = (0..1_000).map(|n| (key(n), value(n, if n < 50 { 2 } else { 1 }))).collect();
         assert_eq!(text(client.scan(key(0)..key(1_000), 1_000).await.expect("scan")), expected);
     }

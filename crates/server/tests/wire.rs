@@ -440,13 +440,15 @@ async fn a_transaction() {
         .await
         .expect("the stream begins")
         .into_inner();
-    let answer = answers.message().await.expect("ends well").expect("an answer");
-    let found: Vec<bool> = answer
-        .responses
-        .into_iter()
-        .map(|response| matches!(response.cmd, Some(Answer::Get(answer)) if answer.value == "v"))
-        .collect();
-    assert_eq!((answer.request_ids, found), (vec![1, 2], vec![false, true]));
+    // Answers need not come in one message, nor in order.
+    let mut found: Vec<(u64, bool)> = Vec::new();
+    while let Some(answer) = answers.message().await.expect("ends well") {
+        for (id, response) in answer.request_ids.into_iter().zip(answer.responses) {
+            found.push((id, matches!(response.cmd, Some(Answer::Get(read)) if read.value == "v")));
+        }
+    }
+    found.sort_unstable();
+    assert_eq!(found, [(1, false), (2, true)]);
 }
 
 /// A client may hang up in the middle of anything.

@@ -101,6 +101,8 @@ fn start_store(net: &Arc<Net>, dir: &Path, id: u64, regions: &[Region]) -> RaftS
     store::write_regions(&*engine, &*log, StoreId(id), regions).expect("regions");
     let config = Config {
         tick: base::Span::millis(20),
+        // Tests hold on to a leader, whom a thread that stalls for a moment must not topple.
+        election_ticks: 50,
         lease: base::Span::millis(160),
         log_entries_max: 50,
         flush_interval: base::Span::millis(100),
@@ -174,7 +176,7 @@ impl Drop for Cluster {
 
 /// Repeats until it gives something, for ten seconds.
 fn must<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
-    let deadline = MonoTime::now() + Duration::from_secs(10);
+    let deadline = MonoTime::now() + Duration::from_secs(30);
     let pause = crossbeam_channel::tick(Duration::from_millis(5));
     while MonoTime::now() < deadline {
         if let Some(value) = attempt() {
@@ -298,8 +300,8 @@ fn a_region_divides_on_all_stores_and_goes_on() {
             key: key.into(),
             value: "new".into(),
         };
-        let deadline = MonoTime::now() + Duration::from_secs(1);
         let wrote = must("a write", || {
+            let deadline = MonoTime::now() + Duration::from_secs(10);
             wait(|reply| store.write(&cluster.ctx(&led), vec![change.clone()], deadline, reply))
         });
         assert_eq!(wrote, Ok(()));

@@ -173,13 +173,13 @@ fn must_survive(mut fault: impl Fault, rounds: u64) {
 async fn survive(fault: &mut impl Fault, rounds: u64, random: &mut StdRng) -> Result<()> {
     let mut load = Load::default();
     let mut store = Store::start(&fault.data_dir())?;
-    let client = store.answers(RESTART_WITHIN * 5).await.context("first start")?;
-    load.preload(&client, load::preloaded(preload_mib()))
+    let mut hasty = store.answers(RESTART_WITHIN * 5).await.context("first start")?;
+    load.preload(&store.patient_client().await?, load::preloaded(preload_mib()))
         .await
         .context("load ahead of the faults")?;
     let mut restarts = Vec::new();
     for round in 1..=rounds {
-        load.begin(&store.client().await?);
+        load.begin(&hasty);
         // Not a wait for something: how long the load runs before the fault is the random part of the test.
         tokio::time::sleep(Duration::from_millis(random.random_range(LOAD_MS))).await;
         fault.strike(store).with_context(|| format!("strike {round}"))?;
@@ -187,13 +187,13 @@ async fn survive(fault: &mut impl Fault, rounds: u64, random: &mut StdRng) -> Re
 
         let begin = MonoTime::now();
         store = Store::start(&fault.data_dir())?;
-        let client = store
+        hasty = store
             .answers(RESTART_WITHIN * 5)
             .await
             .with_context(|| format!("restart {round}"))?;
         restarts.push(MonoTime::now().since(begin));
         let checked = load
-            .check(&client)
+            .check(&store.patient_client().await?)
             .await
             .with_context(|| format!("after {} {round}", fault.name()))?;
         eprintln!(

@@ -1,6 +1,5 @@
 //! The process under test: one `ferrite server`, a whole database.
 
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -8,6 +7,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use base::MonoTime;
 use client::{ClientOptions, RawClient};
+
+use crate::common::{PATIENCE, free_ports};
 
 /// How often a starting process is asked again.
 const POLL: Duration = Duration::from_millis(5);
@@ -24,7 +25,8 @@ pub struct Store {
 impl Store {
     /// Starts a server on `data_dir`, with fresh ports.
     pub fn start(data_dir: &Path) -> Result<Store> {
-        let (pd_addr, addr) = (free_address()?, free_address()?);
+        let ports = free_ports(2);
+        let (pd_addr, addr) = (ports[0].to_string(), ports[1].to_string());
         let log = tempfile::NamedTempFile::new().context("make a file for the log")?;
         let mut command = Command::new(env!("CARGO_BIN_EXE_ferrite"));
         command
@@ -47,17 +49,22 @@ impl Store {
         Ok(Store { child, pd_addr, log })
     }
 
+    /// A client for what must succeed, also on a machine that stalls.
+    pub async fn patient_client(&self) -> Result<RawClient> {
+        self.client(PATIENCE).await
+    }
+
     /// A client without retries of writes of unknown outcome: what was acknowledged must be known exactly.
-    pub async fn client(&self) -> Result<RawClient> {
+    async fn client(&self, deadline: Duration) -> Result<RawClient> {
         let options = ClientOptions {
-            deadline: DEADLINE,
+            deadline,
             retry_undetermined: false,
             ..ClientOptions::default()
         };
         Ok(RawClient::connect(&[&self.pd_addr], options).await?)
     }
 
-    /// Waits until a read is answered.
+    /// Waits until a read is answered. The client that got the answer gives up soon, as the load wants it.
     pub async fn answers(&mut self, within: Duration) -> Result<RawClient> {
         let deadline = MonoTime::now() + within;
         loop {
@@ -76,7 +83,7 @@ impl Store {
     }
 
     async fn ask(&self) -> Result<RawClient> {
-        let client = self.client().await?;
+        let client = self.client(DEADLINE).await?;
         client.get("is anybody there").await?;
         Ok(client)
     }
@@ -124,11 +131,4 @@ impl Drop for Store {
         // Gone already, as a rule.
         let _ = self.kill();
     }
-}
-
-fn free_address() -> Result<String> {
-    Ok(TcpListener::bind("127.0.0.1:0")
-        .context("find a free port")?
-        .local_addr()?
-        .to_string())
 }

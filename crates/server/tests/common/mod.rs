@@ -4,11 +4,13 @@
 
 #![allow(dead_code)] // each test binary uses a part
 
+use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use base::MonoTime;
@@ -59,6 +61,8 @@ pub struct Node {
     line: Vec<String>,
     child: Option<Child>,
     log: Arc<Mutex<Vec<String>>>,
+    /// Fills `log` until the process ends.
+    reader: Option<JoinHandle<()>>,
 }
 
 impl Cluster {
@@ -232,6 +236,7 @@ impl Node {
             line,
             child: None,
             log: Arc::default(),
+            reader: None,
         }
     }
 
@@ -252,12 +257,13 @@ impl Node {
         let mut child = command.spawn().expect("the binary runs");
         let lines = BufReader::new(child.stderr.take().expect("standard error is a pipe")).lines();
         let log = self.log.clone();
-        base::thread::spawn("test-log", move || {
+        let reader = base::thread::spawn("test-log", move || {
             lines
                 .map_while(Result::ok)
                 .for_each(|line| log.lock().expect("no panic inside").push(line));
         });
         self.child = Some(child);
+        self.reader = Some(reader);
     }
 
     /// Waits until the process serves.
@@ -301,6 +307,7 @@ impl Node {
             let child = self.child.as_mut().expect("the process runs");
             if let Some(ended) = child.try_wait().expect("a child can be waited for") {
                 self.child = None;
+                self.read_log_to_end();
                 return ended;
             }
             assert!(MonoTime::now() < deadline, "{:?} still runs:\n{}", self.part, self.log());
@@ -313,7 +320,15 @@ impl Node {
         rustix::process::kill_process(self.pid(), Signal::TERM).expect("a child takes signals");
         let mut child = self.child.take().expect("the process runs");
         let ended = child.wait().expect("a child can be waited for");
+        self.read_log_to_end();
         assert!(ended.success(), "{:?} ended with {ended}:\n{}", self.part, self.log());
+    }
+
+    /// The last words of a process that has ended may still be in the pipe.
+    fn read_log_to_end(&mut self) {
+        if let Some(reader) = self.reader.take() {
+            reader.join().expect("no panic inside");
+        }
     }
 
     /// Number of the process that runs.
@@ -415,14 +430,22 @@ impl Drop for Node {
 }
 
 /// Loopback addresses that nobody listens on, below those that the system gives to outgoing connections: the process that gets one may
-/// die and come back to it. All are held until all are found, so they differ.
+/// die and come back to it. None is given out twice, since the process of another test may not listen yet, or be dead for a while.
 pub fn free_ports(count: usize) -> Vec<SocketAddr> {
     use rand::{Rng, SeedableRng, rngs::SmallRng};
+    static TRIED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
     let mut random = SmallRng::from_os_rng();
-    let free = std::iter::repeat_with(|| TcpListener::bind(("127.0.0.1", random.random_range(10_000..32_000))).ok()).take(10_000);
-    let held: Vec<TcpListener> = free.flatten().take(count).collect();
-    assert_eq!(held.len(), count, "no free ports");
-    held.iter().map(|listener| listener.local_addr().expect("bound")).collect()
+    let mut tried = TRIED.lock().expect("no panic inside");
+    let drawn = std::iter::repeat_with(|| random.random_range(10_000..32_000_u16)).take(10_000);
+    let new = drawn.filter(|port| tried.insert(*port));
+    let addresses = new.map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+    let free: Vec<SocketAddr> = addresses.filter(|address| is_free(*address)).take(count).collect();
+    assert_eq!(free.len(), count, "no free ports");
+    free
+}
+
+fn is_free(address: SocketAddr) -> bool {
+    TcpListener::bind(address).is_ok()
 }
 
 /// Whether the status port says so.
@@ -433,8 +456,8 @@ fn is_ready(status: SocketAddr, tls: &[String]) -> bool {
 /// Status code and body of a page of the status port, if it answers.
 fn get(status: SocketAddr, path: &str, tls: &[String]) -> Option<(String, String)> {
     let ask = || -> std::io::Result<String> {
-        let mut socket = TcpStream::connect_timeout(&status, Duration::from_millis(200))?;
-        socket.set_read_timeout(Some(Duration::from_secs(2)))?;
+        let mut socket = TcpStream::connect_timeout(&status, PATIENCE)?;
+        socket.set_read_timeout(Some(PATIENCE))?;
         let request = format!("GET {path} HTTP/1.1\r\nHost: {status}\r\nConnection: close\r\n\r\n");
         let mut answer = String::new();
         match tls {

@@ -223,21 +223,20 @@ macro_rules! both {
     }};
 }
 
-async fn watched(channel: &Channel, wanted: WatchCreateRequest, last: i64) -> (Vec<Event>, i64) {
+/// Events up to revision `last`, and the revision of a compaction that was in the way. `least`: so many events are waited for, for a while.
+async fn watched(channel: &Channel, wanted: WatchCreateRequest, last: i64, least: usize) -> (Vec<Event>, i64) {
     let mut client = WatchClient::new(channel.clone());
     let progress = WatchRequest {
         request_union: Some(watch_request::RequestUnion::ProgressRequest(WatchProgressRequest {})),
     };
-    let requests = stream::iter([create(wanted)]).chain(stream::once(async move {
-        // Old changes first: etcd tells how far it is only when it has told them.
+    let asks = stream::repeat(progress).then(|progress| async move {
+        // Old changes first. Asked before it has told them, etcd answers too early or not at all, depending on its version.
         tokio::time::sleep(Duration::from_millis(300)).await;
         progress
-    }));
-    let mut answers = client
-        .watch(requests.chain(stream::pending()))
-        .await
-        .expect("a stream")
-        .into_inner();
+    });
+    let requests = stream::iter([create(wanted)]).chain(asks);
+    let mut answers = client.watch(requests).await.expect("a stream").into_inner();
+    let deadline = MonoTime::now() + PATIENCE;
     let mut events = Vec::new();
     loop {
         let answer = answers.message().await.expect("it goes on").expect("an answer");
@@ -245,7 +244,8 @@ async fn watched(channel: &Channel, wanted: WatchCreateRequest, last: i64) -> (V
             return (events, answer.compact_revision);
         }
         events.extend(answer.events);
-        if answer.watch_id == -1 && answer.header.is_some_and(|header| header.revision >= last) {
+        let has_waited = events.len() >= least || MonoTime::now() >= deadline;
+        if has_waited && answer.watch_id == -1 && answer.header.is_some_and(|header| header.revision >= last) {
             return (events, 0);
         }
     }
@@ -348,8 +348,9 @@ async fn the_same_requests_get_the_same_answers_as_from_etcd() {
         if wanted.range_end == "a" || wanted.start_revision == compacted {
             continue;
         }
-        let [ours, theirs] = channels.map(|channel| watched(channel, wanted.clone(), random.revision));
-        assert_eq!(ours.await, theirs.await, "{wanted:?}");
+        let ours = watched(channels[0], wanted.clone(), random.revision, 0).await;
+        let theirs = watched(channels[1], wanted.clone(), random.revision, ours.0.len()).await;
+        assert_eq!(ours, theirs, "{wanted:?}");
     }
     println!("{requests} requests, {} revisions: the same answers", random.revision);
 }

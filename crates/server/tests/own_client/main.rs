@@ -45,9 +45,11 @@ async fn a_busy_region_divides() {
     let config = tempfile::NamedTempFile::new().expect("a temporary file");
     std::fs::write(config.path(), "[server]\nsplit-qps = 200\n[pd]\nmerge-after = \"0s\"\n").expect("write");
     let cluster = Cluster::one(&["--config", &config.path().display().to_string()]);
-    let client = RawClient::connect(&cluster.endpoints(), ClientOptions::default())
-        .await
-        .expect("connect");
+    let options = ClientOptions {
+        deadline: common::PATIENCE,
+        ..Default::default()
+    };
+    let client = RawClient::connect(&cluster.endpoints(), options).await.expect("connect");
     let key = |number: usize| format!("key{number:04}");
     let pairs = (0..1000).map(|number| (key(number), "value"));
     client.batch_put(pairs).await.expect("batch put");
@@ -59,12 +61,15 @@ async fn a_busy_region_divides() {
         out.lines().map(parse).map(start).filter(|start| !start.is_empty()).collect()
     };
     assert_eq!(borders(), [] as [&str; 0]);
-    let deadline = base::MonoTime::now() + common::PATIENCE;
+    // It must be busy for ten seconds in a row, and each stall of the machine begins these anew.
+    let deadline = base::MonoTime::now() + 4 * common::PATIENCE;
     while borders().is_empty() {
         assert!(base::MonoTime::now() < deadline, "the region is not divided");
-        for number in 0..1000 {
-            let found = client.get(key(number * 7 % 1000)).await.expect("get");
-            assert!(found.is_some(), "{number}");
+        // Several at once, so that the rate does not hang on how soon each process gets a core.
+        for first in (0..1000).step_by(10) {
+            let reads = (first..first + 10).map(|number| client.get(key(number * 7 % 1000)));
+            let found = futures::future::try_join_all(reads).await.expect("get");
+            assert!(found.iter().all(Option::is_some), "from {first} on: {found:?}");
         }
     }
     let border = &borders()[0];

@@ -145,6 +145,8 @@ async fn who_is_told_to_stop_hands_over() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_tells_who_leads_refuses_and_forwards() {
     let cluster = Cluster::six(&[]);
+    // By then the region has told who leads it.
+    cluster.must_be_replicated();
     let leads = must_lead(&cluster, &[0, 1, 2]).await;
     let follower = cluster.nodes[(leads + 1) % 3].pd_addr;
     let members = members_by(&follower.to_string()).await.expect("a follower answers");
@@ -208,6 +210,8 @@ async fn one_becomes_three_one_loses_its_disk_and_one_goes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn of_a_process_that_is_both_either_half_may_be_removed() {
     let mut cluster = Cluster::start(&[Part::Both; 3], &[]);
+    // Else a store without a copy is drained at once, and the one that stays may have none yet.
+    cluster.must_be_replicated();
     cluster.add_store().must_be_ready();
     let drained = cluster.nodes[1].store_id().to_string();
     let [member, store] = [
@@ -216,7 +220,8 @@ async fn of_a_process_that_is_both_either_half_may_be_removed() {
     ];
     assert!(member.status.success() && store.status.success(), "{member:?} {store:?}");
     let deadline = MonoTime::now() + 2 * PATIENCE;
-    while cluster.told(&["store", &drained])[0]["state"] != "removed" {
+    let is_removed = |store: &serde_json::Value| store["state"] == "removed";
+    while !cluster.told(&["store", &drained]).iter().any(is_removed) {
         assert!(MonoTime::now() < deadline, "it is not drained:\n{}", cluster.logs());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

@@ -135,7 +135,11 @@ fn rules_decide_where_copies_and_leaders_are() {
             .success()
     );
     must(&cluster, &["rule", "remove", "app/leader"]);
-    wait_for(&cluster, &["region"], |regions| regions.iter().all(one_in_each));
+    // Until the copy that is one too many has gone, the region is still being moved.
+    let is_at_rest = |region: &Value| one_in_each(region) && numbers(&region["learners"]).is_empty();
+    wait_for(&cluster, &["region"], |regions| {
+        !regions.is_empty() && regions.iter().all(is_at_rest)
+    });
     let fewer = ["rule", "set", "app/one", "--count", "1", "--yes"];
     assert!(!cluster.ctl(&fewer[..5]).status.success(), "copies would be deleted");
     must(&cluster, &["scheduler", "remove", "balance-leader"]);
@@ -143,7 +147,7 @@ fn rules_decide_where_copies_and_leaders_are() {
     let (id, other) = (region["id"].to_string(), z3[0]);
     must(&cluster, &["operator", "add", "transfer-leader", &id, &other.to_string()]);
     wait_for(&cluster, &["region", &id], |regions| {
-        regions[0]["leader"].as_u64() == Some(other)
+        regions.iter().any(|region| region["leader"].as_u64() == Some(other))
     });
     assert!(
         !cluster

@@ -118,11 +118,17 @@ async fn one_of_five_is_behind() -> (Cluster, tempfile::NamedTempFile, Vec<u64>,
     must(&cluster, &["rule", "set", "app/copies", "--count", "5"]);
     let ids: Vec<u64> = (1..=5).map(|node| cluster.nodes[node].store_id()).collect();
     must_lie_on(&cluster, &ids);
+    // Each new leader writes an entry, and the logs are to rest when the writes do.
+    must(&cluster, &["scheduler", "remove", "balance-leader"]);
     let client = connect(&cluster).await;
     let mut written = Written::new();
     write(&client, &mut written, "early", 20).await;
     cluster.nodes[1].kill();
     write(&client, &mut written, "late", 20).await;
+    // The second store need not be among the three. A comparison waits until every copy that runs has caught up.
+    let compared = rows(&must_end(&cluster, 1, &["region", "--compare", "--json"]));
+    let has_all = |row: &Value| row["equal"].as_array().is_some_and(|equal| equal.len() == 4);
+    assert!(compared.iter().all(has_all), "{compared:?}");
     (cluster, config, ids, client, written)
 }
 
@@ -255,8 +261,8 @@ async fn a_store_that_lost_its_disk_is_replaced() {
     write(&client, &mut written, "early", 20).await;
     cluster.nodes[3].kill();
     cluster.nodes[3].wipe();
-    write(&client, &mut written, "late", 20).await;
 
+    // At once: its last heartbeat may be ten seconds old already, and after twenty it counts as silent.
     let lost = ids[2].to_string();
     let early = must_end(&cluster, 2, &["store", "remove", &lost, "--yes"]);
     assert!(
@@ -264,6 +270,7 @@ async fn a_store_that_lost_its_disk_is_replaced() {
         "{}",
         text(&early.stderr)
     );
+    write(&client, &mut written, "late", 20).await;
     let told = || {
         ["silent_stores", "regions_lacking", "regions_down"].map(|what| cluster.nodes[0].metric(&format!("ferrite_pd_{what}")))
     };

@@ -3,14 +3,17 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Output;
+use std::time::Duration;
 
 use client::{ClientOptions, RawClient};
 
-use crate::{Server, assert_refused, must, run_in};
+use crate::{PATIENCE, Server, assert_refused, must, run_in};
 
 /// Large enough together for the engine to make tables of them, with its smallest memtable.
 const KEYS: u32 = 3000;
 const VALUE_BYTES: usize = 1500;
+/// For a read of damaged data, which may be tried again until its time is up.
+const BRIEFLY: Duration = Duration::from_secs(2);
 
 fn key(number: u32) -> String {
     format!("key-{number:05}")
@@ -27,7 +30,11 @@ fn block_on<T>(work: impl Future<Output = T>) -> T {
 
 async fn connect(server: &mut Server) -> RawClient {
     let pd = server.logged("placement driver serves", "address");
-    RawClient::connect(&[pd], ClientOptions::default()).await.expect("connect")
+    let options = ClientOptions {
+        deadline: PATIENCE,
+        ..ClientOptions::default()
+    };
+    RawClient::connect(&[pd], options).await.expect("connect")
 }
 
 /// Runs a server on `dir`, writes, and stops it: in order, or with SIGKILL.
@@ -53,14 +60,14 @@ fn small_memtables(dir: &Path) -> String {
 }
 
 /// Starts on damaged data and reads everything: how the damage was told, at the start or by a read that failed; `None` when
-/// everything was there. A read that succeeds is right.
-fn told_damage(dir: &Path) -> Option<String> {
+/// everything was there. A read that succeeds is right. `deadline`: of each read.
+fn told_damage(dir: &Path, deadline: Duration) -> Option<String> {
     let mut server = Server::start(dir, &[]);
     let ready = must("it serves or ends", || match server.child.try_wait().expect("a child") {
         Some(_) => Some(false),
         None => server.has_logged("store serves").then_some(true),
     });
-    let failed_read = if ready { block_on(check(&mut server)).err() } else { None };
+    let failed_read = ready.then(|| block_on(check(&mut server, deadline))).and_then(Result::err);
     if ready && server.child.try_wait().expect("a child").is_none() {
         return failed_read;
     }
@@ -75,10 +82,10 @@ fn told_damage(dir: &Path) -> Option<String> {
     Some(told.join("\n"))
 }
 
-async fn check(server: &mut Server) -> Result<(), String> {
+async fn check(server: &mut Server, deadline: Duration) -> Result<(), String> {
     let pd = server.logged("placement driver serves", "address");
     let options = ClientOptions {
-        deadline: std::time::Duration::from_secs(2),
+        deadline,
         ..ClientOptions::default()
     };
     let client = RawClient::connect(&[pd], options).await.map_err(|error| error.to_string())?;
@@ -173,11 +180,11 @@ fn a_damaged_end_of_the_raft_log() {
     let end = bytes.iter().rposition(|byte| *byte != 0).expect("it is not empty");
     for offset in [end, end - 100, end - 2_000, end - 40_000] {
         flip(&file, offset);
-        let told = told_damage(dir.path()).unwrap_or_default();
+        let told = told_damage(dir.path(), BRIEFLY).unwrap_or_default();
         assert!(told.contains("raft log"), "offset {offset} of {end}: {told}");
         std::fs::write(&file, &bytes).expect("mend the log");
     }
-    assert_eq!(told_damage(dir.path()), None, "the mended log serves");
+    assert_eq!(told_damage(dir.path(), PATIENCE), None, "the mended log serves");
 }
 
 /// One bit in the middle of each of the larger files of the engine.
@@ -197,7 +204,7 @@ fn a_flipped_bit_in_data_files() {
         let name = file.strip_prefix(dir.path()).expect("found below it");
         let offset = *size as usize / 2;
         flip(&damaged.path().join(name), offset);
-        let told = told_damage(damaged.path());
+        let told = told_damage(damaged.path(), BRIEFLY);
         println!("{}: {told:?}", name.display());
         if told.is_none() {
             unnoticed.push(name);
@@ -205,7 +212,7 @@ fn a_flipped_bit_in_data_files() {
     }
     // All values were right, so one file may have gone unread: a table that a stop left behind, or whose content the log has too.
     assert!(unnoticed.len() <= 1, "nobody noticed the flipped bits in {unnoticed:?}");
-    assert_eq!(told_damage(dir.path()), None, "the files without damage serve");
+    assert_eq!(told_damage(dir.path(), PATIENCE), None, "the files without damage serve");
 }
 
 /// Copies all files and folders.

@@ -79,9 +79,14 @@ fn a_signal_stops_it_in_order() {
 
 /// A command of `ferrite ctl` to this server: whether it succeeded, and what it said.
 fn ctl(server: &mut Server, args: &[&str]) -> (bool, String) {
+    ctl_within(server, "20s", args)
+}
+
+/// The same for a command that is tried again until its time is up.
+fn ctl_within(server: &mut Server, timeout: &str, args: &[&str]) -> (bool, String) {
     let pd = server.logged("placement driver serves", "address");
     let (verb, rest) = args.split_first().expect("a command");
-    let output = run(&[&["ctl", verb, "--pd-addr", &pd, "--timeout", "2s"], rest].concat());
+    let output = run(&[&["ctl", verb, "--pd-addr", &pd, "--timeout", timeout], rest].concat());
     let told = format!("{}{}", String::from_utf8_lossy(&output.stdout), stderr(&output));
     (output.status.success(), told)
 }
@@ -109,7 +114,9 @@ fn a_disk_that_is_almost_full_takes_deletes_alone() {
         "disk is almost full: only what frees room is taken until there is some",
         "free",
     );
-    let (done, told) = ctl(&mut server, &["put", "a", "2"]);
+    // Once it serves, so that the little time of the put is not spent on the start.
+    assert_eq!(ctl(&mut server, &["get", "b"]), (true, "1\n".into()));
+    let (done, told) = ctl_within(&mut server, "4s", &["put", "a", "2"]);
     assert!(!done && told.contains("disk is full"), "{told}");
     assert_eq!(ctl(&mut server, &["get", "a"]), (true, "1\n".into()));
     assert_eq!(ctl(&mut server, &["del", "b"]), (true, String::new()));
@@ -130,11 +137,15 @@ fn threads_are_scheduled_in_batches_unless_told_otherwise() {
         std::fs::write(&config, format!("[server]\n{setting}")).expect("a file can be written");
         let mut server = Server::start(&dir.path().join("data"), &["--config", config.to_str().expect("text")]);
         server.status_url();
-        let threads = std::fs::read_dir(format!("/proc/{}/task", server.child.id())).expect("it runs");
-        let states = threads.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("stat")).ok());
         // The policy is the 41st field, and the name, which has no space here, the second (proc_pid_stat(5)).
-        let policy = |state: String| state.split(' ').nth(40).and_then(|field| field.parse().ok());
-        let policies: BTreeSet<_> = states.filter(|state| state.contains("(grpc)")).map(policy).collect();
+        let policy = |state: String| state.split(' ').nth(40).and_then(|field| field.parse::<i32>().ok());
+        // A thread has its name only once it has run.
+        let policies = must("a thread serves the network", || {
+            let threads = std::fs::read_dir(format!("/proc/{}/task", server.child.id())).expect("it runs");
+            let states = threads.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("stat")).ok());
+            let policies: BTreeSet<Option<i32>> = states.filter(|state| state.contains("(grpc)")).map(policy).collect();
+            (!policies.is_empty()).then_some(policies)
+        });
         assert_eq!(policies, BTreeSet::from([Some(wanted)]), "with {setting:?}");
     }
 }

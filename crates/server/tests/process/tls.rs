@@ -143,6 +143,7 @@ fn ctl_makes_certificates_for_a_cluster() {
     );
     let mut server = Server::start(&dir.path().join("data"), &flags("db-1").each_ref().map(String::as_str));
     let pd = server.logged("placement driver serves", "address");
+    server.logged("store serves", "address");
     let admin = flags("admin");
     let put = ["ctl", "put", "greeting", "hello", "--pd-addr", &pd];
     let done = run(&[&put[..], &admin.each_ref().map(String::as_str)].concat());

@@ -35,7 +35,8 @@ async fn must_be_too_old(client: &TxnClient, snapshot: Ts) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn old_versions_go_by_themselves_without_keyspaces() {
-    let setup = Setup::start_with(Api::V1, "gc-life-time = \"1s\"");
+    // Long enough for the transactions that are to commit, also on a machine that stalls.
+    let setup = Setup::start_with(Api::V1, "gc-life-time = \"4s\"");
     let client = setup.own().await;
     let old = put(&client, "old").await;
     let mut late = client.begin(TxnOptions::default());
@@ -153,6 +154,8 @@ async fn commit_half(setup: &Setup, client: &TxnClient) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_commit_cut_short_outlives_collection_by_another_keyspace() {
     let setup = Setup::v2();
+    // Half a commit goes to the leader without a second try, and a region that moves is not collected in that round.
+    setup.spread_leaders().await;
     let options = ClientOptions {
         api: Api::V2(Keyspace::Id(1)),
         deadline: PATIENCE,
@@ -222,6 +225,8 @@ async fn compactions_drop_old_versions_and_copies_stay_equal() {
     assert_eq!(metric("ferrite_txn_gc_records_total"), 0.0, "so few are not worth a write");
     must_be_equal(&setup);
 
+    // Only who leads collects deletes, and so many writes may have brought an election.
+    setup.must_lead(leader, 0).await;
     must_collect(&client, write_all(&client, overwritten(), None).await).await;
     must_become("the deletes are collected", async || {
         metric("ferrite_txn_gc_records_total") >= 200.0

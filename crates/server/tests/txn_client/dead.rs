@@ -91,6 +91,20 @@ fn start_victim(setup: &Setup, [whose, way]: [&str; 2]) -> (Child, String) {
     (command.spawn().expect("the binary runs"), told)
 }
 
+/// Has a victim lock all its keys and die. Returns the value that it wrote.
+async fn leave_locks(setup: &Setup, [whose, way]: [&str; 2]) -> String {
+    let before = setup.prewrites(way);
+    let (mut victim, value) = start_victim(setup, [whose, way]);
+    must_become("all keys are locked", async || {
+        setup.prewrites(way) >= before + FIRST.len() as f64
+    })
+    .await;
+    victim.kill().expect("a child can be killed");
+    victim.wait().expect("a child can be waited for");
+    setup.cluster.nodes[0].resume();
+    value
+}
+
 /// An async commit counts once all keys are locked, an ordinary one not before its primary is committed. Readers find it so, and no lock is
 /// left behind them.
 async fn clients_killed_before_they_commit(setup: Setup) {
@@ -103,15 +117,7 @@ async fn clients_killed_before_they_commit(setup: Setup) {
     // A new leader would ask the placement driver for the time.
     setup.spread_leaders().await;
     for [whose, way] in WAYS {
-        let before = setup.prewrites(way);
-        let (mut victim, value) = start_victim(&setup, [whose, way]);
-        must_become("all keys are locked", async || {
-            setup.prewrites(way) >= before + FIRST.len() as f64
-        })
-        .await;
-        victim.kill().expect("a child can be killed");
-        victim.wait().expect("a child can be waited for");
-        setup.cluster.nodes[0].resume();
+        let value = leave_locks(&setup, [whose, way]).await;
         let (now, left) = locks().await;
         assert_eq!(left, keys().count(), "locks of {whose}, {way}");
         let is_async = way == "async";
@@ -127,6 +133,16 @@ async fn clients_killed_before_they_commit(setup: Setup) {
         assert_eq!(values, vec![Bytes::from(value); wanted], "{whose}, {way}");
         assert_eq!(locks().await.1, 0, "locks behind readers of {whose}, {way}");
     }
+    // Nobody reads these before the registry's client collects.
+    let value = leave_locks(&setup, ["own", "async"]).await;
+    let (now, left) = locks().await;
+    assert_eq!(left, keys().count());
+    registry.gc(now).await.expect("gc");
+    let (now, left) = locks().await;
+    assert_eq!(left, 0, "locks behind a collection");
+    let pairs = registry.snapshot(now, optimistic()).batch_get(keys()).await.expect("get");
+    let values: Vec<Vec<u8>> = pairs.map(|pair| pair.value().clone()).collect();
+    assert_eq!(values, vec![value.into_bytes(); keys().count()]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

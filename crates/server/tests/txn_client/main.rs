@@ -49,6 +49,8 @@ impl Setup {
         };
         let mut config = tempfile::NamedTempFile::new().expect("a temporary file");
         let borders = BORDERS.map(|key| format!("\"{prefix}{key}\"")).join(", ");
+        // Many tests ask a leader without a second try: a process that stalls for a second must not bring an election.
+        writeln!(config, "[raft]\nelection-ticks = 40").expect("write");
         writeln!(config, "[pd]\nsplit-txn-keys = [{borders}]\n{more}").expect("write");
         let path = config.path().display().to_string();
         let cluster = Cluster::three(&["--api-version", version, "--config", &path]);

@@ -626,7 +626,8 @@ async fn deadlines() {
         );
         let answer = service.raw_put(put).await.expect("ends well").into_inner();
         assert!(answer.region_error.is_some_and(|error| error.undetermined_result.is_some()));
-        assert!(began.elapsed() < Duration::from_secs(1), "{:?}", began.elapsed());
+        // A time that was not heeded would be the default.
+        assert!(began.elapsed() < crate::limits::DEADLINE_DEFAULT / 2, "{:?}", began.elapsed());
     }
 }
 
