@@ -72,15 +72,13 @@ impl Socket {
 
     /// Reads once and shows that to `see`, nothing at the end: where it lies if the ring has it, else in `scratch`.
     fn poll_read<T>(&mut self, cx: &mut Context<'_>, scratch: &mut [u8], see: impl FnOnce(&[u8]) -> T) -> Poll<io::Result<T>> {
-        let (mut into, mut lent) = (ReadBuf::new(scratch), None);
         match self {
-            Socket::Epoll(stream) => ready!(stream.poll_read(cx, &mut into))?,
-            Socket::Uring(stream) => match stream.lend() {
-                None => ready!(stream.poll_read(cx, &mut into))?,
-                some => lent = some,
-            },
+            Socket::Epoll(stream) => {
+                let mut into = ReadBuf::new(scratch);
+                stream.poll_read(cx, &mut into).map_ok(|()| see(into.filled()))
+            }
+            Socket::Uring(stream) => stream.poll_read(cx).map_ok(|came| see(&came)),
         }
-        Poll::Ready(Ok(see(lent.as_deref().unwrap_or(into.filled()))))
     }
 
     fn poll_write(&mut self, cx: &mut Context<'_>, parts: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
@@ -173,7 +171,8 @@ impl Out {
         } else {
             self.tail.clear();
         }
-        self.sent = 0;
+        // A chunk holds on to all the room that it had as the tail.
+        (self.sent, self.usual) = (0, 0);
     }
 
     /// Drops everything.

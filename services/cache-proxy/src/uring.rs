@@ -21,12 +21,12 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use base::MonoTime;
-use bytes::{Buf as _, BytesMut};
+use bytes::BytesMut;
 use io_uring::{IoUring, cqueue, opcode, squeue, types};
 use rustix::io::Errno;
 use slab::Slab;
+use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
-use tokio::io::{Interest, ReadBuf};
 use tokio::net::TcpStream;
 
 use crate::{clock, spare};
@@ -37,10 +37,14 @@ const SUBMISSIONS: u32 = 1024;
 /// Completions between two looks; the kernel keeps more than that, for a price.
 const COMPLETIONS: u32 = 8192;
 /// Bytes that a socket takes before the kernel has sent them.
-const OUTGOING_MAX: usize = 512 * 1024;
+const OUTGOING_MAX: usize = 256 * 1024;
+/// The same for those that it need not copy: what many clients ask of one server in a turn.
+const TAKEN_MAX: usize = 2 * OUTGOING_MAX;
 
 /// Bytes that are kept for a task that has not run for long, be the thread ever so busy: more stay with the sender.
 const KEPT_MAX: usize = 256 * 1024;
+/// Of those, what one read gives.
+const READ_MAX: usize = 64 * 1024;
 
 /// Tasks that run between two looks at most.
 const TICKS_MAX: u32 = 256;
@@ -245,8 +249,7 @@ enum Source {
 /// Bytes in a buffer of the ring.
 struct Part {
     buffer: u16,
-    start: usize,
-    end: usize,
+    len: usize,
 }
 
 impl Ring {
@@ -383,9 +386,9 @@ impl Ring {
         let buffer = cqueue::buffer_select(entry.flags());
         let mut is_held = false;
         match (usize::try_from(entry.result()), buffer) {
-            (Ok(end @ 1..), Some(buffer)) => {
+            (Ok(len @ 1..), Some(buffer)) => {
                 is_held = incoming.parts.is_empty();
-                incoming.parts.push_back(Part { buffer, start: 0, end });
+                incoming.parts.push_back(Part { buffer, len });
             }
             (Ok(_), buffer) => {
                 buffer.into_iter().for_each(|buffer| self.buffers.give(buffer));
@@ -451,8 +454,8 @@ impl Ring {
             if incoming.parts.is_empty() {
                 continue;
             }
-            for Part { buffer, start, end } in std::mem::take(&mut incoming.parts) {
-                incoming.kept.extend_from_slice(self.buffers.bytes(buffer, start..end));
+            for Part { buffer, len } in std::mem::take(&mut incoming.parts) {
+                incoming.kept.extend_from_slice(self.buffers.bytes(buffer, len));
                 self.buffers.give(buffer);
             }
             let is_enough = all_ran || incoming.kept.len() > KEPT_MAX;
@@ -466,6 +469,12 @@ impl Ring {
     }
 }
 
+/// Bytes that were read; none at the end.
+pub enum Came {
+    Lent(Lent),
+    Kept(BytesMut),
+}
+
 /// Bytes in a buffer of the ring, which the kernel gets back when they are dropped.
 pub struct Lent {
     ring: &'static RefCell<Ring>,
@@ -473,12 +482,15 @@ pub struct Lent {
     bytes: NonNull<[u8]>,
 }
 
-impl Deref for Lent {
+impl Deref for Came {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: buffers are never freed, and nobody writes to this one before it is given back, which only `drop` does: no socket lists it.
-        unsafe { self.bytes.as_ref() }
+        match self {
+            // SAFETY: buffers are never freed, and nobody writes to this one before it is given back, which only `drop` does: no socket lists it.
+            Came::Lent(lent) => unsafe { lent.bytes.as_ref() },
+            Came::Kept(bytes) => bytes,
+        }
     }
 }
 
@@ -508,17 +520,8 @@ impl UringStream {
         }))
     }
 
-    /// The next bytes that came, if they still lie where the kernel put them.
-    pub fn lend(&mut self) -> Option<Lent> {
-        let incoming = &mut self.socket.state.borrow_mut().incoming;
-        let Part { buffer, start, end } = incoming.parts.pop_front_if(|_| incoming.kept.is_empty())?;
-        let ring = self.ring;
-        let bytes = NonNull::from(ring.borrow().buffers.bytes(buffer, start..end));
-        Some(Lent { ring, buffer, bytes })
-    }
-
-    /// Reads once; nothing at the end.
-    pub fn poll_read(&mut self, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    /// Reads once, without a copy.
+    pub fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Came>> {
         let mut state = self.socket.state.borrow_mut();
         let State {
             incoming,
@@ -527,31 +530,22 @@ impl UringStream {
             ..
         } = &mut *state;
         if !incoming.kept.is_empty() {
-            let count = into.remaining().min(incoming.kept.len());
-            into.put_slice(incoming.kept.get(..count).unwrap_or_default());
-            incoming.kept.advance(count);
-            if incoming.kept.is_empty() {
-                incoming.kept = BytesMut::new();
-            }
-            return Poll::Ready(Ok(()));
+            return Poll::Ready(Ok(Came::Kept(match incoming.kept.len() > READ_MAX {
+                true => incoming.kept.split_to(READ_MAX),
+                false => std::mem::take(&mut incoming.kept),
+            })));
         }
-        if !incoming.parts.is_empty() {
-            let mut ring = self.ring.borrow_mut();
-            while into.remaining() > 0
-                && let Some(part) = incoming.parts.front_mut()
-            {
-                let count = into.remaining().min(part.end - part.start);
-                into.put_slice(ring.buffers.bytes(part.buffer, part.start..part.start + count));
-                part.start += count;
-                if part.start == part.end {
-                    ring.buffers.give(part.buffer);
-                    incoming.parts.pop_front();
-                }
-            }
-            return Poll::Ready(Ok(()));
+        if let Some(Part { buffer, len }) = incoming.parts.pop_front() {
+            let ring = self.ring;
+            let bytes = NonNull::from(ring.borrow().buffers.bytes(buffer, len));
+            return Poll::Ready(Ok(Came::Lent(Lent { ring, buffer, bytes })));
         }
         if let Some(error) = &mut incoming.end {
-            return Poll::Ready(error.take().map_or(Ok(()), |error| Err(error.into())));
+            return Poll::Ready(
+                error
+                    .take()
+                    .map_or(Ok(Came::Kept(BytesMut::new())), |error| Err(error.into())),
+            );
         }
         *is_awaited = true;
         match reader {
@@ -576,8 +570,8 @@ impl UringStream {
             state.writer = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        let more = parts.iter().map(|part| part.len()).sum();
-        spare::reserve(&mut state.outgoing, more);
+        let more: usize = parts.iter().map(|part| part.len()).sum();
+        spare::reserve(&mut state.outgoing, more.min(OUTGOING_MAX - before));
         for part in parts {
             let room = OUTGOING_MAX - state.outgoing.len();
             state.outgoing.extend_from_slice(part.get(..room).unwrap_or(part));
@@ -590,7 +584,7 @@ impl UringStream {
     /// Takes over bytes that leave at the end of the turn, if nothing waits before them; `bytes` is empty then.
     pub fn take(&mut self, bytes: &mut Vec<u8>) -> bool {
         let mut state = self.socket.state.borrow_mut();
-        let takes = state.fault.is_none() && state.outgoing.is_empty() && (1..=OUTGOING_MAX).contains(&bytes.len());
+        let takes = state.fault.is_none() && state.outgoing.is_empty() && (1..=TAKEN_MAX).contains(&bytes.len());
         if takes {
             std::mem::swap(&mut state.outgoing, bytes);
             self.leave(&mut state);

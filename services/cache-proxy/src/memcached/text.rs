@@ -11,12 +11,16 @@ use crate::pool::TEXT;
 use crate::session::{End, is_http};
 use crate::topology::NOBODY;
 
+fn first_word(line: &[u8]) -> Option<&[u8]> {
+    line.split(|byte| *byte == b' ').next()
+}
+
 impl Session {
     pub(super) fn text(&mut self, bytes: &[u8]) -> Result<Step, End> {
         match frame::text(bytes, self.view.config.request_max.as_usize()) {
             Text::More(wanted) => Ok(Step::More(wanted)),
             Text::Command(command) => self.command(&command).map(|()| Step::Took(command.len)),
-            Text::Wrong(..) if bytes.split(|byte| *byte == b' ').next().is_some_and(is_http) => Err(End::Quit),
+            Text::Wrong(_, len) if first_word(bytes.get(..len).unwrap_or_default()).is_some_and(is_http) => Err(End::Quit),
             Text::Wrong(answer, len) => {
                 self.line(answer);
                 Ok(Step::Took(len))

@@ -2,7 +2,6 @@
 
 use std::alloc::{Layout, alloc_zeroed, handle_alloc_error};
 use std::io;
-use std::ops::Range;
 use std::ptr::NonNull;
 
 use io_uring::Submitter;
@@ -52,14 +51,11 @@ impl Buffers {
         }
     }
 
-    /// Of a buffer that the kernel has filled and that was not given back since.
-    pub fn bytes(&self, buffer: u16, range: Range<usize>) -> &[u8] {
-        assert!(buffer < COUNT && range.start <= range.end && range.end <= BUFFER);
+    /// The first bytes of a buffer that the kernel has filled and that was not given back since.
+    pub fn bytes(&self, buffer: u16, len: usize) -> &[u8] {
+        assert!(buffer < COUNT && len <= BUFFER);
         // SAFETY: within the memory, and the kernel writes to a buffer only after it was given.
-        unsafe {
-            let start = self.memory.as_ptr().add(usize::from(buffer) * BUFFER + range.start);
-            std::slice::from_raw_parts(start, range.len())
-        }
+        unsafe { std::slice::from_raw_parts(self.memory.as_ptr().add(usize::from(buffer) * BUFFER), len) }
     }
 }
 

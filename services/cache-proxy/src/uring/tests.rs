@@ -35,10 +35,8 @@ async fn pair(listener: &TcpListener) -> (UringStream, Peer) {
     (stream, peer)
 }
 
-async fn read(stream: &mut UringStream, room: &mut [u8]) -> io::Result<usize> {
-    let mut into = ReadBuf::new(room);
-    poll_fn(|cx| stream.poll_read(cx, &mut into)).await?;
-    Ok(into.filled().len())
+async fn read(stream: &mut UringStream) -> Came {
+    poll_fn(|cx| stream.poll_read(cx)).await.expect("reads")
 }
 
 fn pattern(len: usize) -> Vec<u8> {
@@ -65,15 +63,15 @@ fn bytes_of_any_number_come_and_go_in_order() {
             let Wire::Uring(mut stream) = socket else {
                 panic!("it was one")
             };
-            let (mut got, mut room) = (Vec::new(), vec![0; 50_000]);
+            let mut got = Vec::new();
             while got.len() < len {
-                let count = read(&mut stream, &mut room).await.expect("reads");
-                assert!(count > 0, "ended after {} of {len}", got.len());
-                got.extend_from_slice(&room[..count]);
+                let came = read(&mut stream).await;
+                assert!(!came.is_empty(), "ended after {} of {len}", got.len());
+                got.extend_from_slice(&came);
             }
             assert!(got == pattern(len), "{len} bytes came back changed");
             echo.join().expect("echoes");
-            assert_eq!(read(&mut stream, &mut room).await.expect("ends"), 0);
+            assert!(read(&mut stream).await.is_empty(), "it ends");
         }
     });
 }
@@ -88,7 +86,7 @@ fn more_sockets_than_buffers_lose_nothing() {
         }
         // All wait, but nobody takes what comes before it has left the ring's buffers.
         for (stream, _) in &mut pairs {
-            let polled = poll_fn(|cx| Poll::Ready(stream.poll_read(cx, &mut ReadBuf::new(&mut [0; 8])))).await;
+            let polled = poll_fn(|cx| Poll::Ready(stream.poll_read(cx))).await;
             assert!(polled.is_pending());
         }
         for (number, (_, peer)) in pairs.iter_mut().enumerate() {
@@ -100,9 +98,7 @@ fn more_sockets_than_buffers_lose_nothing() {
         for (number, (stream, _)) in pairs.iter_mut().enumerate() {
             let mut got = Vec::new();
             while got.len() <= number {
-                let mut room = [0; 100];
-                let count = read(stream, &mut room).await.expect("reads");
-                got.extend_from_slice(&room[..count]);
+                got.extend_from_slice(&read(stream).await);
             }
             assert_eq!(got, pattern(number + 1));
         }
@@ -114,7 +110,7 @@ fn who_reads_nothing_is_given_no_more_and_later_misses_nothing() {
     on_ring(|| async {
         let listener = TcpListener::bind("127.0.0.1:0").expect("listens");
         let (mut stream, mut peer) = pair(&listener).await;
-        let polled = poll_fn(|cx| Poll::Ready(stream.poll_read(cx, &mut ReadBuf::new(&mut [0; 8])))).await;
+        let polled = poll_fn(|cx| Poll::Ready(stream.poll_read(cx))).await;
         assert!(polled.is_pending());
         let len = 20_000_000;
         let writer = base::thread::spawn("peer", move || peer.write_all(&pattern(len)).expect("writes"));
@@ -127,10 +123,9 @@ fn who_reads_nothing_is_given_no_more_and_later_misses_nothing() {
         });
         held_back.await.expect("the rest stays with the sender");
         assert!(kept(&stream) <= 2_000_000, "{} bytes lie in memory", kept(&stream));
-        let (mut got, mut room) = (Vec::new(), vec![0; 50_000]);
+        let mut got = Vec::new();
         while got.len() < len {
-            let count = read(&mut stream, &mut room).await.expect("reads");
-            got.extend_from_slice(&room[..count]);
+            got.extend_from_slice(&read(&mut stream).await);
         }
         assert!(got == pattern(len));
         writer.join().expect("writes");
@@ -182,7 +177,7 @@ fn a_loop_that_never_waits_serves_its_sockets() {
         let (mut stream, mut peer) = pair(&listener).await;
         let busy = be_busy();
         peer.write_all(b"x").expect("writes");
-        assert_eq!(read(&mut stream, &mut [0; 8]).await.expect("reads"), 1);
+        assert_eq!(read(&mut stream).await.len(), 1);
         busy.abort();
     });
 }
@@ -192,7 +187,7 @@ fn a_loop_that_never_waits_keeps_little_for_who_reads_nothing() {
     on_ring(|| async {
         let listener = TcpListener::bind("127.0.0.1:0").expect("listens");
         let (mut stream, mut peer) = pair(&listener).await;
-        let polled = poll_fn(|cx| Poll::Ready(stream.poll_read(cx, &mut ReadBuf::new(&mut [0; 8])))).await;
+        let polled = poll_fn(|cx| Poll::Ready(stream.poll_read(cx))).await;
         assert!(polled.is_pending());
         let busy = be_busy();
         peer.set_nonblocking(true).expect("takes an option");
@@ -205,9 +200,8 @@ fn a_loop_that_never_waits_keeps_little_for_who_reads_nothing() {
         }
         let kept = stream.socket.state.borrow().incoming.kept.len();
         assert!(kept <= 2_000_000, "{kept} bytes lie in memory");
-        let mut room = vec![0; 50_000];
         while sent > 0 {
-            sent -= read(&mut stream, &mut room).await.expect("reads");
+            sent -= read(&mut stream).await.len();
         }
         busy.abort();
     });
@@ -248,11 +242,11 @@ fn what_was_written_leaves_though_nothing_else_happens() {
                 peer.write_all(b"x").expect("writes");
             }
             for (stream, _) in &mut pairs {
-                let polled = poll_fn(|cx| Poll::Ready(stream.poll_read(cx, &mut ReadBuf::new(&mut [0; 8])))).await;
+                let polled = poll_fn(|cx| Poll::Ready(stream.poll_read(cx))).await;
                 assert!(polled.is_pending());
             }
             for (stream, _) in &mut pairs {
-                assert_eq!(read(stream, &mut [0; 8]).await.expect("reads"), 1);
+                assert_eq!(read(stream).await.len(), 1);
             }
             let (stream, mut peer) = pairs.pop().expect("has pairs");
             let (arrived, arrives) = tokio::sync::oneshot::channel();
@@ -292,7 +286,7 @@ fn who_was_sent_something_is_waited_for_until_it_answers_or_is_silent_for_long()
         poll_fn(|cx| asked.poll_sent(cx)).await;
         assert_eq!(owing(), 2);
         peer.write_all(b"!").expect("writes");
-        assert_eq!(read(&mut asked, &mut [0; 8]).await.expect("reads"), 1);
+        assert_eq!(read(&mut asked).await.len(), 1);
         assert_eq!(owing(), 1);
         for _ in 0..TURNS {
             tokio::time::sleep(std::time::Duration::from_millis(1)).await;

@@ -104,6 +104,21 @@ fn who_announces_much_and_sends_little_costs_little() {
     assert!(grown < 40, "{grown} MB for 300 clients");
 }
 
+/// Found by reading: each wrong line cost as much as all that was read behind it, and these lines a thread's time for seconds.
+#[test]
+fn wrong_lines_cost_no_more_for_being_many() {
+    const LINES: usize = 1 << 16;
+    let server = memcached();
+    let config = pool(&[&server], "protocol = \"memcached\"").replace("[server]", "[server]\nio-uring = false");
+    let proxy = Proxy::start(&config);
+    let mut bad = proxy.client();
+    bad.send(&[b'\n'; LINES]);
+    assert_eq!(bad.bytes(LINES * 7), b"ERROR\r\n".repeat(LINES));
+    let stat = std::fs::read_to_string(format!("/proc/{}/stat", proxy.process.0.id())).expect("it runs");
+    let user_ticks: u32 = stat.split(' ').nth(13).and_then(|ticks| ticks.parse().ok()).expect("utime");
+    assert!(user_ticks < 200, "{user_ticks} hundredths of a second");
+}
+
 #[test]
 fn bad_frames_of_memcached_end_their_own_connection_alone() {
     let server = memcached();
