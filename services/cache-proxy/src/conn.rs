@@ -225,7 +225,7 @@ impl Conn {
         self.send_with(|| pending, |out| out.extend_from_slice(request));
     }
 
-    /// Sends what `write` writes. `pending` is called last, so that what it makes is written once, where it stays: a copy of what was just written in
+    /// Sends what `write` writes. `pending` is called when there is room for it, so that what it makes is written once, where it stays: a copy of what was just written in
     /// pieces stalls the processor.
     #[inline(always)]
     pub fn send_with(&self, pending: impl FnOnce() -> Pending, write: impl FnOnce(&mut Vec<u8>)) {
@@ -242,8 +242,8 @@ impl Conn {
         }
         node.sheet.requests.add(1);
         node.sheet.in_flight.add(1);
+        inner.pending.extend(std::iter::once_with(pending));
         inner.out.with(write);
-        inner.pending.push_back(pending());
         drop(inner);
         self.bell.ring();
     }

@@ -146,7 +146,7 @@ impl Out {
     #[inline]
     pub fn with(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         if self.tail.capacity() == 0 {
-            self.tail = spare::take(self.usual);
+            self.tail = spare::take(self.usual + self.usual / 2);
         }
         let before = self.tail.len();
         write(&mut self.tail);
