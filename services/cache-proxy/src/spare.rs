@@ -16,7 +16,7 @@ thread_local! {
     static SPARE: RefCell<[Vec<Vec<u8>>; SIZES]> = const { RefCell::new([const { Vec::new() }; SIZES]) };
 }
 
-/// An empty buffer with room for so many bytes, or [`ROOM_MAX`].
+/// An empty buffer with room for so many bytes, or for as many as room is made ahead.
 pub fn take(room: usize) -> Vec<u8> {
     let size = room.clamp(1, ROOM_MAX).div_ceil(SIZE_MIN).next_power_of_two();
     let kept = SPARE.with_borrow_mut(|spare| spare.get_mut(size.ilog2() as usize).and_then(Vec::pop));
