@@ -225,8 +225,8 @@ impl Conn {
         self.send_with(|| pending, |out| out.extend_from_slice(request));
     }
 
-    /// Sends what `write` writes. `pending` is called when there is room for it, so that what it makes is written once, where it stays: a copy of what was just written in
-    /// pieces stalls the processor.
+    /// Sends what `write` writes. `pending` is called when there is room for it, so that what it makes is written once, where it stays: a copy
+    /// of what was just written in pieces stalls the processor.
     #[inline(always)]
     pub fn send_with(&self, pending: impl FnOnce() -> Pending, write: impl FnOnce(&mut Vec<u8>)) {
         let node = &self.node;

@@ -284,11 +284,6 @@ const MORE_MIN: usize = 128;
 const AHEAD_MAX: usize = 16 * 1024;
 
 impl In {
-    /// Whether bytes are held.
-    pub fn is_empty(&self) -> bool {
-        self.own.is_empty()
-    }
-
     /// Shows what is held from before to `step`, then, if that pauses nowhere, reads once and shows that. Returns the bytes that were read.
     pub fn poll_round<E: From<io::Error>>(
         &mut self,

@@ -83,7 +83,7 @@ pub struct Points {
 struct Part {
     /// The last hash that belongs to `first`.
     end: u32,
-    /// [`SEVERAL`]: the points must be searched.
+    /// [`SEVERAL`]: the points must be looked through, and `end` is the place of the part's first.
     first: u16,
     second: u16,
 }
@@ -113,7 +113,11 @@ impl Points {
         let is_first = |point: &&(u32, u16)| point.1 == first;
         let end = within.iter().take_while(is_first).last().map_or(last, |(value, _)| *value);
         let are_two = within.iter().skip_while(is_first).all(|(_, owner)| *owner == second);
-        let first = if are_two { first } else { SEVERAL };
+        let (end, first) = if are_two {
+            (end, first)
+        } else {
+            (place(start) as u32, SEVERAL)
+        };
         Some(Part { end, first, second })
     }
 
@@ -127,7 +131,8 @@ impl Points {
     fn find(&self, hash: u32) -> Option<u16> {
         let part = self.parts.get((hash >> self.shift) as usize)?;
         if part.first == SEVERAL {
-            return self.search(hash);
+            let next = self.points.iter().skip(part.end as usize).find(|(value, _)| *value >= hash);
+            return next.or(self.points.first()).map(|(_, owner)| *owner);
         }
         Some(if hash <= part.end { part.first } else { part.second })
     }

@@ -85,7 +85,7 @@ pub fn open() -> io::Result<AsyncFd<RawFd>> {
         named: 0,
         ended: Vec::new(),
         written: Vec::new(),
-        starved: Vec::new(),
+        starved: VecDeque::new(),
         held: Vec::new(),
         woke: clock::refresh(),
         turn: TURNS,
@@ -110,7 +110,7 @@ fn look(may_sleep: bool) {
     TICKS.set(0);
     let Some(ring) = RING.get() else { return };
     let mut ring = ring.borrow_mut();
-    let gathers = may_sleep && ring.held.len() >= LOAD;
+    let gathers = may_sleep && ring.held.len() >= LOAD && ring.starved.is_empty();
     let worked = clock::refresh().since(ring.woke);
     ring.turn += 1;
     let forgotten = ring.turn % TURNS;
@@ -118,8 +118,9 @@ fn look(may_sleep: bool) {
     ring.keep_unread(may_sleep);
     ring.submit(gathers.then(|| (6 * worked).clamp(*GATHERING.start(), *GATHERING.end())));
     let mut wakes = ring.complete();
-    // If a task was woken, this is called again when it has run. If none was, what is left must leave now.
-    while !wakes && !ring.written.is_empty() {
+    // If a task was woken, this is called again when it has run. If none was, what is left must be done now.
+    while !wakes && !(ring.written.is_empty() && ring.starved.is_empty()) {
+        ring.keep_unread(may_sleep);
         ring.submit(None);
         wakes = ring.complete();
     }
@@ -170,8 +171,8 @@ struct Ring {
     ended: Vec<cqueue::Entry>,
     /// Sockets with something to send.
     written: Vec<Rc<Socket>>,
-    /// Sockets that found no buffer to read into.
-    starved: Vec<Rc<Socket>>,
+    /// Sockets that found no buffer to read into, the earliest first.
+    starved: VecDeque<Rc<Socket>>,
     /// Sockets with something in the ring's buffers.
     held: Vec<Rc<Socket>>,
     /// When the thread last began to work.
@@ -238,7 +239,7 @@ struct Incoming {
 enum Source {
     #[default]
     None,
-    /// The ring had no buffer; it tries again in the next turn.
+    /// The ring had no buffer; it tries again in one of the next turns.
     Starved,
     /// An operation, by its name.
     Operation(u64),
@@ -304,7 +305,9 @@ impl Ring {
     /// Gives the kernel what is to be done, in one call. If it is to be `gathering` for so long, the call also sleeps until more has come in,
     /// and what is early stays here: a turn for many requests costs little more than one for few, since they share wake-ups and packets.
     fn submit(&mut self, gathering: Option<Duration>) {
-        for socket in std::mem::take(&mut self.starved) {
+        // More than there are buffers would only fail again, turn after turn.
+        for _ in 0..buffers::COUNT {
+            let Some(socket) = self.starved.pop_front() else { break };
             self.receive(&socket);
         }
         let waits = |socket: &mut Rc<Socket>| {
@@ -400,7 +403,7 @@ impl Ring {
                     if state.is_awaited {
                         state.incoming.source = Source::Starved;
                         drop(state);
-                        self.starved.push(socket);
+                        self.starved.push_back(socket);
                     }
                     return false;
                 }
@@ -624,7 +627,12 @@ impl State {
 impl Drop for UringStream {
     fn drop(&mut self) {
         let mut ring = self.ring.borrow_mut();
-        if !self.socket.state.borrow().is_idle() {
+        let mut state = self.socket.state.borrow_mut();
+        // To wake a task that is gone would bring no further turn.
+        (state.is_awaited, state.writer) = (false, None);
+        let is_idle = state.is_idle();
+        drop(state);
+        if !is_idle {
             // As far as the connection has room for it.
             ring.submit(None);
         }

@@ -7,9 +7,10 @@ use std::ptr::NonNull;
 use io_uring::Submitter;
 use io_uring::types::BufRingEntry;
 
-/// Bytes of one: cache lines, of an odd number, so that the fronts of all buffers, which are used most, share no places in a processor's caches.
-pub const BUFFER: usize = 125 * 64;
-const COUNT: u16 = 128;
+/// Bytes of one. What a client sends at once should fit: each further buffer is another read in the kernel, and cuts a frame. Cache lines, of an
+/// odd number, so that the fronts of all buffers, which are used most, share no places in a processor's caches.
+pub const BUFFER: usize = 501 * 64;
+pub const COUNT: u16 = 64;
 const PAGE: usize = 4096;
 /// The kernel's name for them.
 pub const GROUP: u16 = 0;

@@ -4,9 +4,12 @@ use std::future::poll_fn;
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream as Peer};
 
-use super::buffers::BUFFER;
+use super::buffers::{BUFFER, COUNT};
 use super::*;
 use crate::net::{Out, Patience, Socket as Wire, Stream};
+
+/// Bytes of all buffers of a ring.
+const BUFFERS: usize = BUFFER * COUNT as usize;
 
 /// Runs `test` on a thread with a ring. Where the system forbids io_uring there is nothing to test.
 fn on_ring<F: Future<Output = ()>>(test: impl FnOnce() -> F + Send + 'static) {
@@ -105,6 +108,30 @@ fn more_sockets_than_buffers_lose_nothing() {
     });
 }
 
+/// Those who get the buffers wake nobody here, and no timer brings another turn in time.
+#[test]
+fn who_found_no_buffer_is_served_though_nothing_else_happens() {
+    on_ring(|| async {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("listens");
+        let mut pairs = Vec::new();
+        for _ in 0..=COUNT {
+            let (mut stream, peer) = pair(&listener).await;
+            let polled = stream.poll_read(&mut Context::from_waker(Waker::noop()));
+            assert!(polled.is_pending());
+            stream.socket.state.borrow_mut().is_awaited = false;
+            pairs.push((stream, peer));
+        }
+        for (_, peer) in &mut pairs {
+            peer.write_all(b"x").expect("writes");
+        }
+        let (last, _) = pairs.last_mut().expect("there are some");
+        let begun = MonoTime::now();
+        let came = tokio::time::timeout(Duration::from_secs(30), read(last)).await;
+        assert_eq!(&*came.expect("comes"), b"x");
+        assert!(MonoTime::now().since(begun) < Duration::from_secs(20), "a timer brought it");
+    });
+}
+
 #[test]
 fn who_reads_nothing_is_given_no_more_and_later_misses_nothing() {
     on_ring(|| async {
@@ -122,7 +149,7 @@ fn who_reads_nothing_is_given_no_more_and_later_misses_nothing() {
             }
         });
         held_back.await.expect("the rest stays with the sender");
-        assert!(kept(&stream) <= 2_000_000, "{} bytes lie in memory", kept(&stream));
+        assert!(kept(&stream) <= 2 * BUFFERS, "{} bytes lie in memory", kept(&stream));
         let mut got = Vec::new();
         while got.len() < len {
             got.extend_from_slice(&read(&mut stream).await);
