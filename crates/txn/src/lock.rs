@@ -1,5 +1,7 @@
 //! [`Lock`]: what a running transaction leaves on a key. Stored in the family lock under the key itself.
 
+use std::time::Duration;
+
 use base::Ts;
 use bytes::Bytes;
 
@@ -156,6 +158,15 @@ impl LockKind {
 pub struct Locked {
     pub key: Key,
     pub lock: Lock,
+    /// How long ago its transaction took it, if that was while the one who is told waited: so young a lock is hardly a dead client's.
+    pub age: Option<Duration>,
+}
+
+impl Locked {
+    /// Of unknown age.
+    pub fn new(key: Key, lock: Lock) -> Locked {
+        Locked { key, lock, age: None }
+    }
 }
 
 #[cfg(test)]

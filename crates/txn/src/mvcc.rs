@@ -66,10 +66,7 @@ impl ReadOptions {
             return Ok(());
         }
         match self.isolation {
-            Isolation::Snapshot if self.hides(key, lock) => Err(Error::Locked(Box::new(Locked {
-                key: key.clone(),
-                lock: lock.clone(),
-            }))),
+            Isolation::Snapshot if self.hides(key, lock) => Err(Error::Locked(Box::new(Locked::new(key.clone(), lock.clone())))),
             Isolation::Snapshot | Isolation::ReadCommitted => Ok(()),
             Isolation::ReadCommittedCheckTs => Err(Error::WriteConflict {
                 start_ts: self.ts,

@@ -364,6 +364,8 @@ pub fn lock_info(locked: &Locked) -> txn::Result<LockInfo> {
         use_async_commit: lock.use_async_commit,
         min_commit_ts: lock.min_commit_ts.0,
         secondaries: lock.secondaries.clone(),
+        // Zero is for unknown.
+        duration_to_last_update_ms: locked.age.map_or(0, |age| (age.as_millis() as u64).max(1)),
         ..Default::default()
     })
 }

@@ -69,7 +69,7 @@ impl Action<'_> {
         match self.reader.lock(key)? {
             Some(lock) if lock.start_ts != request.start_ts => {
                 let key = key.clone();
-                Err(Error::Locked(Box::new(Locked { key, lock })))
+                Err(Error::Locked(Box::new(Locked::new(key, lock))))
             }
             Some(lock) if !lock.is_pessimistic() => Err(Error::LockKindMismatch {
                 start_ts: request.start_ts,

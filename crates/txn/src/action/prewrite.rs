@@ -211,7 +211,7 @@ impl Action<'_> {
         if prewrite.is_pessimistic() {
             lock.ttl_ms = 0;
         }
-        Err(Error::Locked(Box::new(Locked { key, lock })))
+        Err(Error::Locked(Box::new(Locked::new(key, lock))))
     }
 
     /// The pessimistic lock was lost, as those in memory may be. If nothing was written since the transaction began, nobody made use of

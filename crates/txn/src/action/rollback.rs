@@ -36,7 +36,7 @@ impl Action<'_> {
             && !lock.is_expired(current_ts)
         {
             let key = key.clone();
-            return Err(Error::Locked(Box::new(Locked { key, lock })));
+            return Err(Error::Locked(Box::new(Locked::new(key, lock))));
         }
         self.rollback_key(key, start_ts, Protect::Yes)?;
         Ok(Output::Done)

@@ -47,7 +47,7 @@ impl Action<'_> {
         if check.verify_is_primary && !key.is_of(&lock.primary) {
             if check.resolving_pessimistic_lock || !lock.is_pessimistic() {
                 let key = key.clone();
-                return Err(Error::PrimaryMismatch(Box::new(Locked { key, lock })));
+                return Err(Error::PrimaryMismatch(Box::new(Locked::new(key, lock))));
             }
             // A prewritten lock names this key as its primary, so the transaction has chosen another one since and this lock is of before.
             self.unlock(key, lock.start_ts, None);
@@ -112,7 +112,7 @@ impl Action<'_> {
             match self.own_lock(key, start_ts)? {
                 Some(lock) if !lock.is_pessimistic() => {
                     let key = key.clone();
-                    locks.push(Locked { key, lock });
+                    locks.push(Locked::new(key, lock));
                     continue;
                 }
                 Some(_) | None => {}
@@ -132,7 +132,7 @@ impl Action<'_> {
 fn still_locked(key: &Key, lock: Lock, pushed: bool) -> TxnStatus {
     let key = key.clone();
     TxnStatus::Locked {
-        locked: Locked { key, lock },
+        locked: Locked::new(key, lock),
         pushed,
     }
 }

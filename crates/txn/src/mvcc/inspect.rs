@@ -54,17 +54,14 @@ impl<'a> Locks<'a> {
             (Some((key, bytes)), _) => {
                 let (key, lock) = (key.clone(), Lock::decode(bytes)?);
                 self.step()?;
-                Ok(Some(Locked { key, lock }))
+                Ok(Some(Locked::new(key, lock)))
             }
             (None, None) => Ok(None),
         }
     }
 
     fn next_in_memory(&mut self) -> Option<Locked> {
-        self.memory.next().map(|(key, lock)| Locked {
-            key: key.clone(),
-            lock: lock.clone(),
-        })
+        self.memory.next().map(|(key, lock)| Locked::new(key.clone(), lock.clone()))
     }
 }
 

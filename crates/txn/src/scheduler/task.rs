@@ -54,6 +54,8 @@ pub struct LockWait {
     /// The key it waits for, or waited for when it was woken.
     pub key: Key,
     pub locked: Box<Locked>,
+    /// When that lock's transaction took the key, if that was during the wait.
+    pub taken: Option<MonoTime>,
     /// When it gives up.
     pub until: MonoTime,
     /// When it is looked at again.

@@ -17,7 +17,7 @@ use crate::metrics;
 
 impl Scheduler {
     /// The command met another's lock: waits for it, or is answered what it met.
-    pub(super) fn on_locked(&mut self, now: MonoTime, id: TaskId, locked: Box<Locked>, fx: &mut Effects) {
+    pub(super) fn on_locked(&mut self, now: MonoTime, id: TaskId, mut locked: Box<Locked>, fx: &mut Effects) {
         let is_full = self.waits.len() >= self.config.lock_waiters_max;
         let lock_wait_max = self.config.lock_wait_max;
         let task = self.task(id);
@@ -27,8 +27,14 @@ impl Scheduler {
             None if is_full => None,
             None => task.lock_wait_max(lock_wait_max).map(|max| now + max),
         };
+        let taken = match before.as_ref().filter(|before| before.key == locked.key) {
+            Some(before) if before.locked.lock.start_ts == locked.lock.start_ts => before.taken,
+            Some(_) => Some(now),
+            None => None,
+        };
         let Some(until) = until.filter(|until| *until > now) else {
             task.lock_wait = before;
+            locked.age = taken.map(|taken| now.since(taken));
             return self.fail(now, id, Error::Locked(locked), fx);
         };
         if before.is_none() {
@@ -40,6 +46,7 @@ impl Scheduler {
         task.lock_wait = Some(LockWait {
             key: key.clone(),
             locked,
+            taken,
             until,
             again: now + WAIT_RETOLD,
             told: before.and_then(|before| before.told),
@@ -91,6 +98,9 @@ impl Scheduler {
             let own = task.start_ts() == lock.start_ts;
             let Some(wait) = &mut task.lock_wait else { continue };
             let known = std::mem::replace(&mut wait.locked.lock, lock.clone());
+            if known.start_ts != lock.start_ts {
+                wait.taken = Some(now);
+            }
             // It only changed, as by its holder's prewrite.
             if !wait.has_turn && (known.start_ts, &known.primary) == (lock.start_ts, &lock.primary) {
                 continue;
@@ -168,7 +178,8 @@ impl Scheduler {
         if now < wait.until.min(task.deadline) {
             return self.wake(now, id, fx);
         }
-        let locked = wait.locked.clone();
+        let mut locked = wait.locked.clone();
+        locked.age = wait.taken.map(|taken| now.since(taken));
         self.fail(now, id, Error::Locked(locked), fx);
     }
 

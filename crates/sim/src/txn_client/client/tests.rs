@@ -222,7 +222,7 @@ fn a_reader_resolves_the_lock_it_meets() {
     let mut bench = Bench::new();
     bench.begin(mode(), script(&["an0"], Plan::Read), None);
     let lock = Lock::new(LockKind::Put, "zn0".into(), Ts(50), 0);
-    let locked = Locked { key: key("an0"), lock };
+    let locked = Locked::new(key("an0"), lock);
     bench.answer(Err(Arc::new(Error::Locked(Box::new(locked)))));
     assert!(matches!(bench.asked(), TxnAct::Command(Command::CheckTxnStatus(check)) if check.primary == key("zn0")));
     bench.answer_output(Output::Status(TxnStatus::Committed { commit_ts: Ts(60) }));

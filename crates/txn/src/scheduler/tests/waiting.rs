@@ -234,6 +234,28 @@ fn waits_end_in_time_and_name_the_lock() {
 }
 
 #[test]
+fn who_waited_in_vain_is_told_how_long_ago_the_key_changed_hands() {
+    let mut driver = driver();
+    let age = |driver: &mut Driver, call| match driver.answer(call) {
+        Some(Err(Error::Locked(locked))) => (locked.lock.start_ts.0, locked.age.map(|age| age.as_millis())),
+        other => panic!("{other:?}"),
+    };
+    driver.must(pessimistic(lock(10, &["a"])));
+    let [_, late] = [20, 30].map(|ts| driver.submit(pessimistic(lock(ts, &["a"]))));
+    driver.advance(400);
+    driver.must(unlock(10, &["a"]));
+    driver.advance(600);
+    assert_eq!(age(&mut driver, late), (20, Some(600)));
+    let again = driver.submit(pessimistic(lock(30, &["a"])));
+    driver.advance(1000);
+    assert_eq!(
+        age(&mut driver, again),
+        (20, None),
+        "its client must look whether that one lives"
+    );
+}
+
+#[test]
 fn waits_are_bounded_in_number() {
     let mut driver = Driver::new(Config {
         lock_waiters_max: 1,
