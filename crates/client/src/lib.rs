@@ -1,4 +1,4 @@
-//! A client of the cluster, over the public wire alone: it works against any server that speaks it.
+//! A client of the cluster. It works against any server that speaks the public wire, and goes beyond only where one says that it is Ferrite.
 //!
 //! [`RawClient`] serves keys without transactions, [`TxnClient`] transactions, [`Pd`] talks to the placement driver. A key goes from `raw` or `txn` to `route`,
 //! which finds its region in `cache` (or asks `pd`), sends the request through `store`, on a stream of its own or with others

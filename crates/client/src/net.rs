@@ -1,8 +1,11 @@
 //! Connections: one form for addresses, one set of options.
 
+use std::io;
 use std::time::Duration;
 
-use tls::Dialer;
+use rustix::net::sockopt;
+use tls::{Dialer, Stream};
+use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::Error;
@@ -68,6 +71,17 @@ pub(crate) fn to_pd(dialer: &Dialer, address: &str) -> Result<Channel, Error> {
         .tcp_keepalive_interval(Some(PD_PROBE_EVERY))
         .tcp_keepalive_retries(Some(PD_PROBES));
     Ok(dialer.connect_lazy(endpoint))
+}
+
+/// A connection to a member that is made now, for something else than gRPC.
+pub(crate) async fn stream_to_pd(dialer: &Dialer, address: &str) -> io::Result<Box<dyn Stream>> {
+    let probe = |tcp: &TcpStream| {
+        sockopt::set_socket_keepalive(tcp, true)?;
+        sockopt::set_tcp_keepidle(tcp, PD_PROBE_EVERY)?;
+        sockopt::set_tcp_keepintvl(tcp, PD_PROBE_EVERY)?;
+        Ok(sockopt::set_tcp_keepcnt(tcp, PD_PROBES)?)
+    };
+    dialer.stream(address, probe).await
 }
 
 /// Whether a connection can be made now.

@@ -46,7 +46,7 @@ pub struct Pd {
 /// What clones share.
 pub(crate) struct Shared {
     seeds: Vec<String>,
-    dialer: Dialer,
+    pub dialer: Dialer,
     deadline: Duration,
     cluster_id: u64,
     link: RwLock<Arc<Link>>,
@@ -59,6 +59,8 @@ pub(crate) struct Shared {
 pub(crate) struct Link {
     pub url: String,
     pub client: PdClient<Channel>,
+    /// Whether it says that it gives timestamps beside gRPC.
+    pub has_tso_frames: bool,
     keyspaces: KeyspaceClient<Channel>,
     members: Vec<String>,
 }
@@ -584,6 +586,7 @@ async fn link_by(dialer: &Dialer, address: &str, told: pdpb::GetMembersResponse)
     let link = Link {
         url,
         client: PdClient::new(channel.clone()),
+        has_tso_frames: told.leader.is_some_and(|leader| leader.ferrite_tso_frames),
         keyspaces: KeyspaceClient::new(channel),
         members: told.members.into_iter().flat_map(|member| member.client_urls).collect(),
     };

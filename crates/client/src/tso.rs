@@ -1,14 +1,16 @@
 //! Timestamps: one stream to PD, one request for all callers that wait at the time.
 
+mod line;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use base::Ts;
 use proto::pdpb;
 use tokio::sync::{mpsc, oneshot};
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
+use self::line::Line;
 use crate::Error;
 use crate::batch::let_others_run;
 use crate::pd::{Link, Shared};
@@ -45,8 +47,7 @@ impl Tso {
 /// A stream under way: at most one request on it is unanswered, so an answer belongs to the last request.
 struct TsoStream {
     link: Arc<Link>,
-    requests: mpsc::Sender<pdpb::TsoRequest>,
-    answers: Streaming<pdpb::TsoResponse>,
+    line: Line,
 }
 
 async fn serve(pd: Arc<Shared>, mut waiters: mpsc::Receiver<Waiter>) {
@@ -98,30 +99,21 @@ async fn serve(pd: Arc<Shared>, mut waiters: mpsc::Receiver<Waiter>) {
 async fn ask(pd: &Shared, link: &Arc<Link>, stream: &mut Option<TsoStream>, count: u32) -> Result<Ts, Status> {
     let stream = match stream {
         Some(open) if Arc::ptr_eq(&open.link, link) => open,
-        slot => slot.insert(open(link).await?),
+        slot => slot.insert(TsoStream {
+            link: link.clone(),
+            line: Box::pin(Line::open(&pd.dialer, link)).await,
+        }),
     };
     let request = pdpb::TsoRequest {
         header: Some(pd.header()),
         count,
         ..Default::default()
     };
-    let closed = || Status::unavailable("the stream of timestamps ended");
-    stream.requests.send(request).await.map_err(|_| closed())?;
-    let answer = stream.answers.message().await?.ok_or_else(closed)?;
+    let answer = stream.line.ask(request).await?;
     if let Some(error) = answer.header.and_then(|header| header.error) {
         return Err(Status::unavailable(error.message));
     }
     last_timestamp(count, answer.count, answer.timestamp)
-}
-
-async fn open(link: &Arc<Link>) -> Result<TsoStream, Status> {
-    let (requests, outgoing) = mpsc::channel(1);
-    let answers = link.client.clone().tso(ReceiverStream::new(outgoing)).await?.into_inner();
-    Ok(TsoStream {
-        link: link.clone(),
-        requests,
-        answers,
-    })
 }
 
 /// Checks an answer to a request for `wanted` timestamps; it names the last of them.

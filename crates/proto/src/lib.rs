@@ -14,3 +14,12 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 
 /// Label by which Ferrite's stores tell the API version of their data, as `metapb::Store` has it. TiKV's have none of that name.
 pub const API_LABEL: &str = "api-version";
+
+/// Timestamps beside gRPC, for members that tell of it (RFC 12). A client sends the preface and the member sends it back. Then each
+/// `TsoRequest` gets a `TsoResponse`, both behind four bytes of length (big-endian); one whose header has an error is the last.
+pub mod tso_frames {
+    /// No request of HTTP begins with a small letter, and the zero makes what reads only HTTP refuse it at once.
+    pub const PREFACE: &[u8; 8] = b"fertso1\0";
+    /// Bytes of a frame at most.
+    pub const FRAME_MAX: usize = 1024;
+}

@@ -186,6 +186,8 @@ impl Pd for FakePd {
                 timestamp: Some(timestamp),
             })
         });
-        Ok(Response::new(Box::pin(answers)))
+        // As gRPC in Go: headers leave with the first answer.
+        let (first, rest) = answers.boxed().into_future().await;
+        Ok(Response::new(Box::pin(futures::stream::iter(first).chain(rest))))
     }
 }

@@ -18,7 +18,7 @@ use super::{PD, blocking, end_process, gc, health, random_id, with_address};
 use crate::config::{Config, strip_scheme};
 use crate::etcd_service;
 use crate::failure::Failure;
-use crate::listen::{self, Listener};
+use crate::listen::{self, Listener, Served};
 use crate::pd_pages;
 use crate::pd_peers::begin::{self, With};
 use crate::pd_peers::{Links, Peers};
@@ -146,8 +146,12 @@ fn serve(
         .into_axum_router()
         .merge(pd_pages::routes(handle.clone()))
         .fallback(listen::unknown_route);
-    let routes = pd_service::forward::layer(routes, handle.clone(), security.dialer.clone());
-    listen::serve(port, routes, config.server.connections_max, security.acceptor.clone()).context("serve the placement driver")
+    let served = Served {
+        routes: pd_service::forward::layer(routes, handle.clone(), security.dialer.clone()),
+        beside: Some(pd_service::tso::frames(handle.clone())),
+        ..Served::default()
+    };
+    listen::serve(port, served, config.server.connections_max, security.acceptor.clone()).context("serve the placement driver")
 }
 
 fn with_whom(config: &Config) -> With {

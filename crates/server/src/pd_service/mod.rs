@@ -23,6 +23,7 @@ mod gc;
 pub(crate) mod keyspace;
 mod orders;
 mod rpc;
+pub mod tso;
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -130,12 +131,8 @@ impl PdService {
         }
     }
 
-    /// Errors as clients expect unless this member leads, as far as it knows.
     fn check_leads(&self) -> Result<(), Status> {
-        match self.handle.status().leads() {
-            true => Ok(()),
-            false => Err(error::to_status(pd::Error::NotLeader)),
-        }
+        check_leads(&self.handle)
     }
 
     /// Resolves once this member does not lead.
@@ -145,14 +142,27 @@ impl PdService {
     }
 
     fn check_cluster(&self, header: Option<RequestHeader>) -> Result<(), Status> {
-        let found = ClusterId(header.map_or(0, |header| header.cluster_id));
-        let wanted = self.handle.cluster();
-        self.check_leads()?;
-        match found == wanted {
-            true => Ok(()),
-            false => Err(Status::failed_precondition(format!(
-                "mismatch cluster id, need {wanted} but got {found}"
-            ))),
-        }
+        check_cluster(&self.handle, header)
+    }
+}
+
+/// Errors as clients expect unless this member leads, as far as it knows.
+fn check_leads(handle: &Handle) -> Result<(), Status> {
+    match handle.status().leads() {
+        true => Ok(()),
+        false => Err(error::to_status(pd::Error::NotLeader)),
+    }
+}
+
+/// The same, and unless the request is for this cluster.
+fn check_cluster(handle: &Handle, header: Option<RequestHeader>) -> Result<(), Status> {
+    let found = ClusterId(header.map_or(0, |header| header.cluster_id));
+    let wanted = handle.cluster();
+    check_leads(handle)?;
+    match found == wanted {
+        true => Ok(()),
+        false => Err(Status::failed_precondition(format!(
+            "mismatch cluster id, need {wanted} but got {found}"
+        ))),
     }
 }

@@ -16,6 +16,7 @@ use tonic::{Request as Call, Response, Status, Streaming};
 
 use super::convert::{found, heartbeat_of_wire, in_lists, operator_to_wire};
 use super::orders::{operator_kind, operator_status, percentage};
+use super::tso::{self, timestamp};
 use super::{CLUSTER_VERSION, PdService, ask, error, gc};
 
 /// Requests of one stream that are worked on at once; answers keep their order. More wait in the stream's window.
@@ -60,10 +61,10 @@ impl Pd for PdService {
     }
 
     async fn tso(&self, call: Call<Streaming<TsoRequest>>) -> Outcome<BoxStream<TsoResponse>> {
-        let service = self.clone();
+        let handle = self.handle.clone();
         let answers = call.into_inner().map(move |request| {
-            let service = service.clone();
-            async move { service.timestamps(request?).await }
+            let handle = handle.clone();
+            async move { tso::timestamps(&handle, request?).await }
         });
         Ok(Response::new(Box::pin(answers.buffered(STREAM_PIPELINE))))
     }
@@ -637,20 +638,6 @@ impl Pd for PdService {
 }
 
 impl PdService {
-    async fn timestamps(&self, request: TsoRequest) -> Result<TsoResponse, Status> {
-        self.check_cluster(request.header)?;
-        match ask(&self.handle, Request::Tso { count: request.count }).await {
-            Ok(Reply::Timestamps { last, count }) => Ok(TsoResponse {
-                header: Some(self.header(None)),
-                count,
-                timestamp: Some(timestamp(last)),
-            }),
-            Ok(other) => mismatch(other),
-            // Clients take every answer of this stream for a timestamp.
-            Err(error) => Err(error::to_status(error)),
-        }
-    }
-
     async fn region(&self, header: Option<RequestHeader>, lookup: Lookup) -> Outcome<GetRegionResponse> {
         let told = fill!(Reply::Regions(mut infos) => match infos.pop().flatten() {
             Some(info) => found!(&info => GetRegionResponse),
@@ -736,6 +723,7 @@ fn members(all: Vec<ferrite_pd::Member>, leader: Option<MemberId>) -> GetMembers
         peer_urls: member.peer_urls,
         client_urls: member.client_urls,
         binary_version: CLUSTER_VERSION.to_owned(),
+        ferrite_tso_frames: true,
         ..Member::default()
     };
     let members: Vec<Member> = all.into_iter().map(member).collect();
@@ -745,14 +733,6 @@ fn members(all: Vec<ferrite_pd::Member>, leader: Option<MemberId>) -> GetMembers
         leader,
         members,
         ..GetMembersResponse::default()
-    }
-}
-
-fn timestamp(ts: Ts) -> Timestamp {
-    Timestamp {
-        physical: ts.physical_ms() as i64,
-        logical: ts.logical() as i64,
-        suffix_bits: 0,
     }
 }
 

@@ -27,6 +27,7 @@ use super::*;
 
 mod safe_points;
 mod scatter;
+mod tso_frames;
 
 const CLUSTER: u64 = 4242;
 

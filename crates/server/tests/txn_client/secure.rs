@@ -7,7 +7,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use client::{ClientOptions, Hint, Identity, Pem, RawClient, TlsOptions, TxnClient, TxnOptions};
+use proto::tso_frames::PREFACE;
 use tls::authority::{Authority, Files};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::common::{Cluster, PATIENCE};
 use super::must_become;
@@ -92,6 +94,7 @@ async fn clients_work_by_tls_and_nobody_else_does() {
     txn.put("a", "1").await.expect("put");
     txn.put("z", "2").await.expect("put");
     txn.commit().await.expect("commit");
+    timestamps_come_in_frames(txns.pd()).await;
 
     // The registry's client, raw and transactional, finds what ours wrote.
     let endpoints = secure.cluster.endpoints();
@@ -155,6 +158,14 @@ async fn clients_work_by_tls_and_nobody_else_does() {
     secure.raw(Some(of_text), PATIENCE).await.expect("connects");
 
     ctl_works(&secure);
+}
+
+/// A client would not tell: where it gets none it asks by gRPC.
+async fn timestamps_come_in_frames(pd: &client::Pd) {
+    let mut stream = pd.dialer().stream(&pd.leader_url(), |_| Ok(())).await.expect("connects");
+    stream.write_all(PREFACE).await.expect("writes");
+    stream.flush().await.expect("writes");
+    assert_eq!(stream.read_u64().await.expect("is greeted").to_be_bytes(), *PREFACE);
 }
 
 /// A configuration that lets the cluster and one application in.
