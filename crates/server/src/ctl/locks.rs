@@ -18,6 +18,7 @@ use tonic::transport::Channel;
 
 use super::output::{Field, Output};
 use super::text::Form;
+use crate::txn::keys::border;
 
 /// How long a region is asked again that has moved on.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -58,13 +59,20 @@ pub async fn mvcc(client: &TxnClient, out: &mut Output<impl Write>, key: &str) -
 
 pub async fn locks(client: &TxnClient, out: &mut Output<impl Write>, args: &LocksArgs) -> anyhow::Result<bool> {
     let prefix = wire_key(&client.border(Bytes::new()));
-    let (mut found, mut from) = (Vec::new(), Bytes::new());
+    // Of the keyspace; all keys are of none.
+    let end = match prefix.first_chunk() {
+        Some(keyspace) => Bytes::copy_from_slice(&(u32::from_be_bytes(*keyspace) + 1).to_be_bytes()),
+        None => Bytes::new(),
+    };
+    let (mut found, mut from, mut start) = (Vec::new(), border(&prefix), prefix.clone());
     loop {
         let ask = async |mut store: TikvClient<Channel>, context| {
             let request = kvrpcpb::ScanLockRequest {
                 context: Some(context),
                 max_version: args.max_ts.unwrap_or(u64::MAX),
                 limit: args.limit,
+                start_key: start.clone(),
+                end_key: end.clone(),
                 ..Default::default()
             };
             let mut answer = store.kv_scan_lock(request).await?.into_inner();
@@ -77,17 +85,13 @@ pub async fn locks(client: &TxnClient, out: &mut Output<impl Write>, args: &Lock
             eprintln!("stopped after {} locks of region {id}; --limit 0 prints all", args.limit);
         }
         found.extend(answer.locks);
-        match region.end_key.is_empty() {
-            true => break,
-            false => from = region.end_key,
+        if region.end_key.is_empty() || (!end.is_empty() && region.end_key >= border(&end)) {
+            break;
         }
+        // An empty start is the region's own.
+        (from, start) = (region.end_key, Bytes::new());
     }
-    let own = |lock: &&LockInfo| lock.key.starts_with(&prefix);
-    let rows: Vec<_> = found
-        .iter()
-        .filter(own)
-        .map(|lock| lock_row(lock, &prefix, out.form))
-        .collect();
+    let rows: Vec<_> = found.iter().map(|lock| lock_row(lock, &prefix, out.form)).collect();
     if rows.is_empty() {
         eprintln!("no key is locked");
     }
@@ -118,13 +122,14 @@ async fn ask_leader<A>(
 async fn waits(client: &TxnClient, out: &mut Output<impl Write>, prefix: &Bytes) -> anyhow::Result<()> {
     let mut rows: Vec<Vec<Field>> = Vec::new();
     for store in client.pd().stores(true).await? {
-        let request = kvrpcpb::GetLockWaitInfoRequest::default();
-        let answer = dial(&store.address, client.pd().dialer())
-            .await?
-            .get_lock_wait_info(request)
-            .await?
-            .into_inner();
-        check(answer.error)?;
+        let answer = match waits_of(client, &store.address).await {
+            Ok(answer) => answer,
+            // Locks are looked at most when something is down.
+            Err(error) => {
+                eprintln!("who waits on store {} is not known: {error:#}", store.id);
+                continue;
+            }
+        };
         let row = |entry: &proto::deadlock::WaitForEntry| {
             vec![
                 ("waiter", entry.txn.into()),
@@ -141,6 +146,15 @@ async fn waits(client: &TxnClient, out: &mut Output<impl Write>, prefix: &Bytes)
         rows.extend(answer.entries.iter().map(row));
     }
     Ok(out.table(rows)?)
+}
+
+async fn waits_of(client: &TxnClient, address: &str) -> anyhow::Result<kvrpcpb::GetLockWaitInfoResponse> {
+    let mut store = dial(address, client.pd().dialer()).await?;
+    let asked = store.get_lock_wait_info(kvrpcpb::GetLockWaitInfoRequest::default());
+    let answer = tokio::time::timeout(PATIENCE, asked).await.context("no answer")??;
+    let mut answer = answer.into_inner();
+    check(std::mem::take(&mut answer.error))?;
+    Ok(answer)
 }
 
 /// The key as the wire has it: borders of transactions' keys are its encoded form.

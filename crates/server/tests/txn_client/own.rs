@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use base::Ts;
 use bytes::Bytes;
-use client::{Error, Hint, LockWait, ScanOptions, TxnClient, TxnOptions};
+use client::{Api, Error, Hint, Keyspace, LockWait, ScanOptions, TxnClient, TxnOptions};
 use futures::TryStreamExt;
 
-use super::{Setup, must_become};
+use super::common::PATIENCE;
+use super::registry::optimistic;
+use super::{Setup, connect_own, must_become};
 
 fn ways() -> [TxnOptions; 4] {
     let causal = TxnOptions {
@@ -327,7 +329,9 @@ fn ctl_json(setup: &Setup, args: &[&str]) -> Vec<serde_json::Value> {
 /// Every version and lock of a key, those in memory too; locks of all regions; who waits for whom.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ctl_mvcc_and_locks() {
-    let setup = Setup::v1();
+    let mut setup = Setup::v1();
+    let stores = setup.spread_leaders().await;
+    setup.must_lead(stores[0], 1).await;
     let client = setup.own().await;
     let long = "v".repeat(300);
     let first = must_write(&client, TxnOptions::default(), &[("a", "1")]).await;
@@ -381,6 +385,55 @@ async fn ctl_mvcc_and_locks() {
     holder.rollback().await.expect("roll back");
     assert_eq!(wait["waiter"], waiter.await.expect("the waiter gets its turn").0);
     assert_eq!(ctl_json(&setup, &["locks"]), Vec::<serde_json::Value>::new());
+
+    let node = setup.node_of(stores[1]);
+    setup.cluster.nodes[node].kill();
+    let mut holder = client.begin(TxnOptions::pessimistic());
+    holder.get_for_update("a").await.expect("lock");
+    let output = setup.cluster.ctl(&["locks", "--json"]);
+    let warned = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{warned}");
+    assert!(warned.contains(&format!("store {} is not known", stores[1])), "{warned}");
+    assert_eq!(of(&super::common::rows(&output), "key"), ["a"]);
+}
+
+/// The same key in a keyspace that was made by name, and in the first one: for our client, the registry's and `ctl`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keyspaces_keep_transactions_apart() {
+    let setup = Setup::v2();
+    setup.spread_leaders().await;
+    assert_eq!(ctl_json(&setup, &["keyspace", "create", "shop"]).len(), 1);
+    let endpoints = setup.cluster.endpoints();
+    let first = setup.own().await;
+    let shop = connect_own(&endpoints, &Api::V2(Keyspace::Name("shop".into()))).await;
+    must_write(&first, TxnOptions::default(), &[("z", "first"), ("zz", "first")]).await;
+    let written = must_write(&shop, TxnOptions::default(), &[("z", "shop")]).await;
+    assert_eq!(get(&first, written, "z").await.expect("is there"), "first");
+
+    let config = tikv_client::Config::default().with_timeout(PATIENCE).with_keyspace("shop");
+    let theirs = tikv_client::TransactionClient::new_with_config(endpoints, config).await;
+    let mut txn = (theirs.expect("connects").begin_with_options(optimistic()).await).expect("begins");
+    let all = txn.scan("a".to_owned().."zzz".to_owned(), 10).await.expect("scans");
+    assert_eq!(all.map(|pair| pair.1).collect::<Vec<_>>(), [b"shop"]);
+    txn.rollback().await.expect("rolls back");
+
+    // Both lie in the last region, the first keyspace's before the other's.
+    let mut holders = Vec::new();
+    for client in [&first, &shop] {
+        let mut holder = client.begin(TxnOptions {
+            lock_wait: LockWait::No,
+            ..TxnOptions::pessimistic()
+        });
+        holder.lock_keys(["z"]).await.expect("is free");
+        holders.push(holder);
+    }
+    for (keyspace, holder) in ["0", "shop"].into_iter().zip(&holders) {
+        let locks = ctl_json(&setup, &["locks", "--limit", "1", "--keyspace", keyspace]);
+        let start_ts = holder.start_ts().await.expect("has begun").0;
+        assert!(matches!(&locks[..], [only] if only["start_ts"] == start_ts), "{locks:?}");
+    }
+    let versions = ctl_json(&setup, &["mvcc", "z", "--keyspace", "shop"]);
+    assert_eq!(versions.last().expect("has one")["value"], "shop");
 }
 
 /// Runs a script: exit code, standard output, standard error.
