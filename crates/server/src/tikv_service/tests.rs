@@ -7,6 +7,7 @@ mod ops;
 mod txn;
 mod txn_errors;
 mod txn_options;
+mod txn_waits;
 
 use std::collections::VecDeque;
 use std::sync::Arc;

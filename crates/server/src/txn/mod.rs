@@ -298,6 +298,48 @@ mod tests {
         );
     }
 
+    /// Whether a get (0), a batch get (1) or a scan of the key `k` at `ts` is told of a lock.
+    async fn read_by(way: usize, txn: &Txn, ts: u64) -> bool {
+        let (call, options) = (call(Duration::from_secs(20)), ReadOptions::snapshot(Ts(ts)));
+        let key = Bytes::from_static(b"k");
+        let scan = read::Scan {
+            start: key.clone(),
+            end: Bytes::from_static(b"l"),
+            limit: 1,
+            key_only: false,
+            reverse: false,
+            sample_step: 0,
+        };
+        let pairs = match way {
+            0 => txn.get(&call, key, options).await.map(|_| Vec::new()),
+            1 => txn.batch_get(&call, vec![key], options, false).await,
+            _ => txn.scan(&call, scan, options).await,
+        };
+        match pairs {
+            Ok(pairs) => pairs
+                .iter()
+                .any(|pair| pair.error.as_ref().is_some_and(|error| error.locked.is_some())),
+            Err(Error::Txn(TxnError::Locked(_))) => true,
+            Err(error) => panic!("way {way}: {error}"),
+        }
+    }
+
+    /// Snapshot isolation beside async commits stands on both, and the simulator has a way of its own to read.
+    #[tokio::test]
+    async fn every_read_pushes_later_commits_and_meets_locks_in_memory() {
+        for way in 0..3 {
+            let txn = over(Arc::new(MemKv::whole()));
+            assert!(!read_by(way, &txn, 50).await);
+            let lock = Lock::new(LockKind::Put, Bytes::from_static(b"k"), Ts(10), 1000);
+            let (commit_ts, held) = txn.concurrency.lock_keys(vec![(Key::from_user(b"k"), lock)], Ts(0));
+            assert_eq!(commit_ts, Ts(51), "way {way}");
+            assert!(!read_by(way, &txn, 50).await, "way {way}: it commits later");
+            assert!(read_by(way, &txn, 51).await, "way {way}");
+            drop(held);
+            assert!(!read_by(way, &txn, 51).await, "way {way}");
+        }
+    }
+
     /// Their stores may not have heard of it.
     #[tokio::test]
     async fn replicas_are_refused_what_is_collected() {

@@ -1,6 +1,8 @@
 //! A bank on real processes: clients move money between accounts in different regions while stores and the placement driver are
-//! killed with SIGKILL and started again. No money may be lost or made, at any snapshot, and when all is quiet no lock may be in the way.
+//! killed with SIGKILL and started again. No money may be lost or made, at any snapshot; when all is quiet no lock may be in the way, and each
+//! account holds what its transfers were answered with.
 
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -10,6 +12,7 @@ use anyhow::{Context, Result, ensure};
 use base::{MonoTime, Ts};
 use bytes::Bytes;
 use client::{Api, ClientOptions, Error, Hint, TxnClient, TxnOptions};
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::Value;
@@ -36,6 +39,26 @@ struct Seen {
     refused: AtomicU64,
     undetermined: AtomicU64,
     audits: AtomicU64,
+    /// By account, the least and the most by which it has changed: they differ by transfers of unknown outcome.
+    changed: Mutex<BTreeMap<u64, (i64, i64)>>,
+}
+
+impl Seen {
+    fn note(&self, number: u64, change: i64, is_sure: bool) {
+        let mut changed = self.changed.lock();
+        let (least, most) = changed.entry(number).or_default();
+        *least += if is_sure { change } else { change.min(0) };
+        *most += if is_sure { change } else { change.max(0) };
+    }
+
+    /// A transfer that is lost as a whole, or done though it was refused, leaves the total as it was.
+    fn check_balances(&self, pairs: &[client::Pair]) -> Result<()> {
+        for (&number, &(least, most)) in &*self.changed.lock() {
+            let (held, wanted) = (amount(&pairs[number as usize].1)?, BALANCE + least..=BALANCE + most);
+            ensure!(wanted.contains(&held), "account {number} holds {held}, wanted {wanted:?}");
+        }
+        Ok(())
+    }
 }
 
 fn account(number: u64) -> String {
@@ -99,7 +122,7 @@ impl Bank {
         let quiet = MonoTime::now();
         let left = self.locks_once(cluster, |locks| locks == 0).await?;
         let met = MonoTime::now();
-        meet_all(&self.client).await?;
+        self.seen.check_balances(&meet_all(&self.client).await?)?;
         let waited = MonoTime::now().since(met);
         let stuck = self.locks(cluster)?;
         let of = |counter: &AtomicU64| counter.load(Relaxed);
@@ -202,11 +225,22 @@ async fn serve(client: TxnClient, seen: Arc<Seen>, mut random: StdRng) -> Result
             2 => TxnOptions::two_phase(),
             _ => TxnOptions::pessimistic(),
         };
-        let counter = match transfer(&client, way, from, to, random.random_range(1..10)).await? {
-            Ok(()) => &seen.committed,
+        let sum = random.random_range(1..10);
+        let note = |is_sure| {
+            seen.note(from, -sum, is_sure);
+            seen.note(to, sum, is_sure);
+        };
+        let counter = match transfer(&client, way, from, to, sum).await? {
+            Ok(()) => {
+                note(true);
+                &seen.committed
+            }
             Err(error) => match error.hint() {
                 Hint::Retry | Hint::RetryTransaction => &seen.refused,
-                Hint::Undetermined => &seen.undetermined,
+                Hint::Undetermined => {
+                    note(false);
+                    &seen.undetermined
+                }
                 Hint::Configuration | Hint::Refused => return Err(error).context("transfer"),
             },
         };
@@ -265,14 +299,15 @@ fn check_total(ts: Ts, pairs: &[client::Pair]) -> Result<()> {
     Ok(())
 }
 
-/// Reads all accounts, then locks them for a moment.
-async fn meet_all(client: &TxnClient) -> Result<()> {
+/// Reads all accounts, then locks them for a moment. Returns them in order.
+async fn meet_all(client: &TxnClient) -> Result<Vec<client::Pair>> {
     let accounts = || (0..ACCOUNTS).map(account);
     let now = client.pd().timestamp().await?;
     check_total(now, &client.snapshot(now).batch_get(accounts()).await?)?;
     let mut txn = client.begin(TxnOptions::pessimistic());
-    check_total(now, &txn.batch_get_for_update(accounts()).await?)?;
+    let pairs = txn.batch_get_for_update(accounts()).await?;
+    check_total(now, &pairs)?;
     txn.rollback().await?;
     client.settled().await;
-    Ok(())
+    Ok(pairs)
 }

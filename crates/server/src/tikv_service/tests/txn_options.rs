@@ -168,3 +168,70 @@ async fn a_pessimistic_lock_that_outlived_its_time_goes_without_a_record() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_pessimistic_rollback_without_keys_finds_them() {
+    for client in clients() {
+        for (name, ts) in [("a", 10), ("b", 10), ("c", 11)] {
+            assert_eq!(client.lock(client.locks_of(name, ts, ts)).await.errors, []);
+        }
+        let release = PessimisticRollbackRequest {
+            start_version: 10,
+            for_update_ts: 10,
+            ..Default::default()
+        };
+        assert_eq!(client.unlock(release).await, Default::default());
+        for (name, is_free) in [("a", true), ("b", true), ("c", false)] {
+            let errors = client.lock(client.locks_of(name, 20, 20)).await.errors;
+            assert_eq!(errors.is_empty(), is_free, "{name}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_async_commit_that_outlived_its_time_is_ended_by_its_primary_only_if_the_client_says_so() {
+    for client in clients() {
+        let request = PrewriteRequest {
+            use_async_commit: true,
+            ..client.puts(&[("a", "1")], 10)
+        };
+        client.must_prewrite(request).await;
+        for (force_sync_commit, wanted) in [(false, Action::NoAction), (true, Action::TtlExpireRollback)] {
+            let check = CheckTxnStatusRequest {
+                primary_key: client.key("a"),
+                lock_ts: 10,
+                current_ts: LATE,
+                force_sync_commit,
+                ..Default::default()
+            };
+            assert_eq!(client.status(check).await.action(), wanted);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_heartbeat_pushes_its_commit_and_a_batch_get_tells_when_that_was() {
+    for client in clients() {
+        client.must_prewrite(client.puts(&[("a", "1")], 10)).await;
+        let beat = TxnHeartBeatRequest {
+            primary_lock: client.key("a"),
+            start_version: 10,
+            min_commit_ts: 40,
+            ..Default::default()
+        };
+        assert_eq!(client.heart_beat(beat).await.error, None);
+        let early = client.commit(client.commit_of(&["a"], 10, 39)).await.error;
+        let expired = early.and_then(|error| error.commit_ts_expired).expect("is too early");
+        assert_eq!(expired.min_commit_ts, 40);
+        client.must_commit(&["a"], 10, 40).await;
+        for (need_commit_ts, wanted) in [(false, 0), (true, 40)] {
+            let request = BatchGetRequest {
+                keys: client.keys(&["a"]),
+                version: 50,
+                need_commit_ts,
+                ..Default::default()
+            };
+            assert_eq!(client.batch_get(request).await.pairs[0].commit_ts, wanted);
+        }
+    }
+}
