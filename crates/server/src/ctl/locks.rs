@@ -59,7 +59,7 @@ pub async fn mvcc(client: &TxnClient, out: &mut Output<impl Write>, key: &str) -
 
 pub async fn locks(client: &TxnClient, out: &mut Output<impl Write>, args: &LocksArgs) -> anyhow::Result<bool> {
     let prefix = wire_key(&client.border(Bytes::new()));
-    // Of the keyspace; all keys are of none.
+    // Where the keyspace ends. Without one, keys have no end.
     let end = match prefix.first_chunk() {
         Some(keyspace) => Bytes::copy_from_slice(&(u32::from_be_bytes(*keyspace) + 1).to_be_bytes()),
         None => Bytes::new(),
@@ -73,7 +73,6 @@ pub async fn locks(client: &TxnClient, out: &mut Output<impl Write>, args: &Lock
                 limit: args.limit,
                 start_key: start.clone(),
                 end_key: end.clone(),
-                ..Default::default()
             };
             let mut answer = store.kv_scan_lock(request).await?.into_inner();
             Ok::<_, Status>((answer.region_error.take().map(|error| error.message), answer))
