@@ -119,7 +119,7 @@ fn look(may_sleep: bool) {
     ring.submit(gathers.then(|| (6 * worked).clamp(*GATHERING.start(), *GATHERING.end())));
     let mut wakes = ring.complete();
     // If a task was woken, this is called again when it has run. If none was, what is left must be done now.
-    while !wakes && !(ring.written.is_empty() && ring.starved.is_empty()) {
+    while !wakes && (!ring.written.is_empty() || !ring.starved.is_empty()) {
         ring.keep_unread(may_sleep);
         ring.submit(None);
         wakes = ring.complete();
