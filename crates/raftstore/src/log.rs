@@ -6,6 +6,7 @@
 mod engine;
 mod files;
 mod memory;
+mod witness;
 
 use std::path::PathBuf;
 

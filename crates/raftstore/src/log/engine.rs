@@ -13,6 +13,7 @@ use raft_engine::env::Handle;
 use raft_engine::{Command, Engine, LogBatch, MessageExt, ReadableSize, RecoveryMode};
 
 use super::files::{Fd, Files, OnFailedSync};
+use super::witness::Witness;
 use super::{Error, Found, RaftLog, Result};
 use crate::peer::RaftWrite;
 use crate::storage::LogPosition;
@@ -73,8 +74,8 @@ impl fmt::Debug for EngineLog {
 }
 
 impl EngineLog {
-    /// Opens the log, making it if need be; what it holds is durable then. A torn end of the last file is cut off: nothing there was
-    /// acknowledged. Damage anywhere else is an error. A sync that fails later is told to `on_failed_sync`, on the thread that wanted it.
+    /// Opens the log, making it if need be; what it holds is durable then. An end that was never synced may be torn, and is cut
+    /// off; one that was synced is not ([`Witness`]). A sync that fails later is told to `on_failed_sync`, on the thread that wanted it.
     pub fn open(dir: &Path, config: &LogConfig, on_failed_sync: OnFailedSync) -> Result<EngineLog> {
         EngineLog::open_with(dir, config, on_failed_sync, Handle::sync)
     }
@@ -98,6 +99,7 @@ impl EngineLog {
             ..raft_engine::Config::default()
         };
         std::fs::create_dir_all(dir).map_err(|e| describe(raft_engine::Error::Io(e), "make", dir))?;
+        let witness = Witness::open(dir).map_err(|e| describe(raft_engine::Error::Io(e), "open", dir))?;
         let told = dir.to_owned();
         let failed = move |error: io::Error| {
             on_failed_sync(&Error::Sync {
@@ -109,6 +111,7 @@ impl EngineLog {
         let files = Arc::new(Files {
             sync,
             failed: Arc::new(failed),
+            witness: Arc::new(witness),
             has_started: AtomicBool::new(false),
         });
         let opened = Engine::open_with_file_system(options, files.clone()).map_err(|e| describe(e, "open", dir))?;
@@ -180,6 +183,10 @@ fn describe(error: raft_engine::Error, act: &'static str, dir: &Path) -> Error {
         raft_engine::Error::Io(e) if e.kind() == std::io::ErrorKind::StorageFull => Error::DiskFull { dir },
         // The crate's word for a disk that was full twice, in the file at hand and in a fresh one.
         raft_engine::Error::TryAgain(_) => Error::DiskFull { dir },
+        raft_engine::Error::Io(e) if e.kind() == io::ErrorKind::InvalidData => Error::Corrupt {
+            dir,
+            message: e.to_string(),
+        },
         raft_engine::Error::Corruption(message) => Error::Corrupt { dir, message },
         raft_engine::Error::Codec(e) => Error::Corrupt {
             dir,

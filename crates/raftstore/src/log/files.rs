@@ -1,13 +1,16 @@
 //! The files under the raft log, so that a sync that fails ends in one clear error, and the next start trusts nothing that it left: the
-//! `raft-engine` crate knows only to panic. And so that a sync of a new file is as cheap as one of a recycled file ([`ZerosAhead`]).
+//! `raft-engine` crate knows only to panic. So that no start cuts off what was synced ([`Witness`]). And so that a sync of a new file is as cheap
+//! as one of a recycled file ([`ZerosAhead`]).
 
 use std::io::{self, Seek, SeekFrom, Write};
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use raft_engine::env::{DefaultFileSystem, FileSystem, Handle, Permission, WriteExt};
+
+use super::witness::{Name, Witness};
 
 /// An open file as the crate knows it.
 pub(super) type Fd = <DefaultFileSystem as FileSystem>::Handle;
@@ -20,29 +23,46 @@ pub(super) struct Files {
     /// How a file is synced: [`Handle::sync`] but for tests.
     pub sync: fn(&Fd) -> io::Result<()>,
     pub failed: Arc<dyn Fn(io::Error) -> io::Error + Send + Sync>,
+    pub witness: Arc<Witness>,
     /// What earlier runs left was read.
     pub has_started: AtomicBool,
 }
 
-/// A file that tells of failed syncs.
+/// A file that tells of its syncs.
 pub(super) struct Watched {
     fd: Arc<Fd>,
+    name: Option<Name>,
+    /// Where what this run wrote ends. Zero before that: a start does not check all that it finds, so that is nothing to vouch for.
+    end: Arc<AtomicU64>,
     sync: fn(&Fd) -> io::Result<()>,
     failed: Arc<dyn Fn(io::Error) -> io::Error + Send + Sync>,
+    witness: Arc<Witness>,
 }
 
 impl Files {
-    fn watch(&self, fd: Fd) -> Watched {
+    fn watch(&self, fd: Fd, path: &Path) -> Watched {
         Watched {
             fd: Arc::new(fd),
+            name: Name::of(path),
+            end: Arc::default(),
             sync: self.sync,
             failed: self.failed.clone(),
+            witness: self.witness.clone(),
         }
+    }
+
+    /// The name of a file that is opened for writing, if this is the start: then it is the newest of its kind.
+    fn newest_at_start(&self, path: &Path) -> Option<Name> {
+        Name::of(path).filter(|_| !self.has_started.load(Ordering::Acquire))
     }
 }
 
 impl Handle for Watched {
+    /// The crate does so at a start alone, with what it cannot read.
     fn truncate(&self, offset: usize) -> io::Result<()> {
+        if let Some(name) = self.name {
+            self.witness.check_end(name, offset as u64)?;
+        }
         self.fd.truncate(offset)
     }
 
@@ -51,7 +71,13 @@ impl Handle for Watched {
     }
 
     fn sync(&self) -> io::Result<()> {
-        (self.sync)(&self.fd).map_err(|error| (self.failed)(error))
+        // The crate holds one lock over writes and syncs.
+        let end = self.end.load(Ordering::Relaxed);
+        (self.sync)(&self.fd).map_err(|error| (self.failed)(error))?;
+        if let Some(name) = self.name {
+            self.witness.note(name, end);
+        }
+        Ok(())
     }
 }
 
@@ -61,15 +87,21 @@ impl FileSystem for Files {
     type Writer = ZerosAhead<<DefaultFileSystem as FileSystem>::Writer>;
 
     fn create<P: AsRef<Path>>(&self, path: P) -> io::Result<Watched> {
-        DefaultFileSystem.create(path).map(|fd| self.watch(fd))
+        let path = path.as_ref();
+        if let Some(name) = self.newest_at_start(path) {
+            self.witness.check_end(name, 0)?;
+        }
+        DefaultFileSystem.create(path).map(|fd| self.watch(fd, path))
     }
 
     fn open<P: AsRef<Path>>(&self, path: P, permission: Permission) -> io::Result<Watched> {
-        // At start the crate opens so what it will append to, the newest file of each kind. It synced the others whole when it closed them.
-        if permission == Permission::ReadWrite && !self.has_started.load(Ordering::Acquire) {
-            engine::disk::renew(path.as_ref())?;
+        let path = path.as_ref();
+        // The crate synced the others whole when it closed them.
+        if let Some(name) = self.newest_at_start(path).filter(|_| permission == Permission::ReadWrite) {
+            self.witness.check_end(name, path.metadata()?.len())?;
+            engine::disk::renew(path)?;
         }
-        DefaultFileSystem.open(path, permission).map(|fd| self.watch(fd))
+        DefaultFileSystem.open(path, permission).map(|fd| self.watch(fd, path))
     }
 
     fn delete<P: AsRef<Path>>(&self, path: P) -> io::Result<()> {
@@ -85,7 +117,8 @@ impl FileSystem for Files {
     }
 
     fn new_writer(&self, handle: Arc<Watched>) -> io::Result<Self::Writer> {
-        DefaultFileSystem.new_writer(handle.fd.clone()).map(ZerosAhead::new)
+        let file = DefaultFileSystem.new_writer(handle.fd.clone())?;
+        Ok(ZerosAhead::new(file, handle.end.clone()))
     }
 }
 
@@ -100,11 +133,13 @@ pub(super) struct ZerosAhead<W> {
     file: W,
     /// Allocated, and not written yet.
     fresh: Range<u64>,
+    /// Is kept at the end of what was written, and not taken back since.
+    end: Arc<AtomicU64>,
 }
 
 impl<W: Write + Seek> ZerosAhead<W> {
-    fn new(file: W) -> ZerosAhead<W> {
-        ZerosAhead { file, fresh: 0..0 }
+    fn new(file: W, end: Arc<AtomicU64>) -> ZerosAhead<W> {
+        ZerosAhead { file, fresh: 0..0, end }
     }
 }
 
@@ -121,7 +156,9 @@ impl<W: Write + Seek> Write for ZerosAhead<W> {
             written?;
             self.fresh.start = end + count as u64;
         }
-        self.file.write(bytes)
+        let written = self.file.write(bytes)?;
+        self.end.store(start + written as u64, Ordering::Relaxed);
+        Ok(written)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -131,7 +168,9 @@ impl<W: Write + Seek> Write for ZerosAhead<W> {
 
 impl<W: Seek> Seek for ZerosAhead<W> {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        self.file.seek(to)
+        let at = self.file.seek(to)?;
+        self.end.fetch_min(at, Ordering::Relaxed);
+        Ok(at)
     }
 }
 
@@ -156,7 +195,7 @@ mod tests {
     #[test]
     fn zeros_go_ahead_of_small_writes_and_no_further_than_the_room() {
         let (room, step) = (2 * ZEROS.len() + 5000, 1000);
-        let mut file = ZerosAhead::new(io::Cursor::new(vec![1; room + 100]));
+        let mut file = ZerosAhead::new(io::Cursor::new(vec![1; room + 100]), Arc::default());
         file.fresh = 0..room as u64;
         file.write_all(&vec![7; ZEROS.len()]).expect("memory takes it");
         assert!(!file.file.get_ref().contains(&0), "none ahead of a large write");

@@ -169,17 +169,28 @@ fn log_files(dir: &std::path::Path) -> Vec<PathBuf> {
     files
 }
 
+/// Writes the entries 6 to 29, those before `unsynced` with a sync each, and leaves the files as `kill -9` would. Returns the log's file, its bytes,
+/// and where they end.
+fn write_and_die(dir: &std::path::Path, unsynced: u64) -> (PathBuf, Vec<u8>, usize) {
+    let living = tempfile::tempdir().expect("temp dir");
+    let log = EngineLog::open(living.path(), &LogConfig::default(), unexpected()).expect("open");
+    for index in 6..30 {
+        log.write(&[append(1, &[entry(index, 5)])], index < unsynced).expect("write");
+    }
+    for file in std::fs::read_dir(living.path()).expect("list") {
+        let file = file.expect("entry");
+        std::fs::copy(file.path(), dir.join(file.file_name())).expect("copy");
+    }
+    let file = log_files(dir).pop().expect("a log file");
+    let bytes = std::fs::read(&file).expect("read");
+    let end = bytes.iter().rposition(|&b| b != 0).expect("something was written") + 1;
+    (file, bytes, end)
+}
+
 #[test]
 fn a_torn_tail_is_cut_off() {
     let dir = tempfile::tempdir().expect("temp dir");
-    let log = EngineLog::open(dir.path(), &LogConfig::default(), unexpected()).expect("open");
-    for index in 6..30 {
-        log.write(&[append(1, &[entry(index, 5)])], true).expect("write");
-    }
-    drop(log);
-    let file = log_files(dir.path()).pop().expect("a log file");
-    let bytes = std::fs::read(&file).expect("read");
-    let end = bytes.iter().rposition(|&b| b != 0).expect("something was written") + 1;
+    let (file, bytes, end) = write_and_die(dir.path(), 12);
     let mut last = 29;
     for cut in (end / 2..end).rev().step_by(37) {
         std::fs::write(&file, &bytes[..cut]).expect("cut");
@@ -194,6 +205,38 @@ fn a_torn_tail_is_cut_off() {
         last = found;
     }
     assert!(last < 29, "cutting must have lost something");
+}
+
+/// Found by reading: the store started, without writes that it had acknowledged.
+#[test]
+fn a_damaged_tail_that_was_synced_is_refused_and_kept() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let (file, bytes, end) = write_and_die(dir.path(), 30);
+    let open = || EngineLog::open(dir.path(), &LogConfig::default(), unexpected());
+    let flipped = |at: usize| {
+        let mut bytes = bytes.clone();
+        bytes[at] ^= 4;
+        bytes
+    };
+    let zeroed = [&bytes[..end / 2], &vec![0; bytes.len() - end / 2]].concat();
+    let cut = |at: usize| bytes[..at].to_vec();
+    for (case, damaged) in [flipped(end - 1), flipped(end - 100), flipped(3), zeroed, cut(end - 9), cut(0)]
+        .iter()
+        .enumerate()
+    {
+        std::fs::write(&file, damaged).expect("damage");
+        let refused = open().expect_err("it was synced");
+        assert!(matches!(refused, Error::Corrupt { .. }), "case {case}: {refused}");
+        assert!(std::fs::read(&file).expect("read") == *damaged, "case {case} was cut off");
+    }
+    std::fs::remove_file(&file).expect("remove");
+    let refused = open().expect_err("its file is gone");
+    assert!(refused.to_string().contains("if there is no other copy, remove"), "{refused}");
+
+    std::fs::write(&file, flipped(end - 1)).expect("damage");
+    std::fs::remove_file(dir.path().join(witness::FILE)).expect("as the error says");
+    let found = open().expect("opens").find(RegionId(1)).expect("find").expect("there");
+    assert_eq!(found.last_index, 28);
 }
 
 const SMALL_FILES: LogConfig = LogConfig {

@@ -187,6 +187,20 @@ fn a_damaged_end_of_the_raft_log() {
     assert_eq!(told_damage(dir.path(), PATIENCE), None, "the mended log serves");
 }
 
+/// A write so small and so late that it is in the raft log alone: the engine cannot tell that it is missing.
+#[test]
+fn a_damaged_last_write() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let mut server = Server::start(dir.path(), &[]);
+    block_on(async { connect(&mut server).await.put(key(0), value(0)).await.expect("put") });
+    drop(server);
+    let (_, file) = files(dir.path(), ".raftlog").pop().expect("a raft log");
+    let bytes = std::fs::read(&file).expect("read the log");
+    let at = bytes.windows(VALUE_BYTES).rposition(|part| part == value(0).as_bytes());
+    flip(&file, at.expect("the value is in the log"));
+    assert_refused(&run_in(dir.path(), &[]), "was synced up to byte");
+}
+
 /// One bit in the middle of each of the larger files of the engine.
 #[test]
 fn a_flipped_bit_in_data_files() {
