@@ -58,6 +58,33 @@ section! { "raft",
 }
 
 impl Config {
+    /// Ticks without a leader after which a peer stands for election: each draws from these.
+    pub fn election_range(&self) -> std::ops::Range<u32> {
+        self.election_ticks..self.election_ticks + self.election_ticks / 2 + 1
+    }
+
+    /// How the crate `raft` is set up for the peer `id`, which has applied its log up to `applied`.
+    pub fn of_raft(&self, id: u64, applied: u64) -> raft::Config {
+        raft::Config {
+            id,
+            applied,
+            election_tick: self.election_ticks as usize,
+            heartbeat_tick: self.heartbeat_ticks as usize,
+            min_election_tick: self.election_range().start as usize,
+            max_election_tick: self.election_range().end as usize,
+            max_size_per_msg: self.message_max.0,
+            max_inflight_msgs: self.inflight_max as usize,
+            check_quorum: true,
+            pre_vote: true,
+            // The crate's own batching would join entries to an empty probe for another place of the log, whose answer then
+            // acknowledges entries that the follower never got.
+            batch_append: false,
+            max_uncommitted_size: 8 * self.entry_max.0,
+            max_committed_size_per_ready: 16 << 20,
+            ..raft::Config::default()
+        }
+    }
+
     /// The least silence of a leader after which others stand for election.
     pub fn election_timeout(&self) -> Duration {
         self.tick.0 * self.election_ticks

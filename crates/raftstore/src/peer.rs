@@ -346,9 +346,7 @@ impl Peer {
             is_new,
         } = start;
         let mut rng = SmallRng::seed_from_u64(seed ^ peer.id.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        let election = config.election_ticks;
-        let (election_min, election_max) = (election, election + election / 2 + 1);
-        let first_wait = rng.random_range(election_min..election_max);
+        let first_wait = rng.random_range(config.election_range());
         let reads = read::Reads::new(peer.id, rng.random());
         let restarted = log.hard_state().term > 0 && !is_new;
         let votes_from = if restarted {
@@ -356,24 +354,7 @@ impl Peer {
         } else {
             MonoTime::default()
         };
-        let raft = raft::Config {
-            id: peer.id,
-            election_tick: election as usize,
-            heartbeat_tick: config.heartbeat_ticks as usize,
-            min_election_tick: election_min as usize,
-            max_election_tick: election_max as usize,
-            applied: applied.index,
-            max_size_per_msg: config.message_max.0,
-            max_inflight_msgs: config.inflight_max as usize,
-            check_quorum: true,
-            pre_vote: true,
-            // The crate's own batching would join entries to an empty probe for another place of the log, whose answer then
-            // acknowledges entries that the follower never got.
-            batch_append: false,
-            max_uncommitted_size: 8 * config.entry_max.0,
-            max_committed_size_per_ready: 16 << 20,
-            ..Default::default()
-        };
+        let raft = config.of_raft(peer.id, applied.index);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let node = RawNode::new(&raft, log, &logger).expect("options were validated at start");
         Peer {

@@ -21,6 +21,7 @@ struct Net {
     cut: RwLock<Option<u64>>,
     /// The store whose disk is slow.
     slow: Arc<AtomicU64>,
+    groups: slow::Groups,
 }
 
 struct Link {
@@ -96,7 +97,7 @@ fn start_store(net: &Arc<Net>, dir: &Path, id: u64, regions: &[Region]) -> RaftS
     let engine: Arc<dyn Engine> = Arc::new(MemEngine::new());
     let dir = dir.join(id.to_string());
     let log = EngineLog::open(&dir.join("log"), &LogConfig::default(), Box::new(|error| panic!("{error}"))).expect("open log");
-    let log: Arc<dyn RaftLog> = Arc::new(slow::Log::new(log, id, net.slow.clone()));
+    let log: Arc<dyn RaftLog> = Arc::new(slow::Log::new(log, id, net.slow.clone(), net.groups.clone()));
     store::write_ident(&*engine, ClusterId(7), StoreId(id)).expect("ident");
     store::write_regions(&*engine, &*log, StoreId(id), regions).expect("regions");
     let config = Config {
@@ -686,4 +687,31 @@ fn one_of_two_survivors_of_five_goes_on_and_the_other_gives_way() {
     assert_eq!((leader.store_id(), region.peers.len()), (StoreId(2), 1));
     let epoch = region.region_epoch.expect("it has one");
     assert_eq!(epoch.conf_ver, 5 + crate::rescue::RAISE);
+}
+
+#[test]
+fn writes_of_many_callers_and_regions_share_a_sync() {
+    const WRITES: usize = 200;
+    let cluster = Cluster::new(1, 1);
+    ["a", "z"].into_iter().for_each(|key| cluster.must_put(key, "1"));
+    cluster.net.slow.store(1, Ordering::Relaxed);
+    // A write that is alone gets a sync of its own; on a machine that stalls, each might be.
+    must("a sync for two regions", || {
+        cluster.net.groups.lock().clear();
+        let (tell, told) = crossbeam_channel::bounded(WRITES);
+        for key in ["a", "z"].into_iter().cycle().take(WRITES) {
+            let (store, region) = cluster.leader_of(region_of(key))?;
+            let (cf, key, tell) = (engine::Cf::Default, key.into(), tell.clone());
+            let (changes, deadline) = (vec![Modify::Delete { cf, key }], MonoTime::now() + Duration::from_secs(10));
+            store.write(
+                &cluster.ctx(&region),
+                changes,
+                deadline,
+                Box::new(move |done| drop(tell.send(done))),
+            );
+        }
+        told.iter().take(WRITES).collect::<std::result::Result<(), _>>().ok()?;
+        let groups = cluster.net.groups.lock();
+        (groups.len() < WRITES / 10 && groups.contains(&2)).then_some(())
+    });
 }

@@ -1,10 +1,12 @@
 //! A raft log on a disk that may be slow.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use base::RegionId;
+use parking_lot::Mutex;
 use raft::eraftpb::Entry;
 
 use crate::log::{EngineLog, Found, RaftLog, Result};
@@ -21,12 +23,21 @@ pub struct Log {
     log: EngineLog,
     store: u64,
     slow: Arc<AtomicU64>,
+    /// For each sync while it was slow, how many regions it was for.
+    groups: Groups,
 }
+
+pub type Groups = Arc<Mutex<Vec<usize>>>;
 
 impl Log {
     /// The log of `store`; slow while `slow` names it.
-    pub fn new(log: EngineLog, store: u64, slow: Arc<AtomicU64>) -> Log {
-        Log { log, store, slow }
+    pub fn new(log: EngineLog, store: u64, slow: Arc<AtomicU64>, groups: Groups) -> Log {
+        Log {
+            log,
+            store,
+            slow,
+            groups,
+        }
     }
 }
 
@@ -34,6 +45,8 @@ impl RaftLog for Log {
     fn write(&self, writes: &[RaftWrite], sync: bool) -> Result<()> {
         if self.slow.load(Ordering::Relaxed) == self.store {
             crossbeam_channel::after(NAP).recv().expect("it comes");
+            let regions: BTreeSet<_> = writes.iter().filter(|write| write.sync).map(|write| write.region).collect();
+            self.groups.lock().extend(sync.then_some(regions.len()));
         }
         self.log.write(writes, sync)
     }

@@ -20,18 +20,14 @@ pub fn draw_election_ticks(seed: u64, node: u64) -> usize {
     SmallRng::seed_from_u64(mixed).random_range(ELECTION_TICKS..2 * ELECTION_TICKS)
 }
 
+/// As stores have it, with the paper's range of election timeouts.
 fn config(id: u64, applied: u64) -> Config {
     Config {
-        id,
-        applied,
         election_tick: ELECTION_TICKS,
         heartbeat_tick: HEARTBEAT_TICKS,
-        pre_vote: true,
-        check_quorum: true,
-        max_size_per_msg: 1 << 20,
-        max_inflight_msgs: 256,
-        batch_append: true,
-        ..Config::default()
+        min_election_tick: ELECTION_TICKS,
+        max_election_tick: 2 * ELECTION_TICKS,
+        ..raftstore::Config::default().of_raft(id, applied)
     }
 }
 
