@@ -55,6 +55,12 @@ pub struct Args {
     /// Numbers of closed-loop clients.
     #[arg(long, value_delimiter = ',', default_value = "1,16,64,256")]
     clients: Vec<usize>,
+    /// Operations to measure, parted by commas.
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "put,get")]
+    ops: Vec<Op>,
+    /// Ways to send them, parted by commas; etcd knows the first alone.
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "unary,batch")]
+    forms: Vec<Form>,
     /// Times that each cell is measured; its figures are medians.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
@@ -183,7 +189,7 @@ async fn measure(args: &Args, dir: &Path) -> Result<Results> {
                     .push(floor.measure(dir, args.plan().span)?);
             }
         }
-        for cell in systems.cells(args.clients()) {
+        for cell in systems.cells(args) {
             let sample = systems
                 .measure(cell, &keys, args.plan())
                 .await
@@ -245,11 +251,11 @@ impl Systems {
     }
 
     /// What is measured in each round, in its order: systems next to each other under the same load.
-    fn cells(&self, clients: &[usize]) -> Vec<Cell> {
+    fn cells(&self, args: &Args) -> Vec<Cell> {
         let mut cells = Vec::new();
-        for op in [Op::Put, Op::Get] {
-            for &clients in clients {
-                for form in [Form::Unary, Form::Batch] {
+        for &op in &args.ops {
+            for &clients in args.clients() {
+                for &form in &args.forms {
                     let cell = |system| Cell {
                         op,
                         form,

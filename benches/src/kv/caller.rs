@@ -25,7 +25,7 @@ use tonic::transport::{Channel, Endpoint};
 use super::load::Op;
 
 /// How requests are sent to a store.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, clap::ValueEnum)]
 pub enum Form {
     Unary,
     /// Many requests on one `BatchCommands` stream per connection.

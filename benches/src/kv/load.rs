@@ -13,7 +13,7 @@ use tokio::runtime::{Builder, Runtime};
 
 use super::caller::Caller;
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, clap::ValueEnum)]
 pub enum Op {
     Put,
     Get,

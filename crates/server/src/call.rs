@@ -110,7 +110,8 @@ impl Patience {
         if MonoTime::now() + self.pause > self.until {
             return false;
         }
-        tokio::time::sleep(self.pause).await;
+        // Boxed: it is rare, and every request would carry its size.
+        Box::pin(tokio::time::sleep(self.pause)).await;
         self.pause *= 2;
         true
     }

@@ -135,7 +135,10 @@ impl Admission {
         if let Ok(held) = self.places.try_acquire_many(places) {
             return Some(held);
         }
-        let held = tokio::time::timeout(self.wait, self.places.acquire_many(places)).await.ok()?;
+        // Boxed: it is rare, and every request would carry its size.
+        let held = Box::pin(tokio::time::timeout(self.wait, self.places.acquire_many(places)))
+            .await
+            .ok()?;
         Some(held.expect("the semaphore is never closed"))
     }
 }

@@ -54,7 +54,7 @@ pub fn check_version(api: ApiVersion, request: i32) -> Result<(), Error> {
 /// The column family a request names: nothing means default. V2 knows no other.
 pub fn check_cf(api: ApiVersion, cf: &str) -> Result<Cf, Error> {
     match (cf, api) {
-        ("", _) => Ok(Cf::Default),
+        _ if cf.is_empty() => Ok(Cf::Default),
         ("default", ApiVersion::V1 | ApiVersion::V1Ttl) => Ok(Cf::Default),
         ("lock", ApiVersion::V1 | ApiVersion::V1Ttl) => Ok(Cf::Lock),
         ("write", ApiVersion::V1 | ApiVersion::V1Ttl) => Ok(Cf::Write),

@@ -45,6 +45,15 @@ impl Default for Latches {
 }
 
 impl Latches {
+    /// As [`Latches::share`], if nobody holds or wants one of them alone, which is the rule. Who does not wait may take them in any order.
+    pub fn try_share<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) -> Option<Held> {
+        let shared = keys.map(|key| self.keys[place(key)].clone().try_read_owned().ok());
+        Some(Held {
+            shared: shared.collect::<Option<_>>()?,
+            alone: Vec::new(),
+        })
+    }
+
     /// For writes of `keys` that read nothing.
     pub async fn share<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) -> Held {
         let places = places(keys);
@@ -53,7 +62,7 @@ impl Latches {
             alone: Vec::new(),
         };
         for place in places {
-            held.shared.push(share(&self.keys[place]).await);
+            held.shared.push(self.keys[place].clone().read_owned().await);
         }
         held
     }
@@ -61,7 +70,7 @@ impl Latches {
     /// For keys of a region that are read and then written.
     pub async fn swap<'a>(&self, region: RegionId, keys: impl Iterator<Item = &'a [u8]>) -> Held {
         let mut held = Held {
-            shared: vec![share(self.region(region)).await],
+            shared: vec![self.region(region).clone().read_owned().await],
             alone: Vec::new(),
         };
         for place in places(keys) {
@@ -83,20 +92,16 @@ impl Latches {
     }
 }
 
+fn place(key: &[u8]) -> usize {
+    crc32fast::hash(key) as usize % KEYS
+}
+
 /// Places in the table, each once and in the order of taking.
 fn places<'a>(keys: impl Iterator<Item = &'a [u8]>) -> Vec<usize> {
-    let mut places: Vec<usize> = keys.map(|key| crc32fast::hash(key) as usize % KEYS).collect();
+    let mut places: Vec<usize> = keys.map(place).collect();
     places.sort_unstable();
     places.dedup();
     places
-}
-
-async fn share(latch: &Latch) -> OwnedRwLockReadGuard<()> {
-    // Free nearly always: then no queue is touched. A waiting writer keeps its place, as it has taken the free permits.
-    match latch.clone().try_read_owned() {
-        Ok(held) => held,
-        Err(_) => latch.clone().read_owned().await,
-    }
 }
 
 #[cfg(test)]
@@ -113,7 +118,7 @@ mod tests {
     #[test]
     fn writes_share_and_a_swap_is_alone() {
         let latches = Latches::default();
-        let one = latches.share(keys(&["a", "b"])).now_or_never().expect("free");
+        let one = latches.try_share(keys(&["a", "b", "a"])).expect("free");
         let two = latches.share(keys(&["b", "a", "b"])).now_or_never().expect("shared");
         let mut swap = Box::pin(latches.swap(REGION, keys(&["b"])));
         assert!(swap.as_mut().now_or_never().is_none(), "two writes are under way");
@@ -124,6 +129,7 @@ mod tests {
             late.as_mut().now_or_never().is_none(),
             "a write that came after the swap waits behind it"
         );
+        assert!(latches.try_share(keys(&["a", "b"])).is_none(), "nor does it pass");
         drop(two);
         let held = swap.now_or_never().expect("alone now");
         assert!(late.as_mut().now_or_never().is_none());

@@ -21,7 +21,7 @@ use crate::config::ApiVersion;
 use crate::limits::TooMuch;
 use latch::Latches;
 
-pub use read::{Checksum, Scan};
+pub use read::{Checksum, Get, Scan};
 pub use write::{Swap, Swapped};
 
 /// Why a raw request was not served.

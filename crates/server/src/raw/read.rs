@@ -6,12 +6,19 @@ use bytes::Bytes;
 use crc::{CRC_64_XZ, Crc};
 use engine::kv::{self, RegionSnapshot};
 use engine::{Cf, Cursor};
-use proto::kvrpcpb::{ChecksumAlgorithm, KeyRange, KvPair, RawGetRequest};
+use proto::kvrpcpb::{ChecksumAlgorithm, KeyRange, KvPair};
 
 use super::api::{self, Value};
 use super::{Error, Raw, Result, check_key};
 use crate::call::{self, Act, Call, Turns};
 use crate::limits::{Room, check_batch};
+
+/// A get as the client asked for it.
+#[derive(Clone, Debug)]
+pub struct Get {
+    pub key: Bytes,
+    pub cf: String,
+}
 
 /// A scan as the client asked for it. A range of a reverse scan is turned: it starts at its upper end, exclusive, and ends at
 /// its lower end, inclusive. An empty end is open.
@@ -39,17 +46,17 @@ impl Raw {
         Ok(self.value(call, cf, key).await?.map(|value| value.user))
     }
 
-    /// As [`Raw::get`] for each request by itself, out of one snapshot.
-    pub async fn get_each(&self, call: &Call, requests: Vec<RawGetRequest>) -> Vec<Result<Option<Bytes>>> {
+    /// As [`Raw::get`] for each by itself, out of one snapshot.
+    pub async fn get_each(&self, call: &Call, gets: Vec<Get>) -> impl Iterator<Item = Result<Option<Bytes>>> {
         let snapshot = call::snapshot(&*self.kv, call, call.now).await;
-        let get = |RawGetRequest { key, cf, .. }: RawGetRequest| {
+        let get = move |Get { key, cf }| {
             let cf = self.check(call, &cf)?;
             let key = api::region_key(self.api, key)?;
             let snapshot = snapshot.as_ref().map_err(|source| read_failed(source.clone()))?;
             let value = self.read(call, &**snapshot, Act::Read, cf, &key)?;
             Ok(value.map(|value| value.user))
         };
-        requests.into_iter().map(get).collect()
+        gets.into_iter().map(get)
     }
 
     /// Seconds that `key` has left to live, zero if it lives for ever; `None` if it is not there.

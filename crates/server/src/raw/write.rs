@@ -135,7 +135,11 @@ impl Raw {
             Modify::Put { key, .. } | Modify::Delete { key, .. } => &key[..],
             Modify::DeleteRange { .. } => unreachable!("a range is not a change of single keys"),
         });
-        let held = self.latched(call, Act::Write, self.latches.share(keys)).await?;
+        let held = match self.latches.try_share(keys.clone()) {
+            Some(held) => held,
+            // Boxed: it is rare, and every write would carry its size.
+            None => Box::pin(self.latched(call, Act::Write, self.latches.share(keys))).await?,
+        };
         self.write(call, Act::Write, changes, held).await
     }
 

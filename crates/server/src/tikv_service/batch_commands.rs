@@ -29,9 +29,11 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::Arrival;
+use super::envelope::Envelope;
 use super::handlers::Handlers;
 use super::metrics::{BATCH_COMMANDS, BATCH_MESSAGES, BATCH_WAITING};
 use crate::limits::{STREAM_COMMANDS_MAX, STREAM_LOCKS_MAX};
+use crate::raw::Get;
 
 /// Answers in one message at most, in number and bytes; the last one may go over.
 const ANSWERS_MAX: usize = 256;
@@ -172,14 +174,20 @@ where
     /// The same for a get and those that follow it.
     fn start_gets(&mut self, cx: &mut Context<'_>, id: u64, first: RawGetRequest) -> Result<(), Status> {
         let (handlers, arrival) = (self.handlers.clone(), self.arrival);
-        let (ids, requests) = self.gets_from(id, first);
-        let mut work = Box::pin(async move { handlers.raw_gets(requests, arrival).await });
+        let envelope = Envelope::of(first.context.as_deref());
+        let (ids, gets) = self.gets_from(&envelope, id, first);
+        let mut work = Box::pin(async move { handlers.raw_gets(envelope, gets, arrival).await });
         if let Poll::Ready(done) = work.as_mut().poll(cx) {
-            return each(ids, done).into_iter().try_for_each(|outcome| self.collect(outcome));
+            return each(ids, done?).try_for_each(|outcome| self.collect(outcome));
         }
         self.wait_for(ids.len());
         let answer = self.answer.clone();
-        tokio::spawn(async move { each(ids, work.await).into_iter().for_each(|outcome| tell(&answer, outcome)) });
+        tokio::spawn(async move {
+            match work.await {
+                Ok(answers) => each(ids, answers).for_each(|outcome| tell(&answer, outcome)),
+                Err(status) => tell(&answer, (id, Err(status))),
+            }
+        });
         Ok(())
     }
 
@@ -198,19 +206,20 @@ where
         })
     }
 
-    /// A get and those read behind it that mean the same region in the same way, as many as there is room for.
-    fn gets_from(&mut self, id: u64, first: RawGetRequest) -> (Vec<u64>, Vec<RawGetRequest>) {
+    /// A get and those read behind it that have its envelope, as many as there is room for.
+    fn gets_from(&mut self, envelope: &Envelope, id: u64, first: RawGetRequest) -> (Vec<u64>, Vec<Get>) {
         let room = (ANSWERS_MAX - self.ready.responses.len()).min(STREAM_COMMANDS_MAX + self.waiting_locks - self.waiting);
-        let (mut ids, mut gets) = (vec![id], vec![first]);
-        while gets.len() < room
-            && let Some((_, Some(Request::RawGet(next)))) = self.read.front()
-            && next.context == gets[0].context
-            && let Some((id, Some(Request::RawGet(next)))) = self.read.pop_front()
-        {
-            ids.push(id);
-            gets.push(next);
-        }
-        (ids, gets)
+        let is_alike = |(_, command): &&(u64, Option<Request>)| match command {
+            Some(Request::RawGet(next)) => Envelope::of(next.context.as_deref()) == *envelope,
+            _ => false,
+        };
+        let alike = self.read.iter().take(room - 1).take_while(is_alike).count();
+        let behind = self.read.drain(..alike).map(|(id, command)| match command {
+            Some(Request::RawGet(next)) => (id, next),
+            _ => unreachable!("they were counted as gets"),
+        });
+        let get = |(id, RawGetRequest { key, cf, .. })| (id, Get { key, cf });
+        std::iter::once((id, first)).chain(behind).map(get).unzip()
     }
 
     fn collect(&mut self, (id, outcome): Outcome) -> Result<(), Status> {
@@ -275,17 +284,12 @@ fn await_writes(begun: mpsc::UnboundedReceiver<(u64, Work)>, answer: mpsc::Sende
 }
 
 /// The answers of gets that ran together, each with its id.
-fn each(ids: Vec<u64>, outcome: Result<Vec<RawGetResponse>, Status>) -> Vec<Outcome> {
-    let answer = |response| Answer {
-        cmd: Some(Response::RawGet(response)),
+fn each(ids: Vec<u64>, answers: Vec<RawGetResponse>) -> impl Iterator<Item = Outcome> {
+    let answer = |response| {
+        let cmd = Some(Response::RawGet(response));
+        Ok(Answer { cmd })
     };
-    match outcome {
-        Ok(answers) => ids
-            .into_iter()
-            .zip(answers.into_iter().map(|found| Ok(answer(found))))
-            .collect(),
-        Err(status) => ids.into_iter().map(|id| (id, Err(status.clone()))).collect(),
-    }
+    ids.into_iter().zip(answers.into_iter().map(answer))
 }
 
 /// Runs one command. What is not served is answered without a body, which clients report as unknown, so that it does not end

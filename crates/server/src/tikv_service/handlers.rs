@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use base::{ClusterId, PeerId, RegionId};
 use bytes::Bytes;
 use engine::kv::{self, Kv};
 use proto::kvrpcpb::*;
@@ -10,13 +9,14 @@ use proto::metapb::Region;
 use tonic::Status;
 
 use super::answer::Answer;
+use super::envelope::Envelope;
 use super::metrics::{REFUSED, Timed};
 use super::{Arrival, Identity, Rpc, Splits};
 use crate::call::{Act, Call};
 use crate::config::ApiVersion;
 use crate::error::{self, WireError};
 use crate::limits::{self, Admission};
-use crate::raw::{self, Raw, Scan, Swap};
+use crate::raw::{self, Get, Raw, Scan, Swap};
 use crate::txn::Txn;
 
 /// Runs requests. Every method answers `Err` only for what ends the call or the stream; other failures are in the answer.
@@ -48,25 +48,25 @@ impl Handlers {
         self.run(Rpc::RawGet, context, arrival, work, fill_get).await
     }
 
-    /// Gets of one context that came together; each has its own answer, in their order.
-    pub async fn raw_gets(&self, requests: Vec<RawGetRequest>, arrival: Arrival) -> Result<Vec<RawGetResponse>, Status> {
-        let _timed = Timed::several(Rpc::RawGet, arrival.now, requests.len());
-        let context = requests.first().and_then(|first| first.context.clone()).unwrap_or_default();
-        self.check_cluster(&context)?;
-        let mut answers = vec![RawGetResponse::default(); requests.len()];
-        let work = |call| async move { Ok::<_, WireError>(self.raw.get_each(&call, requests).await) };
-        match self.try_run(context, arrival, answers.len(), work).await {
-            Ok(outcomes) => {
-                for (answer, outcome) in answers.iter_mut().zip(outcomes) {
-                    match outcome {
-                        Ok(found) => fill_get(answer, found),
-                        Err(error) => answer.fail(error.into()),
-                    }
-                }
+    /// Gets with one envelope that came together; each has its own answer, in their order.
+    pub async fn raw_gets(&self, envelope: Envelope, gets: Vec<Get>, arrival: Arrival) -> Result<Vec<RawGetResponse>, Status> {
+        let count = gets.len();
+        let _timed = Timed::several(Rpc::RawGet, arrival.now, count);
+        self.check_cluster(&envelope)?;
+        let answer = |outcome: Result<_, WireError>| {
+            let mut answer = RawGetResponse::default();
+            match outcome {
+                Ok(found) => fill_get(&mut answer, found),
+                Err(failure) => answer.fail(failure),
             }
-            Err(failure) => answers.iter_mut().for_each(|answer| answer.fail(failure.clone())),
-        }
-        Ok(answers)
+            answer
+        };
+        let work = |call| async move {
+            let outcomes = self.raw.get_each(&call, gets).await;
+            Ok::<_, WireError>(outcomes.map(|outcome| answer(outcome.map_err(Into::into))).collect())
+        };
+        let answers = self.try_run(envelope, arrival, count, work).await;
+        Ok(answers.unwrap_or_else(|failure| vec![answer(Err(failure)); count]))
     }
 
     pub async fn raw_batch_get(&self, request: RawBatchGetRequest, arrival: Arrival) -> Result<RawBatchGetResponse, Status> {
@@ -325,10 +325,12 @@ impl Handlers {
         fill: impl FnOnce(&mut A, T),
     ) -> Result<A, Status> {
         let _timed = Timed::new(rpc, arrival.now);
-        let context = context.unwrap_or_default();
-        self.check_cluster(&context)?;
+        let envelope = Envelope::of(context.as_deref());
+        drop(context);
+        self.check_cluster(&envelope)?;
+        let outcome = self.try_run(envelope, arrival, 1, work).await;
         let mut answer = A::default();
-        match self.try_run(context, arrival, 1, work).await {
+        match outcome {
             Ok(found) => fill(&mut answer, found),
             Err(failure) if arrival.batched => answer.fail(failure),
             Err(failure) => answer.fail(failure.for_unary()),
@@ -338,14 +340,14 @@ impl Handlers {
 
     async fn try_run<T, E: Into<WireError>>(
         &self,
-        context: Box<Context>,
+        envelope: Envelope,
         arrival: Arrival,
         places: usize,
         work: impl AsyncFnOnce(Call) -> Result<T, E>,
     ) -> Result<T, WireError> {
         // Nothing is tried yet: these are failures of a read, after which clients may try again.
         let refuse = |source| Err(error::of_region(source, Act::Read));
-        let (wanted, actual) = (context.peer.as_ref().map_or(0, |peer| peer.store_id), self.identity.store.0);
+        let (wanted, actual) = (envelope.store, self.identity.store.0);
         if wanted != 0 && wanted != actual {
             return refuse(kv::Error::StoreNotMatch { wanted, actual });
         }
@@ -355,12 +357,12 @@ impl Handlers {
                 reason: "too many requests in flight",
             });
         };
-        work(call(&context, arrival)).await.map_err(Into::into)
+        work(envelope.into_call(arrival)).await.map_err(Into::into)
     }
 
     /// A client of another cluster is told so outside of the answer: it must not look for the region again.
-    fn check_cluster(&self, context: &Context) -> Result<(), Status> {
-        let (wanted, actual) = (ClusterId(context.cluster_id), self.identity.cluster);
+    fn check_cluster(&self, envelope: &Envelope) -> Result<(), Status> {
+        let (wanted, actual) = (envelope.ctx.cluster, self.identity.cluster);
         if !wanted.is_some() || wanted == actual {
             return Ok(());
         }
@@ -380,23 +382,3 @@ fn fill_get(answer: &mut RawGetResponse, value: Option<Bytes>) {
 
 /// For answers that tell nothing but success.
 fn done<A>(_: &mut A, (): ()) {}
-
-/// A request's context as the layers below take it.
-fn call(context: &Context, arrival: Arrival) -> Call {
-    let allowed = limits::time_allowed(arrival.timeout, context.max_execution_duration_ms);
-    Call {
-        version: context.api_version,
-        stale: context.stale_read,
-        now: arrival.now,
-        wall: arrival.wall,
-        deadline: arrival.now + allowed,
-        ctx: kv::Context {
-            region: RegionId(context.region_id),
-            epoch: context.region_epoch.unwrap_or_default(),
-            peer: PeerId(context.peer.map_or(0, |peer| peer.id)),
-            term: context.term,
-            replica_read: context.replica_read,
-            cluster: ClusterId(context.cluster_id),
-        },
-    }
-}

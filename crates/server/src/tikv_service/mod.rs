@@ -8,6 +8,7 @@
 
 mod answer;
 mod batch_commands;
+mod envelope;
 mod handlers;
 mod metrics;
 #[cfg(test)]
