@@ -37,6 +37,7 @@
 
 mod background;
 mod filter;
+mod inline;
 mod log;
 mod memtable;
 mod merge;
@@ -95,6 +96,8 @@ struct Core {
     readers: Readers,
     filters: Arc<Filters>,
     background: Background,
+    /// It has no threads: writers do their work (`inline`).
+    is_inline: bool,
     poisoned: AtomicBool,
     _lock: File,
 }
@@ -116,6 +119,14 @@ impl AsMut<Writer> for Front {
 impl FjallEngine {
     /// Opens the engine in `dir`, creating both when there are none. Returns once everything durable can be read.
     pub fn open(dir: &Path, config: &EngineConfig) -> Result<FjallEngine> {
+        let core = Arc::new(Core::open(dir, config, false)?);
+        let threads = background::start(&core);
+        Ok(FjallEngine { core, threads })
+    }
+}
+
+impl Core {
+    fn open(dir: &Path, config: &EngineConfig, is_inline: bool) -> Result<Core> {
         fs::create_dir_all(dir).map_err(|e| Error::from_io("create directory", dir, e))?;
         let lock = lock(dir)?;
         let key = match read_format(dir)? {
@@ -140,7 +151,7 @@ impl FjallEngine {
             memory,
             bytes,
         };
-        let core = Arc::new(Core {
+        let core = Core {
             dir: dir.to_owned(),
             trees,
             config: config.clone(),
@@ -150,13 +161,13 @@ impl FjallEngine {
             readers,
             filters,
             background: Background::default(),
+            is_inline,
             poisoned: AtomicBool::new(false),
             _lock: lock,
-        });
+        };
         tracing::info!(dir = %dir.display(), last = found.last, flushed = found.flushed, replayed_bytes = bytes, "open engine");
         core.tidy(found)?;
-        let threads = background::start(&core);
-        Ok(FjallEngine { core, threads })
+        Ok(core)
     }
 }
 
@@ -366,6 +377,9 @@ impl Core {
         drop(front);
         metrics::WRITE_BATCHES.inc();
         metrics::WRITE_BYTES.inc_by(batch.bytes() as u64);
+        if self.is_inline {
+            self.catch_up()?;
+        }
         Ok(())
     }
 

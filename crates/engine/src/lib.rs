@@ -2,8 +2,8 @@
 //!
 //! [`Engine`]: named column families, an atomic batch over several of them, consistent snapshots, cursors in both directions,
 //! delete range, ordered bulk ingest, compaction filters, approximate sizes, durability on demand. Three living implementations run
-//! one conformance and one crash suite: memory (the oracle, and what the simulator uses), fjall (the default), RocksDB (feature
-//! `rocksdb`). Data comes from `raftstore` (applied entries, raft snapshots) and goes back to it through snapshots.
+//! one conformance suite: memory (the oracle), fjall (the default), RocksDB (feature `rocksdb`); those on disk one crash suite
+//! too. Data comes from `raftstore` (applied entries, raft snapshots) and goes back to it through snapshots.
 //!
 //! Invariants:
 //! - a batch is visible whole or not at all, and in the order of `write` calls;

@@ -203,6 +203,15 @@ impl Core {
         })
     }
 
+    /// Does now what the two threads would.
+    pub(super) fn catch_up(&self) -> Result<()> {
+        let sealed = self.background.state.lock().sealed;
+        let Some(sealed) = sealed else { return Ok(()) };
+        self.flush(sealed)?;
+        self.after_flush();
+        self.compact(&self.strategy())
+    }
+
     fn run_flushes(&self) {
         while let Some(sealed) = self.background.next(|state| state.sealed) {
             match self.flush(sealed) {
@@ -329,8 +338,12 @@ impl Core {
         TABLE_BYTES_MAX.min(self.config.memtable_size.0 / 2)
     }
 
+    fn strategy(&self) -> Arc<Leveled> {
+        Arc::new(Leveled::default().with_table_target_size(self.table_bytes()))
+    }
+
     fn run_compactions(&self) {
-        let strategy = Arc::new(Leveled::default().with_table_target_size(self.table_bytes()));
+        let strategy = self.strategy();
         while self
             .background
             .next(|state| std::mem::take(&mut state.uncompacted).then_some(()))

@@ -5,6 +5,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Seek, SeekFrom, Write};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -39,17 +40,26 @@ struct Segment {
     file: Arc<File>,
     /// Bytes that were written whole; what a failed write left behind them is cut off.
     len: u64,
+    /// Of those, the ones that are durable.
+    synced_len: u64,
 }
 
 impl Segment {
+    fn path(dir: &Path, number: u64) -> PathBuf {
+        dir.join(format!("{number:016x}.log"))
+    }
+
     fn create(dir: &Path, number: u64) -> Result<Segment> {
-        let path = dir.join(format!("{number:016x}.log"));
-        let file = OpenOptions::new().write(true).create_new(true).open(path);
+        let file = OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .open(Segment::path(dir, number));
         let file = file.map_err(|e| Error::from_io("create log", dir, e))?;
         Ok(Segment {
             number,
             file: Arc::new(file),
             len: 0,
+            synced_len: 0,
         })
     }
 }
@@ -141,6 +151,13 @@ impl Writer {
         self.write_out()
     }
 
+    /// Hands all to the system. Returns the newest segment, and its bytes that are not durable.
+    pub fn unsynced_end(&mut self) -> Result<(PathBuf, Range<u64>)> {
+        self.write_out()?;
+        let segment = &self.segment;
+        Ok((Segment::path(&self.dir, segment.number), segment.synced_len..segment.len))
+    }
+
     /// What a sync has to cover.
     fn unsynced(&mut self) -> Result<Unsynced> {
         self.write_out()?;
@@ -149,6 +166,7 @@ impl Writer {
         let new_name = self.dir_unsynced.then_some(self.segment.number);
         Ok(Unsynced {
             last: self.last,
+            end: (self.segment.number, self.segment.len),
             files,
             new_name,
             dir: self.dir.clone(),
@@ -160,6 +178,9 @@ impl Writer {
         let whole = done.files.split_last().map_or(&[][..], |(_, whole)| whole);
         self.unsynced
             .retain(|(_, file)| !whole.iter().any(|synced| Arc::ptr_eq(synced, file)));
+        if done.end.0 == self.segment.number {
+            self.segment.synced_len = self.segment.synced_len.max(done.end.1);
+        }
         self.dir_unsynced &= done.new_name != Some(self.segment.number);
         if self.last == done.last && self.synced < done.last {
             // No record tells of this sync yet. Best effort: without it, less damage can be told from a lost tail.
@@ -182,6 +203,8 @@ impl Writer {
 /// Files that hold all records up to `last` which were not known to be durable.
 struct Unsynced {
     last: u64,
+    /// The newest segment and its length.
+    end: (u64, u64),
     files: Vec<Arc<File>>,
     /// Segment whose name is not durable yet.
     new_name: Option<u64>,
