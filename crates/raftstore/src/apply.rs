@@ -546,6 +546,9 @@ impl Applier {
             }
         }
         self.write_batch()?;
+        if planted::on(Bug::SnapshotRemovedBeforeSync) {
+            self.snapshots.remove(key);
+        }
         self.engine.sync().map_err(engine("sync"))?;
         self.snapshots.remove(key);
         Ok(())

@@ -13,6 +13,8 @@ base::planted_bugs! {
         NoEpochCheck = "no-epoch-check",
         /// Entries already covered by a raft snapshot are applied again on top of it.
         ApplyTwiceAfterSnapshot = "apply-twice-after-snapshot",
+        /// The file of a raft snapshot goes before its data is durable: shows only if the store ends within that step.
+        SnapshotRemovedBeforeSync = "snapshot-removed-before-sync",
         /// A read index is answered without asking a quorum.
         ReadIndexWithoutQuorum = "read-index-without-quorum",
         /// A write that was proposed before a split is applied after it, wherever its keys lie now.

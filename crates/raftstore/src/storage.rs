@@ -8,7 +8,8 @@ use std::collections::VecDeque;
 
 use proto::ferrite_raft::RaftState;
 use proto::metapb::Region;
-use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
+pub use raft::eraftpb::Entry;
+use raft::eraftpb::{ConfState, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, StorageError};
 
 use crate::log::Found;

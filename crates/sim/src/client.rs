@@ -11,9 +11,9 @@ use base::MonoTime;
 use bytes::Bytes;
 use client::routing::Retry;
 use engine::kv::Error;
+use history::{Kind, Op};
 use proto::metapb::{Peer, Region};
 
-use crate::history::{Kind, Op};
 use crate::message::{Act, Message, Request, Response};
 use crate::network::Node;
 use crate::rng::Rng;

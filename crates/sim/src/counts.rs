@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use crate::fail;
 use crate::options::Workload;
 
 /// Counters by name.
@@ -11,7 +12,8 @@ pub struct Counts(BTreeMap<&'static str, u64>);
 
 /// Moments in which a faulty system would go wrong. A campaign that never reached one of them has shown nothing about it.
 pub fn sites(workload: Workload) -> Vec<&'static str> {
-    let all = FAULTS.iter().chain(&PLACEMENT);
+    let points = fail::POINTS.map(|point| point.name);
+    let all = FAULTS.iter().chain(&points).chain(&PLACEMENT);
     match workload {
         Workload::Members => MEMBERS.to_vec(),
         Workload::Elastic => all.chain(&ELASTIC).copied().collect(),
@@ -21,11 +23,13 @@ pub fn sites(workload: Workload) -> Vec<&'static str> {
     }
 }
 
-const FAULTS: [&str; 49] = [
+const FAULTS: [&str; 51] = [
     "crash",
     "crash_of_all",
     "crash_lost_log_writes",
     "crash_lost_engine_batches",
+    "crash_cut_log_of_real_engine",
+    "failed_start",
     "crash_at_vote",
     "crash_at_append_answer",
     "restart",

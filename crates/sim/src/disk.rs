@@ -1,6 +1,6 @@
 //! How long a disk takes: a sync costs a latency, slow phases stretch it, and a stall holds everything up. One queue per disk.
 //!
-//! What a crash loses is not decided here but by the in-memory raft log and engine, which keep a prefix of what was not synced.
+//! What a crash loses is not decided here but in `store::data`, which calls fail in [`crate::fail`].
 
 use std::time::Duration;
 

@@ -9,13 +9,13 @@ mod clients;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use history::History;
+use history::check;
 use pd::{Request, State};
 
 use self::clients::{Ask, Client};
-use crate::check;
 use crate::counts::Counts;
 use crate::disk::DiskOptions;
-use crate::history::History;
 use crate::network::{Network, NetworkOptions, Node};
 use crate::placement::{BEGIN, Members, Message, Out, Timer};
 use crate::queue::Queue;

@@ -136,6 +136,8 @@ impl TxnOptions {
 
 /// Share of worlds in which old versions are collected.
 const COLLECTING: f64 = 0.15;
+/// One of so many seeds has the real engine. A prime, so that it meets every workload of `elastic`.
+const REAL_ENGINE_SEEDS: u64 = 23;
 /// More than a run ever writes.
 const SPLIT_KEYS: u64 = 960_000;
 
@@ -166,6 +168,10 @@ pub struct Options {
 
     pub network: NetworkOptions,
     pub disk: DiskOptions,
+    /// Whether stores keep their data in the default engine, on files, rather than in memory.
+    pub real_engine: bool,
+    /// Share of calls that fail among those by which stores change their disks ([`crate::fail`]).
+    pub failing_calls: f64,
     pub crashes: Option<Recurring>,
     /// Share of crashes that hit every store at once, as a power cut does.
     pub crashes_of_all: f64,
@@ -234,6 +240,8 @@ impl Options {
             heal: Duration::from_secs(30),
             network: NetworkOptions::healthy(),
             disk: DiskOptions::healthy(),
+            real_engine: false,
+            failing_calls: 0.0,
             crashes: None,
             crashes_of_all: 0.0,
             crash_at_vote: 0.0,
@@ -370,6 +378,8 @@ impl Options {
             heal: Duration::from_secs(40),
             network: swarm_network(rng),
             disk: swarm_disk(rng),
+            real_engine: seed % REAL_ENGINE_SEEDS == REAL_ENGINE_SEEDS / 2,
+            failing_calls: *Rng::stream(seed, "options of fail points").pick(&[0.0, 0.0, 0.0, 0.03, 0.15]),
             crashes: maybe(rng, 0.7, (2_000, 8_000), (50, 3_000)),
             crashes_of_all: *rng.pick(&[0.0, 0.1, 0.3]),
             crash_at_vote: *rng.pick(&[0.0, 0.1, 0.3]),
@@ -471,6 +481,7 @@ impl fmt::Display for Options {
             net.loss, net.delay_mean, net.reorder, net.late, net.duplicate
         )?;
         write!(f, " sync={:?} stall={}", self.disk.sync_mean, self.disk.stall)?;
+        write!(f, " real_engine={} failing_calls={}", self.real_engine, self.failing_calls)?;
         let recurring = [
             ("crashes", self.crashes),
             ("pauses", self.pauses),
@@ -529,6 +540,7 @@ mod tests {
         let share = |on: fn(&Options) -> bool| mixes.iter().filter(|mix| on(mix)).count();
         for (name, on) in [
             ("crashes", (|mix| mix.crashes.is_some()) as fn(&Options) -> bool),
+            ("fail points", |mix| mix.failing_calls > 0.0),
             ("pauses", |mix| mix.pauses.is_some()),
             ("partitions", |mix| mix.partitions.is_some()),
             ("loss", |mix| mix.network.loss > 0.0),

@@ -5,10 +5,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use base::planted::plant;
+use history::History;
+use history::check;
 
-use crate::check;
 use crate::counts::Counts;
-use crate::history::History;
 use crate::options::{Options, Workload};
 use crate::planted::Bug;
 use crate::workload::txn::ACCOUNTS;

@@ -40,6 +40,7 @@ use self::requests::Requests;
 use self::txn::Txns;
 use crate::counts::Counts;
 use crate::disk::Disk;
+use crate::fail::{FailPoints, Failing};
 use crate::message::Message;
 use crate::network::Node;
 use crate::rng::Rng;
@@ -132,7 +133,7 @@ pub struct Out {
 }
 
 /// How a store behaves, beside its configuration.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Pace {
     pub apply_mean: Duration,
     pub batch_max: usize,
@@ -141,6 +142,7 @@ pub struct Pace {
     pub pessimistic_in_memory: bool,
     /// Whether it does what the placement driver wants of its regions.
     pub carries_out_orders: bool,
+    pub fail_points: Arc<FailPoints>,
 }
 
 struct Cell {
@@ -198,12 +200,11 @@ pub struct Store {
 impl Store {
     /// Starts on the data found. `rng` must differ at each start.
     pub fn start(id: StoreId, config: Arc<Config>, pace: Pace, data: Data, mut rng: Rng, now: MonoTime, out: &mut Out) -> Store {
-        let engine = Arc::new(data.engine.clone());
-        let (log, snapshots) = (data.log.clone(), data.snapshots.clone());
+        let points = &pace.fail_points;
+        let (engine, log) = (Failing::new(&data.engine, points), Failing::new(&data.log, points));
+        let snapshots = Failing::new(&data.snapshots, points);
         let mut control = Control::new(id, config.clone(), engine, log, snapshots, rng.seed());
-        let recovered = control
-            .recover(now)
-            .unwrap_or_else(|error| panic!("store {id} cannot start: {}", chain(&error)));
+        let recovered = control.recover(now).unwrap_or_else(|error| points.stop(&error));
         let cells = recovered
             .into_iter()
             .map(|made| (made.0.region_id(), Cell::new(made)))
@@ -235,11 +236,6 @@ impl Store {
             merged_recently: false,
             counts: Counts::default(),
         }
-    }
-
-    /// Ends the process; what it had in memory is gone.
-    pub fn into_data(self) -> Data {
-        self.data
     }
 
     pub fn data(&self) -> &Data {
@@ -423,14 +419,14 @@ impl Store {
             Timer::Synced => self.on_synced(now, out),
             Timer::Applied(region, peer) => self.on_task_done(now, region, peer, out),
             Timer::Flush => {
-                let mark = self.data.engine.written();
+                let mark = self.data.begin_sync();
                 let applied = |(&region, cell): (&RegionId, &Cell)| (region, cell.peer.peer_id(), cell.applier.applied().index);
                 let applied = self.cells.iter().map(applied).collect();
                 out.wake.push((disk.sync(now), Timer::Flushed { mark, applied }));
                 out.wake.push((now + self.pace.flush_interval, Timer::Flush));
             }
             Timer::Flushed { mark, applied } => {
-                self.data.engine.sync_to(mark).unwrap_or_else(|error| self.stop(&error));
+                self.data.end_sync(mark).unwrap_or_else(|error| self.stop(&error));
                 for (region, peer, applied) in applied {
                     self.post_to(now, region, peer, Event::Durable { applied }, out);
                 }
@@ -488,7 +484,7 @@ impl Store {
         }
         if let Some(measured) = fx.measure {
             let (engine, limits) = (self.data.engine.clone(), Limits::of(&self.config));
-            let work = move || Event::Measured(size::measure(&engine, &measured, &limits).ok());
+            let work = move || Event::Measured(size::measure(&*engine, &measured, &limits).ok());
             self.in_background(now, region, peer, Box::new(work), out);
         }
         if let Some(wanted) = fx.split_wanted {
@@ -609,8 +605,7 @@ impl Store {
             return;
         }
         self.syncing = std::mem::take(&mut self.writes);
-        self.data
-            .log
+        Failing::new(&self.data.log, &self.pace.fail_points)
             .write(&self.syncing, false)
             .unwrap_or_else(|error| self.stop(&error));
         match self.syncing.iter().any(|write| write.sync) {
@@ -742,21 +737,10 @@ impl Store {
         }
     }
 
-    /// A store that cannot go on ends its process; here that ends the run, since memory does not fail by itself.
+    /// A store that cannot go on ends its process.
     fn stop<T>(&self, error: &dyn std::error::Error) -> T {
-        panic!("store {} stops: {}", self.id, chain(error))
+        self.pace.fail_points.stop(error)
     }
-}
-
-/// An error with all its causes.
-fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(next) = cause {
-        text = format!("{text}: {next}");
-        cause = next.source();
-    }
-    text
 }
 
 fn snapshot_key(message: &RaftMessage) -> Option<Key> {

@@ -6,7 +6,8 @@ pub mod txn;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::history::Op;
+use history::Op;
+
 use crate::options::Workload;
 use crate::rng::Rng;
 

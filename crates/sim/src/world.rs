@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use base::{MonoTime, Span, StoreId};
 use bytes::Bytes;
+use history::History;
 use parking_lot::Mutex;
 use proto::metapb::{self, Region, RegionEpoch};
 use raftstore::Config;
@@ -28,7 +29,7 @@ pub use self::inspect::Replica;
 use self::txns::TxnSlot;
 use crate::counts::Counts;
 use crate::disk::Disk;
-use crate::history::History;
+use crate::fail::FailPoints;
 use crate::message::Message;
 use crate::network::{Network, Node};
 use crate::observer::{Observer, kind};
@@ -77,6 +78,7 @@ pub(crate) enum Event {
 struct Slot {
     life: u64,
     disk: Disk,
+    fail_points: Arc<FailPoints>,
     state: State,
     /// What came while the process was stopped.
     inbox: Option<Vec<Input>>,
@@ -98,9 +100,9 @@ pub enum Failure {
     #[error(transparent)]
     Broken(#[from] crate::observer::Broken),
     #[error(transparent)]
-    Violation(#[from] crate::check::Violation),
+    Violation(#[from] history::check::Violation),
     #[error("history of the run")]
-    History(#[from] crate::history::Error),
+    History(#[from] history::Error),
     #[error("no progress: {what} within {bound:?} after healing")]
     NoProgress { what: String, bound: Duration },
     #[error("replicas of region {region} differ: {what}")]
@@ -219,7 +221,8 @@ impl World {
         let slot = |id: u64| Slot {
             life: 0,
             disk: disk(&format!("disk{id}")),
-            state: State::Down(Data::bootstrap(StoreId(id), &regions)),
+            fail_points: FailPoints::new(Rng::stream(seed, &format!("fail points of store{id}"))),
+            state: State::Down(Data::bootstrap(StoreId(id), &regions, options.real_engine)),
             inbox: None,
         };
         let state = placement::cluster(options.stores, options.replicas, &regions);
@@ -397,11 +400,16 @@ impl World {
         }
         let State::Up(running) = &mut slot.state else { return Ok(()) };
         let mut out = store::Out::default();
-        match input {
-            Input::Message(from, message) => {
-                running.on_message(now, from, message, &mut out);
-            }
+        let stepped = slot.fail_points.watch(|| match input {
+            Input::Message(from, message) => running.on_message(now, from, message, &mut out),
             Input::Timer(timer) => running.on_timer(now, timer, &mut slot.disk, &mut out),
+        });
+        if let Err(point) = stepped {
+            self.counts.add(point);
+            // What it said before may have left.
+            self.carry_out_store(store, out)?;
+            self.crash_for_a_moment(store);
+            return Ok(());
         }
         if self.trace.is_printing() {
             running
@@ -472,10 +480,16 @@ impl World {
             apply_mean: self.options.apply_mean,
             batch_max: self.options.batch_max,
             flush_interval: self.options.flush_interval,
+            fail_points: slot.fail_points.clone(),
         };
         let rng = Rng::stream(self.seed, &format!("store{id} life{}", slot.life));
         let mut out = store::Out::default();
-        let running = Store::start(StoreId(id), self.config.clone(), pace, data.clone(), rng, now, &mut out);
+        let start = || Store::start(StoreId(id), self.config.clone(), pace, data.clone(), rng, now, &mut out);
+        let Ok(running) = slot.fail_points.watch(start) else {
+            self.counts.add("failed_start");
+            slot.state = State::Down(data.crash(&mut self.rng_faults, &mut self.counts));
+            return self.restart_soon(id);
+        };
         slot.state = State::Up(Box::new(running));
         self.trace.note(now, format_args!("store{id} starts life {}", slot.life));
         self.carry_out_store(id, out).expect("a store that starts sends nothing");

@@ -112,6 +112,21 @@ fn read_index_without_quorum_is_caught() {
 }
 
 #[test]
+fn snapshot_removed_before_sync_is_caught() {
+    must_catch("snapshot-removed-before-sync");
+}
+
+#[test]
+fn write_over_split_is_caught() {
+    must_catch("write-over-split");
+}
+
+#[test]
+fn lease_over_split_is_caught() {
+    must_catch("lease-over-split");
+}
+
+#[test]
 fn no_write_conflict_check_is_caught() {
     must_catch("no-write-conflict-check");
 }

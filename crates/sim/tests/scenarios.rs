@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use base::{PeerId, RegionId, StoreId};
 use common::{Chaos, must_get, must_put, world};
+use history::{Kind, Op, Record};
 use pd::{Request, Want};
 use proto::metapb::{Peer, PeerRole, Region};
 use raftstore::command::ConfKind;
-use sim::history::{Kind, Op, Record};
 use sim::network::{Cut, Node};
 use sim::options::Options;
 use sim::run::finish;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use history::{Kind, Op, Record};
 use pd::Reply;
 
 use super::*;
-use crate::history::{Kind, Op, Record};
 
 /// An answer that takes longer is not waited for.
 const PATIENCE: Duration = Duration::from_millis(500);

@@ -101,9 +101,9 @@ impl Store {
     /// A compaction comes by, or not, and has some of the records in its tables: copies come to hold different garbage.
     fn compact(&mut self, safe_point: Ts) {
         self.txns.concurrency.raise_collected(safe_point);
-        gc::filter(&self.data.engine, safe_point);
+        gc::filter(&*self.data.engine, safe_point);
         let share = *self.rng.pick(&[0.0, 0.7, 1.0]);
-        let dropped = self.data.engine.compact(Cf::Write, |_| self.rng.chance(share));
+        let dropped = self.data.compact(Cf::Write, |_| self.rng.chance(share));
         self.counts.add_many("version_compacted_away", dropped as u64);
     }
 

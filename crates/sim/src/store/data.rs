@@ -2,48 +2,127 @@
 
 use std::sync::Arc;
 
-use base::StoreId;
-use engine::MemEngine;
+use base::{ByteSize, StoreId};
+use engine::{Cf, Engine, EngineConfig, FjallEngine, MemEngine};
 use proto::metapb::Region;
 use raftstore::log::MemLog;
 use raftstore::snapshot::MemSnapshots;
+use tempfile::TempDir;
 
 use super::CLUSTER;
 use crate::counts::Counts;
 use crate::rng::Rng;
 
+/// Of the real engine: a run fills some dozens.
+const MEMTABLE: ByteSize = ByteSize(16 << 10);
+/// Where its files lie if the machine has it: syncs cost nothing there, and what they would keep is decided here.
+const IN_MEMORY: &str = "/dev/shm";
+
 /// What outlives a store's process.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct Data {
-    pub engine: MemEngine,
+    pub engine: Arc<dyn Engine>,
     pub log: Arc<MemLog>,
     pub snapshots: Arc<MemSnapshots>,
+    kind: Kind,
+}
+
+/// The engine as what it is.
+#[derive(Clone)]
+enum Kind {
+    Memory(MemEngine),
+    Real { engine: Arc<FjallEngine>, _dir: Arc<TempDir> },
+}
+
+impl Kind {
+    /// The real engine, over what `fill` puts into a new directory.
+    fn real(fill: impl FnOnce(&TempDir)) -> Kind {
+        let dir = TempDir::with_prefix_in("ferrite-sim-", IN_MEMORY).or_else(|_| TempDir::with_prefix("ferrite-sim-"));
+        let dir = dir.expect("a temporary directory");
+        fill(&dir);
+        let config = EngineConfig {
+            memtable_size: MEMTABLE,
+            ..EngineConfig::default()
+        };
+        let engine = FjallEngine::open_inline(dir.path(), &config);
+        let engine = engine.unwrap_or_else(|error| panic!("the engine does not open: {}", base::log::chain(&error)));
+        Kind::Real {
+            engine: Arc::new(engine),
+            _dir: Arc::new(dir),
+        }
+    }
 }
 
 impl Data {
-    /// The data of a store that is to hold its peers of `regions`.
-    pub fn bootstrap(store: StoreId, regions: &[Region]) -> Data {
-        let data = Data::default();
+    fn new(kind: Kind, log: MemLog, snapshots: Arc<MemSnapshots>) -> Data {
+        let engine: Arc<dyn Engine> = match &kind {
+            Kind::Memory(engine) => Arc::new(engine.clone()),
+            Kind::Real { engine, .. } => engine.clone(),
+        };
+        Data {
+            engine,
+            log: Arc::new(log),
+            snapshots,
+            kind,
+        }
+    }
+
+    /// The data of a store that is to hold its peers of `regions`, in the real engine or that in memory.
+    pub fn bootstrap(store: StoreId, regions: &[Region], is_real: bool) -> Data {
+        let kind = match is_real {
+            true => Kind::real(|_| {}),
+            false => Kind::Memory(MemEngine::new()),
+        };
+        let data = Data::new(kind, MemLog::new(), Arc::default());
         let mine: Vec<_> = regions
             .iter()
             .filter(|region| raftstore::region::peer_on(region, store).is_some())
             .cloned()
             .collect();
-        raftstore::store::write_ident(&data.engine, CLUSTER, store).expect("memory takes the identity");
-        raftstore::store::write_regions(&data.engine, &*data.log, store, &mine).expect("memory takes the regions");
+        raftstore::store::write_ident(&*data.engine, CLUSTER, store).expect("it takes the identity");
+        raftstore::store::write_regions(&*data.engine, &*data.log, store, &mine).expect("it takes the regions");
         data
     }
 
-    /// What a crash leaves: all that was synced, and a random part of what was not.
-    pub fn crash(self, rng: &mut Rng, counts: &mut Counts) -> Data {
-        let (writes, batches) = (self.log.unsynced(), self.engine.unsynced());
-        let (keep_writes, keep_batches) = (keep(rng, writes), keep(rng, batches));
-        counts.add_many("crash_lost_log_writes", u64::from(keep_writes < writes));
-        counts.add_many("crash_lost_engine_batches", u64::from(keep_batches < batches));
-        Data {
-            engine: self.engine.crash(keep_batches),
-            log: Arc::new(self.log.crash(keep_writes)),
-            snapshots: self.snapshots,
+    /// What a crash leaves: all that was synced, and a random part of what was not. That of the real engine may end within a batch.
+    pub fn crash(&self, rng: &mut Rng, counts: &mut Counts) -> Data {
+        let mut keep_of = |count: usize, site: &'static str| {
+            let kept = keep(rng, count);
+            counts.add_many(site, u64::from(kept < count));
+            kept
+        };
+        let log = self.log.crash(keep_of(self.log.unsynced(), "crash_lost_log_writes"));
+        let kind = match &self.kind {
+            Kind::Memory(engine) => Kind::Memory(engine.crash(keep_of(engine.unsynced(), "crash_lost_engine_batches"))),
+            Kind::Real { engine, .. } => Kind::real(|dir| {
+                let keep = |bytes| keep_of(bytes as usize, "crash_cut_log_of_real_engine") as u64;
+                engine.copy_as_cut(dir.path(), keep).expect("there is room for a copy");
+            }),
+        };
+        Data::new(kind, log, self.snapshots.clone())
+    }
+
+    /// What [`Data::end_sync`] takes when a sync of the engine that begins now is done.
+    pub fn begin_sync(&self) -> u64 {
+        match &self.kind {
+            Kind::Memory(engine) => engine.written(),
+            Kind::Real { .. } => 0,
+        }
+    }
+
+    /// The real engine makes durable what came meanwhile too.
+    pub fn end_sync(&self, mark: u64) -> engine::Result<()> {
+        match &self.kind {
+            Kind::Memory(engine) => engine.sync_to(mark),
+            Kind::Real { engine, .. } => engine.sync(),
+        }
+    }
+
+    /// As [`MemEngine::compact`]. The real engine compacts when it sees fit.
+    pub fn compact(&self, cf: Cf, takes: impl FnMut(&[u8]) -> bool) -> usize {
+        match &self.kind {
+            Kind::Memory(engine) => engine.compact(cf, takes),
+            Kind::Real { .. } => 0,
         }
     }
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use base::{MonoTime, RegionId};
 use bytes::{BufMut, Bytes, BytesMut};
+use engine::Cf;
 use engine::kv::{Context, Error, Modify, RegionSnapshot, RegionView, Reply, SnapshotRef};
-use engine::{Cf, Engine};
 use parking_lot::Mutex;
 use raftstore::peer::{Event, ServeRead};
 

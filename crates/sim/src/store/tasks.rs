@@ -1,7 +1,7 @@
 //! What the appliers of a store's regions have to do, one task after the other.
 
 use base::{MonoTime, RegionId};
-use engine::{Cf, Engine, keys};
+use engine::{Cf, keys};
 use raftstore::apply::ApplyTask;
 
 use super::{Out, Store, Timer};

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use base::MonoTime;
+use history::{Kind, Txn};
 use proto::metapb::Region;
 
 use super::collect::Pins;
@@ -13,7 +14,6 @@ use super::script::{Mode, Script};
 use super::session::Session;
 use super::transaction::{self, Outcome, Progress};
 use crate::client::Patience;
-use crate::history::{Kind, Txn};
 use crate::message::Message;
 use crate::network::Node;
 use crate::rng::Rng;

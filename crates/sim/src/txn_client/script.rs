@@ -1,12 +1,10 @@
 //! [`Script`]: what one transaction is to do, and [`Mode`]: which of the protocol's ways it takes.
 
 use base::Ts;
+use history::check::bank::{BALANCE, balance};
+use history::check::number;
+use history::{Read, Txn, Write};
 use txn::command::Wait;
-
-use crate::history::{Read, Txn, Write};
-
-/// Balance of an account that is not there.
-pub const BALANCE: i64 = 10;
 
 /// Reads keys, then writes what follows from what it read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,21 +41,6 @@ pub enum Plan {
         key: String,
         tag: u64,
     },
-}
-
-/// The number that a value begins with.
-pub fn number(value: &str) -> Option<i64> {
-    value.split(' ').next()?.parse().ok()
-}
-
-/// Balance of an account by what was read of it.
-pub fn balance(value: Option<&str>) -> Option<i64> {
-    value.map_or(Some(BALANCE), number)
-}
-
-/// Elements of a list by what was read of it.
-pub fn elements(value: Option<&str>) -> Vec<&str> {
-    value.map_or(Vec::new(), |value| value.split(',').collect())
 }
 
 impl Script {

@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use base::{MonoTime, Ts};
 use bytes::Bytes;
+use history::{Kind, Txn, Write};
 use txn::command::Op;
 use txn::{Command, Error, Key, Output};
 
 use super::script::{Mode, Script};
 use super::session::{Session, Trouble};
-use crate::history::{Kind, Txn, Write};
 use crate::message::{TxnAct, TxnReply};
 
 /// How far a transaction is: what is left of it if its client dies.

@@ -5,8 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use history::check::{bank, counter, fork, lists, skew};
+
 use super::LETTERS;
-use crate::check::{bank, counter, fork, lists, skew};
 use crate::options::Workload;
 use crate::rng::Rng;
 use crate::txn_client::script::{Plan, Script};
@@ -182,7 +183,7 @@ impl TxnGenerator {
         self.skew.operations += 1;
         let mut keys = self.skew.keys.clone();
         rng.shuffle(&mut keys);
-        let locked = crate::check::kind_of(&keys[0]) == skew::LOCKED;
+        let locked = history::check::kind_of(&keys[0]) == skew::LOCKED;
         Script {
             lock_reads: locked,
             ..write(keys, Plan::Claim { tag: self.tag() })
@@ -193,7 +194,7 @@ impl TxnGenerator {
     pub fn final_reads(&self) -> Vec<Script> {
         let mut groups: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for key in &self.keys {
-            match crate::check::kind_of(key) {
+            match history::check::kind_of(key) {
                 bank::KIND => drop(groups.insert("m", accounts())),
                 _ => groups.entry(&key[1..]).or_default().push(key.clone()),
             }

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use base::MonoTime;
 use engine::kv::Error;
+use history::{Kind, Op, Record};
 
 use super::{Event, Failure, World};
 use crate::client::{Client, Ended, Out, Patience};
-use crate::history::{Kind, Op, Record};
 use crate::message::Message;
 use crate::network::Node;
 use crate::rng::Rng;

@@ -66,6 +66,9 @@ impl World {
     /// Faults come by themselves from now on.
     pub fn begin_chaos(&mut self) {
         self.chaos = true;
+        for slot in self.stores.values() {
+            slot.fail_points.set_share(self.options.failing_calls);
+        }
         for kind in [
             Kind::Crash,
             Kind::Pause,
@@ -132,6 +135,7 @@ impl World {
         for id in self.store_ids() {
             let slot = self.stores.get_mut(&id).expect("listed above");
             (slot.disk.options, slot.disk.slowness) = (DiskOptions::healthy(), 1);
+            slot.fail_points.set_share(0.0);
             self.restart(id);
             self.resume(id).expect("stores that resume break no promise they kept so far");
         }
@@ -148,11 +152,7 @@ impl World {
                 self.on_recurring(kind);
             }
             Fault::Recurring(_) | Fault::Nothing => {}
-            Fault::Crash(store) if self.chaos => {
-                self.crash(store);
-                let down = Duration::from_millis(self.rng_faults.between(5, 500));
-                self.after(down, Fault::Restart(store));
-            }
+            Fault::Crash(store) if self.chaos => self.crash_for_a_moment(store),
             Fault::Crash(_) => {}
             Fault::Split(region) if self.chaos => self.split_region(region),
             Fault::Split(_) => {}
@@ -250,6 +250,16 @@ impl World {
         }
     }
 
+    pub(super) fn crash_for_a_moment(&mut self, store: u64) {
+        self.crash(store);
+        self.restart_soon(store);
+    }
+
+    pub(super) fn restart_soon(&mut self, store: u64) {
+        let down = Duration::from_millis(self.rng_faults.between(5, 500));
+        self.after(down, Fault::Restart(store));
+    }
+
     /// Kills a store's process; unsynced writes are lost at random.
     pub fn crash(&mut self, store: u64) {
         let slot = self.stores.get_mut(&store).expect("only known stores crash");
@@ -266,7 +276,7 @@ impl World {
         let leads_asleep = running.peers().any(|peer| peer.is_leader() && peer.is_hibernating());
         self.counts.add_many("crash_of_hibernating_leader", u64::from(leads_asleep));
         self.counts.add("crash");
-        let data = running.data().clone().crash(&mut self.rng_faults, &mut self.counts);
+        let data = running.data().crash(&mut self.rng_faults, &mut self.counts);
         slot.state = State::Down(data);
         slot.inbox = None;
         slot.life += 1;

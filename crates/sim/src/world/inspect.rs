@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use base::{PeerId, RegionId, StoreId};
 use bytes::Bytes;
-use engine::{Cf, Engine, keys};
+use engine::{Cf, keys};
 use raftstore::peer::Peer;
 
 use super::{Failure, World};
@@ -47,9 +47,10 @@ impl World {
         let (start, end) = (keys::data_key(&range.start_key), keys::data_end_key(&range.end_key));
         let snapshot = running.data().engine.snapshot();
         let pairs_of = |cf| {
-            let mut cursor = snapshot.cursor(cf, &start, &end).expect("memory reads");
+            let mut cursor = snapshot.cursor(cf, &start, &end).expect("reads do not fail");
             let mut is_garbage = txn::gc::garbage(cf, self.pins.collected());
-            std::iter::from_fn(move || cursor.next().expect("memory reads")).filter(move |(key, value)| !is_garbage(key, value))
+            std::iter::from_fn(move || cursor.next().expect("reads do not fail"))
+                .filter(move |(key, value)| !is_garbage(key, value))
         };
         let pairs = Cf::DATA
             .into_iter()

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use base::Ts;
 use bytes::Bytes;
 use engine::{Cf, keys};
+use history::{Op, Outcome, Txn};
 use txn::{Key, Lock, Write, WriteKind};
 
 use super::{Failure, World};
-use crate::history::{Op, Outcome, Txn};
 
 /// What the stores hold of one transaction, by user key.
 #[derive(Default)]

@@ -3,11 +3,11 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use history::{Kind, Op, Txn};
 use txn::command::Wait;
 
 use super::{Event, Failure, World};
 use crate::client::Patience;
-use crate::history::{Kind, Op, Txn};
 use crate::message::Message;
 use crate::network::Node;
 use crate::options::TxnOptions;

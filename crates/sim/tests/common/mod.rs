@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sim::history::{Kind, Op};
+use history::{Kind, Op};
 use sim::network::NetworkOptions;
 use sim::options::{Options, Recurring, Workload};
 use sim::run::{Task, run_with};

@@ -2,13 +2,13 @@
 
 use base::Ts;
 use bytes::Bytes;
+use history::{Read, Write};
 use txn::command::{LockKey, LockResult, PessimisticLock};
 use txn::lock::Locked;
 use txn::mvcc::ReadOptions;
 use txn::{Command, Error, Key, Output};
 
 use super::{Stop, Transaction, locked_error, output};
-use crate::history::{Read, Write};
 use crate::message::{TxnAct, TxnReply};
 use crate::txn_client::program::join_all;
 use crate::txn_client::resolve::{Fate, carry_out, fate_of};

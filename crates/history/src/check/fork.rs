@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Violation, group_of, is_ok, kind_of, txns};
-use crate::history::Operation;
+use crate::Operation;
 
 /// Second letter of groups' keys.
 pub const KIND: u8 = b'f';
@@ -45,7 +45,7 @@ mod tests {
     use super::super::testing::{at_once, txn};
     use super::*;
 
-    fn reader(a: &str, b: &str) -> crate::history::Txn {
+    fn reader(a: &str, b: &str) -> crate::Txn {
         txn(&[("af0", a, 1), ("bf0", b, 1)], &[], 1, 0)
     }
 

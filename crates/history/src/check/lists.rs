@@ -6,8 +6,12 @@ use adya::history::{Interner, Mop, Op as AdyaOp, OpType, ReadValue, Scalar};
 use adya::{History, Opts, Valid};
 
 use super::{Violation, append, txns};
-use crate::history::{Op, Operation, Outcome, Read, Txn, Write};
-use crate::txn_client::script::elements;
+use crate::{Op, Operation, Outcome, Read, Txn, Write};
+
+/// Elements of a list by what was read of it.
+pub fn elements(value: Option<&str>) -> Vec<&str> {
+    value.map_or(Vec::new(), |value| value.split(',').collect())
+}
 
 /// Second letter of lists' keys.
 pub const KIND: u8 = b't';

@@ -1,15 +1,20 @@
 //! What clients did and saw, as JSON lines: one record when an operation is invoked, one when its outcome is known.
 //!
-//! Knows nothing of the simulator, so that tests of real processes record and check with it too. Rules for those who record:
+//! The simulator writes its records itself, tests of real processes through a [`Recorder`]; [`check`] judges both. Rules for those who record:
 //! - a process does one operation at a time;
 //! - a timeout or a lost connection is [`Kind::Info`] ("unknown"), never [`Kind::Fail`]: the write may have happened, or happen later;
 //! - after an unknown outcome the process's number is never used again, its client goes on under a new one;
 //! - every value ever written is unique, so that a read tells which write it saw.
 
+pub mod check;
+mod recorder;
+
 use std::collections::BTreeMap;
 use std::io::BufRead;
 
 use serde::{Deserialize, Serialize};
+
+pub use recorder::{Call, Recorder, Wrong};
 
 /// What an operation asks for and, in a record of kind `ok`, what it answered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -170,7 +175,7 @@ pub enum Error {
     ValueReused { value: String },
 }
 
-/// A history in the making. One per test, behind a lock where several threads record.
+/// A history in the making.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     records: Vec<Record>,

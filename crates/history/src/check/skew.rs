@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::{Violation, group_of, is_ok, kind_of, txns};
-use crate::history::Operation;
+use crate::Operation;
 
 /// Second letter of groups whose reads are not locked.
 pub const OPEN: u8 = b'w';

@@ -4,13 +4,13 @@
 //! is left out (it can always be taken to happen after everything else), and one that was seen happened before its first
 //! reader returned. What stays open to the end are unknown deletes only.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use porcupine_rs::{CheckResult, Model};
 
 use super::{Violation, by_key};
-use crate::history::{Op, Operation, Outcome};
+use crate::{Op, Operation, Outcome};
 
 /// How long the search for one key's order may take. Far beyond what a history with at most eight operations at once needs.
 const VERDICT_TIME_MAX: Duration = Duration::from_secs(20);
@@ -47,10 +47,10 @@ impl Model for Register {
 pub fn check(operations: &[Operation]) -> Result<(), Violation> {
     by_key(operations)
         .into_iter()
-        .try_for_each(|(key, operations)| check_key(key, &operations))
+        .try_for_each(|(key, operations)| check_key(key, &operations, VERDICT_TIME_MAX))
 }
 
-fn check_key(key: &str, operations: &[&Operation]) -> Result<(), Violation> {
+fn check_key(key: &str, operations: &[&Operation], patience: Duration) -> Result<(), Violation> {
     let numbers = number_values(operations);
     let first_seen = first_readers(operations);
     if let Some(value) = first_seen.keys().find(|value| !numbers.contains_key(*value)) {
@@ -63,7 +63,7 @@ fn check_key(key: &str, operations: &[&Operation]) -> Result<(), Violation> {
         .iter()
         .filter_map(|operation| prepare(operation, &numbers, &first_seen))
         .collect();
-    match porcupine_rs::check_operations_timeout::<Register>(&history, VERDICT_TIME_MAX) {
+    match porcupine_rs::check_operations_timeout::<Register>(&history, patience) {
         CheckResult::Ok => Ok(()),
         CheckResult::Illegal => Err(Violation::NotLinearizable {
             key: key.into(),
@@ -129,39 +129,10 @@ fn prepare(
     })
 }
 
-/// The most operations open at once on one key, unknown puts that no read saw left out. Workloads keep it at eight or below,
-/// because the search grows exponentially with it.
-pub fn concurrency_max(operations: &[Operation]) -> usize {
-    by_key(operations)
-        .values()
-        .map(|operations| concurrency_of_key(operations))
-        .max()
-        .unwrap_or(0)
-}
-
-fn concurrency_of_key(operations: &[&Operation]) -> usize {
-    let (numbers, first_seen) = (number_values(operations), first_readers(operations));
-    let readable: BTreeSet<_> = first_seen.keys().filter(|value| numbers.contains_key(*value)).collect();
-    let known = operations
-        .iter()
-        .filter(|o| !matches!(&o.op, Op::Get { value: Some(v), .. } if !readable.contains(&v.as_str())));
-    let mut edges: Vec<(i64, i32)> = known
-        .filter_map(|operation| prepare(operation, &numbers, &first_seen))
-        .flat_map(|operation| [(operation.call_time, 1), (operation.return_time, -1)])
-        .collect();
-    edges.sort_unstable();
-    let mut open = 0;
-    let most = edges.into_iter().map(|(_, change)| {
-        open += change;
-        open
-    });
-    most.max().unwrap_or(0) as usize
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::{History, Kind, Record};
+    use crate::{History, Kind, Record};
 
     /// Lines like `1 put a`, `1 ok`, `2 get`, `2 ok a`, `3 delete`, `3 info`, `4 get`, `4 ok -` (read nothing), one after another.
     fn verdict(script: &str) -> Result<(), Violation> {
@@ -262,12 +233,15 @@ mod tests {
         assert!(matches!(check(&operations), Err(Violation::NotLinearizable { key, operations: 2 }) if key == "other"));
     }
 
+    /// Forty puts at once, and a read that none of their orders explains.
     #[test]
-    fn counts_operations_open_at_once() {
-        assert_eq!(concurrency_max(&parse("1 put a,2 put b,3 get,3 ok a,1 ok,2 ok")), 3);
-        // an unknown put that nobody saw does not count
-        assert_eq!(concurrency_max(&parse("1 put a,1 info,2 put b,2 ok")), 1);
-        assert_eq!(concurrency_max(&parse("1 delete,1 info,2 put b,2 ok")), 2);
+    fn a_search_that_does_not_end_in_time_is_a_failure() {
+        let puts = (1..=40).map(|client| format!("{client} put v{client}"));
+        let mut script: Vec<String> = puts.chain((1..=40).map(|client| format!("{client} ok"))).collect();
+        script.push("41 get,41 ok -".into());
+        let operations = parse(&script.join(","));
+        let verdict = check_key("k", &operations.iter().collect::<Vec<_>>(), Duration::from_millis(20));
+        assert!(matches!(verdict, Err(Violation::NoVerdict { .. })), "{verdict:?}");
     }
 
     #[test]

@@ -12,7 +12,7 @@ pub mod timestamp;
 
 use std::collections::BTreeMap;
 
-use crate::history::{Op, Operation, Outcome, Txn};
+use crate::{Op, Operation, Outcome, Txn};
 
 /// What is wrong with a history.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -102,6 +102,11 @@ pub fn kind_of(key: &str) -> u8 {
     key.as_bytes().get(1).copied().unwrap_or_default()
 }
 
+/// The number that a value begins with.
+pub fn number(value: &str) -> Option<i64> {
+    value.split(' ').next()?.parse().ok()
+}
+
 /// A group's name: its key without the letter of its place.
 fn group_of(key: &str) -> &str {
     key.get(1..).unwrap_or_default()
@@ -127,7 +132,7 @@ fn is_ok(operation: &Operation) -> bool {
 #[cfg(test)]
 mod testing {
     use super::*;
-    use crate::history::{Read, Write};
+    use crate::{Read, Write};
 
     /// `r` reads `(key, value, ts)`, `w` writes `(key, value)`; an empty value is none.
     pub fn txn(r: &[(&str, &str, u64)], w: &[(&str, &str)], start_ts: u64, commit_ts: u64) -> Txn {

@@ -1,8 +1,15 @@
 //! Bank: whoever reads all accounts finds the same total, and no account is ever below zero.
 
-use super::{Violation, is_ok, txns};
-use crate::history::Operation;
-use crate::txn_client::script::{BALANCE, balance};
+use super::{Violation, is_ok, number, txns};
+use crate::Operation;
+
+/// Balance of an account that is not there.
+pub const BALANCE: i64 = 10;
+
+/// Balance of an account by what was read of it.
+pub fn balance(value: Option<&str>) -> Option<i64> {
+    value.map_or(Some(BALANCE), number)
+}
 
 /// Second letter of accounts' keys.
 pub const KIND: u8 = b'm';

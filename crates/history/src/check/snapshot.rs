@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Violation, is_ok};
-use crate::history::{Op, Operation, Outcome, Read, Txn};
+use crate::{Op, Operation, Outcome, Read, Txn};
 
 /// Checks all transactions of a history, failed ones included; the first fault found is returned.
 pub fn check(operations: &[Operation]) -> Result<(), Violation> {

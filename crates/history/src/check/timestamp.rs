@@ -1,7 +1,7 @@
 //! Timestamps: each is given once, and one asked for after another had been given is larger.
 
 use super::Violation;
-use crate::history::{Op, Operation, Outcome};
+use crate::{Op, Operation, Outcome};
 
 /// Checks every timestamp of a history; the first fault found is returned.
 pub fn check(operations: &[Operation]) -> Result<(), Violation> {

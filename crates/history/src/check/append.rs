@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Violation, by_key};
-use crate::history::{Op, Operation, Outcome};
+use crate::{Op, Operation, Outcome};
 
 /// Checks every list of a history; the first fault found is returned.
 pub fn check(operations: &[Operation]) -> Result<(), Violation> {

@@ -2,9 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Violation, is_ok, txns};
-use crate::history::{Operation, Txn};
-use crate::txn_client::script::number;
+use super::{Violation, is_ok, number, txns};
+use crate::{Operation, Txn};
 
 /// Second letter of counters' keys.
 pub const KIND: u8 = b'n';
@@ -86,7 +85,7 @@ impl Counter {
 mod tests {
     use super::super::testing::{at_once, in_turn, operation, txn};
     use super::*;
-    use crate::history::Outcome;
+    use crate::Outcome;
 
     fn increment(to: &str) -> Txn {
         txn(&[], &[("an0", to)], 1, 2)

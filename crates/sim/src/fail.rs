@@ -1,0 +1,300 @@
+//! Fail points: each call by which the machines of a store change its disk may be the one that fails (RFC 13).
+//!
+//! Machines reach the disk through three doors, the engine, the raft log and the files of raft snapshots. [`Failing`] stands in each, so a
+//! store can end between any two writes of one step. The call answers that the disk is broken or full, and so do all after it. The error must come
+//! out of the machine: then the store's process ends, which here is [`Stopped`].
+
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::Arc;
+
+use base::RegionId;
+use bytes::Bytes;
+use engine::{Batch, Cf, Engine, Filter, Snapshot, keys};
+use parking_lot::Mutex;
+use proto::metapb::Region;
+use raftstore::log::{self, Found, RaftLog};
+use raftstore::peer::RaftWrite;
+use raftstore::snapshot::{Generate, Generated, Key, Snapshots};
+use raftstore::storage::Entry;
+
+use crate::rng::Rng;
+
+/// A kind of call that can fail.
+#[derive(Clone, Copy)]
+pub struct Point {
+    /// As it is counted.
+    pub name: &'static str,
+    /// How much likelier than others. Entries are written with every operation; the last calls of a step come only if all before went well.
+    weight: f64,
+}
+
+const fn point(name: &'static str, weight: f64) -> Point {
+    Point { name, weight }
+}
+
+const WRITE: Point = point("failed_write", 0.005);
+const LOG_WRITE: Point = point("failed_log_write", 0.003);
+const REGION_STATE: Point = point("failed_region_state", 0.4);
+const SYNC: Point = point("failed_sync", 1.0);
+const DELETE_RANGE: Point = point("failed_delete_range", 0.4);
+const INGEST: Point = point("failed_ingest", 2.0);
+const LOG_SYNC: Point = point("failed_log_sync", 1.5);
+const LOG_REMOVE: Point = point("failed_log_remove", 1.0);
+const SNAPSHOT_REMOVE: Point = point("failed_snapshot_remove", 3.0);
+
+pub const POINTS: [Point; 9] = [
+    WRITE,
+    LOG_WRITE,
+    REGION_STATE,
+    SYNC,
+    DELETE_RANGE,
+    INGEST,
+    LOG_SYNC,
+    LOG_REMOVE,
+    SNAPSHOT_REMOVE,
+];
+
+/// The fail points of one store.
+pub struct FailPoints(Mutex<State>);
+
+struct State {
+    rng: Rng,
+    share: f64,
+    failed: Option<&'static str>,
+}
+
+/// Unwinds a store whose process ends.
+pub struct Stopped;
+
+/// Why a call failed.
+enum Why {
+    Broken,
+    Full,
+}
+
+impl FailPoints {
+    /// None fails yet.
+    pub fn new(rng: Rng) -> Arc<FailPoints> {
+        let (share, failed) = (0.0, None);
+        Arc::new(FailPoints(Mutex::new(State { rng, share, failed })))
+    }
+
+    /// The share of calls that fail from now on.
+    pub fn set_share(&self, share: f64) {
+        self.0.lock().share = share;
+    }
+
+    /// Runs a step of the store. If its process ended, the error names the point that failed, and the disk works again.
+    ///
+    /// # Panics
+    /// If a call failed and the store went on.
+    pub fn watch<T>(&self, step: impl FnOnce() -> T) -> Result<T, &'static str> {
+        let outcome = catch_unwind(AssertUnwindSafe(step));
+        let failed = self.0.lock().failed.take();
+        match (outcome, failed) {
+            (Ok(done), None) => Ok(done),
+            (Ok(_), Some(point)) => panic!("a store went on after {point}"),
+            (Err(unwound), Some(point)) if unwound.is::<Stopped>() => Err(point),
+            (Err(unwound), _) => resume_unwind(unwound),
+        }
+    }
+
+    /// Ends a store's process for this error. Where no call was made to fail, that ends the run.
+    pub fn stop(&self, error: &dyn std::error::Error) -> ! {
+        let has_failed = self.0.lock().failed.is_some();
+        assert!(has_failed, "a store stops: {}", base::log::chain(error));
+        resume_unwind(Box::new(Stopped))
+    }
+
+    fn pass(&self, point: Point) -> Result<(), Why> {
+        let state = &mut *self.0.lock();
+        if state.failed.is_none() && !state.rng.chance(state.share * point.weight) {
+            return Ok(());
+        }
+        state.failed.get_or_insert(point.name);
+        Err(if state.rng.chance(0.5) { Why::Broken } else { Why::Full })
+    }
+}
+
+const DIR: &str = "the simulator";
+
+impl From<Why> for engine::Error {
+    fn from(why: Why) -> engine::Error {
+        match why {
+            Why::Broken => engine::Error::Poisoned,
+            Why::Full => engine::Error::DiskFull { dir: DIR.into() },
+        }
+    }
+}
+
+impl From<Why> for log::Error {
+    fn from(why: Why) -> log::Error {
+        match why {
+            Why::Broken => log::Error::Poisoned,
+            Why::Full => log::Error::DiskFull { dir: DIR.into() },
+        }
+    }
+}
+
+/// A door to the disk with fail points in it.
+pub struct Failing<D: ?Sized> {
+    points: Arc<FailPoints>,
+    door: Arc<D>,
+}
+
+impl<D: ?Sized> Failing<D> {
+    pub fn new(door: &Arc<D>, points: &Arc<FailPoints>) -> Arc<Failing<D>> {
+        let (points, door) = (points.clone(), door.clone());
+        Arc::new(Failing { points, door })
+    }
+}
+
+impl std::fmt::Debug for Failing<dyn Engine> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.door.fmt(f)
+    }
+}
+
+impl Engine for Failing<dyn Engine> {
+    fn write(&self, batch: Batch) -> engine::Result<()> {
+        let mut local = batch.ops().iter().filter(|op| op.cf() == Cf::Local);
+        let is_of_region = local.any(|op| matches!(keys::parse_region_local(op.key()), Some((_, b'm'))));
+        self.points.pass(if is_of_region { REGION_STATE } else { WRITE })?;
+        self.door.write(batch)
+    }
+
+    fn sync(&self) -> engine::Result<()> {
+        self.points.pass(SYNC)?;
+        self.door.sync()
+    }
+
+    fn delete_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> engine::Result<()> {
+        self.points.pass(DELETE_RANGE)?;
+        self.door.delete_range(cf, start, end)
+    }
+
+    fn ingest(&self, cf: Cf, pairs: &mut dyn Iterator<Item = (Bytes, Bytes)>) -> engine::Result<()> {
+        self.points.pass(INGEST)?;
+        self.door.ingest(cf, pairs)
+    }
+
+    fn get(&self, cf: Cf, key: &[u8]) -> engine::Result<Option<Bytes>> {
+        self.door.get(cf, key)
+    }
+
+    fn snapshot(&self) -> Arc<dyn Snapshot> {
+        self.door.snapshot()
+    }
+
+    fn set_filter(&self, cf: Cf, filter: Filter) {
+        self.door.set_filter(cf, filter);
+    }
+
+    fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> engine::Result<u64> {
+        self.door.approximate_size(cf, start, end)
+    }
+
+    fn disk_bytes(&self) -> u64 {
+        self.door.disk_bytes()
+    }
+
+    fn name(&self) -> &'static str {
+        self.door.name()
+    }
+}
+
+impl<D: RaftLog> RaftLog for Failing<D> {
+    fn write(&self, writes: &[RaftWrite], sync: bool) -> log::Result<()> {
+        self.points.pass(LOG_WRITE)?;
+        self.door.write(writes, sync)
+    }
+
+    fn sync(&self) -> log::Result<()> {
+        self.points.pass(LOG_SYNC)?;
+        self.door.sync()
+    }
+
+    fn remove(&self, region: RegionId) -> log::Result<()> {
+        self.points.pass(LOG_REMOVE)?;
+        self.door.remove(region)
+    }
+
+    fn regions(&self) -> Vec<RegionId> {
+        self.door.regions()
+    }
+
+    fn find(&self, region: RegionId) -> log::Result<Option<Found>> {
+        self.door.find(region)
+    }
+
+    fn entries(&self, region: RegionId, low: u64, high: u64, bytes_max: u64) -> log::Result<Vec<Entry>> {
+        self.door.entries(region, low, high, bytes_max)
+    }
+
+    fn purge(&self) -> log::Result<()> {
+        self.door.purge()
+    }
+
+    fn disk_bytes(&self) -> u64 {
+        self.door.disk_bytes()
+    }
+}
+
+impl<D: Snapshots> Snapshots for Failing<D> {
+    /// It has no error to give: the process ends before it.
+    fn remove(&self, key: Key) {
+        if self.points.pass(SNAPSHOT_REMOVE).is_err() {
+            resume_unwind(Box::new(Stopped));
+        }
+        self.door.remove(key);
+    }
+
+    fn generate(&self, job: &Generate) -> raftstore::Result<Generated> {
+        self.door.generate(job)
+    }
+
+    fn region(&self, key: Key) -> raftstore::Result<Region> {
+        self.door.region(key)
+    }
+
+    fn load(&self, key: Key, engine: &dyn Engine) -> raftstore::Result<()> {
+        self.door.load(key, engine)
+    }
+
+    fn contains(&self, key: Key) -> bool {
+        self.door.contains(key)
+    }
+
+    fn received(&self) -> Vec<Key> {
+        self.door.received()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn failing() -> (Arc<FailPoints>, Arc<Failing<dyn Engine>>) {
+        let points = FailPoints::new(Rng::stream(1, "points"));
+        points.set_share(1.0);
+        let engine: Arc<dyn Engine> = Arc::new(engine::MemEngine::new());
+        let engine = Failing::new(&engine, &points);
+        (points, engine)
+    }
+
+    #[test]
+    fn a_call_that_fails_ends_the_store_once() {
+        let (points, engine) = failing();
+        let step = || engine.sync().unwrap_or_else(|error| points.stop(&error));
+        assert_eq!(points.watch(step), Err(SYNC.name));
+        points.set_share(0.0);
+        assert_eq!(points.watch(step), Ok(()));
+    }
+
+    #[test]
+    #[should_panic(expected = "a store went on after failed_sync")]
+    fn an_error_that_is_swallowed_ends_the_run() {
+        let (points, engine) = failing();
+        let _never = points.watch(|| drop(engine.sync()));
+    }
+}
