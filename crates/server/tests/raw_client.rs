@@ -7,14 +7,16 @@ mod common;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use base::MonoTime;
 use common::{Cluster, PATIENCE};
+use history::Recorder;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tikv_client::{Backoff, Config, KvPair, RawClient};
+use tokio::task::JoinSet;
 
 /// Records of the large tests.
 const RECORDS: u32 = 100_000;
@@ -248,129 +250,122 @@ async fn a_hundred_thousand_records_on_three_stores() {
     load_and_read_back(&cluster).await;
 }
 
-/// What one writer knows of its keys. It writes a key again only once it knows how the last write ended.
+/// Records that four writers overwrite and read, with the history of it all. Each has keys of its own to write, since this client sends a put
+/// again whose outcome it does not know.
 #[derive(Default)]
-struct Written {
-    /// The latest acknowledged write of a key.
-    acknowledged: BTreeMap<u32, u64>,
-    /// Writes that failed after the latest acknowledged one: each may have taken place.
-    unknown: BTreeMap<u32, Vec<u64>>,
+struct Records {
+    recorder: Arc<Recorder>,
+    /// Numbers the writes.
+    begun: Arc<AtomicU64>,
+    acknowledged: Arc<AtomicU64>,
+    writers: JoinSet<()>,
 }
 
-impl Written {
-    fn record(&mut self, number: u32, write: u64, acknowledged: bool) {
-        if acknowledged {
-            self.acknowledged.insert(number, write);
-            self.unknown.remove(&number);
-        } else {
-            self.unknown.entry(number).or_default().push(write);
+impl Records {
+    const WRITERS: u32 = 4;
+
+    async fn load(cluster: &Cluster) -> Records {
+        let (records, client) = (Records::default(), connect(cluster).await);
+        for first in (0..RECORDS).step_by(BATCH as usize) {
+            let pairs = (first..first + BATCH).map(|number| (key(number), value(number, 0)));
+            let calls: Vec<_> = pairs.clone().map(|(key, value)| records.recorder.put(key, value)).collect();
+            client.batch_put(pairs).await.expect("batch put");
+            calls.into_iter().for_each(|call| call.acknowledge());
+        }
+        records
+    }
+
+    async fn start_writers(&mut self, cluster: &Cluster) {
+        for writer in 0..Records::WRITERS {
+            let (client, recorder) = (connect(cluster).await, self.recorder.clone());
+            let (begun, acknowledged) = (self.begun.clone(), self.acknowledged.clone());
+            self.writers.spawn(async move {
+                loop {
+                    let write = begun.fetch_add(1, Ordering::Relaxed) + 1;
+                    let mut rng = StdRng::seed_from_u64(write);
+                    let number = rng.random_range(0..RECORDS / Records::WRITERS) * Records::WRITERS + writer;
+                    let call = recorder.put(key(number), value(number, write));
+                    if client.put(key(number), value(number, write)).await.is_ok() {
+                        call.acknowledge();
+                        acknowledged.fetch_add(1, Ordering::Relaxed);
+                    }
+                    let number = if rng.random() { number } else { rng.random_range(0..RECORDS) };
+                    let call = recorder.get(key(number));
+                    if let Ok(found) = client.get(key(number)).await {
+                        call.found(found.map(|found| String::from_utf8_lossy(&found).into_owned()));
+                    }
+                }
+            });
         }
     }
 
-    /// Asserts that `found` is the latest acknowledged value, or one whose write failed later.
-    fn check(&self, number: u32, found: Option<&str>) {
-        let acknowledged = self.acknowledged.get(&number).map(|&write| value(number, write));
-        let unknown = self
-            .unknown
-            .get(&number)
-            .into_iter()
-            .flatten()
-            .map(|&write| value(number, write));
-        let possible: Vec<Option<String>> = unknown.map(Some).chain([acknowledged]).collect();
-        assert!(
-            possible.iter().any(|possible| possible.as_deref() == found),
-            "{}: found {found:?}, possible were {possible:?}",
-            key(number)
-        );
+    /// Waits for fifty more acknowledged writes.
+    async fn writes_get_on(&self) {
+        let (from, deadline) = (self.acknowledged.load(Ordering::Relaxed), MonoTime::now() + PATIENCE);
+        while self.acknowledged.load(Ordering::Relaxed) < from + 50 {
+            assert!(MonoTime::now() < deadline, "writes do not get on");
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    /// Reads all records: every acknowledged write is there, and every read was right.
+    async fn must_be_right(mut self, cluster: &Cluster, kills: usize) {
+        self.writers.shutdown().await;
+        let client = connect(cluster).await;
+        for first in (0..RECORDS).step_by(BATCH as usize) {
+            let keys = (first..first + BATCH).map(key);
+            let calls: Vec<_> = keys.clone().map(|key| self.recorder.get(key)).collect();
+            let found = text(client.batch_get(keys.clone()).await.expect("batch get"));
+            let mut found: BTreeMap<String, String> = found.into_iter().collect();
+            keys.zip(calls).for_each(|(key, call)| call.found(found.remove(&key)));
+        }
+        self.recorder.judge().unwrap_or_else(|wrong| panic!("{wrong}"));
+        let writes = self.acknowledged.load(Ordering::Relaxed);
+        println!("{kills} kills, {writes} writes acknowledged, {RECORDS} records right");
     }
 }
 
-/// Four writers put, overwrite and read their keys while stores are killed and restarted in turn: every acknowledged write is
-/// there, every read is right, and there are as many records in the end as were asked for.
+/// A store is killed once writes get on, and restarted once they get on without it; each in turn.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stores_killed_while_clients_write() {
-    const WRITERS: u32 = 4;
     let mut cluster = Cluster::three(&[]);
     cluster.must_be_replicated();
-    let loader = connect(&cluster).await;
-    for first in (0..RECORDS).step_by(BATCH as usize) {
-        let pairs = (first..first + BATCH).map(|number| (key(number), value(number, 0)));
-        loader.batch_put(pairs).await.expect("batch put");
-    }
-    let stop = Arc::new(AtomicBool::new(false));
-    let done = Arc::new(AtomicU64::new(0));
-    let mut writers = tokio::task::JoinSet::new();
-    for writer in 0..WRITERS {
-        let (client, stop, done) = (connect(&cluster).await, stop.clone(), done.clone());
-        writers.spawn(async move {
-            let mut written = Written::default();
-            let mut rng = StdRng::seed_from_u64(writer as u64);
-            let mine = RECORDS / WRITERS;
-            (0..mine).for_each(|n| written.record(n * WRITERS + writer, 0, true));
-            for write in 1.. {
-                if stop.load(Ordering::Relaxed) {
-                    break;
-                }
-                let number = rng.random_range(0..mine) * WRITERS + writer;
-                let acknowledged = client.put(key(number), value(number, write)).await.is_ok();
-                written.record(number, write, acknowledged);
-                let number = rng.random_range(0..mine) * WRITERS + writer;
-                if let Ok(found) = client.get(key(number)).await {
-                    let found = found.map(|found| String::from_utf8(found).expect("tests put text"));
-                    written.check(number, found.as_deref());
-                }
-                if acknowledged {
-                    done.fetch_add(1, Ordering::Relaxed);
-                }
-            }
-            written
-        });
-    }
-    let stores = cluster.stores();
-    for kill in 0..KILLS {
-        // A store is killed once writes get on, and restarted once they get on without it.
-        writes_get_on(&done).await;
-        let victim = stores[kill % stores.len()];
+    let mut records = Records::load(&cluster).await;
+    records.start_writers(&cluster).await;
+    for victim in cluster.stores().into_iter().cycle().take(KILLS) {
+        records.writes_get_on().await;
         cluster.nodes[victim].kill();
-        writes_get_on(&done).await;
+        records.writes_get_on().await;
         cluster.nodes[victim].start();
         cluster.nodes[victim].must_be_ready();
     }
-    stop.store(true, Ordering::Relaxed);
-    let client = connect(&cluster).await;
-    let mut total = 0;
-    while let Some(written) = writers.join_next().await {
-        let written = written.expect("no read was wrong");
-        let numbers: Vec<u32> = written.acknowledged.keys().copied().collect();
-        for numbers in numbers.chunks(BATCH as usize) {
-            let found: BTreeMap<String, String> = text(
-                client
-                    .batch_get(numbers.iter().map(|&number| key(number)))
-                    .await
-                    .expect("batch get"),
-            )
-            .into_iter()
-            .collect();
-            numbers
-                .iter()
-                .for_each(|&number| written.check(number, found.get(&key(number)).map(String::as_str)));
-        }
-        total += numbers.len() as u32;
-    }
-    assert_eq!(total, RECORDS);
-    println!(
-        "{KILLS} kills, {} writes acknowledged, {total} records right",
-        done.load(Ordering::Relaxed)
-    );
+    records.must_be_right(&cluster, KILLS).await;
 }
 
-/// Waits for fifty more acknowledged writes.
-async fn writes_get_on(done: &AtomicU64) {
-    let (from, deadline) = (done.load(Ordering::Relaxed), MonoTime::now() + PATIENCE);
-    while done.load(Ordering::Relaxed) < from + 50 {
-        assert!(MonoTime::now() < deadline, "writes do not get on");
-        tokio::time::sleep(Duration::from_millis(5)).await;
+/// All processes at once, the placement driver too, while clients write.
+async fn kill_everything(mut cluster: Cluster, kills: usize) {
+    let mut records = Records::load(&cluster).await;
+    for _ in 0..kills {
+        records.start_writers(&cluster).await;
+        records.writes_get_on().await;
+        cluster.nodes.iter_mut().for_each(|node| node.kill());
+        records.writers.shutdown().await;
+        cluster.nodes.iter_mut().for_each(|node| node.start());
+        cluster.nodes.iter_mut().for_each(|node| node.must_be_ready());
     }
+    records.must_be_right(&cluster, kills).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_process_killed_while_clients_write() {
+    kill_everything(Cluster::one(&[]), KILLS).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn everything_killed_at_once() {
+    let cluster = Cluster::three(&[]);
+    cluster.must_be_replicated();
+    kill_everything(cluster, 2).await;
 }
 
 /// Regions known to the placement driver, by what `ferrite ctl` prints.
@@ -533,33 +528,6 @@ fn stood_still(cluster: &Cluster) -> String {
         seconds / copies * 1e3,
         bound.unwrap_or(f64::INFINITY) * 1e3
     )
-}
-
-/// All processes at once, the placement driver too.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn everything_killed_at_once() {
-    let mut cluster = Cluster::three(&[]);
-    cluster.must_be_replicated();
-    {
-        let client = connect(&cluster).await;
-        client
-            .batch_put((0..1_000).map(|number| (key(number), value(number, 1))))
-            .await
-            .expect("batch put");
-        for number in 0..50 {
-            client.put(key(number), value(number, 2)).await.expect("put");
-        }
-    }
-    for _ in 0..2 {
-        cluster.nodes.iter_mut().for_each(|node| node.kill());
-        cluster.nodes.iter_mut().for_each(|node| node.start());
-        cluster.nodes.iter_mut().for_each(|node| node.must_be_ready());
-        let client = connect(&cluster).await;
-        // Stores are ready before they have elected a leader, and a scan does not wait for long.
-        client.get(key(0)).await.expect("somebody leads");
-        let expected: Vec<_> = (0..1_000).map(|n| (key(n), value(n, if n < 50 { 2 } else { 1 }))).collect();
-        assert_eq!(text(client.scan(key(0)..key(1_000), 1_000).await.expect("scan")), expected);
-    }
 }
 
 /// Go's and Java's clients ask so whether a store that failed them is back.

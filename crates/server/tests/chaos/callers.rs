@@ -1,4 +1,4 @@
-//! Clients that write and read keys of their own without end: each answer is checked, each wait noted.
+//! Clients that write and read keys of their own without end: each wait is noted, and the history of all is judged in the end.
 
 use std::fmt;
 use std::future::Future;
@@ -10,9 +10,10 @@ use anyhow::{Context, Result, bail, ensure};
 use base::MonoTime;
 use bytes::Bytes;
 use client::{Api, ClientOptions, Error, Hint, Keyspace, RawClient, TxnClient, TxnOptions};
+use history::Recorder;
 use tokio::task::JoinSet;
 
-use crate::model::{self, Model};
+use crate::value;
 
 /// Keys that a caller goes through, again and again.
 const KEYS: usize = 40;
@@ -52,7 +53,7 @@ pub enum Door {
 }
 
 impl Door {
-    async fn put(&self, key: Vec<u8>, value: Vec<u8>) -> Result<(), Error> {
+    async fn put(&self, key: String, value: Vec<u8>) -> Result<(), Error> {
         match self {
             Door::Raw(client) => client.put(key, value).await,
             Door::Txn(client) => {
@@ -63,7 +64,7 @@ impl Door {
         }
     }
 
-    async fn get(&self, key: Vec<u8>) -> Result<Option<Bytes>, Error> {
+    async fn get(&self, key: String) -> Result<Option<Bytes>, Error> {
         match self {
             Door::Raw(client) => client.get(key).await,
             Door::Txn(client) => client.snapshot(client.pd().timestamp().await?).get(key).await,
@@ -89,11 +90,13 @@ struct Caller {
     place: String,
     door: Door,
     seen: Mutex<Seen>,
+    recorder: Arc<Recorder>,
 }
 
 /// Callers at work.
 pub struct Callers {
     callers: Vec<Arc<Caller>>,
+    recorder: Arc<Recorder>,
     over: Arc<AtomicBool>,
     tasks: JoinSet<Result<()>>,
 }
@@ -125,12 +128,13 @@ impl fmt::Display for Pace {
 impl Callers {
     /// One for each place.
     pub fn start(places: impl IntoIterator<Item = (String, Door)>) -> Callers {
-        let over = Arc::<AtomicBool>::default();
+        let (over, recorder) = (Arc::<AtomicBool>::default(), Arc::<Recorder>::default());
         let caller = |(place, door)| {
             Arc::new(Caller {
                 place,
                 door,
                 seen: Mutex::default(),
+                recorder: recorder.clone(),
             })
         };
         let callers: Vec<Arc<Caller>> = places.into_iter().map(caller).collect();
@@ -139,7 +143,12 @@ impl Callers {
             let (caller, over) = (caller.clone(), over.clone());
             tasks.spawn(async move { caller.work(&over).await.with_context(|| format!("at {}", caller.place)) });
         }
-        Callers { callers, over, tasks }
+        Callers {
+            callers,
+            recorder,
+            over,
+            tasks,
+        }
     }
 
     /// Figures of the calls that ran, at least in part, in any of these spans.
@@ -172,7 +181,7 @@ impl Callers {
         self.callers.iter().flat_map(of).collect()
     }
 
-    /// Errors if an answer was wrong.
+    /// Errors if a caller met what trying again does not mend.
     pub fn check(&mut self) -> Result<()> {
         match self.tasks.try_join_next() {
             Some(ended) => ended.context("a caller panicked")?.context("a caller ended"),
@@ -198,12 +207,13 @@ impl Callers {
         Ok(())
     }
 
-    /// Ends the callers; each reads all of its keys once more. Returns how many calls were answered.
+    /// Ends the callers; each reads all of its keys once more. Returns how many calls were answered, unless an answer was wrong.
     pub async fn end(mut self) -> Result<usize> {
         self.over.store(true, Relaxed);
         while let Some(ended) = self.tasks.join_next().await {
             ended.context("a caller panicked")??;
         }
+        self.recorder.judge()?;
         let answered = |caller: &Arc<Caller>| caller.seen.lock().expect("no panic inside").waits.len();
         let answered = self.callers.iter().map(answered).sum();
         ensure!(answered > 0, "nothing was answered");
@@ -213,39 +223,42 @@ impl Callers {
 
 impl Caller {
     async fn work(&self, over: &AtomicBool) -> Result<()> {
-        let mut model = Model::default();
+        let key = |name: usize, again: u32| format!("{}/{name}-{again}", self.place);
         let mut given_up = [0; KEYS];
         for turn in 0.. {
             if over.load(Relaxed) {
                 break;
             }
-            let name = turn % KEYS;
-            let key = format!("{}/{name}-{}", self.place, given_up[name]).into_bytes();
-            let number = model.next(&key);
-            let value = model::value_of(&key, number, VALUE_BYTES);
-            match self.note(self.door.put(key.clone(), value)).await? {
-                Some(()) => model.acknowledge(&key, number),
-                // It may still be written, later than what would come next: the key is left as it is.
+            let name = turn as usize % KEYS;
+            let key = key(name, given_up[name]);
+            let call = self.recorder.put(&key, value::name(&key, turn));
+            match self
+                .note(self.door.put(key.clone(), value::of(&key, turn, VALUE_BYTES)))
+                .await?
+            {
+                Some(()) => call.acknowledge(),
+                // It was sent several times, and more than one of them may still be written: the key is left as it is.
                 None => given_up[name] += 1,
             }
-            self.read(&mut model, &key).await?;
+            self.read(&key).await?;
             tokio::time::sleep(PAUSE).await;
         }
-        let keys: Vec<Vec<u8>> = model.keys().cloned().collect();
-        for key in keys {
-            let is_answered = self.read(&mut model, &key).await?;
-            ensure!(is_answered, "{} cannot be read at the end", String::from_utf8_lossy(&key));
+        for (name, last) in given_up.into_iter().enumerate() {
+            for again in 0..=last {
+                let key = key(name, again);
+                ensure!(self.read(&key).await?, "{key} cannot be read at the end");
+            }
         }
         Ok(())
     }
 
-    /// Whether there was an answer; a wrong one is an error.
-    async fn read(&self, model: &mut Model, key: &[u8]) -> Result<bool> {
-        let Some(found) = self.note(self.door.get(key.to_vec())).await? else {
+    /// Whether there was an answer.
+    async fn read(&self, key: &str) -> Result<bool> {
+        let call = self.recorder.get(key);
+        let Some(found) = self.note(self.door.get(key.to_owned())).await? else {
             return Ok(false);
         };
-        let checked = model.check(key, found.as_deref());
-        checked.map_err(|wrong| anyhow::anyhow!("wrong answer: {}", wrong.0))?;
+        call.found(value::name_of(key, found.as_ref()));
         Ok(true)
     }
 

@@ -1,7 +1,7 @@
 //! Chaos on a real process: `kill -9`, true power cuts and a full disk under load, again and again.
 //!
-//! Writers own keys and number their values. After each fault every key must hold a value at least as new as the last
-//! acknowledged one, every byte of it as written, and the store must answer again within [`RESTART_WITHIN`]. By default the
+//! Writers number their values, and all keys are read after each fault. The history of that must be linearizable, with every byte as
+//! written, and the store must serve reads of all regions and a write again within [`RESTART_WITHIN`]. By default the
 //! runs are short; `cargo xtask cluster kill9`, `power-cut`, `disk-full`, `bank`, `elastic` and `network` make them long and optimised.
 
 mod bank;
@@ -11,9 +11,9 @@ mod common;
 mod disk;
 mod elastic;
 mod load;
-mod model;
 mod network;
 mod process;
+mod value;
 
 use std::fs::File;
 use std::time::Duration;
@@ -27,7 +27,7 @@ use process::Store;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-/// From the start of the process to its first answer.
+/// From the start of the process until it serves.
 const RESTART_WITHIN: Duration = Duration::from_secs(2);
 /// Load before a fault: sometimes hardly begun, sometimes long enough for the engine to be flushed.
 const LOAD_MS: std::ops::Range<u64> = 20..700;
@@ -68,7 +68,10 @@ impl Fault for Kill9 {
     }
 }
 
-struct PowerCut(Disk);
+struct PowerCut {
+    disk: Disk,
+    cuts: u64,
+}
 
 impl Fault for PowerCut {
     fn name(&self) -> &'static str {
@@ -76,16 +79,21 @@ impl Fault for PowerCut {
     }
 
     fn data_dir(&self) -> std::path::PathBuf {
-        self.0.path().join("data")
+        self.disk.path().join("data")
     }
 
     /// The disk first: the process must not get a chance to write more than a machine without power could.
     fn strike(&mut self, mut store: Store) -> Result<()> {
-        self.0.cut()?;
+        self.cuts += 1;
+        if self.cuts.is_multiple_of(2) {
+            // What tells how far the raft log was synced reaches the disk when the system likes, which may be at the last moment.
+            File::open(self.data_dir().join("store/raft-log/SYNCED"))?.sync_data()?;
+        }
+        self.disk.cut()?;
         store.kill()?;
         drop(store);
-        self.0.unmount()?;
-        self.0.mount()
+        self.disk.unmount()?;
+        self.disk.mount()
     }
 }
 
@@ -143,7 +151,7 @@ fn kill9() {
 
 #[test]
 fn power_cut() {
-    on_a_disk("FERRITE_CHAOS_CUTS", DISK_MIB, PowerCut, 3);
+    on_a_disk("FERRITE_CHAOS_CUTS", DISK_MIB, |disk| PowerCut { disk, cuts: 0 }, 3);
 }
 
 #[test]
@@ -169,11 +177,11 @@ fn must_survive(mut fault: impl Fault, rounds: u64) {
     }
 }
 
-/// Strikes `rounds` times, checking everything after each.
+/// Strikes `rounds` times, reading everything after each.
 async fn survive(fault: &mut impl Fault, rounds: u64, random: &mut StdRng) -> Result<()> {
     let mut load = Load::default();
     let mut store = Store::start(&fault.data_dir())?;
-    let mut hasty = store.answers(RESTART_WITHIN * 5).await.context("first start")?;
+    let mut hasty = store.serves(&[], RESTART_WITHIN * 5).await.context("first start")?;
     load.preload(&store.patient_client().await?, load::preloaded(preload_mib()))
         .await
         .context("load ahead of the faults")?;
@@ -188,20 +196,21 @@ async fn survive(fault: &mut impl Fault, rounds: u64, random: &mut StdRng) -> Re
         let begin = MonoTime::now();
         store = Store::start(&fault.data_dir())?;
         hasty = store
-            .answers(RESTART_WITHIN * 5)
+            .serves(&load.some_keys(), RESTART_WITHIN * 5)
             .await
             .with_context(|| format!("restart {round}"))?;
         restarts.push(MonoTime::now().since(begin));
         let checked = load
-            .check(&store.patient_client().await?)
+            .read_back(&store.patient_client().await?, round)
             .await
             .with_context(|| format!("after {} {round}", fault.name()))?;
         eprintln!(
-            "{} {round}: {checked} keys checked, first answer after {:?}",
+            "{} {round}: {checked} keys read, served after {:?}",
             fault.name(),
             restarts[restarts.len() - 1]
         );
     }
+    load.check(&store.patient_client().await?).await?;
     store.kill()?;
     tell(fault.name(), &load, restarts)
 }
@@ -211,11 +220,9 @@ fn tell(name: &str, load: &Load, mut restarts: Vec<Duration>) -> Result<()> {
     restarts.sort_unstable();
     let (median, longest) = (restarts[restarts.len() / 2], restarts[restarts.len() - 1]);
     let (rounds, acknowledged) = (restarts.len(), load.acknowledged());
-    eprintln!(
-        "{rounds} {name}s, {acknowledged} writes acknowledged; restart to first answer: median {median:?}, longest {longest:?}"
-    );
+    eprintln!("{rounds} {name}s, {acknowledged} writes acknowledged; restart to serving: median {median:?}, longest {longest:?}");
     ensure!(
-        acknowledged > rounds as u64,
+        acknowledged > rounds,
         "only {acknowledged} writes were acknowledged: nothing was tested"
     );
     goal(&format!("{name}_lost_writes"), 0.0, 0.0);

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail};
 use base::MonoTime;
 use client::{ClientOptions, RawClient};
 
-use crate::common::{PATIENCE, free_ports};
+use crate::common::{PATIENCE, configure, free_ports};
 
 /// How often a starting process is asked again.
 const POLL: Duration = Duration::from_millis(5);
@@ -45,6 +45,7 @@ impl Store {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log.reopen().context("open the log")?);
+        configure(&mut command);
         let child = command.spawn().context("start ferrite")?;
         Ok(Store { child, pd_addr, log })
     }
@@ -64,14 +65,14 @@ impl Store {
         Ok(RawClient::connect(&[&self.pd_addr], options).await?)
     }
 
-    /// Waits until a read is answered. The client that got the answer gives up soon, as the load wants it.
-    pub async fn answers(&mut self, within: Duration) -> Result<RawClient> {
+    /// Waits until reads of these keys and a write are answered. The client that got the answers gives up soon, as the load wants it.
+    pub async fn serves(&mut self, keys: &[String], within: Duration) -> Result<RawClient> {
         let deadline = MonoTime::now() + within;
         loop {
             if let Some(status) = self.child.try_wait().context("look after ferrite")? {
                 bail!("ferrite ended: {status}\n{}", self.log());
             }
-            let error = match self.ask().await {
+            let error = match self.ask(keys).await {
                 Ok(client) => return Ok(client),
                 Err(error) => error,
             };
@@ -82,9 +83,9 @@ impl Store {
         }
     }
 
-    async fn ask(&self) -> Result<RawClient> {
+    async fn ask(&self, keys: &[String]) -> Result<RawClient> {
         let client = self.client(DEADLINE).await?;
-        client.get("is anybody there").await?;
+        futures::try_join!(client.batch_get(keys.to_vec()), client.put("is anybody there", "yes"))?;
         Ok(client)
     }
 

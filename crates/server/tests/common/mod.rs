@@ -246,14 +246,10 @@ impl Node {
         let mut command = Command::new(&self.line[0]);
         command
             .args(&self.line[1..])
-            .env_remove("FERRITE_CONFIG")
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::piped());
-        // So that the same tests can be run over another engine (docs/engine.md).
-        if let Some(config) = std::env::var_os("FERRITE_TEST_CONFIG") {
-            command.env("FERRITE_CONFIG", config);
-        }
+        configure(&mut command);
         let mut child = command.spawn().expect("the binary runs");
         let lines = BufReader::new(child.stderr.take().expect("standard error is a pipe")).lines();
         let log = self.log.clone();
@@ -427,6 +423,14 @@ impl Drop for Node {
             eprintln!("---- {:?} {} ----\n{}", self.part, self.line.join(" "), self.log());
         }
     }
+}
+
+/// Gives a server the configuration of the tests, or none: so that the same tests can be run over another engine (docs/engine.md).
+pub fn configure(server: &mut Command) {
+    match std::env::var_os("FERRITE_TEST_CONFIG") {
+        Some(config) => server.env("FERRITE_CONFIG", config),
+        None => server.env_remove("FERRITE_CONFIG"),
+    };
 }
 
 /// Loopback addresses that nobody listens on, below those that the system gives to outgoing connections: the process that gets one may

@@ -1,0 +1,47 @@
+//! Values that tell by themselves whether they are whole, and the names by which histories know them.
+
+use bytes::Bytes;
+
+/// Of the write `number` of `key`.
+pub fn name(key: &str, number: u64) -> String {
+    format!("{key}={number}")
+}
+
+/// Its name, then bytes that follow from it and from their count, so that a value shows that is torn, cut short or another key's.
+pub fn of(key: &str, number: u64, bytes: usize) -> Vec<u8> {
+    let mut value = format!("{} ", name(key, number)).into_bytes();
+    let mix = |state: u64, byte: &u8| (state ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
+    let mut state = value.iter().fold(bytes as u64, mix) | 1;
+    while value.len() < bytes {
+        state ^= state << 13;
+        state ^= state >> 7;
+        state ^= state << 17;
+        value.push(state as u8);
+    }
+    value
+}
+
+/// The name of what was read of `key`. If not every byte is as written, it is one that no write has.
+pub fn name_of(key: &str, found: Option<&Bytes>) -> Option<String> {
+    let value = found?;
+    let number = || -> Option<u64> {
+        let digits = value.strip_prefix(key.as_bytes())?.strip_prefix(b"=")?;
+        let digits = digits.split(|byte| *byte == b' ').next()?;
+        std::str::from_utf8(digits).ok()?.parse().ok()
+    };
+    Some(match number().filter(|number| *value == of(key, *number, value.len())) {
+        Some(number) => name(key, number),
+        None => format!("{} damaged bytes", value.len()),
+    })
+}
+
+#[test]
+fn a_value_that_is_not_as_written_has_another_name() {
+    let named = |value: &[u8]| name_of("k", Some(&Bytes::copy_from_slice(value))).expect("something was found");
+    let mut value = of("k", 2, 100);
+    assert_eq!(named(&value), name("k", 2));
+    assert_eq!(named(&value[..99]), "99 damaged bytes");
+    assert_eq!(named(&of("j", 2, 100)), "100 damaged bytes");
+    value[60] ^= 1;
+    assert_eq!(named(&value), "100 damaged bytes");
+}
