@@ -14,6 +14,7 @@ pub(crate) mod ceilings;
 mod flow;
 mod job;
 mod latch;
+mod map;
 mod memory;
 mod task;
 mod wait;
@@ -22,7 +23,7 @@ mod waiting;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,6 +39,7 @@ use crate::metrics;
 use ceilings::Ceilings;
 pub use job::{Job, Ran};
 use latch::Latches;
+use map::QuickMap;
 pub use memory::InMemory;
 use memory::MemoryLocks;
 pub(crate) use memory::Reign;
@@ -46,9 +48,6 @@ use wait::Queues;
 
 /// How often a wait for a lock is looked at again, and told the deadlock detector again, though nothing was seen to happen.
 pub const WAIT_RETOLD: Duration = Duration::from_secs(1);
-
-/// Each command looks into maps some twenty times. Seeded by chance, so their order must not matter.
-type QuickMap<K, V> = HashMap<K, V, foldhash::fast::RandomState>;
 
 /// One command under way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

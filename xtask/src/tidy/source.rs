@@ -18,8 +18,66 @@ const OPEN_ENDS: [&str; 6] = [
     concat!("unimple", "mented!("),
 ];
 
+/// Where state machines and their simulator live. A new file there is one unless [`SHELLS`] names it.
+const MACHINES: [&str; 8] = [
+    "crates/raftstore/src/",
+    "crates/txn/src/",
+    "crates/pd/src/",
+    "crates/sim/src/",
+    "crates/engine/src/memory",
+    "crates/client/src/cache",
+    "crates/client/src/retry",
+    "crates/history/src/check",
+];
+
+/// What gives them threads and files, and the one hash map, which cannot be walked.
+const SHELLS: [&str; 12] = [
+    "crates/raftstore/src/shell",
+    "crates/raftstore/src/log/engine.rs",
+    "crates/raftstore/src/log/files.rs",
+    "crates/raftstore/src/log/witness.rs",
+    "crates/raftstore/src/snapshot/file.rs",
+    "crates/txn/src/scheduler/map.rs",
+    "crates/pd/src/shell",
+    "crates/pd/src/log/file",
+    "crates/pd/src/log/frame.rs",
+    "crates/sim/src/campaign.rs",
+    "crates/sim/src/main.rs",
+    "crates/sim/src/store/data.rs",
+];
+
+/// By these a run would depend on more than its seed.
+const IMPURE: [&str; 20] = [
+    "std::fs",
+    "fs::",
+    "tempfile",
+    "std::net",
+    "std::env",
+    "std::process",
+    "thread::",
+    "tokio",
+    "crossbeam",
+    "Time::now",
+    "Instant",
+    "thread_time",
+    "start_timer",
+    "os_rng",
+    "OsRng",
+    "rand::rng",
+    "rand::random",
+    "RandomState",
+    "HashMap",
+    "HashSet",
+];
+
 pub fn rules() -> Vec<Rule> {
     vec![
+        Rule {
+            name: "pure",
+            reason: "a state machine touches no thread, socket, file, clock or random source, and walks no hash map: the simulator \
+                     replays it from a seed; take time and chance as arguments, and leave the rest to its shell",
+            find: pure,
+        },
         Rule {
             name: "file-size",
             reason: "a file near 800 lines holds a second idea; find it and give it a file of its own",
@@ -67,6 +125,21 @@ pub fn rules() -> Vec<Rule> {
             find: glossary,
         },
     ]
+}
+
+fn pure(file: &File) -> Vec<Fault> {
+    let is_in = |places: &[&str]| places.iter().any(|place| file.path.starts_with(place));
+    if !ships(file) || !is_in(&MACHINES) || is_in(&SHELLS) {
+        return vec![];
+    }
+    let fault = |(line, text): (usize, &str)| {
+        let what = format!("`{}`", IMPURE.iter().find(|name| text.contains(**name))?);
+        Some(Fault { line, what })
+    };
+    shipped_lines(file)
+        .filter(|(_, text)| !is_comment(text))
+        .filter_map(fault)
+        .collect()
 }
 
 fn file_size(file: &File) -> Vec<Fault> {
@@ -267,6 +340,14 @@ mod tests {
             "//! x\nfn f() {\n  a.unwrap();\n  b.lock().unwrap();\n  // a.unwrap()\n}\n#[cfg(test)]\nmod tests { c.unwrap() }\n";
         assert_eq!(must_find(rules(), "unwrap", PATH, text), [3]);
         assert!(must_find(rules(), "unwrap", "crates/engine/tests/x.rs", text).is_empty());
+    }
+
+    #[test]
+    fn machines_are_pure_and_shells_need_not_be() {
+        let text =
+            "//! No HashMap.\nuse std::collections::HashMap;\nfn f() {\n  MonoTime::now();\n}\nmod tests { std::fs::read(x) }\n";
+        assert_eq!(must_find(rules(), "pure", "crates/pd/src/new.rs", text), [2, 4]);
+        assert!(must_find(rules(), "pure", "crates/pd/src/shell.rs", text).is_empty());
     }
 
     #[test]

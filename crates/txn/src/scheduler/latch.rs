@@ -151,7 +151,7 @@ impl Latches {
         let claim = self.claims.get_mut(&task).expect("the caller has one");
         while let Some(place) = claim.next() {
             let alone = claim.is_alone(place);
-            let latch = self.latches.entry(place.clone()).or_default();
+            let latch = self.latches.get_or_default(place.clone());
             if !(latch.fits(alone) && (claim.urgent || latch.waiting.is_empty())) {
                 match claim.urgent {
                     true => latch.waiting.push_front((task, alone)),

@@ -1,0 +1,52 @@
+//! [`QuickMap`]: a hash map that cannot be walked. Each command looks into maps some twenty times; they are seeded by chance, so their order must not
+//! show.
+
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::ops::Index;
+
+#[derive(Debug)]
+pub(super) struct QuickMap<K, V>(HashMap<K, V, foldhash::fast::RandomState>);
+
+impl<K, V> Default for QuickMap<K, V> {
+    fn default() -> Self {
+        QuickMap(HashMap::default())
+    }
+}
+
+impl<K: Hash + Eq, V> QuickMap<K, V> {
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn get(&self, key: &K) -> Option<&V> {
+        self.0.get(key)
+    }
+
+    pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
+        self.0.get_mut(key)
+    }
+
+    pub fn get_or_default(&mut self, key: K) -> &mut V
+    where
+        V: Default,
+    {
+        self.0.entry(key).or_default()
+    }
+
+    pub fn insert(&mut self, key: K, value: V) -> Option<V> {
+        self.0.insert(key, value)
+    }
+
+    pub fn remove(&mut self, key: &K) -> Option<V> {
+        self.0.remove(key)
+    }
+}
+
+impl<K: Hash + Eq, V> Index<&K> for QuickMap<K, V> {
+    type Output = V;
+
+    fn index(&self, key: &K) -> &V {
+        &self.0[key]
+    }
+}
