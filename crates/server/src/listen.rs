@@ -31,6 +31,7 @@ use tracing::{debug, warn};
 pub use self::connection::Connection;
 use self::http::Http;
 pub use self::http::unknown_route;
+use crate::again;
 use crate::failure::Failure;
 
 /// Largest gRPC message in either direction: twice the largest raft entry of a default configuration. Services set it themselves.
@@ -180,7 +181,7 @@ impl Port {
             }
             _ => {
                 let (routes, tikv) = (self.served.routes.clone(), self.served.tikv.clone());
-                Http { routes, tikv }.serve(connection, stop).await;
+                again::at_once(Http { routes, tikv }.serve(connection, stop)).await;
             }
         }
     }

@@ -13,6 +13,8 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 
+use crate::again;
+
 /// RPCs that read nothing: others would hold up the connection while the disk works.
 const WRITES: [&str; 2] = ["/tikvpb.Tikv/RawPut", "/tikvpb.Tikv/RawDelete"];
 
@@ -47,7 +49,7 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Starter
     fn execute(&self, request: F) {
         match self.0.next_is_write.swap(false, Ordering::Relaxed) {
             true => self.0.begun.lock().push(Box::pin(request)),
-            false => drop(tokio::spawn(request)),
+            false => drop(tokio::spawn(again::at_once(request))),
         }
     }
 }

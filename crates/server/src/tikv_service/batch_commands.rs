@@ -32,6 +32,7 @@ use super::Arrival;
 use super::envelope::Envelope;
 use super::handlers::Handlers;
 use super::metrics::{BATCH_COMMANDS, BATCH_MESSAGES, BATCH_WAITING};
+use crate::again;
 use crate::limits::{STREAM_COMMANDS_MAX, STREAM_LOCKS_MAX};
 use crate::raw::Get;
 
@@ -201,7 +202,7 @@ where
         self.writes.get_or_insert_with(|| {
             // Bounded by the commands of a stream that may wait.
             let (writes, begun) = mpsc::unbounded_channel();
-            tokio::spawn(await_writes(begun, self.answer.clone()));
+            tokio::spawn(again::at_once(await_writes(begun, self.answer.clone())));
             writes
         })
     }
