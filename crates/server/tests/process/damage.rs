@@ -198,7 +198,8 @@ fn a_damaged_last_write() {
     let bytes = std::fs::read(&file).expect("read the log");
     let at = bytes.windows(VALUE_BYTES).rposition(|part| part == value(0).as_bytes());
     flip(&file, at.expect("the value is in the log"));
-    assert_refused(&run_in(dir.path(), &[]), "was synced up to byte");
+    let told = told_damage(dir.path(), BRIEFLY).unwrap_or_default();
+    assert!(told.contains("was synced up to byte"), "{told}");
 }
 
 /// One bit in the middle of each of the larger files of the engine.
