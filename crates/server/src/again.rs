@@ -36,7 +36,8 @@ impl Wake for Relay {
     }
 }
 
-/// `work`, polled again at once when it was woken during a poll. `yield_now` and tokio's budget still let others go: they wake it afterwards.
+/// `work`, polled again at once when it was woken during a poll. `yield_now` and tokio's budget wake it afterwards, so others
+/// have their turn after [`POLLS_MAX`] polls at the latest.
 pub fn at_once<F: Future>(work: F) -> impl Future<Output = F::Output> {
     let (mut work, relay) = (Box::pin(work), Arc::<Relay>::default());
     let waker = Waker::from(relay.clone());
