@@ -63,7 +63,7 @@ const IMPURE: [&str; 20] = [
     "start_timer",
     "os_rng",
     "OsRng",
-    "rand::rng",
+    "rand::rng(",
     "rand::random",
     "RandomState",
     "HashMap",

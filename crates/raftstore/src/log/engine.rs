@@ -75,7 +75,7 @@ impl fmt::Debug for EngineLog {
 
 impl EngineLog {
     /// Opens the log, making it if need be; what it holds is durable then. An end that was never synced may be torn, and is cut
-    /// off; one that was synced is not ([`Witness`]). A sync that fails later is told to `on_failed_sync`, on the thread that wanted it.
+    /// off; one that was synced is not (`witness`). A sync that fails later is told to `on_failed_sync`, on the thread that wanted it.
     pub fn open(dir: &Path, config: &LogConfig, on_failed_sync: OnFailedSync) -> Result<EngineLog> {
         EngineLog::open_with(dir, config, on_failed_sync, Handle::sync)
     }
