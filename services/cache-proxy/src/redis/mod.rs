@@ -68,6 +68,8 @@ pub struct Session {
     /// Finds out whether the password of the request at the front is right, and goes with that request. It is a task of
     /// its own: if only this session polled it, a client that reads nothing would keep others from their turn.
     login: Option<JoinSet<bool>>,
+    /// The request at the front was counted for its user's rate, and may have to come again.
+    is_counted: bool,
     txn: Txn,
     /// A cluster's slots changed while requests were under way. Later ones wait, or they would overtake those that are sent on to a new server.
     is_settling: bool,
@@ -116,6 +118,7 @@ impl Session {
             version: Version::Resp2,
             db: 0,
             login: None,
+            is_counted: false,
             txn: Txn::None,
             is_settling: false,
             blocking: None,
@@ -227,6 +230,7 @@ impl Session {
         self.is_fast = self.has_fast_path();
         if flow != Flow::Wait {
             self.login = None;
+            self.is_counted = false;
         }
         match flow {
             Flow::Done => Ok(Step::Took(len)),
@@ -286,6 +290,7 @@ impl Session {
             self.spoil_txn();
             return self.error(&refusal);
         }
+        self.is_counted = true;
         if self.is_deaf(command) {
             return self.error(&format!(
                 "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context",
@@ -385,8 +390,9 @@ impl Session {
                 ));
             }
         }
-        // What comes again because it logs in was counted.
-        if user.rate > 0 && self.login.is_none() && !self.pool.may_pass(&user.name, user.rate) {
+        // A transaction counts by what is in it. Without its beginning that would run one by one, and without its end all would be queued.
+        let is_bracket = matches!(command.name.as_str(), "multi" | "exec" | "discard");
+        if user.rate > 0 && !is_bracket && !self.is_counted && !self.pool.may_pass(&user.name, user.rate) {
             self.pool.meter.sheet.rate_limited.add(1);
             return Some(format!(
                 "ERR user {} exceeds its rate of {} requests a second",

@@ -8,6 +8,7 @@ mod frames;
 mod harness;
 mod insight;
 mod items;
+mod limits;
 mod memcached;
 mod operation;
 mod parser;

@@ -1,0 +1,33 @@
+//! Limits: what is refused at them, and that the client can go on.
+
+use crate::harness::*;
+
+/// On one thread, since each counts for itself.
+fn start(server: &Server, options: &str) -> Proxy {
+    Proxy::start(&pool(&[server], options).replace("threads = 2", "threads = 1"))
+}
+
+const RATE: &str = "[[pools.users]]\nname = \"default\"\nrate = 2";
+
+#[test]
+fn a_transaction_begins_and_ends_when_the_rate_is_used_up() {
+    let server = redis();
+    let proxy = start(&server, RATE);
+    let mut client = proxy.client();
+    for (end, wanted) in [("EXEC", "!EXECABORT"), ("DISCARD", "OK")] {
+        assert_eq!(client.ask("MULTI"), "OK");
+        eventually("the rate is used up", || client.ask("SET a 1").contains("exceeds its rate"));
+        let answer = client.ask(end);
+        assert!(answer.starts_with(wanted), "{end}: {answer}");
+    }
+    eventually("nothing is queued, nor was it run", || client.ask("GET a") == "(nil)");
+}
+
+#[test]
+fn a_request_that_waits_for_earlier_ones_counts_once() {
+    let server = redis();
+    let proxy = start(&server, RATE);
+    let mut client = proxy.client();
+    client.send(b"LPUSH queue item\r\nBLPOP queue 0\r\n");
+    assert_eq!([client.answer(), client.answer()], ["1", "[queue item]"]);
+}
