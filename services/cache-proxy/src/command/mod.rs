@@ -137,9 +137,14 @@ impl Command {
         plain::takes(self.arity, count)
     }
 
-    /// Whether it reads and does not write: what a replica may answer.
+    /// Whether it reads and does not write.
     pub fn is_readonly(&self) -> bool {
         self.is_read && !self.is_write
+    }
+
+    /// Whether a replica may answer it: it only reads, and has no cursor, which holds only at the server that made it.
+    pub fn suits_replicas(&self) -> bool {
+        self.is_readonly() && !matches!(self.name.as_str(), "hscan" | "sscan" | "zscan")
     }
 
     /// How many arguments one key of a split command takes: 2 for pairs of key and value.

@@ -427,9 +427,9 @@ impl Session {
 
     fn forward(&mut self, view: &View, node: u16, request: Request<'_>, command: &Command, tally: Tally) -> Flow {
         let number = self.mailbox.expect(tally);
-        let node = self.pool.pick(view, node, command.is_readonly());
         let mut pending = Pending::new(Some(&self.mailbox), number, 0);
-        pending.is_read = command.is_readonly();
+        pending.is_read = command.suits_replicas();
+        let node = self.pool.pick(view, node, pending.is_read);
         self.pool.send(node, self.purpose(), self.mailbox.id, request.bytes, pending);
         self.mirror(request, command);
         Flow::Done

@@ -94,3 +94,28 @@ fn clients_go_on_when_sentinels_find_another_master() {
         client.ask("GET n") == last.to_string()
     });
 }
+
+#[test]
+fn cursors_stay_with_the_master() {
+    let master = redis_with(&["--repl-diskless-sync-delay", "0"]);
+    let replica = redis_with(&["--replicaof", "127.0.0.1", &master.port.to_string()]);
+    let (mut at_master, mut at_replica) = (Client::connect(&master.addr), Client::connect(&replica.addr));
+    eventually("the replica is in sync", || {
+        at_replica.ask("INFO replication").contains("master_link_status:up")
+    });
+    let sentinel = sentinel(master.port);
+    let options = "backend = \"sentinel\"\nsentinel-master = \"main\"\nsentinel-password = \"sesame\"\nrefresh-interval = \"100ms\"\n\
+                   reads = \"prefer-replica\"\nhedge-after = \"5ms\"";
+    let proxy = Proxy::start(&pool(&[&sentinel], options));
+    let mut client = proxy.client();
+    eventually("the replica answers reads", || {
+        client.ask("GET none") == "(nil)" && at_replica.ask("INFO commandstats").contains("cmdstat_get:")
+    });
+    for command in ["HSCAN", "SSCAN", "ZSCAN"] {
+        // Also while the master is so slow that other reads would be hedged.
+        assert_eq!(at_master.ask("CLIENT PAUSE 50"), "OK");
+        assert_eq!(client.ask(&format!("{command} none 0")), "[0 []]");
+    }
+    let told = at_replica.ask("INFO commandstats");
+    assert!(!told.contains("scan:"), "{told}");
+}
