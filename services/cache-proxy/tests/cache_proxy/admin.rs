@@ -72,6 +72,19 @@ fn commands_of_admins_reach_every_redis() {
 }
 
 #[test]
+fn nobody_debugs_scripts_on_shared_connections() {
+    let server = redis();
+    let proxy = Proxy::start(&pool(&[&server], "admin = true"));
+    let mut client = proxy.client();
+    // A server may read a name only up to a NUL.
+    for words in ["SCRIPT DEBUG YES", "SCRIPT DEBUG\0x YES"] {
+        let answer = client.ask(words);
+        assert!(answer.contains("cannot work through a proxy"), "{words:?}: {answer}");
+    }
+    assert_eq!(client.ask("EVAL return(7) 0"), "7");
+}
+
+#[test]
 fn a_flush_empties_every_memcached() {
     let servers = [memcached(), memcached(), memcached()];
     let proxy = Proxy::start(&pool(&servers.each_ref(), "protocol = \"memcached\"\nadmin = true"));
