@@ -547,7 +547,8 @@ fn routes(config: &PoolConfig, topology: &Topology) -> impl PartialEq + use<> {
         config.distribution,
         config.hash,
         config.hash_tag.clone(),
-        config.servers.clone(),
+        // Sentinels have no keys.
+        (config.backend == crate::config::Backend::Servers).then(|| config.servers.clone()),
     );
     (spread, primaries)
 }

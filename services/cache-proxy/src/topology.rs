@@ -47,6 +47,8 @@ pub struct Topology {
     pub router: Router,
     /// By index of primary, the replicas that may be asked.
     pub replicas: Vec<Vec<u16>>,
+    /// It was found from other `servers` than the pool names now, and serves until one of those answers.
+    pub is_inherited: bool,
 }
 
 impl Topology {
@@ -56,6 +58,7 @@ impl Topology {
             nodes: Vec::new(),
             router: Router::One(NOBODY),
             replicas: Vec::new(),
+            is_inherited: false,
         }
     }
 
@@ -95,6 +98,7 @@ impl Topology {
             replicas: vec![Vec::new(); nodes.len()],
             nodes,
             router,
+            is_inherited: false,
         }
     }
 
@@ -116,6 +120,7 @@ impl Topology {
             nodes,
             router: Router::One(0),
             replicas: lists,
+            is_inherited: false,
         }
     }
 

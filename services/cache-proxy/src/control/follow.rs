@@ -55,7 +55,7 @@ fn publish(control: &Control, plan: &Arc<PoolPlan>, topology: Topology) {
                 && !(nears && a.probe_micros != b.probe_micros)
         })
     };
-    if !is_same {
+    if !is_same || old.is_inherited {
         tracing::info!(
             pool = plan.config.name,
             servers = topology.nodes.len(),
@@ -78,14 +78,15 @@ async fn measure(topology: &mut Topology, plan: &PoolPlan) {
     }
 }
 
-/// Asks who is known first, then those that the configuration names; the first sound answer counts.
+/// Asks who is known first, then those that the configuration names; the first sound answer counts. Who is known from former
+/// seeds is not asked: the new ones may be of another cluster.
 async fn ask_cluster(control: &Control, plan: &PoolPlan) -> anyhow::Result<Topology> {
     let known = control.topology(plan);
     let seeds = plan.config.server_names().into_iter().map(|name| name.addr);
     let addrs = known
         .nodes
         .iter()
-        .filter(|node| node.replica_of.is_none())
+        .filter(|node| node.replica_of.is_none() && !known.is_inherited)
         .map(|node| node.addr.clone())
         .chain(seeds);
     let mut last = anyhow::anyhow!("no server is known");
@@ -159,6 +160,7 @@ fn read_slots(answer: &Value, from: &str) -> Option<Topology> {
         nodes,
         router: Router::Slots(slots.into()),
         replicas,
+        is_inherited: false,
     })
 }
 
@@ -239,7 +241,12 @@ async fn ask_sentinel(addr: &str, plan: &PoolPlan) -> anyhow::Result<Topology> {
 /// Extends the table of commands by what a server knows, once one answers.
 pub async fn commands(control: Arc<Control>, plan: Arc<PoolPlan>) {
     loop {
-        let addr = control.topology(&plan).nodes.first().map(|node| node.addr.clone());
+        let known = control.topology(&plan);
+        let addr = known
+            .nodes
+            .first()
+            .filter(|_| !known.is_inherited)
+            .map(|node| node.addr.clone());
         if let Some(addr) = addr {
             match ask_commands(&addr, &plan).await {
                 Ok(answer) => {

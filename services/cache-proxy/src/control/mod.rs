@@ -230,8 +230,11 @@ fn make_plan(pool: &PoolConfig, old: Option<&PoolState>) -> anyhow::Result<(Arc<
         // Who is out comes back after probes.
         Backend::Servers => Topology::ring(pool, |addr| old.is_some_and(|old| old.plan.topology.is_out(addr))),
         // What is known holds until the servers say otherwise.
-        _ => match old.filter(|old| old.plan.config.backend == pool.backend && old.plan.config.servers == pool.servers) {
-            Some(old) => (*old.plan.topology).clone(),
+        _ => match old.filter(|old| follows_alike(&old.plan.config, pool)) {
+            Some(old) => Topology {
+                is_inherited: old.plan.topology.is_inherited || old.plan.config.servers != pool.servers,
+                ..(*old.plan.topology).clone()
+            },
             None => Topology::empty(),
         },
     };
@@ -249,4 +252,9 @@ fn make_plan(pool: &PoolConfig, old: Option<&PoolState>) -> anyhow::Result<(Arc<
         cursors: old.map_or_else(Arc::default, |old| Arc::clone(&old.plan.cursors)),
     };
     Ok((Arc::new(plan), reserved))
+}
+
+/// Whether both configurations ask their `servers` for the same: the slots of a cluster, or the master of one name.
+fn follows_alike(old: &PoolConfig, new: &PoolConfig) -> bool {
+    old.backend == new.backend && (new.backend != Backend::Sentinel || old.sentinel_master == new.sentinel_master)
 }

@@ -14,6 +14,7 @@ mod operation;
 mod parser;
 mod private;
 mod redis;
+mod seeds;
 mod sentinel;
 mod start;
 mod twemproxy;

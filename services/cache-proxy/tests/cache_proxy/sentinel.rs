@@ -5,7 +5,7 @@ use std::process::Command;
 use crate::harness::*;
 
 /// A sentinel that watches the master at `port` as `main`, and asks for a password.
-fn sentinel(port: u16) -> Server {
+pub fn sentinel(port: u16) -> Server {
     let own = free_port();
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("sentinel.conf");
