@@ -290,17 +290,21 @@ impl Pool {
             stays
         });
         // All messages go to one server, but in a cluster, whose servers tell each other.
-        let heard = |topology: &Topology, nodes: &[Rc<Node>]| nodes.get(usize::from(topology.primaries().next()?)).cloned();
-        let (before, now) = (heard(&old.topology, &old.nodes), heard(&plan.topology, &nodes));
+        let heard = |plan: &PoolPlan| usize::from(plan.topology.subscriptions_node(&plan.config));
+        let (before, now) = (old.nodes.get(heard(&old.plan)), nodes.get(heard(&plan)));
         if !plan.topology.is_cluster()
             && let Some(before) = before
-            && now.is_none_or(|now| !Rc::ptr_eq(&before, &now))
+            && now.is_none_or(|now| !Rc::ptr_eq(before, now))
         {
             before.end_listeners();
         }
         // A cluster's servers tell those who wait that a key has moved.
         if !plan.topology.is_cluster() && routes(&old.config, &old.topology) != routes(&plan.config, &plan.topology) {
-            nodes.iter().for_each(|node| node.end_moved());
+            for node in &nodes {
+                node.end_moved();
+                // Sharded channels move as keys do.
+                node.end_lent(Conn::has_sharded_channels);
+            }
         }
         let store = match plan.config.backend {
             crate::config::Backend::Ferrite if keeps && old.store.is_some() => old.store.clone(),

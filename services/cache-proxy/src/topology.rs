@@ -161,6 +161,16 @@ impl Topology {
         let all = self.nodes.iter().enumerate();
         all.filter(|(_, node)| node.replica_of.is_none()).map(|(at, _)| at as u16)
     }
+
+    /// Index of the server that all subscriptions are at and all messages go to, or [`NOBODY`]: the first primary that is not ejected, and if
+    /// all are, the first.
+    pub fn subscriptions_node(&self, config: &PoolConfig) -> u16 {
+        let is_in = |at: &u16| !config.eject || self.nodes.get(usize::from(*at)).is_some_and(|node| node.is_healthy);
+        self.primaries()
+            .find(is_in)
+            .or_else(|| self.primaries().next())
+            .unwrap_or(NOBODY)
+    }
 }
 
 /// All that a thread wants to know of a pool.

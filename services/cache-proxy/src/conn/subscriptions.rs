@@ -2,6 +2,7 @@
 
 use base::MonoTime;
 
+use super::Conn;
 use crate::clock;
 use crate::resp::number;
 
@@ -66,6 +67,14 @@ impl Subscriptions {
     /// Since when the server is silent although it owes confirmations; `None` if it owes none.
     pub fn silent_since(&self) -> Option<MonoTime> {
         self.is_owed().then_some(self.heard)
+    }
+}
+
+impl Conn {
+    /// Whether the client is subscribed to a sharded channel, or may be soon.
+    pub fn has_sharded_channels(&self) -> bool {
+        let subscriptions = self.subscriptions.get();
+        subscriptions.sharded > 0 || subscriptions.joins_owed > 0
     }
 }
 

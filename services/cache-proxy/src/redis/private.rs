@@ -338,7 +338,7 @@ impl Session {
 
     /// The server that all subscriptions of a pool are at, and all messages go to: the same for all threads.
     pub(super) fn subscriptions_node(&self, view: &View) -> u16 {
-        view.topology.primaries().next().unwrap_or(NOBODY)
+        view.topology.subscriptions_node(&view.config)
     }
 
     /// `SUBSCRIBE` and its like.

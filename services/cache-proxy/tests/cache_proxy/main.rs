@@ -1,6 +1,7 @@
 //! The proxy before real servers: Debian's redis-server, memcached and nutcracker.
 
 mod admin;
+mod channels;
 mod clients;
 mod cluster;
 mod ferrite;

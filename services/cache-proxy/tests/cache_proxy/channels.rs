@@ -1,0 +1,52 @@
+//! Channels in a pool of several servers: who publishes and who subscribes meet at the same one.
+
+use crate::harness::*;
+
+/// Two servers, of which the one at `dead` is ejected.
+fn with_one_ejected(dead: usize) -> ([Server; 2], Proxy) {
+    let mut servers = [redis(), redis()];
+    let config = pool(
+        &servers.each_ref(),
+        "eject = true\nprobe-interval = \"50ms\"\neject-failures = 2",
+    );
+    let proxy = Proxy::start(&config.replace("threads = 2", "threads = 1"));
+    servers[dead].process.kill();
+    let mut client = proxy.client();
+    eventually("it is ejected", || client.ask("INFO servers").contains("healthy=0"));
+    (servers, proxy)
+}
+
+fn subscribed(proxy: &Proxy, command: &str, channel: &str) -> Client {
+    let mut client = proxy.client();
+    assert_eq!(
+        client.ask(&format!("{command} {channel}")),
+        format!("[{command} {channel} 1]")
+    );
+    client
+}
+
+#[test]
+fn messages_go_to_the_next_server_while_the_first_is_ejected() {
+    let (servers, proxy) = with_one_ejected(0);
+    let (mut publisher, mut subscriber) = (proxy.client(), subscribed(&proxy, "subscribe", "news"));
+    assert_eq!(publisher.ask("PUBLISH news 1"), "1");
+    assert_eq!(subscriber.answer(), "[message news 1]");
+    // It would hear nothing more where it is.
+    let back = redis_at(servers[0].port, &[]);
+    assert!(subscriber.is_closed());
+    let mut subscriber = subscribed(&proxy, "subscribe", "news");
+    assert_eq!(Client::connect(&back.addr).ask("PUBSUB NUMSUB news"), "[news 1]");
+    assert_eq!(publisher.ask("PUBLISH news 2"), "1");
+    assert_eq!(subscriber.answer(), "[message news 2]");
+}
+
+#[test]
+fn subscribers_of_sharded_channels_are_disconnected_when_the_ring_changes() {
+    let (servers, proxy) = with_one_ejected(1);
+    let mut plain = subscribed(&proxy, "subscribe", "news");
+    let mut sharded = subscribed(&proxy, "ssubscribe", "news");
+    let _back = redis_at(servers[1].port, &[]);
+    assert!(sharded.is_closed());
+    assert_eq!(proxy.client().ask("PUBLISH news 1"), "1");
+    assert_eq!(plain.answer(), "[message news 1]");
+}
