@@ -23,6 +23,9 @@ pub(super) const REDIS_VERSION: &str = "7.2.0";
 /// Longest name of a client or library.
 const NAME_MAX: usize = 128;
 
+/// Filters of `CLIENT KILL`, as many as there are kinds: each is held against every client.
+const FILTERS_MAX: usize = 5;
+
 impl Session {
     pub(super) fn local(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command, tally: Tally) -> Flow {
         let name = command.name.as_str();
@@ -334,6 +337,9 @@ impl Session {
 
     /// `CLIENT KILL ADDR` and `CLIENT KILL [ID n] [ADDR a] [USER u] [LADDR a] [SKIPME yes|no]`.
     fn kill(&self, request: Request<'_>, tally: Tally) -> Flow {
+        if request.args.len() > 2 + 2 * FILTERS_MAX {
+            return self.error(&format!("ERR CLIENT KILL takes at most {FILTERS_MAX} filters"));
+        }
         let all = self.pool.meter.insight.clients(&self.view.config.name);
         let text = |at| String::from_utf8_lossy(request.arg(at)).into_owned();
         if request.args.len() == 3 {
@@ -385,20 +391,40 @@ impl Session {
                 write::array(out, all().count());
                 all().for_each(|command| write::bulk(out, command.name.as_bytes()));
             }),
-            "command|info" => self.say(tally, |out| {
-                write::array(out, request.args.len() - 2);
-                for at in 2..request.args.len() {
-                    match table.named(&String::from_utf8_lossy(request.arg(at))) {
-                        Some((_, command)) => fact(out, table, command),
-                        None => write::null(out, version),
-                    }
-                }
-            }),
+            "command|info" => self.facts_of(table, request, tally),
             "command|getkeys" => self.keys_of(table, request, tally),
             // Texts of Redis' manual, which the proxy does not have.
             "command|docs" => self.say(tally, |out| write::map(out, version, 0)),
             _ => self.error(&format!("ERR '{}' is not served by the proxy", name.replace('|', " "))),
         }
+    }
+
+    /// `COMMAND INFO`. A short name has a long answer and may stand there again and again: no more facts are told than the table has.
+    fn facts_of(&self, table: &Table, request: Request<'_>, tally: Tally) -> Flow {
+        let facts_max = table.commands().len();
+        let asked: Vec<Option<&Command>> = (2..request.args.len())
+            .take(facts_max + 1)
+            .map(|at| {
+                table
+                    .named(&String::from_utf8_lossy(request.arg(at)))
+                    .map(|(_, command)| command)
+            })
+            .collect();
+        let subcommands: usize = asked.iter().flatten().map(|command| table.subcommands(command).len()).sum();
+        if asked.len() + subcommands > facts_max {
+            return self.error(&format!(
+                "ERR COMMAND INFO tells of at most {facts_max} commands and subcommands at once"
+            ));
+        }
+        self.say(tally, |out| {
+            write::array(out, asked.len());
+            for command in asked {
+                match command {
+                    Some(command) => fact(out, table, command),
+                    None => write::null(out, self.version),
+                }
+            }
+        })
     }
 
     /// `COMMAND GETKEYS`: the keys of the request that follows it.

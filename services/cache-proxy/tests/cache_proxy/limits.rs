@@ -31,3 +31,24 @@ fn a_request_that_waits_for_earlier_ones_counts_once() {
     client.send(b"LPUSH queue item\r\nBLPOP queue 0\r\n");
     assert_eq!([client.answer(), client.answer()], ["1", "[queue item]"]);
 }
+
+#[test]
+fn words_that_are_repeated_make_no_great_work() {
+    let server = redis();
+    let proxy = start(&server, "");
+    let mut client = proxy.client();
+    // Few names may have many subcommands.
+    for (command, words, count) in [
+        ("COMMAND INFO", " get", 1000),
+        ("COMMAND INFO", " cluster", 100),
+        ("CLIENT KILL", " USER default", 100),
+    ] {
+        let answer = client.ask(&format!("{command}{}", words.repeat(count)));
+        assert!(answer.starts_with('!') && answer.contains("at most"), "{command}{words}");
+    }
+    // Each may be asked for once.
+    let names = client.ask("COMMAND LIST");
+    let facts = client.ask(&format!("COMMAND INFO {}", names.trim_matches(['[', ']'])));
+    assert_eq!(facts, client.ask("COMMAND"));
+    assert_eq!(client.ask("COMMAND INFO none"), "[(nil)]");
+}
