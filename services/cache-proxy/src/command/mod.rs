@@ -57,6 +57,8 @@ pub enum Handling {
     FanFirst,
     /// Sent to every server; the first answer counts, an error of any before it.
     Every,
+    /// Sent to every primary that is not ejected: lists are joined.
+    EveryJoin,
     /// In admin mode, walks server after server.
     Scan,
     /// Cannot work through a proxy.
@@ -86,6 +88,7 @@ const HANDLINGS: &[(&str, Handling, &str)] = &[
     ("fan-script", Handling::FanFirst, "admin mode: to every server"),
     ("fan-config", Handling::FanFirst, "admin mode: to every server"),
     ("every", Handling::Every, "to every server"),
+    ("every-join", Handling::EveryJoin, "to every server, lists joined"),
     ("scan", Handling::Scan, "admin mode: server after server"),
     ("refuse", Handling::Refuse, "refused"),
 ];

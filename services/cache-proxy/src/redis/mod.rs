@@ -342,6 +342,10 @@ impl Session {
                 self.mirror(request, command);
                 self.fan_out_to(view, is_asked, request.bytes, JoinKind::Least, tally)
             }
+            Handling::EveryJoin => {
+                let is_asked = |node: &NodeInfo| node.replica_of.is_none() && (node.is_healthy || !view.config.eject);
+                self.fan_out_to(view, is_asked, request.bytes, JoinKind::Concat, tally)
+            }
             Handling::FanOk | Handling::FanSum | Handling::FanJoin | Handling::FanFirst | Handling::Scan => {
                 self.admin(view, request, command, tally)
             }

@@ -361,8 +361,8 @@ impl Session {
         if self.listening.as_ref().is_some_and(|conn| !Rc::ptr_eq(&conn.node, node)) {
             self.end_listening();
         }
-        // In a cluster every server has all messages but those of sharded channels.
-        let is_anywhere = self.keys.is_empty() && view.topology.is_cluster();
+        // In a cluster every server has all messages but those of sharded channels. Who leaves without naming a sharded one does so where it is.
+        let is_anywhere = self.keys.is_empty() && (view.topology.is_cluster() || command.name.ends_with("unsubscribe"));
         let is_elsewhere = |conn: &Rc<Conn>| !conn.is_dead() && !Rc::ptr_eq(&conn.node, node);
         if !is_anywhere && self.listening.as_ref().is_some_and(is_elsewhere) {
             return self

@@ -50,3 +50,28 @@ fn subscribers_of_sharded_channels_are_disconnected_when_the_ring_changes() {
     assert_eq!(proxy.client().ask("PUBLISH news 1"), "1");
     assert_eq!(plain.answer(), "[message news 1]");
 }
+
+#[test]
+fn sharded_channels_of_all_servers_are_counted_and_left() {
+    let servers = [redis(), redis(), redis()];
+    let proxy = Proxy::start(&pool(&servers.each_ref(), "distribution = \"modula\"\nhash = \"murmur\""));
+    let channels: Vec<_> = (0..20).map(|number| format!("news{number:02}")).collect();
+    let mut subscribers: Vec<_> = channels
+        .iter()
+        .map(|channel| subscribed(&proxy, "ssubscribe", channel))
+        .collect();
+    let mut client = proxy.client();
+    let told = client.ask("PUBSUB SHARDCHANNELS");
+    let mut found: Vec<_> = told.trim_matches(['[', ']']).split(' ').collect();
+    found.sort_unstable();
+    assert_eq!(found, channels);
+    assert_eq!(client.ask("PUBSUB SHARDNUMSUB"), "[]");
+    let of_all = client.ask(&format!("PUBSUB SHARDNUMSUB {}", channels.join(" ")));
+    assert!(of_all.starts_with("!CROSSSLOT"), "{of_all}");
+    for (channel, subscriber) in channels.iter().zip(&mut subscribers) {
+        assert_eq!(client.ask(&format!("PUBSUB SHARDNUMSUB {channel}")), format!("[{channel} 1]"));
+        assert_eq!(subscriber.ask("UNSUBSCRIBE"), "[unsubscribe (nil) 0]");
+        assert_eq!(subscriber.ask("SUNSUBSCRIBE"), format!("[sunsubscribe {channel} 0]"));
+    }
+    assert_eq!(client.ask("PUBSUB SHARDCHANNELS"), "[]");
+}
