@@ -145,7 +145,7 @@ section! { "pools",
         pub timeout_request: Span = Span::secs(2),
         /// How long a client may say nothing and take no replies; 0s: for ever. Who waits for a reply or is subscribed may. Changes on reload.
         pub timeout_client: Span = Span::secs(0),
-        /// Requests in flight to one server from one thread; more are refused at once. Bound 1 to 1000000. Changes on reload.
+        /// Requests in flight on each shared connection to a server; more are refused at once. Bound 1 to 1000000. Changes on reload.
         pub in_flight_max: usize = 20_000,
         /// Requests of one client that wait for replies; more are left unread. Bound 1 to 100000. Changes on reload.
         pub pipeline_max: usize = 1_024,
@@ -153,9 +153,9 @@ section! { "pools",
         pub request_max: ByteSize = ByteSize::mib(64),
         /// Largest reply of a server. Bound 1KiB to 4GiB. Changes on reload.
         pub reply_max: ByteSize = ByteSize::mib(512),
-        /// Clients; more are told so and closed. Bound 1 to 1000000. Changes on reload.
+        /// Clients on each thread; more are told so and closed. Bound 1 to 1000000. Changes on reload.
         pub clients_max: usize = 10_000,
-        /// Connections of clients' own (transactions, blocking commands, subscriptions). Bound 1 to 1000000. Changes on reload.
+        /// Connections of clients' own (transactions, blocking commands, subscriptions) on each thread. Bound 1 to 1000000. Changes on reload.
         pub private_max: usize = 1_000,
         /// Who answers reads, where replicas are known (cluster, sentinel): `primary`, `prefer-replica` or `nearest`. Changes on reload.
         pub reads: ReadPolicy = ReadPolicy::Primary,
