@@ -111,8 +111,8 @@ pub fn single(name: &str, args: &[Bytes], old: Option<&Item>, now: u64, version:
         },
         "incr" => add(old, 1),
         "decr" => add(old, -1),
-        "incrby" => add(old, number(&arg(2)).ok_or(NOT_A_NUMBER)?),
-        "decrby" => add(old, number(&arg(2)).and_then(i64::checked_neg).ok_or(NOT_A_NUMBER)?),
+        "incrby" => add(old, integer(&arg(2)).ok_or(NOT_A_NUMBER)?),
+        "decrby" => add(old, integer(&arg(2)).and_then(i64::checked_neg).ok_or(NOT_A_NUMBER)?),
         "incrbyfloat" => add_float(old, &arg(2)),
         "append" => {
             let new = [&data[..], &arg(2)].concat();
@@ -171,12 +171,14 @@ fn getex(args: &[Bytes], old: Option<&Item>, now: u64, version: Version) -> Resu
     outcome(change, |out| value(out, version, old))
 }
 
+/// Any number that a counter can hold; [`number`] reads no more than 18 digits.
+fn integer(text: &[u8]) -> Option<i64> {
+    std::str::from_utf8(text).ok()?.parse().ok()
+}
+
 fn add(old: Option<&Item>, delta: i64) -> Result<Outcome, String> {
     let text = old.map_or(&b"0"[..], |old| &old.data);
-    let value = std::str::from_utf8(text)
-        .ok()
-        .and_then(|text| text.parse::<i64>().ok())
-        .ok_or(NOT_A_NUMBER)?;
+    let value = integer(text).ok_or(NOT_A_NUMBER)?;
     let value = value.checked_add(delta).ok_or("ERR increment or decrement would overflow")?;
     outcome(put(old, value.to_string()), |out| write::integer(out, value))
 }
@@ -345,6 +347,18 @@ mod tests {
             ("TYPE k", Some(&ten), "+string", Change::None),
         ] {
             assert_eq!(run(words, old), (reply.to_owned(), change), "{words}");
+        }
+    }
+
+    #[test]
+    fn counters_take_steps_of_nineteen_digits() {
+        for (words, reply) in [
+            ("INCRBY k 9223372036854775807", ":9223372036854775807"),
+            ("INCRBY k -9223372036854775808", ":-9223372036854775808"),
+            ("DECRBY k 9223372036854775807", ":-9223372036854775807"),
+            ("INCRBY k 9223372036854775808", NOT_A_NUMBER),
+        ] {
+            assert_eq!(run(words, None).0, reply, "{words}");
         }
     }
 
