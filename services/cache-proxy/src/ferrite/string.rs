@@ -192,16 +192,22 @@ fn add_float(old: Option<&Item>, delta: &[u8]) -> Result<Outcome, String> {
             .filter(|value| value.is_finite())
     };
     let value = parse(old.map_or(b"0", |old| &old.data)).ok_or(NOT_A_FLOAT)?;
-    let sum = value + parse(delta).ok_or(NOT_A_FLOAT)?;
+    let delta = parse(delta).ok_or(NOT_A_FLOAT)?;
+    let sum = value + delta;
     if !sum.is_finite() {
         return Err("ERR increment would produce NaN or Infinity".into());
     }
-    // Sums like 0.1 + 0.2 carry digits that nobody wrote; Redis cuts them at 17.
-    let rounded = format!("{sum:.17}");
-    let data = rounded.trim_end_matches('0').trim_end_matches('.').to_owned();
-    let short = format!("{sum}");
-    let data = if short.len() < data.len() { short } else { data };
+    // Sums like 0.1 + 0.2 carry digits that nobody wrote: a true sum has no more decimals than its parts. Redis tells at most 17.
+    let places = decimals(value).max(decimals(delta)).min(17);
+    let rounded: f64 = format!("{sum:.places$}").parse().unwrap_or(sum);
+    // Zero has no sign.
+    let data = if rounded == 0.0 { "0".to_owned() } else { rounded.to_string() };
     outcome(put(old, data.clone()), |out| write::bulk(out, data.as_bytes()))
+}
+
+/// Digits behind the point, in the shortest text that stands for `value`.
+fn decimals(value: f64) -> usize {
+    value.to_string().split_once('.').map_or(0, |(_, digits)| digits.len())
 }
 
 /// Bytes `start..=end`, counted from the end where negative.
@@ -359,6 +365,25 @@ mod tests {
             ("INCRBY k 9223372036854775808", NOT_A_NUMBER),
         ] {
             assert_eq!(run(words, None).0, reply, "{words}");
+        }
+    }
+
+    /// As Redis 7.0 answers.
+    #[test]
+    fn sums_of_floats_have_no_digits_that_nobody_wrote() {
+        for (old, delta, sum) in [
+            ("0.1", "0.2", "0.3"),
+            ("0.7", "0.1", "0.8"),
+            ("100.1", "-100", "0.1"),
+            ("0.1", "-0.1", "0"),
+            ("5.0e3", "2.0e2", "5200"),
+            ("1234567890123456", "1", "1234567890123457"),
+            ("0", "3.141592653589793", "3.141592653589793"),
+            ("0", "1.5e-7", "0.00000015"),
+            ("0", "-1e-18", "0"),
+        ] {
+            let wanted = (format!("${} {sum}", sum.len()), Change::Put(item(sum, 0)));
+            assert_eq!(run(&format!("INCRBYFLOAT k {delta}"), Some(&item(old, 0))), wanted);
         }
     }
 
