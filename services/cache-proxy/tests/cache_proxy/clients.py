@@ -1,7 +1,7 @@
 """Clients of PyPI against the proxy, each as its own manual shows it. `clients.py WHAT PORT...`; exit code 0 if all is as it should be."""
 import asyncio
 import sys
-import threading
+from concurrent.futures import ThreadPoolExecutor
 
 
 def same(found, wanted):
@@ -46,10 +46,10 @@ def redis_py(port):
     add = r.register_script("return redis.call('incrby', KEYS[1], ARGV[1])")
     same(add(keys=["{t}a"], args=[4]), 7)
     # Blocking, a lock, subscriptions.
-    waiting = threading.Thread(target=lambda: same(r.blpop("queue", timeout=10), [b"queue", b"item"]))
-    waiting.start()
-    r.rpush("queue", "item")
-    waiting.join()
+    with ThreadPoolExecutor() as threads:
+        waiting = threads.submit(r.blpop, "queue", timeout=10)
+        r.rpush("queue", "item")
+        same(waiting.result(), (b"queue", b"item"))
     with r.lock("lock", timeout=5):
         same(r.lock("lock", timeout=5).acquire(blocking=False), False)
     with r.pubsub() as pubsub:

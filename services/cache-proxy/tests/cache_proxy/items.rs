@@ -1,12 +1,11 @@
 //! Items of memcached before a Ferrite cluster: the same requests go to a real memcached, whose answers are the measure.
 
-use std::process::Command;
-
 use base::MonoTime;
 use conformance::playground::{self, Playground};
 
 use crate::clients::python;
 use crate::harness::*;
+use crate::memcached::must_be_capable;
 
 /// A Ferrite cluster with a pool for memcached's clients in admin mode before it.
 fn proxy(cluster: &Playground) -> Proxy {
@@ -42,7 +41,9 @@ fn items_answer_as_memcached_answers() {
     only_ours(&proxy);
     python("items", &proxy.addrs[0], &[]);
     python("pymemcache", &proxy.addrs[0], &[]);
-    memccapable(&proxy);
+    // Known to be wrong: memcached answers `stats noreply` with an error, the proxy with its own figures.
+    must_be_capable(&proxy, "-a", &["ascii stat"]);
+    must_be_capable(&proxy, "-b", &[]);
 }
 
 /// In order: what one leaves behind the next ones find.
@@ -308,20 +309,4 @@ fn only_ours(proxy: &Proxy) {
     let passed = MonoTime::now().since(began).as_secs();
     let has_time = (0..=passed).any(|gone| told.starts_with(&format!("ME s exp={} cas=", 60 - gone)));
     assert!(has_time && told.ends_with(" size=2"), "{told}");
-}
-
-fn memccapable(proxy: &Proxy) {
-    let port = proxy.addrs[0].rsplit(':').next().expect("a port");
-    for mode in ["-a", "-b"] {
-        let tool = program("memccapable", "libmemcached-tools");
-        let ran = Command::new(tool)
-            .args(["-h", "127.0.0.1", "-p", port, "-t", "15", mode])
-            .output()
-            .expect("runs");
-        let text = String::from_utf8_lossy(&ran.stdout).into_owned() + &String::from_utf8_lossy(&ran.stderr);
-        // Statistics are a server's own: a cluster has none of memcached's.
-        let failed = text.lines().filter(|line| line.contains("[FAIL]"));
-        let failed: Vec<&str> = failed.filter(|line| !line.contains(" stat ")).collect();
-        assert!(text.contains("[pass]") && failed.is_empty(), "{mode}:\n{text}");
-    }
 }

@@ -212,20 +212,27 @@ fn memccapable_passes_in_text_and_binary() {
     for count in [1, 3] {
         let servers: Vec<_> = (0..count).map(|_| memcached()).collect();
         let proxy = Proxy::start(&pool_of(&servers.iter().collect::<Vec<_>>(), "admin = true"));
-        let port = proxy.addrs[0].rsplit(':').next().expect("a port");
-        for mode in ["-a", "-b"] {
-            let tool = program("memccapable", "libmemcached-tools");
-            let ran = Command::new(tool)
-                .args(["-h", "127.0.0.1", "-p", port, "-t", "15", mode])
-                .output()
-                .expect("runs");
-            let text = String::from_utf8_lossy(&ran.stdout).into_owned() + &String::from_utf8_lossy(&ran.stderr);
-            assert!(
-                ran.status.success() && text.contains("All tests passed"),
-                "{count} servers, {mode}:\n{text}"
-            );
-        }
+        must_be_capable(&proxy, "-a", &[]);
+        must_be_capable(&proxy, "-b", &[]);
     }
+}
+
+/// Of the 27 tests that memccapable has for text (`-a`) or binary (`-b`), those named fail and all others pass.
+pub fn must_be_capable(proxy: &Proxy, mode: &str, failing: &[&str]) {
+    let port = proxy.addrs[0].rsplit(':').next().expect("a port");
+    let ran = Command::new(program("memccapable", "libmemcached-tools"))
+        .args(["-h", "127.0.0.1", "-p", port, "-t", "15", mode])
+        .output()
+        .expect("runs");
+    let text = String::from_utf8_lossy(&ran.stdout).into_owned() + &String::from_utf8_lossy(&ran.stderr);
+    let passed: Vec<&str> = text
+        .lines()
+        .filter_map(|line| line.strip_suffix("[pass]"))
+        .map(str::trim)
+        .collect();
+    assert_eq!(passed.len(), 27 - failing.len(), "{mode}:\n{text}");
+    assert!(failing.iter().all(|name| !passed.contains(name)), "{mode}:\n{text}");
+    assert_eq!(ran.status.code(), Some(i32::from(!failing.is_empty())), "{mode}:\n{text}");
 }
 
 #[test]

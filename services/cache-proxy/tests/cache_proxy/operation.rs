@@ -513,10 +513,11 @@ fn tls_on_both_sides() {
 #[test]
 fn one_slow_server_does_not_take_all_requests() {
     let servers = [redis(), redis()];
-    let proxy = Proxy::start(&pool(
+    let config = pool(
         &servers.each_ref(),
-        "in-flight-max = 5\ntimeout-request = \"3s\"\nhash = \"murmur\"",
-    ));
+        "in-flight-max = 5\ntimeout-request = \"1m\"\nhash = \"murmur\"",
+    );
+    let proxy = Proxy::start(&config.replace("threads = 2", "threads = 1\nadmin-addr = \"127.0.0.1:0\""));
     let mut client = proxy.client();
     let is_at_first = |key: &String| Client::connect(&servers[0].addr).ask(&format!("EXISTS {key}")) == "1";
     let keys: Vec<_> = (0..100).map(|number| format!("k{number}")).collect();
@@ -526,17 +527,18 @@ fn one_slow_server_does_not_take_all_requests() {
     let fast = keys.iter().find(|key| !is_at_first(key)).expect("both have keys");
     servers[0].process.signal(rustix::process::Signal::STOP);
     slow.iter().for_each(|key| client.command(&format!("GET {key}")));
-    // Others are served meanwhile.
+    let refused = format!("server_refused_total{{pool=\"main\",server=\"{}\"}} 5\n", servers[0].addr);
+    eventually("five wait, and five are refused", || {
+        http(&proxy.addrs[1], "/metrics").contains(&refused)
+    });
+    // Others are served meanwhile, by the same thread: the server goes on only afterwards, and those that wait were not given up.
     assert_eq!(proxy.client().ask(&format!("GET {fast}")), "1");
-    let answers: Vec<_> = slow.iter().map(|_| client.answer()).collect();
-    let count = |text: &str| answers.iter().filter(|answer| answer.contains(text)).count();
-    assert_eq!(
-        (count("no reply within 3000ms"), count("too many requests in flight")),
-        (5, 5),
-        "{answers:?}"
-    );
     servers[0].process.signal(rustix::process::Signal::CONT);
-    eventually("it answers again", || client.ask(&format!("GET {}", slow[0])) == "1");
+    let answers: Vec<_> = slow.iter().map(|_| client.answer()).collect();
+    assert_eq!(answers[..5], ["1"; 5]);
+    let is_refusal = |answer: &String| answer.contains("too many requests in flight");
+    assert!(answers[5..].iter().all(is_refusal), "{answers:?}");
+    assert_eq!(client.ask(&format!("GET {}", slow[0])), "1");
 }
 
 #[test]

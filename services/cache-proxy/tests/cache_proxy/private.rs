@@ -14,7 +14,9 @@ fn thirty_bystanders_never_see_anothers_state() {
         for (number, client) in bystanders.iter_mut().enumerate() {
             assert_eq!(client.ask(&format!("SET by{number} {number}")), "OK", "{when}");
             assert_eq!(client.ask(&format!("GET by{number}")), number.to_string(), "{when}");
-            assert_eq!(client.ask("GET secret"), "(nil)", "{when}");
+            // As it came: in short the nulls of both versions look alike.
+            client.command("GET secret");
+            assert_eq!(client.reply().expect("a reply"), b"$-1\r\n", "{when}");
         }
     };
     check("before");
@@ -36,6 +38,8 @@ fn thirty_bystanders_never_see_anothers_state() {
     let mut modern = proxy.client();
     modern.command("HELLO 3");
     modern.reply();
+    modern.command("GET secret");
+    assert_eq!(modern.reply().expect("a reply"), b"_\r\n");
     check("another speaks version 3");
     assert_eq!(database.ask("GET secret"), "x");
     assert_eq!(multi.ask("EXEC"), "[OK]");
