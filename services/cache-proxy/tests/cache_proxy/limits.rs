@@ -52,3 +52,17 @@ fn words_that_are_repeated_make_no_great_work() {
     assert_eq!(facts, client.ask("COMMAND"));
     assert_eq!(client.ask("COMMAND INFO none"), "[(nil)]");
 }
+
+#[test]
+fn clients_beyond_the_most_are_told_so_until_one_leaves() {
+    let server = redis();
+    let proxy = start(&server, "clients-max = 2");
+    let (mut stays, mut leaves) = (proxy.client(), proxy.client());
+    assert_eq!([stays.ask("PING"), leaves.ask("PING")], ["PONG", "PONG"]);
+    let mut third = proxy.client();
+    assert_eq!(third.answer(), "!ERR max number of clients reached");
+    assert!(third.is_closed());
+    drop(leaves);
+    eventually("it is gone", || stays.ask("INFO clients").contains("connected_clients:1\r"));
+    assert_eq!(proxy.client().ask("PING"), "PONG");
+}

@@ -448,33 +448,61 @@ fn what_happens_is_told() {
     assert!(client.is_closed());
 }
 
-#[test]
-fn tls_on_both_sides() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let make = |name: &str| {
-        let made = rcgen::generate_simple_self_signed(vec!["localhost".into(), "127.0.0.1".into()]).expect("makes");
-        let (cert, key) = (
-            dir.path().join(format!("{name}.pem")),
-            dir.path().join(format!("{name}-key.pem")),
-        );
-        std::fs::write(&cert, made.cert.pem()).expect("writes");
-        std::fs::write(&key, made.signing_key.serialize_pem()).expect("writes");
-        [cert, key].map(|path| path.to_str().expect("is text").to_owned())
-    };
-    let ([server_cert, server_key], [cert, key]) = (make("server"), make("proxy"));
+/// Files in `dir` with a new certificate, which is its own authority, and with its key.
+fn certificate(dir: &std::path::Path, name: &str) -> [String; 2] {
+    let made = rcgen::generate_simple_self_signed(vec!["localhost".into(), "127.0.0.1".into()]).expect("makes");
+    let (cert, key) = (dir.join(format!("{name}.pem")), dir.join(format!("{name}-key.pem")));
+    std::fs::write(&cert, made.cert.pem()).expect("writes");
+    std::fs::write(&key, made.signing_key.serialize_pem()).expect("writes");
+    [cert, key].map(|path| path.to_str().expect("is text").to_owned())
+}
+
+/// A server that speaks TLS too, and the port at which it does.
+fn redis_with_tls(cert: &str, key: &str) -> (Server, String) {
     let port = free_port().to_string();
     let server = redis_with(&[
         "--tls-port",
         &port,
         "--tls-cert-file",
-        &server_cert,
+        cert,
         "--tls-key-file",
-        &server_key,
+        key,
         "--tls-ca-cert-file",
-        &server_cert,
+        cert,
         "--tls-auth-clients",
         "no",
     ]);
+    (server, port)
+}
+
+#[test]
+fn a_server_whose_certificate_is_not_trusted_is_sent_nothing() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let ([cert, key], [other, _]) = (certificate(dir.path(), "server"), certificate(dir.path(), "other"));
+    let (server, port) = redis_with_tls(&cert, &key);
+    let mut direct = Client::connect(&server.addr);
+    // Once it answers it listens at both ports.
+    assert_eq!(direct.ask("PING"), "PONG");
+    let set_trusting = |authority: &str| {
+        let config = pool(&[&server], &format!("server-tls = true\nserver-tls-ca = {authority:?}"));
+        let proxy = Proxy::start(&config.replace(&server.addr, &format!("127.0.0.1:{port}")));
+        proxy.client().ask("SET a 1")
+    };
+    let refused = set_trusting(&other);
+    assert!(
+        refused.starts_with("!ERR server") && refused.contains("certificate"),
+        "{refused}"
+    );
+    assert_eq!(direct.ask("EXISTS a"), "0");
+    assert_eq!(set_trusting(&cert), "OK");
+}
+
+#[test]
+fn tls_on_both_sides() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let make = |name: &str| certificate(dir.path(), name);
+    let ([server_cert, server_key], [cert, key]) = (make("server"), make("proxy"));
+    let (server, port) = redis_with_tls(&server_cert, &server_key);
     let config = pool(
         &[&server],
         &format!("server-tls = true\nserver-tls-ca = {server_cert:?}\ntls-certificate = {cert:?}\ntls-key = {key:?}"),
