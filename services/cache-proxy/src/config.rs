@@ -151,7 +151,7 @@ section! { "pools",
         pub pipeline_max: usize = 1_024,
         /// Largest request. Bound 1KiB to 1GiB. Changes on reload.
         pub request_max: ByteSize = ByteSize::mib(64),
-        /// Largest reply of a server. Bound 1KiB to 4GiB. Changes on reload.
+        /// Largest reply of a server. Bound 1KiB to 2GiB. Changes on reload.
         pub reply_max: ByteSize = ByteSize::mib(512),
         /// Clients on each thread; more are told so and closed. Bound 1 to 1000000. Changes on reload.
         pub clients_max: usize = 10_000,

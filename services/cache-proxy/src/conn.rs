@@ -19,10 +19,13 @@ use std::time::Duration;
 use base::MonoTime;
 use tokio::time::{Instant, Sleep};
 
+use crate::ahead::{AHEAD, prefetch};
 use crate::clock;
 use crate::mailbox::{Bell, Mailbox};
 use crate::memcached::scan::{Expected, Form};
-use crate::net::{In, Out, Patience, Round, Socket, Step, Stream};
+use crate::meter::is_error;
+use crate::net::{In, Patience, Round, Socket, Step, Stream};
+use crate::out::Out;
 use crate::pool::{Node, Pool};
 use crate::resp::reply::{self, Found, ReplyScanner};
 use crate::resp::write::Version;
@@ -145,18 +148,27 @@ struct Inner {
 }
 
 impl Inner {
-    /// Whether what is to be sent may wait for more.
-    fn is_early(&self) -> bool {
-        self.pending.len() > 1 && self.out.is_early()
+    /// Asks for the memory that the reply to the request at this place will need.
+    #[inline]
+    fn prepare(&self, at: usize) {
+        if let Some(pending @ Pending { to: Some(to), .. }) = self.pending.get(at) {
+            prefetch(pending, AHEAD);
+            to.prepare(pending.number);
+        }
     }
 
-    /// The request that waits longest. What a burst of them took is given back when the last one is answered.
+    /// The request that waits longest.
     fn next(&mut self) -> Option<Pending> {
         let first = self.pending.pop_front();
+        self.shrink();
+        first
+    }
+
+    /// What a burst of requests took is given back when the last one is answered.
+    fn shrink(&mut self) {
         if self.pending.is_empty() && self.pending.capacity() > PENDING_KEPT {
             self.pending = VecDeque::new();
         }
-        first
     }
 }
 
@@ -222,13 +234,13 @@ impl Conn {
 
     /// Sends a request. If there are too many in flight it fails at once.
     pub fn send(&self, request: &[u8], pending: Pending) {
-        self.send_with(|| pending, |out| out.extend_from_slice(request));
+        self.send_with(|| pending, |out| out.push(request));
     }
 
     /// Sends what `write` writes. `pending` is called when there is room for it, so that what it makes is written once, where it stays: a copy
     /// of what was just written in pieces stalls the processor.
     #[inline(always)]
-    pub fn send_with(&self, pending: impl FnOnce() -> Pending, write: impl FnOnce(&mut Vec<u8>)) {
+    pub fn send_with(&self, pending: impl FnOnce() -> Pending, write: impl FnOnce(&mut Out)) {
         let node = &self.node;
         if self.is_dead() {
             return pending().fail(&node.down_text());
@@ -243,7 +255,8 @@ impl Conn {
         node.sheet.requests.add(1);
         node.sheet.in_flight.add(1);
         inner.pending.extend(std::iter::once_with(pending));
-        inner.out.with(write);
+        inner.pending.back().inspect(|last| prefetch(*last, AHEAD));
+        write(&mut inner.out);
         drop(inner);
         self.bell.ring();
     }
@@ -294,15 +307,21 @@ impl Conn {
             .filter(|first| !first.is_patient)
             .map(|first| first.sent);
         let (mut at, mut count) = (0, 0);
-        while let Some(reply) = reply::short(bytes.get(at..).unwrap_or_default(), reply_max)
-            && let Some(pending) = inner.pending.front()
-        {
-            // It stays where it lies: to move it would cost more than to read it.
+        for pending in &inner.pending {
+            let Some(reply) = reply::short(bytes.get(at..).unwrap_or_default(), reply_max) else {
+                break;
+            };
+            // Those that follow are mostly as long.
+            prefetch(reply.as_ptr(), AHEAD * reply.len());
+            inner.prepare(count + AHEAD);
             pending.deliver(reply);
-            inner.next();
             at += reply.len();
             count += 1;
         }
+        // They are dropped where they lie: to move them would cost more than it did to read them.
+        inner.pending.drain(..count);
+        inner.shrink();
+        let count = count as u64;
         self.node.sheet.in_flight.sub(count);
         if let Some(sent) = sent.filter(|_| count > 0) {
             self.node.sheet.answered(sent, count);
@@ -329,6 +348,7 @@ impl Conn {
             sheet.answered(pending.sent, 1);
         }
         if reply.first() != Some(&b'-') {
+            sheet.errors.add(u64::from(is_error(reply)));
             pending.deliver(reply);
         } else if pool.redirects(self, &pending, reply) {
             pool.redirect(self, pending, reply);
@@ -473,15 +493,16 @@ async fn serve(conn: &Rc<Conn>, pool: &Rc<Pool>, stream: Stream) -> Fault {
         }
         // A request alone goes at once; where there are several, more are likely to come in. By io_uring those of one turn leave together anyway,
         // and the server should not sit idle while the thread gathers.
-        let is_early = matches!(stream, Socket::Epoll(_)) && conn.inner.borrow().is_early();
-        if !patience.waits(cx, &mut stream, is_early) {
-            let flushed = conn.inner.borrow_mut().out.poll_flush(cx, &mut stream);
-            match flushed {
+        let mut inner = conn.inner.borrow_mut();
+        let has_more = matches!(stream, Socket::Epoll(_)) && inner.pending.len() > 1;
+        if !patience.waits(cx, &mut stream, inner.out.len(), has_more) {
+            match stream.poll_write(cx, &mut inner.out) {
                 Poll::Ready(Ok(bytes)) => conn.node.sheet.bytes_out.add(bytes as u64),
                 Poll::Ready(Err(error)) => return Poll::Ready(Fault::Io(error)),
                 Poll::Pending => {}
             }
         }
+        drop(inner);
         if conn.is_retired.get() && conn.is_quiet() && conn.listener.borrow().is_none() {
             return Poll::Ready(Fault::Dropped);
         }

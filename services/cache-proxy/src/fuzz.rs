@@ -215,6 +215,10 @@ fn sent(words: &[&[u8]], block: &[u8]) -> Vec<u8> {
 
 /// Commands of memcached's text protocol, and replies to them.
 pub fn memcached_text(data: &[u8]) {
+    if let Some((key, line)) = frame::lone_get(data) {
+        let is_alike = |command: &frame::Command<'_>| command.words == [b"get", key] && command.len == line.len();
+        assert!(matches!(frame::text(data, BYTES_MAX), Text::Command(command) if is_alike(&command)));
+    }
     let all = read_all(data, || {
         |bytes: &[u8]| match frame::text(bytes, BYTES_MAX) {
             Text::Command(command) => Next::Took(command.len, Some(bytes[..command.len].to_vec())),
@@ -230,6 +234,8 @@ pub fn memcached_text(data: &[u8]) {
         // No word can end its line, or the server would see a command that nobody sent.
         assert!(command.words.iter().all(|word| !word.is_empty() && !word.contains(&b'\n')));
         let on = sent(&command.words, command.block);
+        let is_lone_get = matches!(command.words[..], [b"get", key] if frame::is_key(key)) && on == *bytes;
+        assert_eq!(frame::lone_get(bytes).is_some(), is_lone_get);
         let Text::Command(again) = frame::text(&on, BYTES_MAX) else {
             panic!("{} is no command", on.escape_ascii());
         };

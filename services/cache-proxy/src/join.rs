@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::memcached::{binary, stats};
-use crate::net::Out;
+use crate::out::Out;
 use crate::resp::reply::{aggregate, length};
 use crate::resp::{number, write};
 
@@ -188,9 +188,7 @@ mod tests {
         assert!(join.is_complete());
         let mut out = Out::default();
         join.finish(&mut out);
-        let mut bytes = Vec::new();
-        out.with(|tail| bytes = tail.clone());
-        bytes
+        out.to_vec()
     }
 
     #[test]

@@ -8,9 +8,11 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 
+use crate::ahead::{AHEAD, prefetch};
 use crate::join::Join;
-use crate::meter::{Meter, Tally};
-use crate::net::{Out, SHARED_MIN};
+use crate::meter::{Meter, Tally, is_error};
+use crate::out::{APART_MIN, Out};
+use crate::piece::{PIECE_MIN, Piece};
 use crate::spare;
 
 /// Bytes of messages that a subscriber may leave unread before it is disconnected. Of others as much is held, or twice
@@ -87,6 +89,18 @@ struct Inner {
     out: Out,
 }
 
+impl Inner {
+    /// The first slot is done with. It is dropped where it lies: to move it would read as a whole what was just written in parts.
+    #[inline(always)]
+    fn pop(&mut self) {
+        if let Some(slot) = self.slots.front_mut() {
+            slot.state = State::Waiting;
+        }
+        std::mem::forget(self.slots.pop_front());
+        self.first += 1;
+    }
+}
+
 struct Slot {
     state: State,
     tally: Tally,
@@ -99,8 +113,8 @@ enum State {
         start: u32,
         len: u32,
     },
-    /// The same, where there was no room.
-    Apart(Box<Bytes>),
+    /// The same, where it came in or by itself.
+    Apart(Piece),
     Joining(Box<Join>),
 }
 
@@ -120,7 +134,7 @@ impl Early {
     /// Where it lies now; `None` if there is no room.
     fn keep(&mut self, reply: &[u8]) -> Option<u32> {
         let start = self.bytes.len();
-        if start + reply.len() > EARLY_MAX {
+        if reply.len() >= APART_MIN || start + reply.len() > EARLY_MAX {
             return None;
         }
         spare::reserve(&mut self.bytes, reply.len());
@@ -129,17 +143,14 @@ impl Early {
         Some(start as u32)
     }
 
-    /// Copies a reply to `out`; true if it is an error.
-    fn release(&mut self, start: u32, len: u32, out: &mut Out) -> bool {
+    /// Copies a reply to `out`.
+    fn release(&mut self, start: u32, len: u32, out: &mut Out) {
         let rest = self.bytes.get(start as usize..).unwrap_or_default();
-        let bytes = rest.get(..len as usize).unwrap_or_default();
-        let is_error = bytes.first() == Some(&b'-');
-        out.push(bytes);
+        out.with(|out| out.extend_from_slice(rest.get(..len as usize).unwrap_or_default()));
         self.count -= 1;
         if self.count == 0 {
             spare::give(std::mem::take(&mut self.bytes));
         }
-        is_error
     }
 }
 
@@ -170,14 +181,19 @@ impl Mailbox {
     }
 
     /// A place for the reply of a request that goes to one server. Returns its number.
-    #[inline(always)] // as [`Mailbox::slot`]
     pub fn expect(&self, tally: Tally) -> u64 {
-        self.slot(State::Waiting, tally)
+        self.expect_with(|| tally)
+    }
+
+    /// The same with a tally that is made when there is room for it, so that it is written once, where it stays.
+    #[inline(always)]
+    pub fn expect_with(&self, tally: impl FnOnce() -> Tally) -> u64 {
+        self.slot(|| State::Waiting, tally)
     }
 
     /// A place for a reply made of several.
     pub fn expect_join(&self, join: Join, tally: Tally) -> u64 {
-        self.slot(State::Joining(Box::new(join)), tally)
+        self.slot(|| State::Joining(Box::new(join)), || tally)
     }
 
     /// Requests from now on get replies, or none.
@@ -201,11 +217,16 @@ impl Mailbox {
         }
     }
 
-    #[inline(always)] // so that the tally is written once, where it stays
-    fn slot(&self, state: State, mut tally: Tally) -> u64 {
-        tally.is_silent = self.is_silent();
+    #[inline(always)]
+    fn slot(&self, state: impl FnOnce() -> State, tally: impl FnOnce() -> Tally) -> u64 {
+        let is_silent = self.is_silent();
         let mut inner = self.inner.borrow_mut();
-        inner.slots.push_back(Slot { state, tally });
+        inner.slots.extend(std::iter::once_with(|| {
+            let (state, mut tally) = (state(), tally());
+            tally.is_silent = is_silent;
+            Slot { state, tally }
+        }));
+        inner.slots.back().inspect(|last| prefetch(*last, AHEAD));
         inner.first + inner.slots.len() as u64 - 1
     }
 
@@ -215,21 +236,21 @@ impl Mailbox {
         let mut inner = self.inner.borrow_mut();
         if inner.slots.is_empty() && !tally.is_silent {
             let before = inner.out.len();
-            let mut is_error = false;
             inner.out.with(|out| {
                 let start = out.len();
                 reply(out);
-                is_error = out.get(start) == Some(&b'-');
+                tally.is_error = is_error(out.get(start..).unwrap_or_default());
             });
             let bytes = inner.out.len() - before;
-            self.meter.done(&tally, bytes, is_error);
+            self.meter.done(&tally, bytes);
             return;
         }
         let mut bytes = Vec::new();
         reply(&mut bytes);
+        tally.is_error = is_error(&bytes);
         inner.apart += bytes.len();
         inner.slots.push_back(Slot {
-            state: State::Apart(Box::new(bytes.into())),
+            state: State::Apart(bytes.into()),
             tally,
         });
         if tally.is_silent {
@@ -237,18 +258,18 @@ impl Mailbox {
         }
     }
 
-    /// Hands over the reply to request `number`, or to part `part` of it.
+    /// The reply to request `number` is about to come.
     #[inline]
+    pub fn prepare(&self, number: u64) {
+        let inner = self.inner.borrow();
+        if let Some(slot) = inner.slots.get(number.wrapping_sub(inner.first) as usize) {
+            prefetch(slot, 0);
+            prefetch(std::ptr::from_ref(slot).cast::<u8>(), size_of::<Slot>() - 1);
+        }
+    }
+
+    /// Hands over the reply to request `number`, or to part `part` of it.
     pub fn deliver(&self, number: u64, part: u16, reply: &[u8]) {
-        self.put(number, part, reply, || Bytes::copy_from_slice(reply));
-    }
-
-    /// The same for a reply that is shared.
-    pub fn deliver_shared(&self, number: u64, part: u16, reply: &Bytes) {
-        self.put(number, part, reply, || reply.clone());
-    }
-
-    fn put(&self, number: u64, part: u16, reply: &[u8], shared: impl FnOnce() -> Bytes) {
         let mut inner = self.inner.borrow_mut();
         let inner = &mut *inner;
         let Some(at) = number.checked_sub(inner.first) else {
@@ -259,34 +280,31 @@ impl Mailbox {
         };
         match &mut slot.state {
             State::Waiting if at == 0 => {
-                if slot.tally.is_silent {
-                    // Counted below.
-                } else if reply.len() >= SHARED_MIN {
-                    inner.out.push_shared(shared());
-                } else {
+                if !slot.tally.is_silent {
                     inner.out.push(reply);
                 }
-                self.meter.done(&slot.tally, reply.len(), reply.first() == Some(&b'-'));
-                inner.slots.pop_front();
-                inner.first += 1;
+                slot.tally.is_error = is_error(reply);
+                self.meter.done(&slot.tally, reply.len());
+                inner.pop();
             }
             State::Waiting => {
-                slot.state = match inner.early.keep(reply) {
-                    Some(start) => State::Early {
-                        start,
-                        len: reply.len() as u32,
-                    },
-                    None => {
-                        inner.apart += reply.len();
-                        self.tell_much(inner.apart);
-                        State::Apart(Box::new(shared()))
-                    }
+                slot.tally.is_error = is_error(reply);
+                let lent = Piece::lent(reply);
+                slot.state = if lent.is_none()
+                    && let Some(start) = inner.early.keep(reply)
+                {
+                    let len = reply.len() as u32;
+                    State::Early { start, len }
+                } else {
+                    inner.apart += reply.len();
+                    self.tell_much(inner.apart);
+                    State::Apart(lent.unwrap_or_else(|| reply.to_vec().into()))
                 };
                 // Nothing can leave before the first one.
                 return;
             }
             State::Joining(join) => {
-                inner.apart += join.take(part, shared());
+                inner.apart += join.take(part, Bytes::copy_from_slice(reply));
                 if !join.is_complete() {
                     return self.tell_much(inner.apart);
                 }
@@ -314,24 +332,24 @@ impl Mailbox {
                 &mut inner.out
             };
             let before = out.len();
-            let is_error = match &mut slot.state {
+            match &mut slot.state {
                 State::Waiting => break,
                 State::Joining(join) if !join.is_complete() => break,
                 State::Early { start, len } => inner.early.release(*start, *len, out),
-                State::Apart(bytes) => {
-                    let is_error = bytes.first() == Some(&b'-');
-                    inner.apart -= bytes.len();
-                    out.push_shared(std::mem::take(bytes.as_mut()));
-                    is_error
+                State::Apart(piece) => {
+                    inner.apart -= piece.len();
+                    match piece.len() < PIECE_MIN {
+                        true => out.push(piece),
+                        false => out.push_piece(piece.clone()),
+                    }
                 }
                 State::Joining(join) => {
                     inner.apart -= join.bytes();
-                    join.finish(out)
+                    slot.tally.is_error = join.finish(out);
                 }
-            };
-            self.meter.done(&slot.tally, out.len() - before, is_error);
-            inner.slots.pop_front();
-            inner.first += 1;
+            }
+            self.meter.done(&slot.tally, out.len() - before);
+            inner.pop();
         }
         if inner.slots.is_empty() && inner.slots.capacity() > 64 {
             inner.slots = VecDeque::new();
@@ -421,12 +439,7 @@ mod tests {
     }
 
     fn written(mailbox: &Mailbox) -> Vec<u8> {
-        mailbox.with_out(|out| {
-            let mut bytes = Vec::new();
-            out.with(|tail| bytes = tail.clone());
-            out.clear();
-            bytes
-        })
+        mailbox.with_out(|out| std::mem::take(out).to_vec())
     }
 
     #[test]
@@ -456,6 +469,15 @@ mod tests {
             (0, 0),
             "nothing is held while nothing waits"
         );
+    }
+
+    #[test]
+    fn small_replies_that_had_to_wait_leave_side_by_side() {
+        let mailbox = mailbox();
+        let first = mailbox.expect(Tally::default());
+        (0..100).for_each(|_| mailbox.say(Tally::default(), |out| out.extend_from_slice(b"+OK\r\n")));
+        mailbox.deliver(first, 0, b"+OK\r\n");
+        assert_eq!(mailbox.with_out(|out| out.as_slice().map(<[u8]>::len)), Some(505));
     }
 
     #[test]

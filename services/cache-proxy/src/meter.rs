@@ -12,6 +12,7 @@ use base::MonoTime;
 use crate::clock;
 use crate::hot::Sketch;
 use crate::insight::{Insight, SlowRequest};
+use crate::memcached::binary;
 use crate::resp::word;
 
 /// A number that one thread writes and others read: no locked instruction, since nobody else writes.
@@ -139,6 +140,17 @@ pub struct Tally {
     key_len: u8,
     /// The client wants no reply: it is counted and dropped.
     pub is_silent: bool,
+    /// Known when the reply has come.
+    pub is_error: bool,
+}
+
+/// Whether a reply, of whichever protocol, counts as an error. That a key is missing or taken is none.
+#[inline]
+pub fn is_error(reply: &[u8]) -> bool {
+    match reply.first() {
+        Some(first @ ..b'A') => *first == b'-',
+        _ => crate::memcached::is_error(reply) || binary::is_error(reply),
+    }
 }
 
 impl Tally {
@@ -186,10 +198,13 @@ pub struct Meter {
     pub slow: Cell<u64>,
     /// Replies and requests of so many bytes are big; zero: none.
     pub big: Cell<u64>,
-    turn: Cell<u32>,
+    /// Requests until the next key is looked at.
+    skipped: Cell<u32>,
+    /// What that number is drawn from.
+    dice: Cell<u32>,
 }
 
-/// Every so many requests the key is looked at.
+/// Of so many requests one has its key looked at, on average.
 pub const HOT_SAMPLE: u32 = 64;
 
 impl Meter {
@@ -206,13 +221,13 @@ impl Meter {
 
     /// A reply of so many bytes left.
     #[inline]
-    pub fn done(&self, tally: &Tally, bytes: usize, is_error: bool) {
+    pub fn done(&self, tally: &Tally, bytes: usize) {
         let nanos = clock::now().0.saturating_sub(tally.started.0);
         let micros = nanos / 1000;
         if let Some(command) = self.sheet.command(tally.command) {
             command.requests.add(1);
             command.latencies.add(micros, 1);
-            if is_error {
+            if tally.is_error {
                 command.errors.add(1);
             }
         }
@@ -225,32 +240,89 @@ impl Meter {
                 micros,
             });
         }
-        self.weigh(*tally, bytes);
-    }
-
-    /// Notes a big request or reply.
-    #[inline(always)] // so that the tally of one that is not big need not lie in memory
-    pub fn weigh(&self, tally: Tally, bytes: usize) {
-        let big = self.big.get();
-        if bytes as u64 >= big && big > 0 {
-            self.note_big(tally, bytes);
+        if self.is_big(bytes) {
+            self.note_big(&tally.key(), bytes);
         }
     }
 
+    /// Notes a request for `key` if it is big.
+    #[inline]
+    pub fn weigh(&self, key: &[u8], bytes: usize) {
+        if self.is_big(bytes) {
+            self.note_big(key, bytes);
+        }
+    }
+
+    fn is_big(&self, bytes: usize) -> bool {
+        (1..=bytes as u64).contains(&self.big.get())
+    }
+
     #[cold]
-    fn note_big(&self, tally: Tally, bytes: usize) {
+    fn note_big(&self, key: &[u8], bytes: usize) {
         self.sheet.big.add(1);
-        if tally.key_len > 0 {
-            self.hot.lock().note_big(&tally.key(), bytes as u64);
+        // As much of it as is known when a reply comes, so that it has one name.
+        if let key @ [_, ..] = key.get(..8 * WORDS).unwrap_or(key) {
+            self.hot.lock().note_big(key, bytes as u64);
         }
     }
 
     /// A request for `key` came in. One in [`HOT_SAMPLE`] is looked at.
     pub fn touch(&self, key: &[u8]) {
-        let turn = self.turn.get().wrapping_add(1);
-        self.turn.set(turn);
-        if turn.is_multiple_of(HOT_SAMPLE) {
-            self.hot.lock().note(key);
+        match self.skipped.get().checked_sub(1) {
+            Some(left) => self.skipped.set(left),
+            None => self.sample(key),
+        }
+    }
+
+    /// Gaps are of chance: with even ones, a key that comes in a rhythm would be seen always or never.
+    #[cold]
+    fn sample(&self, key: &[u8]) {
+        self.hot.lock().note(key);
+        // A linear congruential generator, whose high bits are good enough for this.
+        self.dice
+            .set(self.dice.get().wrapping_mul(1_664_525).wrapping_add(1_013_904_223));
+        self.skipped.set((self.dice.get() >> 16) % (2 * HOT_SAMPLE - 1));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_that_come_in_a_rhythm_are_seen_alike() {
+        for period in [2, 4, HOT_SAMPLE as u8] {
+            let meter = Meter::default();
+            for _ in 0..200 * HOT_SAMPLE {
+                (0..period).for_each(|key| meter.touch(&[key]));
+            }
+            let counts: Vec<u64> = meter.hot.lock().counts().map(|(_, count)| count).collect();
+            assert_eq!(counts.len(), usize::from(period));
+            assert!(counts.iter().all(|count| (140..260).contains(count)), "{counts:?}");
+        }
+    }
+
+    #[test]
+    fn errors_are_known_in_each_protocol() {
+        let packet = |status| binary::packet(0, status, 7, b"");
+        for error in [
+            &b"-ERR x\r\n"[..],
+            b"SERVER_ERROR x\r\n",
+            b"ERROR\r\n",
+            &packet(binary::STATUS_FAILED),
+        ] {
+            assert!(is_error(error), "{error:?}");
+        }
+        for other in [
+            &b""[..],
+            b"$-1\r\n",
+            b"END\r\n",
+            b"STORED\r\n",
+            b"_\r\n",
+            &packet(0),
+            &packet(1),
+        ] {
+            assert!(!is_error(other), "{other:?}");
         }
     }
 }

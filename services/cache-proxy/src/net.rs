@@ -1,17 +1,21 @@
 //! Bytes in and out: streams with and without TLS, buffers that hold nothing while a connection is quiet.
 
-use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use bytes::{Buf as _, Bytes, BytesMut};
+use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-use crate::spare;
+use crate::out::Out;
 use crate::uring::UringStream;
+
+/// Slices of one write.
+const SLICES_MAX: usize = 64;
+/// Nothing above this is held back for what may come after it.
+const EARLY_MAX: usize = 64 * 1024;
 
 /// A connection that any thread may hold.
 pub enum Stream {
@@ -41,6 +45,32 @@ impl Stream {
             Stream::TlsServer(stream) => Pin::new(stream.as_mut()).poll_write_vectored(cx, parts),
             Stream::TlsClient(stream) => Pin::new(stream.as_mut()).poll_write_vectored(cx, parts),
         }
+    }
+
+    /// As [`Socket::poll_write`].
+    fn poll_drain(&mut self, cx: &mut Context<'_>, out: &mut Out) -> Poll<io::Result<usize>> {
+        let mut total = 0;
+        while !out.is_empty() {
+            let written = match out.as_slice() {
+                Some(all) => self.poll_write(cx, &[IoSlice::new(all)]),
+                None => {
+                    let mut slices = Vec::with_capacity(SLICES_MAX);
+                    out.slices(SLICES_MAX, |slice| slices.push(IoSlice::new(slice)));
+                    self.poll_write(cx, &slices)
+                }
+            };
+            match written? {
+                Poll::Ready(0) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                Poll::Ready(written) => {
+                    out.advance(written);
+                    total += written;
+                }
+                // What was written before must not be forgotten; the stream wakes us.
+                Poll::Pending if total > 0 => return Poll::Ready(Ok(total)),
+                Poll::Pending => return Poll::Pending,
+            }
+        }
+        self.poll_flush(cx).map_ok(|()| total)
     }
 
     /// Hands on what it holds back.
@@ -77,22 +107,15 @@ impl Socket {
                 let mut into = ReadBuf::new(scratch);
                 stream.poll_read(cx, &mut into).map_ok(|()| see(into.filled()))
             }
-            Socket::Uring(stream) => stream.poll_read(cx).map_ok(|came| see(&came)),
+            Socket::Uring(stream) => stream.poll_read(cx).map_ok(|came| came.show(see)),
         }
     }
 
-    fn poll_write(&mut self, cx: &mut Context<'_>, parts: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+    /// Writes until nothing waits or the stream takes no more. Returns the bytes written.
+    pub fn poll_write(&mut self, cx: &mut Context<'_>, out: &mut Out) -> Poll<io::Result<usize>> {
         match self {
-            Socket::Epoll(stream) => stream.poll_write(cx, parts),
-            Socket::Uring(stream) => stream.poll_write(cx, parts),
-        }
-    }
-
-    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self {
-            Socket::Epoll(stream) => stream.poll_flush(cx),
-            // It leaves with the turn.
-            Socket::Uring(_) => Poll::Ready(Ok(())),
+            Socket::Epoll(stream) => stream.poll_drain(cx, out),
+            Socket::Uring(stream) => stream.poll_write(cx, out),
         }
     }
 
@@ -101,147 +124,6 @@ impl Socket {
         match self {
             Socket::Epoll(stream) => stream.poll_flush(cx).map(drop),
             Socket::Uring(stream) => stream.poll_sent(cx),
-        }
-    }
-}
-
-/// Chunks of at least this go out from where they lie; smaller ones are cheaper to copy than to name.
-pub const SHARED_MIN: usize = 16 * 1024;
-/// Nothing above this is held back for what may come after it.
-const EARLY_MAX: usize = 16 * 1024;
-/// Slices of one write.
-const SLICES_MAX: usize = 64;
-
-/// What waits to be written: small pieces side by side, large ones as they are.
-#[derive(Default)]
-pub struct Out {
-    chunks: VecDeque<Bytes>,
-    /// Comes after all chunks.
-    tail: Vec<u8>,
-    /// Of the tail, what was written.
-    sent: usize,
-    len: usize,
-    /// Bytes that the tail lately had when it left.
-    usual: usize,
-}
-
-impl Out {
-    /// Bytes that wait.
-    pub fn len(&self) -> usize {
-        self.len
-    }
-
-    /// Whether nothing waits.
-    pub fn is_empty(&self) -> bool {
-        self.len == 0
-    }
-
-    /// Appends a copy.
-    #[inline]
-    pub fn push(&mut self, bytes: &[u8]) {
-        self.with(|tail| tail.extend_from_slice(bytes));
-    }
-
-    /// Appends what `write` writes.
-    #[inline]
-    pub fn with(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
-        if self.tail.capacity() == 0 {
-            self.tail = spare::take(self.usual + self.usual / 2);
-        }
-        let before = self.tail.len();
-        write(&mut self.tail);
-        self.len += self.tail.len() - before;
-    }
-
-    /// Appends `bytes` as they are, if they are large.
-    pub fn push_shared(&mut self, bytes: Bytes) {
-        if bytes.len() < SHARED_MIN {
-            return self.push(&bytes);
-        }
-        self.seal();
-        self.len += bytes.len();
-        self.chunks.push_back(bytes);
-    }
-
-    fn seal(&mut self) {
-        if self.tail.len() > self.sent {
-            let mut tail = Bytes::from(std::mem::take(&mut self.tail));
-            tail.advance(self.sent);
-            self.chunks.push_back(tail);
-        } else {
-            self.tail.clear();
-        }
-        // A chunk holds on to all the room that it had as the tail.
-        (self.sent, self.usual) = (0, 0);
-    }
-
-    /// Drops everything.
-    pub fn clear(&mut self) {
-        *self = Out::default();
-    }
-
-    /// Whether so little waits that it may wait for more.
-    pub fn is_early(&self) -> bool {
-        (1..EARLY_MAX).contains(&self.len)
-    }
-
-    /// Writes until nothing waits or the stream takes no more. Returns the bytes written.
-    pub fn poll_flush(&mut self, cx: &mut Context<'_>, stream: &mut Socket) -> Poll<io::Result<usize>> {
-        if self.len > 0 {
-            // It forgets slowly: to grow a buffer anew costs more than to hold one that is too large for some turns.
-            self.usual = self.tail.len().max(self.usual - self.usual / 8);
-        }
-        if let Socket::Uring(stream) = stream
-            && self.chunks.is_empty()
-            && self.sent == 0
-            && stream.take(&mut self.tail)
-        {
-            return Poll::Ready(Ok(std::mem::take(&mut self.len)));
-        }
-        let mut total = 0;
-        while self.len > 0 {
-            let tail = IoSlice::new(self.tail.get(self.sent..).unwrap_or_default());
-            let written = if self.chunks.is_empty() {
-                stream.poll_write(cx, &[tail])
-            } else {
-                let mut slices = [tail; SLICES_MAX];
-                let count = self.chunks.len().min(SLICES_MAX);
-                for (slice, chunk) in slices.iter_mut().zip(&self.chunks) {
-                    *slice = IoSlice::new(chunk);
-                }
-                // Behind all chunks, or for another turn.
-                stream.poll_write(cx, slices.get(..=count).unwrap_or(&slices))
-            };
-            match written {
-                Poll::Ready(Ok(0)) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                Poll::Ready(Ok(written)) => {
-                    self.advance(written);
-                    total += written;
-                }
-                Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
-                // What was written before must not be forgotten; the stream wakes us.
-                Poll::Pending if total > 0 => return Poll::Ready(Ok(total)),
-                Poll::Pending => return Poll::Pending,
-            }
-        }
-        ready!(stream.poll_flush(cx))?;
-        Poll::Ready(Ok(total))
-    }
-
-    fn advance(&mut self, mut written: usize) {
-        self.len -= written;
-        while let Some(chunk) = self.chunks.front_mut() {
-            if written < chunk.len() {
-                chunk.advance(written);
-                return;
-            }
-            written -= chunk.len();
-            self.chunks.pop_front();
-        }
-        self.sent += written;
-        if self.sent == self.tail.len() {
-            self.sent = 0;
-            spare::give(std::mem::take(&mut self.tail));
         }
     }
 }
@@ -380,8 +262,10 @@ pub struct Patience {
 }
 
 impl Patience {
-    /// True if the task is to wait, and will be woken when the loop has looked; false the second time in a row, and when `wants` is false.
-    pub fn waits(&mut self, cx: &mut Context<'_>, stream: &mut Socket, wants: bool) -> bool {
+    /// True if the task is to wait, and will be woken when the loop has looked: if so few `bytes` are there, and more are to follow. False the
+    /// second time in a row.
+    pub fn waits(&mut self, cx: &mut Context<'_>, stream: &mut Socket, bytes: usize, has_more: bool) -> bool {
+        let wants = has_more && (1..EARLY_MAX).contains(&bytes);
         if let Socket::Uring(stream) = stream {
             // It holds back what was written.
             stream.set_early(wants);
@@ -453,13 +337,13 @@ mod tests {
 
     #[tokio::test]
     async fn what_tls_holds_back_is_not_sent_yet() {
-        let (server, mut client) = by_tls().await;
-        let mut server = Socket::Epoll(server);
+        let (mut server, mut client) = by_tls().await;
         let mut total = 0;
         let part = [IoSlice::new(&[7; 10_000])];
         while let Poll::Ready(written) = poll_fn(|cx| Poll::Ready(server.poll_write(cx, &part))).await {
             total += written.expect("writes");
         }
+        let mut server = Socket::Epoll(server);
         assert!(poll_fn(|cx| Poll::Ready(server.poll_sent(cx))).await.is_pending());
         let mut room = vec![0; 100_000];
         let reading = async {
@@ -510,20 +394,5 @@ mod tests {
             );
             assert_eq!(inbox.own.capacity(), 0, "a quiet connection holds no buffer");
         }
-    }
-
-    #[test]
-    fn large_pieces_stay_in_order_between_small_ones() {
-        let mut out = Out::default();
-        out.push(b"head");
-        out.advance(2);
-        out.push_shared(Bytes::from(vec![1; SHARED_MIN]));
-        out.push(b"tail");
-        assert_eq!((out.len(), out.chunks.len()), (2 + SHARED_MIN + 4, 2));
-        assert_eq!(&*out.chunks[0], b"ad");
-        out.advance(2 + SHARED_MIN + 1);
-        assert_eq!((out.len(), out.sent), (3, 1));
-        out.advance(3);
-        assert!(out.is_empty() && out.tail.is_empty());
     }
 }

@@ -374,7 +374,7 @@ impl Pool {
     }
 
     /// Index of the server of `key`, or [`NOBODY`].
-    #[inline]
+    #[inline(always)]
     pub fn find(&self, view: &View, key: &[u8]) -> u16 {
         view.topology.find(key, || self.random.borrow_mut().next_u32())
     }

@@ -234,9 +234,10 @@ impl Client {
 
     /// Writes replies. While more are on their way, those that are there may wait for the next ones.
     fn write_out(&mut self, pool: &Pool, mailbox: &Mailbox, cx: &mut Context<'_>) -> Result<(), End> {
-        let is_early = mailbox.waiting() > 0 && mailbox.with_out(|out| out.is_early());
-        if !self.patience.waits(cx, &mut self.stream, is_early)
-            && let Poll::Ready(written) = mailbox.with_out(|out| out.poll_flush(cx, &mut self.stream))
+        if !self
+            .patience
+            .waits(cx, &mut self.stream, mailbox.backlog(), mailbox.waiting() > 0)
+            && let Poll::Ready(written) = mailbox.with_out(|out| self.stream.poll_write(cx, out))
         {
             let written = written?;
             pool.meter.sheet.bytes_out.add(written as u64);

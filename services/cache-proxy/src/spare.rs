@@ -1,5 +1,5 @@
-//! Buffers for output that nobody uses now. A connection takes one when it has something to write and gives it back when that has left, so that
-//! thousands of quiet ones hold none.
+//! Buffers that nobody uses now. A connection takes one when it has something to write and gives it back when that has left, so that
+//! thousands of quiet ones hold none; the ring takes one in place of each that it has lent.
 
 use std::cell::RefCell;
 
@@ -8,6 +8,10 @@ const SIZE_MIN: usize = 1024;
 const SIZES: usize = 7;
 /// Bytes that a thread keeps of each size: large ones, which a burst leaves behind, must not take the place of the small ones.
 const KEPT_MAX: usize = 256 * 1024;
+/// The same for the size that a ring reads into: in one turn it may lend all that it has.
+const READ_KEPT_MAX: usize = 64 * READ_SIZE;
+/// That size. What a client sends at once should fit: each further buffer is another read in the kernel, and cuts a frame.
+pub const READ_SIZE: usize = 32 * 1024;
 /// Room that is made ahead at most. Beyond the sizes that are kept it still spares a buffer to grow step by step.
 const ROOM_MAX: usize = 512 * 1024;
 
@@ -48,13 +52,19 @@ pub fn give(mut buffer: Vec<u8>) {
     let Some(size) = (capacity / SIZE_MIN).checked_ilog2() else {
         return;
     };
+    let room = SIZE_MIN << size;
     SPARE.with_borrow_mut(|spare| {
         if let Some(buffers) = spare.get_mut(size as usize)
-            && (buffers.len() + 1) * (SIZE_MIN << size) <= KEPT_MAX
+            && (buffers.len() + 1) * room <= if room == READ_SIZE { READ_KEPT_MAX } else { KEPT_MAX }
         {
             buffers.push(buffer);
         }
     });
+}
+
+/// Frees them all, now and then: who still needs them gets new ones for little, and a thread whose load is over holds none.
+pub fn clear() {
+    SPARE.take();
 }
 
 #[cfg(test)]

@@ -125,7 +125,7 @@ impl Topology {
     }
 
     /// Index of the server of `key`, or [`NOBODY`]. `random` is asked where the distribution is random.
-    #[inline]
+    #[inline(always)]
     pub fn find(&self, key: &[u8], random: impl FnOnce() -> u32) -> u16 {
         match &self.router {
             Router::One(index) => *index,

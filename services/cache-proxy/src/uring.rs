@@ -1,21 +1,23 @@
 //! Sockets by io_uring: what all connections of a thread read and write in one turn of its event loop is one call to the system.
 //!
-//! tokio stays the event loop. Before it waits it calls [`before_wait`], which hands the turn's operations to the kernel; one that completes ends
-//! the wait, and [`after_wait`] wakes the tasks.
+//! tokio stays the event loop. Before it waits it calls [`before_wait`], which hands the turn's operations to the kernel, has it do what has become
+//! possible since, and wakes the tasks. The kernel does nothing for the ring in between, so what comes in does not interrupt the thread;
+//! it only ends the loop's wait (`watch`).
 //! Invariants: memory that the kernel may touch belongs to an operation under way or to the ring, and a ring lives as long as the process; a
 //! quiet socket holds no buffer.
 
 #![allow(unsafe_code)] // the kernel reads and writes our memory; each block has its reason
 
 mod buffers;
+mod message;
+mod watch;
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
-use std::io::{self, IoSlice};
+use std::io;
 use std::net::Shutdown;
-use std::ops::{Deref, RangeInclusive};
-use std::os::fd::{AsRawFd as _, RawFd};
-use std::ptr::NonNull;
+use std::ops::RangeInclusive;
+use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -25,21 +27,20 @@ use bytes::BytesMut;
 use io_uring::{IoUring, cqueue, opcode, squeue, types};
 use rustix::io::Errno;
 use slab::Slab;
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
 use tokio::net::TcpStream;
 
-use crate::{clock, spare};
+use crate::out::Out;
+use crate::{clock, piece};
 use buffers::Buffers;
+use message::Message;
+use watch::Watch;
 
 /// Operations that are handed over at once; more go in several calls.
 const SUBMISSIONS: u32 = 1024;
 /// Completions between two looks; the kernel keeps more than that, for a price.
 const COMPLETIONS: u32 = 8192;
-/// Bytes that a socket takes before the kernel has sent them.
-const OUTGOING_MAX: usize = 256 * 1024;
-/// The same for those that it need not copy: what many clients ask of one server in a turn.
-const TAKEN_MAX: usize = 2 * OUTGOING_MAX;
+/// Bytes that a socket takes while the kernel sends others: what many clients ask of one server in a turn.
+const OUTGOING_MAX: usize = 512 * 1024;
 
 /// Bytes that are kept for a task that has not run for long, be the thread ever so busy: more stay with the sender.
 const KEPT_MAX: usize = 256 * 1024;
@@ -51,12 +52,19 @@ const TICKS_MAX: u32 = 256;
 /// Tasks that run between two readings of the clock.
 const TICKS_OF_CLOCK: u32 = 8;
 
+/// A turn that took longer had a sleep or a stall in it.
+const TURN_MAX: Duration = Duration::from_millis(2);
+/// Calls by which a thread catches up with what came in; the kernel does some twenty things in each.
+const FETCHES_MAX: usize = 16;
+
 /// Connections that brought something in one turn, from which on a thread is under load.
 const LOAD: usize = 4;
 /// Under load a thread that has nothing to do sleeps until several have brought something: at most so many, and at most six times as long as
 /// its tasks ran before, within these bounds. Who sends much at once waits longer for his replies anyway.
-const GATHERED_MAX: usize = 16;
+const GATHERED_MAX: usize = 24;
 const GATHERING: RangeInclusive<Duration> = Duration::from_micros(200)..=Duration::from_micros(500);
+/// Gatherings for which replies wait at most while more are on their way: those of several servers seldom come in one.
+const EARLY_WAITS: u8 = 3;
 /// Turns after which a connection that was sent something and is silent is not waited for any more.
 const TURNS: usize = 8;
 
@@ -71,16 +79,15 @@ pub fn probe() -> io::Result<()> {
     build(1).map(drop)
 }
 
-/// Gives this thread a ring, for good. Its event loop, in which this is called, wakes for it as long as what is returned lives.
-pub fn open() -> io::Result<AsyncFd<RawFd>> {
+/// Gives this thread a ring, for good. It serves the event loop in which this is called.
+pub fn open() -> io::Result<()> {
+    let watch = Watch::new()?;
     let uring = build(SUBMISSIONS)?;
     let buffers = Buffers::register(&uring.submitter())?;
-    // Mostly the completion itself interrupts the wait. One that comes in the moment before it would not.
-    // SAFETY: the ring, and with it its descriptor, is open for good.
-    let wakes = unsafe { AsyncFd::register_with_interest(uring.as_raw_fd(), Interest::READABLE) }?;
     let ring = Ring {
         uring,
         buffers,
+        watch,
         operations: Slab::new(),
         named: 0,
         ended: Vec::new(),
@@ -88,17 +95,18 @@ pub fn open() -> io::Result<AsyncFd<RawFd>> {
         starved: VecDeque::new(),
         held: Vec::new(),
         woke: clock::refresh(),
+        waited: clock::now(),
         turn: TURNS,
         owing: [0; TURNS],
     };
     RING.set(Some(Box::leak(Box::new(RefCell::new(ring)))));
-    Ok(wakes)
+    Ok(())
 }
 
 fn build(submissions: u32) -> io::Result<IoUring> {
     let mut builder = IoUring::builder();
-    builder.setup_single_issuer().setup_coop_taskrun().setup_cqsize(COMPLETIONS);
-    builder.build(submissions)
+    builder.setup_single_issuer().setup_defer_taskrun().setup_taskrun_flag();
+    builder.setup_cqsize(COMPLETIONS).build(submissions)
 }
 
 /// Called by the event loop when all tasks have run.
@@ -118,8 +126,11 @@ fn look(may_sleep: bool) {
     ring.keep_unread(may_sleep);
     ring.submit(gathers.then(|| (6 * worked).clamp(*GATHERING.start(), *GATHERING.end())));
     let mut wakes = ring.complete();
+    if !may_sleep {
+        wakes |= ring.catch_up();
+    }
     // If a task was woken, this is called again when it has run. If none was, what is left must be done now.
-    while !wakes && (!ring.written.is_empty() || !ring.starved.is_empty()) {
+    while !wakes && (!ring.written.is_empty() || !ring.starved.is_empty() || ring.fetch()) {
         ring.keep_unread(may_sleep);
         ring.submit(None);
         wakes = ring.complete();
@@ -144,7 +155,7 @@ pub fn tick() {
 pub fn is_idle() -> bool {
     RING.get().is_none_or(|ring| {
         let ring = ring.borrow();
-        let sends = |operation: &Operation| matches!(operation, Operation::Send(_));
+        let sends = |operation: &Operation| matches!(operation, Operation::Send(..));
         ring.written.is_empty() && !ring.operations.iter().any(|(_, operation)| sends(operation))
     })
 }
@@ -155,7 +166,10 @@ pub fn after_wait() {
     if let Some(ring) = RING.get() {
         let mut ring = ring.borrow_mut();
         ring.woke = woke;
-        ring.complete();
+        // Timers are about to wake their tasks, which must not take for late what came while the thread stood still.
+        if woke.since(std::mem::replace(&mut ring.waited, woke)) > TURN_MAX {
+            ring.catch_up();
+        }
     }
 }
 
@@ -163,6 +177,7 @@ pub fn after_wait() {
 struct Ring {
     uring: IoUring,
     buffers: Buffers,
+    watch: Watch,
     /// Under way; an operation's place here is the low half of its name for the kernel.
     operations: Slab<Operation>,
     /// The high half of the latest name, so that none comes twice.
@@ -177,6 +192,8 @@ struct Ring {
     held: Vec<Rc<Socket>>,
     /// When the thread last began to work.
     woke: MonoTime,
+    /// When the event loop last came back from its wait.
+    waited: MonoTime,
     /// Counts looks.
     turn: usize,
     /// For each of the latest turns, the sockets that were sent something then and have brought nothing since: servers that are about to
@@ -187,7 +204,8 @@ struct Ring {
 enum Operation {
     /// Brings whatever comes until it is told to end.
     Receive(Rc<Socket>),
-    Send(Rc<Socket>),
+    /// With a list of what it sends, if that lies in several places.
+    Send(Rc<Socket>, Option<Box<Message>>),
     /// Tells another one to end.
     Cancel,
 }
@@ -204,17 +222,16 @@ struct State {
     /// Whether the reader waits for something.
     is_awaited: bool,
     /// Written since the last turn.
-    outgoing: Vec<u8>,
-    /// Being sent, from `sent` on.
-    sending: Vec<u8>,
-    sent: usize,
+    outgoing: Out,
+    /// Being sent: nothing touches it while `is_sending`.
+    sending: Out,
     is_sending: bool,
     /// Whether it is among those with something to send.
     is_written: bool,
     /// More that could leave with it is likely to follow soon.
     is_early: bool,
-    /// It has waited for that, which it does once.
-    has_waited: bool,
+    /// Gatherings for which it has waited for that.
+    waited: u8,
     /// The turn in which it was last sent something, if it has brought nothing since.
     asked: usize,
     writer: Option<Waker>,
@@ -250,7 +267,7 @@ enum Source {
 /// Bytes in a buffer of the ring.
 struct Part {
     buffer: u16,
-    len: usize,
+    bytes: Vec<u8>,
 }
 
 impl Ring {
@@ -263,7 +280,7 @@ impl Ring {
     /// Begins an operation that has a name.
     fn push(&mut self, entry: &squeue::Entry) {
         loop {
-            // SAFETY: it names a socket and memory that live in `operations` until it is complete, or memory of `buffers`, which is never freed.
+            // SAFETY: it names a socket and memory that live in `operations` until it is complete, or memory that `buffers` holds.
             if unsafe { self.uring.submission().push(entry) }.is_ok() {
                 return;
             }
@@ -287,18 +304,21 @@ impl Ring {
         if state.sending.is_empty() {
             state.sending = std::mem::take(&mut state.outgoing);
         }
-        let rest = state.sending.get(state.sent..).unwrap_or_default();
-        if rest.is_empty() {
-            return;
-        }
         let fd = types::Fd(socket.tcp.as_raw_fd());
-        let entry = opcode::Send::new(fd, rest.as_ptr(), rest.len() as u32).build();
+        let (entry, message) = match state.sending.as_slice() {
+            Some([]) => return,
+            Some(all) => (opcode::Send::new(fd, all.as_ptr(), all.len() as u32).build(), None),
+            None => {
+                let message = Message::of(&state.sending);
+                (opcode::SendMsg::new(fd, message.header()).build(), Some(message))
+            }
+        };
         state.is_sending = true;
         self.settle(&mut state);
         state.asked = self.turn;
         self.owing[self.turn % TURNS] += 1;
         drop(state);
-        let name = self.name(Operation::Send(socket));
+        let name = self.name(Operation::Send(socket, message));
         self.push(&entry.user_data(name));
     }
 
@@ -312,8 +332,9 @@ impl Ring {
         }
         let waits = |socket: &mut Rc<Socket>| {
             let mut state = socket.state.borrow_mut();
-            state.has_waited = gathering.is_some() && state.is_early && !state.has_waited;
-            state.has_waited
+            let waits = gathering.is_some() && state.is_early && state.waited < EARLY_WAITS;
+            state.waited = if waits { state.waited + 1 } else { 0 };
+            waits
         };
         // Its room is for the next turn again.
         let mut written = std::mem::take(&mut self.written);
@@ -333,6 +354,8 @@ impl Ring {
             let args = types::SubmitArgs::new().timespec(&gathering);
             // However it ends, what the kernel did not take is handed over below.
             let _woken = self.uring.submitter().submit_with_args(ends, &args);
+        } else if self.uring.submission().taskrun() {
+            self.hand_over();
         }
         while !self.uring.submission().is_empty() {
             self.hand_over();
@@ -354,6 +377,31 @@ impl Ring {
         }
     }
 
+    /// Has the kernel go on with the work that it put off, until something has ended. False if nothing has.
+    fn fetch(&mut self) -> bool {
+        // A hint only: it may stay set when all is done, until there is work again.
+        if self.uring.submission().taskrun() {
+            let at_once = types::Timespec::new();
+            let _none = self
+                .uring
+                .submitter()
+                .submit_with_args(1, &types::SubmitArgs::new().timespec(&at_once));
+        }
+        !self.uring.completion().is_empty()
+    }
+
+    /// As [`Ring::complete`], also for what the kernel has put off.
+    fn catch_up(&mut self) -> bool {
+        let mut wakes = false;
+        for _ in 0..FETCHES_MAX {
+            if !self.fetch() {
+                break;
+            }
+            wakes |= self.complete();
+        }
+        wakes
+    }
+
     /// Notes what has ended, and wakes who waits for it. False if nobody does.
     fn complete(&mut self) -> bool {
         let mut wakes = false;
@@ -369,7 +417,7 @@ impl Ring {
                             socket.state.borrow_mut().incoming.source = Source::None;
                             self.received(socket, &entry)
                         }
-                        Operation::Send(socket) => self.sent(socket, entry.result()),
+                        Operation::Send(socket, _message) => self.sent(socket, entry.result()),
                         Operation::Cancel => false,
                     },
                 };
@@ -391,10 +439,14 @@ impl Ring {
         match (usize::try_from(entry.result()), buffer) {
             (Ok(len @ 1..), Some(buffer)) => {
                 is_held = incoming.parts.is_empty();
-                incoming.parts.push_back(Part { buffer, len });
+                let bytes = self.buffers.take(buffer, len);
+                incoming.parts.push_back(Part { buffer, bytes });
             }
             (Ok(_), buffer) => {
-                buffer.into_iter().for_each(|buffer| self.buffers.give(buffer));
+                if let Some(buffer) = buffer {
+                    let room = self.buffers.take(buffer, 0);
+                    self.buffers.give(buffer, room);
+                }
                 incoming.end = Some(None);
             }
             (Err(_), _) => match Errno::from_raw_os_error(-entry.result()) {
@@ -425,19 +477,15 @@ impl Ring {
         let mut state = socket.state.borrow_mut();
         state.is_sending = false;
         match usize::try_from(result) {
-            Ok(sent) => state.sent += sent,
+            Ok(sent) => state.sending.advance(sent),
             Err(_) => match Errno::from_raw_os_error(-result) {
                 Errno::INTR | Errno::AGAIN => {}
                 error => {
                     state.fault = Some(error);
-                    state.outgoing = Vec::new();
-                    state.sent = state.sending.len();
+                    state.outgoing.clear();
+                    state.sending.clear();
                 }
             },
-        }
-        if state.sent == state.sending.len() {
-            state.sent = 0;
-            spare::give(std::mem::take(&mut state.sending));
         }
         let writer = state.writer.take();
         let is_done = state.sending.is_empty() && state.outgoing.is_empty();
@@ -457,9 +505,9 @@ impl Ring {
             if incoming.parts.is_empty() {
                 continue;
             }
-            for Part { buffer, len } in std::mem::take(&mut incoming.parts) {
-                incoming.kept.extend_from_slice(self.buffers.bytes(buffer, len));
-                self.buffers.give(buffer);
+            for Part { buffer, bytes } in std::mem::take(&mut incoming.parts) {
+                incoming.kept.extend_from_slice(&bytes);
+                self.buffers.give(buffer, bytes);
             }
             let is_enough = all_ran || incoming.kept.len() > KEPT_MAX;
             if is_enough && let Source::Operation(name) = incoming.source {
@@ -478,28 +526,26 @@ pub enum Came {
     Kept(BytesMut),
 }
 
-/// Bytes in a buffer of the ring, which the kernel gets back when they are dropped.
+/// Bytes in a buffer of the ring. When they are dropped the kernel gets that back, or another one.
 pub struct Lent {
     ring: &'static RefCell<Ring>,
-    buffer: u16,
-    bytes: NonNull<[u8]>,
+    part: Part,
 }
 
-impl Deref for Came {
-    type Target = [u8];
-
-    fn deref(&self) -> &[u8] {
-        match self {
-            // SAFETY: buffers are never freed, and nobody writes to this one before it is given back, which only `drop` does: no socket lists it.
-            Came::Lent(lent) => unsafe { lent.bytes.as_ref() },
-            Came::Kept(bytes) => bytes,
+impl Came {
+    /// Shows them to `see`, which may keep [pieces](piece) of them.
+    pub fn show<T>(mut self, see: impl FnOnce(&[u8]) -> T) -> T {
+        match &mut self {
+            Came::Lent(lent) => piece::lend(&mut lent.part.bytes, see),
+            Came::Kept(bytes) => see(bytes),
         }
     }
 }
 
 impl Drop for Lent {
     fn drop(&mut self) {
-        self.ring.borrow_mut().buffers.give(self.buffer);
+        let room = std::mem::take(&mut self.part.bytes);
+        self.ring.borrow_mut().buffers.give(self.part.buffer, room);
     }
 }
 
@@ -516,6 +562,7 @@ impl UringStream {
         let tcp = tcp.into_std()?;
         // The kernel would give operations up where it is to wait.
         tcp.set_nonblocking(false)?;
+        ring.borrow().watch.add(tcp.as_fd())?;
         let state = RefCell::default();
         Ok(Ok(UringStream {
             socket: Rc::new(Socket { tcp, state }),
@@ -538,10 +585,8 @@ impl UringStream {
                 false => std::mem::take(&mut incoming.kept),
             })));
         }
-        if let Some(Part { buffer, len }) = incoming.parts.pop_front() {
-            let ring = self.ring;
-            let bytes = NonNull::from(ring.borrow().buffers.bytes(buffer, len));
-            return Poll::Ready(Ok(Came::Lent(Lent { ring, buffer, bytes })));
+        if let Some(part) = incoming.parts.pop_front() {
+            return Poll::Ready(Ok(Came::Lent(Lent { ring: self.ring, part })));
         }
         if let Some(error) = &mut incoming.end {
             return Poll::Ready(
@@ -562,48 +607,32 @@ impl UringStream {
         Poll::Pending
     }
 
-    /// Takes bytes that leave at the end of the turn.
-    pub fn poll_write(&mut self, cx: &mut Context<'_>, parts: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+    /// Takes over from `out` as much as it has room for, which leaves at the end of the turn. The task is woken when there is room for the rest.
+    pub fn poll_write(&mut self, cx: &mut Context<'_>, out: &mut Out) -> Poll<io::Result<usize>> {
+        if out.is_empty() {
+            return Poll::Ready(Ok(0));
+        }
         let mut state = self.socket.state.borrow_mut();
         if let Some(fault) = state.fault {
             return Poll::Ready(Err(fault.into()));
         }
-        let before = state.outgoing.len();
-        if before >= OUTGOING_MAX {
+        let room = OUTGOING_MAX - state.outgoing.len();
+        let taken = out.move_to(&mut state.outgoing, room);
+        if !out.is_empty() {
             state.writer = Some(cx.waker().clone());
+        }
+        if taken == 0 {
             return Poll::Pending;
         }
-        let more: usize = parts.iter().map(|part| part.len()).sum();
-        spare::reserve(&mut state.outgoing, more.min(OUTGOING_MAX - before));
-        for part in parts {
-            let room = OUTGOING_MAX - state.outgoing.len();
-            state.outgoing.extend_from_slice(part.get(..room).unwrap_or(part));
+        if !std::mem::replace(&mut state.is_written, true) {
+            self.ring.borrow_mut().written.push(Rc::clone(&self.socket));
         }
-        let written = state.outgoing.len() - before;
-        self.leave(&mut state);
-        Poll::Ready(Ok(written))
-    }
-
-    /// Takes over bytes that leave at the end of the turn, if nothing waits before them; `bytes` is empty then.
-    pub fn take(&mut self, bytes: &mut Vec<u8>) -> bool {
-        let mut state = self.socket.state.borrow_mut();
-        let takes = state.fault.is_none() && state.outgoing.is_empty() && (1..=TAKEN_MAX).contains(&bytes.len());
-        if takes {
-            std::mem::swap(&mut state.outgoing, bytes);
-            self.leave(&mut state);
-        }
-        takes
+        Poll::Ready(Ok(taken))
     }
 
     /// Whether more that could leave with what was written is likely to follow soon.
     pub fn set_early(&mut self, is_early: bool) {
         self.socket.state.borrow_mut().is_early = is_early;
-    }
-
-    fn leave(&self, state: &mut State) {
-        if !std::mem::replace(&mut state.is_written, true) {
-            self.ring.borrow_mut().written.push(Rc::clone(&self.socket));
-        }
     }
 
     /// Ready once everything written has left, or never will.

@@ -19,9 +19,8 @@ use crate::mailbox::Mailbox;
 use crate::meter::{Meter, Sheet};
 use crate::net::{self, SCRATCH, Stream};
 use crate::pool::Pool;
-use crate::session;
 use crate::topology::{Plan, PoolPlan};
-use crate::uring;
+use crate::{session, spare, uring};
 
 thread_local! {
     static ROOM: RefCell<Vec<u8>> = RefCell::new(vec![0; SCRATCH]);
@@ -52,8 +51,7 @@ pub fn run(plans: watch::Receiver<Arc<Plan>>, insight: Arc<Insight>, has_uring: 
         sessions: RefCell::default(),
     });
     runtime.block_on(async {
-        let wakes = has_uring.then(uring::open).transpose();
-        if let Err(error) = &wakes {
+        if has_uring && let Err(error) = uring::open() {
             tracing::warn!(%error, "a thread does without io_uring");
         }
         worker.main(plans, started).await;
@@ -82,6 +80,7 @@ struct Place {
 impl Worker {
     async fn main(self: Rc<Worker>, mut plans: watch::Receiver<Arc<Plan>>, started: std::sync::mpsc::SyncSender<()>) {
         spawn_local(Rc::clone(&self).watch_kills());
+        spawn_local(free_spare());
         let mut started = Some(started);
         let mut drain = Duration::ZERO;
         loop {
@@ -191,6 +190,16 @@ impl Worker {
                 }
             }
         }
+    }
+}
+
+/// How long buffers that a load left behind stay at most.
+const SPARE_LIFE: Duration = Duration::from_secs(3);
+
+async fn free_spare() {
+    loop {
+        tokio::time::sleep(SPARE_LIFE).await;
+        spare::clear();
     }
 }
 

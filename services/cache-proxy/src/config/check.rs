@@ -112,7 +112,7 @@ impl PoolConfig {
         faults.within(&name("eject-failures"), self.eject_failures as usize, 1, 1000);
         faults.within(&name("probe-successes"), self.probe_successes as usize, 1, 1000);
         faults.within(&name("request-max"), self.request_max, ByteSize::kib(1), ByteSize::gib(1));
-        faults.within(&name("reply-max"), self.reply_max, ByteSize::kib(1), ByteSize::gib(4));
+        faults.within(&name("reply-max"), self.reply_max, ByteSize::kib(1), ByteSize::gib(2));
         let (ms, minutes) = (Span::millis, |count: u64| Span::secs(60 * count));
         faults.within(&name("timeout-connect"), self.timeout_connect, ms(10), minutes(1));
         faults.within(&name("timeout-request"), self.timeout_request, ms(10), minutes(10));

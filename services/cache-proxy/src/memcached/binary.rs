@@ -83,6 +83,11 @@ pub fn packet(opcode: u8, status: u16, opaque: u32, text: &[u8]) -> Vec<u8> {
     reply.to_bytes()
 }
 
+/// Whether it is a reply that tells of an error: other than that a key is missing, is there already or was not stored.
+pub fn is_error(reply: &[u8]) -> bool {
+    matches!(reply, [REPLY, _, _, _, _, _, high, low, ..] if !matches!([high, low], [0, 0 | 1 | 2 | 5]))
+}
+
 impl Session {
     pub(super) fn binary(&mut self, bytes: &[u8]) -> Result<Step, End> {
         let packet = match frame::binary(bytes, self.view.config.request_max.as_usize()) {
@@ -121,7 +126,7 @@ impl Session {
             return Ok(());
         }
         let tally = self.tally(name_of(loud).as_bytes(), key);
-        self.pool.meter.weigh(tally, request.bytes.len());
+        self.pool.meter.weigh(key, request.bytes.len());
         if let Err(status) = self.ask_store_binary(request, loud, expected, tally) {
             self.put(&packet(opcode, status, opaque, b"Invalid arguments"));
         }
@@ -130,7 +135,7 @@ impl Session {
 
     fn pass(&mut self, request: &[u8], loud: u8, key: &[u8], expected: Expected) {
         let tally = self.tally(name_of(loud).as_bytes(), key);
-        self.pool.meter.weigh(tally, request.len());
+        self.pool.meter.weigh(key, request.len());
         let number = self.mailbox.expect(tally);
         let mut pending = Pending::new(Some(&self.mailbox), number, 0);
         pending.expected = expected;
@@ -141,12 +146,12 @@ impl Session {
         match node.shared(&self.pool, BINARY, self.mailbox.id) {
             Some(conn) => conn.send_with(
                 || pending,
-                |out| {
-                    let start = out.len();
-                    out.extend_from_slice(request);
-                    if let Some(opcode) = out.get_mut(start + 1) {
-                        *opcode = loud;
+                |out| match request {
+                    [magic, opcode, rest @ ..] if *opcode != loud => {
+                        out.push(&[*magic, loud]);
+                        out.push(rest);
                     }
+                    _ => out.push(request),
                 },
             ),
             None => pending.fail(&node.down_text()),

@@ -75,6 +75,18 @@ pub struct Command<'a> {
     pub len: usize,
 }
 
+/// What most commands are, `get` of one key without a space too many: the key, and the whole line. `None` says nothing.
+pub fn lone_get(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let rest = bytes.strip_prefix(b"get ")?;
+    let len = rest
+        .iter()
+        .take(KEY_MAX + 1)
+        .position(|byte| *byte == b' ' || byte.is_ascii_control())?;
+    let (key, end) = rest.split_at_checked(len)?;
+    let line = bytes.get(..b"get \r\n".len() + len)?;
+    (len > 0 && end.starts_with(b"\r\n")).then_some((key, line))
+}
+
 /// Reads a text or meta command of at most `bytes_max`.
 pub fn text(bytes: &[u8], bytes_max: usize) -> Text<'_> {
     let window = bytes.get(..bytes.len().min(LINE_MAX)).unwrap_or_default();

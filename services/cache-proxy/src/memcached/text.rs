@@ -11,12 +11,24 @@ use crate::pool::TEXT;
 use crate::session::{End, is_http};
 use crate::topology::NOBODY;
 
+/// The reply to `get` and its like.
+const ITEMS: Expected = Expected {
+    form: Form::Items,
+    quiet: Quiet::Nothing,
+};
+
 fn first_word(line: &[u8]) -> Option<&[u8]> {
     line.split(|byte| *byte == b' ').next()
 }
 
 impl Session {
     pub(super) fn text(&mut self, bytes: &[u8]) -> Result<Step, End> {
+        if self.view.store.is_none()
+            && let Some((key, line)) = frame::lone_get(bytes)
+        {
+            self.forward(self.tally(b"get", key), key, line, ITEMS);
+            return Ok(Step::Took(line.len()));
+        }
         match frame::text(bytes, self.view.config.request_max.as_usize()) {
             Text::More(wanted) => Ok(Step::More(wanted)),
             Text::Command(command) => self.command(&command).map(|()| Step::Took(command.len)),
@@ -85,10 +97,16 @@ impl Session {
         join(&mut request, words);
         request.extend_from_slice(block);
         let tally = self.tally(words.first().copied().unwrap_or_default(), key);
-        self.pool.meter.weigh(tally, request.len());
+        self.pool.meter.weigh(key, request.len());
         if self.view.store.is_some() {
             return self.ask_store(words, key, block, expected, tally);
         }
+        self.forward(tally, key, &request, expected);
+    }
+
+    /// Sends a request as it is to the server of its key.
+    #[inline]
+    fn forward(&self, tally: Tally, key: &[u8], request: &[u8], expected: Expected) {
         let index = self.pool.find(&self.view, key);
         let number = self.mailbox.expect(tally);
         let mut pending = Pending::new(Some(&self.mailbox), number, 0);
@@ -99,7 +117,7 @@ impl Session {
             let _asked = node.shared(&self.pool, TEXT, self.mailbox.id);
             return pending.fail(&format!("ERR server {} failed: {NO_MS}", node.addr));
         }
-        self.pool.send(node, TEXT, self.mailbox.id, &request, pending);
+        self.pool.send(node, TEXT, self.mailbox.id, request, pending);
     }
 
     /// Keys are split by server; what is found is joined.
@@ -111,19 +129,15 @@ impl Session {
         if !keys.iter().all(|key| is_key(key)) {
             return self.line("CLIENT_ERROR bad command line format");
         }
-        let expected = Expected {
-            form: Form::Items,
-            quiet: Quiet::Nothing,
-        };
         if self.view.store.is_some() {
             let tally = self.tally(
                 words.first().copied().unwrap_or_default(),
                 keys.first().copied().unwrap_or_default(),
             );
-            return self.ask_store(words, b"", b"", expected, tally);
+            return self.ask_store(words, b"", b"", ITEMS, tally);
         }
         if let [key] = keys {
-            return self.send(words, key, b"", expected);
+            return self.send(words, key, b"", ITEMS);
         }
         let mut parts: Vec<(u16, Vec<&[u8]>)> = Vec::new();
         for key in keys {
@@ -148,7 +162,7 @@ impl Session {
             line.extend_from_slice(keys);
             join(&mut request, &line);
             let mut pending = Pending::new(Some(&self.mailbox), number, part as u16);
-            pending.expected = expected;
+            pending.expected = ITEMS;
             let node = self.view.nodes.get(usize::from(*index));
             self.pool.send(node, TEXT, self.mailbox.id, &request, pending);
         }
@@ -177,6 +191,7 @@ impl Session {
             b"verbosity" => self.line("OK"),
             b"quit" => return Err(End::Quit),
             b"flush_all" => self.flush_all(words, is_silent),
+            b"stats" if is_silent => self.line("ERROR"),
             _ => self.stats(words, None),
         }
         Ok(())

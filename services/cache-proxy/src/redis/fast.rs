@@ -2,6 +2,7 @@
 //! Everything else goes the general way, [`Session::request`], which gives the same answers.
 
 use super::Session;
+use crate::ahead::{AHEAD, prefetch};
 use crate::command::plain::{Plain, PlainCommands};
 use crate::conn::Pending;
 use crate::meter::Tally;
@@ -39,11 +40,14 @@ impl Session {
             let Some(short) = read(commands, rest, &mut last).filter(|short| short.bytes.len() <= bytes_max) else {
                 break;
             };
+            // Those that follow are mostly as long.
+            prefetch(rest.as_ptr(), AHEAD * short.bytes.len());
+            prefetch(rest.as_ptr(), AHEAD * short.bytes.len() + 48);
             self.pool.meter.touch(short.key);
             let node = self.pool.find(&self.view, short.key);
-            let tally = Tally::new(short.index).with_key_of(short.key, short.from_key);
-            self.pool.meter.weigh(tally, short.bytes.len());
-            let number = self.mailbox.expect(tally);
+            self.pool.meter.weigh(short.key, short.bytes.len());
+            let tally = || Tally::new(short.index).with_key_of(short.key, short.from_key);
+            let number = self.mailbox.expect_with(tally);
             let pending = || Pending {
                 is_read: short.is_readonly,
                 ..Pending::new(Some(&self.mailbox), number, 0)
@@ -51,7 +55,7 @@ impl Session {
             let (purpose, lane) = (self.purpose(), self.mailbox.id);
             let node = self.view.nodes.get(usize::from(node));
             match node.and_then(|node| node.shared(&self.pool, purpose, lane)) {
-                Some(conn) => conn.send_with(pending, |out| out.extend_from_slice(short.bytes)),
+                Some(conn) => conn.send_with(pending, |out| out.push(short.bytes)),
                 None => self.pool.send(node, purpose, lane, short.bytes, pending()),
             }
             at += short.bytes.len();

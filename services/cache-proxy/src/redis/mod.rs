@@ -300,8 +300,9 @@ impl Session {
         if command.handling != Handling::PubSub {
             self.end_listening();
         }
-        let tally = Tally::new(index).with_key(self.first_key(request));
-        self.pool.meter.weigh(tally, request.bytes.len());
+        let key = self.first_key(request);
+        let tally = Tally::new(index).with_key(key);
+        self.pool.meter.weigh(key, request.bytes.len());
         self.dispatch(&view, request, command, tally)
     }
 

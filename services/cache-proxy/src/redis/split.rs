@@ -159,7 +159,7 @@ pub(super) fn send(
             pool.send(node, purpose, lane, &bytes, pending);
         } else {
             match node.map(|node| (node, node.shared(pool, purpose, lane))) {
-                Some((_, Some(conn))) => conn.send_with(|| pending, write_part),
+                Some((_, Some(conn))) => conn.send_with(|| pending, |out| out.with(write_part)),
                 Some((node, None)) => pending.fail(&node.down_text()),
                 None => pending.fail("ERR no server is known for a key of the request now"),
             }

@@ -79,10 +79,12 @@ pub fn short_header(bytes: &[u8], at: usize, kind: u8) -> Option<(usize, usize)>
 /// One of three or four digits. Apart, so that the way of the shortest stays short.
 #[inline(never)]
 fn longer_header(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
-    let (digits, len) = match bytes.get(at..)?.first_chunk::<7>()? {
-        [_, digits @ .., b'\r', b'\n', _] => (&digits[..], 6),
-        [_, digits @ .., b'\r', b'\n'] => (&digits[..], 7),
-        _ => return None,
-    };
-    Some((usize::try_from(number(digits)?).ok()?, at + len))
+    let digit = |byte: u8| byte.is_ascii_digit().then(|| usize::from(byte - b'0'));
+    let [_, a, b, c, rest @ ..] = *bytes.get(at..)?.first_chunk::<7>()?;
+    let three = 100 * digit(a)? + 10 * digit(b)? + digit(c)?;
+    match rest {
+        [b'\r', b'\n', _] => Some((three, at + 6)),
+        [d, b'\r', b'\n'] => Some((10 * three + digit(d)?, at + 7)),
+        _ => None,
+    }
 }

@@ -4,9 +4,10 @@ use std::future::poll_fn;
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream as Peer};
 
-use super::buffers::{BUFFER, COUNT};
+use super::buffers::COUNT;
 use super::*;
-use crate::net::{Out, Patience, Socket as Wire, Stream};
+use crate::net::{Patience, Socket as Wire, Stream};
+use crate::spare::READ_SIZE as BUFFER;
 
 /// Bytes of all buffers of a ring.
 const BUFFERS: usize = BUFFER * COUNT as usize;
@@ -21,7 +22,7 @@ fn on_ring<F: Future<Output = ()>>(test: impl FnOnce() -> F + Send + 'static) {
         builder.on_thread_park(before_wait).on_thread_unpark(after_wait);
         let runtime = builder.enable_all().build_local(Default::default()).expect("starts");
         runtime.block_on(async {
-            let _wakes = open().expect("has a ring");
+            open().expect("has a ring");
             test().await;
         });
     });
@@ -38,8 +39,8 @@ async fn pair(listener: &TcpListener) -> (UringStream, Peer) {
     (stream, peer)
 }
 
-async fn read(stream: &mut UringStream) -> Came {
-    poll_fn(|cx| stream.poll_read(cx)).await.expect("reads")
+async fn read(stream: &mut UringStream) -> Vec<u8> {
+    poll_fn(|cx| stream.poll_read(cx)).await.expect("reads").show(<[u8]>::to_vec)
 }
 
 fn pattern(len: usize) -> Vec<u8> {
@@ -58,10 +59,10 @@ fn bytes_of_any_number_come_and_go_in_order() {
                 peer.write_all(&got).expect("writes");
             });
             let mut out = Out::default();
-            out.push_shared(pattern(len).into());
+            out.push(&pattern(len));
             let mut socket = Wire::Uring(stream);
             while !out.is_empty() {
-                poll_fn(|cx| out.poll_flush(cx, &mut socket)).await.expect("writes");
+                poll_fn(|cx| socket.poll_write(cx, &mut out)).await.expect("writes");
             }
             let Wire::Uring(mut stream) = socket else {
                 panic!("it was one")
@@ -174,7 +175,7 @@ fn what_was_written_leaves_before_the_connection_ends() {
             let mut out = Out::default();
             out.push(&pattern(len));
             while !out.is_empty() {
-                poll_fn(|cx| out.poll_flush(cx, &mut socket)).await.expect("writes");
+                poll_fn(|cx| socket.poll_write(cx, &mut out)).await.expect("writes");
             }
             poll_fn(|cx| socket.poll_sent(cx)).await;
             drop(socket);
@@ -245,7 +246,7 @@ fn who_sends_to_nobody_is_told() {
             loop {
                 let mut out = Out::default();
                 out.push(b"lost");
-                if poll_fn(|cx| out.poll_flush(cx, &mut socket)).await.is_err() {
+                if poll_fn(|cx| socket.poll_write(cx, &mut out)).await.is_err() {
                     return;
                 }
                 tokio::time::sleep(std::time::Duration::from_millis(1)).await;
@@ -285,8 +286,8 @@ fn what_was_written_leaves_though_nothing_else_happens() {
             let mut socket = Wire::Uring(stream);
             let mut out = Out::default();
             out.push(&pattern(len));
-            assert!(!poll_fn(|cx| Poll::Ready(Patience::default().waits(cx, &mut socket, true))).await);
-            poll_fn(|cx| out.poll_flush(cx, &mut socket)).await.expect("writes");
+            assert!(!poll_fn(|cx| Poll::Ready(Patience::default().waits(cx, &mut socket, 1, true))).await);
+            poll_fn(|cx| socket.poll_write(cx, &mut out)).await.expect("writes");
             assert!(out.is_empty() && !is_idle());
             let arrived = tokio::time::timeout(std::time::Duration::from_secs(30), arrives).await;
             let (got, _peer) = arrived.expect("arrives").expect("reads");
@@ -307,8 +308,9 @@ fn who_was_sent_something_is_waited_for_until_it_answers_or_is_silent_for_long()
         let (mut asked, mut peer) = pair(&listener).await;
         let (mut silent, _peer) = pair(&listener).await;
         for stream in [&mut asked, &mut silent] {
-            let question = [IoSlice::new(b"?")];
-            poll_fn(|cx| stream.poll_write(cx, &question)).await.expect("writes");
+            let mut question = Out::default();
+            question.push(b"?");
+            poll_fn(|cx| stream.poll_write(cx, &mut question)).await.expect("writes");
         }
         poll_fn(|cx| asked.poll_sent(cx)).await;
         assert_eq!(owing(), 2);
@@ -319,5 +321,141 @@ fn who_was_sent_something_is_waited_for_until_it_answers_or_is_silent_for_long()
             tokio::time::sleep(std::time::Duration::from_millis(1)).await;
         }
         assert_eq!(owing(), 0);
+    });
+}
+
+/// With copies between them, more than one send can name, to a peer that takes little at a time.
+#[test]
+fn pieces_of_what_came_leave_whole_though_the_ring_reads_on() {
+    on_ring(|| async {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("listens");
+        let (mut from, mut sender) = pair(&listener).await;
+        let (mut to, mut receiver) = pair(&listener).await;
+        // More than may be lent, so that the last ones are copied.
+        let len = 12_000_000;
+        let writer = base::thread::spawn("peer", move || sender.write_all(&pattern(len)).expect("writes"));
+        let (mut out, mut wanted, mut lent) = (Out::default(), Vec::new(), 0);
+        loop {
+            let came = poll_fn(|cx| from.poll_read(cx)).await.expect("reads");
+            let is_over = came.show(|bytes| {
+                for frame in bytes.chunks(piece::PIECE_MIN) {
+                    lent += usize::from(piece::Piece::lent(frame).is_some());
+                    out.push(frame);
+                    out.push(b"|");
+                    wanted.extend_from_slice(frame);
+                    wanted.push(b'|');
+                }
+                bytes.is_empty()
+            });
+            if is_over {
+                break;
+            }
+        }
+        writer.join().expect("writes");
+        assert!(
+            (1..=piece::LENT_MAX * BUFFER / piece::PIECE_MIN).contains(&lent),
+            "{lent} were lent"
+        );
+        let total = wanted.len();
+        let reader = base::thread::spawn("peer", move || {
+            let mut got = vec![0; total];
+            got.chunks_mut(1000)
+                .for_each(|part| receiver.read_exact(part).expect("reads"));
+            got
+        });
+        while !out.is_empty() {
+            poll_fn(|cx| to.poll_write(cx, &mut out)).await.expect("writes");
+        }
+        poll_fn(|cx| to.poll_sent(cx)).await;
+        let got = reader.join().expect("reads");
+        assert!(got == wanted);
+    });
+}
+
+/// No timer is set here: only the sockets end the loop's waits.
+#[test]
+fn a_loop_that_sleeps_misses_nothing() {
+    on_ring(|| async {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("listens");
+        let (mut stream, mut peer) = pair(&listener).await;
+        peer.set_nodelay(true).expect("takes an option");
+        peer.set_read_timeout(Some(Duration::from_secs(30))).expect("takes an option");
+        let asker = base::thread::spawn("peer", move || {
+            for round in 0..5000 {
+                // So that it comes at any moment of the loop's falling asleep.
+                (0..round % 500).for_each(|_| std::hint::spin_loop());
+                peer.write_all(b"?").expect("writes");
+                peer.read_exact(&mut [0]).expect("is answered");
+            }
+        });
+        while !read(&mut stream).await.is_empty() {
+            let mut out = Out::default();
+            out.push(b"!");
+            poll_fn(|cx| stream.poll_write(cx, &mut out)).await.expect("writes");
+        }
+        asker.join().expect("was answered each time");
+    });
+}
+
+/// So many that wait to read, more than the kernel serves in one call.
+async fn many_readers(listener: &TcpListener) -> (Vec<UringStream>, Vec<Peer>) {
+    let mut pairs = Vec::new();
+    for _ in 0..35 {
+        let (mut stream, peer) = pair(listener).await;
+        assert!(poll_fn(|cx| Poll::Ready(stream.poll_read(cx))).await.is_pending());
+        pairs.push((stream, peer));
+    }
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    pairs.into_iter().unzip()
+}
+
+#[test]
+#[allow(clippy::disallowed_methods)] // the thread is to stand still
+fn what_came_during_a_stall_is_there_before_a_timer_ends() {
+    on_ring(|| async {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("listens");
+        let (mut streams, mut peers) = many_readers(&listener).await;
+        let timer = tokio::time::sleep(TURN_MAX);
+        peers.iter_mut().for_each(|peer| peer.write_all(b"x").expect("writes"));
+        std::thread::sleep(10 * TURN_MAX);
+        timer.await;
+        for stream in &mut streams {
+            assert!(poll_fn(|cx| Poll::Ready(stream.poll_read(cx))).await.is_ready());
+        }
+    });
+}
+
+/// What comes while the kernel works for the ring can leave it saying that there is more.
+#[test]
+fn timers_go_on_after_a_burst() {
+    const ROUNDS: usize = 300;
+    on_ring(|| async {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("listens");
+        let (mut streams, mut peers) = many_readers(&listener).await;
+        let mut last = peers.pop().expect("there are some");
+        let (bursts, asked) = std::sync::mpsc::channel();
+        // It keeps a processor of its own, to send within the moment. When it gives up, the end of its connection ends a loop that spins.
+        let sender = base::thread::spawn("peer", move || {
+            for round in 0..ROUNDS {
+                let begun = MonoTime::now();
+                while asked.try_recv().is_err() {
+                    assert!(
+                        MonoTime::now().since(begun) < Duration::from_secs(20),
+                        "the loop stands still"
+                    );
+                }
+                (0..20 * round).for_each(|_| std::hint::spin_loop());
+                last.write_all(b"x").expect("writes");
+            }
+        });
+        for _ in 0..ROUNDS {
+            peers.iter_mut().for_each(|peer| peer.write_all(&[7; 8000]).expect("writes"));
+            bursts.send(()).expect("is awaited");
+            for stream in &mut streams {
+                assert!(!read(stream).await.is_empty());
+            }
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        sender.join().expect("sends");
     });
 }

@@ -40,6 +40,22 @@ fn metrics_count_what_happened() {
 }
 
 #[test]
+fn errors_of_memcached_are_counted_and_misses_are_not() {
+    let server = memcached();
+    let config = pool(&[&server], "protocol = \"memcached\"");
+    let proxy = Proxy::start(&config.replace("threads = 2", "threads = 1\nadmin-addr = \"127.0.0.1:0\""));
+    let mut client = proxy.client();
+    client.send(b"get none\r\nset a 0 0 1\r\nx\r\nincr a 1\r\n");
+    assert_eq!([client.line(), client.line()], ["END", "STORED"]);
+    assert!(client.line().starts_with("CLIENT_ERROR"));
+    let metrics = http(&proxy.addrs[1], "/metrics");
+    for (command, errors) in [("get", 0), ("set", 0), ("incr", 1)] {
+        let line = format!("ferrite_cache_proxy_errors_total{{pool=\"main\",command=\"{command}\"}} {errors}\n");
+        assert!(metrics.contains(&line), "{line}");
+    }
+}
+
+#[test]
 fn the_log_tells_in_json_of_a_reload_that_a_signal_alone_asked_for() {
     let server = redis();
     let proxy = Proxy::start(&pool(&[&server], "[log]\nformat = \"json\""));

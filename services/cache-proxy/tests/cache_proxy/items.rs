@@ -41,8 +41,7 @@ fn items_answer_as_memcached_answers() {
     only_ours(&proxy);
     python("items", &proxy.addrs[0], &[]);
     python("pymemcache", &proxy.addrs[0], &[]);
-    // Known to be wrong: memcached answers `stats noreply` with an error, the proxy with its own figures.
-    must_be_capable(&proxy, "-a", &["ascii stat"]);
+    must_be_capable(&proxy, "-a", &[]);
     must_be_capable(&proxy, "-b", &[]);
 }
 

@@ -156,6 +156,39 @@ fn large_values_pass_whole() {
     }
 }
 
+/// Values of sizes around those from which on they are not copied, of clients that read nothing until all have asked.
+#[test]
+fn values_in_pipelines_reach_who_asked_for_them() {
+    let value = |client: usize, number: usize| {
+        let len = [0, 500, 520, 1024, 1024, 1024, 9_999, 17_000][number % 8];
+        format!("{client}:{number}{}", format!("<{}>", client * number).repeat(len / 5))
+    };
+    let ask = |proxy: &Proxy, client: usize| {
+        let mut link = proxy.client();
+        let mut bytes = Vec::new();
+        for number in 0..400 {
+            let (key, value) = (format!("{client}:{number}"), value(client, number));
+            cache_proxy::resp::write::request(&mut bytes, &[b"SET", key.as_bytes(), value.as_bytes()]);
+        }
+        link.send(&bytes);
+        (0..400).for_each(|_| assert_eq!(link.answer(), "OK"));
+        let gets: String = (0..400).map(|number| format!("GET {client}:{number}\r\n")).collect();
+        link.send(gets.repeat(4).as_bytes());
+        link
+    };
+    let check = |mut link: Client, client: usize| {
+        for number in (0..4).flat_map(|_| 0..400) {
+            assert!(link.answer() == value(client, number), "value {number} of client {client}");
+        }
+    };
+    let servers = [redis(), redis(), redis()];
+    for option in ["threads = 1", "threads = 1\nio-uring = false"] {
+        let proxy = Proxy::start(&pool(&servers.each_ref(), "hash = \"murmur\"").replace("threads = 2", option));
+        let links = [1, 2, 3, 4, 5, 6].map(|client| (ask(&proxy, client), client));
+        links.into_iter().rev().for_each(|(link, client)| check(link, client));
+    }
+}
+
 #[test]
 fn a_long_text_harms_nobody_on_the_same_connection() {
     let server = redis();
