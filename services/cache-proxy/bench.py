@@ -187,17 +187,14 @@ def measure(name, size, depth, requests, command=(), ports=(OURS, TWEM, REDIS[0]
 
 
 def pipeline(depth, requests, wanted, rounds=ROUNDS):
-    """Goals are judged with small values, in so many rounds. Large ones cost every proxy the same copies by the system: see their floor."""
     # One after the other: what `SET` leaves behind is what `GET` finds.
     for size, floor in FLOORS.items():
-        ports, is_judged = (OURS, TWEM, REDIS[0], floor), size == 64
         # Each spreads keys in a way of its own.
         seed(OURS, size), seed(REDIS[0], size), seed(floor, size)
         for verb in ("get", "set"):
             name = f"{verb.upper()} {size} B, pipeline {depth}"
-            ratio = measure(name, size, depth, requests, ["-t", verb], ports, rounds=rounds if is_judged else ROUNDS)
-            if is_judged:
-                goal(f"cpu_{verb}_pipeline_{depth}_vs_nutcracker", ratio, wanted)
+            ratio = measure(name, size, depth, requests, ["-t", verb], (OURS, TWEM, REDIS[0], floor), rounds=rounds)
+            goal(f"cpu_{verb}_{size}_pipeline_{depth}_vs_nutcracker", ratio, wanted)
 
 
 def mget():

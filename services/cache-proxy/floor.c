@@ -19,7 +19,7 @@
 
 enum { ROOM = 16 << 10, ROOMS = 1024, FLIGHT = 1 << 18, CONNS = 4096, KEY_AT = 18, KEY = 16 };
 enum { GET = 36, SET = GET + VALUE, SHORT = 5 }; /* requests and replies with keys of 16 bytes */
-enum { LOAD = 4, GATHERED = 16 }; /* messages in a turn from which on the proxy gathers, and the most that it waits for */
+enum { LOAD = 4, GATHERED = 24 }; /* messages in a turn from which on the proxy gathers, and the most that it waits for */
 enum { SEND = 1 }; /* marks a completion, beside the address of the connection; that of the listener has none */
 
 struct bytes {
