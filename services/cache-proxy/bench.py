@@ -207,9 +207,9 @@ def mget():
 
 def memcached():
     seed(OURS_MC, 64, False), seed(MEMCACHED[0], 64, False)
-    for depth, requests in ((1, 16_000), (16, 60_000)):
+    for depth, requests, wanted in ((1, 16_000, 0.75), (16, 60_000, 0.20), (64, 120_000, 0.15)):
         ratio = measure(f"memcached get, pipeline {depth}", 64, depth, requests, (), (OURS_MC, TWEM_MC, MEMCACHED[0]), memcached_load)
-        print(f"memcached get, pipeline {depth}: CPU {ratio:.2f} of nutcracker's", flush=True)
+        goal(f"cpu_memcached_pipeline_{depth}_vs_nutcracker", ratio, wanted)
 
 
 def calls():

@@ -4,6 +4,7 @@
 //! Invariant: every request that was taken gets one reply, the server's or an error.
 
 mod connect;
+mod gets;
 mod subscriptions;
 
 pub use connect::{dial, pause};
@@ -22,6 +23,7 @@ use tokio::time::{Instant, Sleep};
 use crate::ahead::{AHEAD, prefetch};
 use crate::clock;
 use crate::mailbox::{Bell, Mailbox};
+use crate::memcached::gets::Gets;
 use crate::memcached::scan::{Expected, Form};
 use crate::meter::is_error;
 use crate::net::{In, Patience, Round, Socket, Step, Stream};
@@ -58,7 +60,7 @@ pub struct Pending {
     /// Asked as well: only an answer counts, no error.
     pub is_hedge: bool,
     pub sent: MonoTime,
-    /// The request itself, where it may have to be sent again elsewhere.
+    /// The request itself, where it may have to be sent again elsewhere, or its reply is cut up by it.
     pub again: Option<Rc<[u8]>>,
     /// How often it was sent on.
     pub hops: u8,
@@ -144,6 +146,8 @@ pub struct Conn {
 #[derive(Default)]
 struct Inner {
     out: Out,
+    /// Comes after `out`.
+    gets: Gets,
     pending: VecDeque<Pending>,
 }
 
@@ -241,6 +245,12 @@ impl Conn {
     /// of what was just written in pieces stalls the processor.
     #[inline(always)]
     pub fn send_with(&self, pending: impl FnOnce() -> Pending, write: impl FnOnce(&mut Out)) {
+        self.inner.borrow_mut().end_gets();
+        self.admit(pending, |inner| write(&mut inner.out));
+    }
+
+    #[inline(always)]
+    fn admit(&self, pending: impl FnOnce() -> Pending, write: impl FnOnce(&mut Inner)) {
         let node = &self.node;
         if self.is_dead() {
             return pending().fail(&node.down_text());
@@ -256,7 +266,7 @@ impl Conn {
         node.sheet.in_flight.add(1);
         inner.pending.extend(std::iter::once_with(pending));
         inner.pending.back().inspect(|last| prefetch(*last, AHEAD));
-        write(&mut inner.out);
+        write(&mut inner);
         drop(inner);
         self.bell.ring();
     }
@@ -364,8 +374,7 @@ impl Conn {
     /// Every request that waits gets the error, but for reads that another server may answer.
     fn fail(&self, pool: &Rc<Pool>, fault: &Fault) {
         self.state.set(State::Dead);
-        let pending = std::mem::take(&mut self.inner.borrow_mut().pending);
-        self.inner.borrow_mut().out.clear();
+        let Inner { pending, .. } = self.inner.take();
         let sheet = &self.node.sheet;
         sheet.in_flight.sub(pending.len() as u64);
         sheet.connections.sub(1);
@@ -483,6 +492,7 @@ async fn serve(conn: &Rc<Conn>, pool: &Rc<Pool>, stream: Stream) -> Fault {
     poll_fn(|cx| {
         conn.bell.answer(cx);
         uring::tick();
+        conn.inner.borrow_mut().end_gets();
         let ended = poll_replies(conn, pool, &mut stream, &mut inbox, &mut scanner, cx);
         // What came before that was for whoever asked. What comes of it now is nobody's fault.
         if conn.is_killed.get() {
@@ -536,6 +546,7 @@ fn poll_replies(
     scratch(|scratch| {
         loop {
             let round = inbox.poll_round::<Fault>(cx, stream, scratch, |bytes| {
+                let mut gets = None;
                 let found = match scanner {
                     Scanner::Resp(scanner) => {
                         if scanner.is_between()
@@ -548,12 +559,19 @@ fn poll_replies(
                     Scanner::Memcached(scanner) => {
                         let inner = conn.inner.borrow();
                         let pending = inner.pending.front().ok_or(Fault::Unasked)?;
+                        if let Form::Gets(_) = pending.expected.form {
+                            gets.clone_from(&pending.again);
+                        }
                         scanner.scan(bytes, &pending.expected, reply_max)?
                     }
                 };
                 match found {
                     Found::Reply(len) => {
-                        conn.take(pool, bytes.get(..len).unwrap_or_default())?;
+                        let reply = bytes.get(..len).unwrap_or_default();
+                        match gets {
+                            Some(command) => conn.take_gets(pool, &command, reply)?,
+                            None => conn.take(pool, reply)?,
+                        }
                         Ok(Step::Took(len))
                     }
                     Found::More { wanted } => Ok(Step::More(wanted)),

@@ -9,6 +9,7 @@ use redis_protocol::resp2::types::BytesFrame;
 use crate::command::Table;
 use crate::memcached::frame::{self, Binary, Kind, Text};
 use crate::memcached::scan::{Expected, Form, HEAD, Scanner};
+use crate::memcached::{gets, scan};
 use crate::redis::fast;
 use crate::resp::reply::{self, ReplyScanner, Value};
 use crate::resp::request::{self, Limits, RequestParser};
@@ -246,6 +247,14 @@ pub fn memcached_text(data: &[u8]) {
     }
     for reply in scanned(data, Form::Items) {
         assert!(reply.ends_with(b"\n"));
+        // Each who asked gets one whole reply, and no item of another.
+        let mut keys = [&b"a"[..], b"b", b"a"].into_iter();
+        gets::split(b"get a b a\r\n", &reply, |answer| {
+            let key = keys.next().expect("was asked for");
+            assert!(scanned(answer, Form::Items) == [answer] || answer.len() > BYTES_MAX);
+            assert!(scan::item(answer).is_none_or(|(told, _)| told == key));
+        });
+        assert_eq!(keys.next(), None);
     }
     for reply in scanned(data, Form::Stats) {
         assert!(reply.ends_with(b"\n"));

@@ -2,6 +2,7 @@
 
 pub mod binary;
 pub mod frame;
+pub mod gets;
 pub mod scan;
 pub mod stats;
 mod text;

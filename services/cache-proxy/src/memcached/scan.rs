@@ -18,6 +18,8 @@ pub enum Form {
     Line,
     /// Items, then `END`.
     Items,
+    /// The same for so many requests, from this one on, that went as one.
+    Gets(u16),
     /// Lines that begin with `STAT`, `ITEM` or `PREFIX`, then one that does not.
     Stats,
     /// A line, with a block of data if it begins with `VA`.
@@ -155,9 +157,13 @@ pub struct Scanner {
 impl Scanner {
     /// Looks for a reply of the expected form at the front of `bytes`, which begin as those of the last call did while that found none.
     pub fn scan(&mut self, bytes: &[u8], expected: &Expected, bytes_max: usize) -> Result<Found, Malformed> {
+        let bytes_max = match expected.form {
+            Form::Gets(count) => bytes_max.saturating_mul(count.into()),
+            _ => bytes_max,
+        };
         let found = match expected.form {
             Form::Binary { .. } => binary(bytes),
-            Form::Items => self.items(bytes),
+            Form::Items | Form::Gets(_) => self.items(bytes),
             Form::Stats => self.stats(bytes),
             Form::Meta => meta(bytes),
             _ => Ok(line(bytes, 0)?.map_or(more(bytes), Found::Reply)),
@@ -179,8 +185,7 @@ impl Scanner {
             if !text.starts_with(b"VALUE ") {
                 return Ok(Found::Reply(end));
             }
-            let size = text.trim_ascii_end().split(|byte| *byte == b' ').nth(3).and_then(number);
-            let size = size.and_then(|size| usize::try_from(size).ok()).ok_or(Malformed::Bulk)?;
+            let (_, size) = item_head(text).ok_or(Malformed::Bulk)?;
             let item = end.saturating_add(size).saturating_add(2);
             if item > bytes.len() {
                 return Ok(Found::More { wanted: item });
@@ -206,6 +211,21 @@ impl Scanner {
             self.at = end;
         }
     }
+}
+
+/// Key and size in the first line of an item.
+fn item_head(text: &[u8]) -> Option<(&[u8], usize)> {
+    let rest = text.strip_prefix(b"VALUE ")?.trim_ascii_end();
+    let (key, rest) = rest.split_at_checked(memchr::memchr(b' ', rest)?)?;
+    let size = rest.split(|byte| *byte == b' ').nth(2).and_then(number)?;
+    Some((key, usize::try_from(size).ok()?))
+}
+
+/// The item at the front of `bytes`, if one is there and whole: its key, and all of it.
+pub fn item(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let end = line(bytes, 0).ok()??;
+    let (key, size) = item_head(bytes.get(..end)?)?;
+    Some((key, bytes.get(..end.checked_add(size)?.checked_add(2)?)?))
 }
 
 fn more(bytes: &[u8]) -> Found {

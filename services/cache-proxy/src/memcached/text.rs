@@ -26,7 +26,7 @@ impl Session {
         if self.view.store.is_none()
             && let Some((key, line)) = frame::lone_get(bytes)
         {
-            self.forward(self.tally(b"get", key), key, line, ITEMS);
+            self.get_one(key, line);
             return Ok(Step::Took(line.len()));
         }
         match frame::text(bytes, self.view.config.request_max.as_usize()) {
@@ -101,12 +101,6 @@ impl Session {
         if self.view.store.is_some() {
             return self.ask_store(words, key, block, expected, tally);
         }
-        self.forward(tally, key, &request, expected);
-    }
-
-    /// Sends a request as it is to the server of its key.
-    #[inline]
-    fn forward(&self, tally: Tally, key: &[u8], request: &[u8], expected: Expected) {
         let index = self.pool.find(&self.view, key);
         let number = self.mailbox.expect(tally);
         let mut pending = Pending::new(Some(&self.mailbox), number, 0);
@@ -117,7 +111,19 @@ impl Session {
             let _asked = node.shared(&self.pool, TEXT, self.mailbox.id);
             return pending.fail(&format!("ERR server {} failed: {NO_MS}", node.addr));
         }
-        self.pool.send(node, TEXT, self.mailbox.id, request, pending);
+        self.pool.send(node, TEXT, self.mailbox.id, &request, pending);
+    }
+
+    /// `line` asks for `key` alone.
+    fn get_one(&self, key: &[u8], line: &[u8]) {
+        let node = self.view.nodes.get(usize::from(self.pool.find(&self.view, key)));
+        let number = self.mailbox.expect_with(|| self.tally(b"get", key));
+        let mut pending = Pending::new(Some(&self.mailbox), number, 0);
+        pending.expected = ITEMS;
+        match node.and_then(|node| node.shared(&self.pool, TEXT, self.mailbox.id)) {
+            Some(conn) => conn.send_get(key, pending),
+            None => self.pool.send(node, TEXT, self.mailbox.id, line, pending),
+        }
     }
 
     /// Keys are split by server; what is found is joined.

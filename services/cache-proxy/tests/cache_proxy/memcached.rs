@@ -21,6 +21,46 @@ impl Client {
     }
 }
 
+/// They go to the server together, as far as nothing else stands between them.
+#[test]
+fn gets_of_one_key_each_are_answered_as_by_a_server() {
+    let (server, direct) = (memcached(), memcached());
+    // Together their values are larger than one reply may be.
+    let proxy = Proxy::start(&pool_of(&[&server], "reply-max = \"4KiB\""));
+    let mut script = String::new();
+    for number in 0..3000_usize {
+        let key = number * number % 13;
+        script += &match number % 101 {
+            0 | 7 | 50 => format!(
+                "set k{key} {number} 0 {}\r\n{}\r\n",
+                number / 5 * 5,
+                "END\r\n".repeat(number / 5)
+            ),
+            51 => format!("delete k{key}\r\n"),
+            53 => format!("get k{key} k\r\n"),
+            _ => format!("get k{key}\r\n"),
+        };
+    }
+    script += "mn\r\n";
+    let [ours, theirs] = [&proxy.addrs[0], &direct.addr].map(|addr| {
+        let mut client = Client::connect(addr);
+        client.send(script.as_bytes());
+        std::iter::repeat_with(|| client.line())
+            .take_while(|line| line != "MN")
+            .collect::<Vec<_>>()
+    });
+    assert!(ours == theirs && ours.iter().filter(|line| line.starts_with("VALUE")).count() > 1000);
+    let read_by = |server: &Server| {
+        let mut client = Client::connect(&server.addr);
+        client.send(b"stats\r\n");
+        let mut lines = std::iter::repeat_with(|| client.line());
+        lines
+            .find_map(|line| line.strip_prefix("STAT bytes_read ")?.parse::<usize>().ok())
+            .expect("tells")
+    };
+    assert!(read_by(&server) + 4 * 2000 < read_by(&direct), "they went one by one");
+}
+
 #[test]
 fn text_commands_over_several_servers() {
     let servers = [memcached(), memcached(), memcached()];
