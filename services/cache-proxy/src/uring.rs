@@ -59,6 +59,8 @@ const FETCHES_MAX: usize = 16;
 
 /// Connections that brought something in one turn, from which on a thread is under load.
 const LOAD: usize = 4;
+/// It still is in a turn in which fewer did, while so many may bring something soon.
+const LOAD_OWING: usize = 12;
 /// Under load a thread that has nothing to do sleeps until several have brought something: at most so many, and at most six times as long as
 /// its tasks ran before, within these bounds. Who sends much at once waits longer for his replies anyway.
 const GATHERED_MAX: usize = 24;
@@ -118,7 +120,8 @@ fn look(may_sleep: bool) {
     TICKS.set(0);
     let Some(ring) = RING.get() else { return };
     let mut ring = ring.borrow_mut();
-    let gathers = may_sleep && ring.held.len() >= LOAD && ring.starved.is_empty();
+    let is_loaded = ring.held.len() >= LOAD || (!ring.held.is_empty() && ring.owing() >= LOAD_OWING);
+    let gathers = may_sleep && is_loaded && ring.starved.is_empty();
     let worked = clock::refresh().since(ring.woke);
     ring.turn += 1;
     let forgotten = ring.turn % TURNS;
@@ -347,7 +350,7 @@ impl Ring {
         self.written = written;
         if let Some(gathering) = gathering {
             // Most of those that may bring something soon; the last ones would keep the others waiting.
-            let most = self.owing.iter().sum::<usize>() * 3 / 4;
+            let most = self.owing() * 3 / 4;
             // What is sent now ends within the call too.
             let ends = sends + most.clamp(1, GATHERED_MAX);
             let gathering = types::Timespec::from(gathering);
@@ -360,6 +363,10 @@ impl Ring {
         while !self.uring.submission().is_empty() {
             self.hand_over();
         }
+    }
+
+    fn owing(&self) -> usize {
+        self.owing.iter().sum()
     }
 
     /// It is not waited for any more.

@@ -303,7 +303,7 @@ fn what_was_written_leaves_though_nothing_else_happens() {
 #[test]
 fn who_was_sent_something_is_waited_for_until_it_answers_or_is_silent_for_long() {
     on_ring(|| async {
-        let owing = || RING.get().expect("has a ring").borrow().owing.iter().sum::<usize>();
+        let owing = || RING.get().expect("has a ring").borrow().owing();
         let listener = TcpListener::bind("127.0.0.1:0").expect("listens");
         let (mut asked, mut peer) = pair(&listener).await;
         let (mut silent, _peer) = pair(&listener).await;
