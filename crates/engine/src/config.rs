@@ -9,7 +9,7 @@ section! { "engine",
         /// Who keeps the data: `fjall`, or `rocksdb` in a build that has it (`--features rocksdb`). Decides for new data directories alone:
         /// one that holds data is opened by the engine that wrote it. Fixed at start.
         pub kind: Kind = Kind::Fjall,
-        /// Memory for blocks of tables that were read. Grows as reads need it. At least 1MiB. Fixed at start.
+        /// Memory for what was read of tables: blocks, and an eighth for single rows. Grows as reads need it. At least 1MiB. Fixed at start.
         pub cache_size: ByteSize = ByteSize::mib(256),
         /// Writes gathered in memory before they become tables. Larger means less rewriting and a longer restart; up to four times
         /// this much memory is used while writes come faster than the disk takes them. From 1MiB to 1GiB.

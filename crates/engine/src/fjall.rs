@@ -27,10 +27,11 @@
 //! written, and by the mark that each sync leaves: then the start is refused ([`Error::Corrupt`]) instead of losing them.
 //!
 //! # Why readers see batches whole
-//! A reader takes `visible` as its number and sees entries below. `lsm-tree` numbers its own changes of tables from the same
-//! counter, and keeps, for each reader, the tables of the last change below its number. `Readers` tells it how far back
-//! that must go; a number is taken and registered in one step, so no change can go between. In that step the reader also takes the memtables of the moment,
-//! which are newer than the tables that it sees or hold the same: a memtable is withdrawn from readers only as its tables are shown to them.
+//! A reader takes `visible` as its number and sees entries of the memtables below. In the same step it takes what was shown last: the memtables
+//! of that moment, and its number, at which it reads the tables. `lsm-tree` numbers its changes of tables from the same counter as batches, and
+//! keeps the tables of the last change below a number for as long as `Readers` says that somebody has it, or may get it. So all who came between
+//! two showings read the same tables (which `rows` relies on), and their memtables are newer than those or hold the same: a memtable is withdrawn from
+//! readers only as its tables are shown to them.
 //!
 //! # Damage
 //! Blocks carry checksums, checked on every read from disk. What `lsm-tree` does not check is checked by `verify` at start.
@@ -43,6 +44,7 @@ mod memtable;
 mod merge;
 mod ranges;
 mod record;
+mod rows;
 mod snapshot;
 mod verify;
 
@@ -55,7 +57,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
-use lsm_tree::config::{BloomConstructionPolicy, CompressionPolicy, FilterPolicy, FilterPolicyEntry};
+use lsm_tree::config::{BloomConstructionPolicy, CompressionPolicy, FilterPolicy, FilterPolicyEntry, RestartIntervalPolicy};
 use lsm_tree::{AbstractTree, AnyTree, Cache, CompressionType, DescriptorTable, SequenceNumberCounter};
 use parking_lot::Mutex;
 
@@ -64,10 +66,17 @@ use crate::{Batch, Cf, Compression, Engine, EngineConfig, Error, Filter, Result,
 use background::Background;
 use log::{Log, Writer};
 use memtable::Memory;
+use rows::Rows;
 use snapshot::{Place, Readers, View};
 
 /// Files of tables kept open.
 const OPEN_FILES: usize = 512;
+
+/// Rows have one of so many parts of the cache, blocks the others.
+const ROWS_PART: u64 = 8;
+
+/// Keys of a block between two that are written whole; a lookup steps over half of them. Twice as many make tables hardly smaller.
+const RESTART_INTERVAL: u8 = 8;
 
 /// Readers get copies of shorter keys and values, and share longer ones with what holds them.
 const SHARE_FROM: usize = 1024;
@@ -94,6 +103,7 @@ struct Core {
     front: Mutex<Front>,
     log: Log,
     readers: Readers,
+    rows: Rows,
     filters: Arc<Filters>,
     background: Background,
     /// It has no threads: writers do their work (`inline`).
@@ -159,6 +169,7 @@ impl Core {
             front: Mutex::new(front),
             log: Log::new(found.last),
             readers,
+            rows: Rows::new(config.cache_size.0 / ROWS_PART),
             filters,
             background: Background::default(),
             is_inline,
@@ -271,7 +282,9 @@ fn create(dir: &Path) -> Result<u32> {
 }
 
 fn open_trees(dir: &Path, config: &EngineConfig, seqno: &SequenceNumberCounter, filters: &Arc<Filters>) -> Result<[AnyTree; 4]> {
-    let cache = Arc::new(Cache::with_capacity_bytes(config.cache_size.0));
+    let cache = Arc::new(Cache::with_capacity_bytes(
+        config.cache_size.0 - config.cache_size.0 / ROWS_PART,
+    ));
     let files = Arc::new(DescriptorTable::new(OPEN_FILES));
     let mut trees = Vec::with_capacity(Cf::ALL.len());
     for cf in Cf::ALL {
@@ -298,6 +311,7 @@ fn open_tree(
     let unused = SequenceNumberCounter::default();
     let mut tree = lsm_tree::Config::new(dir.join(cf.name()), seqno.clone(), unused)
         .data_block_compression_policy(CompressionPolicy::all(compression))
+        .data_block_restart_interval_policy(RestartIntervalPolicy::all(RESTART_INTERVAL))
         .filter_policy(FilterPolicy::all(FilterPolicyEntry::Bloom(
             BloomConstructionPolicy::BitsPerKey(10.0),
         )));

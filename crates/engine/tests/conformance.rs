@@ -22,6 +22,7 @@ macro_rules! suite {
 suite! {
     batch_is_whole_and_later_changes_win
     snapshot_keeps_its_view
+    gets_that_are_repeated_follow_the_changes
     cursor_moves_both_ways_within_bounds
     cursor_is_reused_for_many_seeks
     delete_range_spares_neighbours
@@ -138,6 +139,23 @@ fn snapshot_keeps_its_view(kind: Kind) {
             .values()
             .all(|value| value.starts_with(b"four"))
     );
+}
+
+fn gets_that_are_repeated_follow_the_changes(kind: Kind) {
+    let home = Home::new(kind);
+    let engine = home.engine();
+    let mut views = Vec::new();
+    for value in ["one", "two", "three"] {
+        put(engine, Cf::Default, "a", value);
+        churn(engine, value);
+        views.push((engine.snapshot(), value));
+        for (view, value) in views.iter().flat_map(|view| [view; 2]) {
+            assert_eq!(view.get(Cf::Default, b"a").unwrap().as_deref(), Some(value.as_bytes()));
+        }
+    }
+    engine.delete_range(Cf::Default, b"a", b"b").unwrap();
+    churn(engine, "four");
+    assert_eq!(get(engine, Cf::Default, "a"), None);
 }
 
 fn cursor_moves_both_ways_within_bounds(kind: Kind) {

@@ -1,12 +1,9 @@
 //! [`Merged`]: the pairs of a family's memtables and tables as one sequence.
 
-use std::ops::Bound;
-use std::sync::Arc;
-
 use bytes::Bytes;
-use lsm_tree::{AbstractTree, AnyTree, Guard, IterGuardImpl, Slice};
+use lsm_tree::{Guard, IterGuardImpl, Slice};
 
-use super::memtable::{Memtable, Walk, hand_out};
+use super::memtable::{Walk, hand_out};
 use super::to_bytes;
 
 /// A key and its value, where they lie.
@@ -32,29 +29,25 @@ impl Found {
     }
 }
 
+type Tables = Box<dyn DoubleEndedIterator<Item = IterGuardImpl> + Send>;
+
 /// Goes over a range in one direction. Of a key the newest state counts, and deleted ones are passed.
 pub struct Merged {
     forward: bool,
     /// The newest first.
     walks: Vec<Walk>,
-    tables: Box<dyn DoubleEndedIterator<Item = IterGuardImpl> + Send>,
+    tables: Tables,
     /// What the tables gave last, until its turn comes; `Some(None)` at their end.
     stored: Option<Option<(Slice, Slice)>>,
 }
 
 impl Merged {
-    /// As the batches below `seqno` left it, between borders that are in order. `memtables`: the newest first.
-    pub fn new<'a>(
-        memtables: impl Iterator<Item = &'a Arc<Memtable>>,
-        tree: &AnyTree,
-        borders: [Bound<&[u8]>; 2],
-        seqno: u64,
-        forward: bool,
-    ) -> Merged {
+    /// Of parts that all go over one range. `walks`: the newest first, in this direction.
+    pub fn new(walks: Vec<Walk>, tables: Tables, forward: bool) -> Merged {
         Merged {
             forward,
-            walks: memtables.map(|memtable| memtable.walk(borders, seqno, forward)).collect(),
-            tables: tree.range::<&[u8], _>((borders[0], borders[1]), seqno, None),
+            walks,
+            tables,
             stored: None,
         }
     }

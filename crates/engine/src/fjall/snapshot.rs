@@ -22,8 +22,10 @@ pub struct Readers {
 }
 
 struct State {
-    /// The numbers at which somebody reads, with how many do.
+    /// The numbers at which somebody reads tables, with how many do.
     numbers: BTreeMap<u64, usize>,
+    /// That at which they were shown last.
+    tables: u64,
     memory: Arc<Memory>,
 }
 
@@ -32,7 +34,11 @@ impl Readers {
         let (numbers, memory) = (BTreeMap::new(), Arc::new(memory));
         Readers {
             visible: AtomicU64::new(visible),
-            state: Mutex::new(State { numbers, memory }),
+            state: Mutex::new(State {
+                numbers,
+                tables: visible,
+                memory,
+            }),
         }
     }
 
@@ -45,6 +51,7 @@ impl Readers {
     pub fn show(&self, visible: u64, memory: Memory) {
         let mut state = self.state.lock();
         self.visible.store(visible, Ordering::Release);
+        state.tables = visible;
         let before = std::mem::replace(&mut state.memory, Arc::new(memory));
         // Freeing takes its time.
         drop((state, before));
@@ -55,18 +62,21 @@ impl Readers {
         self.state.lock().memory.clone()
     }
 
-    /// No reader is, or will be, below this number.
+    /// Nobody reads tables below this number, or will.
     pub fn oldest(&self) -> u64 {
         let state = self.state.lock();
         let first = state.numbers.first_key_value();
-        first.map_or_else(|| self.visible.load(Ordering::Acquire), |(number, _)| *number)
+        first.map_or(state.tables, |(number, _)| *number)
     }
 }
 
 /// A reader's place: everything that was visible when it was taken, and stays until it is dropped.
 pub struct Place {
     core: Arc<Core>,
+    /// It reads the memtables at this number,
     seqno: u64,
+    /// and the tables at this one.
+    tables: u64,
     memory: Arc<Memory>,
 }
 
@@ -74,9 +84,15 @@ impl Place {
     pub fn new(core: &Arc<Core>) -> Place {
         let mut state = core.readers.state.lock();
         let seqno = core.readers.visible.load(Ordering::Acquire);
-        *state.numbers.entry(seqno).or_insert(0) += 1;
+        let tables = state.tables;
+        *state.numbers.entry(tables).or_insert(0) += 1;
         let (core, memory) = (core.clone(), state.memory.clone());
-        Place { core, seqno, memory }
+        Place {
+            core,
+            seqno,
+            tables,
+            memory,
+        }
     }
 
     pub fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>> {
@@ -86,21 +102,26 @@ impl Place {
         if let Some(value) = self.memory.of(cf).find_map(|memtable| memtable.get(key, self.seqno)) {
             return Ok(value);
         }
-        let stored = self.core.tree(cf).get(key, self.seqno);
-        Ok(stored
-            .map_err(|e| tree_error("read", &self.core.dir, e))?
-            .as_ref()
-            .map(to_bytes))
+        let Core { rows, dir, .. } = &*self.core;
+        if let Some(value) = rows.get(self.tables, cf, key) {
+            return Ok(Some(value));
+        }
+        let stored = self.core.tree(cf).get(key, self.tables);
+        let stored = stored.map_err(|e| tree_error("read", dir, e))?;
+        Ok(stored.map(|value| {
+            rows.keep(self.tables, cf, key, &value);
+            to_bytes(&value)
+        }))
     }
 }
 
 impl Drop for Place {
     fn drop(&mut self) {
         let numbers = &mut self.core.readers.state.lock().numbers;
-        let count = numbers.get_mut(&self.seqno).expect("left as often as entered");
+        let count = numbers.get_mut(&self.tables).expect("left as often as entered");
         *count -= 1;
         if *count == 0 {
-            numbers.remove(&self.seqno);
+            numbers.remove(&self.tables);
         }
     }
 }
@@ -191,14 +212,13 @@ impl Range {
         {
             return Ok(At::Past);
         }
-        let Place { core, seqno, memory } = &*self.place;
-        self.step(Merged::new(
-            memory.of(self.cf),
-            core.tree(self.cf),
-            [low, high],
-            *seqno,
-            forward,
-        ))
+        let place = &*self.place;
+        let walks = place
+            .memory
+            .of(self.cf)
+            .map(|memtable| memtable.walk([low, high], place.seqno, forward));
+        let tables = place.core.tree(self.cf).range::<&[u8], _>((low, high), place.tables, None);
+        self.step(Merged::new(walks.collect(), tables, forward))
     }
 
     fn step(&self, mut run: Merged) -> Result<At> {

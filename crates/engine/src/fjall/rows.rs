@@ -1,0 +1,106 @@
+//! [`Rows`]: a row cache, for what tables gave to lookups of one key.
+//!
+//! With all its blocks in memory such a lookup still asks a filter, an index and a block, which costs more than all else of a get. Nobody tells
+//! the cache of writes: those hide a row from the memtables, and a row holds only for readers of the very tables that it came from.
+
+use std::hash::{BuildHasher, Hasher};
+
+use bytes::{Buf as _, Bytes};
+use quick_cache::Weighter;
+use quick_cache::sync::Cache;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::SHARE_FROM;
+use crate::Cf;
+
+/// What a row counts for beside its key and value.
+const ROW_BYTES: u64 = 128;
+
+pub struct Rows {
+    /// Of hashes, so that nobody can choose keys that push each other out.
+    seed: u64,
+    by_hash: Cache<u64, Row, ByBytes>,
+}
+
+#[derive(Clone)]
+struct Row {
+    /// The number at which its tables were shown.
+    tables: u64,
+    cf: Cf,
+    key_len: u16,
+    /// The key, then the value.
+    pair: Bytes,
+}
+
+#[derive(Clone)]
+struct ByBytes;
+
+impl Weighter<u64, Row> for ByBytes {
+    fn weight(&self, _: &u64, row: &Row) -> u64 {
+        row.pair.len() as u64 + ROW_BYTES
+    }
+}
+
+impl Rows {
+    /// It grows up to so many bytes.
+    pub fn new(bytes: u64) -> Rows {
+        Rows {
+            // The standard library's hash seed is the system's randomness.
+            seed: std::hash::RandomState::new().build_hasher().finish(),
+            by_hash: Cache::with_weighter((bytes / (2 * ROW_BYTES)) as usize, bytes, ByBytes),
+        }
+    }
+
+    /// The value of `key` in the tables of this number, if it is known.
+    pub fn get(&self, tables: u64, cf: Cf, key: &[u8]) -> Option<Bytes> {
+        let mut row = self.by_hash.get(&self.hash(cf, key))?;
+        if (row.tables, row.cf) != (tables, cf) || row.pair[..row.key_len.into()] != *key {
+            return None;
+        }
+        row.pair.advance(key.len());
+        Some(row.pair)
+    }
+
+    /// Notes what those tables gave, unless it is long: then the lookup is the least of its cost.
+    pub fn keep(&self, tables: u64, cf: Cf, key: &[u8], value: &[u8]) {
+        if key.len() + value.len() < SHARE_FROM {
+            let (key_len, pair) = (key.len() as u16, [key, value].concat().into());
+            let row = Row {
+                tables,
+                cf,
+                key_len,
+                pair,
+            };
+            self.by_hash.insert(self.hash(cf, key), row);
+        }
+    }
+
+    fn hash(&self, cf: Cf, key: &[u8]) -> u64 {
+        xxh3_64_with_seed(key, self.seed ^ cf as u64)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_row_holds_for_its_tables_family_and_key_alone() {
+        let [cf, other, ..] = Cf::ALL;
+        let rows = Rows::new(1 << 20);
+        rows.keep(7, cf, b"ab", b"c");
+        assert_eq!(rows.get(7, cf, b"ab").as_deref(), Some(&b"c"[..]));
+        for (tables, cf, key) in [(6, cf, "ab"), (8, cf, "ab"), (7, other, "ab"), (7, cf, "a"), (7, cf, "abc")] {
+            assert_eq!(rows.get(tables, cf, key.as_bytes()), None);
+        }
+    }
+
+    #[test]
+    fn it_keeps_to_its_size() {
+        let (cf, rows) = (Cf::ALL[0], Rows::new(1 << 20));
+        let keys = (0..100_000_u32).map(u32::to_be_bytes);
+        keys.clone().for_each(|key| rows.keep(1, cf, &key, &[7; 124]));
+        let kept = keys.filter(|key| rows.get(1, cf, key).is_some()).count();
+        assert!((2048..=4096).contains(&kept), "{kept}");
+    }
+}
