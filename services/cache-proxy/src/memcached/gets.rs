@@ -53,9 +53,11 @@ pub fn split(command: &[u8], reply: &[u8], mut each: impl FnMut(&[u8])) {
     let (mut next, mut answer) = (0, Vec::new());
     for key in command.trim_ascii_end().split(|byte| *byte == b' ').skip(1) {
         // Nearly always it is the next one, if it is there at all.
-        let in_turn = items.get(next).filter(|(known, _)| *known == key);
-        next += usize::from(in_turn.is_some());
-        let Some((_, whole)) = in_turn.or_else(|| items.iter().find(|(known, _)| *known == key)) else {
+        let is_it = |(known, _): &&(&[u8], &[u8])| *known == key;
+        next += usize::from(items.get(next).filter(is_it).is_some());
+        // Of a key that changed meanwhile nobody gets an older item than who asked before him.
+        let (given, later) = items.split_at(next);
+        let Some((_, whole)) = given.iter().rfind(is_it).or_else(|| later.iter().find(is_it)) else {
             each(rest);
             continue;
         };
@@ -93,6 +95,12 @@ mod tests {
         for reply in [[a, ab, a, end].concat(), [ab, a, end].concat()] {
             assert_eq!(answers("a c ab a", &reply), [found_a, end, found_ab, found_a]);
         }
+        let newer = "VALUE a 7 1\r\nx\r\n";
+        let found_newer = &format!("{newer}{end}");
+        assert_eq!(
+            answers("a a a", &[a, newer, end].concat()),
+            [found_a.as_str(), found_newer, found_newer]
+        );
         let error = "SERVER_ERROR out of memory\r\n";
         assert_eq!(answers("ab a b", &[a, error].concat()), [error, found_a, error]);
     }
