@@ -75,7 +75,7 @@ const OPEN_FILES: usize = 512;
 /// Rows have one of so many parts of the cache, blocks the others.
 const ROWS_PART: u64 = 8;
 
-/// Keys of a block between two that are written whole; a lookup steps over half of them. Twice as many make tables hardly smaller.
+/// Keys of a block between two that are written whole; a lookup steps over half of them.
 const RESTART_INTERVAL: u8 = 8;
 
 /// Readers get copies of shorter keys and values, and share longer ones with what holds them.
