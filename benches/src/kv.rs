@@ -15,6 +15,7 @@ pub mod load;
 pub mod process;
 mod single;
 pub mod table;
+mod unary;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

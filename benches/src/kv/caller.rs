@@ -1,7 +1,7 @@
 //! One client of a system under load: how it asks, and where.
 //!
-//! All systems are driven through the same generated tonic stubs over the same number of connections, so that the client's
-//! share of the processor is the same for each.
+//! All systems are driven by the same code over the same number of connections, so that the client's share of the processor is the
+//! same for each.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -10,9 +10,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use bytes::Bytes;
 use proto::errorpb;
-use proto::etcdserverpb::kv_client::KvClient;
-use proto::etcdserverpb::{PutRequest, RangeRequest};
-use proto::kvrpcpb::{Context, RawGetRequest, RawPutRequest};
+use proto::etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeResponse};
+use proto::kvrpcpb::{Context, RawGetRequest, RawGetResponse, RawPutRequest, RawPutResponse};
 use proto::tikvpb::batch_commands_request::{Request as Ask, request::Cmd as Asked};
 use proto::tikvpb::batch_commands_response::{Response as Answer, response::Cmd as Told};
 use proto::tikvpb::tikv_client::TikvClient;
@@ -23,6 +22,7 @@ use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 
 use super::load::Op;
+use super::unary::Unary;
 
 /// How requests are sent to a store.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, clap::ValueEnum)]
@@ -42,9 +42,9 @@ impl Form {
 }
 
 pub enum Caller {
-    Unary { client: TikvClient<Channel>, context: Context },
+    Unary { client: Unary, context: Context },
     Batch { batcher: Arc<Batcher>, context: Context },
-    Etcd { client: KvClient<Channel> },
+    Etcd { client: Unary },
 }
 
 impl Caller {
@@ -53,11 +53,11 @@ impl Caller {
         match self {
             Caller::Unary { client, context } => match op {
                 Op::Put => {
-                    let answer = client.raw_put(put(context, key, value)).await?.into_inner();
+                    let answer: RawPutResponse = client.call("/tikvpb.Tikv/RawPut", &put(context, key, value)).await?;
                     check(answer.region_error.as_deref(), &answer.error, false)
                 }
                 Op::Get => {
-                    let answer = client.raw_get(get(context, key)).await?.into_inner();
+                    let answer: RawGetResponse = client.call("/tikvpb.Tikv/RawGet", &get(context, key)).await?;
                     check(answer.region_error.as_deref(), &answer.error, answer.not_found)
                 }
             },
@@ -79,7 +79,7 @@ impl Caller {
                         value: value.clone(),
                         ..PutRequest::default()
                     };
-                    client.put(request).await?;
+                    client.call::<PutResponse>("/etcdserverpb.KV/Put", &request).await?;
                     Ok(())
                 }
                 Op::Get => {
@@ -87,7 +87,7 @@ impl Caller {
                         key,
                         ..RangeRequest::default()
                     };
-                    let answer = client.range(request).await?.into_inner();
+                    let answer: RangeResponse = client.call("/etcdserverpb.KV/Range", &request).await?;
                     ensure!(answer.count == 1, "key not found");
                     Ok(())
                 }
@@ -143,30 +143,26 @@ pub async fn connect(address: &str) -> Result<Channel> {
 
 /// Several connections to one store, shared evenly by any number of clients.
 pub struct Connections {
-    channels: Vec<Channel>,
+    unaries: Vec<Unary>,
     batchers: Vec<Arc<Batcher>>,
 }
 
 impl Connections {
     pub async fn open(address: &str, count: usize) -> Result<Self> {
-        let (mut channels, mut batchers) = (Vec::new(), Vec::new());
+        let (mut unaries, mut batchers) = (Vec::new(), Vec::new());
         for _ in 0..count {
-            let channel = connect(address).await?;
-            batchers.push(Batcher::open(channel.clone()).await?);
-            channels.push(channel);
+            unaries.push(Unary::connect(address).await?);
+            batchers.push(Batcher::open(connect(address).await?).await?);
         }
-        Ok(Self { channels, batchers })
+        Ok(Self { unaries, batchers })
     }
 
     pub fn callers(&self, count: usize, form: Form, context: &Context) -> Vec<Caller> {
         let caller = |n: usize| match form {
-            Form::Unary => {
-                let client = TikvClient::new(self.channels[n % self.channels.len()].clone());
-                Caller::Unary {
-                    client,
-                    context: context.clone(),
-                }
-            }
+            Form::Unary => Caller::Unary {
+                client: self.unaries[n % self.unaries.len()].clone(),
+                context: context.clone(),
+            },
             Form::Batch => Caller::Batch {
                 batcher: self.batchers[n % self.batchers.len()].clone(),
                 context: context.clone(),

@@ -11,6 +11,7 @@ use proto::tikvpb::tikv_server::{Tikv, TikvServer};
 use proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use tokio_stream::StreamExt;
 use tonic::codegen::BoxStream;
+use tonic::transport::server::{Router, Server};
 use tonic::{Request, Response, Status, Streaming};
 
 #[derive(clap::Args)]
@@ -23,14 +24,17 @@ pub struct Args {
 }
 
 pub fn serve(args: &Args) -> Result<()> {
-    let echo = Echo {
-        value: Bytes::from(vec![b'v'; args.value_bytes]),
-    };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    let server = tonic::transport::Server::builder()
+    let served = router(args.value_bytes).serve(args.addr);
+    runtime.block_on(served).context("serve the echo")
+}
+
+/// Answers every get with a value of this length.
+pub fn router(value_bytes: usize) -> Router {
+    let value = Bytes::from(vec![b'v'; value_bytes]);
+    Server::builder()
         .tcp_nodelay(true)
-        .add_service(TikvServer::new(echo));
-    runtime.block_on(server.serve(args.addr)).context("serve the echo")
+        .add_service(TikvServer::new(Echo { value }))
 }
 
 struct Echo {

@@ -12,11 +12,13 @@ use tonic::transport::Channel;
 
 use super::caller::{Caller, connect};
 use super::process::{Server, free_ports, wait_for};
+use super::unary::Unary;
 
 pub struct Etcd {
     members: Vec<Server>,
     /// Connections to the member that leads, as a store's clients talk to the leader of a region.
     channels: Vec<Channel>,
+    unaries: Vec<Unary>,
     pub version: String,
 }
 
@@ -59,13 +61,15 @@ impl Etcd {
             find_leader(clients).await
         })
         .await?;
-        let mut channels = Vec::new();
+        let (mut channels, mut unaries) = (Vec::new(), Vec::new());
         for _ in 0..connections {
             channels.push(connect(&leader).await?);
+            unaries.push(Unary::connect(&leader).await?);
         }
         Ok(Self {
             members,
             channels,
+            unaries,
             version,
         })
     }
@@ -78,10 +82,8 @@ impl Etcd {
     }
 
     pub fn callers(&self, count: usize) -> Vec<Caller> {
-        self.clients(count)
-            .into_iter()
-            .map(|client| Caller::Etcd { client })
-            .collect()
+        let clients = self.unaries.iter().cycle().take(count).cloned();
+        clients.map(|client| Caller::Etcd { client }).collect()
     }
 
     pub fn cpu(&self) -> Duration {

@@ -8,14 +8,13 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use base::MonoTime;
 use proto::metapb::{Peer, Region};
-use proto::tikvpb::tikv_client::TikvClient;
 use tokio::sync::Mutex;
-use tonic::transport::Channel;
 
-use super::caller::{Caller, RegionError, connect};
+use super::caller::{Caller, RegionError};
 use super::ferrite::{Cluster, context_of, store_address};
 use super::load::{Keys, Op};
 use super::process::wait_for;
+use super::unary::Unary;
 
 const WRITERS: u64 = 16;
 /// A write that takes longer is asked again.
@@ -136,7 +135,7 @@ struct At {
     round: u64,
     first: Peer,
     peer: Peer,
-    client: TikvClient<Channel>,
+    client: Unary,
 }
 
 impl Finder {
@@ -145,7 +144,7 @@ impl Finder {
         for peer in &region.peers {
             addresses.insert(peer.store_id, store_address(pd_address, peer.store_id).await?);
         }
-        let client = TikvClient::new(connect(&addresses[&leader.store_id]).await?);
+        let client = Unary::connect(&addresses[&leader.store_id]).await?;
         Ok(Self {
             region,
             addresses,
@@ -187,9 +186,9 @@ impl Finder {
         at.peer = peer;
         // If it does not answer, the next call on the old connection fails and we are here again.
         if let Some(address) = self.addresses.get(&peer.store_id)
-            && let Ok(channel) = connect(address).await
+            && let Ok(client) = Unary::connect(address).await
         {
-            at.client = TikvClient::new(channel);
+            at.client = client;
         }
     }
 }
