@@ -20,7 +20,7 @@ use txn::command::Assertion;
 use txn::error::ConflictReason;
 
 use crate::call::Act;
-use crate::limits::TooMuch;
+use crate::limits::{ANSWERS_WAIT, TooMuch};
 use crate::raw;
 use crate::txn as transaction;
 use crate::txn::wire as convert;
@@ -69,9 +69,15 @@ pub fn of_raw(error: raw::Error) -> WireError {
     use raw::Error as E;
     match error {
         E::Region { act, source } => of_region(source, act),
+        E::TooMuch(TooMuch::Answers) => answers_wait(),
         E::Engine(ref source) => {
             tracing::error!(error = %base::log::chain(source), "read storage engine");
-            WireError::Text(error.to_string())
+            match source {
+                engine::Error::Corrupt { .. } => {
+                    WireError::Text(format!("{error}: its data is damaged, and the store's log tells where"))
+                }
+                _ => WireError::Text(error.to_string()),
+            }
         }
         E::Damaged { what } => {
             tracing::error!(what, "stored data is damaged or of another API version");
@@ -94,12 +100,17 @@ pub fn of_transaction(error: transaction::Error) -> WireError {
     match error {
         E::Txn(txn::Error::Region { proposed, source }) => of_region_of_transaction(source, proposed),
         E::Txn(error) => WireError::Key(Box::new(key_error(error))),
+        E::TooMuch(TooMuch::Answers) => answers_wait(),
         // Programs look for the first word.
         E::TooMuch(TooMuch::Key(_)) => WireError::Text(format!("KeyTooLarge: {error}")),
         E::ApiVersion { .. } | E::NoTransactions | E::KeyMode | E::TooMuch(_) | E::RangeTurned => {
             WireError::Text(error.to_string())
         }
     }
+}
+
+fn answers_wait() -> WireError {
+    of_region(kv::Error::Busy { reason: ANSWERS_WAIT }, Act::Read)
 }
 
 /// As a write that may be sent again; before anything was proposed, a passed deadline is only a reason to look for another leader.

@@ -1,10 +1,14 @@
 //! Bounds on what clients may ask at once, and what happens at each: one table, `docs/limits.md`, which a test compares with
 //! the constants here. Also deadlines, and [`Admission`], the bound on requests in flight.
 
+mod answers;
+
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::metadata::MetadataMap;
+
+pub use self::answers::{Room, Share, counted};
 
 /// Longest key, as the client sends it. Borders of ranges are bounded by the message alone.
 pub const KEY_BYTES_MAX: usize = 8 << 10;
@@ -13,6 +17,11 @@ pub const BATCH_KEYS_MAX: usize = 65_536;
 /// Keys and values in one answer. Clients whose own limit is lower (4 MiB in the Rust client) must ask for less themselves: an
 /// answer cut short would mean that there is no more.
 pub const ANSWER_BYTES_MAX: usize = 64 << 20;
+/// Memory of all answers in the process that are being made or have not left. Beyond, reads are refused unless their answer is small.
+pub const ANSWERS_BYTES_MAX: usize = 1 << 30;
+pub const SMALL_ANSWER_BYTES: usize = 64 << 10;
+/// A message of a `BatchCommands` stream is closed once its answers take so much.
+pub const JOINED_ANSWERS_BYTES: usize = 1 << 20;
 /// Commands of one `BatchCommands` stream that are not answered yet. Beyond, the stream is not read on.
 pub const STREAM_COMMANDS_MAX: usize = 1024;
 /// Requests for pessimistic locks beside them, which may wait for a command behind them: the holder's.
@@ -38,7 +47,13 @@ pub enum TooMuch {
     Batch(usize),
     #[error("answer is over the limit of {max} bytes: ask for less", max = ANSWER_BYTES_MAX)]
     Answer,
+    /// Unlike the others it passes by itself: clients hear that the store is busy.
+    #[error("{ANSWERS_WAIT}")]
+    Answers,
 }
+
+/// Why the store is busy, of [`TooMuch::Answers`].
+pub const ANSWERS_WAIT: &str = "too many large answers are under way";
 
 /// Refuses a key that is too long.
 pub fn check_key(key: &[u8]) -> Result<(), TooMuch> {
@@ -53,29 +68,6 @@ pub fn check_batch(count: usize) -> Result<(), TooMuch> {
     match count <= BATCH_KEYS_MAX {
         true => Ok(()),
         false => Err(TooMuch::Batch(count)),
-    }
-}
-
-/// Bytes that an answer may still take: one request must not take the memory of all.
-pub struct Room(usize);
-
-impl Default for Room {
-    fn default() -> Room {
-        Room(ANSWER_BYTES_MAX)
-    }
-}
-
-impl Room {
-    /// Of another size than answers have.
-    #[cfg(test)]
-    pub fn of(bytes: usize) -> Room {
-        Room(bytes)
-    }
-
-    /// Takes room for so many bytes, or refuses the answer.
-    pub fn take(&mut self, bytes: usize) -> Result<(), TooMuch> {
-        self.0 = self.0.checked_sub(bytes).ok_or(TooMuch::Answer)?;
-        Ok(())
     }
 }
 
@@ -157,6 +149,14 @@ mod tests {
             ("key, as the client sends it", format!("{} KiB", KEY_BYTES_MAX >> 10)),
             ("keys, pairs or ranges in one request", BATCH_KEYS_MAX.to_string()),
             ("keys and values in one answer", format!("{} MiB", ANSWER_BYTES_MAX >> 20)),
+            (
+                "memory of answers in the process, until they have left",
+                format!(
+                    "{} GiB, beside those of {} KiB at most",
+                    ANSWERS_BYTES_MAX >> 30,
+                    SMALL_ANSWER_BYTES >> 10
+                ),
+            ),
             (
                 "commands of one BatchCommands stream without an answer",
                 STREAM_COMMANDS_MAX.to_string(),

@@ -1,12 +1,15 @@
 //! The store's service over real connections: what only the wire can get wrong.
 
+#[path = "wire/plain.rs"]
+mod plain;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use base::{ClusterId, RegionId, StoreId, Ts};
-use bytes::{Buf, BufMut, Bytes};
+use bytes::Bytes;
 use engine::kv::MemKv;
 use futures::future::BoxFuture;
 use proto::kvrpcpb::*;
@@ -24,9 +27,8 @@ use server::txn::deadlock::Detectors;
 use server::txn::{self, Txn};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Request, Status};
+use tonic::{Code, Status};
 
 const CLUSTER: u64 = 42;
 
@@ -136,55 +138,8 @@ fn commit(key: &'static str, start_version: u64, commit_version: u64) -> CommitR
     }
 }
 
-/// Sends bytes as they are in place of a message, and takes what comes back.
-#[derive(Clone, Default)]
-struct Plain;
-
-impl Codec for Plain {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = Plain;
-    type Decoder = Plain;
-    fn encoder(&mut self) -> Plain {
-        Plain
-    }
-    fn decoder(&mut self) -> Plain {
-        Plain
-    }
-}
-
-impl Encoder for Plain {
-    type Item = Bytes;
-    type Error = Status;
-    fn encode(&mut self, item: Bytes, to: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        to.put(item);
-        Ok(())
-    }
-}
-
-impl Decoder for Plain {
-    type Item = Bytes;
-    type Error = Status;
-    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(from.copy_to_bytes(from.remaining())))
-    }
-}
-
 async fn send_plain(channel: &Channel, rpc: &str, message: Bytes) -> Result<Bytes, Status> {
-    let mut client = tonic::client::Grpc::new(channel.clone());
-    client.ready().await.expect("connected");
-    let path = format!("/tikvpb.Tikv/{rpc}").parse().expect("a path");
-    if rpc == "BatchCommands" {
-        let answers = client
-            .streaming(Request::new(tokio_stream::once(message)), path, Plain)
-            .await?;
-        let mut answers = answers.into_inner();
-        return answers.message().await.map(Option::unwrap_or_default);
-    }
-    client
-        .unary(Request::new(message), path, Plain)
-        .await
-        .map(|answer| answer.into_inner())
+    plain::send(channel, &format!("/tikvpb.Tikv/{rpc}"), message).await
 }
 
 const RPCS: [&str; 33] = [
@@ -227,18 +182,8 @@ const RPCS: [&str; 33] = [
 #[tokio::test]
 async fn malformed_messages() {
     let channel = connect(serve()).await;
-    let broken: [&'static [u8]; 6] = [
-        // A field without its value, a length beyond the message, a wire type that does not exist,
-        b"\x0a",
-        b"\x0a\x7f",
-        b"\x0f\x01",
-        // field number zero, a varint without end, a context that is not one.
-        b"\x00\x01",
-        b"\x08\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff",
-        b"\x0a\x02\x0a\xff",
-    ];
     for rpc in RPCS {
-        for message in broken {
+        for message in plain::BROKEN {
             let answer = send_plain(&channel, rpc, Bytes::from_static(message)).await;
             let status = answer.expect_err(rpc);
             assert_eq!(status.code(), Code::Internal, "{rpc} {message:?}: {status:?}");

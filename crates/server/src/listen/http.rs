@@ -11,8 +11,9 @@ use axum::Router;
 use axum::http::{Request, Response, header};
 use axum::response::IntoResponse;
 use bytes::Bytes;
+use futures::TryFutureExt as _;
 use futures::future::BoxFuture;
-use hyper::body::Incoming;
+use hyper::body::{Frame, Incoming, SizeHint};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use proto::tikvpb::tikv_server::TikvServer;
@@ -22,6 +23,7 @@ use tower::Service as _;
 use tracing::debug;
 
 use super::{Connection, writes};
+use crate::limits;
 
 /// Requests at once on one connection, as other servers of this wire allow; clients open several connections.
 const STREAMS_MAX: u32 = 1024;
@@ -78,7 +80,7 @@ impl Http {
         let mut stopped = Some(Box::pin(stop.clone().cancelled_owned()));
         let answer = hyper::service::service_fn(move |request: Request<Incoming>| {
             starter.announce(&request);
-            self.answer(request, &stop)
+            self.answer(request, &stop).map_ok(|answer| answer.map(Counted))
         });
         let mut served = Box::pin(builder.serve_connection(TokioIo::new(connection), answer).into_owned());
         // Of an async block that held hyper's connection the compiler could not prove that it may be sent.
@@ -124,6 +126,27 @@ pub async fn unknown_route(request: Request<axum::body::Body>) -> axum::response
     (axum::http::StatusCode::NOT_FOUND, "no such page\n").into_response()
 }
 
+/// An answer's body, whose memory counts until it has left: HTTP/2 takes a part whole, and keeps it for as long as the client's window is shut.
+struct Counted(Body);
+
+impl hyper::body::Body for Counted {
+    type Data = Bytes;
+    type Error = tonic::Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, tonic::Status>>> {
+        let frame = Pin::new(&mut self.0).poll_frame(cx);
+        frame.map_ok(|frame| frame.map_data(limits::counted))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.0.size_hint()
+    }
+}
+
 /// A request body that ends when the listener stops: to the service it looks as if the client had said all it wanted to.
 struct EndOnStop {
     body: Incoming,
@@ -134,10 +157,7 @@ impl hyper::body::Body for EndOnStop {
     type Data = Bytes;
     type Error = hyper::Error;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<hyper::body::Frame<Bytes>, hyper::Error>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         // What has arrived is served; the end comes only in its place.
         if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) {
             return Poll::Ready(frame);

@@ -43,18 +43,18 @@ pub struct Checksum {
 impl Raw {
     /// The value of `key`, if it is there and has not expired.
     pub async fn get(&self, call: &Call, cf: &str, key: Bytes) -> Result<Option<Bytes>> {
-        Ok(self.value(call, cf, key).await?.map(|value| value.user))
+        admit(self.value(call, cf, key).await?, &mut Room::default())
     }
 
     /// As [`Raw::get`] for each by itself, out of one snapshot.
     pub async fn get_each(&self, call: &Call, gets: Vec<Get>) -> impl Iterator<Item = Result<Option<Bytes>>> {
         let snapshot = call::snapshot(&*self.kv, call, call.now).await;
+        let mut room = Room::of_gets();
         let get = move |Get { key, cf }| {
             let cf = self.check(call, &cf)?;
             let key = api::region_key(self.api, key)?;
             let snapshot = snapshot.as_ref().map_err(|source| read_failed(source.clone()))?;
-            let value = self.read(call, &**snapshot, Act::Read, cf, &key)?;
-            Ok(value.map(|value| value.user))
+            admit(self.read(call, &**snapshot, Act::Read, cf, &key)?, &mut room)
         };
         gets.into_iter().map(get)
     }
@@ -122,6 +122,10 @@ impl Raw {
         for (lower, upper) in bounds {
             // An empty range costs as much as a row, and there may be many.
             turns.row().await.map_err(read_failed)?;
+            // It lies in no region. Of a range that begins at a border the Rust client sends such a one to the region before.
+            if lower == upper && !upper.is_empty() {
+                continue;
+            }
             let mut rows = Rows::new(&*snapshot, cf, lower, upper, scan.reverse)?;
             let mut left = scan.limit;
             while left > 0 {
@@ -206,6 +210,13 @@ impl Raw {
         };
         api::region_range(self.api, lower, upper)
     }
+}
+
+/// What a get answers, if there is room for it.
+fn admit(value: Option<Value>, room: &mut Room) -> Result<Option<Bytes>> {
+    let Some(Value { user, .. }) = value else { return Ok(None) };
+    room.take(user.len())?;
+    Ok(Some(user))
 }
 
 fn read_failed(source: kv::Error) -> Error {

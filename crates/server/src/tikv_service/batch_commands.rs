@@ -33,17 +33,19 @@ use super::envelope::Envelope;
 use super::handlers::Handlers;
 use super::metrics::{BATCH_COMMANDS, BATCH_MESSAGES, BATCH_WAITING};
 use crate::again;
-use crate::limits::{STREAM_COMMANDS_MAX, STREAM_LOCKS_MAX};
+use crate::limits::{JOINED_ANSWERS_BYTES, STREAM_COMMANDS_MAX, STREAM_LOCKS_MAX, Share};
 use crate::raw::Get;
 
-/// Answers in one message at most, in number and bytes; the last one may go over.
+/// Answers in one message at most.
 const ANSWERS_MAX: usize = 256;
-const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// Longest delay that an empty command may ask for.
 const DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// The id a command came with, and how it ended. `Err` ends the stream.
 type Outcome = (u64, Result<Answer, Status>);
+
+/// An outcome that waits for the stream, which stands still while its client does not read.
+type Waiting = (Outcome, Share);
 
 /// A command on its way.
 type Work = BoxFuture<'static, Result<Answer, Status>>;
@@ -60,8 +62,8 @@ pub struct BatchCommands<S = Streaming<BatchCommandsRequest>> {
     waiting: usize,
     /// Of them those that ask for pessimistic locks.
     waiting_locks: usize,
-    answered: mpsc::Receiver<Outcome>,
-    answer: mpsc::Sender<Outcome>,
+    answered: mpsc::Receiver<Waiting>,
+    answer: mpsc::Sender<Waiting>,
     /// To the task that awaits writes, once there was one. Bounded by `waiting`.
     writes: Option<mpsc::UnboundedSender<(u64, Work)>>,
     ready: BatchCommandsResponse,
@@ -94,7 +96,7 @@ where
     fn progress(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
         while !self.is_full() {
             if self.waiting > 0
-                && let Poll::Ready(Some(outcome)) = self.answered.poll_recv(cx)
+                && let Poll::Ready(Some((outcome, _share))) = self.answered.poll_recv(cx)
             {
                 self.waiting -= 1;
                 self.waiting_locks -= usize::from(matches!(
@@ -179,7 +181,16 @@ where
         let (ids, gets) = self.gets_from(&envelope, id, first);
         let mut work = Box::pin(async move { handlers.raw_gets(envelope, gets, arrival).await });
         if let Poll::Ready(done) = work.as_mut().poll(cx) {
-            return each(ids, done?).try_for_each(|outcome| self.collect(outcome));
+            for outcome in each(ids, done?) {
+                if self.is_full() {
+                    // Of large values: they leave with later messages.
+                    self.wait_for(1);
+                    tell(&self.answer, outcome);
+                } else {
+                    self.collect(outcome)?;
+                }
+            }
+            return Ok(());
         }
         self.wait_for(ids.len());
         let answer = self.answer.clone();
@@ -237,7 +248,7 @@ where
     }
 
     fn is_full(&self) -> bool {
-        self.ready.responses.len() >= ANSWERS_MAX || self.ready_bytes >= ANSWER_BYTES_MAX
+        self.ready.responses.len() >= ANSWERS_MAX || self.ready_bytes >= JOINED_ANSWERS_BYTES
     }
 }
 
@@ -264,9 +275,10 @@ where
     }
 }
 
-fn tell(answer: &mpsc::Sender<Outcome>, outcome: Outcome) {
+fn tell(answer: &mpsc::Sender<Waiting>, outcome: Outcome) {
+    let share = Share::of(outcome.1.as_ref().map_or(0, Answer::encoded_len));
     // The channel has room for every command. It is closed when the client has gone.
-    let _sent = answer.try_send(outcome);
+    let _sent = answer.try_send((outcome, share));
 }
 
 /// Whether all that is left to do for it, once it was polled, is as a rule to wait for a raft entry.
@@ -276,7 +288,7 @@ fn is_plain_write(command: &Request) -> bool {
 }
 
 /// Until the stream is gone and all of them have ended.
-fn await_writes(begun: mpsc::UnboundedReceiver<(u64, Work)>, answer: mpsc::Sender<Outcome>) -> impl Future<Output = ()> + Send {
+fn await_writes(begun: mpsc::UnboundedReceiver<(u64, Work)>, answer: mpsc::Sender<Waiting>) -> impl Future<Output = ()> + Send {
     let writes = UnboundedReceiverStream::new(begun).map(|(id, work)| work.map(move |done| (id, done)));
     writes.buffer_unordered(STREAM_COMMANDS_MAX).for_each(move |outcome| {
         tell(&answer, outcome);

@@ -45,7 +45,9 @@ impl Txn {
         self.concurrency.check_key(&key, &options)?;
         let snapshot = self.read_view(call, &mut options, || vec![range_of(&key)]).await?;
         check_key(&*snapshot, key.encoded())?;
-        Ok(mvcc::get(&*snapshot, &key, &options)?)
+        let found = mvcc::get(&*snapshot, &key, &options)?;
+        Room::default().take(found.as_ref().map_or(0, |found| found.value.len()))?;
+        Ok(found)
     }
 
     /// Pairs of those `keys` that hold a value or are locked, in the order asked.

@@ -65,6 +65,19 @@ async fn what_is_ready_together_leaves_together() {
     assert!(messages.iter().all(|message| message.transport_layer_load == 0));
 }
 
+#[tokio::test]
+async fn large_values_of_gets_that_run_together_leave_in_several_messages() {
+    let store = Fixture::new(V1);
+    store.put("k", &"v".repeat(600 << 10)).await;
+    let commands = (0..7).map(|id| (id, get("k"))).collect();
+    let stream = futures::stream::iter([Ok(message(commands))]);
+    let ids: Vec<Vec<u64>> = BatchCommands::new(store.service.handlers.clone(), stream)
+        .map(|m| m.expect("ends well").request_ids)
+        .collect()
+        .await;
+    assert_eq!(ids, [&[0, 1][..], &[2, 3], &[4, 5], &[6]]);
+}
+
 /// Gets that run together are answered each by itself: by its key, its column family, its region.
 #[tokio::test]
 async fn gets_that_run_together_fail_alone() {
