@@ -25,6 +25,15 @@ const BATCH: u32 = 1_000;
 /// How often a store is killed while clients write.
 const KILLS: usize = 10;
 
+/// Three stores with all copies, whose regions are split from the start: among the keys of [`raw_api`], and in the middle of batches of records.
+fn three_split() -> Cluster {
+    let borders = ["d".to_owned(), key(25_500), key(50_000), key(75_001)];
+    let cluster = Cluster::three_with(&format!("[pd]\nsplit-keys = {borders:?}\n"));
+    cluster.must_be_replicated();
+    assert_eq!(regions(&cluster).len(), borders.len() + 1);
+    cluster
+}
+
 async fn connect(cluster: &Cluster) -> RawClient {
     connect_with(cluster, Config::default()).await
 }
@@ -195,7 +204,7 @@ async fn raw_api_of_keyspaces() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raw_api_against_three_stores() {
-    let cluster = Cluster::three(&[]);
+    let cluster = three_split();
     raw_api(&connect(&cluster).await).await;
 }
 
@@ -245,9 +254,7 @@ async fn a_hundred_thousand_records_in_one_process() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hundred_thousand_records_on_three_stores() {
-    let cluster = Cluster::three(&[]);
-    cluster.must_be_replicated();
-    load_and_read_back(&cluster).await;
+    load_and_read_back(&three_split()).await;
 }
 
 /// Records that four writers overwrite and read, with the history of it all. Each has keys of its own to write, since this client sends a put
@@ -328,8 +335,7 @@ impl Records {
 /// A store is killed once writes get on, and restarted once they get on without it; each in turn.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stores_killed_while_clients_write() {
-    let mut cluster = Cluster::three(&[]);
-    cluster.must_be_replicated();
+    let mut cluster = three_split();
     let mut records = Records::load(&cluster).await;
     records.start_writers(&cluster).await;
     for victim in cluster.stores().into_iter().cycle().take(KILLS) {
@@ -363,9 +369,7 @@ async fn one_process_killed_while_clients_write() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn everything_killed_at_once() {
-    let cluster = Cluster::three(&[]);
-    cluster.must_be_replicated();
-    kill_everything(cluster, 2).await;
+    kill_everything(three_split(), 2).await;
 }
 
 /// Regions known to the placement driver, by what `ferrite ctl` prints.
@@ -382,11 +386,8 @@ fn regions(cluster: &Cluster) -> Vec<serde_json::Value> {
 async fn regions_divide_while_stores_are_killed() {
     const DIVIDED: u32 = 12_000;
     const REGIONS: usize = 8;
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    let config = dir.path().join("small.toml");
     let options = "[raft]\nregion-split-size = \"64KiB\"\nregion-max-size = \"96KiB\"\n";
-    std::fs::write(&config, options).expect("write a configuration");
-    let mut cluster = Cluster::three(&["--config", config.to_str().expect("a path of text")]);
+    let mut cluster = Cluster::three_with(options);
     cluster.must_be_replicated();
     let client = connect(&cluster).await;
     let stores = cluster.stores();
@@ -455,11 +456,8 @@ async fn regions_divide_while_stores_are_killed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn regions_merge_when_their_data_is_gone() {
     const PUT: u32 = 6_000;
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    let config = dir.path().join("small.toml");
     let raft = "[raft]\nregion-split-size = \"64KiB\"\nregion-max-size = \"96KiB\"\nregion-heartbeat = \"1s\"\n";
-    std::fs::write(&config, format!("{raft}[pd]\nmerge-after = \"3s\"\n")).expect("write a configuration");
-    let mut cluster = Cluster::three(&["--config", config.to_str().expect("a path of text")]);
+    let mut cluster = Cluster::three_with(&format!("{raft}[pd]\nmerge-after = \"3s\"\n"));
     cluster.must_be_replicated();
     let client = connect(&cluster).await;
     let put = |number: u32, version: u64| {

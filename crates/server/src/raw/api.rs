@@ -117,7 +117,8 @@ pub fn region_range(api: ApiVersion, lower: Bytes, upper: Bytes) -> Result<(Byte
     match api {
         ApiVersion::V1 | ApiVersion::V1Ttl => Ok((lower, upper)),
         ApiVersion::V2 => {
-            let ends_raw = upper.first() == Some(&RAW_MODE) || *upper == [RAW_MODE + 1];
+            // The last keyspace ends where the next would begin.
+            let ends_raw = upper.first() == Some(&RAW_MODE) || *upper == [RAW_MODE + 1] || *upper == [RAW_MODE + 1, 0, 0, 0];
             if lower.first() != Some(&RAW_MODE) || !ends_raw {
                 return Err(Error::KeyMode);
             }
@@ -328,7 +329,12 @@ mod tests {
             assert_eq!(range(V1, lower, upper).expect("in order"), (lower.into(), upper.into()));
         }
         assert!(matches!(range(V1, b"b", b"a"), Err(Error::RangeTurned)));
-        for (lower, upper) in [(&b"r"[..], &b"s"[..]), (b"r\0\0\x01a", b"r\0\0\x02"), (b"r\0\0\x01", b"s")] {
+        for (lower, upper) in [
+            (&b"r"[..], &b"s"[..]),
+            (b"r\0\0\x01a", b"r\0\0\x02"),
+            (b"r\0\0\x01", b"s"),
+            (b"r\xff\xff\xff", b"s\0\0\0"),
+        ] {
             let (low, high) = range(V2, lower, upper).expect("raw keys");
             assert!(low < high, "{lower:?} {upper:?}");
         }

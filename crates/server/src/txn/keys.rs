@@ -85,7 +85,8 @@ impl Keys {
         let begins = |key: &[u8], modes: &[u8]| key.first().is_some_and(|mode| modes.contains(mode));
         let fits = match self {
             Keys::All => true,
-            Keys::Keyspace => begins(lower, b"x") && (begins(upper, b"x") || upper == b"y"),
+            // The last keyspace ends where the next would begin.
+            Keys::Keyspace => begins(lower, b"x") && (begins(upper, b"x") || upper == b"y" || upper == b"y\0\0\0"),
             Keys::Tidb => begins(lower, b"mt") && (begins(upper, b"mt") || upper == b"n" || upper == b"u"),
         };
         if fits {
@@ -157,13 +158,14 @@ mod tests {
 
     #[test]
     fn ranges_by_mode() {
-        let cases: [(Keys, &[u8], &[u8], bool); 10] = [
+        let cases: [(Keys, &[u8], &[u8], bool); 11] = [
             (Keys::All, b"", b"", true),
             (Keys::All, b"b", b"a", false),
             (Keys::All, b"a", b"a", true),
             (Keys::Keyspace, b"x\0\0\x01", b"x\0\0\x02", true),
             (Keys::Keyspace, b"x\xff\xff\xff", b"y", true),
             (Keys::Keyspace, b"x\0\0\x01", b"", false),
+            (Keys::Keyspace, b"x\xff\xff\xff", b"y\0\0\0", true),
             (Keys::Keyspace, b"", b"y", false),
             (Keys::Keyspace, b"r\0\0\x01", b"x\0\0\x02", false),
             (Keys::Tidb, b"m", b"n", true),

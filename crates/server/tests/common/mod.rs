@@ -22,6 +22,8 @@ use tempfile::TempDir;
 pub const PATIENCE: Duration = Duration::from_secs(30);
 /// Lines of a process' log that are told when a test fails.
 const LOG_TOLD: usize = 60;
+/// Names a configuration for the servers of all tests.
+const CONFIG: &str = "FERRITE_TEST_CONFIG";
 
 /// A placement driver and stores, each a process; all are killed when it is dropped.
 pub struct Cluster {
@@ -31,6 +33,8 @@ pub struct Cluster {
     /// Of every process, besides what each needs.
     args: Vec<String>,
     dir: TempDir,
+    /// What `args` name as the configuration, if it is the cluster's own.
+    config: Option<tempfile::NamedTempFile>,
 }
 
 /// Where a process runs.
@@ -76,6 +80,16 @@ impl Cluster {
         Cluster::start(&[Part::Pd, Part::Store, Part::Store, Part::Store], args)
     }
 
+    /// The same with these tables of a configuration, beside those of all tests ([`configure`]).
+    pub fn three_with(tables: &str) -> Cluster {
+        let of_all = std::env::var_os(CONFIG).map(|file| std::fs::read_to_string(file).expect(CONFIG));
+        let config = tempfile::NamedTempFile::new().expect("a temporary file");
+        std::fs::write(&config, of_all.unwrap_or_default() + tables).expect("write a configuration");
+        let mut cluster = Cluster::three(&["--config", config.path().to_str().expect("a path of text")]);
+        cluster.config = Some(config);
+        cluster
+    }
+
     /// Three placement drivers that begin together and three stores, in six processes.
     pub fn six(args: &[&str]) -> Cluster {
         let parts = [Part::Pd, Part::Pd, Part::Pd, Part::Store, Part::Store, Part::Store];
@@ -111,6 +125,7 @@ impl Cluster {
             pds,
             args,
             dir,
+            config: None,
         };
         cluster.nodes.iter_mut().for_each(Node::start);
         cluster.nodes.iter_mut().for_each(Node::must_be_ready);
@@ -427,7 +442,7 @@ impl Drop for Node {
 
 /// Gives a server the configuration of the tests, or none: so that the same tests can be run over another engine (docs/engine.md).
 pub fn configure(server: &mut Command) {
-    match std::env::var_os("FERRITE_TEST_CONFIG") {
+    match std::env::var_os(CONFIG) {
         Some(config) => server.env("FERRITE_CONFIG", config),
         None => server.env_remove("FERRITE_CONFIG"),
     };

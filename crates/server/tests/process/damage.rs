@@ -221,8 +221,9 @@ fn a_flipped_bit_in_data_files() {
         flip(&damaged.path().join(name), offset);
         let told = told_damage(damaged.path(), BRIEFLY);
         println!("{}: {told:?}", name.display());
-        if told.is_none() {
-            unnoticed.push(name);
+        match told {
+            Some(told) => assert!(told.contains("damaged"), "{}: {told}", name.display()),
+            None => unnoticed.push(name),
         }
     }
     // All values were right, so one file may have gone unread: a table that a stop left behind, or whose content the log has too.

@@ -51,11 +51,13 @@ fn profiles_are_drawn_one_at_a_time() {
         must("the CPU profile has its turn", || not_refused(&cpu))
     });
     must("a second profile is refused", || (get(&heap).0 == 429).then_some(()));
+    // Something to see in it.
+    while !first.is_finished() {
+        assert_eq!(get(&format!("{url}metrics")).0, 200);
+    }
     let (code, svg) = first.join().expect("the profile comes");
-    assert!(
-        code == 200 && svg.contains("<svg") && svg.trim_end().ends_with("</svg>"),
-        "{code} {svg}"
-    );
+    assert!(code == 200 && svg.trim_end().ends_with("</svg>"), "{code} {svg}");
+    assert!(svg.contains("server::listen"), "it names no function of ours: {svg}");
 
     let (code, dump) = must("the heap profile has its turn", || not_refused(&heap));
     assert!(code == 200 && dump.starts_with("heap_v2/"), "{code} {dump}");
