@@ -62,11 +62,10 @@ impl Call {
         }
     }
 
-    /// A part of this call that is tried by itself, under the same deadline.
+    /// A part of this call that is tried by itself, under the same deadline. Its waits grow on from where they stand.
     pub fn part(&self, seeds: &Seeds) -> Call {
-        let retry = Retry::new(self.retry.deadline, seeds.next());
         Call {
-            retry,
+            retry: self.retry.fork(seeds.next()),
             counters: self.counters.clone(),
             given: self.given,
             undetermined: self.undetermined,
@@ -76,11 +75,11 @@ impl Call {
         }
     }
 
-    /// Takes over what a part came to know of its writes.
-    pub fn inherit(&mut self, part: &Call) {
-        self.undetermined |= part.undetermined;
-        self.sent |= part.sent;
-        self.broke |= part.broke;
+    /// Takes over what another part of the call came to know of its writes.
+    pub fn inherit(&mut self, other: &Call) {
+        self.undetermined |= other.undetermined;
+        self.sent |= other.sent;
+        self.broke |= other.broke;
     }
 
     /// A try ended with the connection or the stream that it went by.

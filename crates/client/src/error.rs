@@ -218,8 +218,10 @@ fn told(status: &tonic::Status) -> &str {
 pub(crate) fn is_refusal(status: &tonic::Status) -> bool {
     use tonic::Code::*;
     match status.code() {
-        InvalidArgument | FailedPrecondition | OutOfRange | Unimplemented | PermissionDenied | Unauthenticated | NotFound
-        | AlreadyExists | ResourceExhausted | DataLoss => true,
+        InvalidArgument | FailedPrecondition | OutOfRange | Unimplemented | Unauthenticated | NotFound | AlreadyExists
+        | DataLoss => true,
+        // Also what tonic makes of two ways in which HTTP/2 breaks off, whatever became of the request; those have a cause.
+        ResourceExhausted | PermissionDenied => std::error::Error::source(status).is_none(),
         Ok | Cancelled | Unknown | DeadlineExceeded | Aborted | Internal | Unavailable => false,
     }
 }
@@ -244,6 +246,15 @@ pub(crate) fn was_not_sent(status: &tonic::Status) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_connection_that_was_broken_off_is_no_refusal() {
+        for reason in [h2::Reason::ENHANCE_YOUR_CALM, h2::Reason::INADEQUATE_SECURITY] {
+            let broken = tonic::Status::from_error(Box::new(h2::Error::from(reason)));
+            assert!(!is_refusal(&broken), "{broken:?}");
+            assert!(is_refusal(&tonic::Status::new(broken.code(), "said by the store")));
+        }
+    }
 
     #[test]
     fn what_was_waited_for_is_told_where_nothing_else_is_known() {

@@ -345,7 +345,11 @@ impl Pd {
         self.update_gc_safe_point_within(&mut self.begin(), target).await
     }
 
-    pub(crate) async fn update_gc_safe_point_within(&self, call: &mut Call, target: Ts) -> Result<Ts, Error> {
+    pub(crate) async fn update_gc_safe_point_within(&self, call: &mut Call, mut target: Ts) -> Result<Ts, Error> {
+        // Only Ferrite has these, and looks at what services hold on to by itself.
+        if !self.shared.link().has_tso_frames {
+            target = target.min(self.held_by_services(call, target).await?);
+        }
         let answer = self.shared.ask(call, |link, header| {
             let mut client = link.client.clone();
             let request = pdpb::UpdateGcSafePointRequest {
@@ -355,6 +359,21 @@ impl Pd {
             async move { client.update_gc_safe_point(request).await }
         });
         Ok(Ts(answer.await?.new_safe_point))
+    }
+
+    /// Tells PD how far the collector wants to go, as one of its services; the least of theirs.
+    async fn held_by_services(&self, call: &mut Call, target: Ts) -> Result<Ts, Error> {
+        let answer = self.shared.ask(call, |link, header| {
+            let mut client = link.client.clone();
+            let request = pdpb::UpdateServiceGcSafePointRequest {
+                header: Some(header),
+                service_id: Bytes::from_static(b"gc_worker"),
+                ttl: i64::MAX,
+                safe_point: target.0,
+            };
+            async move { client.update_service_gc_safe_point(request).await }
+        });
+        Ok(Ts(answer.await?.min_safe_point))
     }
 
     /// A timestamp greater than every one given out before. Callers that wait at the same time share one request.
@@ -434,6 +453,9 @@ impl Shared {
                 Ok(answer) => {
                     let answer = answer.into_inner();
                     return check_header(answer.header(), &link.url, self.cluster_id).map(|()| answer);
+                }
+                Err(status) if status.code() == tonic::Code::ResourceExhausted => {
+                    call.pause(Cause::Busy, 0, Error::rpc(&link.url, status)).await?;
                 }
                 Err(status) if is_refusal(&status) => return Err(Error::rpc(&link.url, status)),
                 Err(status) => {
@@ -707,6 +729,7 @@ macro_rules! answers {
 answers!(
     pdpb::GetMembersResponse,
     pdpb::GetAllStoresResponse,
+    pdpb::UpdateServiceGcSafePointResponse,
     pdpb::GetStoreResponse,
     pdpb::GetRegionResponse,
     pdpb::ScanRegionsResponse,

@@ -74,6 +74,12 @@ impl Retry {
         }
     }
 
+    /// Goes on where this one stands, by other chances.
+    pub fn fork(&self, seed: u64) -> Retry {
+        let random = SmallRng::seed_from_u64(seed);
+        Retry { random, ..*self }
+    }
+
     /// A number below `count` by chance; zero if there is none.
     pub fn draw(&mut self, count: usize) -> usize {
         if count == 0 { 0 } else { self.random.random_range(0..count) }

@@ -263,21 +263,24 @@ impl Router {
     async fn several<I, R>(
         &self,
         call: &mut Call,
-        mut unsent: VecDeque<Part<I>>,
+        parts: VecDeque<Part<I>>,
         key: impl Fn(&I) -> (&Bytes, usize),
         make: impl Fn(&[I]) -> R,
     ) -> Result<Vec<(Vec<I>, R::Answer)>, Error>
     where
         R: Request,
     {
+        // Each with what became of its last try, if there was one.
+        let mut unsent: VecDeque<(Part<I>, Option<Call>)> = parts.into_iter().map(|part| (part, None)).collect();
         let mut answers = Vec::new();
         let mut tries = FuturesUnordered::new();
         let mut is_write = false;
         loop {
             while tries.len() < PARTS_AT_ONCE
-                && let Some((region, items)) = unsent.pop_front()
+                && let Some(((region, items), tried)) = unsent.pop_front()
             {
-                let mut part = call.part(&self.jitter);
+                let mut part = tried.unwrap_or_else(|| call.part(&self.jitter));
+                part.inherit(call);
                 let request = make(&items);
                 is_write = request.effect() == Effect::Write;
                 tries.push(Box::pin(async move {
@@ -301,7 +304,7 @@ impl Router {
                 Err(error) => Err(error),
             };
             match parts {
-                Ok(parts) => unsent.extend(parts),
+                Ok(parts) => unsent.extend(parts.into_iter().map(|again| (again, Some(part.part(&self.jitter))))),
                 // Other parts are done, or may be.
                 Err(error) if is_write && !(answers.is_empty() && tries.is_empty()) => {
                     call.on_undetermined();

@@ -64,8 +64,10 @@ pub(crate) fn pairs(pages: impl Pages, cursor: Cursor) -> BoxStream<'static, Res
                 Some((Err(error), (pages, Cursor { done, ..cursor })))
             }
             Err(ended) if ended.is_panic() => std::panic::resume_unwind(ended.into_panic()),
-            // The runtime is shut down.
-            Err(_) => None,
+            Err(_cancelled) => {
+                let message = "the scan cannot go on, as its runtime is shut down".into();
+                Some((Err(Error::Refused { message }), (pages, Cursor { done: true, ..cursor })))
+            }
         }
     });
     read.try_flatten().boxed()
@@ -89,6 +91,9 @@ fn may_be_too_much(error: &Error) -> bool {
 const PAGE_FIRST: usize = 256;
 const PAGE_BYTES: usize = 1 << 20;
 const PAGE_MAX: usize = 4096;
+
+/// Greater than any key that a store takes. Where a scan in reverse begins, TiKV takes an empty key for the least of all.
+const ABOVE_ALL: &[u8] = &[0xff; (8 << 10) + 1];
 
 /// Where a scan stands. `range` is what is left of it, in wire form.
 #[derive(Clone)]
@@ -169,6 +174,7 @@ impl Cursor {
     fn page(&self, part: &KeyRange) -> Page {
         let (start_key, end_key) = match self.options.reverse {
             false => (part.start.clone(), part.end.clone()),
+            true if part.end.is_empty() => (Bytes::from_static(ABOVE_ALL), part.start.clone()),
             true => (part.end.clone(), part.start.clone()),
         };
         Page {
@@ -244,6 +250,16 @@ mod tests {
                 _ => Ok(vec![(at.to_string().into(), Bytes::new())]),
             }
         }
+    }
+
+    #[test]
+    fn a_scan_whose_runtime_is_gone_does_not_pass_for_complete() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+        let handle = runtime.handle().clone();
+        drop(runtime);
+        let scan = pairs(Flaky::default(), Cursor::new(KeyRange::default(), ScanOptions::default()));
+        let seen: Vec<_> = handle.block_on(scan.collect());
+        assert!(matches!(seen[..], [Err(Error::Refused { .. })]), "{seen:?}");
     }
 
     #[tokio::test]

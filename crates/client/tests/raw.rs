@@ -660,3 +660,16 @@ async fn errors_of_the_placement_driver_have_kinds() {
         Hint::Retry
     );
 }
+
+#[tokio::test]
+async fn a_call_over_several_regions_waits_ever_longer_for_a_busy_store() {
+    let (fake, client) = start(ClientOptions::default()).await;
+    fake.split(b"m", 2);
+    fake.busy.store(2, Ordering::SeqCst);
+    let hurried = client.with_deadline(Duration::from_secs(1));
+    let error = hurried.batch_get(["a", "z"]).await.expect_err("one is busy");
+    // Waits of 25, 50, 100, 200 and 400 ms at least.
+    assert!(matches!(error, Error::DeadlineExceeded { .. }), "{error:?}");
+    let requests = fake.requests.load(Ordering::SeqCst);
+    assert!(requests <= 1 + 6, "{requests} requests");
+}

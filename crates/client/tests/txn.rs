@@ -1,10 +1,14 @@
 //! Transactions against a cluster made of plain maps: every way of a commit, others' locks, and what happens when something breaks.
 
+#[path = "txn/collection.rs"]
+mod collection;
 #[path = "txn/company.rs"]
 mod company;
 mod fake;
 #[path = "txn/heart.rs"]
 mod heart;
+#[path = "txn/locked.rs"]
+mod locked;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -737,26 +741,6 @@ async fn regions_that_split_and_move_on_the_way() {
         .await
         .expect("scan");
     assert_eq!(all, pairs(&[("a", "1"), ("c", "2"), ("e", "2"), ("h", "2")]));
-}
-
-#[tokio::test]
-async fn collection_ends_all_that_was_left_before_it() {
-    let (fake, client) = start_v1().await;
-    leave_locks(&fake, &["a", "h"], 60_000, false);
-    leave_locks(&fake, &["b", "i", "z"], 60_000, true);
-    let safe_point = now(&client).await;
-    let later = leave_locks(&fake, &["c", "j"], 60_000, false);
-    assert_eq!(client.gc(safe_point).await.expect("gc"), safe_point);
-    assert_eq!(fake.safe_point.load(Ordering::SeqCst), safe_point.0);
-    let locks = fake.mvcc().locks();
-    assert!(locks.iter().all(|(_, lock)| lock.lock_version == later.0), "{locks:?}");
-    assert_eq!(locks.len(), 2);
-    assert_eq!(
-        must_get(&client, "z").await,
-        Some("dead".into()),
-        "an async commit with all its locks is one"
-    );
-    assert_eq!(must_get(&client, "h").await, None);
 }
 
 #[tokio::test]

@@ -61,6 +61,15 @@ impl Buffer {
         self.ops.entry(key).or_insert(Op::Lock);
     }
 
+    /// A check that a key is absent leaves no lock, and a key gets one or the other. Locks those that want both, and gives them to be checked
+    /// otherwise.
+    pub fn prefer_locks_to_checks(&mut self) -> BTreeSet<Bytes> {
+        let is_checked = |key: &&Bytes| self.ops.get(*key) == Some(&Op::CheckNotExists);
+        let both: BTreeSet<Bytes> = self.locked.iter().filter(is_checked).cloned().collect();
+        self.ops.extend(both.iter().map(|key| (key.clone(), Op::Lock)));
+        both
+    }
+
     /// Undoes what came after `earlier`, but for locks.
     pub fn return_to(&mut self, earlier: &Buffer) {
         let locked = std::mem::replace(self, earlier.clone()).locked;

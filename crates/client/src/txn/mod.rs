@@ -13,6 +13,7 @@ mod fault;
 mod gc;
 mod heart;
 mod locks;
+mod merge;
 mod options;
 mod outbox;
 mod plan;
@@ -113,7 +114,8 @@ impl TxnClient {
 
     /// Writes all `changes` or none, and returns the commit timestamp, `None` if there are none. A value is put, a key without one deleted.
     ///
-    /// After a conflict it is tried again in a moment, as nothing was read. No try begins after the deadline.
+    /// After a conflict it is tried again in a moment, as nothing was read. No try begins after the deadline; in a try, the commit and
+    /// each lock have the deadline for themselves, so that the last one does not end undetermined for want of time.
     pub async fn write(&self, changes: Vec<(Bytes, Option<Bytes>)>, options: TxnOptions) -> Result<Option<Ts>, Error> {
         let mut call = Call::begin(options.deadline.unwrap_or(self.deadline), &self.core.router.jitter);
         loop {

@@ -173,10 +173,9 @@ impl Snapshot {
         let resolved = self.core.resolve(call, locks, Purpose::Read(self.ts)).await?;
         if !resolved.pushed.is_empty() {
             let mut passed = self.passed.lock();
+            // Not those that are in the way now, however old.
+            while passed.len() + resolved.pushed.len() > PASSED_MAX && passed.pop_first().is_some() {}
             passed.extend(resolved.pushed.iter().map(|ts| ts.0));
-            while passed.len() > PASSED_MAX {
-                passed.pop_first();
-            }
         }
         match resolved.waiting {
             Some(lock) => call.pause(Cause::Locked, 0, locked(&lock, &self.core.router.form)).await,

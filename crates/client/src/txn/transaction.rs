@@ -1,15 +1,13 @@
 //! [`Transaction`]: reads at one time, writes that take effect together.
 
-use std::cmp::Ordering;
-use std::collections::{BTreeSet, VecDeque};
-use std::pin::Pin;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base::Ts;
 use bytes::Bytes;
-use futures::stream::{self, BoxStream, Peekable};
-use futures::{StreamExt, TryStreamExt};
+use futures::StreamExt;
+use futures::stream::{self, BoxStream};
 use proto::kvrpcpb::KvPair;
 
 use super::background::Unstoppable;
@@ -17,6 +15,7 @@ use super::buffer::Buffer;
 use super::commit::commit;
 use super::heart::Life;
 use super::locks::{Attempt, Locks, Values, Want};
+use super::merge::{Merge, Own};
 use super::plan::Plan;
 use super::start::Start;
 use super::{Core, Snapshot, TxnOptions};
@@ -61,6 +60,11 @@ impl Transaction {
         Ok(self.start.take(&mut self.begin()).await?.snapshot.ts())
     }
 
+    /// How long each of its calls may take.
+    pub fn deadline(&self) -> Duration {
+        self.deadline
+    }
+
     /// Keys that will be written or kept from others.
     pub fn len(&self) -> usize {
         self.buffer.len()
@@ -84,6 +88,11 @@ impl Transaction {
                 }
             }
         }
+    }
+
+    /// Whether `key` has a value.
+    pub async fn exists(&self, key: impl Into<Bytes>) -> Result<bool, Error> {
+        Ok(self.get(key).await?.is_some())
     }
 
     /// Of keys that are locked this has the latest values: nobody has written them since, and this transaction is about to.
@@ -125,28 +134,23 @@ impl Transaction {
         Ok(pairs)
     }
 
-    /// Pairs of a range as a stream, in order, with the transaction's own writes as they are now.
+    /// Pairs of a range as a stream, in order, with the transaction's own writes as they are now, and the latest values of keys that it
+    /// has locked.
     pub fn scan(&self, range: impl Into<KeyRange>, options: ScanOptions) -> BoxStream<'static, Result<Pair, Error>> {
-        let range = range.into();
         let form = self.form();
-        let mut own: VecDeque<_> = self.buffer.range(&form.wire_range(range.clone())).into();
-        if options.reverse {
-            own.make_contiguous().reverse();
-        }
+        let wire_range = form.wire_range(range.into());
+        let own = self.buffer.range(&wire_range).into_iter();
+        let own: Own = own.filter_map(|(key, value)| Some((form.user(&key)?, value))).collect();
+        let is_within = |key: &&Bytes| wire_range.end.is_empty() || **key < wire_range.end;
+        let locked = self.locks.keys.range::<Bytes, _>(&wire_range.start..).take_while(is_within);
+        let locked = locked.filter_map(|key| form.user(key)).filter(|key| !own.contains_key(key));
+        let locked: Vec<Bytes> = locked.collect();
         // A deleted pair must not count.
-        let limit = options
-            .limit
-            .saturating_add(own.iter().filter(|(_, value)| value.is_none()).count());
-        let own = own.into_iter().filter_map(|(key, value)| {
-            let value = value.map(|value| if options.keys_only { Bytes::new() } else { value });
-            Some((form.user(&key)?, value))
-        });
-        let cursor = Cursor::new(form.wire_range(range), ScanOptions { limit, ..options });
-        let merge = Merge {
-            own: own.collect(),
-            stored: scan::pairs(self.start.clone(), cursor).peekable(),
-            reverse: options.reverse,
-        };
+        let may_be_deleted = own.values().filter(|value| value.is_none()).count() + locked.len();
+        let limit = options.limit.saturating_add(may_be_deleted);
+        let stored = scan::pairs(self.start.clone(), Cursor::new(wire_range, ScanOptions { limit, ..options }));
+        let locked = (!locked.is_empty()).then(|| (locked, self.under_locks()));
+        let merge = Merge::new(own, locked, stored, options);
         // A failure does not count: who asks on gets the rest.
         stream::unfold((merge, options.limit), |(mut merge, left)| async move {
             let pair = if left > 0 { merge.next().await? } else { return None };
@@ -273,6 +277,17 @@ impl Transaction {
         // What begins with its commit commits above all that was there before.
         let is_fresh = self.start.begun().is_none();
         let begun = self.start.take(&mut call).await?;
+        let unproven = match self.options.pessimistic {
+            true => BTreeSet::new(),
+            false => self.buffer.prefer_locks_to_checks(),
+        };
+        // What is absent from the snapshot, and locked, is absent.
+        if !unproven.is_empty()
+            && let Some(there) = Box::pin(begun.snapshot.batch_get_wire(&mut call, unproven)).await?.pop()
+        {
+            let key = self.form().user(&there.key).unwrap_or(there.key);
+            return Err(Error::AlreadyExists { key });
+        }
         let (start_ts, begun) = (begun.snapshot.ts(), begun.at);
         let mut locks = std::mem::take(&mut self.locks);
         if !locks.asked.is_empty() {
@@ -380,40 +395,6 @@ impl Drop for Transaction {
             && !keys.is_empty()
         {
             self.core.try_release(keys, begun.snapshot.ts(), self.locks.for_update_ts);
-        }
-    }
-}
-
-/// Two ordered sequences of pairs as one; the transaction's own hide the stored ones.
-struct Merge {
-    own: VecDeque<(Bytes, Option<Bytes>)>,
-    stored: Peekable<BoxStream<'static, Result<Pair, Error>>>,
-    reverse: bool,
-}
-
-impl Merge {
-    async fn next(&mut self) -> Option<Result<Pair, Error>> {
-        loop {
-            let stored = match Pin::new(&mut self.stored).peek().await {
-                Some(Ok((key, _))) => Some(key),
-                Some(Err(_)) => return self.stored.next().await,
-                None => None,
-            };
-            let order = match (self.own.front(), stored) {
-                (None, _) => Ordering::Greater,
-                (Some(_), None) => Ordering::Less,
-                (Some((own, _)), Some(stored)) if self.reverse => stored.cmp(own),
-                (Some((own, _)), Some(stored)) => own.cmp(stored),
-            };
-            if order == Ordering::Greater {
-                return self.stored.next().await;
-            }
-            if order == Ordering::Equal {
-                self.stored.try_next().await.transpose();
-            }
-            if let Some((key, Some(value))) = self.own.pop_front() {
-                return Some(Ok((key, value)));
-            }
         }
     }
 }

@@ -62,6 +62,10 @@ pub struct Fake {
     ts: AtomicU64,
     /// Where collection was moved to.
     pub safe_point: AtomicU64,
+    /// What a service holds on to. As PD does, the placement driver tells of it, and leaves it to collectors to keep to it.
+    pub held_by_service: AtomicU64,
+    /// A store that says of every request that it is busy.
+    pub busy: AtomicU64,
 }
 
 struct State {
@@ -124,6 +128,8 @@ impl Fake {
             batches: AtomicU64::new(0),
             ts: AtomicU64::new(1 << 40),
             safe_point: AtomicU64::new(0),
+            held_by_service: AtomicU64::new(u64::MAX),
+            busy: AtomicU64::new(0),
         });
         for (number, listener) in listeners.into_iter().enumerate() {
             let (incoming, fake) = (TcpListenerStream::new(listener), fake.clone());
@@ -272,6 +278,10 @@ impl FakeStore {
             .expect("regions do not go away")
             .clone();
         let mut error = errorpb::Error::default();
+        if self.fake.busy.load(Ordering::SeqCst) == self.id {
+            error.server_is_busy = Some(Default::default());
+            return Err(Box::new(error));
+        }
         if state.leaders[&region.id] != self.id {
             error.not_leader = Some(errorpb::NotLeader {
                 region_id: region.id,
@@ -447,6 +457,8 @@ impl FakeStore {
             },
             Ok(mut pairs) => {
                 if request.reverse {
+                    // As in TiKV, an upper end that is empty is a bound too.
+                    pairs.retain(|(key, _)| key < end);
                     pairs.reverse();
                 }
                 pairs.truncate(request.limit as usize);

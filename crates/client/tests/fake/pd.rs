@@ -159,6 +159,19 @@ impl Pd for FakePd {
         }))
     }
 
+    async fn update_service_gc_safe_point(
+        &self,
+        request: Request<pdpb::UpdateServiceGcSafePointRequest>,
+    ) -> Result<Response<pdpb::UpdateServiceGcSafePointResponse>, Status> {
+        self.check(&request, |request| request.header.as_ref())?;
+        let held = self.fake.held_by_service.load(Ordering::SeqCst);
+        Ok(Response::new(pdpb::UpdateServiceGcSafePointResponse {
+            header: self.fake.header(),
+            min_safe_point: held.min(request.into_inner().safe_point),
+            ..Default::default()
+        }))
+    }
+
     async fn tso(
         &self,
         requests: Request<Streaming<pdpb::TsoRequest>>,

@@ -1,0 +1,32 @@
+//! Garbage collection.
+
+use super::*;
+
+#[tokio::test]
+async fn collection_ends_all_that_was_left_before_it() {
+    let (fake, client) = start_v1().await;
+    leave_locks(&fake, &["a", "h"], 60_000, false);
+    leave_locks(&fake, &["b", "i", "z"], 60_000, true);
+    let safe_point = now(&client).await;
+    let later = leave_locks(&fake, &["c", "j"], 60_000, false);
+    assert_eq!(client.gc(safe_point).await.expect("gc"), safe_point);
+    assert_eq!(fake.safe_point.load(Ordering::SeqCst), safe_point.0);
+    let locks = fake.mvcc().locks();
+    assert!(locks.iter().all(|(_, lock)| lock.lock_version == later.0), "{locks:?}");
+    assert_eq!(locks.len(), 2);
+    assert_eq!(
+        must_get(&client, "z").await,
+        Some("dead".into()),
+        "an async commit with all its locks is one"
+    );
+    assert_eq!(must_get(&client, "h").await, None);
+}
+
+#[tokio::test]
+async fn it_stops_at_what_a_service_holds_on_to() {
+    let (fake, client) = start_v1().await;
+    let held = now(&client).await;
+    fake.held_by_service.store(held.0, Ordering::SeqCst);
+    assert_eq!(client.gc(now(&client).await).await.expect("gc"), held);
+    assert_eq!(fake.safe_point.load(Ordering::SeqCst), held.0);
+}
