@@ -12,7 +12,7 @@ use crate::workspace::{self, Profile};
 
 /// Measure the whole system: builds `ferrite` and `ferrite-bench` optimised and runs one benchmark.
 ///
-///   cargo xtask bench engine    each engine: loads, synced batches, reads, memory, disk
+///   cargo xtask bench engine    each engine: loads, synced batches, reads, memory, disk; RocksDB too with --rocksdb
 ///   cargo xtask bench kv        the whole system, beside a bare echo and etcd
 ///   cargo xtask bench build-cache   the build cache beside nginx (with dav-ext; wrk, zstd)
 ///   cargo xtask bench placement     the placement driver with 100 stores and 1,000,000 regions that do nothing but what it says
@@ -49,11 +49,34 @@ pub fn run(args: &Args) -> Result<bool> {
         return clients(report, &args.bench);
     }
     system::ensure()?;
+    if args.bench[0] == "engine" {
+        report.stage("bench", || engine(&args.bench));
+        return Ok(report.finish());
+    }
     report.stage("bench", || {
         stage::must(&mut workspace::build(Profile::Release, &["ferrite-server", "ferrite-bench"]))?;
         bench(&args.bench)
     });
     Ok(report.finish())
+}
+
+/// RocksDB is built only for who asks, which takes long (docs/engine.md).
+fn engine(arguments: &[String]) -> Result<Outcome> {
+    let (rocksdb, arguments): (Vec<_>, Vec<_>) = arguments.iter().cloned().partition(|word| word == "--rocksdb");
+    stage::must(&mut match rocksdb.is_empty() {
+        // As for the other benchmarks, so that nothing is compiled twice.
+        true => workspace::build(Profile::Release, &["ferrite-server", "ferrite-bench"]),
+        false => workspace::cargo(&[
+            "build",
+            "--locked",
+            "--release",
+            "-p",
+            "ferrite-bench",
+            "--features",
+            "rocksdb",
+        ]),
+    })?;
+    bench(&arguments)
 }
 
 /// Clients are programs of their own, which `ferrite-bench` is told how to start.

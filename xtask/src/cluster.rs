@@ -18,6 +18,9 @@ use crate::workspace;
 pub struct Args {
     #[command(subcommand)]
     chaos: Chaos,
+    /// Keep data in RocksDB in place of the default engine. It is compiled first, which takes long (docs/engine.md).
+    #[arg(long, global = true)]
+    rocksdb: bool,
 }
 
 #[derive(Subcommand)]
@@ -167,6 +170,10 @@ pub fn run(args: &Args) -> Result<bool> {
     let mut test = workspace::cargo(&["test", "--locked", "--package", "ferrite-server", "--test", tests]);
     if !dev {
         test.arg("--release");
+    }
+    if args.rocksdb {
+        let config = workspace::root().join("crates/server/tests/rocksdb.toml");
+        test.args(["--features", "rocksdb"]).env("FERRITE_TEST_CONFIG", config);
     }
     test.args(["--", "--exact", "--include-ignored", "--nocapture", name]);
     if let Some((_, mib)) = variables.iter().find(|(name, mib)| *name == PRELOAD && *mib > 0) {

@@ -17,8 +17,8 @@ use rocksdb::compaction_filter::{CompactionFilter, Decision};
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRawIterator, DBRecoveryMode,
-    ErrorKind, IngestExternalFileOptions, Options, Range, ReadOptions, SnapshotWithThreadMode, SstFileWriter, WriteBatch,
-    WriteOptions,
+    ErrorKind, IngestExternalFileOptions, Options, Range, ReadOptions, ReadTier, SnapshotWithThreadMode, SstFileWriter,
+    WriteBatch, WriteOptions,
 };
 
 use crate::filter::{Filters, Generation};
@@ -26,6 +26,11 @@ use crate::{Ascending, Batch, Cf, Compression, Cursor, Engine, EngineConfig, Err
 
 /// An ingestion writes files of about this size.
 const INGEST_FILE_BYTES: usize = 64 << 20;
+/// What their names begin with, until RocksDB has given them its own.
+const INGEST_PREFIX: &str = "ingest-";
+
+/// Memtables' worth of log, beyond which families that hardly fill are flushed too: a start replays it all.
+const LOG_MEMTABLES: u64 = 4;
 
 /// A range of fewer keys is deleted key by key: each tombstone of a range slows the reads of its family until it is compacted away.
 const RANGE_KEYS_MIN: usize = 256;
@@ -33,7 +38,9 @@ const RANGE_KEYS_MIN: usize = 256;
 /// RocksDB as an engine.
 pub struct RocksEngine {
     core: Arc<Core>,
-    /// Names files of ingestions.
+    /// Of the tables that ingestions write.
+    options: Options,
+    /// Names their files.
     ingestions: AtomicU64,
 }
 
@@ -56,6 +63,7 @@ impl RocksEngine {
             ColumnFamilyDescriptor::new(cf.name(), options)
         });
         let db = DB::open_cf_descriptors(&options, dir, families).map_err(|e| error("open", dir, e))?;
+        remove_ingestions(dir).map_err(|e| Error::from_io("remove files of an ingestion", dir, e))?;
         let core = Core {
             db,
             dir: dir.to_owned(),
@@ -64,16 +72,32 @@ impl RocksEngine {
         };
         Ok(RocksEngine {
             core: Arc::new(core),
+            options,
             ingestions: AtomicU64::new(0),
         })
     }
+}
+
+/// What a crash left may be a second name of a table that is in use: to write a new file under it would destroy that.
+fn remove_ingestions(dir: &Path) -> std::io::Result<()> {
+    for file in std::fs::read_dir(dir)? {
+        let file = file?;
+        if file.file_name().to_string_lossy().starts_with(INGEST_PREFIX) {
+            std::fs::remove_file(file.path())?;
+        }
+    }
+    Ok(())
 }
 
 fn options(config: &EngineConfig) -> Options {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(&Cache::new_lru_cache(config.cache_size.as_usize()));
     table.set_bloom_filter(10.0, false);
-    let mut options = Options::default();
+    // No room is taken ahead, which a disk that is nearly full needs for others. A log tells how the one before it ended, so that a recovery stops
+    // at a lost end of that one too. The crate has no calls for these, and this one forgets what was set before it.
+    let options = Options::default().get_options_from_string("allow_fallocate=false;track_and_verify_wals=true");
+    let mut options = options.expect("RocksDB knows both since version 9.11");
+    options.set_max_total_wal_size(LOG_MEMTABLES * config.memtable_size.0);
     options.create_if_missing(true);
     options.create_missing_column_families(true);
     options.set_block_based_table_factory(&table);
@@ -128,7 +152,7 @@ fn error(act: &'static str, dir: &Path, error: rocksdb::Error) -> Error {
             what: format!("{act} in {dir}: {message}"),
         },
         ErrorKind::IOError if message.contains("No space left") => Error::DiskFull { dir },
-        ErrorKind::IOError if message.contains("lock") => Error::Locked { dir },
+        ErrorKind::IOError if message.contains("While lock file") || message.contains("lock hold by") => Error::Locked { dir },
         ErrorKind::IOError => Error::Io {
             act,
             dir,
@@ -168,11 +192,30 @@ impl Core {
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
 
-    /// The last key of a family, for ranges without an end.
-    fn last_key(&self, cf: Cf) -> Option<Box<[u8]>> {
+    /// `end`, or for a range without one the key behind the family's last; empty if it has none.
+    fn end_of(&self, cf: Cf, end: &[u8]) -> Result<Vec<u8>> {
+        if !end.is_empty() {
+            return Ok(end.to_vec());
+        }
         let mut iterator = self.db.raw_iterator_cf(self.cf(cf));
         iterator.seek_to_last();
-        iterator.key().map(Into::into)
+        iterator.status().map_err(|e| error("read", &self.dir, e))?;
+        Ok(iterator.key().map_or_else(Vec::new, |last| [last, b"\0"].concat()))
+    }
+
+    /// Of the pairs in `[start, end)` that are in no table yet. They are walked over, as the crate does not pass on RocksDB's estimate.
+    fn bytes_in_memory(&self, cf: Cf, start: &[u8], end: &[u8]) -> u64 {
+        let mut options = ReadOptions::default();
+        options.set_read_tier(ReadTier::Memtable);
+        options.set_iterate_upper_bound(end);
+        let mut iterator = self.db.raw_iterator_cf_opt(self.cf(cf), options);
+        iterator.seek(start);
+        let mut bytes = 0;
+        while let Some((key, value)) = iterator.item() {
+            bytes += (key.len() + value.len()) as u64;
+            iterator.next();
+        }
+        bytes
     }
 }
 
@@ -228,13 +271,7 @@ impl Engine for RocksEngine {
                 None => return self.write(few),
             }
         }
-        let end = match end {
-            b"" => match self.core.last_key(cf) {
-                Some(last) => [&last[..], b"\0"].concat(),
-                None => return Ok(()),
-            },
-            end => end.to_vec(),
-        };
+        let end = self.core.end_of(cf, end)?;
         if *start >= *end {
             return Ok(());
         }
@@ -249,10 +286,9 @@ impl Engine for RocksEngine {
         let fail = |e| self.core.fail("ingest", e);
         let mut pairs = Ascending::new(pairs).peekable();
         while pairs.peek().is_some() {
-            let name = format!("ingest-{}.tmp", self.ingestions.fetch_add(1, Ordering::Relaxed));
+            let name = format!("{INGEST_PREFIX}{}.tmp", self.ingestions.fetch_add(1, Ordering::Relaxed));
             let path = self.core.dir.join(name);
-            let options = Options::default();
-            let mut writer = SstFileWriter::create(&options);
+            let mut writer = SstFileWriter::create(&self.options);
             writer.open(&path).map_err(fail)?;
             let mut bytes = 0;
             while bytes < INGEST_FILE_BYTES
@@ -278,28 +314,16 @@ impl Engine for RocksEngine {
         self.core.filters.set(cf, filter);
     }
 
-    /// Without what is still in memory: RocksDB tells that only for whole families.
     fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<u64> {
-        let last;
-        let end = match end {
-            b"" => match self.core.last_key(cf) {
-                Some(key) => {
-                    last = [&key[..], b"\0"].concat();
-                    &last
-                }
-                None => return Ok(0),
-            },
-            end => end,
-        };
-        if start >= end {
+        let end = self.core.end_of(cf, end)?;
+        if *start >= *end {
             return Ok(0);
         }
-        Ok(self
+        let on_disk = self
             .core
             .db
-            .get_approximate_sizes_cf(self.core.cf(cf), &[Range::new(start, end)])
-            .iter()
-            .sum())
+            .get_approximate_sizes_cf(self.core.cf(cf), &[Range::new(start, &end)]);
+        Ok(on_disk.iter().sum::<u64>() + self.core.bytes_in_memory(cf, start, &end))
     }
 
     fn disk_bytes(&self) -> u64 {
@@ -424,5 +448,28 @@ impl Cursor for RocksCursor {
             At::Past => return Ok(None),
         }
         self.stand()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_table_that_a_crash_left_under_two_names_is_not_written_over() {
+        let dir = tempfile::tempdir().unwrap();
+        let ingest = |key: &'static str| {
+            let engine = RocksEngine::open(dir.path(), &EngineConfig::default()).unwrap();
+            engine
+                .ingest(Cf::Default, &mut [(key.into(), "v".into())].into_iter())
+                .unwrap();
+        };
+        ingest("first");
+        let mut files = std::fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().path());
+        let table = files.find(|path| path.extension().is_some_and(|kind| kind == "sst"));
+        std::fs::hard_link(table.unwrap(), dir.path().join("ingest-0.tmp")).unwrap();
+        ingest("second");
+        let engine = RocksEngine::open(dir.path(), &EngineConfig::default()).unwrap();
+        assert_eq!(engine.get(Cf::Default, b"first").unwrap(), Some("v".into()));
     }
 }

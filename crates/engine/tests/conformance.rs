@@ -361,11 +361,6 @@ fn sizes_are_about_right(kind: Kind) {
         assert_eq!(engine.approximate_size(Cf::Lock, b"", b"").unwrap(), 0);
         total
     };
-    #[cfg(feature = "rocksdb")]
-    if kind == Kind::RocksDb {
-        check(engine, "on disk", 200); // it does not count what is in memory
-        return;
-    }
     let little = check(engine, "in memory", 2);
     assert!((16_000..64_000).contains(&little), "32 kB take {little}");
     let much = check(engine, "on disk", 200);

@@ -5,9 +5,10 @@ use std::io::{BufRead, Lines, Write};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use bytes::Bytes;
 use engine::{Batch, Cf, Engine, Op};
 
-use crate::common::{Model, assert_same, small};
+use crate::common::{Model, assert_same, contents, small};
 
 /// Key in the local family that each batch sets to its number.
 const NUMBER: &[u8] = b"number";
@@ -34,6 +35,29 @@ fn changes(number: u64) -> Batch {
     batch
 }
 
+/// Behind every so many batches a range is deleted and loaded anew, as for a raft snapshot.
+const LOAD_EVERY: u64 = 150;
+const LOADED: Cf = Cf::Default;
+
+/// What is loaded behind batch `number`: other keys each time, and by turns enough for tables of their own.
+fn load(number: u64) -> impl Iterator<Item = (Bytes, Bytes)> {
+    let turn = number / LOAD_EVERY;
+    let (count, bytes) = if turn % 2 == 1 { (1500, 2000) } else { (40, 10) };
+    let pair = move |key| {
+        (
+            format!("load{key:04}").into(),
+            format!("{number}:{}", "l".repeat(bytes)).into(),
+        )
+    };
+    (turn % 3..count).step_by(2).filter(move |_| turn > 0).map(pair)
+}
+
+fn load_anew(engine: &dyn Engine, number: u64) {
+    engine.delete_range(LOADED, b"load", b"loae").unwrap();
+    engine.ingest(LOADED, &mut load(number)).unwrap();
+    engine.sync().unwrap();
+}
+
 fn number(engine: &dyn Engine) -> u64 {
     engine
         .get(Cf::Local, NUMBER)
@@ -47,6 +71,10 @@ pub fn write_forever(dir: &Path) {
     let mut at = number(&*engine);
     println!("synced {at}");
     loop {
+        // Also after a start: it may have been cut short.
+        if at.is_multiple_of(LOAD_EVERY) {
+            load_anew(&*engine, at);
+        }
         at += 1;
         engine.write(changes(at)).unwrap();
         if at.is_multiple_of(7) || at % 50 < 3 {
@@ -85,7 +113,7 @@ pub fn last_of(lines: Lines<impl BufRead>) -> u64 {
         .unwrap_or(0)
 }
 
-/// The engine must hold exactly the batches up to the number it tells; returns that.
+/// The engine must hold exactly the batches up to the number it tells, and the last load; returns that.
 pub fn check(engine: &dyn Engine, what: &str) -> u64 {
     let last = number(engine);
     let mut model = Model::default();
@@ -97,6 +125,16 @@ pub fn check(engine: &dyn Engine, what: &str) -> u64 {
             }
         }
     }
+    let loaded = last - last % LOAD_EVERY;
+    let mut pairs: Vec<_> = load(loaded).map(|(key, value)| (key.to_vec(), value.to_vec())).collect();
+    if last == loaded {
+        // Neither step is atomic: of the pairs before and after, any may be there, and no others.
+        let found = contents(&*engine.snapshot(), LOADED);
+        let before = load(loaded.saturating_sub(LOAD_EVERY));
+        pairs.extend(before.map(|(key, value)| (key.to_vec(), value.to_vec())));
+        pairs.retain(|(key, value)| found.get(key) == Some(value));
+    }
+    model[LOADED as usize].extend(pairs);
     assert_same(&*engine.snapshot(), &model, &format!("{what}, batches 1 to {last}"));
     last
 }
