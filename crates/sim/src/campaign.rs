@@ -122,15 +122,12 @@ impl Shared {
 pub fn goals(plan: &Plan, summary: &Summary) -> (Vec<String>, bool) {
     let mut goals = Goals::default();
     if let Some(bug) = plan.planted {
-        let caught = summary
-            .failures
-            .first()
-            .map_or("never".to_owned(), |report| format!("after {}", report.seed - plan.start + 1));
+        let seeds = summary.failures.first().map(|report| report.seed - plan.start + 1);
         goals.add(
             &format!("planted_{}_caught_seeds", bug.name().replace('-', "_")),
-            &caught,
+            &seeds.map_or("never".to_owned(), |seeds| format!("after {seeds}")),
             "<= 500",
-            !summary.failures.is_empty(),
+            seeds.is_some_and(|seeds| seeds <= 500),
         );
         return goals.done();
     }

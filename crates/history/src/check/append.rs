@@ -3,9 +3,11 @@
 //! For each list: nothing stands there that was never appended; nothing stands there twice; of any two reads one continues the
 //! other; a read that began after another had ended is at least as long; an element acknowledged before a read began is in it;
 //! and elements stand in the order in which their appends followed each other in real time (so each client's own order is kept).
+//! Each of these names its fault. Last, `porcupine-rs` looks for one order of all appends and reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::register::{VERDICT_TIME_MAX, judge, timed};
 use super::{Violation, by_key};
 use crate::{Op, Operation, Outcome};
 
@@ -14,6 +16,36 @@ pub fn check(operations: &[Operation]) -> Result<(), Violation> {
     by_key(operations)
         .into_iter()
         .try_for_each(|(key, operations)| List::new(key, &operations).check())
+}
+
+/// A list whose elements have known places is its length.
+#[derive(Clone, Debug)]
+struct Length;
+
+#[derive(Clone, Debug)]
+enum Step {
+    AppendAt(usize),
+    /// Of an element that no read saw: behind all that were seen.
+    AppendBehind(usize),
+    Read(usize),
+}
+
+impl porcupine_rs::Model for Length {
+    type State = usize;
+    type Op = Step;
+    type Metadata = ();
+
+    fn init() -> usize {
+        0
+    }
+
+    fn step(length: &usize, step: &Step) -> (bool, usize) {
+        match step {
+            Step::AppendAt(place) => (length == place, length + 1),
+            Step::AppendBehind(seen) => (length >= seen, length + 1),
+            Step::Read(read) => (length == read, *length),
+        }
+    }
 }
 
 struct List<'a> {
@@ -60,7 +92,20 @@ impl<'a> List<'a> {
         self.check_growth()?;
         self.reads
             .iter()
-            .try_for_each(|&(read, elements)| self.check_none_lost(read, elements))
+            .try_for_each(|&(read, elements)| self.check_none_lost(read, elements))?;
+        self.check_linearizable(longest)
+    }
+
+    /// An append of unknown outcome that nobody saw is left out, as it can always be taken to come last.
+    fn check_linearizable(&self, longest: &[String]) -> Result<(), Violation> {
+        let places: BTreeMap<&str, usize> = longest.iter().map(String::as_str).zip(0..).collect();
+        let appends = self.appends.iter().filter_map(|(element, append)| match places.get(element) {
+            Some(place) => Some((Step::AppendAt(*place), *append)),
+            None => (append.outcome == Outcome::Ok).then_some((Step::AppendBehind(longest.len()), *append)),
+        });
+        let reads = self.reads.iter().map(|(read, elements)| (Step::Read(elements.len()), *read));
+        let history = appends.chain(reads).map(|(step, of)| timed(step, of.called, of.returned));
+        judge::<Length>(self.key, &history.collect::<Vec<_>>(), VERDICT_TIME_MAX)
     }
 
     /// The longest read speaks for all, once all others are known to be its prefixes.
@@ -239,6 +284,13 @@ mod tests {
             Violation::WentBack { .. }
         ));
         assert!(matches!(verdict(&[list("a b c", 3, 4)]), Violation::NeverWritten { value, .. } if value == "c"));
+    }
+
+    /// The read may be older than both appends, but not between them in the wrong order.
+    #[test]
+    fn a_long_read_that_skips_an_append_is_caught() {
+        let operations = [append(1, "a", 1, 2), append(1, "b", 3, 4), list("b", 0, 5)];
+        assert!(matches!(check(&operations), Err(Violation::NotLinearizable { .. })));
     }
 
     #[test]

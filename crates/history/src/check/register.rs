@@ -13,7 +13,7 @@ use super::{Violation, by_key};
 use crate::{Op, Operation, Outcome};
 
 /// How long the search for one key's order may take. Far beyond what a history with at most eight operations at once needs.
-const VERDICT_TIME_MAX: Duration = Duration::from_secs(20);
+pub(super) const VERDICT_TIME_MAX: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Debug)]
 struct Register;
@@ -63,16 +63,28 @@ fn check_key(key: &str, operations: &[&Operation], patience: Duration) -> Result
         .iter()
         .filter_map(|operation| prepare(operation, &numbers, &first_seen))
         .collect();
-    match porcupine_rs::check_operations_timeout::<Register>(&history, patience) {
+    judge::<Register>(key, &history, patience)
+}
+
+/// The verdict of `porcupine-rs` on the history of one key.
+pub(super) fn judge<M: Model>(key: &str, history: &[porcupine_rs::Operation<M>], patience: Duration) -> Result<(), Violation> {
+    let (key, operations) = (key.into(), history.len());
+    match porcupine_rs::check_operations_timeout::<M>(history, patience) {
         CheckResult::Ok => Ok(()),
-        CheckResult::Illegal => Err(Violation::NotLinearizable {
-            key: key.into(),
-            operations: history.len(),
-        }),
-        CheckResult::Unknown => Err(Violation::NoVerdict {
-            key: key.into(),
-            operations: history.len(),
-        }),
+        CheckResult::Illegal => Err(Violation::NotLinearizable { key, operations }),
+        CheckResult::Unknown => Err(Violation::NoVerdict { key, operations }),
+    }
+}
+
+/// An operation as `porcupine-rs` wants it.
+pub(super) fn timed<M: Model>(op: M::Op, called: u64, returned: u64) -> porcupine_rs::Operation<M> {
+    let place = |at: u64| i64::try_from(at).unwrap_or(i64::MAX);
+    porcupine_rs::Operation {
+        client_id: None,
+        call_time: place(called),
+        return_time: place(returned),
+        op,
+        metadata: None,
     }
 }
 
@@ -116,17 +128,8 @@ fn prepare(
         Op::Get { value, .. } => Step::Read(value.as_ref().map(|value| numbers[value.as_str()])),
         Op::Append { .. } | Op::List { .. } | Op::Timestamp { .. } | Op::Txn(_) => return None,
     };
-    let place = |at: u64| i64::try_from(at).unwrap_or(i64::MAX);
-    let (call_time, return_time) = (place(operation.called), place(returned));
     // A value read before its put was even called: the model must see the put return after its call, and will refuse the read.
-    let return_time = return_time.max(call_time);
-    Some(porcupine_rs::Operation {
-        client_id: None,
-        call_time,
-        return_time,
-        op,
-        metadata: None,
-    })
+    Some(timed(op, operation.called, returned.max(operation.called)))
 }
 
 #[cfg(test)]
