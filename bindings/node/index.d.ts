@@ -167,7 +167,7 @@ export class Transaction extends Reader {
   savepoint(options?: CallOptions): Promise<bigint>
   /** Undoes the writes since a savepoint; locks stay. */
   rollbackTo(savepoint: bigint, options?: CallOptions): Promise<void>
-  /** Commits; gives the commit timestamp, undefined if there was nothing to write. Goes on if it is cancelled. */
+  /** Commits; gives the commit timestamp, undefined if there was nothing to write. Once begun it goes on if it is cancelled. */
   commit(options?: CallOptions): Promise<bigint | undefined>
   rollback(options?: CallOptions): Promise<void>
 }

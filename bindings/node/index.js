@@ -99,7 +99,8 @@ class RawClient extends Reader {
   }
 
   deleteRange(from, end, options) {
-    return start(this.handle, op.deleteRange, new Arguments().range(from, end), options?.signal)
+    // A bound that is missing by mistake must not stand for all keys.
+    return start(this.handle, op.deleteRange, key(from).bytes(end), options?.signal)
   }
 
   compareAndSwap(k, expected, value, options) {

@@ -665,6 +665,7 @@ void ferrite_txn_lock_keys(const struct ferrite_txn *txn,
                            struct ferrite_call **call);
 
 // A scan over the pairs of a range, with the writes of the transaction as they are at its first page. NULL only if an argument is.
+// If the transaction is freed before that page is asked for, it fails with `FERRITE_CLASS_CLOSED`.
 //
 // # Safety
 // As the header says at its top.
@@ -690,7 +691,7 @@ void ferrite_txn_rollback_to(const struct ferrite_txn *txn,
                              void *user,
                              struct ferrite_call **call);
 
-// Commits: `ferrite_result_number` tells the timestamp, if there was something to write. Goes on if it is cancelled. After `FERRITE_CLASS_UNDETERMINED`
+// Commits: `ferrite_result_number` tells the timestamp, if there was something to write. Once begun it goes on if it is cancelled. After `FERRITE_CLASS_UNDETERMINED`
 // it may be committed or not; after any other failure it is not.
 //
 // # Safety

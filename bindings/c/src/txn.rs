@@ -430,6 +430,7 @@ pub unsafe extern "C" fn ferrite_txn_lock_keys(
 }
 
 /// A scan over the pairs of a range, with the writes of the transaction as they are at its first page. NULL only if an argument is.
+/// If the transaction is freed before that page is asked for, it fails with `FERRITE_CLASS_CLOSED`.
 ///
 /// # Safety
 /// As the header says at its top.
@@ -465,7 +466,7 @@ pub unsafe extern "C" fn ferrite_txn_rollback_to(
     unsafe { launch(done, user, call, || get(txn).0.rollback_to(savepoint)) }
 }
 
-/// Commits: `ferrite_result_number` tells the timestamp, if there was something to write. Goes on if it is cancelled. After `FERRITE_CLASS_UNDETERMINED`
+/// Commits: `ferrite_result_number` tells the timestamp, if there was something to write. Once begun it goes on if it is cancelled. After `FERRITE_CLASS_UNDETERMINED`
 /// it may be committed or not; after any other failure it is not.
 ///
 /// # Safety

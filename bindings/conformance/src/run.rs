@@ -333,6 +333,9 @@ fn check(player: &mut Player, step: &Step, answer: &Line) -> Result<()> {
             told()?,
             wanted.join(" or ")
         );
+        // These a language may tell in a way of its own.
+        let is_ours = !["cancelled", "closed"].contains(&class);
+        ensure!(!is_ours || !answer.bytes("hint")?.is_empty(), "it has no hint: {answer}");
         if let Some(retryable) = step.retryable {
             ensure!(
                 answer.flag("retryable") == retryable,

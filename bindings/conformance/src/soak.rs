@@ -27,6 +27,8 @@ const IN_FLIGHT: usize = 64;
 const WARM: f64 = 0.25;
 /// By how much it may grow from there to the end.
 const GROWTH_MAX: f64 = 1.05;
+/// Share of the operations that may fail or stay undetermined: one that fails cannot be wrong, and so would hide it.
+const FAILED_MAX: f64 = 0.001;
 
 /// What is to be run.
 pub struct Setup {
@@ -49,25 +51,27 @@ pub fn run(setup: &Setup) -> Result<bool> {
 
     println!("| language | operations | seconds | undetermined | failed, nothing done | MiB, warm | MiB, end | growth |");
     println!("|---|---:|---:|---:|---:|---:|---:|---:|");
-    let (mut is_well, mut goals) = (true, Vec::new());
+    let mut goals = Vec::new();
     for load in loads {
         let language = load.language.clone();
-        let (is_flat, told) = match load.end() {
+        match load.end() {
             Ok(outcome) => {
                 println!("| {language} | {} |", outcome.cells().join(" | "));
-                let growth = outcome.growth();
-                (growth <= GROWTH_MAX, format!("_growth: {growth:.3} (wanted <= {GROWTH_MAX})"))
+                for (name, figure, most) in [
+                    ("growth", outcome.growth(), GROWTH_MAX),
+                    ("failed", outcome.failed(), FAILED_MAX),
+                ] {
+                    goals.push((format!("{language}_{name}: {figure:.3} (wanted <= {most})"), figure <= most));
+                }
             }
-            Err(error) => (false, format!(": {error:#}")),
-        };
-        is_well &= is_flat;
-        goals.push(format!(
-            "goal soak_{language}{told}: {}",
-            if is_flat { "met" } else { "missed" }
-        ));
+            Err(error) => goals.push((format!("{language}: {error:#}"), false)),
+        }
     }
     println!("{restarts} restarts of a store");
-    goals.iter().for_each(|goal| println!("{goal}"));
+    for (goal, is_met) in &goals {
+        println!("goal soak_{goal}: {}", if *is_met { "met" } else { "missed" });
+    }
+    let is_well = goals.iter().all(|(_, is_met)| *is_met);
     if !is_well {
         eprintln!("{}", cluster.logs());
     }
@@ -191,6 +195,12 @@ impl Outcome {
     fn growth(&self) -> f64 {
         let [warm, end] = self.memory();
         end / warm
+    }
+
+    /// Share of the operations that came to no answer.
+    fn failed(&self) -> f64 {
+        let told = |name: &str| self.told[name].as_f64().unwrap_or(f64::NAN);
+        (told("undetermined") + told("failed")) / told("operations")
     }
 
     fn cells(&self) -> Vec<String> {

@@ -1,6 +1,6 @@
 //! Scans, page by page.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use client::{Error, KeyRange, Pair, ScanOptions};
 use futures::future::BoxFuture;
@@ -34,7 +34,11 @@ impl Ask {
 
 /// A scan under way. One page is given at a time; further callers wait for theirs.
 #[derive(Clone)]
-pub struct Scan(Arc<Mutex<State>>);
+pub struct Scan {
+    state: Arc<Mutex<State>>,
+    /// What it reads from, if that may be let go before it. A call for a page keeps it, as any call does.
+    owner: Option<Weak<dyn Send + Sync>>,
+}
 
 struct State {
     source: Source,
@@ -63,19 +67,26 @@ impl Scan {
         Scan::of(Source::Unopened(Box::new(open)))
     }
 
+    pub(crate) fn owned_by(self, owner: Weak<dyn Send + Sync>) -> Scan {
+        let owner = Some(owner);
+        Scan { owner, ..self }
+    }
+
     fn of(source: Source) -> Scan {
-        Scan(Arc::new(Mutex::new(State {
+        let state = Arc::new(Mutex::new(State {
             source,
             kept: Vec::new(),
             failed: None,
-        })))
+        }));
+        Scan { state, owner: None }
     }
 
     /// Up to `pairs_max` pairs (0: as many as fit a page of about 1 MiB). Answers [`Reply::Page`], an empty one at the end. After a
     /// failure the next call goes on where it was; cancelled, nothing is lost.
     pub fn next(&self, pairs_max: usize) -> impl Future<Output = Outcome> + Send + use<> {
-        let state = self.0.clone();
+        let (state, owner) = (self.state.clone(), self.owner.as_ref().and_then(Weak::upgrade));
         async move {
+            let _owner = owner;
             state
                 .lock()
                 .await

@@ -1,11 +1,14 @@
 //! Transactions and snapshots as handles.
 
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::task::Poll;
 use std::time::Duration;
 
 use base::Ts;
 use bytes::Bytes;
-use client::{KeyRange, Pair, ReadFrom, Savepoint, Snapshot, Transaction, TxnClient};
+use client::{Error, KeyRange, Pair, ReadFrom, Savepoint, Snapshot, Transaction, TxnClient};
 use futures::FutureExt;
 use tokio::sync::RwLock;
 
@@ -29,6 +32,7 @@ pub struct Snap {
 #[derive(Clone)]
 pub struct Txn {
     state: Arc<RwLock<State>>,
+    deadline: Duration,
 }
 
 struct State {
@@ -64,6 +68,7 @@ impl Txns {
         async move {
             let transaction = client.begin(options::txn(&options)?);
             Ok(Reply::Txn(Txn {
+                deadline: transaction.deadline(),
                 state: Arc::new(RwLock::new(State {
                     transaction: Some(transaction),
                     savepoints: Vec::new(),
@@ -146,22 +151,47 @@ impl Snap {
 
 /// Runs `$body` with the transaction, alone or beside other readers.
 macro_rules! with {
-    (read $self:ident, |$txn:ident| $body:expr) => {{
-        let state = $self.state.clone();
+    (read $self:ident, |$txn:ident| $body:expr) => {
+        with!($self, read, as_ref, |$txn| $body)
+    };
+    (write $self:ident, |$txn:ident| $body:expr) => {
+        with!($self, write, as_mut, |$txn| $body)
+    };
+    ($self:ident, $lock:ident, $borrow:ident, |$txn:ident| $body:expr) => {{
+        let Txn { state, deadline } = $self.clone();
         async move {
-            let state = state.read().await;
-            let $txn = state.transaction.as_ref().ok_or_else(Failure::closed)?;
-            Ok($body)
+            let has_turn = AtomicBool::new(false);
+            let call = pin!(async {
+                #[allow(unused_mut)] // by readers
+                let mut state = state.$lock().await;
+                has_turn.store(true, Ordering::Relaxed);
+                let $txn = state.transaction.$borrow().ok_or_else(Failure::closed)?;
+                Ok($body)
+            });
+            in_time(call, &has_turn, deadline).await
         }
     }};
-    (write $self:ident, |$txn:ident| $body:expr) => {{
-        let state = $self.state.clone();
-        async move {
-            let mut state = state.write().await;
-            let $txn = state.transaction.as_mut().ok_or_else(Failure::closed)?;
-            Ok($body)
-        }
-    }};
+}
+
+/// A call that has its turn at once keeps its deadline by itself. One that waits for others of its transaction would begin to count only then.
+async fn in_time(
+    mut call: Pin<&mut (dyn Future<Output = Outcome> + Send + '_)>,
+    has_turn: &AtomicBool,
+    deadline: Duration,
+) -> Outcome {
+    match futures::poll!(call.as_mut()) {
+        Poll::Ready(outcome) => outcome,
+        Poll::Pending if has_turn.load(Ordering::Relaxed) => call.await,
+        Poll::Pending => tokio::time::timeout(deadline, call).await.unwrap_or_else(|_| {
+            let (attempts, last) = (0, None);
+            Err(Error::DeadlineExceeded {
+                deadline,
+                attempts,
+                last,
+            }
+            .into())
+        }),
+    }
 }
 
 impl Txn {
@@ -180,18 +210,21 @@ impl Txn {
         with!(read self, |txn| Reply::Pairs(txn.batch_get(keys).await?))
     }
 
-    /// With the transaction's own writes as they are when the first page is asked for.
+    /// With the transaction's own writes as they are when the first page is asked for. It does not keep the transaction, and its locks, alive.
     pub fn scan(&self, ask: Ask) -> Scan {
-        let state = self.state.clone();
-        Scan::unopened(move || {
-            let (state, ask) = (state.clone(), ask.clone());
+        let state = Arc::downgrade(&self.state);
+        let owner = state.clone();
+        let scan = Scan::unopened(move || {
+            let (state, ask) = (state.upgrade(), ask.clone());
             let open = async move {
+                let state = state.ok_or_else(Failure::closed)?;
                 let state = state.read().await;
                 let txn = state.transaction.as_ref().ok_or_else(Failure::closed)?;
                 Ok(txn.scan(ask.range, ask.options))
             };
             open.boxed()
-        })
+        });
+        scan.owned_by(owner)
     }
 
     /// Answers [`Reply::Value`].

@@ -25,6 +25,14 @@ function bytes(value) {
   throw new TypeError(`wanted a Buffer, a Uint8Array or a string, not ${typeof value}`)
 }
 
+/** The items of what may be given for several. A string or a Buffer is iterable too, and would be taken apart. */
+function several(items, what) {
+  if (typeof items !== 'object' || items?.[Symbol.iterator] === undefined || items instanceof Uint8Array) {
+    throw new TypeError(`wanted ${what} in an array or another iterable, not ${items instanceof Uint8Array ? 'bytes' : typeof items}`)
+  }
+  return Array.from(items)
+}
+
 /** Collects arguments; sizes are known before a byte is copied. */
 class Arguments {
   constructor() {
@@ -63,16 +71,19 @@ class Arguments {
   }
 
   keys(keys) {
-    const list = Array.from(keys)
+    const list = several(keys, 'keys')
     this.u32(list.length)
     for (const key of list) this.bytes(key)
     return this
   }
 
   pairs(pairs) {
-    const list = Array.from(pairs)
+    const list = several(pairs, 'pairs')
     this.u32(list.length)
-    for (const [key, value] of list) this.bytes(key).bytes(value)
+    for (const pair of list) {
+      const [key, value] = Array.isArray(pair) ? pair : several(pair, 'a key and its value')
+      this.bytes(key).bytes(value)
+    }
     return this
   }
 

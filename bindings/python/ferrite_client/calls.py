@@ -77,8 +77,10 @@ class Scan:
     """Pairs of a range, page by page: ``async for key, value in scan``, or ``for`` in a blocking program. Left and read on, also after a failure or
     a time-out, it goes on there."""
 
-    def __init__(self, native: NativeScan) -> None:
+    def __init__(self, native: NativeScan, source: object) -> None:
         self._native = native
+        #: A transaction that is forgotten ends.
+        self._source = source
         #: Read, but not given yet.
         self._pairs: deque[tuple[bytes, bytes]] = deque()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Generator, Iterable
 from types import TracebackType
@@ -106,7 +107,7 @@ class _Reader:
         self, start: bytes = b"", end: bytes = b"", *, limit: int = 0, reverse: bool = False, keys_only: bool = False
     ) -> Scan:
         """Pairs from ``start`` to before ``end`` (empty: no bound), at most ``limit`` (0: all)."""
-        return Scan(self._native.scan(start, end, limit, reverse, keys_only))
+        return Scan(self._native.scan(start, end, limit, reverse, keys_only), self)
 
 
 class Snapshot(_Reader):
@@ -172,7 +173,7 @@ class Transaction(_Reader):
         return Call(self._native.rollback_to(savepoint))
 
     def commit(self) -> Call[int | None]:
-        """Commits; gives the commit timestamp, None if there was nothing to write. Goes on if it is cancelled, as by ``asyncio.timeout``:
+        """Commits; gives the commit timestamp, None if there was nothing to write. Once begun it goes on if it is cancelled, as by ``asyncio.timeout``:
         whether it is committed is unknown then."""
         return Call(self._native.commit())
 
@@ -201,12 +202,20 @@ class TransactionStart(Call[Transaction]):
     ) -> None:
         if kind is None and not self._transaction._given_up:
             # The block may have ended it itself.
-            with contextlib.suppress(ClosedError):
-                await self._transaction.commit()
+            try:
+                with contextlib.suppress(ClosedError):
+                    await self._transaction.commit()
+            except asyncio.CancelledError:
+                # Of a commit that has begun this changes nothing.
+                await self._give_up()
+                raise
         else:
-            # What the block raised says more than that its locks must run out.
-            with contextlib.suppress(FerriteError):
-                await self._transaction.rollback()
+            await self._give_up()
+
+    async def _give_up(self) -> None:
+        # What the block raised says more than that its locks must run out.
+        with contextlib.suppress(FerriteError):
+            await self._transaction.rollback()
 
     def __enter__(self) -> Transaction:
         self._transaction = self.wait()

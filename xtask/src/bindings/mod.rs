@@ -172,8 +172,10 @@ fn test(report: &mut Report, profile: Profile, languages: &[Language], case: Opt
     if build(report, profile, languages)? {
         report.stage("conformance of the clients", || conformance(profile, languages, case));
         report.stage("examples of the clients", || examples::run(profile, languages));
-        if languages.contains(&Language::Python) {
-            report.stage("idiom of python", || idiom(profile));
+        for language in [Language::Python, Language::Node] {
+            if languages.contains(&language) {
+                report.stage(&format!("idiom of {}", language.name()), || idiom(profile, language));
+            }
         }
         if languages.contains(&Language::Java) {
             report.stage("leaks of java", || leaks(profile, leaks_calls));
@@ -198,11 +200,15 @@ fn leaks(profile: Profile, calls: u32) -> Result<Outcome> {
     stage::run(&mut command)
 }
 
-/// What Python does with calls that are forgotten and in forked processes.
-fn idiom(profile: Profile) -> Result<Outcome> {
-    let program = languages::out(profile).join("python/idiom.py");
+/// What is a language's own, such as Python's forks and Node's workers.
+fn idiom(profile: Profile, language: Language) -> Result<Outcome> {
+    let (interpreter, program) = match language {
+        Language::Node => ("node", "node/tests/idiom.js"),
+        _ => ("python3", "python/idiom.py"),
+    };
     let database = Database::start(profile)?;
-    stage::run(std::process::Command::new("python3").arg(program).arg(&database.endpoint))
+    let mut command = std::process::Command::new(interpreter);
+    stage::run(command.arg(languages::out(profile).join(program)).arg(&database.endpoint))
 }
 
 /// Arguments that tell a program of ours how to start `program` of each language: `--runner python=python3 …`.

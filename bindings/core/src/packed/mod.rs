@@ -147,6 +147,14 @@ impl Hub {
         drop(freed);
     }
 
+    /// Cancels all calls and lets all handles go: their program has ended, and the process goes on.
+    pub fn clear(&self) {
+        let calls: Vec<Call> = self.calls.lock().expect("nobody panics inside").values().cloned().collect();
+        calls.iter().for_each(Call::cancel);
+        let handles = std::mem::take(&mut *self.handles.write().expect("nobody panics inside"));
+        drop(handles);
+    }
+
     /// Handles that are not freed.
     pub fn handles(&self) -> usize {
         self.handles.read().expect("nobody panics inside").len()

@@ -148,6 +148,9 @@ struct freed {
 template <class H, void (*F)(H*)>
 using unique = std::unique_ptr<H, freed<H, F>>;
 
+/// A time that is over is none.
+inline std::uint64_t millis(std::chrono::milliseconds time) { return time.count() < 0 ? 0 : static_cast<std::uint64_t>(time.count()); }
+
 inline ferrite::error error_of(const ferrite_result* result) {
     ferrite::error error;
     error.kind = static_cast<ferrite::kind>(ferrite_result_class(result));
@@ -239,6 +242,13 @@ private:
 
     result<T> take() {
         detail::result_ptr ended(std::exchange(state_->result, nullptr));
+        if (ended == nullptr) {
+            ferrite::error taken;
+            taken.kind = kind::closed;
+            taken.message = "the result of this call was taken before";
+            taken.hint = "keep what get() or co_await gave";
+            return taken;
+        }
         if (ferrite_result_class(ended.get()) != FERRITE_CLASS_OK) {
             return detail::error_of(ended.get());
         }
@@ -454,7 +464,7 @@ public:
 
     /// The same client, whose calls may take so long.
     raw_client with_deadline(std::chrono::milliseconds deadline) const {
-        return raw_client(ferrite_raw_with_deadline(handle_.get(), static_cast<std::uint64_t>(deadline.count())));
+        return raw_client(ferrite_raw_with_deadline(handle_.get(), detail::millis(deadline)));
     }
 
     /// The same client, whose gets and scans are spread over all copies of a region: as fresh as from the one that leads, at the price of a round
@@ -574,7 +584,7 @@ public:
         auto raw = detail::raw(keys);
         return write(ferrite_txn_lock_keys, raw.data(), raw.size());
     }
-    /// With its own writes as they are at the first page.
+    /// With its own writes as they are at the first page. The transaction must live until that is asked for.
     ferrite::scan scan(const range& range) const {
         ferrite_range raw = range.raw();
         return ferrite::scan(ferrite_txn_scan(handle_.get(), &raw));
@@ -585,7 +595,7 @@ public:
     }
     /// Undoes the writes since a savepoint; locks stay.
     call<done> rollback_to(std::uint64_t savepoint) { return write(ferrite_txn_rollback_to, savepoint); }
-    /// Gives the commit timestamp, if there was something to write. Goes on if it is cancelled.
+    /// Gives the commit timestamp, if there was something to write. Once begun it goes on if it is cancelled.
     call<std::optional<std::uint64_t>> commit() {
         return call<std::optional<std::uint64_t>>::begin(detail::optional_number,
                                                          [&](auto... to) { ferrite_txn_commit(handle_.get(), to...); });
@@ -637,7 +647,7 @@ public:
 
     /// The same client, whose calls, and those of its transactions, may take so long.
     txn_client with_deadline(std::chrono::milliseconds deadline) const {
-        return txn_client(ferrite_txns_with_deadline(handle_.get(), static_cast<std::uint64_t>(deadline.count())));
+        return txn_client(ferrite_txns_with_deadline(handle_.get(), detail::millis(deadline)));
     }
 
     /// What the client has done since it was connected, as the text that Prometheus reads.

@@ -14,7 +14,7 @@ use jni::objects::{JByteArray, JByteBuffer, JClass};
 use jni::sys::{jbyte, jint, jlong};
 use jni::{Env, EnvUnowned};
 
-/// One for all class loaders of the process.
+/// One for each copy of the library, and each class loader has its own.
 fn hub() -> &'static Hub {
     static HUB: OnceLock<Hub> = OnceLock::new();
     HUB.get_or_init(Hub::awaited)

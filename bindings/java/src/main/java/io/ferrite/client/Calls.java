@@ -4,6 +4,9 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.TimeoutException;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.function.Function;
 
@@ -82,11 +85,9 @@ final class Calls {
         }
     }
 
-    /** Lets calls that this thread has started begin now. */
+    /** Lets calls that futures have started begin now: whoever those futures woke may count on it. */
     static void handOver() {
-        if (Thread.currentThread() == ENDS) {
-            Together.submit();
-        }
+        Together.submit();
     }
 
     /** Calls that have not ended. */
@@ -94,13 +95,13 @@ final class Calls {
         return UNDER_WAY.size();
     }
 
-    /** Calls that wait to be handed over; of the thread of ends alone. */
+    /** Calls of the thread of ends that wait to be handed over. */
     private static final class Together {
         private static final int MOST = 256;
         private static final Args OPERATIONS = new Args();
         private static final List<Call<?>> CALLS = new ArrayList<>();
 
-        static void add(long handle, int operation, Args args, Call<?> call) {
+        static synchronized void add(long handle, int operation, Args args, Call<?> call) {
             OPERATIONS.operation(handle, operation, call.id, args);
             CALLS.add(call);
             if (CALLS.size() >= MOST) {
@@ -108,7 +109,7 @@ final class Calls {
             }
         }
 
-        static void submit() {
+        static synchronized void submit() {
             if (CALLS.isEmpty()) {
                 return;
             }
@@ -121,8 +122,40 @@ final class Calls {
         }
     }
 
+    /** A future, or one made of it, for which the thread of ends refuses to wait: it would wait for itself, and all calls with it. */
+    private static class Guarded<T> extends CompletableFuture<T> {
+        private void checkThread() {
+            if (Thread.currentThread() == ENDS && !isDone()) {
+                throw new IllegalStateException("a callback of one call waits for another: use thenCompose, or a callback with an executor");
+            }
+        }
+
+        @Override
+        public T join() {
+            checkThread();
+            return super.join();
+        }
+
+        @Override
+        public T get() throws InterruptedException, ExecutionException {
+            checkThread();
+            return super.get();
+        }
+
+        @Override
+        public T get(long timeout, TimeUnit unit) throws InterruptedException, ExecutionException, TimeoutException {
+            checkThread();
+            return super.get(timeout, unit);
+        }
+
+        @Override
+        public <U> CompletableFuture<U> newIncompleteFuture() {
+            return new Guarded<>();
+        }
+    }
+
     /** A future whose cancellation reaches the request. */
-    private static final class Call<T> extends CompletableFuture<T> {
+    private static final class Call<T> extends Guarded<T> {
         private final long id;
         /** Kept, so that its handle is not freed with it before the call has begun. */
         private final Held owner;

@@ -28,7 +28,7 @@ public final class RawClient extends Reader {
 
     /** The same client, whose calls may take so long. */
     public RawClient withDeadline(Duration deadline) throws FerriteException {
-        return run(Op.WITH_DEADLINE, Args.begin().u64(deadline.toMillis()), reply -> new RawClient(Shape.handle(reply)));
+        return run(Op.WITH_DEADLINE, Args.begin().u64(Math.max(0, deadline.toMillis())), reply -> new RawClient(Shape.handle(reply)));
     }
 
     /**

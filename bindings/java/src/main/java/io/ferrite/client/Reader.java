@@ -32,6 +32,6 @@ public abstract sealed class Reader extends Held permits RawClient, Snapshot, Tr
 
     /** Pairs of a range, page by page. Begins with its first page. */
     public Scan scan(ScanOptions options) throws FerriteException {
-        return new Scan(run(Op.SCAN, options.args(), Shape.NUMBER));
+        return new Scan(run(Op.SCAN, options.args(), Shape.NUMBER), this);
     }
 }

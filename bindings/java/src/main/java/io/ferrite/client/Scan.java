@@ -8,11 +8,14 @@ import java.util.concurrent.CompletableFuture;
 /** A scan under way: an iterator over its pairs, or page by page with futures. Read on after a failure, it goes on there. Close it unless
  * it was read to its end. */
 public final class Scan extends Held implements Iterator<Pair> {
+    /** Kept, as a transaction that is forgotten ends. */
+    private final Held source;
     private Iterator<Pair> page = List.<Pair>of().iterator();
     private boolean ended;
 
-    Scan(long handle) {
+    Scan(long handle, Held source) {
         super(handle);
+        this.source = source;
     }
 
     /** The next pairs, at most {@code pairsMax} or for 0 about a MiB; empty at the end. With a cancelled future pairs may be lost. */

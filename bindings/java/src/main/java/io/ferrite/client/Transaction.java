@@ -126,13 +126,13 @@ public final class Transaction extends Reader {
         return start(Op.ROLLBACK_TO, Args.begin().u64(savepoint), Shape.NOTHING);
     }
 
-    /** Commits; gives the commit timestamp, if there was something to write. Goes on if it is cancelled. */
+    /** Commits; gives the commit timestamp, if there was something to write. Once begun it goes on if it is cancelled. */
     public OptionalLong commit() throws FerriteException {
         isEnded = true;
         return run(Op.COMMIT, Args.begin(), Shape.OPTIONAL);
     }
 
-    /** Commits; gives the commit timestamp, if there was something to write. Goes on if it is cancelled. */
+    /** Commits; gives the commit timestamp, if there was something to write. Once begun it goes on if it is cancelled. */
     public CompletableFuture<OptionalLong> commitAsync() {
         isEnded = true;
         return start(Op.COMMIT, Args.begin(), Shape.OPTIONAL);

@@ -32,7 +32,7 @@ public final class TxnClient extends Held {
 
     /** The same client, whose calls, and those of its transactions, may take so long. */
     public TxnClient withDeadline(Duration deadline) throws FerriteException {
-        return run(Op.WITH_DEADLINE, Args.begin().u64(deadline.toMillis()), reply -> new TxnClient(Shape.handle(reply)));
+        return run(Op.WITH_DEADLINE, Args.begin().u64(Math.max(0, deadline.toMillis())), reply -> new TxnClient(Shape.handle(reply)));
     }
 
     /** What the client has done since it was connected, as the text that Prometheus reads. */

@@ -6,7 +6,9 @@ import java.util.Collection;
 import java.util.OptionalLong;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Semaphore;
+import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicLong;
+import java.util.function.Supplier;
 
 /**
  * Many calls, 64 in flight, and transactions that are forgotten: nothing may be held afterwards, neither on the heap nor by the library.
@@ -17,6 +19,7 @@ public final class Leaks {
     private static final int IN_FLIGHT = 64;
     /** What the heap may hold more at the end than after a tenth of the calls. */
     private static final long GROWTH_BYTES_MAX = 2 << 20;
+    private static final Options PESSIMISTIC = Options.pessimistic();
 
     private Leaks() {}
 
@@ -34,6 +37,8 @@ public final class Leaks {
                 throw new AssertionError("the heap grows, or " + Calls.underWay() + " calls have not ended");
             }
             closedAtOnce(txns);
+            waitsForItself(txns);
+            scanOfClosed(txns);
             madeByCalls(raw, key);
             for (int at = 0; at < 1000; at++) {
                 txns.begin(Options.none());
@@ -53,16 +58,53 @@ public final class Leaks {
         }
     }
 
-    /** Calls that a future started go on when what they were started on is closed right after. */
+    /** Runs {@code work} on the thread of ends, at the end of a call that is certain to be still under way. */
+    private static <T> CompletableFuture<T> inCallback(TxnClient txns, Supplier<T> work) throws FerriteException {
+        byte[] key = "leaks/gate".getBytes(StandardCharsets.US_ASCII);
+        try (Transaction holder = txns.begin(PESSIMISTIC); Transaction waiter = txns.begin(PESSIMISTIC)) {
+            holder.put(key, key);
+            CompletableFuture<T> done = waiter.putAsync(key, key).thenApply(put -> work.get());
+            holder.rollback();
+            return done;
+        }
+    }
+
+    /** Calls that a future started go on when what they were started on is closed right after, by any thread. */
     private static void closedAtOnce(TxnClient txns) throws Exception {
-        CompletableFuture<OptionalLong> committed = txns.beginAsync(Options.none()).thenCompose(txn -> {
-            txn.putAsync("leaks/closed".getBytes(StandardCharsets.US_ASCII), new byte[1]);
-            CompletableFuture<OptionalLong> commit = txn.commitAsync();
-            txn.close();
-            return commit;
-        });
+        Transaction txn = txns.begin(Options.none());
+        txn.put("leaks/closed".getBytes(StandardCharsets.US_ASCII), new byte[1]);
+        CompletableFuture<CompletableFuture<OptionalLong>> started = new CompletableFuture<>();
+        CompletableFuture<Void> closed = new CompletableFuture<>();
+        inCallback(txns, () -> started.complete(txn.commitAsync()) && closed.join() == null);
+        CompletableFuture<OptionalLong> committed = started.get();
+        txn.close();
+        closed.complete(null);
         if (committed.get().isEmpty()) {
             throw new AssertionError("nothing was committed");
+        }
+    }
+
+    /** A callback that waits for a call is told so, and other calls go on. */
+    private static void waitsForItself(TxnClient txns) throws Exception {
+        CompletableFuture<Long> waited = inCallback(txns, () -> txns.timestampAsync().thenApply(ts -> ts).join());
+        Throwable error = waited.handle((ts, failure) -> failure).get(20, TimeUnit.SECONDS);
+        if (error == null || !(error.getCause() instanceof IllegalStateException)) {
+            throw new AssertionError("it ended with " + error);
+        }
+        txns.timestampAsync().get();
+    }
+
+    /** A scan that nobody read does not keep the locks of its transaction. */
+    private static void scanOfClosed(TxnClient txns) throws Exception {
+        byte[] key = "leaks/scanned".getBytes(StandardCharsets.US_ASCII);
+        Transaction txn = txns.begin(PESSIMISTIC);
+        txn.put(key, key);
+        try (Scan unread = txn.scan(ScanOptions.range(key, new byte[0])); Transaction next = txns.begin(PESSIMISTIC)) {
+            txn.close();
+            next.put(key, key);
+            if (!unread.nextPage(0).handle((page, failure) -> failure != null).get()) {
+                throw new AssertionError("a transaction that was closed is read");
+            }
         }
     }
 

@@ -1,0 +1,49 @@
+'use strict'
+// What Node alone has: arguments that are not what they should be, and worker threads. Its argument is the endpoint of a cluster.
+
+const assert = require('node:assert/strict')
+const { once } = require('node:events')
+const { Worker, isMainThread, parentPort, workerData } = require('node:worker_threads')
+const { RawClient, TxnClient } = require('..')
+
+async function mistaken(endpoint) {
+  const client = await RawClient.connect(endpoint)
+  await client.put('a', 'stays')
+  const mistakes = [
+    () => client.batchDelete('abc'),
+    () => client.batchDelete(Buffer.from('abc')),
+    () => client.batchGet(undefined),
+    () => client.batchPut(['ab']),
+    () => client.deleteRange('a'),
+    () => client.deleteRange(),
+  ]
+  for (const mistake of mistakes) await assert.rejects(async () => mistake(), TypeError, String(mistake))
+  assert.equal(String(await client.get('a')), 'stays')
+  await client.batchDelete(new Set(['a']))
+  assert.equal(await client.get('a'), undefined)
+}
+
+/** Takes a lock, and stays with calls under way until it is ended. */
+async function hold(endpoint) {
+  const txns = await TxnClient.connect(endpoint)
+  const txn = await txns.begin({ pessimistic: true })
+  await txn.put('idiom/held', 'of a worker')
+  parentPort.postMessage('locked')
+  for (;;) await txn.get('idiom/other')
+}
+
+/** Each worker has the package for itself, and what it holds goes with it. */
+async function workers(endpoint) {
+  const txns = await TxnClient.connect(endpoint, { deadline: 20_000 })
+  const put = (options) => txns.transaction((txn) => txn.put('idiom/held', 'of the main thread'), { pessimistic: true, ...options })
+  for (let round = 0; round < 3; round++) {
+    const worker = new Worker(__filename, { workerData: endpoint })
+    await once(worker, 'message')
+    await assert.rejects(put({ lockWait: 0 }), { kind: 'locked' })
+    await worker.terminate()
+    await put()
+  }
+}
+
+if (isMainThread) mistaken(process.argv[2]).then(() => workers(process.argv[2]))
+else hold(workerData)
