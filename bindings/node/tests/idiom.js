@@ -1,5 +1,5 @@
 'use strict'
-// What Node alone has: arguments that are not what they should be, and worker threads. Its argument is the endpoint of a cluster.
+// What Node alone has: arguments that are not what they should be, calls that are not awaited, and worker threads. Its argument is the endpoint of a cluster.
 
 const assert = require('node:assert/strict')
 const { once } = require('node:events')
@@ -21,6 +21,18 @@ async function mistaken(endpoint) {
   assert.equal(String(await client.get('a')), 'stays')
   await client.batchDelete(new Set(['a']))
   assert.equal(await client.get('a'), undefined)
+}
+
+/** Calls of one transaction wait for each other, and still end at their deadlines, not one deadline after the other. */
+async function inLine(endpoint) {
+  const txns = await TxnClient.connect(endpoint)
+  const [holder, waiter] = [await txns.begin({ pessimistic: true }), await txns.begin({ pessimistic: true, deadline: 500 })]
+  await holder.put('idiom/line', 'held')
+  const begun = performance.now()
+  const puts = Array.from({ length: 40 }, () => assert.rejects(waiter.put('idiom/line', 'wanted'), { retryable: true }))
+  await Promise.all(puts)
+  assert.ok(performance.now() - begun < 10_000, 'their deadlines add up')
+  await Promise.all([holder.rollback(), waiter.rollback()])
 }
 
 /** Takes a lock, and stays with calls under way until it is ended. */
@@ -45,5 +57,9 @@ async function workers(endpoint) {
   }
 }
 
-if (isMainThread) mistaken(process.argv[2]).then(() => workers(process.argv[2]))
+async function main(endpoint) {
+  for (const test of [mistaken, inLine, workers]) await test(endpoint)
+}
+
+if (isMainThread) main(process.argv[2])
 else hold(workerData)

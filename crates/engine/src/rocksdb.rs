@@ -450,26 +450,3 @@ impl Cursor for RocksCursor {
         self.stand()
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_table_that_a_crash_left_under_two_names_is_not_written_over() {
-        let dir = tempfile::tempdir().unwrap();
-        let ingest = |key: &'static str| {
-            let engine = RocksEngine::open(dir.path(), &EngineConfig::default()).unwrap();
-            engine
-                .ingest(Cf::Default, &mut [(key.into(), "v".into())].into_iter())
-                .unwrap();
-        };
-        ingest("first");
-        let mut files = std::fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().path());
-        let table = files.find(|path| path.extension().is_some_and(|kind| kind == "sst"));
-        std::fs::hard_link(table.unwrap(), dir.path().join("ingest-0.tmp")).unwrap();
-        ingest("second");
-        let engine = RocksEngine::open(dir.path(), &EngineConfig::default()).unwrap();
-        assert_eq!(engine.get(Cf::Default, b"first").unwrap(), Some("v".into()));
-    }
-}

@@ -40,3 +40,23 @@ fn who_lacks_rocksdb_is_told_how_to_get_it() {
     let error = engine::open(dir.path(), &EngineConfig::default()).expect_err("nobody can read it");
     assert!(error.to_string().contains("--features rocksdb"), "{error}");
 }
+
+#[cfg(feature = "rocksdb")]
+#[test]
+fn a_table_of_rocksdb_that_a_crash_left_under_two_names_is_not_written_over() {
+    use engine::Engine as _;
+    let dir = tempfile::tempdir().unwrap();
+    let ingest = |key: &'static str| {
+        let engine = engine::RocksEngine::open(dir.path(), &EngineConfig::default()).unwrap();
+        engine
+            .ingest(engine::Cf::Default, &mut [(key.into(), "v".into())].into_iter())
+            .unwrap();
+    };
+    ingest("first");
+    let mut files = std::fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().path());
+    let table = files.find(|path| path.extension().is_some_and(|kind| kind == "sst"));
+    std::fs::hard_link(table.unwrap(), dir.path().join("ingest-0.tmp")).unwrap();
+    ingest("second");
+    let engine = engine::RocksEngine::open(dir.path(), &EngineConfig::default()).unwrap();
+    assert_eq!(engine.get(engine::Cf::Default, b"first").unwrap(), Some("v".into()));
+}

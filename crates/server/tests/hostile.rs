@@ -106,6 +106,8 @@ async fn answers_that_nobody_takes_have_a_bound() {
         unread.push(begun.expect("its headers come"));
     }
     must_hold(&cluster, full).await;
+    let peak = cluster.nodes[0].peak_memory_mib() as usize;
+    assert!(peak < 2 * ANSWERS_BYTES_MAX / MIB, "{peak} MiB at most");
     let refused = other.raw_scan(scan.clone()).await.expect("is answered").into_inner();
     let error = refused.region_error.expect("there is no room");
     assert!(
@@ -135,8 +137,6 @@ async fn answers_that_nobody_takes_have_a_bound() {
 
     let served = other.raw_scan(scan).await.expect("is answered").into_inner();
     assert_eq!(served.kvs.len(), SCANNED);
-    let peak = cluster.nodes[0].peak_memory_mib() as usize;
-    assert!(peak < 5 * ANSWERS_BYTES_MAX / MIB / 2, "{peak} MiB at most");
 }
 
 #[tokio::test]
