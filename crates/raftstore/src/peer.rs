@@ -307,6 +307,8 @@ pub struct Peer {
     /// Writes of this step that will share an entry.
     gather: propose::Gather,
     proposals: VecDeque<Proposal>,
+    /// From the proposal of its last entry to the commit.
+    commit_time: Duration,
     reads: read::Reads,
     backlog: backlog::Backlog,
     /// Numbers of writes under way, oldest first.
@@ -383,6 +385,7 @@ impl Peer {
             size: size::Size::default(),
             gather: propose::Gather::default(),
             proposals: VecDeque::new(),
+            commit_time: Duration::ZERO,
             reads,
             backlog: backlog::Backlog::default(),
             unpersisted: VecDeque::new(),

@@ -1,5 +1,7 @@
 //! Writes and changes of membership, from request to raft entry.
 
+use std::time::Duration;
+
 use base::{MonoTime, PeerId};
 use engine::kv::{Context, Error, Modify, Reply};
 use proto::metapb::RegionEpoch;
@@ -30,6 +32,9 @@ impl Gather {
 
 /// Entries are not grown beyond this by gathering: a larger one delays the first writer for the last.
 const GATHER_BYTES: usize = 256 << 10;
+
+/// A quorum that takes longer is not waited for with the next entry.
+const QUORUM_NEAR: Duration = Duration::from_millis(4);
 
 impl Peer {
     pub(super) fn on_write(
@@ -91,12 +96,22 @@ impl Peer {
         region::check_context(&self.region, self.peer_id(), ctx).map_err(|error| self.with_siblings(error))
     }
 
-    /// Proposes what was gathered, unless the log still writes what was proposed before: those who come meanwhile share the next
-    /// entry, its message to each follower and its sync, and none of them waits longer than for the sync under way.
+    /// Proposes what was gathered, unless what was proposed before is still under way: those who come meanwhile share the next entry, its
+    /// message to each follower and its sync.
     pub(super) fn maybe_flush_writes(&mut self, now: MonoTime, fx: &mut Effects) {
-        if self.unpersisted.is_empty() || !self.is_leader() {
+        if (self.unpersisted.is_empty() && !self.is_about_to_commit(now)) || !self.is_leader() {
             self.flush_writes(now, fx);
         }
+    }
+
+    /// Whether the region is busy, as an entry that several writes share shows, and a quorum will soon have that. The next waits for it then,
+    /// not only for the leader's own sync: followers would write it behind that one anyhow, and each entry costs three stores as much as twenty
+    /// writes in it do. Where writes are few or followers far, entries follow each other without waiting.
+    fn is_about_to_commit(&self, now: MonoTime) -> bool {
+        self.proposals.back().is_some_and(|last| {
+            let is_open = last.index > self.node.raft.raft_log.committed;
+            is_open && last.replies.len() > 1 && self.commit_time.max(now.since(last.asked)) < QUORUM_NEAR
+        })
     }
 
     /// Proposes what was gathered, as one entry.

@@ -64,7 +64,7 @@ impl Peer {
         self.store_ready(&mut ready, &mut write, fx);
         self.node.advance_append_async(ready);
         self.give_write(write, fx);
-        self.apply_committed(committed, fx);
+        self.apply_committed(now, committed, fx);
     }
 
     /// Makes the ready's log and hard state readable in memory and writable to disk.
@@ -141,7 +141,7 @@ impl Peer {
     }
 
     /// Gives committed entries to apply, with those who wait for them.
-    fn apply_committed(&mut self, entries: Vec<Entry>, fx: &mut Effects) {
+    fn apply_committed(&mut self, now: MonoTime, entries: Vec<Entry>, fx: &mut Effects) {
         if entries.is_empty() {
             return;
         }
@@ -161,6 +161,7 @@ impl Peer {
                     applied.admin = proposal.admin;
                     if leads && proposal.term == term {
                         self.lease.renew(proposal.asked);
+                        self.commit_time = now.since(proposal.asked);
                     }
                     break;
                 }

@@ -380,6 +380,31 @@ fn writes_that_come_during_a_sync_share_the_next_entry() {
 }
 
 #[test]
+fn writes_wait_for_the_commit_of_a_shared_entry_only_while_the_quorum_is_near() {
+    /// Steps until all is durable here; how many entries were proposed.
+    fn proposed(peer: &mut Peer, millis: u64, events: impl IntoIterator<Item = Event>) -> u64 {
+        let (now, last) = (START + Duration::from_millis(millis), peer.last_index());
+        let fx = peer.step(now, events);
+        let _ = settle(peer, now, fx);
+        peer.last_index() - last
+    }
+    let writes = |count| (0..count).map(|_| write("k", Box::new(|_| ())));
+    let commit = |peer: &Peer| [acknowledged(peer.last_index(), 6)];
+    let peer = &mut lead_three_of_seed(1);
+    assert_eq!(proposed(peer, 0, writes(1)), 1);
+    assert_eq!(proposed(peer, 0, writes(2)), 1, "behind a lone write");
+    assert_eq!(proposed(peer, 1, writes(2)), 0, "behind a shared entry");
+    let committed = commit(peer);
+    assert_eq!(proposed(peer, 2, committed), 1, "at its commit");
+    assert_eq!(proposed(peer, 3, writes(2)), 0);
+    assert_eq!(proposed(peer, 9, []), 1, "the commit is late");
+    let committed = commit(peer);
+    assert_eq!(proposed(peer, 50, committed), 0);
+    assert_eq!(proposed(peer, 50, writes(2)), 1);
+    assert_eq!(proposed(peer, 50, writes(2)), 1, "the quorum was far");
+}
+
+#[test]
 fn a_destroyed_peer_answers_a_write_that_it_holds_back() {
     let mut peer = lead_alone();
     let _pending = peer.step(START, [write("a", Box::new(|_| ()))]);
