@@ -97,8 +97,7 @@ pub fn from_wire(message: wire::RaftMessage) -> Option<eraftpb::Message> {
         .iter()
         .copied()
         .find(|kind| *kind as u32 == message.kind)?;
-    // Proposals are made on the leader alone; the crate would parse a forwarded change of membership.
-    if raft::raw_node::is_local_msg(kind) || kind == eraftpb::MessageType::MsgPropose {
+    if !is_well_formed(kind, &message) {
         return None;
     }
     let mut raft = eraftpb::Message {
@@ -134,6 +133,21 @@ pub fn from_wire(message: wire::RaftMessage) -> Option<eraftpb::Message> {
         None => {}
     }
     Some(raft)
+}
+
+/// The crate trusts in this, and panics otherwise.
+fn is_well_formed(kind: eraftpb::MessageType, message: &wire::RaftMessage) -> bool {
+    use eraftpb::MessageType::{MsgAppend, MsgPropose, MsgReadIndex, MsgTransferLeader};
+    match kind {
+        // Both begin on the leader alone: the crate would parse a forwarded change of membership, and hand over under a lease.
+        MsgPropose | MsgTransferLeader => false,
+        // It holds in whatever term, and carries its context in an entry.
+        MsgReadIndex => message.term == 0 && message.entries.len() == 1,
+        // The crate takes what has no term for its own.
+        _ if message.term == 0 || raft::raw_node::is_local_msg(kind) => false,
+        MsgAppend => (message.entries.iter().zip(1..)).all(|(entry, at)| Some(entry.index) == message.index.checked_add(at)),
+        _ => true,
+    }
 }
 
 /// Whether a message of this kind asks for a vote: only such messages, appends and heartbeats make a store create a peer.
@@ -269,6 +283,7 @@ mod tests {
             msg_type: eraftpb::MessageType::MsgSnapshot,
             from: 1,
             to: 2,
+            term: 8,
             ..Default::default()
         };
         let meta = raft.mut_snapshot().mut_metadata();
@@ -284,37 +299,45 @@ mod tests {
 
     #[test]
     fn what_no_store_may_send_is_refused() {
-        let plain = wire::RaftMessage::default();
-        use eraftpb::MessageType::{MsgBeat, MsgHup, MsgPropose};
-        for kind in [MsgHup as u32, MsgBeat as u32, MsgPropose as u32, 99, u32::MAX] {
-            assert_eq!(
-                from_wire(peers(wire::RaftMessage { kind, ..plain.clone() })),
-                None,
-                "kind {kind}"
-            );
-        }
-        let append = eraftpb::MessageType::MsgAppend as u32;
-        let bad_entry = wire::Entry {
-            kind: 17,
-            ..Default::default()
-        };
-        assert_eq!(
-            from_wire(peers(wire::RaftMessage {
-                kind: append,
-                entries: vec![bad_entry],
-                ..plain.clone()
-            })),
-            None
-        );
-        assert_eq!(from_wire(wire::RaftMessage { kind: append, ..plain }), None, "no peers");
-        let snapshot = eraftpb::MessageType::MsgSnapshot as u32;
-        assert_eq!(
-            from_wire(peers(wire::RaftMessage {
-                kind: snapshot,
+        use eraftpb::MessageType::*;
+        let message = |kind: eraftpb::MessageType, term, indexes: &[u64]| {
+            let entry = |&index| wire::Entry {
+                index,
                 ..Default::default()
-            })),
-            None,
-            "snapshot without its head"
-        );
+            };
+            peers(wire::RaftMessage {
+                kind: kind as u32,
+                term,
+                index: 5,
+                entries: indexes.iter().map(entry).collect(),
+                ..Default::default()
+            })
+        };
+        let append = message(MsgAppend, 7, &[6, 7]);
+        assert!(from_wire(append.clone()).is_some() && from_wire(message(MsgReadIndex, 0, &[0])).is_some());
+        let changed = |change: fn(&mut wire::RaftMessage)| {
+            let mut changed = append.clone();
+            change(&mut changed);
+            changed
+        };
+        let refused = [
+            message(MsgHup, 7, &[]),
+            message(MsgBeat, 7, &[]),
+            message(MsgPropose, 7, &[6]),
+            message(MsgTransferLeader, 7, &[]),
+            message(MsgReadIndex, 0, &[]),
+            message(MsgReadIndex, 7, &[0]),
+            message(MsgRequestVote, 0, &[]),
+            message(MsgAppend, 7, &[6, 8]),
+            message(MsgAppend, 7, &[5]),
+            // Without its head.
+            message(MsgSnapshot, 7, &[]),
+            changed(|message| message.kind = 99),
+            changed(|message| message.entries[0].kind = 17),
+            changed(|message| message.from = None),
+        ];
+        for message in refused {
+            assert_eq!(from_wire(message.clone()), None, "{message:?}");
+        }
     }
 }

@@ -507,9 +507,12 @@ impl Peer {
         if is_snapshot && !self.admit_snapshot(&mut message) {
             return self.refuse_snapshot(position, fx);
         }
-        let Some(raft) = crate::message::from_wire(message) else {
+        let Some(mut raft) = crate::message::from_wire(message) else {
             return;
         };
+        if raft.msg_type == raft::eraftpb::MessageType::MsgReadIndex && self.is_leader() {
+            self.reads.number(&mut raft.entries[0].data);
+        }
         let from = raft.from;
         self.spare_commit_message(raft.index);
         // An error means a message that raft does not take from this sender in this state: dropping it is what is wanted.

@@ -10,6 +10,7 @@ mod control;
 mod io;
 pub mod mailbox;
 mod poll;
+mod stall;
 
 use std::collections::HashMap;
 use std::io as std_io;
@@ -104,6 +105,7 @@ pub(crate) struct Shared {
     peers: PeerRouter,
     appliers: ApplyRouter,
     pace: io::Pace,
+    stall: stall::Stall,
     delegates: RwLock<HashMap<RegionId, Delegate>>,
     /// Applied index of each region, for compaction and reports.
     applied: Mutex<HashMap<RegionId, u64>>,
@@ -167,6 +169,7 @@ impl RaftStore {
             peers,
             appliers,
             pace: io::Pace::default(),
+            stall: stall::Stall::default(),
             delegates: RwLock::default(),
             applied: Mutex::default(),
             control,
@@ -465,7 +468,7 @@ impl Shared {
             // The control thread lives as long as anybody can send.
             Ok(Decision::Destroy(peer)) => drop(self.control.send(control::Control::Destroy { region, peer })),
             Ok(Decision::Clear(regions)) => drop(self.control.send(control::Control::Clear(regions))),
-            Ok(Decision::Answer(answer)) => self.transport.send(vec![answer]),
+            Ok(Decision::Answer(answer)) => self.send(vec![answer]),
             Ok(Decision::Drop) => {}
             Err(error) => self.die(&error),
         }
@@ -482,6 +485,13 @@ impl Shared {
             false => drop(self.peers.try_send(region, event)),
             true if self.peers.send(region, event).is_err() => self.registry.release(region, at),
             true => {}
+        }
+    }
+
+    /// To other stores, unless this one is to be silent: raft sends again what matters.
+    fn send(&self, messages: Vec<RaftMessage>) {
+        if !messages.is_empty() && !self.stall.is_stalled() {
+            self.transport.send(messages);
         }
     }
 

@@ -4,7 +4,7 @@
 //! more. Older entries and raft snapshots are asked for by `Wanted` and come back as events.
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use proto::ferrite_raft::RaftState;
 use proto::metapb::Region;
@@ -77,6 +77,8 @@ pub struct LogCache {
     entries_bytes: u64,
     /// Entries read from disk for one lagging follower; kept until the next ones come, or no follower lacks them.
     fetched: Vec<Entry>,
+    /// First indexes of what is being read. The crate asks again with each proposal and each answer of the follower.
+    fetching: BTreeSet<u64>,
     snapshot: Option<Snapshot>,
     wanted: RefCell<Wanted>,
 }
@@ -113,6 +115,7 @@ impl LogCache {
             entries_bytes: tail.iter().map(entry_bytes).sum(),
             entries: tail.into(),
             fetched: Vec::new(),
+            fetching: BTreeSet::new(),
             snapshot: None,
             wanted: RefCell::default(),
         }
@@ -230,12 +233,16 @@ impl LogCache {
         }
     }
 
+    /// What the crate asked for, but for entries that are being read already.
     pub(crate) fn take_wanted(&mut self) -> Wanted {
-        self.wanted.take()
+        let mut wanted = self.wanted.take();
+        wanted.fetches.retain(|fetch| self.fetching.insert(fetch.low));
+        wanted
     }
 
-    /// Entries that [`Fetch`] asked for; the crate asks again right away.
-    pub(crate) fn put_fetched(&mut self, entries: Vec<Entry>) {
+    /// Entries that a [`Fetch`] from `low` on asked for; the crate asks again right away.
+    pub(crate) fn put_fetched(&mut self, low: u64, entries: Vec<Entry>) {
+        self.fetching.remove(&low);
         self.fetched = entries;
     }
 

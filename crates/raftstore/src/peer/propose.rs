@@ -99,14 +99,17 @@ impl Peer {
     /// Proposes what was gathered, unless what was proposed before is still under way: those who come meanwhile share the next entry, its
     /// message to each follower and its sync.
     pub(super) fn maybe_flush_writes(&mut self, now: MonoTime, fx: &mut Effects) {
-        if (self.unpersisted.is_empty() && !self.is_about_to_commit(now)) || !self.is_leader() {
+        // Not whether any write is under way: those without entries only keep messages in order, and may follow each other for ever.
+        let is_durable = self.node.raft.raft_log.persisted >= self.node.store().last().index;
+        if (is_durable && !self.is_about_to_commit(now)) || !self.is_leader() {
             self.flush_writes(now, fx);
         }
     }
 
     /// Whether the region is busy, as an entry that several writes share shows, and a quorum will soon have that. The next waits for it then,
-    /// not only for the leader's own sync: followers would write it behind that one anyhow, and each entry costs three stores as much as twenty
-    /// writes in it do. Where writes are few or followers far, entries follow each other without waiting.
+    /// not only for the leader's own sync: followers would write it behind that one anyhow, and an entry costs three stores more than all of a
+    /// dozen writes in it. Where writes are few or followers far, entries follow each other without waiting. There is no timer: if the commit is
+    /// late, the region's next event ends the wait, a tick at the latest.
     fn is_about_to_commit(&self, now: MonoTime) -> bool {
         self.proposals.back().is_some_and(|last| {
             let is_open = last.index > self.node.raft.raft_log.committed;
@@ -224,6 +227,8 @@ impl Peer {
     }
 
     pub(super) fn on_transfer_leader(&mut self, now: MonoTime, to: PeerId, reply: AdminReply, fx: &mut Effects) {
+        // Nothing can be proposed afterwards.
+        self.flush_writes(now, fx);
         let outcome = self.transfer_leader(now, to);
         if outcome.is_err() {
             self.unheeded = Some(self.config.election_timeout());

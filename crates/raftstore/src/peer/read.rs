@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use base::MonoTime;
+use bytes::Bytes;
 use engine::kv::{Context, Error, Reply, SnapshotRef};
 use raft::StateRole;
 
@@ -79,6 +80,19 @@ impl Reads {
     fn round_id(&self, context: &[u8]) -> Option<u64> {
         let id = u64::from_be_bytes(*context.last_chunk()?);
         (self.context(id) == context).then_some(id)
+    }
+
+    /// Numbers a follower's question for a read index as it reaches the leader. Confirmations name only a context, and confirm all that was asked
+    /// before it. A question that comes twice would profit the second time from a late confirmation of the first, and with it reads that came
+    /// between them.
+    pub fn number(&mut self, context: &mut Bytes) {
+        *context = [context, &self.next_id.to_be_bytes()[..]].concat().into();
+        self.next_id += 1;
+    }
+
+    /// Undoes [`Reads::number`], for the answer.
+    pub fn unnumber(context: &mut Bytes) {
+        context.truncate(context.len().saturating_sub(size_of::<u64>()));
     }
 }
 

@@ -9,6 +9,7 @@ use proto::metapb;
 use raft::eraftpb::{self, Entry, MessageType};
 use raft::{Ready, StateRole};
 
+use super::read::Reads;
 use super::{Effects, Incoming, Peer, Proposal, RaftWrite};
 use crate::RaftMessage;
 use crate::apply::{Applied, ApplyTask, Change, Committed};
@@ -425,7 +426,7 @@ impl Peer {
     }
 
     pub(super) fn on_fetched(&mut self, fetch: Fetch, entries: Vec<Entry>) {
-        self.node.mut_store().put_fetched(entries);
+        self.node.mut_store().put_fetched(fetch.low, entries);
         self.node.on_entries_fetched(fetch.context);
     }
 
@@ -440,8 +441,11 @@ impl Peer {
     }
 
     /// Puts raft's message on its way, with what the receiver must know of the region.
-    fn send(&mut self, message: eraftpb::Message, to: &mut Vec<RaftMessage>, snapshots: &mut Vec<RaftMessage>) {
+    fn send(&mut self, mut message: eraftpb::Message, to: &mut Vec<RaftMessage>, snapshots: &mut Vec<RaftMessage>) {
         let Some(peer) = self.address(message.to) else { return };
+        if message.msg_type == MessageType::MsgReadIndexResp {
+            Reads::unnumber(&mut message.entries[0].data);
+        }
         let creates = message.msg_type == MessageType::MsgHeartbeat && message.commit == 0;
         let mut wire = crate::message::to_wire(message);
         wire.region_id = self.region.id;

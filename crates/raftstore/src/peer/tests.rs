@@ -397,11 +397,33 @@ fn writes_wait_for_the_commit_of_a_shared_entry_only_while_the_quorum_is_near() 
     let committed = commit(peer);
     assert_eq!(proposed(peer, 2, committed), 1, "at its commit");
     assert_eq!(proposed(peer, 3, writes(2)), 0);
-    assert_eq!(proposed(peer, 9, []), 1, "the commit is late");
+    assert_eq!(proposed(peer, 9, [Event::Tick]), 1, "the commit is late");
     let committed = commit(peer);
     assert_eq!(proposed(peer, 50, committed), 0);
     assert_eq!(proposed(peer, 50, writes(2)), 1);
     assert_eq!(proposed(peer, 50, writes(2)), 1, "the quorum was far");
+}
+
+/// Found by reading: beside a busy log, reads that ask the quorum kept some write under way all the time.
+#[test]
+fn writes_do_not_wait_for_writes_without_entries() {
+    let (mut peer, leaseless) = (lead_three_of_seed(1), START + Duration::from_millis(900));
+    let ready = peer.step(START, [write("a", Box::new(|_| ()))]).writes[0].ready;
+    let (ctx, reply) = (ctx(), Box::new(|_| ()));
+    let fx = peer.step(leaseless, [Event::Read { ctx, at: None, reply }]);
+    assert!(matches!(&fx.writes[..], [write] if write.entries.is_empty()), "{fx:?}");
+    assert!(peer.step(leaseless, [write("b", Box::new(|_| ()))]).writes.is_empty());
+    let fx = peer.step(leaseless, [Event::Persisted { ready }]);
+    assert!(matches!(&fx.writes[..], [write] if write.entries.len() == 1), "{fx:?}");
+}
+
+#[test]
+fn a_write_that_is_held_back_is_proposed_before_the_leadership_is_handed_over() {
+    let mut peer = lead_three_of_seed(1);
+    let _pending = peer.step(START, [write("a", Box::new(|_| ()))]);
+    let (last, to, reply) = (peer.last_index(), PeerId(2), Box::new(|_| ()));
+    let _proposed = peer.step(START, [write("b", Box::new(|_| ())), Event::TransferLeader { to, reply }]);
+    assert_eq!((peer.last_index(), peer.node.raft.lead_transferee), (last + 1, Some(2)));
 }
 
 #[test]

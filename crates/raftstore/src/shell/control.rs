@@ -10,7 +10,7 @@ use engine::kv::Error as KvError;
 use tracing::info;
 
 use super::io::{self, Io};
-use super::{Shared, answer_error, background, give_answers};
+use super::{Shared, answer_error, background, give_answers, stall};
 use crate::Result;
 use crate::apply::ApplyTask;
 use crate::metrics;
@@ -120,9 +120,8 @@ impl Shared {
         self.peers.broadcast_awake(|| Event::Tick);
         let (beat, silent) = self.with_beats(|beats| (beats.on_tick(now, || self.registry.stores()), beats.silent()));
         crate::metrics::SILENT.set(silent as i64);
-        if !beat.send.is_empty() {
-            self.transport.send(beat.send);
-        }
+        self.stall.on_tick(stall::ELECTIONS_MAX * self.config.election_ticks);
+        self.send(beat.send);
         for store in beat.silent {
             self.peers.broadcast_hibernating(|_| true, || Event::StoreSilent(store));
         }

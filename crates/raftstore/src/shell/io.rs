@@ -135,10 +135,8 @@ fn write(shared: &Shared, writes: Vec<RaftWrite>) -> Result<(), Error> {
     }
     let sync = writes.iter().any(|write| write.sync);
     let (timer, begun) = (metrics::LOG_WRITE.start_timer(), MonoTime::now());
-    shared
-        .log
-        .write(&writes, sync)
-        .map_err(|source| Error::Log { act: "write", source })?;
+    let written = shared.stall.watch(|| shared.log.write(&writes, sync));
+    written.map_err(|source| Error::Log { act: "write", source })?;
     timer.observe_duration();
     if sync {
         shared.pace.on_sync(MonoTime::now().since(begun));
@@ -149,17 +147,17 @@ fn write(shared: &Shared, writes: Vec<RaftWrite>) -> Result<(), Error> {
         // A region that was destroyed meanwhile needs no news.
         let _gone = shared.peers.send(write.region, Event::Persisted { ready: write.ready });
     }
-    let messages: Vec<_> = writes.into_iter().flat_map(|write| write.send_after).collect();
-    if !messages.is_empty() {
-        shared.transport.send(messages);
-    }
+    shared.send(writes.into_iter().flat_map(|write| write.send_after).collect());
     Ok(())
 }
 
 fn fetch(shared: &Shared, fetches: Vec<(RegionId, Fetch)>) -> Result<(), Error> {
     for (region, fetch) in fetches {
-        let entries = shared.log.entries(region, fetch.low, fetch.high, fetch.bytes_max);
-        let entries = entries.map_err(|source| Error::Log { act: "read", source })?;
+        let read = || shared.log.entries(region, fetch.low, fetch.high, fetch.bytes_max);
+        let entries = shared
+            .stall
+            .watch(read)
+            .map_err(|source| Error::Log { act: "read", source })?;
         let _gone = shared.peers.send(region, Event::Fetched { fetch, entries });
     }
     Ok(())

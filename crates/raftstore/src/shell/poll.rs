@@ -50,9 +50,7 @@ struct Batch {
 impl Batch {
     /// `alone`: no other peer waits for this thread.
     fn send(self, shared: &Shared, io: &Sender<Io>, alone: bool) {
-        if !self.messages.is_empty() {
-            shared.transport.send(self.messages);
-        }
+        shared.send(self.messages);
         if !self.io.is_empty() {
             io::hand_over(shared, io, self.io, alone);
         }

@@ -433,6 +433,41 @@ fn quiet_regions_hibernate_and_outlive_their_leaders() {
     assert_eq!(cluster.must_get("x"), Some("1".to_owned()));
 }
 
+/// Found by reading: its leaders led on, and nothing could be written to their regions.
+#[test]
+fn others_take_over_from_a_store_whose_disk_hangs() {
+    let cluster = Cluster::new(3, 3);
+    cluster.must_put("a", "1");
+    let (hung, first) = must("a leader", || cluster.leader_of(RegionId(1)));
+    let leads = |store: &RaftStore, id| store.led_regions().iter().any(|region| region.id == id);
+    must("both regions led there, at rest", || {
+        let (leader, second) = cluster.leader_of(RegionId(2))?;
+        if !leads(&hung, 2) {
+            let to = base::PeerId(crate::region::peer_on(&second, hung.store_id())?.id);
+            wait(|reply| leader.transfer_leader(RegionId(2), to, reply))?.ok()?;
+        }
+        (leads(&hung, 2) && cluster.stores().iter().all(|store| store.hibernating() == 2)).then_some(())
+    });
+    cluster.net.slow.store(slow::HANGS + hung.store_id().0, Ordering::Relaxed);
+    // One region is written to, the other stays at rest.
+    let (cf, key, deadline) = (engine::Cf::Default, "b".into(), MonoTime::now() + Duration::from_secs(10));
+    hung.write(
+        &cluster.ctx(&first),
+        vec![Modify::Delete { cf, key }],
+        deadline,
+        Box::new(drop),
+    );
+    for id in [1, 2] {
+        let takes_over = |store: &RaftStore| store.store_id() != hung.store_id() && leads(store, id);
+        must("another leader", || cluster.stores().into_iter().find(takes_over));
+    }
+    cluster.net.slow.store(0, Ordering::Relaxed);
+    cluster.must_put("c", "2");
+    must("the store to catch up", || {
+        cluster.holds(hung.store_id().0, "c").then_some(())
+    });
+}
+
 #[test]
 fn a_store_without_room_takes_only_what_frees_some() {
     let cluster = Cluster::new(3, 3);

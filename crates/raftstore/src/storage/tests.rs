@@ -55,7 +55,7 @@ fn serves_from_memory_and_asks_for_the_rest() {
     assert_eq!(later, Err(Error::Store(StorageError::LogTemporarilyUnavailable)));
     let wanted = log.take_wanted();
     assert_eq!((wanted.fetches[0].low, wanted.fetches[0].high), (6, 11));
-    log.put_fetched(vec![entry(6, 5), entry(7, 5)]);
+    log.put_fetched(6, vec![entry(6, 5), entry(7, 5)]);
     let got = log
         .entries(6, 11, Some(300), GetEntriesContext::empty(true))
         .expect("fetched now");
@@ -64,6 +64,22 @@ fn serves_from_memory_and_asks_for_the_rest() {
     assert_eq!(log.fetched.len(), 2, "a follower still needs 7");
     log.evict(10, 8, u64::MAX);
     assert_eq!(log.fetched.capacity(), 0);
+}
+
+/// Found by reading: each answer of a follower that caught up, and each proposal meanwhile, had the same entries read once more.
+#[test]
+fn what_is_being_read_is_not_asked_for_again() {
+    let mut log = cache();
+    let fetches = |log: &mut LogCache, lows: &[u64]| {
+        for low in lows {
+            assert!(log.entries(*low, 11, None, GetEntriesContext::empty(true)).is_err());
+        }
+        log.take_wanted().fetches.iter().map(|fetch| fetch.low).collect::<Vec<_>>()
+    };
+    assert_eq!(fetches(&mut log, &[6, 6]), [6]);
+    assert_eq!(fetches(&mut log, &[6, 7]), [7]);
+    log.put_fetched(6, Vec::new());
+    assert_eq!(fetches(&mut log, &[6, 7]), [6]);
 }
 
 #[test]

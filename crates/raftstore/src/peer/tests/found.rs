@@ -2,7 +2,7 @@
 
 use super::*;
 use proto::ferrite_raft::{ConfState, SnapshotMeta};
-use raft::eraftpb::MessageType::{MsgAppend, MsgSnapshot, MsgTimeoutNow};
+use raft::eraftpb::MessageType::{MsgAppend, MsgReadIndex, MsgReadIndexResp, MsgSnapshot, MsgTimeoutNow};
 
 /// A time at which no lease holds.
 const LATER: MonoTime = MonoTime(START.0 + 60_000_000_000);
@@ -52,6 +52,35 @@ fn served_after(peer: &mut Peer, context: &bytes::Bytes) -> usize {
     let confirm = |id| from_peer(id, MsgHeartbeatResponse, 6, |message| message.context = context.clone());
     let fx = peer.step(LATER, [confirm(2), confirm(3)]);
     settle(peer, LATER, fx).serve.len()
+}
+
+/// Found by reading: a leader that was deposed meanwhile served the read, and renewed its lease.
+#[test]
+fn a_late_confirmation_of_a_question_that_came_twice_serves_no_later_read() {
+    let mut peer = lead_three_of_seed(1);
+    let step = |peer: &mut Peer, event| {
+        let fx = peer.step(LATER, [event]);
+        settle(peer, LATER, fx)
+    };
+    let question = || {
+        from_peer(2, MsgReadIndex, 0, |message| {
+            message.entries.push(proto::ferrite_raft::Entry {
+                data: "of the follower".into(),
+                ..Default::default()
+            });
+        })
+    };
+    let first = step(&mut peer, question()).send.remove(0).context;
+    let confirmation = |id| from_peer(id, MsgHeartbeatResponse, 6, |message| message.context = first.clone());
+    let sent = step(&mut peer, confirmation(2)).send;
+    let answer = sent.iter().find(|message| message.kind == MsgReadIndexResp as u32);
+    assert_eq!(answer.expect("it is confirmed").entries[0].data, "of the follower");
+
+    let (_waits, context) = ask(&mut peer);
+    let _asked = step(&mut peer, question());
+    assert_eq!(step(&mut peer, confirmation(3)).serve.len(), 0);
+    assert!(!peer.lease.end().holds(LATER));
+    assert_eq!(served_after(&mut peer, &context), 1);
 }
 
 /// Seed 198: rounds were told apart by a counter that began anew with each life, so a late confirmation fitted another's round.

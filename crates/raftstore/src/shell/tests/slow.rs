@@ -16,8 +16,10 @@ use crate::peer::RaftWrite;
 pub const NAP: Duration = Duration::from_millis(8);
 /// Added to the number of the store that `slow` names: its writes are quick, but it removes no region's log.
 pub const KEEPS: u64 = 100;
+/// Added to it likewise: its writes do not end.
+pub const HANGS: u64 = 200;
 /// So many naps long at most: a test that failed must end.
-const KEEPS_NAPS: u32 = 4000;
+const NAPS_MAX: u32 = 4000;
 
 pub struct Log {
     log: EngineLog,
@@ -39,6 +41,16 @@ impl Log {
             groups,
         }
     }
+
+    fn hang_while(&self, fault: u64) {
+        let naps = crossbeam_channel::tick(NAP);
+        for _ in 0..NAPS_MAX {
+            if self.slow.load(Ordering::Relaxed) != fault + self.store {
+                break;
+            }
+            naps.recv().expect("a tick channel never closes");
+        }
+    }
 }
 
 impl RaftLog for Log {
@@ -48,6 +60,7 @@ impl RaftLog for Log {
             let regions: BTreeSet<_> = writes.iter().filter(|write| write.sync).map(|write| write.region).collect();
             self.groups.lock().extend(sync.then_some(regions.len()));
         }
+        self.hang_while(HANGS);
         self.log.write(writes, sync)
     }
 
@@ -68,13 +81,7 @@ impl RaftLog for Log {
     }
 
     fn remove(&self, region: RegionId) -> Result<()> {
-        let naps = crossbeam_channel::tick(NAP);
-        for _ in 0..KEEPS_NAPS {
-            if self.slow.load(Ordering::Relaxed) != KEEPS + self.store {
-                break;
-            }
-            naps.recv().expect("a tick channel never closes");
-        }
+        self.hang_while(KEEPS);
         self.log.remove(region)
     }
 
