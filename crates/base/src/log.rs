@@ -4,8 +4,9 @@ use std::error::Error;
 use std::fmt;
 use std::io::IsTerminal;
 
-use tracing_subscriber::EnvFilter;
-use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::util::SubscriberInitExt as _;
 
 /// How a log line looks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -21,14 +22,13 @@ pub enum LogFormat {
 /// Sends `tracing` events at `level` (`"info"`, or a filter such as `"info,raftstore=debug"`) to standard error.
 /// Errors when the filter cannot be read. A second call does nothing, so that tests may all call it.
 pub fn init(level: &str, format: LogFormat) -> Result<(), String> {
-    let filter = read_filter(level)?;
-    let builder = tracing_subscriber::fmt()
-        .with_env_filter(filter)
+    let subscriber = tracing_subscriber::registry().with(read_filter(level)?);
+    let lines = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal());
     let _already_set = match format {
-        LogFormat::Text => builder.try_init(),
-        LogFormat::Json => builder.json().try_init(),
+        LogFormat::Text => subscriber.with(lines).try_init(),
+        LogFormat::Json => subscriber.with(lines.json()).try_init(),
     };
     Ok(())
 }
@@ -38,19 +38,22 @@ pub fn check_filter(filter: &str) -> Result<(), String> {
     read_filter(filter).map(drop)
 }
 
-fn read_filter(filter: &str) -> Result<EnvFilter, String> {
-    // EnvFilter takes any single word for a target, so that "inof" would silence everything else.
-    let words = filter.split(',').map(str::trim).filter(|word| !word.contains(['=', '[']));
-    if let Some(word) = words.into_iter().find(|word| word.parse::<LevelFilter>().is_err()) {
-        return Err(format!("`{word}` is not a level"));
-    }
+/// Parts between commas: a level for all (else `info`), or `module=level` for what is logged in and below a module.
+fn read_filter(filter: &str) -> Result<Targets, String> {
     // At the default level, libraries speak only when something is wrong.
-    let quiet = if filter == "info" {
-        "info,lsm_tree=warn,raft_engine=warn,pprof=warn"
-    } else {
-        filter
+    let filter = match filter {
+        "info" => "info,lsm_tree=warn,raft_engine=warn,pprof=warn",
+        other => other,
     };
-    EnvFilter::try_new(quiet).map_err(|e| e.to_string())
+    let level = |word: &str| word.parse::<LevelFilter>().map_err(|_| format!("`{word}` is not a level"));
+    let is_module = |name: &str| name.chars().all(|letter| letter.is_alphanumeric() || "_:".contains(letter));
+    let mut parts = filter.split(',').map(str::trim);
+    let unless_told = Targets::new().with_default(LevelFilter::INFO);
+    parts.try_fold(unless_told, |targets, part| match part.split_once('=') {
+        None => Ok(targets.with_default(level(part)?)),
+        Some((module, word)) if is_module(module) => Ok(targets.with_target(module, level(word)?)),
+        Some((other, _)) => Err(format!("`{other}` is not the path of a module, such as raftstore::peer")),
+    })
 }
 
 /// Prints an error with all that caused it: `write raft log: no space left on device`.
@@ -68,4 +71,29 @@ pub fn chain<'a>(error: &'a (dyn Error + 'a)) -> impl fmt::Display + 'a {
         }
     }
     Chain(error)
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing::Level;
+
+    use super::*;
+
+    #[test]
+    fn the_longest_path_of_a_module_decides() {
+        let filter = read_filter("warn, raftstore=debug,raftstore::log=error").expect("is a filter");
+        assert!(filter.would_enable("raftstore::peer", &Level::DEBUG));
+        assert!(!filter.would_enable("raftstore::log::engine", &Level::WARN));
+        assert!(filter.would_enable("pd", &Level::WARN));
+        assert!(!filter.would_enable("pd", &Level::INFO));
+        let filter = read_filter("raftstore=debug").expect("is a filter");
+        assert!(filter.would_enable("pd", &Level::INFO) && !filter.would_enable("pd", &Level::DEBUG));
+    }
+
+    #[test]
+    fn a_slip_is_refused_and_silences_nothing() {
+        for (filter, word) in [("inof", "`inof`"), ("info,pd=degub", "`degub`"), ("[span]=debug", "`[span]`")] {
+            assert!(check_filter(filter).expect_err(filter).starts_with(word));
+        }
+    }
 }
