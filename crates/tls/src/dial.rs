@@ -64,12 +64,14 @@ impl Dialer {
         }
     }
 
-    /// Connects now.
-    pub async fn connect(&self, endpoint: Endpoint) -> Result<Channel, tonic::transport::Error> {
-        match &self.0 {
-            None => endpoint.connect().await,
-            Some(connector) => endpoint.connect_with_connector(Secure(connector.clone())).await,
-        }
+    /// Connects now. Boxed: each crate that awaited it would else compile a client of HTTP/2 of its own.
+    pub fn connect(&self, endpoint: Endpoint) -> BoxFuture<'_, Result<Channel, tonic::transport::Error>> {
+        Box::pin(async move {
+            match &self.0 {
+                None => endpoint.connect().await,
+                Some(connector) => endpoint.connect_with_connector(Secure(connector.clone())).await,
+            }
+        })
     }
 
     /// Connects now, for a protocol other than gRPC; `address` as in [`Dialer::url`]. `prepare` may set options of the socket.
