@@ -29,7 +29,7 @@ section! { "raft",
         /// Applied entries after which a region's log is compacted. Fixed at start.
         pub log_entries_max: u64 = 10_000,
         /// Bytes of applied entries after which a region's log is compacted even if a follower still needs them (it then gets
-        /// a raft snapshot). Fixed at start.
+        /// a raft snapshot); four times as many for one that catches up behind a raft snapshot. Fixed at start.
         pub log_bytes_max: ByteSize = ByteSize::mib(64),
         /// How often the engine is made durable so that the raft log can be compacted. Fixed at start.
         pub flush_interval: Span = Span::secs(10),

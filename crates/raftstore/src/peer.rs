@@ -18,7 +18,7 @@ mod rescue;
 mod size;
 mod split;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -325,6 +325,8 @@ pub struct Peer {
     generated: Option<Generated>,
     /// The tick since which it is here.
     generated_at: u64,
+    /// Followers that were sent one, until they have caught up.
+    restored: BTreeSet<u64>,
     /// Set while the region stands still, to be merged.
     standing: Option<merge::Standing>,
     /// Where it was last proposed to take another region over, or to give that up.
@@ -396,6 +398,7 @@ impl Peer {
             generating: false,
             generated: None,
             generated_at: 0,
+            restored: BTreeSet::new(),
             standing: None,
             take_over: LogPosition::default(),
             lacks_source: false,
@@ -493,7 +496,8 @@ impl Peer {
         if crate::region::peer_of(&self.region, PeerId(from.id)).is_none() {
             self.known.insert(from.id, from);
         }
-        if crate::message::is_vote_request(message.kind) && self.must_withhold_vote(now) {
+        let asks_for_vote = crate::message::is_vote_request(message.kind);
+        if asks_for_vote && self.must_withhold_vote(now) {
             return;
         }
         if crate::message::starts_campaign(message.kind) && self.is_installing() {
@@ -524,7 +528,7 @@ impl Peer {
             fx.snapshot_refused = false;
             fx.snapshots_unwanted.retain(|unwanted| *unwanted != position);
         }
-        if self.node.raft.leader_id == from {
+        if self.node.raft.leader_id == from && !asks_for_vote {
             self.election.heard_leader(self.ticks);
         }
     }

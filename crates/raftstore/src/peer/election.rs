@@ -3,7 +3,8 @@
 //! A leader's lease counts on the silence of those who heard it: for an election timeout they neither campaign nor vote. That
 //! timeout is drawn anew after each campaign, from the peer's seed. A campaign may fail though nobody leads, as when another voter
 //! heard the dead leader a tick later, has a longer log, or campaigned at the same moment. Waiting a whole timeout again would
-//! only make the outage longer, so such a peer tries again after a fraction of it.
+//! only make the outage longer, so such a peer tries again after a fraction of it. That fraction grows each time that it
+//! gives up on votes, which on slow disks take longer.
 
 use base::MonoTime;
 use proto::metapb::PeerRole;
@@ -20,9 +21,11 @@ pub(super) struct Election {
     /// Ticks without a leader after which the crate campaigns, between the election timeout and half as much again.
     wait: u32,
     /// Tick at which a leader last spoke, in this life of the peer.
-    heard_leader: u64,
+    heard_leader: Option<u64>,
     /// Tick of the next campaign while nobody leads and all leases are over.
     again: Option<u64>,
+    /// How often since then it began anew while votes may have been on their way.
+    impatience: u32,
     /// See [`Peer::must_withhold_vote`].
     votes_from: MonoTime,
     /// Ticks for which this leader has waited for its successor.
@@ -33,8 +36,9 @@ impl Election {
     pub fn new(wait: u32, votes_from: MonoTime) -> Election {
         Election {
             wait,
-            heard_leader: 0,
+            heard_leader: None,
             again: None,
+            impatience: 0,
             votes_from,
             succession: 0,
         }
@@ -50,11 +54,16 @@ impl Election {
 
     /// Ticks since a leader last spoke.
     pub fn silence(&self, tick: u64) -> u64 {
-        tick - self.heard_leader
+        tick - self.heard_leader.unwrap_or(0)
     }
 
     pub fn heard_leader(&mut self, tick: u64) {
-        self.heard_leader = tick;
+        self.heard_leader = Some(tick);
+    }
+
+    /// As if the leader had not spoken for so many ticks before this one.
+    pub fn missed_leader(&mut self, tick: u64, ticks: u64) {
+        self.heard_leader = tick.checked_sub(ticks);
     }
 }
 
@@ -66,7 +75,9 @@ impl Peer {
         self.tick_succession();
         // The crate draws the wait from a source of its own; ours comes from the seed.
         self.node.raft.set_randomized_election_timeout(self.election.wait as usize);
-        if !self.is_installing() {
+        // The crate would give up on them after its timeout, however long they took before.
+        let awaits_votes = was.0 == StateRole::Candidate && self.election.impatience > 0;
+        if !self.is_installing() && !awaits_votes {
             self.node.tick();
         }
         if was.0 == StateRole::Leader && !self.is_leader() {
@@ -115,16 +126,17 @@ impl Peer {
         let timeout = u64::from(self.config.election_ticks);
         let silence = self.election.silence(self.ticks);
         if self.is_leader() || self.node.raft.leader_id != INVALID_ID || silence < timeout {
-            self.election.again = None;
+            (self.election.again, self.election.impatience) = (None, 0);
             return;
         }
         let is_due = self.election.again.is_some_and(|tick| tick <= self.ticks);
         if is_due {
+            self.election.impatience += u32::from(self.node.raft.state == StateRole::Candidate);
             self.on_campaign();
         }
         if is_due || self.election.again.is_none() {
             let pause = self.rng.random_range(timeout / 5..timeout * 7 / 10 + 1).max(1);
-            self.election.again = Some(self.ticks + pause);
+            self.election.again = Some(self.ticks + (pause << self.election.impatience.min(3)));
         }
     }
 
@@ -135,9 +147,11 @@ impl Peer {
         }
     }
 
-    /// A voter that restarted has forgotten the leader it heard a moment ago, whose lease counts on its silence. So it grants no
-    /// vote until a lease that it may have supported is over, unless a leader spoke to it since.
+    /// The crate refuses votes only while it knows a leader. A voter forgets the one it heard a moment ago, whose lease counts on its silence,
+    /// when it restarts, and when an answer tells of a later term. So it grants no vote until a lease that it may have supported is over.
     pub(super) fn must_withhold_vote(&self, now: MonoTime) -> bool {
-        self.node.raft.leader_id == INVALID_ID && now < self.election.votes_from
+        let timeout = u64::from(self.config.election_ticks);
+        let has_just_heard = self.election.heard_leader.is_some_and(|tick| self.ticks < tick + timeout);
+        self.node.raft.leader_id == INVALID_ID && (has_just_heard || now < self.election.votes_from)
     }
 }

@@ -263,7 +263,7 @@ impl Peer {
         if has_waited && is_leaders && !self.is_leader() {
             // As if it had ticked all the time: nothing came from there.
             self.node.raft.election_elapsed = timeout as usize;
-            self.election.heard_leader(self.ticks.saturating_sub(u64::from(timeout)));
+            self.election.missed_leader(self.ticks, u64::from(timeout));
         }
     }
 

@@ -12,7 +12,7 @@ use crate::{RaftMessage, region};
 use super::{Effects, Peer, Proposal, RaftWrite, Report};
 
 /// Ticks between looks at the log's length.
-const COMPACT_TICKS: u64 = 10;
+pub(super) const COMPACT_TICKS: u64 = 10;
 /// A peer that no leader speaks to for this many election timeouts asks whether it is a member, and again after as many.
 const ASK_ELECTIONS: u64 = 4;
 /// Each time that it asked so often in vain it has the placement driver asked whom to ask: its fellows may all have moved away.
@@ -21,6 +21,8 @@ const ASK_IN_VAIN: u64 = 3;
 const OUTCOME_ELECTIONS: u32 = 3;
 /// Bytes of committed entries that lie in memory until they are applied.
 const UNAPPLIED_MAX: u64 = 64 << 20;
+/// A log may grow to so many times its limits for a follower that gets a raft snapshot: cut behind that, it would need the next one at once.
+const RESTORE_LOG_TIMES: u64 = 4;
 /// A region at rest keeps fewer entries in its log.
 const REST_ENTRIES: u64 = 64;
 /// A peer not heard of for this many election timeouts is reported as down.
@@ -161,13 +163,23 @@ impl Peer {
             return;
         }
         let (entries_max, bytes_max) = (self.config.log_entries_max, self.config.log_bytes_max.0);
-        let forced = self.log_entries() >= 4 * entries_max || self.log_bytes >= bytes_max;
+        let times = if self.restores_another(now) { RESTORE_LOG_TIMES } else { 1 };
+        let forced = self.log_entries() >= times * 4 * entries_max || self.log_bytes >= times * bytes_max;
         let to = if self.is_leader() && !forced {
             self.matched_by_all(now)
         } else {
             self.applied.index
         };
         self.compact(to, fx);
+    }
+
+    /// Whether a follower that lives was sent a raft snapshot, and has not caught up with what was written since.
+    fn restores_another(&mut self, now: MonoTime) -> bool {
+        let (leads, all, durable) = (self.is_leader(), self.node.raft.prs(), self.durable);
+        self.restored
+            .retain(|id| leads && all.get(*id).is_some_and(|progress| progress.matched < durable));
+        let lives = |id: &u64| self.silence(now, *id) < self.config.election_timeout();
+        self.restored.iter().any(lives)
     }
 
     /// At rest all have the whole log, and nobody may look at it again for long: what is left of it costs memory for each entry.

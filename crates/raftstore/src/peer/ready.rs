@@ -465,6 +465,7 @@ impl Peer {
         };
         if let Some(generated) = self.generated.as_ref().filter(|generated| generated.key.position == position) {
             meta.region = Some(generated.region.clone());
+            self.restored.insert(peer.id);
             return snapshots.push(wire);
         }
         // Its data is gone. The crate waits for the end of every snapshot it gave out, and sends nothing else meanwhile.

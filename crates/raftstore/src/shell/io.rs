@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use base::{MonoTime, RegionId};
-use crossbeam_channel::{Receiver, Sender};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 
 use super::Shared;
 use crate::peer::{Event, RaftWrite};
@@ -118,7 +118,14 @@ pub(super) fn wait_written(shared: &Shared, thread: &Sender<Io>) -> bool {
         ..Io::default()
     };
     hand_over(shared, thread, io, false);
-    written.recv().is_ok()
+    // A thread that stops leaves its queue as it is.
+    while !shared.shutdown.is_stopped() {
+        match written.recv_timeout(Duration::from_millis(50)) {
+            Err(RecvTimeoutError::Timeout) => {}
+            heard => return heard.is_ok(),
+        }
+    }
+    false
 }
 
 fn weight(io: &Io) -> usize {

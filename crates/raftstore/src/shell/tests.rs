@@ -468,6 +468,16 @@ fn others_take_over_from_a_store_whose_disk_hangs() {
     });
 }
 
+/// Found by reading: a stop waited for ever for the thread that destroys peers.
+#[test]
+fn nobody_waits_for_the_log_of_a_store_that_stopped() {
+    let cluster = Cluster::new(1, 1);
+    let (store, (queue, _unread)) = (cluster.stores().remove(0), crossbeam_channel::bounded(1));
+    store.stop().expect("stop");
+    let waiter = base::thread::spawn("waiter", move || io::wait_written(&store.shared, &queue));
+    must("the waiter's end", || waiter.is_finished().then_some(()));
+}
+
 #[test]
 fn a_store_without_room_takes_only_what_frees_some() {
     let cluster = Cluster::new(3, 3);

@@ -537,3 +537,87 @@ fn whoever_waits_for_a_leader_of_the_past_is_told_that_the_outcome_is_not_known(
     }
     assert_eq!(answer.lock().take(), Some(Err(Error::Deadline)));
 }
+
+/// Found by reading: the leader's lease still held when another was elected by this vote.
+#[test]
+fn a_follower_that_hears_of_a_later_term_keeps_its_word_to_the_leader() {
+    let mut peer = peer(&[1, 2, 3]);
+    let mut grants = |events: Vec<Event>| {
+        let fx = peer.step(LATER, events);
+        let mut sent = fx.writes.iter().flat_map(|write| &write.send_after);
+        sent.any(|message| message.kind == MsgRequestVoteResponse as u32 && !message.reject)
+    };
+    let refusal = from_peer(3, MsgRequestPreVoteResponse, 7, |message| message.reject = true);
+    let request = || from_peer(3, MsgRequestVote, 8, |_| {});
+    assert!(!grants(vec![message(MsgHeartbeat, 6), refusal, request()]));
+    let ticks = (0..Config::default().election_ticks).map(|_| Event::Tick);
+    assert!(grants(ticks.chain([request()]).collect()));
+}
+
+/// Found by reading: it had always begun the next campaign when the vote came.
+#[test]
+fn a_candidate_learns_to_wait_for_a_voter_with_a_slow_disk() {
+    const SYNC_TICKS: u64 = 20;
+    let (mut peer, mut votes) = (peer(&[1, 2, 3]), BTreeMap::new());
+    for tick in 0..400 {
+        let vote = votes.remove(&tick).map(|term| message(MsgRequestVoteResponse, term));
+        let fx = peer.step(LATER, vote.into_iter().chain([Event::Tick]));
+        let _sent = settle(&mut peer, LATER, fx);
+        match peer.node.raft.state {
+            StateRole::Leader => return,
+            StateRole::PreCandidate => {
+                let term = peer.term() + 1;
+                let fx = peer.step(LATER, [message(MsgRequestPreVoteResponse, term)]);
+                let _sent = settle(&mut peer, LATER, fx);
+                votes.insert(tick + SYNC_TICKS, term);
+            }
+            StateRole::Follower | StateRole::Candidate => {}
+        }
+    }
+    panic!("never elected");
+}
+
+/// Found by reading: under load a region's log was cut behind each raft snapshot before that had arrived.
+#[test]
+fn the_log_behind_a_raft_snapshot_is_kept_for_its_receiver_but_not_for_ever() {
+    let mut peer = lead_three_of_seed(1);
+    peer.config = Arc::new(Config {
+        log_entries_max: 10,
+        ..Config::default()
+    });
+    let alive = || from_peer(3, MsgHeartbeatResponse, 6, |_| {});
+    let write_and_compact = |peer: &mut Peer, entries| {
+        let mut step = |event: fn(&Peer) -> Event| {
+            let fx = peer.step(START, [event(peer)]);
+            let _sent = settle(peer, START, fx);
+        };
+        for _ in 0..entries {
+            step(|_| write("k", Box::new(|_| ())));
+            step(|peer| acknowledged(peer.last_index(), 6));
+        }
+        step(|peer| Event::Durable {
+            applied: peer.applied.index,
+        });
+        for _ in 0..maintain::COMPACT_TICKS {
+            step(|peer| acknowledged(peer.last_index(), 6));
+            step(|_| Event::Tick);
+        }
+    };
+    write_and_compact(&mut peer, 50);
+    let position = peer.applied;
+    assert_eq!(peer.first_index(), position.index + 1, "peer 3 needs a raft snapshot");
+    let generated = Generated {
+        key: crate::snapshot::Key {
+            region: RegionId(1),
+            position,
+        },
+        region: region(&[1, 2, 3]),
+        data: Arc::new(()),
+    };
+    let fx = peer.step(START, [Event::Generated(Some(generated)), alive()]);
+    assert_eq!(fx.send_snapshot.len(), 1);
+    write_and_compact(&mut peer, 100);
+    assert_eq!(peer.first_index(), position.index + 1);
+    write_and_compact(&mut peer, 100);
+    assert_eq!(peer.first_index(), peer.applied.index + 1);
+}
