@@ -72,6 +72,8 @@ pub enum Event {
         state: Box<record::State>,
     },
     TransferLeader(MemberId),
+    /// A write took so long that the machine was told meanwhile that nobody leads.
+    Stalled,
 }
 
 /// A write with what waits for it.
@@ -113,8 +115,12 @@ pub struct Group {
     heard_leader: u64,
     /// Tick of the next campaign while nobody leads.
     campaign_at: Option<u64>,
-    /// No vote is granted before, unless a leader spoke since the start.
+    /// How often since then it began anew while votes may have been on their way: it waits longer each time, as disks may be slow.
+    impatience: u32,
+    /// The crate refuses votes only while it knows a leader, whom it forgets at a restart, and when an answer tells of a later term. A lease may
+    /// count on this member until this time after a start, and until this tick after a leader spoke.
     votes_from: MonoTime,
+    votes_from_tick: u64,
     /// As last told to the machine.
     role: Role,
     /// When this member became leader, and at which tick.
@@ -182,7 +188,9 @@ impl Group {
             ticks: 0,
             heard_leader: 0,
             campaign_at: None,
+            impatience: 0,
             votes_from,
+            votes_from_tick: 0,
             role: Role::default(),
             led_from: now,
             led_from_tick: 0,
@@ -231,6 +239,7 @@ impl Group {
             Event::Persisted { number } => self.on_persisted(number, fx),
             Event::Snapshot { index, state } => self.on_snapshot(index, *state, fx),
             Event::TransferLeader(to) => self.on_transfer_leader(to, fx),
+            Event::Stalled => self.on_stalled(),
         }
     }
 
@@ -252,7 +261,9 @@ impl Group {
         let was = (self.node.raft.state, self.node.raft.term);
         // The crate draws the wait from a source of its own; ours comes from the seed.
         self.node.raft.set_randomized_election_timeout(self.election_wait as usize);
-        if self.incoming.is_none() {
+        // The crate would give up on them after its timeout, however long they took before.
+        let awaits_votes = was.0 == StateRole::Candidate && self.impatience > 0;
+        if self.incoming.is_none() && !awaits_votes {
             self.node.tick();
         }
         let campaigns = matches!(self.node.raft.state, StateRole::PreCandidate | StateRole::Candidate);
@@ -271,15 +282,16 @@ impl Group {
     fn maybe_campaign_again(&mut self) {
         let silence = self.ticks - self.heard_leader;
         if self.is_leader() || self.node.raft.leader_id != INVALID_ID || silence < u64::from(ELECTION_TICKS) {
-            self.campaign_at = None;
+            (self.campaign_at, self.impatience) = (None, 0);
             return;
         }
         let is_due = self.campaign_at.is_some_and(|tick| tick <= self.ticks);
         if is_due {
+            self.impatience += u32::from(self.node.raft.state == StateRole::Candidate);
             self.campaign();
         }
         if is_due || self.campaign_at.is_none() {
-            self.campaign_at = Some(self.ticks + self.rng.random_range(2..8));
+            self.campaign_at = Some(self.ticks + (self.rng.random_range(2..8u64) << self.impatience.min(3)));
         }
     }
 
@@ -338,6 +350,14 @@ impl Group {
         if !self.lease_allowed && self.node.raft.lead_transferee.is_none() {
             self.node.raft.become_follower(self.node.raft.term, INVALID_ID);
         }
+    }
+
+    /// Others have most likely elected another. The machine is told anew who leads.
+    fn on_stalled(&mut self) {
+        if self.is_leader() {
+            self.node.raft.become_follower(self.node.raft.term, INVALID_ID);
+        }
+        self.role = Role::default();
     }
 
     /// Lets a learner vote that has caught up.
@@ -410,6 +430,9 @@ impl Group {
                 return stay("it leads: have another member lead first");
             }
             Kind::RemoveLost if self.spoke_lately(member) => return stay("a member of that name or address runs"),
+            Kind::Remove | Kind::RemoveLost if votes && !self.has_majority_without(member) => {
+                return stay("too few of the others run: start them, or first remove one that is lost");
+            }
             _ => {}
         }
         let raft = conf_change(&change);
@@ -428,6 +451,15 @@ impl Group {
     fn confirm(&mut self, id: u64) -> Result<(), crate::Error> {
         let context = self.context(id);
         self.node.propose(context, Vec::new()).map_err(|_| crate::Error::NotLeader)
+    }
+
+    /// Whether most of the voters that would be left were heard of late.
+    fn has_majority_without(&self, member: u64) -> bool {
+        let is_recent = |heard: &u64| self.ticks < heard + 2 * u64::from(ELECTION_TICKS);
+        let runs = |id: &u64| *id == self.me.0 || self.heard.get(id).is_some_and(is_recent);
+        let voters = self.node.raft.prs().conf().voters().ids();
+        let (running, silent): (Vec<u64>, Vec<u64>) = voters.iter().filter(|id| *id != member).partition(runs);
+        running.len() > silent.len()
     }
 
     /// Whether a member may be running, for all that this leader has heard.
@@ -449,12 +481,13 @@ impl Group {
             return self.on_removed(fx);
         }
         self.heard.insert(from, self.ticks);
-        if message::is_vote_request(wire.kind) {
+        let asks_for_vote = message::is_vote_request(wire.kind);
+        if asks_for_vote {
             if self.role.announced && self.is_leader() && self.node.raft.prs().get(from).is_none() {
                 return fx.send.push(tombstone(self.me, from));
             }
-            let withholds = self.node.raft.leader_id == INVALID_ID && now < self.votes_from;
-            if withholds && !planted::on(Bug::VoteAfterRestart) {
+            let has_just_started = now < self.votes_from && !planted::on(Bug::VoteAfterRestart);
+            if self.node.raft.leader_id == INVALID_ID && (has_just_started || self.ticks < self.votes_from_tick) {
                 return;
             }
         }
@@ -468,8 +501,9 @@ impl Group {
             // Raft had no use for the snapshot just admitted.
             self.incoming.take_if(|(_, number)| number.is_none());
         }
-        if self.node.raft.leader_id == from {
+        if self.node.raft.leader_id == from && !asks_for_vote {
             self.heard_leader = self.ticks;
+            self.votes_from_tick = self.ticks + u64::from(ELECTION_TICKS);
         }
     }
 
@@ -483,12 +517,11 @@ impl Group {
 
     /// Keeps the state of a raft snapshot until raft takes the snapshot in.
     fn admit_snapshot(&mut self, message: &mut eraftpb::Message, state: &[u8]) -> bool {
-        let on_its_way = self.incoming.as_ref().is_some_and(|(_, number)| number.is_some());
         let Ok(state) = record::State::decode(state) else {
             return false;
         };
         let meta = message.get_snapshot().get_metadata();
-        if on_its_way || meta.index <= self.applied.index {
+        if self.incoming.is_some() || meta.index <= self.applied.index {
             return false;
         }
         let snapshot = Snapshot {

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use base::{ClusterId, MonoTime, WallTime};
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -29,6 +30,9 @@ use crate::{Error, MemberId, metrics};
 pub const IN_FLIGHT_MAX: usize = 1 << 16;
 /// Messages of other members that wait: far more than raft has under way at a time.
 pub const MESSAGES_MAX: usize = 1 << 12;
+
+/// After one write of this length other members have another leader, and this one does not know whom.
+const STALL: Duration = Duration::from_secs(2);
 
 /// Called exactly once with the outcome, on any thread; must not block.
 pub type Callback = Box<dyn FnOnce(Result<Reply, Error>) + Send>;
@@ -218,6 +222,10 @@ struct Running {
 struct Queue {
     requests: Vec<(Request, Callback)>,
     log: Vec<LogEvent>,
+    /// Since when the thread `pd-raft` waits for the disk, if other members could go on without it.
+    writing: Option<MonoTime>,
+    /// That took too long, and the machine was told that nobody leads.
+    has_stalled: bool,
     started: bool,
     closed: bool,
 }
@@ -225,6 +233,14 @@ struct Queue {
 impl Queue {
     fn is_empty(&self) -> bool {
         self.requests.is_empty() && self.log.is_empty()
+    }
+
+    /// A member whose disk hangs cannot hear that it leads no more. It would name itself to clients, and keep them waiting.
+    fn maybe_give_up(&mut self, now: MonoTime) {
+        if self.writing.take_if(|since| now.since(*since) >= STALL).is_some() {
+            self.has_stalled = true;
+            self.log.push(LogEvent::Follows { leader: None });
+        }
     }
 }
 
@@ -263,10 +279,13 @@ impl Inbox {
     /// Waits for work. False once closed.
     fn wait(&self) -> bool {
         let mut queue = self.queue.lock();
-        while queue.is_empty() && !queue.closed {
-            self.filled.wait(&mut queue);
+        loop {
+            queue.maybe_give_up(MonoTime::now());
+            if !queue.is_empty() || queue.closed {
+                return !queue.closed;
+            }
+            self.filled.wait_for(&mut queue, STALL / 4);
         }
-        !queue.closed
     }
 
     /// All that waits; nothing once closed.
@@ -411,16 +430,15 @@ impl<T: Transport> RaftThread<T> {
         loop {
             let step = self.group.step(MonoTime::now(), std::mem::take(&mut events));
             self.inbox.term.store(self.group.term(), Ordering::Relaxed);
-            match self.carry_out(step) {
-                Ok(Some(number)) => {
-                    events.push(group::Event::Persisted { number });
-                    continue;
-                }
-                Ok(None) => {}
+            events = match self.carry_out(step) {
+                Ok(events) => events,
                 Err(e) => {
                     self.inbox.close();
                     return (self.fatal)(&e);
                 }
+            };
+            if !events.is_empty() {
+                continue;
             }
             if stops {
                 return;
@@ -460,8 +478,8 @@ impl<T: Transport> RaftThread<T> {
         }
     }
 
-    /// Writes, sends and tells the machine; the number of the last write that somebody waits for.
-    fn carry_out(&mut self, step: group::Effects) -> Result<Option<u64>, log::Error> {
+    /// Writes, sends and tells the machine; what the group must hear of that.
+    fn carry_out(&mut self, step: group::Effects) -> Result<Vec<group::Event>, log::Error> {
         let group::Effects {
             writes,
             send,
@@ -475,15 +493,31 @@ impl<T: Transport> RaftThread<T> {
         if let Some(failed) = failed {
             return Err(failed);
         }
-        let mut last = None;
+        let (mut last, mut has_stalled) = (None, false);
         for numbered in writes {
-            let started = MonoTime::now();
-            self.log.write(&numbered.write)?;
-            metrics::LOG_SECONDS.observe(MonoTime::now().since(started).as_secs_f64());
+            has_stalled |= self.write(&numbered.write)?;
             self.send(numbered.send_after);
             last = last.max(Some(numbered.number).filter(|&number| number > 0));
         }
-        Ok(last)
+        let persisted = last.map(|number| group::Event::Persisted { number });
+        Ok(has_stalled
+            .then_some(group::Event::Stalled)
+            .into_iter()
+            .chain(persisted)
+            .collect())
+    }
+
+    /// Whether the machine gave up on it meanwhile.
+    fn write(&mut self, write: &log::Write) -> Result<bool, log::Error> {
+        let (started, status) = (MonoTime::now(), self.inbox.status.lock().clone());
+        // Of fewer than three voters the others are no majority.
+        let is_dispensable = status.members.iter().filter(|member| !member.is_learner).count() >= 3;
+        self.inbox.queue.lock().writing = is_dispensable.then_some(started);
+        self.log.write(write)?;
+        metrics::LOG_SECONDS.observe(MonoTime::now().since(started).as_secs_f64());
+        let mut queue = self.inbox.queue.lock();
+        queue.writing = None;
+        Ok(std::mem::take(&mut queue.has_stalled))
     }
 
     fn send(&mut self, messages: Vec<GroupMessage>) {

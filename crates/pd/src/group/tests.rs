@@ -489,3 +489,114 @@ fn messages_that_make_no_sense_are_dropped() {
     cluster.settle();
     cluster.must_lead();
 }
+
+/// Raft's part of a message to member 1.
+fn from_member(from: u64, kind: MessageType, term: u64) -> proto::ferrite_raft::RaftMessage {
+    proto::ferrite_raft::RaftMessage {
+        kind: kind as u32,
+        from: address(from),
+        to: address(1),
+        term,
+        log_term: term,
+        ..Default::default()
+    }
+}
+
+fn arrives(raft: proto::ferrite_raft::RaftMessage) -> Event {
+    Event::Message(Box::new(GroupMessage {
+        raft: Some(raft),
+        ..Default::default()
+    }))
+}
+
+/// Member 1 of three, alone, behind a heartbeat of member 2.
+fn follower(now: MonoTime) -> Group {
+    let mut group = Group::new(&Stored::founding(MemberId(1), [1, 2, 3].map(record).into()), 1, now);
+    let _answered = group.step(now, [arrives(from_member(2, MessageType::MsgHeartbeat, 5))]);
+    group
+}
+
+/// Found by reading: the leader still gave timestamps under its lease when another was elected by this vote.
+#[test]
+fn a_follower_that_hears_of_a_later_term_keeps_its_word_to_the_leader() {
+    let now = MonoTime(1_000_000_000_000);
+    let mut group = follower(now);
+    let mut refusal = from_member(3, MessageType::MsgRequestPreVoteResponse, 6);
+    refusal.reject = true;
+    let request = || arrives(from_member(3, MessageType::MsgRequestVote, 7));
+    let _written = group.step(now, [arrives(refusal), request()]);
+    assert_eq!((group.term(), group.node.raft.vote), (6, INVALID_ID));
+    let _written = group.step(now, (0..ELECTION_TICKS).map(|_| Event::Tick).chain([request()]));
+    assert_eq!((group.term(), group.node.raft.vote), (7, 3));
+}
+
+#[test]
+fn a_candidate_learns_to_wait_for_a_voter_with_a_slow_disk() {
+    const SYNC_TICKS: u64 = 20;
+    let now = MonoTime(1_000_000_000_000);
+    let (mut group, mut votes) = (follower(now), BTreeMap::new());
+    let is_elected = (0..400).any(|tick| {
+        let vote = |term| arrives(from_member(3, MessageType::MsgRequestVoteResponse, term));
+        let _written = group.step(now, votes.remove(&tick).map(vote).into_iter().chain([Event::Tick]));
+        if group.node.raft.state == StateRole::PreCandidate {
+            let term = group.term() + 1;
+            let _written = group.step(now, [arrives(from_member(3, MessageType::MsgRequestPreVoteResponse, term))]);
+            votes.insert(tick + SYNC_TICKS, term);
+        }
+        group.is_leader()
+    });
+    assert!(is_elected);
+}
+
+#[test]
+fn of_two_snapshots_in_one_step_the_first_is_taken() {
+    let now = MonoTime(1_000_000_000_000);
+    let snapshot = |from, term, index| {
+        let mut message = from_member(from, MessageType::MsgSnapshot, term);
+        message.snapshot = Some(Box::new(proto::ferrite_raft::SnapshotMeta {
+            index,
+            term,
+            conf_state: Some(ConfState {
+                voters: vec![1, 2, 3],
+                ..ConfState::default()
+            }),
+            region: None,
+        }));
+        arrives(message)
+    };
+    let effects = follower(now).step(now, [snapshot(3, 6, 9000), snapshot(2, 5, 8000)]);
+    let taken = effects.writes.iter().filter_map(|numbered| numbered.write.snapshot.as_ref());
+    assert_eq!(taken.map(|snapshot| snapshot.position.index).collect::<Vec<_>>(), [9000]);
+}
+
+/// Found by reading: the two that were left needed each other, and one was down.
+#[test]
+fn a_member_that_the_majority_needs_is_not_removed() {
+    let mut cluster = Cluster::found(&[1, 2, 3]);
+    let leader = cluster.must_lead();
+    let (down, running) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    cluster.cut = BTreeSet::from([down]);
+    (0..30).for_each(|_| cluster.tick());
+    let refused = cluster.ask(leader, Request::RemoveMember(MemberId(running))).unwrap();
+    assert!(matches!(refused, Err(Error::MembersStay { .. })), "{refused:?}");
+    cluster.ask(leader, Request::RemoveMember(MemberId(down))).unwrap().unwrap();
+    assert_eq!(cluster.must_lead(), leader);
+}
+
+#[test]
+fn members_that_stalled_learn_anew_who_leads() {
+    let mut cluster = Cluster::found(&[1, 2, 3]);
+    for stalled in [1, 2, 3, 1] {
+        let (member, wall) = (cluster.members.get_mut(&stalled).expect("it runs"), cluster.wall[&stalled]);
+        let told = machine::Event::Log(LogEvent::Follows { leader: None });
+        let _refused = member.machine.step(cluster.now, wall, [told]);
+        cluster.step(stalled, vec![Event::Stalled]);
+        let leader = cluster.must_lead();
+        (0..5).for_each(|_| cluster.tick());
+        let named = cluster.ask(stalled, Request::Members);
+        assert!(
+            matches!(named, Some(Ok(Reply::Members { leader: Some(named), .. })) if named.0 == leader),
+            "{named:?}"
+        );
+    }
+}

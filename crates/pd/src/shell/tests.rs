@@ -1,6 +1,5 @@
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::Duration;
 
 use base::Ts;
 use proto::metapb::{Peer, Region, RegionEpoch, Store};
@@ -76,6 +75,22 @@ fn a_member_whose_disk_is_full_says_so_and_answers_nobody() {
         "{reason}"
     );
     assert_eq!(pd.handle().ask(Request::Tso { count: 1 }), Err(Error::Stopped));
+}
+
+/// Found by reading: it named itself as the leader for as long as its disk hung.
+#[test]
+fn a_member_whose_write_does_not_end_gives_up_the_leadership() {
+    let dir = tempfile::tempdir().unwrap();
+    let pd = must_open(dir.path());
+    let handle = pd.handle();
+    let deadline = MonoTime::now() + Duration::from_secs(30);
+    // As the thread `pd-raft` of one among several does before a write; those of its start may still end it.
+    while handle.status().leads() {
+        assert!(MonoTime::now() < deadline, "it leads on");
+        handle.inbox.queue.lock().writing.get_or_insert(MonoTime::now());
+        handle.wait_for(MonoTime::now() + TICK, |status| !status.leads());
+    }
+    assert_eq!(handle.ask(Request::Tso { count: 1 }), Err(Error::NotLeader));
 }
 
 fn must_tso(handle: &Handle, count: u32) -> Ts {
