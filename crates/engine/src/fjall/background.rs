@@ -168,7 +168,7 @@ impl Core {
         if front.bytes > 0 {
             return self.maybe_seal(&mut front);
         }
-        front.log.set_flushed(found.last, found.segment);
+        front.log.set_flushed(found.last);
         front.log.sync_locked()?;
         log::remove_until(&self.dir.join("log"), found.segment)
     }
@@ -255,7 +255,7 @@ impl Core {
             }
         }
         let mut front = self.front.lock();
-        front.log.set_flushed(sealed.last, sealed.segment);
+        front.log.set_flushed(sealed.last);
         front.memory.sealed = Default::default();
         self.show(&mut front);
         drop(front);
@@ -334,7 +334,7 @@ impl Core {
         });
     }
 
-    fn table_bytes(&self) -> u64 {
+    pub(super) fn table_bytes(&self) -> u64 {
         TABLE_BYTES_MAX.min(self.config.memtable_size.0 / 2)
     }
 

@@ -25,7 +25,7 @@ pub struct Writer {
     segment: Segment,
     buffer: Vec<u8>,
     /// Files with records that no sync has covered yet, oldest first; without the current one.
-    unsynced: Vec<(u64, Arc<File>)>,
+    unsynced: Vec<Arc<File>>,
     /// The directory has a new file whose name may not be durable.
     dir_unsynced: bool,
     /// Number of the last record.
@@ -133,16 +133,16 @@ impl Writer {
         self.write_out()?;
         let next = Segment::create(&self.dir, self.segment.number + 1)?;
         let old = std::mem::replace(&mut self.segment, next);
-        self.unsynced.push((old.number, old.file));
+        self.unsynced.push(old.file);
         self.dir_unsynced = true;
         Ok(old.number)
     }
 
-    /// Tells, once this is synced, that everything up to record `flushed` is in tables and segments up to `segment` may go.
-    pub fn set_flushed(&mut self, flushed: u64, segment: u64) {
+    /// Tells, once this is synced, that everything up to record `flushed` is in tables and its segments may go. They are synced all the same:
+    /// a power cut may bring them back, and a torn mark at the end of one would hide all later ones.
+    pub fn set_flushed(&mut self, flushed: u64) {
         self.flushed = flushed;
         self.mark();
-        self.unsynced.retain(|(number, _)| *number > segment);
     }
 
     /// Leaves what is known at a clean end to the next start.
@@ -161,7 +161,7 @@ impl Writer {
     /// What a sync has to cover.
     fn unsynced(&mut self) -> Result<Unsynced> {
         self.write_out()?;
-        let mut files: Vec<Arc<File>> = self.unsynced.iter().map(|(_, file)| file.clone()).collect();
+        let mut files = self.unsynced.clone();
         files.push(self.segment.file.clone());
         let new_name = self.dir_unsynced.then_some(self.segment.number);
         Ok(Unsynced {
@@ -177,7 +177,7 @@ impl Writer {
         // The last one was still written to, and may have been sealed since.
         let whole = done.files.split_last().map_or(&[][..], |(_, whole)| whole);
         self.unsynced
-            .retain(|(_, file)| !whole.iter().any(|synced| Arc::ptr_eq(synced, file)));
+            .retain(|file| !whole.iter().any(|synced| Arc::ptr_eq(synced, file)));
         if done.end.0 == self.segment.number {
             self.segment.synced_len = self.segment.synced_len.max(done.end.1);
         }
@@ -470,6 +470,17 @@ mod tests {
             1,
             "only the current one is left"
         );
+    }
+
+    #[test]
+    fn the_last_mark_of_a_flushed_segment_is_synced_before_later_ones_count() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let mut writer = Writer::create(dir.path(), 7, &Found::default()).expect("creates");
+        writer.append(1, &[]).expect("appends");
+        writer.sync_locked().expect("syncs, and leaves a mark");
+        writer.seal().expect("seals");
+        writer.set_flushed(1);
+        assert_eq!(writer.unsynced().expect("writes").files.len(), 2);
     }
 
     /// What a failed sync left in the system's cache must not be taken for durable.

@@ -72,7 +72,6 @@ struct Entries {
     /// Apart from the values, so that sorting touches little memory.
     key_piece: BytesMut,
     value_piece: BytesMut,
-    bytes: u64,
 }
 
 struct Slot {
@@ -120,7 +119,6 @@ impl Memtable {
         }
         let mut entries = self.entries.write();
         let bytes = ops.map(|op| entries.insert(self.hash(op.key()), seqno, op)).sum();
-        entries.bytes += bytes;
         drop(entries);
         if self.walks.load(Ordering::Relaxed) >= WALKS_LAZY {
             self.sort();
@@ -153,11 +151,6 @@ impl Memtable {
         };
         walk.take_from(borders);
         walk
-    }
-
-    /// What all its changes count for.
-    pub fn bytes(&self) -> u64 {
-        self.entries.read().bytes
     }
 
     /// About the bytes of the pairs in `[start, end)`; an empty end is none.

@@ -47,12 +47,23 @@ pub fn delete(core: &Arc<Core>, cf: Cf, start: &[u8], end: &[u8]) -> Result<()> 
 /// Loads sorted pairs, straight into tables when they are many.
 pub fn ingest(core: &Arc<Core>, cf: Cf, pairs: &mut dyn Iterator<Item = (Bytes, Bytes)>) -> Result<()> {
     core.alive()?;
-    let mut pairs = Ascending::new(pairs);
+    let mut pairs = Ascending::new(pairs).peekable();
+    while pairs.peek().is_some() {
+        ingest_part(core, cf, &mut pairs)?;
+    }
+    Ok(())
+}
+
+/// One ingestion is as large as so many tables of ours. `lsm-tree` makes a single one of up to 64 MiB of it, and never compacts anything into a table
+/// that is as large as fifty: writers would wait for ever in the end.
+const INGEST_TABLES_MAX: u64 = 16;
+
+/// Loads the first of these pairs, of which there is one at least.
+fn ingest_part(core: &Arc<Core>, cf: Cf, pairs: &mut impl Iterator<Item = (Bytes, Bytes)>) -> Result<()> {
     let mut first = Batch::new();
     while first.bytes() < INGEST_BYTES_MIN {
         match pairs.next() {
             Some((key, value)) => first.put(cf, key, value),
-            None if first.is_empty() => return Ok(()),
             None => {
                 crate::check_keys(&first)?;
                 return core.write(&first);
@@ -64,11 +75,17 @@ pub fn ingest(core: &Arc<Core>, cf: Cf, pairs: &mut dyn Iterator<Item = (Bytes, 
     let mut steady = Steady::new(core, cf);
     let mut tables = tree.ingestion().map_err(error)?;
     crate::check_keys(&first)?;
+    let mut room = (INGEST_TABLES_MAX * core.table_bytes()).saturating_sub(first.bytes() as u64);
+    let further = std::iter::from_fn(|| {
+        let (key, value) = (room > 0).then(|| pairs.next())??;
+        room = room.saturating_sub((key.len() + value.len()) as u64);
+        Some((key, value))
+    });
     let first = first.into_ops().into_iter().filter_map(|op| match op {
         crate::Op::Put { key, value, .. } => Some((key, value)),
         crate::Op::Delete { .. } => None,
     });
-    for (key, value) in first.chain(pairs) {
+    for (key, value) in first.chain(further) {
         crate::check_key(&key)?;
         tables.write(&*key, &*value).map_err(error)?;
         steady.wrote(key.len() + value.len()).map_err(|e| core.fail(e))?;
@@ -85,7 +102,8 @@ pub fn ingest(core: &Arc<Core>, cf: Cf, pairs: &mut dyn Iterator<Item = (Bytes, 
         core.make_tables(cf, memtable).map_err(|e| core.fail(e))?;
     }
     front.memory.sealed[cf as usize] = None;
-    front.bytes -= std::mem::take(&mut front.memory.active[cf as usize]).bytes();
+    // Its bytes still count: they stay in the log until that is sealed.
+    front.memory.active[cf as usize] = Default::default();
     let outcome = tables.finish().map_err(error);
     core.show(&mut front);
     drop(front);
