@@ -188,7 +188,8 @@ impl ServerArgs {
         let Config {
             server, pd, security, ..
         } = &mut config;
-        set(&mut server.role, role);
+        // What --join implies gives way to a role that the file names.
+        set(&mut server.role, if self.config.is_some() { self.role } else { role });
         set(&mut server.data_dir, self.data_dir);
         set(&mut server.api_version, self.api_version);
         set(&mut server.labels, self.labels);

@@ -82,7 +82,7 @@ impl From<Router> for Served {
     }
 }
 
-/// Serves on `listener`, at most `connections_max` connections at once, by `tls` if it is given. Call it on the runtime.
+/// Serves on `listener`, at most `connections_max` connections of each protocol at once, by `tls` if it is given. Call it on the runtime.
 pub fn serve(
     listener: std::net::TcpListener,
     served: impl Into<Served>,
@@ -96,6 +96,7 @@ pub fn serve(
     let port = Port {
         served,
         places: Arc::new(Semaphore::new(connections_max)),
+        places_beside: Arc::new(Semaphore::new(connections_max)),
         tls,
         stop: stop.clone(),
         cut: cut.clone(),
@@ -139,6 +140,8 @@ struct Port {
     served: Served,
     /// Each connection holds one from its first words until it closes.
     places: Arc<Semaphore>,
+    /// The same for the protocol beside HTTP: clients must not keep other stores out.
+    places_beside: Arc<Semaphore>,
     tls: Option<tls::Acceptor>,
     /// Ends them: those of HTTP once their requests have ended, the others at once.
     stop: CancellationToken,
@@ -169,17 +172,24 @@ impl Port {
     async fn serve(self: Arc<Self>, io: TcpStream, beginning: OwnedSemaphorePermit) {
         // A token of its own: all that wait for one share a mutex.
         let stop = self.stop.child_token();
-        let begin = Connection::begin(io, self.tls.as_ref(), self.places.clone(), &self.cut);
+        let beside = |first_byte| {
+            self.served
+                .beside
+                .as_ref()
+                .filter(|beside| first_byte == Some(beside.first_byte))
+        };
+        let places = |first_byte| beside(first_byte).map_or(&self.places, |_| &self.places_beside).clone();
+        let begin = Connection::begin(io, self.tls.as_ref(), places, &self.cut);
         // What fails here has told why.
         let Some(Ok(connection)) = stop.run_until_cancelled(begin).await else {
             return;
         };
         drop(beginning);
-        match &self.served.beside {
-            Some(beside) if connection.first_byte() == Some(beside.first_byte) => {
+        match beside(connection.first_byte()) {
+            Some(beside) => {
                 stop.run_until_cancelled((beside.serve)(connection)).await;
             }
-            _ => {
+            None => {
                 let (routes, tikv) = (self.served.routes.clone(), self.served.tikv.clone());
                 again::at_once(Http { routes, tikv }.serve(connection, stop)).await;
             }

@@ -146,7 +146,7 @@ async fn time_to_live(client: &RawClient) {
 async fn put_to_expire(client: &RawClient) {
     client.put("forever".to_owned(), "v").await.expect("put");
     client.put_with_ttl("long".to_owned(), "v", 1_000).await.expect("put");
-    client.put_with_ttl("short".to_owned(), "v", 1).await.expect("put");
+    client.put_with_ttl("brief".to_owned(), "v", 1).await.expect("put");
 }
 
 /// What has expired is gone, what has not is there.
@@ -160,7 +160,7 @@ async fn must_expire(client: &RawClient) {
     assert_eq!(client.get_key_ttl_secs("forever".to_owned()).await.expect("ttl"), Some(0));
     assert_eq!(client.get_key_ttl_secs("absent".to_owned()).await.expect("ttl"), None);
     let deadline = MonoTime::now() + PATIENCE;
-    while client.get("short".to_owned()).await.expect("get").is_some() {
+    while client.get("brief".to_owned()).await.expect("get").is_some() {
         assert!(MonoTime::now() < deadline, "a key with one second to live is still there");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -199,6 +199,9 @@ async fn raw_api_of_keyspaces() {
     time_to_live(&client).await;
     let plain = connect(&cluster).await;
     let refused = plain.get("k".to_owned()).await.expect_err("a client of V1");
+    assert!(refused.to_string().contains("store holds data of API V2"), "{refused}");
+    let refused = plain.scan("a".to_owned().."z".to_owned(), 1).await;
+    let refused = refused.expect_err("a refusal is no pair");
     assert!(refused.to_string().contains("store holds data of API V2"), "{refused}");
 }
 

@@ -20,7 +20,7 @@ pub enum LoadError {
 }
 
 impl Config {
-    /// Reads the file at `path`; what it does not name keeps its default. Values are not validated. A `role` wins over the file's.
+    /// Reads the file at `path`; what it does not name keeps its default. Values are not validated. `role` holds where the file names none.
     pub fn load(path: &Path, role: Option<Role>) -> Result<Config, LoadError> {
         let name = path.display().to_string();
         let text = std::fs::read_to_string(path).map_err(|source| LoadError::Read {
@@ -54,17 +54,22 @@ impl Config {
             });
         }
         let mut config: Config = toml::from_str(text).map_err(form_error)?;
-        config.server.role = role.unwrap_or(config.server.role);
+        if let Some(role) = role.filter(|_| option(table.get_ref(), "server", "role").is_none()) {
+            config.server.role = role;
+        }
         Ok(config)
     }
 }
 
 /// Where a file joins a cluster without saying as what. By default that would be a further placement driver, which few who add a store mean.
 fn joins_without_role(file: &DeTable<'_>) -> Option<usize> {
-    let option = |section: &str, option: &str| file.get(section)?.get_ref().as_table()?.get(option);
-    let join = option("pd", "join")?;
+    let join = option(file, "pd", "join")?;
     let joins = join.get_ref().as_array().is_some_and(|addrs| !addrs.is_empty());
-    (joins && option("server", "role").is_none()).then(|| join.span().start)
+    (joins && option(file, "server", "role").is_none()).then(|| join.span().start)
+}
+
+fn option<'a, 'i>(file: &'a DeTable<'i>, section: &str, name: &str) -> Option<&'a toml::Spanned<toml::de::DeValue<'i>>> {
+    file.get(section)?.get_ref().as_table()?.get(name)
 }
 
 fn unknown_keys(name: &str, text: &str, file: &DeTable<'_>) -> Vec<String> {

@@ -48,12 +48,12 @@ trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 impl Connection {
-    /// Awaits the handshake, if there is to be one, and that the peer says what it speaks; then takes one of `places`. `cut` breaks the
+    /// Awaits the handshake, if there is to be one, and that the peer says what it speaks; then takes one of the `places` for that. `cut` breaks the
     /// connection, and so ends whatever runs for it. What fails is told here.
     pub async fn begin(
         io: TcpStream,
         tls: Option<&Acceptor>,
-        places: Arc<Semaphore>,
+        places: impl FnOnce(Option<u8>) -> Arc<Semaphore>,
         cut: &CancellationToken,
     ) -> io::Result<Connection> {
         let peer = io.peer_addr().ok();
@@ -64,6 +64,7 @@ impl Connection {
         let seen = look(&mut io, SILENCE_MAX).await.inspect_err(|error| {
             debug!(?peer, %error, "connection ended before it said what it speaks");
         })?;
+        let places = places(seen.first().copied());
         Ok(Connection {
             io,
             seen,

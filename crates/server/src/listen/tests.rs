@@ -54,6 +54,28 @@ async fn must_run(count: &AtomicUsize, wanted: usize) {
 }
 
 #[tokio::test]
+async fn connections_of_http_do_not_keep_the_other_protocol_out() {
+    let greet = |mut connection: Connection| -> BoxFuture<'static, ()> {
+        Box::pin(async move { connection.write_all(b"!").await.expect("it is open") })
+    };
+    let served = Served {
+        beside: Some(Protocol {
+            first_byte: b'f',
+            serve: Arc::new(greet),
+        }),
+        ..Served::default()
+    };
+    let port = bind(([127, 0, 0, 1], 0).into(), "--addr").expect("a free port");
+    let listener = serve(port, served, 1, None).expect("a bound socket can be served");
+    let channel = connect(&listener).await;
+    channel.clone().oneshot(post(GET)).await.expect("it has the one place");
+    let mut other = TcpStream::connect(listener.address).await.expect("connects");
+    other.write_all(b"f").await.expect("it is open");
+    let greeting = tokio::time::timeout(Duration::from_secs(20), other.read_u8()).await;
+    assert_eq!(greeting.expect("it is served").expect("it is open"), b'!');
+}
+
+#[tokio::test]
 async fn silent_connections_take_no_place() {
     let port = bind(([127, 0, 0, 1], 0).into(), "--addr").expect("a free port");
     let routes = Router::new().route("/", any(|| async { "here" }));

@@ -33,7 +33,7 @@ use super::leaders::LeaderStores;
 use super::orders::{Running, Started, on_news};
 use super::split::Splitter;
 use super::stale::StalePeers;
-use super::{STORE, blocking, end_process, leave, random_id, room, with_address};
+use super::{STORE, addresses, blocking, end_process, leave, random_id, room, with_address};
 use crate::config::{ApiVersion, Config};
 use crate::data_dir::free_bytes;
 use crate::failure::Failure;
@@ -46,7 +46,7 @@ use crate::rescue::RescueService;
 use crate::security::Security;
 use crate::status::{Status, StoreReport};
 use crate::tikv_service::{Identity, TikvService};
-use crate::transport::{Network, Resolve, service};
+use crate::transport::{Network, service};
 use crate::txn::deadlock::{DeadlockService, Detectors};
 use crate::txn::gc::Source as _;
 use crate::txn::{self, Txn};
@@ -132,7 +132,7 @@ impl StoreNode {
             cluster,
             safe_point.clone(),
             &config.transport,
-            resolve(link.clone()),
+            addresses::resolve(link.clone()),
             disk.snapshots.clone(),
             security.dialer.clone(),
         );
@@ -581,22 +581,6 @@ async fn connect(pd: PdAt, on_news: OnNews, dir: &Path, disk: &Disk, dialer: &Di
             Err(error) => return Err(error.into()),
         }
     }
-}
-
-/// Where other stores are, as the placement driver knows.
-fn resolve(link: Arc<dyn PdLink>) -> Resolve {
-    Arc::new(move |store| {
-        let link = link.clone();
-        async move {
-            // Asked only to connect, and what was known may be why the last connection failed.
-            link.forget_store(store);
-            link.store(store, deadline())
-                .await
-                .map(|store| store.address)
-                .map_err(|error| error.to_string())
-        }
-        .boxed()
-    })
 }
 
 /// Timestamps for whoever must know that time has passed a point.

@@ -36,6 +36,8 @@ const HEARTBEATS_SENDING: usize = 64;
 pub struct Remote {
     cluster: ClusterId,
     dialer: Dialer,
+    /// URLs of the start. They may be names that outlive all members of that time.
+    given: Vec<String>,
     leader: Mutex<Leader>,
     heartbeats: Arc<Heartbeats>,
     sender: Mutex<Option<JoinHandle<()>>>,
@@ -72,6 +74,7 @@ impl Remote {
         let remote = Arc::new(Remote {
             cluster: found.cluster,
             dialer: dialer.clone(),
+            given: endpoints,
             leader,
             heartbeats,
             sender: Mutex::default(),
@@ -94,9 +97,22 @@ impl Remote {
     /// One try of a request that stores make.
     pub async fn ask(&self, request: Request) -> Result<Reply, Failure> {
         let client = self.client().await?;
+        if matches!(request, Request::StoreHeartbeat(_)) {
+            self.learn_members(client.clone()).await;
+        }
         let outcome = tokio::time::timeout(TRY_TIMEOUT, call(client, self.header(), request)).await;
         let outcome = outcome.unwrap_or_else(|_| Err(Refusal::Status(Status::deadline_exceeded("no answer in time"))));
         outcome.map_err(|refusal| self.on_refusal(refusal))
+    }
+
+    /// Members come and go while one leads, and those that this store knew may all be gone when it ends.
+    async fn learn_members(&self, mut leader: PdClient<Channel>) {
+        let told = tokio::time::timeout(FIND_TIMEOUT, leader.get_members(GetMembersRequest::default())).await;
+        let Ok(Ok(told)) = told else { return };
+        let told = told.into_inner();
+        if told.header.is_some_and(|header| header.cluster_id == self.cluster.0) && !told.members.is_empty() {
+            self.leader.lock().endpoints = told.members.into_iter().flat_map(|member| member.client_urls).collect();
+        }
     }
 
     /// Where members are known to be, for people.
@@ -113,13 +129,15 @@ impl Remote {
 
     /// The member that leads, as last known or found now.
     async fn client(&self) -> Result<PdClient<Channel>, Failure> {
-        let endpoints = {
+        let mut endpoints = {
             let leader = self.leader.lock();
             match &leader.client {
                 Some(client) => return Ok(client.clone()),
                 None => leader.endpoints.clone(),
             }
         };
+        let others: Vec<String> = self.given.iter().filter(|url| !endpoints.contains(url)).cloned().collect();
+        endpoints.extend(others);
         let found = find_leader(&endpoints, &self.dialer, Some(self.cluster)).await?;
         *self.leader.lock() = Leader {
             endpoints: found.endpoints,
@@ -308,25 +326,26 @@ struct Found {
     client: PdClient<Channel>,
 }
 
-/// Asks one endpoint after another who leads.
+/// Asks one endpoint after another who leads. Another cluster may have taken an address over: that is final only if it has all of them.
 async fn find_leader(endpoints: &[String], dialer: &Dialer, wanted: Option<ClusterId>) -> Result<Found, Failure> {
-    let mut last = "no endpoint is given".to_owned();
+    let (mut passing, mut foreign) = (None, None);
     for endpoint in endpoints {
         match tokio::time::timeout(FIND_TIMEOUT, leader_by(endpoint, dialer)).await {
-            Ok(Ok(found)) => {
-                return match wanted.filter(|&wanted| wanted != found.cluster) {
-                    None => Ok(found),
-                    Some(wanted) => Err(Failure::Final(Error::WrongCluster {
-                        wanted,
-                        found: found.cluster,
-                    })),
-                };
-            }
-            Ok(Err(reason)) => last = reason,
-            Err(_) => last = "no answer in time".to_owned(),
+            Ok(Ok(found)) => match wanted.filter(|&wanted| wanted != found.cluster) {
+                None => return Ok(found),
+                Some(wanted) => {
+                    let found = found.cluster;
+                    foreign = Some(Error::WrongCluster { wanted, found });
+                }
+            },
+            Ok(Err(reason)) => passing = Some(reason),
+            Err(_) => passing = Some("no answer in time".to_owned()),
         }
     }
-    Err(Failure::Passing(last))
+    Err(match (passing, foreign) {
+        (None, Some(foreign)) => Failure::Final(foreign),
+        (passing, _) => Failure::Passing(passing.unwrap_or_else(|| "no endpoint is given".to_owned())),
+    })
 }
 
 async fn leader_by(endpoint: &str, dialer: &Dialer) -> Result<Found, String> {
@@ -461,5 +480,44 @@ fn on_answer(answer: RegionHeartbeatResponse, on_news: &OnNews) {
         (None, None) => on_news(News::Wanted(region)),
         // An order of a later version: to report again would bring it again.
         (None, Some(_)) => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pd_service::tests::{TestPd, must_bootstrap};
+
+    /// Found by reading: a store knew only the members of the time when it last looked for their leader.
+    #[tokio::test]
+    async fn members_are_learned_with_heartbeats_and_the_given_ones_never_forgotten() {
+        const GONE: &str = "http://127.0.0.1:1";
+        let pd = TestPd::start().await;
+        must_bootstrap(&mut pd.client().await).await;
+        let (given, deadline) = ([pd.address.to_string()], MonoTime::now() + Duration::from_secs(20));
+        let remote = Remote::connect(&given, &Dialer::plain(), Arc::new(|_| {}), deadline).await;
+        let remote = remote.expect("it listens");
+
+        remote.leader.lock().endpoints = vec![GONE.to_owned()];
+        let _answer = remote.ask(Request::StoreHeartbeat(StoreStats::default())).await;
+        assert_ne!(remote.endpoints(), GONE);
+
+        *remote.leader.lock() = Leader {
+            endpoints: vec![GONE.to_owned()],
+            client: None,
+        };
+        assert!(remote.ask(Request::IsBootstrapped).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn another_cluster_at_one_address_does_not_end_the_search() {
+        let (pd, dialer, wanted) = (TestPd::start().await, Dialer::plain(), Some(ClusterId(1)));
+        let endpoints = [dialer.url(&pd.address.to_string()), dialer.url("127.0.0.1:1")];
+        let alone = find_leader(&endpoints[..1], &dialer, wanted).await;
+        assert!(matches!(alone, Err(Failure::Final(Error::WrongCluster { .. }))));
+        assert!(matches!(
+            find_leader(&endpoints, &dialer, wanted).await,
+            Err(Failure::Passing(_))
+        ));
     }
 }

@@ -10,6 +10,8 @@ use super::Answer;
 
 /// The wire tells sizes in MiB.
 const MIB: u64 = 1 << 20;
+/// No region is taken for larger, so that sizes can be added up.
+const REGION_MIB_MAX: u64 = 1 << 20;
 
 /// A leader's word on its region. Errors are found later: whatever is missing is empty here.
 pub fn heartbeat_of_wire(request: RegionHeartbeatRequest) -> RegionInfo {
@@ -23,7 +25,7 @@ pub fn heartbeat_of_wire(request: RegionHeartbeatRequest) -> RegionInfo {
         term: request.term,
         down_peers: request.down_peers.into_iter().map(down).collect(),
         pending_peers: request.pending_peers,
-        approximate_bytes: request.approximate_size.saturating_mul(MIB),
+        approximate_bytes: request.approximate_size.min(REGION_MIB_MAX) * MIB,
         approximate_keys: request.approximate_keys,
         flow: Flow {
             written_bytes: request.bytes_written,

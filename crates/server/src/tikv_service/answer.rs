@@ -8,7 +8,7 @@ use crate::error::WireError;
 
 /// An answer that can tell why there is none.
 pub trait Answer: Default {
-    /// Fills one of the error fields, never two. Called at most once, on an empty answer.
+    /// Fills the field that clients look at for such an error. Called at most once, on an empty answer.
     fn fail(&mut self, error: WireError);
 }
 
@@ -92,10 +92,25 @@ macro_rules! with_pairs {
 
 with_pairs! {
     RawBatchGetResponse: pairs;
-    RawScanResponse: kvs;
     RawBatchScanResponse: kvs;
     BatchGetResponse: pairs, error;
     ScanResponse: pairs, error;
+}
+
+/// Clients of the wire look for no error among these pairs, and would hand out an empty key as data. So an error of the region, of no kind, stands
+/// beside it: they give up with that after some tries.
+impl Answer for RawScanResponse {
+    fn fail(&mut self, error: WireError) {
+        let mut told = RawBatchScanResponse::default();
+        told.fail(error);
+        let beside = |error: &KeyError| errorpb::Error {
+            message: error.abort.clone(),
+            ..Default::default()
+        };
+        let refusal = told.kvs.first().and_then(|pair| pair.error.as_deref());
+        self.region_error = told.region_error.or(refusal.map(beside).map(Box::new));
+        self.kvs = told.kvs;
+    }
 }
 
 /// Answers about one transaction, with one error.

@@ -1,6 +1,6 @@
 //! Help, version, completions, configuration on demand.
 
-use server::config::Config;
+use server::config::{Config, Role};
 
 use crate::{ferrite, run, stderr};
 
@@ -36,6 +36,24 @@ fn completions_know_the_flags() {
     for shell in ["bash", "zsh", "fish"] {
         let output = run(&["completions", shell]);
         assert!(stdout(&output).contains("check-config"), "{shell}");
+    }
+}
+
+#[test]
+fn join_makes_a_store_unless_a_role_is_named() {
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    let with_file = ["--config", file.path().to_str().expect("a plain path")];
+    let cases: [(&str, &[&str], &[&str], Role); 4] = [
+        ("", &[], &[], Role::Store),
+        ("", &with_file, &[], Role::Store),
+        ("server.role = \"pd\"", &with_file, &[], Role::Pd),
+        ("server.role = \"pd\"", &with_file, &["--role", "all"], Role::All),
+    ];
+    for (text, config, flags, role) in cases {
+        std::fs::write(file.path(), text).expect("write the file");
+        let args = [&["server", "--print-config", "--join", "127.0.0.1:2379"], config, flags].concat();
+        let printed = Config::parse("printed", stdout(&run(&args)), None).expect("what is printed can be read");
+        assert_eq!(printed.server.role, role, "{text} {args:?}");
     }
 }
 

@@ -59,8 +59,19 @@ fn profiles_are_drawn_one_at_a_time() {
     assert!(code == 200 && svg.trim_end().ends_with("</svg>"), "{code} {svg}");
     assert!(svg.contains("server::listen"), "it names no function of ours: {svg}");
 
-    let (code, dump) = must("the heap profile has its turn", || not_refused(&heap));
-    assert!(code == 200 && dump.starts_with("heap_v2/"), "{code} {dump}");
+    // Of what is allocated only a part is sampled.
+    let (pd, value) = (server.logged("placement driver serves", "address"), "v".repeat(100_000));
+    must("a heap profile with a stack in it", || {
+        std::thread::scope(|scope| {
+            let profile = scope.spawn(|| not_refused(&heap));
+            while !profile.is_finished() {
+                assert!(run(&["ctl", "--pd-addr", &pd, "put", "k", &value]).status.success());
+            }
+            let (code, dump) = profile.join().expect("the profile comes")?;
+            assert!(code == 200 && dump.starts_with("heap_v2/"), "{code} {dump}");
+            dump.contains("\n@ 0x").then_some(())
+        })
+    });
 }
 
 fn not_refused(url: &str) -> Option<(u16, String)> {

@@ -21,7 +21,12 @@ fn failure(answer: Answer) -> (Option<Box<errorpb::Error>>, String) {
         Answer::RawBatchPut(a) => (a.region_error, a.error),
         Answer::RawDelete(a) => (a.region_error, a.error),
         Answer::RawBatchDelete(a) => (a.region_error, a.error),
-        Answer::RawScan(a) => (a.region_error, pairs(a.kvs)),
+        Answer::RawScan(a) if a.kvs.iter().all(|pair| pair.error.is_none()) => (a.region_error, String::new()),
+        Answer::RawScan(a) => {
+            let text = pairs(a.kvs);
+            assert_eq!(a.region_error.map(|error| error.message), Some(text.clone()));
+            (None, text)
+        }
         Answer::RawBatchScan(a) => (a.region_error, pairs(a.kvs)),
         Answer::RawDeleteRange(a) => (a.region_error, a.error),
         other => panic!("{other:?} is not raw"),

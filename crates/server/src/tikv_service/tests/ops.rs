@@ -432,8 +432,8 @@ async fn keys_with_a_time_to_live() {
         store.put("forever", "v").await;
         assert!((990..=1000).contains(&ttl("long").await.expect("lives")), "{api:?}");
         assert_eq!((ttl("forever").await, ttl("absent").await), (Some(0), None), "{api:?}");
-        // One that expired long ago, as if put then.
-        let key = raw::api::region_key(api, store.key("old")).expect("a raw key");
+        // One that expired long ago, as if put then; a scan meets it first.
+        let key = raw::api::region_key(api, store.key("aged")).expect("a raw key");
         let value = raw::api::encode_value(
             api,
             raw::api::Value {
@@ -445,7 +445,7 @@ async fn keys_with_a_time_to_live() {
         batch.put(Cf::Default, engine::keys::data_key(&key), value);
         store.kv.engine().write(batch).expect("memory does not fail");
         assert_eq!(
-            (store.get("old").await, ttl("old").await),
+            (store.get("aged").await, ttl("aged").await),
             (None, None),
             "{api:?}: expired is absent"
         );
@@ -454,7 +454,7 @@ async fn keys_with_a_time_to_live() {
             pairs(&[("forever", "v"), ("long", "v")]),
             "{api:?}: and not counted"
         );
-        let swapped = swap(&store, "old", None, Some("new"), 0).await;
+        let swapped = swap(&store, "aged", None, Some("new"), 0).await;
         assert_eq!(swapped, (true, None), "{api:?}");
     }
 }
