@@ -183,7 +183,6 @@ answer!(RawPutResponse);
 answer!(RawBatchPutResponse);
 answer!(RawDeleteResponse);
 answer!(RawBatchDeleteResponse);
-answer!(RawScanResponse, region error only);
 answer!(RawDeleteRangeResponse);
 answer!(RawGetKeyTtlResponse);
 answer!(RawCasResponse);
@@ -201,3 +200,15 @@ answer!(CheckTxnStatusResponse, region error only);
 answer!(CheckSecondaryLocksResponse, region error only);
 answer!(ScanLockResponse, region error only);
 answer!(ResolveLockResponse, region error only);
+
+impl Answer for kvrpcpb::RawScanResponse {
+    /// Beside a pair that tells of a refusal, Ferrite sets one for clients that would not look there.
+    fn take_region_error(&mut self) -> Option<Box<errorpb::Error>> {
+        let is_refused = self.kvs.first().is_some_and(|pair| pair.error.is_some());
+        self.region_error.take().filter(|_| !is_refused)
+    }
+
+    fn error(&self) -> &str {
+        ""
+    }
+}
