@@ -9,8 +9,8 @@ use crate::stage::{Outcome, Report};
 use crate::workspace::{self, Profile};
 use crate::{bindings, sim, system};
 
-/// Seeds of the short simulation. The long one is `cargo xtask sim --seeds 1000`.
-const SEEDS: &str = "50";
+/// Seeds of the short simulation: enough for it to check that every dangerous moment was reached. The long one is `cargo xtask sim --seeds 1000`.
+const SEEDS: &str = "200";
 /// Seeds of transactions, whose lives are shorter. The long one is `cargo xtask sim txn --seeds 100000`.
 const TXN_SEEDS: &str = "2000";
 /// Seeds of regions that divide, merge and move: as many as it takes to reach every dangerous moment. The long one is `cargo xtask sim elastic --seeds 5000`.

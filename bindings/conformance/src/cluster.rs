@@ -154,6 +154,15 @@ impl Cluster {
         })
     }
 
+    /// Leaves the lock of a prewrite on a key, of a transaction whose primary `is_committed` or not.
+    pub fn leave_prewrite(&self, key: &[u8], is_committed: bool) -> Result<()> {
+        let start_ts = self.runtime.block_on(self.txns.pd().timestamp())?;
+        self.wait_until("a transaction is half done", || {
+            let died = crate::victim::die_in_commit(&self.txns, key, start_ts, is_committed);
+            self.runtime.block_on(died).is_ok()
+        })
+    }
+
     /// Ends all faults and waits until every region has a leader that serves.
     pub fn heal(&mut self) -> Result<()> {
         let mut healed = false;

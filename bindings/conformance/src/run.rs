@@ -128,6 +128,8 @@ fn strike(setup: &Setup, cluster: &mut Cluster, players: &[Player], fault: &str,
     let keys = players.iter().map(|player| player.key(key)).collect::<Result<Vec<_>>>()?;
     match fault {
         "dead-client" => leave_locks(setup, cluster, &keys),
+        "dead-before-commit" => keys.iter().try_for_each(|key| cluster.leave_prewrite(key, false)),
+        "dead-after-commit" => keys.iter().try_for_each(|key| cluster.leave_prewrite(key, true)),
         "split-regions" => cluster.split_at(&keys),
         _ => cluster.fault(fault, &keys[0]),
     }

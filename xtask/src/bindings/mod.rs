@@ -250,10 +250,16 @@ fn suite(profile: Profile, verb: &str) -> std::process::Command {
 fn types(report: &mut Report, profile: Profile, language: Language) {
     let lacking = |error: anyhow::Error| Ok(Outcome::Skipped(format!("{error:#}")));
     match language {
-        Language::Python => report.stage("types of python", || match tools::python("mypy") {
-            Ok(mypy) => stage::run(std::process::Command::new(mypy).current_dir(workspace::root().join("bindings/python"))),
-            Err(error) => lacking(error),
-        }),
+        Language::Python => {
+            report.stage("types of python", || match tools::python("mypy") {
+                Ok(mypy) => stage::run(std::process::Command::new(mypy).current_dir(workspace::root().join("bindings/python"))),
+                Err(error) => lacking(error),
+            });
+            report.stage("stubs of python", || match tools::python("stubtest") {
+                Ok(stubtest) => stage::run(&mut tools::stubtest(&stubtest, profile)),
+                Err(error) => lacking(error),
+            })
+        }
         Language::Node => report.stage("types of node", || match tools::node() {
             Ok(modules) => stage::run(&mut tools::tsc(&modules, profile)),
             Err(error) => lacking(error),

@@ -58,3 +58,13 @@ pub fn tsc(modules: &Path, profile: Profile) -> Command {
     command.arg(languages::out(profile).join("node/tests/types.ts"));
     command
 }
+
+/// Compares the stubs of Python's extension with the one that was built.
+pub fn stubtest(program: &Path, profile: Profile) -> Command {
+    let (mut command, built) = (Command::new(program), languages::out(profile).join("python"));
+    command
+        .arg("ferrite_client._native")
+        .env("PYTHONPATH", &built)
+        .current_dir(built);
+    command
+}
