@@ -285,7 +285,7 @@ impl RaftStore {
                 self.shared.deliver(RegionId(message.region_id), message);
             } else if message.is_beat {
                 self.shared.with_beats(|beats| beats.on_message(&message, MonoTime::now()));
-            } else if crate::message::is_snapshot(&message) {
+            } else if crate::message::is_snapshot(&message) || self.shared.is_first_vote(&message) {
                 self.shared.on_message(&mut self.shared.store.lock(), message);
             } else if let Some(mut store) = self.shared.store.try_lock_for(patience) {
                 self.shared.on_message(&mut store, message);
@@ -448,12 +448,20 @@ impl Shared {
         let region = RegionId(message.region_id);
         match crate::message::is_vote_request(message.kind) {
             false => self.registry.holds(region, PeerId(to.id)),
+            // A split is making the peer: see `deliver`.
+            true if self.peers.get(region).is_none() => false,
             // Who was removed is told so.
             true => self.registry.held(region).is_some_and(|(peer, range)| {
                 let is_removed = range.is_some_and(|range| crate::store::is_removed(&range, message));
                 peer.0 == to.id && !is_removed
             }),
         }
+    }
+
+    /// Whether a message that is not for a peer at work may be the first request for a vote of a region that is here: it is worth waiting for the store.
+    fn is_first_vote(&self, message: &RaftMessage) -> bool {
+        let is_held = |to: metapb::Peer| self.registry.holds(RegionId(message.region_id), PeerId(to.id));
+        crate::message::is_vote_request(message.kind) && message.to.is_some_and(is_held)
     }
 
     fn on_message(&self, store: &mut Store, message: RaftMessage) {
@@ -480,9 +488,15 @@ impl Shared {
             crate::message::snapshot_position(&message),
         );
         let event = Event::Raft(Box::new(message));
-        // Full or gone: raft sends again what matters, but a raft snapshot would take long to come again.
+        // Full or gone: raft sends again what matters, but a raft snapshot would take long to come again, and a request for a vote a whole timeout.
+        // The first one for the part of a split tends to come while the split is being written here: the part is held then, but has no mailbox.
         match is_snapshot {
-            false => drop(self.peers.try_send(region, event)),
+            false => match self.peers.try_send(region, event) {
+                Err(Refused::Gone(Event::Raft(early))) if crate::message::is_vote_request(early.kind) => {
+                    self.registry.keep_early(*early);
+                }
+                Ok(()) | Err(_) => {}
+            },
             true if self.peers.send(region, event).is_err() => self.registry.release(region, at),
             true => {}
         }
@@ -505,8 +519,9 @@ impl Shared {
                 // Removed meanwhile: then it is not to be.
                 None => drop(self.peers.send(region, Event::Begin(Box::new(born.region)))),
             }
-            let early = self.registry.take_early(region);
+            // In this order: whoever found no mailbox holds the store until the message is kept.
             let mut store = self.store.lock();
+            let early = self.registry.take_early(region);
             early.into_iter().for_each(|message| self.on_message(&mut store, message));
         }
         Ok(())

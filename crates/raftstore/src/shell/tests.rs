@@ -12,6 +12,7 @@ use crate::store;
 use engine::MemEngine;
 use proto::metapb::{Peer as PeerMeta, Region, RegionEpoch};
 
+mod birth;
 mod slow;
 
 /// Delivers to stores of the same test by direct call.

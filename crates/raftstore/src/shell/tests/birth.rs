@@ -1,0 +1,37 @@
+//! The moment between a split and the peers that it makes.
+
+use raft::eraftpb::MessageType;
+
+use super::*;
+
+/// Found by TiKV's client for Java, whose calls have two seconds: one part in six went without a leader for an election timeout.
+#[test]
+fn a_request_for_a_vote_waits_for_the_peer_that_a_split_is_making() {
+    let cluster = Cluster::new(3, 3);
+    let shared = cluster.stores()[1].shared.clone();
+    let [parent, mut child] = <[Region; 2]>::try_from(regions(3)).expect("two regions");
+    (child.id, child.start_key, child.end_key) = (3, "".into(), "c".into());
+    child.peers.iter_mut().for_each(|peer| peer.id += 10);
+    let request = RaftMessage {
+        region_id: child.id,
+        from: Some(child.peers[0]),
+        to: Some(child.peers[1]),
+        epoch: child.region_epoch,
+        kind: MessageType::MsgRequestPreVote as u32,
+        term: 9,
+        ..RaftMessage::default()
+    };
+    let me = parent.peers[1];
+    let parts = crate::split::Parts {
+        region: Region {
+            start_key: child.end_key.clone(),
+            ..parent
+        },
+        children: vec![child],
+    };
+    let (born, ()) = shared.registry.split(&parts, &me, |_| ());
+    assert_eq!(born.len(), 1);
+
+    cluster.stores()[1].on_messages(vec![request.clone()]);
+    assert_eq!(shared.registry.take_early(RegionId(3)), [request]);
+}
