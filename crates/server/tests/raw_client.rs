@@ -177,10 +177,7 @@ async fn raw_api_against_one_process() {
         .put_with_ttl("k".to_owned(), "v", 5)
         .await
         .expect_err("V1 has no time to live");
-    assert!(
-        refused.to_string().contains("not configured for keys that expire"),
-        "{refused}"
-    );
+    assert!(refused.to_string().contains("--api-version v1ttl"), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -170,6 +170,9 @@ pub struct Prewrite {
     pub assertion_level: AssertionLevel,
     /// The request may have been done before.
     pub is_retry: bool,
+    /// Above zero in a pipelined transaction, which is optimistic and lays its writes down while it runs: the number of this flush. A later
+    /// one replaces what an earlier one laid.
+    pub generation: u64,
 }
 
 impl Prewrite {

@@ -280,6 +280,7 @@ pub fn prewrite(start_ts: u64, users: &[&str]) -> Prewrite {
         skip_constraint_check: false,
         assertion_level: AssertionLevel::Off,
         is_retry: false,
+        generation: 0,
     }
 }
 

@@ -42,6 +42,8 @@ pub struct Lock {
     pub secondaries: Vec<Bytes>,
     /// A pessimistic lock that was granted although `for_update_ts` had been overtaken.
     pub locked_with_conflict: bool,
+    /// Of a pipelined transaction, the flush that last wrote the key, from 1. Else zero.
+    pub generation: u64,
 }
 
 impl Lock {
@@ -59,6 +61,7 @@ impl Lock {
             use_async_commit: false,
             secondaries: Vec::new(),
             locked_with_conflict: false,
+            generation: 0,
         }
     }
 
@@ -85,11 +88,17 @@ impl Lock {
             fields::put_number(&mut out, self.secondaries.len() as u64);
             self.secondaries.iter().for_each(|key| fields::put_bytes(&mut out, key));
         }
-        for (tag, ts) in [(FOR_UPDATE_TS, self.for_update_ts), (MIN_COMMIT_TS, self.min_commit_ts)] {
-            if ts.is_some() {
-                out.push(tag);
-                fields::put_ts(&mut out, ts);
-            }
+        if self.for_update_ts.is_some() {
+            out.push(FOR_UPDATE_TS);
+            fields::put_ts(&mut out, self.for_update_ts);
+        }
+        if self.generation > 0 {
+            out.push(GENERATION);
+            fields::put_number(&mut out, self.generation);
+        }
+        if self.min_commit_ts.is_some() {
+            out.push(MIN_COMMIT_TS);
+            fields::put_ts(&mut out, self.min_commit_ts);
         }
         if self.txn_size > 0 {
             out.push(TXN_SIZE);
@@ -118,6 +127,7 @@ impl Lock {
                     lock.secondaries = fields.list(Fields::bytes)?;
                 }
                 FOR_UPDATE_TS => lock.for_update_ts = fields.ts()?,
+                GENERATION => lock.generation = fields.number()?,
                 MIN_COMMIT_TS => lock.min_commit_ts = fields.ts()?,
                 TXN_SIZE => lock.txn_size = fields.number()?,
                 SHORT_VALUE => lock.short_value = Some(fields.bytes()?),
@@ -131,6 +141,7 @@ impl Lock {
 
 const ASYNC_COMMIT: u8 = b'a';
 const FOR_UPDATE_TS: u8 = b'f';
+const GENERATION: u8 = b'g';
 const MIN_COMMIT_TS: u8 = b'm';
 const TXN_SIZE: u8 = b's';
 const SHORT_VALUE: u8 = b'v';
@@ -204,6 +215,11 @@ mod tests {
                 ..Lock::new(LockKind::Pessimistic, "pk".into(), Ts(5), 3000)
             },
             full(),
+            Lock {
+                generation: 2,
+                min_commit_ts: Ts(6),
+                ..put()
+            },
         ];
         let golden = crate::golden::lines(include_str!("../golden/locks.hex"));
         assert_eq!(golden, locks.each_ref().map(Lock::encode));

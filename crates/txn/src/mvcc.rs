@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use base::Ts;
 use bytes::Bytes;
 
-pub use get::get;
+pub use get::{get, get_flushed};
 pub use inspect::{History, Locks, find_transaction, history};
 pub(crate) use reader::{Fate, Reader, Versions};
 pub use scan::{Scan, Scanner};

@@ -46,7 +46,7 @@ pub enum Error {
     TooMuch(#[from] TooMuch),
     #[error("range ends before it starts")]
     RangeTurned,
-    #[error("store is not configured for keys that expire")]
+    #[error("keys cannot expire in a cluster of API V1: that takes one made with --api-version v1ttl or v2")]
     TtlNotEnabled,
     #[error("{ttls} times to live for {pairs} pairs: wanted one, or one each")]
     TtlCount { ttls: usize, pairs: usize },

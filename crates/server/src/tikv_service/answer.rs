@@ -129,6 +129,7 @@ macro_rules! with_error {
 
 with_error!(
     GetResponse,
+    BufferBatchGetResponse,
     CommitResponse,
     CleanupResponse,
     BatchRollbackResponse,
@@ -174,7 +175,12 @@ macro_rules! with_errors {
     )*};
 }
 
-with_errors!(PrewriteResponse, PessimisticLockResponse, PessimisticRollbackResponse);
+with_errors!(
+    PrewriteResponse,
+    FlushResponse,
+    PessimisticLockResponse,
+    PessimisticRollbackResponse
+);
 
 impl Answer for PhysicalScanLockResponse {
     fn fail(&mut self, error: WireError) {

@@ -305,8 +305,7 @@ fn each(ids: Vec<u64>, answers: Vec<RawGetResponse>) -> impl Iterator<Item = Out
     ids.into_iter().zip(answers.into_iter().map(answer))
 }
 
-/// Runs one command. What is not served is answered without a body, which clients report as unknown, so that it does not end
-/// the other commands of the stream. A future for each kind: one for all would be as large as the largest, and copied as such.
+/// Runs one command. A future for each kind: one for all would be as large as the largest, and copied as such.
 fn run(handlers: Arc<Handlers>, command: Option<Request>, arrival: Arrival) -> Work {
     macro_rules! handle {
         ($command:ident, $handler:ident, $request:ident) => {
@@ -342,8 +341,36 @@ fn run(handlers: Arc<Handlers>, command: Option<Request>, arrival: Arrival) -> W
         Some(Request::CheckTxnStatus(request)) => handle!(CheckTxnStatus, kv_check_txn_status, request),
         Some(Request::TxnHeartBeat(request)) => handle!(TxnHeartBeat, kv_txn_heart_beat, request),
         Some(Request::CheckSecondaryLocks(request)) => handle!(CheckSecondaryLocks, kv_check_secondary_locks, request),
+        Some(Request::Flush(request)) => handle!(Flush, kv_flush, request),
+        Some(Request::BufferBatchGet(request)) => handle!(BufferBatchGet, kv_buffer_batch_get, request),
+        Some(Request::BroadcastTxnStatus(request)) => handle!(BroadcastTxnStatus, broadcast_txn_status, request),
         Some(Request::Empty(request)) => Box::pin(empty(request)),
-        Some(_) | None => Box::pin(std::future::ready(Ok(Answer { cmd: None }))),
+        other => Box::pin(std::future::ready(Ok(Answer {
+            cmd: other.and_then(refusal),
+        }))),
+    }
+}
+
+/// Says that a command is not served, in the field where its client looks for errors: a status would end the other commands of the stream.
+/// What has no such field gets no body, which Go's client takes for a fault of the connection, and tries again for 40 s.
+fn refusal(command: Request) -> Option<Response> {
+    macro_rules! refuse {
+        ($command:ident, $field:ident, $error:expr) => {{
+            let mut response = Response::$command(Default::default());
+            if let Response::$command(body) = &mut response {
+                body.$field = $error;
+            }
+            Some(response)
+        }};
+    }
+    let text = |what| format!("{what} is not served by Ferrite");
+    match command {
+        Request::Coprocessor(_) => refuse!(Coprocessor, other_error, text("push-down")),
+        Request::RawCoprocessor(_) => refuse!(RawCoprocessor, error, text("push-down")),
+        Request::Import(_) => refuse!(Import, error, text("KvImport")),
+        Request::PrepareFlashbackToVersion(_) => refuse!(PrepareFlashbackToVersion, error, text("flashback")),
+        Request::FlashbackToVersion(_) => refuse!(FlashbackToVersion, error, text("flashback")),
+        _ => None,
     }
 }
 

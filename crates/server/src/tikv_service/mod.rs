@@ -190,6 +190,9 @@ serve! {
     kv_batch_get KvBatchGet(BatchGetRequest) -> BatchGetResponse;
     kv_scan KvScan(ScanRequest) -> ScanResponse;
     kv_prewrite KvPrewrite(PrewriteRequest) -> PrewriteResponse;
+    kv_flush KvFlush(FlushRequest) -> FlushResponse;
+    kv_buffer_batch_get KvBufferBatchGet(BufferBatchGetRequest) -> BufferBatchGetResponse;
+    broadcast_txn_status BroadcastTxnStatus(BroadcastTxnStatusRequest) -> BroadcastTxnStatusResponse;
     kv_commit KvCommit(CommitRequest) -> CommitResponse;
     kv_cleanup KvCleanup(CleanupRequest) -> CleanupResponse;
     kv_batch_rollback KvBatchRollback(BatchRollbackRequest) -> BatchRollbackResponse;

@@ -7,6 +7,7 @@ mod ops;
 mod txn;
 mod txn_errors;
 mod txn_options;
+mod txn_pipelined;
 mod txn_waits;
 
 use std::collections::VecDeque;
@@ -250,6 +251,8 @@ async fn unary(service: &TikvService, request: Request) -> Result<Answer, Status
         Get kv_get,
         Scan kv_scan,
         Prewrite kv_prewrite,
+        Flush kv_flush,
+        BufferBatchGet kv_buffer_batch_get,
         Commit kv_commit,
         Cleanup kv_cleanup,
         BatchGet kv_batch_get,

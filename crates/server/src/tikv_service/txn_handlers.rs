@@ -91,9 +91,40 @@ impl Handlers {
     pub async fn kv_prewrite(&self, mut request: PrewriteRequest, arrival: Arrival) -> Result<PrewriteResponse, Status> {
         let context = request.context.take();
         let is_retry = context.as_ref().is_some_and(|context| context.is_retry_request);
-        let command = |keys| wire::prewrite(request, keys, is_retry);
+        let command = |keys| wire::prewrite(request, keys, is_retry).map(Command::Prewrite);
         self.command(Rpc::KvPrewrite, context, arrival, command, wire::prewritten)
             .await
+    }
+
+    pub async fn kv_flush(&self, mut request: FlushRequest, arrival: Arrival) -> Result<FlushResponse, Status> {
+        let context = request.context.take();
+        let command = |keys| wire::flush(request, keys).map(Command::Prewrite);
+        self.command(Rpc::KvFlush, context, arrival, command, wire::flushed).await
+    }
+
+    pub async fn kv_buffer_batch_get(
+        &self,
+        request: BufferBatchGetRequest,
+        arrival: Arrival,
+    ) -> Result<BufferBatchGetResponse, Status> {
+        let BufferBatchGetRequest { context, keys, version } = request;
+        let work = |call| async move {
+            Ok(BufferBatchGetResponse {
+                pairs: self.txn.batch_get_flushed(&call, keys, Ts(version)).await?,
+                ..Default::default()
+            })
+        };
+        self.transact(Rpc::KvBufferBatchGet, context, arrival, work).await
+    }
+
+    /// A hint for stores that remember how transactions stand. Ours do not: the primary tells.
+    pub async fn broadcast_txn_status(
+        &self,
+        _request: BroadcastTxnStatusRequest,
+        arrival: Arrival,
+    ) -> Result<BroadcastTxnStatusResponse, Status> {
+        let _timed = Timed::new(Rpc::BroadcastTxnStatus, arrival.now);
+        Ok(BroadcastTxnStatusResponse::default())
     }
 
     pub async fn kv_commit(&self, mut request: CommitRequest, arrival: Arrival) -> Result<CommitResponse, Status> {

@@ -74,6 +74,26 @@ impl Txn {
         Ok(answer.pairs)
     }
 
+    /// Pairs of those `keys` that the pipelined transaction `start_ts` has flushed; a deleted key has an empty value.
+    pub async fn batch_get_flushed(&self, call: &Call, keys: Vec<Bytes>, start_ts: Ts) -> Result<Vec<KvPair>> {
+        let region_keys = self.keys(call)?.keys(&keys)?;
+        let snapshot = self.snapshot(call).await?;
+        let mut turns = Turns::new(call);
+        let mut answer = Answer::new(false);
+        for (key, region_key) in keys.into_iter().zip(region_keys) {
+            turns.row().await.map_err(region)?;
+            check_key(&*snapshot, region_key.encoded())?;
+            if let Some(value) = mvcc::get_flushed(&*snapshot, &region_key, start_ts)? {
+                answer.add(KvPair {
+                    key,
+                    value,
+                    ..KvPair::default()
+                })?;
+            }
+        }
+        Ok(answer.pairs)
+    }
+
     /// At most `scan.limit` pairs of the range that lie in the call's region, locked ones among them. Fewer mean that the region has no
     /// more.
     pub async fn scan(&self, call: &Call, scan: Scan, mut options: ReadOptions) -> Result<Vec<KvPair>> {

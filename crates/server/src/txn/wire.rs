@@ -21,6 +21,8 @@ use super::{Error, Result};
 use crate::error::key_error;
 use crate::limits::{BATCH_KEYS_MAX, check_batch};
 
+const NO_SHARED_LOCKS: &str = "shared locks are not served: take an exclusive one";
+
 fn invalid(reason: &'static str) -> Error {
     Error::Txn(txn::Error::Invalid { reason })
 }
@@ -57,7 +59,7 @@ fn check_given(timestamps: &[u64]) -> Result<()> {
     }
 }
 
-pub fn prewrite(request: wire::PrewriteRequest, keys: Keys, is_retry: bool) -> Result<Command> {
+pub fn prewrite(request: wire::PrewriteRequest, keys: Keys, is_retry: bool) -> Result<Prewrite> {
     check_batch(request.mutations.len())?;
     check_given(&[request.start_version, request.for_update_ts, request.min_commit_ts])?;
     if !request.txn_file_chunks.is_empty() {
@@ -80,7 +82,7 @@ pub fn prewrite(request: wire::PrewriteRequest, keys: Keys, is_retry: bool) -> R
         let mutation = mutation.ok_or(invalid("a constraint on for_update_ts names no mutation"))?;
         mutation.expected_for_update_ts = Some(Ts(constraint.expected_for_update_ts));
     }
-    Ok(Command::Prewrite(Prewrite {
+    Ok(Prewrite {
         mutations,
         primary: request.primary_lock,
         start_ts: Ts(request.start_version),
@@ -95,7 +97,30 @@ pub fn prewrite(request: wire::PrewriteRequest, keys: Keys, is_retry: bool) -> R
         skip_constraint_check: request.skip_constraint_check,
         assertion_level,
         is_retry,
-    }))
+        generation: 0,
+    })
+}
+
+/// A flush is an optimistic prewrite with a number.
+pub fn flush(request: wire::FlushRequest, keys: Keys) -> Result<Prewrite> {
+    if request.generation == 0 {
+        return Err(invalid("the flushes of a transaction count from 1"));
+    }
+    let plain = wire::PrewriteRequest {
+        mutations: request.mutations,
+        primary_lock: request.primary_key,
+        start_version: request.start_ts,
+        lock_ttl: request.lock_ttl,
+        min_commit_ts: request.min_commit_ts,
+        assertion_level: request.assertion_level,
+        // Not known yet, and large: whoever meets one of its locks shall resolve all that the region has.
+        txn_size: u32::MAX.into(),
+        ..Default::default()
+    };
+    Ok(Prewrite {
+        generation: request.generation,
+        ..prewrite(plain, keys, false)?
+    })
 }
 
 fn pessimistic_check(action: i32) -> Result<PessimisticCheck> {
@@ -119,9 +144,8 @@ fn mutation_of(mutation: wire::Mutation, keys: Keys, check: PessimisticCheck) ->
         Ok(wire::Op::Lock) => Op::Lock,
         Ok(wire::Op::Insert) => Op::Insert(mutation.value),
         Ok(wire::Op::CheckNotExists) => Op::CheckNotExists,
-        Ok(wire::Op::Rollback | wire::Op::PessimisticLock | wire::Op::SharedLock | wire::Op::SharedPessimisticLock) | Err(_) => {
-            return Err(invalid("no such mutation in a prewrite"));
-        }
+        Ok(wire::Op::SharedLock | wire::Op::SharedPessimisticLock) => return Err(invalid(NO_SHARED_LOCKS)),
+        Ok(wire::Op::Rollback | wire::Op::PessimisticLock) | Err(_) => return Err(invalid("no such mutation in a prewrite")),
     };
     Ok(Mutation {
         key: keys.key(&mutation.key)?,
@@ -148,6 +172,7 @@ pub fn pessimistic_lock(request: wire::PessimisticLockRequest, keys: Keys, resou
             key: keys.key(&mutation.key)?,
             should_not_exist: mutation.assertion() == wire::Assertion::NotExist,
         }),
+        Ok(wire::Op::SharedPessimisticLock) => Err(invalid(NO_SHARED_LOCKS)),
         Ok(_) | Err(_) => Err(invalid("no such mutation in a pessimistic lock")),
     };
     let wait = match request.wait_timeout {
@@ -224,6 +249,13 @@ pub fn prewritten(output: Output) -> Result<wire::PrewriteResponse> {
         errors: done.locked.into_iter().map(locked).collect(),
         min_commit_ts: done.min_commit_ts.0,
         one_pc_commit_ts: done.one_phase_commit_ts.0,
+        ..Default::default()
+    })
+}
+
+pub fn flushed(output: Output) -> Result<wire::FlushResponse> {
+    Ok(wire::FlushResponse {
+        errors: prewritten(output)?.errors,
         ..Default::default()
     })
 }

@@ -19,6 +19,8 @@ enum Step {
     Done(Lock),
     /// In place of this pessimistic lock of its own.
     Lock(Option<Lock>),
+    /// In place of what an earlier flush laid.
+    Replace(Lock),
     /// Only looked at.
     Nothing,
 }
@@ -28,13 +30,15 @@ enum Step {
 struct Plan<'a> {
     done: Vec<Lock>,
     locks: Vec<Planned<'a>>,
+    /// Locks of earlier flushes, whose values go.
+    replaced: Vec<(&'a Key, Lock)>,
 }
 
 struct Planned<'a> {
     mutation: &'a Mutation,
     /// As an ordinary transaction lays it, but for the value.
     lock: Lock,
-    /// Takes the place of a pessimistic lock.
+    /// Takes the place of a lock of its transaction.
     held: bool,
 }
 
@@ -49,6 +53,7 @@ impl<'a> Planned<'a> {
         lock.txn_size = prewrite.txn_size;
         lock.for_update_ts = prewrite.for_update_ts;
         lock.min_commit_ts = prewrite.min_commit_ts;
+        lock.generation = prewrite.generation;
         if let Some(held) = &held {
             lock.ttl_ms = lock.ttl_ms.max(held.ttl_ms);
             lock.for_update_ts = lock.for_update_ts.max(held.for_update_ts);
@@ -107,6 +112,10 @@ impl Action<'_> {
             match self.step(prewrite, mutation) {
                 Ok(Step::Done(lock)) => plan.done.push(lock),
                 Ok(Step::Lock(held)) => plan.locks.push(Planned::new(prewrite, mutation, held)),
+                Ok(Step::Replace(flushed)) => {
+                    plan.replaced.push((&mutation.key, flushed.clone()));
+                    plan.locks.push(Planned::new(prewrite, mutation, Some(flushed)));
+                }
                 Ok(Step::Nothing) => {}
                 Err(failed @ Error::AssertionFailed { .. }) => drop(assertion.get_or_insert(failed)),
                 Err(error) => match self.unless_committed(prewrite, mutation, error) {
@@ -172,6 +181,7 @@ impl Action<'_> {
                 self.check_stranger(prewrite, key, lock, must_be_held)?;
                 None
             }
+            Some(lock) if (1..prewrite.generation).contains(&lock.generation) => return self.step_again(mutation, lock),
             Some(lock) if !lock.is_pessimistic() => return Ok(Step::Done(lock)),
             held => held,
         };
@@ -194,6 +204,27 @@ impl Action<'_> {
             return Ok(Step::Nothing);
         }
         Ok(Step::Lock(held))
+    }
+
+    /// An earlier flush laid `flushed` on the key. Nobody has written there since, and assertions, which speak of what the transaction found, were
+    /// checked then; an insert goes by what the transaction itself would read.
+    fn step_again(&self, mutation: &Mutation, flushed: Lock) -> Result<Step> {
+        let is_there = || match flushed.kind {
+            LockKind::Put => Ok(true),
+            LockKind::Delete => Ok(false),
+            LockKind::Lock | LockKind::Pessimistic => self
+                .reader
+                .version(&mutation.key, Ts::MAX)
+                .map(|found| exists(found.as_ref())),
+        };
+        if mutation.op.must_not_exist() && is_there()? {
+            return Err(already_exists(&mutation.key));
+        }
+        Ok(match mutation.op {
+            // The key is locked, and what was written there must stay.
+            Op::Lock | Op::CheckNotExists => Step::Nothing,
+            Op::Put(_) | Op::Insert(_) | Op::Delete => Step::Replace(flushed),
+        })
     }
 
     /// Another's lock is in the way.
@@ -301,6 +332,9 @@ impl Action<'_> {
 
     /// Writes what was planned, in the quickest of the ways that the client allows.
     fn lay(&mut self, prewrite: &Prewrite, mut plan: Plan) -> Result<Prewritten> {
+        for (key, flushed) in &plan.replaced {
+            self.drop_value(key, flushed);
+        }
         let one_phase = prewrite.one_phase && plan.done.is_empty();
         // Keys prewritten before as in an ordinary transaction make it one.
         let async_commit = prewrite.secondaries.is_some() && plan.done.iter().all(|lock| lock.use_async_commit);

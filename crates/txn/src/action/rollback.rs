@@ -101,10 +101,15 @@ impl Action<'_> {
 
     /// Takes a lock off, and the value that was laid down with it.
     pub(super) fn drop_lock(&mut self, key: &Key, lock: &Lock) {
+        self.drop_value(key, lock);
+        self.unlock(key, lock.start_ts, None);
+    }
+
+    /// Deletes the value of a lock, if it lies apart.
+    pub(super) fn drop_value(&mut self, key: &Key, lock: &Lock) {
         if lock.kind == LockKind::Put && lock.short_value.is_none() {
             let (cf, key) = (Cf::Default, key.at(lock.start_ts));
             self.changes.push(Modify::Delete { cf, key });
         }
-        self.unlock(key, lock.start_ts, None);
     }
 }

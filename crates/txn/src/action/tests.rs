@@ -4,6 +4,7 @@ mod first_phase;
 mod model;
 mod pairs;
 mod pessimistic;
+mod pipelined;
 mod questions;
 mod reads;
 mod second_phase;
@@ -80,6 +81,7 @@ fn prewrite(start_ts: u64, mutations: Vec<Mutation>) -> Prewrite {
         skip_constraint_check: false,
         assertion_level: AssertionLevel::Off,
         is_retry: false,
+        generation: 0,
     }
 }
 

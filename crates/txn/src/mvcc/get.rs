@@ -1,5 +1,7 @@
 //! [`get`]: one key at one timestamp.
 
+use base::Ts;
+use bytes::Bytes;
 use engine::Cf;
 use engine::kv::RegionSnapshot;
 
@@ -7,7 +9,7 @@ use super::reader::{self, Versions};
 use super::{Found, ReadOptions};
 use crate::error::Result;
 use crate::key::Key;
-use crate::lock::Lock;
+use crate::lock::{Lock, LockKind};
 
 /// The value of `key` as `options` see it.
 pub fn get(snapshot: &dyn RegionSnapshot, key: &Key, options: &ReadOptions) -> Result<Option<Found>> {
@@ -28,4 +30,18 @@ pub fn get(snapshot: &dyn RegionSnapshot, key: &Key, options: &ReadOptions) -> R
     };
     options.check_version(key, commit_ts, &write)?;
     reader::value_of_write(snapshot, key, commit_ts, write)
+}
+
+/// What the transaction `start_ts` has laid on `key` and not committed: a value, or an empty one for a delete, as the wire has it.
+pub fn get_flushed(snapshot: &dyn RegionSnapshot, key: &Key, start_ts: Ts) -> Result<Option<Bytes>> {
+    let lock = snapshot
+        .get(Cf::Lock, key.encoded())?
+        .as_ref()
+        .map(Lock::decode)
+        .transpose()?;
+    match lock.filter(|lock| lock.start_ts == start_ts) {
+        Some(lock) if lock.kind == LockKind::Delete => Ok(Some(Bytes::new())),
+        Some(lock) => Ok(reader::value_of_lock(snapshot, key, &lock)?.map(|found| found.value)),
+        None => Ok(None),
+    }
 }

@@ -134,12 +134,14 @@ async fn empty_and_unknown_commands_are_answered() {
     let empty = |test_id, delay_time| Request::Empty(BatchCommandsEmptyRequest { test_id, delay_time });
     let commands = vec![
         (1, empty(11, 0)),
-        (2, Request::Flush(FlushRequest::default())),
+        (2, Request::GetHealthFeedback(Default::default())),
         (3, empty(33, 1)),
         (4, get("k")),
+        (5, Request::Coprocessor(Default::default())),
     ];
     let answers: BTreeMap<_, _> = batched(&store.service, vec![vec![], commands]).await.into_iter().collect();
-    assert_eq!(answers.len(), 4);
+    assert_eq!(answers.len(), 5);
+    assert!(matches!(&answers[&5], Some(Answer::Coprocessor(answer)) if answer.other_error.contains("not served")));
     assert!(matches!(&answers[&1], Some(Answer::Empty(answer)) if answer.test_id == 11));
     assert_eq!(answers[&2], None, "a command that is not served does not end the others");
     assert!(matches!(&answers[&3], Some(Answer::Empty(answer)) if answer.test_id == 33));

@@ -1,6 +1,8 @@
 //! What is refused, and what the client is told.
 
 use super::*;
+
+const NO_TTL: &str = "keys cannot expire in a cluster of API V1: that takes one made with --api-version v1ttl or v2";
 use crate::call::Act;
 use crate::error::{WireError, of_region};
 use crate::limits::{BATCH_KEYS_MAX, KEY_BYTES_MAX};
@@ -365,7 +367,7 @@ async fn malformed_requests() {
                 ttl: 1,
                 ..Default::default()
             }),
-            "store is not configured for keys that expire",
+            NO_TTL,
         ),
         (
             Request::RawScan(RawScanRequest {
@@ -426,7 +428,7 @@ async fn unary_only_requests_are_refused_alike() {
         .await
         .expect("ends well")
         .into_inner();
-    assert_eq!(answer.error, "store is not configured for keys that expire");
+    assert_eq!(answer.error, NO_TTL);
     let request = RawCasRequest {
         context: store.context(),
         key: text("k"),
@@ -439,10 +441,7 @@ async fn unary_only_requests_are_refused_alike() {
         .await
         .expect("ends well")
         .into_inner();
-    assert_eq!(
-        (&answer.error[..], answer.succeed),
-        ("store is not configured for keys that expire", false)
-    );
+    assert_eq!((&answer.error[..], answer.succeed), (NO_TTL, false));
     let request = RawChecksumRequest {
         context: store.context(),
         algorithm: 9,

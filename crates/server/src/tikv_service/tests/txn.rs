@@ -52,6 +52,8 @@ rpcs! {
     get Get(GetRequest) -> GetResponse;
     scan Scan(ScanRequest) -> ScanResponse;
     prewrite Prewrite(PrewriteRequest) -> PrewriteResponse;
+    flush Flush(FlushRequest) -> FlushResponse;
+    flushed BufferBatchGet(BufferBatchGetRequest) -> BufferBatchGetResponse;
     commit Commit(CommitRequest) -> CommitResponse;
     cleanup Cleanup(CleanupRequest) -> CleanupResponse;
     batch_get BatchGet(BatchGetRequest) -> BatchGetResponse;

@@ -162,6 +162,7 @@ impl Transaction {
             one_phase,
             skip_constraint_check: false,
             assertion_level: AssertionLevel::Off,
+            generation: 0,
             is_retry,
         }
     }
