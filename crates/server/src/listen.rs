@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use axum::http::HeaderName;
 use futures::future::BoxFuture;
 use proto::tikvpb::tikv_server::TikvServer;
 use rustix::net::sockopt;
@@ -36,6 +37,9 @@ use crate::failure::Failure;
 
 /// Largest gRPC message in either direction: twice the largest raft entry of a default configuration. Services set it themselves.
 pub const MESSAGE_MAX: usize = 16 << 20;
+
+/// By this header a client names the store that a request is for, when it sends it to another.
+pub const FORWARDED_HOST: HeaderName = HeaderName::from_static("tikv-forwarded-host");
 
 /// Connections of one listener that have not said what they speak, over their handshakes; more wait in the system's queue.
 const BEGINNING_MAX: usize = 1024;
@@ -68,7 +72,7 @@ pub struct Protocol {
 #[derive(Default)]
 pub struct Served {
     pub routes: Router,
-    /// Is called past `routes`: their layers would cost as much as a get.
+    /// Is called past `routes`: their layers would cost as much as a get. What has [`FORWARDED_HOST`] goes to `routes`.
     pub tikv: Option<TikvServer>,
     pub beside: Option<Protocol>,
 }

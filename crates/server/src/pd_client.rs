@@ -12,7 +12,7 @@ use std::time::Duration;
 use base::{ClusterId, MonoTime, RegionId, StoreId, Ts};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use pd::{Lookup, Operator, RegionInfo, Reply, Request, StoreView, Wanted};
+use pd::{Lookup, Operator, RegionInfo, Reply, Request, Wanted};
 use proto::metapb::{Peer, Region, RegionEpoch, Store, StoreState};
 use proto::pdpb::StoreStats;
 use tls::Dialer;
@@ -86,7 +86,7 @@ pub trait PdLink: Send + Sync + 'static {
     async fn store(&self, id: StoreId, deadline: MonoTime) -> Result<Store, Error>;
 
     /// All stores that were not removed.
-    async fn stores(&self, deadline: MonoTime) -> Result<Vec<StoreId>, Error>;
+    async fn stores(&self, deadline: MonoTime) -> Result<Vec<Store>, Error>;
 
     /// A region as the placement driver knows it; `None` if it does not.
     async fn region(&self, id: RegionId, deadline: MonoTime) -> Result<Option<Region>, Error>;
@@ -213,11 +213,11 @@ impl PdLink for StorePd {
         }
     }
 
-    async fn stores(&self, deadline: MonoTime) -> Result<Vec<StoreId>, Error> {
+    async fn stores(&self, deadline: MonoTime) -> Result<Vec<Store>, Error> {
         match self.ask(Request::AllStores, deadline).await? {
             Reply::Stores(views) => {
-                let stays = |view: &&StoreView| view.store.state() != StoreState::Tombstone;
-                Ok(views.iter().filter(stays).map(|view| StoreId(view.store.id)).collect())
+                let stores = views.into_iter().map(|view| view.store);
+                Ok(stores.filter(|store| store.state() != StoreState::Tombstone).collect())
             }
             other => mismatch(other),
         }

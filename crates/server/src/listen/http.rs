@@ -22,7 +22,7 @@ use tonic::body::Body;
 use tower::Service as _;
 use tracing::debug;
 
-use super::{Connection, writes};
+use super::{Connection, FORWARDED_HOST, writes};
 use crate::limits;
 
 /// Requests at once on one connection, as other servers of this wire allow; clients open several connections.
@@ -107,8 +107,9 @@ impl Http {
             }
             false => request.map(Body::new),
         };
+        let is_for_store = request.uri().path().starts_with("/tikvpb.Tikv/") && !request.headers().contains_key(FORWARDED_HOST);
         match &self.tikv {
-            Some(tikv) if request.uri().path().starts_with("/tikvpb.Tikv/") => tikv.clone().call(request),
+            Some(tikv) if is_for_store => tikv.clone().call(request),
             _ => {
                 let answer = self.routes.clone().call(request);
                 Box::pin(async { Ok(answer.await?.map(Body::new)) })

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use base::RegionId;
+use base::{RegionId, StoreId};
 use raftstore::{RaftMessage, Transport, store};
 use tokio::runtime::Handle;
 use tracing::debug;
@@ -45,7 +45,10 @@ async fn questions(link: &dyn PdLink, question: &RaftMessage) -> Result<Vec<Raft
     let region = link.region(RegionId(question.region_id), deadline()).await?;
     let questions = store::questions(question, region.as_ref());
     match questions.is_empty() {
-        true => Ok(store::questions_to(question, link.stores(deadline()).await?)),
+        true => {
+            let stores = link.stores(deadline()).await?;
+            Ok(store::questions_to(question, stores.iter().map(|store| StoreId(store.id))))
+        }
         false => Ok(questions),
     }
 }

@@ -33,7 +33,7 @@ use super::leaders::LeaderStores;
 use super::orders::{Running, Started, on_news};
 use super::split::Splitter;
 use super::stale::StalePeers;
-use super::{STORE, addresses, blocking, end_process, leave, random_id, room, with_address};
+use super::{STORE, addresses, blocking, end_process, forward, leave, random_id, room, with_address};
 use crate::config::{ApiVersion, Config};
 use crate::data_dir::free_bytes;
 use crate::failure::Failure;
@@ -198,6 +198,7 @@ impl StoreNode {
             .add_service(RescueService::new(raft.clone(), link.clone()).into_server())
             .add_service(health)
             .into_axum_router()
+            .route("/tikvpb.Tikv/{rpc}", forward::route(link.clone(), security.dialer.clone()))
             .fallback(listen::unknown_route);
         let served = listen::Served {
             routes,

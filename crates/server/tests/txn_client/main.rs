@@ -5,6 +5,7 @@ mod collect;
 #[path = "../common/mod.rs"]
 mod common;
 mod dead;
+mod forward;
 mod large;
 mod own;
 mod registry;
