@@ -46,6 +46,13 @@ const CLIENTS: &[Need] = &[
     ("git", "git"),
     ("python3", "python3"),
 ];
+/// What runs the published clients of TiKV (`tests/ecosystem`). Go fetches the version that they want, if it is 1.21 or newer.
+const ECOSYSTEM: &[Need] = &[
+    ("go", "golang-go"),
+    ("mvn", "maven"),
+    ("javac", "default-jdk-headless"),
+    ("python3", "python3-venv"),
+];
 /// And that the bench of the build cache wants.
 const BENCH_BUILD_CACHE: &[Need] = &[
     ("nginx", "libnginx-mod-http-dav-ext"),
@@ -101,6 +108,11 @@ pub fn ensure_network() -> Result<()> {
 /// The same for real build tools before the build cache.
 pub fn ensure_clients() -> Result<()> {
     ensure_with(CLIENTS)
+}
+
+/// The same for the published clients of TiKV.
+pub fn ensure_ecosystem() -> Result<()> {
+    ensure_with(ECOSYSTEM)
 }
 
 /// The same for the bench of a service.

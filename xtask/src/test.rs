@@ -1,11 +1,12 @@
 //! `test`: everything continuous integration runs by default.
 
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::Result;
 
 use crate::failures::Failures;
-use crate::stage::{Outcome, Report};
+use crate::stage::{self, Outcome, Report};
 use crate::workspace::{self, Profile};
 use crate::{bindings, sim, system};
 
@@ -27,13 +28,17 @@ const ELASTIC_SEEDS: &str = "300";
 ///
 /// Longer runs of the same things: `cargo xtask sim --seeds 1000`, `cargo xtask sim txn --seeds
 /// 100000`, `cargo xtask sim elastic --seeds 5000`, `cargo xtask cluster kill9`, `cargo xtask cluster
-/// power-cut`, `cargo xtask bindings test` (which checks types too).
+/// power-cut`, `cargo xtask bindings test` (which checks types too). Others' clients:
+/// `cargo xtask test --ecosystem`.
 #[derive(clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Args {
     /// Real build tools against the build cache, all of them: what Debian and the registries have is installed first, once.
     #[arg(long)]
     clients: bool,
+    /// TiKV's own clients for Go, Java and Python, as they are published, against clusters of ours; the first run fetches them.
+    #[arg(long)]
+    ecosystem: bool,
     /// Encoders of pictures that ordinary builds leave out: AVIF by rav1e, beside libaom and alone.
     #[arg(long)]
     rav1e: bool,
@@ -45,6 +50,9 @@ pub struct Args {
 pub fn run(args: &Args) -> Result<bool> {
     if args.clients {
         return clients();
+    }
+    if args.ecosystem {
+        return ecosystem();
     }
     if args.rav1e {
         return rav1e();
@@ -84,6 +92,42 @@ fn rav1e() -> Result<bool> {
         let mut command = workspace::cargo(&["test", "--locked", "-p", "ferrite-thumbnails", "--features", "rav1e"]);
         report.command(stage, command.args(only).args(["--lib", "avif"]));
     }
+    Ok(report.finish())
+}
+
+/// Each suite of `tests/ecosystem` starts the clusters that it wants, by the binary that `FERRITE` names.
+fn ecosystem() -> Result<bool> {
+    system::ensure_ecosystem()?;
+    let mut report = Report::new("test --ecosystem");
+    report.command("build", &mut workspace::build(Profile::Dev, &["ferrite-server"]));
+    if report.has_failed() {
+        return Ok(report.finish());
+    }
+    let out = workspace::target().join("ecosystem");
+    let within = |language: &str, program: &Path| {
+        let mut command = Command::new(program);
+        command.current_dir(workspace::root().join("tests/ecosystem").join(language));
+        command.env("FERRITE", workspace::binary(Profile::Dev, "ferrite"));
+        command
+    };
+    report.command("go", within("go", "go".as_ref()).args(["test", "-count=1", "-v"]));
+    let java = format!("-Dout={}", out.join("java").display());
+    report.command("java", within("java", "mvn".as_ref()).args(["-B", "-ntp", &java, "test"]));
+    report.stage("python", || {
+        let environment = out.join("python");
+        stage::must(Command::new("python3").args(["-m", "venv"]).arg(&environment))?;
+        let python = || within("python", &environment.join("bin/python"));
+        stage::must(python().args([
+            "-m",
+            "pip",
+            "install",
+            "--quiet",
+            "--disable-pip-version-check",
+            "-r",
+            "requirements.txt",
+        ]))?;
+        stage::run(python().args(["-B", "-m", "unittest", "-v"]))
+    });
     Ok(report.finish())
 }
 

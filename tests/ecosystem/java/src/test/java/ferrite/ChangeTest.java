@@ -1,0 +1,130 @@
+package ferrite;
+
+import static ferrite.Pairs.*;
+import static org.junit.jupiter.api.Assertions.*;
+
+import java.net.URI;
+import java.nio.file.Path;
+import java.util.*;
+import java.util.concurrent.*;
+import java.util.concurrent.atomic.AtomicBoolean;
+import org.junit.jupiter.api.*;
+import org.junit.jupiter.api.io.TempDir;
+
+/** The cluster changes under a client, which has to go on within its usual time limits. */
+@TestMethodOrder(MethodOrderer.OrderAnnotation.class)
+class ChangeTest {
+  Cluster cluster;
+
+  @BeforeAll
+  void start() throws Exception {
+    cluster = new Cluster("change", "--pds 3");
+  }
+
+  @AfterAll
+  void stop() throws Exception {
+    cluster.close();
+  }
+
+  @Test
+  void noCallFailsWhileRegionsSplitAndLeadersMove() throws Exception {
+    var raw = cluster.raw(conf -> {}).createRawClient();
+    var over = new AtomicBoolean();
+    var load = CompletableFuture.runAsync(() -> {
+      for (int round = 0; !over.get(); round++) {
+        var value = b("round" + round);
+        var pairs = numbered("load", 0, 40);
+        pairs.replaceAll((key, number) -> value);
+        raw.batchPut(pairs);
+        assertEquals(text(pairs), text(raw.scanPrefix(b("load"))));
+        assertEquals(text(pairs), sorted(raw.batchGet(keys(pairs))));
+        raw.put(b("load00039"), b("alone"));
+        assertEquals(Optional.of(b("alone")), raw.get(b("load00039")));
+      }
+    });
+    try {
+      for (var key : List.of("load00010", "load00020", "load00030")) {
+        cluster.ctl("region --split-at " + key);
+        cluster.moveLeader("--key " + key);
+        cluster.movePdLeader();
+      }
+    } finally {
+      over.set(true);
+    }
+    load.get();
+  }
+
+  /** The client's pauses double, so a part that waits a second for its first leader costs a batch its two seconds. */
+  @Test
+  void thePartsOfASplitHaveLeadersAtOnce() throws Exception {
+    cluster.ctl("scheduler balance off");
+    var session = cluster.raw(conf -> {});
+    var raw = session.createRawClient();
+    var waitsMs = new ArrayList<Long>();
+    for (int i = 10; i < 60; i++) {
+      session.splitRegionAndScatter(bytes("part" + i + "a", "part" + i + "c"), 10_000, 10_000, 0);
+      long start = System.nanoTime();
+      raw.put(b("part" + i + "b"), b("there"));
+      waitsMs.add((System.nanoTime() - start) / 1_000_000);
+    }
+    assertTrue(waitsMs.stream().filter(ms -> ms > 700).count() <= 1, "first writes took " + waitsMs + " ms");
+  }
+
+  @Test
+  void timestampsRiseOverLeadersOfThePlacementDriver() throws Exception {
+    var session = cluster.txn(conf -> {});
+    for (int i = 0; i < 3; i++) {
+      long before = session.getTimestamp().getVersion();
+      cluster.movePdLeader();
+      assertTrue(before < session.getTimestamp().getVersion());
+    }
+  }
+
+  /** The client asks etcd for names of hosts and for the progress of TiFlash. Of the latter there is none. */
+  @Test
+  void thePlacementDriverAnswersAsEtcd() {
+    var pd = cluster.txn(conf -> {}).getPDClient();
+    pd.updateTiFlashReplicaStatus();
+    assertEquals(0, pd.getTiFlashReplicaProgress(1));
+  }
+
+  /** Comes last, as it leaves a dead store behind. */
+  @Test
+  @Order(Integer.MAX_VALUE)
+  void theClientFindsTheSuccessorOfAKilledStore(@TempDir Path data) throws Exception {
+    var store = cluster.start("server --addr 127.0.0.1:0 --status-addr= --join " + cluster.pd(), "--data-dir", data.toString());
+    try {
+      Cluster.await("the store has joined", () -> cluster.ctl("store").size() == 4);
+      var id = cluster.ctl("store").get(3).get("id");
+      var region = cluster.ctl("region --key survivor").get(0);
+      if (!Cluster.votes(id, region)) {
+        cluster.ctl("operator add transfer-peer " + region.get("id") + " " + region.at("/voters/0") + " " + id);
+      }
+      cluster.moveLeader(region.get("id"), id);
+      // An election may take longer than the two seconds that a call has by default.
+      var session = cluster.raw(conf -> conf.setRawKVReadTimeoutInMS(15_000));
+      var raw = session.createRawClient();
+      raw.put(b("survivor"), b("kept"));
+      assertEquals(id.asLong(), session.getRegionManager().getRegionByKey(b("survivor")).getLeader().getStoreId());
+      store.destroyForcibly().waitFor();
+      assertEquals(Optional.of(b("kept")), raw.get(b("survivor")));
+      raw.put(b("survivor"), b("changed"));
+      assertEquals(Optional.of(b("changed")), raw.get(b("survivor")));
+    } finally {
+      store.destroyForcibly().waitFor();
+    }
+  }
+
+  /** Forwarding is on by default. The client alone loses its way to the leader: it is told a port where nobody listens. */
+  @Test
+  void aFollowerForwardsToALeaderThatIsOutOfReach() {
+    var direct = cluster.raw(conf -> {});
+    direct.createRawClient().put(b("far"), b("reached"));
+    var leader = direct.getRegionManager().getRegionStorePairByKey(b("far")).second.getAddress();
+    var cutOff = cluster.raw(conf -> {
+      conf.setWarmUpEnable(false);
+      conf.setHostMapping(uri -> uri.getAuthority().equals(leader) ? URI.create("http://127.0.0.1:1") : uri);
+    });
+    assertEquals(Optional.of(b("reached")), cutOff.createRawClient().get(b("far")));
+  }
+}
