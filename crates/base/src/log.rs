@@ -48,7 +48,10 @@ fn read_filter(filter: &str) -> Result<Targets, String> {
     let level = |word: &str| word.parse::<LevelFilter>().map_err(|_| format!("`{word}` is not a level"));
     let is_module = |name: &str| name.chars().all(|letter| letter.is_alphanumeric() || "_:".contains(letter));
     let mut parts = filter.split(',').map(str::trim);
-    let unless_told = Targets::new().with_default(LevelFilter::INFO);
+    // At every start that module calls the room which was allocated behind the raft log a corruption. The log itself refuses real damage.
+    let unless_told = Targets::new()
+        .with_default(LevelFilter::INFO)
+        .with_target("raft_engine::file_pipe_log::pipe_builder", LevelFilter::ERROR);
     parts.try_fold(unless_told, |targets, part| match part.split_once('=') {
         None => Ok(targets.with_default(level(part)?)),
         Some((module, word)) if is_module(module) => Ok(targets.with_target(module, level(word)?)),

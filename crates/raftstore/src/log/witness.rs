@@ -25,6 +25,12 @@ pub(super) struct Name {
     number: u64,
 }
 
+impl std::fmt::Display for Name {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:016}.{}", self.number, KINDS[self.kind])
+    }
+}
+
 impl Name {
     /// `None` for other files, such as those that wait to be recycled.
     pub fn of(path: &Path) -> Option<Name> {
@@ -75,11 +81,10 @@ impl Witness {
         if (name.number, bytes) >= (number, synced) {
             return Ok(());
         }
-        let kind = KINDS[name.kind];
+        let noted = Name { number, ..name };
         let message = format!(
-            "it can be read up to byte {bytes} of {:016}.{kind}, but was synced up to byte {synced} of {number:016}.{kind}; \
+            "it can be read up to byte {bytes} of {name}, but was synced up to byte {synced} of {noted}; \
              replace this store, or if there is no other copy, remove {} to try without what is lost",
-            name.number,
             self.path.display()
         );
         Err(io::Error::new(io::ErrorKind::InvalidData, message))

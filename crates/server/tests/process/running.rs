@@ -90,6 +90,21 @@ fn a_signal_stops_it_in_order() {
     }
 }
 
+/// Each restart once warned of a corrupted raft log.
+#[test]
+fn a_restart_finds_nothing_wrong_with_the_raft_log() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    for _life in 0..2 {
+        let mut server = Server::start(dir.path(), &[]);
+        assert!(ctl(&mut server, &["put", "k", "v"]).0);
+        server.signal(Signal::TERM);
+        server.logged("stopped", "message");
+        let is_alarming = |event: &&serde_json::Value| event.to_string().contains("Corruption");
+        assert_eq!(server.seen.iter().find(is_alarming), None);
+        assert_eq!(server.wait().code(), Some(0));
+    }
+}
+
 /// A command of `ferrite ctl` to this server: whether it succeeded, and what it said.
 fn ctl(server: &mut Server, args: &[&str]) -> (bool, String) {
     ctl_within(server, "20s", args)

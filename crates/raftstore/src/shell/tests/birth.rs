@@ -4,7 +4,7 @@ use raft::eraftpb::MessageType;
 
 use super::*;
 
-/// Found by TiKV's client for Java, whose calls have two seconds: one part in six went without a leader for an election timeout.
+/// Found by TiKV's client for Java, whose calls have two seconds: one part in seven went without a leader for an election timeout.
 #[test]
 fn a_request_for_a_vote_waits_for_the_peer_that_a_split_is_making() {
     let cluster = Cluster::new(3, 3);
