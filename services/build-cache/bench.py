@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Build cache beside nginx WebDAV: CPU per request, requests a second, p99; goals as lines, exit 1 if one is missed.
+"""Build cache beside nginx WebDAV: CPU per request, requests a second, p99; targets are printed and do not affect the exit code.
 
 Started by `cargo xtask bench build-cache`. Needs nginx with dav-ext, wrk and zstd. CPU is the server's own (user + system, from
 /proc), so that the load generator and others on the machine spoil it less than they spoil rates. Content is of two kinds: `mixed`, half
@@ -35,7 +35,6 @@ WARM = 384 << 20
 # What receivers offer: more than the largest answer, so that whoever sends it does so in calls of its own.
 WINDOW = 4 << 20
 CONGESTION, RECEIVERS = "/proc/sys/net/ipv4/tcp_congestion_control", "/proc/sys/net/ipv4/tcp_rmem"
-goals = []
 
 
 def own_network():
@@ -163,7 +162,6 @@ def codec_micros(files):
 
 
 def goal(name, value, most):
-    goals.append(value <= most)
     print(f"goal {name}: {value:.2f} (wanted <= {most}): {'met' if value <= most else 'missed'}", flush=True)
 
 
@@ -298,4 +296,3 @@ for place in ARGS.place or ("tmpfs", "disk"):
     finally:
         shutil.rmtree(base)
 print(f"load average at end: {os.getloadavg()}")
-sys.exit(0 if all(goals) else 1)

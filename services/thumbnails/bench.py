@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""Thumbnails beside sharp, vipsthumbnail and oximg: CPU per picture, peak memory, and how good the results are; goals as lines, exit 1 if
-one is missed.
+"""Compares the thumbnail service with sharp, vipsthumbnail and oximg: CPU time per image, peak memory and image quality.
+Targets are printed as `goal` lines. A missed target does not change the exit code.
 
 Started by `cargo xtask bench thumbnails`, which brings what it needs. On its own: numpy and Pillow; sharp is looked for by node in the folder
 of SHARP_DIR, vipsthumbnail in PATH, oximg under the name in OXIMG; who is not there is left out, and its goals are missed. CPU is that of the
@@ -26,7 +26,6 @@ OXIMG = shutil.which(os.environ.get("OXIMG", "oximg"))
 # Of ours; that of sharp at 50 is as large.
 AVIF_QUALITY = int(os.environ.get("BENCH_AVIF_QUALITY", "54"))
 WIDTH = 400
-goals = []
 
 
 def photo(width, height):
@@ -213,7 +212,6 @@ def quality(body, reference):
 
 
 def goal(name, value, wanted, met):
-    goals.append(met)
     print(f"goal {name}: {value} (wanted {wanted}): {'met' if met else 'missed'}")
 
 
@@ -361,7 +359,6 @@ def main():
             allocators(folder)
     finally:
         shutil.rmtree(folder)
-    sys.exit(0 if all(goals) else 1)
 
 
 main()

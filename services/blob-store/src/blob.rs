@@ -219,7 +219,7 @@ impl Blob {
     fn frame_content(&self, number: u64, wait: bool) -> Result<Option<Bytes>, Error> {
         if let Some(kept) = self.kept(number) {
             let content = kept.read(frame_len(self.len(), number) as usize, wait);
-            if let Some(content) = content.map_err(Error::io("read kept content"))? {
+            if let Some(content) = content.map_err(Error::io("read cached content"))? {
                 metrics::HOT_HITS.inc();
                 return Ok(Some(content));
             }
@@ -300,7 +300,7 @@ impl Blob {
 
     /// Bytes `[start, end)` as they lie on disk.
     fn stored(&self, start: u64, end: u64, wait: bool) -> Result<Option<Vec<u8>>, Error> {
-        let file = self.file().map_err(Error::io("open the file of a blob"))?;
+        let file = self.file().map_err(Error::io("open a blob file"))?;
         let base = self.base();
         let mut bytes = vec![0; (end - start) as usize];
         let read = if wait {
@@ -400,7 +400,7 @@ impl Cursor {
             (Encoding::Zstd, Form::Zstd) => self.lend_frames(),
             (Encoding::Zstd, Form::Raw) => Ok(None),
         };
-        let loan = loan.map_err(Error::io("lend a blob"))?;
+        let loan = loan.map_err(Error::io("prepare a blob for sendfile"))?;
         let len = loan.as_ref().map_or(0, |loan| loan.left() as u64);
         match &mut self.stored_at {
             Some(at) => *at += len,

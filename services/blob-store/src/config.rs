@@ -60,9 +60,13 @@ impl Config {
     /// Every limit in its bounds?
     pub(crate) fn check(&self) -> Result<(), Error> {
         let fault = match () {
-            () if self.size_max < SIZE_MIN => format!("a store of {} bytes: wanted at least {SIZE_MIN}", self.size_max),
-            () if self.size_soft > self.size_max => format!("soft limit {} above the hard one {}", self.size_soft, self.size_max),
-            () if !(1..=19).contains(&self.level) => format!("zstd level {}: wanted 1 to 19", self.level),
+            () if self.size_max < SIZE_MIN => {
+                format!("the size limit of {} bytes is below the minimum of {SIZE_MIN}", self.size_max)
+            }
+            () if self.size_soft > self.size_max => {
+                format!("the soft limit {} exceeds the hard limit {}", self.size_soft, self.size_max)
+            }
+            () if !(1..=19).contains(&self.level) => format!("invalid zstd level {}: expected 1 to 19", self.level),
             () => return Ok(()),
         };
         Err(Error::Config(fault))

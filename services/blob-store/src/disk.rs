@@ -71,7 +71,7 @@ impl Shortage {
             tracing::warn!(
                 gone,
                 free,
-                "the disk keeps what was deleted, as for a snapshot; no more blobs go for it within an hour"
+                "eviction did not free disk space, perhaps because of a snapshot; pausing free-space eviction for an hour"
             );
             return 0;
         }

@@ -12,16 +12,16 @@ pub enum Error {
     #[error("content is larger than {max} bytes")]
     TooLarge { max: u64 },
     /// The content is whole but not what its key says.
-    #[error("content hashes to {got}, wanted {wanted}")]
+    #[error("digest mismatch: the content hashes to {got}, expected {wanted}")]
     Mismatch { wanted: crate::Key, got: crate::Key },
     /// Less content than was declared.
-    #[error("content has {got} bytes, wanted {wanted}")]
+    #[error("size mismatch: received {got} bytes, expected {wanted}")]
     Short { wanted: u64, got: u64 },
     /// Bytes on disk are not what was written. The blob is dropped.
-    #[error("bytes on disk are damaged")]
+    #[error("the blob is corrupt on disk")]
     Damaged,
     /// A sync failed earlier: nothing is written until a restart.
-    #[error("a sync failed earlier, the store only reads until it is started again")]
+    #[error("the store is read-only after a failed fsync; check the disk and restart")]
     Poisoned,
     /// Its process is about to end.
     #[error("the store is closed")]
@@ -33,7 +33,7 @@ pub enum Error {
     #[error("{0}")]
     Config(String),
     /// The name of a space is too long.
-    #[error("an instance name of more than 255 bytes")]
+    #[error("the instance name is longer than 255 bytes")]
     SpaceName,
     #[error("{act}")]
     Io { act: &'static str, source: io::Error },

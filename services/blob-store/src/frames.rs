@@ -60,7 +60,7 @@ impl Codec {
         let taken = self.compressors.lock().pop();
         let mut compressor = match taken {
             Some(compressor) => compressor,
-            None => self.compressor().map_err(Error::io("make a zstd context"))?,
+            None => self.compressor().map_err(Error::io("create a zstd context"))?,
         };
         let frame = compressor.compress(bytes).map_err(Error::io("compress"))?;
         give_back(&self.compressors, compressor);
@@ -79,7 +79,7 @@ impl Codec {
         let taken = self.decompressors.lock().pop();
         let mut decompressor = match taken {
             Some(decompressor) => decompressor,
-            None => Decompressor::new().map_err(Error::io("make a zstd context"))?,
+            None => Decompressor::new().map_err(Error::io("create a zstd context"))?,
         };
         let content = decompressor.decompress(frame, len).map_err(|_| Error::Damaged)?;
         give_back(&self.decompressors, decompressor);

@@ -52,7 +52,7 @@ pub(crate) fn run(inner: &Arc<Inner>, sweep: bool) {
             done = done.and(inner.note_uses());
         }
         if let Err(error) = done {
-            tracing::error!(error = %base::log::chain(&error), "collect");
+            tracing::error!(error = %base::log::chain(&error), "eviction failed");
         }
     }
 }
@@ -95,6 +95,15 @@ fn see_what_went(inner: &Inner) {
 const DISK_FREE_PART: u64 = 50;
 const DISK_FREE_MAX: u64 = 1 << 30;
 
+/// Blocks uploads while the disk is almost full. Returns the state of the disk and the free space to maintain.
+pub(crate) fn check_disk(inner: &Inner) -> Option<(Disk, u64)> {
+    let disk = Disk::of(&inner.config.dir)?;
+    let default = (disk.size / DISK_FREE_PART).min(DISK_FREE_MAX);
+    let free_min = inner.config.disk_free_min.unwrap_or(default);
+    inner.usage.set_tight(disk.free < free_min / 2);
+    Some((disk, free_min))
+}
+
 /// Bytes that should be in use at most: the soft limit with a little below it, less what the disk lacks.
 fn wanted(inner: &Inner) -> u64 {
     let config = &inner.config;
@@ -103,13 +112,9 @@ fn wanted(inner: &Inner) -> u64 {
         true => config.size_soft - config.size_soft / 100,
         false => config.size_soft,
     };
-    let Some(disk) = Disk::of(&config.dir) else {
+    let Some((disk, free_min)) = check_disk(inner) else {
         return soft;
     };
-    let free_min = config
-        .disk_free_min
-        .unwrap_or((disk.size / DISK_FREE_PART).min(DISK_FREE_MAX));
-    inner.usage.set_tight(disk.free < free_min / 2);
     let evictable = {
         let state = inner.state.lock();
         state.index.stored() + state.segments.dead()
@@ -267,7 +272,7 @@ fn copy(inner: &Inner, live: &[Entry], from: &SegmentFile, room: &mut Reservatio
             continue;
         }
         let allocated = inner.state.lock().segments.allocate(entry.stored);
-        let (segment, offset, file) = allocated.map_err(Error::io("make a segment"))?;
+        let (segment, offset, file) = allocated.map_err(Error::io("create a segment"))?;
         room.hand_over(entry.stored);
         metrics::COPIED_BYTES.inc_by(entry.stored);
         let written = file.file().and_then(|file| file.write_all_at(&bytes, u64::from(offset)));
@@ -353,7 +358,7 @@ fn sweep_folder(inner: &Inner, folder: u32) {
             place == Some(Place::File(id)) || inner.is_new_file(id)
         });
         if !is_owned {
-            tracing::info!(path = %entry.path().display(), "delete a leftover");
+            tracing::info!(path = %entry.path().display(), "deleting an orphaned file");
             let _gone = fs::remove_file(entry.path());
         }
     }

@@ -474,7 +474,7 @@ mod tests {
         let put = |stretch: u64| hot.put(frame(stretch * STRETCH), &content(stretch));
         put(0);
         if !is_on_disk(&hot, 0) {
-            return; // no files without a name here
+            return testkit::skip_unsupported("the file system does not support O_TMPFILE");
         }
         assert_eq!(usage.used(), cost);
         usage.add(cost);

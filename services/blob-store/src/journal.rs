@@ -182,7 +182,7 @@ impl Journal {
     /// Reads the journal in `dir` and goes on with a new log. Every record, oldest first, goes to `apply`; blobs of a snapshot
     /// come in no order.
     pub(crate) fn open(dir: &Path, sync: SyncMode, usage: &Arc<Usage>, mut apply: impl FnMut(Record)) -> Result<Journal, Error> {
-        fs::create_dir_all(dir).map_err(Error::io("make the journal's folder"))?;
+        fs::create_dir_all(dir).map_err(Error::io("create the journal directory"))?;
         let generations = read_all(dir, &mut apply).map_err(Error::io("read the journal"))?;
         let generation = generations.last().map_or(0, |last| last + 1);
         let file = create(&log_path(dir, generation))?;
@@ -349,7 +349,7 @@ fn read_all(dir: &Path, apply: &mut impl FnMut(Record)) -> io::Result<Vec<u64>> 
                 start = Some(*generation);
                 break;
             }
-            Ok(_) => tracing::warn!(generation, "snapshot of the journal is damaged, using the one before"),
+            Ok(_) => tracing::warn!(generation, "the journal snapshot is corrupt; using the previous one"),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }
@@ -403,7 +403,7 @@ fn snap_path(dir: &Path, generation: u64) -> PathBuf {
 
 fn create(path: &Path) -> Result<File, Error> {
     let file = OpenOptions::new().write(true).create_new(true).open(path);
-    let file = file.map_err(Error::io("make a log of the journal"))?;
+    let file = file.map_err(Error::io("create a journal file"))?;
     sync_dir(path.parent().expect("a log lies in the journal's folder"))?;
     Ok(file)
 }
@@ -412,7 +412,7 @@ fn create(path: &Path) -> Result<File, Error> {
 pub(crate) fn sync_dir(dir: &Path) -> Result<(), Error> {
     File::open(dir)
         .and_then(|dir| dir.sync_all())
-        .map_err(Error::io("sync a folder"))
+        .map_err(Error::io("sync a directory"))
 }
 
 #[cfg(test)]

@@ -67,7 +67,7 @@ impl Loan {
         let sent = rustix::fs::sendfile(socket, self.file()?, Some(&mut at), max.min(self.left()))?;
         if sent == 0 && max > 0 && self.left > 0 {
             self.blob.drop_damaged().map_err(io::Error::other)?;
-            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the file of a blob is short"));
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the blob file is truncated"));
         }
         self.at += sent as u64;
         self.left -= sent as u64;

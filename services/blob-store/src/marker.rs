@@ -50,7 +50,7 @@ pub(crate) fn read(dir: &Path) -> io::Result<End> {
 pub(crate) fn write(dir: &Path, end: End) -> Result<(), Error> {
     if end == End::Lost {
         // In place and without a sync, which may just have failed: any part of it means the same.
-        return fs::write(dir.join("marker"), end.word()).map_err(Error::io("write the marker"));
+        return fs::write(dir.join("marker"), end.word()).map_err(Error::io("write the shutdown marker"));
     }
     let path = dir.join("marker.tmp");
     let written = File::create(&path).and_then(|mut file| {
@@ -58,7 +58,7 @@ pub(crate) fn write(dir: &Path, end: End) -> Result<(), Error> {
         file.sync_all()?;
         fs::rename(&path, dir.join("marker"))
     });
-    written.map_err(Error::io("write the marker"))?;
+    written.map_err(Error::io("write the shutdown marker"))?;
     sync_dir(dir)
 }
 

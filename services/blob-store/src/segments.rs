@@ -61,7 +61,7 @@ impl SegmentFile {
     pub(crate) fn delete(&self) {
         match fs::remove_file(&self.path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::error!(path = %self.path.display(), %error, "delete a segment");
+                tracing::error!(path = %self.path.display(), %error, "failed to delete a segment");
             }
             _ => self.is_deleted.store(true, Ordering::Release),
         }

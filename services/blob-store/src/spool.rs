@@ -44,7 +44,7 @@ impl Spool {
         self.room.grow(room, self.store.config.room_wait)?;
         let file = match self.file.take() {
             Some(file) => file,
-            None => self.make().map_err(Error::io("make a file for an upload"))?,
+            None => self.make().map_err(Error::io("create a temporary upload file"))?,
         };
         let written = self.file.insert(file).write_all_at(bytes, self.len);
         written.map_err(Error::io("write an upload"))?;

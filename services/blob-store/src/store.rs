@@ -156,10 +156,10 @@ impl Store {
         config.check()?;
         let dir = &config.dir;
         for sub in ["files", "tmp", "segments"] {
-            fs::create_dir_all(dir.join(sub)).map_err(Error::io("make the store's folders"))?;
+            fs::create_dir_all(dir.join(sub)).map_err(Error::io("create the data directories"))?;
         }
         let lock = lock(dir)?;
-        let last = marker::read(dir).map_err(Error::io("read the marker"))?;
+        let last = marker::read(dir).map_err(Error::io("read the shutdown marker"))?;
         let was_clean = last == End::Clean;
         let usage = Usage::new(config.size_max, config.size_soft);
         usage.add(u64::from(FOLDERS) * 4096);
@@ -196,6 +196,7 @@ impl Store {
             checks: [const { Mutex::new(()) }; 256],
             _lock: lock,
         });
+        gc::check_disk(&inner);
         let work = inner.clone();
         let deleter = base::thread::spawn("blob-gc", move || gc::run(&work, !was_clean));
         Ok(Store(Arc::new(Handle {
@@ -485,7 +486,7 @@ impl Inner {
         if let Err(Error::Poisoned) = &result
             && !self.poisoned.swap(true, Ordering::AcqRel)
         {
-            tracing::error!(dir = %self.config.dir.display(), "a sync failed: the store only reads until it is started again");
+            tracing::error!(dir = %self.config.dir.display(), "fsync failed; the store is read-only until it is restarted");
             // What the system still shows may not be on the disk.
             let _best_effort = marker::write(&self.config.dir, End::Lost);
         }
@@ -508,8 +509,9 @@ impl Inner {
         self.config.sync == SyncMode::Always
     }
 
-    /// Makes a written blob visible, and durable as far as the mode promises. One that `keeps_existing` gives way to what came meanwhile.
-    pub(crate) fn publish(&self, entry: Entry, keeps_existing: bool) -> Result<(), Error> {
+    /// Makes a written blob visible, and durable as far as the mode promises. One that `keeps_existing` gives way to what came meanwhile,
+    /// and false is returned.
+    pub(crate) fn publish(&self, entry: Entry, keeps_existing: bool) -> Result<bool, Error> {
         let (replaced, number) = {
             let mut state = self.state.lock();
             let existing = state.index.get(&entry.key).filter(|existing| !existing.is_suspect());
@@ -521,7 +523,11 @@ impl Inner {
                 }
                 drop(state);
                 self.discard(&entry);
-                return if is_closed { Err(Error::Closed) } else { self.flush_all() };
+                return if is_closed {
+                    Err(Error::Closed)
+                } else {
+                    self.flush_all().map(|()| false)
+                };
             }
             let (replaced, slot) = state.index.insert(entry);
             if let Place::Segment(id, _) = entry.place() {
@@ -543,7 +549,7 @@ impl Inner {
         {
             self.discard(&old);
         }
-        flushed
+        flushed.map(|()| true)
     }
 
     /// Takes a blob out of the index; its bytes go with [`Inner::discard`]. The number of the change.
@@ -564,7 +570,7 @@ impl Inner {
         match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 // It stays counted, as it stays on disk; a sweep after the next unclean stop finds it.
-                tracing::error!(path = %path.display(), %error, "delete a blob");
+                tracing::error!(path = %path.display(), %error, "failed to delete a blob");
                 return;
             }
             _ => {}
@@ -588,7 +594,7 @@ impl Inner {
         let Some((entry, number)) = taken else { return Ok(()) };
         metrics::DROPPED.with_label_values(&[reason]).inc();
         if reason == "damage" {
-            tracing::warn!(key = %entry.key, stored = entry.stored, "dropped a damaged blob");
+            tracing::warn!(key = %entry.key, stored = entry.stored, "removed a corrupt blob");
         }
         let flushed = self.flush(number);
         self.discard(&entry);
@@ -733,7 +739,7 @@ fn segment_of(entry: &Entry) -> Option<u32> {
 fn lock(dir: &Path) -> Result<File, Error> {
     let path = dir.join("lock");
     let file = OpenOptions::new().create(true).truncate(false).write(true).open(&path);
-    let file = file.map_err(Error::io("make the lock file"))?;
+    let file = file.map_err(Error::io("create the lock file"))?;
     let locked = rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive);
     match locked {
         Ok(()) => Ok(file),

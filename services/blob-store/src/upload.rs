@@ -271,7 +271,20 @@ impl Upload {
     }
 
     /// Publishes the blob: from now on it is served. Errors if the content is not what was promised; then nothing is left.
-    pub fn commit(mut self) -> Result<u64, Error> {
+    pub fn commit(self) -> Result<u64, Error> {
+        let len = self.len;
+        self.finish().map(|_| len)
+    }
+
+    /// Like [`Upload::commit`], but keeps a blob that already has the key and returns `None`. The check is atomic.
+    pub fn commit_if_absent(mut self) -> Result<Option<u64>, Error> {
+        self.keeps_existing = true;
+        let len = self.len;
+        Ok(self.finish()?.then_some(len))
+    }
+
+    /// Verifies and publishes the blob. Returns false if an existing blob was kept instead.
+    fn finish(mut self) -> Result<bool, Error> {
         self.store.check_poison()?;
         if let Some(wanted) = self.len_wanted.filter(|wanted| *wanted != self.len) {
             return Err(Error::Short { wanted, got: self.len });
@@ -289,7 +302,7 @@ impl Upload {
         if (is_content || self.keeps_existing) && self.is_there() {
             // Whoever sent it first may still wait for the disk.
             self.store.flush_all()?;
-            return Ok(self.len);
+            return Ok(false);
         }
         let entry = match self.file {
             None => self.finish_in_segment()?,
@@ -297,8 +310,7 @@ impl Upload {
         };
         metrics::CONTENT_BYTES.inc_by(entry.len);
         metrics::STORED_BYTES.inc_by(entry.stored);
-        self.store.clone().publish(entry, self.keeps_existing)?;
-        Ok(self.len)
+        self.store.clone().publish(entry, self.keeps_existing)
     }
 
     /// Whether the same content came from elsewhere meanwhile: then that one stays, renewed.
@@ -331,7 +343,7 @@ impl Upload {
         let stored = bytes.len() as u64;
         self.room.grow(stored + JOURNAL_COST, self.patience)?;
         let allocated = self.store.state.lock().segments.allocate(stored);
-        let (id, offset, segment) = allocated.map_err(Error::io("make a segment"))?;
+        let (id, offset, segment) = allocated.map_err(Error::io("create a segment"))?;
         self.room.hand_over(stored);
         let written = segment
             .file()
@@ -378,7 +390,7 @@ impl Spill {
         let path = store.config.dir.join("tmp").join(format!("{id:x}"));
         let mut options = File::options();
         let file = options.read(true).write(true).create_new(true).open(&path);
-        let file = file.map_err(Error::io("make a file for an upload"))?;
+        let file = file.map_err(Error::io("create a temporary upload file"))?;
         Ok(Spill {
             file,
             path,

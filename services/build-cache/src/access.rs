@@ -1,5 +1,8 @@
 //! Who may do what: callers without credentials, users with a password, a token or a certificate.
 
+pub mod htpasswd;
+pub mod password;
+
 use std::sync::Arc;
 
 use ::http::uri::Authority;
@@ -8,6 +11,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE};
 use blob_store::Key;
 
+use self::htpasswd::Htpasswd;
+use self::password::PasswordHash;
 use crate::config::{Config, Role, User};
 use crate::error::Error;
 use crate::name::percent_decode;
@@ -37,6 +42,10 @@ impl Caller {
         &self.0.name
     }
 
+    pub fn is_anonymous(&self) -> bool {
+        self.0.name.is_empty()
+    }
+
     pub fn check_read(&self) -> Result<(), Error> {
         self.check(Role::Read, "read")
     }
@@ -63,7 +72,7 @@ impl Caller {
         match self.0.role >= role {
             true => Ok(()),
             // Without a name there is something to be done about it: say who you are.
-            false if self.0.name.is_empty() => Err(Error::Unauthenticated),
+            false if self.is_anonymous() => Err(Error::Unauthenticated),
             false => Err(Error::Forbidden(act)),
         }
     }
@@ -82,40 +91,47 @@ pub struct Access {
     anonymous: Caller,
     certified: Caller,
     users: Vec<Entry>,
+    htpasswd: Option<Htpasswd>,
+    htpasswd_role: Role,
 }
 
 /// Credentials are kept and compared as digests, which takes the same time whatever is wrong.
 struct Entry {
+    name: String,
     basic: Option<Key>,
+    hash: Option<Arc<PasswordHash>>,
     token: Option<Key>,
     certificate: Option<Key>,
     caller: Caller,
 }
 
 impl Access {
-    pub fn new(config: &Config) -> Access {
-        Access {
+    /// Fails if the htpasswd file or a password hash is invalid.
+    pub fn new(config: &Config) -> Result<Access, String> {
+        Ok(Access {
             anonymous: Caller::new("", config.access.anonymous, &[]),
             certified: Caller::new("certified", config.tls.client_role, &[]),
-            users: config.access.users.iter().map(Entry::new).collect(),
-        }
+            users: config.access.users.iter().map(Entry::new).collect::<Result<_, _>>()?,
+            htpasswd: config.access.htpasswd().map(Htpasswd::open).transpose()?,
+            htpasswd_role: config.access.htpasswd_role,
+        })
     }
 
     /// Who sent these headers to this authority over a connection with this certificate (its SHA-256), if any. Credentials that nobody has
     /// are an error, unless there are no users at all: some tools always send a token.
-    pub fn identify(
+    pub async fn identify(
         &self,
         headers: &HeaderMap,
         authority: Option<&Authority>,
         certificate: Option<Key>,
     ) -> Result<Caller, Error> {
-        if !self.users.is_empty() {
+        if !self.users.is_empty() || self.htpasswd.is_some() {
             if let Some(value) = headers.get(header::AUTHORIZATION) {
-                return self.by_header(value.to_str().map_err(|_| Error::Unauthenticated)?);
+                return self.by_header(value.to_str().map_err(|_| Error::Unauthenticated)?).await;
             }
             // So Bazel sends what stands before the host of a `grpc://` address.
             if let Some((user, _host)) = authority.and_then(|authority| authority.as_str().rsplit_once('@')) {
-                return self.by_password(percent_decode(user));
+                return self.by_password(percent_decode(user)).await;
             }
         }
         let Some(certificate) = certificate else {
@@ -125,7 +141,7 @@ impl Access {
         Ok(user.map_or(&self.certified, |user| &user.caller).clone())
     }
 
-    fn by_header(&self, value: &str) -> Result<Caller, Error> {
+    async fn by_header(&self, value: &str) -> Result<Caller, Error> {
         let (scheme, rest) = value.split_once(' ').ok_or(Error::Unauthenticated)?;
         let rest = rest.trim();
         if scheme.eq_ignore_ascii_case("bearer") {
@@ -134,15 +150,39 @@ impl Access {
         } else if scheme.eq_ignore_ascii_case("basic") {
             // Bazel has the alphabet for addresses.
             self.by_password(STANDARD.decode(rest).or_else(|_| URL_SAFE.decode(rest)).ok())
+                .await
         } else {
             Err(Error::Unauthenticated)
         }
     }
 
     /// `given`: name, colon and password.
-    fn by_password(&self, given: Option<Vec<u8>>) -> Result<Caller, Error> {
-        let basic = Key::sha256(&given.ok_or(Error::Unauthenticated)?);
-        self.find(|user| user.basic == Some(basic))
+    async fn by_password(&self, given: Option<Vec<u8>>) -> Result<Caller, Error> {
+        let given = given.ok_or(Error::Unauthenticated)?;
+        let basic = Key::sha256(&given);
+        match self.find(|user| user.basic == Some(basic)) {
+            Ok(caller) => Ok(caller),
+            Err(error) => Box::pin(self.by_hash(&given)).await.ok_or(error),
+        }
+    }
+
+    async fn by_hash(&self, given: &[u8]) -> Option<Caller> {
+        let colon = given.iter().position(|byte| *byte == b':')?;
+        let (name, password) = (str::from_utf8(&given[..colon]).ok()?, &given[colon + 1..]);
+        // Several entries may have one name, for example while a password is rotated.
+        let entries: Vec<&Entry> = self.users.iter().filter(|user| user.name == name).collect();
+        for entry in &entries {
+            if let Some(hash) = &entry.hash
+                && hash.clone().verify(password).await
+            {
+                return Some(entry.caller.clone());
+            }
+        }
+        let hash = self.htpasswd.as_ref()?.find(name)?;
+        hash.verify(password).await.then(|| match entries.first() {
+            Some(entry) => entry.caller.clone(),
+            None => Caller::new(name, self.htpasswd_role, &[]),
+        })
     }
 
     fn find(&self, is_meant: impl Fn(&Entry) -> bool) -> Result<Caller, Error> {
@@ -152,30 +192,35 @@ impl Access {
 }
 
 impl Entry {
-    fn new(user: &User) -> Entry {
+    fn new(user: &User) -> Result<Entry, &'static str> {
         let digest = |text: &str| (!text.is_empty()).then(|| Key::sha256(text.as_bytes()));
-        Entry {
+        let hash = (!user.password_hash.is_empty()).then(|| user.password_hash.parse());
+        Ok(Entry {
+            name: user.name.clone(),
+            hash: hash.transpose()?.map(Arc::new),
             basic: digest(&user.password).map(|_| Key::sha256(format!("{}:{}", user.name, user.password).as_bytes())),
-            token: digest(&user.token),
+            token: digest(&user.token).or_else(|| Key::from_hex(&user.token_sha256)),
             certificate: Key::from_hex(&user.certificate),
             caller: Caller::new(
                 if user.name.is_empty() { "user" } else { &user.name },
                 user.role,
                 &user.instances,
             ),
-        }
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures::executor::block_on;
+
     use super::*;
 
     fn access() -> Access {
         let text = "[access]\nanonymous = \"read\"\n\
                     [[access.users]]\nname = \"ci\"\npassword = \"a:b\"\nrole = \"write\"\ninstances = [\"ci/*\", \"main\"]\n\
                     [[access.users]]\nname = \"boss\"\npassword = \"?/>~@\"\ntoken = \"t\"\nrole = \"admin\"\n";
-        Access::new(&toml::from_str(text).expect("reads"))
+        Access::new(&toml::from_str(text).expect("reads")).expect("is valid")
     }
 
     fn call(authorization: Option<&str>) -> Result<Caller, Error> {
@@ -183,7 +228,7 @@ mod tests {
         if let Some(value) = authorization {
             headers.insert(header::AUTHORIZATION, value.parse().expect("a value"));
         }
-        access().identify(&headers, None, None)
+        block_on(access().identify(&headers, None, None))
     }
 
     #[test]
@@ -206,7 +251,7 @@ mod tests {
             assert_eq!(call(Some(value)).expect("known").name(), "boss", "{value}");
         }
         let by_authority = |authority: &'static str| {
-            let caller = access().identify(&HeaderMap::new(), Some(&Authority::from_static(authority)), None);
+            let caller = block_on(access().identify(&HeaderMap::new(), Some(&Authority::from_static(authority)), None));
             caller.map(|caller| caller.name().to_owned())
         };
         assert_eq!(by_authority("boss:%3F%2F%3e~%40@cache:8980").expect("known"), "boss");

@@ -1,11 +1,15 @@
 //! Results of actions: served only while every blob they name is there, and serving one renews those blobs.
 
+pub mod inline;
+mod json;
+mod validate;
+
 use std::collections::BTreeMap;
 
 use blob_store::{Content, Key};
 use bytes::Bytes;
-use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 
+pub use self::validate::validate;
 use crate::cache::{self, Cache};
 use crate::error::Error;
 use crate::parts;
@@ -19,8 +23,10 @@ const TREE_MAX: u64 = 64 << 20;
 
 /// What a digest of the wire says, or why it says nothing.
 pub fn digest_key(digest: &Digest) -> Result<(Key, u64), Error> {
-    let key = Key::from_hex(&digest.hash).ok_or(Error::Malformed("a digest's hash is not 64 hexadecimal digits"))?;
-    let len = u64::try_from(digest.size_bytes).map_err(|_| Error::Malformed("a digest's size is negative"))?;
+    let key = Key::from_hex(&digest.hash).ok_or(Error::Malformed(
+        "invalid digest: the hash must be 64 lowercase hexadecimal digits",
+    ))?;
+    let len = u64::try_from(digest.size_bytes).map_err(|_| Error::Malformed("invalid digest: the size is negative"))?;
     Ok((key, len))
 }
 
@@ -40,96 +46,40 @@ impl<'a> Scope<'a> {
     }
 }
 
-/// As [`is_complete`], of what a client stored over HTTP: moon writes results in JSON, and ccache keeps values of its own under `ac`, which
+/// As [`prepare_hit`], of what a client stored over HTTP: moon writes results in JSON, and ccache keeps values of its own under `ac`, which
 /// name nothing.
 pub async fn is_value_complete(cache: &Cache, scope: Scope<'_>, value: &Bytes) -> Result<bool, Error> {
     if value.starts_with(b"{") {
         let text = value.clone();
-        let named = cache::blocking(move || Ok::<_, Error>(named_in_json(&text))).await?;
+        let named = cache::blocking(move || Ok::<_, Error>(json::named_in_json(&text))).await?;
         return are_present(cache, scope, &named).await;
     }
     match parts::decode(value.clone()) {
-        Ok(result) => is_complete(cache, scope, &result).await,
+        Ok(mut result) => prepare_hit(cache, scope, &mut result).await,
         Err(_) => Ok(true),
     }
 }
 
-/// Digests anywhere in a text, as protobuf's mapping to JSON writes them. None where it is not JSON.
-fn named_in_json(text: &[u8]) -> Vec<Digest> {
-    let mut found = Vec::new();
-    let mut json = serde_json::Deserializer::from_slice(text);
-    let read = Named(&mut found).deserialize(&mut json);
-    match read.and_then(|_| json.end()) {
-        Ok(()) => found,
-        Err(_) => Vec::new(),
-    }
+/// Validates a result and moves its inlined outputs to the CAS.
+pub async fn admit(cache: &Cache, scope: Scope<'_>, result: &mut ActionResult) -> Result<(), Error> {
+    validate(result)?;
+    inline::move_to_cas(cache, scope, result).await
 }
 
-/// Gathers the digests in a value of JSON, and keeps nothing else of it: values take many times their text in memory. Gives the value if it is text.
-struct Named<'a>(&'a mut Vec<Digest>);
-
-impl<'de> DeserializeSeed<'de> for Named<'_> {
-    type Value = Option<String>;
-
-    fn deserialize<D: Deserializer<'de>>(self, value: D) -> Result<Option<String>, D::Error> {
-        value.deserialize_any(self)
+/// Returns true if a stored result may be served: it is valid, and all its outputs are on the local disk.
+///
+/// Outputs are copied from the tiers now. Bazel may download them much later, and fails the build if a tier is down by then.
+pub async fn prepare_hit(cache: &Cache, scope: Scope<'_>, result: &mut ActionResult) -> Result<bool, Error> {
+    // Version 0.1.0 stored results unchecked, and so do large or compressed HTTP uploads.
+    if let Err(error) = admit(cache, scope, result).await {
+        error.log();
+        return Ok(false);
     }
+    is_complete(cache, scope, result).await
 }
 
-impl<'de> Visitor<'de> for Named<'_> {
-    type Value = Option<String>;
-
-    fn expecting(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        to.write_str("any value")
-    }
-
-    fn visit_unit<E>(self) -> Result<Option<String>, E> {
-        Ok(None)
-    }
-
-    fn visit_bool<E>(self, _: bool) -> Result<Option<String>, E> {
-        Ok(None)
-    }
-
-    fn visit_i64<E>(self, _: i64) -> Result<Option<String>, E> {
-        Ok(None)
-    }
-
-    fn visit_u64<E>(self, _: u64) -> Result<Option<String>, E> {
-        Ok(None)
-    }
-
-    fn visit_f64<E>(self, _: f64) -> Result<Option<String>, E> {
-        Ok(None)
-    }
-
-    fn visit_str<E>(self, text: &str) -> Result<Option<String>, E> {
-        Ok(Some(text.to_owned()))
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut values: A) -> Result<Option<String>, A::Error> {
-        while values.next_element_seed(Named(self.0))?.is_some() {}
-        Ok(None)
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Option<String>, A::Error> {
-        let (mut hash, mut size) = (None, None);
-        while let Some(name) = fields.next_key::<String>()? {
-            let text = fields.next_value_seed(Named(self.0))?;
-            match &*name {
-                "hash" => hash = text.filter(|hash| Key::from_hex(hash).is_some()),
-                "sizeBytes" => size = text.and_then(|size| size.parse().ok()),
-                _ => {}
-            }
-        }
-        let digest = hash.zip(size).map(|(hash, size_bytes)| Digest { hash, size_bytes });
-        self.0.extend(digest);
-        Ok(None)
-    }
-}
-
-/// Whether everything that `result` names is there, here or in a tier; all of it that is here is renewed.
-pub async fn is_complete(cache: &Cache, scope: Scope<'_>, result: &ActionResult) -> Result<bool, Error> {
+/// Returns true if every blob that `result` references is present, and renews those blobs.
+async fn is_complete(cache: &Cache, scope: Scope<'_>, result: &ActionResult) -> Result<bool, Error> {
     if !are_present(cache, scope, &references(result)).await? {
         return Ok(false);
     }
@@ -154,8 +104,8 @@ pub async fn is_complete(cache: &Cache, scope: Scope<'_>, result: &ActionResult)
     let roots: BTreeMap<&str, &Digest> = roots.map(|root| (&*root.hash, root)).collect();
     for root in roots.into_values() {
         let below = match directories(cache, scope, root).await {
-            Ok(below) => below,
-            Err(Error::NotFound | Error::Malformed(_)) => return Ok(false),
+            Ok(walk) if walk.is_complete => walk.directories,
+            Ok(_) | Err(Error::NotFound | Error::Malformed(_)) => return Ok(false),
             Err(error) => return Err(error),
         };
         if !are_files_present(cache, scope, &below).await? {
@@ -225,11 +175,19 @@ async fn are_present(cache: &Cache, scope: Scope<'_>, wanted: &[Digest]) -> Resu
             Err(_) => return Ok(false),
         }
     }
-    Ok(cache.renew(&ids).await? == lens)
+    Ok(cache.prefetch(&ids).await? == lens)
 }
 
-/// Every directory below the one with this digest, breadth first, each once and as it was stored.
-pub async fn directories(cache: &Cache, scope: Scope<'_>, root: &Digest) -> Result<Vec<Bytes>, Error> {
+/// The directories of a tree that are in the CAS.
+pub struct Walk {
+    /// Encoded `Directory` messages, breadth first and without duplicates.
+    pub directories: Vec<Bytes>,
+    /// False if a subdirectory is missing.
+    pub is_complete: bool,
+}
+
+/// Walks the tree below `root`. Fails with [`Error::NotFound`] only if the root itself is missing.
+pub async fn directories(cache: &Cache, scope: Scope<'_>, root: &Digest) -> Result<Walk, Error> {
     let mut left = TREE_MAX;
     let mut seen = std::collections::BTreeSet::new();
     let mut queue = std::collections::VecDeque::from([scope.id(root)?]);
@@ -238,16 +196,26 @@ pub async fn directories(cache: &Cache, scope: Scope<'_>, root: &Digest) -> Resu
         if !seen.insert(id.key) {
             continue;
         }
-        left = left.checked_sub(len).ok_or(Error::Malformed("the tree is too large"))?;
-        let bytes = cache.read(id, len).await?.ok_or(Error::NotFound)?;
-        let no_directory = |_| Error::Malformed("a blob of the tree is no directory");
+        left = left
+            .checked_sub(len)
+            .ok_or(Error::Malformed("the directories of the tree exceed 64 MiB"))?;
+        let Some(bytes) = cache.read(id, len).await?.filter(|bytes| bytes.len() as u64 == len) else {
+            continue;
+        };
+        let no_directory = |_| Error::Malformed("a blob in the tree is not a Directory message");
         let directory: Directory = parts::decode(bytes.clone()).map_err(no_directory)?;
         for child in directory.directories.iter().filter_map(|child| child.digest.as_ref()) {
             queue.push_back(scope.id(child)?);
         }
         found.push(bytes);
     }
-    Ok(found)
+    if found.is_empty() {
+        return Err(Error::NotFound);
+    }
+    Ok(Walk {
+        is_complete: found.len() == seen.len(),
+        directories: found,
+    })
 }
 
 /// The key of a digest under `function`.
@@ -256,7 +224,7 @@ pub fn function(value: i32, hash: &str) -> Result<Content, Error> {
     match Value::try_from(value) {
         Ok(Value::Unknown | Value::Sha256) if hash.len() == 64 => Ok(Content::Sha256),
         Ok(Value::Blake3) => Ok(Content::Blake3),
-        _ => Err(Error::Malformed("wanted a digest by SHA256 or BLAKE3")),
+        _ => Err(Error::Malformed("unsupported digest: use SHA256 or BLAKE3")),
     }
 }
 
@@ -310,7 +278,7 @@ mod tests {
                 root.directories.push(DirectoryNode { digest, ..node });
             }
             let found = directories(&cache, scope, &put(root, 0).await).await;
-            assert_eq!(found.is_ok_and(|found| found.len() == 3), is_taken);
+            assert_eq!(found.ok().map(|walk| walk.directories.len()), is_taken.then_some(3));
         }
     }
 
@@ -354,30 +322,6 @@ mod tests {
                 assert!(is_value_complete(&cache, scope, value).await.expect("looks"));
             }
         }
-    }
-
-    #[test]
-    fn digests_are_found_wherever_they_stand_in_json() {
-        let (hash, other) = ("ab".repeat(32), "cd".repeat(32));
-        let digest = |hash: &str, size: &str| format!(r#"{{"hash":"{hash}","sizeBytes":{size}}}"#);
-        let named = [digest(&hash, r#""1""#), digest(&other, r#""2""#)];
-        let others = [
-            digest("ab", r#""3""#),
-            digest(&hash, "4"),
-            r#"[null,true,-1,1.5,"hash"]"#.to_owned(),
-        ];
-        let text = format!(r#"{{"a":[[{}],{}],"b":{{"c":{}}}}}"#, named[0], others.join(","), named[1]);
-        let sizes = |text: &str| -> Vec<i64> {
-            named_in_json(text.as_bytes())
-                .iter()
-                .map(|digest| digest.size_bytes)
-                .collect()
-        };
-        assert_eq!(sizes(&text), [1, 2]);
-        assert!(
-            sizes(&text[1..]).is_empty() && sizes(&format!("{text}}}")).is_empty(),
-            "no JSON"
-        );
     }
 
     #[test]

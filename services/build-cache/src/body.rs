@@ -149,9 +149,9 @@ impl BlobBody {
                 None
             }
             // The connection breaks, so that the client knows: never a short or a wrong answer.
-            Ok(_) => Some(Err("the blob has another length than it said".into())),
+            Ok(_) => Some(Err("the blob length differs from the index".into())),
             Err(error) => {
-                tracing::error!(error = %base::log::chain(&error), "send a blob");
+                tracing::error!(error = %base::log::chain(&error), "failed to send a blob");
                 self.source = Source::Gone;
                 Some(Err(error.into()))
             }

@@ -1,15 +1,18 @@
 //! Between the protocols and the store: what may block goes to the blocking pool, what is quick stays where it is; what is not here is
 //! looked for in the tiers.
 
+mod decoder;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use base::{MonoTime, Span};
-use blob_store::{Blob, Content, FRAME, Key, Presence, SpaceId, Spool, Store, Upload, Used};
+use blob_store::{Blob, FRAME, Key, Presence, SpaceId, Spool, Store, Upload, Used};
 use bytes::Bytes;
+use futures::StreamExt as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use zstd::stream::raw::{DParameter, Decoder, Operation};
 
+use self::decoder::{Zstd, is_zstd};
 use crate::config::Config;
 use crate::error::Error;
 use crate::metrics;
@@ -32,8 +35,10 @@ const LOOKUPS_QUICK: usize = 64;
 const DECODERS: usize = 32;
 /// Whole ones that are decoded at once. No client is waited for meanwhile, so that none holds up another.
 const DECODERS_AT_END: usize = 32;
-/// Largest window of a compressed upload, as a power of two; what zstd's levels up to 19 use.
-const WINDOW_LOG: u32 = 23;
+/// Concurrent tier fetches for one request.
+const PREFETCHES: usize = 16;
+/// Time limit for a prefetch, well below Bazel's default timeout of 60 s. Fetches in flight continue in the background.
+const PREFETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The SHA-256 and the BLAKE3 of nothing: clients take them for granted, and never send them.
 const EMPTY_SHA256: Key = Key([
@@ -46,13 +51,9 @@ const EMPTY_BLAKE3: Key = Key([
     0xc1, 0x12, 0xb7, 0xcc, 0x9a, 0x93, 0xca, 0xe4, 0x1f, 0x32, 0x62,
 ]);
 
-/// Of what nothing is the content, if the key is a digest of nothing.
-fn empty(key: &Key) -> Option<Content> {
-    match *key {
-        EMPTY_SHA256 => Some(Content::Sha256),
-        EMPTY_BLAKE3 => Some(Content::Blake3),
-        _ => None,
-    }
+/// Returns true for a digest of the empty blob, which is served without the store and so even when the disk is full.
+pub fn is_empty_digest(key: &Key) -> bool {
+    matches!(*key, EMPTY_SHA256 | EMPTY_BLAKE3)
 }
 
 /// How a body comes.
@@ -139,13 +140,7 @@ impl Cache {
 
     async fn open_here(&self, key: &Key) -> Result<Option<Arc<Blob>>, Error> {
         let blob = match self.store.peek(key) {
-            Presence::Absent => match empty(key) {
-                Some(content) => {
-                    self.put_empty(*key, content)?;
-                    self.store.get(key)?
-                }
-                None => None,
-            },
+            Presence::Absent => None,
             Presence::Present(_) => self.store.get(key)?,
             Presence::Suspect => {
                 let (store, key) = (self.store.clone(), *key);
@@ -155,21 +150,9 @@ impl Cache {
         Ok(blob.map(Arc::new))
     }
 
-    fn put_empty(&self, key: Key, content: Content) -> Result<(), Error> {
-        let mut upload = self.store.upload(key, content, SpaceId(0), Some(0), 0);
-        upload.set_impatient(true);
-        Ok(upload.commit().map(drop)?)
-    }
-
     /// Length of each blob, `None` where neither this server nor a tier has it; all that are here are renewed.
     pub async fn renew(&self, ids: &[Id<'_>]) -> Result<Vec<Option<u64>>, Error> {
-        let here = self.renew_here(ids.iter().map(|id| id.key).collect()).await?;
-        for (id, used) in ids.iter().zip(&here) {
-            if let Some(used) = used {
-                self.tiers.used(*id, used.before);
-            }
-        }
-        let mut found: Vec<Option<u64>> = here.into_iter().map(|used| used.map(|used| used.len)).collect();
+        let mut found = self.local_lens(ids).await?;
         if self.tiers.is_empty() || found.iter().all(Option::is_some) {
             return Ok(found);
         }
@@ -181,6 +164,32 @@ impl Cache {
         Ok(found)
     }
 
+    /// Like [`Cache::renew`], but first copies missing blobs from the tiers, and reports only what is then on the local disk.
+    /// Copying stops at the first miss.
+    pub async fn prefetch(&self, ids: &[Id<'_>]) -> Result<Vec<Option<u64>>, Error> {
+        let found = self.local_lens(ids).await?;
+        let missing: Vec<usize> = (0..ids.len()).filter(|at| found[*at].is_none()).collect();
+        if self.tiers.is_empty() || missing.is_empty() {
+            return Ok(found);
+        }
+        let fetches = futures::stream::iter(missing).map(|at| self.tiers.fetch(self, ids[at]));
+        let all = fetches.buffer_unordered(PREFETCHES).all(std::future::ready);
+        match tokio::time::timeout(PREFETCH_TIMEOUT, all).await {
+            Ok(true) => self.local_lens(ids).await,
+            Ok(false) | Err(_) => Ok(found),
+        }
+    }
+
+    async fn local_lens(&self, ids: &[Id<'_>]) -> Result<Vec<Option<u64>>, Error> {
+        let here = self.renew_here(ids.iter().map(|id| id.key).collect()).await?;
+        for (id, used) in ids.iter().zip(&here) {
+            if let Some(used) = used {
+                self.tiers.used(*id, used.before);
+            }
+        }
+        Ok(here.into_iter().map(|used| used.map(|used| used.len)).collect())
+    }
+
     /// As [`Cache::renew`], of this server alone.
     pub async fn renew_here(&self, keys: Vec<Key>) -> Result<Vec<Option<Used>>, Error> {
         let is_quick = keys.len() <= LOOKUPS_QUICK && keys.iter().all(|key| self.store.peek(key) != Presence::Suspect);
@@ -188,7 +197,7 @@ impl Cache {
         let renew = move || -> Result<_, blob_store::Error> {
             let one = |key: &Key| match store.renew(key) {
                 // No tier need hear of it.
-                Ok(None) if empty(key).is_some() => Ok(Some(Used {
+                Ok(None) if is_empty_digest(key) => Ok(Some(Used {
                     len: 0,
                     before: u32::MAX,
                 })),
@@ -227,6 +236,7 @@ impl Cache {
             len,
             len_max: self.blob_max,
             copy_check: None,
+            is_write_once: false,
         };
         Ok(Incoming {
             cache: self.clone(),
@@ -239,6 +249,17 @@ impl Cache {
             is_torn: false,
             _permit: permit,
         })
+    }
+
+    /// Like [`Cache::upload`], for an entry that must not be replaced. Fails with [`Error::Exists`], now or when the upload
+    /// finishes, if another upload came first.
+    pub async fn upload_once(&self, id: Id<'_>, len: Option<u64>, coding: Coding) -> Result<Incoming, Error> {
+        if self.renew(&[id]).await?[0].is_some() {
+            return Err(Error::Exists);
+        }
+        let mut incoming = self.upload(id, len, coding)?;
+        incoming.begin.is_write_once = true;
+        Ok(incoming)
     }
 
     /// Begins to take a copy that a tier has, of content with this length and checksum. What is here by the end of it stays.
@@ -258,6 +279,9 @@ impl Cache {
 
     /// All content of a blob of at most `max` bytes; `None` if it is absent or larger.
     pub async fn read(&self, id: Id<'_>, max: u64) -> Result<Option<Bytes>, Error> {
+        if is_empty_digest(&id.key) {
+            return Ok(Some(Bytes::new()));
+        }
         let Some(blob) = self.open(id).await?.filter(|blob| blob.len() <= max) else {
             return Ok(None);
         };
@@ -303,6 +327,7 @@ struct Begin {
     len_max: u64,
     /// Checksum of a copy from a tier.
     copy_check: Option<u64>,
+    is_write_once: bool,
 }
 
 impl Begin {
@@ -340,6 +365,10 @@ impl Incoming {
     /// Bytes of the body so far.
     pub fn received(&self) -> u64 {
         self.received
+    }
+
+    pub fn is_compressed(&self) -> bool {
+        self.packed.is_some()
     }
 
     /// Whether more bytes may follow once it broke off. A compressed upload begins anew: clients go on at a place in the content, with a stream of
@@ -456,8 +485,8 @@ impl Incoming {
         let is_quick = self.upload.is_none() && self.packed.is_none() && self.pending_bytes <= QUICK && !self.cache.is_synced;
         if is_quick {
             match self.publish_at_once() {
-                Err(blob_store::Error::Full) => {} // wait for room where waiting is allowed
-                other => return Ok(other?),
+                Err(Error::Store(blob_store::Error::Full)) => {} // wait for room where waiting is allowed
+                other => return other,
             }
         }
         let mut taken = self.take();
@@ -465,14 +494,22 @@ impl Incoming {
             let permit = self.cache.decoders_at_end.clone().acquire_owned().await;
             taken = taken.decode(permit.expect("the semaphore is never closed")).await?;
         }
-        blocking(move || taken.commit()).await
+        let is_write_once = self.begin.is_write_once;
+        blocking(move || commit(taken.finish()?, is_write_once)).await
     }
 
-    fn publish_at_once(&self) -> Result<u64, blob_store::Error> {
+    fn publish_at_once(&self) -> Result<u64, Error> {
         let mut upload = self.begin.upload(&self.cache.store);
         upload.set_impatient(true);
         self.pending.iter().try_for_each(|piece| upload.write(piece))?;
-        upload.commit()
+        commit(upload, self.begin.is_write_once)
+    }
+}
+
+fn commit(upload: Upload, is_write_once: bool) -> Result<u64, Error> {
+    match is_write_once {
+        true => upload.commit_if_absent()?.ok_or(Error::Exists),
+        false => Ok(upload.commit()?),
     }
 }
 
@@ -513,21 +550,15 @@ impl Batch {
         }
     }
 
-    /// Publishes all that came.
-    fn commit(mut self) -> Result<u64, Error> {
+    /// Writes the remaining pieces and returns the upload, ready to commit.
+    fn finish(mut self) -> Result<Upload, Error> {
         self.write()?;
         match &self.packed {
             // A body that breaks off within a frame, or is none at all.
-            Some(Packed::Decoding(decoder)) if !decoder.is_whole || !decoder.has_begun => Err(Error::Compression),
-            _ => Ok(self.upload.commit()?),
+            Some(Packed::Decoding(decoder)) if !decoder.is_complete() => Err(Error::Compression),
+            _ => Ok(*self.upload),
         }
     }
-}
-
-/// Whether a body begins with a frame, or one to be skipped (RFC 8878, section 3.1).
-fn is_zstd(pieces: &[Bytes]) -> bool {
-    let magic: Vec<u8> = pieces.iter().flatten().take(4).copied().collect();
-    matches!(magic[..], [0x28, 0xB5, 0x2F, 0xFD] | [0x50..=0x5F, 0x2A, 0x4D, 0x18])
 }
 
 /// A body that comes compressed.
@@ -537,250 +568,5 @@ enum Packed {
     Decoding(Zstd),
 }
 
-/// Decodes a body. What comes out is bounded by the upload's declared length, step by step: a bomb is refused when it passes it.
-///
-/// Frames that hold what a frame at rest does ([`Upload::write_frame`]) are kept as they came, which spares compressing again; others
-/// are decoded and compressed anew, since a range of a blob can only be read where frames are small.
-struct Zstd {
-    decoder: Decoder<'static>,
-    /// Every frame that began has ended.
-    is_whole: bool,
-    has_begun: bool,
-    out: Vec<u8>,
-    /// The frame under way and what it held so far, while it may be kept.
-    frame: Vec<u8>,
-    content: Vec<u8>,
-    /// The frame under way is too large to be kept, or does not start where one at rest does.
-    is_plain: bool,
-    _permit: OwnedSemaphorePermit,
-}
-
-impl Zstd {
-    fn new(permit: OwnedSemaphorePermit) -> Result<Zstd, Error> {
-        let mut decoder = Decoder::new().map_err(|_| Error::Compression)?;
-        let window = DParameter::WindowLogMax(WINDOW_LOG);
-        decoder.set_parameter(window).map_err(|_| Error::Compression)?;
-        Ok(Zstd {
-            decoder,
-            is_whole: true,
-            has_begun: false,
-            out: vec![0; 64 << 10],
-            frame: Vec::new(),
-            content: Vec::new(),
-            is_plain: false,
-            _permit: permit,
-        })
-    }
-
-    fn write(&mut self, mut bytes: &[u8], upload: &mut Upload) -> Result<(), Error> {
-        // With nothing to read the decoder would wait for another frame.
-        if bytes.is_empty() {
-            return Ok(());
-        }
-        loop {
-            if self.is_whole {
-                self.is_plain = !upload.is_aligned();
-            }
-            let step = self.decoder.run_on_buffers(bytes, &mut self.out);
-            let step = step.map_err(|_| Error::Compression)?;
-            let (read, rest) = bytes.split_at(step.bytes_read);
-            let written = step.bytes_written;
-            self.is_whole = step.remaining == 0;
-            self.has_begun |= !read.is_empty();
-            self.take(read, written, upload)?;
-            bytes = rest;
-            // A full buffer may have more behind it, unless the frame has ended.
-            if bytes.is_empty() && (self.is_whole || written < self.out.len()) {
-                return Ok(());
-            }
-        }
-    }
-
-    /// Passes on what came out of `read`: `written` bytes of `out`.
-    fn take(&mut self, read: &[u8], written: usize, upload: &mut Upload) -> Result<(), Error> {
-        if self.is_plain {
-            return Ok(upload.write(&self.out[..written])?);
-        }
-        self.frame.extend_from_slice(read);
-        self.content.extend_from_slice(&self.out[..written]);
-        let is_small = self.content.len() <= FRAME && self.frame.len() <= FRAME + 64;
-        match (is_small, self.is_whole) {
-            (true, false) => Ok(()),
-            (true, true) => {
-                upload.write_frame(&self.content, &self.frame)?;
-                self.forget();
-                Ok(())
-            }
-            (false, _) => {
-                self.is_plain = true;
-                self.flush(upload)
-            }
-        }
-    }
-
-    fn flush(&mut self, upload: &mut Upload) -> Result<(), Error> {
-        let content = std::mem::take(&mut self.content);
-        self.forget();
-        Ok(upload.write(&content)?)
-    }
-
-    fn forget(&mut self) {
-        self.content.clear();
-        self.frame.clear();
-    }
-}
-
 #[cfg(test)]
-mod tests {
-    use std::path::Path;
-
-    use super::*;
-    use futures::FutureExt as _;
-    use tokio_util::sync::CancellationToken;
-
-    const ID: Id<'_> = Id {
-        key: Key([7; 32]),
-        content: Content::Named,
-        instance: "ci",
-    };
-
-    /// Over a tier that is a folder, and is sent to before an upload is answered. `options`: more of the tier.
-    fn cache(dir: &Path, options: &str) -> Cache {
-        let dir = dir.display();
-        let text = format!(
-            "[store]\ndata-dir = \"{dir}/data\"\n[upstream]\nurl = \"file://{dir}/tier\"\nmode = \"write-through\"\n{options}"
-        );
-        let config: Config = toml::from_str(&text).expect("a configuration");
-        let store = Store::open(config.store.to_store(config.server.memory_max)).expect("opens");
-        let tiers = Tiers::start(&config, &store, &CancellationToken::new()).expect("starts");
-        Cache::new(store, tiers, &config)
-    }
-
-    #[tokio::test]
-    async fn a_client_that_goes_away_takes_no_blob_from_the_tiers() {
-        let dir = tempfile::tempdir().expect("a folder");
-        let cache = cache(dir.path(), "");
-        let put = cache.put(ID, Bytes::from_static(b"x"), Coding::Identity);
-        assert!(put.now_or_never().is_none(), "waits for the tier");
-        must_be_sent(&cache, &[ID], &dir.path().join("tier/named")).await;
-    }
-
-    /// To this folder, while these are used.
-    async fn must_be_sent(cache: &Cache, ids: &[Id<'_>], folder: &Path) {
-        let sent = async {
-            while !folder.exists() {
-                cache.renew(ids).await.expect("looks");
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(60), sent).await.expect("is sent");
-    }
-
-    /// No client would do it, since all are told that it is here. Under the name another server may have stored what is newer.
-    #[tokio::test]
-    async fn content_that_is_used_is_sent_again_before_a_tier_forgets_it() {
-        let dir = tempfile::tempdir().expect("a folder");
-        let (cache, tier) = (cache(dir.path(), "ttl = \"4s\"\n"), dir.path().join("tier"));
-        let content = Id {
-            key: Key::sha256(b"x"),
-            content: Content::Sha256,
-            ..ID
-        };
-        for id in [ID, content] {
-            let put = cache.put(id, Bytes::from_static(b"x"), Coding::Identity).await;
-            assert_eq!(put.expect("is stored"), 1);
-        }
-        std::fs::remove_dir_all(&tier).expect("was sent");
-        must_be_sent(&cache, &[ID, content], &tier.join("cas")).await;
-        assert_eq!(cache.tiers.drain(Duration::from_secs(60)).await, 0);
-        assert!(!tier.join("named").exists());
-    }
-
-    /// Content that does not shrink, and the same as zstd.
-    fn noise() -> (Vec<u8>, Bytes) {
-        let content: Vec<u8> = (0..100_000u64)
-            .flat_map(|n| n.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes())
-            .collect();
-        let packed = Bytes::from(zstd::bulk::compress(&content, 1).expect("compresses"));
-        (content, packed)
-    }
-
-    /// They hold all decoders that there are for who comes slowly.
-    #[tokio::test]
-    async fn slow_compressed_uploads_hold_up_no_others() {
-        let dir = tempfile::tempdir().expect("a folder");
-        let cache = cache(dir.path(), "");
-        let (content, packed) = noise();
-        let (start, rest) = (packed.slice(..2 * BATCH), packed.slice(2 * BATCH..));
-        let mut slow = Vec::new();
-        for _ in 0..=DECODERS {
-            let mut incoming = cache.upload(ID, Some(content.len() as u64), Coding::Zstd).expect("begins");
-            incoming.write(start.clone()).await.expect("takes it");
-            slow.push(incoming);
-        }
-        assert_eq!(cache.decoders.available_permits(), 0);
-        let mut waiting = cache.upload(ID, None, Coding::Zstd).expect("begins");
-        waiting.write(start).await.expect("takes it");
-        for mut last in [slow.pop().expect("many"), waiting] {
-            last.write(rest.clone()).await.expect("takes it");
-            assert_eq!(last.finish().await.expect("is stored"), content.len() as u64);
-            assert!(cache.read(ID, u64::MAX).await.expect("reads").expect("is there") == content);
-            assert!(cache.remove(ID).await.expect("removes"));
-            slow.clear(); // the next one gets a decoder on its way
-        }
-        let small = Bytes::from(zstd::bulk::compress(b"small", 1).expect("compresses"));
-        assert_eq!(cache.put(ID, small, Coding::Zstd).await.expect("is stored"), 5);
-    }
-
-    /// A large one would hold a thread for seconds.
-    #[test]
-    fn what_waited_for_a_decoder_takes_turns_with_others() {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .max_blocking_threads(1)
-            .build();
-        runtime.expect("starts").block_on(async {
-            let dir = tempfile::tempdir().expect("a folder");
-            let cache = cache(dir.path(), "");
-            let _all = cache.decoders.try_acquire_many(DECODERS as u32).expect("are free");
-            let mut incoming = cache.upload(ID, None, Coding::Zstd).expect("begins");
-            let (_, packed) = noise();
-            incoming.write(packed.clone()).await.expect("takes it");
-            let (finish, mut turns) = (tokio::spawn(incoming.keep()), 0);
-            while !finish.is_finished() {
-                blocking(|| Ok::<_, Error>(())).await.expect("does nothing");
-                turns += 1;
-            }
-            finish.await.expect("ends").expect("is stored");
-            assert!(turns >= packed.len() / FRAME, "{turns} turns");
-        });
-    }
-
-    /// It would take the room of what is there, for nothing.
-    #[tokio::test]
-    async fn what_cannot_be_the_content_does_not_wait_for_a_decoder() {
-        let dir = tempfile::tempdir().expect("a folder");
-        let cache = cache(dir.path(), "");
-        let _all = cache.decoders.try_acquire_many(DECODERS as u32).expect("are free");
-        let (content, packed) = noise();
-        let mut incoming = cache.upload(ID, None, Coding::Zstd).expect("begins");
-        let refused = incoming.write(Bytes::from(content)).await;
-        assert!(matches!(refused, Err(Error::Compression)), "{refused:?}");
-        let mut incoming = cache.upload(ID, Some(400_000), Coding::Zstd).expect("begins");
-        let refused = incoming.write(packed).await;
-        assert!(
-            matches!(refused, Err(Error::Store(blob_store::Error::TooLarge { .. }))),
-            "{refused:?}"
-        );
-    }
-
-    #[tokio::test]
-    async fn empty_parts_of_an_upload_are_not_kept() {
-        let dir = tempfile::tempdir().expect("a folder");
-        let mut incoming = cache(dir.path(), "").upload(ID, None, Coding::Identity).expect("begins");
-        for _ in 0..10 {
-            incoming.write(Bytes::new()).await.expect("takes it");
-        }
-        assert!(incoming.pending.is_empty());
-    }
-}
+mod tests;

@@ -1,97 +1,125 @@
 //! The command line.
 
+mod bazel_remote;
+
+use std::io::{BufRead as _, Read as _};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use base::ByteSize;
-use chassis::cli::{ConfigFlags, set, stop_asked};
+use chassis::cli::{ConfigFlags, print, set, stop_asked};
+use clap::builder::BoolishValueParser;
 use clap::{Args, Parser, Subcommand};
 
+use crate::access::password;
 use crate::config::{Config, Role, Sync};
 use crate::serve::Server;
 
 const EXAMPLES: &str = "\
 Examples:
   ferrite-build-cache serve
-      A cache of 10GiB in ./ferrite-build-cache-data, on http://127.0.0.1:8980 for every tool.
+      Serve a 10GiB cache from ./ferrite-build-cache-data on http://127.0.0.1:8980.
 
   ferrite-build-cache serve --config cache.toml --check-config
-      Tells every fault of a configuration and starts nothing. Exit code 1 if there is one.
+      Validate a configuration file.
 
-  ferrite-build-cache verify --data-dir cache
-      Reads every blob of a cache that is not running.
+  ferrite-build-cache --dir cache --max_size 50
+      Replace bazel-remote: the same flags, on ports 8080 and 9092.
 
-docs/build-cache.md has the flags for each tool. Exit codes: 0 done, 1 no, 2 error.";
+See docs/services/build-cache.md for the settings of each build tool.
+Exit codes: 0 success, 1 a check failed, 2 error.";
 
-/// One remote cache for every build tool.
-#[derive(Debug, Parser)]
-#[command(name = "ferrite-build-cache", version, after_help = EXAMPLES, arg_required_else_help = true, max_term_width = 110)]
+/// A remote build cache for Bazel, Gradle, Maven, ccache, sccache, Turborepo, Nx and moon.
+#[derive(Parser)]
+#[command(name = "ferrite-build-cache", version, after_help = EXAMPLES, max_term_width = 110)]
+#[command(arg_required_else_help = true, args_conflicts_with_subcommands = true)]
 struct Cli {
     #[command(subcommand)]
-    command: Command,
+    command: Option<Command>,
+    // bazel-remote has no subcommands, so `serve` is the default.
+    #[command(flatten)]
+    serve: ServeArgs,
 }
 
-#[derive(Debug, Subcommand)]
+#[derive(Subcommand)]
 enum Command {
-    /// Run the cache.
-    Serve(Box<ServeArgs>),
-    /// Read every blob and compare it with the index; what is damaged is dropped.
+    /// Run the cache server (the default).
+    Serve(ServeArgs),
+    /// Check every blob of a stopped cache, and remove the corrupt ones.
     Verify(ServeArgs),
+    /// Read a password from standard input and print its hash, for password-hash or an htpasswd file.
+    HashPassword,
 }
 
-/// Flags win over the file of --config, which wins over the defaults.
-#[derive(Debug, Default, Args)]
+#[derive(Args)]
 struct ServeArgs {
-    /// Address for every protocol [default: 127.0.0.1:8980].
+    /// Listen address for all protocols [default: 127.0.0.1:8980].
     #[arg(long, value_name = "IP:PORT")]
     addr: Option<String>,
-    /// Directory of all data [default: ./ferrite-build-cache-data].
+    /// Data directory [default: ./ferrite-build-cache-data].
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Bytes on disk that are never exceeded [default: 10GiB].
+    /// Hard limit on disk usage [default: 10GiB].
     #[arg(long, value_name = "SIZE")]
     size_max: Option<ByteSize>,
-    /// When an upload is answered: once the system has it, or the disk [default: never].
+    /// Whether to fsync an upload before acknowledging it [default: never].
     #[arg(long, value_enum)]
     sync: Option<Sync>,
     /// Role of callers without credentials [default: write].
     #[arg(long, value_enum)]
     anonymous: Option<Role>,
-    /// Let anonymous callers write on an address that other machines reach.
-    #[arg(long)]
+    /// Allow anonymous writes, or credentials without TLS, on a non-loopback address.
+    #[arg(long, env = "FERRITE_BUILD_CACHE_ALLOW_INSECURE", value_parser = BoolishValueParser::new())]
     allow_insecure: bool,
     #[command(flatten)]
     file: ConfigFlags,
+    #[command(flatten)]
+    bazel_remote: bazel_remote::Flags,
 }
 
 impl ServeArgs {
-    fn apply(&self, config: &mut Config) {
+    /// bazel-remote's settings override the file, and the native flags override both.
+    fn apply(&self, config: &mut Config) -> anyhow::Result<()> {
+        let has_own_address = self.addr.is_some() || self.file.config.is_some();
+        for warning in self.bazel_remote.apply(config, has_own_address)? {
+            eprintln!("warning: {warning}");
+        }
         set(&mut config.server.addr, &self.addr);
         set(&mut config.store.data_dir, &self.data_dir);
         set(&mut config.store.size_max, &self.size_max);
         set(&mut config.store.sync, &self.sync);
         set(&mut config.access.anonymous, &self.anonymous);
         config.server.allow_insecure |= self.allow_insecure;
+        Ok(())
+    }
+
+    fn run(&self, command: fn(&Config) -> anyhow::Result<ExitCode>) -> anyhow::Result<ExitCode> {
+        self.file.try_start(
+            |config| self.apply(config),
+            |config| {
+                base::thread::abort_on_panic();
+                command(&config)
+            },
+        )
     }
 }
 
-/// Runs the command line of this process; the outcome is its exit code.
+/// Runs the command line and returns the exit code.
 pub fn main() -> ExitCode {
-    chassis::cli::main(|cli: Cli| {
-        let (args, run): (_, fn(&Config) -> anyhow::Result<ExitCode>) = match &cli.command {
-            Command::Serve(args) => (&**args, serve),
-            Command::Verify(args) => (args, verify),
-        };
-        args.file.start(
-            |config| args.apply(config),
-            |config| {
-                base::thread::abort_on_panic();
-                run(&config)
-            },
-        )
+    chassis::cli::main(|cli: Cli| match cli.command.unwrap_or(Command::Serve(cli.serve)) {
+        Command::Serve(args) => args.run(serve),
+        Command::Verify(args) => args.run(verify),
+        Command::HashPassword => hash_password(),
     })
+}
+
+fn hash_password() -> anyhow::Result<ExitCode> {
+    let mut line = String::new();
+    let mut input = std::io::stdin().lock().take(1024);
+    input.read_line(&mut line).context("read the password from standard input")?;
+    print(&format!("{}\n", password::hash(line.trim_end_matches(['\r', '\n']))?))
 }
 
 fn serve(config: &Config) -> anyhow::Result<ExitCode> {
@@ -117,7 +145,11 @@ fn serve(config: &Config) -> anyhow::Result<ExitCode> {
 
 fn verify(config: &Config) -> anyhow::Result<ExitCode> {
     let dir = &config.store.data_dir;
-    anyhow::ensure!(dir.join("journal").is_dir(), "no cache lies in {}", dir.display());
+    anyhow::ensure!(
+        dir.join("journal").is_dir(),
+        "no cache found in {}; check --data-dir",
+        dir.display()
+    );
     let mut limits = config.store.to_store(config.server.memory_max);
     // Nothing goes because of limits: those that the cache is served with need not be known here.
     (limits.size_max, limits.size_soft) = (u64::MAX / 2, u64::MAX / 2);

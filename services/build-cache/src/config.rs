@@ -1,9 +1,9 @@
-//! Configuration: defaults, under a TOML file, under flags. The docs of the options are what `docs/build-cache-configuration.md` is
+//! Configuration: defaults, under a TOML file, under flags. The docs of the options are what `docs/services/build-cache-configuration.md` is
 //! made of; a test fails when it is stale.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use base::log::LogFormat;
 use base::options::SectionDoc;
@@ -12,44 +12,50 @@ use chassis::config::LogConfig;
 use chassis::{Configuration, Faults, ferrite_section};
 use serde::{Deserialize, Serialize};
 
+use crate::access::htpasswd::Htpasswd;
+use crate::access::password::PasswordHash;
 use crate::tier::{Life, Limits, Objects};
 
-/// When an upload is answered.
+/// When an upload is acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Sync {
-    /// Once the system has the bytes.
+    /// After the write reaches the page cache.
     #[default]
     Never,
-    /// Once the disk has them.
+    /// After fsync.
     Always,
 }
 
-/// What somebody may do; each includes those before.
+/// A permission level. Each level includes the ones before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
-    /// Nothing.
+    /// No access.
     None,
-    /// Get what is there.
+    /// Download entries.
     #[default]
     Read,
-    /// Upload too.
+    /// Download and upload entries.
     Write,
-    /// Purge too.
+    /// Download, upload and purge entries.
     Admin,
 }
 
-/// Somebody who is known.
+/// A user and its credentials. Empty credentials are unset.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct User {
     /// The name for basic authentication, and in the access log.
     pub name: String,
-    /// Password for basic authentication; empty: none.
+    /// Plain-text password for basic authentication.
     pub password: String,
-    /// Bearer token; empty: none.
+    /// Password hash in an htpasswd format.
+    pub password_hash: String,
+    /// Bearer token.
     pub token: String,
+    /// SHA-256 of a bearer token, in hexadecimal.
+    pub token_sha256: String,
     /// SHA-256 of the client's certificate (DER), 64 hexadecimal digits; empty: none.
     pub certificate: String,
     pub role: Role,
@@ -58,79 +64,92 @@ pub struct User {
 }
 
 section! { "server",
-    /// Where it listens and what it bears.
+    /// Listeners and resource limits.
     pub struct ServerConfig {
-        /// Address for every protocol: HTTP/1.1, HTTP/2 and gRPC. Port 0 takes a free one. Fixed at start.
+        /// Listen address for HTTP/1.1, HTTP/2 and gRPC. Port 0 picks a free port. Fixed at start.
         pub addr: String = "127.0.0.1:8980".into(),
-        /// Whether to let anonymous callers write on an address that other machines reach. Fixed at start.
+        /// Optional second listen address, for clients that expect gRPC on its own port. It serves the same protocols. Fixed at
+        /// start.
+        pub grpc_addr: String = String::new(),
+        /// Host names, besides `localhost` and IP addresses, under which anonymous callers may reach the status and admin
+        /// endpoints. `"*"` allows all names. If the list is empty, only loopback listeners check the `Host` header. Fixed at
+        /// start.
+        pub allowed_hosts: Vec<String> = Vec::new(),
+        /// Allow anonymous writes, or credentials without TLS, on a non-loopback address. Fixed at start.
         pub allow_insecure: bool = false,
-        /// Connections served at once; more wait in the system's queue. Bound 10 to 1000000. Fixed at start.
+        /// Maximum number of connections per listener; others wait in the accept queue. 10 to 1000000. Fixed at start.
         pub connections_max: usize = 10_000,
-        /// Uploads at once; more are refused with 503 or UNAVAILABLE. Bound 1 to 100000. Fixed at start.
+        /// Maximum number of concurrent uploads; others are rejected. 1 to 100000. Fixed at start.
         pub uploads_max: usize = 2_000,
-        /// How long a client may take for its headers, be silent within a request or, ten times as long, take nothing of an answer. Bound 1s to 10m. Fixed at start.
+        /// Timeout for request headers and for a pause within a request body. A client that stops reading a response gets ten
+        /// times as long. 1s to 10m. Fixed at start.
         pub idle: Span = Span::secs(30),
-        /// Bytes a second that an upload must reach on average once it has lasted for `idle`. Bound 0 to 1MiB. Fixed at start.
+        /// Minimum average upload rate per second, enforced once an upload has lasted for `idle`. 0 to 1MiB. Fixed at start.
         pub upload_rate_min: ByteSize = ByteSize::kib(1),
-        /// Threads of the network; 0: one per core. Bound 256. Fixed at start.
+        /// Network threads; 0 means one per core. At most 256. Fixed at start.
         pub threads: usize = 0,
-        /// Threads that hash, compress and wait for the disk. Bound 1 to 512. Fixed at start.
+        /// Threads for hashing, compression and disk I/O. 1 to 512. Fixed at start.
         pub blocking_threads: usize = 32,
-        /// Memory for uploads in flight and, as far as they leave it, for content of blobs that are read often by clients that take no zstd.
-        /// Fixed at start.
+        /// Memory for uploads in flight. What they do not use caches the decompressed content of frequently read blobs. Fixed
+        /// at start.
         pub memory_max: ByteSize = ByteSize::mib(128),
-        /// How long a stop waits for running requests. Bound 1m. Fixed at start.
+        /// How long a shutdown waits for requests in flight. At most 1m. Fixed at start.
         pub drain: Span = Span::secs(5),
     }
 }
 
 section! { "store",
-    /// The blobs on disk.
+    /// Local storage.
     pub struct StoreConfig {
-        /// Directory of all data; made when missing. One process at a time. Fixed at start.
+        /// Data directory, created if missing. Only one process can use it at a time. Fixed at start.
         pub data_dir: PathBuf = PathBuf::from("ferrite-build-cache-data"),
-        /// Bytes on disk that are never exceeded, uploads in flight included. At least 16MiB; 85 % of the disk is sound. Fixed at start.
+        /// Hard limit on disk usage, including uploads in flight. At least 16MiB; up to 85 % of the disk is reasonable. Fixed
+        /// at start.
         pub size_max: ByteSize = ByteSize::gib(10),
-        /// Bytes above which the least recently used blobs go; 0: 95 % of `size-max`. Fixed at start.
+        /// Disk usage above which the least recently used blobs are evicted; 0 means 95 % of `size-max`. Fixed at start.
         pub size_soft: ByteSize = ByteSize(0),
-        /// Free bytes that the disk keeps whatever `size-max` says: blobs go for them; 0: 2 % of the disk, at most 1GiB. Fixed at start.
+        /// Free disk space to maintain by eviction; 0 means 2 % of the disk, at most 1GiB. Fixed at start.
         pub disk_free_min: ByteSize = ByteSize(0),
-        /// Blobs not used for this long go; 0s: never. Fixed at start.
+        /// Evict blobs that were not used for this long; 0s disables this. Fixed at start.
         pub age_max: Span = Span::secs(0),
-        /// `never`: an upload is answered once the system has it, so a power cut may lose it, never damage it. `always`: once the disk has
-        /// it. Fixed at start.
+        /// `never` acknowledges uploads without fsync: a power failure can lose them, but corrupt data is never served.
+        /// `always` acknowledges them after fsync. Fixed at start.
         pub sync: Sync = Sync::Never,
-        /// Largest blob; also what a compressed upload may grow to. Bound 1B to 1TiB. Fixed at start.
+        /// Maximum uncompressed size of a blob. 1B to 1TiB. Fixed at start.
         pub blob_max: ByteSize = ByteSize::gib(4),
-        /// zstd level at rest. Bound 1 to 19. Fixed at start.
+        /// zstd level of stored blobs. 1 to 19. Fixed at start.
         pub zstd_level: i32 = 1,
     }
 }
 
 section! { "access",
-    /// Who may do what. Rights to write are by instance name.
+    /// Authentication and permissions.
     pub struct AccessConfig {
         /// Role of callers without credentials: `none`, `read`, `write` or `admin`. Fixed at start.
         pub anonymous: Role = Role::Write,
-        /// Known callers, as `[[access.users]]`: `name`, one or more of `password`, `token` and `certificate`, `role`, `instances`.
-        /// Fixed at start.
+        /// `[[access.users]]` tables. Each has a `name`, a `role`, optionally the `instances` that it may write, and any of
+        /// `password`, `password-hash`, `token`, `token-sha256` and `certificate`. Fixed at start.
         pub users: Vec<User> = Vec::new(),
+        /// htpasswd file with bcrypt, MD5 or SHA-1 hashes. Fixed at start; a changed file applies to the next request.
+        pub htpasswd_file: PathBuf = PathBuf::new(),
+        /// Role of the users in `htpasswd-file`. An entry of the same name in `users` overrides it. Fixed at start.
+        pub htpasswd_role: Role = Role::Write,
     }
 }
 
 section! { "tls",
-    /// Encryption; off where `certificate` is empty.
+    /// TLS is enabled if `certificate` is set.
     pub struct TlsConfig {
-        /// PEM file with the server's certificate and those above it. Fixed at start; the file is looked at for each connection.
+        /// PEM file with the server's certificate chain. Fixed at start; a changed file applies to new connections.
         pub certificate: PathBuf = PathBuf::new(),
-        /// PEM file with the key of it. Fixed at start; the file is looked at for each connection.
+        /// PEM file with the private key. Fixed at start; a changed file applies to new connections.
         pub key: PathBuf = PathBuf::new(),
-        /// PEM file with authorities of client certificates. A client with one is asked for nothing else. Fixed at start; the file is looked
-        /// at for each connection.
+        /// PEM file with the CAs of client certificates. A client with such a certificate needs no other credentials. Fixed at
+        /// start; a changed file applies to new connections.
         pub client_ca: PathBuf = PathBuf::new(),
-        /// Role of clients with a certificate of `client-ca` that no user has. Fixed at start.
+        /// Role of clients whose certificate is valid but belongs to no entry in `access.users`. Fixed at start.
         pub client_role: Role = Role::Read,
-        /// Whether clients without a certificate are turned away. Fixed at start.
+        /// Reject connections without a client certificate. Fixed at start.
         pub client_required: bool = false,
     }
 }
@@ -149,45 +168,51 @@ pub enum TierMode {
 }
 
 ferrite_section! {
-    /// A Ferrite cluster that several cache servers share; off where `endpoints` is empty. It is asked before the upstream.
+    /// A Ferrite cluster that several cache servers share, enabled if `endpoints` is set. It is queried before the
+    /// upstream.
     pub struct FerriteConfig {
-        /// What every key starts with. Fixed at start.
+        /// Key prefix. Fixed at start.
         pub prefix: String = "build-cache/".into(),
-        /// How long blobs live there; those in use are renewed at half of it. Wants `v1ttl` or `v2`. 0s: for ever, and nothing but purges makes
-        /// room. Fixed at start.
+        /// TTL of blobs; blobs in use are renewed after half of it. Requires `v1ttl` or `v2`. With 0s, only purges free space.
+        /// Fixed at start.
         pub ttl: Span = Span::secs(0),
-        /// Largest blob, as compressed, that goes there. Fixed at start.
+        /// Maximum compressed size of a blob that is sent to the cluster. Fixed at start.
         pub blob_max: ByteSize = ByteSize::mib(256),
-        /// `read`, `write-back` (from a queue, after the answer) or `write-through` (before it). Fixed at start.
+        /// `read`, `write-back` (send from a queue after acknowledging the upload) or `write-through` (send first). Fixed at
+        /// start.
         pub mode: TierMode = TierMode::WriteBack,
-        /// Fetches at once, and as many sends. Bound 1 to 256. Fixed at start.
+        /// Maximum number of concurrent downloads, and of concurrent uploads. 1 to 256. Fixed at start.
         pub parallel: usize = 16,
-        /// Blobs that wait to be sent; those beyond are not. Bound 1 to 1000000. Fixed at start.
+        /// Maximum number of blobs queued for sending; further blobs are not sent. 1 to 1000000. Fixed at start.
         pub queue_max: usize = 10_000,
-        /// For each request; a blob may take this once more for each 8 MiB. What takes longer is a miss. Bound 100ms to 5m. Fixed at start.
+        /// Request timeout, extended by the same amount for each 8 MiB of a blob. A timeout counts as a miss. 100ms to 5m.
+        /// Fixed at start.
         pub timeout: Span = Span::secs(5),
     }
 }
 
 section! { "upstream",
-    /// An object store behind this cache; off where `url` is empty.
+    /// An object store that several cache servers share, enabled if `url` is set.
     pub struct UpstreamConfig {
-        /// `s3://BUCKET/PREFIX`, `gs://…`, `az://CONTAINER/PREFIX`, `http://…` and `https://…` (a server that takes GET, PUT and DELETE, also
-        /// as `https://USER:PASSWORD@…`), `file:///DIR`. Fixed at start.
+        /// `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX`, `file:///DIR`, or
+        /// `http[s]://[USER:PASSWORD@]HOST/PATH` for a server that supports GET, PUT and DELETE. Fixed at start.
         pub url: String = String::new(),
-        /// How long the store keeps blobs, where a rule of its own deletes them by age: those in use are sent again at half of it. 0s: for ever; at
-        /// least 1h. Fixed at start.
+        /// Age at which the store's lifecycle rule deletes objects; blobs in use are sent again after half of it. 0s (no rule)
+        /// or at least 1h. Fixed at start.
         pub ttl: Span = Span::secs(0),
-        /// `read`, `write-back` (from a queue, after the answer) or `write-through` (before it). Fixed at start.
+        /// `read`, `write-back` (send from a queue after acknowledging the upload) or `write-through` (send first). Fixed at
+        /// start.
         pub mode: TierMode = TierMode::WriteBack,
-        /// Fetches at once, and as many sends, each with up to 16 MiB in memory. Bound 1 to 256. Fixed at start.
+        /// Maximum number of concurrent downloads, and of concurrent uploads. Each uses up to 16 MiB of memory. 1 to 256. Fixed
+        /// at start.
         pub parallel: usize = 8,
-        /// Blobs that wait to be sent; those beyond are not. Bound 1 to 1000000. Fixed at start.
+        /// Maximum number of blobs queued for sending; further blobs are not sent. 1 to 1000000. Fixed at start.
         pub queue_max: usize = 10_000,
-        /// For each request; a blob may take this once more for each 8 MiB. What takes longer is a miss. Bound 100ms to 5m. Fixed at start.
+        /// Request timeout, extended by the same amount for each 8 MiB of a blob. A timeout counts as a miss. 100ms to 5m.
+        /// Fixed at start.
         pub timeout: Span = Span::secs(10),
-        /// Options of the store, such as `aws_endpoint`, `aws_region`, `google_service_account`, `azure_storage_account_name`: those of the
-        /// `object_store` crate. Credentials may come from the environment instead (`AWS_…`, `GOOGLE_…`, `AZURE_…`). Fixed at start.
+        /// Options of the `object_store` crate, such as `aws_endpoint`, `aws_region`, `google_service_account` and
+        /// `azure_storage_account_name`. The `AWS_*`, `GOOGLE_*` and `AZURE_*` environment variables work too. Fixed at start.
         pub options: BTreeMap<String, String> = BTreeMap::new(),
     }
 }
@@ -217,7 +242,9 @@ impl Configuration for Config {
     ];
     const SECRETS: &'static [&'static str] = &[
         "access.users.password",
+        "access.users.password-hash",
         "access.users.token",
+        "access.users.token-sha256",
         "upstream.url",
         "upstream.options",
     ];
@@ -229,24 +256,15 @@ impl Configuration for Config {
     fn check(&self, faults: &mut Faults) {
         self.server.validate(faults);
         self.store.validate(faults);
-        for user in &self.access.users {
-            user.validate(faults);
-            let anybody = self.access.anonymous;
-            faults.wanted(anybody < Role::Write || user.role > anybody, || {
-                format!(
-                    "access.users {:?}: callers without credentials may do all that it may: wanted access.anonymous = \"read\" or \"none\"",
-                    user.name
-                )
-            });
-        }
+        self.access.validate(faults);
         self.validate_openness(faults);
         let tls = &self.tls;
         faults.wanted(
             tls.certificate.as_os_str().is_empty() == tls.key.as_os_str().is_empty(),
-            || "tls: wanted both certificate and key, or neither".into(),
+            || "tls: set both certificate and key, or neither".into(),
         );
         faults.wanted(!tls.client_required || !tls.client_ca.as_os_str().is_empty(), || {
-            "tls.client-required = true: wanted tls.client-ca".into()
+            "tls.client-required requires tls.client-ca".into()
         });
         self.ferrite.validate(faults);
         self.upstream.validate(faults);
@@ -255,28 +273,66 @@ impl Configuration for Config {
 
 impl Config {
     fn validate_openness(&self, faults: &mut Faults) {
-        let Ok(addr) = self.server.addr.parse::<SocketAddr>() else {
+        if self.server.allow_insecure {
+            return;
+        }
+        let has_users = !self.access.users.is_empty() || self.access.htpasswd().is_some();
+        let is_exposed = |addr: &str| addr.parse::<SocketAddr>().is_ok_and(|addr| !addr.ip().is_loopback());
+        let Some((key, addr)) = self.server.listeners().find(|(_, addr)| is_exposed(addr)) else {
             return;
         };
-        let is_open = !addr.ip().is_loopback() && self.access.anonymous >= Role::Write;
-        faults.wanted(!is_open || self.server.allow_insecure, || {
+        faults.wanted(self.access.anonymous < Role::Write, || {
             format!(
-                "server.addr = {addr}: other machines reach it and access.anonymous may write: wanted access.anonymous = \"read\" with users, \
-                 a loopback address, or --allow-insecure"
+                "{key} = {addr} allows anonymous writes from other machines: set access.anonymous = \"read\" and add users, \
+                 use a loopback address, or pass --allow-insecure"
             )
         });
-        let is_bare = !addr.ip().is_loopback() && !self.access.users.is_empty() && self.tls.certificate.as_os_str().is_empty();
-        faults.wanted(!is_bare || self.server.allow_insecure, || {
-            format!("server.addr = {addr}: passwords and tokens would cross the network in the clear: wanted [tls] or --allow-insecure")
+        faults.wanted(!has_users || !self.tls.certificate.as_os_str().is_empty(), || {
+            format!("{key} = {addr} would receive credentials unencrypted: configure [tls] or pass --allow-insecure")
         });
     }
 }
 
-impl ServerConfig {
+impl AccessConfig {
+    /// The htpasswd file, if one is set.
+    pub fn htpasswd(&self) -> Option<&Path> {
+        Some(self.htpasswd_file.as_path()).filter(|path| !path.as_os_str().is_empty())
+    }
+
     fn validate(&self, faults: &mut Faults) {
-        faults.wanted(self.addr.parse::<SocketAddr>().is_ok(), || {
-            format!("server.addr = {:?}: wanted IP:PORT", self.addr)
-        });
+        let check_role = |faults: &mut Faults, subject: &str, role: Role| {
+            faults.wanted(self.anonymous < Role::Write || role > self.anonymous, || {
+                format!("{subject}: anonymous callers already have this role; set access.anonymous to \"read\" or \"none\"")
+            });
+        };
+        for user in &self.users {
+            let subject = format!("access.users {:?}", user.name);
+            faults.extend(
+                user.errors(self.htpasswd().is_some())
+                    .map(|error| format!("{subject}: {error}")),
+            );
+            check_role(faults, &subject, user.role);
+        }
+        if let Some(path) = self.htpasswd() {
+            faults.extend(Htpasswd::open(path).err());
+            check_role(faults, "access.htpasswd-role", self.htpasswd_role);
+        }
+    }
+}
+
+impl ServerConfig {
+    /// The listen addresses with their configuration keys, the main address first.
+    pub fn listeners(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        let second = (!self.grpc_addr.is_empty()).then_some(("server.grpc-addr", &*self.grpc_addr));
+        std::iter::once(("server.addr", &*self.addr)).chain(second)
+    }
+
+    fn validate(&self, faults: &mut Faults) {
+        for (key, addr) in self.listeners() {
+            faults.wanted(addr.parse::<SocketAddr>().is_ok(), || {
+                format!("{key} = {addr:?}: expected IP:PORT")
+            });
+        }
         faults.within("server.connections-max", self.connections_max, 10, 1_000_000);
         faults.within("server.uploads-max", self.uploads_max, 1, 100_000);
         faults.within("server.threads", self.threads, 0, 256);
@@ -290,11 +346,11 @@ impl ServerConfig {
 impl StoreConfig {
     fn validate(&self, faults: &mut Faults) {
         faults.wanted(self.size_max >= ByteSize::mib(16), || {
-            format!("store.size-max = {}: wanted at least 16MiB", self.size_max)
+            format!("store.size-max = {}: expected at least 16MiB", self.size_max)
         });
         faults.wanted(self.size_soft <= self.size_max, || {
             format!(
-                "store.size-soft = {}: wanted at most store.size-max ({})",
+                "store.size-soft = {}: expected at most store.size-max ({})",
                 self.size_soft, self.size_max
             )
         });
@@ -349,7 +405,7 @@ impl UpstreamConfig {
     fn validate(&self, faults: &mut Faults) {
         check_tier("upstream", &self.limits(), faults);
         faults.wanted(self.ttl.0.is_zero() || self.ttl >= Span::secs(3600), || {
-            format!("upstream.ttl = {}: wanted 0s, or at least 1h", self.ttl)
+            format!("upstream.ttl = {}: expected 0s, or at least 1h", self.ttl)
         });
         if !self.url.is_empty()
             && let Err(error) = Objects::new(self)
@@ -371,93 +427,37 @@ impl UpstreamConfig {
 }
 
 impl User {
-    fn validate(&self, faults: &mut Faults) {
-        let name = &self.name;
-        let is_known = !(self.password.is_empty() && self.token.is_empty() && self.certificate.is_empty());
-        faults.wanted(is_known, || {
-            format!("access.users {name:?}: wanted a password, a token or a certificate")
-        });
-        faults.wanted(self.password.is_empty() || !name.is_empty(), || {
-            "access.users: wanted a name beside the password".into()
-        });
-        let is_digest = self.certificate.is_empty() || blob_store::Key::from_hex(&self.certificate).is_some();
-        faults.wanted(is_digest, || {
-            format!("access.users {name:?}: wanted the certificate's SHA-256 in 64 hexadecimal digits")
-        });
+    fn errors(&self, has_htpasswd: bool) -> impl Iterator<Item = &'static str> {
+        let count = |values: &[&String]| values.iter().filter(|value| !value.is_empty()).count();
+        let passwords = count(&[&self.password, &self.password_hash]);
+        let tokens = count(&[&self.token, &self.token_sha256]);
+        let has_credentials = passwords + tokens > 0 || !self.certificate.is_empty() || (has_htpasswd && !self.name.is_empty());
+        let is_digest = |text: &str| text.is_empty() || blob_store::Key::from_hex(text).is_some();
+        let rules = [
+            (has_credentials, "expected a password, a token or a certificate"),
+            (passwords == 0 || !self.name.is_empty(), "a password requires a name"),
+            (passwords < 2, "set either password or password-hash"),
+            (tokens < 2, "set either token or token-sha256"),
+            (
+                is_digest(&self.token_sha256),
+                "token-sha256 must be 64 lowercase hexadecimal digits",
+            ),
+            (
+                is_digest(&self.certificate),
+                "certificate must be a SHA-256 in 64 lowercase hexadecimal digits",
+            ),
+        ];
+        let hash_error = self
+            .password_hash
+            .parse::<PasswordHash>()
+            .err()
+            .filter(|_| !self.password_hash.is_empty());
+        rules
+            .into_iter()
+            .filter_map(|(holds, error)| (!holds).then_some(error))
+            .chain(hash_error)
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_reference_page_is_fresh() {
-        let about = "The file of `--config` is TOML; flags win over it. `--check-config` tells every fault, `--print-config` shows the outcome \
-                     with all defaults, secrets hidden.";
-        let page = Config::reference_page("Build cache", "services/build-cache/src/config.rs", about);
-        chassis::config::must_be_documented::<Config>("build-cache-configuration.md", &page);
-    }
-
-    #[test]
-    fn the_default_is_valid_and_round_trips() {
-        let config = Config::default();
-        assert_eq!(config.validate(), [""; 0]);
-        assert_eq!(toml::from_str::<Config>(&config.to_toml()).expect("reads"), config);
-    }
-
-    #[test]
-    fn secrets_are_not_shown() {
-        let text = "[[access.users]]\nname = \"ci\"\ntoken = \"hunter2\"\n\
-                    [upstream]\nurl = \"https://me:hunter2@host/x?key=hunter2\"\noptions = { aws_secret_access_key = \"hunter2\" }\n";
-        let config: Config = toml::from_str(text).expect("reads");
-        let shown = config.shown();
-        assert!(!shown.contains("hunter2") && shown.contains("\"ci\""), "{shown}");
-        assert!(shown.contains("\"https://(hidden)@host/x?(hidden)\""), "{shown}");
-        assert_eq!(shown.matches("(hidden)").count(), 4, "{shown}");
-
-        // Everybody would know them.
-        let reused: Config = toml::from_str(&shown).expect("reads");
-        let faults = reused.validate().join("\n");
-        for secret in ["access.users.token", "upstream.url", "upstream.options.aws_secret_access_key"] {
-            assert!(faults.contains(&format!("{secret}: wanted the secret")), "{faults}");
-        }
-
-        let file = tempfile::NamedTempFile::new().expect("a file");
-        for fault in ["tokn = \"hunter2\"", "token = \"hunter2"] {
-            std::fs::write(file.path(), format!("[[access.users]]\nname = \"ci\"\n{fault}\n")).expect("writes");
-            let error = Config::load(file.path()).expect_err("has a fault");
-            assert!(!error.contains("hunter2") && error.contains(":3: "), "{error}");
-        }
-    }
-
-    #[test]
-    fn every_fault_is_told_at_once() {
-        let text = "[server]\naddr = \"0.0.0.0:1\"\nuploads-max = 0\n[store]\nsize-max = \"1MiB\"\n[[access.users]]\nname = \"ci\"\n\
-                    [tls]\nclient-required = true\n[ferrite]\nttl = \"2h\"\nparallel = 0\n\
-                    [upstream]\nurl = \"s3://bucket/x\"\n[upstream.options]\naws_regoin = \"x\"\n[log]\nlevel = \"inof\"\n";
-        let config: Config = toml::from_str(text).expect("reads");
-        let faults = config.validate().join("\n");
-        for part in [
-            "uploads-max",
-            "size-max",
-            "\"ci\"",
-            "without credentials",
-            "may write",
-            "in the clear",
-            "client-ca",
-            "ferrite.parallel",
-            "ferrite.ttl",
-            "aws_regoin",
-            "log.level",
-        ] {
-            assert!(faults.contains(part), "{part} not in:\n{faults}");
-        }
-    }
-
-    #[test]
-    fn unknown_keys_are_refused() {
-        let error = toml::from_str::<Config>("[store]\nsize = \"1GiB\"\n").expect_err("no such option");
-        assert!(error.to_string().contains("size-max"), "{error}");
-    }
-}
+mod tests;

@@ -11,30 +11,39 @@ pub enum Error {
     /// The path, header or message is none that we know.
     #[error("{0}")]
     Malformed(&'static str),
+    /// An action result violates the Remote Execution API.
+    #[error("invalid action result: output {output:?} {problem}")]
+    InvalidResult { output: String, problem: &'static str },
+    /// The entry is write-once.
+    #[error("the entry already exists and cannot be overwritten")]
+    Exists,
+    /// The request may come from a web page of another site.
+    #[error(transparent)]
+    Guard(#[from] http_guard::Rejection),
     /// Credentials are missing or wrong.
-    #[error("who are you? credentials are missing or wrong")]
+    #[error("credentials are missing or invalid")]
     Unauthenticated,
     /// Known, but without the right.
-    #[error("no right to {0} here")]
+    #[error("permission denied: this user may not {0} here; check its role and instances")]
     Forbidden(&'static str),
-    #[error("no such blob")]
+    #[error("not found")]
     NotFound,
     /// The client sends too slowly, or stopped.
-    #[error("the upload is too slow")]
+    #[error("the upload timed out; see server.idle and server.upload-rate-min")]
     Slow,
     /// As many uploads run as are allowed.
-    #[error("too many uploads at once")]
+    #[error("too many concurrent uploads; retry later or raise server.uploads-max")]
     Busy,
     /// An offset that the blob, or the upload, does not have.
     #[error("{0}")]
     OutOfRange(&'static str),
     /// The connection broke while the body was read.
-    #[error("read the request")]
+    #[error("failed to read the request body")]
     Body(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// What was sent as zstd is none, or broke off.
-    #[error("the body is not zstd")]
+    #[error("the body is not valid zstd")]
     Compression,
-    #[error("the store")]
+    #[error("storage error")]
     Store(#[from] blob_store::Error),
 }
 
@@ -43,9 +52,10 @@ impl Error {
     pub fn status(&self) -> StatusCode {
         use blob_store::Error as Store;
         match self {
-            Error::Malformed(_) | Error::Body(_) | Error::Compression => StatusCode::BAD_REQUEST,
+            Error::Malformed(_) | Error::InvalidResult { .. } | Error::Body(_) | Error::Compression => StatusCode::BAD_REQUEST,
             Error::Unauthenticated => StatusCode::UNAUTHORIZED,
-            Error::Forbidden(_) => StatusCode::FORBIDDEN,
+            Error::Forbidden(_) | Error::Guard(_) => StatusCode::FORBIDDEN,
+            Error::Exists => StatusCode::CONFLICT,
             Error::NotFound => StatusCode::NOT_FOUND,
             Error::OutOfRange(_) => StatusCode::RANGE_NOT_SATISFIABLE,
             Error::Slow => StatusCode::REQUEST_TIMEOUT,
@@ -67,9 +77,10 @@ impl Error {
     pub fn code(&self) -> Code {
         use blob_store::Error as Store;
         match self {
-            Error::Malformed(_) | Error::Compression => Code::InvalidArgument,
+            Error::Malformed(_) | Error::InvalidResult { .. } | Error::Compression => Code::InvalidArgument,
             Error::Unauthenticated => Code::Unauthenticated,
-            Error::Forbidden(_) => Code::PermissionDenied,
+            Error::Forbidden(_) | Error::Guard(_) => Code::PermissionDenied,
+            Error::Exists => Code::AlreadyExists,
             Error::NotFound => Code::NotFound,
             Error::OutOfRange(_) => Code::OutOfRange,
             Error::Slow => Code::DeadlineExceeded,
@@ -96,7 +107,7 @@ impl Error {
         match self {
             Error::Store(store) if store.is_full() => blob_store::Error::Full.to_string(),
             Error::Store(store) if self.status() != StatusCode::INTERNAL_SERVER_ERROR => store.to_string(),
-            Error::Store(_) => "the store failed; its log tells why".to_owned(),
+            Error::Store(_) => "storage error; see the server log".to_owned(),
             other => other.to_string(),
         }
     }

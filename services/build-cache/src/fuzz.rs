@@ -78,11 +78,11 @@ pub fn http_headers(data: &[u8]) {
     const TEXT: &str = "[access]\nanonymous = \"read\"\n[[access.users]]\nname = \"ci\"\npassword = \"p\"\nrole = \"write\"\n\
                 [[access.users]]\nname = \"boss\"\ntoken = \"t\"\nrole = \"admin\"\n";
     thread_local! {
-        static ACCESS: Access = Access::new(&toml::from_str(TEXT).expect("a configuration"));
+        static ACCESS: Access = Access::new(&toml::from_str(TEXT).expect("a configuration")).expect("it is valid");
     }
     let mut all = HeaderMap::new();
     all.insert(header::AUTHORIZATION, value);
-    if let Ok(caller) = ACCESS.with(|access| access.identify(&all, None, None)) {
+    if let Ok(caller) = ACCESS.with(|access| futures::executor::block_on(access.identify(&all, None, None))) {
         let given = String::from_utf8_lossy(credentials).to_ascii_lowercase();
         let is_boss = caller.check_admin().is_ok();
         assert!(is_boss == given.starts_with("bearer "), "{given:?} is {}", caller.name());
@@ -162,6 +162,7 @@ mod tests {
             "/ci/main/ac/HEX",
             "/gradle/0123456789abcdef",
             "/ci/gradle/01",
+            "/cache/01",
             "/dav/a/b/c/HEX",
             "/dav/.sccache_check",
             "/x/ccache/ab/cdef",

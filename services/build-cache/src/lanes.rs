@@ -51,7 +51,7 @@ impl Lanes {
             // Each thread has its own list of sockets to watch.
             match io.into_std().and_then(TcpStream::from_std) {
                 Ok(io) => serve(io).await,
-                Err(error) => tracing::warn!(%error, "hand a connection to its thread"),
+                Err(error) => tracing::warn!(%error, "failed to move a connection to its thread"),
             }
         });
         let _ended_or_cut_off = served.await;

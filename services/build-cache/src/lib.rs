@@ -1,6 +1,7 @@
 //! One remote cache for every build tool: Bazel (HTTP and Remote Execution API), Gradle, sccache, ccache, Turborepo, Nx, Maven, moon.
 //!
-//! A connection comes in at [`serve`], which speaks HTTP/1.1, HTTP/2 and gRPC on one port. [`name`] reads a path into protocol,
+//! A connection comes in at [`serve`], which speaks HTTP/1.1, HTTP/2 and gRPC on one port, and `router` dispatches its requests.
+//! [`name`] reads a path into protocol,
 //! instance and key; [`access`] says who may what; [`http`] and [`reapi`] are the protocols; [`cache`] stands between them and
 //! the blocking store of `blob_store`, with [`tier`] behind it; [`action`] holds action results back whose blobs are gone. Not here: how blobs lie on disk.
 //!
@@ -21,8 +22,8 @@ mod lanes;
 pub mod metrics;
 pub mod name;
 mod parts;
-mod reads;
 pub mod reapi;
+mod router;
 pub mod serve;
 pub mod status;
 pub mod tier;

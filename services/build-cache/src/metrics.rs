@@ -23,14 +23,14 @@ static REQUESTS: LazyLock<IntCounterVec> = LazyLock::new(|| {
 static BYTES: LazyLock<IntCounterVec> = LazyLock::new(|| {
     base::metrics::counters(
         "ferrite_build_cache_bytes_total",
-        "Bytes of blobs on the wire; `saved`: what clients did not have to receive thanks to zstd.",
+        "Blob bytes transferred; `saved` counts the download bytes that zstd avoided.",
         &["protocol", "instance", "direction"],
     )
 });
 static SECONDS: LazyLock<HistogramVec> = LazyLock::new(|| {
     base::metrics::latencies(
         "ferrite_build_cache_request_seconds",
-        "Time until the answer began (get, find) or was sent (put); find: which of many blobs are missing.",
+        "Time until the response starts, by operation: get, put or find (FindMissingBlobs).",
         &["protocol", "instance", "op"],
     )
 });
@@ -42,24 +42,20 @@ pub static UPLOADS: LazyLock<IntGauge> =
 pub static BLOCKING: LazyLock<IntGauge> = LazyLock::new(|| {
     base::metrics::gauge(
         "ferrite_build_cache_blocking",
-        "Pieces of work on blocking threads or waiting for one.",
+        "Tasks running on or queued for the blocking threads.",
     )
 });
 /// Connections that are open.
 pub static CONNECTIONS: LazyLock<IntGauge> =
     LazyLock::new(|| base::metrics::gauge("ferrite_build_cache_connections", "Connections that are open."));
 /// Bytes that went from files to sockets by themselves.
-pub static LENT_BYTES: LazyLock<IntCounter> = LazyLock::new(|| {
-    base::metrics::counter(
-        "ferrite_build_cache_sendfile_bytes_total",
-        "Bytes of blobs that the system sent from their files, without this process reading them.",
-    )
-});
+pub static LENT_BYTES: LazyLock<IntCounter> =
+    LazyLock::new(|| base::metrics::counter("ferrite_build_cache_sendfile_bytes_total", "Blob bytes sent with sendfile."));
 /// What tiers were asked and sent.
 pub static TIER_REQUESTS: LazyLock<IntCounterVec> = LazyLock::new(|| {
     base::metrics::counters(
         "ferrite_build_cache_tier_requests_total",
-        "Requests to tiers, by outcome: hit, miss, failed, skipped (left alone, or too many), damaged, sent, dropped (not sent).",
+        "Requests to tiers, by outcome: hit, miss, failed, skipped (backoff or overload), damaged (corrupt), sent, dropped (not sent).",
         &["tier", "outcome"],
     )
 });
@@ -67,7 +63,7 @@ pub static TIER_REQUESTS: LazyLock<IntCounterVec> = LazyLock::new(|| {
 pub static TIER_BYTES: LazyLock<IntCounterVec> = LazyLock::new(|| {
     base::metrics::counters(
         "ferrite_build_cache_tier_bytes_total",
-        "Bytes of blobs from (in) and to (out) tiers, as they travel.",
+        "Bytes transferred from (in) and to (out) tiers.",
         &["tier", "direction"],
     )
 });
@@ -83,7 +79,7 @@ pub static TIER_SECONDS: LazyLock<HistogramVec> = LazyLock::new(|| {
 pub static TIER_UP: LazyLock<IntGaugeVec> = LazyLock::new(|| {
     gauges(
         "ferrite_build_cache_tier_up",
-        "1 while the tier is asked, 0 while it is left alone after failures.",
+        "1 if the tier is in use, 0 during backoff after failures.",
     )
 });
 /// Blobs that wait to be sent.
@@ -114,12 +110,12 @@ impl Gauges {
                 "used_bytes",
                 "Bytes that count against the limit, uploads in flight included.",
             ),
-            max: gauge("max_bytes", "The limit."),
-            disk_free: gauge("disk_free_bytes", "What the disk has left."),
-            blobs: gauge("blobs", "Blobs."),
+            max: gauge("max_bytes", "Hard limit on disk usage."),
+            disk_free: gauge("disk_free_bytes", "Free disk space."),
+            blobs: gauge("blobs", "Number of blobs."),
             stored: gauge("blob_bytes", "Bytes of blobs on disk."),
-            dead: gauge("dead_bytes", "Bytes in segments of blobs that are gone."),
-            index: gauge("index_bytes", "Memory of the index."),
+            dead: gauge("dead_bytes", "Bytes of deleted blobs that await segment compaction."),
+            index: gauge("index_bytes", "Memory used by the index."),
         }
     }
 }

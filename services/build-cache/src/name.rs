@@ -1,7 +1,7 @@
 //! Reads the path of an HTTP request: which tool speaks, in which instance, and about what.
 //!
 //! A path is `/[instance/]MARKER/rest`; the instance may have several parts. Markers: `ac` and `cas` (Bazel, moon, ccache's
-//! `bazel` layout), `gradle`, `dav` (sccache and other WebDAV), `ccache`, `maven`, `v8/artifacts` (Turborepo), `v1/cache` (Nx).
+//! `bazel` layout), `gradle` or `cache` (Gradle), `dav` (sccache and other WebDAV), `ccache`, `maven`, `v8/artifacts` (Turborepo), `v1/cache` (Nx).
 //! Names end up in hashes, never in paths on disk.
 
 use std::borrow::Cow;
@@ -97,18 +97,19 @@ pub fn turbo_key(instance: &str, team: &str, hash: &str) -> Key {
 /// Reads a path. `query` is what follows `?`.
 pub fn parse(path: &str, query: &str) -> Result<Target, Error> {
     if path.len() > PATH_MAX {
-        return Err(Error::Malformed("the path is too long"));
+        return Err(Error::Malformed("the path is longer than 2048 bytes"));
     }
-    let decoded = decode_path(path).ok_or(Error::Malformed("the path is not text"))?;
+    let decoded = decode_path(path).ok_or(Error::Malformed("the path has invalid percent-encoding"))?;
     let is_folder = decoded.ends_with('/');
     let parts: Vec<&str> = decoded.split('/').filter(|part| !part.is_empty()).collect();
     if parts.iter().any(|part| !is_plain(part)) {
-        return Err(Error::Malformed("the path has a part that no client sends"));
+        return Err(Error::Malformed("the path contains a dot segment or a forbidden character"));
     }
     // Files of a tree may be named as digests are.
     let digest = if parts.contains(&"dav") { None } else { parse_digest(&parts) };
     digest
         .or_else(|| parse_marked(&parts, is_folder, query))
+        .or_else(|| parse_cache_node(&parts))
         .filter(|target| target.instance.len() <= INSTANCE_MAX)
         .ok_or(Error::NotFound)
 }
@@ -201,6 +202,17 @@ fn parse_marked(parts: &[&str], is_folder: bool, query: &str) -> Option<Target> 
     None
 }
 
+/// `[instance/]cache/<key>`, the path of Gradle's cache node. It is tried last, so `cache` remains a valid instance name.
+fn parse_cache_node(parts: &[&str]) -> Option<Target> {
+    let [instance @ .., "cache", key] = parts else { return None };
+    let instance = instance.join("/");
+    Some(Target {
+        protocol: Protocol::Gradle,
+        what: leaf(Protocol::Gradle, &instance, &[key])?,
+        instance,
+    })
+}
+
 fn named(protocol: Protocol, instance: &str, name: String) -> What {
     What::Blob {
         key: Key::named(&[protocol.name(), instance, &name]),
@@ -266,6 +278,10 @@ mod tests {
             (format!("/ci/main/ac/{HEX}"), Protocol::Bazel, "ci/main"),
             (format!("/ccache/ac/{HEX}"), Protocol::Bazel, "ccache"),
             ("/gradle/0123456789abcdef0123456789abcdef".into(), Protocol::Gradle, ""),
+            ("/cache/0123".into(), Protocol::Gradle, ""),
+            ("/ci/cache/0123".into(), Protocol::Gradle, "ci"),
+            ("/cache/gradle/0123".into(), Protocol::Gradle, "cache"),
+            ("/dav/cache/0123".into(), Protocol::Dav, ""),
             ("/ci/gradle/0123".into(), Protocol::Gradle, "ci"),
             (format!("/dav/a/b/c/{HEX}"), Protocol::Dav, ""),
             ("/dav/.sccache_check".into(), Protocol::Dav, ""),

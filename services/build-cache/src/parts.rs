@@ -18,12 +18,14 @@ const TINY_MAX: usize = 1 << 16;
 /// The message in `bytes`.
 pub fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Error> {
     check(&bytes)?;
-    M::decode(bytes).map_err(|_| Error::Malformed("the message is broken"))
+    M::decode(bytes).map_err(|_| Error::Malformed("the message is not valid protobuf"))
 }
 
 fn check(message: &[u8]) -> Result<(), Error> {
     match message.len() / 2 > TINY_MAX && tiny(message) > TINY_MAX {
-        true => Err(Error::Malformed("the message has too many tiny parts")),
+        true => Err(Error::Malformed(
+            "the message has more than 65536 fields shorter than 32 bytes",
+        )),
         false => Ok(()),
     }
 }

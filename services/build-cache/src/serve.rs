@@ -1,45 +1,33 @@
 //! The listener: HTTP/1.1, HTTP/2 and gRPC on one port, with TLS where it is configured.
 
-use std::cell::Cell;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header};
+use ::http::Request;
 use anyhow::Context as _;
-use base::MonoTime;
 use blob_store::{Key, Store};
-use bytes::Bytes;
 use chassis::door::{self, Door};
+use http_guard::AllowedHosts;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use tls::{Acceptor, Clients, ServerOptions};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
-use tonic::service::Routes;
-use tonic::{Code, Status};
-use tower::Service as _;
 
-use crate::access::{Access, Caller};
-use crate::body::{self, Body, BoxError};
+use crate::access::Access;
 use crate::cache::Cache;
 use crate::config::{Config, TlsConfig};
-use crate::error::Error;
-use crate::http::{Service, refuse, status};
 use crate::lanes::Lanes;
 use crate::metrics::{self, Meters};
-use crate::reads;
-use crate::reapi::{INSTANCE, Reapi};
-use crate::status::Pages;
+use crate::router::{Client, HEADERS_MAX, Router};
 use crate::tier::Tiers;
-use crate::wire::{Loans, Wire};
+use crate::wire::Wire;
 
-/// Headers of one request, all together; clients send a few hundred bytes.
-pub(crate) const HEADERS_MAX: usize = 16 << 10;
 /// What one HTTP/1 connection buffers at most, of what it reads: it holds so much from its first body on.
 const BUFFER_MAX: usize = 16 << 10;
 /// Requests at once on one HTTP/2 connection; Bazel asks for a hundred.
@@ -52,15 +40,6 @@ const KEEPALIVE: Duration = Duration::from_secs(20);
 /// The page shows minutes.
 const SAMPLE: Duration = Duration::from_secs(60);
 
-/// Everything that a request may need.
-struct App {
-    access: Access,
-    http: Service,
-    grpc: Routes,
-    pages: Pages,
-    logs_access: bool,
-}
-
 /// A server that runs.
 pub struct Server {
     pub address: SocketAddr,
@@ -68,7 +47,7 @@ pub struct Server {
     tiers: Arc<Tiers>,
     /// Ends the senders to the tiers.
     tiers_stop: CancellationToken,
-    door: Door,
+    doors: Vec<Door>,
     /// Held until nothing is left that a request began.
     lanes: Arc<Lanes>,
     drain: Duration,
@@ -77,9 +56,13 @@ pub struct Server {
 impl Server {
     /// Opens the store and listens. Call it on the runtime.
     pub async fn start(config: &Config) -> anyhow::Result<Server> {
-        let tls = tls(&config.tls).context("use the certificates of [tls]")?;
+        let tls = tls(&config.tls).context("load the [tls] certificates")?;
         // What fails often comes before the store: one that is left open is checked all over at the next start.
-        let (listener, address) = door::listen(&config.server.addr).await?;
+        let access = Access::new(config).map_err(anyhow::Error::msg)?;
+        let mut listeners = Vec::new();
+        for (_, address) in config.server.listeners() {
+            listeners.push(door::listen(address).await?);
+        }
         let store = Store::open(config.store.to_store(config.server.memory_max)).context("open the store")?;
         let meters = Arc::new(Meters::default());
         let stop = CancellationToken::new();
@@ -88,36 +71,34 @@ impl Server {
             let _tells_less = store.close();
         })?;
         let cache = Cache::new(store.clone(), tiers.clone(), config);
-        let app = Arc::new(App {
-            access: Access::new(config),
-            grpc: Reapi::routes(cache.clone(), meters.clone()),
-            pages: Pages::new(cache.clone(), meters.clone()),
-            http: Service {
-                cache,
-                meters: meters.clone(),
-            },
-            logs_access: config.log.access,
-        });
+        let router = Arc::new(Router::new(config, access, cache, meters.clone(), &stop).await);
         let lanes = Arc::new(Lanes::start(&config.server)?);
-        let (idle, ended, own_lanes) = (config.server.idle.0, stop.clone(), lanes.clone());
-        let door = Door::open(listener, config.server.connections_max, &stop, move |io, peer| {
-            let connection = Connection {
-                app: app.clone(),
-                peer,
-                idle,
-                stop: ended.clone(),
-            };
-            let (lanes, tls) = (own_lanes.clone(), tls.clone());
-            async move { lanes.serve(io, |io| connection.secure(io, tls)).await }
-        });
+        let open = |(listener, address): (TcpListener, SocketAddr)| {
+            tracing::info!(%address, tls = tls.is_some(), "listening");
+            let hosts = Arc::new(AllowedHosts::new(address.ip(), &config.server.allowed_hosts));
+            let (router, lanes, tls) = (router.clone(), lanes.clone(), tls.clone());
+            let (idle, ended) = (config.server.idle.0, stop.clone());
+            Door::open(listener, config.server.connections_max, &stop, move |io, peer| {
+                let connection = Connection {
+                    router: router.clone(),
+                    hosts: hosts.clone(),
+                    peer,
+                    idle,
+                    stop: ended.clone(),
+                };
+                let (lanes, tls) = (lanes.clone(), tls.clone());
+                async move { lanes.serve(io, |io| connection.secure(io, tls)).await }
+            })
+        };
+        let address = listeners[0].1;
+        let doors = listeners.into_iter().map(open).collect();
         tokio::spawn(sample(store.clone(), meters, stop.clone()));
-        tracing::info!(%address, tls = !config.tls.certificate.as_os_str().is_empty(), "listening");
         Ok(Server {
             address,
             store,
             tiers,
             tiers_stop,
-            door,
+            doors,
             lanes,
             drain: config.server.drain.0,
         })
@@ -125,12 +106,16 @@ impl Server {
 
     /// Accepts no more, waits for running requests and for what is to be sent to the tiers, each within bounds, and closes the store.
     pub async fn stop(self) -> anyhow::Result<()> {
-        if !self.door.close(self.drain).await {
-            tracing::warn!("requests still ran when the time to stop was up; cut off");
+        let drained = futures::future::join_all(self.doors.iter().map(|door| door.close(self.drain))).await;
+        if drained.contains(&false) {
+            tracing::warn!("server.drain expired; aborting the requests in flight");
         }
         let left = self.tiers.drain(self.drain).await;
         if left > 0 {
-            tracing::warn!(left, "blobs were not sent to the tiers when the time to stop was up");
+            tracing::warn!(
+                left,
+                "server.drain expired; queued blobs will be sent to the tiers after the next start"
+            );
         }
         self.tiers_stop.cancel();
         drop(self.lanes);
@@ -153,18 +138,11 @@ async fn sample(store: Store, meters: Arc<Meters>, stop: CancellationToken) {
 }
 
 struct Connection {
-    app: Arc<App>,
+    router: Arc<Router>,
+    hosts: Arc<AllowedHosts>,
     peer: SocketAddr,
     idle: Duration,
     stop: CancellationToken,
-}
-
-/// Who is at the other end.
-struct Client {
-    address: SocketAddr,
-    certificate: Option<Key>,
-    /// Where bodies of HTTP/1 may lend to.
-    loans: Option<Loans>,
 }
 
 impl Connection {
@@ -181,23 +159,14 @@ impl Connection {
     async fn identify(self, io: TcpStream, tls: Option<Acceptor>) {
         let mut client = Client {
             address: self.peer,
+            hosts: self.hosts.clone(),
             certificate: None,
             loans: None,
         };
         let Some(tls) = tls else {
-            let mut io = Wire::new(io);
+            let io = Wire::new(io);
             client.loans = Some(io.loans());
-            let answer = |request| self.app.answer(&client, request);
-            match reads::serve(&mut io, self.idle, &self.stop, answer).await {
-                Ok(None) => {}
-                Ok(Some(unread)) => {
-                    io.unread(unread);
-                    // What hyper needs is large, and most connections do without.
-                    Box::pin(self.serve(io, client)).await;
-                }
-                Err(error) => tracing::debug!(peer = %self.peer, %error, "connection ended"),
-            }
-            return;
+            return self.serve(io, client).await;
         };
         match tokio::time::timeout(self.idle, tls.accept(io)).await {
             Ok(Ok(io)) => {
@@ -205,8 +174,8 @@ impl Connection {
                 client.certificate = certificates.and_then(<[_]>::first).map(|first| Key::sha256(first));
                 self.serve(io, client).await;
             }
-            Ok(Err(error)) => tracing::debug!(peer = %self.peer, %error, "handshake"),
-            Err(_) => tracing::debug!(peer = %self.peer, "handshake too slow"),
+            Ok(Err(error)) => tracing::debug!(peer = %self.peer, %error, "TLS handshake failed"),
+            Err(_) => tracing::debug!(peer = %self.peer, "TLS handshake timed out"),
         }
     }
 
@@ -230,132 +199,13 @@ impl Connection {
             .max_header_list_size(HEADERS_MAX as u32)
             .keep_alive_interval(KEEPALIVE)
             .keep_alive_timeout(KEEPALIVE);
-        let (app, client) = (self.app, Arc::new(client));
+        let (router, client) = (self.router, Arc::new(client));
         let service = service_fn(move |request: Request<Incoming>| {
-            let (app, client) = (app.clone(), client.clone());
-            async move { Ok::<_, Infallible>(app.answer(&client, request).await) }
+            let (router, client) = (router.clone(), client.clone());
+            async move { Ok::<_, Infallible>(router.answer(&client, request).await) }
         });
         door::serve(&builder, io, service, self.peer, &self.stop).await;
     }
-}
-
-impl App {
-    async fn answer<B>(&self, client: &Client, request: Request<B>) -> Response<Body>
-    where
-        B: http_body::Body<Data = Bytes> + Unpin + Send + 'static,
-        B::Error: Into<BoxError>,
-    {
-        if !self.logs_access {
-            return self.route(client, request).await.0;
-        }
-        let start = MonoTime::now();
-        let (method, path) = (request.method().clone(), request.uri().path().to_owned());
-        let route = async {
-            let (response, caller) = self.route(client, request).await;
-            (response, caller, INSTANCE.with(Cell::take))
-        };
-        let (response, caller, instance) = INSTANCE.scope(Cell::default(), route).await;
-        let micros = MonoTime::now().since(start).as_micros() as u64;
-        let bytes = http_body::Body::size_hint(response.body()).exact();
-        let caller = caller.as_ref().map_or("", Caller::name);
-        let status = response.status().as_u16();
-        let code = code(&response).map(tracing::field::debug);
-        let peer = client.address;
-        tracing::info!(target: "access", %peer, caller, %method, path, instance, status, code, bytes, micros);
-        response
-    }
-
-    async fn route<B>(&self, client: &Client, mut request: Request<B>) -> (Response<Body>, Option<Caller>)
-    where
-        B: http_body::Body<Data = Bytes> + Unpin + Send + 'static,
-        B::Error: Into<BoxError>,
-    {
-        let is_grpc = is_grpc(request.headers());
-        if headers_len(request.headers()) > HEADERS_MAX {
-            return (status(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE), None);
-        }
-        let caller = match self
-            .access
-            .identify(request.headers(), request.uri().authority(), client.certificate)
-        {
-            Ok(caller) => caller,
-            Err(error) if is_grpc => return (grpc_error(error), None),
-            Err(error) => return (refuse(&error), None),
-        };
-        if is_grpc {
-            // Before anything of the request is read: a message takes far more memory than it has bytes.
-            if let Err(error) = caller.check_read() {
-                return (grpc_error(error), Some(caller));
-            }
-            request.extensions_mut().insert(caller.clone());
-            // Uploads see to their pace themselves, and hold less meanwhile.
-            let is_upload = request.uri().path().ends_with("ByteStream/Write");
-            let request = request.map(|body| match is_upload {
-                true => tonic::body::Body::new(body),
-                false => tonic::body::Body::new(body::paced(body, self.http.cache.pace)),
-            });
-            let response = match Box::pin(self.grpc.clone().call(request)).await {
-                Ok(response) => response.map(Body::Grpc),
-                Err(never) => match never {},
-            };
-            return (response, Some(caller));
-        }
-        let response = match self.page(&caller, &request).await {
-            Some(response) => response,
-            None => {
-                // HTTP/2 has frames of its own around every part of a body.
-                let loans = client.loans.as_ref().filter(|_| request.version() <= Version::HTTP_11);
-                self.http.answer(&caller, request, loans).await
-            }
-        };
-        (response, Some(caller))
-    }
-
-    /// Pages for people, Prometheus and operators.
-    async fn page<B>(&self, caller: &Caller, request: &Request<B>) -> Option<Response<Body>> {
-        let path = request.uri().path();
-        let answer = match (request.method(), path) {
-            (&Method::GET, "/") => self.pages.html(),
-            (&Method::GET, "/status") => self.pages.status(),
-            (&Method::GET, "/metrics") => self.pages.metrics(),
-            (&Method::DELETE, path) if path.starts_with("/admin/") => {
-                let done = match caller.check_admin() {
-                    Ok(()) => {
-                        Box::pin(
-                            self.pages
-                                .purge(&path["/admin/".len()..], request.uri().query().unwrap_or_default()),
-                        )
-                        .await
-                    }
-                    Err(error) => Err(error),
-                };
-                return Some(done.unwrap_or_else(|error| refuse(&error)));
-            }
-            _ => return None,
-        };
-        Some(caller.check_read().map_or_else(|error| refuse(&error), |()| answer))
-    }
-}
-
-/// How a request ended where its HTTP status does not tell: over gRPC, and for tools that hear less than the truth.
-fn code(response: &Response<Body>) -> Option<Code> {
-    match response.body() {
-        Body::Grpc(_) => Some(Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code())),
-        _ => response.extensions().get().copied(),
-    }
-}
-
-fn is_grpc(headers: &HeaderMap) -> bool {
-    let kind = headers.get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
-    kind.is_some_and(|kind| kind.starts_with(b"application/grpc"))
-}
-
-fn headers_len(headers: &HeaderMap) -> usize {
-    headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum()
-}
-
-fn grpc_error(error: Error) -> Response<Body> {
-    tonic::Status::from(error).into_http::<tonic::body::Body>().map(Body::Grpc)
 }
 
 /// TLS as configured; `None` where it is off.

@@ -34,13 +34,13 @@ impl Pages {
 
     /// The page for people; it reads `/status` itself.
     pub fn html(&self) -> Response<Body> {
-        typed("text/html; charset=utf-8", PAGE.to_owned())
+        http::typed(StatusCode::OK, "text/html; charset=utf-8", PAGE)
     }
 
     /// Everything that Prometheus scrapes.
     pub fn metrics(&self) -> Response<Body> {
         metrics::note_store(&self.cache.store.stats());
-        typed("text/plain; version=0.0.4", base::metrics::render())
+        http::typed(StatusCode::OK, "text/plain; version=0.0.4", base::metrics::render())
     }
 
     /// Figures of this moment and of the last day.
@@ -129,11 +129,4 @@ impl Pages {
         tracing::info!(kind, name, purged, "purged");
         Ok(http::json(StatusCode::OK, &json!({ "purged": purged })))
     }
-}
-
-fn typed(kind: &'static str, text: String) -> Response<Body> {
-    let mut response = Response::new(Body::text(text));
-    let kind = HeaderValue::from_static(kind);
-    response.headers_mut().insert(header::CONTENT_TYPE, kind);
-    response
 }

@@ -50,8 +50,6 @@ impl Loans {
 /// A socket that [`Loans`] are paid to.
 pub struct Wire {
     socket: TcpStream,
-    /// Was read before, and comes again.
-    unread: Bytes,
     loans: Loans,
     /// The system holds back what fills no segment: more of the answer comes. Each segment wakes its reader, so they had better be few.
     is_corked: bool,
@@ -61,7 +59,6 @@ impl Wire {
     pub fn new(socket: TcpStream) -> Wire {
         Wire {
             socket,
-            unread: Bytes::new(),
             loans: Loans::default(),
             is_corked: false,
         }
@@ -69,12 +66,6 @@ impl Wire {
 
     pub fn loans(&self) -> Loans {
         self.loans.clone()
-    }
-
-    /// Gives back what was read last, so that it is read again.
-    pub fn unread(&mut self, bytes: Bytes) {
-        debug_assert!(self.unread.is_empty(), "nothing is read before all of it was");
-        self.unread = bytes;
     }
 
     /// Sends the head of what is to be written.
@@ -113,7 +104,7 @@ impl Wire {
 
     fn pay(&self) -> io::Result<usize> {
         let mut loans = self.loans.0.lock();
-        let Lent { loan, .. } = loans.front_mut().ok_or_else(|| broken("nothing was lent"))?;
+        let Lent { loan, .. } = loans.front_mut().ok_or_else(|| broken("no sendfile range is queued"))?;
         let sent = loan.send(&self.socket, loan.left())?;
         if loan.left() == 0 {
             loans.pop_front();
@@ -137,7 +128,7 @@ impl Wire {
                 true => Next::Lent { is_last },
                 false => Next::Ahead(first),
             })),
-            _ => Err(broken("what is lent and what stands for it differ")),
+            _ => Err(broken("the sendfile range does not match its placeholder")),
         }
     }
 }
@@ -151,17 +142,12 @@ enum Next<'a> {
 }
 
 fn broken(what: &str) -> io::Error {
-    tracing::error!(what, "an answer is cut off");
+    tracing::error!(what, "aborted a response");
     io::Error::other(what)
 }
 
 impl AsyncRead for Wire {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if !self.unread.is_empty() {
-            let len = self.unread.len().min(buf.remaining());
-            buf.put_slice(&self.unread.split_to(len));
-            return Poll::Ready(Ok(()));
-        }
         Pin::new(&mut self.socket).poll_read(cx, buf)
     }
 }

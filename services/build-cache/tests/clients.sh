@@ -1,8 +1,8 @@
 #!/bin/bash
-# Real clients against a real cache: each builds something twice, the second time with nothing local, and must get a warm hit.
-# Usage: clients.sh BINARY WORK_DIR [TOOL..]; without tools, all of them. What is not installed is told as missing; exit code 1 if one that
-# is there gets no hit. npm tools are looked for in $NPM_DIR/node_modules/.bin, sccache in $SCCACHE or the path, Maven in $MAVEN_HOME or
-# the path: see clients-install.sh.
+# Runs real build tools against the cache. Each must get a hit on its second build, and must still build when the cache rejects
+# an entry as too large, has a full disk, is read-only, or cannot reach its upstream.
+# Usage: clients.sh BINARY WORK_DIR [TOOL..]; the default is all tools. A missing tool is reported as skipped. The npm tools
+# are in $NPM_DIR/node_modules/.bin, sccache in $SCCACHE or the path, and Maven in $MAVEN_HOME or the path: see clients-install.sh.
 set -u
 BIN=$(realpath "$1"); WORK=$2; shift 2; TOOLS=" ${*:-ccache sccache gradle bazel turbo nx moon maven} "
 mkdir -p "$WORK"; cd "$WORK" || exit 2; WORK=$PWD
@@ -10,14 +10,42 @@ NPM=${NPM_DIR:-/nowhere}/node_modules/.bin; SCCACHE=${SCCACHE:-$(command -v scca
 MVN=${MAVEN_HOME:+$MAVEN_HOME/bin/mvn}; MVN=${MVN:-$(command -v mvn)}
 passed=0; failed=0; missing=0
 wanted() { [[ $TOOLS == *" $1 "* ]]; }
-SERVERS=(); trap 'kill "${SERVERS[@]}" 2>/dev/null' EXIT
+SERVERS=(); trap '{ kill -KILL "${SERVERS[@]}"; wait; } 2>/dev/null' EXIT
 # serve NAME [FLAGS]: starts a cache of that name, which is the one at ADDR and URL from then on.
 serve() {
-  local log=$WORK/$1; "$BIN" serve --addr 127.0.0.1:0 --data-dir "$log" "${@:2}" >"$log.out" 2>"$log.err" & SERVERS+=($!)
-  until grep -q listening "$log.out"; do kill -0 ${SERVERS[-1]} || exit 2; done
+  local log=$WORK/$1; rm -f "$log.out"; "$BIN" serve --addr 127.0.0.1:0 --data-dir "$log" "${@:2}" >"$log.out" 2>"$log.err" & SERVERS+=($!)
+  until grep -qs listening "$log.out"; do kill -0 "${SERVERS[-1]}" || exit 2; sleep 0.05; done
   ADDR=$(sed 's/listening on //' "$log.out"); URL=http://$ADDR
 }
+# Starts a cache that has the given fault.
+serve_faulty() {
+  local config=$WORK/$1.toml
+  case $1 in
+    too-large) echo "store.blob-max = '32B'" ;;
+    disk-full) echo "store.disk-free-min = '1000000GiB'" ;;
+    read-only) echo "access.anonymous = 'read'" ;;
+    upstream-down) echo "upstream = { url = '$FROZEN/dav', mode = 'write-through', timeout = '200ms' }" ;;
+  esac >"$config"
+  serve "$2.$1" --config "$config"
+}
+serve frozen; FROZEN=$URL; kill -STOP "${SERVERS[-1]}"
 serve data
+faults_seen() { curl -s "$URL/status" | python3 -c 'import json,sys; s=json.load(sys.stdin); print(sum(p["failed"] + p.get("refused", 0) for p in s["protocols"] + s["tiers"]))'; }
+# survives NAME COMMAND: the build must pass with each fault. The server must have counted a failure, except that gRPC clients
+# learn from the capabilities that they may not write. Gradle must also keep the cache enabled, except after a 413.
+survives() {
+  local ADDR URL fault log code seen
+  for fault in ${FAULTS-too-large disk-full read-only upstream-down}; do
+    serve_faulty "$fault" "$1"; log=$WORK/$1.$fault.log
+    "$2" "$fault" >"$log" 2>&1; code=$?; seen=$(faults_seen)
+    if [[ $1 == gradle && $fault != too-large ]] && grep -qE 'Could not (load|store) entry|build cache .*disabled' "$log"; then code=disabled; fi
+    if [[ $code == 0 && ($seen -gt 0 || $1.$fault == *-grpc.read-only) ]]; then
+      passed=$((passed + 1)); echo "client $1, $fault: build passed ($seen requests failed)"
+    else
+      failed=$((failed + 1)); echo "client $1, $fault: exit $code, $seen requests failed; log: $log"
+    fi
+  done
+}
 hits() { curl -s "$URL/status" | python3 -c 'import json,sys; print(sum(p["hits"] for p in json.load(sys.stdin)["protocols"] if p["protocol"] in sys.argv[1].split(",")))' "$1"; }
 # told NAME PROTOCOL COMMAND [PROBES]: runs COMMAND twice; the second must raise the server's count of hits by more than PROBES, which
 # are what the tool reads to try the cache.
@@ -32,6 +60,7 @@ told() {
   else
     failed=$((failed + 1)); echo "client $name: no hit (cold exit $cold, warm exit $warm, hits $before -> $after); logs: $WORK/$name.*.log"
   fi
+  survives "$name" "$1"
 }
 lacks() { missing=$((missing + 1)); echo "client $1: not installed"; }
 
@@ -39,7 +68,7 @@ mkdir -p src; printf '#include <stdio.h>\nint main(void) { puts("hello"); return
 use_ccache() { rm -rf "$WORK/ccache"; CCACHE_DIR=$WORK/ccache CCACHE_REMOTE_STORAGE="$URL/$2|layout=$1" CCACHE_REMOTE_ONLY=true ccache gcc -c src/a.c -o a.o; }
 ccache_flat() { use_ccache flat ccache; }; ccache_subdirs() { use_ccache subdirs sub/ccache; }; ccache_bazel() { use_ccache bazel ccache; }
 if ! wanted ccache; then :; elif command -v ccache >/dev/null; then
-  told ccache-flat ccache ccache_flat; told ccache-subdirs ccache ccache_subdirs; told ccache-bazel bazel ccache_bazel
+  told ccache-flat ccache ccache_flat; FAULTS='' told ccache-subdirs ccache ccache_subdirs; FAULTS='' told ccache-bazel bazel ccache_bazel
 else lacks ccache; fi
 
 use_sccache() {
@@ -52,28 +81,21 @@ if ! wanted sccache; then :; elif [ -x "$SCCACHE" ]; then told sccache dav use_s
 use_gradle() {
   mkdir -p gradle/src/main/java; cd gradle || return 1
   echo 'class A { int f() { return 1; } }' >src/main/java/A.java; echo "apply plugin: 'java'" >build.gradle
-  echo "buildCache { local { enabled = false }; remote(HttpBuildCache) { url = '$URL/gradle/'; push = true } }" >settings.gradle
+  echo "buildCache { local { enabled = false }; remote(HttpBuildCache) { url = '$URL/cache/'; push = true } }" >settings.gradle
   rm -rf build .gradle; GRADLE_USER_HOME=$WORK/gradle-home gradle --no-daemon --build-cache compileJava; local code=$?; cd ..; return $code
 }
-# Who may only read, and tries to write, keeps the cache: Gradle tells when it leaves one.
-gradle_refused() {
-  local ADDR URL start=$SECONDS log=$WORK/gradle-refused.log; serve read-only --anonymous read
-  if use_gradle >"$log" 2>&1 && ! grep -E 'Could not (load|store) entry|build cache .*disabled' "$log"; then
-    passed=$((passed + 1)); echo "client gradle-refused: goes on ($((SECONDS - start)) s)"
-  else
-    failed=$((failed + 1)); echo "client gradle-refused: leaves the cache; log: $log"
-  fi
-}
-if ! wanted gradle; then :; elif command -v gradle >/dev/null; then told gradle gradle use_gradle; gradle_refused; else lacks gradle; fi
+if ! wanted gradle; then :; elif command -v gradle >/dev/null; then told gradle gradle use_gradle; else lacks gradle; fi
 
 use_bazel() {
   mkdir -p bazel; cd bazel || return 1; : >WORKSPACE
   printf 'genrule(name = "a", outs = ["a.txt"], cmd = "echo hello > $@")\n' >BUILD
   rm -rf "$WORK/bazel-root"
-  bazel --output_user_root="$WORK/bazel-root" --batch build --spawn_strategy=local --remote_cache="$1" --remote_instance_name=bz-grpc //:a; local code=$?
+  bazel --output_user_root="$WORK/bazel-root" --batch build --spawn_strategy=local --remote_cache="$1" --remote_instance_name=bz-grpc "${@:2}" //:a; local code=$?
   chmod -R u+w "$WORK/bazel-root"; cd ..; return $code
 }
-bazel_http() { use_bazel "$URL/bz-http"; }; bazel_grpc() { use_bazel "grpc://$ADDR"; }
+bazel_http() { use_bazel "$URL/bz-http"; }
+# Bazel 4 does not start a build with uploads enabled if the capabilities say that it may not write.
+bazel_grpc() { local upload=true; [ "$1" = read-only ] && upload=false; use_bazel "grpc://$ADDR" --remote_upload_local_results=$upload; }
 if ! wanted bazel; then :; elif command -v bazel >/dev/null; then told bazel-http bazel bazel_http; told bazel-grpc reapi bazel_grpc; else lacks bazel; fi
 
 js_project() { mkdir -p "$1"; cd "$1" || return 1; git init -q . 2>/dev/null; }
@@ -84,9 +106,9 @@ use_turbo() {
   echo '{"name":"a","version":"1.0.0","scripts":{"build":"mkdir -p dist && echo built > dist/a"}}' >packages/a/package.json
   echo '{"tasks":{"build":{"outputs":["dist/**"]}}}' >turbo.json
   rm -rf .turbo node_modules/.cache packages/a/dist packages/a/.turbo
-  TURBO_TELEMETRY_DISABLED=1 TURBO_API=$URL TURBO_TOKEN=t TURBO_TEAM=team "$NPM/turbo" run build --cache=remote:rw; local code=$?; cd ..; return $code
+  TURBO_TELEMETRY_DISABLED=1 TURBO_API=$URL TURBO_TOKEN=t TURBO_TEAM=team${TURBO_PREFLIGHT-} "$NPM/turbo" run build --cache=remote:rw; local code=$?; cd ..; return $code
 }
-if ! wanted turbo; then :; elif [ -x "$NPM/turbo" ]; then told turbo turbo use_turbo; else lacks turbo; fi
+if ! wanted turbo; then :; elif [ -x "$NPM/turbo" ]; then told turbo turbo use_turbo; FAULTS='' TURBO_PREFLIGHT=1 told turbo-preflight turbo use_turbo; else lacks turbo; fi
 
 use_nx() {
   js_project nx; [ -e node_modules ] || ln -s "$(realpath "$NPM/..")" node_modules

@@ -1,14 +1,22 @@
 //! The binary as a process, spoken to as clients speak: every protocol, refusals, and what a kill leaves.
 
+#[path = "server/access.rs"]
+mod access;
+#[path = "server/bazel_remote.rs"]
+mod bazel_remote;
 #[path = "server/cli.rs"]
 mod cli;
 #[path = "server/clients.rs"]
 mod clients;
 mod common;
+#[path = "server/compatibility.rs"]
+mod compatibility;
+#[path = "server/http_spec.rs"]
+mod http_spec;
 #[path = "server/lent.rs"]
 mod lent;
-#[path = "server/reads.rs"]
-mod reads;
+#[path = "server/reapi_spec.rs"]
+mod reapi_spec;
 #[path = "server/refused.rs"]
 mod refused;
 
@@ -453,7 +461,6 @@ async fn an_upload_that_broke_off_goes_on_where_it_stopped() {
         let broken = streams
             .write(tokio_stream::iter(vec![part(0, 1000), part(1000, middle)]))
             .await;
-        assert_eq!(broken.expect_err("is not whole").code(), tonic::Code::InvalidArgument);
         let query = QueryWriteStatusRequest {
             resource_name: name.clone(),
         };
@@ -461,6 +468,7 @@ async fn an_upload_that_broke_off_goes_on_where_it_stopped() {
         // An offset is one of the content, so a compressed upload begins anew.
         let kept = if kind == "blobs" { middle } else { 0 };
         assert_eq!((status.committed_size, status.complete), (kept as i64, false), "{kind}");
+        assert_eq!(broken.expect("can be resumed").into_inner().committed_size, kept as i64);
         let gap = streams.write(tokio_stream::iter(vec![part(middle + 1, sent.len())])).await;
         assert_eq!(gap.expect_err("is a gap").code(), tonic::Code::OutOfRange);
         let stranger = QueryWriteStatusRequest {

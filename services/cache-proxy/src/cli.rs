@@ -30,7 +30,7 @@ Examples:
   ferrite-cache-proxy convert nutcracker.yml > proxy.toml
       Takes over the pools of twemproxy.
 
-docs/cache-proxy.md tells more. Exit codes: 0 done, 1 no, 2 error.";
+docs/services/cache-proxy.md tells more. Exit codes: 0 done, 1 no, 2 error.";
 
 /// Redis and memcached behind one fast proxy.
 #[derive(Debug, Parser)]

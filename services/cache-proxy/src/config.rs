@@ -1,4 +1,4 @@
-//! Configuration: a TOML file. The docs of the options are what `docs/cache-proxy-configuration.md` is made of; a test fails when it is
+//! Configuration: a TOML file. The docs of the options are what `docs/services/cache-proxy-configuration.md` is made of; a test fails when it is
 //! stale.
 
 mod check;

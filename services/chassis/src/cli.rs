@@ -15,10 +15,10 @@ pub struct ConfigFlags {
     /// Configuration file (TOML).
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Tell every fault of the configuration and start nothing.
+    /// Validate the configuration, print all errors, and exit.
     #[arg(long)]
     check_config: bool,
-    /// Print the configuration with all its defaults, but for secrets, and start nothing.
+    /// Print the effective configuration with secrets hidden, and exit.
     #[arg(long)]
     print_config: bool,
 }
@@ -31,10 +31,23 @@ impl ConfigFlags {
         flags: impl FnOnce(&mut C),
         start: impl FnOnce(C) -> anyhow::Result<ExitCode>,
     ) -> anyhow::Result<ExitCode> {
+        let flags = |config: &mut C| {
+            flags(config);
+            Ok(())
+        };
+        self.try_start(flags, start)
+    }
+
+    /// Like [`ConfigFlags::start`], for flags that can be invalid.
+    pub fn try_start<C: Configuration>(
+        &self,
+        flags: impl FnOnce(&mut C) -> anyhow::Result<()>,
+        start: impl FnOnce(C) -> anyhow::Result<ExitCode>,
+    ) -> anyhow::Result<ExitCode> {
         let loaded = self.config.as_deref().map_or_else(|| Ok(C::default()), C::load);
-        let config = loaded.map(|mut config| {
-            flags(&mut config);
-            config
+        let config = loaded.and_then(|mut config| {
+            flags(&mut config).map_err(|error| format!("{error:#}"))?;
+            Ok(config)
         });
         if self.check_config {
             return Ok(check(&config));
@@ -71,7 +84,7 @@ fn raise_files() {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     if let Err(error) = setrlimit(Resource::Nofile, limit) {
-        tracing::warn!(%error, "raise the limit of open files");
+        tracing::warn!(%error, "failed to raise the open file limit");
     }
 }
 

@@ -75,13 +75,13 @@ impl Access<'_> {
     /// Faults of these options, and of `ttl`, for which `ttl_name` is told and which is `ttl_min` at least where it is not zero.
     pub fn check(&self, faults: &mut Faults, ttl_name: &str, ttl: Span, ttl_min: Span) {
         faults.wanted(ttl.0.is_zero() || self.api != Api::V1, || {
-            format!("ferrite.{ttl_name} = {ttl}: wanted ferrite.api = \"v1ttl\" or \"v2\", as the cluster has it")
+            format!("ferrite.{ttl_name} = {ttl} requires ferrite.api = \"v1ttl\" or \"v2\", matching the cluster")
         });
         faults.wanted(ttl.0.is_zero() || ttl >= ttl_min, || {
-            format!("ferrite.{ttl_name} = {ttl}: wanted 0s, or at least {ttl_min}")
+            format!("ferrite.{ttl_name} = {ttl}: expected 0s, or at least {ttl_min}")
         });
         faults.wanted(self.keyspace.is_empty() || self.api == Api::V2, || {
-            format!("ferrite.keyspace = {:?}: wanted ferrite.api = \"v2\"", self.keyspace)
+            format!("ferrite.keyspace = {:?} requires ferrite.api = \"v2\"", self.keyspace)
         });
         if let Err(error) = self.tls() {
             faults.push(format!("ferrite: {error}"));

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use base::log::LogFormat;
 use base::options::SectionDoc;
+use config_file::docs;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -40,15 +41,10 @@ pub trait Configuration: Default + Serialize + DeserializeOwned {
         Self::default()
     }
 
-    /// Reads the file at `path`; what it does not name keeps its default. The error tells the line and, for a key that no option has, the
-    /// keys that there are.
+    /// Loads the file at `path` without validating it. Missing options keep their defaults.
     fn load(path: &Path) -> Result<Self, String> {
-        let text = std::fs::read_to_string(path).map_err(|error| format!("read {}: {error}", path.display()))?;
-        toml::from_str(&text).map_err(|error| {
-            // The error's own text quotes the line, which may hold a password.
-            let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
-            format!("{}:{}: {}", path.display(), 1 + before.matches('\n').count(), error.message())
-        })
+        let loaded = config_file::Source::read(path).and_then(|source| source.parse(Self::SECTIONS));
+        loaded.map_err(|error| base::log::chain(&error).to_string())
     }
 
     /// As TOML, with every default.
@@ -81,13 +77,13 @@ pub trait Configuration: Default + Serialize + DeserializeOwned {
         self.check(&mut faults);
         let (level, _) = self.log();
         if let Err(error) = base::log::check_filter(level) {
-            faults.push(format!("log.level = {level:?}: wanted a level or a filter ({error})"));
+            faults.push(format!("log.level = {level:?}: expected a level or a filter ({error})"));
         }
         // Whoever starts a server with what `shown` printed would have secrets that everybody knows.
         let mut values = toml::Value::try_from(self).expect("options are plain values");
         each_text(&mut values, "", &mut |path, text| {
             faults.wanted(!text.contains(HIDDEN), || {
-                format!("{path}: wanted the secret in place of {HIDDEN:?}")
+                format!("{path}: expected the secret in place of {HIDDEN:?}")
             });
         });
         faults.0
@@ -96,22 +92,9 @@ pub trait Configuration: Default + Serialize + DeserializeOwned {
     /// The reference page of all options. `source`: the file that their docs stand in; `about`: what is said before them.
     fn reference_page(title: &str, source: &str, about: &str) -> String {
         let mut page = format!("# {title}: configuration\n\n<!-- Made from {source}; edit there. -->\n\n{about}\n");
-        let defaults = toml::Value::try_from(Self::documented()).expect("options are plain values");
+        let defaults = docs::Defaults::of(&Self::documented());
         for section in Self::SECTIONS {
-            page += &format!(
-                "\n## [{}]\n\n{}\n\n| option | default | meaning |\n|---|---|---|\n",
-                section.name,
-                text(section.lines)
-            );
-            let values = match &defaults[section.name] {
-                toml::Value::Array(several) => &several[0],
-                one => one,
-            };
-            for option in section.options {
-                let key = option.key();
-                let meaning = text(option.lines).replace('|', "\\|");
-                page += &format!("| `{key}` | `{}` | {meaning} |\n", values[&key]);
-            }
+            page += &format!("\n## [{}]\n\n{}", section.name, defaults.markdown(section));
         }
         page
     }
@@ -153,11 +136,6 @@ fn hide_credentials(url: &str) -> String {
     }
 }
 
-/// Lines of a comment as one.
-pub fn text(lines: &[&str]) -> String {
-    lines.iter().map(|line| line.trim()).collect::<Vec<_>>().join(" ")
-}
-
 /// What is wrong with a configuration.
 #[derive(Debug, Default)]
 pub struct Faults(Vec<String>);
@@ -177,7 +155,7 @@ impl Faults {
     /// Tells a value that is not between `low` and `high`, or one of them.
     pub fn within<T: PartialOrd + Display>(&mut self, name: &str, value: T, low: T, high: T) {
         self.wanted((&low..=&high).contains(&&value), || {
-            format!("{name} = {value}: wanted {low} to {high}")
+            format!("{name} = {value}: expected {low} to {high}")
         });
     }
 
@@ -190,18 +168,6 @@ impl Faults {
 /// For tests: `docs/NAME` is what [`Configuration::reference_page`] gives, and each option says when it changes. With `BLESS` in the
 /// environment the page is written.
 pub fn must_be_documented<C: Configuration>(name: &str, page: &str) {
-    // Tests run in the directory of their package.
-    let path = Path::new("../../docs").join(name);
-    if std::env::var_os("BLESS").is_some() {
-        std::fs::write(&path, page).expect("writes");
-    }
-    let written = std::fs::read_to_string(&path).unwrap_or_default();
-    assert!(written == page, "docs/{name} is stale; run this test again with BLESS=1");
-    for section in C::SECTIONS {
-        for option in section.options {
-            let text = text(option.lines);
-            let tells = text.contains("Fixed at start") || text.contains("Changes on reload");
-            assert!(tells, "{}.{} does not say when it changes", section.name, option.key());
-        }
-    }
+    docs::assert_fresh(&format!("docs/{name}"), page);
+    docs::assert_options_mention(C::SECTIONS, &["fixed at start", "changes on reload"]);
 }

@@ -1,7 +1,7 @@
 //! Results that were made before: a few in memory, more on disk, those of other servers in a cluster.
 //!
 //! A result is stored under the hash of all that it depends on: options, formats that the client takes, source. One stays until it is
-//! evicted, as the least recently used, or purged with all others of its source. Purges are remembered as times: a result that was made before
+//! evicted or purged with all others of its source. Purges are remembered as times: a result that was made before
 //! the last purge of its source is none (`purges`).
 
 mod memory;
@@ -27,7 +27,11 @@ pub use shared::Shared;
 /// What is told of a result beside its bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
-    pub format: Format,
+    /// `None` for a `raw` source that is not an image.
+    pub format: Option<Format>,
+    /// The revision of the pipeline that made it.
+    #[serde(default)]
+    pub revision: u32,
     pub width: u32,
     pub height: u32,
     /// Of the result, with its quotes.
@@ -141,7 +145,7 @@ impl Cache {
         let bytes = match read {
             Ok(bytes) => bytes?,
             Err(error) => {
-                tracing::warn!(error = %base::log::chain(&error), "read a result from disk");
+                tracing::warn!(error = %base::log::chain(&error), "failed to read a result from the disk cache");
                 return None;
             }
         };
@@ -173,7 +177,7 @@ impl Cache {
         let _in_background = disk.writes.spawn_blocking(move || {
             let bytes = encode(&entry);
             if let Err(error) = store.put(key, Content::Named, space, &bytes) {
-                tracing::warn!(error = %base::log::chain(&error), "write a result to disk");
+                tracing::warn!(error = %base::log::chain(&error), "failed to write a result to the disk cache");
             }
             metrics::DISK_BYTES.set(i64::try_from(store.stats().used).unwrap_or(i64::MAX));
         });
@@ -184,7 +188,7 @@ impl Cache {
         let (cache, name) = (self.clone(), source.to_owned());
         tokio::task::spawn_blocking(move || cache.purges.purge(&name, now_ms))
             .await?
-            .context("write the purge down")?;
+            .context("record the purge")?;
         match &self.shared {
             Some(shared) => shared.purge(source).await.context("purge the cluster"),
             None => Ok(()),
@@ -229,7 +233,8 @@ fn decode(bytes: Bytes) -> Option<Entry> {
 pub(crate) fn sample(text: &str, checked_ms: u64) -> Entry {
     Entry {
         head: Head {
-            format: Format::Webp,
+            format: Some(Format::Webp),
+            revision: 0,
             width: 3,
             height: 4,
             etag: "\"x\"".into(),

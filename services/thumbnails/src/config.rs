@@ -1,8 +1,10 @@
-//! Configuration: defaults, under a TOML file, under flags. The docs of the options are what `docs/thumbnails-configuration.md` is made
-//! of; a test fails when it is stale.
+//! The configuration. Flags override `IMGPROXY_*` variables, which override the TOML file.
+//! `docs/services/thumbnails-configuration.md` is generated from the doc comments here.
+
+mod imgproxy;
+mod validate;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use base::log::LogFormat;
@@ -12,223 +14,290 @@ use chassis::config::LogConfig;
 use chassis::{Configuration, Faults, ferrite_section};
 use serde::{Deserialize, Serialize};
 
+pub use self::imgproxy::Environment;
 use crate::format::Format;
-use crate::limits::Limits;
-use crate::source::objects::Objects;
+use crate::limits::{Limits, SIDE_MAX};
 use crate::url::Grammar;
+use crate::url::rules::SourceRules;
 use crate::url::sign::Signer;
 
 section! { "server",
-    /// Where it listens and what it bears.
+    /// Listeners and capacity.
     pub struct ServerConfig {
-        /// Address for pictures, HTTP/1.1 and HTTP/2. Port 0 takes a free one. Fixed at start.
+        /// Listen address for image requests (HTTP/1.1 and HTTP/2). Port 0 picks a free port. Fixed at start.
         pub addr: String = "127.0.0.1:8985".into(),
-        /// Address for `/health`, `/metrics` and `DELETE /purge/…`, which never wait for work on pictures. Empty: none. Fixed at start.
+        /// Listen address for `/health`, `/metrics` and `DELETE /purge/SOURCE`. It has no authentication. Empty: disabled.
+        /// Fixed at start.
         pub status_addr: String = "127.0.0.1:8986".into(),
-        /// Connections served at once; more wait in the system's queue. Bound 10 to 1000000. Fixed at start.
+        /// Maximum open connections; further ones wait in the listen backlog. Range: 10 to 1000000. Fixed at start.
         pub connections_max: usize = 2_000,
-        /// How long a client may take for its headers. Bound 1s to 10m. Fixed at start.
+        /// Timeout for receiving the request headers. Range: 1s to 10m. Fixed at start.
         pub idle: Span = Span::secs(10),
-        /// Time for one request, from its headers to its answer; 504 afterwards. Bound 100ms to 10m. Fixed at start.
+        /// Timeout for a request, after which the status is 504. Range: 100ms to 10m. Fixed at start.
         pub request_timeout: Span = Span::secs(15),
-        /// Threads for work on pictures; 0: one per core. Bound 256. Fixed at start.
+        /// Threads that process images. 0: one per core. Maximum: 256. Fixed at start.
         pub workers: usize = 0,
-        /// Pictures that wait for such a thread; more are refused with 503. Bound 1 to 100000. Fixed at start.
+        /// Maximum jobs waiting for a worker; further requests get 503. Range: 1 to 100000. Fixed at start.
         pub queue_max: usize = 64,
-        /// Memory that work on pictures may take at once, by estimate; what does not fit waits, and a picture that never would is refused with
-        /// 422. At least 16MiB. Fixed at start.
+        /// Estimated memory of all running jobs. A job waits until it fits, and gets 422 if it never can. Minimum: 16MiB. Fixed
+        /// at start.
         pub memory_max: ByteSize = ByteSize::mib(512),
-        /// How long a stop waits for running requests. Bound 1m. Fixed at start.
+        /// How long shutdown waits for running requests. Maximum: 1m. Fixed at start.
         pub drain: Span = Span::secs(5),
-        /// What `Access-Control-Allow-Origin` says: `*` or an origin; empty: the header is left out. Fixed at start.
+        /// Value of `Access-Control-Allow-Origin`: `*` or an origin. Empty: the header is omitted. Fixed at start.
         pub allow_origin: String = String::new(),
+        /// `Host` names that the status and metrics listeners accept in addition to `localhost` and IP addresses; `*` accepts
+        /// all. If it is empty, only listeners on loopback check the name. Fixed at start.
+        pub allowed_hosts: Vec<String> = Vec::new(),
+        /// An additional listen address that serves only metrics. Empty: disabled. Fixed at start.
+        pub metrics_addr: String = String::new(),
+        /// Token that image and `/info` requests must send as `Authorization: Bearer TOKEN`. Empty: none is required. Fixed at
+        /// start.
+        pub secret: String = String::new(),
+        /// Prefix of all paths on `addr`, such as `/images`. It is not signed. Fixed at start.
+        pub path_prefix: String = String::new(),
+        /// An additional path for the health check on `addr`. Fixed at start.
+        pub health_path: String = String::new(),
     }
 }
 
 section! { "url",
-    /// Who may ask for what.
+    /// URL signing, syntax and restrictions.
     pub struct UrlConfig {
-        /// Keys of signatures in hexadecimal, the one to sign with first. Fixed at start.
+        /// Signing keys in hexadecimal. All are accepted, and the `sign` command uses the first. Fixed at start.
         pub keys: Vec<String> = Vec::new(),
-        /// A salt for each key, in hexadecimal. Fixed at start.
+        /// One salt for each key, in hexadecimal. Fixed at start.
         pub salts: Vec<String> = Vec::new(),
-        /// Bytes of a signature that count. Bound 1 to 32. Fixed at start.
+        /// Length of a signature in bytes. Range: 1 to 32. Fixed at start.
         pub signature_size: usize = 32,
-        /// Texts that are taken in the place of a signature. Fixed at start.
+        /// Strings that are accepted as the signature of any URL. Fixed at start.
         pub trusted_signatures: Vec<String> = Vec::new(),
-        /// Whether anything may stand in the place of a signature where there are no keys. Fixed at start.
+        /// Accept any signature if no keys are configured. Fixed at start.
         pub allow_unsigned: bool = false,
-        /// Options that URLs may have, by their long names; empty: all. Fixed at start.
+        /// Long names of the options that URLs may use. Empty: all. Fixed at start.
         pub allowed_options: Vec<String> = Vec::new(),
-        /// Whether URLs may have the options that move limits: `max_src_resolution` and those like it. Fixed at start.
+        /// Let URLs override limits with options such as `max_src_resolution`. Fixed at start.
         pub allow_limits: bool = false,
-        /// Named options, `thumb = "rs:fill:200:200/q:70"`; the one named `default` applies to every URL. Fixed at start.
+        /// Named sets of options, such as `thumb = "rs:fill:200:200/q:70"`. The preset `default` applies to every URL. Fixed at
+        /// start.
         pub presets: BTreeMap<String, String> = BTreeMap::new(),
-        /// Whether URLs name presets and nothing else: `/SIGNATURE/thumb:sharp/plain/…`. Fixed at start.
+        /// URLs contain preset names instead of options: `/SIGNATURE/thumb:sharp/plain/SOURCE`. Fixed at start.
         pub only_presets: bool = false,
-        /// What is put before sources that have no scheme, `https://images.example.com/`. Fixed at start.
+        /// Prefix for sources that have no scheme, such as `https://images.example.com/`. Fixed at start.
         pub base_url: String = String::new(),
+        /// Add `base-url` to every source that does not start with it, and reject `..` segments. Fixed at start.
+        pub force_base_url: bool = false,
+        /// Rewrites of source prefixes, applied before `base-url`, such as `cdn://*/=https://${1}.example.com/`. Fixed at
+        /// start.
+        pub replacements: Vec<String> = Vec::new(),
+        /// Allowed source prefixes after rewriting. `*` matches within a host name or path segment. End a host name with a
+        /// slash: `https://*.example.com/`. Redirects are checked against `http.allowed-hosts` instead. Empty: all. Fixed at
+        /// start.
+        pub allowed_sources: Vec<String> = Vec::new(),
+        /// Options that apply to every URL before any preset, such as `["mrd:4000"]`. They always use colons. Fixed at start.
+        pub default_options: Vec<String> = Vec::new(),
+        /// Separator of option arguments in URLs and presets. Fixed at start.
+        pub argument_separator: String = ":".into(),
+        /// Start of the query in sources other than HTTP. Empty: they have no query. Fixed at start.
+        pub query_separator: String = "?".into(),
+        /// Ignore the last path segment after a base64 source, so that it can be a file name. Fixed at start.
+        pub base64_includes_filename: bool = false,
     }
 }
 
 section! { "local",
-    /// Sources in a folder: `local:///a/b.jpg`.
+    /// Sources in a directory: `local:///a/b.jpg`.
     pub struct LocalConfig {
-        /// The folder; nothing outside of it is read, be it by `..` or by a link. Empty: off. Fixed at start.
+        /// The directory. Paths that leave it through `..` or a symbolic link are rejected. Empty: disabled. Fixed at start.
         pub root: PathBuf = PathBuf::new(),
     }
 }
 
 section! { "http",
-    /// Sources on web servers: `http://…` and `https://…`.
+    /// Sources on web servers: `http://` and `https://`.
     pub struct HttpConfig {
-        /// Whether there are any. Fixed at start.
+        /// Allow HTTP sources. Fixed at start.
         pub enabled: bool = true,
-        /// Hosts that are asked, `images.example.com` or `*.example.com`; empty: all with public addresses. Fixed at start.
+        /// Allowed origin hosts, such as `images.example.com` or `*.example.com`. Empty: all. Fixed at start.
         pub allowed_hosts: Vec<String> = Vec::new(),
-        /// Whether addresses of this machine may be dialled. Fixed at start.
+        /// Allow origins on loopback addresses. Fixed at start.
         pub allow_loopback: bool = false,
-        /// Whether private addresses may be dialled, and those shared by a carrier. Fixed at start.
+        /// Allow origins on private and carrier-grade NAT addresses. Fixed at start.
         pub allow_private: bool = false,
-        /// Whether link-local addresses may be dialled; clouds keep credentials there. Fixed at start.
+        /// Allow origins on link-local addresses. Cloud metadata services expose credentials there. Fixed at start.
         pub allow_link_local: bool = false,
-        /// Redirects that are followed, each checked as the first address was. Bound 20. Fixed at start.
+        /// Maximum redirects. The host and address of each target are checked. Maximum: 20. Fixed at start.
         pub redirects_max: usize = 5,
-        /// Time for a connection. Bound 10ms to 1m. Fixed at start.
+        /// Connection timeout. Range: 10ms to 1m. Fixed at start.
         pub connect_timeout: Span = Span::secs(3),
-        /// Idle connections kept for each host. Bound 1000. Fixed at start.
+        /// Idle connections kept per host. Maximum: 1000. Fixed at start.
         pub idle_max: usize = 8,
-        /// Who we say we are. Fixed at start.
+        /// The `User-Agent` header of requests to origins. Fixed at start.
         pub user_agent: String = "ferrite-thumbnails".into(),
     }
 }
 
 section! { "objects",
-    /// Sources in object stores: `s3://BUCKET/KEY`, `gs://BUCKET/KEY` of Google, `abs://CONTAINER/KEY` of Azure.
+    /// Sources in object stores: `s3://BUCKET/KEY`, `gs://BUCKET/KEY` and `abs://CONTAINER/KEY`.
     pub struct ObjectsConfig {
-        /// Buckets that are read, `s3://photos`; with a folder behind, `s3://photos/public`, only what is below it. Empty: none. Fixed at start.
+        /// Allowed buckets (`s3://photos`) or prefixes (`s3://photos/public`). `s3://*` allows every bucket. Empty: disabled.
+        /// Fixed at start.
         pub buckets: Vec<String> = Vec::new(),
-        /// Options of the stores, such as `aws_region`, `aws_endpoint`, `google_service_account`, `azure_storage_account_name`: those of the
-        /// `object_store` crate. Credentials may come from the environment instead (`AWS_…`, `GOOGLE_…`, `AZURE_…`). Fixed at start.
+        /// Buckets that are rejected even if `buckets` allows them. Fixed at start.
+        pub denied_buckets: Vec<String> = Vec::new(),
+        /// Options of the `object_store` crate, such as `aws_region`, `aws_endpoint`, `google_service_account` and
+        /// `azure_storage_account_name`. Credentials can also come from `AWS_*`, `GOOGLE_*` and `AZURE_*` variables. Fixed at
+        /// start.
         pub options: BTreeMap<String, String> = BTreeMap::new(),
-        /// Time for a connection. Bound 10ms to 1m. Fixed at start.
+        /// Connection timeout. Range: 10ms to 1m. Fixed at start.
         pub connect_timeout: Span = Span::secs(3),
     }
 }
 
 ferrite_section! {
-    /// A Ferrite cluster, for sources (`ferrite:///NAME`) and for results that several servers share; off where `endpoints` is empty.
+    /// A Ferrite cluster that stores sources (`ferrite:///NAME`) or a shared result cache. Disabled if `endpoints` is
+    /// empty.
     pub struct FerriteConfig {
-        /// What keys of sources start with: `ferrite:///a.jpg` is the value under this and `a.jpg`. Empty: no sources there. Fixed at start.
+        /// Key prefix of sources: `ferrite:///a.jpg` reads this prefix followed by `a.jpg`. Empty: disabled. Fixed at start.
         pub sources: String = String::new(),
-        /// What keys of results start with, `thumbnails/`. Empty: results are not shared. Fixed at start.
+        /// Key prefix of cached results, such as `thumbnails/`. Empty: disabled. Fixed at start.
         pub results: String = String::new(),
-        /// How long results live there. Wants `v1ttl` or `v2`. 0s: for ever, and nothing but purges makes room. Fixed at start.
+        /// TTL of cached results; requires API `v1ttl` or `v2`. 0s: they stay until they are purged. Fixed at start.
         pub results_ttl: Span = Span::secs(0),
-        /// Largest result that goes there. Bound 1KiB to 4MiB. Fixed at start.
+        /// Largest result that is stored in the cluster. Range: 1KiB to 4MiB. Fixed at start.
         pub result_max: ByteSize = ByteSize::mib(1),
-        /// For each call; what takes longer is a miss. Bound 10ms to 1m. Fixed at start.
+        /// Timeout for each call. A cache read that times out is a miss. Range: 10ms to 1m. Fixed at start.
         pub timeout: Span = Span::secs(2),
     }
 }
 
 section! { "clients",
-    /// How often one client may ask; more is refused with 429 and the time to wait.
+    /// Rate limit per client. Excess requests get 429 with `Retry-After`.
     pub struct ClientsConfig {
-        /// Requests a second of one client, over time, whether they are found in the cache or not. 0: no limit. Bound 1000000. Fixed at start.
+        /// Sustained requests per second, including cache hits. 0: unlimited. Maximum: 1000000. Fixed at start.
         pub rate: f64 = 0.0,
-        /// Requests that it may make at once before that. Bound 1 to 1000000. Fixed at start.
+        /// Requests that a client may send at once. Range: 1 to 1000000. Fixed at start.
         pub burst: u32 = 50,
-        /// Header that tells clients apart, such as one that a proxy of yours sets; whoever can choose it has no limit. Empty, or where a
-        /// request lacks it: the address, of IPv6 its first 64 bits. Fixed at start.
+        /// Header that identifies the client. Your proxy must set it, or clients can evade the limit. If it is empty or absent,
+        /// the IP address is used (the /64 prefix for IPv6). Fixed at start.
         pub header: String = String::new(),
     }
 }
 
 section! { "limits",
-    /// What is too much. Pictures are refused from their header, before anything is decoded.
+    /// Limits on sources and results. They are checked from the header, before decoding.
     pub struct LimitsConfig {
-        /// Bytes of a source. Bound 1KiB to 1GiB. Fixed at start.
+        /// Maximum size of a source, also after decompression. Range: 1KiB to 1GiB. Fixed at start.
         pub source_max: ByteSize = ByteSize::mib(32),
-        /// Megapixels of a source. Above 0. Fixed at start.
+        /// Maximum megapixels of a source. A larger SVG is scaled down to it. Fixed at start.
         pub resolution_max: f64 = 50.0,
-        /// Frames of an animation that go into a result; those beyond are left out. 1: results are stills. Bound 1 to 10000. Fixed at start.
+        /// Maximum frames of a result; later frames are dropped. 1 disables animation. Range: 1 to 10000. Fixed at start.
         pub frames_max: u32 = 60,
-        /// Frames that a source may have, used or not. Bound 1 to 100000. Fixed at start.
+        /// Maximum frames of a source, including dropped ones. Range: 1 to 100000. Fixed at start.
         pub frames_file_max: u32 = 2_000,
-        /// Megapixels of all used frames together. Above 0. Fixed at start.
+        /// Maximum megapixels of all used frames together. Fixed at start.
         pub frames_resolution_max: f64 = 100.0,
-        /// Longest side of a result. Bound 1 to 16383. Fixed at start.
-        pub result_side_max: u32 = 8_192,
-        /// Memory for decoding one picture, by estimate. At least 1MiB. Fixed at start.
+        /// Maximum width and height of a result. Range: 1 to 65500. Fixed at start.
+        pub result_side_max: u32 = SIDE_MAX,
+        /// Maximum estimated memory for decoding or enlarging one image. Minimum: 1MiB. Fixed at start.
         pub decoded_max: ByteSize = ByteSize::mib(400),
-        /// Time to bring a source. Bound 100ms to 5m. Fixed at start.
+        /// Timeout for downloading a source. Range: 100ms to 5m. Fixed at start.
         pub download_timeout: Span = Span::secs(5),
-        /// Sources that are brought at once; more are refused with 503. Bound 1 to 10000. Fixed at start.
+        /// Maximum concurrent downloads; further requests get 503. Range: 1 to 10000. Fixed at start.
         pub downloads_max: usize = 64,
     }
 }
 
 section! { "output",
-    /// How results are written where the URL does not say.
+    /// Defaults for results.
     pub struct OutputConfig {
-        /// Formats for clients whose `Accept` names them, by preference. Else the format of the source. Fixed at start.
+        /// Formats to use, best first, if the URL has no format and the client's `Accept` header lists them. Fixed at start.
         pub prefer: Vec<Format> = vec![Format::Webp],
-        /// Quality of JPEG. Bound 1 to 100. Fixed at start.
+        /// Like `prefer`, but these also override the format in the URL. Fixed at start.
+        pub enforce: Vec<Format> = Vec::new(),
+        /// Formats to use if neither the URL nor `Accept` decides: the source format if it is listed, or else the first that
+        /// keeps transparency and animation. Empty: the source format if browsers display it, or else JPEG or PNG. Fixed at
+        /// start.
+        pub default_formats: Vec<Format> = Vec::new(),
+        /// Take defaults for `width` and `dpr` from the `Sec-CH-Width` and `Sec-CH-DPR` headers. Fixed at start.
+        pub client_hints: bool = false,
+        /// JPEG and HEIC quality. Range: 1 to 100. Fixed at start.
         pub quality_jpeg: u8 = 80,
-        /// Quality of WebP. Bound 1 to 100. Fixed at start.
+        /// WebP quality. Range: 1 to 100. Fixed at start.
         pub quality_webp: u8 = 79,
-        /// Quality of AVIF, whose scale is another. Bound 1 to 100. Fixed at start.
+        /// AVIF quality. Range: 1 to 100. Fixed at start.
         pub quality_avif: u8 = 63,
-        /// Whether JPEG is progressive: smaller by a few percent, and shown sooner on slow lines. Fixed at start.
+        /// Write progressive JPEG, which is a few percent smaller and appears sooner on slow connections. Fixed at start.
         pub jpeg_progressive: bool = false,
-        /// Effort for WebP: 2 is fast, 4 saves about a twentieth of the bytes at twice the time. Bound 0 to 6. Fixed at start.
+        /// WebP effort. 4 takes twice as long as 2 and saves about 5% of the size. Range: 0 to 6. Fixed at start.
         pub webp_method: u8 = 2,
-        /// Speed for AVIF: 9 is fast, 0 is small. Bound 9. Fixed at start.
+        /// AVIF speed, from 0 (smallest) to 9 (fastest). Fixed at start.
         pub avif_speed: u8 = 9,
-        /// Colours of PNG palettes, 64 to 256; 0: true colour. Fixed at start.
+        /// Palette size of PNG results, from 64 to 256. 0: true colour. Fixed at start.
         pub png_colors: usize = 0,
-        /// How much larger than the result a JPEG or PNG is decoded at least; higher is finer and slower. Bound 1 to 8. Fixed at start.
+        /// JPEG and PNG are decoded to at least this multiple of the result size. Higher is sharper and slower. Range: 1 to 8.
+        /// Fixed at start.
         pub decode_margin: f64 = 2.0,
-        /// Whether pictures are turned as their EXIF says. Fixed at start.
+        /// Apply the EXIF orientation. Fixed at start.
         pub auto_rotate: bool = true,
-        /// Whether EXIF is left out. Fixed at start.
+        /// Remove EXIF, XMP and IPTC metadata. Fixed at start.
         pub strip_metadata: bool = true,
-        /// Whether artist and copyright are kept nevertheless. Fixed at start.
+        /// Keep the EXIF artist and copyright when removing metadata. Fixed at start.
         pub keep_copyright: bool = true,
-        /// Whether colours are converted to sRGB, so that no profile is needed. Fixed at start.
+        /// Convert colours to sRGB and remove the ICC profile. Fixed at start.
         pub strip_color_profile: bool = true,
-        /// File with the picture for `watermark`; empty: none. Fixed at start.
+        /// Image file for the `watermark` option. Fixed at start.
         pub watermark: PathBuf = PathBuf::new(),
-        /// Lifetime for caches, where the source says nothing or is not listened to. Fixed at start.
+        /// Source URL or base64 `data:` URL of the watermark, if `watermark` is empty. Fixed at start.
+        pub watermark_url: String = String::new(),
+        /// Factor for the opacity in the `watermark` option. Range: 0 to 1. Fixed at start.
+        pub watermark_opacity: f64 = 1.0,
+        /// `max-age` of responses, unless the origin's is passed through. Fixed at start.
         pub ttl: Span = Span::secs(365 * 24 * 3600),
-        /// Whether `Cache-Control` and `Expires` of the source are passed on. Fixed at start.
+        /// Pass through the origin's `Cache-Control` and `Expires` headers. Fixed at start.
         pub cache_control_passthrough: bool = true,
     }
 }
 
+section! { "svg",
+    /// SVG sources.
+    pub struct SvgConfig {
+        /// Render an SVG if the URL has no format. If false, it is served as SVG. Fixed at start.
+        pub rasterize: bool = true,
+        /// Remove scripts and event handlers from an SVG that is served as SVG. The `raw` option bypasses this. Fixed at start.
+        pub sanitize: bool = true,
+        /// Use the system's fonts for text. Fixed at start.
+        pub system_fonts: bool = true,
+        /// Directories with additional TrueType or OpenType fonts. Fixed at start.
+        pub font_dirs: Vec<PathBuf> = Vec::new(),
+    }
+}
+
 section! { "cache",
-    /// Results that are kept.
+    /// The result cache.
     pub struct CacheConfig {
-        /// Memory for results; 0: none. Fixed at start.
+        /// Size of the memory cache. 0: disabled. Fixed at start.
         pub memory_max: ByteSize = ByteSize::mib(64),
-        /// Directory of results on disk; made when missing, one process at a time. Empty: none. Fixed at start.
+        /// Directory of the disk cache, created if missing. Only one process can use it. Empty: disabled. Fixed at start.
         pub dir: PathBuf = PathBuf::new(),
-        /// Bytes on disk that are never exceeded. At least 16MiB. Fixed at start.
+        /// Maximum size of the disk cache. Minimum: 16MiB. Fixed at start.
         pub disk_max: ByteSize = ByteSize::gib(1),
-        /// How long a result is served without asking the source whether it changed; a shorter `max-age` of the source counts. Fixed at start.
+        /// How long a result is served before its source is revalidated. A shorter `max-age` from the origin overrides it.
+        /// Fixed at start.
         pub fresh: Span = Span::secs(3600),
     }
 }
 
 section! { "fallback",
-    /// A picture in the place of those that cannot be had.
+    /// An image that is served when a source cannot be downloaded or processed.
     pub struct FallbackConfig {
-        /// File with it; empty: none, and clients get the error as text. Fixed at start.
+        /// The image file. Without an image, errors are returned as text. Fixed at start.
         pub path: PathBuf = PathBuf::new(),
-        /// Status of the answer; 0: that of the error. Fixed at start.
+        /// Source URL or base64 `data:` URL of the image, if `path` is empty. Fixed at start.
+        pub url: String = String::new(),
+        /// Response status. 0: the status of the error. Fixed at start.
         pub status: u16 = 200,
-        /// Lifetime for caches. Bound 1d. Fixed at start.
+        /// `max-age` of the response. Maximum: 1d. Fixed at start.
         pub ttl: Span = Span::secs(60),
     }
 }
@@ -246,9 +315,13 @@ pub struct Config {
     pub clients: ClientsConfig,
     pub limits: LimitsConfig,
     pub output: OutputConfig,
+    pub svg: SvgConfig,
     pub cache: CacheConfig,
     pub fallback: FallbackConfig,
     pub log: LogConfig,
+    /// Errors in `IMGPROXY_*` variables, which validation reports together with the others.
+    #[serde(skip)]
+    pub environment_errors: Vec<String>,
 }
 
 impl Configuration for Config {
@@ -262,17 +335,28 @@ impl Configuration for Config {
         ClientsConfig::DOC,
         LimitsConfig::DOC,
         OutputConfig::DOC,
+        SvgConfig::DOC,
         CacheConfig::DOC,
         FallbackConfig::DOC,
         LogConfig::DOC,
     ];
-    const SECRETS: &'static [&'static str] = &["url.keys", "url.salts", "url.trusted-signatures", "objects.options"];
+    const SECRETS: &'static [&'static str] = &[
+        "server.secret",
+        "output.watermark-url",
+        "fallback.url",
+        "url.replacements",
+        "url.keys",
+        "url.salts",
+        "url.trusted-signatures",
+        "objects.options",
+    ];
 
     fn log(&self) -> (&str, LogFormat) {
         (&self.log.level, self.log.format)
     }
 
     fn check(&self, faults: &mut Faults) {
+        faults.extend(self.environment_errors.clone());
         self.server.validate(faults);
         self.url.validate(faults);
         self.http.validate(faults);
@@ -281,42 +365,15 @@ impl Configuration for Config {
         self.clients.validate(faults);
         self.limits.validate(faults);
         self.output.validate(faults);
+        self.svg.validate(faults);
         faults.wanted(self.cache.disk_max >= ByteSize::mib(16), || {
-            format!("cache.disk-max = {}: wanted 16MiB at least", self.cache.disk_max)
+            format!("cache.disk-max = {}: expected at least 16MiB", self.cache.disk_max)
         });
         self.fallback.validate(faults);
     }
 }
 
 impl ServerConfig {
-    fn validate(&self, faults: &mut Faults) {
-        faults.wanted(self.addr.parse::<SocketAddr>().is_ok(), || {
-            format!("server.addr = {:?}: wanted IP:PORT", self.addr)
-        });
-        let status = &self.status_addr;
-        faults.wanted(status.is_empty() || status.parse::<SocketAddr>().is_ok(), || {
-            format!("server.status-addr = {status:?}: wanted IP:PORT or nothing")
-        });
-        faults.within("server.connections-max", self.connections_max, 10, 1_000_000);
-        faults.within("server.idle", self.idle, Span::secs(1), Span::secs(600));
-        faults.within(
-            "server.request-timeout",
-            self.request_timeout,
-            Span::millis(100),
-            Span::secs(600),
-        );
-        faults.within("server.workers", self.workers, 0, 256);
-        faults.within("server.queue-max", self.queue_max, 1, 100_000);
-        faults.wanted(self.memory_max >= ByteSize::mib(16), || {
-            format!("server.memory-max = {}: wanted 16MiB at least", self.memory_max)
-        });
-        faults.within("server.drain", self.drain, Span::secs(0), Span::secs(60));
-        let origin = &self.allow_origin;
-        faults.wanted(origin.is_ascii() && !origin.contains(char::is_control), || {
-            format!("server.allow-origin = {origin:?}: wanted * or an origin")
-        });
-    }
-
     /// Threads for pixels.
     pub fn workers(&self) -> usize {
         match self.workers {
@@ -327,21 +384,6 @@ impl ServerConfig {
 }
 
 impl UrlConfig {
-    fn validate(&self, faults: &mut Faults) {
-        match self.grammar() {
-            Err(error) => faults.push(format!("url: {error}")),
-            Ok(grammar) => {
-                faults.wanted(!grammar.signer.is_open() || self.allow_unsigned, || {
-                    "url.keys is empty: wanted keys and salts, or url.allow-unsigned = true, with which anybody may ask for any picture in any size".into()
-                });
-                faults.extend(grammar.check());
-            }
-        }
-        faults.wanted(!self.only_presets || !self.presets.is_empty(), || {
-            "url.only-presets = true: wanted url.presets".into()
-        });
-    }
-
     /// The grammar of URLs.
     pub fn grammar(&self) -> Result<Grammar, String> {
         Ok(Grammar {
@@ -350,85 +392,15 @@ impl UrlConfig {
             only_presets: self.only_presets,
             allowed: self.allowed_options.iter().cloned().collect(),
             allows_limits: self.allow_limits,
-            base_url: self.base_url.clone(),
+            default_options: self.default_options.clone(),
+            separator: self.argument_separator.clone(),
+            base64_includes_filename: self.base64_includes_filename,
+            sources: SourceRules::new(self)?,
         })
     }
 }
 
-impl HttpConfig {
-    fn validate(&self, faults: &mut Faults) {
-        faults.within("http.redirects-max", self.redirects_max, 0, 20);
-        faults.within("http.connect-timeout", self.connect_timeout, Span::millis(10), Span::secs(60));
-        faults.within("http.idle-max", self.idle_max, 0, 1000);
-        faults.wanted(http::HeaderValue::from_str(&self.user_agent).is_ok(), || {
-            format!("http.user-agent = {:?}: wanted text for a header", self.user_agent)
-        });
-    }
-}
-
-impl ObjectsConfig {
-    fn validate(&self, faults: &mut Faults) {
-        faults.within(
-            "objects.connect-timeout",
-            self.connect_timeout,
-            Span::millis(10),
-            Span::secs(60),
-        );
-        if let Err(error) = Objects::new(self) {
-            faults.push(format!("{error:#}"));
-        }
-    }
-}
-
-impl FerriteConfig {
-    fn validate(&self, faults: &mut Faults) {
-        faults.within("ferrite.timeout", self.timeout, Span::millis(10), Span::secs(60));
-        faults.within("ferrite.result-max", self.result_max, ByteSize::kib(1), ByteSize::mib(4));
-        let is_used = !self.sources.is_empty() || !self.results.is_empty();
-        faults.wanted(is_used != self.endpoints.is_empty(), || {
-            "ferrite: wanted endpoints, and sources or results or both; or none of them".into()
-        });
-        self.access().check(faults, "results-ttl", self.results_ttl, Span::secs(1));
-    }
-}
-
-impl ClientsConfig {
-    fn validate(&self, faults: &mut Faults) {
-        faults.within("clients.rate", self.rate, 0.0, 1e6);
-        faults.within("clients.burst", self.burst, 1, 1_000_000);
-        let header = &self.header;
-        faults.wanted(header.is_empty() || header.parse::<http::HeaderName>().is_ok(), || {
-            format!("clients.header = {header:?}: wanted the name of a header")
-        });
-    }
-}
-
 impl LimitsConfig {
-    fn validate(&self, faults: &mut Faults) {
-        faults.within("limits.source-max", self.source_max, ByteSize::kib(1), ByteSize::gib(1));
-        for (name, value) in [
-            ("resolution-max", self.resolution_max),
-            ("frames-resolution-max", self.frames_resolution_max),
-        ] {
-            faults.wanted(value > 0.0 && value <= 1e5, || {
-                format!("limits.{name} = {value}: wanted more than 0")
-            });
-        }
-        faults.within("limits.frames-max", self.frames_max, 1, 10_000);
-        faults.within("limits.frames-file-max", self.frames_file_max, 1, 100_000);
-        faults.within("limits.result-side-max", self.result_side_max, 1, 16_383);
-        faults.wanted(self.decoded_max >= ByteSize::mib(1), || {
-            format!("limits.decoded-max = {}: wanted 1MiB at least", self.decoded_max)
-        });
-        faults.within(
-            "limits.download-timeout",
-            self.download_timeout,
-            Span::millis(100),
-            Span::secs(300),
-        );
-        faults.within("limits.downloads-max", self.downloads_max, 1, 10_000);
-    }
-
     /// For the pipeline.
     pub fn to_limits(&self) -> Limits {
         Limits {
@@ -444,48 +416,16 @@ impl LimitsConfig {
     }
 }
 
-impl OutputConfig {
-    fn validate(&self, faults: &mut Faults) {
-        for format in &self.prefer {
-            faults.wanted(format.is_output(), || {
-                format!("output.prefer: results cannot be {}", format.name())
-            });
-        }
-        for (name, quality) in [
-            ("jpeg", self.quality_jpeg),
-            ("webp", self.quality_webp),
-            ("avif", self.quality_avif),
-        ] {
-            faults.within(&format!("output.quality-{name}"), quality, 1, 100);
-        }
-        faults.within("output.webp-method", self.webp_method, 0, 6);
-        faults.within("output.avif-speed", self.avif_speed, 0, 9);
-        faults.wanted(self.png_colors == 0 || (64..=256).contains(&self.png_colors), || {
-            format!("output.png-colors = {}: wanted 0, or 64 to 256", self.png_colors)
-        });
-        faults.within("output.decode-margin", self.decode_margin, 1.0, 8.0);
-    }
-}
-
-impl FallbackConfig {
-    fn validate(&self, faults: &mut Faults) {
-        faults.wanted(self.status == 0 || (200..600).contains(&self.status), || {
-            format!("fallback.status = {}: wanted 0, or 200 to 599", self.status)
-        });
-        faults.within("fallback.ttl", self.ttl, Span::secs(0), Span::secs(24 * 3600));
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn the_reference_page_is_fresh() {
-        let about = "The file of `--config` is TOML; flags win over it. `--check-config` tells every fault, `--print-config` shows the outcome \
-                     with all defaults, secrets hidden.";
+        let about = "`--config` reads a TOML file. [`IMGPROXY_*` variables](thumbnails-imgproxy.md) override it, and flags override \
+                     both. `--check-config` prints all errors. `--print-config` prints the effective settings, with secrets hidden.";
         let page = Config::reference_page("Thumbnails", "services/thumbnails/src/config.rs", about);
-        chassis::config::must_be_documented::<Config>("thumbnails-configuration.md", &page);
+        chassis::config::must_be_documented::<Config>("services/thumbnails-configuration.md", &page);
     }
 
     #[test]
@@ -514,7 +454,7 @@ mod tests {
             "svg",
             "avif-speed",
             "s3://BUCKET",
-            "wanted endpoints",
+            "ferrite.endpoints",
             "results-ttl",
             "clients.burst",
             "clients.header",

@@ -5,6 +5,7 @@ use std::time::Duration;
 use base::ByteSize;
 use http::StatusCode;
 
+use crate::codec::CodecError;
 use crate::pipeline;
 use crate::pool::PoolError;
 use crate::source::SourceError;
@@ -19,19 +20,21 @@ pub enum Error {
     Source(#[from] SourceError),
     #[error(transparent)]
     Picture(#[from] pipeline::Error),
+    #[error("the bearer token in the Authorization header is missing or invalid")]
+    Unauthorized,
     /// Come again.
-    #[error("busy: too much work is waiting")]
+    #[error("the queue is full; retry later")]
     Busy,
     /// Come again after that time; others may come meanwhile.
-    #[error("this client asks too often: wait {} ms", .wait.as_millis())]
+    #[error("rate limit exceeded; retry in {} ms", .wait.as_millis())]
     TooOften { wait: Duration },
-    #[error("the request took too long")]
+    #[error("the request timed out (server.request-timeout)")]
     Timeout,
     /// It would never fit, however long it waits.
-    #[error("the picture would take {} MiB of memory: more than server.memory-max = {max}", .bytes >> 20)]
+    #[error("the image needs {} MiB of memory, which exceeds server.memory-max = {max}", .bytes >> 20)]
     TooLarge { bytes: u64, max: ByteSize },
     /// Ours to explain.
-    #[error("the work failed; the log tells why")]
+    #[error("internal error; see the server log")]
     Failed,
 }
 
@@ -49,15 +52,17 @@ impl Error {
     pub fn status(&self) -> StatusCode {
         use pipeline::Error as Picture;
         match self {
-            Error::Url(UrlError::Signature) => StatusCode::FORBIDDEN,
+            Error::Url(UrlError::Signature | UrlError::SourceNotAllowed) | Error::Unauthorized => StatusCode::FORBIDDEN,
             Error::Url(UrlError::Expired) => StatusCode::NOT_FOUND,
             Error::Url(_) => StatusCode::BAD_REQUEST,
             Error::Source(source) => source.status(),
-            Error::Picture(Picture::Header(_) | Picture::TooMuch(_)) | Error::TooLarge { .. } => StatusCode::UNPROCESSABLE_ENTITY,
-            Error::Picture(Picture::Codec(crate::codec::CodecError::Decode { .. })) => StatusCode::UNPROCESSABLE_ENTITY,
-            Error::Picture(Picture::Codec(crate::codec::CodecError::Encode { .. })) | Error::Failed => {
-                StatusCode::INTERNAL_SERVER_ERROR
+            Error::Picture(Picture::Header(_) | Picture::TooMuch(_) | Picture::NotSvg(_)) | Error::TooLarge { .. } => {
+                StatusCode::UNPROCESSABLE_ENTITY
             }
+            Error::Picture(Picture::Codec(CodecError::Decode { .. } | CodecError::Unavailable(_))) => {
+                StatusCode::UNPROCESSABLE_ENTITY
+            }
+            Error::Picture(Picture::Codec(CodecError::Encode { .. })) | Error::Failed => StatusCode::INTERNAL_SERVER_ERROR,
             Error::Picture(Picture::Cancelled) | Error::Timeout => StatusCode::GATEWAY_TIMEOUT,
             Error::Busy => StatusCode::SERVICE_UNAVAILABLE,
             Error::TooOften { .. } => StatusCode::TOO_MANY_REQUESTS,
@@ -84,10 +89,10 @@ impl Error {
     /// Logs what a human must see.
     pub fn log(&self) {
         match self {
-            Error::Picture(pipeline::Error::Codec(crate::codec::CodecError::Encode { .. })) | Error::Failed => {
+            Error::Picture(pipeline::Error::Codec(CodecError::Encode { .. })) | Error::Failed => {
                 tracing::error!(error = %base::log::chain(self), "request failed");
             }
-            _ => tracing::debug!(error = %base::log::chain(self), "request refused"),
+            _ => tracing::debug!(error = %base::log::chain(self), "request rejected"),
         }
     }
 }

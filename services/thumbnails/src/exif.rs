@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::bytes::Reader;
-
 const ORIENTATION: u16 = 0x0112;
 const ARTIST: u16 = 0x013b;
 const COPYRIGHT: u16 = 0x8298;
@@ -13,16 +11,14 @@ const TEXTS: [u16; 5] = [0x010e, 0x010f, 0x0110, 0x0131, 0x0132];
 pub const XMP: u16 = 700;
 /// And its IPTC records.
 pub const IPTC: u16 = 33_723;
-/// How many bits each sample has, and how many samples a pixel.
-pub const BITS: u16 = 258;
-pub const SAMPLES: u16 = 277;
 /// Entries of one directory that are looked at.
-const ENTRIES_MAX: u16 = 512;
+const ENTRIES_MAX: u32 = 512;
 /// Longest text that is kept.
 const TEXT_MAX: usize = 4096;
 const ASCII: u16 = 2;
 const SHORT: u16 = 3;
 const LONG: u16 = 4;
+const LONG8: u16 = 16;
 const BYTE: u16 = 1;
 const UNDEFINED: u16 = 7;
 
@@ -31,6 +27,8 @@ const UNDEFINED: u16 = 7;
 struct Tiff<'a> {
     bytes: &'a [u8],
     is_little: bool,
+    /// The size of offsets and counts: 4, or 8 in BigTIFF.
+    word: usize,
 }
 
 struct Entry {
@@ -43,63 +41,84 @@ struct Entry {
 
 impl<'a> Tiff<'a> {
     fn new(bytes: &'a [u8]) -> Option<Tiff<'a>> {
-        let is_little = match bytes.get(..4)? {
-            b"II*\0" => true,
-            b"MM\0*" => false,
+        let (is_little, word) = match bytes.get(..4)? {
+            b"II*\0" => (true, 4),
+            b"MM\0*" => (false, 4),
+            b"II+\0" => (true, 8),
+            b"MM\0+" => (false, 8),
             _ => return None,
         };
-        Some(Tiff { bytes, is_little })
+        Some(Tiff { bytes, is_little, word })
     }
 
     fn u16(&self, at: usize) -> Option<u16> {
-        let mut reader = Reader::new(self.bytes);
-        reader.seek(at)?;
-        if self.is_little { reader.u16_le() } else { reader.u16() }
+        self.uint(at, 2).map(|number| number as u16)
     }
 
-    fn u32(&self, at: usize) -> Option<u32> {
-        let mut reader = Reader::new(self.bytes);
-        reader.seek(at)?;
-        if self.is_little { reader.u32_le() } else { reader.u32() }
+    /// Reads an unsigned number of `len` bytes, which must fit in 32 bits.
+    fn uint(&self, at: usize, len: usize) -> Option<u32> {
+        let bytes = self.bytes.get(at..at.checked_add(len)?)?.iter();
+        let push = |number: u64, byte: &u8| number << 8 | u64::from(*byte);
+        u32::try_from(if self.is_little {
+            bytes.rfold(0, push)
+        } else {
+            bytes.fold(0, push)
+        })
+        .ok()
+    }
+
+    /// The offset of the first entry of the first directory, and the number of entries.
+    fn directory(&self) -> Option<(usize, u32)> {
+        let start = self.uint(self.word, self.word)? as usize;
+        let len = if self.word == 8 { 8 } else { 2 };
+        Some((start + len, self.uint(start, len)?))
     }
 
     /// Entries of the first directory.
     fn entries(self) -> impl Iterator<Item = Entry> + use<'a> {
-        let start = self.u32(4).map_or(usize::MAX, |start| start as usize);
-        let count = self.u16(start).unwrap_or(0).min(ENTRIES_MAX);
-        (0..usize::from(count)).map_while(move |number| {
-            let at = start.checked_add(2 + number * 12)?;
+        let (start, count) = self.directory().unwrap_or_default();
+        (0..count.min(ENTRIES_MAX) as usize).map_while(move |number| {
+            let at = start + number * (4 + 2 * self.word);
             Some(Entry {
                 tag: self.u16(at)?,
                 kind: self.u16(at + 2)?,
-                count: self.u32(at + 4)?,
-                value_at: at + 8,
+                count: self.uint(at + 4, self.word)?,
+                value_at: at + 4 + self.word,
             })
         })
     }
 
-    fn text(&self, entry: &Entry) -> Option<Vec<u8>> {
-        let len = entry.count as usize;
-        if entry.kind != ASCII || len > TEXT_MAX {
-            return None;
-        }
-        let at = if len <= 4 {
-            entry.value_at
-        } else {
-            self.u32(entry.value_at)? as usize
+    /// The offset of an entry's values, and the size of each.
+    fn locate(&self, entry: &Entry) -> Option<(usize, usize)> {
+        let size = match entry.kind {
+            BYTE | ASCII | UNDEFINED => 1,
+            SHORT => 2,
+            LONG => 4,
+            LONG8 => 8,
+            _ => return None,
         };
-        let text = self.bytes.get(at..at.checked_add(len)?)?;
+        match entry.count as usize * size <= self.word {
+            true => Some((entry.value_at, size)),
+            false => Some((self.uint(entry.value_at, self.word)? as usize, size)),
+        }
+    }
+
+    fn value(&self, entry: &Entry) -> Option<&'a [u8]> {
+        let (at, size) = self.locate(entry)?;
+        self.bytes.get(at..at + entry.count as usize * size)
+    }
+
+    fn text(&self, entry: &Entry) -> Option<Vec<u8>> {
+        let text = self
+            .value(entry)
+            .filter(|text| entry.kind == ASCII && text.len() <= TEXT_MAX)?;
         Some(text.split(|byte| *byte == 0).next().unwrap_or_default().to_vec())
     }
 
-    /// A number of one or of two times two bytes; the first of several.
+    /// The first number of an entry.
     fn number(&self, entry: &Entry) -> Option<u32> {
-        match entry.kind {
-            SHORT if entry.count > 2 => self.u16(self.u32(entry.value_at)? as usize).map(u32::from),
-            SHORT => self.u16(entry.value_at).map(u32::from),
-            LONG => self.u32(entry.value_at),
-            _ => None,
-        }
+        let (at, size) = self.locate(entry).filter(|_| entry.kind != ASCII)?;
+        self.uint(at, size)
     }
 }
 
@@ -115,22 +134,17 @@ pub fn orientation(exif: &[u8]) -> u8 {
     }
 }
 
-/// Width, height and orientation of a TIFF file.
-pub fn tiff_size(bytes: &[u8]) -> Option<(u32, u32)> {
-    let tiff = Tiff::new(bytes)?;
-    let find = |tag| {
-        tiff.entries()
-            .find(|entry| entry.tag == tag)
-            .and_then(|entry| tiff.number(&entry))
-    };
-    Some((find(0x0100)?, find(0x0101)?))
+/// Returns true if a tag that describes the pixels of a TIFF has so many values that parsing it would take too much memory.
+pub fn has_long_number_list(bytes: &[u8]) -> bool {
+    let is_long = |entry: Entry| entry.tag < XMP && entry.kind != ASCII && entry.count > 1 << 18;
+    Tiff::new(bytes).is_some_and(|tiff| tiff.entries().any(is_long))
 }
 
 /// The number that a TIFF file has under a tag, `default` without one. None if another reader may find another: there
 /// are two, or more entries than are looked at.
 pub fn tiff_number(bytes: &[u8], tag: u16, default: u32) -> Option<u32> {
     let tiff = Tiff::new(bytes)?;
-    if tiff.u16(tiff.u32(4)? as usize)? > ENTRIES_MAX {
+    if tiff.directory()?.1 > ENTRIES_MAX {
         return None;
     }
     let mut found = tiff.entries().filter(|entry| entry.tag == tag);
@@ -145,14 +159,7 @@ pub fn tiff_number(bytes: &[u8], tag: u16, default: u32) -> Option<u32> {
 pub fn tiff_value(bytes: &[u8], tag: u16) -> Option<&[u8]> {
     let tiff = Tiff::new(bytes)?;
     let entry = tiff.entries().find(|entry| entry.tag == tag)?;
-    let size = match entry.kind {
-        BYTE | UNDEFINED => 1,
-        LONG => 4,
-        _ => return None,
-    };
-    let len = (entry.count as usize).checked_mul(size).filter(|len| *len > 4)?;
-    let at = tiff.u32(entry.value_at)? as usize;
-    bytes.get(at..at.checked_add(len)?)
+    tiff.value(&entry).filter(|value| value.len() > 4)
 }
 
 /// The same EXIF with orientation 1, for results that are upright.
@@ -162,17 +169,23 @@ pub fn upright(exif: &[u8]) -> Vec<u8> {
 
 /// The same EXIF with another orientation, where it tells one.
 pub fn oriented(exif: &[u8], orientation: u8) -> Vec<u8> {
-    let mut bytes = exif.to_vec();
-    let Some(tiff) = Tiff::new(exif) else { return bytes };
-    let Some(entry) = tiff.entries().find(|entry| entry.tag == ORIENTATION && entry.kind == SHORT) else {
-        return bytes;
-    };
-    let value = match tiff.is_little {
-        true => u16::from(orientation).to_le_bytes(),
-        false => u16::from(orientation).to_be_bytes(),
-    };
-    if let Some(place) = bytes.get_mut(entry.value_at..entry.value_at + 2) {
-        place.copy_from_slice(&value);
+    with_number(exif, ORIENTATION, orientation.into())
+}
+
+/// A copy of a TIFF structure in which `tag`, if present, has the value `number`.
+pub fn with_number(original: &[u8], tag: u16, number: u16) -> Vec<u8> {
+    let mut bytes = original.to_vec();
+    if let Some(tiff) = Tiff::new(original)
+        && let Some((at, size)) = tiff
+            .entries()
+            .find(|entry| entry.tag == tag)
+            .and_then(|entry| tiff.locate(&entry))
+        && let Some(value) = bytes.get_mut(at..at + size)
+    {
+        value.copy_from_slice(&u64::from(number).to_le_bytes()[..size]);
+        if !tiff.is_little {
+            value.reverse();
+        }
     }
     bytes
 }
@@ -302,7 +315,12 @@ mod tests {
             for byte in [0, 1, 2, 4, 127, 255] {
                 let mut wrong = exif.clone();
                 wrong[at] = byte;
-                let _any = (orientation(&wrong), copyright(&wrong), upright(&wrong), tiff_size(&wrong));
+                let _any = (
+                    orientation(&wrong),
+                    copyright(&wrong),
+                    upright(&wrong),
+                    tiff_number(&wrong, ORIENTATION, 1),
+                );
                 let _any = (of_tiff(&wrong), tiff_value(&wrong, COPYRIGHT));
             }
         }

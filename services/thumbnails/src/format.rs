@@ -16,19 +16,23 @@ pub enum Format {
     Avif,
     /// GIF, animated too.
     Gif,
-    /// TIFF; read only.
+    /// TIFF and BigTIFF.
     Tiff,
-    /// BMP; read only.
+    /// BMP.
     Bmp,
-    /// ICO; read only.
+    /// ICO.
     Ico,
-    /// SVG; read only.
+    /// SVG; a result only if the source is one.
     Svg,
+    /// HEIC, if libheif is installed.
+    Heic,
+    /// JPEG XL.
+    Jxl,
 }
 
 impl Format {
     /// Every format.
-    pub const ALL: [Format; 9] = [
+    pub const ALL: [Format; 11] = [
         Format::Jpeg,
         Format::Png,
         Format::Webp,
@@ -38,6 +42,8 @@ impl Format {
         Format::Bmp,
         Format::Ico,
         Format::Svg,
+        Format::Heic,
+        Format::Jxl,
     ];
 
     /// By the name that users write in URLs.
@@ -52,6 +58,8 @@ impl Format {
             "bmp" => Format::Bmp,
             "ico" => Format::Ico,
             "svg" => Format::Svg,
+            "heic" | "heif" => Format::Heic,
+            "jxl" => Format::Jxl,
             _ => return None,
         })
     }
@@ -68,6 +76,8 @@ impl Format {
             Format::Bmp => "bmp",
             Format::Ico => "ico",
             Format::Svg => "svg",
+            Format::Heic => "heic",
+            Format::Jxl => "jxl",
         }
     }
 
@@ -83,15 +93,31 @@ impl Format {
             Format::Bmp => "image/bmp",
             Format::Ico => "image/x-icon",
             Format::Svg => "image/svg+xml",
+            Format::Heic => "image/heif",
+            Format::Jxl => "image/jxl",
         }
     }
 
-    /// Whether results can have this format in this build.
+    /// Whether this build can encode pixels in this format.
     pub fn is_output(self) -> bool {
         match self {
-            Format::Jpeg | Format::Png | Format::Webp | Format::Gif => true,
             Format::Avif => cfg!(any(feature = "avif", feature = "rav1e")),
-            Format::Tiff | Format::Bmp | Format::Ico | Format::Svg => false,
+            other => other != Format::Svg,
+        }
+    }
+
+    /// Whether all current browsers display this raster format.
+    pub fn is_for_web(self) -> bool {
+        matches!(self, Format::Jpeg | Format::Png | Format::Webp | Format::Avif | Format::Gif)
+    }
+
+    /// The longest side that the format allows. Larger results are scaled down.
+    pub fn side_max(self) -> u32 {
+        match self {
+            Format::Ico => 256,
+            Format::Webp => 16_383,
+            Format::Avif | Format::Heic => 16_384,
+            _ => crate::limits::SIDE_MAX,
         }
     }
 
@@ -107,7 +133,7 @@ impl Format {
 
     /// Whether it can hold several frames, and we write them.
     pub fn has_animation(self) -> bool {
-        matches!(self, Format::Gif | Format::Webp)
+        matches!(self, Format::Gif | Format::Webp | Format::Png)
     }
 }
 

@@ -1,28 +1,29 @@
 //! What the targets in `fuzz/` call: readers of bytes from outside, with what must hold whatever the bytes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
-use crate::codec::{Meta, jpeg, svg};
+use crate::codec::{Meta, heif, jpeg, svg};
+use crate::config::{Config, UrlConfig};
 use crate::header;
 use crate::limits::decoded_bytes;
-use crate::url::Grammar;
-use crate::url::sign::Signer;
+use crate::pipeline::{Defaults, Job};
+use crate::url::options::Options;
 use crate::{exif, iptc, xmp};
 
 /// A path of a request: an answer, and the same one twice.
 pub fn url_path(data: &[u8]) {
     let Ok(path) = std::str::from_utf8(data) else { return };
-    let grammar = Grammar {
-        signer: Signer::new(&[], &[], 32, &[]).expect("nothing to be wrong"),
+    let config = UrlConfig {
         presets: BTreeMap::from([
             ("default".to_owned(), "q:70".to_owned()),
             ("p".to_owned(), "pr:default/w:10".to_owned()),
         ]),
-        only_presets: false,
-        allowed: BTreeSet::new(),
-        allows_limits: true,
+        allow_limits: true,
         base_url: "http://base/".into(),
+        ..UrlConfig::default()
     };
+    let grammar = config.grammar().expect("valid");
     let read = grammar.read(path, 1);
     assert_eq!(read, grammar.read(path, 1));
     if let Ok(asked) = read {
@@ -51,11 +52,36 @@ pub fn picture_header(data: &[u8]) {
     }
 }
 
-/// Boxes of AVIF: never more bytes than there were.
-#[cfg(feature = "avif")]
+/// The HEIF container: an image has tiles, and no tile is larger than the file.
 pub fn avif_boxes(data: &[u8]) {
-    if let Some(file) = crate::codec::avif::heif::read(data) {
-        assert!(file.color.len() <= data.len());
+    for file in [false, true].into_iter().flat_map(|thumbnail| heif::read(data, thumbnail)) {
+        assert!(!file.color.tiles.is_empty());
+        assert!(file.color.tiles.iter().all(|tile| tile.extents.concat().len() <= data.len()));
+    }
+}
+
+/// A file of any format through the whole pipeline, with low limits: an error, or a result of the requested size.
+pub fn image_file(data: &[u8]) {
+    static DEFAULTS: LazyLock<Defaults> = LazyLock::new(|| {
+        let mut config = Config::default();
+        (config.limits.resolution_max, config.limits.decoded_max) = (0.01, base::ByteSize::mib(32));
+        crate::service::defaults(&config)
+    });
+    let options = Options {
+        width: 16,
+        height: 16,
+        format: Some(crate::format::Format::Png),
+        ..Options::default()
+    };
+    let job = Job {
+        bytes: data,
+        options: &options,
+        defaults: &DEFAULTS,
+        accepted: &[],
+        cancelled: &|| false,
+    };
+    if let Ok(output) = job.run() {
+        assert!(output.width <= 16 && output.height <= 16);
     }
 }
 
@@ -83,13 +109,13 @@ pub fn jpeg_file(data: &[u8]) {
     }
 }
 
-/// An SVG as a whole: refused, or drawn as large as it says.
+/// An SVG, rendered and sanitized. Sanitizing twice changes nothing more.
 pub fn svg_file(data: &[u8]) {
-    let Ok(drawing) = svg::Drawing::new(data) else { return };
-    let (width, height) = drawing.size();
-    if width.max(height) <= 64 {
-        let Ok(picture) = drawing.draw(1.0) else { return };
-        assert_eq!((picture.width(), picture.height()), (width, height));
+    image_file(data);
+    if let Ok(clean) = svg::sanitize(data)
+        && let Ok(again) = svg::sanitize(&clean)
+    {
+        assert_eq!(again, clean);
     }
 }
 

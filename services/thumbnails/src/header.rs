@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use crate::bytes::Reader;
-use crate::codec::svg::BYTES_MAX as SVG_MAX;
+use crate::codec::{heif, jxl, svg, tiff};
 use crate::format::Format;
 use crate::{exif, iptc, xmp};
 
@@ -24,9 +24,12 @@ pub struct Info {
     /// Of JPEG: it is decoded at its full size, whatever is wanted.
     #[serde(skip)]
     pub lossless: bool,
-    /// Of TIFF, WebP and AVIF: memory that decoding takes for each pixel at most.
+    /// Of TIFF, WebP, AVIF, HEIC and JPEG XL: memory that decoding takes for each pixel at most.
     #[serde(skip)]
     pub pixel_bytes: u8,
+    /// Pixels that are decoded but not shown, such as the padding of tiles.
+    #[serde(skip)]
+    pub hidden_pixels: u64,
     /// Whether it is in the colours of printers.
     pub cmyk: bool,
     /// EXIF as stored, for those who want it kept.
@@ -43,26 +46,36 @@ pub struct Info {
     pub icc: Option<Vec<u8>>,
 }
 
+impl Info {
+    /// Width times height.
+    pub fn pixels(&self) -> u64 {
+        u64::from(self.width) * u64::from(self.height)
+    }
+}
+
 /// Why a header is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HeaderError {
-    #[error("the source is no picture that we read")]
+    #[error("the source is not an image in a supported format")]
     Unknown,
-    #[error("the header of the {0} is damaged or cut off")]
+    #[error("the {0} header is corrupt or truncated")]
     Damaged(&'static str),
-    #[error("SVG with a document type is refused: entities can grow without end")]
-    Doctype,
+    #[error("{0} is not supported")]
+    Unsupported(&'static str),
 }
 
 /// EXIF and profiles beyond this are left out.
-const META_MAX: usize = 4 << 20;
+pub const META_MAX: usize = 4 << 20;
 /// Segments, and bytes between them, before the first scan of a JPEG. Files that people have come to some hundreds.
 const STEPS_MAX: u32 = 1 << 16;
-/// How far an SVG's root may be from the start.
-const SVG_LOOK: usize = 4 << 10;
 
 /// Reads the header. Frames are counted up to `frames_max` and one more.
 pub fn read(bytes: &[u8], frames_max: u32) -> Result<Info, HeaderError> {
+    read_image(bytes, frames_max, false)
+}
+
+/// Like [`read`]. With `prefer_thumbnail`, describes the embedded thumbnail of a HEIC or AVIF file that has one.
+pub fn read_image(bytes: &[u8], frames_max: u32, prefer_thumbnail: bool) -> Result<Info, HeaderError> {
     let format = sniff(bytes).ok_or(HeaderError::Unknown)?;
     let mut info = Info {
         format,
@@ -74,6 +87,7 @@ pub fn read(bytes: &[u8], frames_max: u32) -> Result<Info, HeaderError> {
         alpha: false,
         lossless: false,
         pixel_bytes: 0,
+        hidden_pixels: 0,
         cmyk: false,
         exif: None,
         xmp: None,
@@ -85,11 +99,15 @@ pub fn read(bytes: &[u8], frames_max: u32) -> Result<Info, HeaderError> {
         Format::Png => png(bytes, &mut info, frames_max),
         Format::Webp => webp(bytes, &mut info, frames_max),
         Format::Gif => gif(bytes, &mut info, frames_max),
-        Format::Avif => avif(bytes, &mut info),
-        Format::Tiff => tiff(bytes, &mut info),
+        Format::Avif | Format::Heic => {
+            heif::read(bytes, prefer_thumbnail)?.describe(&mut info);
+            Some(())
+        }
+        Format::Jxl => jxl::describe(bytes, &mut info),
+        Format::Tiff => tiff::describe(bytes, &mut info),
         Format::Bmp => bmp(bytes, &mut info),
         Format::Ico => ico(bytes, &mut info),
-        Format::Svg => return svg(bytes, info),
+        Format::Svg => return Ok(Info { alpha: true, ..info }),
     };
     read.ok_or(HeaderError::Damaged(format.name()))?;
     if info.width == 0 || info.height == 0 {
@@ -111,8 +129,8 @@ pub fn is_told_by_start(bytes: &[u8], info: &Info) -> bool {
         Format::Ico => false,
         // EXIF, XMP and frames come behind the pixels of the extended form, which says whether there are any.
         Format::Webp => bytes.get(12..16) != Some(b"VP8X") || bytes.get(20).is_some_and(|flags| flags & 0b1110 == 0),
-        // Frames are counted over the whole file; boxes may be at its end; document types may be anywhere.
-        Format::Gif | Format::Avif | Format::Svg => false,
+        // Frames are counted over the whole file; boxes may be at its end; an SVG is parsed whole.
+        Format::Gif | Format::Avif | Format::Heic | Format::Jxl | Format::Svg => false,
     }
 }
 
@@ -127,15 +145,17 @@ pub fn sniff(bytes: &[u8]) -> Option<Format> {
         Some(Format::Webp)
     } else if has(0, b"GIF87a") || has(0, b"GIF89a") {
         Some(Format::Gif)
-    } else if has(4, b"ftyp") && is_avif(bytes) {
-        Some(Format::Avif)
-    } else if has(0, b"II*\0") || has(0, b"MM\0*") {
+    } else if has(4, b"ftyp") {
+        heif::sniff(bytes)
+    } else if has(0, jxl::CODESTREAM) || has(0, jxl::CONTAINER) {
+        Some(Format::Jxl)
+    } else if has(0, b"II*\0") || has(0, b"MM\0*") || has(0, b"II+\0") || has(0, b"MM\0+") {
         Some(Format::Tiff)
     } else if has(0, b"BM") && bytes.len() > 26 {
         Some(Format::Bmp)
     } else if has(0, b"\0\0\x01\0") {
         Some(Format::Ico)
-    } else if is_svg(bytes) {
+    } else if svg::is_svg(bytes) {
         Some(Format::Svg)
     } else {
         None
@@ -239,7 +259,6 @@ fn png(bytes: &[u8], info: &mut Info, frames_max: u32) -> Option<()> {
                 info.progressive = fields.u8()? == 1;
             }
             b"tRNS" => info.alpha = true,
-            // Animated PNG is read as its first picture.
             b"acTL" => info.frames = fields.u32()?.clamp(1, frames_max.saturating_add(1)),
             b"eXIf" if body.len() <= META_MAX => info.exif = Some(body.to_vec()),
             b"iTXt" if body.len() <= META_MAX && info.xmp.is_none() => info.xmp = xmp::of_itxt(body).map(<[u8]>::to_vec),
@@ -370,58 +389,6 @@ fn skip_blocks(reader: &mut Reader<'_>) -> Option<()> {
     }
 }
 
-fn is_avif(bytes: &[u8]) -> bool {
-    let Some(len) = Reader::new(bytes).u32() else { return false };
-    let brands = bytes.get(8..(len as usize).min(bytes.len()).min(256)).unwrap_or_default();
-    brands.chunks_exact(4).any(|brand| brand == b"avif" || brand == b"avis")
-}
-
-#[cfg(feature = "avif")]
-fn avif(bytes: &[u8], info: &mut Info) -> Option<()> {
-    let file = crate::codec::avif::heif::read(bytes)?;
-    info.width = file.width;
-    info.height = file.height;
-    info.alpha = file.alpha.is_some();
-    // Planes of the decoder, ours of 16 bits, then pixels; alpha has planes of its own.
-    let (colour, alpha) = match (file.is_deep, file.is_full) {
-        (false, false) => (7, 3),
-        (true, false) => (9, 6),
-        (_, true) => (12, 6),
-    };
-    info.pixel_bytes = if info.alpha { colour + alpha } else { colour };
-    info.icc = file.icc;
-    // Properties alone tell how it is to be shown; EXIF is not asked.
-    info.orientation = file.orientation;
-    info.exif = Some(match &file.exif {
-        Some(exif) => exif::oriented(exif, file.orientation),
-        None => exif::with_orientation(file.orientation),
-    });
-    info.xmp = file.xmp;
-    Some(())
-}
-
-#[cfg(not(feature = "avif"))]
-fn avif(_: &[u8], _: &mut Info) -> Option<()> {
-    None
-}
-
-fn tiff(bytes: &[u8], info: &mut Info) -> Option<()> {
-    (info.width, info.height) = exif::tiff_size(bytes)?;
-    let bits = exif::tiff_number(bytes, exif::BITS, 1)?.saturating_mul(exif::tiff_number(bytes, exif::SAMPLES, 1)?);
-    // Samples as stored, twice, or once and those of 8 bits.
-    info.pixel_bytes = (bits / 4).clamp(12, 255) as u8;
-    info.orientation = exif::orientation(bytes);
-    info.exif = exif::of_tiff(bytes);
-    info.xmp = exif::tiff_value(bytes, exif::XMP)
-        .filter(|xmp| xmp.len() <= META_MAX)
-        .map(<[u8]>::to_vec);
-    info.iptc = exif::tiff_value(bytes, exif::IPTC)
-        .filter(|iptc| iptc.len() <= META_MAX)
-        .map(<[u8]>::to_vec);
-    info.alpha = true;
-    Some(())
-}
-
 fn bmp(bytes: &[u8], info: &mut Info) -> Option<()> {
     let mut reader = Reader::new(bytes);
     reader.seek(14)?;
@@ -463,27 +430,6 @@ pub fn largest_icon(bytes: &[u8]) -> Option<(usize, (u32, u32))> {
         }
     }
     Some(largest)
-}
-
-fn is_svg(bytes: &[u8]) -> bool {
-    let start = bytes.get(..bytes.len().min(SVG_LOOK)).unwrap_or_default();
-    let start = start.strip_prefix(b"\xef\xbb\xbf").unwrap_or(start);
-    let text = start
-        .iter()
-        .position(|byte| !byte.is_ascii_whitespace())
-        .map_or(&[][..], |at| &start[at..]);
-    text.starts_with(b"<") && start.windows(4).any(|window| window == b"<svg")
-}
-
-fn svg(bytes: &[u8], mut info: Info) -> Result<Info, HeaderError> {
-    let has = |needle: &[u8]| bytes.windows(needle.len()).any(|window| window.eq_ignore_ascii_case(needle));
-    // Longer ones are never drawn, so that nobody needs to look through them.
-    let is_drawn = bytes.len() <= SVG_MAX;
-    if is_drawn && (has(b"<!ENTITY") || has(b"<!DOCTYPE") && has(b"[<!")) {
-        return Err(HeaderError::Doctype);
-    }
-    info.alpha = true;
-    Ok(info)
 }
 
 #[cfg(test)]
@@ -539,7 +485,7 @@ mod tests {
             assert_eq!(read(bytes, 1), Err(HeaderError::Unknown), "{bytes:?}");
         }
         let entities = b"<?xml version='1.0'?><!DOCTYPE svg [<!ENTITY a 'b'>]><svg xmlns='http://www.w3.org/2000/svg'/>";
-        assert_eq!(read(entities, 1), Err(HeaderError::Doctype));
+        assert_eq!(sniff(entities), Some(Format::Svg));
     }
 
     /// Headers of every format, cut everywhere and with wrong bytes everywhere: an answer, never a panic.

@@ -28,25 +28,30 @@ pub struct Limits {
 /// What is beyond them.
 #[derive(Clone, Copy, Debug, PartialEq, thiserror::Error)]
 pub enum TooMuch {
-    #[error("the source has more than {max} bytes")]
+    #[error("the source is larger than {max} bytes (limits.source-max)")]
     Bytes { max: u64 },
-    #[error("the source has {width} by {height} pixels: more than {max} megapixels")]
+    #[error("the source is {width}x{height}, which exceeds {max} megapixels (limits.resolution-max)")]
     Resolution { width: u32, height: u32, max: f64 },
-    #[error("the source has more than {max} frames")]
+    #[error("the source has more than {max} frames (limits.frames-file-max)")]
     Frames { max: u32 },
-    #[error("the frames of the source have more than {max} megapixels together")]
+    #[error("the frames of the source exceed {max} megapixels in total (limits.frames-resolution-max)")]
     FramesResolution { max: f64 },
-    #[error("the frames of the source have more than {max} megapixels each")]
+    #[error("the frames of the source exceed {max} megapixels each (max_animation_frame_resolution)")]
     FrameResolution { max: f64 },
-    #[error("the result would have {width} by {height} pixels: more than {max} on a side")]
+    #[error("the result would be {width}x{height}, which exceeds {max} pixels on a side (limits.result-side-max)")]
     Result { width: u64, height: u64, max: u32 },
-    #[error("the source would take {bytes} bytes to decode: more than {max}")]
+    #[error("decoding the source needs {bytes} bytes of memory, which exceeds {max} (limits.decoded-max)")]
     Memory { bytes: u64, max: u64 },
-    #[error("the picture would take {bytes} bytes while it is scaled: more than {max}")]
+    #[error("scaling the image needs {bytes} bytes of memory, which exceeds {max} (limits.decoded-max)")]
     Scaled { bytes: u64, max: u64 },
 }
 
-const MEGA: f64 = 1e6;
+/// Pixels in a megapixel.
+pub const MEGA: f64 = 1e6;
+/// The longest side of any result, which is the limit of the JPEG encoder.
+pub const SIDE_MAX: u32 = 65_500;
+/// The largest source that any setting allows.
+pub const SOURCE_BYTES_MAX: u64 = 1 << 30;
 
 impl Limits {
     /// With what the URL or a preset says instead.
@@ -56,7 +61,7 @@ impl Limits {
         set(&mut self.frames, options.max_animation_frames);
         self.frame_resolution = options.max_animation_frame_resolution;
         // Below ours nothing is refused: results are scaled down to it.
-        self.result_side = self.result_side.max(options.max_result_dimension.unwrap_or(0));
+        self.result_side = self.result_side.max(options.max_result_dimension.unwrap_or(0)).min(SIDE_MAX);
         self
     }
 
@@ -129,7 +134,7 @@ fn set<T: Copy>(limit: &mut T, own: Option<T>) {
 /// Bytes that a decoder takes at most, pixels and what it keeps beside them.
 pub fn decoded_bytes(info: &Info, eighths: u32) -> u64 {
     // What no machine has stays what no machine has when it is multiplied.
-    let pixels = (u64::from(info.width) * u64::from(info.height)).min(u64::MAX >> 12);
+    let pixels = info.pixels().saturating_add(info.hidden_pixels).min(u64::MAX >> 12);
     match info.format {
         Format::Jpeg => {
             let eighths = u64::from(eighths);
@@ -140,11 +145,11 @@ pub fn decoded_bytes(info: &Info, eighths: u32) -> u64 {
             let copies = if eighths < 8 { 2 } else { 1 };
             pixels * samples * copies * eighths * eighths / 64 + coefficients
         }
-        Format::Tiff | Format::Webp | Format::Avif => pixels * u64::from(info.pixel_bytes),
+        Format::Tiff | Format::Webp | Format::Avif | Format::Heic | Format::Jxl => pixels * u64::from(info.pixel_bytes),
         Format::Bmp | Format::Ico => pixels * 12,
-        Format::Png => pixels * 5,
+        Format::Png if info.frames == 1 => pixels * 5,
         // Canvas, its copy, the frame.
-        Format::Gif => pixels * 12,
+        Format::Gif | Format::Png => pixels * 12,
         Format::Svg => pixels * 8,
     }
 }
@@ -177,6 +182,7 @@ mod tests {
             alpha: false,
             lossless: false,
             pixel_bytes: 7,
+            hidden_pixels: 0,
             cmyk: false,
             exif: None,
             xmp: None,

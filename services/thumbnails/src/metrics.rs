@@ -8,7 +8,7 @@ use prometheus::{Histogram, HistogramVec, IntCounterVec, IntGauge};
 pub static REQUESTS: LazyLock<IntCounterVec> = LazyLock::new(|| {
     base::metrics::counters(
         "ferrite_thumbnails_requests_total",
-        "Requests for pictures, by status and by what the cache did: memory, disk, cluster, stale (the source is down), miss, shared (waited for an equal one), none.",
+        "Image requests, by status and cache outcome: memory, disk, cluster, stale (the origin is down), miss, shared (joined an identical request), none.",
         &["status", "cache"],
     )
 });
@@ -16,7 +16,7 @@ pub static REQUESTS: LazyLock<IntCounterVec> = LazyLock::new(|| {
 pub static SECONDS: LazyLock<HistogramVec> = LazyLock::new(|| {
     base::metrics::latencies(
         "ferrite_thumbnails_request_seconds",
-        "Time until the answer began, by what the cache did.",
+        "Time until the response starts, by cache outcome.",
         &["cache"],
     )
 });
@@ -24,7 +24,7 @@ pub static SECONDS: LazyLock<HistogramVec> = LazyLock::new(|| {
 pub static WORK_SECONDS: LazyLock<HistogramVec> = LazyLock::new(|| {
     base::metrics::latencies(
         "ferrite_thumbnails_work_seconds",
-        "Time on a thread for pixels, by format of the source.",
+        "Processing time on a worker thread, by source format.",
         &["format"],
     )
 });
@@ -32,7 +32,7 @@ pub static WORK_SECONDS: LazyLock<HistogramVec> = LazyLock::new(|| {
 pub static SOURCE_SECONDS: LazyLock<HistogramVec> = LazyLock::new(|| {
     base::metrics::latencies(
         "ferrite_thumbnails_source_seconds",
-        "Time to bring a source, by kind.",
+        "Download time, by kind of source.",
         &["kind"],
     )
 });
@@ -40,7 +40,7 @@ pub static SOURCE_SECONDS: LazyLock<HistogramVec> = LazyLock::new(|| {
 pub static SOURCES: LazyLock<IntCounterVec> = LazyLock::new(|| {
     base::metrics::counters(
         "ferrite_thumbnails_sources_total",
-        "Sources asked for, by kind and outcome: found, unchanged, missing, refused, failed.",
+        "Source downloads, by kind and outcome: found, unchanged, missing, refused, failed.",
         &["kind", "outcome"],
     )
 });
@@ -48,31 +48,31 @@ pub static SOURCES: LazyLock<IntCounterVec> = LazyLock::new(|| {
 pub static CLUSTER: LazyLock<IntCounterVec> = LazyLock::new(|| {
     base::metrics::counters(
         "ferrite_thumbnails_cluster_total",
-        "Results asked of the cluster and sent there, by call and outcome: hit, miss, damaged, failed, rests; sent, large, dropped, failed.",
+        "Reads and writes of the cluster cache, by call and outcome: hit, miss, damaged, failed, rests; sent, large, dropped, failed.",
         &["call", "outcome"],
     )
 });
 /// Jobs that wait for a thread.
 pub static QUEUE: LazyLock<IntGauge> =
-    LazyLock::new(|| base::metrics::gauge("ferrite_thumbnails_queue", "Jobs that wait for a thread."));
+    LazyLock::new(|| base::metrics::gauge("ferrite_thumbnails_queue", "Jobs waiting for a worker thread."));
 /// How long they wait.
 pub static QUEUE_SECONDS: LazyLock<Histogram> =
-    LazyLock::new(|| base::metrics::latency("ferrite_thumbnails_queue_seconds", "Time of jobs in the queue."));
+    LazyLock::new(|| base::metrics::latency("ferrite_thumbnails_queue_seconds", "Time that jobs wait in the queue."));
 /// Jobs that run.
-pub static RUNNING: LazyLock<IntGauge> = LazyLock::new(|| base::metrics::gauge("ferrite_thumbnails_running", "Jobs that run."));
+pub static RUNNING: LazyLock<IntGauge> = LazyLock::new(|| base::metrics::gauge("ferrite_thumbnails_running", "Running jobs."));
 /// Memory of those, by estimate.
 pub static RUNNING_BYTES: LazyLock<IntGauge> =
-    LazyLock::new(|| base::metrics::gauge("ferrite_thumbnails_running_bytes", "Memory of jobs that run, by estimate."));
+    LazyLock::new(|| base::metrics::gauge("ferrite_thumbnails_running_bytes", "Estimated memory of running jobs."));
 /// Connections that are open.
 pub static CONNECTIONS: LazyLock<IntGauge> =
-    LazyLock::new(|| base::metrics::gauge("ferrite_thumbnails_connections", "Connections that are open."));
+    LazyLock::new(|| base::metrics::gauge("ferrite_thumbnails_connections", "Open connections."));
 /// The cache in memory.
 pub static MEMORY_BYTES: LazyLock<IntGauge> =
-    LazyLock::new(|| base::metrics::gauge("ferrite_thumbnails_cache_memory_bytes", "Results in memory."));
+    LazyLock::new(|| base::metrics::gauge("ferrite_thumbnails_cache_memory_bytes", "Size of the memory cache."));
 /// The cache on disk.
 pub static DISK_BYTES: LazyLock<IntGauge> = LazyLock::new(|| {
     base::metrics::gauge(
         "ferrite_thumbnails_cache_disk_bytes",
-        "Results on disk, as they count against the limit.",
+        "Size of the disk cache, as counted against cache.disk-max.",
     )
 });

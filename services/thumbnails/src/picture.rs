@@ -125,6 +125,13 @@ impl Picture {
         self.samples == Samples::Rgba && self.pixels.chunks_exact(4).any(|pixel| pixel[3] != 255)
     }
 
+    /// Converts premultiplied colours to straight alpha.
+    pub fn unpremultiply(&mut self) {
+        if self.samples == Samples::Rgba {
+            self.pixels.chunks_exact_mut(4).for_each(unpremultiply);
+        }
+    }
+
     /// With alpha, opaque where there was none.
     pub fn to_rgba(self) -> Picture {
         match self.samples {
@@ -276,6 +283,17 @@ impl Picture {
 /// Bytes of a picture; `None` beyond what can be addressed.
 pub fn bytes_of(width: u32, height: u32, samples: Samples) -> Option<usize> {
     (width as usize).checked_mul(height as usize)?.checked_mul(samples.bytes())
+}
+
+/// Divides the colours of a pixel by its last sample, which is alpha.
+#[inline]
+pub fn unpremultiply(pixel: &mut [u8]) {
+    if let [colors @ .., alpha @ 1..=255] = pixel {
+        let alpha = u32::from(*alpha);
+        for sample in colors {
+            *sample = ((u32::from(*sample) * 255 + alpha / 2) / alpha).min(255) as u8;
+        }
+    }
 }
 
 /// `sample` of `alpha` in 255 over `below`, rounded.

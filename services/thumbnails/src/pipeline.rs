@@ -1,9 +1,12 @@
 //! From the bytes of a source to those of a result: header, limits, plan, decoding no more than is needed, operations, encoding.
 
+mod encode;
+mod vector;
+
 use std::cell::Cell;
 use std::sync::Arc;
 
-use crate::codec::{CodecError, Meta, first, gif, jpeg, other, png, svg, webp};
+use crate::codec::{CodecError, first, gif, heic, heif, jpeg, jxl, other, png, svg, tiff, webp};
 use crate::format::Format;
 use crate::geometry::{self, Plan};
 use crate::header::{self, HeaderError, Info};
@@ -11,8 +14,7 @@ use crate::limits::{Limits, TooMuch};
 use crate::ops::resize::{Part, resize, resized};
 use crate::ops::{color, filter, smart, trim, watermark};
 use crate::picture::{Frame, Picture};
-use crate::url::options::{Anchor, Gravity, Options};
-use crate::{exif, xmp};
+use crate::url::options::{Anchor, Gravity, Options, Watermark};
 
 /// Memory for each pixel of a result once it is scaled: two pictures with alpha, or one and what an encoder keeps. Seen: 5 to 10, and 30 for
 /// translucent WebP, which is rarely large.
@@ -27,8 +29,10 @@ pub enum Error {
     TooMuch(#[from] TooMuch),
     #[error(transparent)]
     Codec(#[from] CodecError),
+    #[error("the source is {0}, but an SVG result requires an SVG source")]
+    NotSvg(&'static str),
     /// The client left, or time is up.
-    #[error("cancelled")]
+    #[error("the request was cancelled or timed out")]
     Cancelled,
 }
 
@@ -51,6 +55,12 @@ pub struct Defaults {
     pub keep_copyright: bool,
     pub strip_color_profile: bool,
     pub watermark: Option<Arc<Picture>>,
+    pub watermark_opacity: f64,
+    /// `output.default-formats`.
+    pub formats: Vec<Format>,
+    pub rasterize_svg: bool,
+    pub sanitize_svg: bool,
+    pub fonts: Arc<svg::Fonts>,
 }
 
 /// A result.
@@ -67,10 +77,10 @@ pub struct Job<'a> {
     pub bytes: &'a [u8],
     pub options: &'a Options,
     pub defaults: &'a Defaults,
-    /// What to write where the URL does not say and the client takes it, by preference.
+    /// Formats negotiated with the client, best first. They override the format in the URL.
     pub accepted: &'a [Format],
     /// Whether to stop; asked between steps.
-    pub cancelled: &'a dyn Fn() -> bool,
+    pub cancelled: &'a (dyn Fn() -> bool + Sync),
 }
 
 /// What the header says about the work to come.
@@ -85,7 +95,7 @@ impl Job<'_> {
         self.defaults.limits.with(self.options)
     }
 
-    /// Reads the header and meets the limits; takes microseconds, except for an SVG.
+    /// Reads the header and meets the limits. For an SVG, see also [`Job::estimate_canvas`].
     pub fn estimate(&self) -> Result<Estimate, Error> {
         let limits = self.limits();
         if self.bytes.len() as u64 > limits.source_bytes {
@@ -94,17 +104,23 @@ impl Job<'_> {
             }
             .into());
         }
-        let info = header::read(self.bytes, limits.frames_file)?;
+        let info = header::read_image(self.bytes, limits.frames_file, self.options.enforce_thumbnail)?;
         limits.check(&info, self.frames(&info))?;
-        if self.is_sent_as_it_is(&info) {
-            let bytes = self.bytes.len() as u64;
+        if info.format == Format::Svg {
+            // The text in UTF-8 and its embedded files, then the parsed document.
+            let len = self.bytes.len() as u64;
+            let bytes = 4 * len
+                + match self.is_sent_as_it_is(&info) {
+                    true => (32 * len).min(svg::TREE_BYTES_MAX),
+                    false => svg::TREE_BYTES_MAX + svg::RENDER_BYTES_MAX,
+                };
             return Ok(Estimate { info, bytes });
         }
-        if info.format == Format::Svg {
-            svg::check_len(self.bytes)?;
-            let side = u64::from(limits.result_side);
-            let pixels = (side * side).min(16 << 20);
-            let bytes = pixels * 8 + svg::TREE_BYTES_MAX;
+        if self.options.format == Some(Format::Svg) {
+            return Err(Error::NotSvg(info.format.name()));
+        }
+        if self.is_sent_as_it_is(&info) {
+            let bytes = self.bytes.len() as u64;
             return Ok(Estimate { info, bytes });
         }
         let upright = self.upright(&info);
@@ -129,15 +145,26 @@ impl Job<'_> {
         let pixels = |(width, height): (u32, u32)| u64::from(width) * u64::from(height);
         let samples = if info.format == Format::Jpeg && !info.cmyk { 3 } else { 4 };
         let scaling = plan.pixels_max(source, eighths, info.alpha).saturating_mul(samples);
-        // An encoder of AVIF keeps as much as six more pictures.
-        let is_avif = self.format(info, true) == Format::Avif;
-        let finishing = width * height * if is_avif { 7 * samples } else { FINISHING_BYTES };
+        let finishing = self.finishing_bytes(plan, info, samples);
         let frames_before = width * height * 4 * u64::from(self.frames(info) - 1);
         let bytes = scaling.max(finishing).saturating_add(frames_before);
         match pixels(plan.scaled).max(width * height) > pixels(source) {
             true => limits.check_scaled(bytes),
             false => Ok(bytes),
         }
+    }
+
+    /// Memory for finishing and encoding the result.
+    fn finishing_bytes(&self, plan: &Plan, info: &Info, samples: u64) -> u64 {
+        let (width, height) = plan.result();
+        // Video encoders keep several more copies of the image.
+        width
+            * height
+            * match self.format(info, true) {
+                Format::Avif => 7 * samples,
+                Format::Heic => 16 * samples,
+                _ => FINISHING_BYTES,
+            }
     }
 
     /// The picture alone, as a watermark is wanted.
@@ -153,7 +180,10 @@ impl Job<'_> {
         if self.is_sent_as_it_is(&info) {
             return Ok(Output {
                 format: info.format,
-                bytes: self.bytes.to_vec(),
+                bytes: match info.format {
+                    Format::Svg if self.defaults.sanitize_svg => svg::sanitize(self.bytes)?,
+                    _ => self.bytes.to_vec(),
+                },
                 width: info.width,
                 height: info.height,
             });
@@ -165,16 +195,21 @@ impl Job<'_> {
         self.check_time()?;
         let (picture, plan) = self.decode(&info)?;
         self.check_time()?;
-        // Whether it is translucent decides only between two that do.
-        let holds_profile = self.format(&info, true).has_profile();
+        // Translucency, which can affect the format, is not known yet.
+        let holds_profile = self.format(&info, true).has_profile() && self.format(&info, false).has_profile();
         let picture = self.finish(picture, &plan, holds_profile, &Cell::default())?;
         let format = self.format(&info, picture.is_translucent());
         self.encode(picture, format, &info)
     }
 
-    fn is_sent_as_it_is(&self, info: &Info) -> bool {
-        let is_wanted = self.options.format.is_none_or(|format| format == info.format);
-        self.options.raw || (is_wanted && self.options.skip.contains(&info.format))
+    /// Returns true if the source is served without being decoded.
+    pub fn is_sent_as_it_is(&self, info: &Info) -> bool {
+        let is_skipped = self.options.skip.contains(&info.format);
+        match (info.format, self.options.format) {
+            (Format::Svg, Some(Format::Svg)) => true,
+            (Format::Svg, None) => is_skipped || !self.defaults.rasterize_svg,
+            (source, result) => is_skipped && result.is_none_or(|result| result == source),
+        }
     }
 
     fn check_time(&self) -> Result<(), Error> {
@@ -199,8 +234,7 @@ impl Job<'_> {
 
     /// Frames that go into the result.
     fn frames(&self, info: &Info) -> u32 {
-        let has_frames = self.wanted(info).is_none_or(Format::has_animation);
-        if self.is_animated(info) && has_frames {
+        if self.is_animated(info) && encode::keeps_animation(self.format(info, true), info) {
             info.frames.min(self.limits().frames)
         } else {
             1
@@ -208,25 +242,14 @@ impl Job<'_> {
     }
 
     fn is_animated(&self, info: &Info) -> bool {
-        info.format.has_animation() && info.frames > 1 && self.limits().frames > 1 && self.options.trim.is_none()
-    }
-
-    /// The format that is asked for. What moves is not offered as a still, only asked for as one.
-    fn wanted(&self, info: &Info) -> Option<Format> {
-        let is_animated = self.is_animated(info);
-        let mut accepted = self
-            .accepted
-            .iter()
-            .copied()
-            .filter(|format| !is_animated || format.has_animation());
-        self.options.format.or_else(|| accepted.next())
+        info.format.has_animation() && info.frames > 1 && self.limits().frames > 1
     }
 
     /// The size that a JPEG or PNG is decoded to, in eighths.
     fn eighths(&self, info: &Info, plan: &Plan) -> u32 {
         let is_whole = match info.format {
             Format::Jpeg => false,
-            Format::Png => info.alpha || info.progressive,
+            Format::Png => info.alpha || info.progressive || info.frames > 1,
             _ => true,
         };
         if is_whole || self.options.trim.is_some() {
@@ -258,48 +281,36 @@ impl Job<'_> {
             Format::Webp => webp::decode(self.bytes, info)?,
             Format::Gif => first(|each| gif::decode_frames(self.bytes, info, 1, each))?,
             #[cfg(feature = "avif")]
-            Format::Avif => crate::codec::avif::decode(self.bytes)?,
+            Format::Avif => crate::codec::avif::decode(heif::read(self.bytes, self.options.enforce_thumbnail)?)?,
             #[cfg(not(feature = "avif"))]
-            Format::Avif => return Err(CodecError::decode("AVIF", "not in this build").into()),
-            Format::Tiff | Format::Bmp | Format::Ico => other::decode(self.bytes, info)?,
+            Format::Avif => return Err(CodecError::decode("AVIF", "this build has no decoder for it").into()),
+            Format::Heic => heic::decode(self.bytes, &heif::read(self.bytes, self.options.enforce_thumbnail)?)?,
+            Format::Jxl => jxl::decode(self.bytes, info)?,
+            Format::Tiff => tiff::decode(self.bytes)?,
+            Format::Bmp | Format::Ico => other::decode(self.bytes, info)?,
             Format::Svg => unreachable!("drawn above"),
         };
         if picture.icc.is_none() && info.format != Format::Png {
             picture.icc = info.icc.as_deref().map(Into::into);
         }
         self.check_time()?;
-        if let Some(wanted) = &self.options.trim {
-            let upright = trim::trim(self.turn(color::to_srgb(picture), info), wanted);
-            let plan = Plan::new(upright.width(), upright.height(), self.options, false);
-            let full = (upright.width(), upright.height());
-            self.check_plan(&plan, info, full, 8)?;
-            return Ok((self.scale(upright, &plan, full, None, &Cell::default()), plan));
-        }
-        Ok((self.scale(picture, &plan, upright, Some(info), &Cell::default()), plan))
+        self.trim_and_scale(picture, info, plan)
     }
 
-    fn draw(&self, info: &Info) -> Result<(Picture, Plan), Error> {
-        let drawing = svg::Drawing::new(self.bytes)?;
-        let (width, height) = drawing.size();
-        let limits = self.limits();
-        let drawn = Info {
-            width,
-            height,
-            ..info.clone()
-        };
-        limits.check(&drawn, 1)?;
-        let upright = if self.options.rotate % 2 == 1 {
-            (height, width)
-        } else {
-            (width, height)
-        };
-        let plan = Plan::new(upright.0, upright.1, self.options, true);
-        limits.check_result(plan.result())?;
-        let scale = (f64::from(plan.scaled.0) / f64::from(plan.crop.0)).max(f64::from(plan.scaled.1) / f64::from(plan.crop.1));
-        let drawn = [width, height].map(|side| (f64::from(side) * scale).ceil());
-        limits.check_result((drawn[0] as u64, drawn[1] as u64))?;
-        let picture = drawing.draw(scale)?;
-        Ok((self.scale(picture, &plan, upright, Some(info), &Cell::default()), plan))
+    /// Trimming changes the size, so it replaces `plan`.
+    fn trim_and_scale(&self, mut picture: Picture, info: &Info, mut plan: Plan) -> Result<(Picture, Plan), Error> {
+        let mut upright = self.upright(info);
+        if let Some(wanted) = &self.options.trim {
+            picture = trim::trim(color::to_srgb(picture), wanted);
+            upright = if self.is_lying(info) {
+                (picture.height(), picture.width())
+            } else {
+                picture.size()
+            };
+            plan = Plan::new(upright.0, upright.1, self.options, false);
+            self.check_plan(&plan, info, upright, 8)?;
+        }
+        Ok((self.scale(picture, &plan, upright, info, &Cell::default()), plan))
     }
 
     fn turn(&self, picture: Picture, info: &Info) -> Picture {
@@ -313,20 +324,13 @@ impl Job<'_> {
         picture
     }
 
-    /// Cuts the crop out and scales it. With `info` the picture is as stored and is turned too. `full` is the upright size that the plan
+    /// Crops, scales and rotates the stored image. `full` is the upright size that the plan
     /// was made for; the picture may have been decoded to another. `at`: as [`Job::place`].
-    fn scale(
-        &self,
-        picture: Picture,
-        plan: &Plan,
-        full: (u32, u32),
-        info: Option<&Info>,
-        at: &Cell<Option<(i64, i64)>>,
-    ) -> Picture {
+    fn scale(&self, picture: Picture, plan: &Plan, full: (u32, u32), info: &Info, at: &Cell<Option<(i64, i64)>>) -> Picture {
         if plan.crop == full {
             return self.scale_all(picture, plan, info);
         }
-        let (upright_width, upright_height) = match info.is_some_and(|info| self.is_lying(info)) {
+        let (upright_width, upright_height) = match self.is_lying(info) {
             true => (picture.height(), picture.width()),
             false => (picture.width(), picture.height()),
         };
@@ -336,10 +340,7 @@ impl Job<'_> {
         );
         let crop = (f64::from(plan.crop.0) * shrink.0, f64::from(plan.crop.1) * shrink.1);
         // Smart crops look at pixels, so these are turned first; others only need numbers.
-        let upright = match info {
-            Some(info) => self.turn(picture, info),
-            None => picture,
-        };
+        let upright = self.turn(picture, info);
         let size = (
             (crop.0.round() as u32).clamp(1, upright.width()),
             (crop.1.round() as u32).clamp(1, upright.height()),
@@ -359,13 +360,14 @@ impl Job<'_> {
         (self.orientation(info) >= 5) != (self.options.rotate % 2 == 1)
     }
 
-    fn scale_all(&self, picture: Picture, plan: &Plan, info: Option<&Info>) -> Picture {
+    fn scale_all(&self, picture: Picture, plan: &Plan, info: &Info) -> Picture {
         let (width, height) = plan.scaled;
-        match info {
-            None => resized(picture, width, height),
-            Some(info) if self.is_lying(info) => self.turn(resized(picture, height, width), info),
-            Some(info) => self.turn(resized(picture, width, height), info),
-        }
+        let (width, height) = if self.is_lying(info) {
+            (height, width)
+        } else {
+            (width, height)
+        };
+        self.turn(resized(picture, width, height), info)
     }
 
     /// Left and top of a part of `size`, which stay where they are `at` first: what is seen of an animation must not move with it. Offsets of
@@ -409,10 +411,10 @@ impl Job<'_> {
         }
         self.check_time()?;
         if options.blur > 0.0 {
-            filter::blur(&mut picture, options.blur * plan.dpr);
+            filter::blur(&mut picture, options.blur);
         }
         if options.sharpen > 0.0 {
-            filter::sharpen(&mut picture, options.sharpen * plan.dpr);
+            filter::sharpen(&mut picture, options.sharpen);
         }
         if options.pixelate > 1 {
             filter::pixelate(&mut picture, options.pixelate);
@@ -430,7 +432,8 @@ impl Job<'_> {
             picture = picture.over(background);
         }
         if let (Some(wanted), Some(mark)) = (&options.watermark, &self.defaults.watermark) {
-            picture = watermark::draw(picture, mark, wanted, plan.dpr);
+            let opacity = wanted.opacity * self.defaults.watermark_opacity;
+            picture = watermark::draw(picture, mark, &Watermark { opacity, ..*wanted }, plan.dpr);
         }
         Ok(picture)
     }
@@ -452,137 +455,6 @@ impl Job<'_> {
         canvas
     }
 
-    fn format(&self, info: &Info, is_translucent: bool) -> Format {
-        if let Some(format) = self.wanted(info) {
-            return format;
-        }
-        match info.format {
-            Format::Svg | Format::Ico => Format::Png,
-            format if format.is_output() => format,
-            _ if is_translucent => Format::Png,
-            _ => Format::Jpeg,
-        }
-    }
-
-    fn quality(&self, format: Format) -> u8 {
-        let of_format = self.options.format_quality.get(&format).copied();
-        let asked = match self.options.quality {
-            0 => of_format.unwrap_or(0),
-            quality => quality,
-        };
-        match format {
-            _ if asked > 0 => asked,
-            Format::Webp => self.defaults.quality_webp,
-            Format::Avif => self.defaults.quality_avif,
-            _ => self.defaults.quality_jpeg,
-        }
-    }
-
-    fn encode(&self, picture: Picture, format: Format, info: &Info) -> Result<Output, Error> {
-        let picture = match format.has_alpha() && picture.is_translucent() {
-            true => picture,
-            // Also where every pixel is opaque: a channel less to write.
-            false => picture.over([255; 3]),
-        };
-        let exif = self.exif(info);
-        let xmp = self.xmp(info);
-        let icc = picture.icc.clone();
-        let meta = Meta {
-            icc: icc.as_deref(),
-            exif: exif.as_deref(),
-            xmp: xmp.as_deref(),
-            iptc: info.iptc.as_deref().filter(|_| !self.strips()),
-        };
-        let mut quality = self.quality(format);
-        loop {
-            self.check_time()?;
-            let bytes = self.write(&picture, format, quality, meta)?;
-            let has_quality = matches!(format, Format::Jpeg | Format::Webp | Format::Avif);
-            if self.options.max_bytes == 0 || bytes.len() <= self.options.max_bytes || !has_quality || quality <= 10 {
-                return Ok(Output {
-                    format,
-                    width: picture.width(),
-                    height: picture.height(),
-                    bytes,
-                });
-            }
-            // Bytes fall a little faster than quality; a step of at least a tenth ends.
-            let excess = self.options.max_bytes as f64 / bytes.len() as f64;
-            quality = (f64::from(quality) * excess.clamp(0.5, 0.9)) as u8;
-            quality = quality.max(10);
-        }
-    }
-
-    fn write(&self, picture: &Picture, format: Format, quality: u8, meta: Meta<'_>) -> Result<Vec<u8>, CodecError> {
-        match format {
-            Format::Jpeg => {
-                let settings = jpeg::Settings {
-                    quality,
-                    progressive: self.defaults.jpeg_progressive,
-                    full_chroma: quality >= 90,
-                };
-                jpeg::encode(picture, settings, meta)
-            }
-            Format::Png => png::encode(
-                picture,
-                png::Settings {
-                    colors: self.defaults.png_colors,
-                },
-                meta,
-            ),
-            Format::Webp => webp::encode(picture, self.webp(quality), meta),
-            #[cfg(any(feature = "avif", feature = "rav1e"))]
-            Format::Avif => crate::codec::avif::encode(
-                picture,
-                crate::codec::avif::Settings {
-                    quality,
-                    speed: self.defaults.avif_speed,
-                },
-                meta,
-            ),
-            Format::Gif => gif::encode_frames(
-                &[Frame {
-                    picture: picture.clone(),
-                    delay_ms: 0,
-                }],
-                1,
-            ),
-            other => Err(CodecError::encode(other.name(), "is only read")),
-        }
-    }
-
-    fn webp(&self, quality: u8) -> webp::Settings {
-        webp::Settings {
-            quality,
-            method: self.defaults.webp_method,
-            lossless: false,
-        }
-    }
-
-    /// EXIF of the result, if any is wanted.
-    fn exif(&self, info: &Info) -> Option<Vec<u8>> {
-        let exif = info.exif.as_deref()?;
-        match self.strips() {
-            true if self.options.keep_copyright.unwrap_or(self.defaults.keep_copyright) => exif::copyright(exif),
-            true => None,
-            false if self.orientation(info) == info.orientation => Some(exif::upright(exif)),
-            false => Some(exif.to_vec()),
-        }
-    }
-
-    /// XMP of the result, likewise.
-    fn xmp(&self, info: &Info) -> Option<Vec<u8>> {
-        let packet = info.xmp.as_deref().filter(|_| !self.strips())?;
-        Some(match self.orientation(info) == info.orientation {
-            true => xmp::upright(packet),
-            false => packet.to_vec(),
-        })
-    }
-
-    fn strips(&self) -> bool {
-        self.options.strip_metadata.unwrap_or(self.defaults.strip_metadata)
-    }
-
     /// Every frame the same way.
     fn animation(&self, info: &Info, frames_max: u32) -> Result<Output, Error> {
         let upright = self.upright(info);
@@ -592,31 +464,17 @@ impl Job<'_> {
         let profile: Option<Arc<[u8]>> = info.icc.as_deref().map(Into::into);
         let mut each = |mut frame: Frame| -> Result<(), Error> {
             self.check_time()?;
-            frame.picture.icc = profile.clone();
-            let scaled = self.scale(frame.picture, &plan, upright, Some(info), &cropped_at);
+            frame.picture.icc = frame.picture.icc.take().or_else(|| profile.clone());
+            let scaled = self.scale(frame.picture, &plan, upright, info, &cropped_at);
             let picture = self.finish(scaled, &plan, false, &cut_at)?;
             frames.push(Frame { picture, ..frame });
             Ok(())
         };
         let loops = match info.format {
             Format::Gif => gif::decode_frames(self.bytes, info, frames_max, &mut each)?,
+            Format::Png => png::decode_frames(self.bytes, frames_max, &mut each)?,
             _ => webp::decode_frames(self.bytes, info, frames_max, &mut each)?,
         };
-        let first = frames
-            .first()
-            .ok_or_else(|| CodecError::decode(info.format.name(), "no frames"))?;
-        let (width, height) = (first.picture.width(), first.picture.height());
-        let format = self.format(info, true);
-        self.check_time()?;
-        let bytes = match format {
-            Format::Gif => gif::encode_frames(&frames, loops)?,
-            _ => webp::encode_frames(&frames, loops, self.webp(self.quality(Format::Webp)))?,
-        };
-        Ok(Output {
-            format,
-            bytes,
-            width,
-            height,
-        })
+        self.encode_frames(frames, loops, info)
     }
 }

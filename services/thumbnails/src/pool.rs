@@ -171,7 +171,7 @@ impl Shared {
             let bytes = job.bytes;
             // A bug in a codec must cost one request, not a thread.
             if std::panic::catch_unwind(std::panic::AssertUnwindSafe(job.work)).is_err() {
-                tracing::error!("work on a picture panicked");
+                tracing::error!("an image job panicked");
             }
             metrics::RUNNING.dec();
             let mut state = self.state.lock();

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use chassis::door::{self, Door};
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
+use http_guard::{AllowedHosts, Rejection};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
@@ -33,29 +34,31 @@ const STATUS_CONNECTIONS_MAX: usize = 64;
 pub struct Server {
     pub address: SocketAddr,
     pub status_address: Option<SocketAddr>,
+    pub metrics_address: Option<SocketAddr>,
     service: Arc<Service>,
     door: Door,
     drain: Duration,
 }
 
 /// What a listener is for.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 enum Role {
     Pictures,
-    Status,
+    Status(Arc<AllowedHosts>),
+    Metrics(Arc<AllowedHosts>),
 }
 
 impl Server {
     /// Opens the cache and listens. Call it on the runtime.
     pub async fn start(config: &Config) -> anyhow::Result<Server> {
-        let service = Arc::new(Service::new(config)?);
+        let service = Arc::new(Service::new(config).await?);
         let stop = CancellationToken::new();
-        let open = |listener, role, places_max| {
+        let open = |listener, role: Role, places_max| {
             let (service, idle, logs, ended) = (service.clone(), config.server.idle.0, config.log.access, stop.clone());
             Door::open(listener, places_max, &stop, move |io, peer| {
                 let connection = Connection {
                     service: service.clone(),
-                    role,
+                    role: role.clone(),
                     peer,
                     idle,
                     logs,
@@ -66,19 +69,23 @@ impl Server {
         };
         let (listener, address) = door::listen(&config.server.addr).await?;
         let door = open(listener, Role::Pictures, config.server.connections_max);
-        let status_address = match config.server.status_addr.is_empty() {
-            true => None,
-            false => {
-                let (listener, address) = door::listen(&config.server.status_addr).await?;
-                // Ends with the other.
-                let _door = open(listener, Role::Status, STATUS_CONNECTIONS_MAX);
-                Some(address)
+        // These listeners stop together with the first.
+        let open_optional = async |addr: &str, role: fn(Arc<AllowedHosts>) -> Role| {
+            if addr.is_empty() {
+                return anyhow::Ok(None);
             }
+            let (listener, address) = door::listen(addr).await?;
+            let hosts = AllowedHosts::new(address.ip(), &config.server.allowed_hosts);
+            let _door = open(listener, role(Arc::new(hosts)), STATUS_CONNECTIONS_MAX);
+            Ok(Some(address))
         };
+        let status_address = open_optional(&config.server.status_addr, Role::Status).await?;
+        let metrics_address = open_optional(&config.server.metrics_addr, Role::Metrics).await?;
         tracing::info!(%address, workers = config.server.workers(), "listening");
         Ok(Server {
             address,
             status_address,
+            metrics_address,
             service,
             door,
             drain: config.server.drain.0,
@@ -88,7 +95,7 @@ impl Server {
     /// Accepts no more, waits for running requests within bounds, and closes the cache.
     pub async fn stop(self) -> anyhow::Result<()> {
         if !self.door.close(self.drain).await {
-            tracing::warn!("requests still ran when the time to stop was up; cut off");
+            tracing::warn!("shutdown timed out (server.drain); aborting the remaining requests");
         }
         self.service.close().await
     }
@@ -121,7 +128,7 @@ impl Connection {
             .keep_alive_timeout(self.idle);
         let (service, role, peer, logs) = (self.service, self.role, self.peer, self.logs);
         let answer = service_fn(move |request| {
-            let service = service.clone();
+            let (service, role) = (service.clone(), role.clone());
             async move { Ok::<_, Infallible>(answer(service, role, peer, logs, request).await) }
         });
         door::serve(&builder, io, answer, peer, &self.stop).await;
@@ -130,8 +137,15 @@ impl Connection {
 }
 
 async fn answer(service: Arc<Service>, role: Role, peer: SocketAddr, logs: bool, request: Request<Incoming>) -> Response<Body> {
+    if let Role::Status(hosts) | Role::Metrics(hosts) = &role
+        && let Err(rejection) = guard(hosts, &request)
+    {
+        return text(StatusCode::FORBIDDEN, format!("{rejection}\n"));
+    }
     match role {
-        Role::Status => status(&service, &request).await,
+        Role::Metrics(_) if request.method() == Method::GET => text(StatusCode::OK, base::metrics::render()),
+        Role::Metrics(_) => text(StatusCode::METHOD_NOT_ALLOWED, "expected GET\n".into()),
+        Role::Status(_) => status(&service, &request).await,
         Role::Pictures if !logs => service.answer(request, peer.ip()).await,
         Role::Pictures => {
             let start = MonoTime::now();
@@ -145,6 +159,25 @@ async fn answer(service: Arc<Service>, role: Role, peer: SocketAddr, logs: bool,
     }
 }
 
+/// Rejects DNS rebinding and cross-site writes. The image listener needs neither check: it is public and read-only.
+fn guard(hosts: &AllowedHosts, request: &Request<Incoming>) -> Result<(), Rejection> {
+    let value = |name: &str| request.headers().get(name).map(http::HeaderValue::as_bytes);
+    let host = request
+        .uri()
+        .authority()
+        .map(|authority| authority.as_str().as_bytes())
+        .or(value("host"));
+    hosts.check(host)?;
+    if http_guard::is_safe_method(request.method().as_str()) {
+        return Ok(());
+    }
+    http_guard::check_write(http_guard::Headers {
+        host,
+        origin: value("origin"),
+        sec_fetch_site: value("sec-fetch-site"),
+    })
+}
+
 /// For operators; nothing here waits for work on pictures.
 async fn status(service: &Service, request: &Request<Incoming>) -> Response<Body> {
     let path = request.uri().path();
@@ -154,14 +187,17 @@ async fn status(service: &Service, request: &Request<Incoming>) -> Response<Body
         (&Method::DELETE, path) if path.starts_with("/purge/") => {
             let source = percent_decode_str(&path["/purge/".len()..]).decode_utf8();
             match source {
-                Err(_) => text(StatusCode::BAD_REQUEST, "the source is not text in percent encoding\n".into()),
+                Err(_) => text(
+                    StatusCode::BAD_REQUEST,
+                    "the source is not valid percent-encoded UTF-8\n".into(),
+                ),
                 Ok(source) => match service.purge(&source).await {
                     Ok(()) => text(StatusCode::OK, format!("purged {source}\n")),
                     Err(error) => {
-                        tracing::error!(error = format!("{error:#}"), "purge");
+                        tracing::error!(error = format!("{error:#}"), "purge failed");
                         text(
                             StatusCode::INTERNAL_SERVER_ERROR,
-                            "the purge failed; the log tells why\n".into(),
+                            "the purge failed; see the server log\n".into(),
                         )
                     }
                 },
@@ -169,7 +205,7 @@ async fn status(service: &Service, request: &Request<Incoming>) -> Response<Body
         }
         _ => text(
             StatusCode::NOT_FOUND,
-            "wanted GET /health, GET /metrics or DELETE /purge/SOURCE\n".into(),
+            "expected GET /health, GET /metrics or DELETE /purge/SOURCE\n".into(),
         ),
     }
 }

@@ -2,45 +2,42 @@
 
 pub mod answer;
 pub mod freshness;
+mod info;
+mod key;
+mod negotiation;
+mod setup;
 
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use ::bytes::Bytes;
-use anyhow::Context as _;
 use base::{ByteSize, MonoTime, WallTime};
 use blob_store::Key;
 use futures::FutureExt as _;
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use http_body_util::Full;
 
-use crate::cache::{Cache, Entry, Head, Shared, Tier};
-use crate::cluster::Cluster;
-use crate::codec::svg;
-use crate::config::Config;
+use crate::cache::{Cache, Entry, Head, Tier};
+use crate::config::ServerConfig;
 use crate::error::Error;
 use crate::flight::{Flights, Landed};
 use crate::format::Format;
-use crate::header::{self, HeaderError, Info};
+use crate::header;
 use crate::metrics;
-use crate::picture::Picture;
-use crate::pipeline::{Defaults, Job};
+use crate::pipeline::{Defaults, Estimate, Job, Output};
 use crate::pool::{Cancel, Pool, PoolError};
 use crate::rate::Rate;
 use crate::source::{Fetched, Sources, Validators, Want};
 use crate::url::options::Options;
-use crate::url::{Asked, Grammar};
+use crate::url::{Asked, Grammar, sign};
 use answer::{Answers, Context};
+use key::{Keys, REVISION};
+use negotiation::Negotiation;
+pub use setup::defaults;
 
 /// Body of every answer.
 pub type Body = Full<Bytes>;
-
-/// Changes whenever equal requests get other results than before, so that old results are not found.
-const VERSION: &str = "5";
-
-/// How many bytes of a source are looked at for what its header tells; the last: all of them.
-const LOOKS: [Option<u64>; 3] = [Some(64 << 10), Some(1 << 20), None];
 
 /// What all requests share.
 pub struct Service {
@@ -51,13 +48,13 @@ pub struct Service {
     cache: Arc<Cache>,
     flights: Flights,
     answers: Answers,
-    prefer: Vec<Format>,
+    negotiation: Negotiation,
     timeout: Duration,
     fresh: Duration,
     fallback: Option<Fallback>,
     rate: Option<Rate>,
-    /// Of all in the configuration that results depend on.
-    fingerprint: String,
+    keys: Keys,
+    server: ServerConfig,
 }
 
 /// The picture that takes the place of others.
@@ -112,50 +109,6 @@ impl Cached {
 }
 
 impl Service {
-    /// As configured.
-    pub fn new(config: &Config) -> anyhow::Result<Service> {
-        let mut defaults = defaults(config);
-        let mut fingerprint = vec![
-            toml::to_string(&config.output).context("output")?,
-            toml::to_string(&config.limits).context("limits")?,
-        ];
-        if !config.output.watermark.as_os_str().is_empty() {
-            let bytes = std::fs::read(&config.output.watermark)
-                .with_context(|| format!("read output.watermark {}", config.output.watermark.display()))?;
-            fingerprint.push(Key::sha256(&bytes).to_string());
-            defaults.watermark = Some(Arc::new(load(&bytes, &defaults).context("decode output.watermark")?));
-        }
-        let fallback = match config.fallback.path.as_os_str().is_empty() {
-            true => None,
-            false => {
-                let bytes = std::fs::read(&config.fallback.path)
-                    .with_context(|| format!("read fallback.path {}", config.fallback.path.display()))?;
-                load(&bytes, &defaults).context("decode fallback.path")?;
-                // Nobody's source: its name cannot come from a URL.
-                let name = format!("\0fallback {}", Key::sha256(&bytes));
-                let bytes = bytes.into();
-                Some(Fallback { name, bytes })
-            }
-        };
-        let cluster = Cluster::new(&config.ferrite);
-        let shared = Shared::new(cluster.clone(), &config.ferrite);
-        Ok(Service {
-            grammar: config.url.grammar().map_err(anyhow::Error::msg)?,
-            sources: Sources::new(config, cluster)?,
-            defaults: Arc::new(defaults),
-            pool: Pool::new(config.server.workers(), config.server.queue_max, config.server.memory_max.0),
-            cache: Arc::new(Cache::open(&config.cache, shared)?),
-            flights: Flights::default(),
-            answers: Answers::new(config),
-            prefer: config.output.prefer.clone(),
-            timeout: config.server.request_timeout.0,
-            fresh: config.cache.fresh.0,
-            fallback,
-            rate: Rate::new(&config.clients),
-            fingerprint: Key::sha256(fingerprint.concat().as_bytes()).to_string(),
-        })
-    }
-
     /// Answers a request of `peer` on the address for pictures.
     pub async fn answer<B>(self: Arc<Self>, request: Request<B>, peer: IpAddr) -> Response<Body> {
         let start = MonoTime::now();
@@ -180,14 +133,20 @@ impl Service {
             _ => {
                 return plain(
                     self.answers
-                        .text(StatusCode::METHOD_NOT_ALLOWED, "wanted GET, HEAD or OPTIONS"),
+                        .text(StatusCode::METHOD_NOT_ALLOWED, "expected GET, HEAD or OPTIONS"),
                 );
             }
         }
+        let Some(path) = path
+            .strip_prefix(&self.server.path_prefix)
+            .filter(|rest| rest.is_empty() || rest.starts_with('/'))
+        else {
+            return plain(self.answers.text(StatusCode::NOT_FOUND, "not found"));
+        };
         match path {
-            "/" => return plain(self.answers.text(StatusCode::OK, "ferrite-thumbnails")),
-            "/health" => return plain(self.answers.text(StatusCode::OK, "ok")),
-            "/favicon.ico" | "/robots.txt" => return plain(self.answers.text(StatusCode::NOT_FOUND, "nothing here")),
+            "" | "/" => return plain(self.answers.text(StatusCode::OK, "ferrite-thumbnails")),
+            _ if path == "/health" || path == self.server.health_path => return plain(self.answers.text(StatusCode::OK, "ok")),
+            "/favicon.ico" | "/robots.txt" => return plain(self.answers.text(StatusCode::NOT_FOUND, "not found")),
             _ => (),
         }
         // Before any work, and before the queue that all share.
@@ -196,20 +155,25 @@ impl Service {
         {
             return plain(self.answers.error(&Error::TooOften { wait }));
         }
+        if !self.is_authorized(request.headers()) {
+            return plain(self.answers.error(&Error::Unauthorized));
+        }
         if let Some(path) = path.strip_prefix("/info/") {
             return plain(self.info(&format!("/{path}")).await);
         }
-        let asked = match self.grammar.read(path, WallTime::now().seconds()) {
+        let hinted = self.negotiation.hinted(request.headers());
+        let asked = match self.grammar.read_over(hinted, path, WallTime::now().seconds()) {
             Ok(asked) => asked,
             Err(error) => return plain(self.answers.error(&error.into())),
         };
-        let accepted = self.accepted(request.headers(), &asked.options);
+        let accepted = self.negotiation.accepted(request.headers(), &asked.options);
         let (landed, cached) = self.find(&asked, accepted).await;
         let context = Context {
             options: &asked.options,
             headers: request.headers(),
             is_head,
-            is_negotiated: asked.options.format.is_none() && !self.prefer.is_empty(),
+            source: &asked.source,
+            vary: self.negotiation.vary(&asked.options),
             cached,
         };
         let response = match landed {
@@ -225,40 +189,9 @@ impl Service {
         (response, cached)
     }
 
-    /// Formats that may be chosen, by preference.
-    fn accepted(&self, headers: &HeaderMap, options: &Options) -> Vec<Format> {
-        if options.format.is_some() {
-            return Vec::new();
-        }
-        let accept = headers
-            .get_all(http::header::ACCEPT)
-            .iter()
-            .filter_map(|value| value.to_str().ok());
-        let accept = accept.collect::<Vec<_>>().join(",");
-        self.prefer
-            .iter()
-            .copied()
-            .filter(|format| answer::accepts(&accept, format.mime()))
-            .collect()
-    }
-
-    /// What all that a result depends on hashes to.
-    fn key(&self, asked: &Asked, accepted: &[Format]) -> Key {
-        // These change the answer's headers alone.
-        let options = Options {
-            expires: 0,
-            filename: None,
-            attachment: None,
-            ..asked.options.clone()
-        };
-        Key::named(&[
-            "thumbnails",
-            VERSION,
-            &self.fingerprint,
-            &asked.source,
-            &format!("{options:?}"),
-            &format!("{accepted:?}"),
-        ])
+    fn is_authorized(&self, headers: &HeaderMap) -> bool {
+        let token = || headers.get(http::header::AUTHORIZATION)?.as_bytes().strip_prefix(b"Bearer ");
+        self.server.secret.is_empty() || token().is_some_and(|token| sign::same(token, self.server.secret.as_bytes()))
     }
 
     /// From the cache, or by work that began after the last purge.
@@ -272,7 +205,7 @@ impl Service {
     }
 
     async fn find_any(self: &Arc<Self>, asked: &Asked, accepted: Vec<Format>) -> (Landed, Cached) {
-        let key = self.key(asked, &accepted);
+        let key = self.keys.of(asked, &accepted);
         let found = self.cached(key, &asked.source).await;
         let now = WallTime::now();
         let stale = match found {
@@ -323,7 +256,7 @@ impl Service {
             source: fallback.name.clone(),
             options: options.clone(),
         };
-        let key = self.key(&asked, &[]);
+        let key = self.keys.of(&asked, &[]);
         if let Some((entry, _)) = self.cached(key, &asked.source).await {
             return Some(entry);
         }
@@ -375,6 +308,7 @@ impl Service {
                 let limit = self.defaults.limits.with(&options).source_bytes;
                 let known = stale
                     .as_ref()
+                    .filter(|entry| entry.head.revision >= REVISION)
                     .map(|entry| &entry.head.source)
                     .filter(|known| known.etag.is_some() || known.last_modified.is_some());
                 let want = Want {
@@ -390,8 +324,38 @@ impl Service {
                 }
             }
         };
-        let entry = self.render(bytes, source, options, accepted, checked_ms, cancel).await?;
-        let entry = Arc::new(entry);
+        let (format, width, height, bytes) = if options.raw {
+            // The copy releases the memory reservation of the download.
+            let cost = bytes.len() as u64;
+            let copy = move || (header::sniff(&bytes), 0, 0, bytes.to_vec());
+            self.run(cost, cancel, copy).await?
+        } else {
+            let defaults = self.defaults.clone();
+            let output = self
+                .render(Task {
+                    bytes,
+                    options,
+                    defaults,
+                    accepted,
+                    cancel,
+                })
+                .await?;
+            (Some(output.format), output.width, output.height, output.bytes)
+        };
+        let etag = format!("\"{}\"", &Key::sha256(&bytes).to_string()[..32]);
+        let head = Head {
+            format,
+            revision: REVISION,
+            width,
+            height,
+            etag,
+            source,
+            checked_ms,
+        };
+        let entry = Arc::new(Entry {
+            head,
+            bytes: bytes.into(),
+        });
         if freshness::may_store(&entry.head) {
             self.cache.put(key, &address, &entry);
         }
@@ -422,61 +386,32 @@ impl Service {
         entry
     }
 
-    async fn render(
-        &self,
-        bytes: Bytes,
-        source: Validators,
-        options: Options,
-        accepted: Vec<Format>,
-        checked_ms: u64,
-        cancel: Cancel,
-    ) -> Result<Entry, Error> {
-        let defaults = self.defaults.clone();
-        // Refused here, before anything waits.
-        let estimate = Job {
-            bytes: &bytes,
-            options: &options,
-            defaults: &defaults,
-            accepted: &accepted,
-            cancelled: &|| false,
+    async fn render(&self, task: Task) -> Result<Output, Error> {
+        // Limits are checked before the task waits in the queue.
+        let Estimate { info, bytes } = task.with_job(|job| job.estimate())?;
+        let format = info.format;
+        let mut cost = bytes + task.bytes.len() as u64;
+        // The estimate for an SVG's document is an upper bound. If it does not fit, the task runs alone.
+        let mut required = if format == Format::Svg { 0 } else { cost };
+        if format == Format::Svg && !task.with_job(|job| job.is_sent_as_it_is(&info)) {
+            let task = task.clone();
+            required = self
+                .run(cost, task.cancel.clone(), move || {
+                    task.with_job(|job| job.estimate_canvas(&info))
+                })
+                .await??;
+            cost += required;
         }
-        .estimate()?;
-        let (cost, max) = (estimate.bytes + bytes.len() as u64, self.pool.bytes_max());
-        // What a drawing takes is not known before it is read, and bounded then: at worst it runs alone.
-        if cost > max && estimate.info.format != Format::Svg {
-            let max = ByteSize(max);
-            return Err(Error::TooLarge { bytes: cost, max });
+        let max = ByteSize(self.pool.bytes_max());
+        if required > max.0 {
+            return Err(Error::TooLarge { bytes: required, max });
         }
-        let format = estimate.info.format.name();
-        let work = {
-            let (cancel, defaults) = (cancel.clone(), defaults.clone());
-            move || {
-                let timer = metrics::WORK_SECONDS.with_label_values(&[format]).start_timer();
-                let cancelled = || cancel.is_cancelled();
-                let job = Job {
-                    bytes: &bytes,
-                    options: &options,
-                    defaults: &defaults,
-                    accepted: &accepted,
-                    cancelled: &cancelled,
-                };
-                let output = job.run();
-                timer.observe_duration();
-                output
-            }
+        let cancel = task.cancel.clone();
+        let work = move || {
+            let _timer = metrics::WORK_SECONDS.with_label_values(&[format.name()]).start_timer();
+            task.with_job(|job| job.run())
         };
-        let output = self.run(cost, cancel, work).await??;
-        Ok(Entry {
-            head: Head {
-                format: output.format,
-                width: output.width,
-                height: output.height,
-                etag: format!("\"{}\"", &Key::sha256(&output.bytes).to_string()[..32]),
-                source,
-                checked_ms,
-            },
-            bytes: output.bytes.into(),
-        })
+        Ok(self.run(cost, cancel, work).await??)
     }
 
     /// Runs work on pixels, if its turn comes before `cancel` tells to stop.
@@ -490,57 +425,6 @@ impl Service {
             Err(PoolError::Dropped) if cancel.is_cancelled() => Err(Error::Timeout),
             done => Ok(done?),
         }
-    }
-
-    /// What the header of the source tells, as JSON.
-    async fn info(&self, path: &str) -> Response<Body> {
-        let asked = match self.grammar.read(path, WallTime::now().seconds()) {
-            Ok(asked) => asked,
-            Err(error) => return self.answers.error(&error.into()),
-        };
-        match self.look(&asked).await {
-            Ok((info, bytes)) => self.answers.info(&info, bytes),
-            Err(error) => {
-                error.log();
-                self.answers.error(&error)
-            }
-        }
-    }
-
-    /// Reads as much of a source as its header takes, and tells how many bytes it has.
-    async fn look(&self, asked: &Asked) -> Result<(Info, Option<u64>), Error> {
-        let limits = self.defaults.limits.with(&asked.options);
-        for start in LOOKS {
-            let want = Want {
-                start,
-                ..Want::whole(limits.source_bytes)
-            };
-            let Fetched::Found { bytes, total, .. } = self.sources.fetch(&asked.source, &want).await? else {
-                return Err(Error::Failed);
-            };
-            let is_whole = start.is_none() || total == Some(bytes.len() as u64);
-            match header::read(&bytes, limits.frames_file) {
-                Ok(mut info) if is_whole || header::is_told_by_start(&bytes, &info) => {
-                    if info.format == Format::Svg {
-                        (info.width, info.height) = self.drawn_size(bytes).await?;
-                    }
-                    return Ok((info, total));
-                }
-                Err(error) if is_whole || error == HeaderError::Unknown => return Err(crate::pipeline::Error::from(error).into()),
-                _ => (),
-            }
-        }
-        Err(Error::Failed)
-    }
-
-    /// The size of an SVG, which it takes a parser to know.
-    async fn drawn_size(&self, bytes: Bytes) -> Result<(u32, u32), Error> {
-        let cancel = Cancel::at(MonoTime::now() + self.timeout);
-        let _guard = CancelGuard(cancel.clone());
-        let cost = bytes.len() as u64 + svg::TREE_BYTES_MAX;
-        let read = move || svg::Drawing::new(&bytes).map(|drawing| drawing.size());
-        let size = self.run(cost, cancel, read).await?;
-        Ok(size.map_err(crate::pipeline::Error::from)?)
     }
 
     /// Forgets every result of `source`, which is as a URL names it after decoding.
@@ -557,6 +441,28 @@ impl Service {
     }
 }
 
+/// The inputs of a [`Job`], owned so that they can move to a worker thread.
+#[derive(Clone)]
+struct Task {
+    bytes: Bytes,
+    options: Options,
+    defaults: Arc<Defaults>,
+    accepted: Vec<Format>,
+    cancel: Cancel,
+}
+
+impl Task {
+    fn with_job<T>(&self, act: impl FnOnce(Job<'_>) -> T) -> T {
+        act(Job {
+            bytes: &self.bytes,
+            options: &self.options,
+            defaults: &self.defaults,
+            accepted: &self.accepted,
+            cancelled: &|| self.cancel.is_cancelled(),
+        })
+    }
+}
+
 struct CancelGuard(Cancel);
 
 impl Drop for CancelGuard {
@@ -565,44 +471,14 @@ impl Drop for CancelGuard {
     }
 }
 
-/// How results are written, as configured.
-pub fn defaults(config: &Config) -> Defaults {
-    let output = &config.output;
-    Defaults {
-        limits: config.limits.to_limits(),
-        quality_jpeg: output.quality_jpeg,
-        quality_webp: output.quality_webp,
-        quality_avif: output.quality_avif,
-        jpeg_progressive: output.jpeg_progressive,
-        webp_method: output.webp_method,
-        avif_speed: output.avif_speed,
-        png_colors: output.png_colors,
-        decode_margin: output.decode_margin,
-        auto_rotate: output.auto_rotate,
-        strip_metadata: output.strip_metadata,
-        keep_copyright: output.keep_copyright,
-        strip_color_profile: output.strip_color_profile,
-        watermark: None,
-    }
-}
-
-fn load(bytes: &[u8], defaults: &Defaults) -> Result<Picture, crate::pipeline::Error> {
-    let job = Job {
-        bytes,
-        options: &Options::default(),
-        defaults,
-        accepted: &[],
-        cancelled: &|| false,
-    };
-    job.picture()
-}
-
 #[cfg(test)]
 mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
     use crate::codec::{Meta, png};
+    use crate::config::Config;
+    use crate::picture::Picture;
 
     #[tokio::test]
     async fn a_full_queue_refuses_pictures_alone_and_is_left_with_its_clients() {
@@ -617,7 +493,7 @@ mod tests {
         config.local.root = folder.path().to_owned();
         (config.server.workers, config.server.queue_max) = (2, 1);
         config.server.request_timeout = base::Span::secs(600);
-        let service = Arc::new(Service::new(&config).expect("starts"));
+        let service = Arc::new(Service::new(&config).await.expect("starts"));
         // One job has all memory, so that others wait although a thread is free.
         let (started, is_started) = oneshot::channel();
         let (_until_the_end, wait) = std::sync::mpsc::channel::<()>();

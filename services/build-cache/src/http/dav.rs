@@ -2,7 +2,7 @@
 
 use ::http::{HeaderValue, Method, Response, StatusCode, header};
 
-use super::{Call, Service, status};
+use super::{Call, Service, status, typed};
 use crate::body::Body;
 use crate::error::Error;
 use crate::name::What;
@@ -49,11 +49,7 @@ fn found(path: &str, len: Option<u64>) -> Response<Body> {
          </D:response></D:multistatus>\n",
         escape(path)
     );
-    let mut response = Response::new(Body::text(text));
-    *response.status_mut() = StatusCode::MULTI_STATUS;
-    let kind = HeaderValue::from_static("application/xml; charset=utf-8");
-    response.headers_mut().insert(header::CONTENT_TYPE, kind);
-    response
+    typed(StatusCode::MULTI_STATUS, "application/xml; charset=utf-8", text)
 }
 
 fn escape(text: &str) -> String {

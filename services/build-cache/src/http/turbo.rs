@@ -1,6 +1,6 @@
 //! What Turborepo asks beside its artifacts: whether the cache is on, which artifacts are there, and headers that come back.
 
-use ::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode};
+use ::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
 use blob_store::{Content, Key};
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
@@ -59,7 +59,7 @@ impl Service {
 
     /// `{"hashes": [..]}` is answered with what is known of each.
     async fn turbo_query(&self, target: &Target, team: &str, body: &[u8]) -> Result<Response<Body>, Error> {
-        const WANTED: Error = Error::Malformed("wanted {\"hashes\": [..]}");
+        const WANTED: Error = Error::Malformed("invalid query: expected {\"hashes\": [..]}");
         let query: Value = serde_json::from_slice(body).map_err(|_| WANTED)?;
         let hashes = query["hashes"].as_array().ok_or(WANTED)?;
         let mut found = Map::new();
@@ -108,6 +108,22 @@ impl Service {
     }
 }
 
+/// The response to `--preflight`. Turborepo sends its token only if `Authorization` is listed. There is no
+/// `Access-Control-Allow-Origin`, so a browser's preflight still fails.
+pub(super) fn preflight() -> Response<Body> {
+    let headers = "Authorization, Content-Type, User-Agent, x-artifact-tag, x-artifact-duration, x-artifact-sha, \
+                   x-artifact-dirty-hash, x-artifact-client-ci, x-artifact-client-interactive";
+    let mut response = status(StatusCode::OK);
+    response.headers_mut().extend([
+        (header::ACCESS_CONTROL_ALLOW_HEADERS, HeaderValue::from_static(headers)),
+        (
+            header::ACCESS_CONTROL_ALLOW_METHODS,
+            HeaderValue::from_static("GET, HEAD, PUT, POST, OPTIONS"),
+        ),
+    ]);
+    response
+}
+
 fn headers_key(artifact: &Key) -> Key {
     Key::named(&["turbo-headers", &artifact.to_string()])
 }
@@ -115,5 +131,10 @@ fn headers_key(artifact: &Key) -> Key {
 fn info(len: u64, headers: &HeaderMap) -> Value {
     let text = |name: &HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
     let duration = text(&KEPT[1]).and_then(|value| value.parse::<u64>().ok()).unwrap_or(0);
-    json!({ "size": len, "taskDurationMs": duration, "tag": text(&KEPT[0]) })
+    let mut info = json!({ "size": len, "taskDurationMs": duration });
+    // The specification allows a string or no field, but not null.
+    if let Some(tag) = text(&KEPT[0]) {
+        info["tag"] = tag.into();
+    }
+    info
 }

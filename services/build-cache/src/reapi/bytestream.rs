@@ -4,6 +4,7 @@ use std::pin::Pin;
 
 use base::MonoTime;
 use blob_store::Encoding;
+use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status, Streaming};
 
@@ -12,13 +13,16 @@ use super::resource::{Resource, parse_read, parse_write};
 use super::{Reapi, caller};
 use crate::access::Caller;
 use crate::body;
-use crate::cache::Coding;
+use crate::cache::{self, Coding};
 use crate::error::Error;
 use crate::metrics::Op;
 use crate::proto::bytestream::byte_stream_server::ByteStream;
 use crate::proto::bytestream::{
     QueryWriteStatusRequest, QueryWriteStatusResponse, ReadRequest, ReadResponse, WriteRequest, WriteResponse,
 };
+
+/// A zstd frame without content.
+const EMPTY_FRAME: &[u8] = &[0x28, 0xB5, 0x2F, 0xFD, 0x20, 0x00, 0x01, 0x00, 0x00];
 
 /// A blob, piece by piece.
 type ReadStream = Pin<Box<dyn Stream<Item = Result<ReadResponse, Status>> + Send>>;
@@ -40,7 +44,7 @@ impl ByteStream for Reapi {
         let caller = caller(&request)?;
         let mut parts = request.into_inner();
         let first = self.cache.pace.next(begin, 0, parts.message()).await??;
-        let first = first.ok_or(Error::Malformed("the upload has no first message"))?;
+        let first = first.ok_or(Error::Malformed("the Write stream has no messages"))?;
         let resource = parse_write(&first.resource_name)?;
         let name = (caller.name().to_owned(), first.resource_name.clone());
         let receive = self.receive(&caller, begin, name, &resource, first, &mut parts);
@@ -58,7 +62,7 @@ impl ByteStream for Reapi {
         let name = (caller.name().to_owned(), request.into_inner().resource_name);
         let committed = match complete {
             true => resource.len,
-            // What is not known any more starts anew.
+            // The specification says NOT_FOUND for an unknown upload. Offset 0 lets the client start again instead of giving up.
             false => self.parked.received(&name).unwrap_or(0),
         };
         Ok(Response::new(QueryWriteStatusResponse {
@@ -71,17 +75,18 @@ impl ByteStream for Reapi {
 impl Reapi {
     async fn stream(&self, caller: Caller, resource: &Resource, request: &ReadRequest) -> Result<ReadStream, Status> {
         caller.check_read()?;
-        let (start, limit) = match (u64::try_from(request.read_offset), u64::try_from(request.read_limit)) {
-            (Ok(start), Ok(limit)) => (start, limit),
-            _ => return Err(Error::Malformed("offset or limit is negative").into()),
-        };
-        if start > resource.len {
-            return Err(Error::OutOfRange("the offset lies behind the end").into());
-        }
+        let start = u64::try_from(request.read_offset).ok().filter(|start| *start <= resource.len);
+        let start = start.ok_or(Error::OutOfRange("read_offset is negative or beyond the end of the blob"))?;
+        let limit = u64::try_from(request.read_limit).map_err(|_| Error::Malformed("read_limit is negative"))?;
         if resource.coding == Coding::Zstd && limit > 0 {
-            return Err(Error::Malformed("a compressed read takes no limit").into());
+            return Err(Error::Malformed("read_limit must be 0 for a compressed read").into());
         }
         let meter = self.meter(&resource.instance);
+        if resource.len == 0 && cache::is_empty_digest(&resource.key) {
+            meter.hits.inc();
+            let frame = (resource.coding == Coding::Zstd).then_some(Bytes::from_static(EMPTY_FRAME));
+            return Ok(Box::pin(futures::stream::iter(frame.map(|data| Ok(ReadResponse { data })))));
+        }
         let found = self
             .cache
             .open(resource.id())
@@ -123,6 +128,23 @@ impl Reapi {
         Ok(found[0].is_some_and(|used| used.len == resource.len))
     }
 
+    /// Ends an upload early, because the blob is already stored.
+    async fn already_stored(&self, resource: &Resource) -> Result<WriteResponse, Status> {
+        self.cache.settle().await?;
+        // On a task of its own, as at the end of an upload.
+        let (tiers, id) = (self.cache.tiers.clone(), resource.id().to_owned());
+        let sent = tokio::spawn(async move { tiers.stored(id.as_id()).await });
+        sent.await.expect("a panic ends the process");
+        // Somebody was faster: the client may stop at once. Of compressed uploads the size on the wire is not known.
+        self.meter(&resource.instance).stored.inc();
+        Ok(WriteResponse {
+            committed_size: match resource.coding {
+                Coding::Zstd => -1,
+                Coding::Identity => resource.len as i64,
+            },
+        })
+    }
+
     /// Takes an upload whose first message is `first`; one that broke off goes on where it stopped. The committed size to answer: bytes
     /// that came over the wire.
     async fn receive(
@@ -136,19 +158,7 @@ impl Reapi {
     ) -> Result<WriteResponse, Status> {
         caller.check_write(&resource.instance)?;
         if self.is_there(resource).await? {
-            self.cache.settle().await?;
-            // On a task of its own, as at the end of an upload.
-            let (tiers, id) = (self.cache.tiers.clone(), resource.id().to_owned());
-            let sent = tokio::spawn(async move { tiers.stored(id.as_id()).await });
-            sent.await.expect("a panic ends the process");
-            // Somebody was faster: the client may stop at once. Of compressed uploads the size on the wire is not known.
-            self.meter(&resource.instance).stored.inc();
-            return Ok(WriteResponse {
-                committed_size: match resource.coding {
-                    Coding::Zstd => -1,
-                    Coding::Identity => resource.len as i64,
-                },
-            });
+            return self.already_stored(resource).await;
         }
         let parked = self.parked.take(&name).filter(|_| first.write_offset != 0);
         let incoming = match (first.write_offset, parked) {
@@ -160,18 +170,19 @@ impl Reapi {
                 parked
                     .into_iter()
                     .for_each(|incoming| drop(Running::new(&self.parked, name.clone(), incoming)));
-                let told = "the upload is not at this offset; ask QueryWriteStatus, or start at 0";
+                let told = "write_offset differs from the committed size; call QueryWriteStatus or start at 0";
                 return Err(Error::OutOfRange(told).into());
             }
         };
         let start = incoming.received();
         let mut running = Running::new(&self.parked, name, incoming);
         let meter = self.meter(&resource.instance);
+        let resource_name = first.resource_name.clone();
         let mut part = first;
         loop {
             let incoming = running.get();
             if part.write_offset != incoming.received() as i64 {
-                return Err(Error::Malformed("an upload has no gaps").into());
+                return Err(Error::Malformed("write_offset must equal the number of bytes sent so far").into());
             }
             meter.bytes_in.inc_by(part.data.len() as u64);
             incoming.write(part.data).await?;
@@ -180,7 +191,19 @@ impl Reapi {
             }
             let got = incoming.received() - start;
             let next = incoming.next(begin, got, parts.message()).await??;
-            part = next.ok_or(Error::Malformed("the upload ended before it was finished"))?;
+            let Some(next) = next else {
+                // A client may close the stream without `finish_write` and continue in another call.
+                let committed_size = if incoming.can_go_on() { incoming.received() as i64 } else { 0 };
+                return Ok(WriteResponse { committed_size });
+            };
+            if !next.resource_name.is_empty() && next.resource_name != resource_name {
+                return Err(Error::Malformed("resource_name differs from the first message of the stream").into());
+            }
+            if !next.finish_write && self.is_there(resource).await? {
+                drop(running.finish());
+                return self.already_stored(resource).await;
+            }
+            part = next;
         }
         let incoming = running.finish();
         let committed_size = incoming.received() as i64;

@@ -5,9 +5,10 @@ use std::pin::Pin;
 use blob_store::{Encoding, Form, Step};
 use bytes::Bytes;
 use futures::Stream;
+use prost::Message as _;
 use tonic::{Code, Request, Response, Status};
 
-use super::{BATCH_BYTES_MAX, Reapi, caller};
+use super::{BATCH_BYTES_MAX, RESPONSE_MAX, Reapi, caller};
 use crate::access::Caller;
 use crate::action;
 use crate::cache::{self, Coding};
@@ -24,6 +25,8 @@ use crate::tier::Id;
 
 /// Directories in one message of a tree.
 const TREE_PAGE: usize = 1000;
+/// Bytes of directories in one message. The rest is for their tags and lengths, and for the page token.
+const TREE_PAGE_BYTES: usize = RESPONSE_MAX - 8 * TREE_PAGE;
 
 /// A tree, page by page.
 type TreeStream = Pin<Box<dyn Stream<Item = Result<GetTreeResponse, Status>> + Send>>;
@@ -131,27 +134,30 @@ impl Reapi {
                 compressor,
             });
         }
-        Ok(BatchReadBlobsResponse { responses })
+        Ok(fit_batch(BatchReadBlobsResponse { responses })?)
     }
 
     async fn tree(&self, caller: Caller, request: GetTreeRequest) -> Result<TreeStream, Status> {
         caller.check_read()?;
-        let root = request.root_digest.ok_or(Error::Malformed("the root is missing"))?;
+        let root = request.root_digest.ok_or(Error::Malformed("root_digest is missing"))?;
         let scope = action::Scope {
             instance: &request.instance_name,
             content: action::function(request.digest_function, &root.hash)?,
         };
-        let directories = action::directories(&self.cache, scope, &root).await?;
-        let pages: Vec<_> = directories
-            .chunks(TREE_PAGE)
-            .map(|page| {
-                Ok(GetTreeResponse {
-                    directories: page.to_vec(),
-                    next_page_token: String::new(),
-                })
-            })
-            .collect();
-        Ok(Box::pin(futures::stream::iter(pages)))
+        let page_size = match usize::try_from(request.page_size) {
+            Ok(0) => TREE_PAGE,
+            Ok(size) => size.min(TREE_PAGE),
+            Err(_) => return Err(Error::Malformed("page_size is negative").into()),
+        };
+        let directories = action::directories(&self.cache, scope, &root).await?.directories;
+        let start = match request.page_token.as_str() {
+            "" => Some(0),
+            token => token.parse().ok().filter(|start| *start < directories.len()),
+        };
+        let start = start.ok_or(Error::Malformed("page_token is not valid for this tree"))?;
+        Ok(Box::pin(futures::stream::iter(
+            tree_pages(directories, start, page_size).map(Ok),
+        )))
     }
 
     async fn update_one(&self, instance: &str, function: i32, blob: batch_update_blobs_request::Request) -> Result<(), Error> {
@@ -161,7 +167,7 @@ impl Reapi {
         let coding = match compressor::Value::try_from(blob.compressor) {
             Ok(compressor::Value::Identity) => Coding::Identity,
             Ok(compressor::Value::Zstd) => Coding::Zstd,
-            _ => return Err(Error::Malformed("wanted a blob as it is or as zstd")),
+            _ => return Err(Error::Malformed("unsupported compressor: use IDENTITY or ZSTD")),
         };
         let id = Id { key, content, instance };
         let mut incoming = self.cache.upload(id, Some(len), coding)?;
@@ -174,6 +180,10 @@ impl Reapi {
     async fn read_one(&self, instance: &str, function: i32, digest: &Digest, takes_zstd: bool) -> Result<(Bytes, i32), Error> {
         let (key, len, content) = Self::digest(Some(digest), function)?;
         let meter = self.meter(instance);
+        if len == 0 && cache::is_empty_digest(&key) {
+            meter.hits.inc();
+            return Ok((Bytes::new(), compressor::Value::Identity as i32));
+        }
         let id = Id { key, content, instance };
         let Some(blob) = self.cache.open(id).await?.filter(|blob| blob.len() == len) else {
             meter.misses.inc();
@@ -199,6 +209,58 @@ impl Reapi {
         };
         meter.bytes_out.inc_by(data.len() as u64);
         Ok((data, compressor as i32))
+    }
+}
+
+/// Splits `directories[start..]` into pages. A page token is the index of the next directory.
+fn tree_pages(directories: Vec<Bytes>, mut start: usize, page_size: usize) -> impl Iterator<Item = GetTreeResponse> {
+    std::iter::from_fn(move || {
+        let mut bytes = directories.get(start)?.len();
+        let more = directories[start + 1..].iter().take(page_size - 1).take_while(|directory| {
+            bytes += directory.len();
+            bytes <= TREE_PAGE_BYTES
+        });
+        let end = start + 1 + more.count();
+        let page = GetTreeResponse {
+            directories: directories[start..end].to_vec(),
+            next_page_token: if end < directories.len() {
+                end.to_string()
+            } else {
+                String::new()
+            },
+        };
+        start = end;
+        Some(page)
+    })
+}
+
+/// Replaces blobs at the end of an oversized batch with `RESOURCE_EXHAUSTED`, so that the client receives the others.
+fn fit_batch(mut batch: BatchReadBlobsResponse) -> Result<BatchReadBlobsResponse, Error> {
+    let mut len = batch.encoded_len();
+    for blob in batch.responses.iter_mut().rev() {
+        if len <= RESPONSE_MAX {
+            break;
+        }
+        let omitted = batch_read_blobs_response::Response {
+            digest: blob.digest.clone(),
+            status: Some(rpc::Status {
+                code: Code::ResourceExhausted as i32,
+                message: "batch too large".to_owned(),
+            }),
+            ..Default::default()
+        };
+        if !blob.data.is_empty()
+            && let Some(saved) = blob.encoded_len().checked_sub(omitted.encoded_len())
+        {
+            len -= saved;
+            *blob = omitted;
+        }
+    }
+    match len <= RESPONSE_MAX {
+        true => Ok(batch),
+        false => Err(Error::Malformed(
+            "the batch has too many digests for a 4 MiB response; split it",
+        )),
     }
 }
 

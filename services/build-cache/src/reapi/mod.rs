@@ -6,18 +6,17 @@ mod parked;
 mod resource;
 
 use std::cell::Cell;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use base::MonoTime;
 use blob_store::{Content, Key};
-use bytes::Bytes;
 use prost::Message as _;
+use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
 use crate::access::Caller;
-use crate::action;
+use crate::action::{self, inline};
 use crate::cache::{Cache, Coding};
 use crate::error::{Error, failure};
 use crate::metrics::{Meter, Meters, Op};
@@ -37,7 +36,11 @@ use crate::tier::Id;
 use parked::Parked;
 pub use resource::{Resource, parse_read, parse_write};
 
-/// Blobs in one batch, together; larger ones go by stream. As other servers say.
+/// The largest message that gRPC clients accept by default.
+const RESPONSE_MAX: usize = 4 << 20;
+/// The batch size in the capabilities. It counts content only, and each blob adds about 80 bytes for its digest and status.
+const BATCH_BYTES_ADVERTISED: usize = RESPONSE_MAX / 2;
+/// The batch size that is enforced. Clients that do not read the capabilities assume it.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 /// Largest message: a batch with its names, or an action's result.
 const MESSAGE_MAX: usize = 16 << 20;
@@ -62,7 +65,9 @@ impl Reapi {
         let reapi = Reapi { cache, meters, parked };
         macro_rules! service {
             ($server:ident) => {
+                // Responses stay uncompressed: clients offer gzip by default, and it costs far more CPU than zstd blobs.
                 $server::new(reapi.clone())
+                    .accept_compressed(CompressionEncoding::Gzip)
                     .max_decoding_message_size(MESSAGE_MAX)
                     .max_encoding_message_size(MESSAGE_MAX)
             };
@@ -71,7 +76,6 @@ impl Reapi {
             .add_service(service!(ActionCacheServer))
             .add_service(service!(ContentAddressableStorageServer))
             .add_service(service!(ByteStreamServer))
-            .prepare()
     }
 
     fn meter(&self, instance: &str) -> Arc<Meter> {
@@ -87,7 +91,7 @@ impl Reapi {
     ) -> Result<Response<T>, Status> {
         if instance.len() > INSTANCE_MAX {
             // Before there is a meter for it, which would stay.
-            return Err(Error::Malformed("the instance's name is too long").into());
+            return Err(Error::Malformed("the instance name is longer than 200 bytes").into());
         }
         let _without_log = INSTANCE.try_with(|named| named.set(Some(instance.to_owned())));
         let start = MonoTime::now();
@@ -136,7 +140,7 @@ impl Capabilities for Reapi {
             action_cache_update_capabilities: Some(ActionCacheUpdateCapabilities {
                 update_enabled: caller.may_write(&request.get_ref().instance_name),
             }),
-            max_batch_total_size_bytes: BATCH_BYTES_MAX as i64,
+            max_batch_total_size_bytes: BATCH_BYTES_ADVERTISED as i64,
             symlink_absolute_path_strategy: symlink_absolute_path_strategy::Value::Allowed as i32,
             supported_compressors: compressors.clone(),
             supported_batch_update_compressors: compressors,
@@ -183,7 +187,8 @@ impl Reapi {
             return Err(Error::NotFound.into());
         };
         meter.hits.inc();
-        self.put_inline(scope, &request, &mut result).await?;
+        inline::shrink(&mut result, RESPONSE_MAX);
+        inline::fill(&self.cache, scope, &request, &mut result, RESPONSE_MAX).await?;
         meter.bytes_out.inc_by(result.encoded_len() as u64);
         Ok(result)
     }
@@ -191,11 +196,18 @@ impl Reapi {
     async fn keep_result(&self, caller: Caller, request: UpdateActionResultRequest) -> Result<ActionResult, Status> {
         caller.check_write(&request.instance_name)?;
         let (digest, _, function) = Self::digest(request.action_digest.as_ref(), request.digest_function)?;
-        let bytes = request.action_result.ok_or(Error::Malformed("the result is missing"))?;
-        let result = parts::decode(bytes.clone())?;
+        let bytes = request.action_result.ok_or(Error::Malformed("action_result is missing"))?;
+        let mut result = parts::decode(bytes.clone())?;
+        let scope = action::Scope {
+            instance: &request.instance_name,
+            content: function,
+        };
+        action::admit(&self.cache, scope, &mut result).await?;
+        inline::shrink(&mut result, RESPONSE_MAX);
         let id = action_id(&request.instance_name, &digest, function);
         let meter = self.meter(&request.instance_name);
         meter.bytes_in.inc_by(bytes.len() as u64);
+        // The original bytes keep fields that this server does not know.
         self.cache.put(id, bytes, Coding::Identity).await?;
         meter.stored.inc();
         Ok(result)
@@ -207,41 +219,9 @@ impl Reapi {
         let Some(value) = self.cache.read(id, action::RESULT_MAX).await? else {
             return Ok(None);
         };
-        let Ok(result) = parts::decode(value) else {
+        let Ok(mut result) = parts::decode(value) else {
             return Ok(None);
         };
-        Ok(action::is_complete(&self.cache, scope, &result).await?.then_some(result))
-    }
-
-    /// Puts small outputs into the answer where the client asks for it, which spares it a round trip. At most a batch.
-    async fn put_inline(
-        &self,
-        scope: action::Scope<'_>,
-        request: &GetActionResultRequest,
-        result: &mut ActionResult,
-    ) -> Result<(), Error> {
-        let mut left = BATCH_BYTES_MAX as u64;
-        let mut read = async |digest: &Option<Digest>| -> Result<Bytes, Error> {
-            let Some(digest) = digest else { return Ok(Bytes::new()) };
-            let (id, len) = scope.id(digest)?;
-            if len > left {
-                return Ok(Bytes::new());
-            }
-            left -= len;
-            Ok(self.cache.read(id, len).await?.unwrap_or_default())
-        };
-        if request.inline_stdout && result.stdout_raw.is_empty() {
-            result.stdout_raw = read(&result.stdout_digest).await?;
-        }
-        if request.inline_stderr && result.stderr_raw.is_empty() {
-            result.stderr_raw = read(&result.stderr_digest).await?;
-        }
-        let wanted: BTreeSet<&str> = request.inline_output_files.iter().map(String::as_str).collect();
-        for file in &mut result.output_files {
-            if file.contents.is_empty() && wanted.contains(&*file.path) {
-                file.contents = read(&file.digest).await?;
-            }
-        }
-        Ok(())
+        Ok(action::prepare_hit(&self.cache, scope, &mut result).await?.then_some(result))
     }
 }

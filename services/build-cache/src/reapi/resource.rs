@@ -28,9 +28,8 @@ impl Resource {
 }
 
 const WANTED_READ: Error =
-    Error::Malformed("wanted a resource [instance/]blobs/hash/size or [instance/]compressed-blobs/zstd/hash/size");
-const WANTED_WRITE: Error =
-    Error::Malformed("wanted a resource [instance/]uploads/uuid/blobs/hash/size, or compressed-blobs/zstd");
+    Error::Malformed("invalid resource name: expected [instance/]blobs/hash/size or [instance/]compressed-blobs/zstd/hash/size");
+const WANTED_WRITE: Error = Error::Malformed("invalid resource name: expected [instance/]uploads/uuid/blobs/hash/size");
 
 /// Reads the name of a blob to read.
 pub fn parse_read(name: &str) -> Result<Resource, Error> {

@@ -111,19 +111,23 @@ impl Ferrite {
                 pending.put_slice(now);
                 bytes = later;
                 if pending.len() == CHUNK {
-                    let key = keys.next().ok_or(Error::Damaged("more bytes than it says"))?;
+                    let key = keys
+                        .next()
+                        .ok_or(Error::Damaged("the body is longer than its header states"))?;
                     self.set(key, pending.split().freeze()).await?;
                     pending.reserve(CHUNK);
                 }
             }
         }
         if !pending.is_empty() {
-            let key = keys.next().ok_or(Error::Damaged("more bytes than it says"))?;
+            let key = keys
+                .next()
+                .ok_or(Error::Damaged("the body is longer than its header states"))?;
             self.set(key, pending.freeze()).await?;
         }
         match keys.next() {
             None => Ok(count),
-            Some(_) => Err(Error::Damaged("less bytes than it says")),
+            Some(_) => Err(Error::Damaged("the body is shorter than its header states")),
         }
     }
 
@@ -247,7 +251,7 @@ impl Tier for Ferrite {
                 record.put_slice(&bytes);
             }
             if record.len() as u64 != Head::LEN as u64 + 1 + head.stored {
-                return Err(Error::Damaged("another length than it says"));
+                return Err(Error::Damaged("the body length differs from its header"));
             }
             self.replace(id, known, record.freeze()).await?;
             return Ok(());
@@ -323,14 +327,14 @@ fn decode(record: &Bytes) -> Result<(Head, Place), Error> {
         Some(&CHUNKED) if rest.len() == 21 => {
             let count = u32::from_be_bytes(rest[17..].try_into().expect("four bytes"));
             if u64::from(count) != head.stored.div_ceil(CHUNK as u64) {
-                return Err(Error::Damaged("chunks do not fit the length"));
+                return Err(Error::Damaged("the chunk count does not match the length"));
             }
             Place::Chunks {
                 upload: rest[1..17].try_into().expect("sixteen bytes"),
                 count,
             }
         }
-        _ => return Err(Error::Damaged("no record of a blob")),
+        _ => return Err(Error::Damaged("invalid blob record")),
     };
     Ok((head, place))
 }

@@ -205,7 +205,7 @@ impl Lane {
             Ok(None) => self.meter.misses.inc(),
             Err(Error::Damaged(what)) => {
                 self.meter.damaged.inc();
-                tracing::warn!(tier = self.tier.kind(), key = %id.key, what, "a tier has damaged content");
+                tracing::warn!(tier = self.tier.kind(), key = %id.key, what, "corrupt blob in a tier");
                 self.remove(id).await;
             }
             Err(_) => {}
@@ -229,7 +229,7 @@ impl Lane {
             got += bytes.len() as u64;
             self.meter.bytes_in.inc_by(bytes.len() as u64);
             if got > head.stored {
-                return Err(Error::Damaged("more bytes than it says"));
+                return Err(Error::Damaged("the body is longer than its header states"));
             }
             incoming.write(bytes).await.map_err(blame)?;
         }
@@ -394,10 +394,10 @@ impl Lane {
             if self.may_try() {
                 match self.tier.sweep().await {
                     Ok(0) => {}
-                    Ok(swept) => tracing::info!(tier = self.tier.kind(), swept, "uploads of killed servers were removed"),
+                    Ok(swept) => tracing::info!(tier = self.tier.kind(), swept, "removed abandoned uploads"),
                     Err(error) => {
                         let error = base::log::chain(&error);
-                        tracing::debug!(tier = self.tier.kind(), %error, "look for what killed servers left");
+                        tracing::debug!(tier = self.tier.kind(), %error, "scan for abandoned uploads");
                     }
                 }
             }
@@ -462,7 +462,7 @@ impl Lane {
         match outcome {
             Ok(value) => {
                 if changed {
-                    tracing::info!(tier = self.tier.kind(), "the tier is back");
+                    tracing::info!(tier = self.tier.kind(), "the tier recovered");
                 }
                 Some(value)
             }
@@ -473,7 +473,7 @@ impl Lane {
                 let told = base::log::chain(&error);
                 match changed {
                     true => {
-                        tracing::warn!(tier = self.tier.kind(), act, error = %told, "the tier failed: left alone for a while")
+                        tracing::warn!(tier = self.tier.kind(), act, error = %told, "the tier failed; backing off")
                     }
                     false => tracing::debug!(tier = self.tier.kind(), act, error = %told, "the tier failed"),
                 }
@@ -512,9 +512,9 @@ fn blame(error: crate::error::Error) -> Error {
     use blob_store::Error as Store;
     match error {
         crate::error::Error::Compression => Error::Damaged("the body is not zstd"),
-        crate::error::Error::Store(Store::Mismatch { .. }) => Error::Damaged("content has another digest"),
-        crate::error::Error::Store(Store::Damaged) => Error::Damaged("content has another checksum"),
-        crate::error::Error::Store(Store::Short { .. } | Store::TooLarge { .. }) => Error::Damaged("content has another length"),
+        crate::error::Error::Store(Store::Mismatch { .. }) => Error::Damaged("digest mismatch"),
+        crate::error::Error::Store(Store::Damaged) => Error::Damaged("checksum mismatch"),
+        crate::error::Error::Store(Store::Short { .. } | Store::TooLarge { .. }) => Error::Damaged("size mismatch"),
         other => Error::Own(other),
     }
 }

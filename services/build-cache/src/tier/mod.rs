@@ -74,7 +74,7 @@ impl OwnedId {
 /// Errors of a tier. They never reach a client.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("no answer in time")]
+    #[error("timed out")]
     Slow,
     /// More than the tier takes.
     #[error("too large for this tier")]
@@ -83,10 +83,10 @@ pub enum Error {
     #[error("{0}")]
     Damaged(&'static str),
     /// It was written anew while it was read.
-    #[error("written anew meanwhile")]
+    #[error("the blob was replaced during the read")]
     Changed,
     /// This server could not read or keep the blob; the tier is not to blame.
-    #[error("the own store")]
+    #[error("local store")]
     Own(#[source] crate::error::Error),
     #[error("object store")]
     Object(#[from] object_store::Error),
@@ -200,7 +200,7 @@ impl Head {
         let bytes: &[u8; Head::LEN] = bytes
             .get(..Head::LEN)
             .and_then(|bytes| bytes.try_into().ok())
-            .ok_or(Error::Damaged("shorter than a head"))?;
+            .ok_or(Error::Damaged("the header is truncated"))?;
         let number = |at: usize| {
             let part = bytes[8 + 8 * at..16 + 8 * at].try_into().expect("eight bytes");
             u64::from_le_bytes(part)
@@ -218,7 +218,7 @@ impl Head {
             written: number(3),
         };
         match form == Form::Raw && head.len != head.stored {
-            true => Err(Error::Damaged("two lengths for one body")),
+            true => Err(Error::Damaged("the header has inconsistent lengths")),
             false => Ok(head),
         }
     }

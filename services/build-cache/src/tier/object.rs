@@ -1,7 +1,7 @@
 //! An object store as a tier: S3, Google, Azure, HTTP servers that take PUT, a folder.
 //!
 //! An object is a [`Head`] and the body behind it. Names: `PREFIX/cas/ab/<hex>`, `PREFIX/cas-blake3/ab/<hex>`, and for names
-//! `PREFIX/named/<hash of the instance>/ab/<hex>`; `docs/build-cache.md` tells them too.
+//! `PREFIX/named/<hash of the instance>/ab/<hex>`; `docs/services/build-cache.md` tells them too.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -241,7 +241,7 @@ fn open(scheme: ObjectStoreScheme, url: &Url, config: &UpstreamConfig) -> anyhow
             let mut builder = $builder.with_retry(retry).with_client_options(client);
             for (name, value) in &config.options {
                 let key = name.to_ascii_lowercase().parse();
-                let key = key.map_err(|_| anyhow::anyhow!("upstream.options has no {name:?} for {}", url.scheme()))?;
+                let key = key.map_err(|_| anyhow::anyhow!("unknown key {name:?} in upstream.options for {}", url.scheme()))?;
                 builder = builder.with_config(key, value);
             }
             Arc::new(builder.build()?) as Arc<dyn ObjectStore>
@@ -256,7 +256,7 @@ fn open(scheme: ObjectStoreScheme, url: &Url, config: &UpstreamConfig) -> anyhow
         ObjectStoreScheme::Http => cloud!(http::HttpBuilder::new().with_url(format!("{}://{host}", url.scheme()))),
         ObjectStoreScheme::Local => Arc::new(local::LocalFileSystem::new()),
         ObjectStoreScheme::Memory => Arc::new(memory::InMemory::new()),
-        other => anyhow::bail!("{other:?} is not built in"),
+        other => anyhow::bail!("unsupported object store {other:?}"),
     })
 }
 

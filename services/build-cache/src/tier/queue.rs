@@ -50,7 +50,7 @@ impl Queue {
         }
         let log = Log::make(path, place, queue.waiting.iter().map(|job| job.id.as_id()));
         queue.log = log
-            .inspect_err(|error| tracing::warn!(path = %path.display(), %error, "the queue will not outlive a kill"))
+            .inspect_err(|error| tracing::warn!(path = %path.display(), %error, "failed to persist the write-back queue; a crash would lose it"))
             .ok();
         queue
     }
@@ -163,7 +163,7 @@ impl Queue {
             Ok(())
         });
         if let Err(error) = noted {
-            tracing::warn!(path = %log.path.display(), %error, "the queue will not outlive a kill");
+            tracing::warn!(path = %log.path.display(), %error, "failed to persist the write-back queue; a crash would lose it");
             self.log = None;
         }
     }

@@ -11,13 +11,18 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use base::MonoTime;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use blob_store::Key;
 use build_cache::proto::reapi::Digest;
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
+use tonic::transport::Channel;
 
 /// Generous: the machine may be busy. Nothing waits this long when all is well.
 const PATIENCE: Duration = Duration::from_secs(60);
+
+/// The password `secret`, as `htpasswd` hashes it by default.
+pub const SECRET_HASH: &str = "$apr1$tM5.9dMm$gogghFDY.PQWi84kMqO8f0";
 
 pub struct Server {
     pub child: Child,
@@ -34,14 +39,24 @@ impl Drop for Server {
 
 /// A server with its data, and its log, in `dir`.
 pub fn start(dir: &Path, args: &[&str]) -> Server {
+    spawn(
+        dir,
+        binary()
+            .args(["serve", "--addr", "127.0.0.1:0", "--data-dir"])
+            .arg(dir)
+            .args(args),
+    )
+}
+
+pub fn binary() -> Command {
+    Command::new(env!("CARGO_BIN_EXE_ferrite-build-cache"))
+}
+
+/// Runs `command` with its log in `dir`, and waits until it listens.
+pub fn spawn(dir: &Path, command: &mut Command) -> Server {
     std::fs::create_dir_all(dir).expect("a folder");
     let log = dir.join("stderr");
     let stderr = File::create(&log).expect("makes");
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ferrite-build-cache"));
-    command
-        .args(["serve", "--addr", "127.0.0.1:0", "--data-dir"])
-        .arg(dir)
-        .args(args);
     let mut child = command.stdout(Stdio::piped()).stderr(stderr).spawn().expect("starts");
     let mut line = String::new();
     let out = child.stdout.take().expect("is piped");
@@ -56,6 +71,13 @@ pub fn start_with(dir: &Path, config: &str) -> Server {
     let file = dir.join("config.toml");
     std::fs::write(&file, config).expect("writes");
     start(dir, &["--config", file.to_str().expect("text")])
+}
+
+/// Starts a server in a new temporary directory, which the caller must keep.
+pub fn fresh(config: &str) -> (tempfile::TempDir, Server) {
+    let dir = tempfile::tempdir().expect("a directory");
+    let server = start_with(dir.path(), config);
+    (dir, server)
 }
 
 /// Polls a condition that somebody else brings about.
@@ -73,7 +95,10 @@ pub type Answer = (u16, BTreeMap<String, String>, Vec<u8>);
 /// One request on a connection of its own; `Err` if the server goes away meanwhile.
 pub fn try_call(addr: &str, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> std::io::Result<Answer> {
     let mut io = TcpStream::connect(addr)?;
-    let mut head = format!("{method} {path} HTTP/1.1\r\nhost: {addr}\r\nconnection: close\r\n");
+    let mut head = format!("{method} {path} HTTP/1.1\r\nconnection: close\r\n");
+    if headers.iter().all(|(name, _)| *name != "host") {
+        head += &format!("host: {addr}\r\n");
+    }
     if !body.is_empty() || !matches!(method, "GET" | "HEAD") {
         head += &format!("content-length: {}\r\n", body.len());
     }
@@ -118,6 +143,23 @@ impl Server {
             (200, body.len().to_string().as_str()),
             "{path} head"
         );
+    }
+
+    /// The status of a request with basic authentication. `user` is `NAME:PASSWORD`.
+    pub fn status_as(&self, user: &str, method: &str, path: &str) -> u16 {
+        let credentials = format!("Basic {}", BASE64_STANDARD.encode(user));
+        self.call(method, path, &[("authorization", &credentials)], b"").0
+    }
+
+    /// Uploads a blob to the CAS.
+    pub fn store(&self, blob: &[u8]) -> Digest {
+        assert_eq!(self.status("PUT", &format!("/cas/{}", Key::sha256(blob)), blob), 200);
+        digest(blob)
+    }
+
+    /// Clients on this channel have gRPC's default limit of 4 MiB for a response.
+    pub fn channel(&self) -> Channel {
+        Channel::from_shared(self.url()).expect("a URL").connect_lazy()
     }
 
     pub fn url(&self) -> String {

@@ -21,11 +21,11 @@ fn faults_of_a_start_are_told_and_leave_nothing() {
     assert!(told.contains(&format!("listen on {addr}: Address already in use")), "{told}");
     let (code, told) = run(&["verify"], &data);
     assert_eq!(code, Some(2), "{told}");
-    assert!(told.contains("no cache lies in"), "{told}");
+    assert!(told.contains("no cache found in"), "{told}");
     let (code, told) = run(&["serve", "--addr", "0.0.0.0:0"], &data);
     assert_eq!(code, Some(2), "{told}");
     assert!(
-        told.contains("other machines reach it") && told.contains("--allow-insecure"),
+        told.contains("anonymous writes") && told.contains("--allow-insecure"),
         "{told}"
     );
     assert!(!data.exists());

@@ -3,10 +3,12 @@
 use std::process::Command;
 
 #[test]
-fn ccache_gets_warm_hits_in_each_of_its_layouts() {
+fn ccache_gets_hits_and_survives_cache_faults() {
     let dir = tempfile::tempdir().expect("a folder");
     let found = Command::new("ccache").arg("--version").output();
-    assert!(found.is_ok(), "ccache is missing: apt-get install ccache");
+    if found.is_err() {
+        return testkit::skip_missing("ccache");
+    }
     // Tests run in their package's folder. Where that was when this was compiled may be another checkout, whose target directory this is too.
     let mut command = Command::new("tests/clients.sh");
     command
@@ -14,5 +16,5 @@ fn ccache_gets_warm_hits_in_each_of_its_layouts() {
         .arg(dir.path())
         .arg("ccache");
     let told = String::from_utf8(command.output().expect("runs").stdout).expect("text");
-    assert!(told.contains("3 passed, 0 failed, 0 skipped"), "{told}");
+    assert!(told.contains("7 passed, 0 failed, 0 skipped"), "{told}");
 }

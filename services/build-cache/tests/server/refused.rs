@@ -130,3 +130,15 @@ async fn the_access_log_tells_what_statuses_do_not() {
     ];
     assert_eq!(calls.collect::<Vec<_>>(), wanted);
 }
+
+/// A stalled download would pin its blob on disk.
+#[test]
+fn a_client_that_stops_reading_is_disconnected() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let server = start_with(dir.path(), "[server]\nidle = \"3s\"\n");
+    assert_eq!(server.status("PUT", "/dav/large", &noise(3, 40_000_000)), 201);
+    let mut io = TcpStream::connect(&server.addr).expect("connects");
+    io.write_all(b"GET /dav/large HTTP/1.1\r\nhost: x\r\n\r\n").expect("asks");
+    io.peek(&mut [0]).expect("is answered");
+    wait_until("it is disconnected", || server.figures()["connections"] == 1);
+}

@@ -288,7 +288,7 @@ mod tests {
                      secrets hidden. \
                      What changes on reload does so on SIGHUP and when the file changes; a file with a fault is refused whole and the old one stays.";
         let page = Config::reference_page("Cache proxy", "services/cache-proxy/src/config.rs", about);
-        chassis::config::must_be_documented::<Config>("cache-proxy-configuration.md", &page);
+        chassis::config::must_be_documented::<Config>("services/cache-proxy-configuration.md", &page);
     }
 
     #[test]

@@ -15,6 +15,9 @@ fn packages() -> &'static PathBuf {
     FOLDER.get_or_init(|| {
         let name = format!("python-{}", PACKAGES.join("-").replace("==", "-"));
         let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name);
+        // Tests may run in separate processes.
+        let lock = std::fs::File::create(dir.with_extension("lock")).expect("create the lock file");
+        lock.lock().expect("lock");
         if !dir.is_dir() {
             let making = dir.with_extension("new");
             let mut command = Command::new(program("python3", "python3"));

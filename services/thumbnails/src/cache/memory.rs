@@ -1,89 +1,62 @@
-//! The results that were used last, in memory.
+//! The in-memory tier of the result cache.
 
-use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use blob_store::Key;
 use parking_lot::Mutex;
+use quick_cache::Weighter;
+use quick_cache::unsync::Cache;
 
 use super::Entry;
 use crate::metrics;
 
-/// What an entry takes beside its bytes.
+/// The memory of an entry in addition to its bytes and headers.
 const OVERHEAD: u64 = 512;
+/// The size of a typical result, from which the cache estimates its number of entries.
+const TYPICAL_BYTES: u64 = 16 << 10;
 
-/// A bounded number of bytes; the least recently used results go.
-pub struct Memory {
-    bytes_max: u64,
-    state: Mutex<State>,
-}
-
-#[derive(Default)]
-struct State {
-    entries: HashMap<Key, (Arc<Entry>, u64)>,
-    /// Keys by the time of their last use, which is a count.
-    uses: BTreeMap<u64, Key>,
-    time: u64,
-    bytes: u64,
-}
+/// Keeps the most used results within a byte limit.
+pub struct Memory(Mutex<Cache<Key, Arc<Entry>, BySize>>);
 
 impl Memory {
     pub fn new(bytes_max: u64) -> Memory {
-        Memory {
+        Memory(Mutex::new(Cache::with_weighter(
+            (bytes_max / TYPICAL_BYTES) as usize + 1,
             bytes_max,
-            state: Mutex::default(),
-        }
+            BySize,
+        )))
     }
 
     pub fn get(&self, key: &Key) -> Option<Arc<Entry>> {
-        let mut state = self.state.lock();
-        state.time += 1;
-        let time = state.time;
-        let (entry, used) = state.entries.get_mut(key)?;
-        let (entry, before) = (entry.clone(), std::mem::replace(used, time));
-        state.uses.remove(&before);
-        state.uses.insert(time, *key);
-        Some(entry)
+        self.0.lock().get(key).cloned()
     }
 
-    /// One that would take more than an eighth of all is not kept.
+    /// A result larger than an eighth of the limit is not kept, but still removes its predecessor.
     pub fn put(&self, key: Key, entry: Arc<Entry>) {
-        let size = size(&entry);
-        if size > self.bytes_max / 8 {
-            return;
+        let mut cache = self.0.lock();
+        if BySize.weight(&key, &entry) <= cache.capacity() / 8 {
+            cache.insert(key, entry);
+        } else {
+            cache.remove(&key);
         }
-        let mut state = self.state.lock();
-        state.remove(&key);
-        state.time += 1;
-        let time = state.time;
-        state.entries.insert(key, (entry, time));
-        state.uses.insert(time, key);
-        state.bytes += size;
-        while state.bytes > self.bytes_max
-            && let Some((_, oldest)) = state.uses.first_key_value()
-        {
-            let oldest = *oldest;
-            state.remove(&oldest);
-        }
-        metrics::MEMORY_BYTES.set(state.bytes as i64);
+        metrics::MEMORY_BYTES.set(cache.weight() as i64);
     }
 }
 
-impl State {
-    fn remove(&mut self, key: &Key) {
-        if let Some((entry, used)) = self.entries.remove(key) {
-            self.uses.remove(&used);
-            self.bytes -= size(&entry);
-        }
-    }
-}
+struct BySize;
 
-fn size(entry: &Entry) -> u64 {
-    let source = &entry.head.source;
-    // As long as the source likes.
-    let told = [&source.etag, &source.last_modified, &source.cache_control, &source.expires];
-    let told: usize = told.into_iter().flatten().map(String::len).sum();
-    (entry.bytes.len() + told) as u64 + OVERHEAD
+impl Weighter<Key, Arc<Entry>> for BySize {
+    fn weight(&self, _: &Key, entry: &Arc<Entry>) -> u64 {
+        let source = &entry.head.source;
+        let headers = [
+            &source.etag,
+            &source.last_modified,
+            &source.cache_control,
+            &source.expires,
+            &source.content_type,
+        ];
+        (entry.bytes.len() + headers.into_iter().flatten().map(String::len).sum::<usize>()) as u64 + OVERHEAD
+    }
 }
 
 #[cfg(test)]
@@ -92,23 +65,20 @@ mod tests {
     use crate::cache::sample;
 
     #[test]
-    fn the_least_recently_used_goes() {
+    fn a_popular_result_stays_and_the_limit_holds() {
         let memory = Memory::new(10 * (OVERHEAD + 10));
         let key = |number: usize| Key::named(&[&number.to_string()]);
-        let entry = || Arc::new(sample("0123456789", 1));
-        (0..10).for_each(|number| memory.put(key(number), entry()));
-        assert!(memory.get(&key(0)).is_some());
-        memory.put(key(10), entry());
-        assert!(memory.get(&key(0)).is_some() && memory.get(&key(1)).is_none());
-        memory.put(key(0), entry());
-        assert_eq!(memory.state.lock().entries.len(), 10);
-        memory.put(key(11), Arc::new(sample(&"x".repeat(9000), 1)));
-        assert!(memory.get(&key(11)).is_none());
-        let mut told = sample("x", 1);
-        told.head.source.etag = Some("x".repeat(9000));
-        memory.put(key(12), Arc::new(told));
-        assert!(memory.get(&key(12)).is_none(), "what its source tells counts too");
-        let state = memory.state.lock();
-        assert_eq!((state.bytes, state.uses.len()), (10 * (OVERHEAD + 10), 10));
+        for number in 0..100 {
+            memory.put(key(number), Arc::new(sample("0123456789", 1)));
+            assert!(memory.get(&key(0)).is_some());
+        }
+        assert_eq!((0..100).filter_map(|number| memory.get(&key(number))).count(), 10);
+        let mut large = sample("x", 1);
+        large.head.source.etag = Some("x".repeat(9000));
+        memory.put(key(0), Arc::new(large));
+        assert!(
+            memory.get(&key(0)).is_none(),
+            "headers count, and the outdated result is gone"
+        );
     }
 }

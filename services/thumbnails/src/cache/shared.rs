@@ -69,7 +69,7 @@ impl Shared {
             },
             Ok(None) => self.count("miss", None),
             Err(error) => {
-                tracing::debug!(error = %base::log::chain(&error), "read a result from the cluster");
+                tracing::debug!(error = %base::log::chain(&error), "failed to read a result from the cluster");
                 self.count("failed", None)
             }
         }
@@ -95,7 +95,7 @@ impl Shared {
             let sent = shared.send(place, encode(&entry).into()).await;
             shared.cluster.note(sent.is_ok());
             if let Err(error) = &sent {
-                tracing::debug!(error = %base::log::chain(error), "send a result to the cluster");
+                tracing::debug!(error = %base::log::chain(error), "failed to send a result to the cluster");
             }
             counted(if sent.is_ok() { "sent" } else { "failed" });
         });

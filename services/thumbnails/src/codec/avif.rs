@@ -9,8 +9,6 @@ use crate::picture::{Picture, Samples};
 
 #[cfg(feature = "avif")]
 mod aom;
-#[cfg(feature = "avif")]
-pub mod heif;
 #[cfg(all(feature = "rav1e", any(test, not(feature = "avif"))))]
 mod rav1e;
 #[cfg(feature = "avif")]
@@ -64,7 +62,7 @@ type Encode = fn(&mut Planes, Settings) -> Result<Vec<u8>, CodecError>;
 
 fn encode_by(encode: Encode, picture: &Picture, settings: Settings, meta: Meta<'_>) -> Result<Vec<u8>, CodecError> {
     if picture.samples() == Samples::Cmyk {
-        return Err(CodecError::encode(NAME, "wanted red, green and blue"));
+        return Err(CodecError::encode(NAME, "expected RGB pixels"));
     }
     let color = encode(&mut planes(picture), settings)?;
     let alpha = match picture.samples() {
@@ -144,6 +142,10 @@ mod tests {
     use super::*;
     use crate::header;
     use crate::ops::color;
+
+    fn decode(bytes: &[u8]) -> Result<Picture, crate::pipeline::Error> {
+        Ok(super::decode(crate::codec::heif::read(bytes, false)?)?)
+    }
 
     fn picture(alpha: bool) -> Picture {
         let pixels = (0..45u32).flat_map(|y| {

@@ -90,7 +90,7 @@ pub fn decode(bytes: &[u8], info: &Info, eighths: u32) -> Result<Picture, CodecE
 
 /// Makes pixels of planes.
 fn from_planes(planes: &Planes) -> Result<Picture, CodecError> {
-    let handle = Handle::new(raw::TJINIT_TJINIT_DECOMPRESS).ok_or_else(|| CodecError::decode(NAME, "no memory"))?;
+    let handle = Handle::new(raw::TJINIT_TJINIT_DECOMPRESS).ok_or_else(|| CodecError::decode(NAME, "out of memory"))?;
     let (sampling, across, down) = match planes.chroma {
         Chroma::None => (raw::TJSAMP_TJSAMP_GRAY, 1, 1),
         Chroma::Full => (raw::TJSAMP_TJSAMP_444, 1, 1),
@@ -99,7 +99,7 @@ fn from_planes(planes: &Planes) -> Result<Picture, CodecError> {
         Chroma::HalfBoth => (raw::TJSAMP_TJSAMP_420, 2, 2),
     };
     let (width, height) = (planes.width, planes.height);
-    let len = bytes_of(width, height, Samples::Rgb).ok_or_else(|| CodecError::decode(NAME, "too large"))?;
+    let len = bytes_of(width, height, Samples::Rgb).ok_or_else(|| CodecError::decode(NAME, "the image is too large"))?;
     let mut pixels = vec![0; len];
     let (mut starts, mut strides) = ([std::ptr::null(); 3], [0 as c_int; 3]);
     for (at, plane) in planes.planes.iter().enumerate().take(3) {
@@ -111,7 +111,7 @@ fn from_planes(planes: &Planes) -> Result<Picture, CodecError> {
         let (columns, rows) = (columns as usize, rows as usize);
         assert!(
             plane.stride >= columns && plane.samples.len() >= plane.stride * rows,
-            "plane {at} has {} samples in rows of {}: wanted {rows} rows of {columns}",
+            "plane {at} has {} samples in rows of {}: expected {rows} rows of {columns}",
             plane.samples.len(),
             plane.stride
         );
@@ -139,13 +139,13 @@ fn from_planes(planes: &Planes) -> Result<Picture, CodecError> {
         } != 0;
     match failed {
         true => Err(CodecError::decode(NAME, handle.error())),
-        false => Picture::new(width, height, Samples::Rgb, pixels).ok_or_else(|| CodecError::decode(NAME, "no pixels")),
+        false => Picture::new(width, height, Samples::Rgb, pixels).ok_or_else(|| CodecError::decode(NAME, "the image is empty")),
     }
 }
 
 /// Decodes by the library.
 fn decode_any(bytes: &[u8], info: &Info, eighths: u32) -> Result<Picture, CodecError> {
-    let handle = Handle::new(raw::TJINIT_TJINIT_DECOMPRESS).ok_or_else(|| CodecError::decode(NAME, "no memory"))?;
+    let handle = Handle::new(raw::TJINIT_TJINIT_DECOMPRESS).ok_or_else(|| CodecError::decode(NAME, "out of memory"))?;
     let fault = |handle: &Handle| CodecError::decode(NAME, handle.error());
     if !handle.set(raw::TJPARAM_TJPARAM_SCANLIMIT, SCANS_MAX) || !handle.set(raw::TJPARAM_TJPARAM_MAXMEMORY, MEMORY_MAX_MIB) {
         return Err(fault(&handle));
@@ -162,7 +162,7 @@ fn decode_any(bytes: &[u8], info: &Info, eighths: u32) -> Result<Picture, CodecE
         return Err(CodecError::decode(NAME, "two frames of different sizes"));
     }
     if handle.get(raw::TJPARAM_TJPARAM_PRECISION) != 8 {
-        return Err(CodecError::decode(NAME, "samples of more than 8 bits"));
+        return Err(CodecError::decode(NAME, "more than 8 bits per sample are not supported"));
     }
     let eighths = if handle.get(raw::TJPARAM_TJPARAM_LOSSLESS) == 1 {
         8
@@ -186,7 +186,7 @@ fn decode_any(bytes: &[u8], info: &Info, eighths: u32) -> Result<Picture, CodecE
         true => (Samples::Cmyk, raw::TJPF_TJPF_CMYK),
         false => (Samples::Rgb, raw::TJPF_TJPF_RGB),
     };
-    let len = bytes_of(width, height, samples).ok_or_else(|| CodecError::decode(NAME, "too large"))?;
+    let len = bytes_of(width, height, samples).ok_or_else(|| CodecError::decode(NAME, "the image is too large"))?;
     // Grey, for what a broken file does not reach.
     let mut pixels = vec![128; len];
     // SAFETY: source as above. The library writes `height` rows of `width` pixels of `format` without gaps (pitch 0), both after the factor
@@ -204,7 +204,7 @@ fn decode_any(bytes: &[u8], info: &Info, eighths: u32) -> Result<Picture, CodecE
     if failed && !handle.is_warning() {
         return Err(fault(&handle));
     }
-    Picture::new(width, height, samples, pixels).ok_or_else(|| CodecError::decode(NAME, "no pixels"))
+    Picture::new(width, height, samples, pixels).ok_or_else(|| CodecError::decode(NAME, "the image is empty"))
 }
 
 /// How a JPEG is written.
@@ -223,9 +223,9 @@ pub fn encode(picture: &Picture, settings: Settings, meta: Meta<'_>) -> Result<V
 
 /// The same, with a marker to start again from behind so many units; 0: none.
 fn encode_with(picture: &Picture, settings: Settings, meta: Meta<'_>, restart: c_int) -> Result<Vec<u8>, CodecError> {
-    let handle = Handle::new(raw::TJINIT_TJINIT_COMPRESS).ok_or_else(|| CodecError::encode(NAME, "no memory"))?;
+    let handle = Handle::new(raw::TJINIT_TJINIT_COMPRESS).ok_or_else(|| CodecError::encode(NAME, "out of memory"))?;
     if picture.samples() != Samples::Rgb {
-        return Err(CodecError::encode(NAME, "wanted red, green and blue alone"));
+        return Err(CodecError::encode(NAME, "expected RGB pixels"));
     }
     let chroma = if settings.full_chroma {
         raw::TJSAMP_TJSAMP_444

@@ -4,12 +4,17 @@
 
 #[cfg(any(feature = "avif", feature = "rav1e"))]
 pub mod avif;
+mod channels;
 pub mod gif;
+pub mod heic;
+pub mod heif;
 pub mod jpeg;
+pub mod jxl;
 pub mod other;
 pub mod png;
 pub mod scaled;
 pub mod svg;
+pub mod tiff;
 pub mod webp;
 
 use crate::picture::{Frame, Picture};
@@ -18,11 +23,14 @@ use crate::picture::{Frame, Picture};
 #[derive(Debug, thiserror::Error)]
 pub enum CodecError {
     /// The source is damaged, or of a kind that the decoder does not know.
-    #[error("decode {format}: {why}")]
+    #[error("failed to decode {format}: {why}")]
     Decode { format: &'static str, why: String },
     /// Ours to explain.
-    #[error("encode {format}: {why}")]
+    #[error("failed to encode {format}: {why}")]
     Encode { format: &'static str, why: String },
+    /// A codec or font is not installed. The text says what to install.
+    #[error("{0}")]
+    Unavailable(&'static str),
 }
 
 impl CodecError {

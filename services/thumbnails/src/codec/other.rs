@@ -1,52 +1,89 @@
-//! Formats that are only read: TIFF, BMP and ICO, by the decoders of the `image` crate.
+//! BMP and ICO, through the `image` crate.
 
 use std::io::Cursor;
 
-use image::{DynamicImage, ImageDecoder, Limits};
+use image::{ColorType, DynamicImage, ImageDecoder, ImageEncoder, Limits};
 
 use super::CodecError;
-use crate::exif;
 use crate::format::Format;
 use crate::header::{self, Info};
 use crate::picture::{Picture, Samples};
 
 /// Memory beside the pixels: strips, tables.
 const EXTRA_BYTES: u64 = 64 << 20;
-/// Where a TIFF tells how it is compressed, and a number for that: JPEG.
-const COMPRESSION: u16 = 259;
-const JPEG: u32 = 7;
-const TILE_WIDTH: u16 = 322;
-/// Pixels beside the picture that tiles may have.
-const MARGIN_MAX: u64 = 16 << 20;
 
-/// Decodes the first picture of a TIFF, a BMP, or the largest of an ICO.
+/// Decodes a BMP, or the largest image of an ICO.
 pub fn decode(bytes: &[u8], info: &Info) -> Result<Picture, CodecError> {
     let fault = |error: image::ImageError| CodecError::decode(info.format.name(), error);
     let input = Cursor::new(bytes);
     match info.format {
-        Format::Tiff if !is_decoded_soon(bytes, info) => Err(CodecError::decode(
-            info.format.name(),
-            "made of JPEGs, or of tiles that are far larger than it",
-        )),
-        Format::Tiff => finish(image::codecs::tiff::TiffDecoder::new(input).map_err(fault)?, info),
-        Format::Bmp => finish(image::codecs::bmp::BmpDecoder::new(input).map_err(fault)?, info),
+        Format::Bmp => {
+            let picture = finish(image::codecs::bmp::BmpDecoder::new(input).map_err(fault)?, info)?;
+            Ok(with_undeclared_alpha(picture, bytes))
+        }
         Format::Ico => {
             let icon = header::largest_icon(bytes).map(|(icon, _)| alone(bytes, icon));
             let icon = icon.ok_or_else(|| CodecError::decode(info.format.name(), "no icon"))?;
+            // The ICO decoder accepts only RGBA in an embedded PNG.
+            let offset = icon[18..]
+                .first_chunk()
+                .map_or(0, |offset| u32::from_le_bytes(*offset) as usize);
+            if let Some(png) = icon.get(offset..).filter(|image| image.starts_with(b"\x89PNG")) {
+                return super::png::decode(png, 1);
+            }
             finish(image::codecs::ico::IcoDecoder::new(Cursor::new(icon)).map_err(fault)?, info)
         }
-        _ => Err(CodecError::decode(info.format.name(), "not by this decoder")),
+        _ => Err(CodecError::decode(info.format.name(), "unsupported format")),
     }
 }
 
-/// The decoder reads a JPEG within whole for each strip that names it, whatever its size, and each row of a tile with
-/// what lies beside the picture.
-fn is_decoded_soon(bytes: &[u8], info: &Info) -> bool {
-    let is_jpeg = exif::tiff_number(bytes, COMPRESSION, 1).is_none_or(|compression| compression == JPEG);
-    let (width, height) = (u64::from(info.width), u64::from(info.height));
-    let tile_width = exif::tiff_number(bytes, TILE_WIDTH, 1).map(|width| u64::from(width.max(1)));
-    let margin = tile_width.map(|tile_width| (width.next_multiple_of(tile_width) - width) * height);
-    !is_jpeg && margin.is_some_and(|margin| margin <= width * height + MARGIN_MAX)
+/// A 32-bit BMP with the 40-byte header cannot declare alpha, but programs store it in the fourth byte. Others leave that zero.
+fn with_undeclared_alpha(picture: Picture, bytes: &[u8]) -> Picture {
+    let field = |at: usize| Some(i32::from_le_bytes(*bytes.get(at..)?.first_chunk()?));
+    let is_plain_32_bit = field(14) == Some(40) && bytes.get(28) == Some(&32) && field(30) == Some(0);
+    let stride = picture.width() as usize * 4;
+    let stored = field(10).and_then(|offset| bytes.get(offset as usize..)?.get(..stride * picture.height() as usize));
+    let Some(stored) = stored.filter(|stored| is_plain_32_bit && stored.chunks_exact(4).any(|pixel| pixel[3] != 0)) else {
+        return picture;
+    };
+    let mut rows: Vec<&[u8]> = stored.chunks_exact(stride).collect();
+    // A positive height means that the bottom row comes first.
+    if field(22) > Some(0) {
+        rows.reverse();
+    }
+    let mut picture = picture.to_rgba();
+    let samples = picture.pixels_mut().iter_mut().zip(rows.into_iter().flatten());
+    samples.skip(3).step_by(4).for_each(|(alpha, stored)| *alpha = *stored);
+    picture
+}
+
+/// Encodes an sRGB image as BMP.
+pub fn encode_bmp(picture: &Picture) -> Result<Vec<u8>, CodecError> {
+    let mut file = Vec::new();
+    write_with(image::codecs::bmp::BmpEncoder::new(&mut file), picture, "BMP")?;
+    Ok(file)
+}
+
+/// Encodes an sRGB image of at most 256x256 pixels as ICO.
+pub fn encode_ico(picture: &Picture) -> Result<Vec<u8>, CodecError> {
+    let mut file = Vec::new();
+    // Readers expect the PNG in an icon to have alpha.
+    write_with(
+        image::codecs::ico::IcoEncoder::new(&mut file),
+        &picture.clone().to_rgba(),
+        "ICO",
+    )?;
+    Ok(file)
+}
+
+fn write_with(encoder: impl ImageEncoder, picture: &Picture, name: &'static str) -> Result<(), CodecError> {
+    let color = if picture.samples() == Samples::Rgb {
+        ColorType::Rgb8
+    } else {
+        ColorType::Rgba8
+    };
+    let written = encoder.write_image(picture.pixels(), picture.width(), picture.height(), color.into());
+    written.map_err(|error| CodecError::encode(name, error))
 }
 
 /// A file whose list has one icon, the one at this place of it: the decoder would choose by colours before size.
@@ -69,7 +106,7 @@ fn finish(mut decoder: impl ImageDecoder, info: &Info) -> Result<Picture, CodecE
         _ => (width, height) == (info.width, info.height),
     };
     if !is_expected {
-        return Err(CodecError::decode(name, "header and picture differ in size"));
+        return Err(CodecError::decode(name, "the header and the image differ in size"));
     }
     let mut limits = Limits::no_limits();
     limits.max_alloc = Some(u64::from(width) * u64::from(height) * 16 + EXTRA_BYTES);
@@ -80,7 +117,8 @@ fn finish(mut decoder: impl ImageDecoder, info: &Info) -> Result<Picture, CodecE
         true => (Samples::Rgba, image.into_rgba8().into_raw()),
         false => (Samples::Rgb, image.into_rgb8().into_raw()),
     };
-    let mut picture = Picture::new(width, height, samples, pixels).ok_or_else(|| CodecError::decode(name, "no pixels"))?;
+    let mut picture =
+        Picture::new(width, height, samples, pixels).ok_or_else(|| CodecError::decode(name, "the image is empty"))?;
     picture.icc = icc.map(Into::into);
     Ok(picture)
 }
@@ -95,42 +133,6 @@ mod tests {
         let mut out = Cursor::new(Vec::new());
         image.write_to(&mut out, format).expect("writes");
         out.into_inner()
-    }
-
-    #[test]
-    fn a_tiff_that_decodes_to_more_than_its_size_is_refused() {
-        let file = write(&DynamicImage::from(RgbImage::new(20, 10_000)), ImageFormat::Tiff);
-        let decode = |file: &[u8]| {
-            let info = header::read(file, 1).expect("sound");
-            decode(file, &info).map_err(|error| error.to_string())
-        };
-        assert!(decode(&file).is_ok());
-        // A number of 16 bits, where the unit of its resolution was.
-        let with = |tag: u16, number: u16| {
-            let mut file = file.clone();
-            let entry = [&296u16.to_le_bytes()[..], &[3, 0, 1, 0, 0, 0]].concat();
-            let at = file.windows(8).position(|bytes| bytes == entry).expect("has one");
-            file[at..at + 2].copy_from_slice(&tag.to_le_bytes());
-            file[at + 8..at + 10].copy_from_slice(&number.to_le_bytes());
-            decode(&file)
-        };
-        assert!(with(296, 2).is_ok());
-        for (tag, number) in [(COMPRESSION, 7), (TILE_WIDTH, 60_000)] {
-            assert!(with(tag, number).is_err_and(|error| error.contains("made of")), "{tag}");
-        }
-    }
-
-    #[test]
-    fn fine_samples_take_more_memory() {
-        let picture = DynamicImage::new_rgb8(4, 4);
-        for (picture, wanted) in [
-            (picture.clone(), 12),
-            (picture.to_rgba16().into(), 16),
-            (picture.to_rgba32f().into(), 32),
-        ] {
-            let info = header::read(&write(&picture, ImageFormat::Tiff), 1).expect("sound");
-            assert_eq!(info.pixel_bytes, wanted);
-        }
     }
 
     #[test]
@@ -154,15 +156,22 @@ mod tests {
     }
 
     #[test]
+    fn the_fourth_byte_of_a_bmp_is_alpha_unless_it_is_always_zero() {
+        for (bottom, expected) in [(90, [0, 90]), (0, [255, 255])] {
+            let fields = [62u32, 0, 54, 40, 1, 2, 32 << 16 | 1, 0, 0, 0, 0, 0, 0].map(u32::to_le_bytes);
+            let file = [b"BM", fields.as_flattened(), &[1, 2, 3, bottom, 1, 2, 3, 0]].concat();
+            let picture = decode(&file, &header::read(&file, 1).expect("valid"))
+                .expect("decodes")
+                .to_rgba();
+            assert_eq!([0, 1].map(|y| picture.pixel(0, y)[3]), expected);
+        }
+    }
+
+    #[test]
     fn each_is_read() {
         let rgb = DynamicImage::from(RgbImage::from_fn(20, 10, |x, y| [x as u8 * 10, y as u8 * 20, 7].into()));
         let rgba = DynamicImage::from(RgbaImage::from_fn(20, 10, |x, y| [x as u8 * 10, y as u8 * 20, 7, 99].into()));
-        for (image, format, wanted) in [
-            (&rgb, ImageFormat::Tiff, Format::Tiff),
-            (&rgb, ImageFormat::Bmp, Format::Bmp),
-            (&rgba, ImageFormat::Tiff, Format::Tiff),
-            (&rgba, ImageFormat::Ico, Format::Ico),
-        ] {
+        for (image, format, wanted) in [(&rgb, ImageFormat::Bmp, Format::Bmp), (&rgba, ImageFormat::Ico, Format::Ico)] {
             let file = write(image, format);
             let info = header::read(&file, 1).expect("sound");
             assert_eq!((info.format, info.width, info.height), (wanted, 20, 10));

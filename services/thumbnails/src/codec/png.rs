@@ -1,11 +1,15 @@
 //! PNG: every colour type, depth and interlacing in; true colour or a palette out.
 
+mod animation;
+
+use std::borrow::Cow;
 use std::io::Cursor;
 
 use color_quant::NeuQuant;
 use png::text_metadata::ITXtChunk;
 use png::{BitDepth, ColorType, Compression, Decoder, Encoder, Limits, Reader, Transformations};
 
+pub use self::animation::{decode_frames, encode_frames};
 use super::{CodecError, Meta};
 use crate::picture::{Picture, Samples};
 use crate::xmp;
@@ -18,12 +22,32 @@ fn fault(error: png::DecodingError) -> CodecError {
     CodecError::decode(NAME, error)
 }
 
+fn open(bytes: &[u8]) -> Result<Reader<Cursor<&[u8]>>, CodecError> {
+    let mut decoder = Decoder::new_with_limits(Cursor::new(bytes), Limits { bytes: EXTRA_BYTES });
+    decoder.set_transformations(Transformations::EXPAND | Transformations::STRIP_16);
+    decoder.read_info().map_err(fault)
+}
+
+/// Adds a missing `IEND` after the last complete chunk. The decoder still rejects a file that lacks pixels.
+fn with_end_chunk(bytes: &[u8]) -> Cow<'_, [u8]> {
+    const END: &[u8] = b"\0\0\0\0IEND\xae\x42\x60\x82";
+    if bytes.ends_with(END) {
+        return bytes.into();
+    }
+    let mut end = bytes.len().min(8);
+    while let Some(len) = bytes[end..].first_chunk().map(|len| u32::from_be_bytes(*len) as usize + 12)
+        && end + len <= bytes.len()
+    {
+        end += len;
+    }
+    [&bytes[..end], END].concat().into()
+}
+
 /// Decodes the first picture; samples of 16 bits become 8, palettes and greys become colours. With `shrink` each square of so many pixels
 /// (at most 8) each way becomes their mean, so that the whole is never in memory; pictures with alpha and interlaced ones stay as they are.
 pub fn decode(bytes: &[u8], shrink: u32) -> Result<Picture, CodecError> {
-    let mut decoder = Decoder::new_with_limits(Cursor::new(bytes), Limits { bytes: EXTRA_BYTES });
-    decoder.set_transformations(Transformations::EXPAND | Transformations::STRIP_16);
-    let mut reader = decoder.read_info().map_err(fault)?;
+    let bytes = with_end_chunk(bytes);
+    let mut reader = open(&bytes)?;
     let (width, height, samples, pixels) = match reader.output_color_type().0 {
         ColorType::Rgb if shrink > 1 && !reader.info().interlaced => shrunk::<3>(&mut reader, shrink)?,
         ColorType::Grayscale if shrink > 1 && !reader.info().interlaced => shrunk::<1>(&mut reader, shrink)?,
@@ -41,7 +65,7 @@ type Pixels = (u32, u32, Samples, Vec<u8>);
 fn whole(reader: &mut Reader<Cursor<&[u8]>>) -> Result<Pixels, CodecError> {
     let len = reader
         .output_buffer_size()
-        .ok_or_else(|| CodecError::decode(NAME, "too large"))?;
+        .ok_or_else(|| CodecError::decode(NAME, "the image is too large"))?;
     let mut pixels = vec![0; len];
     let frame = reader.next_frame(&mut pixels).map_err(fault)?;
     pixels.truncate(frame.buffer_size());
@@ -123,7 +147,7 @@ pub fn encode(picture: &Picture, settings: Settings, meta: Meta<'_>) -> Result<V
         info.color_type = match picture.samples() {
             Samples::Rgb => ColorType::Rgb,
             Samples::Rgba => ColorType::Rgba,
-            Samples::Cmyk => return Err(CodecError::encode(NAME, "wanted red, green and blue")),
+            Samples::Cmyk => return Err(CodecError::encode(NAME, "expected RGB pixels")),
         };
         picture.pixels()
     };

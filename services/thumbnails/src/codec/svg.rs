@@ -1,124 +1,97 @@
-//! SVG: drawn at the size that is wanted, with nothing loaded from elsewhere and no text (which would need fonts).
+//! SVG: rendered at the requested size, with text and embedded images. External references are never loaded.
 
 mod cost;
+mod embedded;
+mod fonts;
+mod parser;
 mod reach;
-
-use std::collections::HashSet;
-use std::sync::Arc;
+mod sanitize;
+mod xml;
 
 use resvg::tiny_skia::{Pixmap, Transform};
-use resvg::usvg::roxmltree::{Document, ParsingOptions};
-use resvg::usvg::{ImageHrefResolver, ImageKind, Options, Tree};
+use resvg::usvg::Tree;
 
+pub use self::cost::BYTES_MAX as RENDER_BYTES_MAX;
 use self::cost::TooMuch;
+pub use self::embedded::Decode;
+use self::embedded::Images;
+pub use self::fonts::Fonts;
+pub use self::parser::Context;
 pub use self::reach::TREE_BYTES_MAX;
+pub use self::sanitize::sanitize;
+pub use self::xml::is_svg;
 use super::CodecError;
 use crate::picture::{Picture, Samples};
 
-const NAME: &str = "SVG";
-/// Larger files are refused: time to draw is not known from the header.
+/// The limit on markup, which excludes embedded files.
 pub const BYTES_MAX: usize = 2 << 20;
-/// Prefixes of names that one may declare: programs write about ten.
-const PREFIXES_MAX: usize = 64;
-/// Bytes of a prefix, and of the address that it stands for.
-const PREFIX_BYTES_MAX: usize = 256;
-/// Pairs of attributes of one element, over all elements. Ten thousand attributes of one: half a second.
-const PAIRS_MAX: usize = 100_000_000;
 
-/// Refuses a file that is too long to be drawn, before anything reads it.
-pub fn check_len(bytes: &[u8]) -> Result<(), CodecError> {
-    match bytes.len() > BYTES_MAX {
-        true => Err(CodecError::decode(NAME, format!("longer than {BYTES_MAX} bytes"))),
-        false => Ok(()),
-    }
+fn fault(why: impl ToString) -> CodecError {
+    CodecError::decode("SVG", why)
 }
 
-/// A drawing that was read.
-pub struct Drawing(Tree);
+/// A parsed SVG.
+pub struct Drawing<'a> {
+    bytes: &'a [u8],
+    context: Context<'a>,
+    tree: Tree,
+    images: Images,
+}
 
-impl Drawing {
-    /// Reads it. References to other files and to pictures within are left out.
-    pub fn new(bytes: &[u8]) -> Result<Drawing, CodecError> {
-        check_len(bytes)?;
-        let options = Options {
-            resources_dir: None,
-            image_href_resolver: ImageHrefResolver {
-                resolve_data: Box::new(|_: &str, _: Arc<Vec<u8>>, _: &Options<'_>| -> Option<ImageKind> { None }),
-                resolve_string: Box::new(|_: &str, _: &Options<'_>| -> Option<ImageKind> { None }),
-            },
-            ..Options::default()
-        };
-        let text = str::from_utf8(bytes).map_err(|_| CodecError::decode(NAME, "wanted UTF-8"))?;
-        if !is_parsed_soon(text) {
-            return Err(CodecError::decode(NAME, "too many prefixes or attributes"));
-        }
-        let document = Document::parse_with_options(
-            text,
-            ParsingOptions {
-                // As programs write it. One with entities was refused by its header.
-                allow_dtd: true,
-                ..ParsingOptions::default()
-            },
-        );
-        let document = document.map_err(|error| CodecError::decode(NAME, error))?;
-        if !reach::is_bounded(&document) {
-            return Err(CodecError::decode(NAME, "its references come to too many elements"));
-        }
-        let tree = Tree::from_xmltree(&document, &options).map_err(|error| CodecError::decode(NAME, error))?;
-        Ok(Drawing(tree))
+impl<'a> Drawing<'a> {
+    /// Parses a file. Embedded raster images are not decoded yet.
+    pub fn new(bytes: &'a [u8], context: Context<'a>) -> Result<Drawing<'a>, CodecError> {
+        let (tree, images) = parser::parse(bytes, context, Images::default())?;
+        Ok(Drawing {
+            bytes,
+            context,
+            tree,
+            images,
+        })
     }
 
     /// Its own size, rounded, at least one.
     pub fn size(&self) -> (u32, u32) {
-        let size = self.0.size();
+        let size = self.tree.size();
         let side = |side: f32| (side.round() as u32).max(1);
         (side(size.width()), side(size.height()))
     }
 
-    /// Draws it `scale` times its size, over nothing. Refuses what would take too long or too much memory (`cost`).
-    pub fn draw(&self, scale: f64) -> Result<Picture, CodecError> {
-        let size = self.0.size();
-        let side = |side: f32| ((f64::from(side) * scale).round() as u32).max(1);
-        let (width, height) = (side(size.width()), side(size.height()));
-        let transform = Transform::from_scale(width as f32 / size.width(), height as f32 / size.height());
-        cost::check(&self.0, transform, width, height).map_err(|too_much| {
-            let why = match too_much {
-                TooMuch::Work => "drawing it would take too long",
-                TooMuch::Memory => "drawing it would take too much memory",
-            };
-            CodecError::decode(NAME, why)
-        })?;
-        let mut pixmap = Pixmap::new(width, height).ok_or_else(|| CodecError::decode(NAME, "too large"))?;
-        resvg::render(&self.0, transform, &mut pixmap.as_mut());
-        Picture::new(width, height, Samples::Rgba, pixmap.take_demultiplied())
-            .ok_or_else(|| CodecError::decode(NAME, "no pixels"))
+    /// Renders it on a transparent canvas of the given size, unless that would take too much time or memory.
+    pub fn draw(self, (width, height): (u32, u32), decode: Decode<'_>) -> Result<Picture, CodecError> {
+        let mut tree = self.tree;
+        let transform = Transform::from_scale(width as f32 / tree.size().width(), height as f32 / tree.size().height());
+        let check = |tree: &Tree| {
+            cost::check(tree, transform, width, height).map_err(|too_much| match too_much {
+                TooMuch::Work => fault("drawing it would take too long"),
+                TooMuch::Memory => fault("drawing it would take too much memory"),
+            })
+        };
+        let scales = check(&tree)?;
+        if !scales.is_empty() {
+            drop(tree);
+            (tree, _) = parser::parse(self.bytes, self.context, self.images.decoded(&scales, decode)?)?;
+            check(&tree)?;
+        }
+        let mut pixmap = Pixmap::new(width, height).ok_or_else(|| fault("the image is too large"))?;
+        resvg::render(&tree, transform, &mut pixmap.as_mut());
+        Picture::new(width, height, Samples::Rgba, pixmap.take_demultiplied()).ok_or_else(|| fault("the image is empty"))
     }
 }
 
-/// The parser compares each attribute with all others of its element, and at each element that declares a prefix all
-/// those around it with each other. Nothing can stop it.
-fn is_parsed_soon(text: &str) -> bool {
-    // No value holds a `<`.
-    let elements = text
-        .split('<')
-        .map(|element| element.bytes().filter(|byte| *byte == b'=').count());
-    if elements.map(|count| count * count).sum::<usize>() > PAIRS_MAX {
-        return false;
-    }
-    let mut prefixes = HashSet::new();
-    text.split("xmlns:").skip(1).all(|rest| {
-        let end = rest.find(|next: char| next.is_ascii_whitespace() || "='\"".contains(next));
-        let (prefix, rest) = rest.split_at(end.unwrap_or(rest.len()));
-        // In text or in a script it declares nothing.
-        let Some(value) = rest.trim_start().strip_prefix('=') else {
-            return true;
-        };
-        let mut value = value.trim_start().chars();
-        let address = value.next().and_then(|quote| value.as_str().find(quote));
-        prefixes.insert(prefix);
-        let is_short = prefix.len() <= PREFIX_BYTES_MAX && address.is_some_and(|len| len <= PREFIX_BYTES_MAX);
-        is_short && prefixes.len() <= PREFIXES_MAX
-    })
+/// Renders a file without embedded images at `scale` times its size.
+#[cfg(test)]
+fn render(bytes: &[u8], scale: f64) -> Result<Picture, CodecError> {
+    let fonts = Fonts::default();
+    let drawing = Drawing::new(
+        bytes,
+        Context {
+            fonts: &fonts,
+            cancelled: &|| false,
+        },
+    )?;
+    let size = <[u32; 2]>::from(drawing.size()).map(|side| (f64::from(side) * scale) as u32);
+    drawing.draw(size.into(), &|_, _| Err(fault("unexpected image")))
 }
 
 #[cfg(test)]
@@ -131,10 +104,9 @@ mod tests {
 
     #[test]
     fn it_is_drawn_at_any_scale() {
-        let drawing = Drawing::new(&svg("<rect width='10' height='10' fill='#f00'/>")).expect("sound");
-        assert_eq!(drawing.size(), (20, 10));
+        let file = svg("<rect width='10' height='10' fill='#f00'/>");
         for scale in [0.5, 1.0, 4.0] {
-            let picture = drawing.draw(scale).expect("draws");
+            let picture = render(&file, scale).expect("draws");
             assert_eq!(
                 (picture.width(), picture.height()),
                 ((20.0 * scale) as u32, (10.0 * scale) as u32)
@@ -154,8 +126,8 @@ mod tests {
             format!("file://{}", path.display()),
             "http://127.0.0.1:1/x.png".into(),
         ] {
-            let drawing = Drawing::new(&svg(&format!("<image width='20' height='10' xlink:href='{href}'/>"))).expect("sound");
-            assert_eq!(drawing.draw(1.0).expect("draws").pixel(5, 5), [0; 4], "{href}");
+            let file = svg(&format!("<image width='20' height='10' xlink:href='{href}'/>"));
+            assert_eq!(render(&file, 1.0).expect("draws").pixel(5, 5), [0; 4], "{href}");
         }
     }
 
@@ -168,9 +140,9 @@ mod tests {
             inner += &format!("<g id='a{level}'>{uses}</g>");
         }
         inner += "</defs><use xlink:href='#a10'/>";
-        assert!(Drawing::new(&svg(&inner)).is_err());
-        assert!(Drawing::new(&vec![b' '; BYTES_MAX + 1]).is_err());
-        assert!(Drawing::new(&svg(&"<g>".repeat(5000))).is_err());
+        assert!(render(&svg(&inner), 1.0).is_err());
+        assert!(render(&vec![b' '; BYTES_MAX + 1], 1.0).is_err());
+        assert!(render(&svg(&"<g>".repeat(5000)), 1.0).is_err());
     }
 
     #[test]
@@ -188,7 +160,7 @@ mod tests {
             (link.repeat(1000), true),
             ("<style>xmlns: a</style>".into(), true),
         ] {
-            assert_eq!(Drawing::new(&svg(&inner)).is_ok(), is_taken, "{inner:.99}");
+            assert_eq!(render(&svg(&inner), 1.0).is_ok(), is_taken, "{inner:.99}");
         }
     }
 }

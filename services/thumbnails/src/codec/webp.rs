@@ -24,10 +24,10 @@ pub fn decode(bytes: &[u8], info: &Info) -> Result<Picture, CodecError> {
     let side = |side: c_int| u32::try_from(side).unwrap_or(0);
     let (width, height, has_alpha) = (side(features.width), side(features.height), features.has_alpha != 0);
     if (width, height) != (info.width, info.height) {
-        return Err(CodecError::decode(NAME, "canvas and picture differ in size"));
+        return Err(CodecError::decode(NAME, "the canvas and the image differ in size"));
     }
     let samples = if has_alpha { Samples::Rgba } else { Samples::Rgb };
-    let len = bytes_of(width, height, samples).ok_or_else(|| CodecError::decode(NAME, "too large"))?;
+    let len = bytes_of(width, height, samples).ok_or_else(|| CodecError::decode(NAME, "the image is too large"))?;
     let mut pixels = vec![0; len];
     let stride = (width as usize * samples.bytes()) as c_int;
     let decode = if has_alpha {
@@ -38,9 +38,9 @@ pub fn decode(bytes: &[u8], info: &Info) -> Result<Picture, CodecError> {
     // SAFETY: both slices live through the call; the library is told the length of each and refuses a picture that does not fit.
     let done = unsafe { decode(bytes.as_ptr(), bytes.len(), pixels.as_mut_ptr(), len, stride) };
     if done.is_null() {
-        return Err(CodecError::decode(NAME, "damaged or cut off"));
+        return Err(CodecError::decode(NAME, "the file is corrupt or truncated"));
     }
-    Picture::new(width, height, samples, pixels).ok_or_else(|| CodecError::decode(NAME, "no pixels"))
+    Picture::new(width, height, samples, pixels).ok_or_else(|| CodecError::decode(NAME, "the image is empty"))
 }
 
 fn features(bytes: &[u8]) -> Result<raw::WebPBitstreamFeatures, CodecError> {
@@ -51,7 +51,7 @@ fn features(bytes: &[u8]) -> Result<raw::WebPBitstreamFeatures, CodecError> {
         (status, features.assume_init())
     };
     if status != raw::VP8StatusCode::VP8_STATUS_OK {
-        return Err(CodecError::decode(NAME, "damaged header"));
+        return Err(CodecError::decode(NAME, "the header is corrupt"));
     }
     Ok(features)
 }
@@ -73,7 +73,7 @@ pub fn decode_frames<E: From<CodecError>>(
     frames_max: u32,
     mut each: impl FnMut(Frame) -> Result<(), E>,
 ) -> Result<u32, E> {
-    let damaged = || CodecError::decode(NAME, "damaged animation");
+    let damaged = || CodecError::decode(NAME, "the animation is corrupt");
     let data = raw::WebPData {
         bytes: bytes.as_ptr(),
         size: bytes.len(),
@@ -130,7 +130,7 @@ pub struct Settings {
 
 impl Settings {
     fn to_raw(self) -> Result<raw::WebPConfig, CodecError> {
-        let mut config = raw::WebPConfig::new().map_err(|()| CodecError::encode(NAME, "wrong version"))?;
+        let mut config = raw::WebPConfig::new().map_err(|()| CodecError::encode(NAME, "incompatible libwebp version"))?;
         config.quality = f32::from(self.quality.min(100));
         config.method = c_int::from(self.method.min(6));
         config.lossless = c_int::from(self.lossless);
@@ -144,7 +144,7 @@ struct Source(raw::WebPPicture);
 
 impl Source {
     fn new(picture: &Picture, is_lossless: bool) -> Result<Source, CodecError> {
-        let fault = || CodecError::encode(NAME, "no memory for the picture");
+        let fault = || CodecError::encode(NAME, "out of memory");
         if picture.width().max(picture.height()) > SIDE_MAX {
             return Err(CodecError::encode(NAME, format!("a side is longer than {SIDE_MAX}")));
         }
@@ -155,7 +155,7 @@ impl Source {
         let import = match picture.samples() {
             Samples::Rgb => raw::WebPPictureImportRGB,
             Samples::Rgba => raw::WebPPictureImportRGBA,
-            Samples::Cmyk => return Err(CodecError::encode(NAME, "wanted red, green and blue")),
+            Samples::Cmyk => return Err(CodecError::encode(NAME, "expected RGB pixels")),
         };
         // SAFETY: the source has `height` rows of the given stride; the library copies them into memory of its own.
         let done = unsafe { import(&mut source.0, picture.pixels().as_ptr(), picture.stride() as c_int) };
@@ -214,7 +214,7 @@ impl Drop for Animation {
 
 /// Encodes frames of one size. `loops` 0 is for ever.
 pub fn encode_frames(frames: &[Frame], loops: u32, settings: Settings) -> Result<Vec<u8>, CodecError> {
-    let fault = || CodecError::encode(NAME, "no animation of these frames");
+    let fault = || CodecError::encode(NAME, "the frames cannot be assembled");
     let first = frames.first().ok_or_else(fault)?;
     let config = settings.to_raw()?;
     let mut options = MaybeUninit::<raw::WebPAnimEncoderOptions>::zeroed();

@@ -1,6 +1,9 @@
 //! Colours: profiles to sRGB, inks to light.
 
-use moxcms::{ColorProfile, DataColorSpace, Layout, TransformOptions};
+use moxcms::{
+    CicpColorPrimaries, CicpProfile, ColorProfile, DataColorSpace, Layout, MatrixCoefficients, TransferCharacteristics,
+    TransformOptions,
+};
 
 use crate::picture::{Picture, Samples};
 
@@ -99,13 +102,105 @@ fn inks(picture: &Picture, profile: &ColorProfile) -> Option<Picture> {
     Picture::new(picture.width(), picture.height(), Samples::Rgb, pixels)
 }
 
-/// Without a profile: what paper reflects after each ink took its part.
+/// The red, green and blue of the 16 combinations of solid inks. Bit 0 of the index is cyan, then magenta, yellow and black.
+/// Values outside 0 to 255 are colours outside sRGB.
+const OVERPRINTS: [[i16; 16]; 3] = [
+    [255, -172, 233, 27, 266, -50, 233, 39, 39, 29, 44, 24, 43, 25, 44, 28],
+    [255, 157, 38, 50, 233, 146, 41, 47, 32, 39, 34, 26, 38, 35, 30, 32],
+    [255, 227, 131, 127, 9, 63, 51, 54, 38, 45, 45, 41, 46, 36, 37, 40],
+];
+/// The dot gain of each ink, as seen in red, green and blue.
+const DOT_GAINS: [[f32; 4]; 3] = [
+    [-0.32, 0.64, 0.71, 0.03],
+    [0.37, -0.01, 0.66, -0.03],
+    [0.84, 0.26, -0.15, 0.01],
+];
+
+/// Converts CMYK without a profile as offset printing shows it, with a Neugebauer model. The constants are a least-squares fit
+/// to the output of `vips thumbnail` for 4,000 random colours, with a mean error of 3 in 255.
 fn plain_inks(picture: &Picture) -> Picture {
-    let light = picture.pixels().chunks_exact(4).flat_map(|inks| {
-        let black = u32::from(inks[3]);
-        [inks[0], inks[1], inks[2]].map(|ink| ((u32::from(ink) * black + 127) / 255) as u8)
+    let convert = |inks: &[u8], channel: usize| {
+        let mut values = OVERPRINTS[channel].map(f32::from);
+        for ink in (0..4).rev() {
+            let amount = f32::from(!inks[ink]) / 255.0;
+            let coverage = amount + DOT_GAINS[channel][ink] * amount * (1.0 - amount);
+            for at in 0..1 << ink {
+                values[at] += (values[at + (1 << ink)] - values[at]) * coverage;
+            }
+        }
+        (values[0] + 0.5) as u8
+    };
+    let rgb = picture
+        .pixels()
+        .chunks_exact(4)
+        .flat_map(|inks| [0, 1, 2].map(|channel| convert(inks, channel)));
+    Picture::new(picture.width(), picture.height(), Samples::Rgb, rgb.collect()).expect("three samples for each four")
+}
+
+/// Converts luma and zero-centred chroma, given the weights of red and blue in luma.
+#[inline]
+pub fn ycbcr_to_rgb([luma, cb, cr]: [f32; 3], red_weight: f32, blue_weight: f32) -> [f32; 3] {
+    let red = luma + 2.0 * (1.0 - red_weight) * cr;
+    let blue = luma + 2.0 * (1.0 - blue_weight) * cb;
+    [
+        red,
+        (luma - red_weight * red - blue_weight * blue) / (1.0 - red_weight - blue_weight),
+        blue,
+    ]
+}
+
+/// Converts CIELAB with a D65 white point, which is what libvips assumes.
+pub fn lab_to_srgb(lightness: f32, a: f32, b: f32) -> [u8; 3] {
+    const XYZ_TO_RGB: [[f32; 3]; 3] = [
+        [3.2406, -1.5372, -0.4986],
+        [-0.9689, 1.8758, 0.0415],
+        [0.0557, -0.2040, 1.0570],
+    ];
+    let expand = |value: f32| {
+        if value > 6.0 / 29.0 {
+            value.powi(3)
+        } else {
+            (value - 4.0 / 29.0) / 7.787
+        }
+    };
+    let level = (lightness + 16.0) / 116.0;
+    let (x, y, z) = (
+        0.95047 * expand(level + a / 500.0),
+        expand(level),
+        1.08883 * expand(level - b / 200.0),
+    );
+    XYZ_TO_RGB.map(|row| linear_to_srgb(row[0] * x + row[1] * y + row[2] * z))
+}
+
+/// Applies the sRGB transfer function to linear light from 0 to 1.
+pub fn linear_to_srgb(light: f32) -> u8 {
+    let encoded = if light <= 0.003_130_8 {
+        12.92 * light
+    } else {
+        1.055 * light.powf(1.0 / 2.4) - 0.055
+    };
+    (encoded * 255.0 + 0.5) as u8
+}
+
+/// For primaries and transfer (ITU-T H.273). None for those of sRGB, and for what nobody knows.
+pub fn cicp_profile(primaries: u32, transfer: u32) -> Option<Vec<u8>> {
+    use CicpColorPrimaries::{Bt709, Reserved, Unspecified};
+    let color_primaries = CicpColorPrimaries::try_from(u8::try_from(primaries).ok()?).ok()?;
+    if matches!(color_primaries, Bt709 | Reserved | Unspecified) {
+        return None;
+    }
+    let profile = ColorProfile::new_from_cicp(CicpProfile {
+        color_primaries,
+        transfer_characteristics: match transfer {
+            4 => TransferCharacteristics::Bt470M,
+            8 => TransferCharacteristics::Linear,
+            // Television's are seen on the same screens; PQ and HLG would leave all but what shines too dark.
+            _ => TransferCharacteristics::Srgb,
+        },
+        matrix_coefficients: MatrixCoefficients::Identity,
+        full_range: true,
     });
-    Picture::new(picture.width(), picture.height(), Samples::Rgb, light.collect()).expect("three samples for each four")
+    profile.encode().ok()
 }
 
 #[cfg(test)]
@@ -148,6 +243,6 @@ mod tests {
     fn inks_without_a_profile_become_light() {
         let pixels = vec![255, 255, 255, 255, 0, 255, 255, 255, 255, 255, 255, 0];
         let picture = Picture::new(3, 1, Samples::Cmyk, pixels).expect("fits");
-        assert_eq!(to_srgb(picture).pixels(), [255, 255, 255, 0, 255, 255, 0, 0, 0]);
+        assert_eq!(to_srgb(picture).pixels(), [255, 255, 255, 0, 157, 227, 39, 32, 38]);
     }
 }

@@ -11,7 +11,7 @@ pub fn blur(picture: &mut Picture, sigma: f64) {
     premultiply(picture);
     if sigma < SMALL {
         small_blur(picture, sigma);
-        return divide(picture);
+        return picture.unpremultiply();
     }
     for radius in boxes(sigma) {
         if radius > 0 {
@@ -19,7 +19,7 @@ pub fn blur(picture: &mut Picture, sigma: f64) {
             box_columns(picture, radius);
         }
     }
-    divide(picture);
+    picture.unpremultiply();
 }
 
 /// Adds what a blur of `sigma` takes away.
@@ -143,19 +143,6 @@ fn premultiply(picture: &mut Picture) {
             pixel[..3]
                 .iter_mut()
                 .for_each(|sample| *sample = ((u32::from(*sample) * alpha + 127) / 255) as u8);
-        }
-    }
-}
-
-fn divide(picture: &mut Picture) {
-    if picture.samples() == Samples::Rgba {
-        for pixel in picture.pixels_mut().chunks_exact_mut(4) {
-            let alpha = u32::from(pixel[3]);
-            if alpha > 0 {
-                pixel[..3]
-                    .iter_mut()
-                    .for_each(|sample| *sample = ((u32::from(*sample) * 255 + alpha / 2) / alpha).min(255) as u8);
-            }
         }
     }
 }

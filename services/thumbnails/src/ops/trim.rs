@@ -1,16 +1,23 @@
 //! A border of one colour, cut off.
 
-use crate::picture::Picture;
+use crate::picture::{Picture, blend};
 use crate::url::options::Trim;
 
 /// The part within the border; the whole picture if all of it is border.
 pub fn trim(picture: Picture, trim: &Trim) -> Picture {
     let (width, height) = (picture.width(), picture.height());
-    let color = match trim.color {
-        Some([red, green, blue]) => [red, green, blue, 255],
-        None => rgba(picture.pixel(0, 0)),
+    let color = trim.color.unwrap_or_else(|| flattened(picture.pixel(0, 0)));
+    let pixels = picture.pixels().chunks_exact(picture.samples().bytes());
+    let flags: Vec<u8> = pixels
+        .map(|pixel| deviations(flattened(pixel), color, trim.threshold))
+        .collect();
+    // As in libvips, a 3x3 median filter ignores specks. The median deviates if five of nine pixels deviate in the same way.
+    let differs = |x: u32, y: u32| {
+        let around = |at: u32, len: u32| [at.saturating_sub(1), at, (at + 1).min(len - 1)].map(|at| at as usize);
+        let window = around(y, height).map(|y| around(x, width).map(|x| flags[y * width as usize + x]));
+        let count = |bit: u8| window.as_flattened().iter().filter(|flags| *flags >> bit & 1 == 1).count();
+        window != [[0; 3]; 3] && (0..6).any(|bit| count(bit) >= 5)
     };
-    let differs = |x: u32, y: u32| distance(rgba(picture.pixel(x, y)), color) > trim.threshold;
     let row = |y: &u32| (0..width).any(|x| differs(x, *y));
     let Some(mut top) = (0..height).find(row) else {
         return picture;
@@ -30,20 +37,18 @@ pub fn trim(picture: Picture, trim: &Trim) -> Picture {
     picture.cut(left, top, width - left - right, height - top - bottom)
 }
 
-fn rgba(pixel: &[u8]) -> [u8; 4] {
-    [pixel[0], pixel[1], pixel[2], pixel.get(3).copied().unwrap_or(255)]
+/// The pixel over magenta, which is how imgproxy's `trim` names transparency.
+fn flattened(pixel: &[u8]) -> [u8; 3] {
+    let alpha = pixel.get(3).map_or(255, |alpha| u32::from(*alpha));
+    [0, 1, 2].map(|at| blend(pixel[at].into(), [255, 0, 255][at], alpha))
 }
 
-/// In the space of colours; between holes there is none.
-fn distance(one: [u8; 4], other: [u8; 4]) -> f64 {
-    if one[3] == 0 && other[3] == 0 {
-        return 0.0;
-    }
-    let squares = one
-        .iter()
-        .zip(other)
-        .map(|(one, other)| f64::from(one.abs_diff(other)).powi(2));
-    squares.sum::<f64>().sqrt()
+/// Two bits for each channel: whether it is more than `threshold` above `color`, and whether it is that far below.
+fn deviations(pixel: [u8; 3], color: [u8; 3], threshold: f64) -> u8 {
+    (0..3).fold(0, |flags, at| {
+        let difference = f64::from(pixel[at]) - f64::from(color[at]);
+        flags << 2 | u8::from(difference > threshold) << 1 | u8::from(-difference > threshold)
+    })
 }
 
 #[cfg(test)]

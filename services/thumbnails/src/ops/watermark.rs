@@ -50,7 +50,7 @@ fn scaled(mark: &Picture, scale: f64, canvas: &Picture) -> Picture {
 }
 
 /// Blends `mark` in, with what is outside cut off (T. Porter and T. Duff, Compositing digital images, 1984: over).
-fn lay(canvas: &mut Picture, mark: &Picture, left: i64, top: i64, opacity: f64) {
+pub fn lay(canvas: &mut Picture, mark: &Picture, left: i64, top: i64, opacity: f64) {
     let width = i64::from(canvas.width());
     let height = i64::from(canvas.height());
     let stride = canvas.stride() as i64;

@@ -1,5 +1,7 @@
 //! Answers: headers for browsers and caches, conditional requests, errors as text.
 
+use std::borrow::Cow;
+use std::ops::Range;
 use std::time::Duration;
 
 use ::bytes::Bytes;
@@ -7,7 +9,7 @@ use base::WallTime;
 use http::response::Builder;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use http_body_util::Full;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 use super::{Body, Cached, freshness};
 use crate::cache::{Entry, Head};
@@ -23,6 +25,9 @@ const RETRY_AFTER_SECS: &str = "1";
 /// Lifetime of a result that is served only because its source is down.
 const STALE_TTL: Duration = Duration::from_secs(10);
 
+/// Stops an SVG or a `raw` document from running scripts in our origin, and from loading other resources.
+const DOCUMENT_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; font-src data:; sandbox";
+
 /// What every answer has.
 pub struct Answers {
     allow_origin: Option<HeaderValue>,
@@ -37,8 +42,9 @@ pub struct Context<'a> {
     pub options: &'a Options,
     pub headers: &'a HeaderMap,
     pub is_head: bool,
-    /// Whether another `Accept` could have brought another result.
-    pub is_negotiated: bool,
+    pub source: &'a str,
+    /// The request headers that affect the result.
+    pub vary: Option<&'static str>,
     pub cached: Cached,
 }
 
@@ -67,7 +73,18 @@ impl Answers {
         if is_known(entry, context.headers) {
             return finish(builder.status(StatusCode::NOT_MODIFIED), Bytes::new());
         }
-        body(builder, entry, context)
+        let mut bytes = entry.bytes.clone();
+        if context.options.raw {
+            builder = builder.header(header::ACCEPT_RANGES, "bytes");
+            if let Some(range) = requested_range(entry, context.headers) {
+                let text = format!("bytes {}-{}/{}", range.start, range.end - 1, bytes.len());
+                builder = builder
+                    .status(StatusCode::PARTIAL_CONTENT)
+                    .header(header::CONTENT_RANGE, text);
+                bytes = bytes.slice(range);
+            }
+        }
+        body(builder, entry, context, bytes)
     }
 
     /// Another picture in its place; caches are told to ask again soon.
@@ -75,7 +92,7 @@ impl Answers {
         let status = StatusCode::from_u16(self.fallback_status).unwrap_or(error);
         let control = format!("public, max-age={}", self.fallback_ttl.as_secs());
         let builder = self.start(status, context).header(header::CACHE_CONTROL, control);
-        body(builder, entry, context)
+        body(builder, entry, context, entry.bytes.clone())
     }
 
     /// Why there is none, as text.
@@ -132,8 +149,8 @@ impl Answers {
 
     fn start(&self, status: StatusCode, context: &Context<'_>) -> Builder {
         let mut builder = self.bare(status).header(CACHE_STATUS, cache_status(context.cached));
-        if context.is_negotiated {
-            builder = builder.header(header::VARY, "Accept");
+        if let Some(vary) = context.vary {
+            builder = builder.header(header::VARY, vary);
         }
         builder
     }
@@ -171,20 +188,42 @@ impl Answers {
     }
 }
 
-fn body(builder: Builder, entry: &Entry, context: &Context<'_>) -> Response<Body> {
+fn body(builder: Builder, entry: &Entry, context: &Context<'_>, bytes: Bytes) -> Response<Body> {
+    let format = entry.head.format;
+    let content_type = format.map(Format::mime).or(entry.head.source.content_type.as_deref());
+    let content_type = content_type.or_else(|| mime_guess::from_path(&*file_name(context.source)).first_raw());
     let mut builder = builder
-        .header(header::CONTENT_TYPE, entry.head.format.mime())
-        .header(header::CONTENT_DISPOSITION, disposition(entry.head.format, context.options))
-        .header(header::CONTENT_LENGTH, entry.bytes.len());
-    if entry.head.format == Format::Svg {
-        // Passed through untouched, it could run scripts of another's origin.
-        builder = builder.header(
-            header::CONTENT_SECURITY_POLICY,
-            "default-src 'none'; style-src 'unsafe-inline'; sandbox",
-        );
+        .header(
+            header::CONTENT_TYPE,
+            value(content_type.unwrap_or("application/octet-stream")),
+        )
+        .header(
+            header::CONTENT_DISPOSITION,
+            disposition(format, context.options, context.source),
+        )
+        .header(header::CONTENT_LENGTH, bytes.len());
+    if matches!(format, None | Some(Format::Svg)) {
+        builder = builder.header(header::CONTENT_SECURITY_POLICY, DOCUMENT_POLICY);
     }
-    let bytes = if context.is_head { Bytes::new() } else { entry.bytes.clone() };
-    finish(builder, bytes)
+    finish(builder, if context.is_head { Bytes::new() } else { bytes })
+}
+
+/// The single byte range that the client requests. Any other `Range` header is ignored, as RFC 9110 allows.
+fn requested_range(entry: &Entry, headers: &HeaderMap) -> Option<Range<usize>> {
+    let len = entry.bytes.len();
+    let range = match headers
+        .get(header::RANGE)?
+        .to_str()
+        .ok()?
+        .strip_prefix("bytes=")?
+        .split_once('-')?
+    {
+        ("", suffix) => len.saturating_sub(suffix.parse().ok()?)..len,
+        (first, "") => first.parse().ok()?..len,
+        (first, last) => first.parse().ok()?..last.parse::<usize>().ok()?.saturating_add(1).min(len),
+    };
+    let is_same = headers.get(header::IF_RANGE).is_none_or(|tag| *tag == entry.head.etag);
+    (is_same && !range.is_empty()).then_some(range)
 }
 
 fn finish(builder: Builder, bytes: Bytes) -> Response<Body> {
@@ -198,22 +237,38 @@ fn value(text: &str) -> HeaderValue {
     HeaderValue::from_str(text).unwrap_or(HeaderValue::from_static(""))
 }
 
-fn disposition(format: Format, options: &Options) -> HeaderValue {
+/// The last path segment of a source URL.
+fn file_name(source: &str) -> Cow<'_, str> {
+    let path = source.split(['?', '#']).next().unwrap_or_default();
+    percent_decode_str(path.rsplit('/').next().unwrap_or_default()).decode_utf8_lossy()
+}
+
+fn disposition(format: Option<Format>, options: &Options, source: &str) -> HeaderValue {
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.');
     let kind = if options.attachment == Some(true) {
         "attachment"
     } else {
         "inline"
     };
-    let Some(name) = &options.filename else {
-        return HeaderValue::from_static(if kind == "inline" { "inline" } else { "attachment" });
-    };
-    // Old clients take the first, others the second, which may have any letter (RFC 6266).
-    let plain: String = name.chars().map(|c| if c.is_ascii() { c } else { '_' }).collect();
-    let any = utf8_percent_encode(name, NON_ALPHANUMERIC);
-    let extension = format.name();
-    value(&format!(
-        "{kind}; filename=\"{plain}.{extension}\"; filename*=UTF-8''{any}.{extension}"
-    ))
+    let original = file_name(source);
+    let (stem, extension) = original.rsplit_once('.').unwrap_or((&original, ""));
+    let stem = options
+        .filename
+        .as_deref()
+        .unwrap_or(if stem.is_empty() { "image" } else { stem });
+    let name = format!("{stem:.255}.{:.16}", format.map_or(extension, |format| format.name()));
+    let name = name
+        .trim_end_matches('.')
+        .replace(|c: char| c.is_control() || matches!(c, '"' | '\\' | '/'), "_");
+    if name.is_ascii() {
+        return value(&format!("{kind}; filename=\"{name}\""));
+    }
+    // Old clients use the first name, and others the second (RFC 6266).
+    let (ascii, encoded) = (
+        name.replace(|c: char| !c.is_ascii(), "_"),
+        utf8_percent_encode(&name, ESCAPED),
+    );
+    value(&format!("{kind}; filename=\"{ascii}\"; filename*=UTF-8''{encoded}"))
 }
 
 /// RFC 9211.
@@ -323,7 +378,8 @@ mod tests {
             options: &options,
             headers: &HeaderMap::new(),
             is_head: false,
-            is_negotiated: false,
+            source: "",
+            vary: None,
             cached: Cached::Hit(crate::cache::Tier::Memory),
         };
         let answer = Answers::new(&config).picture(&entry, &context);
@@ -372,7 +428,7 @@ mod tests {
             attachment: Some(true),
             ..Options::default()
         };
-        let text = disposition(Format::Png, &options);
+        let text = disposition(Some(Format::Png), &options, "");
         assert_eq!(
             text,
             "attachment; filename=\"k_tzchen.png\"; filename*=UTF-8''k%C3%A4tzchen.png"

@@ -27,7 +27,7 @@ impl Ferrite {
     pub async fn fetch(&self, name: &str, want: &Want<'_>) -> Result<Fetched, SourceError> {
         let name = name.trim_start_matches('/');
         if name.is_empty() {
-            return Err(SourceError::Address("an empty name".into()));
+            return Err(SourceError::Address("the name is empty".into()));
         }
         let key = format!("{}{name}", self.prefix);
         let read = async { self.cluster.client().await?.get(key).await };

@@ -9,11 +9,13 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use futures::StreamExt as _;
 use http::{HeaderMap, HeaderName, header};
+use percent_encoding::{CONTROLS, percent_encode};
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{Client, Response, StatusCode};
 use tokio::sync::Semaphore;
 use url::{Host, Url};
 
+use super::encoding::{self, Encoding};
 use super::guard::Guard;
 use super::room::{Growing, Room};
 use super::{Fetched, SourceError, Validators, Want};
@@ -29,7 +31,7 @@ pub struct Http {
 
 /// A name whose every address is refused.
 #[derive(Debug, thiserror::Error)]
-#[error("{0} has no address that may be dialled")]
+#[error("{0} does not resolve to a public address (http.allow-private, http.allow-loopback)")]
 struct NoAddress(String);
 
 /// Names that are looked up at once, fewer than there are threads that may block: the system takes its time, whether
@@ -96,10 +98,23 @@ impl Http {
         let mut url = Url::parse(address).map_err(|error| SourceError::Address(error.to_string()))?;
         for _ in 0..=self.redirects_max {
             self.check(&url)?;
-            let response = self.send(&url, want).await?;
+            let (mut want, mut response) = (*want, self.send(&url, want).await?);
+            // A compressed body is needed in full.
+            if encoding_of(&response).is_some() && want.start.take().is_some() && response.status() == StatusCode::PARTIAL_CONTENT
+            {
+                response = self.send(&url, &want).await?;
+            }
             match response.status() {
                 status if status.is_redirection() && status != StatusCode::NOT_MODIFIED => url = target(&url, &response)?,
-                _ => return read(response, want, room).await,
+                _ => {
+                    return encoding::decode(
+                        encoding_of(&response),
+                        read(response, &want, room).await?,
+                        want.bytes_max,
+                        room,
+                    )
+                    .await;
+                }
             }
         }
         Err(SourceError::Refused(format!("more than {} redirects", self.redirects_max)))
@@ -108,7 +123,7 @@ impl Http {
     /// What can be said before a name is resolved.
     fn check(&self, url: &Url) -> Result<(), SourceError> {
         if !matches!(url.scheme(), "http" | "https") {
-            return Err(SourceError::Refused(format!("the scheme {}", url.scheme())));
+            return Err(SourceError::Refused(format!("a redirect uses the scheme {}", url.scheme())));
         }
         // A number in the place of a name never meets the resolver. The parser has read all ways to write one, octal and hexadecimal too.
         let literal = match url.host() {
@@ -120,12 +135,14 @@ impl Http {
         if let Some(address) = literal
             && !self.guard.allows(address)
         {
-            return Err(SourceError::Refused(format!("the address {address}")));
+            return Err(SourceError::Refused(format!(
+                "{address} is not a public address (http.allow-private, http.allow-loopback)"
+            )));
         }
         let host = url.host_str().unwrap_or_default();
         match self.hosts.is_empty() || self.hosts.iter().any(|allowed| matches(allowed, host)) {
             true => Ok(()),
-            false => Err(SourceError::Refused(format!("the host {host}"))),
+            false => Err(SourceError::Refused(format!("the host {host} is not in http.allowed-hosts"))),
         }
     }
 
@@ -144,13 +161,17 @@ impl Http {
     }
 }
 
+fn encoding_of(response: &Response) -> Option<Encoding> {
+    Encoding::parse(response.headers().get(header::CONTENT_ENCODING)?.to_str().ok()?)
+}
+
 fn target(from: &Url, response: &Response) -> Result<Url, SourceError> {
     let location = response
         .headers()
         .get(header::LOCATION)
-        .and_then(|location| location.to_str().ok());
+        .map(|location| percent_encode(location.as_bytes(), CONTROLS).to_string());
     let location = location.ok_or_else(|| SourceError::Status(response.status().as_u16()))?;
-    from.join(location).map_err(|error| SourceError::Address(error.to_string()))
+    from.join(&location).map_err(|error| SourceError::Address(error.to_string()))
 }
 
 async fn read(response: Response, want: &Want<'_>, room: &Room) -> Result<Fetched, SourceError> {
@@ -211,6 +232,7 @@ fn validators(headers: &HeaderMap) -> Validators {
         etag: text(header::ETAG),
         last_modified: text(header::LAST_MODIFIED),
         cache_control: (!controls.is_empty()).then(|| controls.join(", ")),
+        content_type: text(header::CONTENT_TYPE),
         expires: text(header::EXPIRES),
         age: text(header::AGE).and_then(|age| age.parse().ok()).unwrap_or(0),
     }

@@ -35,7 +35,7 @@ impl Local {
     pub fn fetch(&self, path: &str, want: &Want<'_>) -> Result<Fetched, SourceError> {
         let path = path.trim_start_matches('/');
         if path.is_empty() || path.contains('\0') {
-            return Err(SourceError::Address("an empty path".into()));
+            return Err(SourceError::Address("the path is empty".into()));
         }
         // A pipe would keep us waiting; it is refused below.
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
@@ -43,7 +43,7 @@ impl Local {
         let file = openat2(&*self.root, path, flags, Mode::empty(), resolve).map_err(|error| match error {
             Errno::NOENT | Errno::NOTDIR | Errno::NAMETOOLONG => SourceError::NotFound,
             Errno::XDEV | Errno::LOOP | Errno::ACCESS | Errno::PERM => {
-                SourceError::Refused("the path leads out of the folder, or may not be read".into())
+                SourceError::Refused("the path is outside local.root or is not readable".into())
             }
             error => SourceError::Down(error.to_string()),
         })?;

@@ -1,5 +1,6 @@
 //! Where pictures come from, by the scheme of their address.
 
+mod encoding;
 pub mod ferrite;
 pub mod guard;
 pub mod http;
@@ -25,26 +26,26 @@ use room::Room;
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
     /// Not an address, or of a scheme that is off.
-    #[error("sources of {0:?} are not configured here")]
+    #[error("the source scheme {0:?} is unknown or not configured")]
     Scheme(String),
-    #[error("the source is no valid address: {0}")]
+    #[error("invalid source URL: {0}")]
     Address(String),
     /// By a list, or by the guard of addresses.
     #[error("the source is not allowed: {0}")]
     Refused(String),
-    #[error("there is no such source")]
+    #[error("the source was not found")]
     NotFound,
-    #[error("the source has more than {max} bytes")]
+    #[error("the source is larger than {max} bytes (limits.source-max)")]
     TooLarge { max: u64 },
-    #[error("the source took too long")]
+    #[error("downloading the source timed out")]
     Timeout,
     /// It answered, but not with a picture.
-    #[error("the source answered {0}")]
+    #[error("the origin responded with status {0}")]
     Status(u16),
-    #[error("the source is down: {0}")]
+    #[error("failed to download the source: {0}")]
     Down(String),
     /// More downloads than are allowed already run.
-    #[error("too many sources at once")]
+    #[error("too many downloads are in progress; retry later")]
     Busy,
 }
 
@@ -57,6 +58,7 @@ impl SourceError {
             SourceError::NotFound => StatusCode::NOT_FOUND,
             SourceError::TooLarge { .. } => StatusCode::UNPROCESSABLE_ENTITY,
             SourceError::Timeout => StatusCode::GATEWAY_TIMEOUT,
+            SourceError::Status(status @ 400..500) => StatusCode::from_u16(*status).unwrap_or(StatusCode::BAD_GATEWAY),
             SourceError::Status(_) | SourceError::Down(_) => StatusCode::BAD_GATEWAY,
             SourceError::Busy => StatusCode::SERVICE_UNAVAILABLE,
         }
@@ -90,6 +92,8 @@ pub struct Validators {
     pub expires: Option<String>,
     /// Seconds since the source made its answer, which caches on the way had kept.
     pub age: u64,
+    /// Used only for `raw` responses that are not images.
+    pub content_type: Option<String>,
 }
 
 /// What is wanted of a source.
@@ -137,6 +141,7 @@ pub struct Sources {
     room: Room,
     rests: Rests,
     timeout: Duration,
+    query_separator: String,
 }
 
 impl Sources {
@@ -150,6 +155,7 @@ impl Sources {
             permits: tokio::sync::Semaphore::new(config.limits.downloads_max),
             room: Room::new(config.server.memory_max.0),
             rests: Rests::default(),
+            query_separator: config.url.query_separator.clone(),
             timeout: config.limits.download_timeout.0,
         })
     }
@@ -171,16 +177,28 @@ impl Sources {
         };
         let _permit = self.permits.try_acquire().map_err(|_| SourceError::Busy)?;
         let timer = metrics::SOURCE_SECONDS.with_label_values(&[kind]).start_timer();
-        let fetch = async {
+        let fetch_path = |rest, query| async move {
             let is_off = || SourceError::Scheme(scheme.to_owned());
             match kind {
                 "local" => self.held(self.local(rest, want).await?),
                 "objects" => {
                     let objects = self.objects.as_ref().ok_or_else(is_off)?;
-                    objects.fetch(scheme, rest, want, &self.room).await
+                    objects.fetch(scheme, rest, query, want, &self.room).await
                 }
                 "ferrite" => self.held(self.ferrite.as_ref().ok_or_else(is_off)?.fetch(rest, want).await?),
                 _ => self.http.as_ref().ok_or_else(is_off)?.fetch(address, want, &self.room).await,
+            }
+        };
+        // A file name may contain the query separator, so the full name is tried first. S3 may report a missing key as 403.
+        let fetch = async {
+            let split = rest
+                .split_once(&self.query_separator)
+                .filter(|_| kind != "http" && !self.query_separator.is_empty());
+            match (fetch_path(rest, None).await, split) {
+                (Err(SourceError::NotFound | SourceError::Status(403)), Some((path, query))) => {
+                    fetch_path(path, Some(query)).await
+                }
+                (fetched, _) => fetched,
             }
         };
         let fetched = match tokio::time::timeout(self.timeout, fetch).await {

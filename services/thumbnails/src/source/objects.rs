@@ -9,6 +9,7 @@ use futures::StreamExt as _;
 use object_store::path::Path;
 use object_store::{Attribute, ClientOptions, GetOptions, GetRange, GetResult, ObjectStore, RetryConfig};
 
+use super::encoding::{self, Encoding};
 use super::room::{Growing, Room};
 use super::{Fetched, SourceError, Validators, Want};
 use crate::config::ObjectsConfig;
@@ -19,12 +20,21 @@ const RETRIES: usize = 1;
 /// Kinds of stores, by the scheme of their sources and by what their options begin with.
 const KINDS: [(&str, &str); 3] = [("s3", "aws_"), ("gs", "google_"), ("abs", "azure_")];
 
+/// The bucket name that allows all buckets of a store.
+const ANY_BUCKET: &str = "*";
+/// The number of clients that are kept for such buckets.
+const ON_DEMAND_MAX: usize = 64;
+
 /// The buckets.
 pub struct Objects {
     /// By scheme and name.
     buckets: BTreeMap<(&'static str, String), Bucket>,
+    on_demand: quick_cache::sync::Cache<(&'static str, String), Bucket>,
+    denied: Vec<(&'static str, String)>,
+    config: ObjectsConfig,
 }
 
+#[derive(Clone)]
 struct Bucket {
     store: Arc<dyn ObjectStore>,
     /// What is read lies below one of these.
@@ -35,11 +45,11 @@ impl Objects {
     /// As configured; nothing is dialled. None if there are no buckets.
     pub fn new(config: &ObjectsConfig) -> anyhow::Result<Option<Objects>> {
         if let Some(name) = config.options.keys().find(|name| kind_of_option(name).is_none()) {
-            anyhow::bail!("objects.options has {name:?}: wanted names that start with aws_, google_ or azure_");
+            anyhow::bail!("objects.options has {name:?}: expected names that start with aws_, google_ or azure_");
         }
         let mut buckets: BTreeMap<(&'static str, String), Bucket> = BTreeMap::new();
         for address in &config.buckets {
-            let wanted = || format!("objects.buckets has {address:?}: wanted s3://BUCKET, gs://BUCKET or abs://CONTAINER");
+            let wanted = || format!("objects.buckets has {address:?}: expected s3://BUCKET, gs://BUCKET or abs://CONTAINER");
             let (scheme, rest) = address.split_once("://").with_context(wanted)?;
             let scheme = scheme_of(scheme).with_context(wanted)?;
             let (name, folder) = rest.split_once('/').unwrap_or((rest, ""));
@@ -56,7 +66,18 @@ impl Objects {
                 }
             }
         }
-        Ok(Some(Objects { buckets }).filter(|objects| !objects.buckets.is_empty()))
+        let denied = config.denied_buckets.iter().map(|address| {
+            let parts = address.split_once("://").filter(|(_, name)| !name.contains('/'));
+            let bucket = parts.and_then(|(scheme, name)| Some((scheme_of(scheme)?, name.to_ascii_lowercase())));
+            bucket.with_context(|| format!("objects.denied-buckets has {address:?}: expected SCHEME://BUCKET"))
+        });
+        let objects = Objects {
+            buckets,
+            on_demand: quick_cache::sync::Cache::new(ON_DEMAND_MAX),
+            denied: denied.collect::<anyhow::Result<_>>()?,
+            config: config.clone(),
+        };
+        Ok(Some(objects).filter(|objects| !objects.buckets.is_empty()))
     }
 
     /// Whether a source of `scheme` is one of an object store.
@@ -64,26 +85,75 @@ impl Objects {
         scheme_of(scheme).is_some()
     }
 
-    /// Brings what is at `rest`, which starts with the bucket's name, if there is room.
-    pub async fn fetch(&self, scheme: &str, rest: &str, want: &Want<'_>, room: &Room) -> Result<Fetched, SourceError> {
+    /// The client for a bucket, if the configuration allows it.
+    async fn bucket(&self, scheme: &'static str, name: &str) -> Result<Bucket, SourceError> {
+        let id = (scheme, name.to_owned());
+        if self.denied.contains(&(scheme, name.to_ascii_lowercase())) {
+            return Err(SourceError::Refused(format!(
+                "the bucket {name} is in objects.denied-buckets"
+            )));
+        }
+        if let Some(bucket) = self.buckets.get(&id).cloned().or_else(|| self.on_demand.get(&id)) {
+            return Ok(bucket);
+        }
+        // The name becomes part of a URL.
+        let is_valid = name.starts_with(char::is_alphanumeric)
+            && name
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
+        let wildcard = self.buckets.get(&(scheme, ANY_BUCKET.to_owned())).filter(|_| is_valid);
+        let wildcard = wildcard.ok_or_else(|| SourceError::Refused(format!("the bucket {name} is not in objects.buckets")))?;
+        let (name, config) = (name.to_owned(), self.config.clone());
+        let opened = tokio::task::spawn_blocking(move || open(scheme, &name, &config)).await;
+        let store = opened
+            .map_err(anyhow::Error::from)
+            .flatten()
+            .map_err(|error| SourceError::Down(error.to_string()))?;
+        let bucket = Bucket {
+            store,
+            folders: wildcard.folders.clone(),
+        };
+        self.on_demand.insert(id, bucket.clone());
+        Ok(bucket)
+    }
+
+    /// Downloads `rest`, which starts with the bucket's name. As in imgproxy, a `query` without `=` selects a version.
+    pub async fn fetch(
+        &self,
+        scheme: &str,
+        rest: &str,
+        query: Option<&str>,
+        want: &Want<'_>,
+        room: &Room,
+    ) -> Result<Fetched, SourceError> {
         let (name, key) = rest.split_once('/').unwrap_or((rest, ""));
         let scheme = scheme_of(scheme).ok_or_else(|| SourceError::Scheme(scheme.to_owned()))?;
-        let bucket = self.buckets.get(&(scheme, name.to_owned()));
-        let bucket = bucket.ok_or_else(|| SourceError::Refused(format!("the bucket {name}")))?;
+        let bucket = self.bucket(scheme, name).await?;
         let path = Path::parse(key).map_err(|error| SourceError::Address(error.to_string()))?;
         if path.as_ref().is_empty() {
-            return Err(SourceError::Address("no key behind the bucket".into()));
+            return Err(SourceError::Address("the object key is missing".into()));
         }
         if !bucket.folders.iter().any(|folder| path.prefix_matches(folder)) {
-            return Err(SourceError::Refused(format!("the folder of {key}")));
+            return Err(SourceError::Refused(format!(
+                "{key} is outside the prefixes in objects.buckets"
+            )));
         }
-        let options = GetOptions {
+        let mut options = GetOptions {
+            version: query
+                .filter(|query| !query.is_empty() && !query.contains('='))
+                .map(str::to_owned),
             if_none_match: want.known.and_then(|known| known.etag.clone()),
             range: want.start.map(|len| GetRange::Bounded(0..len)),
             ..GetOptions::default()
         };
-        match bucket.store.get_opts(&path, options).await {
-            Ok(found) => read(found, want, room).await,
+        let encoding_of = |found: &GetResult| Encoding::parse(found.attributes.get(&Attribute::ContentEncoding)?);
+        let mut found = bucket.store.get_opts(&path, options.clone()).await;
+        // A compressed object is needed in full.
+        if found.as_ref().is_ok_and(|found| encoding_of(found).is_some()) && options.range.take().is_some() {
+            found = bucket.store.get_opts(&path, options).await;
+        }
+        match found {
+            Ok(found) => encoding::decode(encoding_of(&found), read(found, want, room).await?, want.bytes_max, room).await,
             Err(object_store::Error::NotModified { .. }) => Ok(Fetched::Unchanged(Validators::default())),
             Err(error) => Err(failure(&error)),
         }
@@ -113,6 +183,10 @@ async fn read(found: GetResult, want: &Want<'_>, room: &Room) -> Result<Fetched,
     let validators = Validators {
         etag: found.meta.e_tag.clone(),
         last_modified: Some(httpdate::fmt_http_date(SystemTime::from(found.meta.last_modified))),
+        content_type: found
+            .attributes
+            .get(&Attribute::ContentType)
+            .map(|kind| kind.as_ref().to_owned()),
         cache_control: control.map(|control| control.as_ref().to_owned()),
         ..Validators::default()
     };
@@ -158,7 +232,7 @@ fn open(scheme: &str, name: &str, config: &ObjectsConfig) -> anyhow::Result<Arc<
             let mut builder = $builder.with_retry(retry).with_client_options(client);
             for (name, value) in config.options.iter().filter(|(name, _)| kind_of_option(name) == Some(scheme)) {
                 let key = name.to_ascii_lowercase().parse();
-                let key = key.map_err(|_| anyhow::anyhow!("objects.options has {name:?}: there is no such option"))?;
+                let key = key.map_err(|_| anyhow::anyhow!("objects.options has {name:?}: unknown option"))?;
                 builder = builder.with_config(key, value);
             }
             Arc::new(builder.build()?) as Arc<dyn ObjectStore>
@@ -198,7 +272,7 @@ mod tests {
             (&["s3://"], &[], "s3://BUCKET"),
             (&["s3://a/../b"], &[], "s3://BUCKET"),
             (&["s3://a"], &[("region", "x")], "aws_"),
-            (&["s3://a"], &[("aws_nonsense", "x")], "no such option"),
+            (&["s3://a"], &[("aws_nonsense", "x")], "unknown option"),
         ] {
             let error = Objects::new(&config(buckets, options)).err().expect("a fault");
             assert!(format!("{error:#}").contains(wanted), "{error:#}");
@@ -220,11 +294,11 @@ mod tests {
             ("gs", "a/public/x.jpg"),
             ("s3", "A/public/x.jpg"),
         ] {
-            let refused = objects.fetch(scheme, rest, &Want::whole(100), &room).await;
+            let refused = objects.fetch(scheme, rest, None, &Want::whole(100), &room).await;
             assert!(matches!(refused, Err(SourceError::Refused(_))), "{rest}: {refused:?}");
         }
         for rest in ["a", "a/", "all/", "a/public/../private/x", "all/a//b"] {
-            let refused = objects.fetch("s3", rest, &Want::whole(100), &room).await;
+            let refused = objects.fetch("s3", rest, None, &Want::whole(100), &room).await;
             assert!(
                 refused.as_ref().is_err_and(|error| error.status().is_client_error()),
                 "{rest}: {refused:?}"

@@ -92,7 +92,7 @@ impl Growing {
     /// Refuses a source that has ended before its `wanted` length.
     pub fn check_end(&self, wanted: Option<u64>) -> Result<(), SourceError> {
         match wanted {
-            Some(wanted) if self.len() < wanted => Err(SourceError::Down(format!("{} of {wanted} bytes came", self.len()))),
+            Some(wanted) if self.len() < wanted => Err(SourceError::Down(format!("received {} of {wanted} bytes", self.len()))),
             _ => Ok(()),
         }
     }

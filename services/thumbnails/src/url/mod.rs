@@ -1,16 +1,21 @@
 //! Paths of requests in imgproxy's grammar: `/SIGNATURE/OPTION:ARG:ARG/…/plain/SOURCE@EXTENSION`, or the source in URL-safe base64 with
 //! `.EXTENSION` behind it, in as many parts as the sender likes.
 
+mod args;
 pub mod options;
+pub mod rules;
 pub mod sign;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::str::Split;
 
 use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use base64::engine::general_purpose::{GeneralPurpose, NO_PAD};
 use percent_encoding::percent_decode_str;
 
+pub use args::parse_bool;
 use options::{Options, canonical, output};
+use rules::SourceRules;
 use sign::Signer;
 
 use crate::format::Format;
@@ -25,30 +30,32 @@ const DEPTH_MAX: usize = 8;
 pub enum UrlError {
     #[error("the path is longer than {PATH_MAX} bytes")]
     TooLong,
-    #[error("the path has no source: wanted /SIGNATURE/OPTIONS/plain/SOURCE or /SIGNATURE/OPTIONS/BASE64")]
+    #[error("the path has no source: expected /SIGNATURE/OPTIONS/plain/SOURCE or /SIGNATURE/OPTIONS/BASE64")]
     NoSource,
-    #[error("the signature is missing or wrong")]
+    #[error("the signature is missing or invalid")]
     Signature,
     #[error("unknown option {0:?}")]
     UnknownOption(String),
-    #[error("option {0:?} is not allowed here")]
+    #[error("option {0:?} is not allowed (url.allowed-options, url.allow-limits)")]
     NotAllowed(String),
     #[error("unknown preset {0:?}")]
     UnknownPreset(String),
-    #[error("presets name each other in a circle")]
+    #[error("presets refer to each other in a cycle")]
     Circle,
-    #[error("wrong arguments of {name}: {args:?}")]
+    #[error("invalid arguments for {name}: {args:?}")]
     Arguments { name: String, args: String },
     #[error("unknown format {0:?}")]
     UnknownFormat(String),
-    #[error("results cannot be {0}")]
+    #[error("this build cannot write {0}")]
     NoOutput(&'static str),
-    #[error("the source is not URL-safe base64 of text")]
+    #[error("the source is not valid URL-safe base64; put plain/ before a source that is not encoded")]
     Base64,
-    #[error("the source is not text in percent encoding")]
+    #[error("the source is not valid percent-encoded UTF-8")]
     Percent,
     #[error("the URL has expired")]
     Expired,
+    #[error("the source is not allowed (url.allowed-sources, url.force-base-url)")]
+    SourceNotAllowed,
 }
 
 /// What may be said in URLs.
@@ -63,8 +70,13 @@ pub struct Grammar {
     pub allowed: BTreeSet<String>,
     /// Whether URLs may lift or lower the limits on sources.
     pub allows_limits: bool,
-    /// What sources without a scheme are behind.
-    pub base_url: String,
+    /// Applied before the preset `default`. Their arguments are always separated by colons.
+    pub default_options: Vec<String>,
+    /// What separates the arguments of an option.
+    pub separator: String,
+    /// Whether a file name follows a base64 source.
+    pub base64_includes_filename: bool,
+    pub sources: SourceRules,
 }
 
 /// A path that was read.
@@ -77,6 +89,11 @@ pub struct Asked {
 impl Grammar {
     /// Reads `path`, which begins with `/` and is as the client sent it. `now` is in seconds since 1970.
     pub fn read(&self, path: &str, now: u64) -> Result<Asked, UrlError> {
+        self.read_over(Options::default(), path, now)
+    }
+
+    /// Like [`Grammar::read`], starting from `options`.
+    pub fn read_over(&self, mut options: Options, path: &str, now: u64) -> Result<Asked, UrlError> {
         if path.len() > PATH_MAX {
             return Err(UrlError::TooLong);
         }
@@ -90,23 +107,30 @@ impl Grammar {
             .into_iter()
             .find(|path| self.signer.verify(signature, path))
             .ok_or(UrlError::Signature)?;
-        let mut options = Options::default();
+        self.apply_defaults(&mut options)?;
         if self.presets.contains_key("default") {
             self.preset(&mut options, "default", 0)?;
         }
         let mut parts = signed[1..].split('/');
         let (source, extension) = self.parts(&mut parts, &mut options)?;
-        if let Some(extension) = extension {
+        if let Some(extension) = extension.filter(|_| !options.raw) {
             let format = Format::from_name(&extension).ok_or(UrlError::UnknownFormat(extension))?;
             options.format = Some(output(format)?);
         }
         if options.expires > 0 && options.expires < now {
             return Err(UrlError::Expired);
         }
-        Ok(Asked {
-            options,
-            source: self.absolute(source),
-        })
+        let source = self.sources.rewrite(source);
+        match self.sources.allows(&source) {
+            true => Ok(Asked { options, source }),
+            false => Err(UrlError::SourceNotAllowed),
+        }
+    }
+
+    fn apply_defaults(&self, options: &mut Options) -> Result<(), UrlError> {
+        self.default_options
+            .iter()
+            .try_for_each(|text| self.option(options, text.split(":"), 0, false))
     }
 
     /// Options, then the source and its extension.
@@ -117,25 +141,24 @@ impl Grammar {
     ) -> Result<(String, Option<String>), UrlError> {
         if self.only_presets {
             let names = parts.next().ok_or(UrlError::NoSource)?;
-            for name in decoded(names)?.split(':').filter(|name| !name.is_empty()) {
+            for name in decoded(names)?.split(self.separator.as_str()).filter(|name| !name.is_empty()) {
                 self.preset(options, name, 0)?;
             }
-            return source(parts);
+            return source(parts, self.base64_includes_filename);
         }
         loop {
             let mut ahead = parts.clone();
             let part = ahead.next().ok_or(UrlError::NoSource)?;
-            let text = decoded(part)?;
-            if part == "plain" || !text.contains(':') {
-                return source(parts);
+            let text = percent_decode_str(part).decode_utf8_lossy();
+            if part == "plain" || !text.contains(&self.separator) {
+                return source(parts, self.base64_includes_filename);
             }
             *parts = ahead;
-            self.option(options, &text, 0, true)?;
+            self.option(options, text.split(self.separator.as_str()), 0, true)?;
         }
     }
 
-    fn option(&self, options: &mut Options, text: &str, depth: usize, is_url: bool) -> Result<(), UrlError> {
-        let mut args = text.split(':');
+    fn option(&self, options: &mut Options, mut args: Split<'_, &str>, depth: usize, is_url: bool) -> Result<(), UrlError> {
         let name = args.next().unwrap_or_default();
         let known = canonical(name).ok_or_else(|| UrlError::UnknownOption(name.to_owned()))?;
         let is_limit = known.starts_with("max_") && known != "max_bytes";
@@ -161,7 +184,7 @@ impl Grammar {
         preset
             .split('/')
             .filter(|part| !part.is_empty())
-            .try_for_each(|part| self.option(options, part, depth + 1, false))
+            .try_for_each(|part| self.option(options, part.split(self.separator.as_str()), depth + 1, false))
     }
 
     /// Faults of the presets, for the check of the configuration.
@@ -175,24 +198,22 @@ impl Grammar {
             })
             .collect();
         faults.extend(
+            self.apply_defaults(&mut Options::default())
+                .err()
+                .map(|fault| format!("url.default-options: {fault}")),
+        );
+        faults.extend(
             self.allowed
                 .iter()
                 .filter(|name| canonical(name) != Some(name))
-                .map(|name| format!("url.allowed-options: {name:?} is the long name of no option")),
+                .map(|name| format!("url.allowed-options: {name:?} is not the long name of an option")),
         );
         faults
     }
 
     /// What a URL means that names `source`.
     pub fn named(&self, source: &str) -> String {
-        self.absolute(with_slashes(source.to_owned()))
-    }
-
-    fn absolute(&self, source: String) -> String {
-        match self.base_url.is_empty() || has_scheme(&source) {
-            true => source,
-            false => format!("{}{source}", self.base_url),
-        }
+        self.sources.rewrite(with_slashes(source.to_owned()))
     }
 }
 
@@ -205,13 +226,22 @@ fn has_scheme(source: &str) -> bool {
     })
 }
 
+fn decode_base64(text: &str) -> Option<String> {
+    const LENIENT: GeneralPurpose =
+        GeneralPurpose::new(&base64::alphabet::URL_SAFE, NO_PAD.with_decode_allow_trailing_bits(true));
+    String::from_utf8(LENIENT.decode(text.trim_end_matches('=')).ok()?).ok()
+}
+
 fn decoded(text: &str) -> Result<String, UrlError> {
     let text = percent_decode_str(text).decode_utf8().map_err(|_| UrlError::Percent)?;
     Ok(text.into_owned())
 }
 
 /// Source and extension from what is left of the path.
-fn source<'a>(parts: &mut (impl Iterator<Item = &'a str> + Clone)) -> Result<(String, Option<String>), UrlError> {
+fn source<'a>(
+    parts: &mut (impl Iterator<Item = &'a str> + Clone),
+    has_filename: bool,
+) -> Result<(String, Option<String>), UrlError> {
     let mut rest = parts.clone();
     let (source, extension) = if rest.next() == Some("plain") {
         let text = rest.collect::<Vec<_>>().join("/");
@@ -221,18 +251,13 @@ fn source<'a>(parts: &mut (impl Iterator<Item = &'a str> + Clone)) -> Result<(St
         };
         (with_slashes(decoded(source)?), extension.map(str::to_owned))
     } else {
-        let text = parts.collect::<String>();
+        let count = parts.clone().count();
+        let text: String = parts.take(count - usize::from(has_filename && count > 1)).collect();
         let (source, extension) = match text.split_once('.') {
             Some((source, extension)) => (source, Some(extension)),
             None => (text.as_str(), None),
         };
-        let bytes = URL_SAFE_NO_PAD
-            .decode(source.trim_end_matches('='))
-            .map_err(|_| UrlError::Base64)?;
-        (
-            String::from_utf8(bytes).map_err(|_| UrlError::Base64)?,
-            extension.map(str::to_owned),
-        )
+        (decode_base64(source).ok_or(UrlError::Base64)?, extension.map(str::to_owned))
     };
     if source.is_empty() {
         return Err(UrlError::NoSource);
@@ -267,16 +292,10 @@ fn with_slashes(source: String) -> String {
 mod tests {
     use super::options::{Anchor, Resizing};
     use super::*;
+    use crate::config::UrlConfig;
 
     fn grammar() -> Grammar {
-        Grammar {
-            signer: Signer::new(&[], &[], 32, &[]).expect("valid"),
-            presets: BTreeMap::new(),
-            only_presets: false,
-            allowed: BTreeSet::new(),
-            allows_limits: false,
-            base_url: String::new(),
-        }
+        UrlConfig::default().grammar().expect("valid")
     }
 
     fn must_read(path: &str) -> Asked {
@@ -349,7 +368,6 @@ mod tests {
             "/_/w:1/@@@",
             "/_/plain/%ff",
             "/_/plain/a@exe",
-            "/_/plain/a@svg",
             "/_/YQ.exe",
             "/_/nope:1/plain/a",
             "/_/msr:1/plain/a",
@@ -402,7 +420,11 @@ mod tests {
     #[test]
     fn sources_without_scheme_stand_behind_the_base() {
         let mut grammar = grammar();
-        grammar.base_url = "http://origin/images/".into();
+        grammar.sources = SourceRules::new(&UrlConfig {
+            base_url: "http://origin/images/".into(),
+            ..UrlConfig::default()
+        })
+        .expect("valid");
         assert_eq!(
             grammar.read("/_/plain/a/b.jpg", 0).expect("valid").source,
             "http://origin/images/a/b.jpg"

@@ -2,11 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-
 use super::UrlError;
+use super::args::{Args, anchor, color};
 use crate::format::Format;
+use crate::limits::{SIDE_MAX, SOURCE_BYTES_MAX};
 
 /// How the picture meets the size that is asked for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -91,7 +90,7 @@ pub struct Watermark {
     pub scale: f64,
 }
 
-/// All that a URL may say besides the source.
+/// The processing options of a URL. Their `Debug` text is part of cache keys: see `service/key.rs` before changing a field.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Options {
     pub resizing: Resizing,
@@ -130,6 +129,8 @@ pub struct Options {
     /// Sources of these are sent as they are, unless another format is asked for.
     pub skip: BTreeSet<Format>,
     pub raw: bool,
+    /// Use the embedded thumbnail of a HEIC or AVIF source.
+    pub enforce_thumbnail: bool,
     pub max_src_resolution: Option<f64>,
     pub max_src_file_size: Option<u64>,
     pub max_animation_frames: Option<u32>,
@@ -178,6 +179,7 @@ impl Default for Options {
             format: None,
             skip: BTreeSet::new(),
             raw: false,
+            enforce_thumbnail: false,
             max_src_resolution: None,
             max_src_file_size: None,
             max_animation_frames: None,
@@ -190,9 +192,6 @@ impl Default for Options {
         }
     }
 }
-
-/// Largest size or offset that a URL may name; results have their own, lower limit.
-const DIMENSION_MAX: u32 = 1 << 20;
 
 /// Names of an option, the long one first. The reference table and `url.allowed-options` go by it.
 pub const NAMES: &[&[&str]] = &[
@@ -229,6 +228,8 @@ pub const NAMES: &[&[&str]] = &[
     &["format", "f", "ext"],
     &["skip_processing", "skp"],
     &["raw"],
+    &["enforce_thumbnail", "eth"],
+    &["preserve_hdr", "ph"],
     &["cachebuster", "cb"],
     &["expires", "exp"],
     &["filename", "fn"],
@@ -270,18 +271,18 @@ impl Options {
                 args.at_most(2)?;
                 let x = args.float(0)?.ok_or_else(|| args.fault())?;
                 let y = args.float(1)?.unwrap_or(x);
-                args.check(x > 0.0 && y > 0.0 && x <= 100.0 && y <= 100.0)?;
+                args.check(x > 0.0 && y > 0.0)?;
                 self.zoom = (x, y);
             }
             "dpr" => {
                 let dpr = args.only_float()?;
-                args.check(dpr > 0.0 && dpr <= 16.0)?;
+                args.check(dpr > 0.0)?;
                 self.dpr = dpr;
             }
             "enlarge" => self.enlarge = args.only_bool()?,
-            "extend" => self.extend = args.extend()?,
-            "extend_aspect_ratio" => self.extend_ratio = args.extend()?,
-            "gravity" => self.gravity = args.gravity()?,
+            "extend" => self.extend = args.extend(self.extend)?,
+            "extend_aspect_ratio" => self.extend_ratio = args.extend(self.extend_ratio)?,
+            "gravity" => self.gravity = args.gravity(self.gravity)?,
             "crop" => self.apply_crop(args)?,
             "trim" => self.apply_trim(args)?,
             "padding" => self.apply_padding(args)?,
@@ -293,8 +294,8 @@ impl Options {
             }
             "flip" => {
                 args.at_most(2)?;
-                self.flip_horizontal = args.bool(0)?.unwrap_or(false);
-                self.flip_vertical = args.bool(1)?.unwrap_or(false);
+                self.flip_horizontal = args.bool(0).unwrap_or(self.flip_horizontal);
+                self.flip_vertical = args.bool(1).unwrap_or(self.flip_vertical);
             }
             "background" => self.background = args.background()?,
             "blur" => self.blur = args.sigma()?,
@@ -323,19 +324,24 @@ impl Options {
                 }
             }
             "raw" => self.raw = args.only_bool()?,
+            "enforce_thumbnail" => self.enforce_thumbnail = args.only_bool()?,
+            // Accepted for compatibility. Results always have 8 bits per channel.
+            "preserve_hdr" => args.at_most(1)?,
             "cachebuster" => self.cachebuster = args.one()?.to_owned(),
-            "expires" => self.expires = args.one()?.parse().map_err(|_| args.fault())?,
-            "filename" => self.filename = Some(args.filename()?),
+            "expires" => self.expires = args.bound()?.unwrap_or(0),
+            "filename" => self.filename = args.filename()?,
             "return_attachment" => self.attachment = Some(args.only_bool()?),
             "max_src_resolution" => self.max_src_resolution = Some(args.limit()?),
-            "max_src_file_size" => self.max_src_file_size = Some(args.one()?.parse().map_err(|_| args.fault())?),
+            "max_src_file_size" => self.max_src_file_size = Some(args.bound()?.unwrap_or(SOURCE_BYTES_MAX)),
             "max_animation_frames" => {
                 let frames: u32 = args.one()?.parse().map_err(|_| args.fault())?;
                 args.check(frames > 0)?;
                 self.max_animation_frames = Some(frames);
             }
-            "max_animation_frame_resolution" => self.max_animation_frame_resolution = Some(args.limit()?),
-            "max_result_dimension" => self.max_result_dimension = Some(args.only_dimension()?).filter(|side| *side > 0),
+            "max_animation_frame_resolution" => {
+                self.max_animation_frame_resolution = Some(args.limit()?).filter(|max| *max > 0.0)
+            }
+            "max_result_dimension" => self.max_result_dimension = args.bound()?.map(|side| side.min(SIDE_MAX.into()) as u32),
             _ => return Err(UrlError::UnknownOption(name.to_owned())),
         }
         Ok(())
@@ -349,31 +355,28 @@ impl Options {
         if let Some(height) = args.dimension(1)? {
             self.height = height;
         }
-        if let Some(enlarge) = args.bool(2)? {
+        if let Some(enlarge) = args.bool(2) {
             self.enlarge = enlarge;
         }
-        if args.args.len() > 3 {
-            self.extend = args.skip(3).extend()?;
+        if args.get(3).is_some() {
+            self.extend = args.skip(3).extend(self.extend)?;
         }
         Ok(())
     }
 
     fn apply_crop(&mut self, args: Args<'_>) -> Result<(), UrlError> {
         args.at_most(5)?;
-        let side = |number| -> Result<f64, UrlError> {
-            let side = args.float(number)?.unwrap_or(0.0);
-            args.check((0.0..=f64::from(DIMENSION_MAX)).contains(&side))?;
-            Ok(side)
-        };
-        let gravity = match args.args.len() > 2 {
-            true => Some(args.skip(2).gravity()?),
-            false => None,
-        };
-        let crop = Crop {
-            width: side(0)?,
-            height: side(1)?,
-            gravity,
-        };
+        let mut crop = self.crop.unwrap_or(Crop {
+            width: 0.0,
+            height: 0.0,
+            gravity: None,
+        });
+        crop.width = args.float(0)?.unwrap_or(0.0);
+        crop.height = args.float(1)?.unwrap_or(crop.height);
+        args.check(crop.width >= 0.0 && crop.height >= 0.0)?;
+        if args.args.len() > 2 {
+            crop.gravity = Some(args.skip(2).gravity(crop.gravity.unwrap_or_default())?);
+        }
         self.crop = (crop.width > 0.0 || crop.height > 0.0).then_some(crop);
         Ok(())
     }
@@ -384,7 +387,7 @@ impl Options {
             self.trim = None;
             return Ok(());
         };
-        args.check((0.0..=442.0).contains(&threshold))?;
+        args.check(threshold >= 0.0)?;
         let color = match args.get(1) {
             Some(hex) => Some(color(hex).ok_or_else(|| args.fault())?),
             None => None,
@@ -392,8 +395,8 @@ impl Options {
         self.trim = Some(Trim {
             threshold,
             color,
-            equal_horizontal: args.bool(2)?.unwrap_or(false),
-            equal_vertical: args.bool(3)?.unwrap_or(false),
+            equal_horizontal: args.bool(2).unwrap_or(self.trim.is_some_and(|trim| trim.equal_horizontal)),
+            equal_vertical: args.bool(3).unwrap_or(self.trim.is_some_and(|trim| trim.equal_vertical)),
         });
         Ok(())
     }
@@ -410,17 +413,19 @@ impl Options {
     }
 
     fn apply_watermark(&mut self, args: Args<'_>) -> Result<(), UrlError> {
-        args.at_most(5)?;
+        args.at_most(7)?;
         let opacity = args.float(0)?.ok_or_else(|| args.fault())?;
         args.check((0.0..=1.0).contains(&opacity))?;
-        let x = args.float(2)?.unwrap_or(0.0);
-        let y = args.float(3)?.unwrap_or(0.0);
+        let previous = self
+            .watermark
+            .map_or(Place::At(Gravity::default()), |watermark| watermark.place);
+        let (Place::At(Gravity { x, y, .. }) | Place::Replicate { x, y }) = previous;
+        let (x, y) = (args.float(2)?.unwrap_or(x), args.float(3)?.unwrap_or(y));
         let place = match args.get(1) {
-            None => Place::At(Gravity {
-                x,
-                y,
-                ..Gravity::default()
-            }),
+            None => match previous {
+                Place::At(gravity) => Place::At(Gravity { x, y, ..gravity }),
+                Place::Replicate { .. } => Place::Replicate { x, y },
+            },
             Some("re") => Place::Replicate { x, y },
             Some(name) => {
                 let anchor = anchor(name).ok_or_else(|| args.fault())?;
@@ -428,16 +433,19 @@ impl Options {
                 Place::At(Gravity { anchor, x, y })
             }
         };
-        let scale = args.float(4)?.unwrap_or(0.0);
-        args.check((0.0..=10.0).contains(&scale))?;
+        let scale = args
+            .float(4)?
+            .or(self.watermark.map(|watermark| watermark.scale))
+            .unwrap_or(0.0);
+        args.check(scale >= 0.0)?;
         self.watermark = (opacity > 0.0).then_some(Watermark { opacity, place, scale });
         Ok(())
     }
 }
 
-/// Refuses formats that are only read.
+/// Rejects formats that this build cannot produce.
 pub(super) fn output(format: Format) -> Result<Format, UrlError> {
-    match format.is_output() {
+    match format.is_output() || format == Format::Svg {
         true => Ok(format),
         false => Err(UrlError::NoOutput(format.name())),
     }
@@ -452,194 +460,6 @@ fn resizing(name: &str) -> Option<Resizing> {
         "auto" => Resizing::Auto,
         _ => return None,
     })
-}
-
-fn anchor(name: &str) -> Option<Anchor> {
-    Some(match name {
-        "ce" => Anchor::Center,
-        "no" => Anchor::North,
-        "so" => Anchor::South,
-        "ea" => Anchor::East,
-        "we" => Anchor::West,
-        "noea" => Anchor::NorthEast,
-        "nowe" => Anchor::NorthWest,
-        "soea" => Anchor::SouthEast,
-        "sowe" => Anchor::SouthWest,
-        "sm" => Anchor::Smart,
-        "fp" => Anchor::Focus,
-        _ => return None,
-    })
-}
-
-fn color(hex: &str) -> Option<[u8; 3]> {
-    let long: String = match hex.len() {
-        3 => hex.chars().flat_map(|digit| [digit, digit]).collect(),
-        _ => hex.to_owned(),
-    };
-    super::sign::from_hex(&long)?.try_into().ok()
-}
-
-/// Arguments of one option. Empty ones are as those that are missing.
-#[derive(Clone, Copy)]
-struct Args<'a> {
-    name: &'a str,
-    args: &'a [&'a str],
-}
-
-impl<'a> Args<'a> {
-    fn fault(&self) -> UrlError {
-        UrlError::Arguments {
-            name: self.name.to_owned(),
-            args: self.args.join(":"),
-        }
-    }
-
-    fn check(&self, holds: bool) -> Result<(), UrlError> {
-        if holds { Ok(()) } else { Err(self.fault()) }
-    }
-
-    fn at_most(&self, count: usize) -> Result<(), UrlError> {
-        self.check(self.args.len() <= count)
-    }
-
-    fn skip(self, count: usize) -> Args<'a> {
-        Args {
-            name: self.name,
-            args: self.args.get(count..).unwrap_or_default(),
-        }
-    }
-
-    fn get(&self, number: usize) -> Option<&'a str> {
-        self.args.get(number).copied().filter(|arg| !arg.is_empty())
-    }
-
-    fn one(&self) -> Result<&'a str, UrlError> {
-        match self.args {
-            [one] => Ok(one),
-            _ => Err(self.fault()),
-        }
-    }
-
-    fn float(&self, number: usize) -> Result<Option<f64>, UrlError> {
-        let Some(text) = self.get(number) else { return Ok(None) };
-        let value: f64 = text.parse().map_err(|_| self.fault())?;
-        self.check(value.is_finite() && value.abs() <= f64::from(DIMENSION_MAX))?;
-        Ok(Some(value))
-    }
-
-    fn only_float(&self) -> Result<f64, UrlError> {
-        self.at_most(1)?;
-        self.float(0)?.ok_or_else(|| self.fault())
-    }
-
-    fn dimension(&self, number: usize) -> Result<Option<u32>, UrlError> {
-        let Some(text) = self.get(number) else { return Ok(None) };
-        let value: u32 = text.parse().map_err(|_| self.fault())?;
-        self.check(value <= DIMENSION_MAX)?;
-        Ok(Some(value))
-    }
-
-    fn only_dimension(&self) -> Result<u32, UrlError> {
-        self.at_most(1)?;
-        self.dimension(0)?.ok_or_else(|| self.fault())
-    }
-
-    fn bool(&self, number: usize) -> Result<Option<bool>, UrlError> {
-        match self.get(number) {
-            None => Ok(None),
-            Some("1" | "t" | "T" | "true" | "TRUE" | "True") => Ok(Some(true)),
-            Some("0" | "f" | "F" | "false" | "FALSE" | "False") => Ok(Some(false)),
-            Some(_) => Err(self.fault()),
-        }
-    }
-
-    fn only_bool(&self) -> Result<bool, UrlError> {
-        self.at_most(1)?;
-        self.bool(0)?.ok_or_else(|| self.fault())
-    }
-
-    /// Standard deviation of a filter, in pixels.
-    fn sigma(&self) -> Result<f64, UrlError> {
-        let sigma = self.only_float()?;
-        self.check((0.0..=100.0).contains(&sigma))?;
-        Ok(sigma)
-    }
-
-    fn quality(&self, number: usize) -> Result<u8, UrlError> {
-        let quality: u8 = self
-            .get(number)
-            .and_then(|text| text.parse().ok())
-            .ok_or_else(|| self.fault())?;
-        self.check(quality <= 100)?;
-        Ok(quality)
-    }
-
-    /// Megapixels.
-    fn limit(&self) -> Result<f64, UrlError> {
-        let limit = self.only_float()?;
-        self.check(limit > 0.0)?;
-        Ok(limit)
-    }
-
-    fn gravity(&self) -> Result<Gravity, UrlError> {
-        self.at_most(3)?;
-        let anchor = self.get(0).and_then(anchor).ok_or_else(|| self.fault())?;
-        let (x, y) = (self.float(1)?, self.float(2)?);
-        match anchor {
-            Anchor::Smart => self.check(x.is_none() && y.is_none())?,
-            Anchor::Focus => {
-                let within = |value: Option<f64>| value.is_some_and(|value| (0.0..=1.0).contains(&value));
-                self.check(within(x) && within(y))?;
-            }
-            _ => (),
-        }
-        Ok(Gravity {
-            anchor,
-            x: x.unwrap_or(0.0),
-            y: y.unwrap_or(0.0),
-        })
-    }
-
-    /// Whether to extend, and where the picture then lies.
-    fn extend(&self) -> Result<Option<Gravity>, UrlError> {
-        let is_on = self.bool(0)?.unwrap_or(false);
-        let gravity = match self.args.len() > 1 {
-            true => self.skip(1).gravity()?,
-            false => Gravity::default(),
-        };
-        self.check(!matches!(gravity.anchor, Anchor::Smart))?;
-        Ok(is_on.then_some(gravity))
-    }
-
-    /// `R:G:B`, hexadecimal digits, or nothing.
-    fn background(&self) -> Result<Option<[u8; 3]>, UrlError> {
-        match self.args {
-            [""] => Ok(None),
-            [hex] => Ok(Some(color(hex).ok_or_else(|| self.fault())?)),
-            [red, green, blue] => {
-                let part = |text: &str| text.parse::<u8>().map_err(|_| self.fault());
-                Ok(Some([part(red)?, part(green)?, part(blue)?]))
-            }
-            _ => Err(self.fault()),
-        }
-    }
-
-    /// A name, or with a second argument of `1` one in base64.
-    fn filename(&self) -> Result<String, UrlError> {
-        self.at_most(2)?;
-        let name = self.get(0).ok_or_else(|| self.fault())?;
-        let name = match self.bool(1)?.unwrap_or(false) {
-            true => {
-                let bytes = URL_SAFE_NO_PAD.decode(name.trim_end_matches('=')).map_err(|_| self.fault())?;
-                String::from_utf8(bytes).map_err(|_| self.fault())?
-            }
-            false => name.to_owned(),
-        };
-        // It goes into a header.
-        let is_sound = name.len() <= 255 && !name.chars().any(|c| c.is_control() || matches!(c, '"' | '\\' | '/'));
-        self.check(is_sound)?;
-        Ok(name)
-    }
 }
 
 #[cfg(test)]
@@ -701,7 +521,6 @@ mod tests {
             "w:",
             "w:1:2",
             "h:1.5",
-            "w:99999999",
             "dpr:0",
             "dpr:NaN",
             "dpr:inf",
@@ -720,22 +539,17 @@ mod tests {
             "q:101",
             "fq:jpeg",
             "fq:exe:1",
-            "f:svg",
             "f:exe",
             "skp:exe",
             "exp:x",
-            "fn:a%22",
-            "fn:a\"b",
             "wm:2",
             "wm",
             "wm:1:sm",
             "maf:0",
-            "msr:0",
-            "el:2",
             "ex:1:sm",
             "unheard:1",
         ] {
-            assert!(read(text).is_err() || text == "fn:a%22", "{text}");
+            assert!(read(text).is_err(), "{text}");
         }
     }
 }

@@ -21,21 +21,21 @@ impl Signer {
     pub fn new(keys: &[String], salts: &[String], size: usize, trusted: &[String]) -> Result<Signer, String> {
         if keys.len() != salts.len() {
             return Err(format!(
-                "{} keys and {} salts: wanted a salt for each key",
+                "{} keys and {} salts: expected a salt for each key",
                 keys.len(),
                 salts.len()
             ));
         }
         if !(1..=SIZE_MAX).contains(&size) {
-            return Err(format!("a signature of {size} bytes: wanted 1 to {SIZE_MAX}"));
+            return Err(format!("a signature of {size} bytes: expected 1 to {SIZE_MAX}"));
         }
         let mut pairs = Vec::with_capacity(keys.len());
         for (number, (key, salt)) in keys.iter().zip(salts).enumerate() {
             let part =
-                |text: &str, what: &str| from_hex(text).ok_or_else(|| format!("{what} {number}: wanted hexadecimal digits"));
+                |text: &str, what: &str| from_hex(text).ok_or_else(|| format!("{what} {number}: expected hexadecimal digits"));
             let (key, salt) = (part(key, "key")?, part(salt, "salt")?);
             if key.is_empty() {
-                return Err(format!("key {number} is empty: anybody could sign"));
+                return Err(format!("key {number} is empty: set a secret key"));
             }
             pairs.push((key, salt));
         }
@@ -99,7 +99,7 @@ fn digest(key: &[u8], salt: &[u8], path: &str) -> [u8; SIZE_MAX] {
 }
 
 /// Equality whose time depends on the lengths alone.
-fn same(left: &[u8], right: &[u8]) -> bool {
+pub fn same(left: &[u8], right: &[u8]) -> bool {
     left.len() == right.len() && left.iter().zip(right).fold(0, |sum, (l, r)| sum | (l ^ r)) == 0
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, ChildStdout, Command, Stdio};
 
 use thumbnails::codec::{Meta, jpeg, png};
 use thumbnails::picture::{Picture, Samples};
@@ -14,7 +14,8 @@ pub struct Server {
     child: Child,
     pub addr: String,
     pub status_addr: String,
-    _config: tempfile::NamedTempFile,
+    /// Stays open, because the server may print more addresses.
+    _stdout: BufReader<ChildStdout>,
 }
 
 impl Drop for Server {
@@ -36,9 +37,24 @@ impl Answer {
         self.headers.get(name).map_or("", String::as_str)
     }
 
+    pub fn text(&self) -> String {
+        String::from_utf8_lossy(&self.body).into_owned()
+    }
+
+    #[track_caller]
+    pub fn must_fail(&self, status: u16, message: &str) {
+        assert!(
+            self.status == status && self.text().contains(message),
+            "{} {:.200}",
+            self.status,
+            self.text()
+        );
+    }
+
     /// Format, width and height of the picture that came.
     pub fn picture(&self) -> (&'static str, u32, u32) {
-        let info = thumbnails::header::read(&self.body, 1000).unwrap_or_else(|error| panic!("{} {error}", self.status));
+        let info = thumbnails::header::read(&self.body, 1000)
+            .unwrap_or_else(|error| panic!("{} {error}: {:.200}", self.status, self.text()));
         (info.format.name(), info.width, info.height)
     }
 }
@@ -48,12 +64,35 @@ impl Server {
     pub fn start(root: &Path, toml: &str) -> Server {
         let mut config = tempfile::NamedTempFile::new().expect("a file");
         config.write_all(toml.as_bytes()).expect("writes");
-        let mut command = Command::new(env!("CARGO_BIN_EXE_ferrite-thumbnails"));
-        command.args(["serve", "--addr", "127.0.0.1:0", "--status-addr", "127.0.0.1:0", "--config"]);
-        command.arg(config.path()).arg("--local-root").arg(root);
+        let mut command = Server::command(root);
+        command.arg("--config").arg(config.path());
         if !toml.contains("keys =") {
             command.arg("--allow-unsigned");
         }
+        Server::spawn(&mut command)
+    }
+
+    /// Like [`Server::start`], with environment variables instead of a configuration file.
+    pub fn with_env(root: &Path, env: &[(&str, &str)]) -> Server {
+        Server::spawn(Server::command(root).arg("--allow-unsigned").envs(env.iter().copied()))
+    }
+
+    fn command(root: &Path) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_ferrite-thumbnails"));
+        command
+            .args([
+                "serve",
+                "--addr",
+                "127.0.0.1:0",
+                "--status-addr",
+                "127.0.0.1:0",
+                "--local-root",
+            ])
+            .arg(root);
+        command
+    }
+
+    fn spawn(command: &mut Command) -> Server {
         let mut child = command
             .stdout(Stdio::piped())
             .stderr(Stdio::inherit())
@@ -72,7 +111,7 @@ impl Server {
             addr: line("listening on "),
             status_addr: line("status on "),
             child,
-            _config: config,
+            _stdout: out,
         }
     }
 
@@ -107,7 +146,10 @@ impl Server {
 /// One request on a connection of its own.
 pub fn call(addr: &str, method: &str, path: &str, headers: &[(&str, &str)]) -> Answer {
     let mut io = TcpStream::connect(addr).expect("connects");
-    let mut head = format!("{method} {path} HTTP/1.1\r\nhost: {addr}\r\nconnection: close\r\n");
+    let mut head = format!("{method} {path} HTTP/1.1\r\nconnection: close\r\n");
+    if headers.iter().all(|(name, _)| *name != "host") {
+        head += &format!("host: {addr}\r\n");
+    }
     headers
         .iter()
         .for_each(|(name, value)| head += &format!("{name}: {value}\r\n"));

@@ -120,7 +120,7 @@ fn inks_become_light_by_their_profile_or_by_rule() {
     for text in ["w:0/f:png", "w:32/f:png", "w:16/f:png"] {
         let plain = must_run(&ink_jpeg(16, half_inked, None), text);
         let (left, right) = (plain.width() / 4, plain.width() * 3 / 4);
-        near(plain.pixel(left, 4), [0, 255, 255]);
+        near(plain.pixel(left, 4), [0, 157, 228]);
         near(plain.pixel(right, 4), [255, 255, 255]);
         let profiled = must_run(&ink_jpeg(16, half_inked, Some(&odd_profile())), text);
         near(profiled.pixel(left, 4), [250, 0, 0]);
@@ -130,7 +130,7 @@ fn inks_become_light_by_their_profile_or_by_rule() {
     let kept = must_run(&ink_jpeg(16, half_inked, Some(&odd_profile())), "w:32/scp:0/f:png");
     near(kept.pixel(8, 4), [250, 0, 0]);
     let damaged = must_run(&ink_jpeg(16, half_inked, Some(b"no profile")), "w:32/f:png");
-    near(damaged.pixel(8, 4), [0, 255, 255]);
+    near(damaged.pixel(8, 4), [0, 157, 228]);
 }
 
 /// CRC-32 of chunks (ISO 3309).

@@ -1,14 +1,13 @@
 //! The golden set: every kind of picture that people have, through the whole pipeline, compared with what it must look like.
 
 use thumbnails::codec::{Meta, gif, webp};
-use thumbnails::config::Config;
+use thumbnails::config::{Config, UrlConfig};
 use thumbnails::format::Format;
 use thumbnails::limits::Limits;
 use thumbnails::picture::{Frame, Picture, Samples};
 use thumbnails::pipeline::{Defaults, Error, Job, Output};
+use thumbnails::url::Asked;
 use thumbnails::url::options::Options;
-use thumbnails::url::sign::Signer;
-use thumbnails::url::{Asked, Grammar};
 use thumbnails::{exif, header, service};
 
 use crate::common::{quarters, to_jpeg, to_png};
@@ -28,29 +27,18 @@ pub fn defaults() -> Defaults {
         quality_jpeg: 90,
         quality_webp: 90,
         quality_avif: 80,
-        jpeg_progressive: false,
-        webp_method: 2,
-        avif_speed: 9,
-        png_colors: 0,
-        decode_margin: 2.0,
-        auto_rotate: true,
-        strip_metadata: true,
-        keep_copyright: true,
-        strip_color_profile: true,
         watermark: Some(std::sync::Arc::new(Picture::filled(10, 10, &[0, 0, 0, 255]))),
+        ..service::defaults(&Config::default())
     }
 }
 
 /// What the options of a URL say.
 pub fn options(text: &str) -> Options {
-    let grammar = Grammar {
-        signer: Signer::new(&[], &[], 32, &[]).expect("valid"),
-        presets: Default::default(),
-        only_presets: false,
-        allowed: Default::default(),
-        allows_limits: true,
-        base_url: String::new(),
+    let config = UrlConfig {
+        allow_limits: true,
+        ..UrlConfig::default()
     };
+    let grammar = config.grammar().expect("valid");
     let Asked { options, .. } = grammar
         .read(&format!("/_/{text}/plain/x"), 0)
         .unwrap_or_else(|error| panic!("{text}: {error}"));
@@ -79,7 +67,7 @@ pub fn must_run(bytes: &[u8], text: &str) -> Picture {
     decode(&output.bytes)
 }
 
-fn decode(bytes: &[u8]) -> Picture {
+pub fn decode(bytes: &[u8]) -> Picture {
     let job = Job {
         bytes,
         options: &Options::default(),

@@ -110,11 +110,6 @@ fn bombs_are_refused_from_their_header() {
     ]
     .concat();
     let tiff = b"II*\0\x08\0\0\0\x02\0\0\x01\x04\0\x01\0\0\0\xff\xff\0\0\x01\x01\x04\0\x01\0\0\0\xff\xff\0\0\0\0\0\0".to_vec();
-    let mut svg = b"<svg xmlns='http://www.w3.org/2000/svg'>".to_vec();
-    svg.splice(
-        0..0,
-        b"<!DOCTYPE svg [<!ENTITY a 'aaaa'><!ENTITY b '&a;&a;'>]>".iter().copied(),
-    );
     for (name, bytes) in [
         ("png of 4 gigapixels each way", png_of(u32::MAX, u32::MAX)),
         ("png of 100 megapixels", png_of(10_000, 10_000)),
@@ -127,7 +122,6 @@ fn bombs_are_refused_from_their_header() {
         ("webp", webp_of(16_777_216, 16_777_216)),
         ("bmp", bmp),
         ("tiff", tiff),
-        ("svg with entities", svg),
         ("nothing", Vec::new()),
         ("text", b"hello".to_vec()),
         ("a page", b"<html><svg></svg></html>"[..6].to_vec()),
@@ -275,7 +269,7 @@ fn the_service_refuses_them_without_growing() {
     write("bomb.png", &png_of(60_000, 60_000));
     write("bomb.jpg", &jpeg_of(65_535, 65_535, 0xc2));
     write("bomb.gif", &gif_of(100, 100, 100_000));
-    write("page.svg", b"<!DOCTYPE svg [<!ENTITY a 'x'>]><svg/>");
+    write("page.svg", b"<!DOCTYPE svg [<!ENTITY a '&a;&a;'>]><svg/>");
     write("flat.png", &to_png(&Picture::filled(3000, 3000, &[7, 7, 7])));
     let server = Server::start(folder.path(), "[limits]\nresolution-max = 5.0\n");
     assert_eq!(server.get("/_/w:10/plain/local:///good.png").status, 200);

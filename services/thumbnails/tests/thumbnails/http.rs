@@ -288,8 +288,11 @@ fn sources_that_hang_cost_no_more_than_the_time_they_have() {
     });
     let folder = tempfile::tempdir().expect("a folder");
     for (option, why) in [
-        ("[limits]\ndownload-timeout", "the source took too long\n"),
-        ("[server]\nrequest-timeout", "the request took too long\n"),
+        ("[limits]\ndownload-timeout", "downloading the source timed out\n"),
+        (
+            "[server]\nrequest-timeout",
+            "the request timed out (server.request-timeout)\n",
+        ),
     ] {
         let toml = format!("[http]\nallow-loopback = true\n{option} = \"100ms\"\n");
         let answer = Server::start(folder.path(), &toml).get(&format!("/_/plain/http://{}/a.jpg", origin.addr));

@@ -3,8 +3,13 @@
 mod common;
 mod crafted;
 mod ferrite;
+mod formats;
 mod golden;
 mod hostile;
 mod http;
+mod imgproxy;
 mod origin;
 mod sources;
+mod status;
+mod svg;
+mod upgrade;

@@ -8,16 +8,13 @@ use libaom_sys as raw;
 
 use super::{NAME, Planes, Settings};
 use crate::codec::CodecError;
+use crate::codec::heif::Cicp;
 
 /// What a decoder made: samples of 8 to 12 bits.
 pub struct Decoded {
     pub width: u32,
     pub depth: u32,
-    pub is_full_range: bool,
-    /// Of CICP (ITU-T H.273).
-    pub matrix: u32,
-    /// Primaries and transfer, likewise.
-    pub cicp: (u32, u32),
+    pub cicp: Cicp,
     pub is_grey: bool,
     /// Whether colour has half the resolution across and down.
     pub half: (bool, bool),
@@ -69,7 +66,7 @@ impl Drop for Codec {
 }
 
 fn encoder(planes: &Planes, quantizer: u8) -> Result<Codec, CodecError> {
-    let refused = || CodecError::encode(NAME, "the encoder refuses its settings");
+    let refused = || CodecError::encode(NAME, "the encoder rejected its settings");
     let mut config = MaybeUninit::<raw::aom_codec_enc_cfg_t>::zeroed();
     let mut context = Box::new(MaybeUninit::<raw::aom_codec_ctx_t>::zeroed());
     // SAFETY: zero is valid for both structs of numbers and pointers; the library fills the first, which is then changed by name, and
@@ -132,7 +129,7 @@ pub fn encode(planes: &mut Planes, settings: Settings) -> Result<Vec<u8>, CodecE
         )
         .is_null()
         {
-            return Err(CodecError::encode(NAME, "no picture of this size"));
+            return Err(CodecError::encode(NAME, "unsupported image size"));
         }
         let mut image = image.assume_init();
         image.planes = [start, start.add(luma), start.add(luma + color)];
@@ -151,7 +148,7 @@ pub fn encode(planes: &mut Planes, settings: Settings) -> Result<Vec<u8>, CodecE
     unsafe { raw::aom_codec_encode(&mut *codec.0, std::ptr::null(), 0, 1, 0) };
     codec.drain(&mut out);
     match out.is_empty() {
-        true => Err(CodecError::encode(NAME, "the encoder gave nothing")),
+        true => Err(CodecError::encode(NAME, "the encoder produced no output")),
         false => Ok(out),
     }
 }
@@ -174,14 +171,14 @@ pub fn decode(bytes: &[u8], width: u32, height: u32) -> Result<Decoded, CodecErr
         let stream = stream.assume_init();
         // The sequence header bounds every picture behind it, and there is but one: limits were met by this size, and nothing larger is decoded.
         if !is_still(bytes) {
-            return Err(fault("more than one picture within"));
+            return Err(fault("the image has more than one frame"));
         }
         if status != raw::AOM_CODEC_OK || (stream.w, stream.h) != (width, height) {
-            return Err(fault("file and picture differ in size"));
+            return Err(fault("the header and the image differ in size"));
         }
         let version = raw::AOM_DECODER_ABI_VERSION as c_int;
         if raw::aom_codec_dec_init_ver(context.as_mut_ptr(), interface, &config, 0, version) != raw::AOM_CODEC_OK {
-            return Err(fault("the decoder does not start"));
+            return Err(fault("the decoder failed to initialize"));
         }
         Codec(Box::from_raw(Box::into_raw(context).cast()))
     };
@@ -192,9 +189,9 @@ pub fn decode(bytes: &[u8], width: u32, height: u32) -> Result<Decoded, CodecErr
     let mut iter = std::ptr::null();
     // SAFETY: the context is valid; the picture lives as long as no other call is made.
     let image = unsafe { raw::aom_codec_get_frame(&mut *codec.0, &mut iter).as_ref() };
-    let image = image.ok_or_else(|| fault("no picture within"))?;
+    let image = image.ok_or_else(|| fault("the image has no frame"))?;
     if (image.d_w, image.d_h) != (width, height) {
-        return Err(fault("file and picture differ in size"));
+        return Err(fault("the header and the image differ in size"));
     }
     let is_grey = image.monochrome != 0;
     let half = (image.x_chroma_shift == 1, image.y_chroma_shift == 1);
@@ -205,9 +202,12 @@ pub fn decode(bytes: &[u8], width: u32, height: u32) -> Result<Decoded, CodecErr
     Ok(Decoded {
         width,
         depth: image.bit_depth,
-        is_full_range: image.range == raw::AOM_CR_FULL_RANGE,
-        matrix: image.mc,
-        cicp: (image.cp, image.tc),
+        cicp: Cicp {
+            primaries: image.cp,
+            transfer: image.tc,
+            matrix: image.mc,
+            is_full_range: image.range == raw::AOM_CR_FULL_RANGE,
+        },
         is_grey,
         half,
         planes: planes.collect::<Option<_>>().ok_or_else(|| fault("a plane is missing"))?,

@@ -51,7 +51,7 @@ pub fn encode(planes: &mut Planes, settings: Settings) -> Result<Vec<u8>, CodecE
         }
     }
     match out.is_empty() {
-        true => Err(fault("the encoder gave nothing".into())),
+        true => Err(fault("the encoder produced no output".into())),
         false => Ok(out),
     }
 }

@@ -1,103 +1,138 @@
-//! The way back: boxes, planes, colours.
+//! AVIF decoding: decodes each tile and converts its planes to RGB.
 
-use moxcms::{CicpColorPrimaries, CicpProfile, ColorProfile, MatrixCoefficients, TransferCharacteristics};
-
+use super::NAME;
 use super::aom::{self, Decoded};
-use super::{NAME, heif};
 use crate::codec::CodecError;
-use crate::picture::{Picture, Samples};
+use crate::codec::heif::{Cicp, File, Grid};
+use crate::picture::{Picture, Samples, bytes_of};
 
-/// Decodes the picture of the file, as it is stored. It has a profile if the file has none, but tells colours that are
-/// not those of sRGB.
-pub fn decode(bytes: &[u8]) -> Result<Picture, CodecError> {
-    let fault = |why: &str| CodecError::decode(NAME, why);
-    let file = heif::read(bytes).ok_or_else(|| fault("damaged boxes"))?;
-    let color = aom::decode(&file.color, file.width, file.height)?;
-    let alpha = match &file.alpha {
-        Some(alpha) => Some(aom::decode(alpha, file.width, file.height)?),
-        None => None,
-    };
-    let pixels = colors(&color, alpha.as_ref()).ok_or_else(|| fault("colours of a kind that is not read"))?;
-    let samples = if alpha.is_some() { Samples::Rgba } else { Samples::Rgb };
-    let mut picture = Picture::new(file.width, file.height, samples, pixels).ok_or_else(|| fault("no pixels"))?;
-    if file.icc.is_none() {
-        picture.icc = profile(file.cicp.unwrap_or(color.cicp)).map(Into::into);
+/// The H.273 code point for "unspecified".
+const UNSPECIFIED: u32 = 2;
+
+/// Decodes the image without rotating it.
+pub fn decode(mut file: File<'_>) -> Result<Picture, CodecError> {
+    let (width, height) = file.color.size;
+    let samples = if file.alpha.is_some() { Samples::Rgba } else { Samples::Rgb };
+    let canvas = bytes_of(width, height, samples).and_then(|len| Picture::new(width, height, samples, vec![0; len]));
+    let mut canvas = canvas.ok_or_else(|| CodecError::decode(NAME, "the image is empty"))?;
+    for tile in tiles(&file.color) {
+        let (tile, corner) = tile?;
+        // The container overrides the bitstream.
+        let cicp = *file.cicp.get_or_insert(tile.cicp);
+        let converter = Converter::new(&tile, if cicp.matrix == UNSPECIFIED { tile.cicp } else { cicp })?;
+        paint(&mut canvas, corner, file.color.tile_size, |pixel, x, y| {
+            pixel[..3].copy_from_slice(&converter.rgb(x, y).map(to_byte));
+        });
     }
-    Ok(picture)
-}
-
-/// For primaries and transfer (ITU-T H.273). None for those of sRGB, and for what nobody knows.
-fn profile((primaries, transfer): (u32, u32)) -> Option<Vec<u8>> {
-    use CicpColorPrimaries::{Bt709, Reserved, Unspecified};
-    let color_primaries = CicpColorPrimaries::try_from(u8::try_from(primaries).ok()?).ok()?;
-    if matches!(color_primaries, Bt709 | Reserved | Unspecified) {
-        return None;
-    }
-    let profile = ColorProfile::new_from_cicp(CicpProfile {
-        color_primaries,
-        transfer_characteristics: match transfer {
-            4 => TransferCharacteristics::Bt470M,
-            8 => TransferCharacteristics::Linear,
-            // Television's are seen on the same screens; PQ and HLG would leave all but what shines too dark.
-            _ => TransferCharacteristics::Srgb,
-        },
-        matrix_coefficients: MatrixCoefficients::Identity,
-        full_range: true,
-    });
-    profile.encode().ok()
-}
-
-/// Weights of red and blue in luma, by the number of the matrix (ITU-T H.273, table 4).
-fn weights(matrix: u32) -> Option<(f32, f32)> {
-    match matrix {
-        1 => Some((0.2126, 0.0722)),
-        // What is not told is BT.601 for pictures.
-        2 | 5 | 6 => Some((0.299, 0.114)),
-        9 => Some((0.2627, 0.0593)),
-        _ => None,
-    }
-}
-
-fn colors(color: &Decoded, alpha: Option<&Decoded>) -> Option<Vec<u8>> {
-    let max = ((1u32 << color.depth) - 1) as f32;
-    let step = max / 255.0;
-    // Where black is, and how far white and full colour are from it.
-    let (black, luma_range, color_range) = match color.is_full_range {
-        true => (0.0, max, max),
-        false => (16.0 * step, 219.0 * step, 224.0 * step),
-    };
-    let middle = (1u32 << (color.depth - 1)) as f32;
-    let is_identity = color.matrix == 0;
-    let (red_weight, blue_weight) = if is_identity { (0.0, 0.0) } else { weights(color.matrix)? };
-    let green_weight = 1.0 - red_weight - blue_weight;
-    let width = color.width as usize;
-    let half_width = if color.half.0 { width.div_ceil(2) } else { width };
-    let luma = color.planes.first()?;
-    let mut pixels = Vec::with_capacity(luma.len() * if alpha.is_some() { 4 } else { 3 });
-    for (at, sample) in luma.iter().enumerate() {
-        let (x, y) = (at % width, at / width);
-        let light = (f32::from(*sample) - black) / luma_range;
-        let place = (if color.half.1 { y / 2 } else { y }) * half_width + if color.half.0 { x / 2 } else { x };
-        let rgb = if color.is_grey {
-            [light; 3]
-        } else {
-            let (blue, red) = (*color.planes.get(1)?.get(place)?, *color.planes.get(2)?.get(place)?);
-            if is_identity {
-                let part = |sample: u16| (f32::from(sample) - black) / luma_range;
-                [part(red), light, part(blue)]
-            } else {
-                let part = |sample: u16| (f32::from(sample) - middle) / color_range;
-                let red = light + 2.0 * (1.0 - red_weight) * part(red);
-                let blue = light + 2.0 * (1.0 - blue_weight) * part(blue);
-                [red, (light - red_weight * red - blue_weight * blue) / green_weight, blue]
-            }
-        };
-        pixels.extend(rgb.map(|part| (part * 255.0).round().clamp(0.0, 255.0) as u8));
-        if let Some(alpha) = alpha {
-            let max = (1u32 << alpha.depth) - 1;
-            let sample = u32::from(*alpha.planes.first()?.get(at)?);
-            pixels.push(((sample * 255 + max / 2) / max).min(255) as u8);
+    if let Some(alpha) = &file.alpha {
+        if alpha.size != file.color.size {
+            return Err(CodecError::decode(NAME, "the alpha channel and the image differ in size"));
+        }
+        for tile in tiles(alpha) {
+            let (tile, corner) = tile?;
+            let converter = Converter::new(
+                &tile,
+                Cicp {
+                    matrix: UNSPECIFIED,
+                    ..tile.cicp
+                },
+            )?;
+            paint(&mut canvas, corner, alpha.tile_size, |pixel, x, y| {
+                pixel[3] = to_byte(converter.luma(x, y))
+            });
         }
     }
-    Some(pixels)
+    file.finish(canvas)
+}
+
+/// Decodes one tile at a time, and returns it with its top left corner.
+fn tiles(grid: &Grid<'_>) -> impl Iterator<Item = Result<(Decoded, (u32, u32)), CodecError>> {
+    let (width, height) = grid.tile_size;
+    grid.tiles.iter().zip(0..).map(move |(tile, index)| {
+        let corner = (index % grid.columns * width, index / grid.columns * height);
+        Ok((aom::decode(&tile.extents.concat(), width, height)?, corner))
+    })
+}
+
+/// Calls `set` for each pixel of the canvas that a tile covers, with the coordinates in the tile.
+fn paint(canvas: &mut Picture, corner: (u32, u32), size: (u32, u32), set: impl Fn(&mut [u8], usize, usize)) {
+    let bytes = canvas.samples().bytes();
+    for (y, row) in canvas.rows_mut().skip(corner.1 as usize).take(size.1 as usize).enumerate() {
+        for (x, pixel) in row
+            .chunks_exact_mut(bytes)
+            .skip(corner.0 as usize)
+            .take(size.0 as usize)
+            .enumerate()
+        {
+            set(pixel, x, y);
+        }
+    }
+}
+
+fn to_byte(value: f32) -> u8 {
+    (value * 255.0 + 0.5) as u8
+}
+
+enum Matrix {
+    Grey,
+    Identity,
+    YCgCo,
+    /// The weights of red and blue in luma.
+    YCbCr(f32, f32),
+}
+
+/// Converts the samples of a tile to values from 0 to 1.
+struct Converter<'a> {
+    tile: &'a Decoded,
+    matrix: Matrix,
+    black: f32,
+    luma_range: f32,
+    chroma_range: f32,
+}
+
+impl Converter<'_> {
+    fn new(tile: &Decoded, cicp: Cicp) -> Result<Converter<'_>, CodecError> {
+        // ITU-T H.273, table 4. Matrix 12 derives its weights from the primaries.
+        let matrix = match (cicp.matrix, cicp.primaries) {
+            _ if tile.is_grey => Matrix::Grey,
+            (0, _) => Matrix::Identity,
+            (1, _) | (12, 1 | UNSPECIFIED) => Matrix::YCbCr(0.2126, 0.0722),
+            (UNSPECIFIED | 5 | 6, _) => Matrix::YCbCr(0.299, 0.114),
+            (4, _) => Matrix::YCbCr(0.30, 0.11),
+            (7, _) => Matrix::YCbCr(0.212, 0.087),
+            (8, _) => Matrix::YCgCo,
+            (9, _) | (12, 9) => Matrix::YCbCr(0.2627, 0.0593),
+            (12, 12) => Matrix::YCbCr(0.229, 0.0793),
+            (other, _) => return Err(CodecError::decode(NAME, format!("colour matrix {other} is not supported"))),
+        };
+        let [black, luma_range, chroma_range] = match cicp.is_full_range {
+            true => [0, 1, 1].map(|part| (part * ((1u32 << tile.depth) - 1)) as f32),
+            false => [16u32, 219, 224].map(|level| (level << (tile.depth - 8)) as f32),
+        };
+        Ok(Converter {
+            tile,
+            matrix,
+            black,
+            luma_range,
+            chroma_range,
+        })
+    }
+
+    fn luma(&self, x: usize, y: usize) -> f32 {
+        (f32::from(self.tile.planes[0][y * self.tile.width as usize + x]) - self.black) / self.luma_range
+    }
+
+    fn rgb(&self, x: usize, y: usize) -> [f32; 3] {
+        let (tile, luma) = (self.tile, self.luma(x, y));
+        let (shift_x, shift_y) = (usize::from(tile.half.0), usize::from(tile.half.1));
+        let at = (y >> shift_y) * ((tile.width as usize + shift_x) >> shift_x) + (x >> shift_x);
+        let level = |plane: usize| (f32::from(tile.planes[plane][at]) - self.black) / self.luma_range;
+        let chroma = |plane: usize| (f32::from(tile.planes[plane][at]) - (1u32 << (tile.depth - 1)) as f32) / self.chroma_range;
+        match self.matrix {
+            Matrix::Grey => [luma; 3],
+            Matrix::Identity => [level(2), luma, level(1)],
+            Matrix::YCgCo => [luma - chroma(1) + chroma(2), luma + chroma(1), luma - chroma(1) - chroma(2)],
+            Matrix::YCbCr(red, blue) => crate::ops::color::ycbcr_to_rgb([luma, chroma(1), chroma(2)], red, blue),
+        }
+    }
 }

@@ -1,13 +1,17 @@
 //! What drawing an SVG will take, before anything is drawn: a file of a kilobyte can ask for hours (filters over filters, patterns of patterns)
 //! and for all memory (layers within layers, tiles larger than the picture). Walks the tree as the renderer does, with the same boxes.
 
+use std::collections::HashMap;
+
 use resvg::tiny_skia::{NonZeroRect, Rect, Transform};
 use resvg::usvg::filter::{Filter, Kind};
-use resvg::usvg::{ClipPath, Group, Mask, Node, Paint, Path, Pattern, Tree};
+use resvg::usvg::{ClipPath, Group, Image, ImageKind, Mask, Node, Paint, Path, Pattern, Tree};
+
+use super::embedded::placeholder_index;
 
 /// Work beyond this is refused. About five seconds of one core.
 pub const WORK_MAX: u64 = 2 << 30;
-/// Memory beyond this is refused.
+/// The limit on memory for layers and images, in addition to the canvas.
 pub const BYTES_MAX: u64 = 128 << 20;
 
 /// Work that a node costs before a pixel is touched.
@@ -25,8 +29,9 @@ pub enum TooMuch {
 }
 
 /// Refuses a drawing of `tree` on `width` times `height` pixels that would take more work or memory than there may be.
-pub fn check(tree: &Tree, transform: Transform, width: u32, height: u32) -> Result<(), TooMuch> {
-    let mut cost = Cost { work: 0.0 };
+/// Returns the largest scale at which each placeholder of an embedded image is drawn.
+pub fn check(tree: &Tree, transform: Transform, width: u32, height: u32) -> Result<HashMap<u32, f32>, TooMuch> {
+    let mut cost = Cost::default();
     let (width, height) = (width as f32, height as f32);
     // Layers may be larger than the picture, as what lies beside it can be blurred into it.
     let bounds = Rect::from_xywh(-2.0 * width, -2.0 * height, 5.0 * width, 5.0 * height);
@@ -36,8 +41,8 @@ pub fn check(tree: &Tree, transform: Transform, width: u32, height: u32) -> Resu
         height,
         held: 0.0,
     };
-    let canvas = canvas.holding(canvas.pixels() * 4.0)?;
-    cost.children(tree.root(), transform, canvas)
+    cost.children(tree.root(), transform, canvas)?;
+    Ok(cost.scales)
 }
 
 /// What is drawn on.
@@ -77,7 +82,9 @@ impl Canvas {
     }
 }
 
+#[derive(Default)]
 struct Cost {
+    scales: HashMap<u32, f32>,
     /// In pixels touched once, a few nanoseconds each.
     work: f64,
 }
@@ -98,11 +105,29 @@ impl Cost {
             match node {
                 Node::Group(group) => self.group(group, transform.pre_concat(group.transform()), canvas)?,
                 Node::Path(path) => self.path(path, transform, canvas)?,
-                // Neither is drawn: pictures are not loaded, and there are no fonts.
-                Node::Image(_) | Node::Text(_) => (),
+                Node::Image(image) => self.image(image, transform, canvas)?,
+                Node::Text(text) => self.group(text.flattened(), transform, canvas)?,
             }
         }
         Ok(())
+    }
+
+    fn image(&mut self, image: &Image, transform: Transform, canvas: Canvas) -> Result<(), TooMuch> {
+        if let ImageKind::SVG(tree) = image.kind() {
+            self.add(canvas.pixels() * 2.0)?;
+            return self.children(tree.root(), transform, canvas.holding(canvas.pixels() * 4.0)?);
+        }
+        if let Some(index) = placeholder_index(image.kind()) {
+            let (x, y) = transform.get_scale();
+            let scale = self.scales.entry(index).or_default();
+            *scale = scale.max(x).max(y);
+            return Ok(());
+        }
+        // The renderer decodes the image for each use, and samples it bicubically.
+        let pixels = f64::from(image.size().width()) * f64::from(image.size().height());
+        canvas.holding(pixels * 7.0)?;
+        let (width, height) = canvas.visible(image.bounding_box().transform(transform));
+        self.add(pixels * 5.0 + width * height * 30.0)
     }
 
     fn group(&mut self, group: &Group, transform: Transform, canvas: Canvas) -> Result<(), TooMuch> {
@@ -170,7 +195,8 @@ impl Cost {
                     self.clip_children(group, transform, layer)?;
                 }
                 Node::Path(path) => self.path(path, transform, layer)?,
-                Node::Image(_) | Node::Text(_) => (),
+                Node::Text(text) => self.clip_children(text.flattened(), transform, layer)?,
+                Node::Image(_) => (),
             }
         }
         Ok(())
@@ -320,7 +346,7 @@ mod tests {
         );
         let tree = Tree::from_str(&svg, &Default::default()).expect("sound");
         let scale = side as f32 / 100.0;
-        check(&tree, Transform::from_scale(scale, scale), side, side)
+        check(&tree, Transform::from_scale(scale, scale), side, side).map(drop)
     }
 
     /// Each of a few hundred bytes to a few kilobytes.
@@ -386,7 +412,6 @@ mod tests {
             ("a tile larger than memory", tile.into(), 100, TooMuch::Memory),
             ("lines across lines", crossing, 1000, TooMuch::Work),
             ("dashes", dashes, 100, TooMuch::Work),
-            ("picture", String::new(), 6000, TooMuch::Memory),
         ] {
             assert_eq!(cost(&inner, side), Err(wanted), "{name}");
         }

@@ -8,13 +8,15 @@ use resvg::usvg::roxmltree::{Document, Node};
 use simplecss::{AttributeOperator, DeclarationTokenizer, PseudoClass, StyleSheet};
 
 /// Elements beyond this are refused. About a quarter of a second of one core.
-const ELEMENTS_MAX: f64 = 250e3;
+pub const ELEMENTS_MAX: f64 = 250e3;
 /// Memory that they take once they are read, half a kilobyte each.
 pub const TREE_BYTES_MAX: u64 = 125 << 20;
 /// Bytes of attributes that count as one element more.
 const TEXT: f64 = 32.0;
+/// The same for a `data:` URL, which is only decoded.
+const DATA: f64 = 512.0;
 /// Elements within elements, references followed.
-const DEPTH_MAX: usize = 500;
+pub const DEPTH_MAX: usize = 500;
 /// Elements times what is compared with each of them: rules of style, sheets of them, and references in a circle, after each of which that is cut
 /// the reader begins anew.
 const MATCHES_MAX: usize = 20_000_000;
@@ -25,26 +27,26 @@ const COPIES_MAX: usize = 5_000_000;
 /// References that are followed, inherited ones for each element anew.
 const FOLLOWED_MAX: usize = 2_000_000;
 
-/// Whether it comes to no more than what there may be.
-pub fn is_bounded(document: &Document<'_>) -> bool {
+/// The size of the document with all references expanded, or `None` if it exceeds a limit.
+pub fn measure(document: &Document<'_>) -> Option<Size> {
     let elements = document.descendants().count();
     let are_few = |count: usize| count.saturating_mul(elements) <= MATCHES_MAX;
     let sheets = document.descendants().filter(|node| node.has_tag_name("style"));
     // All rules are sorted again for each sheet.
     if !are_few(sheets.clone().count()) {
-        return false;
+        return None;
     }
     let texts = sheets.filter_map(|node| node.text());
     // Each selector ends with one of these.
     let selectors = texts.clone().flat_map(str::bytes).filter(|byte| matches!(byte, b'{' | b','));
     let selectors = selectors.count();
     if selectors > SELECTORS_MAX || !are_few(selectors) {
-        return false;
+        return None;
     }
     // All declarations are copied for each selector of their list.
     let number = |wanted: u8| texts.clone().flat_map(str::bytes).filter(|byte| *byte == wanted).count();
     if number(b',').saturating_mul(number(b':')) > COPIES_MAX {
-        return false;
+        return None;
     }
     let mut styles = StyleSheet::new();
     texts.for_each(|text| styles.parse_more(text));
@@ -72,7 +74,7 @@ pub fn is_bounded(document: &Document<'_>) -> bool {
         followed: 0,
     };
     let size = reach.of(document.root_element(), Way::Within);
-    size.is_some_and(|size| size.count <= ELEMENTS_MAX) && are_few(reach.circles)
+    size.filter(|size| size.count <= ELEMENTS_MAX && are_few(reach.circles))
 }
 
 struct Reach<'a, 'input> {
@@ -93,12 +95,12 @@ struct Reach<'a, 'input> {
 
 /// What an element comes to.
 #[derive(Clone, Copy, Default)]
-struct Size {
-    count: f64,
+pub struct Size {
+    pub count: f64,
     /// Corners of lines, at most.
     corners: f64,
     /// Elements within elements.
-    height: usize,
+    pub height: usize,
 }
 
 /// How one element leads to another.
@@ -167,7 +169,11 @@ impl<'a, 'input> Reach<'a, 'input> {
         }
         self.known.insert(id, Size::default());
         self.path.push((id, way));
-        let mut count = 1.0 + node.attributes().map(|attribute| attribute.value().len() as f64).sum::<f64>() / TEXT;
+        let weights = node.attributes().map(|attribute| {
+            let is_data = attribute.name() == "href" && attribute.value().starts_with("data:");
+            attribute.value().len() as f64 / if is_data { DATA } else { TEXT }
+        });
+        let mut count = 1.0 + weights.sum::<f64>() + self.text_weight(node);
         // The shortest way to one more takes two bytes.
         let lines = node
             .attributes()
@@ -190,6 +196,29 @@ impl<'a, 'input> Reach<'a, 'input> {
         };
         self.known.insert(id, size);
         Some(size)
+    }
+
+    /// The cost of laying out a `text` element, in elements.
+    fn text_weight(&self, node: Node<'a, 'input>) -> f64 {
+        if !node.has_tag_name("text") {
+            return 0.0;
+        }
+        let len = |text: Node<'_, '_>| if text.is_text() { text.text().map_or(0, str::len) } else { 0 };
+        let (mut bytes, mut spans) = (0.0, 0.0);
+        for part in node.descendants() {
+            spans += 1.0;
+            bytes += len(part) as f64;
+            // `tref` copies the text of its target.
+            if part.has_tag_name("tref") && bytes < ELEMENTS_MAX {
+                let targets = self.names(part).targets.into_iter();
+                bytes += targets
+                    .flat_map(|(_, target)| target.descendants())
+                    .map(|copied| 1 + len(copied))
+                    .sum::<usize>() as f64;
+            }
+        }
+        // Each glyph becomes an outline, the text is shaped again for each span, and some steps are quadratic in its length.
+        bytes * (2.0 + spans / 50.0 + bytes / 2000.0)
     }
 
     fn named_by(&mut self, node: Node<'a, 'input>) -> Option<Named> {
@@ -391,7 +420,7 @@ mod tests {
 
     fn check(inner: &str) -> bool {
         let svg = format!("<svg xmlns='http://www.w3.org/2000/svg' xmlns:xlink='http://www.w3.org/1999/xlink'>{inner}</svg>");
-        is_bounded(&Document::parse(&svg).expect("sound"))
+        measure(&Document::parse(&svg).expect("sound")).is_some()
     }
 
     /// Thirty levels, each of which names the next one twice: thousands of millions of elements of a few kilobytes.

@@ -1,42 +1,23 @@
-//! The boxes of an AVIF file (ISO/IEC 23008-12): where the coded pictures are, and how they are to be shown. Written for hostile files: all
-//! is bounded, and what it does not know is left aside. Pictures that are put together of tiles are not read.
+//! Parses the boxes of a HEIF file. Every list is bounded, and unknown boxes are skipped.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Cicp, Crop};
 use crate::bytes::Reader;
 
-/// Items, properties and references that are looked at.
-const ITEMS_MAX: u32 = 256;
-
-/// What a file holds.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct File {
-    pub width: u32,
-    pub height: u32,
-    /// AV1 data of the picture.
-    pub color: Vec<u8>,
-    /// AV1 data of its alpha.
-    pub alpha: Option<Vec<u8>>,
-    /// More than 8 bits a sample.
-    pub is_deep: bool,
-    /// More colour than one for four pixels.
-    pub is_full: bool,
-    pub icc: Option<Vec<u8>>,
-    /// Primaries and transfer (ITU-T H.273), where the file tells them beside the picture.
-    pub cicp: Option<(u32, u32)>,
-    /// A TIFF structure.
-    pub exif: Option<Vec<u8>>,
-    /// A packet.
-    pub xmp: Option<Vec<u8>>,
-    /// As in EXIF.
-    pub orientation: u8,
-}
+/// The limit on boxes in a list, items and references. A 48-megapixel phone photo has a few hundred tiles.
+const ITEMS_MAX: u32 = 4096;
+/// The limit on the extents of all items together.
+const EXTENTS_MAX: u32 = 4 * ITEMS_MAX;
 
 #[derive(Clone, Debug)]
-enum Property<'a> {
+pub(super) enum Property<'a> {
     Size(u32, u32),
     Icc(&'a [u8]),
-    Cicp(u32, u32),
-    /// Bits of depth and of how colour is stored.
-    Coding(u8),
+    Cicp(Cicp),
+    Crop(Crop),
+    /// The decoder configuration.
+    Config(&'a [u8]),
     /// Quarter turns to the left.
     Turn(u8),
     /// 0: top and bottom change places, 1: left and right do.
@@ -45,77 +26,25 @@ enum Property<'a> {
     Other,
 }
 
-/// Item, whether its place is in `idat`, extents of start and length.
-type Place = (u32, bool, Vec<(u64, u64)>);
+/// Whether its place is in `idat`, extents of start and length.
+type Place = (bool, Vec<(u64, u64)>);
 
 #[derive(Default)]
-struct Meta<'a> {
-    primary: u32,
+pub(super) struct Meta<'a> {
+    pub primary: u32,
     /// Item, kind; ours is `xmp ` for what has the media type of XMP.
-    kinds: Vec<(u32, [u8; 4])>,
-    places: Vec<Place>,
+    kinds: BTreeMap<u32, [u8; 4]>,
+    places: BTreeMap<u32, Place>,
     properties: Vec<Property<'a>>,
     /// Item, its properties by number.
-    uses: Vec<(u32, Vec<usize>)>,
+    uses: BTreeMap<u32, Vec<usize>>,
     /// Kind, from, to.
     references: Vec<([u8; 4], u32, u32)>,
     idat: &'a [u8],
 }
 
-/// Reads the boxes. `None` if they are damaged, or of a kind that is not read.
-pub fn read(bytes: &[u8]) -> Option<File> {
-    let meta = boxes(bytes).find(|(kind, _)| kind == b"meta")?.1;
-    let meta = Meta::new(meta.get(4..)?)?;
-    meta.kinds
-        .iter()
-        .find(|(item, kind)| *item == meta.primary && kind == b"av01")?;
-    let properties = meta.properties_of(meta.primary);
-    let (width, height) = properties.iter().find_map(|property| match property {
-        Property::Size(width, height) => Some((*width, *height)),
-        _ => None,
-    })?;
-    let alpha = meta.references.iter().find(|(kind, from, to)| {
-        kind == b"auxl"
-            && *to == meta.primary
-            && meta
-                .properties_of(*from)
-                .iter()
-                .any(|property| matches!(property, Property::Alpha))
-    });
-    Some(File {
-        width,
-        height,
-        color: meta.data(bytes, meta.primary)?,
-        alpha: match alpha {
-            Some((_, item, _)) => Some(meta.data(bytes, *item)?),
-            None => None,
-        },
-        // `high_bitdepth`.
-        is_deep: has_coding(&properties, |bits| bits & 0x40 != 0),
-        // Unless there is one of each colour for two by two.
-        is_full: has_coding(&properties, |bits| bits & 0x0c != 0x0c),
-        icc: properties.iter().find_map(|property| match property {
-            Property::Icc(icc) => Some(icc.to_vec()),
-            _ => None,
-        }),
-        cicp: properties.iter().find_map(|property| match property {
-            Property::Cicp(primaries, transfer) => Some((*primaries, *transfer)),
-            _ => None,
-        }),
-        exif: meta.first_of(b"Exif").and_then(|item| after_offset(meta.data(bytes, item)?)),
-        xmp: meta.first_of(b"xmp ").and_then(|item| meta.data(bytes, item)),
-        orientation: orientation(&properties),
-    })
-}
-
-fn has_coding(properties: &[&Property<'_>], wanted: impl Fn(u8) -> bool) -> bool {
-    properties
-        .iter()
-        .any(|property| matches!(property, Property::Coding(bits) if wanted(*bits)))
-}
-
 /// Turns to the left, then the mirror, as one number of EXIF.
-fn orientation(properties: &[&Property<'_>]) -> u8 {
+pub(super) fn orientation(properties: &[&Property<'_>]) -> u8 {
     let turn = properties.iter().find_map(|property| {
         if let Property::Turn(turn) = property {
             Some(*turn & 3)
@@ -143,7 +72,7 @@ fn orientation(properties: &[&Property<'_>]) -> u8 {
 }
 
 /// Boxes one behind the other: kind and content. Ends at the first that is damaged.
-fn boxes(bytes: &[u8]) -> impl Iterator<Item = ([u8; 4], &[u8])> {
+pub fn boxes(bytes: &[u8]) -> impl Iterator<Item = ([u8; 4], &[u8])> {
     let mut reader = Reader::new(bytes);
     let mut left = ITEMS_MAX;
     std::iter::from_fn(move || {
@@ -170,7 +99,7 @@ fn full(content: &[u8]) -> Option<(u8, u32, Reader<'_>)> {
 }
 
 /// A number of 2 bytes in old versions, of 4 in new ones.
-fn id(reader: &mut Reader<'_>, is_wide: bool) -> Option<u32> {
+pub fn id(reader: &mut Reader<'_>, is_wide: bool) -> Option<u32> {
     if is_wide { reader.u32() } else { reader.u16().map(u32::from) }
 }
 
@@ -185,9 +114,13 @@ fn sized(reader: &mut Reader<'_>, size: u8) -> Option<u64> {
 }
 
 impl<'a> Meta<'a> {
-    fn new(content: &'a [u8]) -> Option<Meta<'a>> {
-        let mut meta = Meta::default();
+    pub fn new(content: &'a [u8]) -> Option<Meta<'a>> {
+        let (mut meta, mut seen) = (Meta::default(), BTreeSet::new());
         for (kind, content) in boxes(content) {
+            // Duplicates are rejected here and below, because libheif might choose the one that was not checked.
+            if !seen.insert(kind) && matches!(&kind, b"pitm" | [b'i', ..]) {
+                return None;
+            }
             match &kind {
                 b"pitm" => {
                     let (version, _, mut reader) = full(content)?;
@@ -220,7 +153,7 @@ impl<'a> Meta<'a> {
                         kind = *b"xmp ";
                     }
                 }
-                self.kinds.push((item, kind));
+                self.kinds.insert(item, kind).is_none().then_some(())?;
             }
         }
         Some(())
@@ -232,21 +165,23 @@ impl<'a> Meta<'a> {
         let (offset_size, length_size, base_size) = (sizes >> 4, sizes & 15, more >> 4);
         let index_size = if version > 0 { more & 15 } else { 0 };
         let count = id(&mut reader, version > 1)?;
+        let mut extents_left = EXTENTS_MAX;
         for _ in 0..count.min(ITEMS_MAX) {
             let item = id(&mut reader, version > 1)?;
             let method = if version > 0 { reader.u16()? & 15 } else { 0 };
             reader.u16()?;
             let base = sized(&mut reader, base_size)?;
             let count = u32::from(reader.u16()?);
+            extents_left = extents_left.checked_sub(count).filter(|_| count <= 256)?;
             let mut extents = Vec::new();
-            for _ in 0..count.min(ITEMS_MAX) {
+            for _ in 0..count {
                 sized(&mut reader, index_size)?;
                 let start = base.checked_add(sized(&mut reader, offset_size)?)?;
                 extents.push((start, sized(&mut reader, length_size)?));
             }
             // What is built of other items is not read.
             if method <= 1 {
-                self.places.push((item, method == 1, extents));
+                self.places.insert(item, (method == 1, extents)).is_none().then_some(())?;
             }
         }
         Some(())
@@ -255,7 +190,7 @@ impl<'a> Meta<'a> {
     fn read_properties(&mut self, content: &'a [u8]) -> Option<()> {
         for (kind, content) in boxes(content) {
             match &kind {
-                b"ipco" => {
+                b"ipco" if self.properties.is_empty() => {
                     for (kind, content) in boxes(content) {
                         self.properties.push(property(kind, content)?);
                     }
@@ -281,7 +216,9 @@ impl<'a> Meta<'a> {
                 };
                 numbers.extend(number.checked_sub(1));
             }
-            self.uses.push((item, numbers));
+            if self.uses.insert(item, numbers).is_some() || self.uses.len() > ITEMS_MAX as usize {
+                return None;
+            }
         }
         Some(())
     }
@@ -292,32 +229,64 @@ impl<'a> Meta<'a> {
             let mut reader = Reader::new(content);
             let from = id(&mut reader, version > 0)?;
             let count = u32::from(reader.u16()?);
-            for _ in 0..count.min(ITEMS_MAX) {
+            if self.references.len() as u32 + count > ITEMS_MAX {
+                return None;
+            }
+            for _ in 0..count {
                 self.references.push((kind, from, id(&mut reader, version > 0)?));
             }
         }
         Some(())
     }
 
-    fn properties_of(&self, item: u32) -> Vec<&Property<'a>> {
-        let uses = self
-            .uses
+    pub fn properties_of(&self, item: u32) -> Vec<&Property<'a>> {
+        let numbers = self.uses.get(&item).into_iter().flatten();
+        numbers.filter_map(|number| self.properties.get(*number)).collect()
+    }
+
+    pub fn size(&self, item: u32) -> Option<(u32, u32)> {
+        self.properties_of(item).into_iter().find_map(|property| match *property {
+            Property::Size(width, height) => Some((width, height)),
+            _ => None,
+        })
+    }
+
+    /// The decoder configuration, if the item has exactly one.
+    pub fn config(&self, item: u32) -> Option<&'a [u8]> {
+        let mut found = self.properties_of(item).into_iter().filter_map(|property| match *property {
+            Property::Config(config) => Some(config),
+            _ => None,
+        });
+        found.next().filter(|_| found.next().is_none())
+    }
+
+    pub fn kind(&self, item: u32) -> Option<&[u8; 4]> {
+        self.kinds.get(&item)
+    }
+
+    pub fn first_of(&self, kind: &[u8; 4]) -> Option<u32> {
+        self.kinds.iter().find_map(|(item, of)| (of == kind).then_some(*item))
+    }
+
+    /// The items that `item` refers to.
+    pub fn referred_by(&self, item: u32, kind: &[u8; 4]) -> impl Iterator<Item = u32> {
+        self.references
             .iter()
-            .filter(|(used, _)| *used == item)
-            .flat_map(|(_, numbers)| numbers);
-        uses.filter_map(|number| self.properties.get(*number)).collect()
+            .filter_map(move |(of, from, to)| (of == kind && *from == item).then_some(*to))
     }
 
-    fn first_of(&self, kind: &[u8; 4]) -> Option<u32> {
-        let mut found = self.kinds.iter().filter(|(_, of)| of == kind);
-        found.next().map(|(item, _)| *item)
+    /// The items that refer to `item`.
+    pub fn referring_to(&self, item: u32, kind: &[u8; 4]) -> impl Iterator<Item = u32> {
+        self.references
+            .iter()
+            .filter_map(move |(of, from, to)| (of == kind && *to == item).then_some(*from))
     }
 
-    /// The bytes of an item, never more than the file has.
-    fn data(&self, bytes: &'a [u8], item: u32) -> Option<Vec<u8>> {
-        let (_, is_idat, extents) = self.places.iter().find(|(placed, ..)| *placed == item)?;
+    /// The parts of an item's data. Together they are never larger than the file.
+    pub fn extents(&self, bytes: &'a [u8], item: u32) -> Option<Vec<&'a [u8]>> {
+        let (is_idat, extents) = self.places.get(&item)?;
         let from = if *is_idat { self.idat } else { bytes };
-        let mut data = Vec::new();
+        let (mut parts, mut bytes_left) = (Vec::new(), bytes.len());
         for (start, len) in extents {
             let start = usize::try_from(*start).ok()?;
             let end = match *len {
@@ -325,17 +294,15 @@ impl<'a> Meta<'a> {
                 len => start.checked_add(usize::try_from(len).ok()?)?,
             };
             let part = from.get(start..end)?;
-            if data.len() + part.len() > bytes.len() {
-                return None;
-            }
-            data.extend_from_slice(part);
+            bytes_left = bytes_left.checked_sub(part.len())?;
+            parts.push(part);
         }
-        Some(data)
+        Some(parts)
     }
 }
 
 /// EXIF begins with how far its TIFF structure is from here.
-fn after_offset(mut item: Vec<u8>) -> Option<Vec<u8>> {
+pub fn after_offset(mut item: Vec<u8>) -> Option<Vec<u8>> {
     let offset = Reader::new(&item).u32()? as usize;
     let start = offset.checked_add(4).filter(|start| *start <= item.len())?;
     item.drain(..start);
@@ -351,12 +318,24 @@ fn property(kind: [u8; 4], content: &[u8]) -> Option<Property<'_>> {
         }
         b"colr" => match reader.take(4)? {
             b"prof" | b"rICC" => Property::Icc(reader.rest()),
-            b"nclx" => Property::Cicp(reader.u16()?.into(), reader.u16()?.into()),
+            b"nclx" => Property::Cicp(Cicp {
+                primaries: reader.u16()?.into(),
+                transfer: reader.u16()?.into(),
+                matrix: reader.u16()?.into(),
+                is_full_range: reader.u8()? & 0x80 != 0,
+            }),
             _ => Property::Other,
         },
-        b"av1C" => {
-            reader.take(2)?;
-            Property::Coding(reader.u8()?)
+        b"av1C" | b"hvcC" => Property::Config(content),
+        b"clap" => {
+            let mut fraction = || Some(f64::from(reader.u32()? as i32) / f64::from(reader.u32()?));
+            let size = (fraction()?.round() as u32, fraction()?.round() as u32);
+            let offset = (fraction()?, fraction()?);
+            if size.0 > 0 && size.1 > 0 {
+                Property::Crop(Crop { size, offset })
+            } else {
+                Property::Other
+            }
         }
         b"irot" => Property::Turn(reader.u8()?),
         b"imir" => Property::Mirror(reader.u8()?),
@@ -373,24 +352,31 @@ fn property(kind: [u8; 4], content: &[u8]) -> Option<Property<'_>> {
     })
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "avif"))]
 mod tests {
     use super::*;
+    use crate::codec::heif::{self, File};
+
+    fn read(bytes: &[u8]) -> Option<File<'_>> {
+        heif::read(bytes, false).ok()
+    }
 
     #[test]
     fn what_a_writer_writes_is_found() {
         let (color, alpha) = (vec![1; 50], vec![2; 20]);
         let file = avif_serialize::serialize_to_vec(&color, Some(&alpha), 30, 20, 8);
         let read = read(&file).expect("sound");
-        assert_eq!((read.width, read.height, read.orientation), (30, 20, 1));
-        assert_eq!((read.color, read.alpha), (color, Some(alpha)));
+        assert_eq!((read.size(), read.orientation), ((30, 20), 1));
+        assert_eq!(read.color.tiles[0].extents, [color]);
+        assert_eq!(read.alpha.expect("has alpha").tiles[0].extents, [alpha]);
     }
 
     #[test]
     fn exif_of_a_writer_is_found() {
         let mut writer = avif_serialize::Aviffy::new();
         writer.set_exif(b"II*\0\x08\0\0\0".to_vec());
-        let read = read(&writer.to_vec(&[1; 9], None, 30, 20, 8)).expect("sound");
+        let file = writer.to_vec(&[1; 9], None, 30, 20, 8);
+        let read = read(&file).expect("sound");
         assert_eq!((read.exif.as_deref(), read.xmp), (Some(&b"II*\0\x08\0\0\0"[..]), None));
         assert_eq!(after_offset(b"\0\0\0\x02abcd".to_vec()), Some(b"cd".to_vec()));
         assert_eq!(after_offset(b"\0\0\0\x05abcd".to_vec()), None);

@@ -1,0 +1,96 @@
+//! Raster images that an SVG embeds as `data:` URLs.
+//!
+//! The renderer's own decoders have no limits and ignore colour profiles, and it scales down without filtering. So the first
+//! parse substitutes placeholders, which reveal the scale at which each image is drawn. The pipeline then decodes each image at
+//! that scale, and a second parse substitutes the results.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use resvg::usvg::{ImageKind, Options, Tree};
+
+use super::fault;
+use crate::codec::{CodecError, Meta, png};
+use crate::header::{self, Info};
+use crate::picture::Picture;
+
+/// A placeholder is this start of a PNG, then width and height, then the index of the image.
+const PLACEHOLDER: &[u8; 16] = b"\x89PNG\r\n\x1a\n\0\0\0\x0dIHDR";
+/// Total pixels of the images after scaling.
+const SCALED_PIXELS_MAX: u64 = 24 << 20;
+
+/// Decodes an image file to an upright sRGB image of the given size.
+pub type Decode<'a> = &'a dyn Fn(&[u8], (u32, u32)) -> Result<Picture, CodecError>;
+
+/// The distinct images of a document, by content.
+#[derive(Clone, Default)]
+pub struct Images(HashMap<Arc<Vec<u8>>, Image>);
+
+#[derive(Clone)]
+struct Image {
+    index: u32,
+    size: (u32, u32),
+    substitute: ImageKind,
+}
+
+/// Returns the index of the image if `kind` is a placeholder.
+pub fn placeholder_index(kind: &ImageKind) -> Option<u32> {
+    let ImageKind::PNG(data) = kind else { return None };
+    Some(u32::from_be_bytes(data.get(PLACEHOLDER.len() + 8..)?.try_into().ok()?))
+}
+
+impl Images {
+    /// What the renderer gets instead of `data`.
+    pub fn substitute(&mut self, data: Arc<Vec<u8>>) -> Result<ImageKind, CodecError> {
+        if let Some(image) = self.0.get(&data) {
+            return Ok(image.substitute.clone());
+        }
+        let header = header::read(&data, 1).map_err(|error| fault(format!("embedded image: {error}")));
+        let Info {
+            width,
+            height,
+            orientation,
+            ..
+        } = header?;
+        let size = if orientation >= 5 { (height, width) } else { (width, height) };
+        let index = self.0.len() as u32;
+        let numbers = [size.0, size.1, index].map(u32::to_be_bytes);
+        let substitute = ImageKind::PNG(Arc::new([PLACEHOLDER, numbers.as_flattened()].concat()));
+        Ok(self
+            .0
+            .entry(data)
+            .or_insert(Image { index, size, substitute })
+            .substitute
+            .clone())
+    }
+
+    /// Replaces the placeholders of the images that have an entry in `scales`.
+    pub fn decoded(mut self, scales: &HashMap<u32, f32>, decode: Decode<'_>) -> Result<Images, CodecError> {
+        let mut pixels_left = SCALED_PIXELS_MAX;
+        for (data, image) in &mut self.0 {
+            let Some(&scale) = scales.get(&image.index) else { continue };
+            let side = |side: u32| ((side as f32 * scale).ceil() as u32).clamp(1, side);
+            let size = (side(image.size.0), side(image.size.1));
+            let left = pixels_left.checked_sub(u64::from(size.0) * u64::from(size.1));
+            pixels_left = left.ok_or_else(|| fault("the embedded images are too large; request a smaller result"))?;
+            let file = png::encode(&decode(data, size)?, png::Settings { colors: 0 }, Meta::default())?;
+            let raster = ImageKind::PNG(Arc::new(file));
+            image.substitute = if size == image.size {
+                raster
+            } else {
+                stretched(raster, image.size)?
+            };
+        }
+        Ok(self)
+    }
+}
+
+/// Gives a scaled image its original size again, because the layout of the document depends on it.
+fn stretched(raster: ImageKind, (width, height): (u32, u32)) -> Result<ImageKind, CodecError> {
+    let size = format!("width='{width}' height='{height}'");
+    let text =
+        format!("<svg xmlns='http://www.w3.org/2000/svg' {size}><image {size} preserveAspectRatio='none' href='a'/></svg>");
+    let mut options = Options::default();
+    options.image_href_resolver.resolve_string = Box::new(move |_, _| Some(raster.clone()));
+    Tree::from_str(&text, &options).map(ImageKind::SVG).map_err(fault)
+}

@@ -1,0 +1,131 @@
+//! Builds the render tree of an SVG and of the SVGs that it embeds, within one shared budget.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use resvg::usvg::{FontResolver, ImageHrefResolver, ImageKind, Options, Tree};
+
+use super::embedded::Images;
+use super::fonts::{select, select_fallback};
+use super::{BYTES_MAX, Fonts, fault, reach, xml};
+use crate::codec::CodecError;
+
+/// How deep SVGs may be embedded in each other.
+const NESTING_MAX: usize = 2;
+const NO_FONTS: CodecError = CodecError::Unavailable(
+    "the SVG has text, but no font is available: install fonts-dejavu-core (Debian, Ubuntu) or set svg.font-dirs, \
+     then restart the service",
+);
+
+/// What parsing needs in addition to the file.
+#[derive(Clone, Copy)]
+pub struct Context<'a> {
+    pub fonts: &'a Fonts,
+    /// Returns true if the work should stop.
+    pub cancelled: &'a (dyn Fn() -> bool + Sync),
+}
+
+struct Parser<'a> {
+    context: Context<'a>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    images: Images,
+    markup_bytes: usize,
+    elements: f64,
+    /// The first failure in a callback. The library would continue without the text or image.
+    error: Option<CodecError>,
+}
+
+/// Parses `bytes`. Raster images are looked up in `images`, and unknown ones are added to it.
+pub fn parse(bytes: &[u8], context: Context<'_>, images: Images) -> Result<(Tree, Images), CodecError> {
+    let parser = Parser {
+        context,
+        state: Mutex::new(State {
+            images,
+            ..State::default()
+        }),
+    };
+    let tree = parser.tree(bytes, 0, reach::DEPTH_MAX)?;
+    let State { images, error, .. } = parser.state.into_inner();
+    error.map_or(Ok((tree, images)), Err)
+}
+
+impl Parser<'_> {
+    fn tree(&self, bytes: &[u8], nesting: usize, depth_left: usize) -> Result<Tree, CodecError> {
+        let text = xml::decode(bytes)?;
+        let mut state = self.state.lock();
+        state.markup_bytes += xml::markup_len(&text);
+        if state.markup_bytes > BYTES_MAX {
+            return Err(fault(format!("the markup is longer than {BYTES_MAX} bytes")));
+        }
+        let document = xml::parse(&text)?;
+        let fits = |size: &reach::Size| state.elements + size.count <= reach::ELEMENTS_MAX && size.height <= depth_left;
+        let size = reach::measure(&document).filter(fits);
+        let size = size.ok_or_else(|| fault("its text and references expand to too many elements"))?;
+        state.elements += size.count;
+        drop(state);
+        let mut options = Options {
+            image_href_resolver: ImageHrefResolver {
+                resolve_data: Box::new(|_, data, _| self.image(data, nesting, depth_left - size.height)),
+                // Files and URLs are never loaded.
+                resolve_string: Box::new(|_, _| None),
+            },
+            font_resolver: self.font_resolver(),
+            ..Options::default()
+        };
+        if document.descendants().any(|node| node.has_tag_name("text")) {
+            options.fontdb = self.context.fonts.database();
+        }
+        Tree::from_xmltree(&document, &options).map_err(fault)
+    }
+
+    fn image(&self, data: Arc<Vec<u8>>, nesting: usize, depth_left: usize) -> Option<ImageKind> {
+        if data.is_empty() || self.should_stop() {
+            return None;
+        }
+        let image = match xml::is_svg(&data) {
+            true if nesting == NESTING_MAX => Err(fault(format!("SVGs are embedded more than {NESTING_MAX} levels deep"))),
+            true => self.tree(&data, nesting + 1, depth_left).map(ImageKind::SVG),
+            false => self.state.lock().images.substitute(data),
+        };
+        image.map_err(|error| self.fail(error)).ok()
+    }
+
+    fn font_resolver(&self) -> FontResolver<'_> {
+        FontResolver {
+            select_font: Box::new(move |font, database| {
+                if self.should_stop() {
+                    return None;
+                }
+                select(font, database).ok_or_else(|| self.fail(NO_FONTS)).ok()
+            }),
+            select_fallback: Box::new(move |character, tried, database| {
+                if self.should_stop() {
+                    return None;
+                }
+                let found = select_fallback(character, tried, database);
+                // A missing symbol is drawn as a box, but missing letters make the text unreadable.
+                if found.is_none() && character.is_alphabetic() && select_fallback(character, &tried[..1], database).is_none() {
+                    self.fail(fault(format!(
+                        "no font has the character {character:?}: install one, or add it to svg.font-dirs"
+                    )));
+                }
+                found
+            }),
+        }
+    }
+
+    fn should_stop(&self) -> bool {
+        if (self.context.cancelled)() {
+            self.fail(fault("the request was cancelled"));
+        }
+        self.state.lock().error.is_some()
+    }
+
+    fn fail(&self, error: CodecError) {
+        self.state.lock().error.get_or_insert(error);
+    }
+}

@@ -1,0 +1,117 @@
+//! Decompresses one strip or tile of a TIFF.
+
+use anyhow::{Context as _, ensure};
+use hayro_ccitt::{DecodeSettings, EncodingMode};
+
+use super::{Decoder, Layout, PHOTOMETRIC_YCBCR};
+use crate::codec::jpeg;
+use crate::header;
+
+/// Decompressed rows, each padded to whole bytes.
+pub struct Chunk {
+    pub size: (u32, u32),
+    /// Samples per pixel.
+    pub samples: usize,
+    stride: usize,
+    data: Vec<u8>,
+}
+
+impl Chunk {
+    fn zeroed(size: (u32, u32), layout: &Layout) -> Chunk {
+        let samples = layout.chunk_samples();
+        let stride = (size.0 as usize * samples * layout.bits).div_ceil(8);
+        Chunk {
+            size,
+            samples,
+            stride,
+            data: vec![0; stride * size.1 as usize],
+        }
+    }
+
+    pub fn rows(&self) -> impl Iterator<Item = &[u8]> {
+        self.data.chunks_exact(self.stride)
+    }
+
+    /// Any compression that the `tiff` crate handles.
+    pub fn generic(decoder: &mut Decoder, index: u32, layout: &Layout) -> anyhow::Result<Chunk> {
+        let size = decoder.chunk_data_dimensions(index);
+        ensure!(
+            size.0 <= layout.chunk.0 && size.1 <= layout.chunk.1,
+            "the size of strips or tiles is ambiguous"
+        );
+        let mut chunk = Chunk::zeroed(size, layout);
+        decoder.read_chunk_bytes(index, &mut chunk.data)?;
+        Ok(chunk)
+    }
+
+    /// CCITT modified Huffman, Group 3 or Group 4.
+    pub fn fax(data: &[u8], layout: &Layout, rows: u32) -> anyhow::Result<Chunk> {
+        ensure!(
+            layout.bits * layout.chunk_samples() == 1,
+            "fax compression requires one bit per pixel"
+        );
+        let settings = DecodeSettings {
+            columns: layout.chunk.0,
+            rows,
+            end_of_block: true,
+            end_of_line: false,
+            rows_are_byte_aligned: layout.compression == 2,
+            encoding: match layout.compression {
+                4 => EncodingMode::Group4,
+                3 if layout.is_fax_2d => EncodingMode::Group3_2D,
+                _ => EncodingMode::Group3_1D,
+            },
+            strict: false,
+            cancel: None,
+        };
+        let mut chunk = Chunk::zeroed((layout.chunk.0, 0), layout);
+        hayro_ccitt::decode(data, &mut chunk, &settings)?;
+        Ok(chunk)
+    }
+
+    /// A JPEG whose tables may be stored once for the whole file. YCbCr is converted to RGB.
+    pub fn jpeg(data: &[u8], tables: Option<&[u8]>, layout: &Layout) -> anyhow::Result<Chunk> {
+        // The TIFF tags define the colour space. An Adobe segment passes it on to libjpeg, which would otherwise guess.
+        let start = b"\xff\xd8\xff\xee\0\x0eAdobe\0\x64\0\0\0\0";
+        let transform = [u8::from(layout.photometric == PHOTOMETRIC_YCBCR)];
+        let tables = tables.and_then(|tables| tables.get(2..tables.len() - 2)).unwrap_or_default();
+        let file = [
+            &start[..],
+            &transform,
+            tables,
+            data.get(2..).context("a JPEG strip or tile is empty")?,
+        ]
+        .concat();
+        let info = header::read(&file, 1)?;
+        let fits = |side: u32, chunk: u32| u64::from(side) <= u64::from(chunk).next_multiple_of(16);
+        ensure!(
+            fits(info.width, layout.chunk.0) && fits(info.height, layout.chunk.1),
+            "a JPEG is larger than its strip or tile"
+        );
+        let picture = jpeg::decode(&file, &info, 8)?;
+        let samples = picture.samples().bytes();
+        ensure!(
+            layout.bits == 8 && samples >= layout.chunk_samples(),
+            "a JPEG does not have the samples that the tags declare"
+        );
+        Ok(Chunk {
+            size: picture.size(),
+            samples,
+            stride: picture.stride(),
+            data: picture.pixels().to_vec(),
+        })
+    }
+}
+
+impl hayro_ccitt::Decoder for Chunk {
+    fn push_row(&mut self, changes: &[u32]) {
+        let (start, width) = (self.data.len(), self.size.0);
+        self.data.resize(start + self.stride, 0);
+        self.size.1 += 1;
+        for run in changes.chunks(2) {
+            for x in run[0]..run.get(1).map_or(width, |end| width.min(*end)) {
+                self.data[start + x as usize / 8] |= 0x80 >> (x % 8);
+            }
+        }
+    }
+}

@@ -1,0 +1,202 @@
+//! The last step of the pipeline: chooses the format, quality and metadata of the result, and encodes it.
+
+use super::{Error, Job, Output};
+use crate::codec::{CodecError, Meta, gif, heic, jpeg, jxl, other, png, tiff, webp};
+use crate::format::Format;
+use crate::header::Info;
+use crate::ops::resize::resized;
+use crate::picture::{Frame, Picture};
+use crate::{exif, xmp};
+
+impl Job<'_> {
+    pub(super) fn format(&self, info: &Info, is_translucent: bool) -> Format {
+        // An animation becomes a still only if the URL asks for that.
+        let fits = |format: &Format| !self.is_animated(info) || keeps_animation(*format, info);
+        if let Some(format) = self.accepted.iter().copied().find(fits).or(self.options.format) {
+            return format;
+        }
+        let listed = &self.defaults.formats;
+        match info.format {
+            format if listed.contains(&format) => format,
+            _ if !listed.is_empty() => {
+                let is_flattened = self.options.background.is_some();
+                let mut fitting = listed.iter().copied().filter(fits);
+                fitting
+                    .find(|format| format.has_alpha() || !is_translucent || is_flattened)
+                    .unwrap_or(listed[0])
+            }
+            Format::Svg | Format::Ico => Format::Png,
+            format if format.is_for_web() && format.is_output() => format,
+            _ if is_translucent => Format::Png,
+            _ => Format::Jpeg,
+        }
+    }
+
+    fn quality(&self, format: Format) -> u8 {
+        let of_format = self.options.format_quality.get(&format).copied();
+        let asked = match self.options.quality {
+            0 => of_format.unwrap_or(0),
+            quality => quality,
+        };
+        match format {
+            _ if asked > 0 => asked,
+            Format::Webp => self.defaults.quality_webp,
+            Format::Avif => self.defaults.quality_avif,
+            _ => self.defaults.quality_jpeg,
+        }
+    }
+
+    pub(super) fn encode(&self, picture: Picture, format: Format, info: &Info) -> Result<Output, Error> {
+        let picture = fitted(picture, format);
+        // The JPEG XL encoder requires two pixels on each side.
+        let is_too_thin = format == Format::Jxl && picture.width().min(picture.height()) == 1;
+        let format = if is_too_thin { Format::Png } else { format };
+        let picture = match format.has_alpha() && picture.is_translucent() {
+            true => picture,
+            // Also where every pixel is opaque: a channel less to write.
+            false => picture.over([255; 3]),
+        };
+        let exif = self.exif(info);
+        let xmp = self.xmp(info);
+        let icc = picture.icc.clone();
+        let meta = Meta {
+            icc: icc.as_deref(),
+            exif: exif.as_deref(),
+            xmp: xmp.as_deref(),
+            iptc: info.iptc.as_deref().filter(|_| !self.strips()),
+        };
+        let mut quality = self.quality(format);
+        loop {
+            self.check_time()?;
+            let bytes = self.write(&picture, format, quality, meta)?;
+            let has_quality = matches!(format, Format::Jpeg | Format::Webp | Format::Avif | Format::Heic);
+            if self.options.max_bytes == 0 || bytes.len() <= self.options.max_bytes || !has_quality || quality <= 10 {
+                return Ok(Output {
+                    format,
+                    width: picture.width(),
+                    height: picture.height(),
+                    bytes,
+                });
+            }
+            // Bytes fall a little faster than quality; a step of at least a tenth ends.
+            let excess = self.options.max_bytes as f64 / bytes.len() as f64;
+            quality = (f64::from(quality) * excess.clamp(0.5, 0.9)) as u8;
+            quality = quality.max(10);
+        }
+    }
+
+    fn write(&self, picture: &Picture, format: Format, quality: u8, meta: Meta<'_>) -> Result<Vec<u8>, CodecError> {
+        match format {
+            Format::Jpeg => {
+                let settings = jpeg::Settings {
+                    quality,
+                    progressive: self.defaults.jpeg_progressive,
+                    full_chroma: quality >= 90,
+                };
+                jpeg::encode(picture, settings, meta)
+            }
+            Format::Png => png::encode(
+                picture,
+                png::Settings {
+                    colors: self.defaults.png_colors,
+                },
+                meta,
+            ),
+            Format::Webp => webp::encode(picture, self.webp(quality), meta),
+            #[cfg(any(feature = "avif", feature = "rav1e"))]
+            Format::Avif => crate::codec::avif::encode(
+                picture,
+                crate::codec::avif::Settings {
+                    quality,
+                    speed: self.defaults.avif_speed,
+                },
+                meta,
+            ),
+            Format::Gif => gif::encode_frames(
+                &[Frame {
+                    picture: picture.clone(),
+                    delay_ms: 0,
+                }],
+                1,
+            ),
+            Format::Heic => heic::encode(picture, quality),
+            Format::Jxl => jxl::encode(picture),
+            Format::Tiff => tiff::encode(picture),
+            Format::Bmp => other::encode_bmp(picture),
+            Format::Ico => other::encode_ico(picture),
+            other => Err(CodecError::encode(other.name(), "this build has no encoder for it")),
+        }
+    }
+
+    fn webp(&self, quality: u8) -> webp::Settings {
+        webp::Settings {
+            quality,
+            method: self.defaults.webp_method,
+            lossless: false,
+        }
+    }
+
+    /// EXIF of the result, if any is wanted.
+    fn exif(&self, info: &Info) -> Option<Vec<u8>> {
+        let exif = info.exif.as_deref()?;
+        match self.strips() {
+            true if self.options.keep_copyright.unwrap_or(self.defaults.keep_copyright) => exif::copyright(exif),
+            true => None,
+            false if self.orientation(info) == info.orientation => Some(exif::upright(exif)),
+            false => Some(exif.to_vec()),
+        }
+    }
+
+    /// XMP of the result, likewise.
+    fn xmp(&self, info: &Info) -> Option<Vec<u8>> {
+        let packet = info.xmp.as_deref().filter(|_| !self.strips())?;
+        Some(match self.orientation(info) == info.orientation {
+            true => xmp::upright(packet),
+            false => packet.to_vec(),
+        })
+    }
+
+    fn strips(&self) -> bool {
+        self.options.strip_metadata.unwrap_or(self.defaults.strip_metadata)
+    }
+
+    pub(super) fn encode_frames(&self, frames: Vec<Frame>, loops: u32, info: &Info) -> Result<Output, Error> {
+        let format = self.format(info, true);
+        let frames: Vec<Frame> = frames
+            .into_iter()
+            .map(|frame| Frame {
+                picture: fitted(frame.picture, format),
+                ..frame
+            })
+            .collect();
+        let first = frames
+            .first()
+            .ok_or_else(|| CodecError::decode(info.format.name(), "no frames"))?;
+        let (width, height) = (first.picture.width(), first.picture.height());
+        self.check_time()?;
+        let bytes = match format {
+            Format::Gif => gif::encode_frames(&frames, loops)?,
+            Format::Png => png::encode_frames(&frames, loops)?,
+            _ => webp::encode_frames(&frames, loops, self.webp(self.quality(Format::Webp)))?,
+        };
+        Ok(Output {
+            format,
+            bytes,
+            width,
+            height,
+        })
+    }
+}
+
+/// Returns true if a result in `format` keeps the animation of the source. Requesting PNG is a common way to get a still of a
+/// GIF or WebP, so only a PNG source gives an animated PNG.
+pub(super) fn keeps_animation(format: Format, info: &Info) -> bool {
+    format.has_animation() && (format != Format::Png || info.format == Format::Png)
+}
+
+/// Scales an image down to the largest size that `format` allows.
+fn fitted(picture: Picture, format: Format) -> Picture {
+    let scale = (f64::from(format.side_max()) / f64::from(picture.width().max(picture.height()))).min(1.0);
+    let [width, height] = [picture.width(), picture.height()].map(|side| (f64::from(side) * scale).round() as u32);
+    resized(picture, width, height)
+}

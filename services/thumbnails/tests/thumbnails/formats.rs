@@ -1,0 +1,392 @@
+//! Files written by other programs, in each colour model and alpha convention, compared with what libvips decodes.
+
+use std::process::Command;
+
+use tempfile::TempDir;
+use thumbnails::codec::png as png_codec;
+use thumbnails::header;
+use thumbnails::picture::{Frame, Picture, Samples};
+
+use crate::common::{Answer, Server, to_png};
+use crate::golden::decode;
+
+/// A server over a directory with the gradients `rgb.png` and `rgba.png`, and their conversions `grey.v`, `greya.v` and `cmyk.v`.
+struct Studio {
+    server: Server,
+    dir: TempDir,
+}
+
+fn gradient(samples: Samples) -> Picture {
+    let row = |y: u8| {
+        (0..200).flat_map(move |x| {
+            [30 + x, 220 - y, 40 + x / 2 + y / 2, 100 + y]
+                .into_iter()
+                .take(samples.bytes())
+        })
+    };
+    Picture::new(200, 136, samples, (0..136).flat_map(row).collect()).expect("fits")
+}
+
+/// The mean absolute difference of all samples, including alpha.
+fn difference(one: Picture, other: Picture) -> f64 {
+    if one.size() != other.size() {
+        return f64::INFINITY;
+    }
+    let (one, other) = (one.to_rgba(), other.to_rgba());
+    let differences = one
+        .pixels()
+        .iter()
+        .zip(other.pixels())
+        .map(|(one, other)| f64::from(one.abs_diff(*other)));
+    differences.sum::<f64>() / one.pixels().len() as f64
+}
+
+impl Studio {
+    fn new(programs: &[&str]) -> Option<Studio> {
+        if let Some(missing) = programs
+            .iter()
+            .chain(&["vips"])
+            .find(|program| Command::new(program).output().is_err())
+        {
+            testkit::skip_missing(missing);
+            return None;
+        }
+        let dir = tempfile::tempdir().expect("a directory");
+        let studio = Studio {
+            server: Server::start(dir.path(), "[cache]\nmemory-max = \"0B\"\n"),
+            dir,
+        };
+        studio.write("rgb.png", &to_png(&gradient(Samples::Rgb)));
+        studio.write("rgba.png", &to_png(&gradient(Samples::Rgba)));
+        studio.run("vips colourspace rgb.png grey.v b-w; vips colourspace rgba.png greya.v b-w; vips copy rgba.png cmyk.v --interpretation cmyk");
+        Some(studio)
+    }
+
+    fn run(&self, script: &str) {
+        let output = Command::new("sh")
+            .args(["-efc", script])
+            .current_dir(&self.dir)
+            .output()
+            .expect("starts");
+        assert!(
+            output.status.success(),
+            "{script}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+    }
+
+    fn write(&self, name: &str, bytes: &[u8]) {
+        std::fs::write(self.dir.path().join(name), bytes).expect("writes");
+    }
+
+    fn read(&self, name: &str) -> Vec<u8> {
+        std::fs::read(self.dir.path().join(name)).expect("reads")
+    }
+
+    fn get(&self, options: &str, name: &str) -> Answer {
+        self.server.get(&format!("/_/{options}/plain/local:///{name}"))
+    }
+
+    fn by_libvips(&self, name: &str) -> Picture {
+        self.run(&format!("vips thumbnail {name} reference.png 1000 --size down"));
+        decode(&self.read("reference.png"))
+    }
+
+    /// Each script writes the file `name`, which must decode like `reference` does in libvips.
+    fn must_match(&self, name: &str, reference: &str, scripts: &[&str]) {
+        let failures = scripts.iter().filter_map(|script| {
+            self.run(script);
+            let answer = self.get("f:png", name);
+            if answer.status != 200 {
+                return Some(format!("{script}: {}", answer.text()));
+            }
+            let difference = difference(decode(&answer.body), self.by_libvips(reference));
+            (difference > 3.0).then(|| format!("{script}: differs by {difference:.1}"))
+        });
+        let failures: Vec<String> = failures.collect();
+        assert!(failures.is_empty(), "{failures:#?}");
+    }
+}
+
+#[test]
+fn tiff_colour_models_match_libvips() {
+    let Some(studio) = Studio::new(&["tiffset"]) else { return };
+    studio.must_match(
+        "a.tif",
+        "a.tif",
+        &[
+            "vips copy grey.v a.tif[miniswhite]",
+            "vips copy grey.v a.tif[bitdepth=2]",
+            "vips copy grey.v a.tif[bitdepth=4]",
+            "vips copy greya.v a.tif",
+            "vips copy rgba.png a.tif",
+            "vips colourspace rgba.png a.tif rgb16",
+            "vips colourspace rgb.png a.tif scrgb",
+            "vips colourspace rgb.png a.tif labq",
+            "vips colourspace rgb.png a.tif labs",
+            "vips copy cmyk.v a.tif",
+            "vips bandjoin_const cmyk.v a.tif 128",
+            "vips icc_transform rgb.png a.tif cmyk",
+            "vips icc_transform rgb.png a.tif p3",
+            "vips copy rgb.png b.tif; tiffmedian b.tif a.tif",
+        ],
+    );
+    studio.must_match("a.tif", "rgba.png", &["vips copy rgba.png a.tif[premultiply]"]);
+    studio.run("vips cast grey.v a.tif float");
+    studio.get("w:9", "a.tif").must_fail(422, "from 0 to 1");
+    studio.must_match(
+        "a.tif",
+        "b.tif",
+        &["vips copy rgb.png b.tif; tiffcp -r 8 b.tif a.tif; tiffset -s 530 1 1 a.tif; tiffset -s 262 6 a.tif; tiff2rgba a.tif b.tif"],
+    );
+}
+
+#[test]
+fn tiff_compressions_and_layouts_match_libvips() {
+    let Some(studio) = Studio::new(&["tiffcp"]) else { return };
+    studio.run("vips copy rgb.png rgb.tif; vips copy grey.v grey.tif; tiffdither grey.tif bits.tif");
+    studio.must_match(
+        "a.tif",
+        "a.tif",
+        &[
+            "tiffcp -c jpeg -r 16 rgb.tif a.tif",
+            "tiffcp -c jpeg:r -t -w 64 -l 64 rgb.tif a.tif",
+            "tiffcp -c jpeg -r 32 grey.tif a.tif",
+            "vips copy cmyk.v a.tif[compression=jpeg]",
+            "tiffcp -c g3:1d bits.tif a.tif",
+            "tiffcp -c g3:2d:fill -f lsb2msb -r 50 bits.tif a.tif",
+            "tiffcp -c g4 bits.tif a.tif; tiffset -s 262 0 a.tif",
+            "tiffcp -c packbits bits.tif a.tif",
+            "vips colourspace rgb.png b.tif rgb16; tiffcp -B -8 -c zip:2 b.tif a.tif",
+            "cp rgb.tif a.tif; tiffset -s 274 6 a.tif",
+        ],
+    );
+    studio.must_match(
+        "a.tif",
+        "rgb.png",
+        &[
+            "tiffcp -p separate -c lzw -f lsb2msb -r 50 rgb.tif a.tif",
+            "tiffcp -p separate -t -w 64 -l 64 rgb.tif a.tif",
+        ],
+    );
+}
+
+#[test]
+fn jpeg_png_and_webp_match_libvips() {
+    let Some(studio) = Studio::new(&[]) else { return };
+    studio.must_match(
+        "a.jpg",
+        "a.jpg",
+        &[
+            "vips copy grey.v a.jpg",
+            "vips copy cmyk.v a.jpg",
+            "vips icc_transform rgb.png a.jpg cmyk",
+        ],
+    );
+    studio.must_match(
+        "a.png",
+        "a.png",
+        &[
+            "vips copy greya.v a.png",
+            "vips copy rgba.png a.png[palette]",
+            "vips colourspace rgba.png a.png grey16",
+        ],
+    );
+    studio.must_match(
+        "a.png",
+        "rgb.png",
+        &["head -c -12 rgb.png > a.png", "head -c -5 rgb.png > a.png"],
+    );
+    studio.must_match(
+        "a.webp",
+        "a.webp",
+        &["vips copy rgba.png a.webp", "vips copy rgba.png a.webp[lossless]"],
+    );
+}
+
+#[test]
+fn jpeg_xl_matches_its_source() {
+    let Some(studio) = Studio::new(&[]) else { return };
+    for source in ["rgb.png", "rgba.png", "grey.v", "greya.v"] {
+        studio.must_match(
+            "a.jxl",
+            source,
+            &[
+                &format!("vips copy {source} a.jxl[effort=3]"),
+                &format!("vips copy {source} a.jxl[lossless,effort=3]"),
+            ],
+        );
+    }
+    studio.must_match(
+        "a.jxl",
+        "rgb.png",
+        &[
+            "vips icc_transform rgb.png a.jxl[lossless,effort=3] p3",
+            "vips colourspace rgb.png a.jxl[effort=3] rgb16",
+        ],
+    );
+    studio.run("head -c -40 a.jxl > b.jxl");
+    studio.get("w:9", "b.jxl").must_fail(422, "truncated");
+}
+
+#[cfg(feature = "avif")]
+#[test]
+fn avif_matches_its_source() {
+    let Some(studio) = Studio::new(&["avifenc"]) else { return };
+    let script = |options: &str| format!("avifenc -s 10 --min 0 --max 8 {options} rgba.png a.avif");
+    let scripts = [
+        "--grid 2x2 -y 420",
+        "--premultiply",
+        "-d 10 -r limited -y 422",
+        "-d 12 --cicp 1/13/9",
+        "--cicp 1/13/0",
+        "--cicp 1/13/8",
+    ]
+    .map(script);
+    studio.must_match("a.avif", "rgba.png", &scripts.each_ref().map(String::as_str));
+    studio.run("vips crop rgba.png b.v 20 10 100 60; vips rot b.v b.png d270");
+    studio.must_match("a.avif", "b.png", &[&script("--crop 20,10,100,60 --irot 1")]);
+}
+
+#[test]
+fn heic_matches_libvips_and_keeps_to_its_declared_size() {
+    let Some(studio) = Studio::new(&["heif-enc"]) else { return };
+    studio.must_match(
+        "a.heic",
+        "a.heic",
+        &[
+            "vips copy rgba.png a.heic[bitdepth=8]",
+            "vips copy rgb.png a.heic[bitdepth=10]",
+            "vips icc_transform rgb.png b.png p3; heif-enc b.png -o a.heic",
+            "vips crop rgb.png b.png 0 0 33 21; heif-enc b.png -o a.heic",
+            "vips crop rgba.png b.png 0 0 33 21; heif-enc b.png -o a.heic",
+            "heif-enc -t 100 rgb.png -o a.heic",
+        ],
+    );
+    assert_eq!(studio.get("eth:0", "a.heic").picture(), ("jpg", 200, 136));
+    assert_eq!(studio.get("eth:1", "a.heic").picture(), ("jpg", 100, 68));
+    let mut file = studio.read("a.heic");
+    let width_at = file.windows(4).position(|name| name == b"ispe").expect("has a size") + 8;
+    for (width, error) in [(8u32, "larger than the header"), (1 << 20, "megapixels")] {
+        file[width_at..width_at + 4].copy_from_slice(&width.to_be_bytes());
+        studio.write("a.heic", &file);
+        studio.get("w:9", "a.heic").must_fail(422, error);
+    }
+}
+
+#[test]
+fn missing_libheif_is_reported_with_its_package() {
+    let Some(studio) = Studio::new(&[]) else { return };
+    studio.run("vips copy rgb.png a.heic; touch libheif.so.1");
+    let server = Server::with_env(
+        studio.dir.path(),
+        &[("LD_LIBRARY_PATH", studio.dir.path().to_str().expect("UTF-8"))],
+    );
+    for source in ["a.heic", "rgb.png@heic"] {
+        server
+            .get(&format!("/_/plain/local:///{source}"))
+            .must_fail(422, "install libheif1");
+    }
+}
+
+#[test]
+fn libvips_reads_every_output_format() {
+    let Some(studio) = Studio::new(&[]) else { return };
+    for format in ["tiff", "bmp", "ico", "heic", "jxl"] {
+        for source in ["rgb.png", "rgba.png"] {
+            let answer = studio.get(&format!("f:{format}"), source);
+            assert_eq!(answer.picture(), (format, 200, 136));
+            let name = format!("out.{format}");
+            studio.write(&name, &answer.body);
+            for decoded in [studio.by_libvips(&name), decode(&answer.body)] {
+                let difference = difference(decoded, decode(&studio.read(source)));
+                assert!(difference < 2.0, "{source} as {format}: {difference}");
+            }
+        }
+    }
+}
+
+#[test]
+fn corrupt_files_of_every_decoder_do_not_panic() {
+    let Some(studio) = Studio::new(&["tiffcp"]) else { return };
+    let files = [
+        "a.tif[compression=jpeg]",
+        "a.tif[compression=lzw,tile,tile-width=16,tile-height=16]",
+        "a.tif[bigtiff]",
+        "a.jxl",
+    ]
+    .map(|target| {
+        studio.run(&format!("vips crop rgb.png b.png[strip] 0 0 20 6; vips copy b.png {target}"));
+        studio.read(&target[..5])
+    });
+    studio.run("vips crop grey.v a.tif[compression=ccittfax4,bitdepth=1] 0 90 200 9");
+    let corpus = [&files[..], &[studio.read("a.tif"), animated_png(false)]].concat();
+    blob_store::fuzz::run(6, 5000, &corpus, thumbnails::fuzz::image_file);
+}
+
+/// Four frames of 8x8: red; half-transparent blue at the left, undone; green at the right, cleared; nothing new.
+fn animated_png(has_separate_still: bool) -> Vec<u8> {
+    use png::{BlendOp, DisposeOp};
+    let mut file = Vec::new();
+    let mut encoder = png::Encoder::new(&mut file, 8, 8);
+    encoder.set_color(png::ColorType::Rgba);
+    encoder.set_animated(4, 3).expect("valid");
+    encoder.set_sep_def_img(has_separate_still).expect("valid");
+    encoder.set_frame_delay(1, 4).expect("valid");
+    let mut writer = encoder.write_header().expect("writes");
+    if has_separate_still {
+        writer.write_image_data(&[255; 256]).expect("writes");
+    }
+    for (left, width, pixel, dispose) in [
+        (0, 8, [255, 0, 0, 255], DisposeOp::None),
+        (0, 4, [0, 0, 255, 128], DisposeOp::Previous),
+        (4, 4, [0, 255, 0, 255], DisposeOp::Background),
+        (0, 4, [0; 4], DisposeOp::None),
+    ] {
+        writer
+            .set_frame_dimension(width, 8)
+            .and(writer.set_frame_position(left, 0))
+            .expect("valid");
+        writer
+            .set_blend_op(BlendOp::Over)
+            .and(writer.set_dispose_op(dispose))
+            .expect("valid");
+        writer.write_image_data(&pixel.repeat(width as usize * 8)).expect("writes");
+    }
+    writer.finish().expect("writes");
+    file
+}
+
+#[test]
+fn animated_png_stays_animated() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let server = Server::start(dir.path(), "");
+    for has_separate_still in [false, true] {
+        std::fs::write(
+            dir.path().join(format!("{has_separate_still}.png")),
+            animated_png(has_separate_still),
+        )
+        .expect("writes");
+        let get = |options: &str| {
+            server
+                .get(&format!("/_/{options}/plain/local:///{has_separate_still}.png"))
+                .body
+        };
+        let mut seen = Vec::new();
+        let loops = png_codec::decode_frames(&get("w:8"), 9, |Frame { picture, delay_ms }| {
+            assert_eq!(delay_ms, 250);
+            seen.push([picture.pixel(0, 0).to_vec(), picture.pixel(7, 0).to_vec()]);
+            anyhow::Ok(())
+        });
+        assert_eq!(loops.expect("decodes"), 3);
+        let red = [255, 0, 0, 255];
+        assert_eq!(
+            seen,
+            [[red, red], [[127, 0, 128, 255], red], [red, [0, 255, 0, 255]], [red, [0; 4]]]
+        );
+        for (format, frames) in [("png", 4), ("webp", 4), ("gif", 4), ("jpg", 1)] {
+            let info = header::read(&get(&format!("w:4/f:{format}")), 9).expect("valid");
+            assert_eq!((info.width, info.frames), (4, frames), "{format}");
+        }
+    }
+}
