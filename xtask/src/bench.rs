@@ -3,32 +3,35 @@
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use anyhow::Result;
+use anyhow::{Context, Result, ensure};
 
 use crate::bindings::{self, Language};
 use crate::stage::{self, Outcome, Report};
-use crate::system;
 use crate::workspace::{self, Profile};
+use crate::{needs, system};
 
-/// Measure the whole system: builds `ferrite` and `ferrite-bench` optimised and runs one benchmark.
+/// Build in release mode and run a benchmark.
 ///
-///   cargo xtask bench engine    each engine: loads, synced batches, reads, memory, disk; RocksDB too with --rocksdb
-///   cargo xtask bench kv        the whole system, beside a bare echo and etcd
-///   cargo xtask bench build-cache   the build cache beside nginx (with dav-ext; wrk, zstd)
-///   cargo xtask bench placement     the placement driver with 100 stores and 1,000,000 regions that do nothing but what it says
-///   cargo xtask bench tso       timestamps a second, of one placement driver and of three
-///   cargo xtask bench idle      what 1 to 30,000 regions cost while nobody uses them, and a restart with them
-///   cargo xtask bench cache-proxy   the cache proxy beside nutcracker and no proxy (with redis-server, memcached, strace)
-///   cargo xtask bench thumbnails    pictures beside sharp, vipsthumbnail and oximg, with SSIM; parts: images, load, soak, allocators
-///   cargo xtask bench clients   a call's cost in each language beside the Rust core, and that beside the registry's tikv-client
-///   cargo xtask bench txn       transactions in each way of committing, beside etcd's
+///   kv           puts, gets, startup and failover, compared with etcd and a gRPC echo server
+///   txn          1PC, async commit and 2PC, compared with etcd
+///   engine       the storage engines; --rocksdb includes RocksDB
+///   tso          timestamp throughput
+///   idle         the cost of hibernated regions
+///   placement    PD scheduling for 100 simulated stores and 1,000,000 regions
+///   clients      each binding's overhead, and the Rust client compared with tikv-client
+///   build-cache  compared with nginx
+///   cache-proxy  compared with nutcracker
+///   thumbnails   compared with sharp, vipsthumbnail and oximg
 ///
-/// What follows the name goes to the benchmark; `cargo xtask bench kv --help` lists its options.
-/// Each ends with a line per goal (`goal put_vs_etcd_64: 3.4 (wanted >= 3.0): met`) and exits 1 if
-/// one is missed. Other work on the machine spoils the figures.
+/// Further arguments go to the benchmark: try `cargo xtask bench kv --help`. Use an idle machine.
+/// A benchmark prints one `goal` line per threshold. Missing an absolute limit, such as failover
+/// time, gives exit code 1. Comparisons with other systems are informational.
 #[derive(clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Args {
+    /// Write the results of `kv` or `txn` to docs/reference/benchmarks.md.
+    #[arg(long)]
+    record: bool,
     /// Name of the benchmark and its arguments.
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
     bench: Vec<String>,
@@ -36,8 +39,12 @@ pub struct Args {
 
 pub fn run(args: &Args) -> Result<bool> {
     let mut report = Report::new("bench");
+    ensure!(
+        !args.record || ["kv", "txn"].contains(&args.bench[0].as_str()),
+        "--record supports only kv and txn"
+    );
     if let Some(service) = SERVICES.iter().find(|service| **service == args.bench[0]) {
-        system::ensure_bench(service)?;
+        system::ensure_with(&needs::of_bench(service))?;
         report.stage("bench", || script(service, &args.bench[1..]));
         return Ok(report.finish());
     }
@@ -55,12 +62,38 @@ pub fn run(args: &Args) -> Result<bool> {
     }
     report.stage("bench", || {
         stage::must(&mut workspace::build(Profile::Release, &["ferrite-server", "ferrite-bench"]))?;
-        bench(&args.bench)
+        if args.record {
+            record(&args.bench)
+        } else {
+            bench(&args.bench)
+        }
     });
     Ok(report.finish())
 }
 
-/// RocksDB is built only for who asks, which takes long (docs/engine.md).
+/// Runs a benchmark and replaces its section of the benchmark page, even if it misses a goal.
+fn record(arguments: &[String]) -> Result<Outcome> {
+    let name = &arguments[0];
+    let out = workspace::empty_dir(workspace::target().join("bench/record"))?;
+    let outcome = bench(&[arguments, &[format!("--out={}", out.display())]].concat())?;
+    let results = std::fs::read_to_string(out.join(name).with_extension("md")).context("the benchmark wrote no results")?;
+    let section = format!("`cargo xtask bench {}`: {}", arguments.join(" "), results.trim());
+    let path = workspace::root().join("docs/reference/benchmarks.md");
+    let page = replace_section(&std::fs::read_to_string(&path)?, name, &section);
+    std::fs::write(
+        path,
+        page.with_context(|| format!("the benchmark page has no markers for {name}"))?,
+    )?;
+    Ok(outcome)
+}
+
+fn replace_section(page: &str, name: &str, section: &str) -> Option<String> {
+    let (begin, end) = (format!("<!-- begin {name} -->"), format!("<!-- end {name} -->"));
+    let (before, rest) = page.split_once(&begin)?;
+    Some(format!("{before}{begin}\n{section}\n{end}{}", rest.split_once(&end)?.1))
+}
+
+/// RocksDB is built only for who asks, which takes long (docs/design/engine.md).
 fn engine(arguments: &[String]) -> Result<Outcome> {
     let (rocksdb, arguments): (Vec<_>, Vec<_>) = arguments.iter().cloned().partition(|word| word == "--rocksdb");
     stage::must(&mut match rocksdb.is_empty() {
@@ -125,9 +158,7 @@ fn without_pacing(command: Command) -> Result<Command> {
         return Ok(command);
     }
     if !system::is_root() {
-        println!(
-            "this machine's sockets pace (bbr), which spoils figures over loopback: root could run the bench in a network without"
-        );
+        println!("warning: BBR pacing distorts loopback results; run as root to use a network namespace without it");
         return Ok(command);
     }
     let mut wrapped = Command::new(workspace::root().join("benches/own-network.sh"));
@@ -179,8 +210,20 @@ fn rivals_of_thumbnails() -> Result<Vec<(String, String)>> {
         .arg(workspace::cache().join("tools/thumbnails"))
         .stderr(Stdio::inherit())
         .output()?;
-    anyhow::ensure!(got.status.success(), "services/thumbnails/bench-install.sh failed: see above");
+    ensure!(got.status.success(), "services/thumbnails/bench-install.sh failed: see above");
     let told = String::from_utf8(got.stdout)?;
     let pairs = told.lines().filter_map(|line| line.split_once('='));
     Ok(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recording_replaces_only_its_own_section() {
+        let page = "a\n<!-- begin kv -->\nold\n<!-- end kv -->\nb\n";
+        assert_eq!(replace_section(page, "kv", "new"), Some(page.replace("old", "new")));
+        assert_eq!(replace_section(page, "txn", "new"), None);
+    }
 }

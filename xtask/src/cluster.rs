@@ -1,31 +1,33 @@
 //! `cluster`: chaos on real processes, real files and networks, real power cuts and full disks.
 
-use anyhow::Result;
+use std::path::PathBuf;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
 use clap::Subcommand;
 
-use crate::stage::Report;
-use crate::system;
-use crate::workspace;
+use crate::stage::{self, Report};
+use crate::test::output;
+use crate::workspace::{self, Profile};
+use crate::{needs, system, tools};
 
-/// Chaos on real processes: `kill -9`, power cuts, full disks, broken networks, stores that come and go, all
-/// under load; then every acknowledged write must be there.
+/// Run long fault-injection tests on real processes.
 ///
-/// These are the long runs of the tests in `crates/server/tests`; their short forms are part
-/// of `cargo xtask test`. Each prints what it did and ends with a line per goal; exit code 1 if a
-/// write was lost or a goal missed.
+/// Each test applies load, injects faults, and verifies every acknowledged write. `cargo xtask test`
+/// runs short versions of all but `upgrade`.
 #[derive(clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Args {
     #[command(subcommand)]
     chaos: Chaos,
-    /// Keep data in RocksDB in place of the default engine. It is compiled first, which takes long (docs/engine.md).
+    /// Use the RocksDB engine, which is slow to compile (docs/design/engine.md).
     #[arg(long, global = true)]
     rocksdb: bool,
 }
 
 #[derive(Subcommand)]
 enum Chaos {
-    /// Kill a store's process with SIGKILL under load, again and again.
+    /// Repeatedly kill a store with SIGKILL under load.
     Kill9 {
         /// How many kills.
         #[arg(long, default_value_t = 100)]
@@ -35,7 +37,7 @@ enum Chaos {
     },
     /// Cut the power of a store's disk under load: an ext4 image on a loop device, shut down without flushing its journal.
     ///
-    /// Wants root and loop devices; says so and fails where it cannot have them.
+    /// Requires root and loop devices.
     PowerCut {
         /// How many cuts.
         #[arg(long, default_value_t = 50)]
@@ -43,18 +45,17 @@ enum Chaos {
         #[command(flatten)]
         common: Common,
     },
-    /// Fill a store's disk under load: it must end with one clear line, and go on once there is room again.
+    /// Fill a store's disk under load. It must report the error and recover once space is freed.
     ///
-    /// Wants root and loop devices; says so and fails where it cannot have them.
+    /// Requires root and loop devices.
     DiskFull {
-        /// How often.
+        /// How many times to fill the disk.
         #[arg(long, default_value_t = 20)]
         times: u32,
         #[command(flatten)]
         common: Common,
     },
-    /// Clients move money between accounts while a random store or the placement driver is killed, again and again: no money
-    /// may be lost, and no lock may stay.
+    /// Transfer money between accounts while stores and PD are killed. The total must not change.
     Bank {
         /// How long, in seconds.
         #[arg(long, default_value_t = 600)]
@@ -62,49 +63,53 @@ enum Chaos {
         /// Time from one kill to the next.
         #[arg(long, default_value_t = 10_000)]
         kill_every_ms: u32,
-        /// Build without optimisation, as the tests do.
+        /// Use the debug build.
         #[arg(long)]
         dev: bool,
     },
-    /// Write a transaction that no store may hold in memory: it must be whole, its locks kept alive, and the stores' memory bounded.
+    /// Commit a very large transaction and check that the stores' memory stays bounded.
     LargeTxn {
         /// Its size, in MiB.
         #[arg(long, default_value_t = 1024)]
         mib: u32,
-        /// Build without optimisation, as the tests do.
+        /// Use the debug build.
         #[arg(long)]
         dev: bool,
     },
-    /// Three stores become five and three again, under load: no request may fail, and none may wait much longer than when
-    /// nothing moves.
+    /// Scale from three stores to five and back under load. No request may fail or stall.
     Elastic {
-        /// How long to measure while nothing moves, before, between and after, in seconds.
+        /// How long to measure baseline latency at each cluster size, in seconds.
         #[arg(long, default_value_t = 20)]
         quiet_seconds: u32,
-        /// Data that moves, in MiB; there are three copies of it.
+        /// The data size before replication, in MiB.
         #[arg(long, default_value_t = 512)]
         data_mib: u32,
-        /// Build without optimisation, as the tests do.
+        /// Use the debug build.
         #[arg(long)]
         dev: bool,
     },
-    /// Five stores and three placement drivers, each in a network namespace of its own, under load, while one thing after the
-    /// other goes wrong: partitions, loss, delay, little bandwidth or CPU, processes that stand still or are killed.
+    /// Upgrade a cluster from release 0.1.0 to this checkout.
     ///
-    /// Wants root, iproute2 and nftables. All that is made goes with the run.
+    /// Builds that release from git once, unless FERRITE_RELEASED is the path of its `ferrite` binary.
+    Upgrade,
+    /// Inject partitions, packet loss, delays, throttling, pauses and kills into five stores and three PD members.
+    ///
+    /// Each process runs in its own network namespace. Requires root, iproute2 and nftables.
     Network {
         /// How long, in seconds.
         #[arg(long, default_value_t = 1200)]
         seconds: u32,
-        /// Draws what goes wrong, and where; told by each run.
+        /// The seed of the fault schedule. Every run prints its seed.
         #[arg(long)]
         seed: Option<u32>,
-        /// Build without optimisation, as the tests do.
+        /// Use the debug build.
         #[arg(long)]
         dev: bool,
     },
 }
 
+/// The commit of release 0.1.0.
+const RELEASED_COMMIT: &str = "c9b6826";
 /// Tells the tests how much to load.
 const PRELOAD: &str = "FERRITE_CHAOS_PRELOAD_MIB";
 /// Data with which a store must serve again within 2 s.
@@ -115,17 +120,19 @@ struct Common {
     /// Data loaded ahead of the first fault, in MiB. Default 1024, but none for `disk-full`.
     #[arg(long)]
     preload_mib: Option<u32>,
-    /// Build without optimisation, as the tests do.
+    /// Use the debug build.
     #[arg(long)]
     dev: bool,
 }
 
 pub fn run(args: &Args) -> Result<bool> {
     match args.chaos {
-        Chaos::Network { .. } => system::ensure_network()?,
+        Chaos::Network { .. } => system::ensure_with(needs::NETWORK)?,
+        Chaos::PowerCut { .. } | Chaos::DiskFull { .. } => system::ensure_with(needs::DISKS)?,
         _ => system::ensure()?,
     }
     let (name, dev, variables) = match &args.chaos {
+        Chaos::Upgrade => return upgrade(args),
         Chaos::Kill9 { kills: n, common } => ("kill9", common.dev, common.variables("FERRITE_CHAOS_KILLS", *n, SERVED_MIB)),
         Chaos::PowerCut { cuts: n, common } => (
             "power_cut",
@@ -168,11 +175,9 @@ pub fn run(args: &Args) -> Result<bool> {
         _ => "chaos",
     };
     let mut test = workspace::cargo(&["test", "--locked", "--package", "ferrite-server", "--test", tests]);
-    if !dev {
-        test.arg("--release");
-    }
+    test.args(if dev { Profile::Dev } else { Profile::Release }.flags());
     if args.rocksdb {
-        let config = workspace::root().join("crates/server/tests/rocksdb.toml");
+        let config = workspace::root().join("crates/ferrite/tests/rocksdb.toml");
         test.args(["--features", "rocksdb"]).env("FERRITE_TEST_CONFIG", config);
     }
     test.args(["--", "--exact", "--include-ignored", "--nocapture", name]);
@@ -181,8 +186,35 @@ pub fn run(args: &Args) -> Result<bool> {
     }
     test.envs(variables.into_iter().map(|(variable, value)| (variable, value.to_string())));
     let mut report = Report::new("cluster");
-    report.command(name, &mut test);
+    output::stage(&mut report, name, &mut test);
     Ok(report.finish())
+}
+
+fn upgrade(args: &Args) -> Result<bool> {
+    ensure!(!args.rocksdb, "the upgrade test does not support --rocksdb");
+    let released = workspace::file_from_env("FERRITE_RELEASED")?.map_or_else(build_released, Ok)?;
+    let mut test = workspace::cargo(&["test", "--locked", "--package", "ferrite-server", "--test", "compat"]);
+    test.args(Profile::Dev.flags())
+        .args(["--", "--include-ignored", "--nocapture", "upgrade::"]);
+    let mut report = Report::new("cluster");
+    output::stage(&mut report, "upgrade", test.env("FERRITE_RELEASED", released));
+    Ok(report.finish())
+}
+
+/// Builds the released `ferrite` in the cache, where this checkout's cargo configuration does not apply.
+fn build_released() -> Result<PathBuf> {
+    let dir = tools::cached("ferrite-released", RELEASED_COMMIT, |dir| {
+        let source = workspace::empty_dir(dir.join("source"))?;
+        let archive = source.join("source.tar");
+        workspace::git(&["archive", "--output", &archive.to_string_lossy(), RELEASED_COMMIT])
+            .context("export the release; fetch the full git history or set FERRITE_RELEASED")?;
+        stage::must(Command::new("tar").arg("-xf").arg(archive).current_dir(&source))?;
+        let mut build = workspace::cargo(&["build", "--locked", "--package", "ferrite-server"]);
+        stage::must(build.current_dir(&source).env("CARGO_TARGET_DIR", source.join("target")))?;
+        std::fs::copy(source.join("target/debug/ferrite"), dir.join("ferrite"))?;
+        Ok(std::fs::remove_dir_all(source)?)
+    })?;
+    Ok(dir.join("ferrite"))
 }
 
 impl Common {

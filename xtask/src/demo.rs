@@ -1,4 +1,4 @@
-//! `demo`: the first of the README's two commands.
+//! `demo`: a failover demonstration.
 
 use anyhow::Result;
 
@@ -6,15 +6,10 @@ use crate::stage::{self, Report};
 use crate::system;
 use crate::workspace::{self, Profile};
 
-/// Show Ferrite working on this machine: build it, run three stores, load real data, kill a store,
-/// read on.
+/// Run a failover demo on a temporary three-store cluster.
 ///
-/// Needs Rust and a C compiler with make; what is missing is installed (Debian and its kin, as
-/// root) or the exact line to type is printed. Then: builds optimised; starts a placement driver
-/// and three stores as processes on loopback, data in a temporary directory; loads at least 100,000
-/// records made from this machine's own files; reads every one back and compares; kills the store
-/// that leads with SIGKILL; reads everything again from the two that are left; prints what it did
-/// and how fast. Nothing stays behind.
+/// Builds in release mode, loads records made from this machine's files and verifies them. Then
+/// kills the leader's store with SIGKILL and verifies them again.
 #[derive(clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Args {

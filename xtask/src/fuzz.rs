@@ -9,27 +9,25 @@ use anyhow::{Context, Result, bail};
 use crate::stage::{self, Outcome, Report};
 use crate::workspace;
 
-/// Fuzz parsers, guided by what code an input reaches. Needs a C++ compiler (for libFuzzer) and no nightly Rust.
+/// Run coverage-guided fuzzers on stable Rust. Requires a C++ compiler.
 ///
-///   cargo xtask fuzz                                    names the targets
-///   cargo xtask fuzz cache_proxy_resp_reply             one target, for a minute
-///   cargo xtask fuzz cache_proxy build_cache --seconds 300    every target whose name or service begins so
+///   cargo xtask fuzz                            list the targets
+///   cargo xtask fuzz cache_proxy --seconds 300  run every target with this prefix
 ///
-/// Inputs that reach something new are kept in `fuzz/corpus/TARGET`, beside the seeds in
-/// `fuzz/seeds/TARGET`; one that shows a fault is kept in `fuzz/artifacts/TARGET` and fails the
-/// verb. `cargo fuzz` with a nightly compiler runs the same targets, with address sanitizer.
+/// Seeds are in fuzz/seeds/TARGET, the corpus grows in fuzz/corpus/TARGET, and failing inputs are
+/// saved in fuzz/artifacts/TARGET. On nightly Rust, `cargo fuzz` adds AddressSanitizer.
 #[derive(clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Args {
-    /// Targets, services, or beginnings of either; none lists them.
+    /// Prefixes of target or service names.
     targets: Vec<String>,
     /// How long each target runs.
     #[arg(long, default_value_t = 60)]
     seconds: u32,
-    /// Longest input.
+    /// The maximum input size.
     #[arg(long, default_value_t = 4096)]
     bytes: u32,
-    /// Runs this input once in place of fuzzing, to see what it does.
+    /// Replay this input instead of fuzzing.
     #[arg(long)]
     input: Option<PathBuf>,
 }
@@ -71,7 +69,7 @@ pub fn run(args: &Args) -> Result<bool> {
     let wanted: Vec<&Target> = all.iter().filter(is_wanted).collect();
     if wanted.is_empty() {
         bail!(
-            "no target begins with {}: `cargo xtask fuzz` names them",
+            "no target begins with {}: `cargo xtask fuzz` lists them",
             args.targets.join(" or ")
         );
     }

@@ -5,24 +5,20 @@ use anyhow::{Result, bail};
 use crate::stage::Report;
 use crate::workspace;
 
-/// Write pages with results to look at.
-///
-///   cargo xtask gallery thumbnails   source, result, time and size of every operation, side by side
-///
-/// The page is target/gallery/index.html, or index.html in the folder of --out.
+/// Write an HTML page that shows the input and output of every thumbnail operation.
 #[derive(clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Args {
-    /// Of what.
+    /// The gallery to write: thumbnails.
     of: String,
-    /// Folder to write to.
+    /// The output directory [default: target/gallery].
     #[arg(long)]
     out: Option<std::path::PathBuf>,
 }
 
 pub fn run(args: &Args) -> Result<bool> {
     if args.of != "thumbnails" {
-        bail!("no gallery of {:?}: wanted thumbnails", args.of);
+        bail!("unknown gallery {:?}: expected thumbnails", args.of);
     }
     let out = args.out.clone().unwrap_or_else(|| workspace::target().join("gallery"));
     let mut command = workspace::cargo(&[
@@ -31,6 +27,8 @@ pub fn run(args: &Args) -> Result<bool> {
         "--locked",
         "--package",
         "ferrite-thumbnails",
+        "--package",
+        workspace::FEATURES,
         "--example",
         "gallery",
         "--",

@@ -1,7 +1,6 @@
-//! `cargo xtask`: the one front door. Continuous integration and people type the same verbs, so what passes here passes there.
+//! `cargo xtask`: the development commands, shared by developers and CI.
 //!
-//! Every verb is a short list of stages ([`stage::Report`]); a stage runs one tool and says what it took. Nothing here is
-//! clever on purpose: the crate must compile in seconds on a fresh machine, so it depends on `anyhow` and `clap` alone.
+//! Each command is a list of stages ([`stage::Report`]). The crate has few dependencies, so that it builds quickly on a fresh machine.
 
 mod bench;
 mod bindings;
@@ -10,24 +9,26 @@ mod cluster;
 mod codegen;
 mod demo;
 mod deny;
-mod failures;
+mod dist;
 mod fuzz;
 mod gallery;
+mod lint;
+mod needs;
+mod packages;
 mod sim;
 mod stage;
 mod system;
 mod test;
 mod tidy;
+mod tools;
 mod workspace;
 
 use clap::{Parser, Subcommand};
 
-/// Build, check, test, measure and try Ferrite.
+/// Build, check, test, benchmark and package Ferrite.
 ///
-/// A fresh machine needs two of these: `cargo xtask demo` shows it working, `cargo xtask test`
-/// proves it. What is built goes to the usual `target/`, or to ~/.cache/ferrite/target when CI=true
-/// and CARGO_TARGET_DIR is not set. Exit codes: 0 done, 1 something failed or a goal was missed, 2
-/// the verb could not run.
+/// Output goes to target/, or to ~/.cache/ferrite/target if CI=true and CARGO_TARGET_DIR is unset.
+/// Exit codes: 0 success, 1 a stage failed, 2 the command could not run.
 #[derive(Parser)]
 #[command(
     verbatim_doc_comment,
@@ -44,11 +45,13 @@ struct Cli {
 enum Verb {
     Check(check::Args),
     Tidy(tidy::Args),
+    Lint(lint::Args),
     Test(test::Args),
     Sim(sim::Args),
     Bench(bench::Args),
     Bindings(bindings::Args),
     Cluster(cluster::Args),
+    Dist(dist::Args),
     Demo(demo::Args),
     Codegen(codegen::Args),
     Fuzz(fuzz::Args),
@@ -59,11 +62,13 @@ fn main() -> std::process::ExitCode {
     let done = match Cli::parse().verb {
         Verb::Check(args) => check::run(&args),
         Verb::Tidy(args) => tidy::run(&args),
+        Verb::Lint(args) => lint::run(&args),
         Verb::Test(args) => test::run(&args),
         Verb::Sim(args) => sim::run(&args),
         Verb::Bench(args) => bench::run(&args),
         Verb::Bindings(args) => bindings::run(&args),
         Verb::Cluster(args) => cluster::run(&args),
+        Verb::Dist(args) => dist::run(&args),
         Verb::Demo(args) => demo::run(&args),
         Verb::Codegen(args) => codegen::run(&args),
         Verb::Fuzz(args) => fuzz::run(&args),

@@ -1,25 +1,23 @@
 //! `sim`: whole clusters on one thread, from seeds.
 
+use std::process::Command;
+
 use anyhow::Result;
 
-use crate::stage::{self, Outcome, Report};
+use crate::stage::{self, Report};
 use crate::workspace::{self, Profile};
 
-/// Simulate whole clusters from seeds: virtual time, network and disks that fail, checked
-/// histories.
+/// Run the deterministic cluster simulator.
 ///
-/// Builds `ferrite-sim` optimised and passes every argument on; `cargo xtask sim --help-sim` prints
-/// what it takes. The usual:
+/// Builds `ferrite-sim` in release mode and passes it all arguments.
 ///
-///   cargo xtask sim --seeds 1000          a thousand clusters, single operations of every kind
-///   cargo xtask sim txn --seeds 2000      transactions: bank, lists, long fork, counters, write skew
-///   cargo xtask sim elastic --seeds 5000  regions that divide, merge and move while anything fails
-///   cargo xtask sim append --seeds 200    one workload
-///   cargo xtask sim append --seed 51f2    replay the seed that a failure printed
-///   cargo xtask sim --planted             the test of the tests: each planted bug must be caught
+///   cargo xtask sim --seeds 1000          raw operations
+///   cargo xtask sim txn --seeds 2000      transactions
+///   cargo xtask sim elastic --seeds 5000  region splits, merges and moves
+///   cargo xtask sim append --seed 51f2    replay one seed of one workload
+///   cargo xtask sim --planted             check that every injected bug is caught
 ///
-/// A failure prints its seed, its step and the line that replays it. Exit code 1 if any seed
-/// failed.
+/// A failure prints the command that replays it.
 #[derive(clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Args {
@@ -37,22 +35,16 @@ pub fn run(args: &Args) -> Result<bool> {
         words.push("--help");
     }
     let mut report = Report::new("sim");
-    report.stage("simulation", || stage(Profile::Release, &words));
+    report.stage("simulation", || {
+        stage::must(&mut workspace::build(Profile::Release, &["ferrite-sim"]))?;
+        stage::run(command(Profile::Release).args(words))
+    });
     Ok(report.finish())
 }
 
-/// Builds the simulator and runs it.
-pub fn stage(profile: Profile, arguments: &[&str]) -> Result<Outcome> {
-    let mut build = workspace::build(profile, &[]);
-    stage::must(match profile {
-        // As the tests were built, with the features that they ask of dependencies: then nothing is built again.
-        Profile::Dev => build.args(["--workspace", "--tests"]),
-        Profile::Release => build.args(["--package", "ferrite-sim"]),
-    })?;
-    let binary = workspace::binary(profile, "ferrite-sim");
-    stage::run(
-        std::process::Command::new(binary)
-            .args(arguments)
-            .current_dir(workspace::root()),
-    )
+/// Returns a command that runs the simulator, which must already be built.
+pub fn command(profile: Profile) -> Command {
+    let mut command = Command::new(workspace::binary(profile, "ferrite-sim"));
+    command.current_dir(workspace::root());
+    command
 }

@@ -5,6 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
+use crate::workspace;
+
 /// How a stage ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
@@ -15,6 +17,14 @@ pub enum Outcome {
 }
 
 impl Outcome {
+    /// The outcome of a stage whose tools could not be installed: a failure in CI, and otherwise a skip.
+    pub fn missing(error: anyhow::Error) -> Result<Outcome> {
+        match workspace::in_ci() {
+            true => Err(error),
+            false => Ok(Outcome::Skipped(format!("{error:#}"))),
+        }
+    }
+
     /// By its exit code.
     pub fn of(status: ExitStatus) -> Outcome {
         if status.success() { Outcome::Passed } else { Outcome::Failed }
@@ -25,6 +35,8 @@ impl Outcome {
 pub struct Report {
     verb: &'static str,
     stages: Vec<(String, Outcome, Duration)>,
+    /// Lines to print after the stages.
+    pub notes: Vec<String>,
 }
 
 impl Report {
@@ -32,6 +44,7 @@ impl Report {
         Report {
             verb,
             stages: Vec::new(),
+            notes: Vec::new(),
         }
     }
 
@@ -67,6 +80,11 @@ impl Report {
             };
             eprintln!("{word:>8} {:>7.1}s  {name}{why}", took.as_secs_f64());
         }
+        if let Ok(skips) = std::fs::read_to_string(workspace::skip_log()) {
+            skips.lines().for_each(|skip| eprintln!("skipped {skip}"));
+            let _ = std::fs::remove_file(workspace::skip_log());
+        }
+        self.notes.iter().for_each(|note| eprintln!("{note}"));
         !self.has_failed()
     }
 }
@@ -86,6 +104,16 @@ pub fn must(command: &mut Command) -> Result<()> {
         Outcome::Passed => Ok(()),
         _ => anyhow::bail!("failed: {}", line_of(command)),
     }
+}
+
+/// Runs `command` and returns its standard output. If it fails, the error includes its standard error.
+pub fn output(command: &mut Command) -> Result<String> {
+    let output = command
+        .output()
+        .with_context(|| format!("start {}", command.get_program().display()))?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    anyhow::ensure!(output.status.success(), "failed: {}\n{}", line_of(command), stderr.trim_end());
+    Ok(String::from_utf8(output.stdout)?)
 }
 
 /// The command as one would type it.

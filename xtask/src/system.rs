@@ -1,11 +1,11 @@
-//! What the machine must have besides Rust: a C compiler with its headers and make (jemalloc, lz4 and ring are built from C); for the
-//! thumbnail service CMake and an assembler (its codecs); for the tests of the cache proxy the servers that it stands before.
+//! Detects and installs system packages. Every build requires a C compiler and make; [`crate::needs`] lists the rest.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail};
 
+use crate::needs::{self, Need};
 use crate::{stage, workspace};
 
 /// How each family of systems installs packages: program that tells the family, command line, what brings a C compiler and make.
@@ -17,149 +17,64 @@ const INSTALLERS: &[(&str, &str, &str)] = &[
     ("pacman", "pacman -S --noconfirm", "base-devel"),
     ("zypper", "zypper install -y", "gcc gcc-c++ make"),
 ];
-/// Programs that building everything wants, with the packages that bring them.
-const BUILD: &[Need] = &[("cmake", "cmake"), ("nasm", "nasm"), ("perl", "perl")];
-/// And that testing everything wants, with Debian's names.
-const TEST: &[Need] = &[
-    ("redis-server", "redis-server"),
-    ("redis-cli", "redis-tools"),
-    ("memcached", "memcached"),
-    ("memccapable", "libmemcached-tools"),
-    ("nutcracker", "nutcracker"),
-    // Not a program, but it is found by its place alike.
-    ("/usr/lib/redis/modules/redisearch.so", "redis-redisearch"),
-    ("python3", "python3"),
-    ("pip3", "python3-pip"),
-    ("ccache", "ccache"),
-    ("curl", "curl"),
-];
-/// And that clusters in network namespaces want.
-const NETWORK: &[Need] = &[("ip", "iproute2"), ("nft", "nftables"), ("unshare", "util-linux")];
-/// Build tools that are tried with the build cache, and what brings the others (`services/build-cache/tests/clients-install.sh`).
-const CLIENTS: &[Need] = &[
-    ("ccache", "ccache"),
-    ("gradle", "gradle"),
-    ("bazel", "bazel-bootstrap"),
-    ("mvn", "maven"),
-    ("npm", "npm"),
-    ("curl", "curl"),
-    ("git", "git"),
-    ("python3", "python3"),
-];
-/// What runs the published clients of TiKV (`tests/ecosystem`). Go fetches the version that they want, if it is 1.21 or newer.
-const ECOSYSTEM: &[Need] = &[
-    ("go", "golang-go"),
-    ("mvn", "maven"),
-    ("javac", "default-jdk-headless"),
-    ("python3", "python3-venv"),
-];
-/// And that the bench of the build cache wants.
-const BENCH_BUILD_CACHE: &[Need] = &[
-    ("nginx", "libnginx-mod-http-dav-ext"),
-    ("wrk", "wrk"),
-    ("zstd", "zstd"),
-    ("ip", "iproute2"),
-    ("curl", "curl"),
-    ("python3", "python3"),
-];
-/// And that the bench of the cache proxy wants.
-const BENCH_CACHE_PROXY: &[Need] = &[
-    ("redis-server", "redis-server"),
-    ("redis-benchmark", "redis-tools"),
-    ("memcached", "memcached"),
-    ("nutcracker", "nutcracker"),
-    ("python3", "python3"),
-    ("strace", "strace"),
-    ("/usr/include/liburing.h", "liburing-dev"),
-];
+/// Debian starts etcd on installation, on the port that Ferrite's PD uses by default.
+const DISABLE_ETCD: [&str; 3] = ["disable", "--now", "etcd"];
 
-/// And that the bench of thumbnails wants; the others are brought by `services/thumbnails/bench-install.sh`.
-const BENCH_THUMBNAILS: &[Need] = &[
-    ("vipsthumbnail", "libvips-tools"),
-    ("node", "nodejs"),
-    ("npm", "npm"),
-    ("python3", "python3"),
-    ("pip3", "python3-pip"),
-];
-
-pub type Need = (&'static str, &'static str);
-
-/// Makes sure the machine can build the store: installs what is lacking where that needs nobody's leave (apt, as root), else
-/// fails with the exact line to type.
+/// Ensures that a C compiler and make are installed.
 pub fn ensure() -> Result<()> {
     ensure_with(&[])
 }
 
-/// The same for the whole workspace.
-pub fn ensure_build() -> Result<()> {
-    ensure_with(BUILD)
-}
-
-/// The same for all tests but those of the clients' languages.
-pub fn ensure_test() -> Result<()> {
-    ensure_with(&[BUILD, TEST, NETWORK].concat())
-}
-
-/// The same for clusters in network namespaces.
-pub fn ensure_network() -> Result<()> {
-    ensure_with(NETWORK)
-}
-
-/// The same for real build tools before the build cache.
-pub fn ensure_clients() -> Result<()> {
-    ensure_with(CLIENTS)
-}
-
-/// The same for the published clients of TiKV.
-pub fn ensure_ecosystem() -> Result<()> {
-    ensure_with(ECOSYSTEM)
-}
-
-/// The same for the bench of a service.
-pub fn ensure_bench(service: &str) -> Result<()> {
-    match service {
-        "build-cache" => ensure_with(BENCH_BUILD_CACHE),
-        "cache-proxy" => ensure_with(&[BUILD, BENCH_CACHE_PROXY].concat()),
-        "thumbnails" => ensure_with(&[BUILD, BENCH_THUMBNAILS].concat()),
-        _ => ensure_build(),
-    }
-}
-
+/// Like [`ensure`], plus `needs`. Installs what is missing if it runs as root with apt, and otherwise fails with the command to run.
 pub fn ensure_with(needs: &[Need]) -> Result<()> {
-    let lacks_compiler = || !compiles() || !has("make");
-    let lacking: Vec<Need> = needs.iter().copied().filter(|(program, _)| !has(program)).collect();
-    let compiler = lacks_compiler();
-    if !compiler && lacking.is_empty() {
+    let installer = INSTALLERS.iter().find(|(program, ..)| has(program));
+    let compiler = installer.map_or("gcc make", |(.., packages)| packages);
+    let packages = missing(needs, compiler);
+    if packages.is_empty() {
         return Ok(());
     }
-    let what = compiler.then_some("a C compiler or make");
-    let what = what
-        .into_iter()
-        .chain(lacking.iter().map(|need| need.0))
-        .collect::<Vec<_>>()
-        .join(", ");
-    let Some((program, line, base)) = INSTALLERS.iter().find(|(program, ..)| has(program)) else {
-        bail!("missing here: {what}; install that (of C: gcc or clang, with the C library's headers) and run this again");
+    let list = packages.join(" ");
+    let Some((program, line, _)) = installer else {
+        bail!("install the equivalents of these Debian packages and try again: {list}");
     };
-    let packages: Vec<&str> = compiler
-        .then_some(*base)
-        .into_iter()
-        .chain(lacking.iter().map(|need| need.1))
-        .collect();
-    if *program == "apt-get" && is_root() {
-        eprintln!("missing here: {what}; installing {}", packages.join(" "));
-        stage::must(&mut apt(&["update"]))?;
-        stage::must(apt(&["install", "-y", "--no-install-recommends"]).args(&packages))?;
-        match needs.iter().find(|(program, _)| !has(program)) {
-            Some((program, _)) => bail!("{program} is not on the path, although it was just installed"),
-            None if lacks_compiler() => bail!("build-essential is installed, but `cc` still cannot build a program"),
-            None => return Ok(()),
+    let starts_etcd = *program == "apt-get" && packages.contains(&needs::ETCD.1) && Path::new("/run/systemd/system").exists();
+    let plugins = (*program == "apt-get" && packages.contains(&needs::HEIF.1)).then_some(needs::HEIF_PLUGINS);
+    if *program != "apt-get" || !is_root() {
+        let mut commands = format!("sudo {line} {list}");
+        commands.extend(plugins.map(|pattern| format!(" '{pattern}'")));
+        if starts_etcd {
+            commands += &format!(" && sudo systemctl {}", DISABLE_ETCD.join(" "));
         }
+        bail!("system packages are missing (names may differ outside Debian). Run this and try again:\n\n    {commands}\n");
     }
-    bail!(
-        "missing here: {what}; run this, then this command again:\n\n    sudo {line} {}\n",
-        packages.join(" ")
-    );
+    stage::must(&mut apt(&["update"]))?;
+    stage::must(
+        apt(&["install", "-y", "--no-install-recommends"])
+            .args(&packages)
+            .args(plugins),
+    )?;
+    if starts_etcd {
+        stage::must(Command::new("systemctl").args(DISABLE_ETCD))?;
+    }
+    match missing(needs, compiler).first() {
+        Some(package) => bail!("{package} is installed but not usable; check PATH"),
+        None => Ok(()),
+    }
+}
+
+/// Returns the packages to install, including `compiler` if C programs cannot be built.
+fn missing(needs: &[Need], compiler: &'static str) -> Vec<&'static str> {
+    let is_met = |need: Need| match need {
+        needs::VENV => stage::output(Command::new("python3").args(["-c", "import ensurepip"])).is_ok(),
+        (program, _) => has(program),
+    };
+    let mut packages: Vec<&str> = needs.iter().filter(|need| !is_met(**need)).map(|need| need.1).collect();
+    if !compiles() || !has("make") {
+        packages.push(compiler);
+    }
+    packages.sort_unstable();
+    packages.dedup();
+    packages
 }
 
 /// Whether the process may install packages and mount file systems.
@@ -205,6 +120,7 @@ fn cc(source: &Path, program: &Path) -> Result<bool> {
 fn apt(arguments: &[&str]) -> Command {
     let mut command = Command::new("apt-get");
     command
+        .args(["-o", "DPkg::Lock::Timeout=300"])
         .args(arguments)
         .env("DEBIAN_FRONTEND", "noninteractive")
         .stdin(Stdio::null())
@@ -223,7 +139,8 @@ mod tests {
     }
 
     #[test]
-    fn the_machine_that_runs_the_tests_can_build() {
-        ensure().expect("tests were built here, so cc and make are here");
+    fn each_missing_package_is_listed_once() {
+        let needs = [("sh", "dash"), ("no-such-program", "absent"), ("/no/such/file", "absent")];
+        assert_eq!(missing(&needs, "build-essential"), ["absent"]);
     }
 }

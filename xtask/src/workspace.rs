@@ -5,6 +5,20 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
+use anyhow::{Context, Result, ensure};
+
+use crate::stage;
+
+/// Selecting this package with another makes cargo reuse the dependencies of the workspace build.
+pub const FEATURES: &str = "ferrite-features";
+/// Each is the name of a package and of its binary.
+pub const SERVICES: [&str; 3] = ["ferrite-build-cache", "ferrite-cache-proxy", "ferrite-thumbnails"];
+
+/// The binaries that users install.
+pub fn programs() -> impl Iterator<Item = &'static str> {
+    std::iter::once("ferrite").chain(SERVICES)
+}
+
 /// Root of the checkout. `xtask` is a member, so its manifest's parent is the root. Cargo tells at run time where that is: checkouts
 /// may share a target directory, and then the binary was compiled in any of them.
 pub fn root() -> &'static Path {
@@ -38,24 +52,37 @@ pub fn target() -> PathBuf {
     }
 }
 
-/// For whatever calls cargo. What cargo told xtask of itself is not for builds: ring's script looks at it, and all that stands on ring would be made anew
-/// each time that somebody called cargo directly.
-pub fn forget_xtask(command: &mut Command) {
+/// The file in which the tests started by this process record their skips.
+pub fn skip_log() -> PathBuf {
+    target().join(format!("skips-{}.log", std::process::id()))
+}
+
+/// Sets the directory and environment for cargo, or for a tool that runs cargo.
+pub fn configure(command: &mut Command) {
+    command
+        .current_dir(root())
+        .env("CARGO_TARGET_DIR", target())
+        .env(testkit::SKIP_LOG, skip_log());
+    // ring's build script tracks these variables. Passing on xtask's own would rebuild it after every direct use of cargo.
     for (name, _) in env::vars_os().filter(|(name, _)| is_of_package(&name.to_string_lossy())) {
         command.env_remove(name);
     }
-}
-
-/// The cargo that runs us, in the checkout, with our target directory.
-pub fn cargo(arguments: &[&str]) -> Command {
-    let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    command.args(arguments).current_dir(root()).env("CARGO_TARGET_DIR", target());
-    forget_xtask(&mut command);
     if in_ci() {
-        // Incremental state only pays in a checkout that lives on; here it would cost time and fill the cache.
+        // A fresh checkout gains nothing from incremental state.
         command.env("CARGO_INCREMENTAL", "0");
     }
+}
+
+/// Returns a cargo command that runs in the checkout.
+pub fn cargo(arguments: &[&str]) -> Command {
+    let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    configure(command.args(arguments));
     command
+}
+
+/// Runs git in the checkout and returns its output.
+pub fn git(arguments: &[&str]) -> Result<String> {
+    stage::output(Command::new("git").args(arguments).current_dir(root()))
 }
 
 /// Whether cargo sets this variable for the package that it runs.
@@ -72,6 +99,16 @@ pub enum Profile {
     Release,
 }
 
+impl Profile {
+    /// The cargo flags for building named packages with this profile.
+    pub fn flags(self) -> &'static [&'static str] {
+        match self {
+            Profile::Dev => &["--package", FEATURES],
+            Profile::Release => &["--release"],
+        }
+    }
+}
+
 /// Path of a binary of ours once built.
 pub fn binary(profile: Profile, name: &str) -> PathBuf {
     let folder = match profile {
@@ -84,11 +121,33 @@ pub fn binary(profile: Profile, name: &str) -> PathBuf {
 /// The command that builds `packages`.
 pub fn build(profile: Profile, packages: &[&str]) -> Command {
     let mut command = cargo(&["build", "--locked"]);
-    if profile == Profile::Release {
-        command.arg("--release");
-    }
+    command.args(profile.flags());
     for package in packages {
         command.args(["--package", package]);
     }
     command
+}
+
+/// The command that builds everything that the test suite runs. A narrower selection would resolve the features of workspace
+/// crates differently and compile them again.
+pub fn build_all() -> Command {
+    cargo(&["build", "--locked", "--workspace", "--lib", "--bins", "--tests", "--examples"])
+}
+
+/// Creates `dir`, or empties it if it exists.
+pub fn empty_dir(dir: PathBuf) -> Result<PathBuf> {
+    if dir.exists() {
+        std::fs::remove_dir_all(&dir).with_context(|| format!("remove {}", dir.display()))?;
+    }
+    std::fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
+    Ok(dir)
+}
+
+/// Returns the absolute path of the file that an environment variable names, or `None` if it is unset.
+pub fn file_from_env(variable: &str) -> Result<Option<PathBuf>> {
+    let Some(path) = env::var_os(variable).map(PathBuf::from) else {
+        return Ok(None);
+    };
+    ensure!(path.is_file(), "{variable}={} is not a file", path.display());
+    Ok(Some(std::path::absolute(path)?))
 }

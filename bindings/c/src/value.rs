@@ -52,7 +52,11 @@ impl Slice {
         if self.len == 0 {
             return Bytes::new();
         }
-        assert!(!self.data.is_null(), "bytes are NULL, but their length is {}", self.len);
+        assert!(
+            !self.data.is_null(),
+            "the byte pointer is NULL, but its length is {}",
+            self.len
+        );
         // SAFETY: not null, and the caller says that so many bytes are there.
         Bytes::copy_from_slice(unsafe { std::slice::from_raw_parts(self.data, self.len) })
     }
@@ -116,7 +120,7 @@ pub(crate) unsafe fn copy_text(text: *const c_char) -> Result<String, Failure> {
     // SAFETY: not null, and the caller says that it ends with a zero byte.
     let text = unsafe { CStr::from_ptr(text) };
     let text = text.to_str().map(str::to_owned);
-    text.map_err(|_| Failure::configuration("a text is not UTF-8".into()))
+    text.map_err(|_| Failure::configuration("a string is not valid UTF-8".into()))
 }
 
 /// # Safety

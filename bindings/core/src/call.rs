@@ -56,7 +56,7 @@ fn threads(wanted: Option<&str>) -> usize {
     let Some(wanted) = wanted else { return 1 };
     let threads = wanted.parse().ok().filter(|threads| (1..=THREADS_MAX).contains(threads));
     threads.unwrap_or_else(|| {
-        tracing::warn!("{THREADS} is {wanted:?}, wanted a number from 1 to {THREADS_MAX}: one thread it is");
+        tracing::warn!("{THREADS} is {wanted:?}, expected a number from 1 to {THREADS_MAX}; using one thread");
         1
     })
 }
@@ -115,7 +115,7 @@ where
         };
         // A panic of the binding's own end must not cross into its language either; the process goes on.
         if std::panic::catch_unwind(AssertUnwindSafe(|| done(outcome))).is_err() {
-            tracing::error!("a binding panicked at the end of a call");
+            tracing::error!("a binding panicked while completing a call");
         }
     };
     (Call(handle), run)

@@ -110,7 +110,7 @@ impl Failure {
         Failure {
             class: Class::Cancelled,
             message: "the call was cancelled".into(),
-            hint: "a write that was under way may be done or not: read before writing again",
+            hint: "an in-flight write may or may not have been applied: read before writing again",
             retryable: false,
             key: None,
         }
@@ -129,8 +129,8 @@ impl Failure {
     pub(crate) fn freed() -> Failure {
         Failure {
             class: Class::Closed,
-            message: "what it was called on has been closed".into(),
-            hint: "connect or begin anew, and close only what is not needed any more",
+            message: "the client, transaction or scan has been closed".into(),
+            hint: "reconnect or begin a new transaction, and close a handle only after its last use",
             retryable: false,
             key: None,
         }
@@ -139,8 +139,8 @@ impl Failure {
     pub(crate) fn no_memory(bytes: usize) -> Failure {
         Failure {
             class: Class::Internal,
-            message: format!("the program has no memory for an answer of {bytes} bytes"),
-            hint: "give it more, or ask for less at once; a scan has gone on and must begin anew, and what the call was to write may be done",
+            message: format!("out of memory for a response of {bytes} bytes"),
+            hint: "increase the memory limit, or request less data at once; a scan has advanced and must be restarted, and a write may have been applied",
             retryable: false,
             key: None,
         }
@@ -152,7 +152,7 @@ impl Failure {
         Failure {
             class: Class::Internal,
             message: format!("the library panicked: {}", text.unwrap_or("no message")),
-            hint: "this is a fault of the library, please report it; what the call was to write may be done or not",
+            hint: "this is a bug in the library, please report it; a write may or may not have been applied",
             retryable: false,
             key: None,
         }

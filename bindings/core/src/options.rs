@@ -73,7 +73,7 @@ pub fn read_from(text: &str) -> Result<ReadFrom, Failure> {
         "replica" => Ok(ReadFrom::Replica),
         "stale" => Ok(ReadFrom::Stale),
         _ => Err(Failure::configuration(format!(
-            "read-from={text}: wanted leader, replica or stale"
+            "read-from={text}: expected leader, replica or stale"
         ))),
     }
 }
@@ -100,7 +100,7 @@ pub fn endpoints(text: &str) -> Result<Vec<String>, Failure> {
         .collect();
     match endpoints.is_empty() {
         true => Err(Failure::configuration(
-            "no endpoint was given: wanted those of the placement driver, such as 127.0.0.1:2379".into(),
+            "no endpoint was given: expected placement driver addresses, such as 127.0.0.1:2379".into(),
         )),
         false => Ok(endpoints),
     }
@@ -124,7 +124,7 @@ fn pairs(text: &str) -> Result<Vec<(&str, &str)>, Failure> {
 fn parse<T: FromStr>(name: &str, value: &str, wanted: &str) -> Result<T, Failure> {
     value
         .parse()
-        .map_err(|_| Failure::configuration(format!("{name}={value}: wanted {wanted}")))
+        .map_err(|_| Failure::configuration(format!("{name}={value}: expected {wanted}")))
 }
 
 fn flag(name: &str, value: &str) -> Result<bool, Failure> {
@@ -132,20 +132,20 @@ fn flag(name: &str, value: &str) -> Result<bool, Failure> {
 }
 
 fn time(name: &str, value: &str) -> Result<Duration, Failure> {
-    parse::<Span>(name, value, "a time such as 500ms or 5s").map(|span| span.0)
+    parse::<Span>(name, value, "a duration such as 500ms or 5s").map(|span| span.0)
 }
 
 fn connections(name: &str, value: &str) -> Result<usize, Failure> {
     match parse(name, value, "a number from 1 to 64")? {
         count @ 1..=64 => Ok(count),
         _ => Err(Failure::configuration(format!(
-            "{name}={value}: wanted a number from 1 to 64"
+            "{name}={value}: expected a number from 1 to 64"
         ))),
     }
 }
 
 fn unknown(name: &str, known: &str) -> Failure {
-    Failure::configuration(format!("there is no option `{name}`: wanted one of {known}"))
+    Failure::configuration(format!("unknown option `{name}`: expected one of {known}"))
 }
 
 #[cfg(test)]
@@ -178,7 +178,7 @@ mod tests {
             ::client::Pem::File("a/b.key".into())
         );
         assert_eq!(client("deadline=1s").expect("good").tls, None);
-        for (text, missing) in [("ca=c,cert=a", "go together"), ("cert=a,key=b", "need ca")] {
+        for (text, missing) in [("ca=c,cert=a", "must be set together"), ("cert=a,key=b", "require ca")] {
             let told = client(text).expect_err(text).message;
             assert!(told.contains(missing), "{told}");
         }
@@ -187,7 +187,7 @@ mod tests {
     #[test]
     fn faults_name_the_option_and_what_was_wanted() {
         let told = |text| client(text).expect_err(text).message;
-        assert!(told("speed=high").contains("no option `speed`"));
+        assert!(told("speed=high").contains("unknown option `speed`"));
         assert!(told("deadline=soon").contains("500ms"));
         assert!(told("connections=0").contains("1 to 64"));
         assert!(told("deadline=1s,deadline=2s").contains("twice"));

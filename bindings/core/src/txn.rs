@@ -281,7 +281,7 @@ impl Txn {
             let State { transaction, savepoints } = &mut *state;
             let txn = transaction.as_mut().ok_or_else(Failure::closed)?;
             let savepoint = usize::try_from(number).ok().and_then(|number| savepoints.get(number));
-            let savepoint = savepoint.ok_or_else(|| Failure::configuration(format!("there is no savepoint {number}")))?;
+            let savepoint = savepoint.ok_or_else(|| Failure::configuration(format!("savepoint {number} does not exist")))?;
             txn.rollback_to(savepoint);
             savepoints.truncate(number as usize + 1);
             Ok(Reply::Done)

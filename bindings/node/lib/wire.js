@@ -22,13 +22,13 @@ const readNumber = (buffer, at) => buffer.readUInt32LE(at) + HIGH * buffer.readU
 function bytes(value) {
   if (value instanceof Uint8Array) return value
   if (typeof value === 'string') return Buffer.from(value)
-  throw new TypeError(`wanted a Buffer, a Uint8Array or a string, not ${typeof value}`)
+  throw new TypeError(`expected a Buffer, a Uint8Array or a string, not ${typeof value}`)
 }
 
 /** The items of what may be given for several. A string or a Buffer is iterable too, and would be taken apart. */
 function several(items, what) {
   if (typeof items !== 'object' || items?.[Symbol.iterator] === undefined || items instanceof Uint8Array) {
-    throw new TypeError(`wanted ${what} in an array or another iterable, not ${items instanceof Uint8Array ? 'bytes' : typeof items}`)
+    throw new TypeError(`expected ${what} in an array or another iterable, not ${items instanceof Uint8Array ? 'bytes' : typeof items}`)
   }
   return Array.from(items)
 }
@@ -62,7 +62,7 @@ class Arguments {
   u64(value) {
     if (typeof value === 'bigint') return this.add(value, 8)
     if (Number.isSafeInteger(value) && value >= 0) return this.add({ u64: value }, 8)
-    throw new RangeError(`wanted a whole number, not ${value}`)
+    throw new RangeError(`expected a whole number, not ${value}`)
   }
 
   /** A count of items, or any number of 32 bits. */
@@ -185,7 +185,7 @@ class Frame {
       case 7:
         return { handle: Number(this.u64()) }
       default:
-        throw new Error('an answer that this package does not know: do extension and package have one version?')
+        throw new Error('unknown response type: check that the extension and the package have the same version')
     }
   }
 }

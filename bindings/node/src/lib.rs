@@ -21,7 +21,7 @@ fn hub(env: &Env) -> napi::Result<&'static Hub> {
 #[napi]
 pub fn open(env: &Env, wake: Function<'_, (), ()>) -> napi::Result<()> {
     if hub(env).is_ok() {
-        return Err(napi::Error::from_reason("the package was loaded anew, but not its extension"));
+        return Err(napi::Error::from_reason("the package was reloaded without its extension"));
     }
     let wake: Wake = wake.build_threadsafe_function().weak::<true>().build()?;
     // Calls that are under way when a worker ends still come to it; what stays of it then is a few hundred bytes.

@@ -16,7 +16,7 @@ use crate::values;
 /// How often a blocking call looks whether Ctrl-C was pressed.
 const SIGNALS_EVERY: Duration = Duration::from_millis(100);
 
-const FORGOTTEN: &CStr = c"a call was dropped before it began: it has not been done";
+const FORGOTTEN: &CStr = c"the call was dropped before it started and was not executed";
 
 /// A call that has not begun.
 #[pyclass(frozen, module = "ferrite_client._native")]

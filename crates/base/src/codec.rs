@@ -2,7 +2,7 @@
 //!
 //! Eight-byte groups, each followed by a marker `255 - pad`: a full group has marker 255 and another group follows; the last
 //! group is padded with zeros (0 to 7 data bytes, so an exact multiple of eight ends with an all-zero group of marker 247).
-//! Timestamps are appended as big-endian bits turned over, so that newer versions sort first. Drawn in `docs/format.md`.
+//! Timestamps are appended as big-endian bits turned over, so that newer versions sort first. Drawn in `docs/reference/formats.md`.
 
 use crate::Ts;
 
@@ -13,7 +13,7 @@ const MARKER_FULL: u8 = 255;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The bytes end before the last group's marker.
-    #[error("encoded key ends early: {len} bytes")]
+    #[error("encoded key is truncated: {len} bytes")]
     Short { len: usize },
     /// A marker outside 247..=255, or padding that is not zero.
     #[error("encoded key has a bad group at byte {at}")]
@@ -66,6 +66,44 @@ pub fn decode_bytes(bytes: &[u8]) -> Result<(Vec<u8>, usize), Error> {
         return Ok((key, at + GROUP + 1));
     }
     Err(Error::Short { len: bytes.len() })
+}
+
+/// The length of the encoded key at the front of `bytes`, if there is one.
+pub fn encoded_prefix_len(bytes: &[u8]) -> Option<usize> {
+    let mut groups = bytes.chunks_exact(GROUP + 1).enumerate();
+    let (number, last) = groups.find(|(_, group)| group[GROUP] != MARKER_FULL)?;
+    let data_len = GROUP.checked_sub((MARKER_FULL - last[GROUP]) as usize)?;
+    let is_padded = last[data_len..GROUP].iter().all(|&byte| byte == 0);
+    is_padded.then_some((number + 1) * (GROUP + 1))
+}
+
+/// Returns true if `bytes` is exactly one encoded key.
+pub fn is_encoded(bytes: &[u8]) -> bool {
+    encoded_prefix_len(bytes) == Some(bytes.len())
+}
+
+/// Returns true if TiKV's transactional clients can decode the region boundary `bytes`.
+pub fn is_decodable_boundary(bytes: &[u8]) -> bool {
+    bytes.is_empty() || encoded_prefix_len(bytes).is_some()
+}
+
+/// The smallest key whose encoding is at or above `boundary`, which may be any bytes. For an encoded key, this decodes it.
+pub fn first_key_from(boundary: &[u8]) -> Vec<u8> {
+    let mut key = Vec::with_capacity(boundary.len());
+    let mut rest = boundary;
+    loop {
+        let (data, tail) = rest.split_at(rest.len().min(GROUP));
+        if let [MARKER_FULL, tail @ ..] = tail {
+            key.extend_from_slice(data);
+            rest = tail;
+            continue;
+        }
+        // The key ends in this group. Its length decides the marker, which must not sort below the rest of the boundary.
+        let shortest = data.iter().rposition(|&byte| byte != 0).map_or(0, |at| at + 1);
+        let len = (shortest..GROUP).find(|len| [MARKER_FULL - (GROUP - len) as u8].as_slice() >= tail);
+        key.extend_from_slice(&data[..len.unwrap_or(GROUP)]);
+        return key;
+    }
 }
 
 /// Appends `ts` so that larger timestamps sort first.
@@ -136,5 +174,45 @@ mod tests {
         assert_eq!(prefix_end(b"a\xff"), Some(b"b".to_vec()));
         assert_eq!(prefix_end(b"\xff\xff"), None);
         assert_eq!(prefix_end(b""), None);
+    }
+
+    /// Compares with a search over all short keys of a few bytes that matter to the encoding.
+    #[test]
+    fn first_key_from_finds_the_smallest_key_at_or_above_any_boundary() {
+        let mut keys: Vec<Vec<u8>> = vec![Vec::new()];
+        for len in 0..9 {
+            let longest = keys.iter().filter(|key| key.len() == len);
+            let longer: Vec<_> = longest
+                .flat_map(|key| [0, 1].map(|byte| [&key[..], &[byte]].concat()))
+                .collect();
+            keys.extend(longer);
+        }
+        keys.sort();
+        let encoded: Vec<Vec<u8>> = keys.iter().map(|key| encode_bytes(key)).collect();
+        for data in keys.iter().filter(|key| key.len() <= GROUP) {
+            let tails: &[&[u8]] = match data.len() {
+                GROUP => &[
+                    b"",
+                    b"a",
+                    b"\xf7",
+                    b"\xfa",
+                    b"\xfa\0",
+                    b"\xfe",
+                    b"\xfe\0",
+                    b"\xff",
+                    b"\xff\x01",
+                ],
+                _ => &[b""],
+            };
+            for boundary in tails.iter().map(|tail| [&data[..], tail].concat()) {
+                let first = encoded.partition_point(|key| *key < boundary);
+                assert_eq!(first_key_from(&boundary), keys[first], "{boundary:x?}");
+                assert_eq!(is_encoded(&boundary), encoded[first] == boundary, "{boundary:x?}");
+                assert_eq!(
+                    encoded_prefix_len(&boundary),
+                    decode_bytes(&boundary).ok().map(|(_, len)| len)
+                );
+            }
+        }
     }
 }

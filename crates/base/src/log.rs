@@ -45,7 +45,10 @@ fn read_filter(filter: &str) -> Result<Targets, String> {
         "info" => "info,lsm_tree=warn,raft_engine=warn,pprof=warn",
         other => other,
     };
-    let level = |word: &str| word.parse::<LevelFilter>().map_err(|_| format!("`{word}` is not a level"));
+    let level = |word: &str| {
+        word.parse::<LevelFilter>()
+            .map_err(|_| format!("`{word}` is not a log level"))
+    };
     let is_module = |name: &str| name.chars().all(|letter| letter.is_alphanumeric() || "_:".contains(letter));
     let mut parts = filter.split(',').map(str::trim);
     // At every start that module calls the room which was allocated behind the raft log a corruption. The log itself refuses real damage.
@@ -55,7 +58,7 @@ fn read_filter(filter: &str) -> Result<Targets, String> {
     parts.try_fold(unless_told, |targets, part| match part.split_once('=') {
         None => Ok(targets.with_default(level(part)?)),
         Some((module, word)) if is_module(module) => Ok(targets.with_target(module, level(word)?)),
-        Some((other, _)) => Err(format!("`{other}` is not the path of a module, such as raftstore::peer")),
+        Some((other, _)) => Err(format!("`{other}` is not a module path, such as raftstore::peer")),
     })
 }
 

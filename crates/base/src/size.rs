@@ -82,7 +82,7 @@ impl FromStr for ByteSize {
             other => other,
         };
         let factor = SIZE_UNITS.iter().find(|(name, _)| *name == wanted);
-        let (_, factor) = factor.ok_or_else(|| format!("`{text}`: wanted a size such as 512, 4KiB, 64MiB or 1GiB"))?;
+        let (_, factor) = factor.ok_or_else(|| format!("`{text}`: expected a size such as 512, 4KiB, 64MiB or 1GiB"))?;
         scale(text, number, *factor).map(ByteSize)
     }
 }
@@ -92,7 +92,7 @@ impl FromStr for Span {
     fn from_str(text: &str) -> Result<Span, String> {
         let (number, unit) = split_unit(text);
         let factor = SPAN_UNITS.iter().find(|(name, _)| *name == unit);
-        let (_, factor) = factor.ok_or_else(|| format!("`{text}`: wanted a span such as 100ms, 1.5s, 2m or 1h"))?;
+        let (_, factor) = factor.ok_or_else(|| format!("`{text}`: expected a duration such as 100ms, 1.5s, 2m or 1h"))?;
         scale(text, number, *factor).map(|nanos| Span(Duration::from_nanos(nanos)))
     }
 }
@@ -149,7 +149,7 @@ macro_rules! as_text {
     };
 }
 as_text!(ByteSize, "a size such as \"64MiB\"");
-as_text!(Span, "a span of time such as \"100ms\"");
+as_text!(Span, "a duration such as \"100ms\"");
 
 #[cfg(test)]
 mod tests {

@@ -211,7 +211,7 @@ async fn receive(mut answers: Streaming<tikvpb::BatchCommandsResponse>, in_fligh
             Ok(Some(batch)) => {
                 for (id, answer) in batch.request_ids.into_iter().zip(batch.responses) {
                     let Some(waiter) = in_flight.take(id) else { continue };
-                    let answer = answer.cmd.ok_or_else(|| Status::internal("an answer without content"));
+                    let answer = answer.cmd.ok_or_else(|| Status::internal("an empty response"));
                     drop(waiter.send(answer));
                 }
             }

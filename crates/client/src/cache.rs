@@ -12,11 +12,11 @@ use proto::{errorpb, metapb};
 
 use crate::retry::Cause;
 
-/// A region and the peer that is asked for it.
+/// A cached region and the replica that its requests go to.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Region {
     pub meta: metapb::Region,
-    /// Believed to lead.
+    /// The presumed leader.
     pub peer: metapb::Peer,
     /// How many peers were tried in turn since PD or a hint named one.
     turns: usize,
@@ -51,7 +51,7 @@ impl Region {
         &self.meta.end_key
     }
 
-    /// Whether `border` lies in the region.
+    /// Returns true if the region contains `border`, a key encoded as a region boundary.
     pub fn contains(&self, border: &Bytes) -> bool {
         self.start() <= border && (self.end().is_empty() || border < self.end())
     }
@@ -68,12 +68,12 @@ impl Region {
         end.is_empty() || self.start() < end
     }
 
-    /// Whether all its peers were asked in vain: the placement driver should be asked. If that is away, one of them may lead by now.
+    /// Returns true if every replica was tried without success. The caller should then query PD, or try again if PD is down.
     pub fn is_in_doubt(&self) -> bool {
         self.turns >= self.meta.peers.len()
     }
 
-    /// Whether it ends at `end`, which may be empty for no bound, or behind.
+    /// Returns true if the region ends at or after `end`. An empty `end` is unbounded.
     pub fn reaches(&self, end: &Bytes) -> bool {
         self.end().is_empty() || (!end.is_empty() && end <= self.end())
     }
@@ -82,13 +82,13 @@ impl Region {
 /// What to do after a region error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Ask again at once: the cache knows better now.
+    /// Retry immediately, because the cache was updated.
     Again,
-    /// Ask again after a pause, for at least so many milliseconds.
+    /// Retry after a backoff of at least `millis_min` milliseconds.
     Pause { cause: Cause, millis_min: u64 },
-    /// The store does not know whether it did the write.
+    /// The outcome of the write is unknown.
     Undetermined,
-    /// Asking again does not help.
+    /// The error is not retryable.
     Refuse,
 }
 
@@ -104,7 +104,7 @@ pub struct RegionCache {
 }
 
 impl RegionCache {
-    /// The region that holds `border`.
+    /// Returns the region that contains `border`, a key encoded as a region boundary.
     pub fn find(&self, border: &Bytes) -> Option<Arc<Region>> {
         let (_, region) = self.by_start.range::<Bytes, _>(..=border).next_back()?;
         region.contains(border).then(|| region.clone())
@@ -120,7 +120,7 @@ impl RegionCache {
         region.reaches(end).then(|| region.clone())
     }
 
-    /// Takes a region in place of all that it overlaps, unless one of those is newer.
+    /// Inserts a region and removes those that it overlaps, unless one of them is newer.
     pub fn insert(&mut self, region: impl Into<Arc<Region>>) {
         let region = region.into();
         let overlapped = self.overlapping(&region);
@@ -152,7 +152,7 @@ impl RegionCache {
         }
     }
 
-    /// Forgets `region` if the cache still holds it as it was asked.
+    /// Removes `region`, unless its entry has changed since the lookup.
     pub fn forget(&mut self, region: &Region) {
         if self.current(region) {
             self.remove(region.id());
@@ -178,19 +178,19 @@ impl RegionCache {
         }
     }
 
-    /// The peer asked does not answer or does not lead: asks the next in turn. After a whole round the region [is in doubt](Region::is_in_doubt).
+    /// Switches to the next replica. After all have been tried, the region [is in doubt](Region::is_in_doubt).
     pub fn try_next_peer(&mut self, region: &Region) {
         let peers = &region.meta.peers;
         let at = peers.iter().position(|peer| peer.id == region.peer.id).unwrap_or(0);
         self.point_at(region, peers[(at + 1) % peers.len()], region.turns + 1);
     }
 
-    /// Nobody knows better: one more round.
+    /// Allows another round over the replicas, for when PD has no newer information.
     pub fn believe(&mut self, region: &Region) {
         self.point_at(region, region.peer, 0);
     }
 
-    /// Learns from the error that a store answered for `region`.
+    /// Updates the cache from a region error, and returns what to do next.
     pub fn on_error(&mut self, region: &Region, error: &errorpb::Error) -> Step {
         if let Some(not_leader) = &error.not_leader {
             return self.on_not_leader(region, not_leader.leader.as_ref());

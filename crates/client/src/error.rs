@@ -8,29 +8,29 @@ use bytes::Bytes;
 /// What to do after an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hint {
-    /// Nothing was done, or doing it again is harmless: try again, later rather than sooner.
+    /// The call had no effect or is safe to repeat. Retry after a backoff.
     Retry,
-    /// The transaction was not committed and will not be: begin a new one and do all of it again.
+    /// The transaction did not commit and never will. Run it again from the start.
     RetryTransaction,
-    /// A write may or may not have been done, now or in a moment: read before writing again.
+    /// The write may have taken effect, or may still do so. Read before writing again.
     Undetermined,
-    /// The set-up is wrong: an address, the form of keys, a keyspace, a certificate. Trying again does not help.
+    /// An address, API version, keyspace or certificate is wrong. Retrying does not help.
     Configuration,
-    /// The cluster refuses this request as it stands: a key too long, a value too large, a feature it lacks.
+    /// The cluster rejects this request, for example because a value is too large or a feature is unsupported.
     Refused,
 }
 
 impl Hint {
-    /// The same in a sentence, for people and for clients in other languages.
+    /// Returns the hint as a sentence for display.
     pub fn advice(self) -> &'static str {
         match self {
-            Hint::Retry => "try again, later rather than sooner: nothing was done, or doing it again is harmless",
+            Hint::Retry => "retry after a backoff: the request had no effect, or is safe to repeat",
             Hint::RetryTransaction => {
-                "begin a new transaction and do all of it again: this one was not committed and will not be"
+                "begin a new transaction and repeat all of its operations: this one was not committed and will not be"
             }
-            Hint::Undetermined => "read before writing again: the write may be done, now or in a moment",
-            Hint::Configuration => "check addresses, options and keyspace: trying again does not help",
-            Hint::Refused => "change the request: the cluster does not serve it as it stands",
+            Hint::Undetermined => "read before writing again: the write may have been applied, or may still be applied",
+            Hint::Configuration => "check addresses, options and keyspace: retrying does not help",
+            Hint::Refused => "change the request: the cluster rejects it in this form",
         }
     }
 }
@@ -38,51 +38,53 @@ impl Hint {
 /// Failure of a call. [`Error::hint`] says what to do about it.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// An address that cannot be one.
-    #[error("`{address}` is not an address: wanted host:port, http://host:port or https://host:port")]
+    /// An address is malformed.
+    #[error("`{address}` is not an address: expected host:port, http://host:port or https://host:port")]
     BadAddress { address: String },
-    /// Certificates of this client that cannot be used.
-    #[error("certificates of the client cannot be used")]
+    /// The client's certificates are unreadable or invalid.
+    #[error("invalid client certificates")]
     Certificates(#[source] tls::Error),
-    /// The two sides do not agree on TLS: a certificate that one of them does not take, or one side alone speaks it.
-    #[error("no TLS with {address}: {what}")]
+    /// The TLS handshake failed: one side rejected a certificate, or only one side uses TLS.
+    #[error("TLS connection to {address} failed: {what}")]
     Tls { address: String, what: String },
     /// No member of the placement driver answered in time.
-    #[error("no placement driver answered at {endpoints} within {waited:?}: is the cluster up, and is this its address?")]
+    #[error(
+        "no placement driver responded at {endpoints} within {waited:?}: check that the cluster is running and the address is correct"
+    )]
     PdUnreachable {
         endpoints: String,
         waited: Duration,
         #[source]
         last: Option<Box<Error>>,
     },
-    /// Two endpoints belong to different clusters, or PD says that this client's cluster is not its own.
-    #[error("{address} belongs to cluster {actual}, wanted {expected}: are these endpoints of one cluster?")]
+    /// An endpoint belongs to a different cluster than expected.
+    #[error("{address} belongs to cluster {actual}, expected {expected}: check that all endpoints belong to the same cluster")]
     WrongCluster { address: String, expected: u64, actual: u64 },
     /// The placement driver answered with an error.
     #[error("placement driver: {message}")]
     Pd { kind: PdError, message: String },
-    /// A remote call failed below the level of the protocol.
+    /// An RPC failed at the transport or gRPC level.
     #[error("call {address}: {}", told(.status))]
     Rpc { address: String, status: Box<tonic::Status> },
-    /// The time given to the call is over; it has not been done.
-    #[error("not done within {deadline:?} after {attempts} attempts")]
+    /// The deadline passed, and the call had no effect.
+    #[error("timed out after {deadline:?} and {attempts} attempts")]
     DeadlineExceeded {
         deadline: Duration,
         attempts: u32,
         #[source]
         last: Option<Box<Error>>,
     },
-    /// It is unknown whether a write was done.
-    #[error("it is unknown whether the write was done: read before writing again")]
+    /// It is unknown whether a write took effect.
+    #[error("it is unknown whether the write was applied: read before writing again")]
     Undetermined {
         #[source]
         last: Option<Box<Error>>,
     },
-    /// A store could not serve a region; seen as the last cause of a deadline.
+    /// A store could not serve a region. Appears as the cause of [`Error::DeadlineExceeded`].
     #[error("region {region}: {message}")]
     Region { region: u64, message: String },
-    /// A store refused the request itself.
-    #[error("store refused: {message}")]
+    /// A store rejected the request.
+    #[error("store rejected the request: {message}")]
     Refused { message: String },
     /// Another transaction wrote a key of this one after it began. Nothing was committed.
     #[error("transaction {start_ts} conflicts with {conflict_ts}, which was committed at {conflict_commit_ts}")]
@@ -92,32 +94,33 @@ pub enum Error {
         conflict_commit_ts: Ts,
         key: Bytes,
     },
-    /// A key that was to be inserted is there. Nothing was committed.
-    #[error("key exists already")]
+    /// An inserted key already exists. Nothing was committed.
+    #[error("key already exists")]
     AlreadyExists { key: Bytes },
-    /// Another transaction's lock is in the way: the last cause of a deadline, or all that was wanted of a lock without waiting.
+    /// Another transaction holds a lock on the key. Returned when [`crate::LockWait`] runs out, or as the cause of
+    /// [`Error::DeadlineExceeded`].
     #[error("key is locked by transaction {holder}")]
     Locked { key: Bytes, holder: Ts },
-    /// Waiting for a lock would have closed a circle. The transaction still holds its other locks until it is rolled back.
-    #[error("deadlock: transaction {start_ts} would wait for {holder}, over {} locks", .chain.len())]
+    /// Waiting for a lock would deadlock. The transaction keeps its other locks until it is rolled back.
+    #[error("deadlock: transaction {start_ts} would wait for {holder} in a cycle of {} locks", .chain.len())]
     Deadlock {
         start_ts: Ts,
         holder: Ts,
         key: Bytes,
-        /// Who waits for whom, from the holder back to this transaction.
+        /// The wait-for cycle, from the lock's holder back to this transaction.
         chain: Vec<WaitFor>,
     },
-    /// Others rolled the transaction back, as its locks outlived their time, or it was rolled back before.
+    /// The transaction was already rolled back, usually by another client after its locks expired.
     #[error("transaction {start_ts} was rolled back")]
     RolledBack { start_ts: Ts },
-    /// The store ended the transaction for another reason.
+    /// The store aborted the transaction for another reason.
     #[error("transaction {start_ts} was aborted: {message}")]
     Aborted { start_ts: Ts, message: String },
     /// A keyspace id that does not fit three bytes.
-    #[error("keyspace {id} is out of range: wanted less than 16777216")]
+    #[error("keyspace {id} is out of range: expected less than 16777216")]
     BadKeyspace { id: u32 },
-    /// Peer said something that the protocol does not allow.
-    #[error("{address} answered against the protocol: {what}")]
+    /// A server's response violates the protocol.
+    #[error("protocol violation by {address}: {what}")]
     Protocol { address: String, what: String },
 }
 
@@ -130,7 +133,7 @@ pub struct WaitFor {
     pub key: Bytes,
 }
 
-/// Kinds of errors of the placement driver, as far as callers tell them apart.
+/// The kinds of PD error that callers can act on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PdError {
     /// No store has joined yet.
@@ -139,7 +142,7 @@ pub enum PdError {
     RegionNotFound,
     /// A store, keyspace or other entry that does not exist.
     NotFound,
-    /// Any other.
+    /// Any other error.
     Other,
 }
 
@@ -152,7 +155,7 @@ impl Error {
         self
     }
 
-    /// What a caller can do.
+    /// Returns how the caller should handle this error.
     pub fn hint(&self) -> Hint {
         match self {
             Error::PdUnreachable { last: Some(last), .. } | Error::DeadlineExceeded { last: Some(last), .. }

@@ -14,7 +14,7 @@ use proto::kvrpcpb;
 
 use crate::Error;
 
-/// A half-open range of keys; an empty end has no bound. Made from Rust's ranges (`"a".."b"`, `"a"..`, `..`) or a prefix.
+/// A half-open key range. An empty end is unbounded. Create one from `"a".."b"`, `"a"..`, `..` or a prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyRange {
     pub start: Bytes,
@@ -159,12 +159,14 @@ impl KeyForm {
     }
 
     /// Wire form of a region's border. The empty ones of the first and the last region stay empty.
-    /// `None` if the border is not encoded, which means that the cluster does not run API V2, or was split by raw keys.
+    /// In API V1, a split among raw keys leaves a boundary that is not encoded; transactions then use the first key at or above it.
+    /// `None` in API V2 for such a boundary, which means that the cluster runs another API version.
     pub fn wire_of_border(&self, border: &Bytes) -> Option<Bytes> {
         match self {
             KeyForm::V1(Mode::Raw) => Some(border.clone()),
             _ if border.is_empty() => Some(Bytes::new()),
-            KeyForm::V1(Mode::Txn) | KeyForm::V2 { .. } => codec::decode_bytes(border).ok().map(|(key, _)| key.into()),
+            KeyForm::V1(Mode::Txn) => Some(codec::first_key_from(border).into()),
+            KeyForm::V2 { .. } => codec::decode_bytes(border).ok().map(|(key, _)| key.into()),
         }
     }
 }
@@ -215,7 +217,7 @@ mod tests {
         assert_eq!(form.wire(bytes(b"key")), "key");
         assert_eq!(form.border(&bytes(b"key")), b"key\0\0\0\0\0\xfa"[..]);
         assert_eq!(form.wire_of_border(&form.border(&bytes(b"key"))), Some(bytes(b"key")));
-        assert_eq!(form.wire_of_border(&bytes(b"plain")), None);
+        assert_eq!(form.wire_of_border(&bytes(b"plain")), Some(bytes(b"plain")));
         let form = KeyForm::keyspace(Mode::Txn, 7).expect("fits");
         assert_eq!(form.wire(bytes(b"key")), b"x\0\0\x07key"[..]);
         assert_eq!(form.user(&bytes(b"r\0\0\x07key")), None);

@@ -1,10 +1,19 @@
-//! A client of the cluster. It works against any server that speaks the public wire, and goes beyond only where one says that it is Ferrite.
+//! An async client for Ferrite and TiKV. It requires a tokio runtime.
 //!
-//! [`RawClient`] serves keys without transactions, [`TxnClient`] transactions, [`Pd`] talks to the placement driver. A key goes from `raw` or `txn` to `route`,
-//! which finds its region in `cache` (or asks `pd`), sends the request through `store`, on a stream of its own or with others
-//! in `batch`, and tries again as `cache` and `retry` say. `cache`, `keys` and `retry` are plain values without I/O.
-//! Invariants: every call ends within its deadline; a write whose outcome is unknown is never reported as failed or done, and
-//! one that must not happen twice is never sent twice; all queues are bounded.
+//! [`RawClient`] reads and writes keys without transactions, [`TxnClient`] runs transactions, and [`Pd`] calls the placement
+//! driver (PD). The client uses protocol extensions only with servers that identify themselves as Ferrite.
+//!
+//! # Guarantees
+//!
+//! - Every call returns within its deadline.
+//! - A write with an unknown outcome is never reported as failed or successful.
+//! - A write that is unsafe to repeat is never sent twice.
+//! - All queues are bounded.
+//!
+//! # Internals
+//!
+//! `route` looks up a key's region in `cache`, or asks `pd` on a miss. It sends the request through `store`, alone or in a
+//! `batch`, and retries as `retry` directs. `cache`, `keys` and `retry` perform no I/O.
 
 mod batch;
 mod cache;
@@ -24,8 +33,7 @@ mod store;
 mod tso;
 mod txn;
 
-/// What a request is sent by and repeated by, as plain values without clock or I/O: for shells other than this crate's. The simulator takes them through
-/// whole clusters that fail.
+/// The region cache and the retry policy, without clocks or I/O. The simulator drives them directly.
 pub mod routing {
     pub use crate::cache::{Region, RegionCache, Step};
     pub use crate::retry::{Cause, Retry};
@@ -39,4 +47,4 @@ pub use pd::Pd;
 pub use raw::{Checksum, RawClient, Swap, Ttl};
 pub use scan::{Pair, ScanOptions};
 pub use tls::{ClientOptions as TlsOptions, Identity, Pem};
-pub use txn::{LockWait, ReadFrom, Savepoint, Snapshot, Transaction, TxnClient, TxnOptions};
+pub use txn::{GcPolicy, LockWait, ReadFrom, Savepoint, Snapshot, Transaction, TxnClient, TxnOptions};

@@ -44,20 +44,20 @@ const fn is_same(a: &[u8], b: &[u8]) -> bool {
     at == a.len() && at == b.len()
 }
 
-/// How a try of a request ended.
+/// The outcome of one attempt at a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestOutcome {
-    /// Answered.
+    /// The request succeeded.
     Ok,
-    /// The store does not serve the region as the client knew it; mostly tried again.
+    /// The store returned a region error. The client usually retries.
     Region,
-    /// The server answered that it will not do this.
+    /// The server rejected the request.
     Refused,
     /// The connection failed.
     Failed,
-    /// No answer came within the deadline.
+    /// No response arrived before the deadline.
     Deadline,
-    /// The caller gave up.
+    /// The caller cancelled the request.
     Cancelled,
 }
 
@@ -71,7 +71,7 @@ impl RequestOutcome {
         RequestOutcome::Cancelled,
     ];
 
-    /// As the text form has it.
+    /// Returns the label value used in the Prometheus output.
     pub fn name(self) -> &'static str {
         match self {
             RequestOutcome::Ok => "ok",
@@ -202,37 +202,37 @@ impl Drop for Try<'_> {
     }
 }
 
-/// What a client has done since it was connected. `Display` is the text form that Prometheus scrapes.
+/// A client's counters since it connected. `Display` writes the Prometheus text format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Metrics {
-    /// Those that were sent at least once. Each try of a request counts.
+    /// One entry per RPC that was sent at least once. Every attempt counts.
     pub commands: Vec<CommandMetrics>,
-    /// Tries that followed another, by cause: `stale`, `election`, `busy`, `unreachable`, `locked` after a wait, `hint` at once.
+    /// Retries by cause. `stale`, `election`, `busy`, `unreachable` and `locked` back off first; `hint` retries immediately.
     pub retries: Vec<(&'static str, u64)>,
-    /// Look-ups of regions that were known, and that the placement driver was asked for.
+    /// Region lookups served from the cache.
     pub region_hits: u64,
     pub region_misses: u64,
-    /// Reads that any copy of their region was asked for, as [`crate::ReadFrom`] wanted.
+    /// Follower reads; see [`crate::ReadFrom`].
     pub replica_reads: u64,
     pub stale_reads: u64,
-    /// Tries that have no answer yet.
+    /// Attempts awaiting a response.
     pub in_flight: u64,
 }
 
-/// Tries of one RPC.
+/// Counters for one RPC.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CommandMetrics {
-    /// Name of the RPC; `pd` stands for all questions to the placement driver but `tso`.
+    /// The RPC's name. `pd` covers all PD requests except `tso`.
     pub command: &'static str,
     pub outcomes: Vec<(RequestOutcome, u64)>,
-    /// How many took up to a bound and longer than the one before; the last has no bound.
+    /// A non-cumulative latency histogram as (upper bound, count). The last bucket is unbounded.
     pub latencies: Vec<(Option<Duration>, u64)>,
-    /// All their latencies together.
+    /// The sum of all latencies.
     pub time: Duration,
 }
 
 impl CommandMetrics {
-    /// Tries that ended so.
+    /// Returns the number of attempts with this outcome.
     pub fn count(&self, outcome: RequestOutcome) -> u64 {
         self.outcomes
             .iter()
@@ -240,14 +240,14 @@ impl CommandMetrics {
             .map_or(0, |(_, count)| *count)
     }
 
-    /// Tries that ended.
+    /// Returns the number of completed attempts.
     pub fn total(&self) -> u64 {
         self.outcomes.iter().map(|(_, count)| count).sum()
     }
 }
 
 impl Metrics {
-    /// Tries of one RPC, if there were any.
+    /// Returns the counters of an RPC, or `None` if it was never sent.
     pub fn command(&self, name: &str) -> Option<&CommandMetrics> {
         self.commands.iter().find(|one| one.command == name)
     }
@@ -256,7 +256,7 @@ impl Metrics {
 impl std::fmt::Display for Metrics {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(
-            "# HELP ferrite_client_requests_total Tries of requests that ended.\n# TYPE ferrite_client_requests_total counter\n",
+            "# HELP ferrite_client_requests_total Completed request attempts.\n# TYPE ferrite_client_requests_total counter\n",
         )?;
         for one in &self.commands {
             for (outcome, count) in one.outcomes.iter().filter(|(_, count)| *count > 0) {
@@ -268,22 +268,20 @@ impl std::fmt::Display for Metrics {
             }
         }
         f.write_str(
-            "# HELP ferrite_client_request_seconds How long tries took.\n# TYPE ferrite_client_request_seconds histogram\n",
+            "# HELP ferrite_client_request_seconds Duration of request attempts.\n# TYPE ferrite_client_request_seconds histogram\n",
         )?;
         for one in &self.commands {
             f.write_str(&histogram(one))?;
         }
-        f.write_str(
-            "# HELP ferrite_client_retries_total Tries that followed another.\n# TYPE ferrite_client_retries_total counter\n",
-        )?;
+        f.write_str("# HELP ferrite_client_retries_total Request retries.\n# TYPE ferrite_client_retries_total counter\n")?;
         for (cause, count) in &self.retries {
             writeln!(f, "ferrite_client_retries_total{{cause=\"{cause}\"}} {count}")?;
         }
-        f.write_str("# HELP ferrite_client_regions_total Look-ups of regions.\n# TYPE ferrite_client_regions_total counter\n")?;
+        f.write_str("# HELP ferrite_client_regions_total Region lookups.\n# TYPE ferrite_client_regions_total counter\n")?;
         writeln!(f, "ferrite_client_regions_total{{known=\"yes\"}} {}", self.region_hits)?;
         writeln!(f, "ferrite_client_regions_total{{known=\"no\"}} {}", self.region_misses)?;
         f.write_str(
-            "# HELP ferrite_client_reads_away_total Reads that any copy was asked for.\n# TYPE ferrite_client_reads_away_total counter\n",
+            "# HELP ferrite_client_reads_away_total Reads that any replica may serve.\n# TYPE ferrite_client_reads_away_total counter\n",
         )?;
         writeln!(
             f,
@@ -291,7 +289,7 @@ impl std::fmt::Display for Metrics {
             self.replica_reads
         )?;
         writeln!(f, "ferrite_client_reads_away_total{{from=\"stale\"}} {}", self.stale_reads)?;
-        f.write_str("# HELP ferrite_client_in_flight Tries without an answer yet.\n# TYPE ferrite_client_in_flight gauge\n")?;
+        f.write_str("# HELP ferrite_client_in_flight Request attempts in flight.\n# TYPE ferrite_client_in_flight gauge\n")?;
         writeln!(f, "ferrite_client_in_flight {}", self.in_flight)
     }
 }

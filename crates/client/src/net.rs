@@ -42,7 +42,7 @@ fn endpoint(dialer: &Dialer, address: &str) -> Result<Endpoint, Error> {
     if address.starts_with("https://") && !dialer.is_secure() {
         return Err(Error::Tls {
             address: address.to_owned(),
-            what: "no authority is given by which the server's certificate could be known".to_owned(),
+            what: "no CA certificate was given to verify the server's certificate".to_owned(),
         });
     }
     let endpoint = dialer.endpoint(address).map_err(|_| bad())?;

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use tls::ClientOptions as TlsOptions;
 
-/// What the keys of a client look like on the wire. Must fit what the stores are configured for.
+/// The API version, which determines how keys are encoded. It must match the stores' configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Api {
-    /// Keys travel as they are. Also for stores that keep a TTL with every value (V1TTL).
+    /// Keys are sent unchanged. Also use this with V1TTL stores.
     #[default]
     V1,
     /// Keys belong to a keyspace.
@@ -19,30 +19,30 @@ pub enum Api {
 pub enum Keyspace {
     /// Below 2^24. 0 is the one named `DEFAULT`.
     Id(u32),
-    /// Turned into an id by PD when the client connects.
+    /// A name that PD resolves to an ID when the client connects.
     Name(String),
 }
 
-/// See the fields. `Default` suits an application near its cluster.
+/// Client settings. The defaults suit an application in the same data center as its cluster.
 #[derive(Clone, Debug)]
 pub struct ClientOptions {
-    /// Form of the keys. Default V1.
+    /// The API version. Default V1.
     pub api: Api,
-    /// Time for one call of the API, retries included. Default 5 s.
+    /// The time limit for one call, including retries. Default 5 s.
     pub deadline: Duration,
-    /// Sends requests of many callers together on one stream per connection, matched by request id. Default true: more
-    /// throughput with many callers in flight. Off, each request is an HTTP/2 stream of its own.
+    /// Multiplexes requests over one `BatchCommands` stream per connection, which raises throughput under concurrency. If
+    /// false, each request is a unary RPC. Default true.
     pub batch_commands: bool,
     /// Connections to each store. Default 1.
     pub connections: usize,
-    /// Repeats a put or a delete of which it is unknown whether the store did it. Default true. Writing a value twice is
-    /// harmless unless somebody else wrote in between; who cannot have that turns it off and gets [`crate::Error::Undetermined`].
-    /// A compare-and-swap is never repeated in that case.
+    /// Retries a put or delete whose outcome is unknown. Default true. The retry can overwrite another client's write in
+    /// between; set this to false to receive [`crate::Error::Undetermined`] instead. A compare-and-swap with an unknown
+    /// outcome is never retried.
     pub retry_undetermined: bool,
-    /// TLS to the placement driver and the stores; without, everything goes in the clear. Default none. Files are read again when they change,
-    /// for connections made from then on.
+    /// TLS settings for PD and the stores. Default none, which means plaintext. Changed certificate files apply to new
+    /// connections.
     pub tls: Option<TlsOptions>,
-    /// Largest answer that is accepted, in bytes. Default 64 MiB.
+    /// The maximum response size in bytes. Default 64 MiB.
     pub answer_bytes_max: usize,
 }
 

@@ -1,5 +1,7 @@
 //! The placement driver: who leads it, regions, stores, keyspaces, timestamps.
 
+mod gc;
+
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::pin::pin;
@@ -35,8 +37,10 @@ const LOOK_AFTER: Duration = Duration::from_millis(700);
 /// And looks again after as long as this, for all who wait.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// A client of the placement driver. Clones share the connection. Every call ends within the deadline given at
-/// [`Pd::connect`], follows the leader, and is repeated while PD is unreachable, without leader or not bootstrapped.
+/// A client of the placement driver (PD). Clones share the connection.
+///
+/// Calls follow the PD leader. They retry while PD is unreachable, has no leader or is not bootstrapped, up to the deadline
+/// passed to [`Pd::connect`].
 #[derive(Clone)]
 pub struct Pd {
     shared: Arc<Shared>,
@@ -66,13 +70,16 @@ pub(crate) struct Link {
 }
 
 impl Pd {
-    /// Asks `endpoints` (`host:port` or `http://host:port`) in turn who leads, and connects there.
-    /// Errors: none answers within `deadline`, an address is none, or those that answer at once belong to different clusters.
+    /// Discovers the leader through `endpoints` (`host:port` or `http://host:port`) and connects to it.
+    ///
+    /// # Errors
+    /// If an address is malformed, no endpoint responds within `deadline`, or the responding endpoints belong to different
+    /// clusters.
     pub async fn connect(endpoints: &[impl AsRef<str>], deadline: Duration) -> Result<Pd, Error> {
         Pd::connect_by(Dialer::plain(), endpoints, deadline).await
     }
 
-    /// The same by TLS. Errors besides: the certificates cannot be used, or the other side does not take them.
+    /// Like [`Pd::connect`], with TLS. Also fails if the certificates are invalid or the server rejects them.
     pub async fn connect_secure(endpoints: &[impl AsRef<str>], deadline: Duration, options: &TlsOptions) -> Result<Pd, Error> {
         let dialer = Dialer::new(Some(options)).map_err(Error::Certificates)?;
         Pd::connect_by(dialer, endpoints, deadline).await
@@ -121,7 +128,7 @@ impl Pd {
         })
     }
 
-    /// Id of the cluster, told by PD.
+    /// Returns the cluster ID.
     pub fn cluster_id(&self) -> u64 {
         self.shared.cluster_id
     }
@@ -130,17 +137,17 @@ impl Pd {
         self.shared.jitter.counters.clone()
     }
 
-    /// What this client has done so far, with what clients over it have.
+    /// Returns the metrics of this client and of the clients built on it.
     pub fn metrics(&self) -> Metrics {
         self.shared.jitter.counters.read()
     }
 
-    /// Dials as this client does, for services of the cluster that it does not speak.
+    /// Returns the dialer, for connecting to other cluster services with the same TLS settings.
     pub fn dialer(&self) -> &Dialer {
         &self.shared.dialer
     }
 
-    /// URL of the member that is asked.
+    /// Returns the URL of the member that currently receives requests.
     pub fn leader_url(&self) -> String {
         self.shared.link().url.clone()
     }
@@ -149,7 +156,7 @@ impl Pd {
         Call::begin(self.shared.deadline, &self.shared.jitter)
     }
 
-    /// All members, and which of them leads.
+    /// Returns all members and the leader.
     pub async fn members(&self) -> Result<pdpb::GetMembersResponse, Error> {
         let mut call = self.begin();
         self.shared
@@ -160,7 +167,7 @@ impl Pd {
             .await
     }
 
-    /// All stores, removed ones too unless they are to be left out, by id.
+    /// Returns the stores in ID order, optionally without removed ones.
     pub async fn stores(&self, leave_out_removed: bool) -> Result<Vec<metapb::Store>, Error> {
         let mut call = self.begin();
         let answer = self.shared.ask(&mut call, |link, header| {
@@ -176,7 +183,7 @@ impl Pd {
         Ok(stores)
     }
 
-    /// One store with its last statistics. Errors with [`PdError::NotFound`] if there is none of that id.
+    /// Returns a store and its latest statistics, or [`PdError::NotFound`].
     pub async fn store(&self, id: StoreId) -> Result<(metapb::Store, pdpb::StoreStats), Error> {
         self.store_within(&mut self.begin(), id).await
     }
@@ -192,16 +199,16 @@ impl Pd {
         });
         let answer = answer.await?;
         let store = answer.store.filter(|store| store.id == id.0);
-        let store = store.ok_or_else(|| not_found(format!("there is no store {id}")))?;
+        let store = store.ok_or_else(|| not_found(format!("store {id} does not exist")))?;
         Ok((store, answer.stats.unwrap_or_default()))
     }
 
-    /// The region that holds `border`, a key in the form that borders are written in. Waits for one with a leader.
+    /// Returns the region that contains `border`, a key encoded as a region boundary. Waits until the region has a leader.
     pub async fn region(&self, border: Bytes) -> Result<pdpb::Region, Error> {
         self.region_within(&mut self.begin(), border, false).await
     }
 
-    /// The region before the one that holds `border`.
+    /// Returns the region before the one that contains `border`.
     pub async fn previous_region(&self, border: Bytes) -> Result<pdpb::Region, Error> {
         self.region_within(&mut self.begin(), border, true).await
     }
@@ -239,7 +246,7 @@ impl Pd {
         answer.await.map(led_region)
     }
 
-    /// The region with an id, led or not. Errors with [`PdError::NotFound`] if there is none.
+    /// Returns a region even if it has no leader, or [`PdError::NotFound`].
     pub async fn region_by_id(&self, id: RegionId) -> Result<pdpb::Region, Error> {
         let mut call = self.begin();
         let answer = self.shared.ask_once(&mut call, |link, header| {
@@ -251,7 +258,7 @@ impl Pd {
             };
             async move { client.get_region_by_id(request).await }
         });
-        let missing = || not_found(format!("there is no region {id}"));
+        let missing = || not_found(format!("region {id} does not exist"));
         match answer.await {
             Ok(answer) => any_region(answer)
                 .filter(|region| region.region.is_some())
@@ -264,8 +271,8 @@ impl Pd {
         }
     }
 
-    /// Up to `limit` regions in order, from the one that holds `start` to before `end` (empty for no bound), both in the
-    /// form of borders. A limit of 0 is none.
+    /// Returns up to `limit` regions that overlap `[start, end)`, in key order. Both keys are encoded as region boundaries.
+    /// An empty `end` is unbounded, and so is a `limit` of 0.
     pub async fn scan_regions(&self, start: Bytes, end: Bytes, limit: usize) -> Result<Vec<pdpb::Region>, Error> {
         self.scan_regions_within(&mut self.begin(), &start, &end, limit).await
     }
@@ -292,8 +299,8 @@ impl Pd {
         Ok(answer.await?.regions)
     }
 
-    /// Lets regions end at these borders; waits a few seconds for it. Tells in hundredths how much came about, and the regions
-    /// that begin there.
+    /// Splits regions at `borders` and waits a few seconds. Returns the percentage completed and the regions that start at
+    /// those keys.
     pub async fn split_regions(&self, borders: Vec<Bytes>) -> Result<(u64, Vec<RegionId>), Error> {
         let mut call = self.begin();
         let answer = self.shared.ask(&mut call, |link, header| {
@@ -310,7 +317,7 @@ impl Pd {
         Ok((answer.finished_percentage, ids))
     }
 
-    /// Id of a keyspace. Errors with [`PdError::NotFound`] if there is none of that name.
+    /// Returns the ID of a keyspace, or [`PdError::NotFound`].
     pub async fn keyspace_id(&self, name: &str) -> Result<u32, Error> {
         let mut call = self.begin();
         let answer = self.shared.ask(&mut call, |link, header| {
@@ -324,59 +331,11 @@ impl Pd {
         let keyspace = answer
             .await?
             .keyspace
-            .ok_or_else(|| not_found(format!("there is no keyspace `{name}`")))?;
+            .ok_or_else(|| not_found(format!("keyspace `{name}` does not exist")))?;
         Ok(keyspace.id)
     }
 
-    /// Versions that only reads below it see may be gone.
-    pub async fn gc_safe_point(&self) -> Result<Ts, Error> {
-        let mut call = self.begin();
-        let answer = self.shared.ask(&mut call, |link, header| {
-            let mut client = link.client.clone();
-            let request = pdpb::GetGcSafePointRequest { header: Some(header) };
-            async move { client.get_gc_safe_point(request).await }
-        });
-        Ok(Ts(answer.await?.safe_point))
-    }
-
-    /// Moves the safe point of garbage collection towards `target`; never back, and never past what services hold on to.
-    /// Returns where it is. All locks up to `target` must be resolved before.
-    pub async fn update_gc_safe_point(&self, target: Ts) -> Result<Ts, Error> {
-        self.update_gc_safe_point_within(&mut self.begin(), target).await
-    }
-
-    pub(crate) async fn update_gc_safe_point_within(&self, call: &mut Call, mut target: Ts) -> Result<Ts, Error> {
-        // Only Ferrite has these, and looks at what services hold on to by itself.
-        if !self.shared.link().has_tso_frames {
-            target = target.min(self.held_by_services(call, target).await?);
-        }
-        let answer = self.shared.ask(call, |link, header| {
-            let mut client = link.client.clone();
-            let request = pdpb::UpdateGcSafePointRequest {
-                header: Some(header),
-                safe_point: target.0,
-            };
-            async move { client.update_gc_safe_point(request).await }
-        });
-        Ok(Ts(answer.await?.new_safe_point))
-    }
-
-    /// Tells PD how far the collector wants to go, as one of its services; the least of theirs.
-    async fn held_by_services(&self, call: &mut Call, target: Ts) -> Result<Ts, Error> {
-        let answer = self.shared.ask(call, |link, header| {
-            let mut client = link.client.clone();
-            let request = pdpb::UpdateServiceGcSafePointRequest {
-                header: Some(header),
-                service_id: Bytes::from_static(b"gc_worker"),
-                ttl: i64::MAX,
-                safe_point: target.0,
-            };
-            async move { client.update_service_gc_safe_point(request).await }
-        });
-        Ok(Ts(answer.await?.min_safe_point))
-    }
-
-    /// A timestamp greater than every one given out before. Callers that wait at the same time share one request.
+    /// Returns a timestamp greater than all earlier ones. Concurrent callers share one request.
     pub async fn timestamp(&self) -> Result<Ts, Error> {
         self.timestamp_within(&mut self.begin()).await
     }
@@ -408,6 +367,7 @@ impl Shared {
     pub fn header(&self) -> pdpb::RequestHeader {
         pdpb::RequestHeader {
             cluster_id: self.cluster_id,
+            caller_component: proto::CLIENT_COMPONENT.to_owned(),
             ..Default::default()
         }
     }
@@ -483,7 +443,7 @@ impl Shared {
         };
         tokio::select! {
             answer = answer => answer,
-            () = replaced => Err(Status::unavailable("another member leads by now")),
+            () = replaced => Err(Status::unavailable("the PD leader changed")),
         }
     }
 
@@ -580,7 +540,7 @@ async fn members_by(dialer: &Dialer, address: &str, expected: u64, time: Duratio
         header: Some(Default::default()),
     });
     let answer = tokio::time::timeout(time, asked).await;
-    let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("does not say who leads")));
+    let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out while asking for the PD leader")));
     let answer = answer.map_err(|status| Error::rpc(address, status))?.into_inner();
     let cluster_id = answer.header.as_ref().map_or(0, |header| header.cluster_id);
     check_header(
@@ -601,7 +561,7 @@ fn leader_urls(told: &pdpb::GetMembersResponse) -> Option<&Vec<String>> {
 async fn link_by(dialer: &Dialer, address: &str, told: pdpb::GetMembersResponse) -> Result<(Link, u64), Error> {
     let urls = leader_urls(&told).ok_or_else(|| Error::Pd {
         kind: PdError::Other,
-        message: "its members have no leader: a majority of them must run and reach each other".into(),
+        message: "PD has no leader: a majority of its members must be up and connected".into(),
     })?;
     let url = reachable_url(dialer, urls, address).await;
     let channel = net::to_pd(dialer, &url)?;
@@ -736,5 +696,7 @@ answers!(
     pdpb::SplitRegionsResponse,
     pdpb::GetGcSafePointResponse,
     pdpb::UpdateGcSafePointResponse,
+    pdpb::UpdateGcSafePointV2Response,
+    pdpb::GetAllKeyspacesGcStatesResponse,
     keyspacepb::LoadKeyspaceResponse,
 );

@@ -16,10 +16,10 @@ use crate::route::Router;
 use crate::scan::{self, Cursor, Page, Pages, Pair, ScanOptions, is_empty};
 use crate::{ClientOptions, Error, Metrics, ReadFrom};
 
-/// A client of the raw API. Clones share connections and what is known of regions.
+/// A client of the raw key-value API. Clones share connections and the region cache.
 ///
-/// Each call ends within the deadline of the options (a scan: each of its pages). Writes to one key take effect in one
-/// order that all clients see; a batch over several keys is not one step.
+/// The deadline applies to each call, and to each page of a scan. All clients see the writes to a key in the same order.
+/// Batches are not atomic.
 #[derive(Clone)]
 pub struct RawClient {
     router: Arc<Router>,
@@ -32,13 +32,13 @@ pub struct RawClient {
 /// Outcome of [`RawClient::compare_and_swap`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Swap {
-    /// Whether the value was as expected and is now the new one.
+    /// True if the value matched and was replaced.
     pub done: bool,
-    /// What was there before, done or not.
+    /// The value before the call, whether or not it matched.
     pub previous: Option<Bytes>,
 }
 
-/// How long a key will live.
+/// A key's remaining time to live.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ttl {
     Forever,
@@ -46,13 +46,13 @@ pub enum Ttl {
     Left(Duration),
 }
 
-/// Fingerprint of the pairs in a range.
+/// A checksum of the pairs in a range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Checksum {
-    /// Exclusive or of each pair's CRC-64.
+    /// The XOR of each pair's CRC-64.
     pub crc64_xor: u64,
     pub pairs: u64,
-    /// Of keys and values together, as the store has them: with API V2 that is four more a key than the caller's.
+    /// The total size of keys and values, including the four-byte key prefix in API V2.
     pub bytes: u64,
 }
 
@@ -66,7 +66,7 @@ impl RawClient {
         })
     }
 
-    /// The same client, whose calls may take so long.
+    /// Returns a clone with a different deadline.
     pub fn with_deadline(&self, deadline: Duration) -> RawClient {
         RawClient {
             deadline,
@@ -74,8 +74,8 @@ impl RawClient {
         }
     }
 
-    /// The same client, whose gets and scans are spread over all copies of a region: they are as fresh as from the leader, at the price of a
-    /// round trip from a copy to it.
+    /// Returns a clone that spreads gets and scans over all replicas. Follower reads are as fresh as leader reads, but add a
+    /// round trip from the follower to the leader.
     pub fn with_replica_reads(&self) -> RawClient {
         RawClient {
             from: ReadFrom::Replica,
@@ -83,13 +83,12 @@ impl RawClient {
         }
     }
 
-    /// Learns the regions of a range ahead of the first calls, so that these need not ask for them. Returns how many there are, at most
-    /// `regions_max`.
+    /// Loads up to `regions_max` regions of a range into the region cache and returns their number.
     pub async fn warm_up(&self, range: impl Into<KeyRange>, regions_max: usize) -> Result<usize, Error> {
         self.router.warm_up(&mut self.begin(), range.into(), regions_max).await
     }
 
-    /// What this client has done so far: requests by RPC and outcome with their latencies, retries, look-ups of regions.
+    /// Returns request, latency, retry and region cache metrics.
     pub fn metrics(&self) -> Metrics {
         self.router.pd.metrics()
     }
@@ -99,12 +98,12 @@ impl RawClient {
         &self.router.pd
     }
 
-    /// `key` in the form that region borders are written in.
+    /// Encodes `key` as a region boundary.
     pub fn border(&self, key: impl Into<Bytes>) -> Bytes {
         self.router.form.border(&self.router.form.wire(key.into()))
     }
 
-    /// Value of `key`, `None` if there is none.
+    /// Returns the value of `key`, or `None` if it does not exist.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
         let key = self.router.form.wire(key.into());
         let answer = self
@@ -127,7 +126,7 @@ impl RawClient {
         self.put_seconds(key.into(), value.into(), 0).await
     }
 
-    /// Sets `key` to `value` for `ttl`, rounded up to whole seconds. Needs stores that keep TTLs.
+    /// Sets `key` to `value` with a TTL, rounded up to whole seconds. Requires API V1TTL or V2.
     pub async fn put_with_ttl(&self, key: impl Into<Bytes>, value: impl Into<Bytes>, ttl: Duration) -> Result<(), Error> {
         self.put_seconds(key.into(), value.into(), whole_seconds(ttl)).await
     }
@@ -143,7 +142,7 @@ impl RawClient {
         self.router.single(&mut self.begin(), &key, request).await.map(drop)
     }
 
-    /// Removes `key`, if it is there.
+    /// Deletes `key` if it exists.
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<(), Error> {
         let key = self.router.form.wire(key.into());
         let request = kvrpcpb::RawDeleteRequest {
@@ -153,7 +152,7 @@ impl RawClient {
         self.router.single(&mut self.begin(), &key, request).await.map(drop)
     }
 
-    /// The pairs of those `keys` that are there, by key.
+    /// Returns the pairs that exist, in key order.
     pub async fn batch_get(&self, keys: impl IntoIterator<Item = impl Into<Bytes>>) -> Result<Vec<Pair>, Error> {
         let make = |keys: &[Bytes]| kvrpcpb::RawBatchGetRequest {
             context: Some(self.from.context().into()),
@@ -171,12 +170,12 @@ impl RawClient {
         Ok(pairs)
     }
 
-    /// Sets all `pairs`. Of several with one key the last counts.
+    /// Sets all `pairs`. If a key repeats, its last value wins.
     pub async fn batch_put(&self, pairs: impl IntoIterator<Item = (impl Into<Bytes>, impl Into<Bytes>)>) -> Result<(), Error> {
         self.batch_put_seconds(pairs, Vec::new()).await
     }
 
-    /// Sets all `pairs` for `ttl`, rounded up to whole seconds. Needs stores that keep TTLs.
+    /// Sets all `pairs` with a TTL, rounded up to whole seconds. Requires API V1TTL or V2.
     pub async fn batch_put_with_ttl(
         &self,
         pairs: impl IntoIterator<Item = (impl Into<Bytes>, impl Into<Bytes>)>,
@@ -217,7 +216,7 @@ impl RawClient {
             .map(drop)
     }
 
-    /// Removes all `keys` that are there.
+    /// Deletes all `keys` that exist.
     pub async fn batch_delete(&self, keys: impl IntoIterator<Item = impl Into<Bytes>>) -> Result<(), Error> {
         let make = |keys: &[Bytes]| kvrpcpb::RawBatchDeleteRequest {
             keys: keys.to_vec(),
@@ -229,9 +228,11 @@ impl RawClient {
             .map(drop)
     }
 
-    /// Sets `key` to `new` (`None` removes it) if its value is `expected` (`None`: if it is not there). One step among
-    /// compare-and-swaps of the key and among writes that stores order with them. Never repeated on an unknown outcome.
-    /// Errors with [`Error::Refused`] if it is to remove the key and TiKV's own stores are asked, which cannot.
+    /// Sets `key` to `new` if its value equals `expected`. In both arguments, `None` means that the key is absent.
+    ///
+    /// The call is atomic with respect to other compare-and-swaps of the key, and to writes that the store serializes with
+    /// them. It is never retried after an unknown outcome. TiKV cannot delete a key this way, which gives
+    /// [`Error::Refused`].
     pub async fn compare_and_swap(
         &self,
         key: impl Into<Bytes>,
@@ -257,7 +258,7 @@ impl RawClient {
         })
     }
 
-    /// How long `key` will live; `None` if it is not there.
+    /// Returns the remaining TTL of `key`, or `None` if it does not exist.
     pub async fn ttl(&self, key: impl Into<Bytes>) -> Result<Option<Ttl>, Error> {
         let key = self.router.form.wire(key.into());
         let answer = self
@@ -278,14 +279,14 @@ impl RawClient {
         })
     }
 
-    /// Pairs of a range as a stream, in order, page by page across regions. Not a snapshot: each page sees writes that were
-    /// done before it was read.
+    /// Streams the pairs of a range in order. The scan is not a snapshot: each page sees the writes that completed before it
+    /// was read.
     pub fn scan(&self, range: impl Into<KeyRange>, options: ScanOptions) -> BoxStream<'static, Result<Pair, Error>> {
         let cursor = Cursor::new(self.router.form.wire_range(range.into()), options);
         scan::pairs(self.clone(), cursor)
     }
 
-    /// Removes all pairs of a range, region by region: some may be gone after a failure, which is [`Error::Undetermined`] then.
+    /// Deletes a range one region at a time. A failure after part of it was deleted is [`Error::Undetermined`].
     pub async fn delete_range(&self, range: impl Into<KeyRange>) -> Result<(), Error> {
         let make = |part: KeyRange| kvrpcpb::RawDeleteRangeRequest {
             start_key: part.start,
@@ -295,7 +296,7 @@ impl RawClient {
         self.each_region(range.into(), make, drop).await
     }
 
-    /// Fingerprint of the pairs of a range.
+    /// Computes a checksum of the pairs in a range.
     pub async fn checksum(&self, range: impl Into<KeyRange>) -> Result<Checksum, Error> {
         let make = |part: KeyRange| kvrpcpb::RawChecksumRequest {
             algorithm: kvrpcpb::ChecksumAlgorithm::Crc64Xor.into(),

@@ -6,14 +6,14 @@ use base::MonoTime;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-/// Why a request is tried again. Each cause has waits of its own that double from the first to the longest.
+/// The reason for a retry. Each cause has its own exponential backoff.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// The client knew less than the store; PD or a moment helps.
+    /// The cached region is stale.
     Stale,
     /// The region has no leader.
     Election,
-    /// The store has too much to do.
+    /// The store is overloaded.
     Busy,
     /// The store or PD does not answer.
     Unreachable,
@@ -25,7 +25,7 @@ impl Cause {
     pub const COUNT: usize = 5;
     pub const ALL: [Cause; Cause::COUNT] = [Cause::Stale, Cause::Election, Cause::Busy, Cause::Unreachable, Cause::Locked];
 
-    /// As metrics have it.
+    /// Returns the label value used in metrics.
     pub fn name(self) -> &'static str {
         match self {
             Cause::Stale => "stale",
@@ -48,11 +48,11 @@ impl Cause {
     }
 }
 
-/// Tries of one call.
+/// The retry state of one call.
 pub struct Retry {
-    /// When the call is over.
+    /// No retry starts after this time.
     pub deadline: MonoTime,
-    /// Tries so far.
+    /// The number of attempts so far.
     pub attempts: u32,
     waited: [u32; Cause::COUNT],
     /// Tries in a row that were repeated without waiting.
@@ -74,18 +74,18 @@ impl Retry {
         }
     }
 
-    /// Goes on where this one stands, by other chances.
+    /// Copies this state with a new random seed.
     pub fn fork(&self, seed: u64) -> Retry {
         let random = SmallRng::seed_from_u64(seed);
         Retry { random, ..*self }
     }
 
-    /// A number below `count` by chance; zero if there is none.
+    /// Returns a random number below `count`, or zero if `count` is zero.
     pub fn draw(&mut self, count: usize) -> usize {
         if count == 0 { 0 } else { self.random.random_range(0..count) }
     }
 
-    /// Wait before trying again with better knowledge; `None` if the deadline comes first.
+    /// Returns the delay before a retry with updated routing, or `None` if the deadline comes first.
     pub fn again(&mut self, now: MonoTime) -> Option<Duration> {
         self.hasty += 1;
         if self.hasty > HASTY_MAX {
@@ -94,8 +94,8 @@ impl Retry {
         (now < self.deadline).then_some(Duration::ZERO)
     }
 
-    /// Wait before trying again, at least `millis_min` long; `None` if the deadline comes first.
-    /// Between half and all of the cause's wait, so that clients do not come back together.
+    /// Returns a backoff of at least `millis_min` milliseconds, or `None` if the deadline comes first.
+    /// Jitter picks between half and all of the cause's backoff, so that clients do not retry together.
     pub fn pause(&mut self, now: MonoTime, cause: Cause, millis_min: u64) -> Option<Duration> {
         self.hasty = 0;
         let (first, longest) = cause.waits();

@@ -188,8 +188,7 @@ impl Router {
     pub fn wire_of_border(&self, border: &Bytes) -> Result<Bytes, Error> {
         let protocol = || Error::Protocol {
             address: self.pd.leader_url(),
-            what: "a region's border is not encoded: the cluster does not run API V2, or holds raw keys beside transactions"
-                .into(),
+            what: "a region boundary is not memcomparable-encoded: check that the cluster runs API V2".into(),
         };
         self.form.wire_of_border(border).ok_or_else(protocol)
     }

@@ -15,15 +15,15 @@ use crate::request::Request;
 use crate::route::Router;
 use crate::{Error, Hint};
 
-/// A pair as users see it.
+/// A key and its value.
 pub type Pair = (Bytes, Bytes);
 
-/// How a scan goes. `Default` gives everything, forward.
+/// Scan settings. The default returns all pairs in ascending order.
 #[derive(Clone, Copy, Debug)]
 pub struct ScanOptions {
-    /// Most pairs to give.
+    /// The maximum number of pairs.
     pub limit: usize,
-    /// From the end of the range to its start.
+    /// Scans in descending order.
     pub reverse: bool,
     /// Leaves the values empty.
     pub keys_only: bool,
@@ -65,7 +65,7 @@ pub(crate) fn pairs(pages: impl Pages, cursor: Cursor) -> BoxStream<'static, Res
             }
             Err(ended) if ended.is_panic() => std::panic::resume_unwind(ended.into_panic()),
             Err(_cancelled) => {
-                let message = "the scan cannot go on, as its runtime is shut down".into();
+                let message = "the scan cannot continue because its runtime has shut down".into();
                 Some((Err(Error::Refused { message }), (pages, Cursor { done: true, ..cursor })))
             }
         }
@@ -161,11 +161,15 @@ impl Cursor {
     /// The region to ask now, and what part of the range lies in it.
     async fn next_part(&self, router: &Router, call: &mut Call) -> Result<(Arc<Region>, KeyRange), Error> {
         let form = &router.form;
-        let region = match self.options.reverse {
+        let mut region = match self.options.reverse {
             false => router.region(call, &form.border(&self.range.start)).await?,
             true if self.range.end.is_empty() => router.region_before(call, &Bytes::new()).await?,
             true => router.region_before(call, &form.border(&self.range.end)).await?,
         };
+        // A region between two raw boundaries may hold no transactional key below the end.
+        while self.options.reverse && !self.range.end.is_empty() && router.wire_of_border(region.start())? >= self.range.end {
+            region = router.region_before(call, region.start()).await?;
+        }
         let start = router.wire_of_border(region.start())?.max(self.range.start.clone());
         let end = min_end(&self.range.end, &router.wire_of_border(region.end())?);
         Ok((region, KeyRange { start, end }))

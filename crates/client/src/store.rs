@@ -112,7 +112,7 @@ impl Store {
         async move {
             match answer {
                 Either::Left(answer) => {
-                    R::from_command(answer.await?).ok_or_else(|| Status::internal("an answer of another kind"))
+                    R::from_command(answer.await?).ok_or_else(|| Status::internal("an unexpected response type"))
                 }
                 Either::Right(answer) => answer.await,
             }

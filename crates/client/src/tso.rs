@@ -84,7 +84,7 @@ async fn serve(pd: Arc<Shared>, mut waiters: mpsc::Receiver<Waiter>) {
                 stream = None;
                 let status = match failed {
                     Ok(Err(status)) => status,
-                    _ => Status::deadline_exceeded("no timestamp came in time"),
+                    _ => Status::deadline_exceeded("timed out waiting for a timestamp"),
                 };
                 for waiter in batch.drain(..) {
                     drop(waiter.send(Err(Error::rpc(&link.url, status.clone()))));
@@ -119,9 +119,9 @@ async fn ask(pd: &Shared, link: &Arc<Link>, stream: &mut Option<TsoStream>, coun
 /// Checks an answer to a request for `wanted` timestamps; it names the last of them.
 fn last_timestamp(wanted: u32, given: u32, timestamp: Option<pdpb::Timestamp>) -> Result<Ts, Status> {
     let bad = |what: String| Status::data_loss(format!("placement driver: {what}"));
-    let timestamp = timestamp.ok_or_else(|| bad("an answer without timestamp".into()))?;
+    let timestamp = timestamp.ok_or_else(|| bad("a response without a timestamp".into()))?;
     if given != wanted {
-        return Err(bad(format!("{given} timestamps where {wanted} were wanted")));
+        return Err(bad(format!("received {given} timestamps, expected {wanted}")));
     }
     let (physical, logical) = (timestamp.physical as u64, timestamp.logical as u64);
     let fits = physical >> (64 - Ts::LOGICAL_BITS) == 0 && logical >> Ts::LOGICAL_BITS == 0 && logical + 1 >= wanted.into();

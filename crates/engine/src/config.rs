@@ -6,17 +6,14 @@ use serde::{Deserialize, Serialize};
 section! { "engine",
     /// How a store keeps data on disk.
     pub struct EngineConfig {
-        /// Who keeps the data: `fjall`, or `rocksdb` in a build that has it (`--features rocksdb`). Decides for new data directories alone:
-        /// one that holds data is opened by the engine that wrote it. Fixed at start.
+        /// `fjall`, or `rocksdb` in a build with `--features rocksdb`. Applies only to new data directories.
         pub kind: Kind = Kind::Fjall,
-        /// Memory for what was read of tables: blocks, and an eighth for single rows. Grows as reads need it. At least 1MiB. Fixed at start.
+        /// Size of the block cache, an eighth of which caches single rows. At least 1MiB.
         pub cache_size: ByteSize = ByteSize::mib(256),
-        /// Writes gathered in memory before they become tables. Larger means less rewriting and a longer restart; up to four times
-        /// this much memory is used while writes come faster than the disk takes them. From 1MiB to 1GiB.
-        /// Fixed at start.
+        /// Size at which memtables are flushed to SSTs. Larger values reduce write amplification and lengthen restarts. Memtables
+        /// use up to four times this under heavy writes. From 1MiB to 1GiB.
         pub memtable_size: ByteSize = ByteSize::mib(16),
-        /// Whether tables are compressed: `lz4`, or `none` for data that is compressed already. Applies to tables
-        /// written from now on. Fixed at start.
+        /// Compression of new SSTs: `lz4`, or `none` for data that is already compressed.
         pub compression: Compression = Compression::Lz4,
     }
 }
@@ -54,10 +51,13 @@ impl EngineConfig {
             faults.push(format!("engine.kind = \"rocksdb\": {}", Kind::NO_ROCKSDB));
         }
         if self.cache_size < ByteSize::mib(1) {
-            faults.push(format!("engine.cache-size = {}: wanted at least 1MiB", self.cache_size));
+            faults.push(format!("engine.cache-size = {}: expected at least 1MiB", self.cache_size));
         }
         if !(ByteSize::mib(1)..=ByteSize::gib(1)).contains(&self.memtable_size) {
-            faults.push(format!("engine.memtable-size = {}: wanted 1MiB to 1GiB", self.memtable_size));
+            faults.push(format!(
+                "engine.memtable-size = {}: expected 1MiB to 1GiB",
+                self.memtable_size
+            ));
         }
         faults
     }

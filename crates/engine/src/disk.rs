@@ -25,7 +25,7 @@ pub fn renew(path: &Path) -> io::Result<()> {
             if !is_full(&error) {
                 return Err(error);
             }
-            tracing::warn!(path = %path.display(), "disk is full, log is synced where it is");
+            tracing::warn!(path = %path.display(), "disk is full: syncing the WAL in place");
             File::open(path)?.sync_all()
         }
     }

@@ -3,7 +3,7 @@
 //!
 //! Why not the crate `fjall`, which puts a journal over the same trees: its journal refuses to open after a power cut that tore
 //! the last batch; takes a damaged tag inside for its end, and so loses what was synced; syncs under the lock that writers
-//! need; and a compaction that ends while a batch is being applied makes half of that batch visible. See `docs/engine.md`.
+//! need; and a compaction that ends while a batch is being applied makes half of that batch visible. See `docs/design/engine.md`.
 //!
 //! # Life of a batch
 //! Under the writer lock a batch gets the next number, is appended to the log's buffer and put into the memtables of its families;
@@ -84,7 +84,9 @@ const SHARE_FROM: usize = 1024;
 /// Holds [`FORMAT`]; stands once all else does.
 pub(crate) const FORMAT_FILE: &str = "FORMAT";
 /// Name and version of the format, first in its file; behind stand the directory's random key and a checksum.
-const FORMAT: &str = "ferrite engine 1";
+const FORMAT: &str = "ferrite engine 2";
+/// Format 1 lacks the trees of the raw column families and is otherwise the same.
+const FORMAT_1: &str = "ferrite engine 1";
 
 /// The engine on disk. Dropping it ends its threads; the directory is free once its snapshots are dropped too.
 pub struct FjallEngine {
@@ -95,7 +97,7 @@ pub struct FjallEngine {
 /// What threads, snapshots and callers share.
 struct Core {
     dir: PathBuf,
-    trees: [AnyTree; 4],
+    trees: [AnyTree; Cf::ALL.len()],
     config: EngineConfig,
     /// Numbers batches and changes of tables.
     seqno: SequenceNumberCounter,
@@ -140,7 +142,8 @@ impl Core {
         fs::create_dir_all(dir).map_err(|e| Error::from_io("create directory", dir, e))?;
         let lock = lock(dir)?;
         let key = match read_format(dir)? {
-            Some(key) => key,
+            Some((FORMAT_1, key)) => upgrade(dir, key)?,
+            Some((_, key)) => key,
             None => create(dir)?,
         };
         let seqno = SequenceNumberCounter::new(1);
@@ -191,7 +194,7 @@ impl Drop for FjallEngine {
         if !self.core.poisoned.load(Ordering::Acquire)
             && let Err(error) = self.core.front.lock().log.close()
         {
-            tracing::warn!(%error, "close log");
+            tracing::warn!(%error, "close WAL");
         }
     }
 }
@@ -221,26 +224,25 @@ fn lock(dir: &Path) -> Result<File> {
     }
 }
 
-/// The directory's key, or `None` if nothing was created yet, or not to the end.
-fn read_format(dir: &Path) -> Result<Option<u32>> {
+/// The directory's format and key, or `None` if nothing was created yet, or not to the end.
+fn read_format(dir: &Path) -> Result<Option<(&'static str, u32)>> {
     let found = match fs::read(dir.join(FORMAT_FILE)) {
         Ok(found) => String::from_utf8_lossy(&found).into_owned(),
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(Error::from_io("read format", dir, e)),
         Err(_) if holds_data(dir) => String::new(),
         Err(_) => return Ok(None),
     };
-    let key = found
-        .strip_prefix(FORMAT)
-        .and_then(|rest| rest.strip_prefix(" key ")?.get(..8));
-    let key = key
-        .and_then(|key| u32::from_str_radix(key, 16).ok())
-        .filter(|key| found == format_line(*key));
+    let parse = |format: &'static str| {
+        let digits = found.strip_prefix(format)?.strip_prefix(" key ")?.get(..8)?;
+        let key = u32::from_str_radix(digits, 16).ok()?;
+        (found == format_line(format, key)).then_some((format, key))
+    };
     let format = || Error::Format {
         dir: dir.display().to_string(),
         found: format!("{:?}", found.trim_end()),
         wanted: FORMAT.to_owned(),
     };
-    key.map(Some).ok_or_else(format)
+    parse(FORMAT).or_else(|| parse(FORMAT_1)).map(Some).ok_or_else(format)
 }
 
 /// Whether anything was ever written: then a missing `FORMAT` is damage.
@@ -249,8 +251,8 @@ fn holds_data(dir: &Path) -> bool {
     log::disk_bytes(&dir.join("log")) > 0 || Cf::ALL.into_iter().any(has_tables)
 }
 
-fn format_line(key: u32) -> String {
-    let line = format!("{FORMAT} key {key:08x}");
+fn format_line(format: &str, key: u32) -> String {
+    let line = format!("{format} key {key:08x}");
     format!("{line} crc {:08x}\n", crc32fast::hash(line.as_bytes()))
 }
 
@@ -268,20 +270,43 @@ fn create(dir: &Path) -> Result<u32> {
         _ => fs::create_dir(&log).map_err(io)?,
     }
     Writer::create(&log, key, &log::Found::default())?.sync_locked()?;
-    let mut file = File::create(dir.join("FORMAT.new")).map_err(io)?;
-    file.write_all(format_line(key).as_bytes())
-        .and_then(|()| file.sync_all())
-        .map_err(io)?;
-    log::sync_dir(dir)?;
-    fs::rename(dir.join("FORMAT.new"), dir.join(FORMAT_FILE)).map_err(io)?;
-    log::sync_dir(dir)?;
+    write_format(dir, key)?;
     if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
         log::sync_dir(parent)?;
     }
     Ok(key)
 }
 
-fn open_trees(dir: &Path, config: &EngineConfig, seqno: &SequenceNumberCounter, filters: &Arc<Filters>) -> Result<[AnyTree; 4]> {
+/// Adds what format 1 lacks. The trees are empty until the new format is recorded, so remains of an interrupted upgrade are removed.
+fn upgrade(dir: &Path, key: u32) -> Result<u32> {
+    for cf in Cf::RAW {
+        match fs::remove_dir_all(dir.join(cf.name())) {
+            Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(Error::from_io("upgrade engine", dir, e)),
+            _ => open_tree(dir, cf, &EngineConfig::default(), &SequenceNumberCounter::new(1), None)?,
+        };
+    }
+    write_format(dir, key)?;
+    Ok(key)
+}
+
+/// Atomically records the current format, after making the directory's other entries durable.
+fn write_format(dir: &Path, key: u32) -> Result<()> {
+    let io = |e| Error::from_io("write format", dir, e);
+    let mut file = File::create(dir.join("FORMAT.new")).map_err(io)?;
+    file.write_all(format_line(FORMAT, key).as_bytes())
+        .and_then(|()| file.sync_all())
+        .map_err(io)?;
+    log::sync_dir(dir)?;
+    fs::rename(dir.join("FORMAT.new"), dir.join(FORMAT_FILE)).map_err(io)?;
+    log::sync_dir(dir)
+}
+
+fn open_trees(
+    dir: &Path,
+    config: &EngineConfig,
+    seqno: &SequenceNumberCounter,
+    filters: &Arc<Filters>,
+) -> Result<[AnyTree; Cf::ALL.len()]> {
     let cache = Arc::new(Cache::with_capacity_bytes(
         config.cache_size.0 - config.cache_size.0 / ROWS_PART,
     ));
@@ -321,7 +346,7 @@ fn open_tree(
             .use_descriptor_table(Some(files.clone()))
             .with_compaction_filter_factory(Some(filter::factory(filters, cf)));
     }
-    tree.open().map_err(|e| tree_error("open tables", dir, e))
+    tree.open().map_err(|e| tree_error("open SSTs", dir, e))
 }
 
 /// Turns an error of the trees into ours.
@@ -369,7 +394,7 @@ impl Core {
     fn fail(&self, error: Error) -> Error {
         if !matches!(error, Error::DiskFull { .. } | Error::Poisoned) && !self.poisoned.swap(true, Ordering::AcqRel) {
             metrics::POISONED.set(1);
-            tracing::error!(dir = %self.dir.display(), error = %base::log::chain(&error), "engine takes no more writes");
+            tracing::error!(dir = %self.dir.display(), error = %base::log::chain(&error), "engine stopped accepting writes");
             self.background.wake_writers();
         }
         error

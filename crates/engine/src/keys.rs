@@ -1,6 +1,6 @@
-//! Layout of engine keys. Drawn in `docs/format.md`.
+//! Layout of engine keys. Drawn in `docs/reference/formats.md`.
 //!
-//! Users' data in the column families default, lock and write: `z` + region key, where the region key is what region borders
+//! Users' data in all other column families than local: `z` + region key, where the region key is what region borders
 //! speak of (raw V1: the user's key as it is; everything else: memcomparable, with a timestamp behind where versions are kept).
 //! The family local: `s` store identity; `r` + region id (big endian) + `m` region state, `a` apply state.
 

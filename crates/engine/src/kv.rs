@@ -26,6 +26,8 @@ pub struct Context {
     pub term: u64,
     /// Whether a follower may answer after a read index.
     pub replica_read: bool,
+    /// Whether a write may use the reserve of an almost full disk. Deletes and commits always may.
+    pub allow_almost_full: bool,
     /// Zero when the client did not say.
     pub cluster: ClusterId,
 }
@@ -43,12 +45,12 @@ pub enum Modify {
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum Error {
     /// Another peer leads, or none that is known; retry there.
-    #[error("region {region} is not led here")]
+    #[error("this store is not the leader of region {region}")]
     NotLeader { region: RegionId, leader: Option<Peer> },
     #[error("region {region} is not on this store")]
     RegionNotFound { region: RegionId },
     /// The range or membership changed; `current` lists the regions that now cover what the client meant.
-    #[error("epoch of the region changed")]
+    #[error("region epoch changed")]
     EpochNotMatch { current: Vec<Region> },
     #[error("key is outside region {}", .region.id)]
     KeyNotInRegion { key: Bytes, region: Region },
@@ -64,12 +66,12 @@ pub enum Error {
     /// A queue was full for longer than we wait.
     #[error("store is busy: {reason}")]
     Busy { reason: &'static str },
-    #[error("entry of {size} bytes is over the limit of {limit}")]
+    #[error("entry of {size} bytes exceeds the limit of {limit}")]
     EntryTooLarge { region: RegionId, size: u64, limit: u64 },
     #[error("peer of region {region} has no data yet")]
     NotInitialized { region: RegionId },
     /// A stale read is of a time that this replica does not know to be over.
-    #[error("region {region} is known up to {safe_ts} here")]
+    #[error("the safe timestamp of region {region} on this store is only {safe_ts}")]
     DataIsNotReady { region: RegionId, peer: PeerId, safe_ts: Ts },
     /// A follower could not learn a read index now.
     #[error("read index is not ready in region {region}")]

@@ -50,7 +50,7 @@ pub fn open(dir: &Path, config: &EngineConfig) -> Result<Arc<dyn Engine>> {
         #[cfg(not(feature = "rocksdb"))]
         Kind::RocksDb => Err(Error::Backend {
             act: "open",
-            message: format!("{} is kept by RocksDB; {}", dir.display(), Kind::NO_ROCKSDB),
+            message: format!("{} is a RocksDB directory; {}", dir.display(), Kind::NO_ROCKSDB),
         }),
     }
 }
@@ -59,7 +59,7 @@ pub fn open(dir: &Path, config: &EngineConfig) -> Result<Arc<dyn Engine>> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Cf {
-    /// Values: raw pairs, and transactional values too long to stand in `Write`.
+    /// Transactional values that are too long for a lock or commit record.
     Default = 0,
     /// Locks of running transactions.
     Lock = 1,
@@ -67,12 +67,55 @@ pub enum Cf {
     Write = 2,
     /// The store's own: identity, region states, apply states. Never replicated.
     Local = 3,
+    /// Raw pairs.
+    RawDefault = 4,
+    /// Raw pairs of requests that name the column family `lock`.
+    RawLock = 5,
+    /// Raw pairs of requests that name the column family `write`.
+    RawWrite = 6,
 }
 
 impl Cf {
-    pub const ALL: [Cf; 4] = [Cf::Default, Cf::Lock, Cf::Write, Cf::Local];
+    /// In the order of their numbers.
+    pub const ALL: [Cf; 7] = [
+        Cf::Default,
+        Cf::Lock,
+        Cf::Write,
+        Cf::Local,
+        Cf::RawDefault,
+        Cf::RawLock,
+        Cf::RawWrite,
+    ];
     /// The families that hold users' data, replicated by raft.
-    pub const DATA: [Cf; 3] = [Cf::Default, Cf::Lock, Cf::Write];
+    pub const DATA: [Cf; 6] = [Cf::Default, Cf::Lock, Cf::Write, Cf::RawDefault, Cf::RawLock, Cf::RawWrite];
+    /// The column families of transactions. Raw requests never touch them.
+    pub const TXN: [Cf; 3] = [Cf::Default, Cf::Lock, Cf::Write];
+    /// The column families of raw requests. Transactions never touch them.
+    pub const RAW: [Cf; 3] = [Cf::RawDefault, Cf::RawLock, Cf::RawWrite];
+
+    pub fn is_raw(self) -> bool {
+        Cf::RAW.contains(&self)
+    }
+
+    /// The raw column family that has this one's name on the wire.
+    pub fn raw(self) -> Cf {
+        match self {
+            Cf::Default => Cf::RawDefault,
+            Cf::Lock => Cf::RawLock,
+            Cf::Write => Cf::RawWrite,
+            other => other,
+        }
+    }
+
+    /// The column family that held this one's pairs in store format 1. Messages between stores still use its number.
+    pub fn shared(self) -> Cf {
+        match self {
+            Cf::RawDefault => Cf::Default,
+            Cf::RawLock => Cf::Lock,
+            Cf::RawWrite => Cf::Write,
+            other => other,
+        }
+    }
 
     pub fn name(self) -> &'static str {
         match self {
@@ -80,6 +123,9 @@ impl Cf {
             Cf::Lock => "lock",
             Cf::Write => "write",
             Cf::Local => "local",
+            Cf::RawDefault => "raw-default",
+            Cf::RawLock => "raw-lock",
+            Cf::RawWrite => "raw-write",
         }
     }
 }
@@ -134,7 +180,7 @@ fn check_key(key: &[u8]) -> Result<()> {
     }
     Err(Error::Backend {
         act: "write",
-        message: format!("key of {} bytes, wanted 1 to {KEY_BYTES_MAX}", key.len()),
+        message: format!("key of {} bytes, expected 1 to {KEY_BYTES_MAX}", key.len()),
     })
 }
 
@@ -276,6 +322,17 @@ pub trait Cursor: Send {
     fn next(&mut self) -> Result<Option<(Bytes, Bytes)>>;
     /// To the preceding key; to the range's last key on a fresh cursor.
     fn prev(&mut self) -> Result<Option<(Bytes, Bytes)>>;
+
+    /// Repeats `next` or `prev` and lends each pair to `visit`, until it returns false or the range ends. An engine can do this
+    /// without copying the pairs.
+    fn walk(&mut self, forward: bool, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> Result<()> {
+        while let Some((key, value)) = if forward { self.next()? } else { self.prev()? } {
+            if !visit(&key, &value) {
+                break;
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Passes pairs on while their keys ascend strictly, and panics when they do not: the caller's bug would silently lose writes.
@@ -297,7 +354,7 @@ impl Iterator for Ascending<'_> {
         let (key, value) = self.pairs.next()?;
         assert!(
             self.last.as_ref().is_none_or(|last| *last < key),
-            "ingested keys do not ascend"
+            "ingested keys are not in ascending order"
         );
         self.last = Some(key.clone());
         Some((key, value))

@@ -130,7 +130,7 @@ impl Versions {
 
 #[derive(Default)]
 struct State {
-    families: [Family; 4],
+    families: [Family; Cf::ALL.len()],
     /// Number of the last batch; a snapshot at `n` sees batches up to `n`.
     seq: u64,
     /// Numbers of the living snapshots, with how many there are of each.

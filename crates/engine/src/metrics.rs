@@ -9,7 +9,7 @@ use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge};
 pub static SYNC_SECONDS: LazyLock<Histogram> = LazyLock::new(|| {
     latency(
         "ferrite_engine_sync_seconds",
-        "Time of one sync of the engine's log, shared by its callers",
+        "Duration of one WAL sync, which concurrent writers share",
     )
 });
 
@@ -28,23 +28,19 @@ pub static WRITE_BATCHES: LazyLock<IntCounter> =
 pub static STALL_SECONDS: LazyLock<Histogram> = LazyLock::new(|| {
     latency(
         "ferrite_engine_stall_seconds",
-        "Time a write waited until flushes or compactions made room",
+        "Duration of write stalls, waiting for flushes or compactions",
     )
 });
 
 /// Memtables that became tables.
 pub static FLUSH_SECONDS: LazyLock<Histogram> =
-    LazyLock::new(|| latency("ferrite_engine_flush_seconds", "Time to turn gathered writes into tables"));
+    LazyLock::new(|| latency("ferrite_engine_flush_seconds", "Duration of memtable flushes"));
 
 pub static COMPACTIONS: LazyLock<IntCounterVec> =
-    LazyLock::new(|| counters("ferrite_engine_compactions_total", "Compactions that changed tables", &["cf"]));
+    LazyLock::new(|| counters("ferrite_engine_compactions_total", "Compactions that changed SSTs", &["cf"]));
 
-pub static FILTERED: LazyLock<IntCounter> = LazyLock::new(|| {
-    counter(
-        "ferrite_engine_filtered_pairs_total",
-        "Pairs that compactions dropped as garbage: old versions",
-    )
-});
+pub static FILTERED: LazyLock<IntCounter> =
+    LazyLock::new(|| counter("ferrite_engine_filtered_pairs_total", "Old versions dropped by compactions"));
 
 /// 1 once the engine takes no more writes.
 pub static POISONED: LazyLock<IntGauge> = LazyLock::new(|| {
@@ -56,4 +52,4 @@ pub static POISONED: LazyLock<IntGauge> = LazyLock::new(|| {
 
 /// Bytes of batches that are not in tables yet.
 pub static MEMTABLE_BYTES: LazyLock<IntGauge> =
-    LazyLock::new(|| gauge("ferrite_engine_memtable_bytes", "Bytes of writes gathered in memory"));
+    LazyLock::new(|| gauge("ferrite_engine_memtable_bytes", "Bytes of writes buffered in memtables"));

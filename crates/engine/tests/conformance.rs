@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use common::{Home, Kind, Model, assert_same, contents, small, walk};
-use engine::{Batch, Cf, Engine, Error, FjallEngine, KEY_BYTES_MAX, Snapshot};
+use common::{Home, Kind, Model, assert_same, contents, walk};
+use engine::{Batch, Cf, Engine, Error, KEY_BYTES_MAX, Snapshot};
 use proptest::prelude::*;
 
 macro_rules! suite {
@@ -509,7 +509,7 @@ fn bound() -> impl Strategy<Value = String> {
 
 fn act() -> impl Strategy<Value = Act> {
     let value = prop_oneof![4 => "[x-z]{0,4}", 1 => "[x-z]{4}".prop_map(|s| s.repeat(2000))];
-    let change = (0..4usize, key(), prop::option::weighted(0.7, value.clone()));
+    let change = (0..Cf::ALL.len(), key(), prop::option::weighted(0.7, value.clone()));
     let step = prop_oneof![
         4 => Just(Move::Next),
         4 => Just(Move::Prev),
@@ -518,13 +518,13 @@ fn act() -> impl Strategy<Value = Act> {
     ];
     prop_oneof![
         12 => prop::collection::vec(change, 1..8).prop_map(Act::Write),
-        1 => (0..4usize, bound(), bound()).prop_map(|(cf, a, b)| Act::DeleteRange(cf, a, b)),
-        1 => (0..4usize, prop::collection::btree_map(key(), value, 0..9)).prop_map(|(cf, pairs)| Act::Ingest(cf, pairs)),
+        1 => (0..Cf::ALL.len(), bound(), bound()).prop_map(|(cf, a, b)| Act::DeleteRange(cf, a, b)),
+        1 => (0..Cf::ALL.len(), prop::collection::btree_map(key(), value, 0..9)).prop_map(|(cf, pairs)| Act::Ingest(cf, pairs)),
         2 => Just(Act::Snapshot),
         1 => Just(Act::Forget),
         1 => Just(Act::Sync),
         1 => Just(Act::Reopen),
-        6 => (0..4usize, bound(), bound(), prop::collection::vec(step, 1..20)).prop_map(|(cf, a, b, moves)| Act::Walk(cf, a, b, moves)),
+        6 => (0..Cf::ALL.len(), bound(), bound(), prop::collection::vec(step, 1..20)).prop_map(|(cf, a, b, moves)| Act::Walk(cf, a, b, moves)),
     ]
 }
 
@@ -569,6 +569,22 @@ fn run_walk(snapshot: &dyn Snapshot, model: &Model, cf: usize, start: &str, end:
         })
         .collect();
     assert_eq!(found, walk_model(&pairs, moves), "{moves:?} over {start:?}..{end:?}");
+
+    for forward in [true, false] {
+        let mut cursor = snapshot.cursor(Cf::ALL[cf], start.as_bytes(), end.as_bytes()).unwrap();
+        let mut visited = Vec::new();
+        let mut visit_three = |key: &[u8], value: &[u8]| {
+            visited.push((key.to_vec(), value.to_vec()));
+            !visited.len().is_multiple_of(3)
+        };
+        for _ in 0..pairs.len() / 3 + 2 {
+            cursor.walk(forward, &mut visit_three).unwrap();
+        }
+        if !forward {
+            visited.reverse();
+        }
+        assert_eq!(visited, pairs, "walk over {start:?}..{end:?}");
+    }
 }
 
 fn run_acts(kind: Kind, acts: &[Act]) {
@@ -742,45 +758,4 @@ fn like_a_model(kind: Kind) {
             Ok(())
         })
         .unwrap();
-}
-
-#[test]
-fn a_second_engine_is_refused() {
-    let dir = tempfile::tempdir().unwrap();
-    let first = FjallEngine::open(dir.path(), &small()).unwrap();
-    let error = FjallEngine::open(dir.path(), &small()).unwrap_err();
-    assert!(
-        matches!(&error, Error::Locked { dir: told } if *told == dir.path().display().to_string()),
-        "{error:?}"
-    );
-    let snapshot = first.snapshot();
-    drop(first);
-    assert!(
-        matches!(FjallEngine::open(dir.path(), &small()), Err(Error::Locked { .. })),
-        "a snapshot still reads the files"
-    );
-    drop(snapshot);
-    FjallEngine::open(dir.path(), &small()).unwrap();
-}
-
-#[test]
-fn a_new_directory_is_small() {
-    let dir = tempfile::tempdir().unwrap();
-    let engine = FjallEngine::open(dir.path(), &Default::default()).unwrap();
-    assert!(engine.disk_bytes() < 100_000, "{}", engine.disk_bytes());
-    let files = walk_files(dir.path());
-    assert!(files < 100_000, "{files} bytes in files");
-}
-
-fn walk_files(dir: &std::path::Path) -> u64 {
-    let entries = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap());
-    entries
-        .map(|entry| {
-            if entry.path().is_dir() {
-                walk_files(&entry.path())
-            } else {
-                entry.metadata().unwrap().len()
-            }
-        })
-        .sum()
 }

@@ -1,6 +1,6 @@
-//! Which engine opens a directory.
+//! Opening a directory: which engine does, and what it finds and leaves there.
 
-use engine::{Batch, Cf, EngineConfig, Kind};
+use engine::{Batch, Cf, Engine, EngineConfig, Error, FjallEngine, Kind};
 
 fn config(kind: Kind) -> EngineConfig {
     EngineConfig {
@@ -59,4 +59,48 @@ fn a_table_of_rocksdb_that_a_crash_left_under_two_names_is_not_written_over() {
     ingest("second");
     let engine = engine::RocksEngine::open(dir.path(), &EngineConfig::default()).unwrap();
     assert_eq!(engine.get(engine::Cf::Default, b"first").unwrap(), Some("v".into()));
+}
+
+#[test]
+fn a_second_engine_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let first = FjallEngine::open(dir.path(), &EngineConfig::default()).unwrap();
+    let error = FjallEngine::open(dir.path(), &EngineConfig::default()).unwrap_err();
+    assert!(
+        matches!(&error, Error::Locked { dir: told } if *told == dir.path().display().to_string()),
+        "{error:?}"
+    );
+    let snapshot = first.snapshot();
+    drop(first);
+    assert!(
+        matches!(
+            FjallEngine::open(dir.path(), &EngineConfig::default()),
+            Err(Error::Locked { .. })
+        ),
+        "a snapshot still reads the files"
+    );
+    drop(snapshot);
+    FjallEngine::open(dir.path(), &EngineConfig::default()).unwrap();
+}
+
+#[test]
+fn a_new_directory_is_small() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = FjallEngine::open(dir.path(), &Default::default()).unwrap();
+    assert!(engine.disk_bytes() < 100_000, "{}", engine.disk_bytes());
+    let files = walk_files(dir.path());
+    assert!(files < 100_000, "{files} bytes in files");
+}
+
+fn walk_files(dir: &std::path::Path) -> u64 {
+    let entries = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap());
+    entries
+        .map(|entry| {
+            if entry.path().is_dir() {
+                walk_files(&entry.path())
+            } else {
+                entry.metadata().unwrap().len()
+            }
+        })
+        .sum()
 }

@@ -1,22 +1,107 @@
-//! Safe points: below them, old versions may be collected.
+//! Safe points, which decide what GC may remove.
 //!
-//! The *txn safe point* goes first: no transaction reads below it. The *gc safe point* follows, never above it: versions below may be
-//! gone. Only the placement driver's collector moves that one, once no lock in the whole cluster is older: of a commit that was cut short,
-//! the record of its primary decides about the rest, and must not be gone before.
-//! A *pin* (a backup, a change feed) keeps the txn safe point at or below its timestamp until it is dropped or expires.
-//! The wire's newer interface calls pins barriers. The older one knows safe points of services: `gc_worker` speaks for the txn safe
-//! point, every other service has a pin.
-//! Who moves the txn safe point: the collector too, until a client takes that over, as databases on top of the store do. From then on
-//! only clients: they know how long their old versions are read, and may have stopped on purpose.
-//! Invariants: `gc_safe_point <= txn_safe_point`; neither goes back; an unexpired pin is never overtaken.
+//! The *txn safe point* moves first: no transaction reads below it. The *GC safe point* follows, and versions below it may be gone.
+//! Only PD's GC driver advances the GC safe point, after it has resolved all older locks: the commit record of a primary key decides
+//! the status of the transaction's other keys and must outlive their locks.
+//!
+//! A *pin* keeps the txn safe point at or below its timestamp until it is deleted or expires. The wire calls pins barriers, or service
+//! safe points in the older interface, where the service `gc_worker` stands for the txn safe point itself.
+//!
+//! Each [`Scope`] has its own safe points and pins. The shared scope advances by age, and the scope of a keyspace follows the shared
+//! one. A client that advances a txn safe point takes its scope over. Automatic GC resumes when that client has made no call for its
+//! own retention plus `pd.gc-life-time`, and no TiDB server of that scope is running.
+//!
+//! Invariants per scope: `gc_safe_point <= txn_safe_point`; neither decreases; an unexpired pin is never overtaken.
+
+pub mod clock;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use base::Ts;
-use proto::ferrite_pd::{Pin, PutServiceSafePoint};
+use proto::ferrite_pd::{AdvanceTxnSafePoint, Pin, PutServiceSafePoint, TsoGap};
 
 use crate::Error;
 
+/// A keyspace, or `None` for the shared scope: all keys that are not in a keyspace with its own GC state.
+pub type Scope = Option<u32>;
+
+/// What PD can be asked about GC. A TTL of [`TTL_FOREVER`] never expires.
+#[derive(Clone, Debug, PartialEq)]
+pub enum GcRequest {
+    /// The GC safe point of every scope.
+    SafePoints,
+    /// Everything about every scope.
+    States,
+    /// For the GC driver: advances the txn safe point automatically, unless a client has taken the scope over. `now` is a fresh
+    /// timestamp, and `life` is `pd.gc-life-time`.
+    Age {
+        scope: Scope,
+        now: Ts,
+        life: Duration,
+    },
+    /// For the GC driver, after it has resolved the locks up to `target`.
+    AdvanceGcSafePoint {
+        scope: Scope,
+        target: Ts,
+    },
+    /// For clients. It takes the scope over even if `target` is behind the txn safe point, which is an error.
+    AdvanceTxnSafePoint {
+        scope: Scope,
+        target: Ts,
+    },
+    /// In the shared scope, a name with [`GLOBAL_PREFIX`] holds for all scopes.
+    PutBarrier {
+        scope: Scope,
+        name: String,
+        ts: Ts,
+        ttl_seconds: i64,
+    },
+    DeleteBarrier {
+        scope: Scope,
+        name: String,
+    },
+    /// A TTL of zero or less deletes the service's safe point.
+    PutServiceSafePoint {
+        scope: Scope,
+        service: String,
+        ts: Ts,
+        ttl_seconds: i64,
+    },
+}
+
+/// The answer to [`GcRequest::States`].
+#[derive(Clone, Debug, PartialEq)]
+pub struct GcStates {
+    pub shared: Gc,
+    pub keyspaces: BTreeMap<u32, Gc>,
+    /// The time by which pins expire.
+    pub now_seconds: u64,
+    /// All issued timestamps are below this millisecond.
+    pub tso_bound_ms: u64,
+    pub last_gap: Option<TsoGap>,
+}
+
+impl GcStates {
+    /// The state that governs `scope`.
+    pub fn of(&self, scope: Scope) -> &Gc {
+        scope.and_then(|id| self.keyspaces.get(&id)).unwrap_or(&self.shared)
+    }
+
+    /// The shared scope, then the keyspaces that have their own state.
+    pub fn scopes(&self) -> impl Iterator<Item = (Scope, &Gc)> {
+        let keyspaces = self.keyspaces.iter().map(|(id, gc)| (Some(*id), gc));
+        [(None, &self.shared)].into_iter().chain(keyspaces)
+    }
+
+    /// The GC safe point that holds for every key.
+    pub fn lowest_gc_safe_point(&self) -> Ts {
+        self.scopes().map(|(_, gc)| gc.gc_safe_point).min().unwrap_or_default()
+    }
+}
+
+/// Starts the stored names of global barriers.
+pub const GLOBAL_PREFIX: &str = "global/";
 /// The service whose safe point is the txn safe point itself.
 pub const GC_WORKER: &str = "gc_worker";
 /// Stands for "never expires" in times to live, in seconds.
@@ -40,25 +125,45 @@ pub struct Advanced {
     pub blocker: String,
 }
 
-/// See the module.
+/// The GC state of one scope.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Gc {
     pub gc_safe_point: Ts,
     pub txn_safe_point: Ts,
-    /// A client moves the txn safe point.
-    pub client_collects: bool,
+    /// Set while a client has taken the scope over: the time of its last call plus its retention. Zero if release 0.1.0 recorded the
+    /// takeover.
+    pub client_until_seconds: Option<u64>,
     pins: BTreeMap<String, Pin>,
 }
 
 impl Gc {
-    pub fn new(gc_safe_point: Ts, txn_safe_point: Ts, client_collects: bool, pins: Vec<Pin>) -> Gc {
+    pub fn new(gc_safe_point: Ts, txn_safe_point: Ts, client_until_seconds: Option<u64>, pins: Vec<Pin>) -> Gc {
         let pins = pins.into_iter().map(|pin| (pin.name.clone(), pin)).collect();
         Gc {
             gc_safe_point,
             txn_safe_point,
-            client_collects,
+            client_until_seconds,
             pins,
         }
+    }
+
+    /// The initial state of a keyspace that this one has governed so far.
+    pub fn fork(&self) -> Gc {
+        Gc::new(self.gc_safe_point, self.txn_safe_point, None, Vec::new())
+    }
+
+    /// Extends by `seconds` everything that had not expired at `from_seconds`.
+    pub fn postpone(&mut self, from_seconds: u64, seconds: u64) {
+        let pins = self.pins.values_mut().map(|pin| &mut pin.expires_at_seconds);
+        let deadlines = pins.filter(|at| **at >= from_seconds).chain(&mut self.client_until_seconds);
+        deadlines
+            .filter(|at| **at > 0)
+            .for_each(|at| *at = at.saturating_add(seconds));
+    }
+
+    /// Errors if versions at `ts` may already be gone.
+    pub fn check_can_hold(&self, ts: Ts) -> Result<(), Error> {
+        check_not_behind(ts, self.txn_safe_point)
     }
 
     /// All pins in order of name, the expired ones that no command has swept yet among them.
@@ -79,30 +184,27 @@ impl Gc {
         self.gc_safe_point
     }
 
-    /// Moves the txn safe point to `target`, or as near as the pins allow. Errors when that lies behind. `reader` held
-    /// the target back already, and is told of.
-    pub fn advance_txn(
-        &mut self,
-        target: Ts,
-        by_client: bool,
-        now_seconds: u64,
-        reader: Option<&Pin>,
-    ) -> Result<Advanced, Error> {
-        let old = self.txn_safe_point;
+    /// Moves the txn safe point to the command's target, or as near as the pins allow. Errors if the target is behind it.
+    pub fn advance_txn(&mut self, command: &AdvanceTxnSafePoint) -> Result<Advanced, Error> {
+        let (old, target) = (self.txn_safe_point, Ts(command.target));
+        let (now_seconds, lease_seconds) = (command.now_seconds, command.lease_seconds);
+        // A client whose retention is longer than the current one starts behind, and must stop automatic GC all the same.
+        if command.by_client && (lease_seconds > 0 || target >= old) {
+            self.take_over(now_seconds, lease_seconds);
+        }
         if target < old {
             return Err(Error::TxnSafePointBehind { target, current: old });
         }
-        if self.client_collects && !by_client {
+        if !command.by_client && !self.resume(now_seconds, lease_seconds) {
             return Ok(Advanced {
                 old,
                 new: old,
-                blocker: "a client collects".to_owned(),
+                blocker: "a client runs GC".to_owned(),
             });
         }
-        self.client_collects |= by_client;
         self.follow_txn(target, now_seconds);
         let pins = self.pins.values().filter(|pin| Ts(pin.ts) < target);
-        let lowest = pins.chain(reader).min_by_key(|pin| pin.ts);
+        let lowest = pins.chain(&command.reader).min_by_key(|pin| pin.ts);
         let blocker = lowest
             .map(|pin| format!("barrier `{}` at {}", pin.name, pin.ts))
             .unwrap_or_default();
@@ -139,7 +241,7 @@ impl Gc {
             });
         }
         self.sweep(now_seconds);
-        check_not_behind(Ts(pin.ts), self.txn_safe_point)?;
+        self.check_can_hold(Ts(pin.ts))?;
         self.pins.insert(pin.name.clone(), pin.clone());
         Ok(())
     }
@@ -159,11 +261,11 @@ impl Gc {
                     reason: format!("the safe point of `{GC_WORKER}` cannot expire"),
                 });
             }
-            self.client_collects = true;
+            self.take_over(command.now_seconds, command.lease_seconds);
             self.follow_txn(Ts(pin.ts), command.now_seconds);
         } else if pin.name.is_empty() {
             return Err(Error::Invalid {
-                reason: "a safe point needs the name of its service".to_owned(),
+                reason: "a service safe point requires a service name".to_owned(),
             });
         } else if command.drop {
             self.pins.remove(&pin.name);
@@ -174,6 +276,24 @@ impl Gc {
         Ok(self.lowest(command.now_seconds))
     }
 
+    fn take_over(&mut self, now_seconds: u64, lease_seconds: u64) {
+        let until = if lease_seconds == 0 { 0 } else { now_seconds + lease_seconds };
+        self.client_until_seconds = self.client_until_seconds.max(Some(until));
+    }
+
+    /// Ends a takeover whose lease expired `grace_seconds` ago. Returns true if automatic GC may run.
+    fn resume(&mut self, now_seconds: u64, grace_seconds: u64) -> bool {
+        match self.client_until_seconds {
+            // A command of release 0.1.0, in which takeovers are permanent.
+            _ if grace_seconds == 0 => {}
+            // That release did not record the client's retention. The age of the safe point is an upper bound.
+            Some(0) => self.client_until_seconds = Some(now_seconds + retention_seconds(self.txn_safe_point, now_seconds)),
+            Some(until) if now_seconds > until.saturating_add(grace_seconds) => self.client_until_seconds = None,
+            Some(_) | None => {}
+        }
+        self.client_until_seconds.is_none()
+    }
+
     /// Moves the txn safe point towards `target`, as far as pins allow.
     fn follow_txn(&mut self, target: Ts, now_seconds: u64) {
         self.sweep(now_seconds);
@@ -181,7 +301,8 @@ impl Gc {
         self.txn_safe_point = self.txn_safe_point.max(target.min(pinned));
     }
 
-    fn lowest(&self, now_seconds: u64) -> ServiceSafePoint {
+    /// The lowest unexpired service safe point.
+    pub fn lowest(&self, now_seconds: u64) -> ServiceSafePoint {
         let of_pin = |pin: &Pin| ServiceSafePoint {
             service: pin.name.clone(),
             ts: Ts(pin.ts),
@@ -192,8 +313,7 @@ impl Gc {
             ts: self.txn_safe_point,
             ttl_seconds: TTL_FOREVER,
         };
-        self.pins
-            .values()
+        self.living_pins(now_seconds)
             .map(of_pin)
             .chain([gc_worker])
             .min_by_key(|lowest| lowest.ts)
@@ -204,6 +324,18 @@ impl Gc {
         self.pins
             .retain(|_, pin| pin.expires_at_seconds == 0 || pin.expires_at_seconds > now_seconds);
     }
+}
+
+/// How long a client that advances the txn safe point to `target` retains versions, capped at 30 days.
+pub(crate) fn retention_seconds(target: Ts, now_seconds: u64) -> u64 {
+    now_seconds
+        .saturating_sub(target.physical_ms() / 1000)
+        .clamp(1, 30 * 24 * 3600)
+}
+
+/// Returns true if `pin`, which is in the shared scope, is a global barrier.
+pub fn is_global(pin: &Pin) -> bool {
+    pin.name.starts_with(GLOBAL_PREFIX)
 }
 
 fn is_expired(pin: &Pin, now_seconds: u64) -> bool {
@@ -236,9 +368,20 @@ mod tests {
                 name: name.to_owned(),
                 ts,
                 expires_at_seconds,
+                scoped: true,
             }),
-            drop: false,
             now_seconds: 100,
+            ..PutServiceSafePoint::default()
+        }
+    }
+
+    /// As release 0.1.0 wrote it to the log.
+    fn advance(target: u64, by_client: bool) -> AdvanceTxnSafePoint {
+        AdvanceTxnSafePoint {
+            target,
+            by_client,
+            now_seconds: 100,
+            ..AdvanceTxnSafePoint::default()
         }
     }
 
@@ -302,14 +445,14 @@ mod tests {
     #[test]
     fn the_own_collector_stops_once_a_client_collects() {
         let by_service = |gc: &mut Gc| drop(gc.put_service(&put(GC_WORKER, 30, 0)).unwrap());
-        let by_advance = |gc: &mut Gc| drop(gc.advance_txn(Ts(30), true, 100, None).unwrap());
+        let by_advance = |gc: &mut Gc| drop(gc.advance_txn(&advance(30, true)).unwrap());
         for client in [by_service, by_advance] {
             let mut gc = Gc::default();
-            assert_eq!(gc.advance_txn(Ts(20), false, 100, None).map(|moved| moved.new), Ok(Ts(20)));
+            assert_eq!(gc.advance_txn(&advance(20, false)).map(|moved| moved.new), Ok(Ts(20)));
             client(&mut gc);
-            let stays = gc.advance_txn(Ts(90), false, 100, None).unwrap();
+            let stays = gc.advance_txn(&advance(90, false)).unwrap();
             assert_eq!((stays.new, gc.txn_safe_point), (Ts(30), Ts(30)), "{stays:?}");
-            assert_eq!(gc.advance_txn(Ts(50), true, 100, None).map(|moved| moved.new), Ok(Ts(50)));
+            assert_eq!(gc.advance_txn(&advance(50, true)).map(|moved| moved.new), Ok(Ts(50)));
         }
     }
 
@@ -319,7 +462,7 @@ mod tests {
         let pin = |ts| Pin {
             name: "br".to_owned(),
             ts,
-            expires_at_seconds: 0,
+            ..Pin::default()
         };
         gc.put_pin(&pin(40), 100).unwrap();
         let held = Advanced {
@@ -327,7 +470,7 @@ mod tests {
             new: Ts(40),
             blocker: "barrier `br` at 40".to_owned(),
         };
-        assert_eq!(gc.advance_txn(Ts(90), true, 100, None), Ok(held));
+        assert_eq!(gc.advance_txn(&advance(90, true)), Ok(held));
         assert_eq!(
             gc.advance_gc(Ts(41)),
             Err(Error::SafePointAhead {
@@ -344,13 +487,13 @@ mod tests {
             })
         );
         assert_eq!(
-            gc.advance_txn(Ts(39), true, 100, None),
+            gc.advance_txn(&advance(39, true)),
             Err(Error::TxnSafePointBehind {
                 target: Ts(39),
                 current: Ts(40)
             })
         );
         assert_eq!(gc.drop_pin("br", 100), Some(pin(40)));
-        assert_eq!(gc.advance_txn(Ts(90), true, 100, None).map(|moved| moved.new), Ok(Ts(90)));
+        assert_eq!(gc.advance_txn(&advance(90, true)).map(|moved| moved.new), Ok(Ts(90)));
     }
 }

@@ -36,7 +36,9 @@ use self::storage::Storage;
 use crate::MemberId;
 use crate::log::{Error, HardState, LogEvent, Proposal, ProposalId, Snapshot, Stored, Write};
 use crate::planted::{self, Bug};
+use crate::upgrade::FEATURE_LEVEL;
 
+mod levels;
 mod ready;
 mod storage;
 #[cfg(test)]
@@ -128,6 +130,10 @@ pub struct Group {
     led_from_tick: u64,
     /// Tick at which each member last spoke.
     heard: BTreeMap<u64, u64>,
+    /// The feature level of the applied state.
+    feature_level: u32,
+    /// The level that each member last reported.
+    member_levels: BTreeMap<u64, u32>,
     /// This leader may have a lease.
     lease_allowed: bool,
     /// Signs of life asked for: number and time.
@@ -150,6 +156,8 @@ struct Role {
     leads: bool,
     /// It was told that this member leads.
     announced: bool,
+    /// It has received [`LogEvent::AllUpgraded`].
+    reported_upgrade: bool,
 }
 
 impl Group {
@@ -195,6 +203,8 @@ impl Group {
             led_from: now,
             led_from_tick: 0,
             heard: BTreeMap::new(),
+            feature_level: stored.snapshot.state.feature_level,
+            member_levels: BTreeMap::new(),
             lease_allowed: false,
             asked: VecDeque::new(),
             asks: 0,
@@ -224,6 +234,7 @@ impl Group {
             self.on_event(now, event, &mut fx);
         }
         self.collect_ready(now, &mut fx);
+        self.maybe_report_upgrade(&mut fx);
         fx
     }
 
@@ -416,22 +427,22 @@ impl Group {
             return Err(crate::Error::NotLeader);
         }
         if self.node.raft.has_pending_conf() {
-            return stay("another change of the members is under way");
+            return stay("another membership change is in progress");
         }
         let member = change.member.as_ref().map_or(0, |member| member.id);
         let conf = self.node.raft.prs().conf();
         let (votes, learns) = (conf.voters().contains(member), conf.learners().contains(&member));
         match change.kind() {
-            Kind::AddLearner if votes || learns => return stay("it is a member already"),
-            Kind::Promote if !learns => return stay("it is no learner"),
+            Kind::AddLearner if votes || learns => return stay("it is already a member"),
+            Kind::Promote if !learns => return stay("it is not a learner"),
             // Whoever asks again did not hear the first answer.
             Kind::Remove | Kind::RemoveLost if !votes && !learns => return self.confirm(id),
             Kind::Remove | Kind::RemoveLost if member == self.me.0 => {
-                return stay("it leads: have another member lead first");
+                return stay("it is the leader: transfer leadership first");
             }
-            Kind::RemoveLost if self.spoke_lately(member) => return stay("a member of that name or address runs"),
+            Kind::RemoveLost if self.spoke_lately(member) => return stay("a member with that name or address is running"),
             Kind::Remove | Kind::RemoveLost if votes && !self.has_majority_without(member) => {
-                return stay("too few of the others run: start them, or first remove one that is lost");
+                return stay("too few other members are running: start them, or first remove a lost member");
             }
             _ => {}
         }
@@ -469,11 +480,16 @@ impl Group {
     }
 
     fn on_message(&mut self, now: MonoTime, message: GroupMessage, fx: &mut Effects) {
-        let GroupMessage { raft: Some(wire), state } = message else {
+        let GroupMessage {
+            raft: Some(wire),
+            state,
+            feature_level,
+        } = message
+        else {
             return;
         };
         let (from, to) = (wire.from.map_or(0, |peer| peer.id), wire.to.map_or(0, |peer| peer.id));
-        if to != self.me.0 || from == 0 {
+        if to != self.me.0 || from == 0 || !self.admit_level(from, feature_level) {
             return;
         }
         if wire.is_tombstone {
@@ -616,6 +632,7 @@ fn tombstone(from: MemberId, to: u64) -> GroupMessage {
     };
     GroupMessage {
         raft: Some(raft),
+        feature_level: FEATURE_LEVEL,
         ..GroupMessage::default()
     }
 }

@@ -16,7 +16,7 @@ const CONFIG_BYTES_MAX: usize = 1024;
 /// Names begin here. Below are the numbers that people choose for clients to which they give an id.
 const ID_FIRST: u32 = 1024;
 /// Keys have three bytes for it.
-const ID_MAX: u32 = (1 << 24) - 1;
+pub const ID_MAX: u32 = (1 << 24) - 1;
 
 /// See the module.
 #[derive(Clone, Debug, PartialEq)]
@@ -58,12 +58,12 @@ impl Keyspaces {
         let config_bytes: usize = wanted.config.iter().map(|(key, value)| key.len() + value.len()).sum();
         if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.bytes().all(is_good) {
             return Err(format!(
-                "the name of a keyspace has 1 to {NAME_BYTES_MAX} letters, digits, `-` and `_`"
+                "a keyspace name must have 1 to {NAME_BYTES_MAX} letters, digits, `-` and `_`"
             ));
         }
         if name.bytes().all(|byte| byte.is_ascii_digit()) {
             return Err(format!(
-                "`{name}` would be taken for the id of a keyspace: a name needs more than digits"
+                "`{name}` would be mistaken for a keyspace id: a name must not consist only of digits"
             ));
         }
         if self.find(name).is_some() {
@@ -73,15 +73,15 @@ impl Keyspaces {
             return Err(format!("{id} is the id of keyspace `{}`", taken.name));
         }
         if id > ID_MAX {
-            return Err(format!("ids of keyspaces end at {ID_MAX}: ask for one that is free"));
+            return Err(format!("the maximum keyspace id is {ID_MAX}: specify an unused id"));
         }
         if config_bytes > CONFIG_BYTES_MAX {
             return Err(format!(
-                "settings of {config_bytes} bytes are over the limit of {CONFIG_BYTES_MAX}"
+                "a configuration of {config_bytes} bytes exceeds the limit of {CONFIG_BYTES_MAX}"
             ));
         }
         if self.all.len() >= COUNT_MAX {
-            return Err(format!("there are {COUNT_MAX} keyspaces, and there cannot be more"));
+            return Err(format!("the limit of {COUNT_MAX} keyspaces is reached"));
         }
         Ok(())
     }
@@ -182,7 +182,7 @@ mod tests {
         let mut keyspaces = Keyspaces::default();
         keyspaces.pass_over(ID_MAX);
         let refused = keyspaces.create(&named("shop")).expect_err("none is left above").to_string();
-        assert!(refused.contains("ask for one"), "{refused}");
+        assert!(refused.contains("specify an unused id"), "{refused}");
         keyspaces.create(&with_id("shop", 7)).expect("there are others");
     }
 

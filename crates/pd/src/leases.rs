@@ -31,8 +31,7 @@ pub(crate) fn check(new: &Store, other: &Store) -> Result<(), Error> {
     };
     let reason = if taken > other_allowed {
         format!(
-            "raft.lease = {taken}ms, but store {} waits out {other_allowed}ms only, so reads could be stale: shorten it, or first raise \
-             raft.election-ticks on all stores",
+            "raft.lease = {taken}ms, but the election timeout of store {} allows only {other_allowed}ms, so reads could be stale: shorten it, or first raise raft.election-ticks on all stores",
             other.id
         )
     } else if other_taken > allowed {

@@ -20,6 +20,7 @@ pub mod gc;
 pub mod group;
 pub mod hot;
 pub mod keyspaces;
+pub mod labels;
 mod leases;
 pub mod log;
 pub mod machine;
@@ -39,8 +40,11 @@ pub mod stores;
 #[cfg(test)]
 mod testkit;
 pub mod tso;
+pub mod upgrade;
+pub mod wire;
 pub mod wishes;
 
+pub use gc::GcRequest;
 pub use leases::lease_label;
 pub use machine::{Effects, Event, Machine, Options, Status, Wanted};
 pub use operator::{Operator, Progress, Why};
@@ -61,7 +65,7 @@ pub enum Error {
     #[error("not leader")]
     NotLeader,
     /// A change of the members cannot be made now, or never.
-    #[error("members stay as they are: {reason}")]
+    #[error("membership change rejected: {reason}")]
     MembersStay { reason: String },
     #[error("no member has the id {member:?}")]
     MemberNotFound { member: MemberId },

@@ -52,6 +52,8 @@ pub enum LogEvent {
     Refused { proposal: ProposalId, error: crate::Error },
     /// The group wants the machine's state, as it now is.
     SnapshotWanted,
+    /// This member leads, and every member supports [`FEATURE_LEVEL`](crate::upgrade::FEATURE_LEVEL).
+    AllUpgraded,
     /// This member was taken out of the group.
     Removed,
 }
@@ -226,6 +228,6 @@ pub enum Error {
     #[error("{path} has format {found}, this version reads up to {wanted}")]
     Format { path: String, found: u32, wanted: u32 },
     /// A newer version wrote it, most likely.
-    #[error("this version does not know the command at {index} of the log: start a newer one")]
+    #[error("this version does not support the command at log index {index}: start a newer version")]
     UnknownCommand { index: u64 },
 }

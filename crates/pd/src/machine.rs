@@ -3,7 +3,7 @@
 //! Requests that change the replicated state become proposals; their answers wait until the log gives the command back. Timestamps and
 //! ids come out of reserves that were replicated ahead, so that most of them wait for nothing. All else is answered at once.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +16,7 @@ use proto::pdpb::StoreStats;
 
 use crate::fleet::Fleet;
 use crate::hot::Hot;
+use crate::labels::LabelMap;
 use crate::log::{LogEvent, Proposal, ProposalId};
 use crate::merges::{self, Merges};
 use crate::operator::{Operator, Operators};
@@ -27,6 +28,7 @@ use crate::splits::Splits;
 use crate::state::{State, is_tombstone};
 use crate::stores::{Beats, Liveness, StoreView};
 use crate::tso::{self, Tso};
+use crate::upgrade::{self, FEATURE_LEVEL};
 use crate::wishes::Wishes;
 use crate::{Error, MemberId};
 
@@ -160,13 +162,14 @@ pub struct Machine<T> {
     merge_after: Duration,
     /// Of the state, compiled.
     rules: RuleSet,
+    labels: LabelMap,
     fleet: Fleet,
     hot: Hot,
     wishes: Wishes,
     /// Of the store for etcd's clients.
     clients: etcd::Clients<T>,
-    /// Txn safe point that this leader has told them.
-    safe_point_told: Ts,
+    /// Scopes whose txn safe point in etcd may be out of date.
+    unpublished: BTreeSet<crate::gc::Scope>,
     /// When a region was last moved without need.
     shuffled: MonoTime,
     /// Whether it was last known where regions are, as far as schedulers need it.
@@ -226,11 +229,12 @@ impl<T> Machine<T> {
             merges: Merges::default(),
             merge_after: options.merge_after,
             rules,
+            labels: LabelMap::default(),
             fleet: Fleet::default(),
             hot: Hot::default(),
             wishes: Wishes::default(),
             clients: etcd::Clients::default(),
-            safe_point_told: Ts::default(),
+            unpublished: BTreeSet::new(),
             shuffled: MonoTime::default(),
             knows_regions: false,
             reports_due: false,
@@ -282,7 +286,7 @@ impl<T> Machine<T> {
             }
         }
         self.maybe_reserve(&mut effects);
-        self.maybe_tell_safe_point(&mut effects);
+        self.maybe_publish_safe_points(&mut effects);
         self.maybe_end_leases(now, &mut effects);
         self.maybe_tell_watchers(&mut effects);
         self.maybe_ask_for_reports(now, &mut effects);
@@ -305,6 +309,11 @@ impl<T> Machine<T> {
                 None => self.reserve_refused = true,
             },
             LogEvent::SnapshotWanted => self.give_snapshot(effects),
+            LogEvent::AllUpgraded => {
+                if self.state.feature_level < FEATURE_LEVEL {
+                    self.propose(Command::RaiseFeatureLevel(FEATURE_LEVEL), None, effects);
+                }
+            }
             LogEvent::Removed => {
                 self.removed = true;
                 effects.status_changed = true;
@@ -340,6 +349,7 @@ impl<T> Machine<T> {
             Request::Enlist(member) => self.on_enlist(member, token, effects),
             Request::RemoveMember(id) => self.on_remove_member(id, token, effects),
             Request::Etcd(ask) => self.on_etcd(now, token, ask, effects),
+            Request::Gc(request) => self.on_gc(wall, token, request, effects),
             Request::TransferLeader(to) => self.on_transfer_leader(to, token, effects),
             Request::StoreHeartbeat(stats) if self.state.is_bootstrapped() => {
                 let store = StoreId(stats.store_id);
@@ -420,46 +430,6 @@ impl<T> Machine<T> {
             Request::PutMaxPeerCount(max_peer_count) if self.state.is_bootstrapped() && max_peer_count > 0 => {
                 Command::PutClusterConfig(record::PutClusterConfig { max_peer_count })
             }
-            Request::UpdateGcSafePoint(target) if self.state.is_bootstrapped() => {
-                // Who moves the txn safe point from then on stays as it is.
-                let by_client = self.state.gc.client_collects;
-                Command::AdvanceTxnSafePoint(self.state.held_by_tidb(target, by_client, now_seconds))
-            }
-            Request::PutServiceSafePoint {
-                service,
-                ts,
-                ttl_seconds,
-            } if self.state.is_bootstrapped() => {
-                let expires_at_seconds = expiry(now_seconds, ttl_seconds);
-                let pin = record::Pin {
-                    name: service,
-                    ts: ts.0,
-                    expires_at_seconds,
-                };
-                Command::PutServiceSafePoint(record::PutServiceSafePoint {
-                    pin: Some(pin),
-                    drop: ttl_seconds <= 0,
-                    now_seconds,
-                })
-            }
-            Request::AdvanceGcSafePoint(target) if self.state.is_bootstrapped() => {
-                Command::AdvanceGcSafePoint(record::AdvanceGcSafePoint { target: target.0 })
-            }
-            Request::AdvanceTxnSafePoint { target, by_client } if self.state.is_bootstrapped() => {
-                Command::AdvanceTxnSafePoint(self.state.held_by_tidb(target, by_client, now_seconds))
-            }
-            Request::PutPin { name, ts, ttl_seconds } if self.state.is_bootstrapped() && ttl_seconds > 0 => {
-                let pin = record::Pin {
-                    name,
-                    ts: ts.0,
-                    expires_at_seconds: expiry(now_seconds, ttl_seconds),
-                };
-                Command::PutPin(record::PutPin {
-                    pin: Some(pin),
-                    now_seconds,
-                })
-            }
-            Request::DropPin { name } if self.state.is_bootstrapped() => Command::DropPin(record::DropPin { name, now_seconds }),
             Request::Schedule(change) if self.state.is_bootstrapped() => Command::Schedule(schedule::at(change, now_seconds)),
             request => return Err(request),
         })
@@ -496,11 +466,6 @@ impl<T> Machine<T> {
             Request::PutMaxPeerCount(_) => Err(Error::Invalid {
                 reason: "a region needs at least one peer".to_owned(),
             }),
-            Request::GcSafePoint => Ok(Reply::SafePoint(self.state.gc.gc_safe_point)),
-            Request::GcState => Ok(self.gc_state(wall)),
-            Request::PutPin { .. } => Err(Error::Invalid {
-                reason: "a barrier needs a time to live above zero".to_owned(),
-            }),
             Request::Tso { .. }
             | Request::SplitAt(_)
             | Request::Want(..)
@@ -519,11 +484,7 @@ impl<T> Machine<T> {
             | Request::CreateKeyspace(_)
             | Request::Bootstrap { .. }
             | Request::PutStore(_)
-            | Request::UpdateGcSafePoint(_)
-            | Request::AdvanceGcSafePoint(_)
-            | Request::AdvanceTxnSafePoint { .. }
-            | Request::DropPin { .. }
-            | Request::PutServiceSafePoint { .. } => unreachable!("answered before, or proposed"),
+            | Request::Gc(_) => unreachable!("answered before, or proposed"),
         }
     }
 
@@ -588,7 +549,7 @@ impl<T> Machine<T> {
 
     fn on_tso(&mut self, now: MonoTime, wall: WallTime, token: T, count: u32, effects: &mut Effects<T>) {
         if count == 0 || count > tso::BATCH_MAX {
-            let reason = format!("{count} timestamps were asked for: wanted 1 to {}", tso::BATCH_MAX);
+            let reason = format!("{count} timestamps were requested: expected 1 to {}", tso::BATCH_MAX);
             return effects.reply.push((token, Err(Error::Invalid { reason })));
         }
         self.tso_waiting.push_back((token, count));
@@ -612,7 +573,7 @@ impl<T> Machine<T> {
 
     fn on_alloc_ids(&mut self, token: T, count: u64, effects: &mut Effects<T>) {
         if count == 0 || count > ID_COUNT_MAX {
-            let reason = format!("{count} ids were asked for: wanted 1 to {ID_COUNT_MAX}");
+            let reason = format!("{count} ids were requested: expected 1 to {ID_COUNT_MAX}");
             return effects.reply.push((token, Err(Error::Invalid { reason })));
         }
         self.ids_waiting.push_back((token, count));
@@ -637,7 +598,8 @@ impl<T> Machine<T> {
             return;
         }
         if let Some(bound_ms) = self.tso.want_bound() {
-            self.propose(Command::ReserveTso(record::ReserveTso { bound_ms }), None, effects);
+            let gap = crate::gc::clock::gap_between(self.state.tso_bound_ms, bound_ms);
+            self.propose(Command::ReserveTso(record::ReserveTso { bound_ms, gap }), None, effects);
         }
         // Operators take ids without waiting, so some are always kept at hand.
         let wanted = self.ids_waiting.front().map_or(ID_LEFT_MIN, |&(_, count)| count);
@@ -653,6 +615,12 @@ impl<T> Machine<T> {
     }
 
     fn propose(&mut self, command: Command, token: Option<T>, effects: &mut Effects<T>) {
+        let Some(command) = upgrade::restrict(command, self.state.feature_level) else {
+            let reason = "this feature is unavailable until all PD members are upgraded".to_owned();
+            return effects
+                .reply
+                .extend(token.map(|token| (token, Err(Error::Invalid { reason }))));
+        };
         self.proposals += 1;
         let id = ProposalId(self.proposals);
         if let Some(token) = token {
@@ -677,13 +645,14 @@ impl<T> Machine<T> {
         if std::mem::take(&mut self.reserve_refused) {
             self.tso.ask_again();
             self.ids_on_their_way = false;
-            self.safe_point_told = Ts::default();
+            self.republish_safe_points();
         }
         let Some(command) = command else {
             return self.on_confirmed(proposal, effects);
         };
         let stores = self.state.stores.len();
         let outcome = self.state.apply(command);
+        self.after_gc(command);
         if schedule::concerns(command) {
             self.on_scheduling_changed();
         }
@@ -735,7 +704,7 @@ impl<T> Machine<T> {
         self.beats = Beats::new(now, wall);
         self.fleet.outdate();
         self.forget_leases();
-        self.safe_point_told = Ts::default();
+        self.republish_safe_points();
         self.tso = Tso::new(self.state.tso_bound_ms);
         self.ids = 0..0;
         self.ids_on_their_way = false;
@@ -784,14 +753,6 @@ fn check_ascending(ranges: &[KeyRange]) -> Result<(), Error> {
         });
     }
     Ok(())
-}
-
-/// When something that lives for `ttl_seconds` expires; zero stands for never.
-fn expiry(now_seconds: u64, ttl_seconds: i64) -> u64 {
-    match u64::try_from(ttl_seconds) {
-        Ok(ttl) if ttl_seconds != crate::gc::TTL_FOREVER => now_seconds.saturating_add(ttl),
-        _ => 0,
-    }
 }
 
 #[cfg(test)]

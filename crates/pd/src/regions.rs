@@ -102,7 +102,7 @@ impl RegionInfo {
         } else if region.region_epoch.is_none() {
             "has no epoch"
         } else if !region.end_key.is_empty() && region.start_key >= region.end_key {
-            "has its borders in the wrong order"
+            "has an end key that is not greater than its start key"
         } else if region.peers.iter().any(|peer| peer.id == 0 || peer.store_id == 0) {
             "has a peer without id or store"
         } else if !region
@@ -110,7 +110,7 @@ impl RegionInfo {
             .iter()
             .any(|peer| peer.id == self.leader.id && peer.store_id == self.leader.store_id)
         {
-            "has a leader that is none of its peers"
+            "has a leader that is not one of its peers"
         } else {
             return Ok(());
         };

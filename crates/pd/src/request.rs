@@ -12,7 +12,7 @@ use proto::pdpb::StoreStats;
 
 use crate::MemberId;
 use crate::etcd;
-use crate::gc::{Advanced, ServiceSafePoint};
+use crate::gc::{Advanced, GcRequest, GcStates, ServiceSafePoint};
 use crate::hot::{Rates, StoreHeat};
 use crate::operator::{Operator, Progress, Why};
 use crate::regions::{KeyRange, Lookup, RegionInfo};
@@ -98,32 +98,7 @@ pub enum Request {
     },
     MaxPeerCount,
     PutMaxPeerCount(u32),
-    GcSafePoint,
-    /// Old versions up to there may go: moves the txn safe point, which the gc safe point follows.
-    UpdateGcSafePoint(Ts),
-    GcState,
-    /// For the collector alone, after all locks up to there are resolved.
-    AdvanceGcSafePoint(Ts),
-    AdvanceTxnSafePoint {
-        target: Ts,
-        /// Rather than the placement driver's own collector, which stops for good once a client does it.
-        by_client: bool,
-    },
-    /// Keeps the txn safe point at or below `ts` for so many seconds ([`crate::gc::TTL_FOREVER`]: for ever).
-    PutPin {
-        name: String,
-        ts: Ts,
-        ttl_seconds: i64,
-    },
-    DropPin {
-        name: String,
-    },
-    /// Sets a service's safe point for so many seconds ([`crate::gc::TTL_FOREVER`]: for ever), or drops it when there are none.
-    PutServiceSafePoint {
-        service: String,
-        ts: Ts,
-        ttl_seconds: i64,
-    },
+    Gc(GcRequest),
 }
 
 /// Where a region is to be.
@@ -147,23 +122,23 @@ pub struct Standing {
 /// Why a region is not as its rules want it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
-    #[error("rules differ within it: it is to be divided")]
+    #[error("it spans a rule boundary and must be split")]
     Borders,
-    #[error("{rule} lacks a peer")]
+    #[error("{rule} is missing a peer")]
     LacksPeer { rule: String },
-    #[error("the peer on store {store} serves no rule")]
+    #[error("the peer on store {store} matches no rule")]
     SparePeer { store: StoreId },
-    #[error("a learner is to vote")]
+    #[error("a learner must be promoted to voter")]
     Learner,
-    #[error("the peer on store {store} must not lead")]
+    #[error("the peer on store {store} must not be the leader")]
     Leader { store: StoreId },
-    #[error("the peer on store {store} is silent or lags behind")]
+    #[error("the peer on store {store} is unreachable or lagging")]
     Lags { store: StoreId },
     /// It has no leader, or is about to have none.
-    #[error("most of its voters are on silent stores: nobody reads or writes it")]
+    #[error("most of its voters are on unreachable stores: it cannot serve reads or writes")]
     NoMajority,
     /// Most of their stores may be away, or this member has come to lead a moment ago.
-    #[error("no region's leader tells of the keys from \"{}\" to \"{}\"", .start.escape_ascii(), .end.escape_ascii())]
+    #[error("no region leader reports the keys from \"{}\" to \"{}\"", .start.escape_ascii(), .end.escape_ascii())]
     Untold { start: Bytes, end: Bytes },
 }
 
@@ -225,17 +200,10 @@ pub enum Reply {
     /// Also the one that was made.
     Keyspaces(Vec<KeyspaceMeta>),
     MaxPeerCount(u32),
-    SafePoint(Ts),
+    SafePoints(proto::ferrite_raft::SafePoints),
     ServiceSafePoint(ServiceSafePoint),
     Advanced(Advanced),
     /// The pin that was dropped.
     Pin(Option<record::Pin>),
-    /// The pins are those that have not expired at `now_seconds`.
-    GcState {
-        gc_safe_point: Ts,
-        txn_safe_point: Ts,
-        client_collects: bool,
-        pins: Vec<record::Pin>,
-        now_seconds: u64,
-    },
+    GcStates(Box<GcStates>),
 }

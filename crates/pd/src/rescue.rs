@@ -14,7 +14,7 @@ use crate::state::State;
 /// Ids that are passed over, as lost members may have given them out: far more than a cluster takes while one of its members lags.
 const IDS_PASSED_OVER: u64 = 1 << 30;
 /// Time that is passed over, in milliseconds. Timestamps may run ahead of a clock that was set back, and this member
-/// may not have heard for a while how far. More would have old versions collected too early: timestamps tell their age.
+/// may not have heard for a while how far.
 const TIME_PASSED_OVER: u64 = 3_600_000;
 
 /// What the member whose disk holds `stored` begins with as the only one: all that its log says counts, committed or not, as there is nobody else to
@@ -29,13 +29,24 @@ pub fn alone(stored: &Stored, now: WallTime) -> Result<Option<Stored>, Error> {
     state.members = [(id, me.clone())].into();
     state.id_next += IDS_PASSED_OVER;
     state.keyspaces.pass_over(0);
-    state.tso_bound_ms = state.tso_bound_ms.max(now.0) + TIME_PASSED_OVER;
+    let gap = skipped_time(state.tso_bound_ms, now);
+    state.skip_time(gap);
+    state.tso_bound_ms = gap.to_ms;
     let position = LogPosition {
         index: last(stored).index,
         // Above every term in which another could have written to this log.
         term: stored.hard_state.term + 1,
     };
     Ok(Some(Stored::beginning(id, vec![me], vec![id.0], position, state.to_record())))
+}
+
+/// The interval that recovery skips. It is recorded as a gap, so that GC does not count it.
+fn skipped_time(last_known_ms: u64, now: WallTime) -> record::TsoGap {
+    let from_ms = last_known_ms.max(now.0);
+    record::TsoGap {
+        from_ms,
+        to_ms: from_ms + TIME_PASSED_OVER,
+    }
 }
 
 /// What a store has seen of its cluster.
@@ -62,12 +73,14 @@ pub fn anew(member: MemberId, seen: Seen, max_peer_count: u32, now: WallTime) ->
     keyspaces.pass_over(seen.keyspace);
     let all_keys = KeyRange::default();
     let first_regions = known.scan(&all_keys, usize::MAX);
+    let gap = skipped_time(seen.ts.physical_ms(), now);
     let state = record::State {
         cluster_id: seen.cluster.0,
         created_at_seconds: now.seconds(),
         first_regions: first_regions.map(|info| info.region.clone()).collect(),
         id_next: seen.id + IDS_PASSED_OVER,
-        tso_bound_ms: seen.ts.physical_ms().max(now.0) + TIME_PASSED_OVER,
+        tso_bound_ms: gap.to_ms,
+        tso_gaps: vec![gap],
         max_peer_count,
         keyspace_id_next: keyspaces.id_next(),
         ..record::State::default()
@@ -148,7 +161,10 @@ mod tests {
         let reserves = [
             Command::CreateKeyspace(shop.clone()),
             Command::ReserveIds(ReserveIds { count: 500 }),
-            Command::ReserveTso(ReserveTso { bound_ms: 9_000 }),
+            Command::ReserveTso(ReserveTso {
+                bound_ms: 9_000,
+                gap: None,
+            }),
         ];
         stored.entries = (2..).zip(reserves).map(|(index, command)| entry(index, command)).collect();
         stored.hard_state.term = 4;

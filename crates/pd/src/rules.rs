@@ -5,6 +5,8 @@
 //! `pd/default` does: as many voters as the cluster's number of peers, apart by the cluster's location labels. A rule for the leader says
 //! it of that peer alone.
 
+mod stored;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -15,6 +17,7 @@ use proto::ferrite_pd::label_constraint::Op;
 use proto::ferrite_pd::placement_rule::Role;
 use proto::metapb::StoreLabel;
 
+pub use self::stored::StoredRules;
 use crate::Error;
 use crate::regions::{ends_after, invalid_reason};
 
@@ -26,6 +29,9 @@ const RULES_MAX: usize = 1000;
 const LABELS_MAX: usize = 64;
 const GROUP: &str = "pd";
 const ID: &str = "default";
+
+/// The groups whose settings differ from the default, by id.
+pub type Groups = BTreeMap<String, record::RuleGroup>;
 
 /// A rule as it holds in a segment.
 #[derive(Clone, Debug, PartialEq)]
@@ -76,6 +82,15 @@ impl RuleSet {
     /// Makes the set of a cluster whose regions have `peers` where no rule says otherwise. Errors if some region could not be led, or
     /// would have too many peers.
     pub fn compile<'a>(rules: impl Iterator<Item = &'a record::PlacementRule> + Clone, peers: u32) -> Result<RuleSet, Error> {
+        RuleSet::compile_with_groups(rules, &Groups::new(), peers)
+    }
+
+    /// Like [`RuleSet::compile`], for groups that have an index or override others.
+    pub fn compile_with_groups<'a>(
+        rules: impl Iterator<Item = &'a record::PlacementRule> + Clone,
+        groups: &Groups,
+        peers: u32,
+    ) -> Result<RuleSet, Error> {
         let ends = rules.clone().map(|rule| &rule.end_key).filter(|end| !end.is_empty());
         let borders: BTreeSet<Bytes> = rules.clone().map(|rule| &rule.start_key).chain(ends).cloned().collect();
         let first = std::iter::once(Bytes::new());
@@ -83,8 +98,15 @@ impl RuleSet {
         for border in first.chain(borders) {
             let covers = |rule: &&record::PlacementRule| rule.start_key <= border && ends_after(&rule.end_key, &border);
             let mut held: Vec<_> = rules.clone().filter(covers).collect();
-            held.sort_by(|a, b| (&a.group, a.index, &a.id).cmp(&(&b.group, b.index, &b.id)));
-            let segment = in_force(&held, peers);
+            held.sort_by_key(|rule| {
+                (
+                    groups.get(&rule.group).map_or(0, |group| group.index),
+                    &rule.group,
+                    rule.index,
+                    &rule.id,
+                )
+            });
+            let segment = in_force(&held, groups, peers);
             check_segment(&segment)?;
             segments.insert(border, segment.into());
         }
@@ -120,9 +142,12 @@ impl RuleSet {
 }
 
 /// What holds in a segment, of the rules that cover it, in their order.
-fn in_force(covering: &[&record::PlacementRule], peers: u32) -> Vec<Rule> {
+fn in_force(covering: &[&record::PlacementRule], groups: &Groups, peers: u32) -> Vec<Rule> {
     let mut held: Vec<&record::PlacementRule> = Vec::new();
     for rule in covering {
+        if groups.get(&rule.group).is_some_and(|group| group.overrides) {
+            held.retain(|other| other.group == rule.group);
+        }
         if rule.overrides {
             held.retain(|other| other.group != rule.group);
         }
@@ -192,21 +217,26 @@ fn check_segment(rules: &[Rule]) -> Result<(), Error> {
     let names = names.join(" and ");
     if peers > PEERS_MAX {
         return Err(invalid_reason(format!(
-            "{names} want {peers} peers of a region: at most {PEERS_MAX}"
+            "{names} require {peers} peers per region: the limit is {PEERS_MAX}"
         )));
     }
     if leaders > 1 {
-        return Err(invalid_reason(format!("{names} want {leaders} leaders of a region")));
+        return Err(invalid_reason(format!("{names} require {leaders} leaders per region")));
     }
     match may_lead {
         true => Ok(()),
-        false => Err(invalid_reason(format!("{names} want followers alone: nobody could lead"))),
+        false => Err(invalid_reason(format!(
+            "{names} allow only followers: no peer could be the leader"
+        ))),
     }
+}
+
+fn is_name(name: &str) -> bool {
+    !name.is_empty() && name.len() <= 128 && !name.contains('/')
 }
 
 /// Errors unless a rule is well formed by itself.
 pub fn check(rule: &record::PlacementRule, rules: usize) -> Result<(), Error> {
-    let is_name = |name: &str| !name.is_empty() && name.len() <= 128 && !name.contains('/');
     let valued = |constraint: &record::LabelConstraint| match constraint.op() {
         Op::In | Op::NotIn => !constraint.values.is_empty(),
         Op::Exists | Op::NotExists => constraint.values.is_empty(),
@@ -214,12 +244,14 @@ pub fn check(rule: &record::PlacementRule, rules: usize) -> Result<(), Error> {
     let known_op = |constraint: &record::LabelConstraint| Op::try_from(constraint.op).is_ok();
     let small = |constraint: &record::LabelConstraint| !constraint.key.is_empty() && constraint.values.len() <= LABELS_MAX;
     let fault = match rule {
-        _ if rules >= RULES_MAX => "is one too many: drop others first",
+        _ if rules >= RULES_MAX => "exceeds the limit on the number of rules: delete others first",
         _ if !is_name(&rule.group) || !is_name(&rule.id) => "needs a group and an id of up to 128 bytes, without `/`",
-        _ if !rule.end_key.is_empty() && rule.start_key >= rule.end_key => "has its borders in the wrong order",
+        _ if !rule.end_key.is_empty() && rule.start_key >= rule.end_key => {
+            "has an end key that is not greater than its start key"
+        }
         _ if rule.count == 0 || rule.count as usize > PEERS_MAX => "needs a count from 1 to 16",
-        _ if Role::try_from(rule.role).is_err() || !rule.constraints.iter().all(known_op) => "is of a later version",
-        _ if rule.constraints.len() > LABELS_MAX || rule.location_labels.len() > LABELS_MAX => "names too many labels",
+        _ if Role::try_from(rule.role).is_err() || !rule.constraints.iter().all(known_op) => "requires a newer version",
+        _ if rule.constraints.len() > LABELS_MAX || rule.location_labels.len() > LABELS_MAX => "has too many labels",
         _ if !rule.constraints.iter().all(small) => "has a constraint without key or with too many values",
         _ if !rule.constraints.iter().all(valued) => "needs values for in and notIn, and none for exists and notExists",
         _ => return Ok(()),

@@ -10,9 +10,10 @@ use proto::metapb::Store;
 
 use crate::Error;
 use crate::fleet::{ARRIVING_MAX, location_unit};
+use crate::labels::LabelRules;
 use crate::regions::invalid_reason;
 use crate::request::Reply;
-use crate::rules::{self, RuleSet};
+use crate::rules::{RuleSet, StoredRules};
 
 /// All schedulers.
 pub const SCHEDULERS: [Scheduler; 6] = [
@@ -36,8 +37,8 @@ pub struct Scheduling {
     pauses: BTreeMap<Scheduler, u64>,
     /// Of store 0: of all without one.
     arriving_max: BTreeMap<StoreId, u32>,
-    /// By group and id.
-    rules: BTreeMap<(String, String), record::PlacementRule>,
+    rules: StoredRules,
+    label_rules: LabelRules,
 }
 
 /// Whether a scheduler runs unless it is switched.
@@ -90,18 +91,16 @@ impl Scheduling {
 
     /// The rules, for a cluster whose regions have `peers` where no rule says otherwise.
     pub fn rules(&self, peers: u32) -> RuleSet {
-        RuleSet::compile(self.rules.values(), peers).expect("rules are checked before they are taken")
+        self.rules.compile(peers)
     }
 
     /// The rules as people set them, with the one that holds where no other does.
     pub fn rule_records(&self, peers: u32) -> Vec<record::PlacementRule> {
-        let built_in = rules::default_rule(peers);
-        let is_replaced = self.rules.contains_key(&(built_in.group.clone(), built_in.id.clone()));
-        self.rules
-            .values()
-            .cloned()
-            .chain((!is_replaced).then_some(built_in))
-            .collect()
+        self.rules.with_default(peers)
+    }
+
+    pub fn label_rules(&self) -> &LabelRules {
+        &self.label_rules
     }
 
     /// Changes what does not concern a store's own record.
@@ -120,8 +119,10 @@ impl Scheduling {
             Kind::Scheduler(change) => self.switch(change.scheduler(), change.on)?,
             Kind::Pause(pause) => self.pause(pause)?,
             Kind::StoreLimit(limit) => self.limit(*limit),
-            Kind::PutRule(rule) => self.put_rule(rule)?,
-            Kind::DropRule(name) => self.drop_rule(name)?,
+            Kind::PutRule(rule) => self.rules.put(rule)?,
+            Kind::DropRule(name) => self.rules.delete(name)?,
+            Kind::RuleBatch(batch) => self.rules.apply(batch)?,
+            Kind::LabelPatch(patch) => self.label_rules.apply(patch)?,
             Kind::DrainStore(_) | Kind::KeepStore(_) | Kind::RemoveStore(_) | Kind::LoseStore(_) => {}
         }
         Ok(Reply::Done)
@@ -152,30 +153,6 @@ impl Scheduling {
         };
     }
 
-    fn put_rule(&mut self, rule: &record::PlacementRule) -> Result<(), Error> {
-        let key = (rule.group.clone(), rule.id.clone());
-        let others = self.rules.keys().filter(|other| **other != key).count();
-        rules::check(rule, others)?;
-        let mut changed = self.rules.clone();
-        changed.insert(key, rule.clone());
-        self.take_rules(changed)
-    }
-
-    fn drop_rule(&mut self, name: &record::RuleName) -> Result<(), Error> {
-        let mut changed = self.rules.clone();
-        if changed.remove(&(name.group.clone(), name.id.clone())).is_none() {
-            return Err(invalid_reason(format!("there is no rule {}/{}", name.group, name.id)));
-        }
-        self.take_rules(changed)
-    }
-
-    fn take_rules(&mut self, rules: BTreeMap<(String, String), record::PlacementRule>) -> Result<(), Error> {
-        // Whether they can hold does not depend on the number of peers where they say nothing: the fewest are taken.
-        RuleSet::compile(rules.values(), 1)?;
-        self.rules = rules;
-        Ok(())
-    }
-
     pub fn to_record(&self) -> record::Scheduling {
         let pause = |(scheduler, until): (&Scheduler, &u64)| record::SchedulerPause {
             scheduler: *scheduler as i32,
@@ -194,7 +171,9 @@ impl Scheduling {
             pauses: self.pauses.iter().map(pause).collect(),
             grant_leaders: self.grant_leaders.iter().map(|store| store.0).collect(),
             store_limits: self.arriving_max.iter().map(limit).collect(),
-            rules: self.rules.values().cloned().collect(),
+            rules: self.rules.rules().cloned().collect(),
+            rule_groups: self.rules.groups().cloned().collect(),
+            label_rules: self.label_rules.live(0).collect(),
         }
     }
 
@@ -214,11 +193,8 @@ impl Scheduling {
                 .iter()
                 .map(|limit| (StoreId(limit.store), limit.arriving_max))
                 .collect(),
-            rules: record
-                .rules
-                .into_iter()
-                .map(|rule| ((rule.group.clone(), rule.id.clone()), rule))
-                .collect(),
+            rules: StoredRules::new(record.rules, record.rule_groups),
+            label_rules: LabelRules::new(record.label_rules),
         };
         if record.is_balance_off {
             scheduling
@@ -231,7 +207,7 @@ impl Scheduling {
 
 fn check_known(scheduler: Scheduler) -> Result<(), Error> {
     match scheduler {
-        Scheduler::NoScheduler => Err(invalid_reason("this version does not know that scheduler".to_owned())),
+        Scheduler::NoScheduler => Err(invalid_reason("this version does not support that scheduler".to_owned())),
         _ => Ok(()),
     }
 }

@@ -150,7 +150,7 @@ impl Pd {
     /// Starts the member whose log is `log` and takes part in its group. `handle` was not started before.
     pub fn start(handle: Handle, log: FileLog, options: Options, transport: impl Transport, seed: u64, fatal: Fatal) -> Pd {
         let identity = &log.stored().identity;
-        assert_eq!(identity.member, options.member, "the log is another member's");
+        assert_eq!(identity.member, options.member, "the log belongs to another member");
         let snapshot = &log.stored().snapshot;
         let machine = Machine::new(options, State::from_record(snapshot.state.clone()), snapshot.position.index);
         let group = Group::new(log.stored(), seed, MonoTime::now());

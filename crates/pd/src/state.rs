@@ -4,32 +4,27 @@
 //! changes nothing, and refusing is a result like any other. What may be lost with a restart (regions, store statistics, timestamps
 //! within the bound) is not here.
 
+mod gc;
+
 use std::collections::BTreeMap;
 
 use base::{ClusterId, StoreId, Ts};
-use bytes::Bytes;
-use proto::etcdserverpb::{PutRequest, RangeRequest};
 use proto::ferrite_pd as record;
 use proto::ferrite_pd::change_member::Kind;
 use proto::ferrite_pd::command::Kind as Command;
 use proto::metapb::{NodeState, Region, Store, StoreState};
-use proto::mvccpb::KeyValue;
 
 use proto::ferrite_pd::schedule::Kind as Schedule;
 
 use crate::etcd::Etcd;
 use crate::gc::Gc;
+use crate::gc::clock::Gaps;
 use crate::keyspaces::Keyspaces;
 use crate::leases;
 use crate::regions::{Directory, RegionInfo};
 use crate::request::Reply;
 use crate::scheduling::Scheduling;
 use crate::{Error, MemberId};
-
-/// Between these lies for each server of TiDB the timestamp of its oldest transaction, in decimal, and 0 for none.
-const TIDB_READERS: [&[u8]; 2] = [b"/tidb/server/minstartts/", b"/tidb/server/minstartts0"];
-/// Here TiDB keeps the txn safe point, in decimal, and clients in Go look for it, whoever moves it.
-const SAVED_SAFE_POINT: &[u8] = b"/tidb/store/gcworker/saved_safe_point";
 
 /// See the module.
 #[derive(Clone, Debug, PartialEq)]
@@ -46,11 +41,18 @@ pub struct State {
     pub tso_bound_ms: u64,
     /// Peers that each region should have.
     pub max_peer_count: u32,
+    /// Of the shared scope.
     pub gc: Gc,
+    pub keyspace_gc: BTreeMap<u32, Gc>,
+    pub tso_gaps: Gaps,
     pub scheduling: Scheduling,
     /// For etcd's clients.
     pub etcd: Etcd,
     pub keyspaces: Keyspaces,
+    /// See [`crate::upgrade`].
+    pub feature_level: u32,
+    /// A timestamp that a replication tool publishes for readers. It only increases.
+    pub external_ts: Ts,
 }
 
 impl Default for State {
@@ -65,9 +67,13 @@ impl Default for State {
             tso_bound_ms: 0,
             max_peer_count: 0,
             gc: Gc::default(),
+            keyspace_gc: BTreeMap::new(),
+            tso_gaps: Gaps::default(),
             scheduling: Scheduling::default(),
             etcd: Etcd::default(),
             keyspaces: Keyspaces::default(),
+            feature_level: 0,
+            external_ts: Ts::default(),
         }
     }
 }
@@ -87,23 +93,20 @@ impl State {
             Command::Bootstrap(c) => return self.bootstrap(c),
             Command::PutStore(c) => return self.put_store(c.store.as_ref()),
             Command::ReserveIds(c) => return Ok(self.reserve_ids(c.count)),
-            Command::ReserveTso(c) => self.tso_bound_ms = self.tso_bound_ms.max(c.bound_ms),
+            Command::ReserveTso(c) => self.reserve_tso(c),
             Command::PutClusterConfig(c) => self.max_peer_count = c.max_peer_count,
-            Command::UpdateGcSafePoint(c) => return Ok(Reply::SafePoint(self.gc.update(Ts(c.target), c.now_seconds))),
-            Command::AdvanceGcSafePoint(c) => return self.gc.advance_gc(Ts(c.target)).map(Reply::Advanced),
-            Command::AdvanceTxnSafePoint(c) => {
-                let moved = self
-                    .gc
-                    .advance_txn(Ts(c.target), c.by_client, c.now_seconds, c.reader.as_ref());
-                return moved.map(Reply::Advanced);
-            }
-            Command::PutPin(c) => self.gc.put_pin(&c.pin.clone().unwrap_or_default(), c.now_seconds)?,
-            Command::DropPin(c) => return Ok(Reply::Pin(self.gc.drop_pin(&c.name, c.now_seconds))),
-            Command::PutServiceSafePoint(c) => return self.gc.put_service(c).map(Reply::ServiceSafePoint),
+            Command::UpdateGcSafePoint(c) => _ = self.gc.update(Ts(c.target), c.now_seconds),
+            Command::AdvanceGcSafePoint(c) => return self.advance_gc_safe_point(c).map(Reply::Advanced),
+            Command::AdvanceTxnSafePoint(c) => return self.advance_txn_safe_point(c).map(Reply::Advanced),
+            Command::PutPin(c) => self.put_pin(c)?,
+            Command::DropPin(c) => return Ok(Reply::Pin(self.drop_pin(c))),
+            Command::PutServiceSafePoint(c) => return self.put_service_safe_point(c).map(Reply::ServiceSafePoint),
             Command::Etcd(c) => {
                 let answer = self.etcd.apply(c).map_err(Error::Etcd);
                 return answer.map(|answer| Reply::Etcd(Box::new(answer)));
             }
+            Command::RaiseFeatureLevel(level) => self.feature_level = self.feature_level.max(*level),
+            Command::SetExternalTs(ts) => self.set_external_ts(Ts(*ts))?,
             Command::CreateKeyspace(c) => return self.keyspaces.create(c).map(|made| Reply::Keyspaces(vec![made])),
         }
         Ok(Reply::Done)
@@ -144,7 +147,7 @@ impl State {
     fn schedule(&mut self, change: &record::Schedule) -> Result<Reply, Error> {
         let Some(kind) = &change.kind else {
             return Err(Error::Invalid {
-                reason: "this version does not know that change of scheduling".to_owned(),
+                reason: "this version does not support that scheduling change".to_owned(),
             });
         };
         let store = match kind {
@@ -163,7 +166,7 @@ impl State {
             Schedule::DrainStore(_) => (StoreState::Offline, NodeState::Removing),
             Schedule::KeepStore(_) => (StoreState::Up, NodeState::Serving),
             Schedule::RemoveStore(_) if known.state() != StoreState::Offline => {
-                let reason = format!("store {store} is to be drained first");
+                let reason = format!("store {store} must be drained first");
                 return Err(Error::Invalid { reason });
             }
             Schedule::RemoveStore(_) => (StoreState::Tombstone, NodeState::Removed),
@@ -221,54 +224,24 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// What to propose for a txn safe point of `target`: no more than transactions of TiDB allow. Decided before it is
-    /// proposed, so that members of every version make the same of the entry.
-    pub fn held_by_tidb(&self, target: Ts, by_client: bool, now_seconds: u64) -> record::AdvanceTxnSafePoint {
-        let reader = self.oldest_of_tidb().filter(|reader| Ts(reader.ts) < target);
-        let held = |reader: &record::Pin| target.min(self.gc.txn_safe_point.max(Ts(reader.ts)));
-        record::AdvanceTxnSafePoint {
-            target: reader.as_ref().map_or(target, held).0,
-            now_seconds,
-            by_client,
-            reader,
+    fn reserve_tso(&mut self, command: &record::ReserveTso) {
+        // A leader may propose a bound twice.
+        if let Some(gap) = command.gap.filter(|gap| gap.to_ms > self.tso_bound_ms) {
+            self.skip_time(gap);
         }
+        self.tso_bound_ms = self.tso_bound_ms.max(command.bound_ms);
     }
 
-    /// The oldest transaction that TiDB's servers say they run. Those that move the txn safe point by its own call
-    /// leave it to the placement driver to look.
-    fn oldest_of_tidb(&self) -> Option<record::Pin> {
-        let [key, range_end] = TIDB_READERS.map(Bytes::from_static);
-        let request = RangeRequest {
-            key,
-            range_end,
-            ..RangeRequest::default()
-        };
-        let pin = |pair: KeyValue| {
-            let ts = decimal(&pair)?;
-            let name = String::from_utf8_lossy(&pair.key).into_owned();
-            (ts > 0).then_some(record::Pin {
-                name,
-                ts,
-                expires_at_seconds: 0,
-            })
-        };
-        let found = self.etcd.range(&request).ok()?.kvs;
-        found.into_iter().filter_map(pin).min_by_key(|pin| pin.ts)
-    }
-
-    /// What etcd's clients should find of the txn safe point, unless they do already. They may write it themselves.
-    pub fn safe_point_to_tell(&self) -> Option<PutRequest> {
-        let (key, safe_point) = (Bytes::from_static(SAVED_SAFE_POINT), self.gc.txn_safe_point.0);
-        let request = RangeRequest {
-            key: key.clone(),
-            ..RangeRequest::default()
-        };
-        let told = self.etcd.range(&request).ok()?.kvs.first().and_then(decimal);
-        (told < Some(safe_point)).then(|| PutRequest {
-            key,
-            value: safe_point.to_string().into(),
-            ..PutRequest::default()
-        })
+    fn set_external_ts(&mut self, ts: Ts) -> Result<(), Error> {
+        if ts <= self.external_ts {
+            let reason = format!(
+                "external timestamp {ts} must be greater than the current one, {}",
+                self.external_ts
+            );
+            return Err(Error::Invalid { reason });
+        }
+        self.external_ts = ts;
+        Ok(())
     }
 
     fn reserve_ids(&mut self, count: u64) -> Reply {
@@ -279,6 +252,13 @@ impl State {
 
     /// The form that snapshots hold.
     pub fn to_record(&self) -> record::State {
+        let keyspace_gc = |(keyspace, gc): (&u32, &Gc)| record::KeyspaceGc {
+            keyspace: *keyspace,
+            gc_safe_point: gc.gc_safe_point.0,
+            txn_safe_point: gc.txn_safe_point.0,
+            pins: gc.pins().cloned().collect(),
+            client_until_seconds: gc.client_until_seconds,
+        };
         record::State {
             cluster_id: self.cluster.0,
             created_at_seconds: self.created_at_seconds,
@@ -291,16 +271,27 @@ impl State {
             gc_safe_point: self.gc.gc_safe_point.0,
             txn_safe_point: self.gc.txn_safe_point.0,
             pins: self.gc.pins().cloned().collect(),
-            client_collects: self.gc.client_collects,
+            client_collects: self.gc.client_until_seconds.is_some(),
+            client_until_seconds: self.gc.client_until_seconds.unwrap_or(0),
+            keyspace_gc: self.keyspace_gc.iter().map(keyspace_gc).collect(),
+            tso_gaps: self.tso_gaps.0.clone(),
             scheduling: Some(self.scheduling.to_record()),
             etcd: Some(self.etcd.to_record()),
             keyspaces: self.keyspaces.to_record(),
             keyspace_id_next: self.keyspaces.id_next(),
+            feature_level: self.feature_level,
+            external_ts: self.external_ts.0,
         }
     }
 
     pub fn from_record(record: record::State) -> State {
+        let keyspace_gc = |gc: record::KeyspaceGc| {
+            let state = Gc::new(Ts(gc.gc_safe_point), Ts(gc.txn_safe_point), gc.client_until_seconds, gc.pins);
+            (gc.keyspace, state)
+        };
         State {
+            keyspace_gc: record.keyspace_gc.into_iter().map(keyspace_gc).collect(),
+            tso_gaps: Gaps(record.tso_gaps),
             cluster: ClusterId(record.cluster_id),
             created_at_seconds: record.created_at_seconds,
             members: record
@@ -316,19 +307,16 @@ impl State {
             gc: Gc::new(
                 Ts(record.gc_safe_point),
                 Ts(record.txn_safe_point),
-                record.client_collects,
+                record.client_collects.then_some(record.client_until_seconds),
                 record.pins,
             ),
             scheduling: Scheduling::from_record(record.scheduling.unwrap_or_default()),
             etcd: Etcd::from_record(record.etcd.unwrap_or_default()),
             keyspaces: Keyspaces::from_record(record.keyspaces, record.keyspace_id_next),
+            feature_level: record.feature_level,
+            external_ts: Ts(record.external_ts),
         }
     }
-}
-
-/// A pair's value as a number.
-fn decimal(pair: &KeyValue) -> Option<u64> {
-    std::str::from_utf8(&pair.value).ok()?.parse().ok()
 }
 
 /// Whether the store was taken out of the cluster for good.
@@ -365,6 +353,6 @@ fn check_covers_all_keys(regions: &[Region]) -> Result<(), Error> {
 
 fn no_cover() -> Error {
     Error::Invalid {
-        reason: "the first regions must follow one another and cover all keys".to_owned(),
+        reason: "the initial regions must be contiguous and cover all keys".to_owned(),
     }
 }

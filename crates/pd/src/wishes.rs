@@ -101,13 +101,11 @@ impl Wishes {
         let at = at.ok_or_else(|| invalid_reason(format!("region {} has no peer on store {to}", fit.info.id())))?;
         let is_voter = fit.peers()[at].role() == PeerRole::Voter;
         if !is_voter || !fit.may_lead(at) || !fit.store_of(&fit.peers()[at]).is_some_and(Candidate::may_lead) {
-            return Err(invalid_reason(format!("the peer on store {to} must not lead")));
+            return Err(invalid_reason(format!("the peer on store {to} must not be the leader")));
         }
         let leader = StoreId(fit.info.leader.store_id);
         if fit.fleet.grants(leader) && !fit.fleet.grants(to) {
-            return Err(invalid_reason(format!(
-                "leaders are to be on store {leader} (`grant-leader`)"
-            )));
+            return Err(invalid_reason(format!("leaders must be on store {leader} (`grant-leader`)")));
         }
         self.put(now, fit, Why::Wish, Vec::new(), Some(to))
     }
@@ -118,12 +116,12 @@ impl Wishes {
         let id = fit.info.id();
         let at = holds(from).ok_or_else(|| invalid_reason(format!("region {id} has no peer on store {from}")))?;
         if holds(to).is_some() {
-            return Err(invalid_reason(format!("region {id} has a peer on store {to} already")));
+            return Err(invalid_reason(format!("region {id} already has a peer on store {to}")));
         }
         let target = fit.fleet.get(to).ok_or(Error::StoreNotFound { store: to })?;
         let allows = |rule: &Rule| rule.allows(&target.labels) && serves(target, rule);
         if !target.is_open() || !fit.rule_at(at).is_some_and(allows) {
-            return Err(invalid_reason(format!("store {to} must not take that peer")));
+            return Err(invalid_reason(format!("store {to} is not eligible for that peer")));
         }
         self.put(now, fit, Why::Wish, vec![(from, to)], None)
     }

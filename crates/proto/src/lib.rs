@@ -15,6 +15,12 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 /// Label by which Ferrite's stores tell the API version of their data, as `metapb::Store` has it. TiKV's have none of that name.
 pub const API_LABEL: &str = "api-version";
 
+/// `RequestHeader.caller_component` of Ferrite's clients.
+pub const CLIENT_COMPONENT: &str = "ferrite-client";
+
+/// The keyspace id that stands for "no keyspace" in PD's GC calls.
+pub const NULL_KEYSPACE: u32 = u32::MAX;
+
 /// Timestamps beside gRPC, for members that tell of it (RFC 12). A client sends the preface and the member sends it back. Then each
 /// `TsoRequest` gets a `TsoResponse`, both behind four bytes of length (big-endian); one whose header has an error is the last.
 pub mod tso_frames {

@@ -122,7 +122,7 @@ fn encoding(headers: &HeaderMap) -> Result<Option<CompressionEncoding>, Status> 
         Some(b"gzip") => Ok(Some(CompressionEncoding::Gzip)),
         Some(other) => {
             let mut status = Status::unimplemented(format!(
-                "messages compressed with \"{}\" are not taken: use gzip, or send them as they are",
+                "compression \"{}\" is not supported: use gzip or no compression",
                 other.escape_ascii()
             ));
             status

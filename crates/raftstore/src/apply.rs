@@ -385,18 +385,17 @@ impl Applier {
                 current: std::iter::once(&self.region).chain(&self.siblings).cloned().collect(),
             }));
         }
+        let changes = command::changes_of(command).ok_or_else(|| Error::Inconsistent {
+            region: RegionId(self.region.id),
+            what: "a raft entry contains a change that this version does not support".to_owned(),
+        })?;
         if planted::on(Bug::ApplyTwiceAfterSnapshot) {
-            self.replay
-                .extend(command.changes.iter().cloned().filter_map(command::change_from_wire));
+            self.replay.extend(changes.iter().cloned());
             self.replay.drain(..self.replay.len().saturating_sub(8));
         }
         // With the apply state.
-        self.batch.reserve(command.changes.len() + 1);
-        for change in command.changes {
-            let change = command::change_from_wire(change).ok_or_else(|| Error::Inconsistent {
-                region: RegionId(self.region.id),
-                what: "a raft entry holds a change that this version does not know".to_owned(),
-            })?;
+        self.batch.reserve(changes.len() + 1);
+        for change in changes {
             self.apply_change(change)?;
         }
         Ok(Ok(()))

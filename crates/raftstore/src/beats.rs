@@ -2,13 +2,15 @@
 //!
 //! A region that hibernates sends nothing, so that its silence tells nothing. Instead stores tell each other, once for all their
 //! regions, that they live. When one falls silent, the regions with a peer there wake (`peer::hibernate`) and find out for themselves.
-//! A store whose disk is almost full says so on the same way: leaders refuse what would fill it up, for a store that cannot append stops.
+//!
+//! The same messages report an almost full disk, because a store stops if it cannot append to its log. A leader withholds entries from
+//! such a follower while the other replicas form a majority, and otherwise rejects writes that add data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use base::{MonoTime, StoreId};
-use proto::metapb::Peer;
+use proto::metapb::{Peer, Region};
 
 use crate::RaftMessage;
 use crate::config::Config;
@@ -63,6 +65,28 @@ impl Beats {
 
     pub fn is_full(&self, store: StoreId) -> bool {
         self.full.contains(&store)
+    }
+
+    /// Whether the voters that are reachable and have free space form a majority, in both halves of a joint configuration.
+    pub fn has_healthy_majority(&self, region: &Region) -> bool {
+        let is_healthy = |id: &&u64| {
+            let store = crate::region::peer_of(region, base::PeerId(**id)).map(|peer| StoreId(peer.store_id));
+            store.is_some_and(|store| !self.is_full(store) && !self.is_silent(store))
+        };
+        let conf = crate::region::conf_state(region);
+        [&conf.voters, &conf.voters_outgoing]
+            .iter()
+            .all(|voters| voters.is_empty() || 2 * voters.iter().filter(is_healthy).count() > voters.len())
+    }
+
+    /// The almost full store that prevents a region led by this store from accepting new data.
+    pub fn blocking_store(&self, region: &Region) -> Option<StoreId> {
+        if self.is_full(self.me) {
+            return Some(self.me);
+        }
+        let mut stores = region.peers.iter().map(|peer| StoreId(peer.store_id));
+        let full = stores.find(|store| self.is_full(*store))?;
+        (!self.has_healthy_majority(region)).then_some(full)
     }
 
     /// Whether any store is, this one among them.

@@ -13,7 +13,7 @@ use proto::ferrite_raft::{Change, Command, ConfChange, change, conf_change};
 use proto::metapb::{Peer, PeerRole, Region, RegionEpoch};
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
 
-use crate::digest;
+use crate::{digest, legacy};
 
 pub use conf_change::{Kind as ConfKind, One as ConfOne};
 
@@ -22,7 +22,7 @@ pub use conf_change::{Kind as ConfKind, One as ConfOne};
 pub enum AdminError {
     #[error(transparent)]
     Region(#[from] engine::kv::Error),
-    #[error("change of region {region} is refused: {reason}")]
+    #[error("change of region {region} is rejected: {reason}")]
     Refused { region: base::RegionId, reason: &'static str },
 }
 
@@ -36,13 +36,15 @@ pub fn weight(change: &Modify) -> usize {
     key + value + 24
 }
 
-fn cf_number(cf: Cf) -> u32 {
-    cf as u32
-}
-
 /// The data family of this number; families of the store's own are never replicated.
 pub(crate) fn cf_from_number(number: u32) -> Option<Cf> {
     Cf::DATA.into_iter().find(|cf| *cf as u32 == number)
+}
+
+/// The column family that a message between stores names by a [shared](Cf::shared) number and a flag.
+pub(crate) fn cf_from_wire(number: u32, is_raw: bool) -> Option<Cf> {
+    let shared = Cf::TXN.into_iter().find(|cf| *cf as u32 == number)?;
+    Some(if is_raw { shared.raw() } else { shared })
 }
 
 fn change_to_wire(change: Modify) -> Change {
@@ -53,15 +55,16 @@ fn change_to_wire(change: Modify) -> Change {
     };
     Change {
         kind: kind as i32,
-        cf: cf_number(cf),
+        cf: cf.shared() as u32,
+        raw: cf.is_raw(),
         key,
         value,
     }
 }
 
 /// Turns a stored change back, or `None` if no version of ours wrote it.
-pub(crate) fn change_from_wire(change: Change) -> Option<Modify> {
-    let cf = cf_from_number(change.cf)?;
+fn change_from_wire(change: Change) -> Option<Modify> {
+    let cf = cf_from_wire(change.cf, change.raw)?;
     Some(match change::Kind::try_from(change.kind).ok()? {
         change::Kind::Put => Modify::Put {
             cf,
@@ -74,6 +77,15 @@ pub(crate) fn change_from_wire(change: Change) -> Option<Modify> {
             start: change.key,
             end: change.value,
         },
+    })
+}
+
+/// The changes of a command, or `None` if no version of ours wrote one of them.
+pub(crate) fn changes_of(command: Command) -> Option<Vec<Modify>> {
+    let changes: Vec<Modify> = command.changes.into_iter().map(change_from_wire).collect::<Option<_>>()?;
+    Some(match command.marks_raw {
+        true => changes,
+        false => legacy::separate_changes(&changes),
     })
 }
 
@@ -99,6 +111,7 @@ pub fn encode_changes(epoch: RegionEpoch, changes: Vec<Modify>) -> Vec<u8> {
     Command {
         epoch: Some(epoch),
         changes,
+        marks_raw: true,
         ..Command::default()
     }
     .encode_to_vec()
@@ -163,7 +176,7 @@ pub fn apply_conf_change(region: &Region, epoch: RegionEpoch, changes: &[ConfOne
         return refuse("it changes nothing");
     }
     if crate::region::is_joint(region) {
-        return refuse("the one before has not left its joint state yet");
+        return refuse("the previous change has not left its joint state yet");
     }
     let stores: BTreeSet<u64> = changes
         .iter()
@@ -171,34 +184,34 @@ pub fn apply_conf_change(region: &Region, epoch: RegionEpoch, changes: &[ConfOne
         .map(|peer| peer.store_id)
         .collect();
     if stores.len() != changes.len() {
-        return refuse("it names a store twice, or a change without a peer");
+        return refuse("it lists a store twice, or has a change without a peer");
     }
     let joint = changes.len() > 1;
     let mut next = region.clone();
     for one in changes {
         let Some(peer) = &one.peer else {
-            return refuse("a change names no peer");
+            return refuse("a change has no peer");
         };
         let at = next.peers.iter().position(|p| p.store_id == peer.store_id);
         match at {
             Some(at) if next.peers[at].id != peer.id => return refuse("the store holds another peer of the region"),
-            None if one.kind() == ConfKind::Remove => return refuse("the peer to remove is not there"),
-            None if peer.id == 0 || peer.store_id == 0 => return refuse("a peer needs its id and its store's"),
+            None if one.kind() == ConfKind::Remove => return refuse("the peer to remove does not exist"),
+            None if peer.id == 0 || peer.store_id == 0 => return refuse("a peer requires a peer id and a store id"),
             _ => {}
         }
         let role_now = at.map(|at| next.peers[at].role());
         let role_next = match (one.kind(), role_now) {
-            (ConfKind::AddVoter, Some(PeerRole::Voter)) => return refuse("the peer is a voter already"),
+            (ConfKind::AddVoter, Some(PeerRole::Voter)) => return refuse("the peer is already a voter"),
             (ConfKind::AddVoter, _) if joint => PeerRole::IncomingVoter,
             (ConfKind::AddVoter, _) => PeerRole::Voter,
-            (ConfKind::AddLearner, Some(PeerRole::Learner)) => return refuse("the peer is a learner already"),
+            (ConfKind::AddLearner, Some(PeerRole::Learner)) => return refuse("the peer is already a learner"),
             (ConfKind::AddLearner, Some(_)) if joint => PeerRole::DemotingVoter,
             (ConfKind::AddLearner, _) => PeerRole::Learner,
             (ConfKind::Remove, _) if !joint || role_now == Some(PeerRole::Learner) => {
                 next.peers.remove(at.expect("checked above: the peer to remove is there"));
                 continue;
             }
-            (ConfKind::Remove, _) => return refuse("a voter leaves a joint change by becoming a learner first"),
+            (ConfKind::Remove, _) => return refuse("a joint change must demote a voter to learner before it is removed"),
         };
         match at {
             Some(at) => next.peers[at].set_role(role_next),
@@ -217,7 +230,7 @@ pub fn apply_conf_change(region: &Region, epoch: RegionEpoch, changes: &[ConfOne
         return refuse("no voter would be left");
     }
     if joint && !crate::region::is_joint(&next) {
-        return refuse("learners are changed one at a time");
+        return refuse("learners must be changed one at a time");
     }
     bump_conf_ver(&mut next, changes.len() as u64);
     Ok(next)

@@ -71,7 +71,8 @@ pub fn digest(data: &dyn Snapshot, region: &Region, garbage: Garbage, safe_point
 /// One figure for all families of a region.
 pub fn sum(families: &[FamilyDigest]) -> u64 {
     let mut hasher = CRC.digest();
-    for family in families {
+    // Empty raw column families are left out, so that replicas without raw data agree with those of store format 1.
+    for family in families.iter().filter(|family| family.keys > 0 || !family.cf.is_raw()) {
         hasher.update(&[family.cf as u8]);
         hasher.update(&family.keys.to_be_bytes());
         hasher.update(&family.crc.to_be_bytes());

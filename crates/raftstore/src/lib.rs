@@ -17,6 +17,7 @@ pub mod config;
 pub mod delegate;
 pub mod digest;
 pub mod lease;
+pub mod legacy;
 pub mod log;
 pub mod merge;
 pub mod message;

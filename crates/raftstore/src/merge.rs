@@ -93,13 +93,13 @@ fn check_pair(source: &Region, target: &Region) -> Result<(), AdminError> {
     let touches = |a: &Region, b: &Region| !a.end_key.is_empty() && a.end_key == b.start_key;
     let is_steady = |region: &Region| region.peers.iter().all(|peer| peer.role() == PeerRole::Voter);
     if source.id == target.id || !(touches(source, target) || touches(target, source)) {
-        return refuse("the regions to merge are no neighbours");
+        return refuse("the regions to merge are not adjacent");
     }
     if stores(source) != stores(target) {
-        return refuse("the regions to merge do not lie on the same stores");
+        return refuse("the regions to merge are not on the same stores");
     }
     if !is_steady(source) || !is_steady(target) {
-        return refuse("a region to merge has learners, or changes its membership");
+        return refuse("a region to merge has learners or a membership change in progress");
     }
     Ok(())
 }

@@ -12,31 +12,35 @@ fn sizes(name: &str, help: &str) -> Histogram {
 
 /// Events that a peer was stepped with at once.
 pub(crate) static EVENTS: LazyLock<Histogram> =
-    LazyLock::new(|| sizes("ferrite_raftstore_step_events", "events that a peer was stepped with at once"));
+    LazyLock::new(|| sizes("ferrite_raftstore_step_events", "Events processed in one step of a peer"));
 /// Regions that cost no tick.
 pub(crate) static HIBERNATING: LazyLock<IntGauge> = LazyLock::new(|| {
     base::metrics::gauge(
         "ferrite_raftstore_hibernating_regions",
-        "regions that hibernate, as nobody used them for a while",
+        "Regions that are hibernating because they are idle",
     )
 });
 /// Stores that share regions with this one and do not speak.
 pub(crate) static SILENT: LazyLock<IntGauge> = LazyLock::new(|| {
     base::metrics::gauge(
         "ferrite_raftstore_silent_stores",
-        "stores that share regions with this one and were not heard for an election timeout",
+        "Stores that share regions with this one and have sent no message for an election timeout",
     )
 });
 /// Writes of regions that shared one raft log write.
 pub(crate) static LOG_GROUP: LazyLock<Histogram> = LazyLock::new(|| {
     sizes(
         "ferrite_raftstore_log_group_writes",
-        "region writes that shared a raft log write",
+        "Region writes batched into one raft log write",
     )
 });
 /// A write of the raft log, with its sync.
-pub(crate) static LOG_WRITE: LazyLock<Histogram> =
-    LazyLock::new(|| base::metrics::latency("ferrite_raftstore_log_write_seconds", "raft log write with its sync"));
+pub(crate) static LOG_WRITE: LazyLock<Histogram> = LazyLock::new(|| {
+    base::metrics::latency(
+        "ferrite_raftstore_log_write_seconds",
+        "Duration of a raft log write, including its sync",
+    )
+});
 
 /// How many writes of the raft log there were since this process began, and the time that they took together.
 pub fn log_writes() -> (u64, Duration) {
@@ -48,9 +52,9 @@ pub fn log_writes() -> (u64, Duration) {
 pub(crate) static MERGE: LazyLock<Histogram> = LazyLock::new(|| {
     base::metrics::latency(
         "ferrite_raftstore_merge_seconds",
-        "time for which a region stood still until its neighbour took it over",
+        "Time that a source region was paused until its merge committed",
     )
 });
 /// Applying a task's entries.
 pub(crate) static APPLY: LazyLock<Histogram> =
-    LazyLock::new(|| base::metrics::latency("ferrite_raftstore_apply_seconds", "applying a group of entries"));
+    LazyLock::new(|| base::metrics::latency("ferrite_raftstore_apply_seconds", "Time to apply a batch of entries"));

@@ -242,7 +242,7 @@ pub fn check(all: &[Facts], log: &dyn RaftLog, snapshots: &dyn Snapshots) -> Res
         };
         if facts.state == State::Applying && !snapshots.contains(key) {
             found.push(format!(
-                "its log begins behind {}, but neither data ({}) nor a raft snapshot reach there",
+                "its log begins after {}, but neither its data ({}) nor a raft snapshot reaches that index",
                 facts.log.truncated.index, facts.applied.index
             ));
         }
@@ -260,7 +260,7 @@ fn check_one(facts: &Facts) -> Vec<String> {
     }
     if log.term < log.last.term {
         faults.push(format!(
-            "its last entry is of term {}, but its term is {}",
+            "its last entry has term {}, but its current term is {}",
             log.last.term, log.term
         ));
     }
@@ -288,7 +288,7 @@ fn check_one(facts: &Facts) -> Vec<String> {
         faults.push("it has no epoch".to_owned());
     }
     if !region.end_key.is_empty() && region.start_key >= region.end_key {
-        faults.push("it ends before it begins".to_owned());
+        faults.push("its end key precedes its start key".to_owned());
     }
     faults
 }
@@ -303,13 +303,13 @@ fn check_entries(facts: &Facts, log: &dyn RaftLog) -> Result<Vec<String>> {
             .entries(facts.id(), before.index + 1, last.index + 1, LOOK_BYTES)
             .map_err(|source| Error::Log { act: "read", source })?;
         if entries.is_empty() {
-            faults.push(format!("its log lacks entry {}", before.index + 1));
+            faults.push(format!("its log is missing entry {}", before.index + 1));
             return Ok(faults);
         }
         for entry in entries {
             if entry.index != before.index + 1 || entry.term < before.term {
                 faults.push(format!(
-                    "its log has entry {} of term {} behind entry {} of term {}",
+                    "its log has entry {} of term {} after entry {} of term {}",
                     entry.index, entry.term, before.index, before.term
                 ));
                 return Ok(faults);
@@ -325,7 +325,7 @@ fn check_entries(facts: &Facts, log: &dyn RaftLog) -> Result<Vec<String>> {
     }
     if of_applied.is_some_and(|term| term != facts.applied.term) {
         faults.push(format!(
-            "entry {} was applied with term {}, but its log has another there",
+            "entry {} was applied with term {}, but its log has a different term at that index",
             facts.applied.index, facts.applied.term
         ));
     }
@@ -340,7 +340,7 @@ fn overlaps(all: &[Facts]) -> Vec<(RegionId, String)> {
     let mut reaches: Option<&Facts> = None;
     for facts in held {
         if let Some(before) = reaches.filter(|before| region::overlap(&before.region, &facts.region)) {
-            faults.push((facts.id(), format!("region {} holds a part of its range", before.id())));
+            faults.push((facts.id(), format!("region {} overlaps its range", before.id())));
         }
         let ends_later = |before: &Facts| {
             let (a, b) = (&facts.region.end_key, &before.region.end_key);

@@ -14,6 +14,7 @@ mod merge;
 mod propose;
 mod read;
 mod ready;
+mod rejection;
 mod rescue;
 mod size;
 mod split;
@@ -327,6 +328,8 @@ pub struct Peer {
     generated_at: u64,
     /// Followers that were sent one, until they have caught up.
     restored: BTreeSet<u64>,
+    /// A merge request that waits for every follower to respond.
+    merge_probe: Option<merge::Probe>,
     /// Set while the region stands still, to be merged.
     standing: Option<merge::Standing>,
     /// Where it was last proposed to take another region over, or to give that up.
@@ -399,6 +402,7 @@ impl Peer {
             generated: None,
             generated_at: 0,
             restored: BTreeSet::new(),
+            merge_probe: None,
             standing: None,
             take_over: LogPosition::default(),
             lacks_source: false,
@@ -414,6 +418,7 @@ impl Peer {
             self.on_event(now, event, &mut fx);
             // At once: what is proposed next must come behind the entry with which a leader begins its term.
             self.observe_role(now, &mut fx);
+            self.maybe_finish_merge_probe(now, &mut fx);
         }
         self.maybe_flush_writes(now, &mut fx);
         self.flush_reads(now, &mut fx);
@@ -441,7 +446,7 @@ impl Peer {
             Event::Read { ctx, at, reply } => self.on_read(now, ctx, at, reply, fx),
             Event::ConfChange { epoch, changes, reply } => self.on_conf_change(now, epoch, changes, reply, fx),
             Event::Split { epoch, parts, reply } => self.on_split(now, epoch, parts, reply, fx),
-            Event::Merge { epoch, target, reply } => self.on_merge(now, epoch, *target, reply, fx),
+            Event::Merge { epoch, target, reply } => self.on_merge(epoch, *target, reply, fx),
             Event::CatchUp { at } => self.on_catch_up(at),
             Event::Left => self.on_left(),
             Event::SourceGone => self.on_source_gone(),
@@ -490,6 +495,9 @@ impl Peer {
         }
         let Some(from) = message.from else { return };
         self.heard.insert(from.id, now);
+        if let Some(probe) = &mut self.merge_probe {
+            probe.on_response(from.id);
+        }
         if let Some(epoch) = message.epoch.filter(|epoch| epoch.conf_ver > self.told_epoch.conf_ver) {
             self.told_epoch = epoch;
         }
@@ -516,6 +524,9 @@ impl Peer {
         };
         if raft.msg_type == raft::eraftpb::MessageType::MsgReadIndex && self.is_leader() {
             self.reads.number(&mut raft.entries[0].data);
+        }
+        if !self.correct_rejection(&mut raft) {
+            return;
         }
         let from = raft.from;
         self.spare_commit_message(raft.index);

@@ -102,7 +102,7 @@ impl Rescue {
     /// that the log divides it into, and may take over a neighbour that stands still here. To repeat it changes nothing.
     pub fn apply_log(&mut self, id: RegionId) -> Result<u64> {
         let Some(applier) = self.appliers.get(&id) else {
-            return refused(id, "this store has no data of it");
+            return refused(id, "this store has no data for the region");
         };
         let found = find(&*self.log, id, applier.applied())?;
         self.refuse_own_removal(id, applier.applied().index, found.last_index)?;
@@ -122,14 +122,11 @@ impl Rescue {
         self.apply_log(id)?;
         // Its log may have told that a neighbour took it over.
         let (Some(applier), Some(&peer)) = (self.appliers.get(&id), self.peers.get(&id)) else {
-            return refused(id, "another region took its range over");
+            return refused(id, "another region now owns its range");
         };
         if let Some(merging) = applier.merging.as_ref().filter(|_| !rolls_back) {
             let target = merging.target.id;
-            return refused(
-                id,
-                format!("it stands still, to be merged into region {target}: that one must go on first"),
-            );
+            return refused(id, format!("it is merging into region {target}: recover that region first"));
         }
         let Some(me) = region::peer_of(applier.region(), peer) else {
             return refused(id, format!("it does not list this store's peer {peer}"));
@@ -180,7 +177,7 @@ impl Rescue {
     pub fn create(&mut self, region: Region, all: &[Facts]) -> Result<Region> {
         let id = RegionId(region.id);
         if !region.end_key.is_empty() && region.start_key >= region.end_key {
-            return refused(id, "it ends before it begins");
+            return refused(id, "its end key precedes its start key");
         }
         let Some(me) = region::peer_on(&region, self.store.id()).filter(|me| me.id != 0 && region.peers.len() == 1) else {
             return refused(id, "its only peer must be on this store");
@@ -190,10 +187,10 @@ impl Rescue {
             self.destroy(removed)?;
         }
         if !id.is_some() || self.appliers.contains_key(&id) {
-            return refused(id, "it must have an id, and not be here already");
+            return refused(id, "it must have an id that does not exist on this store");
         }
         if self.store.registry().is_taken(&region) {
-            return refused(id, "another region of this store holds a part of its range");
+            return refused(id, "another region on this store overlaps its range");
         }
         let highest = |of: fn(&Facts) -> u64| all.iter().map(of).max().unwrap_or_default();
         let above = RegionEpoch {
@@ -238,7 +235,7 @@ impl Rescue {
                     let index = entry.index;
                     return refused(
                         id,
-                        format!("entry {index} of its log removes this store's peer {peer}: another replica must be taken"),
+                        format!("entry {index} of its log removes this store's peer {peer}: use another replica"),
                     );
                 }
             }
@@ -262,7 +259,7 @@ impl Rescue {
         let entries = entries.map_err(|source| Error::Log { act: "read", source })?;
         match entries.first().is_some_and(|first| first.index == low) {
             true => Ok(entries),
-            false => refused(id, format!("its log lacks entry {low}")),
+            false => refused(id, format!("its log is missing entry {low}")),
         }
     }
 
@@ -319,7 +316,7 @@ impl Rescue {
         let Some(applier) = self.appliers.get(&source).filter(|_| !wait.is_gone) else {
             return refused(
                 id,
-                format!("its log takes region {source} over, which is gone here: another replica must be taken"),
+                format!("its log commits a merge of region {source}, which no longer exists on this store: use another replica"),
             );
         };
         let found = find(&*self.log, source, applier.applied())?;
@@ -328,7 +325,7 @@ impl Rescue {
         if !holds {
             return refused(
                 id,
-                format!("its log takes region {source} over, whose log here does not reach so far"),
+                format!("its log commits a merge of region {source}, whose log on this store is too short"),
             );
         }
         self.refuse_own_removal(source, applied.index, wait.at.index)?;

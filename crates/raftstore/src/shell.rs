@@ -7,6 +7,7 @@
 
 mod background;
 mod control;
+mod full_disk;
 mod io;
 pub mod mailbox;
 mod poll;
@@ -22,8 +23,8 @@ use std::time::Duration;
 use base::shutdown::Shutdown;
 use base::{ClusterId, MonoTime, PeerId, RegionId, StoreId};
 use crossbeam_channel::Sender;
+use engine::Engine;
 use engine::kv::{Context, Error as KvError, Kv, Modify, RegionView, Reply, SnapshotRef};
-use engine::{Cf, Engine};
 use parking_lot::{Mutex, RwLock};
 use proto::metapb;
 
@@ -224,7 +225,7 @@ impl RaftStore {
         self.shared.peers.count_hibernating()
     }
 
-    /// Whether this store's disk is almost full. While it is, the regions that have a peer here take only what frees room.
+    /// Sets whether this store's disk is almost full. See [`crate::beats`] for the effect.
     pub fn set_disk_full(&self, is_full: bool) {
         self.shared.with_beats(|beats| beats.set_full(is_full));
     }
@@ -306,15 +307,15 @@ impl RaftStore {
         let region = meta
             .region
             .as_ref()
-            .ok_or_else(|| invalid("the raft snapshot names no region"))?;
+            .ok_or_else(|| invalid("the raft snapshot has no region"))?;
         if self.shared.beats.lock().is_full(self.shared.store_id) {
             return Err(std_io::Error::new(
                 std_io::ErrorKind::StorageFull,
-                "the disk is almost full: no raft snapshot is taken in",
+                "the disk is almost full: rejecting raft snapshots",
             ));
         }
         if region.id != message.region_id {
-            return Err(invalid("the raft snapshot is of another region than its message"));
+            return Err(invalid("the raft snapshot and its message belong to different regions"));
         }
         let key = crate::message::snapshot_key(RegionId(region.id), meta);
         self.shared.snapshots.receive(key, region)
@@ -414,17 +415,6 @@ impl Shared {
         changed
     }
 
-    /// A store that has no room for what is to be written to a region that this one leads.
-    fn full_store(&self, region: RegionId, changes: &[Modify]) -> Option<StoreId> {
-        if !self.any_full.load(Ordering::Acquire) || !needs_room(changes) {
-            return None;
-        }
-        let led = self.delegates.read().get(&region).map(|delegate| delegate.region.clone())?;
-        let beats = self.beats.lock();
-        let mut stores = led.peers.iter().map(|peer| StoreId(peer.store_id));
-        stores.find(|store| beats.is_full(*store))
-    }
-
     /// A region fell asleep: it must hear of stores that were silent before.
     fn tell_of_silent_stores(&self, region: &metapb::Region) {
         let beats = self.beats.lock();
@@ -503,7 +493,8 @@ impl Shared {
     }
 
     /// To other stores, unless this one is to be silent: raft sends again what matters.
-    fn send(&self, messages: Vec<RaftMessage>) {
+    fn send(&self, mut messages: Vec<RaftMessage>) {
+        self.withhold_from_full_stores(&mut messages);
         if !messages.is_empty() && !self.stall.is_stalled() {
             self.transport.send(messages);
         }
@@ -534,24 +525,12 @@ impl Shared {
             Err(Refused::Full(event)) => answer_error(
                 event,
                 KvError::Busy {
-                    reason: "too many requests wait for the region",
+                    reason: "too many requests are queued for the region",
                 },
             ),
             Err(Refused::Gone(event)) => answer_error(event, KvError::RegionNotFound { region }),
         }
     }
-}
-
-/// Whether a batch takes room for good. What deletes does not, nor what ends a transaction: a commit record in place of a lock.
-fn needs_room(changes: &[Modify]) -> bool {
-    let unlocks = changes
-        .iter()
-        .any(|change| matches!(change, Modify::Delete { cf: Cf::Lock, .. }));
-    changes.iter().any(|change| match change {
-        Modify::Put { cf: Cf::Write, .. } => !unlocks,
-        Modify::Put { .. } => true,
-        Modify::Delete { .. } | Modify::DeleteRange { .. } => false,
-    })
 }
 
 /// Answers the request in an event that will not be handled.
@@ -633,7 +612,7 @@ impl Kv for RaftStore {
     }
 
     fn write(&self, ctx: &Context, changes: Vec<Modify>, deadline: MonoTime, reply: Reply<()>) {
-        if let Some(store) = self.shared.full_store(ctx.region, &changes) {
+        if let Some(store) = self.shared.full_store(ctx, &changes) {
             return reply(Err(KvError::DiskFull { store: store.0 }));
         }
         self.shared.send_request(

@@ -11,6 +11,7 @@ use engine::{Cf, Engine, keys};
 use proto::metapb::Region;
 
 use crate::config::Config;
+use crate::split::safe_boundary;
 
 /// What a walk over a region found.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -69,18 +70,6 @@ impl Weight {
     }
 }
 
-/// The key at which a region may end at or before `key`: a timestamp behind an encoded key does not count, as no border may part the
-/// versions of a key. A raw key stays whole, unless it looks like one with a timestamp; then what is cut off does no harm.
-pub fn border(cf: Cf, key: &Bytes) -> Bytes {
-    if cf == Cf::Lock {
-        return key.clone();
-    }
-    match codec::decode_bytes(key) {
-        Ok((_, taken)) if taken + 8 == key.len() => key.slice(..taken),
-        _ => key.clone(),
-    }
-}
-
 /// Walks over a region. Long work: not for a thread that others wait for.
 pub fn measure(engine: &dyn Engine, region: &Region, limits: &Limits) -> engine::Result<Measured> {
     let (start, end) = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));
@@ -100,7 +89,7 @@ pub fn measure(engine: &dyn Engine, region: &Region, limits: &Limits) -> engine:
             total.add(entry);
             since.add(entry);
             if since.reaches(limits.bytes / SAMPLES, limits.keys / SAMPLES) {
-                let sample = samples.entry(border(cf, &keys::region_key(&key))).or_default();
+                let sample = samples.entry(safe_boundary(keys::region_key(&key))).or_default();
                 sample.add(std::mem::take(&mut since));
                 last = None;
             } else {
@@ -108,7 +97,7 @@ pub fn measure(engine: &dyn Engine, region: &Region, limits: &Limits) -> engine:
             }
         }
         if let Some(key) = last {
-            samples.entry(border(cf, &keys::region_key(&key))).or_default().add(since);
+            samples.entry(safe_boundary(keys::region_key(&key))).or_default().add(since);
         }
     }
     let wanted = limits.exceeds(total.bytes, total.keys);
@@ -138,11 +127,28 @@ fn cuts(region: &Region, limits: &Limits, total: Weight, samples: &BTreeMap<Byte
         let enough_left = left.reaches(limits.bytes / 2, limits.keys / 2);
         let is_inside = *key > region.start_key && (region.end_key.is_empty() || *key < region.end_key);
         if part.reaches(limits.bytes, limits.keys) && enough_left && is_inside && cuts.len() < crate::split::SPLIT_MAX {
-            cuts.push(key.clone());
+            cuts.push(prefer_encoded(key, limits, samples));
             part = Weight::default();
         }
     }
     cuts
+}
+
+/// Moves a split key up to the next memcomparable key, which transactional clients can decode, if that changes the size of the
+/// parts by at most a quarter. Raw keys with a long common prefix have no such key between them.
+fn prefer_encoded(cut: &Bytes, limits: &Limits, samples: &BTreeMap<Bytes, Weight>) -> Bytes {
+    let encoded = Bytes::from(codec::encode_bytes(&codec::first_key_from(cut)));
+    let mut moved = Weight::default();
+    for (key, weight) in samples.range(cut.clone()..).skip(1) {
+        if *key >= encoded {
+            return encoded;
+        }
+        moved.add(*weight);
+        if moved.bytes > limits.bytes / 4 || moved.keys > limits.keys / 4 {
+            break;
+        }
+    }
+    cut.clone()
 }
 
 /// The key that divides a region in two halves of equal bytes, if one does.
@@ -196,7 +202,7 @@ mod tests {
         let measured = measure(&engine, &region("", ""), &limits(20_000, 30_000)).expect("memory reads");
         assert_eq!((measured.bytes, measured.keys), (96_000, 1000));
         assert_eq!(measured.cuts.len(), 4);
-        let first = String::from_utf8(measured.cuts[0].to_vec()).expect("text");
+        let first = String::from_utf8(codec::decode_bytes(&measured.cuts[0]).expect("encoded").0).expect("text");
         let at: u64 = first[1..].parse().expect("a number");
         assert!((205..=215).contains(&at), "{first}");
         let small = measure(&engine, &region("k0100", "k0200"), &limits(20_000, 30_000)).expect("memory reads");
@@ -238,6 +244,7 @@ mod tests {
     fn the_middle_halves() {
         let engine = filled((0..100).map(|n| (Cf::Default, format!("k{n:04}").into_bytes())));
         let key = middle(&engine, &region("", "")).expect("memory reads").expect("a middle");
+        let (key, _) = codec::decode_bytes(&key).expect("encoded");
         assert!(
             (*b"k0045"..=*b"k0055").contains(&<[u8; 5]>::try_from(&key[..]).expect("five bytes")),
             "{key:?}"

@@ -1,7 +1,7 @@
 //! Raft snapshots: all data of a region at one applied index, for a peer that the log no longer reaches.
 //!
 //! A file is a row of chunks, each pairs of one column family in ascending order, and a tail that says how many there must be. Every
-//! chunk has a checksum. Drawn in `docs/format.md`; the stream between stores carries the same chunks.
+//! chunk has a checksum. Drawn in `docs/reference/formats.md`; the stream between stores carries the same chunks.
 
 mod file;
 mod memory;
@@ -14,13 +14,15 @@ use base::RegionId;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use engine::{Cf, Engine, Snapshot, keys};
 use prost::Message;
+use proto::ferrite_raft::snapshot_part::Part as WirePart;
+use proto::ferrite_raft::{SnapshotChunk, SnapshotTail};
 use proto::metapb::Region;
 
 pub use file::{FileSnapshots, Made, Receiving};
 pub use memory::MemSnapshots;
 
 use crate::storage::LogPosition;
-use crate::{Error, Result};
+use crate::{Error, Result, command, legacy};
 
 /// Names a raft snapshot: at most one of a region and a position exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,6 +80,38 @@ pub enum Part {
     Tail { chunks: u64, bytes: u64 },
 }
 
+impl Part {
+    /// The form sent between stores, which stores of format 1 also understand.
+    pub fn into_wire(self) -> WirePart {
+        match self {
+            Part::Chunk { cf, pairs, crc } => WirePart::Chunk(SnapshotChunk {
+                cf: cf.shared() as u32,
+                raw: cf.is_raw(),
+                pairs,
+                crc32: crc ^ raw_mask(cf),
+            }),
+            Part::Tail { chunks, bytes } => WirePart::Tail(SnapshotTail { chunks, bytes }),
+        }
+    }
+
+    /// The inverse of [`Part::into_wire`].
+    pub fn from_wire(part: WirePart) -> io::Result<Part> {
+        match part {
+            WirePart::Head(_) => Err(bad("duplicate header")),
+            WirePart::Tail(SnapshotTail { chunks, bytes }) => Ok(Part::Tail { chunks, bytes }),
+            WirePart::Chunk(chunk) => {
+                let cf = command::cf_from_wire(chunk.cf, chunk.raw);
+                let cf = cf.ok_or_else(|| bad(&format!("column family {} does not exist", chunk.cf)))?;
+                Ok(Part::Chunk {
+                    cf,
+                    pairs: chunk.pairs,
+                    crc: chunk.crc32 ^ raw_mask(cf),
+                })
+            }
+        }
+    }
+}
+
 /// Writes a region's data, at the state of `data`, in parts.
 pub fn write_parts(data: &dyn Snapshot, region: &Region, out: &mut dyn FnMut(Part) -> io::Result<()>) -> io::Result<()> {
     let (start, end) = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));
@@ -103,7 +137,9 @@ pub fn write_parts(data: &dyn Snapshot, region: &Region, out: &mut dyn FnMut(Par
                 give(cf, &mut pairs)?;
             }
         }
-        if !pairs.is_empty() {
+        // There is always a chunk of this column family. It distinguishes the snapshot from one of format 1, and for a receiver of
+        // format 1 it starts a new ascending run of keys.
+        if !pairs.is_empty() || cf == Cf::RawDefault {
             give(cf, &mut pairs)?;
         }
     }
@@ -112,9 +148,14 @@ pub fn write_parts(data: &dyn Snapshot, region: &Region, out: &mut dyn FnMut(Par
 
 fn checksum(cf: Cf, pairs: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
-    hasher.update(&[cf as u8]);
+    hasher.update(&[cf.shared() as u8]);
     hasher.update(pairs);
-    hasher.finalize()
+    hasher.finalize() ^ raw_mask(cf)
+}
+
+/// Makes a stored checksum cover whether its chunk is raw. The checksum on the wire does not, as format 1 must verify it.
+fn raw_mask(cf: Cf) -> u32 {
+    if cf.is_raw() { u32::MAX } else { 0 }
 }
 
 fn bad(what: &str) -> io::Error {
@@ -133,12 +174,12 @@ impl Checker {
     /// Checks the next part.
     pub fn check(&mut self, part: &Part) -> io::Result<()> {
         if self.whole {
-            return Err(bad("something follows its tail"));
+            return Err(bad("unexpected data after the trailer"));
         }
         match part {
             Part::Chunk { cf, pairs, crc } => {
                 if checksum(*cf, pairs) != *crc {
-                    return Err(bad("checksum of a chunk does not fit"));
+                    return Err(bad("chunk checksum mismatch"));
                 }
                 (self.chunks, self.bytes) = (self.chunks + 1, self.bytes + pairs.len() as u64);
             }
@@ -169,13 +210,13 @@ pub fn read_head(input: &mut dyn Read) -> io::Result<Region> {
     let (magic, mut rest) = head.split_at(MAGIC.len());
     let (len, crc) = (rest.get_u32() as usize, rest.get_u32());
     if magic != MAGIC || len > CHUNK_BYTES_MAX {
-        return Err(bad("it is of another format"));
+        return Err(bad("unsupported format"));
     }
     let mut region = vec![0; len];
     input.read_exact(&mut region)?;
     match crc32fast::hash(&region) == crc {
         true => Region::decode(&region[..]).map_err(|e| bad(&format!("its region cannot be read: {e}"))),
-        false => Err(bad("checksum of its region does not fit")),
+        false => Err(bad("region checksum mismatch")),
     }
 }
 
@@ -212,7 +253,7 @@ pub fn read_part(input: &mut dyn Read) -> io::Result<Part> {
             bytes: number()?,
         });
     }
-    let cf = crate::command::cf_from_number(kind[0].into()).ok_or_else(|| bad("unknown column family"))?;
+    let cf = command::cf_from_number(kind[0].into()).ok_or_else(|| bad("unknown column family"))?;
     let (len, crc) = (u32_bytes()? as usize, u32_bytes()?);
     if len > CHUNK_BYTES_MAX {
         return Err(bad("a chunk is too large"));
@@ -232,9 +273,9 @@ fn pairs(mut chunk: Bytes) -> impl Iterator<Item = io::Result<(Bytes, Bytes)>> {
         if chunk.is_empty() {
             return Ok(None);
         }
-        let len = chunk.try_get_u32().map_err(|_| bad("a pair ends early"))? as usize;
+        let len = chunk.try_get_u32().map_err(|_| bad("a key-value pair is truncated"))? as usize;
         if len > chunk.len() {
-            return Err(bad("a pair ends early"));
+            return Err(bad("a key-value pair is truncated"));
         }
         Ok(Some(chunk.split_to(len)))
     };
@@ -251,7 +292,12 @@ fn pairs(mut chunk: Bytes) -> impl Iterator<Item = io::Result<(Bytes, Bytes)>> {
 }
 
 /// Loads parts into the engine: each column family at one go, since every ingestion makes a table and holds up writers once.
-fn load_parts(key: Key, engine: &dyn Engine, next: &mut dyn FnMut() -> io::Result<Part>) -> Result<()> {
+pub(crate) fn load_parts(
+    key: Key,
+    region: &Region,
+    engine: &dyn Engine,
+    next: &mut dyn FnMut() -> io::Result<Part>,
+) -> Result<()> {
     let broken = |source| Error::Snapshot {
         act: "load",
         region: key.region,
@@ -267,7 +313,9 @@ fn load_parts(key: Key, engine: &dyn Engine, next: &mut dyn FnMut() -> io::Resul
         })
     };
     let mut ahead = next_chunk().map_err(broken)?;
+    let mut is_format_1 = true;
     while let Some((cf, first)) = ahead.take() {
+        is_format_1 &= !cf.is_raw();
         let mut chunk = pairs(first);
         let mut fault = None;
         let mut next_pair = || -> io::Result<Option<(Bytes, Bytes)>> {
@@ -295,6 +343,13 @@ fn load_parts(key: Key, engine: &dyn Engine, next: &mut dyn FnMut() -> io::Resul
             source,
         })?;
         fault.map_or(Ok(()), |error| Err(broken(error)))?;
+    }
+    if is_format_1 {
+        legacy::separate_range(
+            engine,
+            &keys::data_key(&region.start_key),
+            &keys::data_end_key(&region.end_key),
+        )?;
     }
     Ok(())
 }

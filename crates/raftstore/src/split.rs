@@ -30,8 +30,16 @@ pub fn encode(epoch: RegionEpoch, regions: Vec<SplitOne>) -> Vec<u8> {
     .encode_to_vec()
 }
 
+/// Shortens `key` to the memcomparable key with which it starts, if any. A longer boundary could separate the lock and versions
+/// of that transactional key, even if it was chosen among raw keys.
+pub fn safe_boundary(mut key: Bytes) -> Bytes {
+    key.truncate(base::codec::encoded_prefix_len(&key).unwrap_or(key.len()));
+    key
+}
+
 /// Where a region can be divided, of the keys that somebody asks for: ascending, without its start, which is a border already.
-pub fn borders(region: &Region, mut keys: Vec<Bytes>) -> Result<Vec<Bytes>, Error> {
+pub fn borders(region: &Region, keys: Vec<Bytes>) -> Result<Vec<Bytes>, Error> {
+    let mut keys: Vec<Bytes> = keys.into_iter().map(safe_boundary).collect();
     keys.sort();
     keys.dedup();
     keys.retain(|key| *key != region.start_key);
@@ -87,7 +95,7 @@ pub fn split(region: &Region, epoch: RegionEpoch, ones: &[SplitOne]) -> Result<P
         .into());
     }
     if ones.is_empty() || ones.len() > SPLIT_MAX {
-        return refuse("it makes no new region, or too many at once");
+        return refuse("it creates no new region, or too many at once");
     }
     let ids: BTreeSet<u64> = ones.iter().flat_map(|one| &one.peer_ids).copied().collect();
     let regions: BTreeSet<u64> = ones.iter().map(|one| one.region_id).chain([region.id, 0]).collect();
@@ -100,7 +108,7 @@ pub fn split(region: &Region, epoch: RegionEpoch, ones: &[SplitOne]) -> Result<P
     let inside = |key: &Bytes| *key > region.start_key && (region.end_key.is_empty() || *key < region.end_key);
     let ascending = ones.windows(2).all(|pair| pair[0].key < pair[1].key);
     if !ascending || !ones.iter().all(|one| inside(&one.key)) {
-        return refuse("its keys must ascend and lie inside the region, none at its start");
+        return refuse("its split keys must be ascending, inside the region, and greater than its start key");
     }
     Ok(cut(region, ones))
 }
@@ -221,7 +229,7 @@ mod tests {
         }
     }
 
-    /// As drawn in `docs/format.md`.
+    /// As drawn in `docs/reference/formats.md`.
     #[test]
     fn golden_bytes() {
         let one = SplitOne {

@@ -23,8 +23,8 @@ use crate::{Error, RaftMessage, Result, message, region};
 /// Where a fresh region's log begins: not at zero, so that a peer without data always gets a raft snapshot.
 pub const INITIAL: LogPosition = LogPosition { index: 5, term: 5 };
 
-/// Version of the data directory's layout.
-pub const FORMAT: u32 = 1;
+/// Version of the data directory's layout. [`crate::legacy`] upgrades version 1.
+pub const FORMAT: u32 = 2;
 
 /// What to do with a message from another store.
 pub enum Decision {
@@ -310,7 +310,10 @@ impl Store {
             false => Vec::new(),
         };
         if tail.len() as u64 != found.last_index - applied.index {
-            let what = format!("its log lacks entries between {} and {}", applied.index, found.last_index);
+            let what = format!(
+                "its log is missing entries between {} and {}",
+                applied.index, found.last_index
+            );
             return Err(Error::Inconsistent { region: id, what });
         }
         let cache = LogCache::new(&found, &region, tail);
@@ -373,7 +376,7 @@ impl Store {
     fn reinstall(&self, key: Key, me: PeerMeta) -> Result<(Region, LogPosition)> {
         if !self.snapshots.contains(key) {
             let what = format!(
-                "its log begins behind {:?}, but neither data nor raft snapshot reach there",
+                "its log begins after {:?}, but neither its data nor a raft snapshot reaches that index",
                 key.position
             );
             return Err(Error::Inconsistent {

@@ -152,11 +152,6 @@ fn max_ts_forgotten_is_caught() {
 }
 
 #[test]
-fn ceiling_not_raised_is_caught() {
-    must_catch("ceiling-not-raised");
-}
-
-#[test]
 fn safe_ts_past_locks_is_caught() {
     must_catch("safe-ts-past-locks");
 }

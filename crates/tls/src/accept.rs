@@ -118,7 +118,7 @@ pub(crate) fn protocols(names: &[&str]) -> Vec<Vec<u8>> {
 
 pub(crate) fn mismatch(certificate: &Pem, key: &Pem, error: &rustls::Error) -> Error {
     let reason = match error {
-        rustls::Error::InconsistentKeys(_) => "it belongs to another".to_owned(),
+        rustls::Error::InconsistentKeys(_) => "it belongs to another certificate".to_owned(),
         other => other.to_string(),
     };
     Error::Mismatch {

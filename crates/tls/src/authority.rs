@@ -57,7 +57,7 @@ impl Authority {
         match Pem::from(file.clone()).chain()?.iter().any(is_own) {
             true => Ok(Some(authority)),
             false => Err(mismatch(
-                "it is not one of ours; what made it must make its certificates too".into(),
+                "this CA was not created by Ferrite; issue certificates with the tool that created it".into(),
             )),
         }
     }

@@ -34,11 +34,11 @@ impl ClientOptions {
     /// missing.
     pub fn of_options(ca: &str, cert: &str, key: &str) -> Result<Option<ClientOptions>, &'static str> {
         if cert.is_empty() != key.is_empty() {
-            return Err("cert and key go together");
+            return Err("cert and key must be set together");
         }
         match (ca.is_empty(), cert.is_empty()) {
             (true, true) => Ok(None),
-            (true, false) => Err("cert and key need ca beside them, by which servers are known"),
+            (true, false) => Err("cert and key require ca, which is used to verify servers"),
             (false, has_no_identity) => Ok(Some(ClientOptions {
                 authority: Pem::of_option(ca),
                 identity: (!has_no_identity).then(|| Identity {

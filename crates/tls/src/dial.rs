@@ -114,7 +114,7 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 fn bad_address() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, "not the address of a host with a port")
+    io::Error::new(io::ErrorKind::InvalidInput, "expected an address of the form host:port")
 }
 
 fn host(uri: &Uri) -> io::Result<&str> {

@@ -7,15 +7,15 @@ use std::io;
 pub enum Error {
     #[error("read {file}")]
     Read { file: String, source: io::Error },
-    #[error("{file} is larger than 1 MiB, which no certificate or key is")]
+    #[error("{file} is larger than 1 MiB, too large for a certificate or key")]
     TooLarge { file: String },
     #[error("{file} is not PEM: {reason}")]
     NotPem { file: String, reason: String },
-    #[error("{file} holds no certificate")]
+    #[error("{file} contains no certificate")]
     NoCertificate { file: String },
-    #[error("{file} holds no private key: wanted one without a passphrase")]
+    #[error("{file} contains no private key: expected one without a passphrase")]
     NoKey { file: String },
-    #[error("the key in {key} does not fit the certificate in {certificate}: {reason}")]
+    #[error("the key in {key} does not match the certificate in {certificate}: {reason}")]
     Mismatch {
         certificate: String,
         key: String,
@@ -25,7 +25,7 @@ pub enum Error {
     Expired { file: String, at: String },
     #[error("the certificate in {file} is not valid before {at}")]
     NotYet { file: String, at: String },
-    #[error("{file} holds no certificate of an authority that is valid now: {reason}")]
+    #[error("{file} contains no currently valid CA certificate: {reason}")]
     Authority { file: String, reason: String },
     #[error("set up TLS")]
     Setup(#[from] rustls::Error),

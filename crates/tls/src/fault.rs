@@ -32,10 +32,10 @@ fn told(error: &rustls::Error) -> String {
     match error {
         rustls::Error::AlertReceived(alert) => refused(&format!("{alert:?}")),
         rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
-            "the server's certificate is not of the given authority".to_owned()
+            "the server's certificate is not signed by the given CA".to_owned()
         }
         rustls::Error::InvalidCertificate(reason) => format!("the server's certificate cannot be trusted: {reason}"),
-        rustls::Error::InvalidMessage(_) => "the server does not speak TLS".to_owned(),
+        rustls::Error::InvalidMessage(_) => "the server does not use TLS".to_owned(),
         other => other.to_string(),
     }
 }
@@ -43,13 +43,13 @@ fn told(error: &rustls::Error) -> String {
 /// `alert` by its name in rustls.
 fn refused(alert: &str) -> String {
     match alert {
-        "CertificateRequired" => "the server wants a certificate of the client, and none was given".to_owned(),
+        "CertificateRequired" => "the server requires a client certificate, but none was given".to_owned(),
         "UnknownCA" | "DecryptError" => {
-            "the server does not take the client's certificate: it is not of the server's authority".to_owned()
+            "the server rejected the client certificate: it is not signed by the server's CA".to_owned()
         }
         "AccessDenied" | "CertificateUnknown" => {
-            "the server does not take the client's certificate: it is of no name that may connect".to_owned()
+            "the server rejected the client certificate: its name is not allowed to connect".to_owned()
         }
-        other => format!("the server does not take the client's certificate or TLS ({other})"),
+        other => format!("the server rejected the client certificate or the TLS handshake ({other})"),
     }
 }

@@ -23,6 +23,7 @@ pub use connect::{ClientOptions, Connector, Identity};
 pub use dial::{Dialer, Stream};
 pub use error::Error;
 pub use fault::fault;
+pub use names::common_names;
 pub use pem::Pem;
 
 use std::sync::Arc;

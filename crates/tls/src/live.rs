@@ -95,11 +95,11 @@ impl<T> Live<T> {
             match made {
                 Ok(made) => {
                     state.current = Arc::new(made);
-                    tracing::info!(files = ?self.files, "certificates changed and are in use");
+                    tracing::info!(files = ?self.files, "reloaded the TLS certificates");
                 }
                 // Files are replaced one after the other: the next look finds the rest.
                 Err(error) if is_changed => {
-                    tracing::warn!(error = %base::log::chain(&error), "changed certificates cannot be used; the last ones stay");
+                    tracing::warn!(error = %base::log::chain(&error), "the changed TLS certificates cannot be used; keeping the previous ones");
                 }
                 Err(_) => {}
             }

@@ -9,6 +9,11 @@ use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, 
 
 use crate::certificate::Facts;
 
+/// The common names in the subject of `certificate`.
+pub fn common_names(certificate: &CertificateDer<'_>) -> Vec<String> {
+    Facts::read(certificate).map(|facts| facts.common_names).unwrap_or_default()
+}
+
 /// All that `inner` asks for, and a name among `allowed`.
 #[derive(Debug)]
 pub struct AllowedNames {
@@ -36,8 +41,7 @@ impl ClientCertVerifier for AllowedNames {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let verified = self.inner.verify_client_cert(end_entity, intermediates, now)?;
-        let names = Facts::read(end_entity).map(|facts| facts.common_names).unwrap_or_default();
-        match names.iter().any(|name| self.allowed.contains(name)) {
+        match common_names(end_entity).iter().any(|name| self.allowed.contains(name)) {
             true => Ok(verified),
             false => Err(Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure)),
         }

@@ -126,9 +126,9 @@ impl Pem {
     /// Tells where PEM is broken, without a byte of what stands there: it may be a key.
     fn not_pem(&self, error: &pem::Error) -> Error {
         let reason = match error {
-            pem::Error::MissingSectionEnd { .. } => "a section without end",
-            pem::Error::IllegalSectionStart { .. } => "a section that begins wrongly",
-            pem::Error::Base64Decode(_) => "what stands between begin and end is not base64",
+            pem::Error::MissingSectionEnd { .. } => "a section has no END line",
+            pem::Error::IllegalSectionStart { .. } => "a section has an invalid BEGIN line",
+            pem::Error::Base64Decode(_) => "a section's content is not valid base64",
             _ => "it cannot be read",
         };
         Error::NotPem {

@@ -75,13 +75,13 @@ async fn only_whom_the_authority_vouches_for_is_let_in() {
     let told = exchange(&acceptor, &stranger.client_options(), "localhost")
         .await
         .expect_err("not ours");
-    assert!(told.contains("not of the given authority"), "{told}");
+    assert!(told.contains("not signed by the given CA"), "{told}");
     let impostor = ClientOptions {
         authority: store.ca.as_path().into(),
         ..stranger.client_options()
     };
     let told = exchange(&acceptor, &impostor, "localhost").await.expect_err("not ours");
-    assert!(told.contains("does not take the client's certificate"), "{told}");
+    assert!(told.contains("rejected the client certificate"), "{told}");
 
     let named = Acceptor::new(&server(&store, &["store"])).expect("good files");
     assert_eq!(exchange(&named, &store.client_options(), "localhost").await, Ok(()));
@@ -127,15 +127,15 @@ fn each_fault_of_a_file_is_one_clear_line() {
         key: key.into(),
         ..server(&good, &[])
     };
-    assert!(told(with_key(&old.key)).ends_with("it belongs to another"));
+    assert!(told(with_key(&old.key)).ends_with("it belongs to another certificate"));
     assert!(told(with_key(&dir.path().join("absent"))).contains("absent: No such file"));
-    assert!(told(with_key(&good.cert)).contains("holds no private key"));
+    assert!(told(with_key(&good.cert)).contains("contains no private key"));
     let expired = told(server(&old, &[]));
     assert!(expired.ends_with("expired at 2001-12-31 00:00:00 UTC"), "{expired}");
     let secret = std::fs::read_to_string(&good.key).expect("reads");
     let cut = dir.path().join("cut");
     std::fs::write(&cut, &secret[..secret.len() / 2]).expect("writes");
-    assert!(told(with_key(&cut)).contains("section without end"));
+    assert!(told(with_key(&cut)).contains("section has no END line"));
     let bad = dir.path().join("bad");
     std::fs::write(&bad, secret.replace(|c: char| c.is_ascii_lowercase(), "!")).expect("writes");
     assert!(told(with_key(&bad)).contains("is not PEM"));
@@ -143,7 +143,7 @@ fn each_fault_of_a_file_is_one_clear_line() {
         clients: Clients::Required(good.key.as_path().into()),
         ..server(&good, &[])
     };
-    assert!(told(no_ca).contains("holds no certificate"));
+    assert!(told(no_ca).contains("contains no certificate"));
 }
 
 #[test]

@@ -38,8 +38,6 @@ pub struct Input<'a> {
     pub concurrency: &'a Concurrency,
     /// Pessimistic locks kept in memory that the command may meet; they count as if they stood in the family lock.
     pub memory: &'a BTreeMap<Key, Lock>,
-    /// Of some of the command's keys, a timestamp above which they have no record.
-    pub ceilings: &'a BTreeMap<Key, Ts>,
     /// Keep new pessimistic locks in memory too.
     pub in_memory_pessimistic: bool,
 }
@@ -62,8 +60,6 @@ pub struct Outcome {
     pub changes: Vec<Modify>,
     /// Pessimistic locks to keep in memory, or to drop there, once the changes are applied.
     pub memory: Vec<(Key, Option<Lock>)>,
-    /// Timestamps of the newest records of keys, before the changes; zero for none.
-    pub seen: BTreeMap<Key, Ts>,
     /// To be dropped once the changes are applied or have failed.
     pub guard: Option<Guard>,
     pub output: Output,
@@ -79,7 +75,6 @@ pub fn run(command: &Command, input: &Input) -> Result<Outcome> {
     Ok(Outcome {
         changes: action.changes,
         memory: action.memory,
-        seen: action.seen,
         guard: action.guard,
         output,
         released: action.released,
@@ -93,6 +88,7 @@ struct Action<'a> {
     reader: Reader<'a>,
     changes: Vec<Modify>,
     memory: Vec<(Key, Option<Lock>)>,
+    /// For keys whose records this action has read: the timestamp of the newest, or zero.
     seen: BTreeMap<Key, Ts>,
     guard: Option<Guard>,
     released: Vec<Released>,
@@ -148,16 +144,15 @@ impl<'a> Action<'a> {
                 keys,
             }) => self.resolve_keys(keys, *start_ts, *commit_ts),
             Command::ResolveLock(ResolveLock::Region { txns, found, scan }) => self.resolve_region(txns, found, scan.as_ref()),
-            Command::Collect { safe_point, keys, scan } => self.collect(*safe_point, keys, scan.as_ref()),
+            Command::Collect { safe_point, keys, scan } => self.collect(safe_point, keys, scan.as_ref()),
             Command::StoreLocks { keys } => Ok(self.store_locks(keys)),
             Command::DeleteRange { start, end, notify_only } => self.delete_range(start, end, *notify_only),
         }
     }
 
-    /// Whether it is known without a look that no record of `key` lies at `ts` or above.
+    /// Returns true if this action has already read that `key` has no record at or above `ts`.
     fn has_no_record_from(&self, key: &Key, ts: Ts) -> bool {
-        let ceiling = self.input.ceilings.get(key).or_else(|| self.seen.get(key));
-        ceiling.is_some_and(|ceiling| *ceiling < ts)
+        self.seen.get(key).is_some_and(|newest| *newest < ts)
     }
 
     /// The lock on `key`, if it is the transaction's.
@@ -250,7 +245,7 @@ impl<'a> Action<'a> {
         if notify_only {
             return Ok(Output::Done);
         }
-        for cf in Cf::DATA {
+        for cf in Cf::TXN {
             self.changes.push(Modify::DeleteRange {
                 cf,
                 start: start.clone(),

@@ -5,6 +5,7 @@
 use base::Ts;
 use bytes::Bytes;
 
+use crate::gc::SafePoints;
 use crate::key::Key;
 use crate::lock::Locked;
 
@@ -51,7 +52,7 @@ pub enum Command {
     ResolveLock(ResolveLock),
     /// Drops what no read at or above `safe_point` needs. A slice at a time: the answer tells where the next one begins.
     Collect {
-        safe_point: Ts,
+        safe_point: SafePoints,
         /// Keys with garbage; empty in a request.
         keys: Vec<Key>,
         /// Where to look on, encoded; nothing, or empty: at the region's start. As [`Command::PessimisticRollback`]'s.
@@ -92,21 +93,39 @@ impl Command {
         }
     }
 
-    /// The greatest timestamp that it reads at, as it says: no async commit may come below afterwards.
-    pub fn reads_at(&self) -> Option<Ts> {
+    /// Whether the command can store new values or take locks for them. Only such commands are rejected on an almost full disk: readers
+    /// and GC depend on the others.
+    pub fn adds_data(&self) -> bool {
         match self {
-            Command::Prewrite(prewrite) => {
-                let reads = prewrite.mutations.iter().any(|mutation| mutation.op.must_not_exist());
-                reads.then_some(prewrite.start_ts)
+            Command::Prewrite(prewrite) => prewrite.mutations.iter().any(|mutation| mutation.op.value().is_some()),
+            Command::PessimisticLock(_) => true,
+            _ => false,
+        }
+    }
+
+    /// The greatest of the timestamps that the command reads at or stores. PD must have issued it.
+    pub fn greatest_ts(&self) -> Ts {
+        // In these fields, the maximum timestamp stands for "now" or "all".
+        let given = |ts: Ts| if ts == Ts::MAX { Ts::default() } else { ts };
+        match self {
+            Command::Prewrite(prewrite) => prewrite.start_ts.max(prewrite.for_update_ts).max(prewrite.min_commit_ts),
+            Command::PessimisticLock(lock) => lock.start_ts.max(lock.for_update_ts).max(lock.min_commit_ts),
+            Command::Commit(Commit { start_ts, commit_ts, .. })
+            | Command::ResolveLock(ResolveLock::Lite { start_ts, commit_ts, .. }) => *start_ts.max(commit_ts),
+            Command::ResolveLock(ResolveLock::Region { txns, .. }) => {
+                let greatest = txns.iter().map(|(start_ts, commit_ts)| *start_ts.max(commit_ts)).max();
+                greatest.unwrap_or_default()
             }
-            Command::PessimisticLock(lock) => Some(lock.for_update_ts),
-            // Who asks at the greatest timestamp reads at none.
-            Command::CheckTxnStatus(check) => [check.start_ts, check.caller_start_ts, check.current_ts]
-                .into_iter()
-                .filter(|ts| *ts != Ts::MAX)
-                .max(),
-            Command::CheckSecondaryLocks { start_ts, .. } => Some(*start_ts),
-            _ => None,
+            Command::CheckTxnStatus(check) => check.start_ts.max(given(check.caller_start_ts)).max(given(check.current_ts)),
+            Command::Cleanup {
+                start_ts, current_ts, ..
+            } => given(*current_ts).max(*start_ts),
+            Command::HeartBeat { min_commit_ts, .. } => *min_commit_ts,
+            Command::Rollback { start_ts, .. } | Command::CheckSecondaryLocks { start_ts, .. } => *start_ts,
+            Command::PessimisticRollback { .. }
+            | Command::Collect { .. }
+            | Command::StoreLocks { .. }
+            | Command::DeleteRange { .. } => Ts::default(),
         }
     }
 
@@ -215,13 +234,6 @@ pub struct Mutation {
     pub check: PessimisticCheck,
     /// The pessimistic lock must have exactly this `for_update_ts`.
     pub expected_for_update_ts: Option<Ts>,
-}
-
-impl Mutation {
-    /// Whether it is the same to it what the key's newest version is.
-    pub(crate) fn overwrites(&self) -> bool {
-        !self.op.must_not_exist() && self.assertion == Assertion::None
-    }
 }
 
 /// How a pessimistic transaction's prewrite checks a key.

@@ -13,9 +13,10 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
 
 use base::Ts;
 use parking_lot::RwLock;
+use proto::kvrpcpb::KeyRange;
 
 use crate::error::{Error, Result};
-use crate::gc::SafePoint;
+use crate::gc::{SafePoint, SafePoints};
 use crate::key::Key;
 use crate::lock::Lock;
 use crate::mvcc::ReadOptions;
@@ -23,8 +24,8 @@ use crate::mvcc::ReadOptions;
 #[derive(Default)]
 struct Table {
     max_ts: AtomicU64,
-    /// No read may go beyond; zero: not known yet.
-    limit: AtomicU64,
+    /// Reads raise `max_ts` no further than this. Zero: no cap.
+    horizon: AtomicU64,
     collected: SafePoint,
     /// At least the number of locks: raised before they enter, lowered after they left. Spares readers the lock below.
     count: AtomicUsize,
@@ -52,18 +53,15 @@ impl Concurrency {
         Ts(self.table.max_ts.load(SeqCst))
     }
 
-    /// Notes a read at `ts`. A read at the greatest timestamp wants the latest version and keeps nobody from committing: it is ignored.
-    /// [`Error::TsTooLarge`] above the [limit](Concurrency::raise_limit).
-    pub fn raise_max_ts(&self, ts: Ts) -> Result<()> {
-        if ts == Ts::MAX {
-            return Ok(());
+    /// Notes a read at `ts`, or at the [horizon](Concurrency::horizon) if that is lower. A read at the maximum timestamp asks for the
+    /// latest version and is ignored.
+    pub fn raise_max_ts(&self, ts: Ts) {
+        let horizon = self.horizon();
+        match ts {
+            Ts::MAX => {}
+            _ if horizon.is_some() => self.raise_max_ts_by_tso(ts.min(horizon)),
+            _ => self.raise_max_ts_by_tso(ts),
         }
-        let limit = Ts(self.table.limit.load(SeqCst));
-        if ts > limit && limit.is_some() {
-            return Err(Error::TsTooLarge { ts, limit });
-        }
-        self.table.max_ts.fetch_max(ts.0, SeqCst);
-        Ok(())
     }
 
     /// Raises it by what the TSO gave.
@@ -71,23 +69,40 @@ impl Concurrency {
         self.table.max_ts.fetch_max(ts.0, SeqCst);
     }
 
-    /// No timestamp that the TSO gives before this is raised again is above `limit`.
-    pub fn raise_limit(&self, limit: Ts) {
-        self.table.limit.fetch_max(limit.0, SeqCst);
+    /// The greatest timestamp that counts as issued by the TSO. Zero until it is first raised, and all timestamps count then.
+    pub fn horizon(&self) -> Ts {
+        Ts(self.table.horizon.load(SeqCst))
     }
 
-    /// Versions that no snapshot at or after `safe_point` sees are about to go.
-    pub fn raise_collected(&self, safe_point: Ts) {
-        self.table.collected.raise(safe_point);
+    /// Once a store uses this, it must call it for every issued timestamp before a request reads at it.
+    pub fn raise_horizon(&self, ts: Ts) {
+        self.table.horizon.fetch_max(ts.0, SeqCst);
     }
 
-    /// [`Error::TsCollected`] for a transaction or a snapshot at `ts`, of which a part may be gone. Ask after the view of the data was taken.
-    pub fn check_collected(&self, ts: Ts) -> Result<()> {
-        let safe_point = self.table.collected.get();
-        match ts < safe_point {
-            true => Err(Error::TsCollected { ts, safe_point }),
-            false => Ok(()),
+    /// The store's GC safe points.
+    pub fn collected(&self) -> &SafePoint {
+        &self.table.collected
+    }
+
+    /// [`Error::TsCollected`] if versions of `key` that are visible at `ts` may be gone. Call it after taking the snapshot.
+    pub fn check_collected(&self, key: &Key, ts: Ts) -> Result<()> {
+        self.check_safe_point(ts, |all| all.of(key.encoded()))
+    }
+
+    /// [`check_collected`](Concurrency::check_collected) for encoded ranges, which are computed only if `ts` is old.
+    pub fn check_ranges_collected(&self, ranges: impl FnOnce() -> Vec<KeyRange>, ts: Ts) -> Result<()> {
+        self.check_safe_point(ts, |all| {
+            let of_range = |range: KeyRange| all.of_range(&range.start_key, &range.end_key);
+            ranges().into_iter().map(of_range).fold(all.lowest(), Ts::max)
+        })
+    }
+
+    fn check_safe_point(&self, ts: Ts, select: impl FnOnce(&SafePoints) -> Ts) -> Result<()> {
+        if ts >= self.table.collected.highest() {
+            return Ok(());
         }
+        let safe_point = select(&self.table.collected.all());
+        (ts >= safe_point).then_some(()).ok_or(Error::TsCollected { ts, safe_point })
     }
 
     /// `Error::Locked` when a lock in memory hides `key` from a read, whose timestamp must have been given to
@@ -203,7 +218,7 @@ mod tests {
     fn min_commit_ts_passes_every_read_before_and_locks_every_read_after() {
         let concurrency = Concurrency::new(Ts(10), Default::default());
         for ts in [Ts(30), Ts(20), Ts::MAX] {
-            concurrency.raise_max_ts(ts).expect("no limit is known");
+            concurrency.raise_max_ts(ts);
         }
         let (min_commit_ts, guard) = concurrency.lock_keys(vec![lock("a", 25), lock("c", 25)], Ts(0));
         assert_eq!(min_commit_ts, Ts(31));
@@ -219,17 +234,13 @@ mod tests {
     }
 
     #[test]
-    fn a_timestamp_that_no_tso_gave_is_refused_and_not_noted() {
+    fn reads_raise_max_ts_no_further_than_the_horizon() {
         let concurrency = Concurrency::new(Ts(10), Default::default());
-        concurrency.raise_limit(Ts(100));
-        concurrency.raise_limit(Ts(90));
-        concurrency.raise_max_ts(Ts(100)).expect("at the limit");
-        concurrency.raise_max_ts(Ts::MAX).expect("the latest version");
-        let refused = concurrency.raise_max_ts(Ts(u64::MAX - 1));
-        assert!(
-            matches!(refused, Err(Error::TsTooLarge { limit: Ts(100), .. })),
-            "{refused:?}"
-        );
+        concurrency.raise_horizon(Ts(100));
+        concurrency.raise_horizon(Ts(90));
+        concurrency.raise_max_ts(Ts::MAX);
+        assert_eq!(concurrency.max_ts(), Ts(10));
+        concurrency.raise_max_ts(Ts(u64::MAX - 1));
         assert_eq!(concurrency.max_ts(), Ts(100));
     }
 
@@ -277,7 +288,7 @@ mod tests {
             let reader = {
                 let concurrency = concurrency.clone();
                 base::thread::spawn("reader", move || {
-                    concurrency.raise_max_ts(ts).expect("no limit is known");
+                    concurrency.raise_max_ts(ts);
                     is_locked(concurrency.check_key(&key("a"), &at(ts.0)))
                 })
             };

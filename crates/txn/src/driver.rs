@@ -218,7 +218,7 @@ impl Driver {
 
     pub fn read(&self, user: &str, ts: u64) -> Result<Option<Bytes>> {
         let (key, options) = (key(user), ReadOptions::snapshot(Ts(ts)));
-        self.concurrency.raise_max_ts(Ts(ts))?;
+        self.concurrency.raise_max_ts(Ts(ts));
         self.concurrency.check_key(&key, &options)?;
         let found = mvcc::get(&*self.view(), &key, &options)?;
         Ok(found.map(|found| found.value))

@@ -10,6 +10,11 @@ use crate::lock::Locked;
 
 pub type Result<T> = std::result::Result<T, Error>;
 
+/// Part of the message of [`Error::Engine`]. The wire has no other way to distinguish it from a bad request.
+pub const ENGINE_FAILED: &str = "storage engine failed";
+/// The same for [`Error::Damaged`].
+pub const DAMAGED: &str = "is damaged";
+
 /// Which check met the newer record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConflictReason {
@@ -54,7 +59,7 @@ pub enum Error {
         primary: Bytes,
         reason: ConflictReason,
     },
-    #[error("key exists already")]
+    #[error("key already exists")]
     AlreadyExists { key: Key },
     #[error("deadlock: transaction {start_ts} waits for {holder}")]
     Deadlock {
@@ -104,20 +109,20 @@ pub enum Error {
     #[error("key is not the primary of transaction {}", .0.lock.start_ts)]
     PrimaryMismatch(Box<Locked>),
     /// A timestamp that no TSO gave: to note it would push every later commit of this store beyond all readers.
-    #[error("timestamp {ts} is far above those of the placement driver, which are below {limit}")]
+    #[error("timestamp {ts} is in the future (the limit is {limit}): use a timestamp issued by PD")]
     TsTooLarge { ts: Ts, limit: Ts },
     /// What the transaction or snapshot would have to see may be gone.
-    #[error("timestamp {ts} is older than {safe_point}, up to which old versions are collected: begin anew")]
+    #[error("timestamp {ts} is older than the GC safe point {safe_point}: begin anew")]
     TsCollected { ts: Ts, safe_point: Ts },
     /// The request contradicts itself.
     #[error("bad request: {reason}")]
     Invalid { reason: &'static str },
     /// A stored key, lock or record is not what this version writes.
-    #[error("stored {what} is damaged")]
+    #[error("stored {what} {DAMAGED}")]
     Damaged { what: &'static str },
     /// The region did not serve. `proposed`: a write was under way, its outcome may be unknown.
-    #[error("region did not serve")]
+    #[error("region is unavailable")]
     Region { proposed: bool, source: kv::Error },
-    #[error("storage engine failed")]
+    #[error("{ENGINE_FAILED}")]
     Engine(#[from] engine::Error),
 }

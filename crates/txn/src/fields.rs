@@ -1,5 +1,5 @@
 //! Bytes of stored locks and records: a head that every one has, then optional fields, each behind its tag, tags ascending. Drawn in
-//! `docs/format.md`.
+//! `docs/reference/formats.md`.
 
 use base::Ts;
 use bytes::{Buf, BufMut, Bytes};

@@ -1,4 +1,4 @@
-//! Garbage collection, in two ways (`docs/rfcs/0008-garbage-by-compaction-and-by-search.md`). Each store's compactions drop overwritten
+//! Garbage collection, in two ways (`docs/design/rfcs/0008-garbage-by-compaction-and-by-search.md`). Each store's compactions drop overwritten
 //! records as they come by ([`filter`]). What they cannot or do not get to, [`Worker`] searches for in the regions that are led here, one
 //! slice after the other, with a rest after each, and deletes by ordinary writes.
 //!
@@ -7,17 +7,17 @@
 //! the scheduler like a client would; a slice is bounded in keys, records and bytes, and never more than one is under way. A region
 //! that moves or splits meanwhile is left to the next round, here or wherever it is led then.
 
+mod safe_point;
 mod sieve;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 use base::{MonoTime, RegionId, Ts};
 use bytes::Bytes;
 use engine::kv;
 
+pub use self::safe_point::{SafePoint, SafePoints};
 pub(crate) use self::sieve::{Sieve, Verdict};
 pub use self::sieve::{filter, garbage};
 use crate::command::{Command, Output};
@@ -31,25 +31,6 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Failures of one slice after which its region is left to the next round.
 const FAILURES_MAX: u32 = 5;
 
-/// The gc safe point as a store knows it: versions that only reads below it see may be gone. Clones share it.
-///
-/// It is raised before the store drops anything by it, and before the store takes in data of another that did.
-#[derive(Clone, Debug, Default)]
-pub struct SafePoint(Arc<AtomicU64>);
-
-impl SafePoint {
-    pub fn get(&self) -> Ts {
-        Ts(self.0.load(SeqCst))
-    }
-
-    pub fn raise(&self, to: Ts) {
-        // Told with each message of raft, and read by each reader: mostly there is nothing to write.
-        if to > self.get() {
-            self.0.fetch_max(to.0, SeqCst);
-        }
-    }
-}
-
 /// A region that is led here.
 #[derive(Clone, Debug)]
 pub struct Led {
@@ -61,7 +42,7 @@ pub struct Led {
 /// What reaches the worker.
 pub enum Event {
     /// The safe point is known to be here, and these regions are led here. Ignored unless [`Worker::wants`] said so.
-    SafePoint { safe_point: Ts, regions: Vec<Led> },
+    SafePoint { safe_point: SafePoints, regions: Vec<Led> },
     /// Answers [`Effects::submit`].
     Answer(Result<Output>),
     /// Time passed; due at [`Effects::wake_at`].
@@ -105,7 +86,7 @@ impl Clean {
 }
 
 struct Round {
-    safe_point: Ts,
+    safe_point: SafePoints,
     regions: VecDeque<Led>,
     /// Where the slice under way, or the next one, begins in the first region.
     from: Bytes,
@@ -130,7 +111,7 @@ enum State {
 /// See the module. One per store.
 pub struct Worker {
     state: State,
-    done: Ts,
+    done: SafePoints,
     counts: Counts,
     clean: BTreeMap<RegionId, Clean>,
 }
@@ -139,7 +120,7 @@ impl Default for Worker {
     fn default() -> Worker {
         Worker {
             state: State::Idle,
-            done: Ts(0),
+            done: SafePoints::default(),
             counts: Counts::default(),
             clean: BTreeMap::new(),
         }
@@ -148,26 +129,26 @@ impl Default for Worker {
 
 impl Worker {
     /// Whether a round for this safe point would begin.
-    pub fn wants(&self, safe_point: Ts) -> bool {
-        matches!(self.state, State::Idle) && safe_point > self.done
+    pub fn wants(&self, safe_point: &SafePoints) -> bool {
+        matches!(self.state, State::Idle) && safe_point.exceeds(&self.done)
     }
 
     pub fn counts(&self) -> Counts {
         self.counts
     }
 
-    /// The safe point up to which the last round that ended has collected.
+    /// The safe point up to which the last round that ended has collected all keys.
     pub fn done(&self) -> Ts {
-        self.done
+        self.done.lowest()
     }
 
     pub fn step(&mut self, now: MonoTime, event: Event) -> Effects {
         let state = std::mem::replace(&mut self.state, State::Idle);
         let (state, submit) = match (state, event) {
-            (State::Idle, Event::SafePoint { safe_point, regions }) if safe_point > self.done => {
+            (State::Idle, Event::SafePoint { safe_point, regions }) if safe_point.exceeds(&self.done) => {
                 let round = Round {
+                    regions: self.leave_out_clean(safe_point.highest(), regions),
                     safe_point,
-                    regions: self.leave_out_clean(safe_point, regions),
                     from: Bytes::new(),
                     failures: 0,
                     due: Ts::MAX,
@@ -208,7 +189,7 @@ impl Worker {
             return (State::Idle, None);
         };
         let command = Command::Collect {
-            safe_point: round.safe_point,
+            safe_point: round.safe_point.clone(),
             keys: Vec::new(),
             scan: Some(round.from.clone()),
         };

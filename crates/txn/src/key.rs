@@ -90,7 +90,7 @@ mod tests {
         assert!(key.is_of(b"account") && !key.is_of(b"accounT") && !key.is_of(b"account\0"));
     }
 
-    /// What stands in `docs/format.md`.
+    /// What stands in `docs/reference/formats.md`.
     #[test]
     fn golden_bytes() {
         let (key, whole) = (Key::from_user(b"account"), Key::from_user(b"accounts"));

@@ -1,18 +1,48 @@
-//! Transactions: Percolator over versions of keys, as the clients of this wire speak it (Peng and Dabek, OSDI 2010; async commit and
-//! one-phase commit besides).
+//! Distributed transactions with snapshot isolation: Percolator (Peng and Dabek, OSDI 2010), with TiKV's pessimistic locks, async
+//! commit and 1PC.
 //!
-//! A [`Command`] comes from `server` with user keys already encoded. The [`Scheduler`](scheduler::Scheduler) latches its
-//! keys, takes a snapshot from [`engine::kv::Kv`], runs the action, which is a pure function over the snapshot, and gives the
-//! modifications it wants to `Kv::write`; the answer follows once they are replicated and applied. Reads go past the scheduler: they
-//! raise `max_ts`, look into the table of locks in memory ([`concurrency`]), and read a snapshot ([`mvcc`]).
+//! # The algorithm
 //!
-//! Invariants:
-//! - no lock without its value, no `commit_ts <= start_ts`, no two commit records of a key with one `commit_ts`;
-//! - after a transaction is rolled back on a key, it can never be prewritten or committed there;
-//! - a read at `ts` sees every transaction with `commit_ts <= ts`, whichever way it was committed;
-//! - `min_commit_ts` of an async commit is above every timestamp that was read at before, on this leader or an earlier one.
+//! Every key has a list of versions, each stamped with the `commit_ts` of the transaction that wrote it. A transaction takes a
+//! `start_ts` from PD and reads the newest version at or below it. The client buffers its writes and commits them in two phases:
 //!
-//! Not here: replication, protobuf, sockets, clocks.
+//! 1. **Prewrite** puts a lock and the new value on every key. It fails if the key is locked, or has a version above `start_ts`.
+//!    Every lock names one of the keys as the *primary*.
+//! 2. **Commit** takes a `commit_ts` from PD and replaces each lock with a commit record, starting with the primary.
+//!
+//! The primary alone decides the outcome. A reader that meets a lock checks the primary, and then commits or rolls back that lock
+//! itself. So a client can crash at any point, and no coordinator has to be recovered.
+//!
+//! # Example
+//!
+//! A transaction with `start_ts` 10 moves 3 from `a` to `b`. Its primary is `a`.
+//!
+//! ```text
+//! step                     a: lock       a: versions     b: lock       b: versions
+//! before                                 5 -> 9                        5 -> 1
+//! prewrite a=6, b=4        10, primary   5 -> 9          10, see a     5 -> 1
+//! commit a at 12                         12 -> 6, ...    10, see a     5 -> 1          committed; the client crashes
+//! a reader at 15 gets b                  12 -> 6, ...                  12 -> 4, ...    it finds a's record and commits b
+//! ```
+//!
+//! Had the client crashed before the commit, the reader would wait for the primary's TTL and then roll it back. That leaves a rollback
+//! record, which rejects a late prewrite or commit.
+//!
+//! With *async commit*, a transaction is committed as soon as all its keys are prewritten. With *1PC*, the prewrite writes commit
+//! records directly. In both, the store computes the `commit_ts`, above every timestamp that it has served a read at ([`concurrency`]).
+//!
+//! # The code
+//!
+//! The [`Scheduler`](scheduler::Scheduler) latches the keys of a [`Command`], takes a snapshot from [`engine::kv::Kv`], runs the
+//! command's [`action`], a pure function of that snapshot, and writes the result. Reads bypass the scheduler and use [`mvcc`]. The crate
+//! has no replication, sockets or clocks.
+//!
+//! # Invariants
+//!
+//! - Every lock has its value, `commit_ts > start_ts`, and no two commit records of a key share a `commit_ts`.
+//! - Once a transaction is rolled back on a key, it can never be prewritten or committed there.
+//! - A read at `ts` sees every transaction with `commit_ts <= ts`, however it was committed.
+//! - The `min_commit_ts` of an async commit is above every earlier read, on this leader or a previous one.
 
 pub mod action;
 pub mod command;

@@ -203,7 +203,7 @@ mod tests {
         }
     }
 
-    /// What stands in `docs/format.md`. A change here must still read what older versions wrote.
+    /// What stands in `docs/reference/formats.md`. A change here must still read what older versions wrote.
     #[test]
     fn golden_bytes() {
         let locks = [

@@ -10,45 +10,46 @@ use crate::error::{Error, Result};
 
 static COMMANDS: LazyLock<IntCounterVec> = LazyLock::new(|| {
     let labels = &["command", "outcome"];
-    counters("ferrite_txn_commands_total", "commands answered", labels)
+    counters("ferrite_txn_commands_total", "Commands completed", labels)
 });
 static COMMAND: LazyLock<HistogramVec> = LazyLock::new(|| {
-    let help = "from a command's arrival to its answer, waits for locks included";
+    let help = "Command duration from arrival to response, including lock waits";
     latencies("ferrite_txn_command_seconds", help, &["command"])
 });
 static PREWRITES: LazyLock<IntCounterVec> = LazyLock::new(|| {
-    let help = "prewrites done, by what they made of their keys: committed in one phase, locked for an async commit, locked";
+    let help = "Prewrites completed, by commit protocol: 1PC, async commit or 2PC";
     counters("ferrite_txn_prewrites_total", help, &["way"])
 });
-pub(crate) static UNDER_WAY: LazyLock<IntGauge> = LazyLock::new(|| gauge("ferrite_txn_under_way", "commands under way"));
-pub(crate) static QUEUED: LazyLock<IntGauge> = LazyLock::new(|| gauge("ferrite_txn_queued", "commands that wait for room"));
+pub(crate) static UNDER_WAY: LazyLock<IntGauge> = LazyLock::new(|| gauge("ferrite_txn_under_way", "Commands in flight"));
+pub(crate) static QUEUED: LazyLock<IntGauge> =
+    LazyLock::new(|| gauge("ferrite_txn_queued", "Commands queued because the scheduler is at capacity"));
 pub(crate) static BUSY: LazyLock<IntCounter> =
-    LazyLock::new(|| counter("ferrite_txn_busy_total", "commands refused because too many were under way"));
+    LazyLock::new(|| counter("ferrite_txn_busy_total", "Commands rejected because too many were in flight"));
 pub(crate) static LATCH_WAIT: LazyLock<Histogram> = LazyLock::new(|| {
-    let help = "time that a command waited for latches, if it did";
+    let help = "Time that a command waited for latches, if it waited";
     latency("ferrite_txn_latch_wait_seconds", help)
 });
 pub(crate) static WRITE: LazyLock<Histogram> =
-    LazyLock::new(|| latency("ferrite_txn_write_seconds", "from a command's write to replication's answer"));
+    LazyLock::new(|| latency("ferrite_txn_write_seconds", "Time to replicate a command's write"));
 pub(crate) static LOCK_WAITERS: LazyLock<IntGauge> = LazyLock::new(|| {
     gauge(
         "ferrite_txn_lock_waiters",
-        "commands that wait for another transaction's lock",
+        "Commands currently waiting for another transaction's lock",
     )
 });
 pub(crate) static LOCK_WAITS: LazyLock<IntCounter> = LazyLock::new(|| {
-    let help = "commands that had to wait for another transaction's lock";
+    let help = "Commands that had to wait for another transaction's lock";
     counter("ferrite_txn_lock_waits_total", help)
 });
 pub(crate) static LOCK_WAIT: LazyLock<Histogram> = LazyLock::new(|| {
-    let help = "from the beginning of a wait for a lock to the next look at it";
+    let help = "Time from the start of a lock wait until the lock is checked again";
     latency("ferrite_txn_lock_wait_seconds", help)
 });
 pub(crate) static DEADLOCKS: LazyLock<IntCounter> =
-    LazyLock::new(|| counter("ferrite_txn_deadlocks_total", "waits ended because they closed a circle"));
+    LazyLock::new(|| counter("ferrite_txn_deadlocks_total", "Lock waits aborted because of a deadlock"));
 
 pub(crate) static COLLECTED: LazyLock<IntCounter> =
-    LazyLock::new(|| counter("ferrite_txn_gc_records_total", "records that garbage collection deleted"));
+    LazyLock::new(|| counter("ferrite_txn_gc_records_total", "Records deleted by GC"));
 
 /// The metrics of a kind of answer.
 struct Answered {

@@ -13,8 +13,6 @@ base::planted_bugs! {
         MinCommitTsIgnored = "min-commit-ts-ignored",
         /// A new leader answers async commits without asking up to which timestamp others read.
         MaxTsForgotten = "max-ts-forgotten",
-        /// What was written to a key is not kept in mind where its newest record is.
-        CeilingNotRaised = "ceiling-not-raised",
         /// A leader promises that a time is over although locks are there.
         SafeTsPastLocks = "safe-ts-past-locks",
         /// Of the versions at or below a safe point not even the newest is kept.

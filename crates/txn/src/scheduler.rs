@@ -10,7 +10,6 @@
 //! of it is settled. The writes carry the term of the snapshot, so a store that led, lost and led again cannot
 //! overwrite what others wrote in between.
 
-pub(crate) mod ceilings;
 mod flow;
 mod job;
 mod latch;
@@ -36,7 +35,6 @@ use crate::concurrency::Concurrency;
 use crate::error::{Result, WaitFor};
 use crate::metrics;
 
-use ceilings::Ceilings;
 pub use job::{Job, Ran};
 use latch::Latches;
 use map::QuickMap;
@@ -192,7 +190,8 @@ pub struct Scheduler {
     tasks: QuickMap<TaskId, Box<Task>>,
     latches: Latches,
     memory: MemoryLocks,
-    ceilings: Ceilings,
+    /// For each region, the latest leader term and epoch in which `max_ts` was raised to a fresh timestamp.
+    synced: BTreeMap<RegionId, Reign>,
     /// Waits for others' locks.
     waits: Queues,
     /// Waits for room, in order of arrival.
@@ -221,7 +220,7 @@ impl Scheduler {
             tasks: QuickMap::default(),
             latches: Latches::default(),
             memory: MemoryLocks::default(),
-            ceilings: Ceilings::default(),
+            synced: BTreeMap::new(),
             waits: Queues::default(),
             queue: BTreeSet::new(),
             room: Room::default(),

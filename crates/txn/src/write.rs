@@ -132,7 +132,7 @@ impl WriteKind {
 mod tests {
     use super::*;
 
-    /// What stands in `docs/format.md`. A change here must still read what older versions wrote.
+    /// What stands in `docs/reference/formats.md`. A change here must still read what older versions wrote.
     #[test]
     fn golden_bytes() {
         let put = Write::new(WriteKind::Put, Ts(5), Some("v".into()));

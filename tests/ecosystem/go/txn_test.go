@@ -280,7 +280,7 @@ func sharedLocks(d db) {
 	txn, how := d.locking(b("exclusive")), d.waiting(kv.LockNoWait)
 	defer txn.Rollback()
 	how.InShareMode = true
-	require.ErrorContains(d, txn.LockKeys(ctx, how, b("shared")), "shared locks are not served")
+	require.ErrorContains(d, txn.LockKeys(ctx, how, b("shared")), "shared locks are not supported")
 }
 
 func pipelined(d db) {
@@ -390,7 +390,7 @@ func garbageCollection(d db) {
 		if err == nil {
 			return fmt.Errorf("read %q", entry.Value)
 		}
-		require.ErrorContains(d, err, "old versions are collected")
+		require.ErrorContains(d, err, "older than the GC safe point")
 		return nil
 	})
 	d.holds("new", b("collected"))

@@ -6,7 +6,6 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result};
 
-use super::languages;
 use crate::workspace::{self, Profile};
 
 /// Gone when dropped, with its data.
@@ -21,7 +20,7 @@ impl Database {
     pub fn start(profile: Profile) -> Result<Database> {
         let mut command = Command::new(workspace::binary(profile, "ferrite"));
         let name = format!("bindings/database-{}", std::process::id());
-        let data = languages::empty(workspace::target().join(name))?;
+        let data = workspace::empty_dir(workspace::target().join(name))?;
         command.args(["playground", "--stores", "1", "--free-ports", "--json", "--data-dir"]);
         command.arg(&data);
         let mut process = command.stdout(Stdio::piped()).spawn().context("start ferrite")?;

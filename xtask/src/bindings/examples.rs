@@ -23,7 +23,7 @@ pub fn run(profile: Profile, languages: &[Language]) -> Result<Outcome> {
 fn commands(profile: Profile, language: Language) -> Result<Vec<(String, String)>> {
     let folder = folder(language);
     let built = languages::out(profile).join(language.name());
-    let to = languages::empty(built.join("examples"))?;
+    let to = workspace::empty_dir(built.join("examples"))?;
     match language {
         Language::Java => {
             let jar = built.join("ferrite-client.jar");

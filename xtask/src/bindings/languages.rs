@@ -5,6 +5,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
+use crate::needs::{self, Need};
 use crate::workspace::{self, Profile};
 use crate::{stage, system};
 
@@ -42,7 +43,7 @@ impl Language {
     }
 
     /// Programs that must be there to build and run it, with Debian's packages that bring them.
-    fn needs(self) -> &'static [system::Need] {
+    fn needs(self) -> &'static [Need] {
         match self {
             Language::C => &[],
             Language::Cpp => &[("g++", "g++")],
@@ -53,18 +54,18 @@ impl Language {
     }
 
     /// And to check its types and to make its package.
-    fn needs_of_packages(self) -> &'static [system::Need] {
+    fn needs_of_packages(self) -> &'static [Need] {
         match self {
             Language::Java => &[],
             Language::C | Language::Cpp => &[("g++", "g++"), ("cmake", "cmake")],
-            Language::Python => &[("python3", "python3-venv")],
+            Language::Python => &[needs::VENV],
             Language::Node => &[("npm", "npm")],
         }
     }
 
     /// Makes sure that the machine has what building and running these wants; all that is missing is named at once.
     pub fn require(languages: &[Language]) -> Result<()> {
-        let needs: Vec<system::Need> = languages.iter().flat_map(|language| language.needs()).copied().collect();
+        let needs: Vec<Need> = languages.iter().flat_map(|language| language.needs()).copied().collect();
         system::ensure_with(&needs)
     }
 
@@ -103,8 +104,8 @@ pub fn out(profile: Profile) -> PathBuf {
     })
 }
 
+/// Builds the clients and their test programs on top of the libraries from [`native`].
 pub fn build(profile: Profile, languages: &[Language]) -> Result<()> {
-    native(profile)?;
     for language in languages {
         let built = match language {
             Language::C | Language::Cpp => programs(profile, *language),
@@ -117,14 +118,12 @@ pub fn build(profile: Profile, languages: &[Language]) -> Result<()> {
     Ok(())
 }
 
-/// Builds what cargo builds: the server, the suite and the native part of every language, which wants nothing of that language; in release also the
-/// benchmark. Always the same packages together, as others would ask for other features of what they depend on, and build it anew; where the whole
-/// workspace was built before, as in continuous integration, all of it costs nothing.
+/// Builds the server, the conformance runner and every native library, plus the benchmark in release mode. The selection is always
+/// the same, because a different one would resolve features differently and recompile dependencies.
 pub fn native(profile: Profile) -> Result<()> {
     let mut packages = vec!["ferrite-server", "ferrite-conformance"];
     packages.extend(["ferrite-client-python", "ferrite-client-java", "ferrite-client-node"]);
     match profile {
-        Profile::Dev if workspace::in_ci() => stage::must(&mut workspace::cargo(&["build", "--locked", "--workspace"])),
         Profile::Dev => {
             packages.push("ferrite-client-c");
             stage::must(&mut workspace::build(profile, &packages))
@@ -264,16 +263,7 @@ pub fn strip(library: &Path) -> Result<()> {
 
 /// An empty folder for what is built.
 pub fn fresh(profile: Profile, name: &str) -> Result<PathBuf> {
-    empty(out(profile).join(name))
-}
-
-/// Empties a folder, or makes it.
-pub fn empty(folder: PathBuf) -> Result<PathBuf> {
-    if folder.exists() {
-        std::fs::remove_dir_all(&folder).with_context(|| format!("empty {}", folder.display()))?;
-    }
-    std::fs::create_dir_all(&folder).with_context(|| format!("make {}", folder.display()))?;
-    Ok(folder)
+    workspace::empty_dir(out(profile).join(name))
 }
 
 pub fn copy(from: &Path, to: &Path) -> Result<()> {

@@ -4,31 +4,23 @@ mod database;
 mod examples;
 mod languages;
 mod package;
-mod tools;
+mod types;
 
 use anyhow::Result;
 
 use self::database::Database;
 pub use self::languages::Language;
 use crate::stage::{self, Outcome, Report};
+use crate::tools;
 use crate::workspace::{self, Profile};
 
 /// Calls after which a leak of Java's would show.
 const LEAKS_CALLS: u32 = 1_000_000;
 
-/// Build the clients of all languages and run the conformance suite in each.
+/// Build, test and package the C, C++, Python, Java and Node clients.
 ///
-///   cargo xtask bindings test                    all languages, against a cluster of real processes; and their examples
-///   cargo xtask bindings test --language python  one of them, beside Rust
-///   cargo xtask bindings test --release          the same over optimised builds, as users have them
-///   cargo xtask bindings build                   only build: all lies in target/bindings/debug
-///   cargo xtask bindings package                 wheel, jar, npm and CMake packages in target/bindings/packages, each installed
-///                                                in an empty folder and tried
-///   cargo xtask bindings soak                    load with a store restarted again and again
-///
-/// The cases are in tests/conformance; the table that is printed has a row for each and a column
-/// for each language. Exit code 1 if it is not all green, 2 if the machine lacks something, which
-/// is named (and installed first, where that needs nobody's leave).
+///   cargo xtask bindings test --language python
+///   cargo xtask bindings package
 #[derive(clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Args {
@@ -38,39 +30,45 @@ pub struct Args {
 
 #[derive(clap::Subcommand)]
 enum Verb {
-    /// Build them.
+    /// Build the clients in target/bindings/debug.
     Build(Which),
-    /// Build them, run the suite and the examples, and check the types.
+    /// Run the cases in tests/conformance, the examples and the type checkers.
     Test {
         #[command(flatten)]
         which: Which,
-        /// Only cases whose name holds this.
+        /// Run only the cases whose name contains this text.
         #[arg(long)]
         case: Option<String>,
-        /// Leave out mypy and tsc, which come from the registries of Python and npm.
+        /// Skip mypy and tsc.
         #[arg(long)]
         no_types: bool,
-        /// Build optimised, as the packages are.
+        /// Use the release build.
         #[arg(long)]
         release: bool,
     },
-    /// Build what users install, in release, and try each package from an empty folder.
-    Package(Which),
-    /// 64 calls in flight in every language at once, each answer checked, while a store is restarted again and again: no wrong answer, no hang, no leak.
+    /// Build the packages in target/bindings/packages, and test each in an empty directory.
+    Package {
+        #[command(flatten)]
+        which: Which,
+        /// Use the debug build.
+        #[arg(long)]
+        dev: bool,
+    },
+    /// Run all clients under load while stores restart, and check for wrong results, hangs and leaks.
     Soak {
-        /// Only these, `rust` among them.
+        /// Run only these languages, which may include `rust`.
         #[arg(long, value_name = "LANGUAGE")]
         only: Vec<String>,
-        /// Operations of each language.
+        /// Operations per language.
         #[arg(long, default_value_t = 200_000)]
         operations: u64,
-        /// The long form: 10 million operations of each language.
+        /// Run 10 million operations per language.
         #[arg(long, conflicts_with = "operations")]
         long: bool,
         /// Seconds from one restart of a store to the next.
         #[arg(long, default_value_t = 30)]
         restart_every: u64,
-        /// Build without optimisation, as the tests do.
+        /// Use the debug build.
         #[arg(long)]
         dev: bool,
     },
@@ -108,16 +106,19 @@ pub fn run(args: &Args) -> Result<bool> {
                 Language::require_all(which.languages())?;
             }
             let profile = if *release { Profile::Release } else { Profile::Dev };
-            test(&mut report, profile, which.languages(), case.as_deref(), LEAKS_CALLS)?;
+            if build(&mut report, profile, which.languages())? {
+                test(&mut report, profile, which.languages(), case.as_deref(), LEAKS_CALLS);
+            }
             for language in which.languages().iter().filter(|_| !no_types) {
                 types(&mut report, profile, *language);
             }
         }
-        Verb::Package(which) => {
+        Verb::Package { which, dev } => {
+            let profile = if *dev { Profile::Dev } else { Profile::Release };
             Language::require_all(which.languages())?;
             for language in which.languages() {
                 report.stage(&format!("package of {}", language.name()), || {
-                    package::make_and_try(*language)
+                    package::make_and_try(profile, *language)
                 });
             }
         }
@@ -143,45 +144,47 @@ pub fn run(args: &Args) -> Result<bool> {
 /// Builds the server, the suite and the clients of `languages` with their programs; whether all could be built.
 pub fn build(report: &mut Report, profile: Profile, languages: &[Language]) -> Result<bool> {
     Language::require(languages)?;
+    languages::native(profile)?;
+    Ok(build_wrappers(report, profile, languages))
+}
+
+/// Builds the parts that cargo does not. Returns true on success.
+fn build_wrappers(report: &mut Report, profile: Profile, languages: &[Language]) -> bool {
     let mut is_built = false;
     report.stage("build the clients", || {
         languages::build(profile, languages)?;
         is_built = true;
         Ok(Outcome::Passed)
     });
-    Ok(is_built)
+    is_built
 }
 
-/// Builds the clients of all languages and takes them through what continuous integration runs. A language that the machine cannot be given is told, and
-/// left out: the database must not go untested for want of a compiler of Java.
-pub fn short_test(report: &mut Report) -> Result<()> {
+/// Runs the client tests of `cargo xtask test`, after the workspace has been built.
+pub fn short_test(report: &mut Report) {
     let mut found = Vec::new();
     for language in Language::ALL {
         match Language::require(&[language]) {
             Ok(()) => found.push(language),
-            Err(error) => report.stage(&format!("client of {}", language.name()), || {
-                Ok(Outcome::Skipped(format!("{error:#}")))
-            }),
+            Err(error) => report.stage(&format!("client of {}", language.name()), || Outcome::missing(error)),
         }
     }
-    test(report, Profile::Dev, &found, None, LEAKS_CALLS / 10)
+    if build_wrappers(report, Profile::Dev, &found) {
+        test(report, Profile::Dev, &found, None, LEAKS_CALLS / 10);
+    }
 }
 
-/// Builds the clients of languages and takes them through the suite and their examples, and that of Java through calls enough to see a leak.
-fn test(report: &mut Report, profile: Profile, languages: &[Language], case: Option<&str>, leaks_calls: u32) -> Result<()> {
-    if build(report, profile, languages)? {
-        report.stage("conformance of the clients", || conformance(profile, languages, case));
-        report.stage("examples of the clients", || examples::run(profile, languages));
-        for language in [Language::Python, Language::Node] {
-            if languages.contains(&language) {
-                report.stage(&format!("idiom of {}", language.name()), || idiom(profile, language));
-            }
-        }
-        if languages.contains(&Language::Java) {
-            report.stage("leaks of java", || leaks(profile, leaks_calls));
+/// Runs the conformance suite, the examples and each language's own tests.
+fn test(report: &mut Report, profile: Profile, languages: &[Language], case: Option<&str>, leaks_calls: u32) {
+    report.stage("conformance of the clients", || conformance(profile, languages, case));
+    report.stage("examples of the clients", || examples::run(profile, languages));
+    for language in [Language::Python, Language::Node] {
+        if languages.contains(&language) {
+            report.stage(&format!("idiom of {}", language.name()), || idiom(profile, language));
         }
     }
-    Ok(())
+    if languages.contains(&Language::Java) {
+        report.stage("leaks of java", || leaks(profile, leaks_calls));
+    }
 }
 
 /// Whether Java's heap and the handles that it holds are as they were, after so many calls.
@@ -248,21 +251,21 @@ fn suite(profile: Profile, verb: &str) -> std::process::Command {
 
 /// Type stubs by the checkers of their languages. Without a network these cannot be had: then it is said.
 fn types(report: &mut Report, profile: Profile, language: Language) {
-    let lacking = |error: anyhow::Error| Ok(Outcome::Skipped(format!("{error:#}")));
+    let mypy_program = |name| tools::python("mypy", tools::MYPY).map(|bin| bin.join(name));
     match language {
         Language::Python => {
-            report.stage("types of python", || match tools::python("mypy") {
+            report.stage("types of python", || match mypy_program("mypy") {
                 Ok(mypy) => stage::run(std::process::Command::new(mypy).current_dir(workspace::root().join("bindings/python"))),
-                Err(error) => lacking(error),
+                Err(error) => Outcome::missing(error),
             });
-            report.stage("stubs of python", || match tools::python("stubtest") {
-                Ok(stubtest) => stage::run(&mut tools::stubtest(&stubtest, profile)),
-                Err(error) => lacking(error),
+            report.stage("stubs of python", || match mypy_program("stubtest") {
+                Ok(stubtest) => stage::run(&mut types::stubtest(&stubtest, profile)),
+                Err(error) => Outcome::missing(error),
             })
         }
-        Language::Node => report.stage("types of node", || match tools::node() {
-            Ok(modules) => stage::run(&mut tools::tsc(&modules, profile)),
-            Err(error) => lacking(error),
+        Language::Node => report.stage("types of node", || match types::node() {
+            Ok(modules) => stage::run(&mut types::tsc(&modules, profile)),
+            Err(error) => Outcome::missing(error),
         }),
         Language::C | Language::Cpp | Language::Java => {}
     }

@@ -6,28 +6,30 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 
 use super::database::Database;
+use super::examples;
 use super::languages::{self, Language};
-use super::{examples, tools};
 use crate::stage::{self, Outcome};
+use crate::tools;
 use crate::workspace::{self, Profile};
 
-const RELEASE: Profile = Profile::Release;
-
 /// Makes the package of a language in `target/bindings/packages`, and tries it.
-pub fn make_and_try(language: Language) -> Result<Outcome> {
-    languages::native(RELEASE)?;
+pub fn make_and_try(profile: Profile, language: Language) -> Result<Outcome> {
+    languages::native(profile)?;
     let packages = workspace::target().join("bindings/packages");
-    let to = languages::empty(packages.join(language.name()))?;
-    let away = languages::empty(workspace::target().join("bindings/tried").join(language.name()))?;
+    let to = workspace::empty_dir(packages.join(language.name()))?;
+    let away = workspace::empty_dir(workspace::target().join("bindings/tried").join(language.name()))?;
     let mut first = match language {
-        Language::C => c(&to, &away)?,
-        Language::Cpp => cpp(&to, &away)?,
-        Language::Python => python(&to, &away)?,
-        Language::Java => java(&to, &away)?,
-        Language::Node => node(&to, &away)?,
+        Language::C => c(profile, &to, &away)?,
+        Language::Cpp => cpp(profile, &to, &away)?,
+        Language::Python => python(profile, &to, &away)?,
+        Language::Java => java(profile, &to, &away)?,
+        Language::Node => node(profile, &to, &away)?,
     };
-    let database = Database::start(RELEASE)?;
-    stage::must(first.current_dir(&away).arg(&database.endpoint))?;
+    let database = Database::start(profile)?;
+    // Cargo adds the target directory to this path, which would hide a library that the package lacks.
+    first.env_remove("LD_LIBRARY_PATH");
+    let output = stage::output(first.current_dir(&away).arg(&database.endpoint))?;
+    ensure!(output.contains("hello"), "the example did not read back its value: {output}");
     eprintln!("the package is in {}", to.display());
     Ok(Outcome::Passed)
 }
@@ -38,18 +40,18 @@ fn first(language: Language) -> PathBuf {
 }
 
 /// The archive of C and C++: headers, libraries and the CMake package, in a folder that may lie anywhere. Gives that folder, unpacked in `away`.
-fn archive(to: &Path, away: &Path) -> Result<PathBuf> {
+fn archive(profile: Profile, to: &Path, away: &Path) -> Result<PathBuf> {
     let name = format!(
         "ferrite-client-{}-linux-{}",
         env!("CARGO_PKG_VERSION"),
         std::env::consts::ARCH
     );
-    let staged = languages::empty(workspace::target().join("bindings/staged"))?;
+    let staged = workspace::empty_dir(workspace::target().join("bindings/staged"))?;
     let (build, root) = (staged.join("build"), staged.join(&name));
     let mut configure = Command::new("cmake");
     configure.arg("-S").arg(workspace::root().join("bindings/cpp"));
     configure.arg("-B").arg(&build).arg("-DFERRITE_BUILD_TESTS=OFF");
-    let libraries = workspace::binary(RELEASE, "");
+    let libraries = workspace::binary(profile, "");
     stage::must(configure.arg(format!("-DFERRITE_LIBRARY_DIR={}", libraries.display())))?;
     stage::must(Command::new("cmake").arg("--install").arg(&build).arg("--prefix").arg(&root))?;
     for library in ["libferrite_client.so", "libferrite_client.a"] {
@@ -69,8 +71,8 @@ fn archive(to: &Path, away: &Path) -> Result<PathBuf> {
 }
 
 /// Without CMake, and with the static library.
-fn c(to: &Path, away: &Path) -> Result<Command> {
-    let unpacked = archive(to, away)?;
+fn c(profile: Profile, to: &Path, away: &Path) -> Result<Command> {
+    let unpacked = archive(profile, to, away)?;
     let program = away.join("first");
     let mut compile = Command::new("cc");
     compile.arg("-I").arg(unpacked.join("include"));
@@ -83,8 +85,8 @@ fn c(to: &Path, away: &Path) -> Result<Command> {
 }
 
 /// Found by `find_package`.
-fn cpp(to: &Path, away: &Path) -> Result<Command> {
-    let unpacked = archive(to, away)?;
+fn cpp(profile: Profile, to: &Path, away: &Path) -> Result<Command> {
+    let unpacked = archive(profile, to, away)?;
     languages::copy(&first(Language::Cpp), &away.join("first.cpp"))?;
     std::fs::write(away.join("CMakeLists.txt"), CMAKE)?;
     let mut configure = Command::new("cmake");
@@ -101,11 +103,13 @@ const CMAKE: &str = "cmake_minimum_required(VERSION 3.20)\nproject(first LANGUAG
                      add_executable(first first.cpp)\ntarget_link_libraries(first ferrite::client)\n";
 
 /// The wheel, by maturin, installed into an environment of its own.
-fn python(to: &Path, away: &Path) -> Result<Command> {
-    let mut maturin = Command::new(tools::python("maturin")?);
-    maturin.args(["build", "--release", "--locked", "--out"]).arg(to);
-    maturin.env("CARGO_TARGET_DIR", workspace::target());
-    workspace::forget_xtask(&mut maturin);
+fn python(profile: Profile, to: &Path, away: &Path) -> Result<Command> {
+    let mut maturin = Command::new(tools::python("maturin", tools::MATURIN)?.join("maturin"));
+    maturin.args(["build", "--locked", "--out"]).arg(to);
+    if profile == Profile::Release {
+        maturin.arg("--release");
+    }
+    workspace::configure(&mut maturin);
     stage::must(maturin.current_dir(workspace::root().join("bindings/python")))?;
     let environment = away.join("venv");
     stage::must(Command::new("python3").args(["-m", "venv"]).arg(&environment))?;
@@ -118,9 +122,9 @@ fn python(to: &Path, away: &Path) -> Result<Command> {
 }
 
 /// The jar, with the library inside.
-fn java(to: &Path, away: &Path) -> Result<Command> {
-    let built = languages::empty(away.join("build"))?;
-    languages::jar(RELEASE, &built)?;
+fn java(profile: Profile, to: &Path, away: &Path) -> Result<Command> {
+    let built = workspace::empty_dir(away.join("build"))?;
+    languages::jar(profile, &built)?;
     let jar = to.join("ferrite-client.jar");
     languages::copy(&built.join("ferrite-client.jar"), &jar)?;
     let mut command = Command::new("java");
@@ -129,16 +133,16 @@ fn java(to: &Path, away: &Path) -> Result<Command> {
 }
 
 /// The archive that npm installs.
-fn node(to: &Path, away: &Path) -> Result<Command> {
-    let built = languages::empty(away.join("build"))?;
-    languages::node_package(RELEASE, &built)?;
+fn node(profile: Profile, to: &Path, away: &Path) -> Result<Command> {
+    let built = workspace::empty_dir(away.join("build"))?;
+    languages::node_package(profile, &built)?;
     stage::must(
         Command::new("npm")
             .args(["pack", "--silent", "--pack-destination"])
             .arg(to)
             .current_dir(&built),
     )?;
-    let project = languages::empty(away.join("project"))?;
+    let project = workspace::empty_dir(away.join("project"))?;
     std::fs::write(project.join("package.json"), "{ \"private\": true }\n")?;
     let mut install = Command::new("npm");
     install.args(["install", "--offline", "--no-audit", "--no-fund", "--loglevel", "error"]);
@@ -151,6 +155,11 @@ fn node(to: &Path, away: &Path) -> Result<Command> {
 
 fn only_file(folder: &Path) -> Result<PathBuf> {
     let files: Vec<_> = std::fs::read_dir(folder)?.collect::<std::io::Result<_>>()?;
-    ensure!(files.len() == 1, "{} files in {}, wanted one", files.len(), folder.display());
+    ensure!(
+        files.len() == 1,
+        "{} files in {}, expected one",
+        files.len(),
+        folder.display()
+    );
     Ok(files[0].path())
 }

@@ -2,62 +2,52 @@
 
 use super::{Fault, File, Rule};
 
-/// Which crates of ours a crate may use. The order is the way data goes; an edge is a thing to learn, so adding one here is a
-/// decision to argue for in the commit. `None`: everything (tools and whole-system tests).
-const EDGES: &[(&str, &[&str])] = &[
-    ("base", &[]),
-    ("proto", &[]),
-    ("tls", &["base"]),
-    ("engine", &["base", "proto"]),
-    ("raftstore", &["base", "proto", "engine"]),
-    ("txn", &["base", "proto", "engine"]),
-    ("pd", &["base", "proto", "engine", "raftstore"]),
-    (
-        "server",
-        &["base", "proto", "tls", "engine", "raftstore", "txn", "pd", "client"],
-    ),
-    ("client", &["base", "proto", "tls"]),
-    ("history", &["base"]),
-    (
-        "sim",
-        &["base", "proto", "engine", "raftstore", "txn", "pd", "client", "history"],
-    ),
-    ("blob-store", &["base"]),
-    ("chassis", &["base", "client"]),
-    ("build-cache", &["base", "tls", "client", "blob-store", "chassis"]),
-    ("cache-proxy", &["base", "tls", "client", "chassis"]),
-    ("thumbnails", &["base", "client", "blob-store", "chassis"]),
+/// Each crate with the workspace crates that it may depend on. A commit that adds an edge explains why.
+#[rustfmt::skip]
+const EDGES: &[(&str, &str)] = &[
+    ("base", ""),
+    ("proto", ""),
+    ("http-guard", ""),
+    ("testkit", ""),
+    ("config-file", "base"),
+    ("tls", "base"),
+    ("engine", "base proto"),
+    ("raftstore", "base proto engine"),
+    ("txn", "base proto engine"),
+    ("pd", "base proto engine raftstore"),
+    ("client", "base proto tls"),
+    ("net", "base proto tls http-guard"),
+    ("storage", "base proto tls engine raftstore txn pd client net"),
+    ("copr-expr", ""),
+    ("kv-server", "base proto tls http-guard engine raftstore txn pd client net storage"),
+    ("pd-server", "base proto tls http-guard engine raftstore txn pd client net storage"),
+    ("test-pd", "base proto pd pd-server"),
+    ("ctl", "base proto tls engine raftstore txn pd client net storage kv-server pd-server"),
+    ("ferrite", "base config-file proto tls http-guard engine raftstore txn pd client net storage kv-server pd-server ctl"),
+    ("history", "base"),
+    ("sim", "base proto engine raftstore txn pd client storage history"),
+    ("blob-store", "base"),
+    ("chassis", "base config-file tls http-guard client"),
+    ("build-cache", "base tls http-guard client blob-store chassis"),
+    ("cache-proxy", "base tls http-guard client chassis"),
+    ("thumbnails", "base tls http-guard client blob-store chassis"),
 ];
 
-/// Names by which our crates stand in `[dependencies]`.
-const OURS: &[&str] = &[
-    "base",
-    "proto",
-    "tls",
-    "engine",
-    "raftstore",
-    "txn",
-    "copr",
-    "pd",
-    "server",
-    "client",
-    "history",
-    "sim",
-    "blob-store",
-    "chassis",
-];
+/// Returns true if `dependency` names a workspace crate. `server` is the library of `crates/ferrite`.
+fn is_ours(dependency: &str) -> bool {
+    dependency == "server" || EDGES.iter().any(|(name, _)| *name == dependency)
+}
 
 pub fn rules() -> Vec<Rule> {
     vec![
         Rule {
             name: "crate-order",
-            reason: "crates stand in the order data goes (STYLE.md, \"Where things live\"); a new edge is reviewed harder than a \
-                     thousand lines inside a crate",
+            reason: "a crate may depend only on the lower layers that xtask/src/tidy/crates.rs lists for it",
             find: crate_order,
         },
         Rule {
             name: "one-version",
-            reason: "versions live once, in the workspace's Cargo.toml, so that all packages share one build of a dependency",
+            reason: "declare versions in the workspace's Cargo.toml, so that all packages share one build of a dependency",
             find: one_version,
         },
     ]
@@ -79,7 +69,7 @@ fn crate_order(file: &File) -> Vec<Fault> {
         }];
     };
     dependencies(file, &["dependencies"])
-        .filter(|(_, used, _)| OURS.contains(used) && !allowed.contains(used))
+        .filter(|(_, used, _)| is_ours(used) && !allowed.split(' ').any(|edge| edge == *used))
         .map(|(line, used, _)| Fault {
             line,
             what: format!("`{name}` may not use `{used}`"),
@@ -88,7 +78,8 @@ fn crate_order(file: &File) -> Vec<Fault> {
 }
 
 fn one_version(file: &File) -> Vec<Fault> {
-    if !file.path.ends_with("/Cargo.toml") || file.path.starts_with("fuzz/") {
+    // The fuzz targets are outside the workspace, and the manifest of `ferrite-features` is generated.
+    if !file.path.ends_with("/Cargo.toml") || file.path.starts_with("fuzz/") || file.path.starts_with("xtask/features/") {
         return vec![];
     }
     dependencies(file, &["dependencies", "dev-dependencies", "build-dependencies"])

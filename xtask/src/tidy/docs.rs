@@ -9,12 +9,12 @@ pub fn rules() -> Vec<Rule> {
     vec![
         Rule {
             name: "machine-path",
-            reason: "a path of one person's machine means nothing on the next; paths are relative, from HOME, or temporary",
+            reason: "paths must work on every machine; use a relative path, HOME or a temporary directory",
             find: machine_path,
         },
         Rule {
             name: "private-host",
-            reason: "a host of a private network means nothing elsewhere and tells others about ours",
+            reason: "private host names do not resolve elsewhere and disclose internal details",
             find: private_host,
         },
         Rule {
@@ -24,12 +24,12 @@ pub fn rules() -> Vec<Rule> {
         },
         Rule {
             name: "dead-link",
-            reason: "a link into the checkout that leads nowhere costs each reader the same minute",
+            reason: "relative links in Markdown must point to files that exist",
             find: dead_link,
         },
         Rule {
             name: "line-end",
-            reason: "blanks at ends of lines, tabs for indent and files without a last newline make noise in every later diff",
+            reason: "trailing whitespace, tab indentation and missing final newlines add noise to diffs",
             find: line_end,
         },
     ]

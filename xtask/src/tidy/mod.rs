@@ -14,11 +14,9 @@ use anyhow::{Context, Result};
 
 use crate::workspace;
 
-/// Check the house rules that are code: sizes, names, comments with reasons, crate order, links.
+/// Check the project's own rules: file sizes, crate layering, required comments and links.
 ///
-/// Reads every file that git tracks (and new ones it does not ignore); prints `path:line: rule:
-/// what` and the reason of each rule that was broken. `--list` prints the rules and changes
-/// nothing.
+/// Reads every file that git does not ignore, and prints `path:line: rule: message` for each violation.
 #[derive(clap::Args)]
 pub struct Args {
     /// Print every rule with its reason.
@@ -101,11 +99,11 @@ fn rules() -> Vec<Rule> {
 }
 
 /// Every text file that git tracks or would track.
-fn files() -> Result<Vec<File>> {
+pub fn files() -> Result<Vec<File>> {
     let mut list = Command::new("git");
     list.args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"])
         .current_dir(workspace::root());
-    let output = list.output().context("start git, which tells the files of the checkout")?;
+    let output = list.output().context("run git to list the files")?;
     let mut paths: Vec<String> = match output.status.success() {
         true => String::from_utf8_lossy(&output.stdout)
             .split('\0')

@@ -19,7 +19,7 @@ const OPEN_ENDS: [&str; 6] = [
 ];
 
 /// Where state machines and their simulator live. A new file there is one unless [`SHELLS`] names it.
-const MACHINES: [&str; 8] = [
+const MACHINES: &[&str] = &[
     "crates/raftstore/src/",
     "crates/txn/src/",
     "crates/pd/src/",
@@ -31,7 +31,7 @@ const MACHINES: [&str; 8] = [
 ];
 
 /// What gives them threads and files, and the one hash map, which cannot be walked.
-const SHELLS: [&str; 12] = [
+const SHELLS: &[&str] = &[
     "crates/raftstore/src/shell",
     "crates/raftstore/src/log/engine.rs",
     "crates/raftstore/src/log/files.rs",
@@ -74,54 +74,53 @@ pub fn rules() -> Vec<Rule> {
     vec![
         Rule {
             name: "pure",
-            reason: "a state machine touches no thread, socket, file, clock or random source, and walks no hash map: the simulator \
-                     replays it from a seed; take time and chance as arguments, and leave the rest to its shell",
+            reason: "the simulator replays state machines from a seed, so they must not use threads, I/O, clocks, unseeded randomness \
+                     or hash map order; take time and randomness as arguments",
             find: pure,
         },
         Rule {
             name: "file-size",
-            reason: "a file near 800 lines holds a second idea; find it and give it a file of its own",
+            reason: "a file of over 800 lines usually has more than one job; split it",
             find: file_size,
         },
         Rule {
             name: "module-doc",
-            reason: "a file opens with what it is for (`//!`), so that a newcomer can decide whether to read on",
+            reason: "a module starts with a `//!` comment that states its purpose",
             find: module_doc,
         },
         Rule {
             name: "open-end",
-            reason: "an open end in the code is forgotten; finish it, or write an issue and say in prose what is not there",
+            reason: "markers of unfinished work get forgotten; finish the work or document the limitation",
             find: open_end,
         },
         Rule {
             name: "unwrap",
-            reason: "`unwrap()` does not say why it holds, and on bytes from outside it is a crash that others trigger; return an \
-                     error or write `expect(\"why it holds\")`",
+            reason: "`unwrap()` on external input is a remote crash; return an error or write `expect(\"why it holds\")`",
             find: unwrap,
         },
         Rule {
             name: "allow-reason",
-            reason: "a lint is switched off, or a test ignored, for a reason, and the reason stands beside it",
+            reason: "a suppressed lint or an ignored test needs a comment that explains why",
             find: allow_reason,
         },
         Rule {
             name: "safety",
-            reason: "`unsafe` is a promise to the compiler; the `SAFETY:` comment above is where the promise is made",
+            reason: "an `unsafe` block needs a `SAFETY:` comment that explains why it is sound",
             find: safety,
         },
         Rule {
             name: "bounded-queue",
-            reason: "an unbounded queue is an outage with a delay; where one is right, a comment says what bounds it",
+            reason: "an unbounded queue can exhaust memory; bound it, or say in a comment what it is bounded by",
             find: bounded_queue,
         },
         Rule {
             name: "print",
-            reason: "libraries log through tracing; data on stdout belongs to the binaries alone",
+            reason: "libraries log through tracing; only binaries write to stdout",
             find: print,
         },
         Rule {
             name: "glossary",
-            reason: "one word per thing: the list is docs/glossary.md (region, peer, store and no others)",
+            reason: "a key range is called a region; see docs/reference/glossary.md",
             find: glossary,
         },
     ]
@@ -129,7 +128,7 @@ pub fn rules() -> Vec<Rule> {
 
 fn pure(file: &File) -> Vec<Fault> {
     let is_in = |places: &[&str]| places.iter().any(|place| file.path.starts_with(place));
-    if !ships(file) || !is_in(&MACHINES) || is_in(&SHELLS) {
+    if !ships(file) || !is_in(MACHINES) || is_in(SHELLS) {
         return vec![];
     }
     let fault = |(line, text): (usize, &str)| {
@@ -152,7 +151,7 @@ fn file_size(file: &File) -> Vec<Fault> {
     match file.is_rust() && lines > max {
         true => vec![Fault {
             line: lines,
-            what: format!("{lines} lines, wanted at most {max}"),
+            what: format!("{lines} lines, the limit is {max}"),
         }],
         false => vec![],
     }
@@ -220,7 +219,7 @@ fn allow_reason(file: &File) -> Vec<Fault> {
         if silences && !explained && !above {
             found.push(Fault {
                 line: index + 1,
-                what: "no reason beside it".into(),
+                what: "no reason given".into(),
             });
         }
     }
@@ -253,11 +252,24 @@ fn bounded_queue(file: &File) -> Vec<Fault> {
 }
 
 fn print(file: &File) -> Vec<Fault> {
-    let libraries = ["base", "proto", "engine", "raftstore", "pd", "client", "txn", "copr"];
+    let libraries = [
+        "base",
+        "proto",
+        "engine",
+        "raftstore",
+        "pd",
+        "client",
+        "txn",
+        "net",
+        "storage",
+        "kv-server",
+        "pd-server",
+    ];
     if !libraries
         .iter()
         .any(|name| file.path.starts_with(&format!("crates/{name}/src/")))
         || file.path.contains("/bin/")
+        || !ships(file)
     {
         return vec![];
     }

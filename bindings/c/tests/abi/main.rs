@@ -60,12 +60,9 @@ fn the_header_is_fresh() {
     let mut fresh = Vec::new();
     bindings.expect("the sources can be read").write(&mut fresh);
     let path = here().join("include/ferrite_client.h");
-    if std::env::var_os("FERRITE_WRITE_HEADER").is_some() {
+    if std::env::var_os("BLESS").is_some() {
         std::fs::write(&path, &fresh).expect("the header can be written");
     }
     let committed = std::fs::read(&path).unwrap_or_default();
-    assert!(
-        committed == fresh,
-        "the header is stale: run `FERRITE_WRITE_HEADER=1 cargo test -p ferrite-client-c the_header`"
-    );
+    assert!(committed == fresh, "the header is stale: run `cargo xtask codegen`");
 }

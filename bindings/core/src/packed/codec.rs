@@ -100,7 +100,9 @@ impl<'a> Reader<'a> {
 }
 
 fn faulty() -> Failure {
-    Failure::configuration("the arguments are not what the operation wants: do library and binding have one version?".into())
+    Failure::configuration(
+        "invalid arguments for the operation: check that the library and the binding have the same version".into(),
+    )
 }
 
 /// Id and length of the first of these frames.

@@ -330,7 +330,9 @@ impl Hub {
             (op::METRICS, Some(Handle::Txns(txns))) => text(txns.metrics()),
             (_, None) => return Err(Failure::freed()),
             (operation, Some(_)) => {
-                return Err(Failure::configuration(format!("the handle has no operation {operation}")));
+                return Err(Failure::configuration(format!(
+                    "the handle does not support operation {operation}"
+                )));
             }
         };
         read.end()?;

@@ -245,8 +245,8 @@ private:
         if (ended == nullptr) {
             ferrite::error taken;
             taken.kind = kind::closed;
-            taken.message = "the result of this call was taken before";
-            taken.hint = "keep what get() or co_await gave";
+            taken.message = "the result of this call was already retrieved";
+            taken.hint = "keep the value that get() or co_await returned";
             return taken;
         }
         if (ferrite_result_class(ended.get()) != FERRITE_CLASS_OK) {

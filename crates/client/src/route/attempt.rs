@@ -148,7 +148,7 @@ impl Router {
             // It may be another by the next call.
             self.stores.doubt(id, &store);
             return Err(Error::Refused {
-                message: "only stores of Ferrite can remove a key by compare-and-swap".into(),
+                message: "only Ferrite stores support deleting a key with compare-and-swap".into(),
             });
         }
         let left = call.left();
@@ -184,7 +184,7 @@ impl Router {
         };
         Box::pin(async move {
             match !rest.is_zero() && tokio::time::timeout(rest, moved).await.is_ok() {
-                true => Failure::Rpc(Status::unavailable("another store leads the region by now")),
+                true => Failure::Rpc(Status::unavailable("the region's leader changed")),
                 false => Failure::Late,
             }
         })
@@ -199,7 +199,7 @@ impl Router {
         failure: Failure,
     ) -> BoxFuture<'a, Result<(), Error>> {
         let (id, store, effect) = (attempt.id, &attempt.store, attempt.effect);
-        let late = || Status::deadline_exceeded("no answer in time");
+        let late = || Status::deadline_exceeded("the request timed out");
         Box::pin(async move {
             match failure {
                 Failure::Region(error) => {
@@ -372,16 +372,19 @@ fn who_serves(call: &mut Call, region: &Region, wished: &mut kvrpcpb::Context) -
 /// A region error in words. Stores need not fill the text, so the kind is told.
 fn describe(error: &errorpb::Error) -> String {
     let kinds = [
-        (error.not_leader.is_some(), "not led by the store asked"),
-        (error.region_not_found.is_some(), "not on the store asked"),
-        (error.key_not_in_region.is_some(), "does not hold the key"),
-        (error.epoch_not_match.is_some(), "has changed its range or its members"),
+        (error.not_leader.is_some(), "the store is not the leader"),
+        (error.region_not_found.is_some(), "not found on the store"),
+        (error.key_not_in_region.is_some(), "does not contain the key"),
+        (error.epoch_not_match.is_some(), "the region epoch changed"),
         (error.server_is_busy.is_some(), "the store is busy"),
         (
             error.stale_command.is_some(),
-            "lost its leader while the request was under way",
+            "the leader changed while the request was in flight",
         ),
-        (error.store_not_match.is_some(), "another store answers at the address"),
+        (
+            error.store_not_match.is_some(),
+            "a different store is listening at the address",
+        ),
         (
             error.raft_entry_too_large.is_some(),
             "the write is too large for one raft entry",
@@ -389,7 +392,7 @@ fn describe(error: &errorpb::Error) -> String {
         (error.disk_full.is_some(), "the store's disk is full"),
         (
             error.undetermined_result.is_some(),
-            "the store does not know whether the write was done",
+            "the store does not know whether the write was applied",
         ),
     ];
     let kind = kinds.iter().find(|(is, _)| *is).map(|(_, words)| *words);

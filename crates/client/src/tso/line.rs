@@ -40,7 +40,7 @@ impl Line {
             let greeted = tokio::time::timeout(GREETING_MAX, greet(dialer, &link.url)).await;
             match greeted.unwrap_or_else(|late| Err(late.into())) {
                 Ok(frames) => return Line::Frames(frames),
-                Err(error) => tracing::debug!(address = link.url, %error, "timestamps go by gRPC"),
+                Err(error) => tracing::debug!(address = link.url, %error, "falling back to gRPC for timestamps"),
             }
         }
         let (requests, outgoing) = mpsc::channel(1);
@@ -53,7 +53,7 @@ impl Line {
 
     /// One request and its answer. After an error, or if it is not awaited to its end, the line is of no use any more.
     pub async fn ask(&mut self, request: TsoRequest) -> Result<TsoResponse, Status> {
-        let ended = || Status::unavailable("the stream of timestamps ended");
+        let ended = || Status::unavailable("the timestamp stream ended");
         match self {
             Line::Frames(frames) => {
                 let broke = |error: io::Error| Status::unavailable(error.to_string());
@@ -77,6 +77,6 @@ async fn greet(dialer: &Dialer, address: &str) -> io::Result<Frames> {
     stream.read_exact(&mut answer).await?;
     match answer == *PREFACE {
         true => Ok(LengthDelimitedCodec::builder().max_frame_length(FRAME_MAX).new_framed(stream)),
-        false => Err(io::Error::other("something else than the member answers")),
+        false => Err(io::Error::other("the server did not respond as a PD member")),
     }
 }

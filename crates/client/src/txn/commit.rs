@@ -110,7 +110,7 @@ impl Core {
                     *older = Some(lock);
                     return Err(Error::Aborted {
                         start_ts: plan.start_ts,
-                        message: format!("gave way to the older transaction {holder}, which holds a lock"),
+                        message: format!("yielded to the older transaction {holder}, which holds a lock"),
                     });
                 }
                 Some(lock) => {

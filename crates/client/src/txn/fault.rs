@@ -59,7 +59,7 @@ impl Fault {
             return Fault::LockNotFound;
         }
         if let Some(too_large) = error.commit_ts_too_large {
-            return Fault::Aborted(format!("commit timestamp {} is above the bound", too_large.commit_ts));
+            return Fault::Aborted(format!("commit timestamp {} exceeds max_commit_ts", too_large.commit_ts));
         }
         match error.assertion_failed {
             Some(failed) => Fault::Aborted(format!("an assertion failed: {:?}", failed.assertion())),
@@ -94,8 +94,8 @@ impl Fault {
                 }
             }
             Fault::TxnNotFound | Fault::LockNotFound => Error::RolledBack { start_ts },
-            Fault::CommitTsExpired => aborted(start_ts, "its commit timestamp came too late"),
-            Fault::PrimaryMismatch => aborted(start_ts, "a lock names a primary that does not know of it"),
+            Fault::CommitTsExpired => aborted(start_ts, "its commit timestamp has expired"),
+            Fault::PrimaryMismatch => aborted(start_ts, "a lock's primary key does not match the transaction's primary"),
             Fault::Aborted(message) => aborted(start_ts, &message),
             Fault::Refused(message) => Error::Refused { message },
         }

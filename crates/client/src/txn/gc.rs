@@ -2,9 +2,9 @@
 
 use base::Ts;
 use bytes::Bytes;
-use proto::kvrpcpb;
+use proto::kvrpcpb::{self, LockInfo};
 
-use super::fault::check;
+use super::fault::{Fault, check};
 use super::resolve::Purpose;
 use super::{Core, TxnClient};
 use crate::Error;
@@ -15,9 +15,31 @@ use crate::scan::{after, is_empty};
 /// Locks taken from a region at a time.
 const LOCKS_MAX: u32 = 1024;
 
+/// Controls [`TxnClient::resolve_locks_for_gc`].
+pub trait GcPolicy: Sync {
+    /// The safe point that applies to `key`, which includes its API V2 prefix. Transactions that started later are left alone.
+    fn safe_point(&self, key: &[u8]) -> Ts;
+
+    /// Returns true to go on although the locks of the transaction `start_ts` could not be resolved.
+    fn may_skip(&self, start_ts: Ts, error: &Error) -> bool;
+}
+
+/// Resolves every lock and fails on the first error.
+struct Everything;
+
+impl GcPolicy for Everything {
+    fn safe_point(&self, _key: &[u8]) -> Ts {
+        Ts::MAX
+    }
+
+    fn may_skip(&self, _start_ts: Ts, _error: &Error) -> bool {
+        false
+    }
+}
+
 impl TxnClient {
-    /// Ends all transactions that began at or before `up_to` and left locks in the range, as they wished it themselves where they
-    /// got that far. Returns the number of locks.
+    /// Resolves the locks in a range whose transactions started at or before `up_to`, and returns their number. Transactions
+    /// that reached their commit point are committed; the rest are rolled back.
     pub async fn resolve_locks(&self, range: impl Into<KeyRange>, up_to: Ts) -> Result<usize, Error> {
         self.resolve_wire(self.core.router.form.wire_range(range.into()), up_to).await
     }
@@ -39,43 +61,83 @@ impl TxnClient {
         Ok(resolved)
     }
 
-    /// As [`TxnClient::resolve_locks`] for all keys of all keyspaces. Goes region by region, whose borders may be others than those of
-    /// transactions' keys.
+    /// Like [`TxnClient::resolve_locks`], for every region of every keyspace.
     pub async fn resolve_locks_everywhere(&self, up_to: Ts) -> Result<usize, Error> {
+        self.resolve_locks_for_gc(up_to, &Everything).await
+    }
+
+    /// As [`TxnClient::resolve_locks_everywhere`], but only for the transactions that `policy` selects.
+    pub async fn resolve_locks_for_gc(&self, up_to: Ts, policy: &impl GcPolicy) -> Result<usize, Error> {
         let router = &self.core.router;
         let (mut border, mut start_key, mut resolved) = (Bytes::new(), Bytes::new(), 0);
+        let mut limit = LOCKS_MAX;
         loop {
             let mut call = self.call();
             let region = router.region(&mut call, &border).await?;
             let request = kvrpcpb::ScanLockRequest {
                 max_version: up_to.0,
-                start_key: std::mem::take(&mut start_key),
-                limit: LOCKS_MAX,
+                start_key: start_key.clone(),
+                limit,
                 ..Default::default()
             };
             let Some(answer) = router.one_try(&mut call, &region, request).await? else {
-                // The region is not what it was: from its border anew.
+                // The region has changed: start again from its boundary.
+                start_key.clear();
                 continue;
             };
-            check(answer.error).map_err(|fault| fault.into_error(up_to, &router.form))?;
-            let last = answer.locks.last().map(|lock| after(&lock.key));
-            let is_full = answer.locks.len() >= LOCKS_MAX as usize;
-            resolved += answer.locks.len();
-            self.core.resolve(&mut call, answer.locks, Purpose::Collect).await?;
-            match last {
-                Some(next) if is_full => start_key = next,
-                _ if region.end().is_empty() => return Ok(resolved),
-                _ => border = region.end().clone(),
+            match check(answer.error) {
+                // Locks with many secondary keys may exceed the store's limit for one response.
+                Err(Fault::Refused(_)) if limit > 1 => {
+                    limit = limit.div_ceil(16);
+                    continue;
+                }
+                checked => checked.map_err(|fault| fault.into_error(up_to, &router.form))?,
+            }
+            let next = answer.locks.get(limit as usize - 1).map(|lock| after(&lock.key));
+            // The primary key's commit record must outlive the lock, even if it is in another keyspace.
+            let is_due = |lock: &LockInfo| {
+                Ts(lock.lock_version) <= policy.safe_point(&lock.key).max(policy.safe_point(&lock.primary_lock))
+            };
+            let locks: Vec<LockInfo> = answer.locks.into_iter().filter(is_due).collect();
+            resolved += locks.len();
+            self.resolve_or_skip(&mut call, locks, policy).await?;
+            match next {
+                Some(next) => start_key = next,
+                None if region.end().is_empty() => return Ok(resolved),
+                None => (border, start_key, limit) = (region.end().clone(), Bytes::new(), LOCKS_MAX),
             }
         }
     }
 
-    /// Collects: resolves all locks up to `safe_point`, then lets stores drop versions that no snapshot at or after it sees. Returns
-    /// the safe point as it is now: others may hold on to older snapshots, or have moved it further. With API V2 that is done for all
-    /// keyspaces, as they have one safe point.
+    async fn resolve_or_skip(&self, call: &mut Call, mut locks: Vec<LockInfo>, policy: &impl GcPolicy) -> Result<(), Error> {
+        if self.core.resolve(call, locks.clone(), Purpose::Collect).await.is_ok() {
+            return Ok(());
+        }
+        // Find the transactions that caused the failure.
+        locks.sort_by_key(|lock| lock.lock_version);
+        for txn in locks.chunk_by(|a, b| a.lock_version == b.lock_version) {
+            match self.core.resolve(&mut self.call(), txn.to_vec(), Purpose::Collect).await {
+                Err(error) if !policy.may_skip(Ts(txn[0].lock_version), &error) => return Err(error),
+                Ok(_) | Err(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs GC: resolves all locks up to `safe_point`, then lets stores drop versions that no snapshot at or after it sees. Returns
+    /// the resulting safe point, which differs if others protect older snapshots or have advanced it further.
+    ///
+    /// With API V2 this affects only the client's keyspace on Ferrite, and all keyspaces on TiKV. On Ferrite, the call pauses automatic
+    /// GC for the age of `safe_point` plus `pd.gc-life-time`.
     pub async fn gc(&self, safe_point: Ts) -> Result<Ts, Error> {
-        self.resolve_wire(all_keyspaces(&self.core.router.form), safe_point).await?;
-        let pd = &self.core.router.pd;
+        let (pd, form) = (&self.core.router.pd, &self.core.router.form);
+        if matches!(form, KeyForm::V2 { .. }) && pd.is_ferrite() {
+            self.resolve_locks(.., safe_point).await?;
+            return pd
+                .update_keyspace_safe_point(&mut self.call(), form.keyspace_id(), safe_point)
+                .await;
+        }
+        self.resolve_wire(all_keyspaces(form), safe_point).await?;
         pd.update_gc_safe_point_within(&mut self.call(), safe_point).await
     }
 }

@@ -152,7 +152,7 @@ impl Attempt<'_> {
                 if answer.values.len() != keys.len() || answer.not_founds.len() != keys.len() {
                     return Err(Error::Protocol {
                         address: self.core.router.pd.leader_url(),
-                        what: "a lock's answer has not one value a key".into(),
+                        what: "a lock response does not have one value per key".into(),
                     });
                 }
                 let found = answer.values.into_iter().zip(answer.not_founds);

@@ -29,6 +29,7 @@ use std::time::Duration;
 use base::Ts;
 use bytes::Bytes;
 
+pub use gc::GcPolicy;
 pub use options::{LockWait, ReadFrom, TxnOptions};
 pub use snapshot::Snapshot;
 pub use transaction::{Savepoint, Transaction};
@@ -40,9 +41,10 @@ use crate::retry::Cause;
 use crate::route::Router;
 use crate::{ClientOptions, Error, Hint, Metrics};
 
-/// A client for transactions. Clones share connections and what is known of regions and of others' transactions.
+/// A transactional client. Clones share connections, the region cache and the transaction status cache.
 ///
-/// Each call ends within the deadline of the options (scans, [`TxnClient::resolve_locks`] and [`TxnClient::gc`]: each of their pages).
+/// The deadline applies to each call. For scans, [`TxnClient::resolve_locks`] and [`TxnClient::gc`], it applies to each
+/// page.
 #[derive(Clone)]
 pub struct TxnClient {
     core: Arc<Core>,
@@ -72,7 +74,7 @@ impl TxnClient {
         })
     }
 
-    /// The same client, whose calls, and those of its transactions and snapshots, may take so long.
+    /// Returns a clone with a different deadline, which its transactions and snapshots inherit.
     pub fn with_deadline(&self, deadline: Duration) -> TxnClient {
         TxnClient {
             core: self.core.clone(),
@@ -80,13 +82,12 @@ impl TxnClient {
         }
     }
 
-    /// Learns the regions of a range ahead of the first calls, so that these need not ask for them. Returns how many there are, at most
-    /// `regions_max`.
+    /// Loads up to `regions_max` regions of a range into the region cache and returns their number.
     pub async fn warm_up(&self, range: impl Into<KeyRange>, regions_max: usize) -> Result<usize, Error> {
         self.core.router.warm_up(&mut self.call(), range.into(), regions_max).await
     }
 
-    /// What this client has done so far: requests by RPC and outcome with their latencies, retries, look-ups of regions.
+    /// Returns request, latency, retry and region cache metrics.
     pub fn metrics(&self) -> Metrics {
         self.core.router.pd.metrics()
     }
@@ -96,26 +97,27 @@ impl TxnClient {
         &self.core.router.pd
     }
 
-    /// A timestamp greater than every one given out before.
+    /// Returns a timestamp greater than all earlier ones.
     pub async fn timestamp(&self) -> Result<Ts, Error> {
         self.core.router.pd.timestamp_within(&mut self.call()).await
     }
 
-    /// `key` in the form that region borders are written in.
+    /// Encodes `key` as a region boundary.
     pub fn border(&self, key: impl Into<Bytes>) -> Bytes {
         self.core.router.form.border(&self.core.router.form.wire(key.into()))
     }
 
-    /// A transaction. It asks nobody before its first read, lock or commit, and that is when it begins for others.
+    /// Creates a transaction without contacting the cluster. Its first read, lock or commit takes the start timestamp.
     pub fn begin(&self, mut options: TxnOptions) -> Transaction {
         let deadline = *options.deadline.get_or_insert(self.deadline);
         Transaction::new(self.core.clone(), options, deadline)
     }
 
-    /// Writes all `changes` or none, and returns the commit timestamp, `None` if there are none. A value is put, a key without one deleted.
+    /// Applies `changes` atomically and returns the commit timestamp, or `None` if `changes` is empty. A value of `None`
+    /// deletes the key.
     ///
-    /// After a conflict it is tried again in a moment, as nothing was read. No try begins after the deadline; in a try, the commit and
-    /// each lock have the deadline for themselves, so that the last one does not end undetermined for want of time.
+    /// Conflicts are retried, and no attempt starts after the deadline. Within an attempt, the commit and each lock get a
+    /// full deadline, so that the last attempt does not become undetermined for lack of time.
     pub async fn write(&self, changes: Vec<(Bytes, Option<Bytes>)>, options: TxnOptions) -> Result<Option<Ts>, Error> {
         let mut call = Call::begin(options.deadline.unwrap_or(self.deadline), &self.core.router.jitter);
         loop {
@@ -127,12 +129,12 @@ impl TxnClient {
         }
     }
 
-    /// Reads as of `ts`, which must be one that the placement driver gave, or [`Ts::MAX`].
+    /// Returns a snapshot at `ts`, which must be a timestamp from PD or [`Ts::MAX`].
     pub fn snapshot(&self, ts: Ts) -> Snapshot {
         Snapshot::new(self.core.clone(), ts, self.deadline)
     }
 
-    /// Returns once all work in the background that was begun before is done: locks of ended transactions are gone then.
+    /// Waits for the background work started so far, which releases the locks of finished transactions.
     pub async fn settled(&self) {
         self.core.background.settled().await;
     }

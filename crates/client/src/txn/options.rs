@@ -11,23 +11,23 @@ pub enum LockWait {
     /// As long as the deadline allows.
     #[default]
     Deadline,
-    /// Not at all: [`crate::Error::Locked`] at once.
+    /// Returns [`crate::Error::Locked`] immediately.
     No,
-    /// So long, then [`crate::Error::Locked`].
+    /// Returns [`crate::Error::Locked`] after this duration.
     For(Duration),
 }
 
-/// Which copies of the data serve reads. What does not answer from another copy is asked of the leader.
+/// Which replicas serve reads. A read that a follower cannot serve falls back to the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReadFrom {
-    /// The one of each region that leads.
+    /// The region's leader.
     #[default]
     Leader,
-    /// Any copy, each read another: spreads the load of reads, at the price of a round trip from that copy to the leader. As fresh as a read
-    /// from the leader.
+    /// Follower read: replicas take turns. The result is as fresh as a leader read, at the cost of a round trip to the
+    /// leader.
     Replica,
-    /// Any copy, which serves by itself what it knows to be over. For snapshots a few seconds old: wanted is one that nothing commits at or
-    /// below any more, so locks of transactions under way hold such reads up.
+    /// Stale read: any replica serves the read locally if the snapshot is at or below its resolved timestamp. Use it for
+    /// snapshots a few seconds old. Locks of running transactions hold the resolved timestamp back.
     Stale,
 }
 
@@ -41,24 +41,23 @@ impl ReadFrom {
     }
 }
 
-/// See the fields. `Default` is an optimistic transaction that commits in as few rounds as it can.
+/// Transaction settings. The default is optimistic, with 1PC and async commit enabled.
 #[derive(Clone, Debug)]
 pub struct TxnOptions {
     /// Locks keys when they are written or read for update, rather than find conflicts at commit. Default false.
     pub pessimistic: bool,
-    /// Is committed once all keys are locked, without waiting for the second phase, if there are few and short keys. Default true.
+    /// Allows async commit: a transaction with few, short keys is committed once all prewrites succeed. Default true.
     pub async_commit: bool,
-    /// Commits in one round if one region holds all keys. Default true.
+    /// Allows one-phase commit (1PC) if one region contains all keys. Default true.
     pub one_phase: bool,
-    /// Lets an async or one-phase commit go without a timestamp of its own: one round to the placement driver less. Whoever reads an
-    /// old snapshot may then see it before a transaction that was committed earlier, although this one began before that ended.
-    /// Default false.
+    /// Saves a round trip to PD in async commit and 1PC by guaranteeing only causal consistency. A snapshot may then include
+    /// this transaction but not a concurrent one that committed earlier. Default false.
     pub causal: bool,
-    /// Bound of the commit timestamp of async and one-phase commit; above it they become ordinary ones. Default none.
+    /// The maximum commit timestamp for async commit and 1PC. Above it they fall back to 2PC. Default none.
     pub commit_ts_max: Option<Ts>,
-    /// For locks of pessimistic transactions. Default the deadline.
+    /// How long a pessimistic transaction waits for a lock. Defaults to the deadline.
     pub lock_wait: LockWait,
-    /// Time for each call, a commit among them. Default that of the client. Large transactions want more.
+    /// The time limit for each call, including the commit. Defaults to the client's. Raise it for large transactions.
     pub deadline: Option<Duration>,
 }
 
@@ -84,7 +83,7 @@ impl TxnOptions {
         }
     }
 
-    /// The two phases of Percolator and nothing else.
+    /// Returns options for plain two-phase commit (2PC), without async commit or 1PC.
     pub fn two_phase() -> TxnOptions {
         TxnOptions {
             async_commit: false,

@@ -4,6 +4,7 @@
 //! are locked, at the greatest of the timestamps that the stores named. One phase: one store commits all keys at once.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use base::Ts;
 use bytes::Bytes;
@@ -17,6 +18,8 @@ const ASYNC_KEY_BYTES_MAX: usize = 4096;
 /// A transaction that fills so many requests has locks that live as long as calls usually wait, or longer. Readers must be able to pass them,
 /// for which its primary must be locked, and not for an async commit.
 const LARGE_PARTS: usize = 4;
+/// How far ahead of the current time an async commit or 1PC may commit.
+const COMMIT_WINDOW_MS: u64 = 2000;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
@@ -100,6 +103,13 @@ impl Plan {
             commit_ts_max: Ts(0),
             commit_ts_min: Ts(start_ts.max(for_update_ts).0 + 1),
         })
+    }
+
+    /// The bound above which async commit and 1PC fall back to 2PC, for a transaction that started `age` ago. A store computes a
+    /// greater commit timestamp only after a read from the future, and later snapshots would miss such a commit.
+    pub fn default_commit_ts_max(&self, age: Duration) -> Ts {
+        let now_ms = self.start_ts.physical_ms() + age.as_millis() as u64;
+        Ts::compose(now_ms.max(self.commit_ts_min.physical_ms()) + COMMIT_WINDOW_MS, 0)
     }
 
     /// Keys that get locks.

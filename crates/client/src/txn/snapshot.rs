@@ -20,9 +20,10 @@ use crate::keys::KeyRange;
 use crate::retry::Cause;
 use crate::scan::{self, Cursor, Page, Pages, Pair, ScanOptions};
 
-/// What was committed at or before a timestamp. Clones share what they know of others' locks.
+/// A read-only view of the data committed at or before a timestamp. Clones share cached lock status.
 ///
-/// Locks of ended transactions are cleaned up on the way; running ones are told to commit later, or waited for within the deadline.
+/// Reads resolve the locks of finished transactions. For a running transaction, they push its commit timestamp forward or
+/// wait up to the deadline.
 #[derive(Clone)]
 pub struct Snapshot {
     core: Arc<Core>,
@@ -47,18 +48,19 @@ impl Snapshot {
         }
     }
 
-    /// Lets other copies than the leader's serve. At [`Ts::MAX`] stale reads are of no use: that time is never over.
+    /// Selects the replicas that serve reads. Stale reads do not help at [`Ts::MAX`], which the resolved timestamp never
+    /// reaches.
     pub fn read_from(mut self, from: ReadFrom) -> Snapshot {
         self.from = from;
         self
     }
 
-    /// What it reads at; [`Ts::MAX`] for the latest of each key, which over several keys is no snapshot.
+    /// Returns the read timestamp. [`Ts::MAX`] reads the latest version of each key, which is not consistent across keys.
     pub fn ts(&self) -> Ts {
         self.ts
     }
 
-    /// Value of `key`, `None` if there is none.
+    /// Returns the value of `key`, or `None` if it does not exist.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
         self.get_wire(&mut self.begin(), self.core.router.form.wire(key.into())).await
     }
@@ -82,7 +84,7 @@ impl Snapshot {
         }
     }
 
-    /// The pairs of those `keys` that are there, by key.
+    /// Returns the pairs that exist, in key order.
     pub async fn batch_get(&self, keys: impl IntoIterator<Item = impl Into<Bytes>>) -> Result<Vec<Pair>, Error> {
         let keys = keys.into_iter().map(|key| self.core.router.form.wire(key.into())).collect();
         self.core
@@ -138,7 +140,7 @@ impl Snapshot {
         Ok((again, found))
     }
 
-    /// Pairs of a range as a stream, in order, page by page across regions, all as of this snapshot.
+    /// Streams the pairs of a range in order, as of this snapshot.
     pub fn scan(&self, range: impl Into<KeyRange>, options: ScanOptions) -> BoxStream<'static, Result<Pair, Error>> {
         let cursor = Cursor::new(self.core.router.form.wire_range(range.into()), options);
         scan::pairs(self.clone(), cursor)

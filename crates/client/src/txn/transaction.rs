@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::Ts;
+use base::{MonoTime, Ts};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
@@ -24,15 +24,16 @@ use crate::call::Call;
 use crate::keys::{KeyForm, KeyRange};
 use crate::scan::{self, Cursor, Pair, ScanOptions};
 
-/// The writes of a transaction at some time; see [`Transaction::savepoint`].
+/// A saved state of a transaction's writes; see [`Transaction::savepoint`].
 #[derive(Clone)]
 pub struct Savepoint(Buffer);
 
-/// A transaction. Reads see what was committed before the first of them, and its own writes, which others see once it is committed.
+/// A transaction with snapshot isolation. Reads see the data committed before its start timestamp, plus its own writes.
+/// Dropping it without a commit rolls it back.
 ///
-/// Optimistic ones find out at commit whether others wrote the same keys; pessimistic ones lock keys as they write them. What is to be written
-/// over must be read with [`Transaction::get_for_update`] there, or once it is locked: both give the latest value. Dropped without commit it is
-/// rolled back.
+/// An optimistic transaction detects write conflicts at commit. A pessimistic one locks keys as it writes them. To avoid
+/// lost updates, it must read those keys with [`Transaction::get_for_update`] or after locking them; both return the latest
+/// value.
 pub struct Transaction {
     core: Arc<Core>,
     start: Start,
@@ -55,17 +56,17 @@ impl Transaction {
         }
     }
 
-    /// The timestamp at which it reads: from now on, if nothing was read or locked yet.
+    /// Returns the start timestamp, and takes one now if the transaction has none yet.
     pub async fn start_ts(&self) -> Result<Ts, Error> {
         Ok(self.start.take(&mut self.begin()).await?.snapshot.ts())
     }
 
-    /// How long each of its calls may take.
+    /// Returns the time limit for each call.
     pub fn deadline(&self) -> Duration {
         self.deadline
     }
 
-    /// Keys that will be written or kept from others.
+    /// Returns the number of keys written or locked.
     pub fn len(&self) -> usize {
         self.buffer.len()
     }
@@ -74,7 +75,7 @@ impl Transaction {
         self.buffer.len() == 0
     }
 
-    /// Value of `key`, `None` if there is none.
+    /// Returns the value of `key`, or `None` if it does not exist.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
         let key = self.wire(key);
         match self.buffer.get(&key) {
@@ -100,7 +101,7 @@ impl Transaction {
         Snapshot::new(self.core.clone(), self.locks.for_update_ts, self.deadline)
     }
 
-    /// The pairs of those `keys` that are there, by key.
+    /// Returns the pairs that exist, in key order.
     pub async fn batch_get(&self, keys: impl IntoIterator<Item = impl Into<Bytes>>) -> Result<Vec<Pair>, Error> {
         let (mut own, mut others) = (Vec::new(), BTreeSet::new());
         for key in keys {
@@ -134,7 +135,7 @@ impl Transaction {
         Ok(pairs)
     }
 
-    /// Pairs of a range as a stream, in order, with the transaction's own writes as they are now, and the latest values of keys that it
+    /// Streams the pairs of a range in order. Includes the transaction's writes so far and the latest values of the keys it
     /// has locked.
     pub fn scan(&self, range: impl Into<KeyRange>, options: ScanOptions) -> BoxStream<'static, Result<Pair, Error>> {
         let form = self.form();
@@ -182,7 +183,8 @@ impl Transaction {
         Ok(())
     }
 
-    /// Sets `key`, which must not be there: [`Error::AlreadyExists`] now, or at commit of an optimistic transaction.
+    /// Inserts a new key. If it exists, [`Error::AlreadyExists`] is returned now, or by the commit of an optimistic
+    /// transaction.
     pub async fn insert(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<(), Error> {
         let key = self.wire(key);
         let must_not_exist = self.buffer.get(&key).is_none();
@@ -205,7 +207,7 @@ impl Transaction {
         })
     }
 
-    /// Removes `key`, if it is there. A pessimistic transaction locks it now.
+    /// Deletes `key` if it exists. A pessimistic transaction locks it now.
     pub async fn delete(&mut self, key: impl Into<Bytes>) -> Result<(), Error> {
         let key = self.wire(key);
         self.lock_to_write([key.clone()].into(), false).await?;
@@ -213,8 +215,8 @@ impl Transaction {
         Ok(())
     }
 
-    /// Keeps others from writing `keys` while this transaction is under way: a pessimistic one from now on, an optimistic one fails
-    /// at commit if they did.
+    /// Protects `keys` from concurrent writes. A pessimistic transaction locks them now. An optimistic one fails at commit
+    /// if another transaction wrote them.
     pub async fn lock_keys(&mut self, keys: impl IntoIterator<Item = impl Into<Bytes>>) -> Result<(), Error> {
         let keys: BTreeSet<Bytes> = keys.into_iter().map(|key| self.wire(key)).collect();
         if !self.options.pessimistic {
@@ -225,13 +227,14 @@ impl Transaction {
         Ok(())
     }
 
-    /// Locks `key` and reads it: the latest value in a pessimistic transaction, in an optimistic one that of its snapshot.
+    /// Locks and reads `key`. A pessimistic transaction gets the latest value, and an optimistic one the value in its
+    /// snapshot.
     pub async fn get_for_update(&mut self, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
         let pairs = self.batch_get_for_update([key]).await?;
         Ok(pairs.into_iter().next().map(|(_, value)| value))
     }
 
-    /// The same for several keys; returns the pairs that are there, by key.
+    /// Like [`Transaction::get_for_update`] for several keys. Returns the pairs that exist, in key order.
     pub async fn batch_get_for_update(&mut self, keys: impl IntoIterator<Item = impl Into<Bytes>>) -> Result<Vec<Pair>, Error> {
         let keys: BTreeSet<Bytes> = keys.into_iter().map(|key| self.wire(key)).collect();
         let mut values = Values::new();
@@ -253,7 +256,7 @@ impl Transaction {
         Ok(pairs)
     }
 
-    /// What was written so far, to come back to with [`Transaction::rollback_to`]. A copy, but values are shared.
+    /// Saves the writes so far for [`Transaction::rollback_to`]. Copies the write buffer but shares its values.
     pub fn savepoint(&self) -> Savepoint {
         Savepoint(self.buffer.clone())
     }
@@ -263,8 +266,11 @@ impl Transaction {
         self.buffer.return_to(&savepoint.0);
     }
 
-    /// Commits and returns the commit timestamp, `None` if there was nothing to do. After [`Error::Undetermined`] it may be
-    /// committed or not; after any other error it is not, and will not be. Goes on if the caller stops waiting.
+    /// Commits and returns the commit timestamp, or `None` if there was nothing to commit. The commit continues if the
+    /// future is dropped.
+    ///
+    /// # Errors
+    /// After [`Error::Undetermined`], the transaction may or may not be committed. After any other error, it never commits.
     pub async fn commit(self) -> Result<Option<Ts>, Error> {
         if self.buffer.len() == 0 && self.start.begun().is_none() {
             return Ok(None);
@@ -300,7 +306,6 @@ impl Transaction {
         let Some(mut plan) = plan else { return Ok(None) };
         plan.async_commit = self.options.async_commit && plan.may_commit_async();
         plan.one_phase = self.options.one_phase;
-        plan.commit_ts_max = self.options.commit_ts_max.unwrap_or(Ts(0));
         if (plan.async_commit || plan.one_phase) && !is_fresh && !self.options.causal {
             match self.core.router.pd.timestamp_within(&mut call).await {
                 Ok(now) => plan.commit_ts_min = Ts(now.0 + 1),
@@ -310,6 +315,10 @@ impl Transaction {
                 }
             }
         }
+        plan.commit_ts_max = match self.options.commit_ts_max {
+            Some(bound) => bound,
+            None => plan.default_commit_ts_max(MonoTime::now().since(begun)),
+        };
         // The heart of the locks beats until the commit's own does, and longer.
         commit(self.core.clone(), plan, begun, call).await.map(Some)
     }
@@ -325,7 +334,7 @@ impl Transaction {
         self.commit().await
     }
 
-    /// Gives up what was written, and takes the locks away. Goes on if the caller stops waiting.
+    /// Discards the writes and releases the locks. The rollback continues if the future is dropped.
     pub async fn rollback(mut self) -> Result<(), Error> {
         let Some(start_ts) = self.start.begun().map(|begun| begun.snapshot.ts()) else {
             return Ok(());

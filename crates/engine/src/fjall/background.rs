@@ -217,7 +217,7 @@ impl Core {
             match self.flush(sealed) {
                 Ok(()) => self.after_flush(),
                 Err(Error::DiskFull { dir }) => {
-                    tracing::warn!(%dir, "disk is full, flush waits");
+                    tracing::warn!(%dir, "disk is full: flush is paused");
                     self.background.update(|state| state.disk_full = true);
                     self.background.pause();
                 }
@@ -232,7 +232,7 @@ impl Core {
     /// A full disk before the attempt: `lsm-tree` leaves half-written tables behind when it meets one, and each try would eat what
     /// somebody had freed.
     fn check_space(&self, wanted: u64) -> Result<()> {
-        let space = rustix::fs::statvfs(&self.dir).map_err(|e| Error::from_io("ask for free space", &self.dir, e.into()))?;
+        let space = rustix::fs::statvfs(&self.dir).map_err(|e| Error::from_io("read free disk space", &self.dir, e.into()))?;
         let free = space.f_bavail.saturating_mul(space.f_frsize);
         if free >= wanted + SPARE_BYTES {
             Ok(())
@@ -320,7 +320,7 @@ impl Core {
         for (cf, tree) in Cf::ALL.iter().zip(&self.trees) {
             let oldest = self.readers.oldest();
             let outcome = tree.get_version_history_lock().maintenance(&self.dir.join(cf.name()), oldest);
-            outcome.map_err(|e| tree_error("remove old tables", &self.dir, e))?;
+            outcome.map_err(|e| tree_error("remove obsolete SSTs", &self.dir, e))?;
         }
         Ok(())
     }
@@ -359,7 +359,7 @@ impl Core {
                     });
                 }
                 Err(Error::DiskFull { dir }) => {
-                    tracing::warn!(%dir, "disk is full, compaction waits");
+                    tracing::warn!(%dir, "disk is full: compaction is paused");
                     self.background.update(|state| {
                         state.uncompacted = true;
                         state.compaction_stuck = true;

@@ -54,7 +54,7 @@ impl Segment {
             .write(true)
             .create_new(true)
             .open(Segment::path(dir, number));
-        let file = file.map_err(|e| Error::from_io("create log", dir, e))?;
+        let file = file.map_err(|e| Error::from_io("create WAL", dir, e))?;
         Ok(Segment {
             number,
             file: Arc::new(file),
@@ -120,8 +120,8 @@ impl Writer {
             let len = self.segment.len;
             file.set_len(len)
                 .and_then(|()| file.seek(SeekFrom::Start(len)))
-                .map_err(|e| fatal("repair log", &self.dir, e))?;
-            return Err(Error::from_io("write log", &self.dir, error));
+                .map_err(|e| fatal("repair WAL", &self.dir, e))?;
+            return Err(Error::from_io("write WAL", &self.dir, error));
         }
         self.segment.len += self.buffer.len() as u64;
         self.buffer.clear();
@@ -215,7 +215,7 @@ impl Unsynced {
     fn sync(&self) -> Result<()> {
         let timer = metrics::SYNC_SECONDS.start_timer();
         for file in &self.files {
-            file.sync_data().map_err(|e| fatal("sync log", &self.dir, e))?;
+            file.sync_data().map_err(|e| fatal("sync WAL", &self.dir, e))?;
         }
         if self.new_name.is_some() {
             sync_dir(&self.dir)?;
@@ -317,7 +317,7 @@ pub fn sync_dir(dir: &Path) -> Result<()> {
 pub fn remove_until(dir: &Path, number: u64) -> Result<()> {
     for (segment, path) in segments(dir)? {
         if segment <= number {
-            fs::remove_file(&path).map_err(|e| Error::from_io("remove log", dir, e))?;
+            fs::remove_file(&path).map_err(|e| Error::from_io("remove WAL", dir, e))?;
         }
     }
     Ok(())
@@ -332,15 +332,15 @@ pub fn disk_bytes(dir: &Path) -> u64 {
 /// Segments by number, ascending.
 fn segments(dir: &Path) -> Result<Vec<(u64, PathBuf)>> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(dir).map_err(|e| Error::from_io("list log", dir, e))? {
-        let path = entry.map_err(|e| Error::from_io("list log", dir, e))?.path();
+    for entry in fs::read_dir(dir).map_err(|e| Error::from_io("list WAL segments", dir, e))? {
+        let path = entry.map_err(|e| Error::from_io("list WAL segments", dir, e))?.path();
         if path.extension().is_some_and(|extension| extension == disk::NEW) {
             continue;
         }
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let number = name.strip_suffix(".log").and_then(|name| u64::from_str_radix(name, 16).ok());
         let number = number.ok_or_else(|| Error::Corrupt {
-            what: format!("{} is not a segment of the log", path.display()),
+            what: format!("{} is not a WAL segment", path.display()),
         })?;
         found.push((number, path));
     }
@@ -369,7 +369,7 @@ pub fn replay(dir: &Path, key: u32, mut apply: impl FnMut(u64, Vec<Op>)) -> Resu
     let segment = paths
         .last()
         .ok_or_else(|| Error::Corrupt {
-            what: format!("{} holds no log", dir.display()),
+            what: format!("{} contains no WAL", dir.display()),
         })?
         .0;
     let (flushed, synced) = survey(dir, key, &paths)?;
@@ -400,10 +400,10 @@ pub fn replay(dir: &Path, key: u32, mut apply: impl FnMut(u64, Vec<Op>)) -> Resu
     }
     if last < synced {
         let place = rests.first().map_or(String::new(), |(path, at)| {
-            format!(", damaged at byte {at} of {}", path.display())
+            format!(", corrupt at byte {at} of {}", path.display())
         });
         return Err(Error::Corrupt {
-            what: format!("log ends at record {last} of {synced} durable ones{place}"),
+            what: format!("WAL ends at record {last}, but {synced} records were synced{place}"),
         });
     }
     for (path, at) in rests {
@@ -411,7 +411,7 @@ pub fn replay(dir: &Path, key: u32, mut apply: impl FnMut(u64, Vec<Op>)) -> Resu
     }
     // From here on these records count as durable, but after a crash or a failed sync they may stand in the system's cache alone.
     for (_, path) in &paths {
-        disk::renew(path).map_err(|e| Error::from_io("renew log", dir, e))?;
+        disk::renew(path).map_err(|e| Error::from_io("rewrite WAL", dir, e))?;
     }
     Ok(Found { last, flushed, segment })
 }
@@ -436,14 +436,14 @@ fn survey(dir: &Path, key: u32, paths: &[(u64, PathBuf)]) -> Result<(u64, u64)> 
 }
 
 fn read(dir: &Path, path: &Path) -> Result<Vec<u8>> {
-    fs::read(path).map_err(|e| Error::from_io("read log", dir, e))
+    fs::read(path).map_err(|e| Error::from_io("read WAL", dir, e))
 }
 
 fn cut(dir: &Path, path: &Path, len: u64) -> Result<()> {
-    tracing::info!(segment = %path.display(), bytes = len, "cut unsynced rest off the log");
+    tracing::info!(segment = %path.display(), bytes = len, "truncating the unsynced tail of the WAL");
     let file = OpenOptions::new().write(true).open(path);
     file.and_then(|file| file.set_len(len).and_then(|()| file.sync_all()))
-        .map_err(|e| Error::from_io("cut log", dir, e))
+        .map_err(|e| Error::from_io("truncate WAL", dir, e))
 }
 
 #[cfg(test)]

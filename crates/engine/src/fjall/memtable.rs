@@ -33,9 +33,9 @@ const SAMPLE: usize = 4096;
 #[derive(Clone, Default)]
 pub struct Memory {
     /// Take the writes.
-    pub active: [Arc<Memtable>; 4],
+    pub active: [Arc<Memtable>; Cf::ALL.len()],
     /// Older ones that are becoming tables.
-    pub sealed: [Option<Arc<Memtable>>; 4],
+    pub sealed: [Option<Arc<Memtable>>; Cf::ALL.len()],
 }
 
 impl Memory {

@@ -20,6 +20,13 @@ impl Found {
         }
     }
 
+    pub fn value(&self) -> &[u8] {
+        match self {
+            Found::InMemory(_, value) => value,
+            Found::Stored(_, value) => value,
+        }
+    }
+
     /// For somebody who may keep them.
     pub fn hand_out(&self) -> (Bytes, Bytes) {
         match self {

@@ -146,7 +146,7 @@ impl Steady<'_> {
         for table in self.table..self.core.tree(self.cf).next_table_id() {
             let path = tables.join(table.to_string());
             match File::open(&path).and_then(|file| file.sync_data()) {
-                Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(Error::from_io("sync table", &path, e)),
+                Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(Error::from_io("sync SST", &path, e)),
                 _ => {}
             }
         }

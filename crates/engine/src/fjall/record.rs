@@ -1,4 +1,4 @@
-//! Bytes of the log: records one behind the other, each a head of 48 bytes and a body. Drawn in `docs/format.md`.
+//! Bytes of the log: records one behind the other, each a head of 48 bytes and a body. Drawn in `docs/reference/formats.md`.
 //!
 //! A record is found and trusted by its own checksums, so a reader can go on behind damage; whether it may be applied is told by
 //! the chain: `prev` is the number of the record before it. Heads' checksums begin with the directory's random key, so that no
@@ -235,7 +235,7 @@ mod tests {
         assert!(decode(KEY + 1, &bytes[6..]).is_none(), "another directory's record");
     }
 
-    /// Logs of released versions must stay readable: these bytes are drawn in `docs/format.md`.
+    /// Logs of released versions must stay readable: these bytes are drawn in `docs/reference/formats.md`.
     #[test]
     fn golden() {
         let mut bytes = Vec::new();

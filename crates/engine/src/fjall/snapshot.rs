@@ -282,4 +282,19 @@ impl Cursor for TreeCursor {
     fn prev(&mut self) -> Result<Option<Pair>> {
         self.go(false)
     }
+
+    fn walk(&mut self, forward: bool, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> Result<()> {
+        self.go(forward)?;
+        let At::Pair(mut found, mut run) = std::mem::replace(&mut self.at, At::Past) else {
+            return Ok(());
+        };
+        while visit(found.key(), found.value()) {
+            match run.next().map_err(|e| tree_error("read", &self.range.place.core.dir, e))? {
+                Some(next) => found = next,
+                None => return Ok(()),
+            }
+        }
+        self.at = At::Pair(found, run);
+        Ok(())
+    }
 }

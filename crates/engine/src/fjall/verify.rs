@@ -36,7 +36,7 @@ fn read_error(path: &Path, error: std::io::Error) -> Error {
     match error.kind() {
         ErrorKind::NotFound => corrupt(path, "is missing"),
         ErrorKind::UnexpectedEof => corrupt(path, "is too short"),
-        _ => Error::from_io("read tables", path, error),
+        _ => Error::from_io("read SSTs", path, error),
     }
 }
 
@@ -45,7 +45,7 @@ fn verify_version(dir: &Path) -> Result<Vec<u8>> {
     let current_path = dir.join("current");
     let current = fs::read(&current_path).map_err(|e| read_error(&current_path, e))?;
     let Ok(current) = <[u8; 25]>::try_from(current) else {
-        return Err(corrupt(&current_path, "has a wrong length"));
+        return Err(corrupt(&current_path, "has the wrong length"));
     };
     let (id, rest) = current.split_at(8);
     let id = u64::from_le_bytes(id.try_into().expect("eight bytes"));
@@ -53,7 +53,7 @@ fn verify_version(dir: &Path) -> Result<Vec<u8>> {
     let path = dir.join(format!("v{id}"));
     let version = fs::read(&path).map_err(|e| read_error(&path, e))?;
     if rest[16] != 0 || xxh3_128(&version) != checksum {
-        return Err(corrupt(&path, "checksum differs"));
+        return Err(corrupt(&path, "checksum mismatch"));
     }
     Ok(version)
 }
@@ -61,7 +61,7 @@ fn verify_version(dir: &Path) -> Result<Vec<u8>> {
 /// Ids of the tables in a sound list: levels, runs in each, tables in each: id, checksum kind, checksum, sequence number.
 fn listed_tables(version: &[u8]) -> Result<BTreeSet<u64>> {
     let unreadable = || Error::Corrupt {
-        what: "list of tables has another form".to_owned(),
+        what: "SST list has an unknown format".to_owned(),
     };
     let sections = sfa::Reader::from_reader(&mut std::io::Cursor::new(version)).map_err(|_| unreadable())?;
     let section = sections.toc().section(b"tables").ok_or_else(unreadable)?;
@@ -94,12 +94,12 @@ fn verify_sections(path: &Path) -> Result<()> {
     let toc_len = trailer_at
         .checked_sub(toc_at)
         .filter(|len| *len <= 1 << 20)
-        .ok_or_else(|| corrupt(path, "has a wrong trailer"))?;
+        .ok_or_else(|| corrupt(path, "has an invalid trailer"))?;
     let mut toc = vec![0; toc_len as usize];
     file.seek(SeekFrom::Start(toc_at)).map_err(io)?;
     file.read_exact(&mut toc).map_err(io)?;
     if &trailer[..6] != b"SFA!\x01\x00" || xxh3_128(&toc) != checksum {
-        return Err(corrupt(path, "checksum of its sections differs"));
+        return Err(corrupt(path, "section checksum mismatch"));
     }
     Ok(())
 }

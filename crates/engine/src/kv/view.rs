@@ -157,4 +157,8 @@ impl Cursor for RegionCursor {
     fn prev(&mut self) -> EngineResult<Option<(Bytes, Bytes)>> {
         self.inner.prev().map(stripped)
     }
+
+    fn walk(&mut self, forward: bool, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> EngineResult<()> {
+        self.inner.walk(forward, &mut |key, value| visit(&key[1..], value))
+    }
 }

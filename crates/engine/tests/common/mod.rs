@@ -78,7 +78,7 @@ impl Home {
 }
 
 /// All families as plain maps.
-pub type Model = [BTreeMap<Vec<u8>, Vec<u8>>; 4];
+pub type Model = [BTreeMap<Vec<u8>, Vec<u8>>; Cf::ALL.len()];
 
 /// Everything that a cursor over the whole family gives.
 pub fn contents(snapshot: &dyn Snapshot, cf: Cf) -> BTreeMap<Vec<u8>, Vec<u8>> {

@@ -104,35 +104,35 @@ pub struct Changes {
 pub enum Error {
     #[error("a key is missing")]
     EmptyKey,
-    #[error("the key whose value or lease is to stay does not exist")]
+    #[error("ignore_value or ignore_lease requires an existing key")]
     KeyNotFound,
-    #[error("a value was given that is to stay")]
+    #[error("a value was given with ignore_value")]
     ValueProvided,
-    #[error("a lease was given that is to stay")]
+    #[error("a lease was given with ignore_lease")]
     LeaseProvided,
     #[error("more than {OPS_MAX} operations in a transaction")]
     TooManyOps,
     #[error("a transaction changes a key twice")]
     DuplicateKey,
-    #[error("transactions within transactions are not supported: send one after the other")]
+    #[error("nested transactions are not supported: send them separately")]
     NestedTxn,
     #[error("the revision was compacted")]
     Compacted,
-    #[error("the revision is still to come")]
+    #[error("the revision is in the future")]
     FutureRevision,
     #[error("the store is full")]
     NoSpace,
-    #[error("the request has more than {REQUEST_BYTES_MAX} bytes")]
+    #[error("the request exceeds {REQUEST_BYTES_MAX} bytes")]
     TooLarge,
-    #[error("too many watch")]
+    #[error("too many watchers")]
     TooManyWatchers,
-    #[error("there is no such lease")]
+    #[error("lease not found")]
     LeaseNotFound,
-    #[error("the lease exists")]
+    #[error("the lease already exists")]
     LeaseExists,
-    #[error("the lease is too long")]
+    #[error("the lease TTL is too large")]
     LeaseTooLong,
-    #[error("this version does not know the request")]
+    #[error("this version does not support the request")]
     Unknown,
 }
 

@@ -109,6 +109,7 @@ impl Group {
             .map(|(snapshot, _)| snapshot);
         if let Some(snapshot) = restored {
             self.applied = snapshot.position;
+            self.feature_level = snapshot.state.feature_level;
             self.node.advance_apply_to(self.applied.index);
             fx.events.push(LogEvent::Restored {
                 index: snapshot.position.index,
@@ -128,6 +129,9 @@ impl Group {
                 return;
             }
         };
+        if let Some(Command::RaiseFeatureLevel(level)) = command {
+            self.feature_level = self.feature_level.max(level);
+        }
         if entry.kind != 0 {
             self.change_membership(entry.index, command.as_ref());
         }
@@ -189,7 +193,9 @@ impl Group {
             leader,
             leads,
             announced: false,
+            reported_upgrade: false,
         };
+        self.member_levels.clear();
         self.asked.clear();
         self.lease_allowed = leads;
         if leads {
@@ -211,7 +217,11 @@ impl Group {
         };
         let mut wire = message::to_wire(message);
         (wire.from, wire.to) = (address(from), address(receiver));
-        to.push(GroupMessage { raft: Some(wire), state });
+        to.push(GroupMessage {
+            raft: Some(wire),
+            state,
+            feature_level: FEATURE_LEVEL,
+        });
         if is_snapshot {
             // The crate waits for the end of every snapshot it gave out. This one is small: if it is lost, a heartbeat's answer tells.
             self.node.report_snapshot(receiver, raft::SnapshotStatus::Finish);

@@ -20,6 +20,8 @@ struct Cluster {
     members: BTreeMap<u64, Member>,
     /// Members that neither hear nor are heard.
     cut: BTreeSet<u64>,
+    /// Members whose messages carry no feature level, as in release 0.1.0.
+    old: BTreeSet<u64>,
     now: MonoTime,
     wall: BTreeMap<u64, WallTime>,
     tokens: u64,
@@ -40,9 +42,14 @@ fn record(id: u64) -> record::Member {
 
 impl Cluster {
     fn found(ids: &[u64]) -> Cluster {
+        Cluster::found_with_old(ids, &[])
+    }
+
+    fn found_with_old(ids: &[u64], old: &[u64]) -> Cluster {
         let mut cluster = Cluster {
             members: BTreeMap::new(),
             cut: BTreeSet::new(),
+            old: old.iter().copied().collect(),
             now: MonoTime(1_000_000_000_000),
             wall: BTreeMap::new(),
             tokens: 0,
@@ -123,9 +130,12 @@ impl Cluster {
 
     /// Delivers until nobody says anything.
     fn settle(&mut self) {
-        while let Some(message) = self.wire.pop_front() {
+        while let Some(mut message) = self.wire.pop_front() {
             let raft = message.raft.as_ref().expect("every message has raft's part");
             let (from, to) = (raft.from.map_or(0, |peer| peer.id), raft.to.map_or(0, |peer| peer.id));
+            if self.old.contains(&from) {
+                message.feature_level = 0;
+            }
             if !self.cut.contains(&from) && !self.cut.contains(&to) && self.members.contains_key(&to) {
                 self.step(to, vec![Event::Message(Box::new(message))]);
             }
@@ -434,7 +444,7 @@ fn a_running_member_is_not_replaced_by_its_namesake() {
     assert_eq!(
         refused,
         Err(Error::MembersStay {
-            reason: "a member of that name or address runs".to_owned()
+            reason: "a member with that name or address is running".to_owned()
         })
     );
 }
@@ -483,6 +493,7 @@ fn messages_that_make_no_sense_are_dropped() {
         let message = GroupMessage {
             raft,
             state: bytes::Bytes::from_static(state),
+            feature_level: FEATURE_LEVEL,
         };
         cluster.step(1, vec![Event::Message(Box::new(message))]);
     }
@@ -599,4 +610,32 @@ fn members_that_stalled_learn_anew_who_leads() {
             "{named:?}"
         );
     }
+}
+
+#[test]
+fn the_feature_level_rises_only_after_the_last_member_is_upgraded() {
+    let mut cluster = Cluster::found_with_old(&[1, 2, 3], &[2, 3]);
+    let run = |cluster: &mut Cluster| {
+        (0..30).for_each(|_| cluster.tick());
+        [1, 2, 3].map(|id| cluster.members[&id].machine.state().feature_level)
+    };
+    assert_eq!(run(&mut cluster), [0; 3]);
+    let leader = cluster.must_lead();
+    let last = if leader == 3 { 2 } else { 3 };
+    cluster.old = [last].into();
+    assert_eq!(run(&mut cluster), [0; 3]);
+    cluster.cut.insert(last);
+    cluster.old.clear();
+    assert_eq!(run(&mut cluster), [0; 3], "an unreachable member may still be old");
+    cluster.cut.clear();
+    assert_eq!(run(&mut cluster), [FEATURE_LEVEL; 3]);
+
+    cluster.old.insert(last);
+    cluster.cut.insert(leader);
+    run(&mut cluster);
+    assert_eq!(
+        cluster.leader(),
+        None,
+        "a downgraded member neither votes nor wins an election"
+    );
 }

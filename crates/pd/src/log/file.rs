@@ -239,9 +239,9 @@ fn read_log(path: &Path, bytes: &[u8], mut stored: Stored) -> Result<Found, Erro
     while let Some((number, payload)) = frames.next()? {
         writes += 1;
         if number != writes {
-            return Err(damaged(path, frames.end, "a write before it is missing"));
+            return Err(damaged(path, frames.end, "a preceding record is missing"));
         }
-        let write = LogWrite::decode(payload).map_err(|_| damaged(path, frames.end, "a write cannot be read"))?;
+        let write = LogWrite::decode(payload).map_err(|_| damaged(path, frames.end, "a record cannot be decoded"))?;
         if writes == 1 {
             after = LogPosition {
                 index: write.after_index,
@@ -255,7 +255,7 @@ fn read_log(path: &Path, bytes: &[u8], mut stored: Stored) -> Result<Found, Erro
             .zip(write.entries.iter().skip(1))
             .all(|(a, b)| b.index == a.index + 1);
         if !follow || write.entries.first().is_some_and(|first| first.index > last + 1) {
-            return Err(damaged(path, frames.end, "entries before its own are missing"));
+            return Err(damaged(path, frames.end, "preceding entries are missing"));
         }
         stored.apply(&Write {
             entries: write.entries,
@@ -268,10 +268,10 @@ fn read_log(path: &Path, bytes: &[u8], mut stored: Stored) -> Result<Found, Erro
         });
     }
     if writes == 0 {
-        return Err(damaged(path, frames.end, "its first write is missing"));
+        return Err(damaged(path, frames.end, "its first record is missing"));
     }
     if frames.end < bytes.len() {
-        tracing::info!(path = %path.display(), "cut off a write that a crash tore");
+        tracing::info!(path = %path.display(), "truncated a torn write after a crash");
     }
     fit_to_snapshot(&mut stored, after);
     Ok(Found::Log(Box::new(stored)))

@@ -31,9 +31,9 @@ pub(super) fn head(magic: &[u8; 8], format: u32) -> Vec<u8> {
 pub(super) fn format_of(path: &Path, bytes: &[u8], magic: &[u8; 8]) -> Result<u32, Error> {
     let whole = bytes
         .get(..HEAD_BYTES)
-        .ok_or_else(|| damaged(path, 0, "its head is cut short"))?;
+        .ok_or_else(|| damaged(path, 0, "its header is truncated"))?;
     if whole[..8] != magic[..] || crc32fast::hash(&whole[..12]) != u32_at(whole, 12) {
-        return Err(damaged(path, 0, "its head does not check"));
+        return Err(damaged(path, 0, "header checksum mismatch"));
     }
     Ok(u32_at(whole, 8))
 }
@@ -92,9 +92,9 @@ pub(super) fn read_frame(bytes: &[u8]) -> Result<(u64, &[u8]), &'static str> {
     let head = read_frame_head(bytes)?;
     let payload = bytes[FRAME_HEAD_BYTES..]
         .get(..head.payload_bytes)
-        .ok_or("its payload is cut short")?;
+        .ok_or("its payload is truncated")?;
     if crc32fast::hash(payload) != head.payload_checksum {
-        return Err("its payload does not check");
+        return Err("payload checksum mismatch");
     }
     Ok((head.index, payload))
 }
@@ -106,9 +106,9 @@ struct FrameHead {
 }
 
 fn read_frame_head(bytes: &[u8]) -> Result<FrameHead, &'static str> {
-    let head = bytes.get(..FRAME_HEAD_BYTES).ok_or("its head is cut short")?;
+    let head = bytes.get(..FRAME_HEAD_BYTES).ok_or("its header is truncated")?;
     if crc32fast::hash(&head[..16]) != u32_at(head, 16) {
-        return Err("its head does not check");
+        return Err("header checksum mismatch");
     }
     let index = u64::from_le_bytes(head[4..12].try_into().expect("eight bytes"));
     Ok(FrameHead {

@@ -63,7 +63,7 @@ impl MemoryLog {
                 proposal: None,
                 command: Some(command.clone()),
             }));
-            events.push(LogEvent::Leads);
+            events.extend([LogEvent::Leads, LogEvent::AllUpgraded]);
             events.push(LogEvent::Lease {
                 until: MonoTime(u64::MAX),
             });

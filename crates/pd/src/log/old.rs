@@ -30,7 +30,7 @@ pub(super) fn read(log: (&Path, &[u8]), snapshot: Option<(&Path, &[u8])>) -> Res
             Some(next) => first == next,
         };
         if !follows {
-            return Err(damaged(path, frames.end, "commands before it are missing"));
+            return Err(damaged(path, frames.end, "preceding commands are missing"));
         }
         let batch = LogBatch::decode(payload).map_err(|_| damaged(path, frames.end, "its commands cannot be read"))?;
         next = Some(first + batch.commands.len() as u64);
@@ -40,7 +40,7 @@ pub(super) fn read(log: (&Path, &[u8]), snapshot: Option<(&Path, &[u8])>) -> Res
             }
             let command = command
                 .kind
-                .ok_or_else(|| damaged(path, frames.end, "this version does not know one of its commands"))?;
+                .ok_or_else(|| damaged(path, frames.end, "it contains a command that this version does not support"))?;
             // A refusal is a result like any other.
             let _outcome = state.apply(&command);
             last = index;

@@ -1,35 +1,265 @@
-//! Safe points as others learn of them.
+//! Answers GC requests, or turns them into commands.
 
-use proto::ferrite_pd::EtcdCommand;
 use proto::ferrite_pd::etcd_command::Kind;
+use proto::ferrite_pd::{EtcdCommand, Pin};
+use proto::ferrite_raft::SafePoints;
 
 use super::*;
+use crate::gc::clock::{self, GAP_MIN_MS};
+use crate::gc::{GC_WORKER, GcRequest, GcStates, Scope, TTL_FOREVER, is_global, retention_seconds};
+use crate::keyspaces;
+
+/// Limits on the pins of all scopes together, which are part of every snapshot.
+const PINS_MAX: usize = 16_384;
+const PIN_NAME_BYTES_MAX: usize = 512;
+
+/// How a request is served.
+enum Step {
+    Reply(Reply),
+    Propose(Command),
+}
 
 impl<T> Machine<T> {
-    pub(super) fn gc_state(&self, wall: WallTime) -> Reply {
-        let gc = &self.state.gc;
-        let now_seconds = wall.seconds();
-        let pins = gc.living_pins(now_seconds).cloned().collect();
-        Reply::GcState {
-            gc_safe_point: gc.gc_safe_point,
-            txn_safe_point: gc.txn_safe_point,
-            client_collects: gc.client_collects,
-            pins,
-            now_seconds,
+    pub(super) fn on_gc(&mut self, wall: WallTime, token: T, request: GcRequest, effects: &mut Effects<T>) {
+        match self.plan_gc(wall, request) {
+            Ok(Step::Propose(command)) => self.propose(command, Some(token), effects),
+            Ok(Step::Reply(reply)) => effects.reply.push((token, Ok(reply))),
+            Err(error) => effects.reply.push((token, Err(error))),
         }
     }
 
-    /// Has the txn safe point written where clients look for it that do not ask. By a command of its own: members that apply the log
-    /// again after an update would otherwise make something else of old commands than the others did.
-    pub(super) fn maybe_tell_safe_point(&mut self, effects: &mut Effects<T>) {
-        let safe_point = self.state.gc.txn_safe_point;
-        if !self.is_ready() || safe_point <= self.safe_point_told {
-            return;
+    fn plan_gc(&self, wall: WallTime, request: GcRequest) -> Result<Step, Error> {
+        if !self.state.is_bootstrapped() {
+            return Err(Error::NotBootstrapped);
         }
-        self.safe_point_told = safe_point;
-        if let Some(put) = self.state.safe_point_to_tell() {
-            let kind = Some(Kind::Put(put));
-            self.propose(Command::Etcd(EtcdCommand { kind }), None, effects);
+        let now_seconds = clock::now_seconds(wall, self.state.tso_bound_ms);
+        if let GcRequest::PutBarrier { scope, name, .. }
+        | GcRequest::PutServiceSafePoint {
+            scope,
+            service: name,
+            ttl_seconds: 1..,
+            ..
+        } = &request
+        {
+            self.check_pin_limits(*scope, name, now_seconds)?;
+        }
+        let command = match request {
+            GcRequest::SafePoints => return Ok(Step::Reply(Reply::SafePoints(self.gc_safe_points()))),
+            GcRequest::States => return Ok(Step::Reply(Reply::GcStates(self.gc_states(now_seconds).into()))),
+            GcRequest::Age { scope, now, life } => return Ok(self.plan_aging(scope, now, life, now_seconds)),
+            GcRequest::AdvanceGcSafePoint { scope, target } => Command::AdvanceGcSafePoint(record::AdvanceGcSafePoint {
+                keyspace: self.check_scope(scope)?,
+                target: target.0,
+            }),
+            GcRequest::AdvanceTxnSafePoint { scope, target } => {
+                Command::AdvanceTxnSafePoint(self.client_advance(wall, scope, target, now_seconds)?)
+            }
+            GcRequest::PutBarrier { ttl_seconds, .. } if ttl_seconds <= 0 => {
+                return Err(invalid("a GC barrier requires a TTL above zero".to_owned()));
+            }
+            GcRequest::PutBarrier {
+                scope,
+                name,
+                ts,
+                ttl_seconds,
+            } => Command::PutPin(record::PutPin {
+                keyspace: self.check_scope(scope)?,
+                pin: Some(pin(scope, name, ts, now_seconds, ttl_seconds)),
+                now_seconds,
+            }),
+            GcRequest::DeleteBarrier { scope, name } => Command::DropPin(record::DropPin {
+                keyspace: self.check_scope(scope)?,
+                name,
+                now_seconds,
+            }),
+            // A query, which must not take the scope over.
+            GcRequest::PutServiceSafePoint {
+                scope,
+                service,
+                ts: Ts(0),
+                ttl_seconds: TTL_FOREVER,
+            } if service == GC_WORKER => {
+                return Ok(Step::Reply(Reply::ServiceSafePoint(
+                    self.state.gc_of(scope).lowest(now_seconds),
+                )));
+            }
+            GcRequest::PutServiceSafePoint {
+                scope,
+                service,
+                ts,
+                ttl_seconds,
+            } => {
+                let (ts, lease_seconds) = match service == GC_WORKER {
+                    true => self
+                        .client_advance(wall, scope, ts, now_seconds)
+                        .map(|to| (Ts(to.target), to.lease_seconds))?,
+                    false => (ts, 0),
+                };
+                Command::PutServiceSafePoint(record::PutServiceSafePoint {
+                    keyspace: self.check_scope(scope)?,
+                    pin: Some(pin(scope, service, ts, now_seconds, ttl_seconds)),
+                    drop: ttl_seconds <= 0,
+                    now_seconds,
+                    lease_seconds,
+                })
+            }
+        };
+        Ok(Step::Propose(command))
+    }
+
+    fn check_pin_limits(&self, scope: Scope, name: &str, now_seconds: u64) -> Result<(), Error> {
+        if name == GC_WORKER || self.state.gc_of(scope).pins().any(|pin| pin.name == name) {
+            return Ok(());
+        }
+        if name.len() > PIN_NAME_BYTES_MAX {
+            return Err(invalid(format!(
+                "barrier or service id has {} bytes; the limit is {PIN_NAME_BYTES_MAX}",
+                name.len()
+            )));
+        }
+        let scopes = self.state.keyspace_gc.values().chain([&self.state.gc]);
+        if scopes.flat_map(|gc| gc.living_pins(now_seconds)).count() >= PINS_MAX {
+            return Err(invalid(format!(
+                "the limit of {PINS_MAX} GC barriers and service safe points is reached; delete unused ones"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Returns the scope that a change applies to, if it may have its own state.
+    fn check_scope(&self, scope: Scope) -> Result<Scope, Error> {
+        let states = &self.state.keyspace_gc;
+        match scope {
+            Some(id) if id > keyspaces::ID_MAX => Err(invalid(format!("keyspace id {id} exceeds {}", keyspaces::ID_MAX))),
+            Some(_) if self.state.feature_level == 0 => Ok(None),
+            Some(id) if states.len() >= keyspaces::COUNT_MAX && !states.contains_key(&id) => Err(invalid(format!(
+                "keyspace {id} cannot have its own GC state: {} keyspaces already do",
+                states.len()
+            ))),
+            scope => Ok(scope),
         }
     }
+
+    /// The command for a client that advances the txn safe point. A target of zero only queries it.
+    fn client_advance(
+        &self,
+        wall: WallTime,
+        scope: Scope,
+        target: Ts,
+        now_seconds: u64,
+    ) -> Result<record::AdvanceTxnSafePoint, Error> {
+        if target.physical_ms() > wall.0.max(self.state.tso_bound_ms) + GAP_MIN_MS {
+            return Err(invalid(format!(
+                "GC target {target} is in the future: use a timestamp issued by PD"
+            )));
+        }
+        let current = self.state.gc_of(scope).txn_safe_point;
+        let mut command = record::AdvanceTxnSafePoint {
+            keyspace: self.check_scope(scope)?,
+            target: self.state.tso_gaps.correct(target).max(current).min(target).0,
+            now_seconds,
+            by_client: target.is_some(),
+            lease_seconds: if target.is_some() {
+                retention_seconds(target, now_seconds)
+            } else {
+                0
+            },
+            reader: None,
+        };
+        self.state.hold_for_tidb(&mut command);
+        Ok(command)
+    }
+
+    fn plan_aging(&self, scope: Scope, now: Ts, life: Duration, now_seconds: u64) -> Step {
+        let target = match scope {
+            Some(_) => self.state.gc.txn_safe_point,
+            None if life.is_zero() => Ts::default(),
+            None => self.state.tso_gaps.before(now, life.as_millis() as u64),
+        };
+        // A TiDB whose GC is switched off makes no calls, but still expects its versions to stay.
+        let may_resume = !life.is_zero() && !self.state.has_running_tidb(scope);
+        let mut command = record::AdvanceTxnSafePoint {
+            keyspace: scope,
+            target: target.max(self.state.gc_of(scope).txn_safe_point).0,
+            now_seconds,
+            by_client: false,
+            lease_seconds: if may_resume { life.as_secs().max(1) } else { u64::MAX },
+            reader: None,
+        };
+        self.state.hold_for_tidb(&mut command);
+        match self.state.is_futile(&command) {
+            true => Step::Reply(Reply::Done),
+            false => Step::Propose(Command::AdvanceTxnSafePoint(command)),
+        }
+    }
+
+    fn gc_safe_points(&self) -> SafePoints {
+        SafePoints {
+            shared: self.state.gc.gc_safe_point.0,
+            keyspaces: self
+                .state
+                .keyspace_gc
+                .iter()
+                .map(|(id, gc)| (*id, gc.gc_safe_point.0))
+                .collect(),
+        }
+    }
+
+    fn gc_states(&self, now_seconds: u64) -> GcStates {
+        GcStates {
+            shared: self.state.gc.clone(),
+            keyspaces: self.state.keyspace_gc.clone(),
+            now_seconds,
+            tso_bound_ms: self.state.tso_bound_ms,
+            last_gap: self.state.tso_gaps.0.last().copied(),
+        }
+    }
+
+    /// Notes the scope whose txn safe point `command` may have advanced.
+    pub(super) fn after_gc(&mut self, command: &Command) {
+        match command {
+            Command::AdvanceTxnSafePoint(record::AdvanceTxnSafePoint { keyspace, .. })
+            | Command::PutServiceSafePoint(record::PutServiceSafePoint { keyspace, .. }) => {
+                _ = self.unpublished.insert(*keyspace)
+            }
+            _ => {}
+        }
+    }
+
+    /// Makes the next step check the published txn safe point of every scope.
+    pub(super) fn republish_safe_points(&mut self) {
+        self.unpublished = self.state.keyspace_gc.keys().copied().map(Some).chain([None]).collect();
+    }
+
+    /// Publishes txn safe points in etcd, where Go clients read them. This takes a separate command, so that members of every
+    /// version apply the command that advanced the safe point alike.
+    pub(super) fn maybe_publish_safe_points(&mut self, effects: &mut Effects<T>) {
+        while self.is_ready()
+            && let Some(scope) = self.unpublished.pop_first()
+        {
+            if let Some(put) = self.state.safe_point_to_publish(scope) {
+                let kind = Some(Kind::Put(put));
+                self.propose(Command::Etcd(EtcdCommand { kind }), None, effects);
+            }
+        }
+    }
+}
+
+fn invalid(reason: String) -> Error {
+    Error::Invalid { reason }
+}
+
+fn pin(scope: Scope, name: String, ts: Ts, now_seconds: u64, ttl_seconds: i64) -> Pin {
+    let expires_at_seconds = match u64::try_from(ttl_seconds) {
+        Ok(ttl) if ttl_seconds != TTL_FOREVER => now_seconds.saturating_add(ttl),
+        _ => 0,
+    };
+    let mut pin = Pin {
+        name,
+        ts: ts.0,
+        expires_at_seconds,
+        scoped: true,
+    };
+    pin.scoped = scope.is_some() || !is_global(&pin);
+    pin
 }

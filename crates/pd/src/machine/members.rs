@@ -39,7 +39,7 @@ impl<T> Machine<T> {
         let (kind, member) = match members.values().find(is_it) {
             Some(lost) => (Kind::RemoveLost, by_id(lost.id)),
             None if members.len() >= MEMBERS_MAX => {
-                let reason = format!("there are {MEMBERS_MAX} already");
+                let reason = format!("the limit of {MEMBERS_MAX} members is reached");
                 return Err(Error::MembersStay { reason });
             }
             None => (Kind::AddLearner, member),
@@ -62,7 +62,7 @@ impl<T> Machine<T> {
         let outcome = match self.state.members.get(&to) {
             None => Err(Error::MemberNotFound { member: to }),
             Some(member) if member.is_learner => Err(Error::MembersStay {
-                reason: "it still learns".to_owned(),
+                reason: "it is still a learner".to_owned(),
             }),
             Some(_) => {
                 effects.transfer = Some(to).filter(|to| to.0 != self.member.id);

@@ -44,14 +44,18 @@ pub(super) fn concerns(command: &Command) -> bool {
         | Command::DropPin(_)
         | Command::Etcd(_)
         | Command::CreateKeyspace(_)
+        | Command::RaiseFeatureLevel(_)
+        | Command::SetExternalTs(_)
         | Command::ChangeMember(_) => false,
     }
 }
 
 /// The change as it is replicated: applying it asks no clock.
 pub(super) fn at(mut change: record::Schedule, now_seconds: u64) -> record::Schedule {
-    if let Some(Kind::Pause(pause)) = &mut change.kind {
-        pause.until_seconds = now_seconds.saturating_add(pause.for_seconds);
+    match &mut change.kind {
+        Some(Kind::Pause(pause)) => pause.until_seconds = now_seconds.saturating_add(pause.for_seconds),
+        Some(Kind::LabelPatch(patch)) => patch.now_seconds = now_seconds,
+        _ => {}
     }
     change
 }
@@ -82,6 +86,7 @@ impl<T> Machine<T> {
     /// Rules or stores are not what they were.
     pub(super) fn on_scheduling_changed(&mut self) {
         self.rules = self.state.scheduling.rules(self.state.max_peer_count);
+        self.labels = LabelMap::default();
         self.fleet.outdate();
     }
 
@@ -94,6 +99,11 @@ impl<T> Machine<T> {
                 Err(invalid_reason(reason.to_owned()))
             }
             Some(Kind::PutRule(rule)) => self.check_borders([&rule.start_key, &rule.end_key]),
+            Some(Kind::RuleBatch(batch)) => batch.changes.iter().try_for_each(|change| match &change.kind {
+                Some(record::rule_change::Kind::Put(rule)) => self.check_borders([&rule.start_key, &rule.end_key]),
+                _ => Ok(()),
+            }),
+            Some(Kind::LabelPatch(patch)) => self.check_borders(patch.sets.iter().flat_map(crate::labels::boundaries)),
             _ => Ok(()),
         }
     }
@@ -107,7 +117,7 @@ impl<T> Machine<T> {
             && !borders.into_iter().all(|one| one.is_empty() || is_readable(one))
         {
             let reason =
-                "the cluster runs API V2, whose borders are encoded: name the keyspace of the key (`ferrite ctl --keyspace`)";
+                "the cluster uses API V2, which encodes region boundaries: specify the key's keyspace (`ferrite ctl --keyspace`)";
             return Err(invalid_reason(reason.to_owned()));
         }
         Ok(())
@@ -148,6 +158,7 @@ impl<T> Machine<T> {
         if let Some(standing) = self.operators.standing(id, &self.fleet) {
             return Some(standing);
         }
+        self.labels.refresh(self.state.scheduling.label_rules(), wall.seconds());
         match self.due(now, wall, &info) {
             Due::Plan(plan, why) => self.operators.issue(now, &info, (plan, why), || self.ids.next().map(PeerId)),
             due => {
@@ -180,6 +191,9 @@ impl<T> Machine<T> {
         let borders = self.rules.borders(&info.region.start_key, &info.region.end_key);
         let mut cuts: Vec<_> = borders.take(crate::splits::AT_ONCE).cloned().collect();
         if cuts.is_empty() {
+            cuts.extend(self.labels.split_keys(&info.region).take(crate::splits::AT_ONCE).cloned());
+        }
+        if cuts.is_empty() {
             cuts = self.splits.within(now, &info.region);
         }
         if !cuts.is_empty() {
@@ -194,7 +208,7 @@ impl<T> Machine<T> {
             Some(Next::End(why, end)) => self.operators.remember(id, why, end),
             None => {}
         }
-        if !fit.all_caught_up() || !self.fleet.knows_regions() {
+        if !fit.all_caught_up() || !self.fleet.knows_regions() || !self.labels.allows_scheduling(&info.region) {
             return Due::Nothing;
         }
         let (scheduling, now_seconds) = (&self.state.scheduling, wall.seconds());
@@ -235,10 +249,13 @@ impl<T> Machine<T> {
 
     fn merge(&mut self, now: MonoTime, info: &Arc<RegionInfo>, rules: &Arc<[crate::rules::Rule]>) -> Due {
         let (all, fleet, hot) = (&self.rules, &self.fleet, &self.hot);
+        let (labels, source) = (&self.labels, &info.region);
         // What was divided for its load, or moved, would be so again.
         let fits = |info: &RegionInfo| {
             let same = Arc::ptr_eq(all.at(&info.region.start_key), rules);
-            same && !hot.is_busy(info.id()) && Fit::new(info, fleet, rules, None).is_exact()
+            same && labels.allows_merging(source, &info.region)
+                && !hot.is_busy(info.id())
+                && Fit::new(info, fleet, rules, None).is_exact()
         };
         match self.merges.step(now, info, &self.regions, fits, self.merge_after) {
             Some(merges::Step::Move { target, from, to }) => {

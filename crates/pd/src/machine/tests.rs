@@ -6,12 +6,14 @@ use proto::metapb::{Peer, PeerRole, Region, RegionEpoch, Store, StoreState};
 use proto::pdpb::StoreStats;
 
 use super::*;
-use crate::gc::{GC_WORKER, TTL_FOREVER};
+use crate::gc::{GC_WORKER, GcRequest, TTL_FOREVER};
 use crate::log::memory::MemoryLog;
 use crate::stores::Liveness;
 
 mod etcd;
+mod gc;
 mod keyspaces;
+mod labels;
 mod placement;
 mod unique;
 
@@ -252,7 +254,7 @@ fn bootstrap_happens_once_and_fills_the_directory() {
     let mut bench = Bench::new();
     assert_eq!(bench.ask(Request::Regions(vec![key(b"a")])), Err(Error::NotBootstrapped));
     assert_eq!(bench.ask(Request::PutStore(store(2))), Err(Error::NotBootstrapped));
-    assert_eq!(bench.ask(Request::UpdateGcSafePoint(Ts(1))), Err(Error::NotBootstrapped));
+    assert_eq!(bench.ask(gc::advance(None, Ts(1))), Err(Error::NotBootstrapped));
     assert_eq!(bench.must_ask(Request::IsBootstrapped), Reply::Bootstrapped(false));
     // Two at once: one wins, whatever the disk does between.
     let (first, second) = (bench.send(bootstrap(&[b"m"])), bench.send(bootstrap(&[b"q"])));
@@ -655,37 +657,6 @@ fn a_peer_on_a_store_that_is_down_is_replaced_then_removed() {
 }
 
 #[test]
-fn safe_points_outlive_a_restart() {
-    let mut bench = Bench::bootstrapped();
-    let pin = Request::PutServiceSafePoint {
-        service: "backup".to_owned(),
-        ts: Ts(30),
-        ttl_seconds: 60,
-    };
-    let Reply::ServiceSafePoint(lowest) = bench.must_ask(pin) else {
-        panic!("service safe point")
-    };
-    assert_eq!((lowest.service.as_str(), lowest.ttl_seconds), (GC_WORKER, TTL_FOREVER));
-    let update = |bench: &mut Bench| match bench.must_ask(Request::UpdateGcSafePoint(Ts(80))) {
-        Reply::Advanced(moved) => (moved.old, moved.new),
-        other => panic!("{other:?}"),
-    };
-    assert_eq!(update(&mut bench), (Ts(0), Ts(30)));
-    assert_eq!(
-        bench.must_ask(Request::GcSafePoint),
-        Reply::SafePoint(Ts(0)),
-        "locks may be left"
-    );
-    bench.must_ask(Request::AdvanceGcSafePoint(Ts(20)));
-    bench.snapshot();
-    bench.crash(0);
-    assert_eq!(bench.must_ask(Request::GcSafePoint), Reply::SafePoint(Ts(20)));
-    assert_eq!(update(&mut bench), (Ts(30), Ts(30)));
-    bench.wall = WallTime(bench.wall.0 + 60_000);
-    assert_eq!(update(&mut bench), (Ts(30), Ts(80)));
-}
-
-#[test]
 fn timestamps_go_on_over_restarts_with_the_clock_set_back_and_ahead() {
     let mut bench = Bench::new();
     let mut last = Ts(0);
@@ -706,11 +677,7 @@ fn the_state_survives_its_record() {
     bench.must_alloc(7);
     bench.must_ask(Request::PutStore(store(2)));
     bench.must_ask(Request::PutMaxPeerCount(5));
-    bench.must_ask(Request::PutServiceSafePoint {
-        service: "feed".to_owned(),
-        ts: Ts(9),
-        ttl_seconds: TTL_FOREVER,
-    });
+    bench.must_ask(gc::service(None, "feed", Ts(9), TTL_FOREVER));
     assert_eq!(State::from_record(bench.machine.state().to_record()), *bench.machine.state());
 }
 

@@ -50,7 +50,7 @@ impl<T> Machine<T> {
         self.operators.end_move(region);
         match wished.is_some() || stands {
             true => Ok(Reply::Done),
-            false => Err(crate::regions::invalid_reason(format!("region {region} has no order"))),
+            false => Err(crate::regions::invalid_reason(format!("region {region} has no operator"))),
         }
     }
 
@@ -58,7 +58,7 @@ impl<T> Machine<T> {
     fn with_fit<R>(&mut self, now: MonoTime, id: RegionId, act: impl FnOnce(&mut Wishes, &Fit<'_>) -> R) -> Result<R, Error> {
         self.renew_fleet(now);
         let info = self.regions.get(&Lookup::Id(id)).cloned();
-        let info = info.ok_or_else(|| crate::regions::invalid_reason(format!("there is no region {id}")))?;
+        let info = info.ok_or_else(|| crate::regions::invalid_reason(format!("region {id} does not exist")))?;
         let fit = Fit::new(
             &info,
             &self.fleet,

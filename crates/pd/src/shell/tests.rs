@@ -163,8 +163,9 @@ fn bootstrap() -> Request {
 fn what_was_answered_is_there_after_a_restart_and_snapshots() {
     let dir = tempfile::tempdir().unwrap();
     let last = Ts(SNAPSHOT_EVERY + 9);
+    let advance = |target| Request::Gc(crate::GcRequest::AdvanceTxnSafePoint { scope: None, target });
     let is_there = |pd: &Pd| {
-        let again = pd.handle().ask(Request::UpdateGcSafePoint(last));
+        let again = pd.handle().ask(advance(last));
         matches!(again, Ok(Reply::Advanced(moved)) if moved.old == last)
     };
     {
@@ -172,8 +173,7 @@ fn what_was_answered_is_there_after_a_restart_and_snapshots() {
         pd.handle().ask(bootstrap()).unwrap();
         for round in 0..SNAPSHOT_EVERY + 10 {
             let ts = Ts(round);
-            pd.handle()
-                .submit(Request::UpdateGcSafePoint(ts), Box::new(|outcome| assert!(outcome.is_ok())));
+            pd.handle().submit(advance(ts), Box::new(|outcome| assert!(outcome.is_ok())));
         }
         assert!(is_there(&pd));
     }

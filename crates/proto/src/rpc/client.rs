@@ -126,7 +126,7 @@ async fn ready(channel: &mut Channel, limits: Limits) -> Result<Grpc<Channel>, S
 }
 
 fn not_ready(error: Error) -> Status {
-    Status::unknown(format!("the connection takes no request: {error}"))
+    Status::unknown(format!("the connection is not ready for requests: {error}"))
 }
 
 /// Sends a framed message and waits for the one that answers it. Boxed, so that callers do not have it compiled into them.
@@ -181,5 +181,5 @@ fn to_http(request: Request<Bytes>, path: &'static str) -> http::Request<Body> {
 }
 
 fn no_message() -> Status {
-    Status::internal("the answer ends before its message")
+    Status::internal("the response ended before its message")
 }

@@ -35,7 +35,7 @@ fn check_depth(message: &[u8], depth: usize) -> Result<(), Status> {
 fn too_many(fields_max: usize, message: &[u8]) -> Status {
     let bytes = message.len();
     Status::out_of_range(format!(
-        "a message of {bytes} bytes has too many parts: at most {fields_max} are allowed"
+        "a message of {bytes} bytes has too many fields: at most {fields_max} are allowed"
     ))
 }
 

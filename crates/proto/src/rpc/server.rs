@@ -42,7 +42,7 @@ macro_rules! service {
         pub trait $service: Send + Sync + 'static {
             $($(#[$doc])*
             async fn $method(&self, _request: Request<$request>) -> Result<Response<$response>, Status> {
-                Err(Status::unimplemented(concat!($path, " is not served")))
+                Err(Status::unimplemented(concat!($path, " is not supported")))
             })*
         }
 
@@ -223,7 +223,7 @@ async fn inflated(body: Body, encoding: CompressionEncoding, bytes_max: usize) -
 }
 
 fn no_message() -> Status {
-    Status::internal("the request ends before its message")
+    Status::internal("the request ended before its message")
 }
 
 /// The messages of a body, whose data frames may cut them anywhere.
@@ -276,7 +276,7 @@ fn message_length(mut prefix: &[u8], bytes_max: usize) -> Result<usize, Status> 
         0 => {}
         flag => {
             return Err(Status::internal(format!(
-                "the message is marked with {flag}, wanted 0: not compressed"
+                "the message has compression flag {flag}, expected 0 (not compressed)"
             )));
         }
     }
@@ -286,7 +286,7 @@ fn message_length(mut prefix: &[u8], bytes_max: usize) -> Result<usize, Status> 
 }
 
 fn cut_short() -> Status {
-    Status::internal("the request ends within a message")
+    Status::internal("the request ended in the middle of a message")
 }
 
 /// The body of an answer that went well.

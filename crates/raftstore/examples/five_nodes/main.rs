@@ -1,5 +1,5 @@
 //! Five Raft nodes in one process, on one thread, in memory: how a group is formed, works, changes its leader and replaces
-//! a dead member. Run it with `cargo run --example five_nodes [-- --seed 7]` and read `docs/tutorial-raft.md` beside it.
+//! a dead member. Run it with `cargo run --example five_nodes [-- --seed 7]` and read `docs/tutorial/raft.md` beside it.
 //!
 //! Nothing here waits or draws by chance: time is a count of ticks, messages travel in order, election timeouts come from
 //! the seed. The same seed prints the same lines. Exit code 0 if every check held, 1 if not.
@@ -205,7 +205,7 @@ fn main() -> ExitCode {
         eprintln!("usage: five_nodes [--seed NUMBER]");
         return ExitCode::from(2);
     };
-    println!("Five Raft nodes in memory, seed {seed}. A tick is the unit of time; docs/tutorial-raft.md walks through the code.");
+    println!("Five Raft nodes in memory, seed {seed}. A tick is the unit of time; docs/tutorial/raft.md walks through the code.");
     match run(seed) {
         Ok(cluster) => {
             println!(

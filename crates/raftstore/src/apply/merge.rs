@@ -53,7 +53,7 @@ impl Applier {
             None => Ok(()),
             Some(_) => Err(AdminError::Refused {
                 region,
-                reason: "the region stands still, to be merged",
+                reason: "the region is merging",
             }),
         }
     }
@@ -106,7 +106,7 @@ impl Applier {
             let stands_still = self.merging.is_some();
             let refused = AdminError::Refused {
                 region: RegionId(self.region.id),
-                reason: "the region does not stand still",
+                reason: "the region is not merging",
             };
             merge::give_up(&self.region, epoch)
                 .and_then(|region| if stands_still { Ok(region) } else { Err(refused) })

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fmt, io};
 
 use base::{ByteSize, RegionId, section};
+use parking_lot::Mutex;
 use prost::Message;
 use proto::ferrite_raft::RaftState;
 use raft::eraftpb::Entry;
@@ -19,11 +20,11 @@ use crate::peer::RaftWrite;
 use crate::storage::LogPosition;
 
 section! { "raft-log",
-    /// Where entries are kept until the engine holds their effects durably.
+    /// The Raft log, which keeps entries until the storage engine has synced their effects.
     pub struct LogConfig {
-        /// Size at which a log file is closed and the next one begun. From "1MiB" to "1GiB". Fixed at start.
+        /// Size at which a log file is rotated. From "1MiB" to "1GiB". Fixed at start.
         pub file_size: ByteSize = ByteSize::mib(32),
-        /// Bytes of log files from which on old ones are given back or recycled. At least four times `file-size`.
+        /// Total size of log files above which old ones are deleted or recycled. At least four times `file-size`.
         /// Fixed at start.
         pub purge_threshold: ByteSize = ByteSize::mib(256),
     }
@@ -34,12 +35,12 @@ impl LogConfig {
     pub fn validate(&self) -> Vec<String> {
         let mut faults = Vec::new();
         if !(1 << 20..=1 << 30).contains(&self.file_size.0) {
-            faults.push(format!("raft-log.file-size = {}: wanted 1MiB to 1GiB", self.file_size));
+            faults.push(format!("raft-log.file-size = {}: expected 1MiB to 1GiB", self.file_size));
         }
         if self.purge_threshold.0 < 4 * self.file_size.0 {
             let (threshold, size) = (self.purge_threshold, self.file_size);
             faults.push(format!(
-                "raft-log.purge-threshold = {threshold}: wanted at least four times raft-log.file-size ({size})"
+                "raft-log.purge-threshold = {threshold}: expected at least four times raft-log.file-size ({size})"
             ));
         }
         faults
@@ -65,6 +66,8 @@ pub struct EngineLog {
     engine: Engine<Files>,
     dir: PathBuf,
     poisoned: AtomicBool,
+    /// Held during a purge, and by a read that must not overlap one.
+    purging: Mutex<()>,
 }
 
 impl fmt::Debug for EngineLog {
@@ -120,6 +123,7 @@ impl EngineLog {
             engine: opened,
             dir: dir.to_owned(),
             poisoned: AtomicBool::new(false),
+            purging: Mutex::default(),
         })
     }
 
@@ -139,14 +143,49 @@ impl EngineLog {
         self.engine.write(&mut batch, sync).map(drop).map_err(self.failed("write"))
     }
 
+    /// Runs a read that may overlap a purge.
+    ///
+    /// `raft-engine` 0.4.2 reads entries after it has released the lock on their positions. A purge in between moves them and deletes
+    /// their file, which the read reports as corruption. A failed read is therefore repeated with purges excluded. Excluding them from
+    /// every read would stall the log's thread for as long as a purge rewrites entries.
+    fn read<T>(&self, read: impl Fn() -> raft_engine::Result<T>) -> raft_engine::Result<T> {
+        match read() {
+            Err(raft_engine::Error::Corruption(_) | raft_engine::Error::Io(_) | raft_engine::Error::Codec(_)) => {
+                let _no_purge = self.purging.lock();
+                read()
+            }
+            result => result,
+        }
+    }
+
+    /// [`RaftLog::entries`], with `M` as the crate's description of an entry.
+    pub(super) fn fetch<M: MessageExt<Entry = Entry>>(
+        &self,
+        region: RegionId,
+        low: u64,
+        high: u64,
+        bytes_max: u64,
+    ) -> Result<Vec<Entry>> {
+        let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
+        let fetched = self.read(|| {
+            let mut entries = Vec::new();
+            self.engine
+                .fetch_entries_to::<M>(region.0, low, high, Some(bytes_max), &mut entries)?;
+            Ok(entries)
+        });
+        match fetched {
+            Err(raft_engine::Error::EntryCompacted | raft_engine::Error::EntryNotFound) => Ok(Vec::new()),
+            fetched => fetched.map_err(self.failed("read")),
+        }
+    }
+
     fn term_at(&self, region: RegionId, index: u64) -> Result<u64> {
         let entry = self
-            .engine
-            .get_entry::<Entries>(region.0, index)
+            .read(|| self.engine.get_entry::<Entries>(region.0, index))
             .map_err(self.failed("read"))?;
         let missing = || Error::Corrupt {
             dir: self.dir.clone(),
-            message: format!("region {region} lacks entry {index}"),
+            message: format!("region {region} is missing entry {index}"),
         };
         Ok(entry.ok_or_else(missing)?.term)
     }
@@ -268,7 +307,9 @@ impl RaftLog for EngineLog {
         };
         if first != state.truncated_index + 1 {
             let wanted = state.truncated_index + 1;
-            return Err(corrupt(format!("log of region {region} begins at {first}, wanted {wanted}")));
+            return Err(corrupt(format!(
+                "log of region {region} begins at {first}, expected {wanted}"
+            )));
         }
         let position = |index| {
             Ok(LogPosition {
@@ -287,16 +328,7 @@ impl RaftLog for EngineLog {
     }
 
     fn entries(&self, region: RegionId, low: u64, high: u64, bytes_max: u64) -> Result<Vec<Entry>> {
-        let mut entries = Vec::new();
-        let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
-        match self
-            .engine
-            .fetch_entries_to::<Entries>(region.0, low, high, Some(bytes_max), &mut entries)
-        {
-            Ok(_) => Ok(entries),
-            Err(raft_engine::Error::EntryCompacted | raft_engine::Error::EntryNotFound) => Ok(Vec::new()),
-            Err(error) => Err(self.failed("read")(error)),
-        }
+        self.fetch::<Entries>(region, low, high, bytes_max)
     }
 
     fn remove(&self, region: RegionId) -> Result<()> {
@@ -306,6 +338,7 @@ impl RaftLog for EngineLog {
     }
 
     fn purge(&self) -> Result<()> {
+        let _purging = self.purging.lock();
         // The crate rewrites what is old and still needed; regions that it names only ask to be compacted, which they are as they grow and when they
         // go to rest.
         self.engine.purge_expired_files().map(drop).map_err(self.failed("purge"))

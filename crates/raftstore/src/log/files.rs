@@ -62,7 +62,7 @@ impl Handle for Watched {
     fn truncate(&self, offset: usize) -> io::Result<()> {
         if let Some(name) = self.name {
             self.witness.check_end(name, offset as u64)?;
-            tracing::info!(file = %name, offset, "raft log ends here");
+            tracing::info!(file = %name, offset, "truncating the raft log");
         }
         self.fd.truncate(offset)
     }

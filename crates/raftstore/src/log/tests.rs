@@ -231,7 +231,10 @@ fn a_damaged_tail_that_was_synced_is_refused_and_kept() {
     }
     std::fs::remove_file(&file).expect("remove");
     let refused = open().expect_err("its file is gone");
-    assert!(refused.to_string().contains("if there is no other copy, remove"), "{refused}");
+    assert!(
+        refused.to_string().contains("if there is no other replica, remove"),
+        "{refused}"
+    );
 
     std::fs::write(&file, flipped(end - 1)).expect("damage");
     std::fs::remove_file(dir.path().join(witness::FILE)).expect("as the error says");
@@ -322,4 +325,47 @@ fn a_failed_sync_is_told_in_one_error_before_anything_else() {
     assert!(ended.is_err(), "a write whose sync failed must not come back");
     let wanted = format!("sync in {} failed: the disk is gone", dir.path().display());
     assert_eq!(told.try_iter().collect::<Vec<_>>(), [wanted]);
+}
+
+thread_local!(static PURGE_DURING_READ: std::cell::RefCell<Option<std::rc::Rc<EngineLog>>> = const { std::cell::RefCell::new(None) });
+
+/// Purges the log after the first entry of a read was decoded.
+struct PurgingEntries;
+
+impl raft_engine::MessageExt for PurgingEntries {
+    type Entry = Entry;
+
+    fn index(entry: &Entry) -> u64 {
+        if let Some(log) = PURGE_DURING_READ.take() {
+            log.purge().expect("purge");
+        }
+        entry.index
+    }
+}
+
+#[test]
+fn a_read_survives_a_purge_that_moves_its_entries() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let config = LogConfig {
+        purge_threshold: ByteSize::mib(4),
+        ..SMALL_FILES
+    };
+    let log = std::rc::Rc::new(EngineLog::open(dir.path(), &config, unexpected()).expect("open"));
+    for index in 6..11 {
+        log.write(&[append(1, &[entry(index, 5)])], false).expect("write");
+    }
+    for index in 6..86 {
+        let filler = Entry {
+            data: vec![1; 100_000].into(),
+            ..entry(index, 5)
+        };
+        log.write(&[append(2, &[filler])], false).expect("write");
+    }
+    log.remove(RegionId(2)).expect("remove");
+    let rewritten = || std::fs::read(dir.path().join("0000000000000001.rewrite")).expect("the rewrite queue");
+    let before = rewritten();
+    PURGE_DURING_READ.set(Some(log.clone()));
+    let read = log.fetch::<PurgingEntries>(RegionId(1), 6, 11, u64::MAX).expect("read");
+    assert!(rewritten() != before, "the purge must move the entries");
+    assert_eq!(read, (6..11).map(|index| entry(index, 5)).collect::<Vec<_>>());
 }

@@ -83,8 +83,7 @@ impl Witness {
         }
         let noted = Name { number, ..name };
         let message = format!(
-            "it can be read up to byte {bytes} of {name}, but was synced up to byte {synced} of {noted}; \
-             replace this store, or if there is no other copy, remove {} to try without what is lost",
+            "it is readable up to byte {bytes} of {name}, but was synced up to byte {synced} of {noted}; replace this store, or if there is no other replica, remove {} to start without the lost entries",
             self.path.display()
         );
         Err(io::Error::new(io::ErrorKind::InvalidData, message))

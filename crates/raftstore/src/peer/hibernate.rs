@@ -201,6 +201,7 @@ impl Peer {
             && self.has_settled()
             && self.node.raft.lead_transferee.is_none()
             && !self.generating
+            && self.merge_probe.is_none()
             && self.unheeded.is_none()
             && self.reported_lacking.is_empty()
             && self.lacking(now).next().is_none()

@@ -1,6 +1,7 @@
 //! How a region becomes part of its neighbour: as source it stands still, waits for all its peers and asks to be taken over; as target
 //! it proposes to do so. What each step means is in [`crate::merge`].
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use base::MonoTime;
@@ -24,6 +25,24 @@ const LAG_MAX: u64 = 64;
 const REPEAT_TICKS: u64 = 2;
 /// A source that waits this many election timeouts for one of its peers gives up.
 const PATIENCE_ELECTIONS: u64 = 4;
+
+/// A merge request whose followers have not all responded since it arrived.
+///
+/// A source serves no requests from its prepare until every replica holds that entry. A follower on a store that has just stopped
+/// still looks active, so the leader sends a round of heartbeats first.
+pub(super) struct Probe {
+    epoch: RegionEpoch,
+    target: Region,
+    reply: AdminReply,
+    waiting: BTreeSet<u64>,
+    deadline_tick: u64,
+}
+
+impl Probe {
+    pub fn on_response(&mut self, peer: u64) {
+        self.waiting.remove(&peer);
+    }
+}
 
 /// A region that stands still, to be taken over.
 pub(super) struct Standing {
@@ -50,20 +69,51 @@ impl Standing {
 }
 
 impl Peer {
-    pub(super) fn on_merge(&mut self, now: MonoTime, epoch: RegionEpoch, target: Region, reply: AdminReply, fx: &mut Effects) {
-        // What was gathered before goes before.
-        self.flush_writes(now, fx);
-        match self.propose_merge(epoch, target) {
-            Ok(()) => self.note_proposal(now, Vec::new(), Some(reply)),
-            Err(error) => fx.admin_answers.push((reply, Err(error))),
+    pub(super) fn on_merge(&mut self, epoch: RegionEpoch, target: Region, reply: AdminReply, fx: &mut Effects) {
+        if let Err(error) = self.check_merge(epoch, &target) {
+            return fx.admin_answers.push((reply, Err(error)));
+        }
+        let peers = self.region.peers.iter().map(|peer| peer.id);
+        self.merge_probe = Some(Probe {
+            epoch,
+            target,
+            reply,
+            waiting: peers.filter(|id| *id != self.me.id).collect(),
+            deadline_tick: self.ticks + u64::from(self.config.election_ticks),
+        });
+        self.node.ping();
+    }
+
+    /// Proposes the merge once every follower has responded, or rejects it after an election timeout.
+    pub(super) fn maybe_finish_merge_probe(&mut self, now: MonoTime, fx: &mut Effects) {
+        let (ticks, is_leader) = (self.ticks, self.is_leader() && !self.destroyed);
+        let is_finished = |probe: &mut Probe| probe.waiting.is_empty() || ticks >= probe.deadline_tick || !is_leader;
+        let Some(probe) = self.merge_probe.take_if(is_finished) else {
+            return;
+        };
+        let proposed = if !is_leader {
+            Err(self.not_leader().into())
+        } else if probe.waiting.is_empty() {
+            // Writes that arrived earlier precede the prepare.
+            self.flush_writes(now, fx);
+            self.propose_merge(probe.epoch, probe.target)
+        } else {
+            Err(self.refused("a replica of the source region did not respond"))
+        };
+        match proposed {
+            Ok(()) => self.note_proposal(now, Vec::new(), Some(probe.reply)),
+            Err(error) => fx.admin_answers.push((probe.reply, Err(error))),
         }
     }
 
-    fn propose_merge(&mut self, epoch: RegionEpoch, target: Region) -> Result<(), AdminError> {
+    fn check_merge(&self, epoch: RegionEpoch, target: &Region) -> Result<(), AdminError> {
         self.check_may_change()?;
-        merge::prepare(&self.region, epoch, &target)?;
+        if self.merge_probe.is_some() {
+            return Err(self.refused("another merge request is pending"));
+        }
+        merge::prepare(&self.region, epoch, target)?;
         if !self.applied_in_term() || self.node.raft.has_pending_conf() {
-            return Err(self.refused("a change of its membership may be under way"));
+            return Err(self.refused("a membership change may be in progress"));
         }
         let last = self.last_index();
         let lags = |id: u64, progress: &raft::Progress| {
@@ -72,8 +122,13 @@ impl Peer {
             id != self.me.id && !is_near
         };
         if self.node.raft.prs().iter().any(|(&id, progress)| lags(id, progress)) {
-            return Err(self.refused("a peer of the region to merge is away or lags"));
+            return Err(self.refused("a peer of the region to merge is unreachable or lagging"));
         }
+        Ok(())
+    }
+
+    fn propose_merge(&mut self, epoch: RegionEpoch, target: Region) -> Result<(), AdminError> {
+        self.check_merge(epoch, &target)?;
         let data = merge::encode_prepare(epoch, target);
         self.node.propose(Vec::new(), data).map_err(|_| self.why_dropped().into())
     }
@@ -92,7 +147,7 @@ impl Peer {
         }
         match self.standing {
             None => Ok(()),
-            Some(_) => Err(self.refused("the region stands still, to be merged")),
+            Some(_) => Err(self.refused("the region is merging")),
         }
     }
 

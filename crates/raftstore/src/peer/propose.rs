@@ -162,7 +162,7 @@ impl Peer {
                 leader: None,
             },
             true => Error::Busy {
-                reason: "too many bytes wait for a quorum",
+                reason: "too many bytes are waiting for a quorum",
             },
             false => self.not_leader(),
         }
@@ -205,7 +205,7 @@ impl Peer {
         };
         self.check_may_change()?;
         if !self.applied_in_term() || self.node.raft.has_pending_conf() {
-            return Err(refused("another change of membership may be under way"));
+            return Err(refused("another membership change may be in progress"));
         }
         command::apply_conf_change(&self.region, epoch, &changes)?;
         let (context, raft) = command::encode_conf_change(epoch, changes);
@@ -248,14 +248,16 @@ impl Peer {
             return Ok(());
         }
         match self.node.raft.prs().get(to.0) {
-            None => return Err(refused("the peer is not of this region")),
-            Some(_) if !self.node.raft.prs().conf().voters().contains(to.0) => return Err(refused("a learner cannot lead")),
+            None => return Err(refused("the peer does not belong to this region")),
+            Some(_) if !self.node.raft.prs().conf().voters().contains(to.0) => {
+                return Err(refused("a learner cannot be the leader"));
+            }
             Some(progress) if self.last_index().saturating_sub(progress.matched) > self.config.log_entries_max => {
                 return Err(refused("the peer is too far behind"));
             }
             // Nothing could be written until it is clear that it does not take over.
             Some(_) if self.silence(now, to.0) >= self.config.election_timeout() / 2 => {
-                return Err(refused("the peer does not answer"));
+                return Err(refused("the peer does not respond"));
             }
             Some(_) => {}
         }

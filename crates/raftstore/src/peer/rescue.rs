@@ -43,10 +43,10 @@ impl Peer {
             return self.no_rescue("the region has a leader, as far as this store knows");
         }
         if !self.is_initialized() || self.is_installing() || self.incoming.is_some() {
-            return self.no_rescue("this store's replica waits for a raft snapshot");
+            return self.no_rescue("this store's replica is waiting for a raft snapshot");
         }
         if self.rescue.is_some() || !self.unpersisted.is_empty() {
-            return self.no_rescue("it is being written: ask again");
+            return self.no_rescue("a write is in progress: try again");
         }
         Ok(())
     }
@@ -57,7 +57,7 @@ impl Peer {
         let log = &mut self.node.raft.raft_log;
         let tail = log.entries(self.applied.index + 1, None, GetEntriesContext::empty(false));
         if tail.is_ok_and(|tail| tail.iter().any(|entry| rescue::removes(entry, me))) {
-            return self.no_rescue("its log removes this store's peer: another replica must be taken");
+            return self.no_rescue("its log removes this store's peer: use another replica");
         }
         log.commit_to(log.last_index());
         Ok(())
@@ -66,10 +66,10 @@ impl Peer {
     /// The region as it will be.
     fn only_voter(&self, above: RegionEpoch, rolls_back: bool) -> Result<Region, AdminError> {
         if self.applied.index != self.last_index() {
-            return self.no_rescue("its log is not applied yet: ask again");
+            return self.no_rescue("its log is not applied yet: try again");
         }
         if self.standing.is_some() && !rolls_back {
-            return self.no_rescue("it stands still, to be merged: its target must go on first");
+            return self.no_rescue("it is merging: recover its target region first");
         }
         match region::peer_of(&self.region, self.peer_id()) {
             Some(me) => Ok(rescue::only_voter(&self.region, me, above)),

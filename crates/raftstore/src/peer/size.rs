@@ -47,7 +47,7 @@ impl Size {
     /// Whether a walk would tell more than is known.
     fn wants_walk(&self, limits: &Limits) -> bool {
         let (bytes, keys) = (self.bytes + self.put_bytes, self.keys + self.put_keys);
-        let grew = self.put_bytes >= limits.bytes / WALK_SHARE || self.put_keys >= limits.keys / WALK_SHARE;
+        let grew = self.put_bytes >= limits.bytes / WALK_SHARE || self.put_keys >= limits.keys.div_ceil(WALK_SHARE);
         !self.is_known || (grew && limits.exceeds(bytes, keys))
     }
 

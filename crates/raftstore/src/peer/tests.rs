@@ -3,6 +3,7 @@
 mod found;
 mod hibernate;
 mod merge;
+mod rejection;
 mod split;
 
 use super::*;

@@ -14,9 +14,9 @@ use crate::region;
 /// Why nothing can be decided at all.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum PlanError {
-    #[error("no store is named as lost")]
+    #[error("no store is listed as lost")]
     NothingLost,
-    #[error("store {0} is named as lost, but its data is here: take it in, or leave it out")]
+    #[error("store {0} is listed as lost, but its data was given: remove it from one of the two lists")]
     LostIsHere(StoreId),
     #[error("store {0} is given twice")]
     Twice(StoreId),
@@ -201,7 +201,7 @@ impl View<'_> {
         if !unseen.is_empty() {
             let stores = unseen.join(", ");
             return Err(format!(
-                "store {stores} holds a peer too: give its data or report, or name it as lost"
+                "store {stores} also holds a peer: give its data or report, or list it as lost"
             ));
         }
         if best.me().is_none() {
@@ -209,7 +209,7 @@ impl View<'_> {
         }
         let is_applying = best.state == State::Applying;
         if !is_applying && best.applied.index > best.log.last.index {
-            return Err(format!("the replica on store {} has a damaged raft log", best.store));
+            return Err(format!("the replica on store {} has a corrupt raft log", best.store));
         }
         Ok(())
     }
@@ -224,7 +224,7 @@ impl View<'_> {
         };
         match self.best.values().find(newer) {
             Some(other) => Err(format!(
-                "region {} holds a part of its range, and is newer: what is left of this one is out of date",
+                "region {} overlaps its range and is newer: the remaining replicas of this region are stale",
                 other.id()
             )),
             None => Ok(()),
@@ -242,8 +242,7 @@ impl View<'_> {
         match went_on || self.gives_up_merges {
             true => Ok(true),
             false => Err(format!(
-                "it stands still, to be merged into region {target}, which must go on first: repeat this, and if no store has a replica of \
-                 {target} any more, with --give-up-merges"
+                "it is merging into region {target}, which must be recovered first: repeat this command, with --give-up-merges if no store has a replica of {target}"
             )),
         }
     }

@@ -236,7 +236,7 @@ fn a_replica_that_its_log_removes_is_left_as_it_is() {
         .to_string();
     assert_eq!(
         told,
-        "region 1: entry 8 of its log removes this store's peer 11: another replica must be taken"
+        "region 1: entry 8 of its log removes this store's peer 11: use another replica"
     );
     assert_eq!((disk.fact(1).applied.index, disk.fact(1).log.commit), (5, 7));
 }
@@ -265,7 +265,7 @@ fn a_region_that_stands_still_goes_on_only_when_told() {
         .make_only_voter(ID, NOW, false)
         .expect_err("its target may take it over")
         .to_string();
-    assert!(told.contains("to be merged into region 2"), "{told}");
+    assert!(told.contains("merging into region 2"), "{told}");
     assert_eq!(disk.fact(1).state, State::Merging);
     disk.open().make_only_voter(ID, NOW, true).expect("it is told to");
     must_be_only_voter(&disk, 1, NOW);
@@ -300,7 +300,7 @@ fn a_log_that_takes_a_neighbour_over_waits_for_its_log() {
         .make_only_voter(ID, NOW, true)
         .expect_err("it is no more")
         .to_string();
-    assert_eq!(gone, "region 1: this store has no data of it");
+    assert_eq!(gone, "region 1: this store has no data for the region");
 }
 
 #[test]
@@ -319,9 +319,9 @@ fn damage_is_told() {
     assert_eq!(
         faults,
         [
-            "1: entry 7 was applied with term 4, but its log has another there",
+            "1: entry 7 was applied with term 4, but its log has a different term at that index",
             "2: 7 is committed, but its log ends at 5",
-            "2: region 1 holds a part of its range",
+            "2: region 1 overlaps its range",
         ]
     );
 }

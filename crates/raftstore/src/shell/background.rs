@@ -20,6 +20,9 @@ use crate::{Error, Result, digest};
 /// Bytes on disk are compressed: below this share of the largest size a region is surely small.
 const SMALL_SHARE: u64 = 32;
 
+/// The engine estimates sizes in blocks, so it can report zero for a small range.
+const ESTIMATE_ERROR_BYTES: u64 = 64 << 10;
+
 pub(super) enum Job {
     /// Tell how large a region is.
     Measure(Arc<Region>),
@@ -63,7 +66,7 @@ fn measure(shared: &Shared, region: &Region) {
         .map(|cf| shared.engine.approximate_size(cf, &start, &end));
     let measured = sizes
         .sum::<engine::Result<u64>>()
-        .and_then(|bytes| match bytes < limits.bytes_max / SMALL_SHARE {
+        .and_then(|bytes| match is_surely_small(bytes, &limits) {
             true => Ok(Measured {
                 version: crate::region::epoch(region).version,
                 bytes,
@@ -72,10 +75,15 @@ fn measure(shared: &Shared, region: &Region) {
             false => size::measure(&*shared.engine, region, &limits),
         });
     if let Err(error) = &measured {
-        warn!(region_id = region.id, error = %base::log::chain(error), "walk over a region");
+        warn!(region_id = region.id, error = %base::log::chain(error), "scan a region");
     }
     // A region that is gone has no size.
     let _gone = shared.peers.send(RegionId(region.id), Event::Measured(measured.ok()));
+}
+
+/// Whether a region with about this many bytes on disk is within both limits. A key takes at least one byte.
+fn is_surely_small(bytes: u64, limits: &Limits) -> bool {
+    bytes < limits.bytes_max / SMALL_SHARE && bytes + ESTIMATE_ERROR_BYTES < limits.keys_max
 }
 
 /// Makes the engine durable. `told` is what regions heard last: those that nobody wrote to since need no news.
@@ -95,4 +103,17 @@ fn flush(shared: &Shared, told: &mut HashMap<RegionId, u64>) -> Result<()> {
     }
     *told = applied.into_iter().collect();
     shared.log.purge().map_err(|source| Error::Log { act: "purge", source })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_region_of_few_bytes_is_scanned_if_it_may_exceed_the_key_limit() {
+        let default = Limits::of(&crate::config::Config::default());
+        assert!(is_surely_small(100_000, &default));
+        assert!(!is_surely_small(default.keys_max, &default));
+        assert!(!is_surely_small(0, &Limits { keys_max: 10, ..default }));
+    }
 }

@@ -74,7 +74,7 @@ pub(super) fn hand_over(shared: &Shared, thread: &Sender<Io>, io: Io, alone: boo
     if thread.send(io).is_err() {
         assert!(
             shared.shutdown.is_stopped(),
-            "the raft log's thread ended before the store was told to stop"
+            "the raft log thread exited before the store was shut down"
         );
     }
 }

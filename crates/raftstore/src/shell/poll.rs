@@ -221,7 +221,7 @@ fn finish(shared: &Shared, region: RegionId, outcome: Outcome) -> crate::Result<
     }
     for job in outcome.digests {
         if shared.background.try_send(background::Job::Digest(job)).is_err() {
-            warn!(region_id = region.0, "too much to do for a digest of the region");
+            warn!(region_id = region.0, "too busy to compute a digest of the region");
         }
     }
     if let Some(job) = outcome.generate {

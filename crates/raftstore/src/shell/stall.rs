@@ -35,8 +35,8 @@ impl Stall {
         let is_at_work = self.ended.load(Ordering::Relaxed) < self.begun.load(Ordering::Relaxed);
         let is_stalled = is_at_work && self.ticks.fetch_add(1, Ordering::Relaxed) >= u64::from(ticks_max);
         match (self.is_stalled.swap(is_stalled, Ordering::Relaxed), is_stalled) {
-            (false, true) => warn!("the disk of the raft log does not answer; other stores take over until it does"),
-            (true, false) => info!("the disk of the raft log answers again"),
+            (false, true) => warn!("the raft log disk is stalled; other stores take over leadership until it recovers"),
+            (true, false) => info!("the raft log disk has recovered"),
             _ => {}
         }
     }

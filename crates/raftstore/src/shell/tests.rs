@@ -9,10 +9,11 @@ use super::*;
 use crate::command::{AdminError, ConfKind};
 use crate::log::{EngineLog, LogConfig};
 use crate::store;
-use engine::MemEngine;
+use engine::{Cf, MemEngine};
 use proto::metapb::{Peer as PeerMeta, Region, RegionEpoch};
 
 mod birth;
+mod full_disk;
 mod slow;
 
 /// Delivers to stores of the same test by direct call.
@@ -477,43 +478,6 @@ fn nobody_waits_for_the_log_of_a_store_that_stopped() {
     store.stop().expect("stop");
     let waiter = base::thread::spawn("waiter", move || io::wait_written(&store.shared, &queue));
     must("the waiter's end", || waiter.is_finished().then_some(()));
-}
-
-#[test]
-fn a_store_without_room_takes_only_what_frees_some() {
-    let cluster = Cluster::new(3, 3);
-    cluster.must_put("a", "1");
-    let (leader, region) = must("a leader", || cluster.leader_of(RegionId(1)));
-    let other = cluster
-        .stores()
-        .into_iter()
-        .find(|store| store.store_id() != leader.store_id());
-    let other = other.expect("three stores");
-    let key = || bytes::Bytes::from("a");
-    let put = |cf| Modify::Put {
-        cf,
-        key: key(),
-        value: "2".into(),
-    };
-    let delete = |cf| Modify::Delete { cf, key: key() };
-    let write = |changes: Vec<Modify>| {
-        let deadline = MonoTime::now() + Duration::from_secs(1);
-        wait(|reply| leader.write(&cluster.ctx(&region), changes, deadline, reply)).expect("an answer")
-    };
-    other.set_disk_full(true);
-    let full = KvError::DiskFull {
-        store: other.store_id().0,
-    };
-    must("the leader's knowledge", || {
-        (write(vec![put(Cf::Default)]) == Err(full.clone())).then_some(())
-    });
-    assert_eq!(write(vec![put(Cf::Lock)]), Err(full.clone()), "a lock");
-    assert_eq!(write(vec![put(Cf::Write)]), Err(full), "a transaction of one phase");
-    assert_eq!(write(vec![put(Cf::Write), delete(Cf::Lock)]), Ok(()), "a commit");
-    assert_eq!(write(vec![delete(Cf::Default)]), Ok(()));
-    assert_eq!(cluster.must_get("a"), None, "reads go on");
-    other.set_disk_full(false);
-    must("room again", || write(vec![put(Cf::Default)]).ok());
 }
 
 /// Store `from` tells store `to` that its peer of a region was removed.

@@ -72,7 +72,7 @@ impl Made {
         match checksums.get(chunk) {
             None => checksums.push(crc),
             Some(first) if *first == crc => {}
-            Some(_) => return Err(super::bad("garbage was dropped from it since it was read first")),
+            Some(_) => return Err(super::bad("GC changed its data after it was first read")),
         }
         Ok(())
     }
@@ -241,8 +241,8 @@ impl Snapshots for FileSnapshots {
     }
 
     fn load(&self, key: Key, engine: &dyn Engine) -> Result<()> {
-        let (_, mut input) = self.open_got(key)?;
-        super::load_parts(key, engine, &mut || super::read_part(&mut input))
+        let (region, mut input) = self.open_got(key)?;
+        super::load_parts(key, &region, engine, &mut || super::read_part(&mut input))
     }
 
     fn contains(&self, key: Key) -> bool {

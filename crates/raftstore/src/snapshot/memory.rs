@@ -78,9 +78,9 @@ impl Snapshots for MemSnapshots {
     }
 
     fn load(&self, key: Key, engine: &dyn Engine) -> Result<()> {
-        let (_, bytes) = self.open(key)?;
+        let (region, bytes) = self.open(key)?;
         let mut input = &bytes[..];
-        super::load_parts(key, engine, &mut || super::read_part(&mut input))
+        super::load_parts(key, &region, engine, &mut || super::read_part(&mut input))
     }
 
     fn contains(&self, key: Key) -> bool {

@@ -168,5 +168,5 @@ fn is_not_taken_up_again_once_a_pair_is_gone_from_it() {
     batch.delete(Cf::Default, keys::data_key(b"k000001"));
     source.write(batch).expect("memory takes it");
     let refused = made.read(2, &mut |_| panic!("a part is given")).expect_err("it changed");
-    assert!(refused.to_string().contains("garbage was dropped"), "{refused}");
+    assert!(refused.to_string().contains("GC changed its data"), "{refused}");
 }

@@ -66,10 +66,8 @@ impl Store {
     pub(super) fn look_for_locks(&mut self, now: MonoTime, ctx: Context, mut locks: Locks, out: &mut Out) {
         let concurrency = &self.txns.concurrency;
         let options = ReadOptions::snapshot(locks.up_to);
-        let checked = concurrency
-            .raise_max_ts(locks.up_to)
-            .and_then(|()| concurrency.check_range(&locks.start, b"", &options));
-        if let Err(error) = checked {
+        concurrency.raise_max_ts(locks.up_to);
+        if let Err(error) = concurrency.check_range(&locks.start, b"", &options) {
             return respond(locks.asker, Err(Arc::new(error)), out);
         }
         // In this order: locks move from memory to the family, never back.
@@ -83,7 +81,7 @@ impl Store {
     /// Versions below it may go.
     pub(super) fn on_safe_point(&mut self, now: MonoTime, safe_point: Ts, out: &mut Out) {
         self.compact(safe_point);
-        if !self.txns.collector.wants(safe_point) {
+        if !self.txns.collector.wants(&safe_point.into()) {
             return;
         }
         let led = |delegate: &raftstore::delegate::Delegate| Led {
@@ -95,13 +93,20 @@ impl Store {
             },
         };
         let regions = self.delegates.values().map(led).collect();
-        self.step_collector(now, gc::Event::SafePoint { safe_point, regions }, out);
+        self.step_collector(
+            now,
+            gc::Event::SafePoint {
+                safe_point: safe_point.into(),
+                regions,
+            },
+            out,
+        );
     }
 
     /// A compaction comes by, or not, and has some of the records in its tables: copies come to hold different garbage.
     fn compact(&mut self, safe_point: Ts) {
-        self.txns.concurrency.raise_collected(safe_point);
-        gc::filter(&*self.data.engine, safe_point);
+        self.txns.concurrency.collected().raise(safe_point);
+        gc::filter(&*self.data.engine, safe_point.into());
         let share = *self.rng.pick(&[0.0, 0.7, 1.0]);
         let dropped = self.data.compact(Cf::Write, |_| self.rng.chance(share));
         self.counts.add_many("version_compacted_away", dropped as u64);

@@ -112,13 +112,13 @@ impl Store {
                 asker,
                 ctx,
                 Modify::Put {
-                    cf: Cf::Default,
+                    cf: Cf::RawDefault,
                     key,
                     value,
                 },
                 out,
             ),
-            Act::Delete { key } => self.write(now, asker, ctx, Modify::Delete { cf: Cf::Default, key }, out),
+            Act::Delete { key } => self.write(now, asker, ctx, Modify::Delete { cf: Cf::RawDefault, key }, out),
             Act::Append { key, element } => {
                 let waiting = self.requests.latches.entry(key.clone()).or_default();
                 waiting.push_back(Append { asker, ctx, element });
@@ -255,7 +255,7 @@ impl Store {
             ..append.ctx.clone()
         };
         let change = Modify::Put {
-            cf: Cf::Default,
+            cf: Cf::RawDefault,
             key: key.clone(),
             value: value.freeze(),
         };
@@ -287,5 +287,5 @@ fn respond(asker: Asker, result: Result<Option<Bytes>, Error>, out: &mut Out) {
 
 fn get(view: &dyn RegionSnapshot, key: &Bytes) -> Result<Option<Bytes>, Error> {
     engine::kv::view::check_key(view.region(), key)?;
-    Ok(view.get(Cf::Default, key).expect("memory reads"))
+    Ok(view.get(Cf::RawDefault, key).expect("memory reads"))
 }

@@ -95,7 +95,7 @@ impl Txns {
 
     /// Raises `max_ts` for a read and looks for locks in memory; the snapshot must be taken afterwards.
     pub(super) fn note_and_check(&self, act: &TxnAct) -> Result<(), Error> {
-        self.concurrency.raise_max_ts(options(act).ts)?;
+        self.concurrency.raise_max_ts(options(act).ts);
         match act {
             TxnAct::Get { key, options } => self.concurrency.check_key(key, options),
             TxnAct::Scan { start, end, options } => self.concurrency.check_range(start, end, options),

@@ -70,7 +70,7 @@ fn gather(transactions: &mut BTreeMap<Ts, Left>, cf: Cf, key: &Bytes, value: &By
                 left.committed.insert(key, commit_ts);
             }
         }
-        Cf::Default | Cf::Local => {}
+        Cf::Default | Cf::Local | Cf::RawDefault | Cf::RawLock | Cf::RawWrite => {}
     }
     Ok(())
 }

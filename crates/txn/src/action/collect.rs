@@ -11,7 +11,7 @@ use engine::{Cf, Cursor};
 use super::Action;
 use crate::command::{Command, Output};
 use crate::error::Result;
-use crate::gc::{Sieve, Verdict};
+use crate::gc::{SafePoints, Sieve, Verdict};
 use crate::key::Key;
 use crate::mvcc::Versions;
 use crate::planted::{self, Bug};
@@ -45,8 +45,9 @@ type Pair = (Bytes, Bytes);
 
 impl Found {
     /// Looks at the records of one key from its `first` on. Returns the first of the next key.
-    fn look_at_key(&mut self, cursor: &mut dyn Cursor, first: Pair, safe_point: Ts) -> Result<Option<Pair>> {
+    fn look_at_key(&mut self, cursor: &mut dyn Cursor, first: Pair, safe_point: &SafePoints) -> Result<Option<Pair>> {
         let (key, _) = Key::split(&first.0)?;
+        let safe_point = safe_point.of(key.encoded());
         let (mut sieve, mut newer, mut left) = (Sieve::new(safe_point), 0, 0);
         let mut next = Some(first);
         while let Some((versioned, record)) = &next
@@ -88,21 +89,21 @@ impl Found {
 }
 
 impl Action<'_> {
-    pub(super) fn collect(&mut self, safe_point: Ts, keys: &[Key], scan: Option<&Bytes>) -> Result<Output> {
-        self.input.concurrency.raise_collected(safe_point);
+    pub(super) fn collect(&mut self, safe_point: &SafePoints, keys: &[Key], scan: Option<&Bytes>) -> Result<Output> {
+        self.input.concurrency.collected().raise_each(safe_point);
         if !keys.is_empty() {
             return self.collect_keys(safe_point, keys, scan);
         }
         let found = self.look_for_garbage(safe_point, scan)?;
         let (keys, Found { next, due, .. }) = (found.worthwhile(), found);
         if !keys.is_empty() {
-            let scan = next.clone();
+            let (safe_point, scan) = (safe_point.clone(), next.clone());
             self.next = Some(Command::Collect { safe_point, keys, scan });
         }
         Ok(Output::Collected { deleted: 0, next, due })
     }
 
-    fn look_for_garbage(&self, safe_point: Ts, from: Option<&Bytes>) -> Result<Found> {
+    fn look_for_garbage(&self, safe_point: &SafePoints, from: Option<&Bytes>) -> Result<Found> {
         let mut cursor = self.input.snapshot.cursor(Cf::Write, from.map_or(b"", |from| from), b"")?;
         let mut found = Found {
             keys: Vec::new(),
@@ -121,9 +122,10 @@ impl Action<'_> {
         Ok(found)
     }
 
-    fn collect_keys(&mut self, safe_point: Ts, keys: &[Key], scan: Option<&Bytes>) -> Result<Output> {
+    fn collect_keys(&mut self, safe_point: &SafePoints, keys: &[Key], scan: Option<&Bytes>) -> Result<Output> {
         let (mut bytes, mut deletes, mut next) = (0, Vec::new(), scan);
         'keys: for key in keys {
+            let safe_point = safe_point.of(key.encoded());
             let mut versions = Versions::open(self.input.snapshot, key, safe_point)?;
             let (mut sieve, mut last) = (Sieve::new(safe_point), None);
             while let Some((ts, write)) = versions.next()? {
@@ -150,7 +152,7 @@ impl Action<'_> {
             deleted: self.changes.iter().filter(is_record).count() as u64,
             next: next.cloned(),
             // It was written to just now.
-            due: safe_point,
+            due: safe_point.lowest(),
         })
     }
 

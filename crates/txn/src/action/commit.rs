@@ -51,7 +51,7 @@ impl Action<'_> {
         } = lock;
         if commit_ts <= start_ts {
             return Err(Error::Invalid {
-                reason: "commit_ts is not above start_ts",
+                reason: "commit_ts is not greater than start_ts",
             });
         }
         if commit_ts < min_commit_ts && !planted::on(planted::Bug::MinCommitTsIgnored) {

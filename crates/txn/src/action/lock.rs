@@ -14,19 +14,17 @@ use crate::write::Write;
 
 impl Action<'_> {
     pub(super) fn pessimistic_lock(&mut self, request: &PessimisticLock) -> Result<Output> {
-        self.input.concurrency.check_collected(request.start_ts)?;
         // It reads at this timestamp, so no async commit may come below it afterwards.
-        self.input.concurrency.raise_max_ts(request.for_update_ts)?;
+        self.input.concurrency.raise_max_ts(request.for_update_ts);
         let results = request.keys.iter().map(|key| self.lock_key(request, key));
         Ok(Output::PessimisticLocked(results.collect::<Result<_>>()?))
     }
 
     fn lock_key(&mut self, request: &PessimisticLock, LockKey { key, should_not_exist }: &LockKey) -> Result<LockResult> {
+        self.input.concurrency.check_collected(key, request.start_ts)?;
         let held = self.held_lock(request, key)?;
         let asks = request.return_values || request.check_existence || request.lock_only_if_exists || *should_not_exist;
-        // Others left the key alone since the transaction began.
-        let is_quiet = held.is_none() && !asks && self.has_no_record_from(key, request.start_ts);
-        let newest = if is_quiet { None } else { self.newest_record(key)? };
+        let newest = self.reader.record(key, Ts::MAX)?;
         let conflict_ts = match &held {
             // Granted over a newer record before, and asked for again.
             Some(lock) if lock.locked_with_conflict && lock.for_update_ts > request.for_update_ts => lock.for_update_ts,
@@ -55,13 +53,6 @@ impl Action<'_> {
             exists,
             conflict_ts,
         })
-    }
-
-    fn newest_record(&mut self, key: &Key) -> Result<Option<(Ts, Write)>> {
-        let newest = self.reader.record(key, Ts::MAX)?;
-        let ceiling = newest.as_ref().map_or(Ts::default(), |(ts, _)| *ts);
-        self.seen.insert(key.clone(), ceiling);
-        Ok(newest)
     }
 
     /// The pessimistic lock that the transaction holds on `key` already. `Error::Locked` if another holds it.

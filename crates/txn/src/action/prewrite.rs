@@ -65,20 +65,23 @@ impl<'a> Planned<'a> {
 }
 
 impl Prewrite {
-    /// Whether a key without a lock of the transaction is not checked for newer records. The checks of an async commit must hold against
-    /// those who decide it by its keys, so none is left out there; nor when the request may have been done and decided before.
-    fn skips_conflicts(&self, mutation: &Mutation) -> bool {
-        // A computed `commit_ts` could come to lie below a record that it was not compared with.
-        let is_told = self.secondaries.is_none() && !self.one_phase;
-        if !self.is_pessimistic() {
-            return self.skip_constraint_check && is_told;
+    /// Returns true if the records of a key without a lock of the transaction need not be read. Async commit and 1PC always read
+    /// them: the request may arrive after the transaction was decided, and the computed `commit_ts` must be above the newest record.
+    fn skips_records(&self, mutation: &Mutation) -> bool {
+        let is_2pc = self.secondaries.is_none() && !self.one_phase;
+        match self.is_pessimistic() {
+            true => is_2pc && self.ignores_other_writers(mutation),
+            false => is_2pc && self.skip_constraint_check,
         }
-        let decided_elsewhere = is_told && !self.is_retry;
-        mutation.check == PessimisticCheck::Skip && decided_elsewhere && !mutation.op.must_not_exist()
     }
 
-    /// Why a record at `ts` is too new, if it is.
-    fn conflict_reason(&self, mutation: &Mutation, ts: Ts) -> Option<ConflictReason> {
+    /// Returns true if a pessimistic transaction protects the key by another lock, as TiDB does for the index entries of a row.
+    fn ignores_other_writers(&self, mutation: &Mutation) -> bool {
+        mutation.check == PessimisticCheck::Skip && !self.is_retry && !mutation.op.must_not_exist()
+    }
+
+    /// Why the record `write` at `ts` conflicts, if it does.
+    fn conflict_reason(&self, mutation: &Mutation, ts: Ts, write: &Write) -> Option<ConflictReason> {
         let newer = ts > self.start_ts;
         if !self.is_pessimistic() {
             return newer.then_some(ConflictReason::Optimistic);
@@ -86,7 +89,9 @@ impl Prewrite {
         if newer && mutation.check == PessimisticCheck::Constraint {
             return Some(ConflictReason::LazyUniquenessCheck);
         }
-        (ts > self.for_update_ts).then_some(ConflictReason::NotLockedKeyConflict)
+        // The transaction's own commit record means that the request is a late duplicate.
+        let is_ignored = self.ignores_other_writers(mutation) && write.start_ts != self.start_ts;
+        (ts > self.for_update_ts && !is_ignored).then_some(ConflictReason::NotLockedKeyConflict)
     }
 }
 
@@ -104,11 +109,11 @@ fn check_held(prewrite: &Prewrite, mutation: &Mutation, lock: &Lock) -> Result<(
 
 impl Action<'_> {
     pub(super) fn prewrite(&mut self, prewrite: &Prewrite) -> Result<Output> {
-        // A newer record that it conflicts with may be gone.
-        self.input.concurrency.check_collected(prewrite.start_ts)?;
         let mut plan = Plan::default();
         let (mut locked, mut assertion) = (Vec::new(), None);
         for mutation in &prewrite.mutations {
+            // A newer record that it conflicts with may be gone.
+            self.input.concurrency.check_collected(&mutation.key, prewrite.start_ts)?;
             match self.step(prewrite, mutation) {
                 Ok(Step::Done(lock)) => plan.done.push(lock),
                 Ok(Step::Lock(held)) => plan.locks.push(Planned::new(prewrite, mutation, held)),
@@ -173,7 +178,7 @@ impl Action<'_> {
         let key = &mutation.key;
         if mutation.op.must_not_exist() {
             // What it tells is a read, so no async commit may come below it afterwards.
-            self.input.concurrency.raise_max_ts(start_ts)?;
+            self.input.concurrency.raise_max_ts(start_ts);
         }
         let must_be_held = prewrite.is_pessimistic() && mutation.check == PessimisticCheck::Locked;
         let held = match self.reader.lock(key)? {
@@ -195,8 +200,7 @@ impl Action<'_> {
                 }
             }
             None if must_be_held => Some(self.check_lost_lock(prewrite, key)?),
-            None if prewrite.skips_conflicts(mutation) => None,
-            None if mutation.overwrites() && self.has_no_record_from(key, start_ts) => None,
+            None if prewrite.skips_records(mutation) => None,
             None => Some(self.check_conflict(prewrite, mutation)?),
         };
         self.check_assertion(prewrite, mutation, newest.as_ref())?;
@@ -279,7 +283,7 @@ impl Action<'_> {
             if ts == start_ts && write.rolls_back() {
                 return conflict(ts, &write, ConflictReason::SelfRolledBack);
             }
-            if let Some(reason) = prewrite.conflict_reason(mutation, ts)
+            if let Some(reason) = prewrite.conflict_reason(mutation, ts, &write)
                 && !planted::on(planted::Bug::NoWriteConflictCheck)
             {
                 // To a pessimistic transaction the rollback of a newer one says nothing.
@@ -362,14 +366,17 @@ impl Action<'_> {
         let mut commit_ts = done;
         // With all keys done before, what was promised then stays.
         if !plan.locks.is_empty() || plan.done.is_empty() {
-            let own = prewrite.start_ts.max(prewrite.for_update_ts);
+            // A key that skips the conflict check may have a record above the transaction's timestamps.
+            let newest = self.seen.values().copied().max().unwrap_or_default();
+            let own = prewrite.start_ts.max(prewrite.for_update_ts).max(newest);
             let asked = plan.locks.iter().map(|planned| planned.lock.min_commit_ts).max();
             let floor = Ts(own.0.saturating_add(1))
                 .max(done)
                 .max(asked.unwrap_or(prewrite.min_commit_ts));
             let locks = plan.locks.iter().map(|planned| {
                 let mut lock = planned.lock.clone();
-                lock.use_async_commit = async_commit;
+                // A 1PC is committed as soon as it is written, so even a read of the latest version must wait for it.
+                lock.use_async_commit = true;
                 (planned.mutation.key.clone(), lock)
             });
             let (min_commit_ts, guard) = self.input.concurrency.lock_keys(locks.collect(), floor);

@@ -56,7 +56,7 @@ impl Action<'_> {
             }
             Fate::RolledBack => {}
             // How it ended may be collected. All is settled there, and nothing can be written any more.
-            Fate::Unknown { .. } if lock.is_none() && self.input.concurrency.check_collected(start_ts).is_err() => {}
+            Fate::Unknown { .. } if lock.is_none() && self.input.concurrency.check_collected(key, start_ts).is_err() => {}
             Fate::Unknown { overlapped, older } => {
                 let by_lock = |lock: &Lock| lock.for_update_ts.is_some() || lock.use_async_commit;
                 let protected = protect == Protect::Yes || lock.as_ref().is_some_and(by_lock);

@@ -33,7 +33,7 @@ impl Action<'_> {
         // What is answered here is used as a read's: no async commit of this transaction may come below who asks any more, whatever becomes
         // of the lock that was pushed.
         for ts in [check.start_ts, check.caller_start_ts, check.current_ts] {
-            self.input.concurrency.raise_max_ts(ts)?;
+            self.input.concurrency.raise_max_ts(ts);
         }
         let status = match self.own_lock(&check.primary, check.start_ts)? {
             Some(lock) => self.check_locked(check, lock)?,
@@ -106,7 +106,7 @@ impl Action<'_> {
     }
 
     pub(super) fn check_secondary_locks(&mut self, keys: &[Key], start_ts: Ts) -> Result<Output> {
-        self.input.concurrency.raise_max_ts(start_ts)?;
+        self.input.concurrency.raise_max_ts(start_ts);
         let mut locks = Vec::with_capacity(keys.len());
         for key in keys {
             match self.own_lock(key, start_ts)? {

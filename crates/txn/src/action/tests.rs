@@ -25,8 +25,6 @@ use crate::error::{ConflictReason, Error, Result};
 use crate::key::Key;
 use crate::lock::Lock;
 use crate::mvcc::{self, ReadOptions};
-use crate::scheduler::Reign;
-use crate::scheduler::ceilings::Ceilings;
 use crate::write::Write;
 
 /// Longer than a short value.
@@ -147,7 +145,6 @@ struct Store {
     kv: MemKv,
     concurrency: Concurrency,
     memory: BTreeMap<Key, Lock>,
-    ceilings: Ceilings,
     in_memory_pessimistic: bool,
     released: Vec<Released>,
     /// Steps that commands took, one for most.
@@ -160,7 +157,6 @@ impl Store {
             kv: MemKv::whole(),
             concurrency: Concurrency::new(Ts(1), Default::default()),
             memory: BTreeMap::new(),
-            ceilings: Ceilings::default(),
             in_memory_pessimistic: false,
             released: Vec::new(),
             steps: 0,
@@ -189,18 +185,15 @@ impl Store {
         let mut command = command;
         loop {
             let snapshot = self.snapshot();
-            let reign = Reign::of(&*snapshot);
             let outcome = run(
                 &command,
                 &Input {
                     snapshot: &*snapshot,
                     concurrency: &self.concurrency,
                     memory: &self.memory,
-                    ceilings: &self.ceilings.of(reign, command.keys()),
                     in_memory_pessimistic: self.in_memory_pessimistic,
                 },
             )?;
-            self.ceilings.note(reign, outcome.seen, &outcome.changes);
             self.kv.write(
                 &Store::context(),
                 outcome.changes,

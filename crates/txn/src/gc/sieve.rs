@@ -7,6 +7,7 @@ use base::{Ts, codec};
 use bytes::Bytes;
 use engine::{Cf, Engine, Pass};
 
+use super::SafePoints;
 use crate::planted::{self, Bug};
 use crate::write::{Write, WriteKind};
 
@@ -50,21 +51,28 @@ impl Sieve {
 }
 
 /// Lets the compactions of `engine` drop garbage up to `safe_point`. Its store must refuse older reads by then.
-pub fn filter(engine: &dyn Engine, safe_point: Ts) {
-    engine.set_filter(Cf::Write, std::sync::Arc::new(move || garbage(Cf::Write, safe_point)));
+pub fn filter(engine: &dyn Engine, safe_point: SafePoints) {
+    engine.set_filter(Cf::Write, std::sync::Arc::new(move || garbage_records(safe_point.clone())));
 }
 
 /// Tells, of pairs of `cf` under their keys in the engine, those that a copy may drop by itself: copies are equal but for them.
 pub fn garbage(cf: Cf, safe_point: Ts) -> Pass {
-    if cf != Cf::Write {
-        return Box::new(|_, _| false);
+    match cf {
+        Cf::Write => garbage_records(safe_point.into()),
+        _ => Box::new(|_, _| false),
     }
-    let (mut last, mut sieve) = (Vec::new(), Sieve::new(safe_point));
+}
+
+fn garbage_records(safe_points: SafePoints) -> Pass {
+    let (mut last, mut sieve) = (Vec::new(), Sieve::new(Ts::default()));
     Box::new(move |versioned, record| {
-        let Ok((key, ts)) = codec::decode_ts_desc(versioned) else {
+        let Ok((data_key, ts)) = codec::decode_ts_desc(versioned) else {
             return false;
         };
-        if ts > safe_point {
+        let key = data_key.get(1..).unwrap_or_default();
+        let safe_point = safe_points.of(key);
+        // A snapshot from a store of format 1 puts raw keys here for a moment.
+        if ts > safe_point || !codec::is_encoded(key) {
             return false;
         }
         if key != last {
@@ -72,12 +80,6 @@ pub fn garbage(cf: Cf, safe_point: Ts) -> Pass {
             sieve = Sieve::new(safe_point);
         }
         let verdict = Write::decode(&Bytes::copy_from_slice(record)).map(|write| sieve.judge(ts, &write));
-        matches!(verdict, Ok(Verdict::Drop)) && is_encoded(key)
+        matches!(verdict, Ok(Verdict::Drop))
     })
-}
-
-/// Raw keys of API V1 may lie in this family too.
-fn is_encoded(data_key: &[u8]) -> bool {
-    let key = data_key.get(1..).unwrap_or_default();
-    codec::decode_bytes(key).is_ok_and(|(_, taken)| taken == key.len())
 }

@@ -35,11 +35,11 @@ fn collect(driver: &mut Driver, worker: &mut Worker, safe_point: u64) -> u64 {
 
 /// The same when so much of the region's log is applied.
 fn collect_at(driver: &mut Driver, worker: &mut Worker, safe_point: u64, applied: u64) -> u64 {
-    assert!(worker.wants(Ts(safe_point)));
+    assert!(worker.wants(&Ts(safe_point).into()));
     let mut effects = worker.step(
         driver.now,
         Event::SafePoint {
-            safe_point: Ts(safe_point),
+            safe_point: Ts(safe_point).into(),
             regions: vec![led(applied)],
         },
     );
@@ -143,7 +143,7 @@ fn reads_at_or_above_the_safe_point_see_the_same_and_garbage_is_gone() {
             values += history.writes.iter().filter(|(_, write)| long(write)).count();
         }
         assert_eq!(rows(&driver, Cf::Default), values, "seed {seed}: values without a record");
-        assert!(!worker.wants(Ts(safe_point)) && worker.wants(Ts(safe_point + 1)));
+        assert!(!worker.wants(&Ts(safe_point).into()) && worker.wants(&Ts(safe_point + 1).into()));
     }
 }
 
@@ -168,7 +168,7 @@ fn a_delete_goes_after_all_that_it_hides() {
     while let Some(scan) = from {
         slices += 1;
         let command = Command::Collect {
-            safe_point: Ts(6000),
+            safe_point: Ts(6000).into(),
             keys: Vec::new(),
             scan: Some(scan),
         };
@@ -293,7 +293,7 @@ fn a_deleted_key_does_not_come_back_on_a_copy_that_was_not_compacted() {
     assert_eq!(compact(&leader, 30, |_| true), 1);
     leader.hold_writes = true;
     leader.submit(Command::Collect {
-        safe_point: Ts(30),
+        safe_point: Ts(30).into(),
         keys: Vec::new(),
         scan: Some(Bytes::new()),
     });
@@ -319,7 +319,7 @@ fn failures_that_may_pass_are_tried_again_and_regions_that_moved_are_left() {
     let now = MonoTime(1_000_000_000);
     let regions = vec![led(1), led(1)];
     let begin = Event::SafePoint {
-        safe_point: Ts(9),
+        safe_point: Ts(9).into(),
         regions,
     };
     assert!(worker.step(now, begin).submit.is_some());

@@ -31,7 +31,7 @@ impl Scheduler {
             let until = now + self.config.busy_wait;
             self.set_state(now, id, State::Queued { until });
         } else {
-            self.fail(now, id, busy("too many commands wait"), fx);
+            self.fail(now, id, busy("too many commands are queued"), fx);
         }
     }
 
@@ -107,7 +107,6 @@ impl Scheduler {
         if !task.needs_max_ts() || self.is_synced(reign) {
             return self.run(now, id, snapshot, fx);
         }
-        self.ceilings.begin(reign);
         self.set_state(now, id, State::Syncing(snapshot));
         let waiting = self.syncing.entry(reign).or_default();
         waiting.push(id);
@@ -118,7 +117,7 @@ impl Scheduler {
 
     /// Whether `max_ts` has passed every timestamp that an earlier leader of the region's keys read at.
     fn is_synced(&self, reign: Reign) -> bool {
-        planted::on(Bug::MaxTsForgotten) || self.ceilings.is_bound(reign)
+        planted::on(Bug::MaxTsForgotten) || self.synced.get(&reign.region) == Some(&reign)
     }
 
     pub(super) fn on_timestamp(&mut self, now: MonoTime, asker: TaskId, ts: Option<Ts>, fx: &mut Effects) {
@@ -126,7 +125,8 @@ impl Scheduler {
         let waiting = self.syncing.remove(&reign).expect("the asker waits");
         if let Some(ts) = ts {
             self.concurrency.raise_max_ts_by_tso(ts);
-            self.ceilings.bind(reign, ts);
+            let synced = self.synced.entry(reign.region).or_insert(reign);
+            *synced = reign.max(*synced);
         }
         for id in waiting {
             let State::Syncing(snapshot) = std::mem::replace(&mut self.task(id).state, State::Snapshot) else {
@@ -159,7 +159,6 @@ impl Scheduler {
             snapshot,
             concurrency: self.concurrency.clone(),
             memory,
-            ceilings: self.ceilings.of(task.reign, task.command.keys()),
             in_memory_pessimistic: self.config.in_memory_pessimistic && self.memory.has_room(now, task.reign),
         });
     }
@@ -182,14 +181,12 @@ impl Scheduler {
         let Outcome {
             changes,
             memory,
-            seen,
             guard,
             output,
             released,
             next,
         } = outcome;
         let reign = self.task(id).reign;
-        self.ceilings.note(reign, seen, &changes);
         let writing = Box::new(Writing {
             output,
             taken: self.taken(&changes, &memory),
@@ -207,6 +204,7 @@ impl Scheduler {
             task: id,
             ctx: kv::Context {
                 term: reign.term,
+                allow_almost_full: task.ctx.allow_almost_full || !task.command.adds_data(),
                 ..task.ctx.clone()
             },
             changes,
@@ -277,8 +275,8 @@ impl Scheduler {
             self.on_taken(now, id, &key, &lock, fx);
         }
         self.on_given_up(now, id, fx);
-        for key in released.into_iter().map(|released| released.key) {
-            self.on_released(now, &key, fx);
+        for released in released {
+            self.on_released(now, &released.key, released.commit_ts, fx);
         }
         match next {
             Some(command) if !self.is_answered(id) => self.go_on(now, id, command, fx),
@@ -331,7 +329,7 @@ impl Scheduler {
             State::Waiting => self.on_wait_alarm(now, id, fx),
             State::Queued { .. } => {
                 self.queue.remove(&id);
-                self.fail(now, id, busy("too many commands are under way"), fx);
+                self.fail(now, id, busy("too many commands are in flight"), fx);
             }
             State::Paused { .. } if !is_late => self.take_snapshot(now, id, fx),
             State::Paused { .. } | State::Latching => self.fail(now, id, late(false), fx),
@@ -410,7 +408,7 @@ impl Scheduler {
 }
 
 const NO_TIMESTAMP: kv::Error = kv::Error::Busy {
-    reason: "no timestamp to begin a leadership with",
+    reason: "the new leader has not received a timestamp from PD yet",
 };
 
 fn busy(reason: &'static str) -> Error {

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use base::Ts;
 use engine::kv::{SnapshotRef, view};
 
 use super::TaskId;
@@ -21,7 +20,6 @@ pub struct Job {
     pub(super) snapshot: SnapshotRef,
     pub(super) concurrency: Arc<Concurrency>,
     pub(super) memory: BTreeMap<Key, Lock>,
-    pub(super) ceilings: BTreeMap<Key, Ts>,
     pub(super) in_memory_pessimistic: bool,
 }
 
@@ -54,7 +52,6 @@ impl Job {
             snapshot: &*self.snapshot,
             concurrency: &self.concurrency,
             memory: &self.memory,
-            ceilings: &self.ceilings,
             in_memory_pessimistic: self.in_memory_pessimistic,
         };
         action::run(&self.command, &input)

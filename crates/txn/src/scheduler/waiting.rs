@@ -1,16 +1,17 @@
 //! Pessimistic locks that wait for others'.
 //!
-//! Whoever waits first in a key's queue when the key's lock goes has the turn: it starts anew, ahead of newcomers at the latch. It keeps the
-//! turn until it has the lock, or passes it on; so either the key is locked, or one of those who wait for it is on its way.
+//! When a lock is released, the oldest waiter has the turn. A waiter with fair locking (`allow_conflict`) runs again, ahead of newcomers
+//! at the latch. Any other waiter gets `WriteConflict`, as in TiKV: its client must retry with a new `for_update_ts`, and the next waiter
+//! pauses briefly to let it. So either the key is locked, or a waiter is about to be woken.
 
 use std::collections::BTreeMap;
 
-use base::MonoTime;
+use base::{MonoTime, Ts};
 
 use super::task::{LockWait, State, Task};
 use super::{Deadlock, Detect, Effects, Scheduler, TaskId, WAIT_RETOLD};
 use crate::command::Command;
-use crate::error::{Error, WaitFor};
+use crate::error::{ConflictReason, Error, WaitFor};
 use crate::key::Key;
 use crate::lock::{Lock, Locked};
 use crate::metrics;
@@ -65,19 +66,41 @@ impl Scheduler {
         self.give_back(now, id, room, fx);
     }
 
-    /// A lock is gone: the first one of those who wait for it goes on.
-    pub(super) fn on_released(&mut self, now: MonoTime, key: &Key, fx: &mut Effects) {
+    /// The lock on `key` was released, by a commit if `commit_ts` is set: the first waiter has the turn.
+    pub(super) fn on_released(&mut self, now: MonoTime, key: &Key, commit_ts: Option<Ts>, fx: &mut Effects) {
         if let Some(first) = self.waits.first(key) {
             self.leave_queue(first);
             set_told(self.task(first), None, fx);
-            self.wake(now, first, fx);
+            self.give_turn(now, first, commit_ts, fx);
+        }
+    }
+
+    /// Wakes a waiter whose key is free. It has left its queue.
+    fn give_turn(&mut self, now: MonoTime, id: TaskId, commit_ts: Option<Ts>, fx: &mut Effects) {
+        let task = self.task(id);
+        let wait = task.lock_wait.as_mut().expect("it waited");
+        match &*task.command {
+            Command::PessimisticLock(request) if !request.allow_conflict => {
+                metrics::LOCK_WAIT.observe(now.since(task.since).as_secs_f64());
+                wait.has_turn = true;
+                let conflict = Error::WriteConflict {
+                    start_ts: request.start_ts,
+                    conflict_start_ts: wait.locked.lock.start_ts,
+                    conflict_commit_ts: commit_ts.unwrap_or_default(),
+                    key: wait.key.clone(),
+                    primary: request.primary.clone(),
+                    reason: ConflictReason::PessimisticRetry,
+                };
+                self.fail(now, id, conflict, fx);
+            }
+            _ => self.wake(now, id, fx),
         }
     }
 
     /// Who had the turn did not take the lock: the next one may.
     pub(super) fn pass_turn(&mut self, now: MonoTime, key: &Key, after_conflict: bool, fx: &mut Effects) {
         let Some(next) = self.waits.first(key).filter(|_| after_conflict) else {
-            return self.on_released(now, key, fx);
+            return self.on_released(now, key, None, fx);
         };
         let pause = self.config.conflict_pause;
         if let Some(wait) = &mut self.task(next).lock_wait {
@@ -176,7 +199,10 @@ impl Scheduler {
         let task = self.task(id);
         let wait = task.lock_wait.as_ref().expect("it waits");
         if now < wait.until.min(task.deadline) {
-            return self.wake(now, id, fx);
+            return match wait.has_turn {
+                true => self.give_turn(now, id, None, fx),
+                false => self.wake(now, id, fx),
+            };
         }
         let mut locked = wait.locked.clone();
         locked.age = wait.taken.map(|taken| now.since(taken));

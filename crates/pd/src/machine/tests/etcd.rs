@@ -163,10 +163,7 @@ fn the_oldest_transaction_of_tidb_holds_the_safe_point() {
         };
         ask(&mut bench, Ask::Write(Kind::Put(put)));
     }
-    let advance = |target| Request::AdvanceTxnSafePoint {
-        target: Ts(target),
-        by_client: true,
-    };
+    let advance = |target| gc::advance(None, Ts(target));
     let Reply::Advanced(moved) = bench.must_ask(advance(90)) else {
         panic!("another reply")
     };
@@ -192,7 +189,7 @@ fn the_txn_safe_point_is_written_for_clients() {
         }
     };
     assert_eq!(told(&mut bench), None);
-    bench.must_ask(Request::UpdateGcSafePoint(Ts(80)));
+    bench.must_ask(gc::advance(None, Ts(80)));
     assert_eq!(told(&mut bench), Some("80".into()));
     let by_tidb = PutRequest {
         key: KEY.into(),
@@ -200,7 +197,7 @@ fn the_txn_safe_point_is_written_for_clients() {
         ..PutRequest::default()
     };
     ask(&mut bench, Ask::Write(Kind::Put(by_tidb)));
-    bench.must_ask(Request::UpdateGcSafePoint(Ts(85)));
+    bench.must_ask(gc::advance(None, Ts(85)));
     assert_eq!(told(&mut bench), Some("90".into()), "it does not go back");
     let delete = DeleteRangeRequest {
         key: KEY.into(),

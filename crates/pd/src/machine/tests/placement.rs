@@ -9,7 +9,7 @@ use crate::request::Want;
 use crate::{Progress, Why};
 
 /// Four stores with three peers of region 10, all keys, on the first three, and heartbeats of all.
-fn four_stores() -> (Bench, RegionInfo) {
+pub(super) fn four_stores() -> (Bench, RegionInfo) {
     let mut bench = Bench::new();
     bench.must_ask(bootstrap(&[]));
     (2..=4).for_each(|id| drop(bench.must_ask(Request::PutStore(store(id)))));
@@ -23,7 +23,7 @@ fn four_stores() -> (Bench, RegionInfo) {
     (bench, info)
 }
 
-fn beat_of_store(bench: &mut Bench, store_id: u64, region_count: u32) {
+pub(super) fn beat_of_store(bench: &mut Bench, store_id: u64, region_count: u32) {
     bench.must_ask(Request::StoreHeartbeat(StoreStats {
         store_id,
         region_count,
@@ -31,7 +31,7 @@ fn beat_of_store(bench: &mut Bench, store_id: u64, region_count: u32) {
     }));
 }
 
-fn schedule(bench: &mut Bench, kind: Kind) -> Result<Reply, Error> {
+pub(super) fn schedule(bench: &mut Bench, kind: Kind) -> Result<Reply, Error> {
     bench.ask(Request::Schedule(Schedule { kind: Some(kind) }))
 }
 
@@ -69,7 +69,7 @@ fn faults(bench: &mut Bench) -> Vec<String> {
 #[test]
 fn keys_that_no_leader_tells_of_are_a_fault() {
     let (mut bench, info) = four_stores();
-    let untold = |start: &str, end: &str| format!("no region's leader tells of the keys from \"{start}\" to \"{end}\"");
+    let untold = |start: &str, end: &str| format!("no region leader reports the keys from \"{start}\" to \"{end}\"");
     bench.settle();
     bench.snapshot();
     bench.crash(0);
@@ -90,7 +90,7 @@ fn a_rule_divides_regions_and_outlives_a_restart() {
     schedule(&mut bench, rule("one", "c", "f", Role::Voter, 1)).expect("a good rule");
     let cuts = Operator::Split(vec!["c".into(), "f".into()]);
     assert_eq!(bench.beat(info.clone()), Ok(Some(cuts)));
-    assert_eq!(faults(&mut bench), ["rules differ within it: it is to be divided"]);
+    assert_eq!(faults(&mut bench), ["it spans a rule boundary and must be split"]);
     bench.settle();
     bench.snapshot();
     bench.crash(0);
@@ -115,18 +115,18 @@ fn a_copy_that_lags_or_is_silent_is_a_fault() {
     let (mut bench, mut info) = four_stores();
     info.pending_peers = vec![info.region.peers[1]];
     bench.beat(info.clone()).expect("it is taken");
-    assert_eq!(faults(&mut bench), ["the peer on store 2 is silent or lags behind"]);
+    assert_eq!(faults(&mut bench), ["the peer on store 2 is unreachable or lagging"]);
     info.pending_peers.clear();
     bench.beat(info).expect("it is taken");
     assert_eq!(faults(&mut bench), [] as [String; 0]);
     bench.now = bench.now + Duration::from_secs(21);
     [1, 2, 4].into_iter().for_each(|id| beat_of_store(&mut bench, id, 1));
-    assert_eq!(faults(&mut bench), ["the peer on store 3 is silent or lags behind"]);
+    assert_eq!(faults(&mut bench), ["the peer on store 3 is unreachable or lagging"]);
     bench.now = bench.now + Duration::from_secs(21);
     [1, 4].into_iter().for_each(|id| beat_of_store(&mut bench, id, 1));
     assert_eq!(
         faults(&mut bench),
-        ["most of its voters are on silent stores: nobody reads or writes it"]
+        ["most of its voters are on unreachable stores: it cannot serve reads or writes"]
     );
 }
 

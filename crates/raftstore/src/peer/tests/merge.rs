@@ -54,16 +54,19 @@ fn applied(peer: &mut Peer, position: LogPosition, region: metapb::Region, step:
 }
 
 fn ask_to_merge(peer: &mut Peer) -> (Slot<Result<(), AdminError>>, Effects) {
+    ask_to_merge_with(peer, &[2, 3])
+}
+
+/// Requests a merge, after which these followers respond to a heartbeat.
+fn ask_to_merge_with(peer: &mut Peer, alive: &[u64]) -> (Slot<Result<(), AdminError>>, Effects) {
     let (answer, reply) = slot();
-    let target = Box::new(neighbour());
-    let mut fx = peer.step(
-        START,
-        [Event::Merge {
-            epoch: NOW,
-            target,
-            reply,
-        }],
-    );
+    let request = Event::Merge {
+        epoch: NOW,
+        target: Box::new(neighbour()),
+        reply,
+    };
+    let responses = alive.iter().map(|id| from_peer(*id, MsgHeartbeatResponse, TERM, |_| ()));
+    let mut fx = peer.step(START, std::iter::once(request).chain(responses));
     fx.admin_answers.drain(..).for_each(|(reply, outcome)| reply(outcome));
     (answer, fx)
 }
@@ -241,4 +244,20 @@ fn a_target_proposes_once_what_it_is_asked_again_and_again() {
         let _ = peer.step(START, [asked(kind, NOW, &target)]);
         assert_eq!(peer.last_index(), at.index, "{kind:?}: the target is another now");
     }
+}
+
+#[test]
+fn a_source_keeps_serving_if_a_follower_stopped_just_before_the_merge() {
+    let mut peer = leader();
+    let last = peer.last_index();
+    let _ = peer.step(START, [holds(3, last)]);
+    let (answer, _) = ask_to_merge_with(&mut peer, &[2]);
+    for _ in 0..Config::default().election_ticks {
+        assert_eq!((peer.last_index(), peer.check_leader(&ctx())), (last, Ok(())));
+        for (reply, outcome) in tick(&mut peer).admin_answers {
+            reply(outcome);
+        }
+    }
+    assert!(matches!(*answer.lock(), Some(Err(AdminError::Refused { .. }))));
+    assert_eq!(peer.last_index(), last);
 }

@@ -141,7 +141,7 @@ fn all_that_is_left_must_be_seen() {
     let plan = planned(vec![whole(1, &[1, 2, 3, 4], (6, 9))], &[1], &[3, 4]);
     assert_eq!(
         refusal(&plan),
-        "store 2 holds a peer too: give its data or report, or name it as lost"
+        "store 2 also holds a peer: give its data or report, or list it as lost"
     );
     let lost: BTreeSet<_> = [StoreId(1)].into();
     assert_eq!(
@@ -158,7 +158,7 @@ fn a_region_does_not_grow_over_what_was_cut_out_of_it() {
     let plan = planned(all, &[1, 2], &[4, 5]);
     assert_eq!(
         refusal(&plan),
-        "region 2 holds a part of its range, and is newer: what is left of this one is out of date"
+        "region 2 overlaps its range and is newer: the remaining replicas of this region are stale"
     );
     assert_eq!(choices(&plan)[1], (2, only_voter(2, 3)));
 }
@@ -176,7 +176,7 @@ fn a_region_that_stands_still_goes_on_after_its_target() {
     );
     let plan = planned(vec![source.clone(), target.clone()], &[1], &[2, 3]);
     assert!(
-        refusal(&plan).starts_with("it stands still, to be merged into region 2"),
+        refusal(&plan).starts_with("it is merging into region 2"),
         "{}",
         refusal(&plan)
     );

@@ -426,7 +426,9 @@ fn prewrites_of_pessimistic_transactions() {
         secondaries: Some(vec![]),
         ..pessimistic(10, 25, PessimisticCheck::Skip, value())
     };
-    assert_eq!(unlocked(&mut store, asynchronous), ConflictReason::NotLockedKeyConflict);
+    let mut other = Store::new();
+    other.must_put("k", "1", 20, 30);
+    assert!(other.prewrite(asynchronous).is_ok());
     assert!(store.prewrite(pessimistic(10, 25, PessimisticCheck::Skip, value())).is_ok());
     store.must_rollback(&["k"], 10);
     let retry = Prewrite {
@@ -514,7 +516,7 @@ fn nothing_is_written_from_below_what_was_collected() {
     store.must_prewrite(20, vec![mutation("k", Op::Delete)]);
     store.must_commit(&["k"], 20, 21);
     let collect = Command::Collect {
-        safe_point: Ts(30),
+        safe_point: Ts(30).into(),
         keys: Vec::new(),
         scan: None,
     };
@@ -532,7 +534,7 @@ fn nobody_decides_about_what_was_collected() {
     let mut store = Store::new();
     store.must_put("k", "old", 10, 11);
     store.must_put("k", "new", 20, 21);
-    store.concurrency.raise_collected(Ts(30));
+    store.concurrency.collected().raise(Ts(30));
     let before = store.records("k");
     assert_eq!(store.secondaries(&["k"], 5), SecondaryStatus::RolledBack);
     assert_eq!(store.records("k"), before);

@@ -473,7 +473,7 @@ impl Pair {
                 }
                 let ts = self.model.timestamp();
                 self.model.max_ts = self.model.max_ts.max(ts);
-                self.store.concurrency.raise_max_ts(Ts(ts)).expect("no limit is known");
+                self.store.concurrency.raise_max_ts(Ts(ts));
                 for key in 0..KEYS.len() {
                     if let Answer::Value(value) = self.model.keys[key].read(ts, key == 0) {
                         self.read.insert((key, ts), value);
@@ -680,7 +680,6 @@ fn planted_bugs_are_found() {
         Bug::NoLockCheck,
         Bug::LostRollbackRecord,
         Bug::MinCommitTsIgnored,
-        Bug::CeilingNotRaised,
     ] {
         plant(Some(bug.name()));
         let config = ProptestConfig {

@@ -312,3 +312,44 @@ fn a_range_is_deleted_while_no_commit_is_on_its_way() {
     assert_eq!(driver.read("a", 30).expect("free"), None);
     assert!(lock_of(&driver, "b").is_some());
 }
+
+#[test]
+fn a_read_of_the_latest_version_waits_for_a_1pc_in_flight() {
+    let mut driver = driver();
+    driver.hold_writes = true;
+    driver.submit(Command::Prewrite(Prewrite {
+        one_phase: true,
+        ..prewrite(10, &["a"])
+    }));
+    assert!(matches!(driver.read("a", u64::MAX), Err(Error::Locked(_))));
+    driver.let_all();
+    assert!(driver.read("a", u64::MAX).unwrap().is_some());
+}
+
+#[test]
+fn only_new_values_are_subject_to_the_disk_reserve() {
+    let mut driver = driver();
+    driver.hold_writes = true;
+    let mut deletes = prewrite(20, &["b"]);
+    deletes.mutations[0].op = Op::Delete;
+    let heartbeat = Command::HeartBeat {
+        primary: key("a"),
+        start_ts: Ts(10),
+        advise_ttl_ms: 1 << 30,
+        min_commit_ts: Ts(0),
+    };
+    let rollback = Command::Rollback {
+        keys: vec![key("c")],
+        start_ts: Ts(30),
+    };
+    for (command, is_allowed) in [
+        (Command::Prewrite(prewrite(10, &["a"])), false),
+        (Command::Prewrite(deletes), true),
+        (heartbeat, true),
+        (rollback, true),
+    ] {
+        driver.submit(command.clone());
+        assert_eq!(driver.held[0].ctx.allow_almost_full, is_allowed, "{command:?}");
+        driver.let_write();
+    }
+}

@@ -1,5 +1,13 @@
 use super::*;
 
+/// A request with fair locking, which is granted the lock when it is woken.
+fn fair(start_ts: u64, keys: &[&str]) -> PessimisticLock {
+    PessimisticLock {
+        allow_conflict: true,
+        ..lock(start_ts, keys)
+    }
+}
+
 #[test]
 fn pessimistic_locks_stay_in_memory_until_they_are_prewritten() {
     let mut driver = driver();
@@ -70,7 +78,7 @@ fn locks_are_stored_where_memory_is_not_wanted() {
 fn who_waits_gets_the_lock_when_it_is_let_go() {
     let mut driver = driver();
     driver.must(pessimistic(lock(10, &["a"])));
-    let waiting = driver.submit(pessimistic(lock(20, &["a"])));
+    let waiting = driver.submit(pessimistic(fair(20, &["a"])));
     driver.advance(500);
     assert!(driver.is_open(waiting));
     assert_eq!(driver.scheduler.waits().len(), 1);
@@ -88,7 +96,7 @@ fn who_releases_a_key_is_not_granted_it_afterwards() {
     let given_up = driver.submit(pessimistic(lock(20, &["a"])));
     let later = driver.submit(pessimistic(PessimisticLock {
         for_update_ts: Ts(25),
-        ..lock(20, &["a"])
+        ..fair(20, &["a"])
     }));
     driver.must(unlock(20, &["a"]));
     assert_eq!(holder(driver.answer(given_up)), Ts(10));
@@ -172,7 +180,7 @@ fn who_was_turned_away_and_comes_again_is_not_overtaken() {
 fn the_oldest_is_next_and_nobody_is_forgotten() {
     let mut driver = driver();
     driver.must(pessimistic(lock(10, &["a"])));
-    let waiting = [50, 30, 40, 20].map(|start_ts| (start_ts, driver.submit(pessimistic(lock(start_ts, &["a"])))));
+    let waiting = [50, 30, 40, 20].map(|start_ts| (start_ts, driver.submit(pessimistic(fair(start_ts, &["a"])))));
     let mut holder = 10;
     for next in [20, 30, 40, 50] {
         driver.must(unlock(holder, &["a"]));
@@ -241,7 +249,7 @@ fn who_waited_in_vain_is_told_how_long_ago_the_key_changed_hands() {
         other => panic!("{other:?}"),
     };
     driver.must(pessimistic(lock(10, &["a"])));
-    let [_, late] = [20, 30].map(|ts| driver.submit(pessimistic(lock(ts, &["a"]))));
+    let [_, late] = [20, 30].map(|ts| driver.submit(pessimistic(fair(ts, &["a"]))));
     driver.advance(400);
     driver.must(unlock(10, &["a"]));
     driver.advance(600);
@@ -275,25 +283,24 @@ fn those_who_wait_take_no_room_from_those_they_wait_for() {
         ..Config::default()
     });
     driver.must(pessimistic(lock(10, &["a"])));
-    let waiting = driver.submit(pessimistic(lock(20, &["a"])));
+    let waiting = driver.submit(pessimistic(fair(20, &["a"])));
     driver.must(unlock(10, &["a"]));
     granted(driver.answer(waiting));
     driver.must(Command::Prewrite(prewrite(30, &["z"])));
 }
 
 #[test]
-fn a_wait_over_several_keys_goes_from_key_to_key() {
+fn a_waiter_without_fair_locking_retries_after_each_release() {
     let mut driver = driver();
     driver.must(pessimistic(lock(10, &["a"])));
     driver.must(pessimistic(lock(11, &["b"])));
-    let both = driver.submit(pessimistic(lock(20, &["a", "b"])));
-    let one = driver.submit(pessimistic(lock(30, &["a"])));
-    driver.must(unlock(10, &["a"]));
-    assert!(driver.is_open(both), "b is locked");
-    granted(driver.answer(one));
-    driver.must(unlock(30, &["a"]));
-    driver.must(unlock(11, &["b"]));
-    granted(driver.answer(both));
+    for (holder, key) in [(10, "a"), (11, "b")] {
+        let both = driver.submit(pessimistic(lock(20, &["a", "b"])));
+        assert!(driver.is_open(both), "{key} is locked");
+        driver.must(unlock(holder, &[key]));
+        assert!(matches!(driver.answer(both), Some(Err(Error::WriteConflict { .. }))));
+    }
+    driver.must(pessimistic(lock(20, &["a", "b"])));
     assert_eq!(in_memory(&driver), [key("a"), key("b")]);
 }
 
@@ -337,7 +344,7 @@ fn circles_are_broken_where_they_close() {
     let mut driver = driver();
     driver.must(pessimistic(lock(10, &["a"])));
     driver.must(pessimistic(lock(20, &["b"])));
-    let first = driver.submit(pessimistic(lock(10, &["b"])));
+    let first = driver.submit(pessimistic(fair(10, &["b"])));
     let second = driver.submit(pessimistic(lock(20, &["a"])));
     let Some(Err(Error::Deadlock {
         start_ts,

@@ -126,7 +126,7 @@ final class Calls {
     private static class Guarded<T> extends CompletableFuture<T> {
         private void checkThread() {
             if (Thread.currentThread() == ENDS && !isDone()) {
-                throw new IllegalStateException("a callback of one call waits for another: use thenCompose, or a callback with an executor");
+                throw new IllegalStateException("a callback must not block on another call: use thenCompose, or a callback with an executor");
             }
         }
 

@@ -72,7 +72,7 @@ final class Frame {
             case 7:
                 return new Opened(bytes.getLong());
             default:
-                throw new IllegalStateException("an answer that these classes do not know: do library and jar have one version?");
+                throw new IllegalStateException("unknown response type: check that the native library and the jar have the same version");
         }
     }
 

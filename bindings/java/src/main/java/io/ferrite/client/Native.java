@@ -27,14 +27,14 @@ final class Native {
         try (InputStream library = Native.class.getResourceAsStream(within)) {
             if (library == null) {
                 throw new UnsatisfiedLinkError(
-                        "this jar holds no library for " + platform() + ": build one and set -Dferrite.client.library=<path>");
+                        "this jar contains no native library for " + platform() + ": build one and set -Dferrite.client.library=<path>");
             }
             Path copy = Files.createTempFile("ferrite-client-", name);
             copy.toFile().deleteOnExit();
             Files.copy(library, copy, StandardCopyOption.REPLACE_EXISTING);
             System.load(copy.toString());
         } catch (IOException error) {
-            throw new UnsatisfiedLinkError("the library cannot be copied out of the jar: " + error);
+            throw new UnsatisfiedLinkError("failed to extract the native library from the jar: " + error);
         }
     }
 

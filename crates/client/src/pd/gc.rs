@@ -1,0 +1,90 @@
+//! The calls of [`Pd`] that read and advance GC safe points.
+
+use base::Ts;
+use bytes::Bytes;
+use proto::pdpb;
+
+use super::Pd;
+use crate::Error;
+use crate::call::Call;
+
+impl Pd {
+    /// Returns the GC safe point. Versions that are visible only to older snapshots may have been deleted.
+    pub async fn gc_safe_point(&self) -> Result<Ts, Error> {
+        let mut call = self.begin();
+        let answer = self.shared.ask(&mut call, |link, header| {
+            let mut client = link.client.clone();
+            let request = pdpb::GetGcSafePointRequest { header: Some(header) };
+            async move { client.get_gc_safe_point(request).await }
+        });
+        Ok(Ts(answer.await?.safe_point))
+    }
+
+    /// Advances the GC safe point towards `target` and returns its new value. It never moves backwards or past a service
+    /// safe point. Resolve all locks up to `target` first.
+    pub async fn update_gc_safe_point(&self, target: Ts) -> Result<Ts, Error> {
+        self.update_gc_safe_point_within(&mut self.begin(), target).await
+    }
+
+    pub(crate) async fn update_gc_safe_point_within(&self, call: &mut Call, mut target: Ts) -> Result<Ts, Error> {
+        // Only Ferrite has these, and looks at what services hold on to by itself.
+        if !self.is_ferrite() {
+            target = target.min(self.held_by_services(call, target).await?);
+        }
+        let answer = self.shared.ask(call, |link, header| {
+            let mut client = link.client.clone();
+            let request = pdpb::UpdateGcSafePointRequest {
+                header: Some(header),
+                safe_point: target.0,
+            };
+            async move { client.update_gc_safe_point(request).await }
+        });
+        Ok(Ts(answer.await?.new_safe_point))
+    }
+
+    /// Advances the safe point of one keyspace and returns where it is.
+    pub(crate) async fn update_keyspace_safe_point(&self, call: &mut Call, keyspace_id: u32, target: Ts) -> Result<Ts, Error> {
+        let answer = self.shared.ask(call, |link, header| {
+            let mut client = link.client.clone();
+            let request = pdpb::UpdateGcSafePointV2Request {
+                header: Some(header),
+                keyspace_id,
+                safe_point: target.0,
+            };
+            async move { client.update_gc_safe_point_v2(request).await }
+        });
+        Ok(Ts(answer.await?.new_safe_point))
+    }
+
+    /// The highest GC safe point of any keyspace. [`gc_safe_point`](Self::gc_safe_point) returns the one that holds for every key.
+    pub async fn highest_gc_safe_point(&self) -> Result<Ts, Error> {
+        let mut call = self.begin();
+        let answer = self.shared.ask(&mut call, |link, header| {
+            let mut client = link.client.clone();
+            let request = pdpb::GetAllKeyspacesGcStatesRequest { header: Some(header) };
+            async move { client.get_all_keyspaces_gc_states(request).await }
+        });
+        let states = answer.await?.gc_states;
+        Ok(Ts(states.iter().map(|state| state.gc_safe_point).max().unwrap_or(0)))
+    }
+
+    /// Only Ferrite's PD offers timestamps in frames.
+    pub(crate) fn is_ferrite(&self) -> bool {
+        self.shared.link().has_tso_frames
+    }
+
+    /// Tells PD how far the collector wants to go, as one of its services; the least of theirs.
+    async fn held_by_services(&self, call: &mut Call, target: Ts) -> Result<Ts, Error> {
+        let answer = self.shared.ask(call, |link, header| {
+            let mut client = link.client.clone();
+            let request = pdpb::UpdateServiceGcSafePointRequest {
+                header: Some(header),
+                service_id: Bytes::from_static(b"gc_worker"),
+                ttl: i64::MAX,
+                safe_point: target.0,
+            };
+            async move { client.update_service_gc_safe_point(request).await }
+        });
+        Ok(Ts(answer.await?.min_safe_point))
+    }
+}

@@ -1,0 +1,95 @@
+//! Order, equality and containment of JSON values.
+
+use std::cmp::Ordering;
+
+use super::Json;
+use crate::value::compare_reals;
+use crate::{Context, Result};
+
+/// The cost of visiting a value, relative to comparing a byte.
+pub(super) const VISIT_STEPS: usize = 8;
+
+impl Json<'_> {
+    /// Represents any number so that pairs compare exactly: the nearest double, then the integer part.
+    fn number(self) -> Option<(f64, i128)> {
+        match self {
+            Json::Int(value) => Some((value as f64, value.into())),
+            Json::Uint(value) => Some((value as f64, value.into())),
+            Json::Double(value) => Some((value + 0.0, value as i128)),
+            _ => None,
+        }
+    }
+
+    pub fn compare(self, other: Json) -> Ordering {
+        self.rank_and_name()
+            .0
+            .cmp(&other.rank_and_name().0)
+            .then_with(|| match (self, other) {
+                (Json::Bool(a), Json::Bool(b)) => a.cmp(&b),
+                (Json::String(a), Json::String(b)) | (Json::Opaque(_, a), Json::Opaque(_, b)) => a.cmp(b),
+                (Json::Time(a), Json::Time(b)) => a.cmp(&b),
+                (Json::Duration(a), Json::Duration(b)) => a.cmp(&b),
+                (Json::Array(a), Json::Array(b)) => {
+                    first_difference(a.values().zip(b.values()).map(|(a, b)| a.compare(b))).then(a.len().cmp(&b.len()))
+                }
+                (Json::Object(a), Json::Object(b)) => a.len().cmp(&b.len()).then_with(|| {
+                    first_difference(
+                        a.members()
+                            .zip(b.members())
+                            .map(|(a, b)| a.0.cmp(b.0).then_with(|| a.1.compare(b.1))),
+                    )
+                }),
+                _ => self
+                    .number()
+                    .zip(other.number())
+                    .map_or(Ordering::Equal, |(a, b)| compare_reals(a.0, b.0).then(a.1.cmp(&b.1))),
+            })
+    }
+
+    pub fn write_group_key(self, out: &mut Vec<u8>) {
+        out.push(self.rank_and_name().0);
+        if let Some((real, integer)) = self.number() {
+            out.extend_from_slice(&real.to_le_bytes());
+            out.extend_from_slice(&integer.to_le_bytes());
+        } else if let Json::Array(container) | Json::Object(container) = self {
+            out.extend_from_slice(&container.len().to_le_bytes());
+            container
+                .keys()
+                .map(Json::String)
+                .chain(container.values())
+                .for_each(|part| part.write_group_key(out));
+        } else if let Json::Opaque(_, bytes) = self {
+            Json::String(bytes).write_body(out);
+        } else {
+            self.write_body(out);
+        }
+    }
+
+    /// Implements `JSON_CONTAINS`.
+    pub fn contains(self, ctx: &mut Context, candidate: Json) -> Result<bool> {
+        ctx.spend(
+            VISIT_STEPS
+                + if let Json::String(text) = candidate {
+                    text.len() / 16
+                } else {
+                    0
+                },
+        )?;
+        match (self, candidate) {
+            (Json::Object(object), Json::Object(required)) => all(required
+                .members()
+                .map(|(key, value)| object.get(key).map_or(Ok(false), |own| own.contains(ctx, value)))),
+            (Json::Array(_), Json::Array(required)) => all(required.values().map(|value| self.contains(ctx, value))),
+            (Json::Array(array), _) => Ok(!all(array.values().map(|own| Ok(!own.contains(ctx, candidate)?)))?),
+            _ => Ok(self.compare(candidate).is_eq()),
+        }
+    }
+}
+
+fn first_difference(mut orders: impl Iterator<Item = Ordering>) -> Ordering {
+    orders.find(|order| order.is_ne()).unwrap_or(Ordering::Equal)
+}
+
+fn all(mut results: impl Iterator<Item = Result<bool>>) -> Result<bool> {
+    results.find(|result| !matches!(result, Ok(true))).unwrap_or(Ok(true))
+}

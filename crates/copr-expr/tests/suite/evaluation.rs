@@ -1,0 +1,144 @@
+//! Batches, request flags, binary forms, and the functions that have no recorded results.
+
+use super::*;
+
+#[test]
+fn signatures_are_sorted_by_number() {
+    assert!(SIGNATURES.is_sorted_by(|a, b| a.number < b.number));
+}
+
+#[test]
+fn invalid_expressions_are_rejected_on_build() {
+    for (pb, message) in [
+        (
+            Expr {
+                sig: 99_999,
+                ..call("PI", [])
+            },
+            "function signature 99999",
+        ),
+        (Expr { tp: 77, ..int(1) }, "expression type 77"),
+        (Expr { val: vec![1], ..int(1) }, "expected 8 bytes"),
+        (call("PlusInt", [int(1)]), "does not take 1 arguments"),
+        (call("JsonObjectSig", [string("key")]), "does not take 1 arguments"),
+        (call("VecDimsSig", [int(1)]), "cast from Int to Vector"),
+        (Expr::column(3, &field_type(EvalType::Int)), "column reference 3"),
+    ] {
+        let error = Expression::build(&pb, &[], &Context::default()).err().expect(message);
+        assert!(error.message().contains(message), "{error}");
+    }
+}
+
+#[test]
+fn branches_run_only_for_the_selected_rows_that_reach_them() {
+    let schema = [field_type(EvalType::Int)];
+    let mut columns = [Column::new(EvalType::Int)];
+    for value in [Some(4), Some(0), Some(1), None, Some(20), Some(3)] {
+        columns[0].push(Value::from(value).as_ref());
+    }
+    let x = || Expr::column(0, &schema[0]);
+    let quotient = || call("IntDivideInt", [int(12), x()]);
+    let kept = |pb: Expr| {
+        let (ctx, mut rows) = (&mut Context::default(), vec![0, 1, 3, 4, 5]);
+        Expression::build(&pb, &schema, ctx)?
+            .filter(ctx, &columns, &mut rows)
+            .map(|()| rows)
+    };
+    assert_eq!(kept(quotient()).unwrap_err().code(), 1365);
+    assert_eq!(kept(call("LogicalAnd", [x(), quotient()])).unwrap(), [0, 5]);
+    assert_eq!(
+        kept(call("LogicalOr", [call("UnaryNotInt", [x()]), quotient()])).unwrap(),
+        [0, 1, 5]
+    );
+    assert_eq!(kept(call("IfInt", [x(), quotient(), int(1)])).unwrap(), [0, 1, 3, 5]);
+    assert_eq!(kept(call("CoalesceInt", [x(), quotient(), int(1)])).unwrap(), [0, 3, 4, 5]);
+    assert_eq!(kept(call("InInt", [x(), int(20), int(1), int(0)])).unwrap(), [1, 4]);
+}
+
+#[test]
+fn flags_decide_whether_truncation_fails_warns_or_passes() {
+    for (flags, expected, warnings) in [
+        (0, Err(1292), 0),
+        (Context::TRUNCATION_WARNS, Ok(12), 1),
+        (Context::IGNORE_TRUNCATION, Ok(12), 0),
+    ] {
+        let ctx = &mut Context::new(flags, TimeZone::utc());
+        let result = eval(ctx, &call("CastStringAsInt", [string("12x")])).map_err(|error| error.code());
+        assert_eq!((result, ctx.warning_count()), (expected.map(Value::Int), warnings));
+    }
+}
+
+#[test]
+fn a_cast_in_a_union_clamps_negative_values() {
+    let unsigned = FieldType {
+        flag: FieldType::UNSIGNED,
+        ..field_type(EvalType::Int)
+    };
+    let cast = Expr::call("CastIntAsInt", vec![int(-1)], &unsigned).unwrap();
+    assert_eq!(
+        eval(&mut Context::default(), &Expr { val: vec![8, 1], ..cast }),
+        Ok(Value::Int(0))
+    );
+}
+
+#[test]
+fn functions_without_recorded_results() {
+    let ctx = &mut select_context("Asia/Kathmandu");
+    ctx.fixed_clock = Some(1_700_000_000_125_000);
+    let gbk = FieldType {
+        charset: Charset::Gbk,
+        ..field_type(EvalType::Bytes)
+    };
+    let decoded = Expr::call("FromBinary", vec![string(b"\xD6\xD0")], &gbk).unwrap();
+    for (pb, expected) in [
+        (call("PI", []), "3.141592653589793"),
+        (call("SysDateWithoutFsp", []), "2023-11-15 03:58:20"),
+        (call("SysDateWithFsp", [int(2)]), "2023-11-15 03:58:20.13"),
+        (call("UUIDTimestamp", [call("UUID", [])]), "1700000000.125000"),
+        (call("EQString", [call("UUID", []), call("UUID", [])]), "0"),
+        (call("CeilIntToDec", [int(-3)]), "-3"),
+        (call("FloorIntToDec", [int(3)]), "3"),
+        (call("PeriodAdd", [int(6912), int(2)]), "207002"),
+        (call("PeriodDiff", [int(202401), int(7001)]), "648"),
+        (decoded.clone(), "中"),
+        (call("HexStrArg", [call("ToBinary", [decoded])]), "D6D0"),
+    ] {
+        assert_eq!(eval(ctx, &call("Concat", [pb])), Ok(expected.into()));
+    }
+    let invalid = call("FromBinary", [string(b"\xFF")]);
+    assert_eq!(eval(ctx, &invalid).unwrap_err().code(), 3854);
+    assert_eq!(eval(ctx, &call("CastStringAsString", [invalid])), Ok(Value::Null));
+}
+
+#[test]
+fn the_collation_decides_whether_like_counts_bytes_or_characters() {
+    for (id, matches) in [(-46, true), (46, true), (-309, false), (-63, false)] {
+        let result = FieldType {
+            collation: Collation::from_id(id).unwrap(),
+            ..field_type(EvalType::Int)
+        };
+        let like = Expr::call("LikeSig", vec![string("中"), string("_"), int(92)], &result).unwrap();
+        assert_eq!(eval(&mut Context::default(), &like), Ok(matches.into()), "collation {id}");
+    }
+}
+
+#[test]
+fn binary_forms() {
+    let (decimal, mut bytes) = ("-258.03".parse::<Decimal>().unwrap(), Vec::new());
+    decimal.encode(&mut bytes);
+    assert_eq!(bytes, [5, 2, 0x7E, 0xFD, 0xFC]);
+    assert_eq!(
+        decimal.to_chunk()[..12],
+        [[3, 2, 2, 1], 258u32.to_le_bytes(), 30_000_000u32.to_le_bytes()].concat()
+    );
+
+    let packed = (2024 * 13 + 2) << 46 | 29 << 41 | 1 << 36 | 2 << 30 | 3 << 24 | 400_000;
+    let time = Time::from_packed(packed, TimeKind::DateTime, 1).unwrap();
+    assert_eq!(
+        (time.to_string().as_str(), time.to_packed()),
+        ("2024-02-29 01:02:03.4", packed)
+    );
+
+    let document = json::parse(&mut Context::default(), r#"{"a": true}"#).unwrap();
+    assert_eq!(document, [1, 1, 0, 0, 0, 20, 0, 0, 0, 19, 0, 0, 0, 1, 0, 4, 1, 0, 0, 0, b'a']);
+}

@@ -1,0 +1,135 @@
+//! `certificates`: what `[security]` asks for, from an authority of the cluster's own.
+
+use std::collections::BTreeSet;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::time::Duration;
+
+use anyhow::Context;
+use serde_json::json;
+use tls::authority::{self, Authority, Files};
+
+use super::output::Output;
+
+/// In certificates this and its key tell an authority from others, so it stays.
+const AUTHORITY: &str = "ferrite authority";
+
+/// Hosts that each certificate is for.
+const ALWAYS: [&str; 2] = ["localhost", "127.0.0.1"];
+
+const EXAMPLES: &str = "\
+Examples:
+  ferrite ctl certificates db-1 db-2 db-3 admin       three servers and a client
+  ferrite ctl certificates db-4=db-4.example.com,10.0.0.4
+  ferrite ctl certificates --days 90 db-1             renew db-1, which reloads it without a restart
+
+docs/how-to/secure.md explains how to install the files.";
+
+/// Create server and client certificates, without connecting to a cluster.
+///
+/// The first call also creates a CA. Its key, `ca.key`, can grant anyone access: do not copy it to the servers.
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct CertificatesArgs {
+    /// Directory for the certificates and the CA.
+    #[arg(long, value_name = "DIR", default_value = "certificates")]
+    dir: PathBuf,
+    /// Validity in days.
+    #[arg(long, value_name = "NUMBER", default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=36_500))]
+    days: u32,
+    /// Common names. For a server, use its host name, and add other names and IP addresses after `=`.
+    #[arg(required = true, value_name = "NAME[=HOST,...]")]
+    names: Vec<Holder>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Holder {
+    name: String,
+    /// The name first. If it is alone, a certificate that is renewed keeps its hosts.
+    hosts: Vec<String>,
+}
+
+impl FromStr for Holder {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Holder, String> {
+        let (name, others) = text.split_once('=').unwrap_or((text, ""));
+        let fits = |host: &&str| !host.is_empty() && host.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.:".contains(&b));
+        if !fits(&name) || name.starts_with('.') || name == "ca" {
+            return Err("expected a name of letters, digits, `-`, `_` and `.`, other than `ca`".into());
+        }
+        let hosts = std::iter::once(name).chain(others.split(',').filter(|host| !host.is_empty()));
+        match hosts.clone().find(|host| !fits(host)) {
+            Some(host) => Err(format!("`{host}` is not a host name or IP address")),
+            None => Ok(Holder {
+                name: name.to_owned(),
+                hosts: hosts.map(str::to_owned).collect(),
+            }),
+        }
+    }
+}
+
+/// Runs `certificates`.
+pub fn run(out: &mut Output<impl Write>, args: &CertificatesArgs) -> anyhow::Result<bool> {
+    let dir = &args.dir;
+    std::fs::create_dir_all(dir).with_context(|| format!("create directory {}", dir.display()))?;
+    let authority = open_authority(dir)?;
+    let valid = Duration::from_secs(u64::from(args.days) * 24 * 60 * 60);
+    let mut rows = Vec::new();
+    for Holder { name, hosts } in &args.names {
+        let files = Files {
+            ca: dir.join("ca.pem"),
+            cert: dir.join(format!("{name}.pem")),
+            key: dir.join(format!("{name}.key")),
+        };
+        let mut hosts = hosts.clone();
+        if hosts.len() == 1 {
+            hosts.extend(authority::hosts(&files.cert).into_iter().flatten());
+        }
+        hosts.retain(|host| !ALWAYS.contains(&host.as_str()));
+        let mut seen = BTreeSet::new();
+        hosts.retain(|host| seen.insert(host.clone()));
+        let issued = authority.issue_for(name, &hosts, valid)?;
+        files
+            .write_own(&issued)
+            .with_context(|| format!("write to {}", dir.display()))?;
+        rows.push(vec![
+            ("name", json!(name)),
+            ("hosts", json!(hosts)),
+            ("ca_path", json!(files.ca)),
+            ("cert_path", json!(files.cert)),
+            ("key_path", json!(files.key)),
+        ]);
+    }
+    out.table(rows)?;
+    Ok(true)
+}
+
+fn open_authority(dir: &Path) -> anyhow::Result<Authority> {
+    if let Some(known) = Authority::open(dir, AUTHORITY)? {
+        return Ok(known);
+    }
+    let made = Authority::new(AUTHORITY);
+    made.save(dir).with_context(|| format!("write to {}", dir.display()))?;
+    eprintln!(
+        "created a CA in {}; use it for all certificates of this cluster, and do not copy ca.key to the servers",
+        dir.display()
+    );
+    Ok(made)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn whom_they_are_for() {
+        let holder = |text: &str| text.parse::<Holder>().map(|holder| (holder.name, holder.hosts.join(" ")));
+        assert_eq!(holder("db-1"), Ok(("db-1".into(), "db-1".into())));
+        assert_eq!(holder("a=a.b,10.0.0.4,::1"), Ok(("a".into(), "a a.b 10.0.0.4 ::1".into())));
+        for refused in ["", "=a", "../a", ".a", "ca", "a=b/c", "ä"] {
+            assert!(holder(refused).is_err(), "{refused}");
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! `region --compare`: whether the replicas of regions hold the same, while they serve. Each computes a digest at one and the same entry of its region's
+//! log, so writes meanwhile do no harm. Garbage up to the gc safe point is left out: each drops it in its own time.
+
+use std::collections::HashMap;
+use std::io::Write;
+use std::time::Duration;
+
+use anyhow::Context;
+use base::{MonoTime, RegionId, Ts};
+use client::RawClient;
+use net::random_id;
+use proto::ferrite_rescue::rescue_client::RescueClient;
+use proto::ferrite_rescue::{DigestAnswer, DigestRequest};
+use proto::{metapb, pdpb};
+use serde_json::json;
+use tonic::transport::Channel;
+
+use super::inspect::found;
+use super::output::Output;
+use super::unsafe_recovery::dial;
+
+/// For one region: it may have to elect a leader first, and read all its data.
+const PATIENCE: Duration = Duration::from_secs(60);
+const PAUSE: Duration = Duration::from_millis(20);
+/// Comparisons of one region, while the safe point moves on during each.
+const TRIES: usize = 3;
+/// Between two words on how far the work is.
+const NEWS: Duration = Duration::from_secs(5);
+
+/// Compares the replicas of each region; whether all answered and are equal.
+pub async fn run(client: &RawClient, out: &mut Output<impl Write>, regions: Vec<pdpb::Region>) -> anyhow::Result<bool> {
+    let stores = client.pd().stores(true).await?;
+    let mut work = Work {
+        client,
+        stores: stores.into_iter().map(|store| (store.id, store)).collect(),
+        links: HashMap::new(),
+    };
+    let (mut all_equal, mut told, count) = (true, MonoTime::now(), regions.len());
+    let mut rows = Vec::with_capacity(count);
+    for (done, region) in regions.into_iter().enumerate() {
+        if MonoTime::now().since(told) >= NEWS {
+            eprintln!("{done} of {count} regions compared");
+            told = MonoTime::now();
+        }
+        let id = region.region.as_ref().map_or(0, |region| region.id);
+        let peers = region.region.iter().flat_map(|region| &region.peers);
+        let all: Vec<u64> = peers.map(|peer| peer.store_id).collect();
+        // What one region has in the way must not hide in what others differ.
+        let verdict = match work.compare(region).await {
+            Ok(Some(verdict)) => verdict,
+            Ok(None) => {
+                eprintln!("region {id} was merged into a neighbour during the comparison");
+                continue;
+            }
+            Err(error) => {
+                eprintln!("region {id}: {error:#}");
+                Verdict {
+                    silent: all,
+                    ..Verdict::default()
+                }
+            }
+        };
+        all_equal &= verdict.differ.is_empty() && verdict.silent.is_empty();
+        let families = &verdict.leader.families;
+        rows.push(vec![
+            ("region", id.into()),
+            ("index", verdict.leader.index.into()),
+            ("keys", families.iter().map(|family| family.keys).sum::<u64>().into()),
+            ("bytes", families.iter().map(|family| family.bytes).sum::<u64>().into()),
+            ("equal", json!(verdict.equal)),
+            ("differ", json!(verdict.differ)),
+            ("silent", json!(verdict.silent)),
+        ]);
+    }
+    out.table(rows)?;
+    Ok(all_equal)
+}
+
+/// What the stores with a replica said, beside the one that leads.
+#[derive(Default)]
+struct Verdict {
+    leader: DigestAnswer,
+    equal: Vec<u64>,
+    differ: Vec<u64>,
+    /// They are down, or their replica is too far behind.
+    silent: Vec<u64>,
+}
+
+struct Work<'a> {
+    client: &'a RawClient,
+    stores: HashMap<u64, metapb::Store>,
+    links: HashMap<u64, RescueClient<Channel>>,
+}
+
+impl Work<'_> {
+    /// `None` if the region is gone by now.
+    async fn compare(&mut self, region: pdpb::Region) -> anyhow::Result<Option<Verdict>> {
+        for _ in 1..TRIES {
+            let safe_point = self.client.pd().highest_gc_safe_point().await?;
+            if !safe_point.is_some() {
+                // A placement driver that was made anew does not know how far stores have collected.
+                break;
+            }
+            let verdict = self.compare_at(region.clone(), safe_point).await?;
+            let differ = verdict.as_ref().is_some_and(|verdict| !verdict.differ.is_empty());
+            if !differ || self.client.pd().highest_gc_safe_point().await? == safe_point {
+                return Ok(verdict);
+            }
+        }
+        // Without all that any safe point lets go.
+        self.compare_at(region, Ts::MAX).await
+    }
+
+    /// Copies may seem to differ if one has collected beyond `safe_point` meanwhile.
+    async fn compare_at(&mut self, mut region: pdpb::Region, safe_point: Ts) -> anyhow::Result<Option<Verdict>> {
+        let until = MonoTime::now() + PATIENCE;
+        let id = region.region.as_ref().map_or(0, |region| region.id);
+        let (request, first) = loop {
+            // An entry that may have been written without an answer must not be taken for the next one.
+            let request = DigestRequest {
+                cluster_id: self.client.pd().cluster_id(),
+                region_id: id,
+                number: random_id(),
+                begins: true,
+                safe_point: safe_point.0,
+            };
+            let leader = region.leader.map_or(0, |leader| leader.store_id);
+            let refused = match self.ask(leader, request).await {
+                Ok(answer) if answer.refused.is_empty() => break (request, leader),
+                Ok(answer) => answer.refused,
+                Err(error) => format!("{error:#}"),
+            };
+            anyhow::ensure!(MonoTime::now() < until, "no leader accepted the request: {refused}");
+            tokio::time::sleep(10 * PAUSE).await;
+            match found(self.client.pd().region_by_id(RegionId(id)).await)? {
+                Some(found) => region = found,
+                None => return Ok(None),
+            }
+        };
+        let request = DigestRequest {
+            begins: false,
+            ..request
+        };
+        let leader = self.digest(first, request, until).await;
+        let leader = leader.context("the leader returned no digest")?;
+        let mut verdict = Verdict {
+            equal: vec![first],
+            leader,
+            differ: Vec::new(),
+            silent: Vec::new(),
+        };
+        let peers = region.region.map(|region| region.peers).unwrap_or_default();
+        for store in peers.iter().map(|peer| peer.store_id).filter(|store| *store != first) {
+            let list = match self.digest(store, request, until).await {
+                None => &mut verdict.silent,
+                Some(other) if other == verdict.leader => &mut verdict.equal,
+                Some(_) => &mut verdict.differ,
+            };
+            list.push(store);
+        }
+        Ok(Some(verdict))
+    }
+
+    /// A store's digest once it is there; `None` if the store does not answer or time is up.
+    async fn digest(&mut self, store: u64, request: DigestRequest, until: MonoTime) -> Option<DigestAnswer> {
+        loop {
+            match self.ask(store, request).await {
+                Ok(answer) if answer.index != 0 => return Some(answer),
+                Ok(_) if MonoTime::now() < until => tokio::time::sleep(PAUSE).await,
+                Ok(_) => return None,
+                Err(error) => {
+                    eprintln!("store {store}: {error:#}");
+                    return None;
+                }
+            }
+        }
+    }
+
+    async fn ask(&mut self, store: u64, request: DigestRequest) -> anyhow::Result<DigestAnswer> {
+        let link = match self.links.get_mut(&store) {
+            Some(link) => link,
+            None => {
+                let known = self.stores.get(&store).context("PD does not know this store")?;
+                let link = dial(self.client, known).await?;
+                self.links.entry(store).or_insert(link)
+            }
+        };
+        let answer = tokio::time::timeout(PATIENCE, link.digest(request)).await??;
+        Ok(answer.into_inner())
+    }
+}

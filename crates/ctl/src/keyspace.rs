@@ -1,0 +1,69 @@
+//! `keyspace`: names for parts of the keys of API V2.
+
+use std::io::Write;
+
+use client::RawClient;
+use proto::ferrite_pd::{KeyspacesRequest, MakeKeyspaceRequest};
+
+use super::output::Output;
+use super::schedule::asked;
+
+const EXAMPLES: &str = "\
+Examples:
+  ferrite ctl keyspace
+  ferrite ctl keyspace create shop             create a keyspace
+  ferrite ctl --keyspace shop put greeting hello
+  ferrite ctl keyspace create log --id 7       name the data that clients wrote under id 7";
+
+/// List or create keyspaces (API V2).
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct KeyspaceArgs {
+    #[command(subcommand)]
+    act: Option<Act>,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Act {
+    /// List keyspaces (the default).
+    List,
+    /// Create a keyspace. It cannot be deleted.
+    Create {
+        /// Up to 64 letters, digits, `-` and `_`; not digits alone.
+        name: String,
+        /// An unused id up to 16777215. Existing data under that id joins the keyspace [default: the next from 1024].
+        #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+        id: Option<u32>,
+    },
+}
+
+/// Runs `keyspace`.
+pub async fn run(client: &RawClient, out: &mut Output<impl Write>, args: &KeyspaceArgs) -> anyhow::Result<bool> {
+    let cluster_id = client.pd().cluster_id();
+    let answer = match &args.act {
+        None | Some(Act::List) => {
+            asked(client, |mut link| async move {
+                link.list_keyspaces(KeyspacesRequest { cluster_id }).await
+            })
+            .await?
+        }
+        Some(Act::Create { name, id }) => {
+            let request = MakeKeyspaceRequest {
+                cluster_id,
+                name: name.clone(),
+                id: id.unwrap_or_default(),
+            };
+            asked(client, |mut link| async move { link.make_keyspace(request).await }).await?
+        }
+    };
+    let rows = answer.keyspaces.into_iter().map(|keyspace| {
+        let state = keyspace.state().as_str_name().to_lowercase();
+        vec![
+            ("id", keyspace.id.into()),
+            ("name", keyspace.name.into()),
+            ("state", state.into()),
+        ]
+    });
+    out.table(rows.collect())?;
+    Ok(true)
+}

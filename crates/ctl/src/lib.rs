@@ -1,0 +1,278 @@
+//! `ferrite ctl`: data access and a look into a running cluster from the command line, over the public wire.
+//!
+//! Data goes to standard output, a line each, for people or (`--json`) for programs; talk goes to standard error.
+
+mod certificates;
+mod compare;
+mod data;
+mod inspect;
+mod keyspace;
+mod locks;
+mod member;
+mod offline;
+mod output;
+mod rule;
+mod schedule;
+mod text;
+mod txn;
+mod unsafe_recovery;
+
+use std::io::{self, Write};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::Context;
+use base::Span;
+use bytes::Bytes;
+use client::{Api, ClientOptions, Hint, Identity, Keyspace, RawClient, TlsOptions, TxnClient};
+
+use output::Output;
+use text::Form;
+
+pub use offline::{LoadSettings, Settings};
+
+const EXAMPLES: &str = r#"Examples:
+  ferrite ctl put greeting 'hello\nworld'    escapes \n \r \t \\ \xNN stand for bytes, in and out
+  ferrite ctl get greeting                   exit code 1 if not found
+  ferrite ctl scan --prefix user: --limit 10 --json
+  ferrite ctl store                          all stores
+  ferrite ctl region --key greeting          the region and leader of a key
+  ferrite ctl member                         PD members
+  ferrite ctl rule check                     regions with missing or misplaced replicas
+  ferrite ctl mvcc greeting                  every version and lock of a transaction's key
+  ferrite ctl txn < script                   transactions, command by command
+  ferrite ctl offline check DATA_DIR         the data of a stopped store
+  ferrite ctl certificates db-1 db-2         for TLS
+
+Each command has its own --help. For troubleshooting, see docs/how-to/monitor.md.
+Exit codes: 0 done, 1 no (not found), 2 error."#;
+
+/// For stores that are asked past the client.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Read and write data, and inspect and administer a cluster.
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Args {
+    /// PD addresses, as comma-separated `host:port`.
+    #[arg(
+        long,
+        value_name = "ADDR",
+        default_value = "127.0.0.1:2379",
+        env = "FERRITE_PD_ADDR",
+        global = true,
+        help_heading = "Connection"
+    )]
+    pub pd_addr: String,
+    /// Use API V2 with this keyspace name or numeric id [default: API V1].
+    #[arg(long, value_name = "NAME|ID", global = true, help_heading = "Connection")]
+    pub keyspace: Option<String>,
+    /// Timeout of one request, including retries.
+    #[arg(long, value_name = "SPAN", default_value = "5s", value_parser = str::parse::<Span>, global = true, help_heading = "Connection")]
+    pub timeout: Span,
+    /// Read and print keys and values as hexadecimal.
+    #[arg(long, global = true, help_heading = "Output")]
+    pub hex: bool,
+    /// Print JSON, one object per line.
+    #[arg(long, global = true, help_heading = "Output")]
+    pub json: bool,
+    /// CA certificate of the cluster (PEM). Enables TLS.
+    #[arg(
+        long,
+        value_name = "FILE",
+        env = "FERRITE_CA_PATH",
+        global = true,
+        help_heading = "Connection"
+    )]
+    pub ca_path: Option<PathBuf>,
+    /// Client certificate (PEM).
+    #[arg(long, value_name = "FILE", env = "FERRITE_CERT_PATH", global = true, requires_all = ["ca_path", "key_path"], help_heading = "Connection")]
+    pub cert_path: Option<PathBuf>,
+    /// Private key of the client certificate (PEM).
+    #[arg(long, value_name = "FILE", env = "FERRITE_KEY_PATH", global = true, requires_all = ["ca_path", "cert_path"], help_heading = "Connection")]
+    pub key_path: Option<PathBuf>,
+    #[command(subcommand)]
+    pub command: Command,
+}
+
+#[derive(Debug, clap::Subcommand)]
+pub enum Command {
+    /// Print the value of a key; exit code 1 if there is none.
+    Get {
+        key: String,
+    },
+    /// Write a key.
+    Put {
+        key: String,
+        value: String,
+        /// Time to live in whole seconds, such as 90s or 1h. Requires API V1TTL or V2.
+        #[arg(long, value_name = "SPAN", value_parser = str::parse::<Span>)]
+        ttl: Option<Span>,
+    },
+    /// Delete a key if it exists.
+    Del {
+        key: String,
+    },
+    Scan(data::ScanArgs),
+    Store(schedule::StoreArgs),
+    #[command(subcommand)]
+    Scheduler(schedule::SchedulerAct),
+    Operator(schedule::OperatorArgs),
+    #[command(subcommand)]
+    Rule(rule::RuleAct),
+    Hot(schedule::HotArgs),
+    Region(inspect::RegionArgs),
+    Member(member::MemberArgs),
+    Keyspace(keyspace::KeyspaceArgs),
+    UnsafeRecover(unsafe_recovery::RescueArgs),
+    Offline(offline::OfflineArgs),
+    Certificates(certificates::CertificatesArgs),
+    /// Print a fresh timestamp.
+    Tso,
+    Txn(txn::TxnArgs),
+    /// Show all versions and the lock of a transactional key; exit code 1 if there are none.
+    Mvcc {
+        key: String,
+    },
+    Locks(locks::LocksArgs),
+}
+
+impl Command {
+    /// Whether borders of regions are made of keys of transactions.
+    fn names_txn_keys(&self) -> bool {
+        match self {
+            Command::Region(region) => region.txn,
+            Command::Rule(rule::RuleAct::Set(rule)) => rule.txn,
+            _ => false,
+        }
+    }
+}
+
+/// Runs one command: data to standard output, talk to standard error. The exit code tells 0 done, 1 no; an error becomes 2.
+pub async fn run(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
+    let mut out = Output::new(io::BufWriter::new(io::stdout()), args.json, Form::new(args.hex));
+    match &args.command {
+        Command::Offline(offline) => return finish(offline::run(&mut out, offline, load), out),
+        Command::Certificates(certificates) => return finish(certificates::run(&mut out, certificates), out),
+        _ => {}
+    }
+    if let Command::Txn(_) | Command::Mvcc { .. } | Command::Locks(_) = args.command {
+        let client = connect_txn(&args).await?;
+        let done = match &args.command {
+            Command::Mvcc { key } => locks::mvcc(&client, &mut out, key).await,
+            Command::Locks(locks) => locks::locks(&client, &mut out, locks).await,
+            _ => txn::run(&client, &mut out).await,
+        };
+        return finish(done, out);
+    }
+    let (client, time) = (connect(&args).await?, args.timeout.0);
+    let txn = match args.command.names_txn_keys() {
+        true => Some(connect_txn(&args).await?),
+        false => None,
+    };
+    let border = |key: Bytes| match &txn {
+        Some(txn) => txn.border(key),
+        None => client.border(key),
+    };
+    let done = match args.command {
+        Command::Get { key } => data::get(&client, &mut out, &key).await,
+        Command::Put { key, value, ttl } => data::put(&client, &out, &key, &value, ttl).await,
+        Command::Del { key } => data::del(&client, &out, &key).await,
+        Command::Scan(scan) => data::scan(&client, &mut out, &scan).await,
+        Command::Store(schedule::StoreArgs { act: Some(act), .. }) => schedule::change(&client, act.change()?, time).await,
+        Command::Store(schedule::StoreArgs { id: None, .. }) => inspect::stores(&client, &mut out).await,
+        Command::Store(schedule::StoreArgs { id: Some(id), .. }) => inspect::store(&client, &mut out, id).await,
+        Command::Scheduler(act) => schedule::scheduler(&client, &mut out, &act, time).await,
+        Command::Operator(operator) => schedule::operator(&client, &mut out, &operator).await,
+        Command::Rule(act) => rule::run(&client, &mut out, &act, border, time).await,
+        Command::Hot(hot) => schedule::hot(&client, &mut out, &hot).await,
+        Command::Region(region) => inspect::regions(&client, &mut out, &region, border).await,
+        Command::Member(member) => member::run(&client, &mut out, &member, time).await,
+        Command::Keyspace(keyspace) => keyspace::run(&client, &mut out, &keyspace).await,
+        Command::UnsafeRecover(rescue) => unsafe_recovery::run(&client, &mut out, &rescue, time).await,
+        Command::Tso => inspect::tso(&client, &mut out).await,
+        Command::Txn(_) | Command::Mvcc { .. } | Command::Locks(_) | Command::Offline(_) | Command::Certificates(_) => {
+            unreachable!("served above, by a client of its own or by none")
+        }
+    };
+    finish(done, out)
+}
+
+/// A reader that went away (`| head`) wants no more, which is no error.
+fn finish(done: anyhow::Result<bool>, mut out: Output<impl Write>) -> anyhow::Result<ExitCode> {
+    let done = done.and_then(|yes| Ok(out.flush().map(|()| yes)?));
+    match done {
+        Ok(true) => Ok(ExitCode::SUCCESS),
+        Ok(false) => Ok(ExitCode::from(1)),
+        Err(error) => match error.downcast_ref::<io::Error>() {
+            Some(broken) if broken.kind() == io::ErrorKind::BrokenPipe => Ok(ExitCode::SUCCESS),
+            Some(_) => Err(error).context("write to standard output"),
+            None => Err(advise(error)),
+        },
+    }
+}
+
+fn endpoints(args: &Args) -> Vec<&str> {
+    args.pd_addr.split(',').map(str::trim).collect()
+}
+
+fn options(args: &Args) -> ClientOptions {
+    let keyspace = |text: &String| {
+        text.parse()
+            .map(Keyspace::Id)
+            .unwrap_or_else(|_| Keyspace::Name(text.clone()))
+    };
+    let identity = args
+        .cert_path
+        .clone()
+        .zip(args.key_path.clone())
+        .map(|(certificate, key)| Identity {
+            certificate: certificate.into(),
+            key: key.into(),
+        });
+    let tls = args.ca_path.clone().map(|ca| TlsOptions {
+        authority: ca.into(),
+        identity,
+    });
+    // One request at a time gains nothing from a shared stream.
+    ClientOptions {
+        api: args.keyspace.as_ref().map_or(Api::V1, |text| Api::V2(keyspace(text))),
+        deadline: args.timeout.0,
+        tls,
+        batch_commands: false,
+        ..Default::default()
+    }
+}
+
+async fn connect(args: &Args) -> anyhow::Result<RawClient> {
+    RawClient::connect(&endpoints(args), options(args))
+        .await
+        .map_err(|error| advise(error.into()))
+}
+
+async fn connect_txn(args: &Args) -> anyhow::Result<TxnClient> {
+    TxnClient::connect(&endpoints(args), options(args))
+        .await
+        .map_err(|error| advise(error.into()))
+}
+
+/// Puts what to do before an error that does not say so itself.
+fn advise(error: anyhow::Error) -> anyhow::Error {
+    let Some(failed) = error.downcast_ref::<client::Error>() else {
+        return error;
+    };
+    match (failed, failed.hint()) {
+        (client::Error::PdUnreachable { .. } | client::Error::BadAddress { .. }, _) => error,
+        (client::Error::Tls { .. } | client::Error::Certificates(_), _) => {
+            error.context("check --ca-path, --cert-path and --key-path")
+        }
+        (_, Hint::Retry) => error.context("the request timed out; check `ferrite ctl store`, or raise --timeout"),
+        (_, Hint::Configuration) => error.context("check --pd-addr and --keyspace"),
+        (_, Hint::RetryTransaction) => error.context("nothing was committed; retry the transaction"),
+        (_, Hint::Undetermined | Hint::Refused) => error,
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,95 @@
+//! `found-pd`: a placement driver for a cluster that lost all of its own, made of what a store knows.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail};
+use base::{Ts, WallTime, codec};
+use engine::{Cf, Engine, keys};
+use net::random_id;
+use pd::log::file::FileLog;
+use pd::{MemberId, rescue};
+use raftstore::offline::Facts;
+
+use super::Disk;
+
+/// Rebuild PD from a store's data, after the data of all PD members is lost.
+///
+/// Stores keep their data. Placement rules, settings and etcd data are lost. See docs/how-to/recover.md.
+#[derive(Debug, clap::Args)]
+pub struct FoundArgs {
+    data_dir: PathBuf,
+    /// Confirm the change.
+    #[arg(long)]
+    yes: bool,
+}
+
+/// Runs the command. Regions are to have `replicas` copies.
+pub fn found(args: &FoundArgs, open: impl Fn(&Path) -> anyhow::Result<Disk>, replicas: usize) -> anyhow::Result<bool> {
+    let (disk, dir) = (open(&args.data_dir)?, args.data_dir.join("pd"));
+    let member = MemberId(random_id());
+    if dir.join("log").exists() {
+        bail!(
+            "{} already holds PD data: recover it with `ferrite ctl offline unsafe-recover-pd`, or move it aside if it is corrupt",
+            dir.display()
+        );
+    }
+    let facts = disk.facts()?;
+    let seen = rescue::Seen {
+        cluster: disk.cluster,
+        id: facts.iter().flat_map(ids).max().unwrap_or_default(),
+        ts: newest(&*disk.engine)?,
+        keyspace: last_keyspace(&*disk.engine)?,
+        regions: facts
+            .into_iter()
+            .filter(|facts| facts.state.holds_range() && !facts.is_removed())
+            .map(|facts| facts.region)
+            .collect(),
+    };
+    let count = seen.regions.len();
+    let begun = rescue::anew(member, seen, replicas as u32, WallTime::now());
+    let begun = begun.context("the store holds no region: use another store's directory")?;
+    if !args.yes {
+        eprintln!(
+            "nothing was changed: pass --yes to create a PD for cluster {} with {count} regions",
+            disk.cluster
+        );
+        return Ok(true);
+    }
+    std::fs::create_dir_all(&dir).with_context(|| format!("create directory {}", dir.display()))?;
+    FileLog::open(&dir, member)?
+        .begin(begun)
+        .context("write the initial PD state")?;
+    eprintln!("done: start this process first, with --role all, then the others");
+    Ok(true)
+}
+
+/// Of regions, peers and stores.
+fn ids(facts: &Facts) -> impl Iterator<Item = u64> + '_ {
+    let peers = facts.known.peers.iter().flat_map(|peer| [peer.id, peer.store_id]);
+    peers.chain([facts.region.id, facts.peer.0, facts.store.0])
+}
+
+/// The last keyspace that has keys, by its id. In a cluster of API V1, which needs none, it may be any number.
+fn last_keyspace(engine: &dyn Engine) -> anyhow::Result<u32> {
+    let (snapshot, mut last) = (engine.snapshot(), 0);
+    for (mode, cf) in [(b'r', Cf::RawDefault), (b'x', Cf::Write)] {
+        let mut keys = snapshot.cursor(cf, &keys::data_key(&[mode]), &keys::data_key(&[mode + 1]))?;
+        if let Some((key, _)) = keys.prev()?
+            && let Some(&[a, b, c]) = key.get(2..5)
+        {
+            last = last.max(u32::from_be_bytes([0, a, b, c]));
+        }
+    }
+    Ok(last)
+}
+
+/// The highest timestamp of a transaction that ended. Clocks may have been behind it.
+fn newest(engine: &dyn Engine) -> anyhow::Result<Ts> {
+    let snapshot = engine.snapshot();
+    let mut versions = snapshot.cursor(Cf::Write, &keys::data_key(b""), &keys::data_end_key(b""))?;
+    let mut newest = Ts(0);
+    while let Some((key, _)) = versions.next()? {
+        newest = newest.max(codec::decode_ts_desc(&key)?.1);
+    }
+    Ok(newest)
+}

@@ -1,0 +1,57 @@
+//! `unsafe-recover-pd`: a member of the placement driver goes on alone.
+
+use std::io::Write;
+use std::path::PathBuf;
+
+use anyhow::{Context, bail};
+use base::WallTime;
+use net::random_id;
+use pd::log::file::FileLog;
+use pd::{MemberId, rescue};
+use serde_json::json;
+
+use super::hold;
+use crate::output::Output;
+
+/// Make one PD member the only member, after half or more of the members are permanently lost.
+///
+/// Choose the survivor with the highest last term, then the highest last index. Never start the others with their old data.
+#[derive(Debug, clap::Args)]
+pub struct MemberArgs {
+    data_dir: PathBuf,
+    /// Confirm the change.
+    #[arg(long)]
+    yes: bool,
+}
+
+/// Runs the command.
+pub fn recover(out: &mut Output<impl Write>, args: &MemberArgs) -> anyhow::Result<bool> {
+    let dir = args.data_dir.join("pd");
+    if !dir.join("log").is_file() {
+        bail!(
+            "{} is not a PD data directory: pass the --data-dir of `ferrite server`",
+            args.data_dir.display()
+        );
+    }
+    let _held = hold(&args.data_dir)?;
+    let mut log = FileLog::open(&dir, MemberId(random_id()))?;
+    let stored = log.stored();
+    let alone = rescue::alone(stored, WallTime::now())?;
+    let alone = alone.context("this member's log shows that it was removed: use another member's data")?;
+    let last = rescue::last(stored);
+    let me = alone.identity.founders.first().map_or("", |me| me.name.as_str());
+    out.card(vec![
+        ("name", me.into()),
+        ("id", stored.identity.member.0.into()),
+        ("last_term", last.term.into()),
+        ("last", last.index.into()),
+        ("voters", json!(stored.snapshot.conf_state.voters)),
+    ])?;
+    if !args.yes {
+        eprintln!("nothing was changed: pass --yes to make it the only member");
+        return Ok(true);
+    }
+    log.begin(alone).context("write the recovered state")?;
+    eprintln!("done: start it as before, and add others with empty data directories (`ferrite server --role pd --join ..`)");
+    Ok(true)
+}

@@ -1,0 +1,224 @@
+//! `offline`: the data directory of a store that does not run. Shows its regions, checks and compares them, and lets regions go on that
+//! lost most of their voters for good ([`raftstore::rescue`]), and the placement driver ([`pd::rescue`]).
+
+mod found;
+mod member;
+pub(super) mod recover;
+mod report;
+mod show;
+
+use std::io::Write;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context, bail};
+use base::{ByteSize, ClusterId, RegionId, StoreId};
+use engine::Engine;
+use kv_server::data_dir::{self, DataDir};
+use raftstore::log::{EngineLog, RaftLog};
+use raftstore::offline::{self, Facts};
+use raftstore::snapshot::FileSnapshots;
+use raftstore::store;
+use serde_json::{Value, json};
+
+use super::output::Output;
+use super::text::Form;
+
+const EXAMPLES: &str = "\
+Examples:
+  ferrite ctl offline regions store-1                     what the store in ./store-1 holds
+  ferrite ctl offline check store-1                       whether its records agree with each other
+  ferrite ctl offline digest store-1 > 1                  to be compared with those of other stores
+  ferrite ctl offline unsafe-recover --lost-stores 4,5 store-1 store-2        print the plan
+  ferrite ctl offline unsafe-recover --lost-stores 4,5 --yes store-1 store-2  do it
+
+A data directory is what --data-dir of `ferrite server` names. Its store must not run. docs/how-to/recover.md has the steps.";
+
+/// Inspect and repair the data directory of a stopped store.
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct OfflineArgs {
+    /// Configuration file of the store, if it sets [engine] or [raft-log].
+    #[arg(long, value_name = "FILE", env = "FERRITE_CONFIG", global = true)]
+    config: Option<PathBuf>,
+    #[command(subcommand)]
+    act: Act,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Act {
+    /// List regions with range, epoch, peers, applied index and Raft log bounds.
+    Regions {
+        data_dir: PathBuf,
+    },
+    /// Show one region; exit code 1 if the store has no record of it.
+    Region {
+        data_dir: PathBuf,
+        id: u64,
+    },
+    /// Check the consistency of every region's log, state, membership and range; exit code 1 on errors.
+    Check {
+        data_dir: PathBuf,
+    },
+    /// Print a digest of each region's data: equal on all stores at the same applied index.
+    Digest {
+        data_dir: PathBuf,
+        /// Only this region.
+        #[arg(long)]
+        region: Option<u64>,
+    },
+    /// Compare the regions that two stores have in common; exit code 1 if data differs at the same applied index.
+    Compare {
+        data_dir: PathBuf,
+        other: PathBuf,
+        /// Only this region.
+        #[arg(long)]
+        region: Option<u64>,
+    },
+    /// Print this store's report for `unsafe-recover --reports` on other machines.
+    Report {
+        data_dir: PathBuf,
+    },
+    UnsafeRecover(recover::RecoverArgs),
+    DestroyRegion(recover::DestroyArgs),
+    CreateRegion(recover::CreateArgs),
+    UnsafeRecoverPd(member::MemberArgs),
+    FoundPd(found::FoundArgs),
+}
+
+/// The settings of a server's configuration file that offline commands use.
+pub struct Settings {
+    pub engine: engine::EngineConfig,
+    pub raft_log: raftstore::log::LogConfig,
+    /// `pd.replicas`.
+    pub replicas: usize,
+}
+
+/// Reads [`Settings`] from a configuration file, or returns the defaults if there is none.
+pub type LoadSettings = fn(Option<&Path>) -> anyhow::Result<Settings>;
+
+/// Runs the command.
+pub fn run(out: &mut Output<impl Write>, args: &OfflineArgs, load: LoadSettings) -> anyhow::Result<bool> {
+    let config = load(args.config.as_deref())?;
+    let open = |dir: &Path| Disk::open(dir, &config);
+    match &args.act {
+        Act::Regions { data_dir } => show::regions(&open(data_dir)?, out),
+        Act::Region { data_dir, id } => show::region(&open(data_dir)?, out, RegionId(*id)),
+        Act::Check { data_dir } => show::check(&open(data_dir)?, out),
+        Act::Digest { data_dir, region } => show::digests(&open(data_dir)?, out, region.map(RegionId)),
+        Act::Compare { data_dir, other, region } => show::compare(&open(data_dir)?, &open(other)?, out, region.map(RegionId)),
+        Act::Report { data_dir } => report::print(&open(data_dir)?),
+        Act::UnsafeRecover(args) => recover::recover(out, args, open),
+        Act::DestroyRegion(args) => recover::destroy(args, open),
+        Act::CreateRegion(args) => recover::create(out.form, args, open),
+        Act::UnsafeRecoverPd(args) => member::recover(out, args),
+        Act::FoundPd(args) => found::found(args, open, config.replicas),
+    }
+}
+
+/// What a store keeps on disk, held so that the store cannot start meanwhile.
+pub(super) struct Disk {
+    cluster: ClusterId,
+    id: StoreId,
+    engine: Arc<dyn Engine>,
+    log: Arc<EngineLog>,
+    snapshots: Arc<FileSnapshots>,
+    /// Given up last.
+    _held: DataDir,
+}
+
+impl Disk {
+    fn open(dir: &Path, config: &Settings) -> anyhow::Result<Disk> {
+        let data = dir.join("store");
+        if !data.join("engine").is_dir() {
+            bail!(
+                "{} is not a store's data directory: pass the --data-dir of `ferrite server`",
+                dir.display()
+            );
+        }
+        let held = hold(dir)?;
+        let engine = engine::open(&data.join("engine"), &config.engine)?;
+        kv_server::migrate::run(&*engine, &data)?;
+        let log = Arc::new(EngineLog::open(
+            &data.join("raft-log"),
+            &config.raft_log,
+            Box::new(end_process),
+        )?);
+        let snapshots = FileSnapshots::open(&data.join("snapshots")).context("open raft snapshots")?;
+        let ident = store::read_ident(&*engine)?;
+        let ident = ident.with_context(|| format!("the store in {} never joined a cluster", dir.display()))?;
+        Ok(Disk {
+            cluster: ClusterId(ident.cluster_id),
+            id: StoreId(ident.store_id),
+            engine,
+            log,
+            snapshots: Arc::new(snapshots),
+            _held: held,
+        })
+    }
+
+    fn facts(&self) -> anyhow::Result<Vec<Facts>> {
+        Ok(offline::read(self.id, &*self.engine, &*self.log)?)
+    }
+
+    fn engine(&self) -> Arc<dyn Engine> {
+        self.engine.clone()
+    }
+
+    fn log(&self) -> Arc<dyn RaftLog> {
+        self.log.clone()
+    }
+}
+
+/// Takes hold of a data directory whose process does not run.
+fn hold(dir: &Path) -> anyhow::Result<DataDir> {
+    belongs_to(rustix::process::geteuid().as_raw(), dir)?;
+    DataDir::open(dir, ByteSize(0)).map_err(|failure| match failure {
+        data_dir::Error::DirLocked { .. } => anyhow::Error::from(failure).context("the server is running: stop it first"),
+        failure => failure.into(),
+    })
+}
+
+/// Files that another user than the server's leaves in its directory are out of the server's reach afterwards.
+fn belongs_to(user: u32, dir: &Path) -> anyhow::Result<()> {
+    let owner = std::fs::metadata(dir)
+        .with_context(|| format!("look at {}", dir.display()))?
+        .uid();
+    if owner != user {
+        bail!(
+            "{} belongs to user id {owner}, whose server could not open files that you create: use `sudo -u '#{owner}' ...`",
+            dir.display()
+        );
+    }
+    Ok(())
+}
+
+/// What a failed sync has written is not known: the next start finds out.
+fn end_process(error: &raftstore::log::Error) {
+    eprintln!("ferrite: {}", base::log::chain(error));
+    std::process::exit(2);
+}
+
+fn border(form: Form, key: &[u8]) -> Value {
+    if key.is_empty() { Value::Null } else { form.print(key).into() }
+}
+
+/// The stores of some peers.
+fn stores<'a>(peers: impl Iterator<Item = &'a proto::metapb::Peer>) -> Value {
+    json!(peers.map(|peer| peer.store_id).collect::<Vec<_>>())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_is_for_its_owner_alone() {
+        let dir = tempfile::tempdir().unwrap();
+        let owner = dir.path().metadata().unwrap().uid();
+        belongs_to(owner, dir.path()).unwrap();
+        let refused = belongs_to(owner + 1, dir.path()).unwrap_err().to_string();
+        assert!(refused.contains(&format!("sudo -u '#{owner}'")), "{refused}");
+    }
+}

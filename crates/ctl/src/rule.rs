@@ -1,0 +1,281 @@
+//! `rule`: how many copies of which kind the regions of a range have, and on which stores.
+
+use std::io::Write;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use bytes::Bytes;
+use client::RawClient;
+use pd::rules::{RuleSet, default_rule};
+use proto::ferrite_pd::label_constraint::Op;
+use proto::ferrite_pd::placement_rule::Role;
+use proto::ferrite_pd::schedule::Kind;
+use proto::ferrite_pd::{CheckRulesRequest, LabelConstraint, PlacementRule, RuleName};
+use serde_json::{Value, json};
+
+use super::output::Output;
+use super::schedule::{asked, change, settings};
+use super::text::Form;
+
+/// Regions looked at with one question, and faults printed.
+const LOOK: u32 = 5000;
+const FAULTS_MAX: usize = 1000;
+
+const EXAMPLES: &str = "\
+Examples:
+  ferrite ctl rule set app/five --count 5 --start app: --end 'app;'
+      Five replicas of a range.
+
+  ferrite ctl rule set geo/lead --role leader --count 1 --constraint zone=z1
+  ferrite ctl rule set geo/rest --role follower --count 2 --constraint zone!=z1
+      Leaders in one zone, the other replicas elsewhere; without the second rule they are anywhere.
+
+  ferrite ctl rule check
+      Regions that do not satisfy the rules yet, with the reason.";
+
+/// Manage placement rules: the number, role and location of replicas for a key range.
+#[derive(Debug, clap::Subcommand)]
+#[command(after_help = EXAMPLES)]
+pub enum RuleAct {
+    /// List rules. `pd/default` applies where no other rule defines the voters.
+    List,
+    Set(SetArgs),
+    /// Delete a rule.
+    Remove {
+        /// Group and id, separated by `/`.
+        name: String,
+        /// Confirm a change that deletes replicas.
+        #[arg(long)]
+        yes: bool,
+    },
+    /// List regions that violate a rule or have an unreachable or lagging replica; exit code 1 if there are any.
+    Check,
+}
+
+/// Create or replace a rule.
+#[derive(Debug, clap::Args)]
+pub struct SetArgs {
+    /// Group and id, separated by `/`.
+    name: String,
+    /// Role of the replicas.
+    #[arg(long, default_value = "voter")]
+    role: RoleName,
+    /// Number of replicas.
+    #[arg(long, default_value_t = 3)]
+    count: u32,
+    /// Start key [default: unbounded].
+    #[arg(long, value_name = "KEY")]
+    start: Option<String>,
+    /// Exclusive end key [default: unbounded].
+    #[arg(long, value_name = "KEY")]
+    end: Option<String>,
+    /// Keys are transactional, not raw.
+    #[arg(long)]
+    pub txn: bool,
+    /// Label constraint: `zone=z1,z2` (one of), `zone!=z1` (none of), `zone` (exists) or `!zone` (absent). Can be repeated.
+    #[arg(long = "constraint", value_name = "LABEL", value_parser = constraint, allow_hyphen_values = true)]
+    constraints: Vec<LabelConstraint>,
+    /// Labels across which to spread the replicas [default: the cluster's location labels].
+    #[arg(long, value_delimiter = ',')]
+    location_labels: Vec<String>,
+    /// Order within the group.
+    #[arg(long, default_value_t = 0, allow_hyphen_values = true)]
+    index: i32,
+    /// Override earlier rules of the group in this range.
+    #[arg(long = "override")]
+    overrides: bool,
+    /// Confirm a change that deletes replicas.
+    #[arg(long)]
+    yes: bool,
+}
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum RoleName {
+    Voter,
+    Leader,
+    Follower,
+    Learner,
+}
+
+impl RoleName {
+    fn role(self) -> Role {
+        match self {
+            RoleName::Voter => Role::Voter,
+            RoleName::Leader => Role::Leader,
+            RoleName::Follower => Role::Follower,
+            RoleName::Learner => Role::Learner,
+        }
+    }
+}
+
+/// Reads a constraint.
+pub(super) fn constraint(text: &str) -> Result<LabelConstraint, String> {
+    let values = |values: &str| values.split(',').map(str::to_owned).collect::<Vec<_>>();
+    let (key, op, values) = match (text.split_once("!="), text.split_once('='), text.strip_prefix('!')) {
+        (Some((key, list)), ..) => (key, Op::NotIn, values(list)),
+        (_, Some((key, list)), _) => (key, Op::In, values(list)),
+        (.., Some(key)) => (key, Op::NotExists, Vec::new()),
+        _ => (text, Op::Exists, Vec::new()),
+    };
+    if key.is_empty() || values.iter().any(String::is_empty) {
+        return Err("expected zone=z1,z2 or zone!=z1 or zone or !zone".to_owned());
+    }
+    Ok(LabelConstraint {
+        key: key.to_owned(),
+        op: op as i32,
+        values,
+    })
+}
+
+/// The text of which [`constraint`] makes it.
+pub(super) fn constraint_text(constraint: &LabelConstraint) -> String {
+    let (key, values) = (&constraint.key, constraint.values.join(","));
+    match constraint.op() {
+        Op::In => format!("{key}={values}"),
+        Op::NotIn => format!("{key}!={values}"),
+        Op::Exists => key.clone(),
+        Op::NotExists => format!("!{key}"),
+    }
+}
+
+fn name(text: &str) -> anyhow::Result<(String, String)> {
+    let (group, id) = text
+        .split_once('/')
+        .with_context(|| format!("{text} is not a rule name: expected GROUP/ID"))?;
+    Ok((group.to_owned(), id.to_owned()))
+}
+
+/// Runs `rule`; `border` makes a region's border of a key, `time` bounds a change.
+pub async fn run(
+    client: &RawClient,
+    out: &mut Output<impl Write>,
+    act: &RuleAct,
+    border: impl Fn(Bytes) -> Bytes,
+    time: Duration,
+) -> anyhow::Result<bool> {
+    match act {
+        RuleAct::List => list(client, out).await,
+        RuleAct::Set(args) => {
+            let new = rule(out.form, args, border)?;
+            if !args.yes {
+                check_copies(client, out.form, &args.name, Some(&new)).await?;
+            }
+            change(client, Kind::PutRule(new), time).await
+        }
+        RuleAct::Remove { name: text, yes } => {
+            let (group, id) = name(text)?;
+            if !yes {
+                check_copies(client, out.form, text, None).await?;
+            }
+            change(client, Kind::DropRule(RuleName { group, id }), time).await
+        }
+        RuleAct::Check => check(client, out).await,
+    }
+}
+
+/// Errors if regions would have fewer copies that vote once `new` takes the place of the rule called `name`, and fewer than by default: they
+/// are deleted at once, though the next command may ask for them again.
+async fn check_copies(client: &RawClient, form: Form, name: &str, new: Option<&PlacementRule>) -> anyhow::Result<()> {
+    let name_of = |rule: &PlacementRule| format!("{}/{}", rule.group, rule.id);
+    let mut rules = settings(client).await?.rules;
+    let default = rules.iter().find(|rule| name_of(rule) == name_of(&default_rule(1)));
+    let wanted = default.map_or(1, |rule| rule.count);
+    let before = RuleSet::compile(rules.iter(), wanted)?;
+    rules.retain(|rule| name_of(rule) != name);
+    rules.extend(new.cloned());
+    match RuleSet::compile(rules.iter(), wanted)?.first_lacking(wanted as usize, &before) {
+        None => Ok(()),
+        Some((key, then, now)) => bail!(
+            "regions from \"{}\" on would have {then} instead of {now} voters: pass --yes to delete the other replicas",
+            form.print(key)
+        ),
+    }
+}
+
+fn rule(form: Form, args: &SetArgs, border: impl Fn(Bytes) -> Bytes) -> anyhow::Result<PlacementRule> {
+    let border = |key: &Option<String>| match key {
+        None => Ok(Bytes::new()),
+        Some(key) => form.parse(key).map(&border),
+    };
+    let (group, id) = name(&args.name)?;
+    Ok(PlacementRule {
+        group,
+        id,
+        start_key: border(&args.start)?,
+        end_key: border(&args.end)?,
+        role: args.role.role() as i32,
+        count: args.count,
+        constraints: args.constraints.clone(),
+        location_labels: args.location_labels.clone(),
+        index: args.index,
+        overrides: args.overrides,
+    })
+}
+
+async fn list(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::Result<bool> {
+    let answer = settings(client).await?;
+    let form = out.form;
+    let border = |key: &[u8]| if key.is_empty() { Value::Null } else { form.print(key).into() };
+    let rows = answer.rules.iter().map(|rule| {
+        let constraints: Vec<String> = rule.constraints.iter().map(constraint_text).collect();
+        vec![
+            ("rule", format!("{}/{}", rule.group, rule.id).into()),
+            ("start", border(&rule.start_key)),
+            ("end", border(&rule.end_key)),
+            ("role", rule.role().as_str_name().to_lowercase().into()),
+            ("count", rule.count.into()),
+            ("constraints", json!(constraints)),
+            ("location_labels", json!(rule.location_labels)),
+            ("index", rule.index.into()),
+            ("override", rule.overrides.into()),
+        ]
+    });
+    out.table(rows.collect())?;
+    Ok(true)
+}
+
+/// Looks at all regions, some thousands at a time, as the placement driver has others to serve.
+async fn check(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::Result<bool> {
+    let (cluster_id, mut start_key, mut regions, mut faults) = (client.pd().cluster_id(), Default::default(), 0, Vec::new());
+    loop {
+        let request = CheckRulesRequest {
+            cluster_id,
+            start_key,
+            limit: LOOK,
+        };
+        let answer = asked(client, |mut link| async move { link.check_rules(request).await }).await?;
+        regions += answer.regions;
+        faults.extend(answer.faults);
+        if answer.next_key.is_empty() || faults.len() > FAULTS_MAX {
+            break;
+        }
+        start_key = answer.next_key;
+    }
+    if faults.len() > FAULTS_MAX {
+        bail!("more than {FAULTS_MAX} of the first {regions} regions violate the rules");
+    }
+    let rows = faults
+        .iter()
+        .map(|fault| vec![("region", fault.region_id.into()), ("fault", fault.fault.as_str().into())]);
+    out.table(rows.collect())?;
+    if faults.is_empty() {
+        eprintln!("{regions} of {regions} regions satisfy the rules");
+    }
+    Ok(faults.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn constraints_are_read_and_printed() {
+        for text in ["zone=z1", "zone=z1,z2", "zone!=z1", "zone", "!zone"] {
+            let read = constraint(text).expect(text);
+            assert_eq!(constraint_text(&read), text);
+        }
+        for bad in ["", "=z1", "zone=", "zone=z1,", "!"] {
+            assert!(constraint(bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,311 @@
+//! The command line: what users type, and how it becomes configuration and work.
+
+use std::io::{self, Write};
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::Context;
+use base::log::LogFormat;
+use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
+use clap_complete::Shell;
+use futures::FutureExt;
+
+use crate::config::{ApiVersion, Config, Role};
+use crate::failure::Failure;
+use crate::node;
+use crate::playground::{self, PlaygroundArgs};
+
+/// What `--version` prints behind the name.
+const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("FERRITE_COMMIT"), ")");
+
+const EXAMPLES: &str = "\
+Examples:
+  ferrite server                      a single-node database in ./ferrite-data
+  ferrite playground --stores 3       three replicated stores in one process, on temporary data
+  ferrite ctl put greeting hello      write a key
+  ferrite ctl get greeting            read it
+
+Exit codes: 0 done, 1 no (not found, not valid), 2 error.";
+
+const SERVER_EXAMPLES: &str = "\
+Examples:
+  ferrite server
+      A single-node database: PD on 2379, store on 20160, status page on http://127.0.0.1:20180.
+
+  ferrite server --join 127.0.0.1:2379 --data-dir store-2 --addr 127.0.0.1:20161 --status-addr 127.0.0.1:20181
+      A second store for it. With three, every region has three replicas.
+
+  ferrite server --role pd
+  ferrite server --role store --join 127.0.0.1:2379
+      PD and a store in separate processes.
+
+  ferrite server --role pd --pd-addr 127.0.0.1:2379 --initial-cluster pd-1=127.0.0.1:2379,pd-2=127.0.0.1:3379,pd-3=127.0.0.1:4379
+      The first of three initial PD members. Stores pass all three addresses to --join.
+
+  ferrite server --role pd --pd-addr 127.0.0.1:5379 --join 127.0.0.1:2379
+      An additional PD member for an existing cluster.
+
+  ferrite server --config ferrite.toml --check-config
+      Validate a configuration. Exit code 1 if it has errors.
+
+Flags override the --config file, which overrides the defaults. --print-config shows the result.";
+
+/// A replicated, transactional key-value database that TiKV's clients use unmodified.
+#[derive(Debug, Parser)]
+#[command(name = "ferrite", version = VERSION, after_help = EXAMPLES, arg_required_else_help = true, max_term_width = 110)]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    Server(Box<ServerArgs>),
+    Playground(PlaygroundArgs),
+    Ctl(ctl::Args),
+    /// Print completions for a shell.
+    ///
+    /// For example: `ferrite completions bash > /etc/bash_completion.d/ferrite`.
+    Completions {
+        shell: Shell,
+    },
+}
+
+/// Run a store, a placement driver (PD), or both.
+///
+/// Without flags, this runs both as a single-node database. --join adds a store to an existing cluster.
+#[derive(Debug, Default, Args)]
+#[command(after_help = SERVER_EXAMPLES)]
+pub struct ServerArgs {
+    /// What to run: PD, a store, or both [default: all; store with --join].
+    #[arg(long, value_enum)]
+    role: Option<Role>,
+    /// Data directory; created if missing [default: ./ferrite-data].
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// API version; cannot change after the first start [default: v1].
+    #[arg(long, value_enum)]
+    api_version: Option<ApiVersion>,
+
+    /// Location labels of the store, such as zone=z1,host=h1.
+    #[arg(long, value_name = "KEY=VALUE", value_delimiter = ',')]
+    labels: Option<Vec<String>>,
+
+    /// Listen address of the store [default: 127.0.0.1:20160].
+    #[arg(long, value_name = "IP:PORT", help_heading = "Addresses")]
+    addr: Option<String>,
+    /// Store address that clients and other nodes use [default: --addr].
+    #[arg(long, value_name = "HOST:PORT", help_heading = "Addresses")]
+    advertise_addr: Option<String>,
+    /// Listen address of PD [default: 127.0.0.1:2379].
+    #[arg(long, value_name = "IP:PORT", help_heading = "Addresses")]
+    pd_addr: Option<String>,
+    /// PD address that clients and other nodes use [default: --pd-addr].
+    #[arg(long, value_name = "HOST:PORT", help_heading = "Addresses")]
+    advertise_pd_addr: Option<String>,
+    /// Listen address for status, metrics and profiles; "" disables it [default: 127.0.0.1:20180].
+    #[arg(long, value_name = "IP:PORT", help_heading = "Addresses")]
+    status_addr: Option<String>,
+    /// All initial PD members, including this one: pd-1=HOST:PORT,pd-2=HOST:PORT,...
+    #[arg(long, value_name = "NAME=HOST:PORT", value_delimiter = ',', help_heading = "Addresses")]
+    initial_cluster: Option<Vec<String>>,
+    /// Name of this PD member [default: derived from its address].
+    #[arg(long, value_name = "NAME", help_heading = "Addresses")]
+    name: Option<String>,
+    /// Comma-separated PD addresses of the cluster to join.
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', help_heading = "Addresses")]
+    join: Option<Vec<String>>,
+    /// CA certificate (PEM). Enables mutual TLS on every port.
+    #[arg(long, value_name = "FILE", help_heading = "TLS")]
+    ca_path: Option<PathBuf>,
+    /// Certificate of this process (PEM).
+    #[arg(long, value_name = "FILE", help_heading = "TLS")]
+    cert_path: Option<PathBuf>,
+    /// Private key of the certificate (PEM).
+    #[arg(long, value_name = "FILE", help_heading = "TLS")]
+    key_path: Option<PathBuf>,
+    /// Allow non-loopback addresses without TLS.
+    #[arg(long, help_heading = "Addresses")]
+    allow_insecure: bool,
+
+    /// Configuration file (TOML); docs/reference/configuration.md lists the options.
+    #[arg(long, value_name = "FILE", env = "FERRITE_CONFIG", help_heading = "Configuration")]
+    config: Option<PathBuf>,
+    /// Validate the configuration, print all errors, and exit.
+    #[arg(long, help_heading = "Configuration")]
+    check_config: bool,
+    /// Print the effective configuration and exit.
+    #[arg(long, help_heading = "Configuration")]
+    print_config: bool,
+
+    #[command(flatten)]
+    log: LogArgs,
+}
+
+/// What is logged, for every command that runs servers.
+#[derive(Clone, Debug, Default, Args)]
+pub struct LogArgs {
+    /// Level (error, warn, info, debug, trace) or filter such as info,raftstore=debug [default: info].
+    #[arg(long, value_name = "LEVEL", help_heading = "Logs")]
+    pub log_level: Option<String>,
+    /// Format of the log on standard error [default: text].
+    #[arg(long, value_enum, value_name = "FORMAT", help_heading = "Logs")]
+    pub log_format: Option<Format>,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum Format {
+    /// For people.
+    Text,
+    /// For programs: one object a line.
+    Json,
+}
+
+impl LogArgs {
+    /// Puts the flags over `config`.
+    pub fn apply(self, config: &mut Config) {
+        if let Some(level) = self.log_level {
+            config.log.level = level;
+        }
+        if let Some(format) = self.log_format {
+            config.log.format = match format {
+                Format::Text => LogFormat::Text,
+                Format::Json => LogFormat::Json,
+            };
+        }
+    }
+}
+
+impl ServerArgs {
+    /// The file of `--config` under the flags.
+    fn into_config(self) -> Result<Config, Failure> {
+        let role = self.role.or(self.join.is_some().then_some(Role::Store));
+        let mut config = match &self.config {
+            Some(path) => Config::load(path, role)?,
+            None => Config::default(),
+        };
+        let Config {
+            server, pd, security, ..
+        } = &mut config;
+        // What --join implies gives way to a role that the file names.
+        set(&mut server.role, if self.config.is_some() { self.role } else { role });
+        set(&mut server.data_dir, self.data_dir);
+        set(&mut server.api_version, self.api_version);
+        set(&mut server.labels, self.labels);
+        set(&mut server.addr, self.addr);
+        set(&mut server.advertise_addr, self.advertise_addr);
+        set(&mut server.status_addr, self.status_addr);
+        set(&mut pd.addr, self.pd_addr);
+        set(&mut pd.advertise_addr, self.advertise_pd_addr);
+        set(&mut pd.name, self.name);
+        set(&mut pd.initial_cluster, self.initial_cluster);
+        set(&mut pd.join, self.join);
+        set(&mut security.ca_path, self.ca_path);
+        set(&mut security.cert_path, self.cert_path);
+        set(&mut security.key_path, self.key_path);
+        server.allow_insecure |= self.allow_insecure;
+        self.log.apply(&mut config);
+        Ok(config)
+    }
+}
+
+fn set<T>(option: &mut T, flag: Option<T>) {
+    if let Some(value) = flag {
+        *option = value;
+    }
+}
+
+/// Runs the command line of this process; the outcome is its exit code.
+pub fn main() -> ExitCode {
+    let cli = match Cli::try_parse() {
+        Ok(cli) => cli,
+        Err(error) => {
+            // Help and version go to standard output and are no error; a full pipe there is nobody's business.
+            let _ = error.print();
+            return ExitCode::from(error.exit_code() as u8);
+        }
+    };
+    match run(cli.command) {
+        Ok(code) => code,
+        Err(error) => {
+            eprintln!("ferrite: {}", base::log::chain(error.as_ref()));
+            ExitCode::from(2)
+        }
+    }
+}
+
+fn run(command: Command) -> anyhow::Result<ExitCode> {
+    match command {
+        Command::Server(args) => server(*args),
+        Command::Playground(args) => playground::run(args).map(|()| ExitCode::SUCCESS),
+        // Boxed: tokio polls it at several places, and each would be compiled with all of `ctl` in it.
+        Command::Ctl(args) => ctl_runtime()?.block_on(ctl::run(args, offline_settings).boxed_local()),
+        Command::Completions { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Cli::command(), "ferrite", &mut script);
+            print(&script)
+        }
+    }
+}
+
+fn offline_settings(path: Option<&std::path::Path>) -> anyhow::Result<ctl::Settings> {
+    let config = path
+        .map(|path| Config::load(path, Some(Role::Store)))
+        .transpose()?
+        .unwrap_or_default();
+    Ok(ctl::Settings {
+        engine: config.engine,
+        raft_log: config.raft_log,
+        replicas: config.pd.replicas,
+    })
+}
+
+fn server(args: ServerArgs) -> anyhow::Result<ExitCode> {
+    let (check, print_config) = (args.check_config, args.print_config);
+    let config = args.into_config();
+    if check {
+        return Ok(check_config(config));
+    }
+    let config = config?;
+    if print_config {
+        return print(config.to_toml().as_bytes());
+    }
+    let faults = config.validate();
+    if !faults.is_empty() {
+        return Err(Failure::Config { faults }.into());
+    }
+    node::run(config)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Whether the configuration would be taken: faults to standard error, one a line.
+fn check_config(config: Result<Config, Failure>) -> ExitCode {
+    let (faults, warnings) = match config {
+        Ok(config) => (config.validate(), config.warnings()),
+        Err(error) => (vec![base::log::chain(&error).to_string()], Vec::new()),
+    };
+    for line in faults.iter().chain(&warnings) {
+        eprintln!("{line}");
+    }
+    if faults.is_empty() {
+        eprintln!("configuration is valid");
+        return ExitCode::SUCCESS;
+    }
+    ExitCode::from(1)
+}
+
+/// Writes data to standard output; a reader that went away (`| head`) is no error.
+fn print(data: &[u8]) -> anyhow::Result<ExitCode> {
+    let mut out = io::stdout().lock();
+    match out.write_all(data).and_then(|()| out.flush()) {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error).context("write to standard output"),
+        _ => Ok(ExitCode::SUCCESS),
+    }
+}
+
+fn ctl_runtime() -> anyhow::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .context("start the runtime")
+}

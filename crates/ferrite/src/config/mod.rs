@@ -1,0 +1,457 @@
+//! Configuration of a process: defaults, under a TOML file, under command line flags.
+//!
+//! [`Config::load`] reads a file and tells every unknown key at once; [`Config::validate`] tells every fault of the values at
+//! once and changes nothing. The docs of the options here are what `docs/reference/configuration.md` and `config.example.toml` are made
+//! of (`docs.rs`); a test fails when those are stale.
+
+#[cfg(test)]
+mod docs;
+mod load;
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::path::PathBuf;
+
+use base::log::LogFormat;
+use base::options::SectionDoc;
+use base::{ByteSize, Span, section};
+use engine::EngineConfig;
+use net::access::Policy;
+use net::security::Security;
+use pd::merges;
+use raftstore::log::LogConfig;
+use serde::{Deserialize, Serialize};
+
+pub use load::LoadError;
+
+pub use kv_server::transport::TransportConfig;
+pub use net::addr::{NamedAddr, listen_addr, strip_scheme};
+pub use net::security::SecurityConfig;
+pub use storage::ApiVersion;
+
+/// Which parts of Ferrite a process runs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum Role {
+    /// PD and a store.
+    #[default]
+    All,
+    /// Only PD.
+    Pd,
+    /// Only a store.
+    Store,
+}
+
+impl Role {
+    pub fn has_pd(self) -> bool {
+        self != Role::Store
+    }
+
+    pub fn has_store(self) -> bool {
+        self != Role::Pd
+    }
+}
+
+section! { "server",
+    /// The process's role, data directory and addresses.
+    pub struct ServerConfig {
+        /// `all` (PD and a store), `pd`, or `store`, which `--join` implies.
+        pub role: Role = Role::All,
+        /// Data directory, created if missing. Only one process can use it at a time.
+        pub data_dir: PathBuf = PathBuf::from("ferrite-data"),
+        /// Listen address of the store, for clients and other stores. Port 0 picks a free port.
+        pub addr: String = "127.0.0.1:20160".into(),
+        /// The store's `host:port` as others reach it. Defaults to `addr`; required if that is 0.0.0.0.
+        pub advertise_addr: String = String::new(),
+        /// Listen address for status, metrics and profiles. Uses TLS if `[security]` is set. Empty disables it.
+        pub status_addr: String = "127.0.0.1:20180".into(),
+        /// Location labels of the store, such as `["zone=z1", "host=h1"]`. `ferrite ctl scheduler location-labels` selects the
+        /// ones across which replicas are spread.
+        pub labels: Vec<String> = Vec::new(),
+        /// Free space below which a store is almost full. A region rejects new data with `DiskFull` while its leader is almost
+        /// full, or no healthy majority has space. Deletes, commits and lock resolution continue. A process does not start with
+        /// less than a quarter of this. 0 disables the check.
+        pub disk_reserve: ByteSize = ByteSize::mib(256),
+        /// How often expired raw values are deleted. They are invisible as soon as they expire. At least 1s, or 0 for never.
+        pub expired_sweep: Span = Span::secs(3_600),
+        /// Keys read or written per second above which a region is hot. A region that is hot for 10 s is split where that halves
+        /// its load. 0 disables this criterion.
+        pub split_qps: u64 = 50_000,
+        /// Bytes read or written per second above which a region is hot. 0 disables this criterion.
+        pub split_byte_rate: ByteSize = ByteSize::mib(200),
+        /// CPU time of a region's requests, in percent of one core, above which it is hot. 0 disables this criterion.
+        pub split_cpu: u32 = 50,
+        /// `v1`, `v1ttl` (raw only, with TTL) or `v2` (keyspaces and TTL). Must be the same on all stores, and cannot change
+        /// after the first start.
+        pub api_version: ApiVersion = ApiVersion::V1,
+        /// Allow listening on non-loopback addresses without TLS.
+        pub allow_insecure: bool = false,
+        /// Network threads, up to 256. 0 means one per core, between 2 and 8.
+        pub grpc_threads: usize = 0,
+        /// Run threads under Linux's `SCHED_BATCH` policy. This raises throughput on a dedicated machine, and latency when other programs keep the
+        /// cores busy. A policy that the process was started with is kept.
+        pub batch_scheduling: bool = false,
+        /// Host names that HTTP requests without a client certificate may use, in addition to `localhost`, IP addresses and the advertised names.
+        /// This prevents DNS rebinding. If empty, only loopback listeners check the name. `["*"]` allows every name.
+        pub allowed_hosts: Vec<String> = Vec::new(),
+        /// Connections served at once per listener; more wait. From 10 to 1000000.
+        pub connections_max: usize = 10_000,
+        /// How long a graceful shutdown waits for requests in flight. At most 1m.
+        pub drain: Span = Span::secs(5),
+    }
+}
+
+section! { "pd",
+    /// This process's PD member, and the PD cluster to join.
+    pub struct PdConfig {
+        /// Listen address of PD, for gRPC and HTTP. Port 0 picks a free port.
+        pub addr: String = "127.0.0.1:2379".into(),
+        /// PD's `host:port` as others reach it. Defaults to `addr`; required if that is 0.0.0.0.
+        pub advertise_addr: String = String::new(),
+        /// Name of this member. Defaults to its name in `initial-cluster`, to `pd-1` for a single member, or to a name derived
+        /// from its address.
+        pub name: String = String::new(),
+        /// All initial PD members, including this one: `["pd-1=host:port", ...]`. Usually three, at most seven, and the same on
+        /// each. Empty starts a single member. Used only at the first start.
+        pub initial_cluster: Vec<String> = Vec::new(),
+        /// PD addresses of the cluster to join: `["host:port"]`. Requires `server.role`, because a process with PD joins as a new
+        /// member. Empty starts a new cluster.
+        pub join: Vec<String> = Vec::new(),
+        /// Replicas per region: 1, 3, 5 or 7. Used only when the cluster is created.
+        pub replicas: usize = 3,
+        /// Raw keys at which the initial regions are split. Used only when the cluster is created.
+        pub split_keys: Vec<String> = Vec::new(),
+        /// Transactional keys at which the initial regions are split. Used only when the cluster is created.
+        pub split_txn_keys: Vec<String> = Vec::new(),
+        /// How long overwritten and deleted versions stay readable. At least 1s, or 0 to leave GC to clients. Automatic GC pauses
+        /// for a keyspace while a client, such as TiDB, advances its safe point.
+        pub gc_life_time: Span = Span::secs(86_400),
+        /// How long a region of at most 20 MiB and 200,000 keys must be unchanged before it is merged. 0 disables merging. Use 0
+        /// if `raft.region-max-size` is below 64 MiB or `raft.region-max-keys` is below 640,000, or merged regions would split
+        /// again.
+        pub merge_after: Span = Span::secs(3_600),
+    }
+}
+
+section! { "log",
+    /// Logging to standard error.
+    pub struct LoggingConfig {
+        /// `error`, `warn`, `info`, `debug` or `trace`, or a filter such as `info,raftstore=debug`.
+        pub level: String = "info".into(),
+        /// `text`, or `json` for one object per line.
+        pub format: LogFormat = LogFormat::Text,
+    }
+}
+
+/// Everything that can be configured.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Config {
+    pub server: ServerConfig,
+    pub pd: PdConfig,
+    pub engine: EngineConfig,
+    pub raft: raftstore::Config,
+    #[serde(rename = "raft-log")]
+    pub raft_log: LogConfig,
+    pub transport: TransportConfig,
+    pub security: SecurityConfig,
+    pub log: LoggingConfig,
+}
+
+/// Every section in the order of the reference page.
+pub const SECTIONS: [SectionDoc; 8] = [
+    ServerConfig::DOC,
+    PdConfig::DOC,
+    EngineConfig::DOC,
+    raftstore::Config::DOC,
+    LogConfig::DOC,
+    TransportConfig::DOC,
+    SecurityConfig::DOC,
+    LoggingConfig::DOC,
+];
+
+/// Collects what is wrong: one line a fault, `raft.election-ticks = 1: wanted more than raft.heartbeat-ticks (2)`.
+#[derive(Default)]
+struct Faults(Vec<String>);
+
+impl Faults {
+    fn add(&mut self, key: &str, value: impl fmt::Display, wanted: impl fmt::Display) {
+        self.0.push(format!("{key} = {value}: expected {wanted}"));
+    }
+
+    fn within<T: PartialOrd + fmt::Display>(&mut self, key: &str, value: T, min: T, max: T) {
+        if value < min || value > max {
+            self.add(key, value, format_args!("{min} to {max}"));
+        }
+    }
+
+    fn at_least<T: PartialOrd + fmt::Display>(&mut self, key: &str, value: T, min: T) {
+        if value < min {
+            self.add(key, value, format_args!("at least {min}"));
+        }
+    }
+
+    fn listener(&mut self, key: &str, addr: &str, is_safe: bool) {
+        match listen_addr(addr) {
+            Err(wanted) => self.add(key, format_args!("{addr:?}"), wanted),
+            Ok(parsed) if !parsed.ip().is_loopback() && !is_safe => self.add(
+                key,
+                format_args!("{addr:?}"),
+                "a loopback address, or TLS in [security]; --allow-insecure permits unencrypted, unauthenticated access",
+            ),
+            Ok(_) => {}
+        }
+    }
+
+    /// Others are told to dial `addr` unless something else is advertised.
+    fn advertised(&mut self, key: &str, addr: &str, advertised: &str) {
+        if advertised.is_empty() && listen_addr(addr).is_ok_and(|addr| addr.ip().is_unspecified()) {
+            self.add(
+                key,
+                "\"\"",
+                format_args!("host:port, because other machines cannot connect to {addr}"),
+            );
+        }
+        if !advertised.is_empty() {
+            self.dialled(key, advertised);
+        }
+    }
+
+    fn dialled(&mut self, key: &str, addr: &str) {
+        let port = addr
+            .rsplit_once(':')
+            .filter(|(host, _)| !host.is_empty())
+            .and_then(|(_, port)| port.parse::<u16>().ok());
+        if port.is_none_or(|port| port == 0) {
+            self.add(key, format_args!("{addr:?}"), "host:port, such as \"10.0.0.1:2379\"");
+        }
+    }
+}
+
+impl PdConfig {
+    /// The placement drivers that begin together; those that cannot be read are left out.
+    pub fn founders(&self) -> Vec<NamedAddr> {
+        self.initial_cluster.iter().filter_map(|one| NamedAddr::parse(one)).collect()
+    }
+
+    /// Where others dial this placement driver, unless its port is not known before it listens.
+    fn dialled(&self) -> &str {
+        if self.advertise_addr.is_empty() {
+            &self.addr
+        } else {
+            &self.advertise_addr
+        }
+    }
+
+    /// The name of this placement driver, which others dial at `address`.
+    pub fn member_name(&self, address: &str) -> String {
+        let founder = self.founders().into_iter().find(|founder| founder.addr == address);
+        match founder {
+            _ if !self.name.is_empty() => self.name.clone(),
+            Some(founder) => founder.name,
+            None if self.join.is_empty() => "pd-1".to_owned(),
+            None => format!("pd-{address}"),
+        }
+    }
+}
+
+/// Most placement drivers of a cluster: more make it no safer, and each write slower.
+const MEMBERS_MAX: usize = 7;
+
+impl Config {
+    /// Every fault of the values, one line each; empty when there is none. Changes nothing; reads the files of `[security]`, and looks whether
+    /// the data directory has a placement driver.
+    pub fn validate(&self) -> Vec<String> {
+        let mut faults = Faults::default();
+        self.validate_server(&mut faults);
+        self.validate_transport(&mut faults);
+        self.validate_security(&mut faults);
+        [
+            faults.0,
+            self.engine.validate(),
+            self.raft.validate(),
+            self.raft_log.validate(),
+        ]
+        .concat()
+    }
+
+    fn validate_server(&self, faults: &mut Faults) {
+        let Config { server, pd, log, .. } = self;
+        let is_safe = server.allow_insecure || self.security.is_on();
+        if server.role.has_store() {
+            faults.listener("server.addr", &server.addr, is_safe);
+            faults.advertised("server.advertise-addr", &server.addr, &server.advertise_addr);
+        }
+        if server.role.has_pd() {
+            faults.listener("pd.addr", &pd.addr, is_safe);
+            faults.advertised("pd.advertise-addr", &pd.addr, &pd.advertise_addr);
+        }
+        if !server.status_addr.is_empty() {
+            let is_safe = server.allow_insecure || (self.security.is_on() && self.security.status_client_cert);
+            faults.listener("server.status-addr", &server.status_addr, is_safe);
+        }
+        for addr in &pd.join {
+            faults.dialled("pd.join", strip_scheme(addr));
+        }
+        self.validate_members(faults);
+        for label in &server.labels {
+            if label
+                .split_once('=')
+                .is_none_or(|(key, value)| key.is_empty() || value.is_empty())
+            {
+                faults.add("server.labels", format_args!("{label:?}"), "key=value, such as \"zone=z1\"");
+            }
+        }
+        if server.data_dir.as_os_str().is_empty() {
+            faults.add("server.data-dir", "\"\"", "a directory");
+        }
+        faults.within("server.grpc-threads", server.grpc_threads, 0, 256);
+        faults.within("server.connections-max", server.connections_max, 10, 1_000_000);
+        faults.within("server.drain", server.drain, Span::millis(0), Span::secs(60));
+        for (name, keys) in [("pd.split-keys", &pd.split_keys), ("pd.split-txn-keys", &pd.split_txn_keys)] {
+            if keys.iter().any(String::is_empty) {
+                faults.add(name, format_args!("{keys:?}"), "non-empty keys");
+            }
+        }
+        if pd.replicas % 2 == 0 || pd.replicas > 7 {
+            faults.add("pd.replicas", pd.replicas, "1, 3, 5 or 7");
+        }
+        if server.expired_sweep > Span::millis(0) && server.expired_sweep < Span::secs(1) {
+            faults.add("server.expired-sweep", server.expired_sweep, "0, or at least 1s");
+        }
+        if pd.gc_life_time > Span::millis(0) && pd.gc_life_time < Span::secs(1) {
+            faults.add("pd.gc-life-time", pd.gc_life_time, "0, or at least 1s");
+        }
+        if let Err(why) = base::log::check_filter(&log.level) {
+            faults.add(
+                "log.level",
+                format_args!("{:?}", log.level),
+                format_args!("a level such as \"info\", or a filter ({why})"),
+            );
+        }
+    }
+
+    fn validate_members(&self, faults: &mut Faults) {
+        let Config { server, pd, .. } = self;
+        if server.role == Role::Store && pd.join.is_empty() {
+            faults.add(
+                "pd.join",
+                "[]",
+                "the address of a PD member, because server.role is \"store\"",
+            );
+        }
+        let shown = format!("{:?}", pd.initial_cluster);
+        let mut wanted = |wanted| faults.add("pd.initial-cluster", &shown, wanted);
+        // Once it is a member the list is not looked at any more, and its address may be another.
+        let begins = !server.data_dir.join("pd/log").exists();
+        let founders = pd.founders();
+        let names: BTreeSet<&str> = founders.iter().map(|one| &*one.name).collect();
+        let addrs: BTreeSet<&str> = founders.iter().map(|one| &*one.addr).collect();
+        match founders.len() {
+            _ if pd.initial_cluster.is_empty() => return,
+            _ if server.role == Role::Store => wanted("no value, because server.role is \"store\": use pd.join"),
+            _ if !pd.join.is_empty() => wanted("no value, because pd.join is set: a member either starts a cluster or joins one"),
+            count if count != pd.initial_cluster.len() => {
+                wanted("name=host:port for each member, such as \"pd-1=10.0.0.1:2379\"")
+            }
+            count if count > MEMBERS_MAX => wanted("at most 7 PD members"),
+            count if names.len() < count || addrs.len() < count => wanted("unique names and addresses"),
+            _ if begins && !addrs.contains(pd.dialled()) => {
+                wanted("an entry for this member that matches pd.advertise-addr or pd.addr")
+            }
+            _ => {}
+        }
+        for founder in &founders {
+            faults.dialled("pd.initial-cluster", &founder.addr);
+        }
+    }
+
+    /// Settings that are valid but probably unintended, one line each.
+    pub fn warnings(&self) -> Vec<String> {
+        let Config { pd, raft, security, .. } = self;
+        let mut warnings = Vec::new();
+        let is_small = raft.region_max_size.0 < merges::WHOLE_BYTES_MAX || raft.region_max_keys < merges::WHOLE_KEYS_MAX;
+        if is_small && !pd.merge_after.0.is_zero() {
+            warnings.push(format!(
+                "pd.merge-after = {}: merged regions can exceed raft.region-max-size ({}) or raft.region-max-keys ({}) and split again; set it to \"0s\" on all PD members",
+                pd.merge_after, raft.region_max_size, raft.region_max_keys
+            ));
+        }
+        if security.is_on() && security.peer_allowed_cn.is_empty() {
+            warnings.push("security.peer-allowed-cn is not set: any client certificate can act as a store or PD member".into());
+        }
+        if security.is_on() && security.admin_allowed_cn.is_empty() {
+            warnings.push("security.admin-allowed-cn is not set: any client certificate can administer the cluster".into());
+        }
+        warnings
+    }
+
+    /// The access rules of the store's and PD's ports.
+    pub fn access_policy(&self) -> Policy {
+        Policy {
+            peers: self.security.peer_allowed_cn.clone(),
+            admins: self.security.admin_allowed_cn.clone(),
+            allowed_hosts: self.server.allowed_hosts.clone(),
+            own_hosts: vec![self.server.advertise_addr.clone(), self.pd.advertise_addr.clone()],
+        }
+    }
+
+    fn validate_security(&self, faults: &mut Faults) {
+        let security = &self.security;
+        let paths = [
+            ("security.ca-path", &security.ca_path),
+            ("security.cert-path", &security.cert_path),
+            ("security.key-path", &security.key_path),
+        ];
+        if !security.is_on() {
+            let lists = [
+                ("security.cert-allowed-cn", &security.cert_allowed_cn),
+                ("security.peer-allowed-cn", &security.peer_allowed_cn),
+                ("security.admin-allowed-cn", &security.admin_allowed_cn),
+            ];
+            for (key, names) in lists.into_iter().filter(|(_, names)| !names.is_empty()) {
+                faults.add(
+                    key,
+                    format_args!("{names:?}"),
+                    "ca-path, cert-path and key-path to be set too",
+                );
+            }
+            return;
+        }
+        let missing = paths.iter().filter(|(_, path)| path.as_os_str().is_empty());
+        let missing: Vec<&str> = missing.map(|(key, _)| *key).collect();
+        missing
+            .iter()
+            .for_each(|key| faults.add(key, "\"\"", "a file, because TLS requires ca-path, cert-path and key-path"));
+        if missing.is_empty()
+            && let Err(error) = Security::open(security)
+        {
+            faults.0.push(format!("security: {}", base::log::chain(&error)));
+        }
+    }
+
+    fn validate_transport(&self, faults: &mut Faults) {
+        let transport = &self.transport;
+        faults.within("transport.queue-max", transport.queue_max, 128, 1_048_576);
+        faults.at_least("transport.snapshot-rate", transport.snapshot_rate, ByteSize::mib(1));
+        faults.within("transport.snapshots-max", transport.snapshots_max, 1, 64);
+    }
+
+    /// The configuration as a TOML file would hold it.
+    pub fn to_toml(&self) -> String {
+        toml::to_string(self).expect("every option has a TOML form")
+    }
+
+    /// Threads that serve the network, once 0 is replaced by what the machine has.
+    pub fn grpc_threads(&self) -> usize {
+        match self.server.grpc_threads {
+            0 => std::thread::available_parallelism()
+                .map_or(2, |cores| cores.get())
+                .clamp(2, 8),
+            threads => threads,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,37 @@
+//! Why a process does not start, or ends early: each in one line that says what to do.
+
+use std::path::PathBuf;
+
+use base::ClusterId;
+
+use crate::config::LoadError;
+
+/// Ends the process with exit code 2.
+#[derive(Debug, thiserror::Error)]
+pub enum Failure {
+    #[error(transparent)]
+    Load(#[from] LoadError),
+    /// Values that contradict their bounds; a line each.
+    #[error("{}", .faults.join("\n"))]
+    Config { faults: Vec<String> },
+    #[error("log level")]
+    LogLevel(String),
+    #[error(transparent)]
+    DataDir(#[from] kv_server::data_dir::Error),
+    #[error("data directory {} belongs to cluster {found}, but PD belongs to cluster {wanted}; join with another --data-dir", .dir.display())]
+    WrongCluster {
+        dir: PathBuf,
+        found: ClusterId,
+        wanted: ClusterId,
+    },
+    #[error("data directory {} holds data of API version {found}, not {wanted}; start with --api-version {found}", .dir.display())]
+    ApiVersion {
+        dir: PathBuf,
+        found: String,
+        wanted: &'static str,
+    },
+    #[error("the cluster holds data of API version {found}, not {wanted}; start with --api-version {found}")]
+    ClusterApiVersion { found: String, wanted: &'static str },
+    #[error("open the placement driver's data in {}", .dir.display())]
+    PdData { dir: PathBuf, source: pd::log::Error },
+}

@@ -1,0 +1,238 @@
+//! The placement driver of a process: its state on disk, its threads, its listener.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Context;
+use base::MonoTime;
+use net::listen::{self, Listener, Served};
+use net::security::Security;
+use pd::log::Stored;
+use pd::log::file::FileLog;
+use pd::{Handle, MemberId, Options, Pd, Reply, Request};
+use pd_server::etcd;
+use pd_server::http_api;
+use pd_server::peers::begin::{self, With};
+use pd_server::peers::{Links, Peers};
+use pd_server::service;
+use pd_server::{clock, gc_driver, health};
+use proto::ferrite_pd::Member;
+use tls::Dialer;
+use tokio::task::JoinHandle;
+use tracing::{info, warn};
+
+use super::{PD, blocking, end_process, random_id, with_address};
+use crate::config::{Config, strip_scheme};
+use crate::failure::Failure;
+use crate::status::{PdReport, Status};
+
+/// How long a start waits for a member to lead, at a time, before it says so.
+const LEADER_PATIENCE: Duration = Duration::from_secs(10);
+
+/// A running member of the placement driver.
+pub struct PdNode {
+    /// Where clients dial it, `host:port`.
+    pub address: String,
+    pd: Pd,
+    listener: Listener,
+    /// Work beside it, which ends with it: moves safe points; tells the others who this is.
+    tasks: Vec<JoinHandle<()>>,
+}
+
+impl PdNode {
+    /// Starts on the data in `dir`, or as a new member there, and serves on `port`. Waits until a member leads.
+    pub async fn start(
+        config: &Config,
+        security: &Security,
+        dir: &Path,
+        port: std::net::TcpListener,
+        status: &Status,
+    ) -> anyhow::Result<PdNode> {
+        let address = with_address(&config.pd.advertise_addr, port.local_addr()?);
+        let dialer = &security.dialer;
+        let log = open(dir).await?;
+        let id = log.stored().identity.member;
+        let known = pd::rescue::state(log.stored())
+            .ok()
+            .and_then(|mut state| state.members.remove(&id));
+        let me = Member {
+            id: id.0,
+            name: match known {
+                Some(known) if config.pd.name.is_empty() => known.name,
+                _ => config.pd.member_name(&address),
+            },
+            peer_urls: vec![dialer.url(&address)],
+            client_urls: vec![dialer.url(&address)],
+            is_learner: false,
+        };
+        let handle = Handle::not_started(MemberId(me.id));
+        let peers = Peers::new(handle.clone(), me.clone(), log.stored().identity.clone());
+        let listener = serve(config, security, port, &handle, &peers)?;
+        let with = with_whom(config);
+        let log = take_part(log, &with, &me, &peers, dialer).await?;
+        let group = log.stored().identity.group;
+        let options = Options {
+            member: MemberId(me.id),
+            name: me.name.clone(),
+            client_urls: me.client_urls.clone(),
+            peer_urls: me.peer_urls.clone(),
+            cluster_id_if_new: random_id(),
+            max_peer_count_if_new: config.pd.replicas as u32,
+            merge_after: config.pd.merge_after.0,
+        };
+        let links = Links::new(group, dialer.url(&address), dialer.clone());
+        let fatal = Box::new(|error: &pd::log::Error| end_process(PD, error));
+        let started = base::WallTime::now();
+        let pd = Pd::start(handle.clone(), log, options, links, random_id(), fatal);
+        let enlist = begin::enlist(handle.clone(), group, me.clone(), with.urls(dialer), dialer.clone());
+        let mut tasks = vec![tokio::spawn(enlist), tokio::spawn(health::watch(handle.clone()))];
+        wait_for_leader(&handle).await?;
+        match handle.status().removed {
+            false => info!(%address, name = me.name, cluster_id = handle.cluster().0, "placement driver started"),
+            true => warn!("this PD member was removed; set server.role = \"store\" and pd.join to run only the store"),
+        }
+        report(&handle, &address, status);
+        status.part_ready(PD);
+        let reach = gc_driver::Reach {
+            address: address.clone(),
+            tls: security.client.clone(),
+        };
+        tasks.push(tokio::spawn(clock::watch(handle.clone(), started)));
+        tasks.push(tokio::spawn(gc_driver::run(handle, reach, config.pd.gc_life_time.0)));
+        Ok(PdNode {
+            address,
+            pd,
+            listener,
+            tasks,
+        })
+    }
+
+    pub fn handle(&self) -> &pd::Handle {
+        self.pd.handle()
+    }
+
+    pub fn bound(&self) -> SocketAddr {
+        self.listener.address
+    }
+
+    pub async fn stop(self, drain: Duration) {
+        self.tasks.iter().for_each(JoinHandle::abort);
+        self.listener.stop(drain).await;
+        // Its threads write what is under way.
+        let pd = self.pd;
+        let _joined = tokio::task::spawn_blocking(move || drop(pd)).await;
+    }
+}
+
+async fn open(dir: &Path) -> anyhow::Result<FileLog> {
+    let (dir, member_if_new) = (dir.to_owned(), MemberId(random_id()));
+    let opened = blocking(move || {
+        let failed = |source| Failure::PdData {
+            dir: dir.clone(),
+            source,
+        };
+        Ok(FileLog::open(&dir, member_if_new).map_err(failed)?)
+    });
+    opened.await
+}
+
+fn serve(
+    config: &Config,
+    security: &Security,
+    port: std::net::TcpListener,
+    handle: &Handle,
+    peers: &Peers,
+) -> anyhow::Result<Listener> {
+    let routes = etcd::add(service::services(handle.clone()), handle.clone())
+        .add_service(peers.clone().into_server())
+        .into_axum_router()
+        .merge(http_api::routes(handle.clone(), crate::COMMIT))
+        .fallback(listen::unknown_route);
+    let served = Served {
+        routes: service::forward::layer(routes, handle.clone(), security.dialer.clone()),
+        beside: Some(service::tso::frames(handle.clone())),
+        policy: config.access_policy(),
+        ..Served::default()
+    };
+    listen::serve(port, served, config.server.connections_max, security.acceptor.clone()).context("serve the placement driver")
+}
+
+fn with_whom(config: &Config) -> With {
+    let founders = config.pd.founders();
+    match config.pd.join.is_empty() {
+        true if founders.len() < 2 => With::Nobody,
+        true => With::Founders(founders),
+        false => With::Group(config.pd.join.iter().map(|addr| strip_scheme(addr).to_owned()).collect()),
+    }
+}
+
+/// Makes a new member one of its group; waits for those with which it begins.
+async fn take_part(mut log: FileLog, with: &With, me: &Member, peers: &Peers, dialer: &Dialer) -> anyhow::Result<FileLog> {
+    if log.stored().identity.group != 0 {
+        return Ok(log);
+    }
+    let member = MemberId(me.id);
+    if !matches!(with, With::Nobody) && log.is_new() {
+        // Others will count on this id.
+        log = write(log, Stored::joining(member, 0, Vec::new())).await?;
+    }
+    let stored = begin::begin(with, me, dialer).await;
+    let log = write(log, stored).await?;
+    peers.take_part(log.stored().identity.clone());
+    Ok(log)
+}
+
+async fn write(mut log: FileLog, stored: Stored) -> anyhow::Result<FileLog> {
+    let begun = blocking(move || {
+        log.begin(stored).context("write the initial PD state")?;
+        Ok(log)
+    });
+    begun.await
+}
+
+/// Waits until the cluster has its id and a member leads that knows all the log, or this one turns out to be removed:
+/// then it hears of no leader.
+async fn wait_for_leader(handle: &Handle) -> anyhow::Result<()> {
+    loop {
+        let handle = handle.clone();
+        let found = blocking(move || {
+            let deadline = MonoTime::now() + LEADER_PATIENCE;
+            let leads = |status: &pd::Status| status.cluster.is_some() && status.leader.is_some();
+            Ok(handle.wait_for(deadline, |status| status.removed || leads(status)))
+        });
+        if found.await? {
+            return Ok(());
+        }
+        info!("PD has no leader yet: a majority of its members must be up and connected");
+    }
+}
+
+fn report(handle: &Handle, address: &str, status: &Status) {
+    let (address, handle) = (address.to_owned(), handle.clone());
+    status.add_part(move |mut report| {
+        let (address, handle) = (address.clone(), handle.clone());
+        async move {
+            let (stores, regions) = count(&handle).await.unwrap_or_default();
+            let members = handle.status();
+            let leader = members.leader.and_then(|leader| members.member(leader));
+            report.cluster_id = handle.cluster().to_string();
+            report.pd = Some(PdReport {
+                address,
+                leader: leader.map(|leader| leader.name.clone()).unwrap_or_default(),
+                members: members.members.len() as u64,
+                stores,
+                regions,
+            });
+            report
+        }
+    });
+}
+
+/// Stores of the cluster, and regions that one of them leads.
+async fn count(handle: &pd::Handle) -> Option<(u64, u64)> {
+    match service::ask(handle, Request::AllStores).await.ok()? {
+        Reply::Stores(stores) => Some((stores.len() as u64, stores.iter().map(|view| view.load.leaders).sum())),
+        other => unreachable!("a reply to another request: {other:?}"),
+    }
+}

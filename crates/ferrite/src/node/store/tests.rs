@@ -1,0 +1,38 @@
+use super::*;
+use test_pd::TestPd;
+
+/// The placement driver could still take what was sent, while the next start erased it and made other regions.
+#[tokio::test]
+async fn an_interrupted_first_start_goes_on_with_its_regions() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let mut config = Config::default();
+    config.pd.split_keys = vec!["m".into()];
+    let disk = Disk::open(&config, dir.path()).await.expect("open");
+    let meta = Store {
+        id: 1,
+        address: "127.0.0.1:20160".to_owned(),
+        ..Store::default()
+    };
+    let mut written = Vec::new();
+    // The second knows nothing yet, as the first did before its answer was lost. Whom it gives ids to begins elsewhere.
+    for begun in [false, true] {
+        let pd = TestPd::start().await;
+        let link = StorePd::local(pd.pd.handle().clone(), Arc::new(|_| {}));
+        if begun {
+            link.alloc_ids(50, deadline()).await.expect("ids");
+            std::fs::File::create(dir.path().join(BOOTSTRAPPING)).expect("a note");
+        }
+        disk.maybe_bootstrap(&config, &link, &meta).await.expect("bootstrap");
+        assert!(!dir.path().join(BOOTSTRAPPING).exists());
+        let regions = disk.log.regions();
+        for region in &regions {
+            assert!(
+                link.region(*region, deadline()).await.expect("an answer").is_some(),
+                "{region:?}"
+            );
+        }
+        written.push(regions);
+    }
+    assert_eq!(written[0].len(), 2);
+    assert_eq!(written[0], written[1]);
+}

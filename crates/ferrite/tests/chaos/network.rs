@@ -1,0 +1,284 @@
+//! Five stores and three placement drivers, each on a host of its own, while one thing after the other goes wrong on their network or with their
+//! processes. No acknowledged write may be lost, no answer be wrong, no money vanish; and whatever it is, all keys are to be there again
+//! within three seconds.
+//!
+//! The test starts itself again in namespaces of its own (`unshare`), so that all goes when it ends, whichever way.
+
+mod fault;
+mod lan;
+mod relay;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::SocketAddr;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use base::MonoTime;
+use bytes::Bytes;
+use client::{ClientOptions, RawClient, TxnClient};
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
+use rand::{Rng, SeedableRng};
+
+use self::fault::{Fault, Kind};
+use self::lan::Lan;
+use crate::bank::{self, Bank};
+use crate::callers::{self, Callers, Door};
+use crate::common::{Cluster, Host, Part};
+use crate::{count, goal, runtime};
+
+/// This test, as its program knows it.
+const ME: &str = "network::network";
+/// Tells the program started again which part it plays.
+const PART: &str = "FERRITE_CHAOS_PART";
+/// Namespaces in which nothing is anybody else's; the processes end with the first of them.
+const ALONE: [&str; 6] = ["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"];
+
+const PDS: usize = 3;
+const STORES: usize = 5;
+const PD_PORT: u16 = 2379;
+const STORE_PORT: u16 = 20160;
+const STATUS_PORT: u16 = 20180;
+const DELAY: Duration = Duration::from_millis(200);
+/// Stores that a store should hear, and does not.
+const SILENT: &str = "ferrite_raftstore_silent_stores";
+/// Regions of raw keys and of single keys of transactions, besides the bank's.
+const RAW: usize = 8;
+const TXN: usize = 3;
+const TELLERS: u64 = 2;
+/// How long a fault lasts: longer than anything that the cluster waits for before it helps itself.
+const LASTS: Duration = Duration::from_secs(6);
+/// For everything to be as before, once nothing is wrong any more.
+const WHOLE_WITHIN: Duration = Duration::from_secs(60);
+/// And to stay so.
+const AT_REST: Duration = Duration::from_secs(1);
+/// Longest time without an answer about a key, for one fault.
+const AWAY_MAX: Duration = Duration::from_secs(3);
+
+#[test]
+fn network() {
+    let seed = count("FERRITE_CHAOS_SEED", u64::from(std::process::id()));
+    let done = match std::env::var(PART) {
+        Err(_) => begin(seed),
+        Ok(part) => match part.strip_prefix("relay ") {
+            None => runtime().block_on(run(seed)),
+            Some(addresses) => runtime().block_on(pass_on(addresses)),
+        },
+    };
+    if let Err(error) = done {
+        panic!("network (FERRITE_CHAOS_SEED={seed}): {error:?}");
+    }
+}
+
+async fn pass_on(addresses: &str) -> Result<()> {
+    let (from, to) = addresses.split_once(' ').context("two addresses")?;
+    relay::run(from.parse()?, to.parse()?, DELAY).await
+}
+
+/// Starts the test again where it may do as it likes, and tells what it tells.
+fn begin(seed: u64) -> Result<()> {
+    let probe = Command::new("unshare").args(ALONE).args(["nft", "list", "ruleset"]).output();
+    let lacks = match &probe {
+        Err(error) => Some(error.to_string()),
+        Ok(output) if output.status.success() => None,
+        Ok(output) => Some(String::from_utf8_lossy(&output.stderr).trim().to_owned()),
+    };
+    if let Some(lacks) = lacks {
+        let told = format!("no network of its own, which wants root, iproute2 and nftables: {lacks}");
+        // Asked for by name, it must run; as a part of all tests it may lack these.
+        ensure!(std::env::var_os("FERRITE_CHAOS_NETWORK_SECONDS").is_none(), told);
+        testkit::skip_unsupported(&told);
+        return Ok(());
+    }
+    fault::tidy();
+    let mut again = Command::new("unshare");
+    again.args(ALONE).arg(std::env::current_exe().context("find this program")?);
+    again.args(["--exact", ME, "--nocapture"]);
+    again.env(PART, "run").env("FERRITE_CHAOS_SEED", seed.to_string());
+    let mut inside = again
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .context("start unshare")?;
+    // Open for as long as this process lives: the other one ends with it.
+    let _lives = inside.stdin.take();
+    let told = BufReader::new(inside.stdout.take().expect("it is a pipe"));
+    told.lines().map_while(Result::ok).for_each(|line| println!("{line}"));
+    let ended = inside.wait().context("wait for the test")?;
+    fault::tidy();
+    ensure!(ended.success(), "see above");
+    Ok(())
+}
+
+/// Ends this process when the one that started it is gone.
+fn end_with_parent() {
+    base::thread::spawn("test-parent", || {
+        let _end = std::io::stdin().read(&mut [0]);
+        std::process::exit(1);
+    });
+}
+
+async fn run(seed: u64) -> Result<()> {
+    end_with_parent();
+    let span = Duration::from_secs(count("FERRITE_CHAOS_NETWORK_SECONDS", 12));
+    println!("network: {span:?}, seed {seed}");
+    let lan = Lan::build(PDS + STORES)?;
+    let raw: Vec<String> = (0..RAW).map(|region| format!("raw-{region}")).collect();
+    let txn: Vec<String> = (0..TXN).map(|region| format!("txn-{region}")).collect();
+    let mut config = tempfile::NamedTempFile::new().context("a file for the configuration")?;
+    let of_bank = bank::borders().into_iter().chain(txn.iter().cloned()).collect::<Vec<_>>();
+    writeln!(config, "{}", callers::borders(&raw, &of_bank))?;
+    let config = config.path().display().to_string();
+    let args = [&callers::ARGS[..], &["--config", &config, "--allow-insecure"]].concat();
+    let parts = [vec![Part::Pd; PDS], vec![Part::Store; STORES]].concat();
+    let cluster = Cluster::start_on((0..parts.len()).map(host).collect(), &parts, &args);
+
+    // A write that may have come is not sent again: it could come twice, the second time after later ones.
+    let options = ClientOptions {
+        retry_undetermined: false,
+        ..callers::options()
+    };
+    let client = RawClient::connect(&cluster.endpoints(), options.clone()).await?;
+    let txns = TxnClient::connect(&cluster.endpoints(), options.clone()).await?;
+    let bank = Bank::open(&cluster.endpoints(), &options, seed, TELLERS).await?;
+    let raw = raw.into_iter().map(|place| (place, Door::Raw(client.clone())));
+    let txn = txn.into_iter().map(|place| (place, Door::Txn(txns.clone())));
+    let callers = Callers::start(raw.chain(txn));
+    let mut world = World {
+        stores: (PDS..PDS + STORES)
+            .map(|node| (cluster.nodes[node].store_id(), node))
+            .collect(),
+        random: StdRng::seed_from_u64(seed),
+        seed,
+        lan,
+        cluster,
+        client,
+        callers,
+        bank,
+    };
+    let told = world.go_wrong(span).await;
+    told.with_context(|| format!("logs:\n{}", world.cluster.logs()))?;
+    let answered = world.callers.end().await?;
+    println!("network: {answered} calls answered, none wrong");
+    world.bank.close(&world.cluster).await
+}
+
+fn host(number: usize) -> Host {
+    Host {
+        netns: Some(lan::name(number)),
+        listens: [PD_PORT, STORE_PORT, STATUS_PORT].map(|port| SocketAddr::from((lan::address(number), port))),
+    }
+}
+
+struct World {
+    lan: Lan,
+    cluster: Cluster,
+    /// Hosts of stores, by their ids.
+    stores: BTreeMap<u64, usize>,
+    client: RawClient,
+    callers: Callers,
+    bank: Bank,
+    random: StdRng,
+    seed: u64,
+}
+
+impl World {
+    /// One fault after the other, each after everything is as before.
+    async fn go_wrong(&mut self, span: Duration) -> Result<()> {
+        self.must_be_whole().await.context("before anything went wrong")?;
+        let end = MonoTime::now() + span;
+        let mut kinds = Vec::new();
+        // How often each was tried, and for how long a key was away at most.
+        let mut away: BTreeMap<Kind, (usize, Duration)> = BTreeMap::new();
+        while MonoTime::now() < end {
+            if kinds.is_empty() {
+                kinds = Kind::ALL.to_vec();
+                kinds.shuffle(&mut self.random);
+            }
+            let kind = kinds.pop().expect("just filled");
+            let mut fault = self.draw(kind).await?;
+            let begun = MonoTime::now();
+            fault.begin(&self.lan, &mut self.cluster, self.seed)?;
+            // Not a wait for something: how long a fault lasts is a part of the test.
+            tokio::time::sleep(LASTS).await;
+            fault.end(&self.lan, &mut self.cluster)?;
+            let ended = MonoTime::now();
+            let whole = self.must_be_whole().await.with_context(|| format!("after this: {fault}"))?;
+            let pace = self.callers.pace(&[(begun, whole)]);
+            println!("{fault}: {pace}; whole again after {:.1?}", whole.since(ended));
+            let (times, longest) = away.entry(kind).or_default();
+            (*times, *longest) = (*times + 1, pace.longest.max(*longest));
+        }
+        for (kind, (times, longest)) in &away {
+            println!("{times:>4} times {kind:?}: a key was away for {longest:.1?} at most");
+        }
+        println!("network: {} calls given up by clients", self.callers.failed().len());
+        let worst = away.values().map(|(_, longest)| *longest).max().unwrap_or_default();
+        let is_met = goal("network_key_away_s_max", worst.as_secs_f64(), AWAY_MAX.as_secs_f64());
+        // Unoptimised and beside other tests the clock proves nothing; the optimised run is the one that counts.
+        ensure!(is_met || cfg!(debug_assertions), "a key was away for {worst:?}");
+        Ok(())
+    }
+
+    /// Whom it hits: as a rule who leads most regions, or the placement driver that leads.
+    async fn draw(&mut self, kind: Kind) -> Result<Fault> {
+        let mut led: BTreeMap<u64, usize> = BTreeMap::new();
+        for region in self.client.pd().scan_regions(Bytes::new(), Bytes::new(), 1000).await? {
+            *led.entry(region.leader.map_or(0, |leader| leader.store_id)).or_default() += 1;
+        }
+        let most = led.iter().max_by_key(|(_, regions)| **regions);
+        let most = most.and_then(|(store, _)| self.stores.get(store)).context("no store leads")?;
+        let leads = self.client.pd().leader_url();
+        let is_leader = |pd: &usize| leads.ends_with(&self.cluster.nodes[*pd].pd_addr.to_string());
+        let pd = (0..PDS).find(is_leader).context("no placement driver leads")?;
+        let host = match self.random.random_range(0..3) {
+            0 if kind.is_for_all() => pd,
+            0 => self.random.random_range(PDS..PDS + STORES),
+            _ => *most,
+        };
+        let others: Vec<usize> = (PDS..PDS + STORES).filter(|other| *other != host).collect();
+        let other = others[self.random.random_range(0..others.len())];
+        Ok(Fault::new(kind, host, other))
+    }
+
+    /// Waits until every caller is answered and nothing lacks, so that the next fault comes alone. Tells since when that is so.
+    async fn must_be_whole(&mut self) -> Result<MonoTime> {
+        let deadline = MonoTime::now() + WHOLE_WITHIN;
+        self.callers.must_be_answered(MonoTime::now(), WHOLE_WITHIN).await?;
+        let mut since = MonoTime::now();
+        while MonoTime::now().since(since) < AT_REST {
+            self.callers.check()?;
+            self.bank.check()?;
+            if let Some(lacks) = self.lacks().await? {
+                since = MonoTime::now();
+                ensure!(since < deadline, "not whole again within {WHOLE_WITHIN:?}: {lacks}");
+            }
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+        Ok(since)
+    }
+
+    /// What is not as it should be: a process that does not hear all others, or a region without all its copies.
+    async fn lacks(&self) -> Result<Option<String>> {
+        let (pds, stores) = self.cluster.nodes.split_at(PDS);
+        let followed: BTreeSet<String> = pds.iter().map(|pd| pd.report()["pd"]["leader"].to_string()).collect();
+        if followed.len() != 1 || followed.contains("\"\"") {
+            return Ok(Some(format!("the placement drivers follow {followed:?}")));
+        }
+        if let Some(store) = stores.iter().find(|store| store.metric(SILENT) > 0.0) {
+            return Ok(Some(format!("the store at {} does not hear all others", store.status.ip())));
+        }
+        let regions = self.client.pd().scan_regions(Bytes::new(), Bytes::new(), 1000).await?;
+        let is_whole = |region: &proto::pdpb::Region| {
+            let copies = region.region.as_ref().map_or(0, |region| region.peers.len());
+            copies == 3 && region.leader.is_some() && region.down_peers.is_empty() && region.pending_peers.is_empty()
+        };
+        let lacks = regions.iter().find(|region| !is_whole(region));
+        Ok(match regions.is_empty() {
+            true => Some("no region is known".into()),
+            false => lacks.map(|region| format!("{region:?}")),
+        })
+    }
+}

@@ -1,0 +1,102 @@
+//! A rolling upgrade under load: `cargo xtask cluster upgrade`.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use client::TxnOptions;
+use tokio::sync::watch;
+
+use super::*;
+
+/// Rounds of requests between two steps. Enough to truncate the Raft log, so that a stopped node catches up by snapshot.
+const ROUNDS_PER_STEP: usize = 150;
+
+/// One key in each region.
+fn keys(round: usize) -> [Bytes; 2] {
+    ["a", "z"].map(|prefix| format!("{prefix}{round}").into())
+}
+
+fn value(kind: &str, round: usize) -> Bytes {
+    format!("{kind}{round}").repeat([1, 100][round % 2]).into()
+}
+
+async fn write(raw: &RawClient, txn: &TxnClient, round: usize) {
+    raw.batch_put(keys(round).map(|key| (key, value("raw", round))))
+        .await
+        .unwrap();
+    let options = TxnOptions {
+        pessimistic: round.is_multiple_of(3),
+        ..TxnOptions::default()
+    };
+    let mut transaction = txn.begin(options);
+    transaction
+        .batch_put(keys(round).map(|key| (key, value("txn", round))))
+        .await
+        .unwrap();
+    transaction.commit().await.unwrap();
+}
+
+async fn verify(raw: &RawClient, txn: &TxnClient, round: usize) {
+    let snapshot = txn.snapshot(txn.timestamp().await.unwrap());
+    for key in keys(round) {
+        assert_eq!(raw.get(key.clone()).await.unwrap(), Some(value("raw", round)));
+        assert_eq!(snapshot.get(key).await.unwrap(), Some(value("txn", round)));
+    }
+}
+
+/// The release's `ctl` is built on its Rust client, as are all its bindings.
+fn use_released_client(cluster: &Cluster, value: &str) {
+    let ctl = |args: &[&str], input: &str| ctl(&released(), cluster, args, input);
+    ctl(&["put", "old", value], "");
+    assert_eq!(ctl(&["get", "old"], "").trim(), value);
+    assert!(ctl(&["scan", "--limit", "5"], "").contains("a0"));
+    for mode in ["optimistic", "pessimistic"] {
+        let script = format!("begin {mode}\nput b {mode}{value}\nput y 1\ncommit\nbegin\nscan b c\nrollback\n");
+        assert!(ctl(&["txn"], &script).contains(&format!("{mode}{value}")));
+    }
+    for listing in ["store", "member"] {
+        assert_eq!(ctl(&[listing, "--json"], "").lines().count(), 3);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released binary"]
+async fn rolling_upgrade_fails_no_request() {
+    let mut cluster = released_cluster(3, "v1");
+    cluster.must_be_replicated();
+    ctl(&released(), &cluster, &["region", "--txn", "--split-at", "m"], "");
+    let (raw, txn) = connect(&cluster, Api::V1).await;
+    let ((progress, mut rounds), stop) = (watch::channel(0), Arc::new(AtomicBool::new(false)));
+    let stopped = stop.clone();
+    let load = tokio::spawn(async move {
+        for round in (0..).take_while(|_| !stopped.load(Ordering::Relaxed)) {
+            write(&raw, &txn, round).await;
+            verify(&raw, &txn, round / 2).await;
+            progress.send_replace(round + 1);
+        }
+        (raw, txn)
+    });
+    let mut run_load = async || {
+        let target = *rounds.borrow() + ROUNDS_PER_STEP;
+        rounds.wait_for(|done| *done >= target).await.expect("no request fails");
+    };
+    run_load().await;
+    for node in 0..3 {
+        cluster.nodes[node].stop();
+        run_load().await;
+        cluster.nodes[node].set_binary(CURRENT);
+        cluster.nodes[node].start();
+        cluster.nodes[node].must_be_ready();
+        run_load().await;
+        use_released_client(&cluster, &node.to_string());
+    }
+    stop.store(true, Ordering::Relaxed);
+    let (raw, txn) = load.await.expect("no request fails");
+    let rounds = *rounds.borrow();
+    for round in 0..rounds {
+        verify(&raw, &txn, round).await;
+    }
+    ctl(CURRENT, &cluster, &["region", "--compare"], "");
+    println!("{rounds} rounds of raw and transactional requests, none failed; all replicas are equal");
+}

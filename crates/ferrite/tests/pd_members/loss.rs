@@ -1,0 +1,186 @@
+//! Members of the placement driver with a full disk, a lost one, and a removal at the worst moment.
+
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use proto::etcdserverpb::PutRequest;
+use proto::etcdserverpb::kv_client::KvClient;
+
+use super::*;
+
+/// More than a start wants, and little enough to be filled at once.
+const DISK_MIB: u32 = 96;
+
+/// A small disk of its own in place of a directory, with all that was there. Unmounted when dropped.
+struct SmallDisk(PathBuf);
+
+impl SmallDisk {
+    /// None where the machine does not let this process mount.
+    fn under(dir: &Path) -> Option<SmallDisk> {
+        let kept = dir.with_extension("kept");
+        std::fs::rename(dir, &kept).expect("a directory can be renamed");
+        std::fs::create_dir(dir).expect("its place is free");
+        let size = format!("size={DISK_MIB}m");
+        let disk = must_run(
+            "mount",
+            &[
+                "-t".as_ref(),
+                "tmpfs".as_ref(),
+                "-o".as_ref(),
+                size.as_ref(),
+                "none".as_ref(),
+                dir,
+            ],
+        )
+        .then(|| SmallDisk(dir.to_owned()));
+        assert!(must_run("cp", &["-a".as_ref(), &kept.join("."), dir]), "its data is copied");
+        disk
+    }
+
+    fn fill(&self) {
+        let mut filler = std::fs::File::create(self.filler()).expect("there is room yet");
+        let full = std::iter::repeat_with(|| filler.write_all(&[1; 4096])).find_map(Result::err);
+        assert_eq!(full.expect("every disk has an end").kind(), std::io::ErrorKind::StorageFull);
+    }
+
+    fn filler(&self) -> PathBuf {
+        self.0.join("filler")
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        // Lazy: a process that still dies must not keep the mount for ever.
+        must_run("umount", &["--lazy".as_ref(), &self.0]);
+    }
+}
+
+/// Whether the command did what it is for; what it says goes to the test's own output.
+fn must_run(program: &str, args: &[&Path]) -> bool {
+    Command::new(program)
+        .args(args)
+        .status()
+        .expect("every Linux has it")
+        .success()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_whose_disk_is_full_says_so_and_the_others_go_on() {
+    let mut cluster = Cluster::six(&[]);
+    let full = must_lead(&cluster, &[0, 1, 2]).await;
+    let rest: Vec<usize> = (0..3).filter(|&node| node != full).collect();
+    cluster.nodes[full].kill();
+    let Some(disk) = SmallDisk::under(cluster.nodes[full].data_dir()) else {
+        return testkit::skip_unsupported("no disk can be mounted here");
+    };
+    cluster.nodes[full].start();
+    cluster.nodes[full].must_be_ready();
+    let name = format!("pd-{}", full + 1);
+    let leads = cluster.ctl(&["member", "transfer-leader", &name, "--timeout", "20s"]);
+    assert!(leads.status.success(), "{}", String::from_utf8_lossy(&leads.stderr));
+
+    let load = Load::start(&connect(&cluster).await);
+    load.must_go_on(50).await;
+    disk.fill();
+    // More than what is left of the log's last page.
+    let mut etcd = KvClient::connect(format!("http://{}", cluster.nodes[full].pd_addr))
+        .await
+        .expect("connect");
+    let put = PutRequest {
+        key: b"large".to_vec().into(),
+        value: vec![1; 64 << 10].into(),
+        ..PutRequest::default()
+    };
+    assert!(etcd.put(put).await.is_err(), "it acknowledges what it cannot keep");
+    assert_eq!(cluster.nodes[full].must_end().code(), Some(2));
+    let told = cluster.nodes[full].log();
+    let reason = told.lines().find(|line| line.starts_with("ferrite: ")).unwrap_or_default();
+    assert!(
+        reason.contains("/pd/log") && reason.contains("No space left on device"),
+        "{told}"
+    );
+    must_lead(&cluster, &rest).await;
+    load.must_go_on(50).await;
+
+    std::fs::remove_file(disk.filler()).expect("room can be made");
+    cluster.nodes[full].start();
+    cluster.nodes[full].must_be_ready();
+    load.must_go_on(50).await;
+    load.stop().await;
+    cluster.nodes[full].kill();
+}
+
+/// Waits until the member votes, and so can lead; then it does.
+fn must_vote(cluster: &Cluster, name: &str) {
+    let deadline = MonoTime::now() + PATIENCE;
+    while !cluster.ctl(&["member", "transfer-leader", name]).status.success() {
+        assert!(MonoTime::now() < deadline, "{name} never led:\n{}", cluster.logs());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_of_two_goes_on_whatever_becomes_of_the_other() {
+    let mut cluster = Cluster::one(&[]);
+    let client = connect(&cluster).await;
+    client.put("kept", "yes").await.expect("a write");
+    let first = names(&cluster);
+
+    // Removed, and both processes die at the moment at which that is told.
+    cluster.add_pd().must_be_ready();
+    let second = format!("pd-{}", cluster.nodes[1].pd_addr);
+    must_vote(&cluster, &second);
+    let removed = cluster.ctl(&["member", "remove", &second, "--yes", "--timeout", "20s"]);
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
+    assert!(removed.status.success(), "{}", String::from_utf8_lossy(&removed.stderr));
+    cluster.nodes[1].wipe();
+    cluster.nodes[0].start();
+    cluster.nodes[0].must_be_ready();
+    assert_eq!(names(&cluster), first);
+
+    // Not removed, and its disk is lost: two are needed, and only one is left.
+    cluster.add_pd().must_be_ready();
+    must_vote(&cluster, &format!("pd-{}", cluster.nodes[2].pd_addr));
+    let before = client.pd().timestamp().await.expect("a timestamp");
+    cluster.nodes[2].kill();
+    cluster.nodes[2].wipe();
+    let deadline = MonoTime::now() + PATIENCE;
+    loop {
+        // For a moment the other one still names it as the leader.
+        let told = cluster.ctl(&["member", "--timeout", "2s"]);
+        let told = String::from_utf8_lossy(&told.stderr);
+        if told.contains("a majority of its members must be up") {
+            break;
+        }
+        assert!(MonoTime::now() < deadline, "{told}");
+    }
+    while cluster.nodes[0].metric("ferrite_pd_leader_known") != 0.0 {
+        assert!(MonoTime::now() < deadline, "it tells of a leader still");
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+
+    let data = cluster.nodes[0].data_dir().display().to_string();
+    let recover = ["offline", "unsafe-recover-pd", &data, "--yes"];
+    let running = cluster.ctl(&recover);
+    assert!(!running.status.success(), "its process runs");
+    cluster.nodes[0].kill();
+    let looked = cluster.ctl(&recover[..3]);
+    assert!(
+        String::from_utf8_lossy(&looked.stderr).contains("nothing was changed"),
+        "{looked:?}"
+    );
+    let done = cluster.ctl(&recover);
+    assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+    cluster.nodes[0].start();
+    cluster.nodes[0].must_be_ready();
+    assert_eq!(names(&cluster), first);
+    assert!(client.pd().timestamp().await.expect("a timestamp") > before);
+    assert_eq!(client.get("kept").await.expect("a read").as_deref(), Some(&b"yes"[..]));
+    cluster.add_pd().must_be_ready();
+    assert_eq!(names(&cluster).len(), 2);
+
+    // Its name is not made anew of how it is started.
+    let other = cluster.endpoints().pop().expect("two members");
+    cluster.restart_with(0, &["--role", "all", "--join", &other]);
+    assert!(names(&cluster).contains(&first[0]), "{:?}", names(&cluster));
+}

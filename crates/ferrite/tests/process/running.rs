@@ -1,0 +1,237 @@
+//! A process that runs: its status port, and how it stops.
+
+use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
+use std::path::Path;
+use std::process::Stdio;
+
+use rustix::process::Signal;
+
+use crate::{Server, ferrite, get, must, run, stderr};
+
+#[test]
+fn status_port_answers() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let mut server = Server::start(dir.path(), &[]);
+    let url = server.status_url();
+    let page = |path: &str| get(&format!("{url}{path}"));
+
+    let (code, body) = page("status");
+    let report: serde_json::Value = serde_json::from_str(&body).expect("status is JSON");
+    assert_eq!(
+        (code, &report["version"], &report["commit"]),
+        (200, &server::VERSION.into(), &server::COMMIT.into())
+    );
+    assert_eq!(report["pid"], server.child.id());
+
+    let (code, body) = page("config");
+    let config: serde_json::Value = serde_json::from_str(&body).expect("the configuration is JSON");
+    assert_eq!((code, &config["raft"]["tick"]), (200, &"100ms".into()));
+    assert_eq!(
+        config["storage"],
+        serde_json::json!({ "api-version": 1, "enable-ttl": false })
+    );
+
+    let (code, body) = page("");
+    assert!(code == 200 && body.contains("<title>Ferrite</title>"), "{code} {body}");
+    assert_eq!(page("metrics").0, 200);
+    assert_eq!(page("no/such/page").0, 404);
+}
+
+#[test]
+fn profiles_are_drawn_one_at_a_time() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let mut server = Server::start(dir.path(), &[]);
+    let url = server.status_url();
+    let cpu = format!("{url}debug/pprof/profile?seconds=1");
+    let heap = format!("{url}debug/pprof/heap?seconds=1");
+    for seconds in [0, 61] {
+        let (code, body) = get(&format!("{url}debug/pprof/profile?seconds={seconds}"));
+        assert_eq!(
+            (code, body.as_str()),
+            (400, format!("seconds = {seconds}: expected 1 to 60\n").as_str())
+        );
+    }
+
+    let first = base::thread::spawn("test-profile", move || {
+        must("the CPU profile has its turn", || not_refused(&cpu))
+    });
+    must("a second profile is refused", || (get(&heap).0 == 429).then_some(()));
+    // Something to see in it.
+    while !first.is_finished() {
+        assert_eq!(get(&format!("{url}metrics")).0, 200);
+    }
+    let (code, svg) = first.join().expect("the profile comes");
+    assert!(code == 200 && svg.trim_end().ends_with("</svg>"), "{code} {svg}");
+    assert!(svg.contains("net::listen"), "it names no function of ours: {svg}");
+
+    // Of what is allocated only a part is sampled.
+    let (pd, value) = (server.logged("placement driver started", "address"), "v".repeat(100_000));
+    must("a heap profile with a stack in it", || {
+        std::thread::scope(|scope| {
+            let profile = scope.spawn(|| not_refused(&heap));
+            while !profile.is_finished() {
+                assert!(run(&["ctl", "--pd-addr", &pd, "put", "k", &value]).status.success());
+            }
+            let (code, dump) = profile.join().expect("the profile comes")?;
+            assert!(code == 200 && dump.starts_with("heap_v2/"), "{code} {dump}");
+            dump.contains("\n@ 0x").then_some(())
+        })
+    });
+}
+
+fn not_refused(url: &str) -> Option<(u16, String)> {
+    Some(get(url)).filter(|(code, _)| *code != 429)
+}
+
+#[test]
+fn a_signal_stops_it_in_order() {
+    for signal in [Signal::TERM, Signal::INT] {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let mut server = Server::start(dir.path(), &[]);
+        server.status_url();
+        server.signal(signal);
+        assert_eq!(server.wait().code(), Some(0), "{signal:?}");
+        assert_eq!(server.logged("stopped", "message"), "stopped");
+    }
+}
+
+/// Each restart once warned of a corrupted raft log.
+#[test]
+fn a_restart_finds_nothing_wrong_with_the_raft_log() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    for _life in 0..2 {
+        let mut server = Server::start(dir.path(), &[]);
+        assert!(ctl(&mut server, &["put", "k", "v"]).0);
+        server.signal(Signal::TERM);
+        server.logged("stopped", "message");
+        let is_alarming = |event: &&serde_json::Value| event.to_string().contains("Corruption");
+        assert_eq!(server.seen.iter().find(is_alarming), None);
+        assert_eq!(server.wait().code(), Some(0));
+    }
+}
+
+/// A command of `ferrite ctl` to this server: whether it succeeded, and what it said.
+fn ctl(server: &mut Server, args: &[&str]) -> (bool, String) {
+    ctl_within(server, "20s", args)
+}
+
+/// The same for a command that is tried again until its time is up.
+fn ctl_within(server: &mut Server, timeout: &str, args: &[&str]) -> (bool, String) {
+    let pd = server.logged("placement driver started", "address");
+    let (verb, rest) = args.split_first().expect("a command");
+    let output = run(&[&["ctl", verb, "--pd-addr", &pd, "--timeout", timeout], rest].concat());
+    let told = format!("{}{}", String::from_utf8_lossy(&output.stdout), stderr(&output));
+    (output.status.success(), told)
+}
+
+/// Runs a script of `ctl txn` and returns whether it succeeded.
+fn txn_script(server: &mut Server, script: &str) -> bool {
+    let pd = server.logged("placement driver started", "address");
+    let mut ctl = ferrite(&["ctl", "--pd-addr", &pd, "txn"])
+        .stdin(Stdio::piped())
+        .spawn()
+        .unwrap();
+    ctl.stdin.take().unwrap().write_all(script.as_bytes()).unwrap();
+    ctl.wait().unwrap().success()
+}
+
+#[test]
+fn a_failed_txn_script_leaves_no_locks() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut server = Server::start(dir.path(), &[]);
+    assert!(txn_script(&mut server, "begin\nput z taken\ncommit\n"));
+    assert!(ctl(&mut server, &["region", "--txn", "--split-at", "m"]).0);
+    for script in [
+        "begin\nput a 1\ninsert z again\ncommit\n",
+        "begin pessimistic\nput b 1\nnonsense\n",
+    ] {
+        assert!(!txn_script(&mut server, script));
+        let (is_listed, locks) = ctl(&mut server, &["locks", "--json"]);
+        assert!(is_listed && !locks.contains("primary"), "{script}: {locks}");
+    }
+}
+
+#[test]
+fn a_web_page_cannot_call_any_port() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut server = Server::start(dir.path(), &[]);
+    let status = server.status_url().replace("http://", "").replace('/', "");
+    let (pd, store) = (
+        server.logged("placement driver started", "address"),
+        server.logged("store started", "address"),
+    );
+    for (address, request, host, code) in [
+        (&store, "POST /tikvpb.Tikv/UnsafeDestroyRange", "localhost", "415"),
+        (&pd, "POST /etcdserverpb.KV/Put", "localhost", "415"),
+        (&pd, "POST /pd/api/v2/keyspaces", "localhost", "403"),
+        (&pd, "GET /pd/api/v1/regions", "site.example", "403"),
+        (&status, "GET /config", "site.example", "403"),
+    ] {
+        let mut socket = TcpStream::connect(address).unwrap();
+        write!(
+            socket,
+            "{request} HTTP/1.1\r\nHost: {host}\r\nOrigin: http://site.example\r\n\r\n"
+        )
+        .unwrap();
+        let line = BufReader::new(socket).lines().next().unwrap().unwrap();
+        assert!(line.contains(code), "{request}: {line}");
+    }
+}
+
+#[test]
+fn a_disk_that_is_almost_full_takes_deletes_alone() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let start = |reserve: u64, data: &Path| {
+        let file = dir.path().join("ferrite.toml");
+        std::fs::write(&file, format!("[server]\ndisk-reserve = \"{reserve}B\"\n")).expect("write the file");
+        Server::start(data, &["--config", file.to_str().expect("a plain path")])
+    };
+    let data = dir.path().join("data");
+    let mut server = start(0, &data);
+    for key in ["a", "b"] {
+        assert_eq!(ctl(&mut server, &["put", key, "1"]), (true, String::new()));
+    }
+    server.signal(Signal::TERM);
+    server.wait();
+
+    // As much again as is free: the disk is almost full by that measure.
+    let free = kv_server::data_dir::free_bytes(dir.path()).expect("a disk").0;
+    let mut server = start(2 * free, &data);
+    server.logged("disk is almost full: rejecting writes that add data", "free");
+    // Once it serves, so that the little time of the put is not spent on the start.
+    assert_eq!(ctl(&mut server, &["get", "b"]), (true, "1\n".into()));
+    let (done, told) = ctl_within(&mut server, "4s", &["put", "a", "2"]);
+    assert!(!done && told.contains("disk is full"), "{told}");
+    assert_eq!(ctl(&mut server, &["get", "a"]), (true, "1\n".into()));
+    assert_eq!(ctl(&mut server, &["del", "b"]), (true, String::new()));
+    server.signal(Signal::TERM);
+    server.wait();
+
+    let mut server = start(0, &data);
+    assert_eq!(ctl(&mut server, &["put", "a", "2"]), (true, String::new()));
+    assert!(!ctl(&mut server, &["get", "b"]).0);
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn batch_scheduling_is_opt_in() {
+    for (setting, wanted) in [("batch-scheduling = true", libc::SCHED_BATCH), ("", libc::SCHED_OTHER)] {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let config = dir.path().join("ferrite.toml");
+        std::fs::write(&config, format!("[server]\n{setting}")).expect("a file can be written");
+        let mut server = Server::start(&dir.path().join("data"), &["--config", config.to_str().expect("text")]);
+        server.status_url();
+        // The policy is the 41st field, and the name, which has no space here, the second (proc_pid_stat(5)).
+        let policy = |state: String| state.split(' ').nth(40).and_then(|field| field.parse::<i32>().ok());
+        // A thread has its name only once it has run.
+        let policies = must("a thread serves the network", || {
+            let threads = std::fs::read_dir(format!("/proc/{}/task", server.child.id())).expect("it runs");
+            let states = threads.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("stat")).ok());
+            let policies: BTreeSet<Option<i32>> = states.filter(|state| state.contains("(grpc)")).map(policy).collect();
+            (!policies.is_empty()).then_some(policies)
+        });
+        assert_eq!(policies, BTreeSet::from([Some(wanted)]), "with {setting:?}");
+    }
+}

@@ -1,0 +1,179 @@
+//! TLS of one process: files that cannot be used are told before anything starts, and a playground and `ctl` make their own.
+
+use std::io::{BufRead, BufReader};
+use std::os::unix::fs::MetadataExt;
+use std::process::Stdio;
+
+use tls::authority::{Authority, Files};
+
+use crate::{Server, assert_refused, ferrite, must, run, run_in, stderr};
+
+#[test]
+fn files_that_cannot_be_used_are_told_before_anything_starts() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let authority = Authority::new("ours");
+    let write = |name, last_year| {
+        let files = Files::new(dir.path(), name);
+        let issued = authority.issue_until(name, last_year);
+        files.write(&[&authority], &issued).expect("writes");
+        [files.ca, files.cert, files.key].map(|path| path.display().to_string())
+    };
+    let ([ca, cert, key], [_, old_cert, old_key]) = (write("good", 2099), write("old", 2001));
+    let absent = dir.path().join("absent").display().to_string();
+    let check = |files: [&str; 3]| {
+        let [ca, cert, key] = files;
+        let output = run(&[
+            "server",
+            "--check-config",
+            "--ca-path",
+            ca,
+            "--cert-path",
+            cert,
+            "--key-path",
+            key,
+        ]);
+        let text = stderr(&output);
+        let (warnings, rest): (Vec<_>, Vec<_>) = text.lines().partition(|line| line.contains("-allowed-cn is not set"));
+        assert_eq!(warnings.len(), 2, "{text}");
+        (output.status.code(), rest.join("\n"))
+    };
+    assert_eq!(check([&ca, &cert, &key]), (Some(0), "configuration is valid".to_owned()));
+    let cases = [
+        (
+            [&ca, &cert, &absent],
+            format!("security: read {absent}: No such file or directory (os error 2)"),
+        ),
+        (
+            [&ca, &cert, &old_key],
+            format!("security: the key in {old_key} does not match the certificate in {cert}: it belongs to another certificate"),
+        ),
+        (
+            [&ca, &old_cert, &old_key],
+            format!("security: the certificate in {old_cert} expired at 2001-12-31 00:00:00 UTC"),
+        ),
+        ([&key, &cert, &key], format!("security: {key} contains no certificate")),
+    ];
+    for (files, wanted) in cases {
+        let files = files.map(String::as_str);
+        assert_eq!(check(files), (Some(1), wanted.clone()));
+        let data_dir = dir.path().join("data");
+        let [ca, cert, key] = files;
+        assert_refused(
+            &run_in(&data_dir, &["--ca-path", ca, "--cert-path", cert, "--key-path", key]),
+            &wanted,
+        );
+        assert!(!data_dir.exists(), "something was started");
+    }
+    let output = run(&["server", "--check-config", "--ca-path", &ca]);
+    assert_eq!(output.status.code(), Some(1));
+    assert!(stderr(&output).contains("security.key-path = \"\": expected a file, because TLS requires"));
+    // What others reach wants TLS.
+    let open = [
+        "server",
+        "--check-config",
+        "--addr",
+        "0.0.0.0:20160",
+        "--advertise-addr",
+        "db-1:20160",
+    ];
+    assert_eq!(run(&open).status.code(), Some(1));
+    let flags = ["--ca-path", &ca, "--cert-path", &cert, "--key-path", &key];
+    assert_eq!(run(&[&open[..], &flags[..]].concat()).status.code(), Some(0));
+}
+
+#[test]
+fn a_playground_of_three_stores_makes_its_own_authority() {
+    let mut command = ferrite(&["playground", "--tls", "--free-ports", "--json"]);
+    let mut child = command.stdout(Stdio::piped()).spawn().expect("the binary runs");
+    let mut line = String::new();
+    let read = BufReader::new(child.stdout.take().expect("a pipe")).read_line(&mut line);
+    let ended = scopeguard(&mut child);
+    read.expect("it tells where it listens");
+    let told: serde_json::Value = serde_json::from_str(&line).expect("JSON");
+    let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
+    let (pd, tls) = (text(&told["pd"]), &told["tls"]);
+    assert!(text(&told["status"]).starts_with("https://"), "{line}");
+    let flags = [
+        ("--ca-path", text(&tls["ca"])),
+        ("--cert-path", text(&tls["cert"])),
+        ("--key-path", text(&tls["key"])),
+    ];
+    let flags: Vec<&str> = flags.iter().flat_map(|(flag, path)| [*flag, path]).collect();
+    let ctl = |args: &[&str]| run(&[&["ctl", "--pd-addr", &pd], args].concat());
+    let put = ctl(&[&["put", "greeting", "hello"], &flags[..]].concat());
+    assert!(put.status.success(), "{}", stderr(&put));
+    assert_eq!(ctl(&[&["get", "greeting"], &flags[..]].concat()).stdout, b"hello\n");
+    must("each store has a copy", || {
+        let region = ctl(&[&["region", "--json"], &flags[..]].concat()).stdout;
+        let region: serde_json::Value = serde_json::from_slice(&region).ok()?;
+        (region["voters"].as_array()?.len() == 3).then_some(())
+    });
+    let bare = ctl(&["get", "greeting", "--ca-path", flags[1]]);
+    assert_eq!(bare.status.code(), Some(2));
+    assert!(
+        stderr(&bare).contains("the server requires a client certificate"),
+        "{}",
+        stderr(&bare)
+    );
+    drop(ended);
+}
+
+#[test]
+fn ctl_makes_certificates_for_a_cluster() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let files = dir.path().join("certificates").display().to_string();
+    let make = |names: &[&str]| run(&[&["ctl", "certificates", "--json", "--dir", &files], names].concat());
+    let flags = |name: &str| {
+        let path = |file: String| format!("{files}/{file}");
+        let (ca, cert, key) = (
+            path("ca.pem".into()),
+            path(format!("{name}.pem")),
+            path(format!("{name}.key")),
+        );
+        ["--ca-path", &ca, "--cert-path", &cert, "--key-path", &key].map(str::to_owned)
+    };
+    assert!(make(&["db-1=db-1.example.com,10.0.0.1"]).status.success());
+    // The authority that vouched for the server is asked again later: for a client, and to renew, by which no host is lost.
+    let again = make(&["admin", "db-1", "--days", "20"]);
+    assert!(
+        String::from_utf8_lossy(&again.stdout).contains(r#"["db-1","db-1.example.com","10.0.0.1"]"#),
+        "{again:?}"
+    );
+    let rights = |file: &str| std::fs::metadata(format!("{files}/{file}")).expect("it is there").mode() & 0o777;
+    assert_eq!(
+        ["ca.pem", "db-1.pem", "ca.key", "db-1.key"].map(rights),
+        [0o644, 0o644, 0o600, 0o600]
+    );
+    let mut server = Server::start(&dir.path().join("data"), &flags("db-1").each_ref().map(String::as_str));
+    let pd = server.logged("placement driver started", "address");
+    server.logged("store started", "address");
+    let admin = flags("admin");
+    let put = ["ctl", "put", "greeting", "hello", "--pd-addr", &pd];
+    let done = run(&[&put[..], &admin.each_ref().map(String::as_str)].concat());
+    assert!(done.status.success(), "{}", stderr(&done));
+    server.logged("the TLS certificate expires soon: renew it", "days");
+
+    // Certificates of another authority would lock everybody out.
+    let refused = |wanted: &str| {
+        let refused = make(&["late"]);
+        assert_eq!(refused.status.code(), Some(2));
+        assert!(stderr(&refused).contains(wanted), "{}", stderr(&refused));
+    };
+    std::fs::copy(format!("{files}/db-1.pem"), format!("{files}/ca.pem")).expect("writes");
+    refused("does not match the certificate");
+    std::fs::remove_file(format!("{files}/ca.key")).expect("it was there");
+    refused("ca.key");
+}
+
+/// Ends the child whatever happens, by the signal on which it removes its directory.
+fn scopeguard(child: &mut std::process::Child) -> impl Drop + '_ {
+    struct Ends<'a>(&'a mut std::process::Child);
+    impl Drop for Ends<'_> {
+        fn drop(&mut self) {
+            let pid = rustix::process::Pid::from_child(self.0);
+            let _gone = rustix::process::kill_process(pid, rustix::process::Signal::INT);
+            let _status = self.0.wait();
+        }
+    }
+    Ends(child)
+}

@@ -1,0 +1,298 @@
+//! TLS over the whole of a cluster: a placement driver and three stores in four processes, with a certificate on both sides of every
+//! connection; our client, the registry's and `ctl` against it; and certificates that are replaced while a client works.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use client::{ClientOptions, Hint, Identity, Pem, RawClient, TlsOptions, TxnClient, TxnOptions};
+use proto::tso_frames::PREFACE;
+use tls::authority::{Authority, Files};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use super::common::{Cluster, PATIENCE};
+use super::must_become;
+
+/// Gives somebody of this name new files. `trusted`: whom it believes from now on; `issuer`: who vouches for it.
+fn give(files: &Files, trusted: &[&Authority], issuer: &Authority, name: &str) {
+    files.write(trusted, &issuer.issue(name)).expect("writes");
+}
+
+/// As `ferrite` takes them.
+fn flags(files: &Files) -> Vec<String> {
+    let flags = [
+        ("--ca-path", &files.ca),
+        ("--cert-path", &files.cert),
+        ("--key-path", &files.key),
+    ];
+    let words = flags.map(|(flag, path)| [flag.to_owned(), path.display().to_string()]);
+    words.into_iter().flatten().collect()
+}
+
+/// A cluster of one authority, and a client of it.
+struct Secure {
+    cluster: Cluster,
+    dir: tempfile::TempDir,
+    issuer: Authority,
+    servers: Files,
+    client: Files,
+}
+
+impl Secure {
+    fn start(more: &[&str]) -> Secure {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let issuer = Authority::new("first");
+        let (servers, client) = (Files::new(dir.path(), "server"), Files::new(dir.path(), "client"));
+        give(&servers, &[&issuer], &issuer, "ferrite");
+        give(&client, &[&issuer], &issuer, "application");
+        let flags = flags(&servers);
+        let args: Vec<&str> = flags.iter().map(String::as_str).chain(more.iter().copied()).collect();
+        let cluster = Cluster::three(&args);
+        cluster.must_be_replicated();
+        Secure {
+            cluster,
+            dir,
+            issuer,
+            servers,
+            client,
+        }
+    }
+
+    async fn raw(&self, tls: Option<TlsOptions>, deadline: Duration) -> Result<RawClient, client::Error> {
+        let options = ClientOptions {
+            tls,
+            deadline,
+            ..ClientOptions::default()
+        };
+        RawClient::connect(&self.cluster.endpoints(), options).await
+    }
+
+    fn registry(&self, files: &Files) -> tikv_client::Config {
+        tikv_client::Config::default()
+            .with_timeout(Duration::from_secs(10))
+            .with_security(&files.ca, &files.cert, &files.key)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_work_by_tls_and_nobody_else_does() {
+    let secure = Secure::start(&["--config", &named_alone().path().display().to_string()]);
+    let tls = secure.client.client_options();
+    let raw = secure.raw(Some(tls.clone()), PATIENCE).await.expect("connects");
+    raw.put("raw", "1").await.expect("put");
+    assert_eq!(raw.get("raw").await.expect("get").as_deref(), Some(&b"1"[..]));
+    let options = ClientOptions {
+        tls: Some(tls.clone()),
+        deadline: PATIENCE,
+        ..ClientOptions::default()
+    };
+    let txns = TxnClient::connect(&secure.cluster.endpoints(), options)
+        .await
+        .expect("connects");
+    let mut txn = txns.begin(TxnOptions::default());
+    txn.put("a", "1").await.expect("put");
+    txn.put("z", "2").await.expect("put");
+    txn.commit().await.expect("commit");
+    timestamps_come_in_frames(txns.pd()).await;
+
+    // The registry's client, raw and transactional, finds what ours wrote.
+    let endpoints = secure.cluster.endpoints();
+    let theirs = tikv_client::RawClient::new_with_config(endpoints.clone(), secure.registry(&secure.client)).await;
+    let theirs = theirs.expect("the client connects");
+    theirs.put("theirs".to_owned(), "3").await.expect("put");
+    assert_eq!(theirs.get("raw".to_owned()).await.expect("get"), Some(b"1".to_vec()));
+    assert_eq!(raw.get("theirs").await.expect("get").as_deref(), Some(&b"3"[..]));
+    let theirs = tikv_client::TransactionClient::new_with_config(endpoints, secure.registry(&secure.client)).await;
+    let mut txn = theirs.expect("connects").begin_pessimistic().await.expect("begin");
+    assert_eq!(txn.get_for_update("a".to_owned()).await.expect("get"), Some(b"1".to_vec()));
+    txn.put("b".to_owned(), "4").await.expect("put");
+    txn.commit().await.expect("commit");
+
+    let refused = async |tls: Option<TlsOptions>| {
+        let error = secure.raw(tls, Duration::from_secs(3)).await.err().expect("is refused");
+        (base::log::chain(&error).to_string(), error.hint())
+    };
+    let nobody = TlsOptions {
+        identity: None,
+        ..tls.clone()
+    };
+    let (told, hint) = refused(Some(nobody)).await;
+    assert!(
+        told.contains("requires a client certificate") && hint == Hint::Configuration,
+        "{told}"
+    );
+    let other = Authority::new("other");
+    let stranger = Files::new(secure.dir.path(), "stranger");
+    give(&stranger, &[&secure.issuer], &other, "application");
+    let (told, hint) = refused(Some(stranger.client_options())).await;
+    assert!(
+        told.contains("not signed by the server's CA") && hint == Hint::Configuration,
+        "{told}"
+    );
+    give(&stranger, &[&other], &secure.issuer, "application");
+    let (told, hint) = refused(Some(stranger.client_options())).await;
+    assert!(
+        told.contains("not signed by the given CA") && hint == Hint::Configuration,
+        "{told}"
+    );
+    give(&stranger, &[&secure.issuer], &secure.issuer, "somebody");
+    let (told, hint) = refused(Some(stranger.client_options())).await;
+    assert!(
+        told.contains("name is not allowed to connect") && hint == Hint::Configuration,
+        "{told}"
+    );
+    // In the clear nobody answers.
+    let (told, _) = refused(None).await;
+    assert!(told.contains("no placement driver responded"), "{told}");
+
+    // Text in place of files.
+    let read = |path: &Path| Pem::of_option(&std::fs::read_to_string(path).expect("reads"));
+    let of_text = TlsOptions {
+        authority: read(&secure.client.ca),
+        identity: Some(Identity {
+            certificate: read(&secure.client.cert),
+            key: read(&secure.client.key),
+        }),
+    };
+    secure.raw(Some(of_text), PATIENCE).await.expect("connects");
+
+    ctl_works(&secure);
+}
+
+/// A client would not tell: where it gets none it asks by gRPC.
+async fn timestamps_come_in_frames(pd: &client::Pd) {
+    let mut stream = pd.dialer().stream(&pd.leader_url(), |_| Ok(())).await.expect("connects");
+    stream.write_all(PREFACE).await.expect("writes");
+    stream.flush().await.expect("writes");
+    assert_eq!(stream.read_u64().await.expect("is greeted").to_be_bytes(), *PREFACE);
+}
+
+/// A configuration that lets the cluster and one application in.
+fn named_alone() -> tempfile::NamedTempFile {
+    let config = tempfile::NamedTempFile::new().expect("a temporary file");
+    let text = "[security]\ncert-allowed-cn = [\"ferrite\", \"application\"]\n";
+    std::fs::write(config.path(), text).expect("writes");
+    config
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_application_certificate_cannot_act_as_a_store_or_an_operator() {
+    let config = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(
+        &config,
+        "[security]\npeer-allowed-cn = [\"ferrite\"]\nadmin-allowed-cn = [\"ops\"]\n",
+    )
+    .unwrap();
+    let secure = Secure::start(&["--config", config.path().to_str().unwrap()]);
+    let operator = Files::new(secure.dir.path(), "ops");
+    give(&operator, &[&secure.issuer], &secure.issuer, "ops");
+    let ctl = |files: &Files, args: &[&str]| {
+        let flags = flags(files);
+        secure.cluster.ctl_bare(
+            &flags
+                .iter()
+                .map(String::as_str)
+                .chain(args.iter().copied())
+                .collect::<Vec<_>>(),
+        )
+    };
+    assert!(ctl(&secure.client, &["put", "k", "v"]).status.success());
+    let schedule = ["scheduler", "location-labels", "zone"];
+    let denied = String::from_utf8(ctl(&secure.client, &schedule).stderr).unwrap();
+    assert!(denied.contains("security.admin-allowed-cn"), "{denied}");
+    assert!(ctl(&operator, &schedule).status.success());
+
+    let store = &secure.cluster.nodes[1];
+    let address = store.report()["stores"][0]["address"].as_str().unwrap().to_owned();
+    let dialer = tls::Dialer::new(Some(&operator.client_options())).unwrap();
+    let mut link = dialer.stream(&address, |_| Ok(())).await.unwrap();
+    link.write_all(b"ferraft1").await.unwrap();
+    link.flush().await.unwrap();
+    must_become("the Raft link is rejected", async || {
+        store.log().contains("security.peer-allowed-cn")
+    })
+    .await;
+    assert!(link.read_u8().await.is_err());
+}
+
+fn ctl_works(secure: &Secure) {
+    let (flags, bare) = (
+        flags(&secure.client),
+        secure.cluster.ctl_bare(&["get", "raw", "--timeout", "2s"]),
+    );
+    assert_eq!(bare.status.code(), Some(2));
+    let ctl = |args: &[&str]| {
+        let flags = flags.iter().map(String::as_str);
+        let told = secure
+            .cluster
+            .ctl_bare(&flags.chain(args.iter().copied()).collect::<Vec<_>>());
+        assert!(told.status.success(), "{args:?}: {}", String::from_utf8_lossy(&told.stderr));
+        String::from_utf8(told.stdout).expect("text")
+    };
+    assert_eq!(ctl(&["get", "raw"]), "1\n");
+    // What is asked past the client: stores, and the placement driver's own service.
+    assert!(ctl(&["mvcc", "a", "--json"]).contains("commit_ts"));
+    assert!(ctl(&["member"]).contains("https://"));
+    ctl(&["operator"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn certificates_are_replaced_under_a_client_at_work() {
+    let mut secure = Secure::start(&[]);
+    let second = Authority::new("second");
+    // A client of the first authority, whose files nobody replaces.
+    let late = Files::new(secure.dir.path(), "late");
+    give(&late, &[&secure.issuer, &second], &secure.issuer, "late");
+    let raw = secure
+        .raw(Some(secure.client.client_options()), PATIENCE)
+        .await
+        .expect("connects");
+    let (stop, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+    let work = tokio::spawn({
+        let (raw, stop, done) = (raw.clone(), stop.clone(), done.clone());
+        async move {
+            let mut at = 0_u64;
+            while !stop.load(Ordering::Relaxed) {
+                at += 1;
+                raw.put(format!("k{}", at % 64), at.to_string()).await?;
+                done.store(at, Ordering::Relaxed);
+            }
+            Ok::<u64, client::Error>(at)
+        }
+    });
+    let has_worked_on = async || {
+        let before = done.load(Ordering::Relaxed);
+        must_become("the client goes on", async || done.load(Ordering::Relaxed) > before + 50).await;
+    };
+    has_worked_on().await;
+
+    // First everybody believes both, then everybody shows the new, then nobody believes the old.
+    let (first, both) = (&secure.issuer, [&secure.issuer, &second]);
+    give(&secure.servers, &both, first, "ferrite");
+    give(&secure.client, &both, first, "application");
+    let connects = async |files: &Files| secure.raw(Some(files.client_options()), Duration::from_secs(3)).await.is_ok();
+    let of_second = Files::new(secure.dir.path(), "second");
+    give(&of_second, &both, &second, "application");
+    must_become("the second authority is believed", async || connects(&of_second).await).await;
+    give(&secure.servers, &both, &second, "ferrite");
+    give(&secure.client, &both, &second, "application");
+    has_worked_on().await;
+    give(&secure.servers, &[&second], &second, "ferrite");
+    give(&secure.client, &[&second], &second, "application");
+    must_become("the first authority is believed no more", async || !connects(&late).await).await;
+    let error = secure.raw(Some(late.client_options()), Duration::from_secs(3)).await.err();
+    let told = error.map(|error| base::log::chain(&error).to_string()).unwrap_or_default();
+    assert!(told.contains("not signed by the server's CA"), "{told}");
+    has_worked_on().await;
+
+    // A store that comes back, and everybody who dials it, show the new ones.
+    let store = *secure.cluster.stores().first().expect("there are stores");
+    secure.cluster.nodes[store].kill();
+    secure.cluster.nodes[store].start();
+    secure.cluster.nodes[store].must_be_ready();
+    has_worked_on().await;
+    stop.store(true, Ordering::Relaxed);
+    let count = work.await.expect("no panic").expect("no call of the client failed");
+    eprintln!("{count} writes, none failed, over two authorities and a restart");
+}

@@ -1,0 +1,51 @@
+//! What a process does for others before it stops: it hands over what it leads, so that nobody waits for an election.
+//!
+//! A courtesy, bounded in time: what nobody takes over is elected anew, as after a crash.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::{PeerId, RegionId};
+use futures::{StreamExt, stream};
+use net::drain::soon;
+use proto::metapb::{PeerRole, Region};
+use raftstore::command::AdminError;
+use tokio::sync::oneshot;
+use tracing::info;
+
+use crate::operators::Running;
+
+/// How long all regions of a store may take together.
+const REGIONS_TIME: Duration = Duration::from_secs(3);
+/// Regions that are handed over at once.
+const REGIONS_AT_ONCE: usize = 64;
+/// Hands every region that the store leads to one of the others.
+pub async fn regions(running: &Running) {
+    let led = running.raft.led_regions();
+    let regions = led.len();
+    let all = stream::iter(led).for_each_concurrent(REGIONS_AT_ONCE, |region| hand_over(running, region));
+    let _in_time = tokio::time::timeout(REGIONS_TIME, all).await;
+    let (_, left) = running.raft.counts();
+    info!(regions, left, "transferred region leadership");
+}
+
+async fn hand_over(running: &Running, region: Arc<Region>) {
+    let (id, own) = (RegionId(region.id), running.raft.store_id().0);
+    let others = region
+        .peers
+        .iter()
+        .filter(|peer| peer.store_id != own && peer.role() == PeerRole::Voter);
+    for peer in others {
+        running.store_locks(id).await;
+        let (answer, answered) = oneshot::channel();
+        let reply = move |outcome: Result<(), AdminError>| {
+            // Who asked has lost patience.
+            let _late = answer.send(outcome.is_ok());
+        };
+        running.raft.transfer_leader(id, PeerId(peer.id), Box::new(reply));
+        // Refused where that peer lags far behind.
+        if answered.await.unwrap_or(false) && soon(|| running.raft.led(id).is_none()).await {
+            return;
+        }
+    }
+}

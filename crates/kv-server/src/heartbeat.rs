@@ -1,0 +1,74 @@
+//! What the placement driver hears of a store besides its regions: that it lives, how full it is, and when it is about to stop.
+
+use std::path::PathBuf;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use base::{MonoTime, WallTime};
+use prometheus::IntGauge;
+use proto::pdpb::StoreStats;
+use raftstore::shell::RaftStore;
+use tracing::warn;
+
+use crate::data_dir::free_bytes;
+use crate::pd_client::PdLink;
+use crate::pd_client::deadline;
+
+/// How often a store tells that it lives; what PD's clients expect.
+const PAUSE: Duration = Duration::from_secs(10);
+/// How long the last word may take: others wait for the store to stop.
+const LAST_WORD: Duration = Duration::from_millis(700);
+
+static CAPACITY: LazyLock<IntGauge> = LazyLock::new(|| {
+    base::metrics::gauge(
+        "ferrite_server_disk_capacity_bytes",
+        "Bytes that the store uses plus bytes available to it. A store with less than 10% free receives no new replicas.",
+    )
+});
+
+/// See the module.
+#[derive(Clone)]
+pub struct Heart {
+    pub link: Arc<dyn PdLink>,
+    pub raft: RaftStore,
+    /// Where the store's data is.
+    pub dir: PathBuf,
+    pub started: WallTime,
+}
+
+impl Heart {
+    /// Beats until aborted.
+    pub async fn run(self) {
+        let mut ticks = tokio::time::interval(PAUSE);
+        loop {
+            ticks.tick().await;
+            self.beat(false, deadline()).await;
+        }
+    }
+
+    /// The store is about to stop and must be given no leaders, until it is heard of again.
+    pub async fn last(&self) {
+        self.beat(true, MonoTime::now() + LAST_WORD).await;
+    }
+
+    async fn beat(&self, is_busy: bool, deadline: MonoTime) {
+        let (regions, _) = self.raft.counts();
+        let used = self.raft.engine().disk_bytes() + self.raft.raft_log().disk_bytes();
+        let available = free_bytes(&self.dir).map_or(0, |free| free.0);
+        let capacity = used + available;
+        CAPACITY.set(i64::try_from(capacity).unwrap_or(i64::MAX));
+        let stats = StoreStats {
+            store_id: self.raft.store_id().0,
+            capacity,
+            available,
+            used_size: used,
+            region_count: regions as u32,
+            start_time: self.started.seconds() as u32,
+            is_busy,
+            ..StoreStats::default()
+        };
+        if let Err(error) = self.link.store_heartbeat(stats, deadline).await {
+            warn!(error = %base::log::chain(&error), "heartbeat to the placement driver");
+        }
+    }
+}

@@ -1,0 +1,18 @@
+//! The network side of a store: its gRPC services, the Raft transport, the PD client and the background tasks that use them.
+
+pub mod addresses;
+pub mod data_dir;
+pub mod disk_space;
+pub mod drain;
+pub mod forward;
+pub mod heartbeat;
+pub mod leaders;
+pub mod load;
+pub mod migrate;
+pub mod operators;
+pub mod pd_client;
+pub mod service;
+pub mod split;
+pub mod stale_peers;
+pub mod transport;
+pub mod unsafe_recovery;

@@ -1,0 +1,563 @@
+//! The link over gRPC: finds the member that leads, asks it, keeps a stream of heartbeats open.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::{ClusterId, MonoTime, RegionId, Ts};
+use futures::StreamExt;
+use parking_lot::Mutex;
+use pd::wire::{heartbeat_to_wire, operator_of_wire};
+use pd::{Liveness, RegionInfo, Reply, Request, StoreView};
+use proto::metapb::Store;
+use proto::pdpb::pd_client::PdClient;
+use proto::pdpb::*;
+use tls::Dialer;
+use tokio::sync::{Notify, mpsc};
+use tokio::task::JoinHandle;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+use tonic::transport::Channel;
+
+use super::{Error, Failure, News, OnNews, PAUSE_MAX, PAUSE_MIN, retry};
+
+/// One try; the caller's deadline bounds all of them together.
+const TRY_TIMEOUT: Duration = Duration::from_secs(2);
+/// To ask one endpoint who leads: a dead one must not take the whole time that a change of leaders may.
+const FIND_TIMEOUT: Duration = Duration::from_millis(700);
+/// A silent connection is asked for a sign of life after the first, and given up after the second as well: a member that leads no more and
+/// cannot say so must not keep the next one from hearing of regions.
+const PING_EVERY: Duration = Duration::from_secs(1);
+const PING_ANSWER_MAX: Duration = Duration::from_secs(2);
+/// Heartbeats handed to the connection and not yet sent; the rest waits, latest of each region only.
+const HEARTBEATS_SENDING: usize = 64;
+
+/// See the module.
+pub struct Remote {
+    cluster: ClusterId,
+    dialer: Dialer,
+    /// URLs of the start. They may be names that outlive all members of that time.
+    given: Vec<String>,
+    leader: Mutex<Leader>,
+    heartbeats: Arc<Heartbeats>,
+    sender: Mutex<Option<JoinHandle<()>>>,
+}
+
+struct Leader {
+    /// Where members are known to be, as URLs.
+    endpoints: Vec<String>,
+    /// None after a failure: to be found anew.
+    client: Option<PdClient<Channel>>,
+}
+
+/// The latest heartbeat of each region that waits to be sent.
+#[derive(Default)]
+struct Heartbeats {
+    waiting: Mutex<BTreeMap<RegionId, RegionInfo>>,
+    filled: Notify,
+}
+
+impl Remote {
+    pub async fn connect(
+        endpoints: &[String],
+        dialer: &Dialer,
+        on_news: OnNews,
+        deadline: MonoTime,
+    ) -> Result<Arc<Remote>, Error> {
+        let endpoints: Vec<String> = endpoints.iter().map(|endpoint| dialer.url(endpoint)).collect();
+        let found = retry(deadline, || endpoints.join(", "), || find_leader(&endpoints, dialer, None)).await?;
+        let leader = Mutex::new(Leader {
+            endpoints: found.endpoints,
+            client: Some(found.client),
+        });
+        let heartbeats = Arc::<Heartbeats>::default();
+        let remote = Arc::new(Remote {
+            cluster: found.cluster,
+            dialer: dialer.clone(),
+            given: endpoints,
+            leader,
+            heartbeats,
+            sender: Mutex::default(),
+        });
+        // The task must not keep the link alive: dropping the link ends it.
+        let task = send_heartbeats(Arc::downgrade(&remote), remote.heartbeats.clone(), on_news);
+        *remote.sender.lock() = Some(tokio::spawn(task));
+        Ok(remote)
+    }
+
+    pub fn cluster(&self) -> ClusterId {
+        self.cluster
+    }
+
+    pub fn region_heartbeat(&self, info: RegionInfo) {
+        self.heartbeats.waiting.lock().insert(info.id(), info);
+        self.heartbeats.filled.notify_one();
+    }
+
+    /// One try of a request that stores make.
+    pub async fn ask(&self, request: Request) -> Result<Reply, Failure> {
+        let client = self.client().await?;
+        if matches!(request, Request::StoreHeartbeat(_)) {
+            self.learn_members(client.clone()).await;
+        }
+        let outcome = tokio::time::timeout(TRY_TIMEOUT, call(client, self.header(), request)).await;
+        let outcome = outcome.unwrap_or_else(|_| Err(Refusal::Status(Status::deadline_exceeded("the request timed out"))));
+        outcome.map_err(|refusal| self.on_refusal(refusal))
+    }
+
+    /// Members come and go while one leads, and those that this store knew may all be on temporary data.
+    async fn learn_members(&self, mut leader: PdClient<Channel>) {
+        let told = tokio::time::timeout(FIND_TIMEOUT, leader.get_members(GetMembersRequest::default())).await;
+        let Ok(Ok(told)) = told else { return };
+        let told = told.into_inner();
+        if told.header.is_some_and(|header| header.cluster_id == self.cluster.0) && !told.members.is_empty() {
+            self.leader.lock().endpoints = told.members.into_iter().flat_map(|member| member.client_urls).collect();
+        }
+    }
+
+    /// Where members are known to be, for people.
+    pub fn endpoints(&self) -> String {
+        self.leader.lock().endpoints.join(", ")
+    }
+
+    fn header(&self) -> RequestHeader {
+        RequestHeader {
+            cluster_id: self.cluster.0,
+            ..RequestHeader::default()
+        }
+    }
+
+    /// The member that leads, as last known or found now.
+    async fn client(&self) -> Result<PdClient<Channel>, Failure> {
+        let mut endpoints = {
+            let leader = self.leader.lock();
+            match &leader.client {
+                Some(client) => return Ok(client.clone()),
+                None => leader.endpoints.clone(),
+            }
+        };
+        let others: Vec<String> = self.given.iter().filter(|url| !endpoints.contains(url)).cloned().collect();
+        endpoints.extend(others);
+        let found = find_leader(&endpoints, &self.dialer, Some(self.cluster)).await?;
+        *self.leader.lock() = Leader {
+            endpoints: found.endpoints,
+            client: Some(found.client.clone()),
+        };
+        Ok(found.client)
+    }
+
+    fn on_refusal(&self, refusal: Refusal) -> Failure {
+        match refusal {
+            Refusal::Header(error) => Failure::Final(of_header(error)),
+            Refusal::Status(status) => {
+                self.leader.lock().client = None;
+                Failure::Passing(status.message().to_owned())
+            }
+        }
+    }
+}
+
+impl Drop for Remote {
+    fn drop(&mut self) {
+        if let Some(sender) = self.sender.lock().take() {
+            sender.abort();
+        }
+    }
+}
+
+/// Why the member that leads did not do it.
+enum Refusal {
+    Header(proto::pdpb::Error),
+    Status(Status),
+}
+
+impl From<Status> for Refusal {
+    fn from(status: Status) -> Refusal {
+        Refusal::Status(status)
+    }
+}
+
+fn of_header(error: proto::pdpb::Error) -> Error {
+    match error.r#type() {
+        ErrorType::AlreadyBootstrapped => Error::AlreadyBootstrapped,
+        ErrorType::NotBootstrapped => Error::NotBootstrapped,
+        ErrorType::StoreTombstone => Error::StoreTombstone,
+        _ => Error::Refused { reason: error.message },
+    }
+}
+
+fn check(header: Option<ResponseHeader>) -> Result<(), Refusal> {
+    header
+        .and_then(|header| header.error)
+        .map_or(Ok(()), |error| Err(Refusal::Header(error)))
+}
+
+async fn call(mut client: PdClient<Channel>, header: RequestHeader, request: Request) -> Result<Reply, Refusal> {
+    let header = Some(header);
+    match request {
+        Request::IsBootstrapped => {
+            let answer = client.is_bootstrapped(IsBootstrappedRequest { header }).await?.into_inner();
+            check(answer.header).map(|()| Reply::Bootstrapped(answer.bootstrapped))
+        }
+        Request::Bootstrap { store, regions } => {
+            let mut regions = regions.into_iter();
+            let (store, region) = (Some(store), regions.next());
+            let request = BootstrapRequest {
+                header,
+                store,
+                region,
+                ferrite_regions: regions.collect(),
+            };
+            check(client.bootstrap(request).await?.into_inner().header).map(|()| Reply::Done)
+        }
+        Request::AllocIds { count } => {
+            let count = u32::try_from(count).unwrap_or(u32::MAX);
+            let answer = client.alloc_id(AllocIdRequest { header, count }).await?.into_inner();
+            // The wire tells the last id.
+            check(answer.header).map(|()| Reply::Ids {
+                first: answer.id + 1 - u64::from(count),
+                count: count.into(),
+            })
+        }
+        Request::PutStore(store) => {
+            let request = PutStoreRequest {
+                header,
+                store: Some(store),
+            };
+            check(client.put_store(request).await?.into_inner().header).map(|()| Reply::Done)
+        }
+        Request::StoreHeartbeat(stats) => {
+            let request = StoreHeartbeatRequest {
+                header,
+                stats: Some(stats),
+                ..StoreHeartbeatRequest::default()
+            };
+            check(client.store_heartbeat(request).await?.into_inner().header).map(|()| Reply::Done)
+        }
+        Request::Store(id) => {
+            let answer = client
+                .get_store(GetStoreRequest { header, store_id: id.0 })
+                .await?
+                .into_inner();
+            let view = view(answer.store.unwrap_or_default(), answer.stats);
+            check(answer.header).map(|()| Reply::Store(Box::new(view)))
+        }
+        Request::AllStores => {
+            let request = GetAllStoresRequest {
+                header,
+                exclude_tombstone_stores: true,
+            };
+            let answer = client.get_all_stores(request).await?.into_inner();
+            let views = answer.stores.into_iter().map(|store| view(store, None));
+            check(answer.header).map(|()| Reply::Stores(views.collect()))
+        }
+        Request::Regions(lookups) => {
+            let mut found = Vec::new();
+            for lookup in lookups {
+                let header = header.clone();
+                let answer = match lookup {
+                    pd::Lookup::Id(id) => {
+                        let request = GetRegionByIdRequest {
+                            header,
+                            region_id: id.0,
+                            need_buckets: false,
+                        };
+                        client.get_region_by_id(request).await?.into_inner()
+                    }
+                    pd::Lookup::Key(region_key) => {
+                        let request = GetRegionRequest {
+                            header,
+                            region_key,
+                            need_buckets: false,
+                        };
+                        client.get_region(request).await?.into_inner()
+                    }
+                    pd::Lookup::Previous(_) => unreachable!("stores know regions by id or key"),
+                };
+                check(answer.header)?;
+                let info = |region| RegionInfo {
+                    region,
+                    leader: answer.leader.unwrap_or_default(),
+                    ..RegionInfo::default()
+                };
+                found.push(answer.region.map(info).map(Arc::new));
+            }
+            Ok(Reply::Regions(found))
+        }
+        Request::Tso { count } => {
+            let request = TsoRequest {
+                header,
+                count,
+                ..TsoRequest::default()
+            };
+            // Asked too seldom to keep a stream open for it.
+            let mut answers = client.tso(tokio_stream::once(request)).await?.into_inner();
+            let answer = answers.message().await?;
+            let answer = answer.ok_or_else(|| Status::unavailable("the timestamp stream ended"))?;
+            check(answer.header)?;
+            let timestamp = answer.timestamp.unwrap_or_default();
+            Ok(Reply::Timestamps {
+                last: Ts(((timestamp.physical as u64) << Ts::LOGICAL_BITS) + timestamp.logical as u64),
+                count: answer.count,
+            })
+        }
+        Request::Gc(pd::GcRequest::SafePoints) => {
+            let request = GetAllKeyspacesGcStatesRequest { header: header.clone() };
+            let mut all = proto::ferrite_raft::SafePoints::default();
+            match client
+                .get_all_keyspaces_gc_states(request)
+                .await
+                .map(|answer| answer.into_inner())
+            {
+                Ok(answer) => {
+                    check(answer.header)?;
+                    for state in answer.gc_states {
+                        match state.keyspace_scope.filter(|_| state.is_keyspace_level_gc) {
+                            Some(scope) => _ = all.keyspaces.insert(scope.keyspace_id, state.gc_safe_point),
+                            None => all.shared = all.shared.max(state.gc_safe_point),
+                        }
+                    }
+                }
+                // TiKV's PD before version 9.
+                Err(status) if status.code() == tonic::Code::Unimplemented => {
+                    let answer = client.get_gc_safe_point(GetGcSafePointRequest { header }).await?.into_inner();
+                    check(answer.header)?;
+                    all.shared = answer.safe_point;
+                }
+                Err(status) => return Err(status.into()),
+            }
+            Ok(Reply::SafePoints(all))
+        }
+        other => unreachable!("stores do not ask {other:?}"),
+    }
+}
+
+/// What the wire tells of a store.
+fn view(store: Store, stats: Option<StoreStats>) -> StoreView {
+    StoreView {
+        store,
+        stats,
+        liveness: Liveness::Up,
+        load: Default::default(),
+    }
+}
+
+struct Found {
+    cluster: ClusterId,
+    /// All members' URLs.
+    endpoints: Vec<String>,
+    client: PdClient<Channel>,
+}
+
+/// Asks one endpoint after another who leads. Another cluster may have taken an address over: that is final only if it has all of them.
+async fn find_leader(endpoints: &[String], dialer: &Dialer, wanted: Option<ClusterId>) -> Result<Found, Failure> {
+    let (mut passing, mut foreign) = (None, None);
+    for endpoint in endpoints {
+        match tokio::time::timeout(FIND_TIMEOUT, leader_by(endpoint, dialer)).await {
+            Ok(Ok(found)) => match wanted.filter(|&wanted| wanted != found.cluster) {
+                None => return Ok(found),
+                Some(wanted) => {
+                    let found = found.cluster;
+                    foreign = Some(Error::WrongCluster { wanted, found });
+                }
+            },
+            Ok(Err(reason)) => passing = Some(reason),
+            Err(_) => passing = Some("the request timed out".to_owned()),
+        }
+    }
+    Err(match (passing, foreign) {
+        (None, Some(foreign)) => Failure::Final(foreign),
+        (passing, _) => Failure::Passing(passing.unwrap_or_else(|| "no endpoint is given".to_owned())),
+    })
+}
+
+async fn leader_by(endpoint: &str, dialer: &Dialer) -> Result<Found, String> {
+    let mut seed = dial(endpoint, dialer).await?;
+    let answer = seed
+        .get_members(GetMembersRequest::default())
+        .await
+        .map_err(|status| tls::fault(&status).unwrap_or_else(|| status.message().to_owned()))?
+        .into_inner();
+    let leader = answer.leader.ok_or("PD has no leader")?;
+    let mut endpoints: Vec<String> = answer.members.into_iter().flat_map(|member| member.client_urls).collect();
+    // What worked once may work again when advertised addresses do not.
+    endpoints.push(endpoint.to_owned());
+    endpoints.sort();
+    endpoints.dedup();
+    let mut client = seed;
+    if !leader.client_urls.iter().any(|url| url == endpoint)
+        && let Some(url) = leader.client_urls.first()
+    {
+        client = dial(url, dialer).await?;
+    }
+    Ok(Found {
+        cluster: ClusterId(answer.header.unwrap_or_default().cluster_id),
+        endpoints,
+        client,
+    })
+}
+
+async fn dial(url: &str, dialer: &Dialer) -> Result<PdClient<Channel>, String> {
+    let endpoint = dialer.endpoint(url).map_err(|error| error.to_string())?;
+    let endpoint = endpoint
+        .tcp_nodelay(true)
+        .connect_timeout(FIND_TIMEOUT)
+        .http2_keep_alive_interval(PING_EVERY)
+        .keep_alive_timeout(PING_ANSWER_MAX)
+        .keep_alive_while_idle(true);
+    let channel = dialer
+        .connect(endpoint)
+        .await
+        .map_err(|error| tls::fault(&error).unwrap_or_else(|| base::log::chain(&error).to_string()))?;
+    Ok(PdClient::new(channel))
+}
+
+/// Keeps a stream of heartbeats open, for as long as the link lives.
+async fn send_heartbeats(remote: std::sync::Weak<Remote>, heartbeats: Arc<Heartbeats>, on_news: OnNews) {
+    let mut pause = PAUSE_MIN;
+    loop {
+        let Some(link) = remote.upgrade() else { return };
+        let (header, client) = (link.header(), link.client().await);
+        drop(link);
+        let reason = match client {
+            Ok(client) => {
+                let opened = MonoTime::now();
+                let status = run_stream(client, header, &heartbeats, &on_news).await;
+                if MonoTime::now().since(opened) > PAUSE_MAX {
+                    pause = PAUSE_MIN;
+                }
+                let Some(link) = remote.upgrade() else { return };
+                link.leader.lock().client = None;
+                status.message().to_owned()
+            }
+            Err(Failure::Final(error)) => error.to_string(),
+            Err(Failure::Passing(reason)) => reason,
+        };
+        tracing::debug!(reason, "reopening the heartbeat stream");
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(PAUSE_MAX);
+    }
+}
+
+/// Sends heartbeats and tells of answers until the stream breaks.
+async fn run_stream(mut client: PdClient<Channel>, header: RequestHeader, heartbeats: &Heartbeats, on_news: &OnNews) -> Status {
+    let (sender, receiver) = mpsc::channel(HEARTBEATS_SENDING);
+    // A new PD leader may know nothing about the regions.
+    on_news(News::Forgotten);
+    let send = async {
+        loop {
+            heartbeats.filled.notified().await;
+            loop {
+                let Some((_, info)) = heartbeats.waiting.lock().pop_first() else {
+                    break;
+                };
+                let request = RegionHeartbeatRequest {
+                    header: Some(header.clone()),
+                    ..heartbeat_to_wire(info)
+                };
+                if sender.send(request).await.is_err() {
+                    return Status::unavailable("the heartbeat stream closed");
+                }
+            }
+        }
+    };
+    let receive = async {
+        // Sending must not wait for this: Go servers send their response headers only with the first reply.
+        let mut answers = match client.region_heartbeat(ReceiverStream::new(receiver)).await {
+            Ok(answers) => answers.into_inner(),
+            Err(status) => return status,
+        };
+        loop {
+            match answers.next().await {
+                Some(Ok(answer)) => on_answer(answer, on_news),
+                Some(Err(status)) => return status,
+                None => return Status::unavailable("the heartbeat stream ended"),
+            }
+        }
+    };
+    tokio::select! {
+        status = send => status,
+        status = receive => status,
+    }
+}
+
+fn on_answer(answer: RegionHeartbeatResponse, on_news: &OnNews) {
+    let region = RegionId(answer.region_id);
+    if !region.is_some() {
+        return on_news(News::Forgotten);
+    }
+    if let Some(error) = answer.header.as_ref().and_then(|header| header.error.as_ref()) {
+        tracing::debug!(region_id = region.0, error = error.message, "region heartbeat was rejected");
+        return;
+    }
+    match (operator_of_wire(&answer), answer.target_peer) {
+        (Some(operator), leader) => on_news(News::Order {
+            region,
+            epoch: answer.region_epoch.unwrap_or_default(),
+            leader: leader.unwrap_or_default(),
+            operator,
+        }),
+        (None, None) => on_news(News::Wanted(region)),
+        // An order of a later version: to report again would bring it again.
+        (None, Some(_)) => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use test_pd::{TestPd, must_bootstrap};
+
+    #[tokio::test]
+    async fn heartbeats_do_not_wait_for_response_headers() {
+        let (received, mut receipts) = mpsc::channel(1);
+        let withhold_headers = move |body: axum::body::Body| async move {
+            let first = body.into_data_stream().next().await;
+            received.send(first.is_some()).await.unwrap();
+            std::future::pending::<()>().await
+        };
+        let port = net::listen::bind(([127, 0, 0, 1], 0).into(), "--pd-addr").unwrap();
+        let pd = net::listen::serve(port, axum::Router::new().fallback(withhold_headers), 1, None).unwrap();
+        let client = PdClient::connect(format!("http://{}", pd.address)).await.unwrap();
+        let (heartbeats, on_news): (Heartbeats, OnNews) = (Heartbeats::default(), Arc::new(|_| {}));
+        heartbeats.waiting.lock().insert(RegionId(1), RegionInfo::default());
+        heartbeats.filled.notify_one();
+        tokio::select! {
+            status = run_stream(client, RequestHeader::default(), &heartbeats, &on_news) => panic!("{status}"),
+            receipt = tokio::time::timeout(Duration::from_secs(20), receipts.recv()) => assert_eq!(receipt, Ok(Some(true))),
+        }
+    }
+
+    /// Found by reading: a store knew only the members of the time when it last looked for their leader.
+    #[tokio::test]
+    async fn members_are_learned_with_heartbeats_and_the_given_ones_never_forgotten() {
+        const GONE: &str = "http://127.0.0.1:1";
+        let pd = TestPd::start().await;
+        must_bootstrap(&mut pd.client().await).await;
+        let (given, deadline) = ([pd.address.to_string()], MonoTime::now() + Duration::from_secs(20));
+        let remote = Remote::connect(&given, &Dialer::plain(), Arc::new(|_| {}), deadline).await;
+        let remote = remote.expect("it listens");
+
+        remote.leader.lock().endpoints = vec![GONE.to_owned()];
+        let _answer = remote.ask(Request::StoreHeartbeat(StoreStats::default())).await;
+        assert_ne!(remote.endpoints(), GONE);
+
+        *remote.leader.lock() = Leader {
+            endpoints: vec![GONE.to_owned()],
+            client: None,
+        };
+        assert!(remote.ask(Request::IsBootstrapped).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn another_cluster_at_one_address_does_not_end_the_search() {
+        let (pd, dialer, wanted) = (TestPd::start().await, Dialer::plain(), Some(ClusterId(1)));
+        let endpoints = [dialer.url(&pd.address.to_string()), dialer.url("127.0.0.1:1")];
+        let alone = find_leader(&endpoints[..1], &dialer, wanted).await;
+        assert!(matches!(alone, Err(Failure::Final(Error::WrongCluster { .. }))));
+        assert!(matches!(
+            find_leader(&endpoints, &dialer, wanted).await,
+            Err(Failure::Passing(_))
+        ));
+    }
+}

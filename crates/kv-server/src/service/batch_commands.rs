@@ -1,0 +1,393 @@
+//! `BatchCommands`: one stream of messages with many commands each, answered by id in any order. Nearly all traffic of Go
+//! clients comes this way.
+//!
+//! A command is polled once where it was read; most reads are answered by that, at the price of a function call. Gets of one region
+//! that follow each other share a snapshot. What has to wait goes to another task, so that its progress never hangs on a client
+//! that does not read its answers: a read to one of its own, as it may have much to do, and so does a write that is alone; other writes all to
+//! one, as they only wait, and end together. Answers that are ready together leave together.
+//!
+//! At most [`STREAM_COMMANDS_MAX`] commands of a stream are unanswered: beyond, the stream is not read, and HTTP/2 makes the client wait.
+//! Requests for pessimistic locks count by themselves, up to [`STREAM_LOCKS_MAX`], since what they wait for may come behind them. When the client
+//! has sent all, the stream ends with the last answer.
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::{FutureExt as _, Stream, StreamExt as _};
+use net::again;
+use net::limits::{JOINED_ANSWERS_BYTES, STREAM_COMMANDS_MAX, STREAM_LOCKS_MAX, Share};
+use prost::Message;
+use proto::kvrpcpb::{KeyError, RawGetRequest, RawGetResponse};
+use proto::tikvpb::batch_commands_request::request::Cmd as Request;
+use proto::tikvpb::batch_commands_response::Response as Answer;
+use proto::tikvpb::batch_commands_response::response::Cmd as Response;
+use proto::tikvpb::{BatchCommandsEmptyRequest, BatchCommandsEmptyResponse, BatchCommandsRequest, BatchCommandsResponse};
+use storage::raw::Get;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::{Status, Streaming};
+
+use super::Arrival;
+use super::envelope::Envelope;
+use super::handlers::Handlers;
+use super::metrics::{BATCH_COMMANDS, BATCH_MESSAGES, BATCH_WAITING};
+
+/// Answers in one message at most.
+const ANSWERS_MAX: usize = 256;
+/// Longest delay that an empty command may ask for.
+const DELAY_MAX: Duration = Duration::from_secs(1);
+
+/// The id a command came with, and how it ended. `Err` ends the stream.
+type Outcome = (u64, Result<Answer, Status>);
+
+/// An outcome that waits for the stream, which stands still while its client does not read.
+type Waiting = (Outcome, Share);
+
+/// A command on its way.
+type Work = BoxFuture<'static, Result<Answer, Status>>;
+
+/// The answers of one stream.
+pub struct BatchCommands<S = Streaming<BatchCommandsRequest>> {
+    handlers: Arc<Handlers>,
+    /// Gone once the client has sent all.
+    commands: Option<S>,
+    /// Commands read and not started, with the time at which they came.
+    read: VecDeque<(u64, Option<Request>)>,
+    arrival: Arrival,
+    /// Commands that wait in tasks; each has room in the channel.
+    waiting: usize,
+    /// Of them those that ask for pessimistic locks.
+    waiting_locks: usize,
+    answered: mpsc::Receiver<Waiting>,
+    answer: mpsc::Sender<Waiting>,
+    /// To the task that awaits writes, once there was one. Bounded by `waiting`.
+    writes: Option<mpsc::UnboundedSender<(u64, Work)>>,
+    ready: BatchCommandsResponse,
+    ready_bytes: usize,
+}
+
+impl<S> BatchCommands<S>
+where
+    S: Stream<Item = Result<BatchCommandsRequest, Status>> + Unpin,
+{
+    pub fn new(handlers: Arc<Handlers>, commands: S) -> BatchCommands<S> {
+        let (answer, answered) = mpsc::channel(STREAM_COMMANDS_MAX + STREAM_LOCKS_MAX);
+        BatchCommands {
+            handlers,
+            commands: Some(commands),
+            read: VecDeque::new(),
+            arrival: Arrival::of_batch(),
+            waiting: 0,
+            waiting_locks: 0,
+            answered,
+            answer,
+            writes: None,
+            ready: BatchCommandsResponse::default(),
+            ready_bytes: 0,
+        }
+    }
+
+    /// Takes answers of tasks, starts commands, reads on, until a message of answers is full or nothing more can be done now.
+    /// Pending: the stream's end, another message or an answer will wake us.
+    fn progress(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        while !self.is_full() {
+            if self.waiting > 0
+                && let Poll::Ready(Some((outcome, _share))) = self.answered.poll_recv(cx)
+            {
+                self.waiting -= 1;
+                self.waiting_locks -= usize::from(matches!(
+                    outcome.1,
+                    Ok(Answer {
+                        cmd: Some(Response::PessimisticLock(_))
+                    })
+                ));
+                self.collect(outcome)?;
+            } else if self.has_room()
+                && let Some((id, command)) = self.read.pop_front()
+            {
+                self.start(cx, id, command)?;
+            } else if self.read.is_empty()
+                && let Some(commands) = &mut self.commands
+            {
+                match ready!(Pin::new(commands).poll_next(cx)) {
+                    Some(message) => self.take(message?)?,
+                    None => self.commands = None,
+                }
+            } else if self.waiting == 0 {
+                break;
+            } else {
+                return Poll::Pending;
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Whether the next command may start.
+    fn has_room(&self) -> bool {
+        match self.read.front() {
+            Some((_, Some(Request::PessimisticLock(_)))) => self.waiting_locks < STREAM_LOCKS_MAX,
+            _ => self.waiting - self.waiting_locks < STREAM_COMMANDS_MAX,
+        }
+    }
+
+    /// A message came in.
+    fn take(&mut self, message: BatchCommandsRequest) -> Result<(), Status> {
+        let BatchCommandsRequest {
+            requests, request_ids, ..
+        } = message;
+        if requests.len() != request_ids.len() {
+            let text = format!("{} commands with {} ids", requests.len(), request_ids.len());
+            return Err(Status::invalid_argument(text));
+        }
+        BATCH_MESSAGES.inc();
+        BATCH_COMMANDS.inc_by(requests.len() as u64);
+        self.arrival = Arrival::of_batch();
+        self.read
+            .extend(request_ids.into_iter().zip(requests.into_iter().map(|request| request.cmd)));
+        Ok(())
+    }
+
+    /// Runs a command as far as it goes now.
+    fn start(&mut self, cx: &mut Context<'_>, id: u64, command: Option<Request>) -> Result<(), Status> {
+        if let Some(Request::RawGet(request)) = command {
+            return self.start_gets(cx, id, request);
+        }
+        let is_lock = matches!(command, Some(Request::PessimisticLock(_)));
+        let has_company = self.waiting > 0 && command.as_ref().is_some_and(is_plain_write);
+        let mut work = run(self.handlers.clone(), command, self.arrival);
+        if let Poll::Ready(done) = work.as_mut().poll(cx) {
+            return self.collect((id, done));
+        }
+        self.wait_for(1);
+        self.waiting_locks += usize::from(is_lock);
+        if has_company {
+            // Its task ends before the stream only with the runtime.
+            let _sent = self.writes().send((id, work));
+        } else {
+            let answer = self.answer.clone();
+            tokio::spawn(async move { tell(&answer, (id, work.await)) });
+        }
+        Ok(())
+    }
+
+    /// The same for a get and those that follow it.
+    fn start_gets(&mut self, cx: &mut Context<'_>, id: u64, first: RawGetRequest) -> Result<(), Status> {
+        let (handlers, arrival) = (self.handlers.clone(), self.arrival);
+        let envelope = Envelope::of(first.context.as_deref());
+        let (ids, gets) = self.gets_from(&envelope, id, first);
+        let mut work = Box::pin(async move { handlers.raw_gets(envelope, gets, arrival).await });
+        if let Poll::Ready(done) = work.as_mut().poll(cx) {
+            for outcome in each(ids, done?) {
+                if self.is_full() {
+                    // Of large values: they leave with later messages.
+                    self.wait_for(1);
+                    tell(&self.answer, outcome);
+                } else {
+                    self.collect(outcome)?;
+                }
+            }
+            return Ok(());
+        }
+        self.wait_for(ids.len());
+        let answer = self.answer.clone();
+        tokio::spawn(async move {
+            match work.await {
+                Ok(answers) => each(ids, answers).for_each(|outcome| tell(&answer, outcome)),
+                Err(status) => tell(&answer, (id, Err(status))),
+            }
+        });
+        Ok(())
+    }
+
+    /// So many commands go on in another task, which tells of them by `answer`.
+    fn wait_for(&mut self, commands: usize) {
+        BATCH_WAITING.inc_by(commands as u64);
+        self.waiting += commands;
+    }
+
+    fn writes(&mut self) -> &mpsc::UnboundedSender<(u64, Work)> {
+        self.writes.get_or_insert_with(|| {
+            // Bounded by the commands of a stream that may wait.
+            let (writes, begun) = mpsc::unbounded_channel();
+            tokio::spawn(again::at_once(await_writes(begun, self.answer.clone())));
+            writes
+        })
+    }
+
+    /// A get and those read behind it that have its envelope, as many as there is room for.
+    fn gets_from(&mut self, envelope: &Envelope, id: u64, first: RawGetRequest) -> (Vec<u64>, Vec<Get>) {
+        let room = (ANSWERS_MAX - self.ready.responses.len()).min(STREAM_COMMANDS_MAX + self.waiting_locks - self.waiting);
+        let is_alike = |(_, command): &&(u64, Option<Request>)| match command {
+            Some(Request::RawGet(next)) => Envelope::of(next.context.as_deref()) == *envelope,
+            _ => false,
+        };
+        let alike = self.read.iter().take(room - 1).take_while(is_alike).count();
+        let behind = self.read.drain(..alike).map(|(id, command)| match command {
+            Some(Request::RawGet(next)) => (id, next),
+            _ => unreachable!("they were counted as gets"),
+        });
+        let get = |(id, RawGetRequest { key, cf, .. })| (id, Get { key, cf });
+        std::iter::once((id, first)).chain(behind).map(get).unzip()
+    }
+
+    fn collect(&mut self, (id, outcome): Outcome) -> Result<(), Status> {
+        let answer = outcome?;
+        if self.ready.responses.is_empty() {
+            let expected = (1 + self.answered.len() + self.read.len()).min(ANSWERS_MAX);
+            self.ready.request_ids.reserve(expected);
+            self.ready.responses.reserve(expected);
+        }
+        // client-go reads the feedback from the enclosing message.
+        if let Some(Response::GetHealthFeedback(response)) = &answer.cmd {
+            self.ready.health_feedback = response.health_feedback;
+        }
+        self.ready_bytes += answer.encoded_len();
+        self.ready.request_ids.push(id);
+        self.ready.responses.push(answer);
+        Ok(())
+    }
+
+    fn is_full(&self) -> bool {
+        self.ready.responses.len() >= ANSWERS_MAX || self.ready_bytes >= JOINED_ANSWERS_BYTES
+    }
+}
+
+impl<S> Stream for BatchCommands<S>
+where
+    S: Stream<Item = Result<BatchCommandsRequest, Status>> + Unpin,
+{
+    type Item = Result<BatchCommandsResponse, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let ended = match self.progress(cx) {
+            Poll::Ready(Err(status)) => return Poll::Ready(Some(Err(status))),
+            Poll::Ready(Ok(())) => true,
+            Poll::Pending => false,
+        };
+        match (self.ready.responses.is_empty(), ended) {
+            (false, _) => {
+                self.ready_bytes = 0;
+                Poll::Ready(Some(Ok(std::mem::take(&mut self.ready))))
+            }
+            (true, true) => Poll::Ready(None),
+            (true, false) => Poll::Pending,
+        }
+    }
+}
+
+fn tell(answer: &mpsc::Sender<Waiting>, outcome: Outcome) {
+    let share = Share::of(outcome.1.as_ref().map_or(0, Answer::encoded_len));
+    // The channel has room for every command. It is closed when the client has gone.
+    let _sent = answer.try_send((outcome, share));
+}
+
+/// Whether all that is left to do for it, once it was polled, is as a rule to wait for a raft entry.
+fn is_plain_write(command: &Request) -> bool {
+    use Request::*;
+    matches!(command, RawPut(_) | RawDelete(_) | Prewrite(_) | Commit(_) | ResolveLock(_))
+}
+
+/// Until the stream is gone and all of them have ended.
+fn await_writes(begun: mpsc::UnboundedReceiver<(u64, Work)>, answer: mpsc::Sender<Waiting>) -> impl Future<Output = ()> + Send {
+    let writes = UnboundedReceiverStream::new(begun).map(|(id, work)| work.map(move |done| (id, done)));
+    writes.buffer_unordered(STREAM_COMMANDS_MAX).for_each(move |outcome| {
+        tell(&answer, outcome);
+        std::future::ready(())
+    })
+}
+
+/// The answers of gets that ran together, each with its id.
+fn each(ids: Vec<u64>, answers: Vec<RawGetResponse>) -> impl Iterator<Item = Outcome> {
+    let answer = |response| {
+        let cmd = Some(Response::RawGet(response));
+        Ok(Answer { cmd })
+    };
+    ids.into_iter().zip(answers.into_iter().map(answer))
+}
+
+/// Runs one command. A future for each kind: one for all would be as large as the largest, and copied as such.
+fn run(handlers: Arc<Handlers>, command: Option<Request>, arrival: Arrival) -> Work {
+    macro_rules! handle {
+        ($command:ident, $handler:ident, $request:ident) => {
+            Box::pin(async move {
+                let response = handlers.$handler($request, arrival).await?;
+                Ok(Answer {
+                    cmd: Some(Response::$command(response)),
+                })
+            })
+        };
+    }
+    // Reports the error in the response, because a status would end the other commands of the stream.
+    macro_rules! reject {
+        ($command:ident, $field:ident, $error:expr) => {{
+            let mut response = Response::$command(Default::default());
+            if let Response::$command(body) = &mut response {
+                body.$field = $error;
+            }
+            Box::pin(std::future::ready(Ok(Answer { cmd: Some(response) })))
+        }};
+    }
+    match command {
+        Some(Request::RawGet(request)) => handle!(RawGet, raw_get, request),
+        Some(Request::RawBatchGet(request)) => handle!(RawBatchGet, raw_batch_get, request),
+        Some(Request::RawPut(request)) => handle!(RawPut, raw_put, request),
+        Some(Request::RawBatchPut(request)) => handle!(RawBatchPut, raw_batch_put, request),
+        Some(Request::RawDelete(request)) => handle!(RawDelete, raw_delete, request),
+        Some(Request::RawBatchDelete(request)) => handle!(RawBatchDelete, raw_batch_delete, request),
+        Some(Request::RawScan(request)) => handle!(RawScan, raw_scan, request),
+        Some(Request::RawBatchScan(request)) => handle!(RawBatchScan, raw_batch_scan, request),
+        Some(Request::RawDeleteRange(request)) => handle!(RawDeleteRange, raw_delete_range, request),
+        Some(Request::Get(request)) => handle!(Get, kv_get, request),
+        Some(Request::Scan(request)) => handle!(Scan, kv_scan, request),
+        Some(Request::Prewrite(request)) => handle!(Prewrite, kv_prewrite, request),
+        Some(Request::Commit(request)) => handle!(Commit, kv_commit, request),
+        Some(Request::Cleanup(request)) => handle!(Cleanup, kv_cleanup, request),
+        Some(Request::BatchGet(request)) => handle!(BatchGet, kv_batch_get, request),
+        Some(Request::BatchRollback(request)) => handle!(BatchRollback, kv_batch_rollback, request),
+        Some(Request::ScanLock(request)) => handle!(ScanLock, kv_scan_lock, request),
+        Some(Request::ResolveLock(request)) => handle!(ResolveLock, kv_resolve_lock, request),
+        Some(Request::DeleteRange(request)) => handle!(DeleteRange, kv_delete_range, request),
+        Some(Request::PessimisticLock(request)) => handle!(PessimisticLock, kv_pessimistic_lock, request),
+        Some(Request::PessimisticRollback(request)) => handle!(PessimisticRollback, kv_pessimistic_rollback, request),
+        Some(Request::CheckTxnStatus(request)) => handle!(CheckTxnStatus, kv_check_txn_status, request),
+        Some(Request::TxnHeartBeat(request)) => handle!(TxnHeartBeat, kv_txn_heart_beat, request),
+        Some(Request::CheckSecondaryLocks(request)) => handle!(CheckSecondaryLocks, kv_check_secondary_locks, request),
+        Some(Request::Flush(request)) => handle!(Flush, kv_flush, request),
+        Some(Request::BufferBatchGet(request)) => handle!(BufferBatchGet, kv_buffer_batch_get, request),
+        Some(Request::BroadcastTxnStatus(request)) => handle!(BroadcastTxnStatus, broadcast_txn_status, request),
+        Some(Request::Empty(request)) => Box::pin(empty(request)),
+        Some(Request::GetHealthFeedback(request)) => handle!(GetHealthFeedback, get_health_feedback, request),
+        Some(Request::Coprocessor(_)) => reject!(Coprocessor, other_error, unsupported("push-down")),
+        Some(Request::RawCoprocessor(_)) => reject!(RawCoprocessor, error, unsupported("RawCoprocessor")),
+        Some(Request::Import(_)) => reject!(Import, error, unsupported("KvImport")),
+        Some(Request::PrepareFlashbackToVersion(_)) => reject!(PrepareFlashbackToVersion, error, unsupported("flashback")),
+        Some(Request::FlashbackToVersion(_)) => reject!(FlashbackToVersion, error, unsupported("flashback")),
+        Some(Request::Gc(_)) => {
+            let error = KeyError {
+                abort: unsupported("KvGC"),
+                ..Default::default()
+            };
+            reject!(Gc, error, Some(error.into()))
+        }
+        // The protocol has no response type for a command that it does not define.
+        None => Box::pin(std::future::ready(Ok(Answer::default()))),
+    }
+}
+
+fn unsupported(what: &str) -> String {
+    format!("{what} is not supported by Ferrite")
+}
+
+async fn empty(request: BatchCommandsEmptyRequest) -> Result<Answer, Status> {
+    if request.delay_time != 0 {
+        tokio::time::sleep(Duration::from_millis(request.delay_time).min(DELAY_MAX)).await;
+    }
+    let test_id = request.test_id;
+    Ok(Answer {
+        cmd: Some(Response::Empty(BatchCommandsEmptyResponse { test_id })),
+    })
+}

@@ -1,0 +1,54 @@
+//! [`Envelope`]: the few fields of a request's context that a store heeds.
+
+use base::{ClusterId, PeerId, RegionId};
+use engine::kv;
+use net::limits;
+use proto::kvrpcpb::{Context, DiskFullOpt};
+use storage::call::Call;
+
+use super::Arrival;
+
+/// Requests with equal ones mean the same region in the same way, whatever else their contexts tell of who asks and why.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Envelope {
+    pub ctx: kv::Context,
+    /// Zero: whichever.
+    pub store: u64,
+    version: i32,
+    stale: bool,
+    max_execution_ms: u64,
+}
+
+impl Envelope {
+    pub fn of(context: Option<&Context>) -> Envelope {
+        let Some(context) = context else { return Envelope::default() };
+        let peer = context.peer.unwrap_or_default();
+        Envelope {
+            ctx: kv::Context {
+                region: RegionId(context.region_id),
+                epoch: context.region_epoch.unwrap_or_default(),
+                peer: PeerId(peer.id),
+                term: context.term,
+                replica_read: context.replica_read,
+                allow_almost_full: context.disk_full_opt() != DiskFullOpt::NotAllowedOnFull,
+                cluster: ClusterId(context.cluster_id),
+            },
+            store: peer.store_id,
+            version: context.api_version,
+            stale: context.stale_read,
+            max_execution_ms: context.max_execution_duration_ms,
+        }
+    }
+
+    /// As the layers below take it.
+    pub(super) fn into_call(self, arrival: Arrival) -> Call {
+        Call {
+            ctx: self.ctx,
+            version: self.version,
+            stale: self.stale,
+            now: arrival.now,
+            wall: arrival.wall,
+            deadline: arrival.now + limits::time_allowed(arrival.timeout, self.max_execution_ms),
+        }
+    }
+}

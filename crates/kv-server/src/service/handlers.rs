@@ -1,0 +1,403 @@
+//! What each RPC does, unary or batched: its request's fields in, its answer's fields out.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use engine::kv::{self, Kv};
+use net::limits::{self, Admission};
+use proto::kvrpcpb::*;
+use proto::metapb::Region;
+use storage::ApiVersion;
+use storage::call::{Act, Call};
+use storage::error::{self, WireError};
+use storage::raw::{self, Get, Raw, Scan, Swap};
+use storage::txn::Txn;
+use tonic::Status;
+
+use super::answer::Answer;
+use super::envelope::Envelope;
+use super::metrics::{REFUSED, Timed};
+use super::{Arrival, Identity, Rpc, Splits};
+
+/// Runs requests. Every method answers `Err` only for what ends the call or the stream; other failures are in the answer.
+pub struct Handlers {
+    pub(super) raw: Arc<Raw>,
+    pub(super) txn: Arc<Txn>,
+    identity: Identity,
+    admission: Admission,
+    api: ApiVersion,
+    /// Not there where regions cannot be divided.
+    pub(super) splits: Option<Arc<dyn Splits>>,
+}
+
+impl Handlers {
+    pub fn new(kv: Arc<dyn Kv>, txn: Arc<Txn>, identity: Identity, api: ApiVersion, admission: Admission) -> Handlers {
+        Handlers {
+            raw: Arc::new(Raw::new(kv, api)),
+            txn,
+            identity,
+            admission,
+            api,
+            splits: None,
+        }
+    }
+
+    pub async fn raw_get(&self, request: RawGetRequest, arrival: Arrival) -> Result<RawGetResponse, Status> {
+        let RawGetRequest { context, key, cf } = request;
+        let work = |call| async move { self.raw.get(&call, &cf, key).await };
+        self.run(Rpc::RawGet, context, arrival, work, fill_get).await
+    }
+
+    /// Gets with one envelope that came together; each has its own answer, in their order.
+    pub async fn raw_gets(&self, envelope: Envelope, gets: Vec<Get>, arrival: Arrival) -> Result<Vec<RawGetResponse>, Status> {
+        let count = gets.len();
+        let _timed = Timed::several(Rpc::RawGet, arrival.now, count);
+        self.check_cluster(&envelope)?;
+        let answer = |outcome: Result<_, WireError>| {
+            let mut answer = RawGetResponse::default();
+            match outcome {
+                Ok(found) => fill_get(&mut answer, found),
+                Err(failure) => answer.fail(failure),
+            }
+            answer
+        };
+        let work = |call| async move {
+            let outcomes = self.raw.get_each(&call, gets).await;
+            Ok::<_, WireError>(outcomes.map(|outcome| answer(outcome.map_err(Into::into))).collect())
+        };
+        let answers = self.try_run(envelope, arrival, count, work).await;
+        Ok(answers.unwrap_or_else(|failure| vec![answer(Err(failure)); count]))
+    }
+
+    pub async fn raw_batch_get(&self, request: RawBatchGetRequest, arrival: Arrival) -> Result<RawBatchGetResponse, Status> {
+        let RawBatchGetRequest { context, keys, cf } = request;
+        let work = |call| async move { self.raw.batch_get(&call, &cf, keys).await };
+        self.run(
+            Rpc::RawBatchGet,
+            context,
+            arrival,
+            work,
+            |answer: &mut RawBatchGetResponse, pairs| answer.pairs = pairs,
+        )
+        .await
+    }
+
+    pub async fn raw_put(&self, request: RawPutRequest, arrival: Arrival) -> Result<RawPutResponse, Status> {
+        // Every write keeps out of the way of compare-and-swaps, so `for_cas` changes nothing.
+        let RawPutRequest {
+            context,
+            key,
+            value,
+            cf,
+            ttl,
+            for_cas: _,
+        } = request;
+        let work = |call| async move { self.raw.put(&call, &cf, key, value, ttl).await };
+        self.run(Rpc::RawPut, context, arrival, work, done).await
+    }
+
+    pub async fn raw_batch_put(&self, request: RawBatchPutRequest, arrival: Arrival) -> Result<RawBatchPutResponse, Status> {
+        #[allow(deprecated)] // old clients still send the one time to live for all
+        let RawBatchPutRequest {
+            context,
+            pairs,
+            cf,
+            ttl,
+            for_cas: _,
+            mut ttls,
+        } = request;
+        if ttls.is_empty() && ttl != 0 {
+            ttls.push(ttl);
+        }
+        let work = |call| async move { self.raw.batch_put(&call, &cf, pairs, &ttls).await };
+        self.run(Rpc::RawBatchPut, context, arrival, work, done).await
+    }
+
+    pub async fn raw_delete(&self, request: RawDeleteRequest, arrival: Arrival) -> Result<RawDeleteResponse, Status> {
+        let RawDeleteRequest {
+            context,
+            key,
+            cf,
+            for_cas: _,
+        } = request;
+        let work = |call| async move { self.raw.delete(&call, &cf, key).await };
+        self.run(Rpc::RawDelete, context, arrival, work, done).await
+    }
+
+    pub async fn raw_batch_delete(
+        &self,
+        request: RawBatchDeleteRequest,
+        arrival: Arrival,
+    ) -> Result<RawBatchDeleteResponse, Status> {
+        let RawBatchDeleteRequest {
+            context,
+            keys,
+            cf,
+            for_cas: _,
+        } = request;
+        let work = |call| async move { self.raw.batch_delete(&call, &cf, keys).await };
+        self.run(Rpc::RawBatchDelete, context, arrival, work, done).await
+    }
+
+    pub async fn raw_scan(&self, request: RawScanRequest, arrival: Arrival) -> Result<RawScanResponse, Status> {
+        let RawScanRequest {
+            context,
+            start_key,
+            limit,
+            key_only,
+            cf,
+            reverse,
+            end_key,
+        } = request;
+        let range = KeyRange { start_key, end_key };
+        let scan = Scan {
+            limit: limit as usize,
+            key_only,
+            reverse,
+        };
+        let work = |call| async move { self.raw.scan(&call, &cf, range, scan).await };
+        self.run(Rpc::RawScan, context, arrival, work, |answer: &mut RawScanResponse, pairs| {
+            answer.kvs = pairs
+        })
+        .await
+    }
+
+    pub async fn raw_batch_scan(&self, request: RawBatchScanRequest, arrival: Arrival) -> Result<RawBatchScanResponse, Status> {
+        let RawBatchScanRequest {
+            context,
+            ranges,
+            each_limit,
+            key_only,
+            cf,
+            reverse,
+        } = request;
+        let scan = Scan {
+            limit: each_limit as usize,
+            key_only,
+            reverse,
+        };
+        let work = |call| async move { self.raw.batch_scan(&call, &cf, ranges, scan).await };
+        self.run(
+            Rpc::RawBatchScan,
+            context,
+            arrival,
+            work,
+            |answer: &mut RawBatchScanResponse, pairs| answer.kvs = pairs,
+        )
+        .await
+    }
+
+    pub async fn raw_delete_range(
+        &self,
+        request: RawDeleteRangeRequest,
+        arrival: Arrival,
+    ) -> Result<RawDeleteRangeResponse, Status> {
+        let RawDeleteRangeRequest {
+            context,
+            start_key,
+            end_key,
+            cf,
+        } = request;
+        let work = |call| async move { self.raw.delete_range(&call, &cf, start_key, end_key).await };
+        self.run(Rpc::RawDeleteRange, context, arrival, work, done).await
+    }
+
+    pub async fn raw_get_key_ttl(&self, request: RawGetKeyTtlRequest, arrival: Arrival) -> Result<RawGetKeyTtlResponse, Status> {
+        let RawGetKeyTtlRequest { context, key, cf } = request;
+        let work = |call| async move { self.raw.ttl(&call, &cf, key).await };
+        self.run(
+            Rpc::RawGetKeyTtl,
+            context,
+            arrival,
+            work,
+            |answer: &mut RawGetKeyTtlResponse, ttl| match ttl {
+                Some(ttl) => answer.ttl = ttl,
+                None => answer.not_found = true,
+            },
+        )
+        .await
+    }
+
+    pub async fn raw_compare_and_swap(&self, request: RawCasRequest, arrival: Arrival) -> Result<RawCasResponse, Status> {
+        let RawCasRequest {
+            context,
+            key,
+            value,
+            previous_not_exist,
+            previous_value,
+            cf,
+            ttl,
+            delete,
+        } = request;
+        let expected = (!previous_not_exist).then_some(previous_value);
+        let swap = Swap {
+            key,
+            expected,
+            value: (!delete).then_some(value),
+            ttl,
+        };
+        let work = |mut call: Call| async move {
+            // Another copy may not have the value that is to be replaced.
+            call.ctx.replica_read = false;
+            self.raw.compare_and_swap(&call, &cf, swap).await
+        };
+        self.run(
+            Rpc::RawCompareAndSwap,
+            context,
+            arrival,
+            work,
+            |answer: &mut RawCasResponse, swapped| {
+                answer.succeed = swapped.swapped;
+                answer.previous_not_exist = swapped.previous.is_none();
+                answer.previous_value = swapped.previous.unwrap_or_default();
+            },
+        )
+        .await
+    }
+
+    pub async fn raw_checksum(&self, request: RawChecksumRequest, arrival: Arrival) -> Result<RawChecksumResponse, Status> {
+        let RawChecksumRequest {
+            context,
+            algorithm,
+            ranges,
+        } = request;
+        let work = |call| async move { self.raw.checksum(&call, algorithm, ranges).await };
+        self.run(
+            Rpc::RawChecksum,
+            context,
+            arrival,
+            work,
+            |answer: &mut RawChecksumResponse, sum| {
+                (answer.checksum, answer.total_kvs, answer.total_bytes) = (sum.crc64_xor, sum.pairs, sum.bytes);
+            },
+        )
+        .await
+    }
+
+    pub async fn split_region(&self, request: SplitRegionRequest, arrival: Arrival) -> Result<SplitRegionResponse, Status> {
+        let SplitRegionRequest {
+            context,
+            split_key,
+            mut split_keys,
+            is_raw_kv,
+        } = request;
+        let Some(splits) = &self.splits else {
+            return Err(Status::unimplemented("this server does not support region splits"));
+        };
+        if !split_key.is_empty() {
+            split_keys.push(split_key);
+        }
+        let region_key = |key: Bytes| match is_raw_kv {
+            true => raw::api::region_key(self.api, key)
+                .map_err(|error| Status::invalid_argument(base::log::chain(&error).to_string())),
+            false => match limits::check_key(&key) {
+                Ok(()) => Ok(base::codec::encode_bytes(&key).into()),
+                Err(error) => Err(Status::invalid_argument(error.to_string())),
+            },
+        };
+        let keys = split_keys.into_iter().map(region_key).collect::<Result<Vec<_>, Status>>()?;
+        let work = |call: Call| async move {
+            let divided = splits.split(call.ctx, keys, call.deadline).await;
+            divided.map_err(|source| error::of_region(source, Act::Read))
+        };
+        self.run(
+            Rpc::SplitRegion,
+            context,
+            arrival,
+            work,
+            |answer: &mut SplitRegionResponse, regions: Vec<Region>| {
+                if let [left, right] = &regions[..] {
+                    (answer.left, answer.right) = (Some(left.clone()), Some(right.clone()));
+                }
+                answer.regions = regions;
+            },
+        )
+        .await
+    }
+
+    /// Ferrite computes no slow score. A store that responds reports the lowest, so that clients do not avoid it.
+    pub async fn get_health_feedback(
+        &self,
+        _request: GetHealthFeedbackRequest,
+        arrival: Arrival,
+    ) -> Result<GetHealthFeedbackResponse, Status> {
+        let _timed = Timed::new(Rpc::GetHealthFeedback, arrival.now);
+        let health_feedback = Some(HealthFeedback {
+            store_id: self.identity.store.0,
+            // Must keep growing across restarts.
+            feedback_seq_no: arrival.wall.0,
+            slow_score: 1,
+        });
+        Ok(GetHealthFeedbackResponse {
+            health_feedback,
+            region_error: None,
+        })
+    }
+
+    /// Runs `work` for one request, when it is meant for this store and a place is free, and keeps the time.
+    pub(super) async fn run<A: Answer, T, E: Into<WireError>>(
+        &self,
+        rpc: Rpc,
+        context: Option<Box<Context>>,
+        arrival: Arrival,
+        work: impl AsyncFnOnce(Call) -> Result<T, E>,
+        fill: impl FnOnce(&mut A, T),
+    ) -> Result<A, Status> {
+        let _timed = Timed::new(rpc, arrival.now);
+        let envelope = Envelope::of(context.as_deref());
+        drop(context);
+        self.check_cluster(&envelope)?;
+        let outcome = self.try_run(envelope, arrival, 1, work).await;
+        let mut answer = A::default();
+        match outcome {
+            Ok(found) => fill(&mut answer, found),
+            Err(failure) if arrival.batched => answer.fail(failure),
+            Err(failure) => answer.fail(failure.for_unary()),
+        }
+        Ok(answer)
+    }
+
+    async fn try_run<T, E: Into<WireError>>(
+        &self,
+        envelope: Envelope,
+        arrival: Arrival,
+        places: usize,
+        work: impl AsyncFnOnce(Call) -> Result<T, E>,
+    ) -> Result<T, WireError> {
+        // Nothing is tried yet: these are failures of a read, after which clients may try again.
+        let refuse = |source| Err(error::of_region(source, Act::Read));
+        let (wanted, actual) = (envelope.store, self.identity.store.0);
+        if wanted != 0 && wanted != actual {
+            return refuse(kv::Error::StoreNotMatch { wanted, actual });
+        }
+        let Some(_place) = self.admission.enter(places).await else {
+            REFUSED.with_label_values(&["queue"]).inc();
+            return refuse(kv::Error::Busy {
+                reason: "too many requests in flight",
+            });
+        };
+        work(envelope.into_call(arrival)).await.map_err(Into::into)
+    }
+
+    /// A client of another cluster is told so outside of the answer: it must not look for the region again.
+    fn check_cluster(&self, envelope: &Envelope) -> Result<(), Status> {
+        let (wanted, actual) = (envelope.ctx.cluster, self.identity.cluster);
+        if !wanted.is_some() || wanted == actual {
+            return Ok(());
+        }
+        REFUSED.with_label_values(&["cluster"]).inc();
+        Err(Status::invalid_argument(format!(
+            "request for cluster {wanted} reached cluster {actual}"
+        )))
+    }
+}
+
+fn fill_get(answer: &mut RawGetResponse, value: Option<Bytes>) {
+    match value {
+        Some(value) => answer.value = value,
+        None => answer.not_found = true,
+    }
+}
+
+/// For answers that tell nothing but success.
+fn done<A>(_: &mut A, (): ()) {}

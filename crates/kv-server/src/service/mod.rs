@@ -1,0 +1,214 @@
+//! The service `tikvpb.Tikv`: what clients ask of a store, one by one or through `BatchCommands`.
+//!
+//! A request comes from tonic, gets a deadline and a place among those in flight, and goes to [`storage::raw`] or [`storage::txn`]; its
+//! outcome becomes the answer's fields or a wire error ([`storage::error`]). No task is spawned for a unary request, nor for a command of
+//! a batch that is answered at once. Unary and batched requests run the same `handlers`. RPCs that are not served answer
+//! UNIMPLEMENTED, on which clients fall back.
+//! Invariant: an answer never has both a region error and another one, as clients look at one only.
+
+mod answer;
+mod batch_commands;
+mod envelope;
+mod handlers;
+mod metrics;
+#[cfg(test)]
+mod tests;
+mod txn_handlers;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::{ClusterId, MonoTime, StoreId, WallTime};
+use bytes::Bytes;
+use engine::kv::{self, Kv};
+use futures::future::BoxFuture;
+use net::limits::{self, Admission};
+use net::listen;
+use proto::ferrite_read::replica_reads_server::{ReplicaReads, ReplicaReadsServer};
+use proto::ferrite_read::{SafeTsRequest, SafeTsResponse};
+use proto::kvrpcpb::*;
+use proto::metapb::Region;
+use proto::tikvpb::tikv_server::{Tikv, TikvServer};
+use proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
+use storage::ApiVersion;
+use storage::raw::Raw;
+use storage::txn::Txn;
+use tonic::codegen::BoxStream;
+use tonic::{Request, Response, Status, Streaming, async_trait};
+
+use batch_commands::BatchCommands;
+use handlers::Handlers;
+
+/// Which store this is; requests meant for another one are refused.
+#[derive(Clone, Copy, Debug)]
+pub struct Identity {
+    pub cluster: ClusterId,
+    pub store: StoreId,
+}
+
+/// Divides regions of this store, for `SplitRegion`.
+pub trait Splits: Send + Sync {
+    /// Divides the context's region at these region keys; all parts, ascending.
+    fn split(&self, ctx: kv::Context, keys: Vec<Bytes>, deadline: MonoTime) -> BoxFuture<'_, Result<Vec<Region>, kv::Error>>;
+}
+
+/// Serves the clients of one store. Cheap to clone.
+#[derive(Clone)]
+pub struct TikvService {
+    handlers: Arc<Handlers>,
+}
+
+/// When requests came, and how long their caller waits.
+#[derive(Clone, Copy, Debug)]
+struct Arrival {
+    now: MonoTime,
+    wall: WallTime,
+    timeout: Option<Duration>,
+    /// Through `BatchCommands`.
+    batched: bool,
+}
+
+impl Arrival {
+    /// Reads both clocks, once for all that came together.
+    fn read(timeout: Option<Duration>) -> Arrival {
+        Arrival {
+            now: MonoTime::now(),
+            wall: WallTime::now(),
+            timeout,
+            batched: false,
+        }
+    }
+
+    /// Of commands of a batch, which have no header of their own.
+    fn of_batch() -> Arrival {
+        Arrival {
+            batched: true,
+            ..Arrival::read(None)
+        }
+    }
+}
+
+impl TikvService {
+    /// `kv` are the regions of this store, `txn` the transactions on them, `api` how data lies in them.
+    pub fn new(kv: Arc<dyn Kv>, txn: Arc<Txn>, identity: Identity, api: ApiVersion) -> TikvService {
+        TikvService::with_admission(kv, txn, identity, api, Admission::default())
+    }
+
+    /// Raw access as this service has it, with its latches.
+    pub fn raw(&self) -> Arc<Raw> {
+        self.handlers.raw.clone()
+    }
+
+    /// Lets clients divide regions.
+    pub fn with_splits(mut self, splits: Arc<dyn Splits>) -> TikvService {
+        let handlers = Arc::get_mut(&mut self.handlers).expect("not shared before it serves");
+        handlers.splits = Some(splits);
+        self
+    }
+
+    fn with_admission(kv: Arc<dyn Kv>, txn: Arc<Txn>, identity: Identity, api: ApiVersion, admission: Admission) -> TikvService {
+        TikvService {
+            handlers: Arc::new(Handlers::new(kv, txn, identity, api, admission)),
+        }
+    }
+
+    /// What other stores of the cluster ask.
+    pub fn replica_reads(&self) -> ReplicaReadsServer {
+        ReplicaReadsServer::new(self.clone())
+    }
+
+    /// The service for a listener, with its limits on messages set.
+    pub fn into_server(self) -> TikvServer {
+        TikvServer::new(self)
+            .max_decoding_message_size(listen::MESSAGE_MAX)
+            // Go clients join up to 128 requests, whatever their size, and all would fail with the message.
+            .max_joined_message_size(JOINED_MAX)
+            .max_encoding_message_size(usize::MAX)
+    }
+}
+
+/// The service's methods, each by the handler of its name, and what their time is kept under.
+macro_rules! serve {
+    ($($rpc:ident $variant:ident($request:ty) -> $response:ty;)*) => {
+        /// The RPCs that are served; a closed set, so that their histograms are found without a look-up.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub(crate) enum Rpc {
+            $($variant,)*
+            SafeTs,
+        }
+
+        impl Rpc {
+            /// In the order of the variants.
+            const NAMES: &[&str] = &[$(stringify!($rpc),)* "safe_ts"];
+        }
+
+        #[async_trait]
+        impl Tikv for TikvService {
+            $(async fn $rpc(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
+                let arrival = Arrival::read(limits::grpc_timeout(request.metadata()));
+                self.handlers.$rpc(request.into_inner(), arrival).await.map(Response::new)
+            })*
+
+            async fn batch_commands(
+                &self,
+                request: Request<Streaming<BatchCommandsRequest>>,
+            ) -> Result<Response<BoxStream<BatchCommandsResponse>>, Status> {
+                Ok(Response::new(Box::pin(BatchCommands::new(self.handlers.clone(), request.into_inner()))))
+            }
+        }
+    };
+}
+
+/// Longest message of a `BatchCommands` stream, of clients that do not compress.
+const JOINED_MAX: usize = 32 * listen::MESSAGE_MAX;
+
+/// What stores ask each other for reads away from the leader.
+#[async_trait]
+impl ReplicaReads for TikvService {
+    async fn safe_ts(&self, request: Request<SafeTsRequest>) -> Result<Response<SafeTsResponse>, Status> {
+        let arrival = Arrival::read(limits::grpc_timeout(request.metadata()));
+        self.handlers.safe_ts(request.into_inner(), arrival).await.map(Response::new)
+    }
+}
+
+serve! {
+    raw_get RawGet(RawGetRequest) -> RawGetResponse;
+    raw_batch_get RawBatchGet(RawBatchGetRequest) -> RawBatchGetResponse;
+    raw_put RawPut(RawPutRequest) -> RawPutResponse;
+    raw_batch_put RawBatchPut(RawBatchPutRequest) -> RawBatchPutResponse;
+    raw_delete RawDelete(RawDeleteRequest) -> RawDeleteResponse;
+    raw_batch_delete RawBatchDelete(RawBatchDeleteRequest) -> RawBatchDeleteResponse;
+    raw_scan RawScan(RawScanRequest) -> RawScanResponse;
+    raw_batch_scan RawBatchScan(RawBatchScanRequest) -> RawBatchScanResponse;
+    raw_delete_range RawDeleteRange(RawDeleteRangeRequest) -> RawDeleteRangeResponse;
+    raw_get_key_ttl RawGetKeyTtl(RawGetKeyTtlRequest) -> RawGetKeyTtlResponse;
+    raw_compare_and_swap RawCompareAndSwap(RawCasRequest) -> RawCasResponse;
+    raw_checksum RawChecksum(RawChecksumRequest) -> RawChecksumResponse;
+    kv_get KvGet(GetRequest) -> GetResponse;
+    kv_batch_get KvBatchGet(BatchGetRequest) -> BatchGetResponse;
+    kv_scan KvScan(ScanRequest) -> ScanResponse;
+    kv_prewrite KvPrewrite(PrewriteRequest) -> PrewriteResponse;
+    kv_flush KvFlush(FlushRequest) -> FlushResponse;
+    kv_buffer_batch_get KvBufferBatchGet(BufferBatchGetRequest) -> BufferBatchGetResponse;
+    broadcast_txn_status BroadcastTxnStatus(BroadcastTxnStatusRequest) -> BroadcastTxnStatusResponse;
+    kv_commit KvCommit(CommitRequest) -> CommitResponse;
+    kv_cleanup KvCleanup(CleanupRequest) -> CleanupResponse;
+    kv_batch_rollback KvBatchRollback(BatchRollbackRequest) -> BatchRollbackResponse;
+    kv_pessimistic_lock KvPessimisticLock(PessimisticLockRequest) -> PessimisticLockResponse;
+    kv_pessimistic_rollback KvPessimisticRollback(PessimisticRollbackRequest) -> PessimisticRollbackResponse;
+    kv_txn_heart_beat KvTxnHeartBeat(TxnHeartBeatRequest) -> TxnHeartBeatResponse;
+    kv_check_txn_status KvCheckTxnStatus(CheckTxnStatusRequest) -> CheckTxnStatusResponse;
+    kv_check_secondary_locks KvCheckSecondaryLocks(CheckSecondaryLocksRequest) -> CheckSecondaryLocksResponse;
+    kv_scan_lock KvScanLock(ScanLockRequest) -> ScanLockResponse;
+    kv_resolve_lock KvResolveLock(ResolveLockRequest) -> ResolveLockResponse;
+    kv_delete_range KvDeleteRange(DeleteRangeRequest) -> DeleteRangeResponse;
+    unsafe_destroy_range UnsafeDestroyRange(UnsafeDestroyRangeRequest) -> UnsafeDestroyRangeResponse;
+    physical_scan_lock PhysicalScanLock(PhysicalScanLockRequest) -> PhysicalScanLockResponse;
+    get_lock_wait_info GetLockWaitInfo(GetLockWaitInfoRequest) -> GetLockWaitInfoResponse;
+    mvcc_get_by_key MvccGetByKey(MvccGetByKeyRequest) -> MvccGetByKeyResponse;
+    mvcc_get_by_start_ts MvccGetByStartTs(MvccGetByStartTsRequest) -> MvccGetByStartTsResponse;
+    split_region SplitRegion(SplitRegionRequest) -> SplitRegionResponse;
+    read_index ReadIndex(ReadIndexRequest) -> ReadIndexResponse;
+    get_health_feedback GetHealthFeedback(GetHealthFeedbackRequest) -> GetHealthFeedbackResponse;
+    get_store_safe_ts GetStoreSafeTs(StoreSafeTsRequest) -> StoreSafeTsResponse;
+}

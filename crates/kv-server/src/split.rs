@@ -1,0 +1,120 @@
+//! Divides regions of this store: by their size, by clients' wish, by the placement driver's.
+
+use std::sync::Arc;
+
+use base::{MonoTime, RegionId};
+use bytes::Bytes;
+use engine::kv;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use proto::metapb::Region;
+use raftstore::command::AdminError;
+use raftstore::peer::SplitWanted;
+use raftstore::split;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tracing::{debug, info};
+
+use crate::operators::Started;
+use crate::pd_client::PdLink;
+use crate::pd_client::deadline;
+use crate::service::Splits;
+
+/// Divides regions that a store leads. Clones share it.
+#[derive(Clone)]
+pub struct Splitter {
+    link: Arc<dyn PdLink>,
+    started: Started,
+    runtime: Handle,
+}
+
+/// Why a region was not divided.
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error(transparent)]
+    Store(#[from] AdminError),
+    #[error("allocate ids for new regions")]
+    Ids(#[source] crate::pd_client::Error),
+}
+
+impl Splitter {
+    /// Call it on the runtime.
+    pub fn new(link: Arc<dyn PdLink>, started: Started) -> Splitter {
+        Splitter {
+            link,
+            started,
+            runtime: Handle::current(),
+        }
+    }
+
+    /// Divides in the background; who wants it asks again if nothing comes of it.
+    pub fn begin(&self, wanted: SplitWanted, why: &'static str) {
+        let splitter = self.clone();
+        self.runtime.spawn(async move {
+            let SplitWanted { region, keys } = wanted;
+            let id = region.id;
+            match splitter.split(region, keys, deadline()).await {
+                Ok(regions) => info!(region_id = id, parts = regions.len(), why, "region split"),
+                Err(error) => debug!(region_id = id, error = %base::log::chain(&error), why, "failed to split region"),
+            }
+        });
+    }
+
+    /// All parts, ascending. Keys that are borders already are no reason to refuse.
+    async fn split(&self, region: Region, keys: Vec<Bytes>, deadline: MonoTime) -> Result<Vec<Region>, Error> {
+        let id = RegionId(region.id);
+        let running = self
+            .started
+            .get()
+            .ok_or(AdminError::Region(kv::Error::RegionNotFound { region: id }))?;
+        let borders = split::borders(&region, keys).map_err(AdminError::from)?;
+        if borders.is_empty() {
+            return Ok(vec![region]);
+        }
+        let count = split::ids_wanted(&region, borders.len());
+        let first = self.link.alloc_ids(count as u32, deadline).await.map_err(Error::Ids)?;
+        let ones = split::ones(&region, borders, first);
+        let epoch = region.region_epoch.unwrap_or_default();
+        let parts = split::split(&region, epoch, &ones)?;
+        running.store_locks(id).await;
+        let (answer, answered) = oneshot::channel();
+        running
+            .raft
+            .split(id, epoch, ones, Box::new(move |outcome| drop(answer.send(outcome))));
+        let outcome = tokio::time::timeout(deadline.since(MonoTime::now()), answered).await;
+        // Too late, or the store stops: whether it takes place is not known.
+        outcome
+            .map_err(|_| kv::Error::Deadline)
+            .and_then(|told| told.map_err(|_| kv::Error::Shutdown))
+            .map_err(AdminError::from)??;
+        Ok(parts.children.into_iter().chain([parts.region]).collect())
+    }
+}
+
+impl Splits for Splitter {
+    fn split(&self, ctx: kv::Context, keys: Vec<Bytes>, deadline: MonoTime) -> BoxFuture<'_, Result<Vec<Region>, kv::Error>> {
+        async move {
+            let not_leader = kv::Error::NotLeader {
+                region: ctx.region,
+                leader: None,
+            };
+            let led = self
+                .started
+                .get()
+                .and_then(|running| running.raft.led(ctx.region))
+                .ok_or(not_leader)?;
+            kv::view::check_epoch(&led, &ctx)?;
+            match Splitter::split(self, (*led).clone(), keys, deadline).await {
+                Ok(regions) => Ok(regions),
+                Err(Error::Store(AdminError::Region(error))) => Err(error),
+                Err(error) => {
+                    debug!(region_id = ctx.region.0, error = %base::log::chain(&error), "failed to split region");
+                    Err(kv::Error::Busy {
+                        reason: "the region cannot be split now",
+                    })
+                }
+            }
+        }
+        .boxed()
+    }
+}

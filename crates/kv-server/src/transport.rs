@@ -1,0 +1,202 @@
+//! Messages between stores: a connection to each other store for raft's, gRPC for raft snapshots, all on the port of the store.
+//!
+//! Lossy by design, as raft repairs: a full queue drops the newest message, a broken stream what was queued for it. Nothing here
+//! blocks a raft thread. Messages come from `raftstore` through [`raftstore::Transport`] and go, on the other side, through [`service`] into
+//! that store. With them goes the gc safe point, so that a store which cannot reach the placement driver refuses reads of what its
+//! leaders have collected.
+
+mod config;
+mod frames;
+mod link;
+mod metrics;
+mod pace;
+pub mod service;
+mod snapshot;
+mod transfers;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::{ClusterId, StoreId};
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use proto::ferrite_raft::RaftMessage;
+use raftstore::snapshot::{FileSnapshots, Key};
+use rustix::net::sockopt;
+use tls::Dialer;
+use tokio::net::TcpStream;
+use tokio_util::sync::CancellationToken;
+use tonic::transport::Channel;
+use txn::gc::SafePoint;
+
+pub use self::config::TransportConfig;
+use link::Queue;
+use pace::Pace;
+
+/// Largest message between stores: raft's largest entry with its envelope, or a chunk of a raft snapshot with one large pair.
+const MESSAGE_MAX: usize = 96 << 20;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A peer that gives no sign of life for this long, and as long again, is taken for dead.
+const KEEPALIVE: Duration = Duration::from_secs(3);
+const STREAM_WINDOW: u32 = 4 << 20;
+const CONNECTION_WINDOW: u32 = 16 << 20;
+
+/// Tells where a store listens, `host:port`.
+pub type Resolve = Arc<dyn Fn(StoreId) -> BoxFuture<'static, Result<String, String>> + Send + Sync>;
+
+/// The sending half; clones send through the same links.
+#[derive(Clone)]
+pub struct Network(Arc<Inner>);
+
+struct Inner {
+    /// Raft threads are not the runtime's: they start links through it.
+    runtime: tokio::runtime::Handle,
+    cluster: ClusterId,
+    safe_point: SafePoint,
+    config: TransportConfig,
+    resolve: Resolve,
+    snapshots: Arc<FileSnapshots>,
+    dialer: Dialer,
+    links: Mutex<BTreeMap<StoreId, Arc<Queue>>>,
+    outgoing: snapshot::Outgoing,
+    stop: CancellationToken,
+}
+
+impl Network {
+    /// For a store of `cluster`; call it on the runtime that shall carry the traffic. `snapshots` holds what raft wants sent.
+    pub fn new(
+        cluster: ClusterId,
+        safe_point: SafePoint,
+        config: &TransportConfig,
+        resolve: Resolve,
+        snapshots: Arc<FileSnapshots>,
+        dialer: Dialer,
+    ) -> Network {
+        Network(Arc::new(Inner {
+            runtime: tokio::runtime::Handle::current(),
+            cluster,
+            safe_point,
+            config: config.clone(),
+            resolve,
+            snapshots,
+            dialer,
+            links: Mutex::default(),
+            outgoing: snapshot::Outgoing::new(config.snapshots_max, Pace::new(config.snapshot_rate)),
+            stop: CancellationToken::new(),
+        }))
+    }
+
+    /// Ends all links. What is sent later is dropped.
+    pub fn stop(&self) {
+        self.0.stop.cancel();
+    }
+
+    fn queue(&self, store: StoreId) -> Arc<Queue> {
+        let mut links = self.0.links.lock();
+        let queue = links.entry(store).or_insert_with(|| {
+            let queue = Arc::new(Queue::new(self.0.config.queue_max));
+            self.0.runtime.spawn(link::run(self.clone(), store, queue.clone()));
+            queue
+        });
+        queue.clone()
+    }
+
+    async fn resolve(&self, store: StoreId) -> Result<String, ConnectError> {
+        (self.0.resolve)(store)
+            .await
+            .map_err(|why| ConnectError::Unknown { store, why })
+    }
+
+    /// For raft messages.
+    async fn dial(&self, store: StoreId) -> Result<Box<dyn tls::Stream>, ConnectError> {
+        let address = self.resolve(store).await?;
+        let stream = tokio::time::timeout(CONNECT_TIMEOUT, self.0.dialer.stream(&address, watch_peer)).await;
+        stream
+            .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+            .map_err(|source| ConnectError::Stream { address, source })
+    }
+
+    /// For raft snapshots.
+    async fn connect(&self, store: StoreId) -> Result<Channel, ConnectError> {
+        let address = self.resolve(store).await?;
+        let dialer = &self.0.dialer;
+        let endpoint = dialer
+            .endpoint(&address)
+            .map_err(|source| ConnectError::Dial {
+                address: address.clone(),
+                source,
+            })?
+            .connect_timeout(CONNECT_TIMEOUT)
+            .tcp_nodelay(true)
+            .http2_keep_alive_interval(KEEPALIVE)
+            .keep_alive_timeout(KEEPALIVE)
+            .keep_alive_while_idle(true)
+            .initial_stream_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW);
+        dialer
+            .connect(endpoint)
+            .await
+            .map_err(|source| ConnectError::Dial { address, source })
+    }
+}
+
+/// Lets the system end a connection whose peer gives no sign of life.
+fn watch_peer(tcp: &TcpStream) -> io::Result<()> {
+    sockopt::set_socket_keepalive(tcp, true)?;
+    sockopt::set_tcp_keepidle(tcp, KEEPALIVE)?;
+    sockopt::set_tcp_keepintvl(tcp, Duration::from_secs(1))?;
+    sockopt::set_tcp_user_timeout(tcp, (2 * KEEPALIVE).as_millis() as u32)?;
+    Ok(())
+}
+
+impl raftstore::Transport for Network {
+    fn send(&self, messages: Vec<RaftMessage>) {
+        if self.0.stop.is_cancelled() {
+            return;
+        }
+        // Raft hands over what one round made: mostly for the same one or two stores.
+        let mut links: Vec<(StoreId, Arc<Queue>)> = Vec::new();
+        for message in messages {
+            let Some(to) = message
+                .to
+                .as_ref()
+                .map(|peer| StoreId(peer.store_id))
+                .filter(|store| store.is_some())
+            else {
+                metrics::DROPPED.with_label_values(&["no_store"]).inc();
+                continue;
+            };
+            match links.iter().find(|(store, _)| *store == to) {
+                Some((_, queue)) => queue.push(message),
+                None => {
+                    let queue = self.queue(to);
+                    queue.push(message);
+                    links.push((to, queue));
+                }
+            }
+        }
+        links.iter().for_each(|(_, queue)| queue.send());
+    }
+
+    fn send_snapshot(&self, message: RaftMessage, key: Key, done: Box<dyn FnOnce(bool) + Send>) {
+        self.0.outgoing.send(self.clone(), message, key, done);
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum ConnectError {
+    #[error("resolve the address of store {store}: {why}")]
+    Unknown { store: StoreId, why: String },
+    #[error("connect to {address}")]
+    Stream { address: String, source: io::Error },
+    #[error("dial {address}")]
+    Dial {
+        address: String,
+        source: tonic::transport::Error,
+    },
+}
+
+#[cfg(test)]
+mod tests;

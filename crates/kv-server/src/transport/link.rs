@@ -1,0 +1,274 @@
+//! The connection to one other store: a bounded queue of messages, which whoever brings one sends itself, and a task that connects and
+//! sends what there was no room for.
+
+use std::collections::VecDeque;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use base::{ClusterId, MonoTime, StoreId};
+use bytes::{Buf as _, BytesMut};
+use futures::StreamExt as _;
+use parking_lot::Mutex;
+use proto::ferrite_raft::{RaftBatch, RaftMessage};
+use tokio::io::{AsyncWrite as _, WriteHalf};
+use tokio::sync::Notify;
+use tokio_util::codec::FramedRead;
+use tracing::{debug, info, warn};
+use txn::gc::SafePoint;
+
+use super::{Network, frames, metrics};
+
+/// Bytes of entries that wait for one store, whatever their number.
+const QUEUE_BYTES_MAX: usize = 64 << 20;
+/// A batch is closed once it holds this much: large enough to spread the cost of a frame, small enough to be decoded quickly.
+const BATCH_BYTES: usize = 512 << 10;
+const BATCH_MESSAGES: usize = 256;
+/// Waits between attempts to connect, doubling. The longest is what a store that came back waits at worst.
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_millis(800);
+
+/// Messages that wait for the connection. Bounded by number and by bytes; when full, the newest is dropped.
+pub struct Queue {
+    messages_max: usize,
+    waiting: Mutex<Waiting>,
+    /// While there is a connection. Held only for as long as it takes what is written.
+    out: Mutex<Option<Out>>,
+    /// Something waits that the task must see to.
+    left_over: Notify,
+}
+
+#[derive(Default)]
+struct Waiting {
+    messages: VecDeque<RaftMessage>,
+    bytes: usize,
+}
+
+fn bytes_of(message: &RaftMessage) -> usize {
+    message
+        .entries
+        .iter()
+        .map(|entry| entry.data.len() + entry.context.len())
+        .sum()
+}
+
+impl Queue {
+    pub fn new(messages_max: usize) -> Queue {
+        Queue {
+            messages_max,
+            waiting: Mutex::default(),
+            out: Mutex::default(),
+            left_over: Notify::new(),
+        }
+    }
+
+    /// Leaves it for [`Queue::send`].
+    pub fn push(&self, message: RaftMessage) {
+        let bytes = bytes_of(&message);
+        let mut waiting = self.waiting.lock();
+        // A message larger than the bound passes an empty queue.
+        let full = waiting.messages.len() >= self.messages_max || (waiting.bytes > 0 && waiting.bytes + bytes > QUEUE_BYTES_MAX);
+        if full {
+            drop(waiting);
+            metrics::DROPPED.with_label_values(&["full"]).inc();
+            return;
+        }
+        waiting.bytes += bytes;
+        waiting.messages.push_back(message);
+        drop(waiting);
+        metrics::QUEUED.inc();
+    }
+
+    fn is_empty(&self) -> bool {
+        self.waiting.lock().messages.is_empty()
+    }
+
+    /// Takes what is sent together, in order.
+    pub fn take(&self) -> Vec<RaftMessage> {
+        let mut waiting = self.waiting.lock();
+        let mut batch = Vec::with_capacity(waiting.messages.len().min(BATCH_MESSAGES));
+        let mut batch_bytes = 0;
+        while batch.len() < BATCH_MESSAGES && batch_bytes < BATCH_BYTES {
+            let Some(message) = waiting.messages.pop_front() else { break };
+            let bytes = bytes_of(&message);
+            waiting.bytes -= bytes;
+            batch_bytes += bytes;
+            batch.push(message);
+        }
+        drop(waiting);
+        metrics::QUEUED.sub(batch.len() as i64);
+        batch
+    }
+
+    /// Sends a batch at once, without waiting: another thread would have to be woken for it, which costs more than to send. What is left is
+    /// the task's.
+    pub fn send(&self) {
+        // Who holds it looks again when it lets go.
+        let Some(mut out) = self.out.try_lock() else { return };
+        let sent = match &mut *out {
+            Some(out) => {
+                // A connection wakes one who waits for it: the task.
+                let task = out.task.clone();
+                out.poll_batch(&mut Context::from_waker(&task), self)
+            }
+            None => Poll::Pending,
+        };
+        drop(out);
+        if !matches!(sent, Poll::Ready(Ok(()))) || !self.is_empty() {
+            self.left_over.notify_one();
+        }
+    }
+
+    /// Whether the connection has nothing left to write.
+    fn is_idle(&self) -> bool {
+        self.out.lock().as_ref().is_none_or(|out| out.is_idle)
+    }
+
+    /// Sends all that waits, and what comes, until the connection breaks.
+    async fn keep_sending(&self) -> io::Error {
+        loop {
+            // In this order: what came while the connection was looked at is seen, as its sender relies on.
+            while !self.is_idle() || !self.is_empty() {
+                let batch = std::future::poll_fn(|cx| match &mut *self.out.lock() {
+                    Some(out) => {
+                        out.task.clone_from(cx.waker());
+                        out.poll_batch(cx, self)
+                    }
+                    None => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
+                });
+                if let Err(error) = batch.await {
+                    return error;
+                }
+            }
+            self.left_over.notified().await;
+        }
+    }
+
+    /// Forgets what waits: it was for a connection that broke, and raft has newer things to say.
+    fn clear(&self) {
+        *self.out.lock() = None;
+        let dropped = std::mem::take(&mut *self.waiting.lock()).messages.len();
+        metrics::QUEUED.sub(dropped as i64);
+        metrics::DROPPED.with_label_values(&["broken"]).inc_by(dropped as u64);
+    }
+}
+
+/// The sending half of a connection.
+struct Out {
+    cluster: ClusterId,
+    safe_point: SafePoint,
+    /// The version of the safe points that this connection carried last.
+    safe_point_sent: u64,
+    connection: WriteHalf<Box<dyn tls::Stream>>,
+    /// Not taken by the connection yet.
+    bytes: BytesMut,
+    /// Whether all of it has left.
+    is_idle: bool,
+    /// Wakes the connection's task.
+    task: Waker,
+}
+
+impl Out {
+    /// Sends what is left of the last batch, then the next one.
+    fn poll_batch(&mut self, cx: &mut Context<'_>, queue: &Queue) -> Poll<io::Result<()>> {
+        ready!(self.poll_rest(cx))?;
+        let messages = queue.take();
+        if messages.is_empty() {
+            return Poll::Ready(Ok(()));
+        }
+        metrics::SENT.inc_by(messages.len() as u64);
+        let version = self.safe_point.version();
+        let has_changed = std::mem::replace(&mut self.safe_point_sent, version) != version;
+        let batch = RaftBatch {
+            cluster_id: self.cluster.0,
+            messages,
+            safe_point: self.safe_point.lowest().0,
+            safe_points: has_changed.then(|| self.safe_point.all().to_wire()).flatten(),
+        };
+        frames::put(&batch, &mut self.bytes);
+        self.is_idle = false;
+        self.poll_rest(cx)
+    }
+
+    fn poll_rest(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.is_idle {
+            return Poll::Ready(Ok(()));
+        }
+        while !self.bytes.is_empty() {
+            match ready!(Pin::new(&mut self.connection).poll_write(cx, &self.bytes))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => self.bytes.advance(written),
+            }
+        }
+        ready!(Pin::new(&mut self.connection).poll_flush(cx))?;
+        self.is_idle = true;
+        Poll::Ready(Ok(()))
+    }
+}
+
+/// Keeps a connection to `store` until the network stops. Connects when there is something to say.
+pub async fn run(network: Network, store: StoreId, queue: Arc<Queue>) {
+    let stop = network.0.stop.clone();
+    let keep = async {
+        let mut backoff = BACKOFF_MIN;
+        let mut told = false;
+        loop {
+            while queue.is_empty() {
+                queue.left_over.notified().await;
+            }
+            let began = MonoTime::now();
+            let outcome = connection(&network, store, &queue).await;
+            queue.clear();
+            // The first failure is news; that it goes on is not.
+            match outcome {
+                Err(error) if !told => warn!(store_id = store.0, %error, "connection to store failed"),
+                outcome => debug!(store_id = store.0, ?outcome, "connection to store closed"),
+            }
+            let lived = MonoTime::now().since(began) > BACKOFF_MAX * 4;
+            (backoff, told) = if lived {
+                (BACKOFF_MIN, false)
+            } else {
+                ((backoff * 2).min(BACKOFF_MAX), true)
+            };
+            tokio::time::sleep(backoff).await;
+        }
+    };
+    let _stopped = stop.run_until_cancelled(keep).await;
+    queue.clear();
+}
+
+/// One life of the connection: until the other side ends it, or by an error.
+async fn connection(network: &Network, store: StoreId, queue: &Queue) -> Result<(), String> {
+    let connection = network.dial(store).await.map_err(|error| {
+        metrics::CONNECTS.with_label_values(&["failed"]).inc();
+        base::log::chain(&error).to_string()
+    })?;
+    metrics::CONNECTS.with_label_values(&["ok"]).inc();
+    info!(store_id = store.0, "connected to store");
+    let (answers, connection) = tokio::io::split(connection);
+    *queue.out.lock() = Some(Out {
+        cluster: network.0.cluster,
+        safe_point: network.0.safe_point.clone(),
+        safe_point_sent: 0,
+        connection,
+        bytes: BytesMut::from(&frames::PREFACE[..]),
+        is_idle: false,
+        task: Waker::noop().clone(),
+    });
+    let mut refusals = FramedRead::new(answers, frames::codec());
+    let refused = |text: BytesMut| Err(String::from_utf8_lossy(&text).into_owned());
+    tokio::select! {
+        ended = refusals.next() => match ended {
+            None => Ok(()),
+            Some(Ok(text)) => refused(text),
+            Some(Err(error)) => Err(error.to_string()),
+        },
+        // The other side may have said why, and closed.
+        error = queue.keep_sending() => match refusals.next().await {
+            Some(Ok(text)) => refused(text),
+            _ => Err(error.to_string()),
+        },
+    }
+}

@@ -1,0 +1,273 @@
+//! The receiving half: what other stores send goes into this one.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::{ClusterId, StoreId, Ts};
+use bytes::Bytes;
+use futures::{FutureExt as _, SinkExt as _, StreamExt as _};
+use net::listen::{Connection, Protocol};
+use prost::Message as _;
+use proto::ferrite_raft::snapshot_part::Part as WirePart;
+use proto::ferrite_raft::store_transport_server::{StoreTransport, StoreTransportServer};
+use proto::ferrite_raft::{Done, RaftBatch, RaftMessage, SnapshotHeld, SnapshotPart, SnapshotTransfer};
+use raftstore::snapshot::{Part, Receiving};
+use tokio::io::AsyncReadExt as _;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio_util::codec::Framed;
+use tonic::{Request, Response, Status, Streaming};
+use tracing::{info, warn};
+use txn::gc::SafePoint;
+
+use super::pace::Pace;
+use super::transfers::{Stream, Transfers};
+use super::{MESSAGE_MAX, frames, metrics};
+use crate::transport::TransportConfig;
+
+/// A sender that gives no part for this long has lost its place: others wait for it.
+const PART_WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// Takes messages into the store. Must not block; drops what it has no room for.
+pub type Deliver = Arc<dyn Fn(Vec<RaftMessage>) + Send + Sync>;
+
+/// Begins to take in the raft snapshot that comes with a message. May block.
+pub type Begin = Arc<dyn Fn(&RaftMessage) -> io::Result<Receiving> + Send + Sync>;
+
+/// Serves `StoreTransport` for one store.
+#[derive(Clone)]
+pub struct Receiver {
+    pub cluster: ClusterId,
+    pub store: StoreId,
+    pub deliver: Deliver,
+    pub begin: Begin,
+    safe_point: SafePoint,
+    places: Arc<Semaphore>,
+    transfers: Transfers,
+    pace: Arc<Pace>,
+}
+
+impl Receiver {
+    pub fn new(
+        cluster: ClusterId,
+        store: StoreId,
+        safe_point: SafePoint,
+        deliver: Deliver,
+        begin: Begin,
+        config: &TransportConfig,
+    ) -> Receiver {
+        Receiver {
+            cluster,
+            store,
+            deliver,
+            begin,
+            safe_point,
+            places: Arc::new(Semaphore::new(config.snapshots_max)),
+            transfers: Transfers::default(),
+            pace: Arc::new(Pace::new(config.snapshot_rate)),
+        }
+    }
+
+    pub fn into_service(self) -> StoreTransportServer {
+        StoreTransportServer::new(self).max_decoding_message_size(MESSAGE_MAX)
+    }
+
+    /// Raft messages of other stores, on connections of their own.
+    pub fn into_protocol(self) -> Protocol {
+        Protocol {
+            first_byte: frames::PREFACE[0],
+            role: net::access::Role::Peer,
+            serve: Arc::new(move |connection| self.clone().take_messages(connection).boxed()),
+        }
+    }
+
+    /// Until the sender ends or is refused, which it is told.
+    async fn take_messages(self, mut connection: Connection) {
+        let mut preface = [0; frames::PREFACE.len()];
+        if connection.read_exact(&mut preface).await.is_err() {
+            return;
+        }
+        let mut frames = Framed::new(connection, frames::codec());
+        let refusal = match preface == *frames::PREFACE {
+            true => loop {
+                let frame = match frames.next().await {
+                    Some(Ok(frame)) => frame,
+                    Some(Err(error)) if error.kind() == io::ErrorKind::InvalidData => break error.to_string(),
+                    _ => return,
+                };
+                if let Err(why) = self.take(frame.freeze()) {
+                    break why;
+                }
+            },
+            false => "this release does not support the sender's protocol version".to_owned(),
+        };
+        // Whoever does not listen any more finds out.
+        let _told = frames.send(Bytes::from(refusal)).await;
+    }
+
+    fn take(&self, frame: Bytes) -> Result<(), String> {
+        let batch = RaftBatch::decode(frame).map_err(|error| error.to_string())?;
+        let refused = |status: Status| status.message().to_owned();
+        self.check_cluster(batch.cluster_id).map_err(refused)?;
+        batch
+            .messages
+            .iter()
+            .try_for_each(|message| self.check_store(message))
+            .map_err(refused)?;
+        metrics::RECEIVED.inc_by(batch.messages.len() as u64);
+        self.raise_safe_points(batch.safe_point, batch.safe_points);
+        (self.deliver)(batch.messages);
+        Ok(())
+    }
+
+    fn raise_safe_points(&self, lowest: u64, each: Option<proto::ferrite_raft::SafePoints>) {
+        if let Some(each) = each {
+            self.safe_point.raise_each(&each.into());
+        }
+        self.safe_point.raise(Ts(lowest));
+    }
+
+    fn check_cluster(&self, found: u64) -> Result<(), Status> {
+        if found == self.cluster.0 {
+            return Ok(());
+        }
+        warn!(found, wanted = self.cluster.0, "rejected a message from another cluster");
+        Err(Status::failed_precondition(format!(
+            "message of cluster {found} reached cluster {}",
+            self.cluster
+        )))
+    }
+
+    /// Tells the sender, when it has an old address, to ask for the right one.
+    fn check_store(&self, message: &RaftMessage) -> Result<(), Status> {
+        let wanted = message.to.as_ref().map_or(0, |peer| peer.store_id);
+        if wanted == self.store.0 {
+            return Ok(());
+        }
+        metrics::DROPPED.with_label_values(&["wrong_store"]).inc();
+        Err(Status::not_found(format!(
+            "message for store {wanted} reached store {}",
+            self.store
+        )))
+    }
+
+    /// Takes a raft snapshot, or the rest of one, and tells how it went. What came of it is held if the stream broke.
+    async fn receive_snapshot(
+        self,
+        mut parts: Streaming<SnapshotPart>,
+        place: OwnedSemaphorePermit,
+        tell: oneshot::Sender<Result<(), Status>>,
+    ) {
+        let mut broken = None;
+        let outcome = self.receive_parts(&mut parts, &mut broken).await;
+        drop(place);
+        metrics::SNAPSHOTS
+            .with_label_values(&["received", if outcome.is_ok() { "ok" } else { "failed" }])
+            .inc();
+        if let Err(status) = &outcome {
+            warn!(error = status.message(), "receive raft snapshot");
+        }
+        // Nobody listens if the connection broke.
+        let _gone = tell.send(outcome);
+        if let Some((stream, receiving)) = broken {
+            stream.hold(receiving).await;
+        }
+    }
+
+    async fn receive_parts(
+        &self,
+        parts: &mut Streaming<SnapshotPart>,
+        broken: &mut Option<(Stream, Receiving)>,
+    ) -> Result<(), Status> {
+        let Some(WirePart::Head(head)) = next_part(parts).await? else {
+            return Err(Status::invalid_argument("a raft snapshot must begin with its header"));
+        };
+        self.check_cluster(head.cluster_id)?;
+        let message = head
+            .message
+            .ok_or_else(|| Status::invalid_argument("the snapshot header has no raft message"))?;
+        self.check_store(&message)?;
+        self.raise_safe_points(head.safe_point, head.safe_points);
+        let (stream, held) = self.transfers.begin(head.transfer).await;
+        let mut receiving = match held.filter(|held| held.chunks() == head.first_chunk) {
+            Some(held) => held,
+            None if head.first_chunk == 0 => {
+                let (begin, message) = (self.begin.clone(), message.clone());
+                blocking(move || begin(&message)).await?
+            }
+            None => return Err(Status::aborted("the partially received raft snapshot no longer exists")),
+        };
+        let mut whole = false;
+        while !whole {
+            let part = tokio::select! {
+                biased;
+                () = stream.stopped() => Err(Status::aborted("the sender resumed on another stream")),
+                part = next_part(parts) => part.and_then(|part| part.ok_or_else(|| Status::data_loss("the stream ended early"))),
+            };
+            let part = match part {
+                Ok(part) => from_wire(part)?,
+                Err(status) => {
+                    *broken = Some((stream, receiving));
+                    return Err(status);
+                }
+            };
+            if let Part::Chunk { pairs, .. } = &part {
+                self.pace.pass(pairs.len() as u64).await;
+            }
+            whole = matches!(part, Part::Tail { .. });
+            receiving = blocking(move || receiving.part(&part).map(|()| receiving)).await?;
+        }
+        blocking(move || Receiving::finish(receiving)).await?;
+        let index = message.snapshot.as_ref().map_or(0, |meta| meta.index);
+        info!(region_id = message.region_id, index, "raft snapshot received");
+        (self.deliver)(vec![message]);
+        Ok(())
+    }
+}
+
+#[tonic::async_trait]
+impl StoreTransport for Receiver {
+    async fn snapshot(&self, request: Request<Streaming<SnapshotPart>>) -> Result<Response<Done>, Status> {
+        let Ok(place) = self.places.clone().try_acquire_owned() else {
+            metrics::SNAPSHOTS.with_label_values(&["received", "refused"]).inc();
+            return Err(Status::resource_exhausted(
+                "this store has reached its limit of concurrent incoming raft snapshots",
+            ));
+        };
+        // This call ends with its connection; what came until then is worth keeping.
+        let (tell, told) = oneshot::channel();
+        tokio::spawn(self.clone().receive_snapshot(request.into_inner(), place, tell));
+        let outcome = told.await.map_err(|_| Status::aborted("the store is shutting down"))?;
+        outcome.map(|()| Response::new(Done {}))
+    }
+
+    async fn held_snapshot(&self, request: Request<SnapshotTransfer>) -> Result<Response<SnapshotHeld>, Status> {
+        let request = request.into_inner();
+        self.check_cluster(request.cluster_id)?;
+        let chunks = self.transfers.chunks(request.transfer).await;
+        Ok(Response::new(SnapshotHeld { chunks }))
+    }
+}
+
+async fn next_part(parts: &mut Streaming<SnapshotPart>) -> Result<Option<WirePart>, Status> {
+    let part = tokio::time::timeout(PART_WAIT_MAX, parts.message()).await;
+    let part = part.map_err(|_| Status::deadline_exceeded("timed out waiting for the next chunk"))??;
+    Ok(part.and_then(|part| part.part))
+}
+
+fn from_wire(part: WirePart) -> Result<Part, Status> {
+    Part::from_wire(part).map_err(|error| Status::invalid_argument(error.to_string()))
+}
+
+/// Runs work on the disk where it may block.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, Status> {
+    let outcome = tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|error| Status::aborted(error.to_string()))?;
+    outcome.map_err(|error| match error.kind() {
+        io::ErrorKind::InvalidData => Status::data_loss(error.to_string()),
+        io::ErrorKind::InvalidInput => Status::invalid_argument(error.to_string()),
+        io::ErrorKind::StorageFull => Status::resource_exhausted(error.to_string()),
+        _ => Status::internal(error.to_string()),
+    })
+}

@@ -1,0 +1,204 @@
+//! Sends raft snapshots: a bounded number at once, each paced, read from its file by a thread that may block.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::StoreId;
+use futures::StreamExt;
+use proto::ferrite_raft::snapshot_part::Part as WirePart;
+use proto::ferrite_raft::store_transport_client::StoreTransportClient;
+use proto::ferrite_raft::{RaftMessage, SnapshotHead, SnapshotPart, SnapshotTransfer};
+use raftstore::snapshot::{Key, Made, Part};
+use tokio::sync::{Semaphore, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Status};
+use tracing::{info, warn};
+
+use super::pace::Pace;
+use super::{MESSAGE_MAX, Network, metrics};
+
+/// Snapshots that wait for their turn; more are refused at once, and raft asks again later.
+const WAITING_MAX: usize = 1024;
+/// Parts read ahead of the network.
+const READ_AHEAD: usize = 2;
+/// No snapshot takes longer; one that does hangs.
+const SEND_TIME_MAX: Duration = Duration::from_secs(30 * 60);
+
+/// Before a broken stream is taken up again. Then raft is told, which asks for the peer's state first.
+const RETRY_WAITS: [Duration; 4] = [
+    Duration::from_millis(200),
+    Duration::from_millis(500),
+    Duration::from_secs(1),
+    Duration::from_secs(2),
+];
+
+/// The snapshots under way from this store.
+pub struct Outgoing {
+    waiting: Arc<Semaphore>,
+    sending: Arc<Semaphore>,
+    pace: Arc<Pace>,
+}
+
+/// Tells the outcome once, `false` if nobody else did: raft waits for it before it goes on with the peer.
+struct Outcome(Option<Box<dyn FnOnce(bool) + Send>>);
+
+impl Outcome {
+    fn tell(mut self, done: bool) {
+        if let Some(tell) = self.0.take() {
+            tell(done);
+        }
+    }
+}
+
+impl Drop for Outcome {
+    fn drop(&mut self) {
+        if let Some(tell) = self.0.take() {
+            tell(false);
+        }
+    }
+}
+
+impl Outgoing {
+    pub fn new(at_once: usize, pace: Pace) -> Outgoing {
+        Outgoing {
+            waiting: Arc::new(Semaphore::new(WAITING_MAX)),
+            sending: Arc::new(Semaphore::new(at_once)),
+            pace: Arc::new(pace),
+        }
+    }
+
+    pub fn send(&self, network: Network, message: RaftMessage, key: Key, done: Box<dyn FnOnce(bool) + Send>) {
+        let outcome = Outcome(Some(done));
+        // What the engine held then: nobody else need keep it until this one's turn comes.
+        let Some(made) = network.0.snapshots.made(key) else {
+            return;
+        };
+        let Ok(place) = self.waiting.clone().try_acquire_owned() else {
+            metrics::SNAPSHOTS.with_label_values(&["sent", "refused"]).inc();
+            return;
+        };
+        let (sending, pace, stop) = (self.sending.clone(), self.pace.clone(), network.0.stop.clone());
+        let runtime = network.0.runtime.clone();
+        let work = async move {
+            let _turn = sending.acquire_owned().await.expect("the semaphore is never closed");
+            drop(place);
+            let (region_id, to) = (message.region_id, message.to.as_ref().map_or(0, |peer| peer.store_id));
+            let sent = tokio::time::timeout(SEND_TIME_MAX, send(&network, StoreId(to), message, &made, &pace)).await;
+            let sent = sent.unwrap_or_else(|_| Err("timed out".to_owned()));
+            metrics::SNAPSHOTS
+                .with_label_values(&["sent", if sent.is_ok() { "ok" } else { "failed" }])
+                .inc();
+            match &sent {
+                Ok(bytes) => info!(region_id, store_id = to, bytes, "raft snapshot sent"),
+                Err(error) => warn!(region_id, store_id = to, error, "send raft snapshot"),
+            }
+            outcome.tell(sent.is_ok());
+        };
+        runtime.spawn(async move { stop.run_until_cancelled(work).await });
+    }
+}
+
+/// Sends one and returns how many bytes of pairs it had. `Ok` only when the receiver has it whole and durable.
+async fn send(network: &Network, to: StoreId, message: RaftMessage, made: &Arc<Made>, pace: &Arc<Pace>) -> Result<u64, String> {
+    let mut waits = RETRY_WAITS.iter();
+    loop {
+        let status = match send_rest(network, to, message.clone(), made, pace).await {
+            Ok(bytes) => return Ok(bytes),
+            Err(status) => status,
+        };
+        let is_broken = matches!(
+            status.code(),
+            Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal
+        );
+        let Some(wait) = waits.next().filter(|_| is_broken) else {
+            return Err(format!("{}: {}", status.code(), status.message()));
+        };
+        tokio::time::sleep(*wait).await;
+    }
+}
+
+/// Sends what the receiver does not have yet.
+async fn send_rest(
+    network: &Network,
+    to: StoreId,
+    message: RaftMessage,
+    made: &Arc<Made>,
+    pace: &Arc<Pace>,
+) -> Result<u64, Status> {
+    let channel = network
+        .connect(to)
+        .await
+        .map_err(|error| Status::unavailable(base::log::chain(&error).to_string()))?;
+    let mut client = StoreTransportClient::new(channel).max_encoding_message_size(MESSAGE_MAX);
+    let cluster_id = network.0.cluster.0;
+    let transfer = made.number() ^ to.0;
+    let first_chunk = match client.held_snapshot(SnapshotTransfer { cluster_id, transfer }).await {
+        Ok(held) => held.into_inner().chunks,
+        // A store of before this was there.
+        Err(status) if status.code() == Code::Unimplemented => 0,
+        Err(status) => return Err(status),
+    };
+    if first_chunk > 0 {
+        info!(
+            region_id = message.region_id,
+            store_id = to.0,
+            first_chunk,
+            "resuming raft snapshot transfer"
+        );
+        metrics::SNAPSHOTS.with_label_values(&["sent", "resumed"]).inc();
+    }
+    let (sender, parts) = mpsc::channel::<SnapshotPart>(READ_AHEAD);
+    let made = made.clone();
+    let reader = tokio::task::spawn_blocking(move || {
+        let mut sent = 0;
+        let read = made.read(first_chunk, &mut |part| {
+            if let Part::Tail { bytes, .. } = part {
+                sent = bytes;
+            }
+            let sent = sender.blocking_send(to_wire(part));
+            sent.map_err(|_| io::ErrorKind::BrokenPipe.into())
+        });
+        read.map(|()| sent)
+    });
+    let head = SnapshotHead {
+        cluster_id,
+        message: Some(message),
+        transfer,
+        first_chunk,
+        safe_point: network.0.safe_point.lowest().0,
+        safe_points: network.0.safe_point.all().to_wire(),
+    };
+    let head = futures::stream::iter([SnapshotPart {
+        part: Some(WirePart::Head(head)),
+    }]);
+    let pace = pace.clone();
+    let paced = ReceiverStream::new(parts).then(move |part| {
+        let pace = pace.clone();
+        async move {
+            pace.pass(bytes_of(&part)).await;
+            part
+        }
+    });
+    let answer = client.snapshot(head.chain(paced)).await;
+    match reader.await {
+        Ok(Ok(bytes)) => answer.map(|_done| bytes),
+        Ok(Err(error)) if error.kind() == io::ErrorKind::BrokenPipe => answer.map(|_done| 0),
+        // It ended the stream early, which tells more than what the receiver makes of that.
+        Ok(Err(error)) => Err(Status::data_loss(format!("read the region: {error}"))),
+        Err(_) => Err(Status::aborted("the store is shutting down")),
+    }
+}
+
+pub fn to_wire(part: Part) -> SnapshotPart {
+    SnapshotPart {
+        part: Some(part.into_wire()),
+    }
+}
+
+fn bytes_of(part: &SnapshotPart) -> u64 {
+    match &part.part {
+        Some(WirePart::Chunk(chunk)) => chunk.pairs.len() as u64,
+        _ => 0,
+    }
+}

@@ -1,0 +1,127 @@
+//! The role table is complete, and requests are checked against it.
+
+use std::path::Path;
+
+use prost::Message;
+
+use super::*;
+
+const LOOPBACK: [u8; 4] = [127, 0, 0, 1];
+
+#[test]
+fn every_rpc_has_a_role() {
+    let files = prost_types::FileDescriptorSet::decode(proto::DESCRIPTORS).unwrap().file;
+    let mut paths = Vec::new();
+    for file in &files {
+        for service in &file.service {
+            let path =
+                |method: &prost_types::MethodDescriptorProto| format!("/{}.{}/{}", file.package(), service.name(), method.name());
+            paths.extend(service.method.iter().map(path));
+        }
+    }
+    assert!(paths.len() > 150);
+    paths.retain(|path| !is_rpc_path(path) || rpc_role(path).is_none());
+    assert!(paths.is_empty(), "add to access/table.rs: {paths:?}");
+}
+
+/// An axum router cannot list its routes, so they are read from the source.
+fn routes_in(path: &Path, routes: &mut Vec<String>) {
+    if path.is_dir() {
+        return path
+            .read_dir()
+            .unwrap()
+            .for_each(|entry| routes_in(&entry.unwrap().path(), routes));
+    }
+    let source = std::fs::read_to_string(path).unwrap_or_default();
+    let literal = |call: &str| Some(call.trim_start().strip_prefix('"')?.split_once('"')?.0.to_owned());
+    routes.extend(source.split(".route(").skip(1).filter_map(literal));
+}
+
+#[test]
+fn every_route_has_a_role() {
+    let mut routes = Vec::new();
+    for server in ["../ferrite/src", "../kv-server/src", "../pd-server/src"] {
+        routes_in(Path::new(server), &mut routes);
+    }
+    assert!(routes.len() > 40);
+    routes.retain(|path| !is_rpc_path(path) && route_role("GET", path).is_none());
+    assert!(routes.is_empty(), "add to access/table.rs: {routes:?}");
+}
+
+fn rpc(path: &str, version: Version, content_type: &str) -> Request<()> {
+    Request::post(path)
+        .version(version)
+        .header("content-type", content_type)
+        .body(())
+        .unwrap()
+}
+
+#[test]
+fn rpcs_require_http2_and_the_grpc_content_type() {
+    let open = Policy::default().permissions(LOOPBACK.into(), None);
+    for (version, content_type, is_served) in [
+        (Version::HTTP_2, "application/grpc", true),
+        (Version::HTTP_2, "application/grpc+proto", true),
+        (Version::HTTP_2, "application/grpc-web", false),
+        (Version::HTTP_2, "text/plain", false),
+        (Version::HTTP_11, "application/grpc", false),
+    ] {
+        let checked = open.check(&rpc("/tikvpb.Tikv/RawPut", version, content_type));
+        assert_eq!(checked.is_ok(), is_served, "{version:?} {content_type}");
+    }
+}
+
+#[test]
+fn certificates_get_only_their_roles() {
+    let policy = Policy {
+        peers: vec!["db".into()],
+        admins: vec!["ops".into()],
+        ..Policy::default()
+    };
+    let rpc = |path| rpc(path, Version::HTTP_2, "application/grpc");
+    let requests = [
+        (rpc("/tikvpb.Tikv/RawPut"), "app ops db"),
+        (rpc("/tikvpb.Tikv/UnsafeDestroyRange"), "ops db"),
+        (rpc("/pdpb.PD/PutStore"), "db"),
+        (rpc("/pdpb.PD/x/PutStore"), "db"),
+        (Request::get("/pd/api/v2/keyspaces").body(()).unwrap(), "app ops db"),
+        (Request::post("/pd/api/v2/keyspaces").body(()).unwrap(), "ops db"),
+        (Request::get("/debug/pprof/heap").body(()).unwrap(), "ops db"),
+        (Request::get("/unassigned").body(()).unwrap(), "db"),
+    ];
+    for (request, allowed) in requests {
+        for name in ["app", "ops", "db"] {
+            let permissions = policy.permissions(LOOPBACK.into(), Some(&[name.into()]));
+            assert_eq!(
+                permissions.check(&request).is_ok(),
+                allowed.contains(name),
+                "{name} {request:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn web_pages_cannot_write_or_rebind() {
+    let policy = Policy {
+        own_hosts: vec!["db-1:2379".into()],
+        ..Policy::default()
+    };
+    for (address, method, path, host, site, is_served) in [
+        (LOOPBACK, "GET", "/", "localhost:1", "cross-site", true),
+        (LOOPBACK, "GET", "/config", "db-1:1", "none", true),
+        (LOOPBACK, "GET", "/config", "rebound.example:1", "same-origin", false),
+        ([0; 4], "GET", "/config", "any.example:1", "none", true),
+        (LOOPBACK, "GET", "/debug/pprof/heap", "localhost:1", "cross-site", false),
+        (LOOPBACK, "POST", "/pd/api/v2/keyspaces", "localhost:1", "same-origin", true),
+        ([0; 4], "POST", "/pd/api/v2/keyspaces", "db-1:1", "cross-site", false),
+    ] {
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header("host", host)
+            .header("sec-fetch-site", site);
+        let checked = policy.permissions(address.into(), None).check(&request.body(()).unwrap());
+        assert_eq!(checked.is_ok(), is_served, "{method} {host}{path} {site}");
+    }
+}

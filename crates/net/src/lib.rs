@@ -1,0 +1,12 @@
+//! Listeners, connections, TLS and admission limits, shared by the store and PD servers.
+
+pub mod access;
+pub mod addr;
+pub mod again;
+pub mod drain;
+mod id;
+pub mod limits;
+pub mod listen;
+pub mod security;
+
+pub use id::random_id;

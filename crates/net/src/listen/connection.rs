@@ -1,0 +1,211 @@
+//! One connection: in the clear, or by TLS once its handshake is done.
+
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use base::MonoTime;
+use bytes::{Bytes, BytesMut};
+use futures::Future;
+use tls::Acceptor;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_rustls::server::TlsStream;
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tracing::{debug, warn};
+
+use super::metrics::HANDSHAKES;
+
+/// For a handshake; a healthy one takes two round trips.
+const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
+/// How long a peer may take to say what it speaks. Clients say so when they connect.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+/// Whoever was refused may send on for so long, so that the reason reaches it before the connection breaks.
+const LINGER: Duration = Duration::from_secs(1);
+/// Between two warnings about refused connections; the others are told at debug.
+const WARN_EVERY: Duration = Duration::from_secs(10);
+
+/// What HTTP/2 begins with. The server awaits the whole of it, or something else, without a bound in time.
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+/// What a listener hands to the server.
+pub struct Connection {
+    io: Box<dyn Stream>,
+    /// The common names of the client certificate, if there is one.
+    pub(super) names: Option<Vec<String>>,
+    /// What was read to tell what the peer speaks, and by nobody else yet.
+    seen: Bytes,
+    /// Nothing is read after it.
+    cut: Pin<Box<WaitForCancellationFutureOwned>>,
+    _place: OwnedSemaphorePermit,
+}
+
+trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
+impl Connection {
+    /// Awaits the handshake, if there is to be one, and that the peer says what it speaks; then takes one of the `places` for that. `cut` breaks the
+    /// connection, and so ends whatever runs for it. What fails is told here.
+    pub async fn begin(
+        io: TcpStream,
+        tls: Option<&Acceptor>,
+        places: impl FnOnce(Option<u8>) -> Arc<Semaphore>,
+        cut: &CancellationToken,
+    ) -> io::Result<Connection> {
+        let peer = io.peer_addr().ok();
+        let (mut io, names): (Box<dyn Stream>, _) = match tls {
+            None => (Box::new(io), None),
+            Some(tls) => {
+                let secure = shake_hands(io, tls, peer).await?;
+                let names = secure
+                    .get_ref()
+                    .1
+                    .peer_certificates()
+                    .and_then(<[_]>::first)
+                    .map(tls::common_names);
+                (Box::new(secure), names)
+            }
+        };
+        let seen = look(&mut io, SILENCE_MAX).await.inspect_err(|error| {
+            debug!(?peer, %error, "connection closed before its protocol was detected");
+        })?;
+        let places = places(seen.first().copied());
+        Ok(Connection {
+            io,
+            names,
+            seen,
+            // A token of its own: all that wait for one share a mutex.
+            cut: Box::pin(cut.child_token().cancelled_owned()),
+            _place: places.acquire_owned().await.expect("the semaphore is never closed"),
+        })
+    }
+
+    /// The first byte that the peer sent, until it is read.
+    pub fn first_byte(&self) -> Option<u8> {
+        self.seen.first().copied()
+    }
+}
+
+/// Reads until it is clear whether the peer speaks HTTP/2.
+async fn look(io: &mut (impl AsyncRead + Unpin), patience: Duration) -> io::Result<Bytes> {
+    let mut seen = BytesMut::with_capacity(PREFACE.len());
+    let look = async {
+        while seen.len() < PREFACE.len() && PREFACE.starts_with(&seen) {
+            if io.read_buf(&mut seen).await? == 0 {
+                return Err(io::Error::from(io::ErrorKind::UnexpectedEof));
+            }
+        }
+        Ok(())
+    };
+    tokio::time::timeout(patience, look).await??;
+    Ok(seen.freeze())
+}
+
+async fn shake_hands(io: TcpStream, tls: &Acceptor, peer: Option<SocketAddr>) -> io::Result<TlsStream<TcpStream>> {
+    let outcome = tokio::time::timeout(HANDSHAKE_MAX, tls.accept(io).into_fallible()).await;
+    let (error, io) = match outcome {
+        Ok(Ok(secure)) => {
+            HANDSHAKES.with_label_values(&["ok"]).inc();
+            return Ok(secure);
+        }
+        Ok(Err((error, io))) => (error, Some(io)),
+        Err(late) => (late.into(), None),
+    };
+    HANDSHAKES.with_label_values(&["refused"]).inc();
+    tell(&error, peer);
+    if let Some(io) = io {
+        linger(io).await;
+    }
+    Err(error)
+}
+
+fn tell(error: &io::Error, peer: Option<SocketAddr>) {
+    static WARNED: AtomicU64 = AtomicU64::new(0);
+    let peer = peer.map(|addr| addr.to_string()).unwrap_or_default();
+    // Somebody who just went away is no news.
+    let is_news = matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::TimedOut);
+    let (now, last) = (MonoTime::now(), MonoTime(WARNED.load(Ordering::Relaxed)));
+    if !is_news || (last.0 > 0 && now.since(last) < WARN_EVERY) {
+        return debug!(peer, %error, "connection rejected: TLS handshake failed");
+    }
+    WARNED.store(now.0, Ordering::Relaxed);
+    warn!(peer, %error, "connection rejected: TLS handshake failed");
+}
+
+/// Lets the other side read why it was refused: a connection that is closed while it still sends loses what it was told.
+async fn linger(mut io: TcpStream) {
+    let drain = async {
+        io.shutdown().await?;
+        let mut left = [0; 1024];
+        while io.read(&mut left).await? > 0 {}
+        io::Result::Ok(())
+    };
+    let _best_effort = tokio::time::timeout(LINGER, drain).await;
+}
+
+impl AsyncRead for Connection {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if !self.seen.is_empty() {
+            let count = buf.remaining().min(self.seen.len());
+            buf.put_slice(&self.seen.split_to(count));
+            return Poll::Ready(Ok(()));
+        }
+        let read = Pin::new(&mut self.io).poll_read(cx, buf);
+        if read.is_pending() {
+            ready!(self.cut.as_mut().poll(cx));
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
+        read
+    }
+}
+
+impl AsyncWrite for Connection {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.io).poll_write(cx, buf)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_shutdown(cx)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.io.is_write_vectored()
+    }
+
+    fn poll_write_vectored(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bufs: &[io::IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.io).poll_write_vectored(cx, bufs)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_peer_that_does_not_say_what_it_speaks_is_left() {
+        for said in [&b""[..], b"P", &PREFACE[..23]] {
+            let (mut peer, mut io) = tokio::io::duplex(100);
+            peer.write_all(said).await.expect("fits");
+            let looked = look(&mut io, Duration::ZERO).await;
+            assert_eq!(looked.map_err(|error| error.kind()), Err(io::ErrorKind::TimedOut), "{said:?}");
+            drop(peer);
+            let looked = look(&mut io, Duration::MAX).await;
+            assert_eq!(looked.map_err(|error| error.kind()), Err(io::ErrorKind::UnexpectedEof));
+        }
+        for said in [&b"G"[..], b"PUT", b"\xfe", PREFACE] {
+            let (mut peer, mut io) = tokio::io::duplex(100);
+            peer.write_all(said).await.expect("fits");
+            assert_eq!(look(&mut io, Duration::ZERO).await.expect("it is clear"), said);
+        }
+    }
+}

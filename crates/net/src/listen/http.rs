@@ -1,0 +1,182 @@
+//! HTTP on one connection, by hyper: its bounds, who answers a request, and how it ends when the listener stops.
+//!
+//! Nothing here looks at `grpc-timeout`: a client that gives up resets its stream, which drops the call.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use axum::Router;
+use axum::http::{Request, Response, header};
+use axum::response::IntoResponse;
+use bytes::Bytes;
+use futures::TryFutureExt as _;
+use futures::future::BoxFuture;
+use hyper::body::{Frame, Incoming, SizeHint};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::server::conn::auto::Builder;
+use proto::tikvpb::tikv_server::TikvServer;
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tonic::body::Body;
+use tower::Service as _;
+use tracing::debug;
+
+use super::{Connection, FORWARDED_HOST};
+use crate::access::Permissions;
+use crate::{again, limits};
+
+/// Requests at once on one connection, as other servers of this wire allow; clients open several connections.
+const STREAMS_MAX: u32 = 1024;
+/// Bytes in flight on one stream: a batch of requests fits, and a stream that is not read holds no more than this.
+const STREAM_WINDOW: u32 = 2 << 20;
+/// Bytes in flight on one connection over all its streams.
+const CONNECTION_WINDOW: u32 = 16 << 20;
+/// Headers of one request; clients send a few hundred bytes.
+const HEADERS_MAX: u32 = 64 << 10;
+/// Streams that are reset for the peer's faults before its connection is ended: they take memory while it does not read (RUSTSEC-2024-0003). Far
+/// above hyper's default, as they are counted over all of a connection's life, which may be months.
+const RESETS_MAX: usize = 1 << 16;
+/// A silent peer is asked for a sign of life after this long, and dropped if none comes for twice that.
+const KEEPALIVE: Duration = Duration::from_secs(10);
+
+/// RPCs whose client may keep its half of the stream open for ever: a stop ends that half for it.
+const ENDLESS: [&str; 10] = [
+    "/deadlock.Deadlock/Detect",
+    "/etcdserverpb.Lease/LeaseKeepAlive",
+    "/etcdserverpb.Watch/Watch",
+    "/ferrite_pd.PdPeers/Raft",
+    "/tikvpb.Tikv/BatchCommands",
+    "/pdpb.PD/Tso",
+    "/pdpb.PD/RegionHeartbeat",
+    "/pdpb.PD/QueryRegion",
+    "/pdpb.PD/WatchGlobalConfig",
+    "/tsopb.TSO/Tso",
+];
+
+/// What answers the requests of one listener.
+pub(super) struct Http {
+    pub routes: Router,
+    pub tikv: Option<TikvServer>,
+    pub permissions: Permissions,
+}
+
+/// Runs each request in its own task.
+#[derive(Clone)]
+struct Spawn;
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Spawn {
+    fn execute(&self, request: F) {
+        tokio::spawn(again::at_once(request));
+    }
+}
+
+impl Http {
+    /// Until the peer closes the connection, or its requests have ended after `stop`.
+    pub fn serve(self, connection: Connection, stop: CancellationToken) -> BoxFuture<'static, ()> {
+        let mut builder = Builder::new(Spawn);
+        // With a timer, who sends half a head is left after half a minute.
+        builder.http1().timer(TokioTimer::new());
+        builder
+            .http2()
+            .timer(TokioTimer::new())
+            .auto_date_header(false)
+            .max_local_error_reset_streams(RESETS_MAX)
+            .max_concurrent_streams(STREAMS_MAX)
+            .initial_stream_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW)
+            .max_header_list_size(HEADERS_MAX)
+            .keep_alive_interval(KEEPALIVE)
+            .keep_alive_timeout(KEEPALIVE * 2);
+        let mut stopped = Some(Box::pin(stop.clone().cancelled_owned()));
+        let answer = hyper::service::service_fn(move |request: Request<Incoming>| {
+            self.answer(request, &stop).map_ok(|answer| answer.map(Counted))
+        });
+        let mut served = Box::pin(builder.serve_connection(TokioIo::new(connection), answer).into_owned());
+        // Of an async block that held hyper's connection the compiler could not prove that it may be sent.
+        Box::pin(std::future::poll_fn(move |cx| {
+            if stopped.take_if(|stopped| stopped.as_mut().poll(cx).is_ready()).is_some() {
+                served.as_mut().graceful_shutdown();
+            }
+            if let Err(error) = ready!(served.as_mut().poll(cx)) {
+                debug!(%error, "connection failed");
+            }
+            Poll::Ready(())
+        }))
+    }
+
+    fn answer(
+        &self,
+        request: Request<Incoming>,
+        stop: &CancellationToken,
+    ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
+        if let Err(rejection) = self.permissions.check(&request) {
+            return Box::pin(std::future::ready(Ok(rejection.map(Body::new))));
+        }
+        let request = match ENDLESS.contains(&request.uri().path()) {
+            true => {
+                let stop = Box::pin(stop.clone().cancelled_owned());
+                request.map(|body| Body::new(EndOnStop { body, stop }))
+            }
+            false => request.map(Body::new),
+        };
+        let is_for_store = request.uri().path().starts_with("/tikvpb.Tikv/") && !request.headers().contains_key(FORWARDED_HOST);
+        match &self.tikv {
+            Some(tikv) if is_for_store => tikv.clone().call(request),
+            _ => {
+                let answer = self.routes.clone().call(request);
+                Box::pin(async { Ok(answer.await?.map(Body::new)) })
+            }
+        }
+    }
+}
+
+/// Answers what no route matches: gRPC clients take UNIMPLEMENTED as a hint to fall back, browsers want a 404.
+pub async fn unknown_route(request: Request<axum::body::Body>) -> axum::response::Response {
+    let content_type = request.headers().get(header::CONTENT_TYPE).map(|value| value.as_bytes());
+    if content_type.is_some_and(|kind| kind.starts_with(b"application/grpc")) {
+        return tonic::Status::unimplemented("").into_http::<axum::body::Body>();
+    }
+    (axum::http::StatusCode::NOT_FOUND, "no such endpoint\n").into_response()
+}
+
+/// An answer's body, whose memory counts until it has left: HTTP/2 takes a part whole, and keeps it for as long as the client's window is shut.
+struct Counted(Body);
+
+impl hyper::body::Body for Counted {
+    type Data = Bytes;
+    type Error = tonic::Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, tonic::Status>>> {
+        let frame = Pin::new(&mut self.0).poll_frame(cx);
+        frame.map_ok(|frame| frame.map_data(limits::counted))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.0.size_hint()
+    }
+}
+
+/// A request body that ends when the listener stops: to the service it looks as if the client had said all it wanted to.
+struct EndOnStop {
+    body: Incoming,
+    stop: Pin<Box<WaitForCancellationFutureOwned>>,
+}
+
+impl hyper::body::Body for EndOnStop {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+        // What has arrived is served; the end comes only in its place.
+        if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) {
+            return Poll::Ready(frame);
+        }
+        ready!(self.stop.as_mut().poll(cx));
+        Poll::Ready(None)
+    }
+}

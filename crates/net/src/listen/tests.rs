@@ -1,0 +1,156 @@
+//! Who is silent keeps nobody out, a stop leaves nothing behind, and requests run where they should.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use axum::http::Request;
+use axum::routing::any;
+use base::MonoTime;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tonic::body::Body;
+use tonic::transport::{Channel, Endpoint};
+use tower::ServiceExt as _;
+
+use super::*;
+
+/// Runs in the task of its connection.
+const PUT: &str = "/tikvpb.Tikv/RawPut";
+const GET: &str = "/tikvpb.Tikv/RawGet";
+
+async fn connect(listener: &Listener) -> Channel {
+    let endpoint = Endpoint::from_shared(format!("http://{}", listener.address)).expect("an address");
+    endpoint.connect().await.expect("connects")
+}
+
+fn post(path: &str) -> Request<Body> {
+    Request::post(path)
+        .header("content-type", "application/grpc")
+        .body(Body::empty())
+        .expect("a request")
+}
+
+/// A request that runs, counted as long as it does.
+struct Running(Arc<AtomicUsize>);
+
+impl Running {
+    fn new(count: &Arc<AtomicUsize>) -> Running {
+        count.fetch_add(1, Ordering::SeqCst);
+        Running(count.clone())
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+async fn must_run(count: &AtomicUsize, wanted: usize) {
+    let deadline = MonoTime::now() + Duration::from_secs(20);
+    while count.load(Ordering::SeqCst) != wanted {
+        assert!(
+            MonoTime::now() < deadline,
+            "{} run, wanted {wanted}",
+            count.load(Ordering::SeqCst)
+        );
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+#[tokio::test]
+async fn connections_of_http_do_not_keep_the_other_protocol_out() {
+    let greet = |mut connection: Connection| -> BoxFuture<'static, ()> {
+        Box::pin(async move { connection.write_all(b"!").await.expect("it is open") })
+    };
+    let served = Served {
+        beside: Some(Protocol {
+            first_byte: b'f',
+            role: Role::Client,
+            serve: Arc::new(greet),
+        }),
+        ..Served::default()
+    };
+    let port = bind(([127, 0, 0, 1], 0).into(), "--addr").expect("a free port");
+    let listener = serve(port, served, 1, None).expect("a bound socket can be served");
+    let channel = connect(&listener).await;
+    channel.clone().oneshot(post(GET)).await.expect("it has the one place");
+    let mut other = TcpStream::connect(listener.address).await.expect("connects");
+    other.write_all(b"f").await.expect("it is open");
+    let greeting = tokio::time::timeout(Duration::from_secs(20), other.read_u8()).await;
+    assert_eq!(greeting.expect("it is served").expect("it is open"), b'!');
+}
+
+#[tokio::test]
+async fn silent_connections_take_no_place() {
+    let port = bind(([127, 0, 0, 1], 0).into(), "--addr").expect("a free port");
+    let routes = Router::new().route("/", any(|| async { "here" }));
+    let listener = serve(port, routes, 1, None).expect("a bound socket can be served");
+    let mut connections = Vec::new();
+    for said in [&b""[..], b"PRI * HTTP/2.0\r\n", b"GET / HTTP/1.0\r\n\r\n"] {
+        let mut io = TcpStream::connect(listener.address).await.expect("connects");
+        io.write_all(said).await.expect("is taken");
+        connections.push(io);
+    }
+    let (mut answer, mut asked) = (String::new(), connections.pop().expect("three"));
+    let read = tokio::time::timeout(Duration::from_secs(5), asked.read_to_string(&mut answer)).await;
+    assert!(read.is_ok() && answer.ends_with("here"), "{answer:?}");
+}
+
+#[tokio::test]
+async fn requests_that_outlast_the_drain_are_ended() {
+    let count = Arc::new(AtomicUsize::new(0));
+    let counted = count.clone();
+    let wait_for_ever = any(move || {
+        let running = Running::new(&counted);
+        async move {
+            std::future::pending::<()>().await;
+            drop(running);
+        }
+    });
+    let port = bind(([127, 0, 0, 1], 0).into(), "--addr").expect("a free port");
+    let listener = serve(port, Router::new().fallback(wait_for_ever), 10, None).expect("a bound socket can be served");
+
+    // Neither of the clients goes away by itself.
+    let mut http1 = TcpStream::connect(listener.address).await.expect("connects");
+    let head = b"GET /wait HTTP/1.1\r\nhost: localhost\r\n\r\n";
+    http1.write_all(head).await.expect("asks");
+    let http2 = connect(&listener).await;
+    let answers = [PUT, GET].map(|path| tokio::spawn(http2.clone().oneshot(post(path))));
+    must_run(&count, 3).await;
+
+    assert!(!listener.stop(Duration::from_millis(20)).await, "all still ran");
+    must_run(&count, 0).await;
+    for answer in answers {
+        assert!(answer.await.expect("no panic").is_err(), "the client is told");
+    }
+}
+
+#[tokio::test]
+async fn a_stop_waits_for_requests_but_not_for_those_that_were_given_up() {
+    let (count, go_on) = (Arc::new(AtomicUsize::new(0)), CancellationToken::new());
+    let (counted, told) = (count.clone(), go_on.clone());
+    let wait = any(move || {
+        let running = Running::new(&counted);
+        async move {
+            told.cancelled().await;
+            drop(running);
+        }
+    });
+    let port = bind(([127, 0, 0, 1], 0).into(), "--addr").expect("a free port");
+    let listener = serve(port, Router::new().fallback(wait), 1, None).expect("a bound socket can be served");
+    let (address, channel) = (listener.address, connect(&listener).await);
+    let ask = || [PUT, GET].map(|path| tokio::spawn(channel.clone().oneshot(post(path))));
+    let (awaited, given_up) = (ask(), ask());
+    must_run(&count, 4).await;
+    given_up.iter().for_each(JoinHandle::abort);
+    must_run(&count, 2).await;
+
+    let stopped = tokio::spawn(listener.stop(Duration::from_secs(20)));
+    while TcpStream::connect(address).await.is_ok() {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    go_on.cancel();
+    for answer in awaited {
+        assert!(answer.await.expect("no panic").expect("is answered").status().is_success());
+    }
+    assert!(stopped.await.expect("no panic"), "nothing was cut off");
+}

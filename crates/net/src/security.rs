@@ -1,0 +1,123 @@
+//! TLS of a process: what its listeners show and ask for, and how it dials others. All of a cluster speak it, or nobody.
+
+use std::path::PathBuf;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use base::{MonoTime, WallTime, section};
+use prometheus::IntGauge;
+use tls::{Acceptor, ClientOptions, Clients, Dialer, Identity, Pem, ServerOptions};
+
+section! { "security",
+    /// Mutual TLS on every port. It is off if `ca-path`, `cert-path` and `key-path` are empty. Either all processes of a cluster use it, or none.
+    /// The files are PEM. They are reloaded when they change, and apply to new connections.
+    pub struct SecurityConfig {
+        /// File with the CA certificates that sign server and client certificates.
+        pub ca_path: PathBuf = PathBuf::new(),
+        /// File with this process's certificate chain, used as both server and client. It must name every host or IP address under which others
+        /// reach this process.
+        pub cert_path: PathBuf = PathBuf::new(),
+        /// File with the certificate's private key, without a passphrase.
+        pub key_path: PathBuf = PathBuf::new(),
+        /// Common names that may connect, including those of the cluster's own processes. Empty allows every certificate signed by the CA.
+        pub cert_allowed_cn: Vec<String> = Vec::new(),
+        /// Common names that may act as a store or PD member: Raft traffic, heartbeats and joining. They also have the admin role. Empty allows
+        /// every certificate that may connect.
+        pub peer_allowed_cn: Vec<String> = Vec::new(),
+        /// Common names that may administer the cluster: unsafe recovery, scheduling, cluster configuration, destroying ranges and profiling.
+        /// Empty allows every certificate that may connect.
+        pub admin_allowed_cn: Vec<String> = Vec::new(),
+        /// Require a client certificate on the status port. If false, anyone who reaches it can read metrics, configuration and profiles.
+        pub status_client_cert: bool = true,
+    }
+}
+
+impl SecurityConfig {
+    /// Whether there is to be TLS.
+    pub fn is_on(&self) -> bool {
+        [&self.ca_path, &self.cert_path, &self.key_path]
+            .iter()
+            .any(|path| !path.as_os_str().is_empty())
+    }
+}
+
+/// Protocols on every port: gRPC, and HTTP/1.1 for people beside it.
+const PROTOCOLS: [&str; 2] = ["h2", "http/1.1"];
+
+static CERTIFICATE_END: LazyLock<IntGauge> = LazyLock::new(|| {
+    base::metrics::gauge(
+        "ferrite_server_certificate_end_timestamp_seconds",
+        "Expiry time of this process's TLS certificate, in seconds since the Unix epoch.",
+    )
+});
+
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+/// Time to renew a certificate.
+const ENDS_SOON: Duration = DAY.saturating_mul(30);
+
+/// As configured; `Default` is without encryption. Clones look at the same files.
+#[derive(Clone, Default)]
+pub struct Security {
+    /// For the ports of gRPC.
+    pub acceptor: Option<Acceptor>,
+    /// For the status port.
+    pub status_acceptor: Option<Acceptor>,
+    pub dialer: Dialer,
+    /// For clients within the process.
+    pub client: Option<ClientOptions>,
+}
+
+impl Security {
+    /// Reads the files. Errors tell which cannot be used, and why.
+    pub fn open(config: &SecurityConfig) -> Result<Security, tls::Error> {
+        if !config.is_on() {
+            return Ok(Security::default());
+        }
+        let authority = Pem::from(config.ca_path.clone());
+        let identity = Identity {
+            certificate: config.cert_path.clone().into(),
+            key: config.key_path.clone().into(),
+        };
+        let server = |clients| ServerOptions {
+            certificate: identity.certificate.clone(),
+            key: identity.key.clone(),
+            clients,
+            allowed_cn: config.cert_allowed_cn.clone(),
+            protocols: PROTOCOLS.to_vec(),
+        };
+        let required = || Clients::Required(authority.clone());
+        let of_status = match config.status_client_cert {
+            true => required(),
+            false => Clients::Anonymous,
+        };
+        let client = ClientOptions {
+            authority: authority.clone(),
+            identity: Some(identity.clone()),
+        };
+        Ok(Security {
+            acceptor: Some(Acceptor::new(&server(required()))?),
+            status_acceptor: Some(Acceptor::new(&server(of_status))?),
+            dialer: Dialer::new(Some(&client))?,
+            client: Some(client),
+        })
+    }
+
+    /// Tells when the certificate in use ends, by a metric and each day of the last thirty in the log, until aborted.
+    pub async fn watch(self) {
+        let Some(acceptor) = self.acceptor else { return };
+        let mut looks = tokio::time::interval(Duration::from_secs(60));
+        let mut told = None;
+        loop {
+            looks.tick().await;
+            let Some(end) = acceptor.certificate_end() else { continue };
+            CERTIFICATE_END.set(end);
+            let left = Duration::from_secs((end as u64).saturating_sub(WallTime::now().seconds()));
+            let now = MonoTime::now();
+            if left < ENDS_SOON && told.is_none_or(|told| now.since(told) >= DAY) {
+                told = Some(now);
+                let days = left.as_secs() / DAY.as_secs();
+                tracing::warn!(days, "the TLS certificate expires soon: renew it");
+            }
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! The part of etcd's v3 interface that clients of the cluster use, on the placement driver's address, over the store in [`pd::etcd`].
+//!
+//! Every member serves it, as etcd's do: pairs and leases are the leader's, to which `service::forward` passes requests on; watches and
+//! what concerns a member itself are answered where they are asked. What else etcd has answers UNIMPLEMENTED.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use futures::StreamExt;
+use pd::etcd::{Answer, Ask};
+use pd::{Handle, Reply, Request};
+use proto::etcdserverpb::auth_server::{Auth, AuthServer};
+use proto::etcdserverpb::cluster_server::{Cluster, ClusterServer};
+use proto::etcdserverpb::kv_server::{Kv, KvServer};
+use proto::etcdserverpb::lease_server::{Lease, LeaseServer};
+use proto::etcdserverpb::maintenance_server::{Maintenance, MaintenanceServer};
+use proto::etcdserverpb::watch_server::WatchServer;
+use proto::etcdserverpb::*;
+use proto::ferrite_pd::etcd_command::Kind;
+use tonic::codegen::BoxStream;
+use tonic::{Request as Call, Response, Status, Streaming};
+
+mod error;
+mod watch;
+
+use crate::service;
+
+type Outcome<T> = Result<Response<T>, Status>;
+
+/// The version of etcd whose interface this is.
+const VERSION: &str = "3.5.0";
+
+/// See the module.
+#[derive(Clone)]
+struct Etcd {
+    handle: Handle,
+    /// Tells questions apart that may have to be taken back.
+    questions: Arc<AtomicU64>,
+}
+
+/// `routes` with the services.
+pub fn add(routes: tonic::service::Routes, handle: Handle) -> tonic::service::Routes {
+    let questions = Arc::new(AtomicU64::new(1));
+    let service = Etcd { handle, questions };
+    routes
+        .add_service(KvServer::new(service.clone()))
+        .add_service(LeaseServer::new(service.clone()))
+        .add_service(WatchServer::new(service.clone()))
+        .add_service(ClusterServer::new(service.clone()))
+        .add_service(MaintenanceServer::new(service.clone()))
+        .add_service(AuthServer::new(service))
+}
+
+/// Asks the store for an answer of one kind, and completes its header.
+macro_rules! answer {
+    ($self:ident, $ask:expr, $kind:ident) => {
+        match $self.ask($ask).await? {
+            Answer::$kind(mut answer) => {
+                answer.header = $self.header(answer.header.map_or(0, |header| header.revision));
+                Ok(Response::new(answer))
+            }
+            other => mismatch(other),
+        }
+    };
+}
+
+/// Each request has its kind of answer.
+fn mismatch(answer: Answer) -> ! {
+    unreachable!("an answer to another request: {answer:?}")
+}
+
+impl Etcd {
+    /// Asks this member.
+    async fn ask(&self, ask: Ask) -> Result<Answer, Status> {
+        match service::ask(&self.handle, Request::Etcd(ask)).await {
+            Ok(Reply::Etcd(answer)) => Ok(*answer),
+            Ok(other) => unreachable!("a reply to another request: {other:?}"),
+            Err(refused) => Err(error::to_status(refused)),
+        }
+    }
+
+    fn header(&self, revision: i64) -> Option<ResponseHeader> {
+        Some(ResponseHeader {
+            cluster_id: self.handle.cluster().0,
+            member_id: self.handle.status().me.0,
+            revision,
+            raft_term: self.handle.term(),
+        })
+    }
+
+    fn next_question(&self) -> u64 {
+        self.questions.fetch_add(1, Ordering::Relaxed)
+    }
+}
+
+#[tonic::async_trait]
+impl Kv for Etcd {
+    async fn range(&self, call: Call<RangeRequest>) -> Outcome<RangeResponse> {
+        answer!(self, Ask::Range(call.into_inner()), Range)
+    }
+
+    async fn put(&self, call: Call<PutRequest>) -> Outcome<PutResponse> {
+        answer!(self, Ask::Write(Kind::Put(call.into_inner())), Put)
+    }
+
+    async fn delete_range(&self, call: Call<DeleteRangeRequest>) -> Outcome<DeleteRangeResponse> {
+        answer!(self, Ask::Write(Kind::DeleteRange(call.into_inner())), DeleteRange)
+    }
+
+    async fn txn(&self, call: Call<TxnRequest>) -> Outcome<TxnResponse> {
+        answer!(self, Ask::Write(Kind::Txn(call.into_inner())), Txn)
+    }
+
+    async fn compact(&self, call: Call<CompactionRequest>) -> Outcome<CompactionResponse> {
+        answer!(self, Ask::Write(Kind::Compact(call.into_inner())), Compact)
+    }
+}
+
+#[tonic::async_trait]
+impl Lease for Etcd {
+    async fn lease_grant(&self, call: Call<LeaseGrantRequest>) -> Outcome<LeaseGrantResponse> {
+        let mut lease = call.into_inner();
+        if lease.id == 0 {
+            lease.id = net::random_id() as i64;
+        }
+        answer!(self, Ask::Write(Kind::Grant(lease)), Grant)
+    }
+
+    async fn lease_revoke(&self, call: Call<LeaseRevokeRequest>) -> Outcome<LeaseRevokeResponse> {
+        answer!(self, Ask::Write(Kind::Revoke(call.into_inner())), Revoke)
+    }
+
+    async fn lease_keep_alive(&self, call: Call<Streaming<LeaseKeepAliveRequest>>) -> Outcome<BoxStream<LeaseKeepAliveResponse>> {
+        let service = self.clone();
+        let answers = call.into_inner().then(move |request| {
+            let service = service.clone();
+            async move {
+                let answer: Outcome<LeaseKeepAliveResponse> = answer!(service, Ask::KeepAlive(request?), KeepAlive);
+                answer.map(Response::into_inner)
+            }
+        });
+        Ok(Response::new(Box::pin(answers)))
+    }
+
+    async fn lease_time_to_live(&self, call: Call<LeaseTimeToLiveRequest>) -> Outcome<LeaseTimeToLiveResponse> {
+        answer!(self, Ask::TimeToLive(call.into_inner()), TimeToLive)
+    }
+
+    async fn lease_leases(&self, _: Call<LeaseLeasesRequest>) -> Outcome<LeaseLeasesResponse> {
+        answer!(self, Ask::Leases, Leases)
+    }
+}
+
+#[tonic::async_trait]
+impl Cluster for Etcd {
+    async fn member_list(&self, _: Call<MemberListRequest>) -> Outcome<MemberListResponse> {
+        let member = |member: &proto::ferrite_pd::Member| Member {
+            id: member.id,
+            name: member.name.clone(),
+            peer_ur_ls: member.peer_urls.clone(),
+            client_ur_ls: member.client_urls.clone(),
+            is_learner: member.is_learner,
+        };
+        Ok(Response::new(MemberListResponse {
+            header: self.header(0),
+            members: self.handle.status().members.iter().map(member).collect(),
+        }))
+    }
+}
+
+#[tonic::async_trait]
+impl Maintenance for Etcd {
+    /// There are none: a store that is full takes deletes, and then writes again. `etcdctl endpoint health` asks.
+    async fn alarm(&self, call: Call<AlarmRequest>) -> Outcome<AlarmResponse> {
+        match call.get_ref().action() {
+            alarm_request::AlarmAction::Activate => Err(Status::unimplemented("alarms cannot be set")),
+            _ => Ok(Response::new(AlarmResponse {
+                header: self.header(0),
+                alarms: Vec::new(),
+            })),
+        }
+    }
+
+    async fn status(&self, _: Call<StatusRequest>) -> Outcome<StatusResponse> {
+        let answer: Outcome<StatusResponse> = answer!(self, Ask::Status, Status);
+        let mut answer = answer?;
+        let told = answer.get_mut();
+        let members = self.handle.status();
+        told.version = VERSION.to_owned();
+        told.raft_term = self.handle.term();
+        told.leader = members.leader.map_or(0, |leader| leader.0);
+        told.is_learner = members.member(members.me).is_some_and(|me| me.is_learner);
+        if members.leader.is_none() {
+            told.errors.push(error::no_leader().message().to_owned());
+        }
+        Ok(answer)
+    }
+}
+
+#[tonic::async_trait]
+impl Auth for Etcd {
+    /// By this word clients that were given a password go on without one.
+    async fn authenticate(&self, _: Call<AuthenticateRequest>) -> Outcome<AuthenticateResponse> {
+        Err(Status::failed_precondition("etcdserver: authentication is not enabled"))
+    }
+}

@@ -1,0 +1,188 @@
+//! The GC driver, which runs on the PD leader. [`pd::gc`] explains safe points and scopes.
+//!
+//! The driver advances txn safe points by age, unless a client has taken a scope over. Whoever advanced a txn safe point, the driver then
+//! resolves all older locks of that scope, as a client would, and advances the GC safe point, by which stores collect. It does not rely
+//! on clients for this: an unresolved lock would be rolled back once the commit record of its primary key is gone.
+
+use std::time::Duration;
+
+use ::txn::gc::SafePoints;
+use anyhow::{Context, bail};
+use base::{MonoTime, Ts};
+use client::{Api, ClientOptions, GcPolicy, Keyspace, TlsOptions, TxnClient};
+use pd::gc::GcStates;
+use pd::{GcRequest, Handle, Reply, Request};
+use proto::ferrite_raft as wire;
+use storage::ApiVersion;
+use storage::raw::api;
+use storage::txn;
+use tracing::{info, warn};
+
+use crate::service::{ask, gc_states};
+
+/// How often it is looked whether the txn safe point has moved.
+const LOOK: Duration = Duration::from_secs(1);
+/// After a failure, and twice as long after the next: a region that serves nobody fails each search for locks, which wakes the others.
+const PAUSE: Duration = Duration::from_secs(10);
+/// Versions are let go by their age often enough that they live little longer than they must, and not so often that looking for locks
+/// and collecting shows.
+const AGING_MIN: Duration = Duration::from_secs(1);
+const AGING_MAX: Duration = Duration::from_secs(3600);
+/// For each step of the search for locks.
+const DEADLINE: Duration = Duration::from_secs(60);
+
+/// How the own placement driver is reached as clients reach it.
+pub struct Reach {
+    pub address: String,
+    pub tls: Option<TlsOptions>,
+}
+
+/// Moves safe points until aborted. `life`: of old versions; zero leaves the txn safe point to clients.
+pub async fn run(handle: Handle, reach: Reach, life: Duration) {
+    let mut collector = Collector {
+        handle,
+        reach,
+        life,
+        aging: MonoTime::now(),
+        clients: Vec::new(),
+    };
+    let mut pause = PAUSE;
+    loop {
+        match collector.look().await {
+            Ok(moved) => {
+                if let Some((safe_point, locks)) = moved {
+                    info!(safe_point = safe_point.0, locks, "advanced the GC safe point");
+                }
+                pause = PAUSE;
+                tokio::time::sleep(LOOK).await;
+            }
+            Err(error) => {
+                warn!(error = format!("{error:#}"), "failed to advance the GC safe point");
+                tokio::time::sleep(pause).await;
+                pause = (pause * 2).min(AGING_MAX);
+            }
+        }
+    }
+}
+
+struct Collector {
+    handle: Handle,
+    reach: Reach,
+    life: Duration,
+    /// When versions are next let go by their age.
+    aging: MonoTime,
+    clients: Vec<TxnClient>,
+}
+
+impl Collector {
+    /// Returns the highest GC safe point that moved, and the number of locks that were resolved.
+    async fn look(&mut self) -> anyhow::Result<Option<(Ts, usize)>> {
+        let mut states = match gc_states(&self.handle).await {
+            Err(pd::Error::NotBootstrapped | pd::Error::NotLeader) => return Ok(None),
+            states => states?,
+        };
+        let is_aging_due = MonoTime::now() >= self.aging;
+        if !is_aging_due && states.scopes().all(|(_, gc)| gc.txn_safe_point <= gc.gc_safe_point) {
+            return Ok(None);
+        }
+        let Reply::Timestamps { last: now, .. } = ask(&self.handle, Request::Tso { count: 1 }).await? else {
+            bail!("unexpected reply type");
+        };
+        // The shared scope comes first, because the others follow it.
+        for (scope, _) in states.scopes().filter(|(scope, _)| is_aging_due || scope.is_some()) {
+            let life = self.life;
+            ask(&self.handle, Request::Gc(GcRequest::Age { scope, now, life })).await?;
+        }
+        if is_aging_due {
+            self.aging = MonoTime::now() + (self.life / 10).clamp(AGING_MIN, AGING_MAX);
+        }
+        states = gc_states(&self.handle).await?;
+        // Transactions can still start below a txn safe point that is slightly ahead of the TSO.
+        let due = states
+            .scopes()
+            .filter(|(_, gc)| gc.gc_safe_point < gc.txn_safe_point && gc.txn_safe_point <= now);
+        let due: Vec<_> = due.map(|(scope, gc)| (scope, gc.txn_safe_point)).collect();
+        let Some(up_to) = due.iter().map(|(_, target)| *target).max() else {
+            return Ok(None);
+        };
+        let locks = self.resolve_locks(up_to, &states).await?;
+        for (scope, target) in due {
+            ask(&self.handle, Request::Gc(GcRequest::AdvanceGcSafePoint { scope, target })).await?;
+        }
+        Ok(Some((up_to, locks)))
+    }
+
+    /// Resolves the locks up to `up_to` that are at or below the txn safe point of their scope. Returns their number.
+    async fn resolve_locks(&mut self, up_to: Ts, states: &GcStates) -> anyhow::Result<usize> {
+        if self.clients.is_empty() {
+            self.clients = connect(&self.reach).await.context("connect to the local PD member")?;
+        }
+        let policy = Policy(SafePoints::from(wire::SafePoints {
+            shared: states.shared.txn_safe_point.0,
+            keyspaces: states.keyspaces.iter().map(|(id, gc)| (*id, gc.txn_safe_point.0)).collect(),
+        }));
+        let mut locks = 0;
+        for client in &self.clients {
+            locks += match client.resolve_locks_for_gc(up_to, &policy).await {
+                Err(error) if has_no_such_keys(&error) => 0,
+                resolved => resolved.context("resolve old locks")?,
+            };
+        }
+        Ok(locks)
+    }
+}
+
+/// Holds the txn safe points.
+struct Policy(SafePoints);
+
+impl GcPolicy for Policy {
+    fn safe_point(&self, key: &[u8]) -> Ts {
+        self.0.of(&base::codec::encode_bytes(key))
+    }
+
+    /// A client can write locks that contradict each other, and those must not stop GC. A store's own failure must.
+    fn may_skip(&self, start_ts: Ts, error: &client::Error) -> bool {
+        use client::Error::{Aborted, Refused, RolledBack};
+        let text = base::log::chain(error).to_string();
+        let is_store_failure = [::txn::error::ENGINE_FAILED, ::txn::error::DAMAGED]
+            .iter()
+            .any(|words| text.contains(words));
+        let is_malformed = matches!(error, Aborted { .. } | Refused { .. } | RolledBack { .. }) && !is_store_failure;
+        if is_malformed {
+            warn!(
+                start_ts = start_ts.0,
+                error = text,
+                "GC skipped the locks of a malformed transaction; see `ferrite ctl locks`"
+            );
+        }
+        is_malformed
+    }
+}
+
+/// A client for each kind of transactions' keys that there may be: those of keyspaces, whichever it is, since keys of all are spoken of in full,
+/// and those of API V1. Which ones there are only the stores know: this process may run none.
+async fn connect(reach: &Reach) -> Result<Vec<TxnClient>, client::Error> {
+    let mut clients = Vec::new();
+    for api in [Api::V2(Keyspace::Id(0)), Api::V1] {
+        let options = ClientOptions {
+            api,
+            deadline: DEADLINE,
+            tls: reach.tls.clone(),
+            ..ClientOptions::default()
+        };
+        clients.push(TxnClient::connect(&[&reach.address], options).await?);
+    }
+    Ok(clients)
+}
+
+/// Whether stores refuse since they hold no keys of the client's kind.
+fn has_no_such_keys(error: &client::Error) -> bool {
+    let other_api = txn::Error::ApiVersion {
+        store: api::name(ApiVersion::V1),
+        request: proto::kvrpcpb::ApiVersion::V2.into(),
+    };
+    let told = base::log::chain(error).to_string();
+    [other_api, txn::Error::NoTransactions]
+        .iter()
+        .any(|refusal| told.contains(&refusal.to_string()))
+}

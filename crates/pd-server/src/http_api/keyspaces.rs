@@ -1,0 +1,84 @@
+//! Pages about keyspaces, and the one by which they are made.
+
+use std::collections::BTreeMap;
+
+use axum::extract::{Path, State};
+use axum::http::{StatusCode, Uri};
+use axum::response::IntoResponse;
+use axum::routing::get;
+use axum::{Json, Router};
+use bytes::Bytes;
+use pd::{Handle, Request};
+use proto::ferrite_pd::CreateKeyspace;
+use proto::keyspacepb::KeyspaceMeta;
+use serde_json::{Value, json};
+
+use super::{Page, ask, bad_request, number, parameters};
+use crate::service::keyspace::keyspaces;
+
+pub fn routes() -> Router<Handle> {
+    Router::new()
+        .route("/pd/api/v2/keyspaces", get(all).post(create))
+        .route("/pd/api/v2/keyspaces/{name}", get(by_name))
+        .route("/pd/api/v2/keyspaces/id/{id}", get(by_id))
+}
+
+fn told(keyspace: &KeyspaceMeta) -> Value {
+    json!({
+        "id": keyspace.id,
+        "name": keyspace.name,
+        "state": keyspace.state().as_str_name(),
+        "created_at": keyspace.created_at,
+        "state_changed_at": keyspace.state_changed_at,
+        "config": keyspace.config,
+    })
+}
+
+fn one(found: Option<&KeyspaceMeta>) -> Page {
+    let none = || (StatusCode::NOT_FOUND, Json("keyspace not found")).into_response();
+    found.map(|found| Json(told(found))).ok_or_else(none)
+}
+
+/// As many as `limit` says, from the id `page_token` on.
+async fn all(State(handle): State<Handle>, uri: Uri) -> Page {
+    let parameters = parameters(&uri);
+    let start = number(&parameters, "page_token")?.map_or(Ok(0), u32::try_from);
+    let start = start.map_err(|_| bad_request("page_token must be the id of a keyspace"))?;
+    let limit = number(&parameters, "limit")?.and_then(|limit| usize::try_from(limit).ok());
+    let found = keyspaces(ask(&handle, Request::Keyspaces { start }).await?);
+    let limit = limit.filter(|&limit| limit > 0).unwrap_or(found.len());
+    let next = found.get(limit).map(|next| next.id.to_string()).unwrap_or_default();
+    let page: Vec<Value> = found.iter().take(limit).map(told).collect();
+    Ok(Json(json!({ "keyspaces": page, "next_page_token": next })))
+}
+
+async fn by_name(State(handle): State<Handle>, Path(name): Path<String>) -> Page {
+    one(keyspaces(ask(&handle, Request::Keyspace(name)).await?).first())
+}
+
+async fn by_id(State(handle): State<Handle>, Path(id): Path<u32>) -> Page {
+    let from_there = keyspaces(ask(&handle, Request::Keyspaces { start: id }).await?);
+    one(from_there.first().filter(|keyspace| keyspace.id == id))
+}
+
+#[derive(serde::Deserialize)]
+struct Wanted {
+    name: String,
+    /// Zero: the next one.
+    #[serde(default)]
+    id: u32,
+    #[serde(default)]
+    config: Option<BTreeMap<String, String>>,
+}
+
+/// Whatever the type is that the body is said to be of, as `curl` does not know.
+async fn create(State(handle): State<Handle>, body: Bytes) -> Page {
+    let wanted: Wanted = serde_json::from_slice(&body).map_err(|error| bad_request(&error.to_string()))?;
+    let command = CreateKeyspace {
+        name: wanted.name,
+        id: wanted.id,
+        config: wanted.config.unwrap_or_default(),
+        ..CreateKeyspace::default()
+    };
+    one(keyspaces(ask(&handle, Request::CreateKeyspace(command)).await?).first())
+}

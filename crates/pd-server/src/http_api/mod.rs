@@ -1,0 +1,169 @@
+//! The part of PD's HTTP API that reads: what its command line, dashboards, TiDB and people with `curl` ask for. `ferrite ctl` changes things,
+//! but for keyspaces, which may be made here too.
+//!
+//! Answers have PD's form; a list of regions is walked page by page and sent as it is found, so that however many there are hold up neither the
+//! placement driver nor memory. Keys in a request are bytes, escaped as in any URL; those in an answer are hexadecimal.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::http::{StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use axum::{Json, Router};
+use base::WallTime;
+use bytes::Bytes;
+use futures::future::join_all;
+use net::addr::strip_scheme;
+use pd::{Handle, Reply, Request};
+use percent_encoding::percent_decode_str;
+use proto::ferrite_pd::Member;
+use serde_json::{Value, json};
+use tokio::net::TcpStream;
+
+use crate::service::{self, CLUSTER_VERSION};
+
+mod keyspaces;
+mod regions;
+mod scheduling;
+mod stores;
+#[cfg(test)]
+mod tests;
+
+/// A member that takes no connection for so long is told to be ill.
+const HEALTH_PATIENCE: Duration = Duration::from_secs(1);
+
+type Page = Result<Json<Value>, Response>;
+
+/// The pages, for the listener of the placement driver.
+pub fn routes(handle: Handle, commit: &'static str) -> Router {
+    let started = WallTime::now();
+    let version = || async { Json(json!({ "version": format!("v{CLUSTER_VERSION}") })) };
+    Router::new()
+        .route("/pd/api/v1/cluster", get(cluster))
+        .route("/pd/api/v1/cluster/status", get(cluster_status))
+        .route("/pd/api/v1/health", get(health))
+        .route("/pd/api/v1/leader", get(leader))
+        .route("/pd/api/v1/members", get(members))
+        .route("/pd/api/v1/ping", get(|| async {}))
+        .route("/pd/api/v1/status", get(move || async move { Json(status(started, commit)) }))
+        .route("/pd/api/v1/version", get(version))
+        .merge(keyspaces::routes())
+        .merge(regions::routes())
+        .merge(scheduling::routes())
+        .merge(stores::routes())
+        .with_state(handle)
+}
+
+async fn ask(handle: &Handle, request: Request) -> Result<Reply, Response> {
+    service::ask(handle, request).await.map_err(refused)
+}
+
+fn refused(error: pd::Error) -> Response {
+    let code = match error {
+        pd::Error::StoreNotFound { .. } => StatusCode::NOT_FOUND,
+        pd::Error::Invalid { .. } => StatusCode::BAD_REQUEST,
+        _ => StatusCode::SERVICE_UNAVAILABLE,
+    };
+    (code, Json(error.to_string())).into_response()
+}
+
+fn bad_request(reason: &str) -> Response {
+    (StatusCode::BAD_REQUEST, Json(reason)).into_response()
+}
+
+/// Each request has its kind of reply.
+fn mismatch(reply: Reply) -> ! {
+    unreachable!("a reply to another request: {reply:?}")
+}
+
+/// What a URL says in bytes that it cannot hold.
+fn unescape(text: &str) -> Bytes {
+    percent_decode_str(&text.replace('+', " ")).collect::<Vec<u8>>().into()
+}
+
+/// What follows the question mark.
+fn parameters(uri: &Uri) -> BTreeMap<&str, Bytes> {
+    let pairs = uri.query().unwrap_or_default().split('&');
+    let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    pairs.map(|(name, value)| (name, unescape(value))).collect()
+}
+
+/// A parameter that is a number, if it is there.
+fn number(parameters: &BTreeMap<&str, Bytes>, name: &str) -> Result<Option<i64>, Response> {
+    let Some(value) = parameters.get(name) else { return Ok(None) };
+    let number = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
+    number
+        .map(Some)
+        .ok_or_else(|| bad_request(&format!("{name} must be a number")))
+}
+
+fn status(started: WallTime, commit: &str) -> Value {
+    json!({
+        "version": format!("v{CLUSTER_VERSION}"),
+        "git_hash": commit,
+        "start_timestamp": started.seconds(),
+    })
+}
+
+async fn cluster(State(handle): State<Handle>) -> Page {
+    match ask(&handle, Request::MaxPeerCount).await? {
+        Reply::MaxPeerCount(count) => Ok(Json(json!({ "id": handle.cluster().0, "max_peer_count": count }))),
+        other => mismatch(other),
+    }
+}
+
+async fn cluster_status(State(handle): State<Handle>) -> Page {
+    match ask(&handle, Request::IsBootstrapped).await? {
+        Reply::Bootstrapped(is_there) => Ok(Json(json!({ "is_initialized": is_there, "replication_status": "" }))),
+        other => mismatch(other),
+    }
+}
+
+async fn all_members(handle: &Handle) -> Result<(Vec<Member>, Option<Value>), Response> {
+    match ask(handle, Request::Members).await? {
+        Reply::Members { all, leader } => {
+            let leads = leader
+                .and_then(|leader| all.iter().find(|one| one.id == leader.0))
+                .map(member);
+            Ok((all, leads))
+        }
+        other => mismatch(other),
+    }
+}
+
+async fn members(State(handle): State<Handle>) -> Page {
+    let (all, leader) = all_members(&handle).await?;
+    Ok(Json(json!({
+        "header": { "cluster_id": handle.cluster().0 },
+        "members": all.iter().map(member).collect::<Vec<_>>(),
+        "leader": leader,
+        "etcd_leader": leader,
+    })))
+}
+
+async fn leader(State(handle): State<Handle>) -> Page {
+    let (_, leader) = all_members(&handle).await?;
+    leader.map(Json).ok_or_else(|| refused(pd::Error::NotLeader))
+}
+
+fn member(member: &Member) -> Value {
+    json!({ "name": member.name, "member_id": member.id, "peer_urls": member.peer_urls, "client_urls": member.client_urls })
+}
+
+async fn health(State(handle): State<Handle>) -> Page {
+    let (all, _) = all_members(&handle).await?;
+    let told = all.iter().map(async |one| {
+        let is_healthy = answers(one).await;
+        json!({ "name": one.name, "member_id": one.id, "client_urls": one.client_urls, "health": is_healthy })
+    });
+    Ok(Json(join_all(told).await.into()))
+}
+
+/// Whether the member takes connections where clients dial it.
+async fn answers(member: &Member) -> bool {
+    let Some(url) = member.client_urls.first() else { return false };
+    let connected = tokio::time::timeout(HEALTH_PATIENCE, TcpStream::connect(strip_scheme(url)));
+    connected.await.is_ok_and(|connected| connected.is_ok())
+}

@@ -1,0 +1,374 @@
+//! Pages about regions: one, those of a range or a store, those in trouble, the largest, and sums over all of a range.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::Json;
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{Path, State};
+use axum::http::{StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use base::RegionId;
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use pd::{Fault, Handle, KeyRange, Lookup, RegionInfo, Reply, Request};
+use proto::metapb::{Peer, PeerRole, StoreState};
+use serde_json::{Value, json};
+
+use super::{Page, ask, bad_request, mismatch, number, parameters, refused, unescape};
+use crate::service;
+
+/// Regions that the placement driver looks up at a time.
+const PAGE: usize = 1000;
+/// Regions told where a request does not say how many, and at most, as of PD.
+const LIMIT: usize = 16;
+const LIMIT_MAX: usize = 10_240;
+/// Of this size and less a region is empty.
+const EMPTY_BYTES: u64 = 1 << 20;
+
+pub fn routes() -> Router<Handle> {
+    Router::new()
+        .route("/pd/api/v1/region/id/{id}", get(by_id))
+        .route("/pd/api/v1/region/key/{key}", get(by_key))
+        .route("/pd/api/v1/regions", get(all))
+        .route("/pd/api/v1/regions/{order}", get(first_by))
+        .route("/pd/api/v1/regions/check/{what}", get(check))
+        .route("/pd/api/v1/regions/key", get(of_range))
+        .route("/pd/api/v1/regions/replicated", get(replicated))
+        .route("/pd/api/v1/regions/sibling/{id}", get(siblings))
+        .route("/pd/api/v1/regions/store/{id}", get(of_store))
+        .route("/pd/api/v1/stats/region", get(stats))
+}
+
+pub(super) fn region(info: &RegionInfo) -> Value {
+    let epoch = info.region.region_epoch.unwrap_or_default();
+    let down = |down: &pd::DownPeer| json!({ "peer": peer(&down.peer), "down_seconds": down.down_seconds });
+    json!({
+        "id": info.region.id,
+        "start_key": hex(&info.region.start_key),
+        "end_key": hex(&info.region.end_key),
+        "epoch": { "conf_ver": epoch.conf_ver, "version": epoch.version },
+        "peers": info.region.peers.iter().map(peer).collect::<Vec<_>>(),
+        "leader": peer(&info.leader),
+        "down_peers": info.down_peers.iter().map(down).collect::<Vec<_>>(),
+        "pending_peers": info.pending_peers.iter().map(peer).collect::<Vec<_>>(),
+        "written_bytes": info.flow.written_bytes,
+        "written_keys": info.flow.written_keys,
+        "read_bytes": info.flow.read_bytes,
+        "read_keys": info.flow.read_keys,
+        "approximate_size": info.approximate_bytes >> 20,
+        "approximate_keys": info.approximate_keys,
+    })
+}
+
+fn peer(peer: &Peer) -> Value {
+    let role = match peer.role() {
+        PeerRole::Voter => "Voter",
+        PeerRole::Learner => "Learner",
+        PeerRole::IncomingVoter => "IncomingVoter",
+        PeerRole::DemotingVoter => "DemotingVoter",
+    };
+    json!({ "id": peer.id, "store_id": peer.store_id, "role": peer.role, "role_name": role, "is_learner": peer.role() == PeerRole::Learner })
+}
+
+/// Borders as PD prints them: upper case, without prefix.
+fn hex(key: &[u8]) -> String {
+    key.iter().map(|byte| format!("{byte:02X}")).collect()
+}
+
+fn of_hex(text: &[u8]) -> Result<Bytes, Response> {
+    let digits: Option<Vec<u32>> = text.iter().map(|digit| char::from(*digit).to_digit(16)).collect();
+    let digits = digits.filter(|digits| digits.len() % 2 == 0);
+    let digits = digits.ok_or_else(|| bad_request("keys must be hexadecimal here"))?;
+    Ok(digits.chunks(2).map(|pair| (pair[0] * 16 + pair[1]) as u8).collect())
+}
+
+/// Goes through the regions of a range, a page at a time.
+struct Walk {
+    handle: Handle,
+    left: Option<KeyRange>,
+}
+
+impl Walk {
+    /// An empty end is none.
+    fn new(handle: Handle, start: Bytes, end: Bytes) -> Walk {
+        let left = Some(KeyRange { start, end });
+        Walk { handle, left }
+    }
+
+    /// The next page; an empty one after the last.
+    async fn next(&mut self) -> Result<Vec<Arc<RegionInfo>>, pd::Error> {
+        let Some(range) = self.left.take() else {
+            return Ok(Vec::new());
+        };
+        let end = range.end.clone();
+        let request = Request::Scan {
+            ranges: vec![range],
+            limit: Some(PAGE),
+            no_gaps: false,
+        };
+        let found = match service::ask(&self.handle, request).await? {
+            Reply::Scanned(found) => found,
+            other => mismatch(other),
+        };
+        let last = found.last().filter(|_| found.len() == PAGE);
+        let start = last.map(|info| info.region.end_key.clone());
+        let start = start.filter(|start| !start.is_empty() && (end.is_empty() || *start < end));
+        self.left = start.map(|start| KeyRange { start, end });
+        Ok(found)
+    }
+}
+
+/// Tells the regions for which `keep` holds, up to `limit`, as they are found.
+async fn list(mut walk: Walk, limit: usize, keep: impl Fn(&RegionInfo) -> bool + Send + 'static) -> Result<Response, Response> {
+    // Before the answer begins: a refusal can still be told.
+    let first = walk.next().await.map_err(refused)?;
+    let parts = stream::try_unfold(Some((walk, first, 0)), move |left| {
+        let part = left.map(|(walk, page, mut told)| {
+            let mut text = String::new();
+            for info in page.iter().filter(|info| keep(info)).take(limit - told) {
+                let comma = if told == 0 { "" } else { "," };
+                text += &format!("{comma}{}", region(info));
+                told += 1;
+            }
+            (walk, text, told)
+        });
+        async move {
+            let Some((mut walk, text, told)) = part else {
+                return Ok(None);
+            };
+            let page = if told < limit { walk.next().await? } else { Vec::new() };
+            Ok::<_, pd::Error>(Some(match page.is_empty() {
+                true => (format!("{text}],\"count\":{told}}}\n"), None),
+                false => (text, Some((walk, page, told))),
+            }))
+        }
+    });
+    let head = stream::once(async { Ok("{\"regions\":[".to_owned()) });
+    let kind = [(header::CONTENT_TYPE, "application/json")];
+    Ok((kind, Body::from_stream(head.chain(parts))).into_response())
+}
+
+/// A few regions that were found already.
+fn told(found: &[Arc<RegionInfo>]) -> Json<Value> {
+    let regions: Vec<Value> = found.iter().map(|info| region(info)).collect();
+    Json(json!({ "count": regions.len(), "regions": regions }))
+}
+
+/// Those of the regions that there are.
+async fn look_up(handle: &Handle, lookups: Vec<Lookup>) -> Result<Vec<Arc<RegionInfo>>, Response> {
+    match ask(handle, Request::Regions(lookups)).await? {
+        Reply::Regions(found) => Ok(found.into_iter().flatten().collect()),
+        other => mismatch(other),
+    }
+}
+
+/// `null` where there is none, as of PD.
+async fn one(handle: &Handle, lookup: Lookup) -> Page {
+    let found = look_up(handle, vec![lookup]).await?;
+    Ok(Json(found.first().map_or(Value::Null, |info| region(info))))
+}
+
+async fn by_id(State(handle): State<Handle>, Path(id): Path<u64>) -> Page {
+    one(&handle, Lookup::Id(RegionId(id))).await
+}
+
+async fn by_key(State(handle): State<Handle>, uri: Uri) -> Page {
+    let key = uri.path().rsplit('/').next().unwrap_or_default();
+    one(&handle, Lookup::Key(unescape(key))).await
+}
+
+async fn siblings(State(handle): State<Handle>, Path(id): Path<u64>) -> Page {
+    let found = look_up(&handle, vec![Lookup::Id(RegionId(id))]).await?;
+    let found = found
+        .first()
+        .ok_or_else(|| (StatusCode::NOT_FOUND, Json("region not found")).into_response())?;
+    let next = Some(Lookup::Key(found.region.end_key.clone())).filter(|_| !found.region.end_key.is_empty());
+    let previous = Lookup::Previous(found.region.start_key.clone());
+    Ok(told(
+        &look_up(&handle, std::iter::once(previous).chain(next).collect()).await?,
+    ))
+}
+
+async fn all(State(handle): State<Handle>) -> Result<Response, Response> {
+    list(Walk::new(handle, Bytes::new(), Bytes::new()), usize::MAX, |_| true).await
+}
+
+async fn of_range(State(handle): State<Handle>, uri: Uri) -> Result<Response, Response> {
+    let mut parameters = parameters(&uri);
+    let limit = match number(&parameters, "limit")? {
+        None => LIMIT,
+        Some(limit) => usize::try_from(limit).map_or(usize::MAX, |limit| limit.min(LIMIT_MAX)),
+    };
+    let mut key = |name: &str| parameters.remove(name).unwrap_or_default();
+    let walk = Walk::new(handle, key("key"), key("end_key"));
+    list(walk, limit, |_| true).await
+}
+
+async fn of_store(State(handle): State<Handle>, Path(store): Path<u64>, uri: Uri) -> Result<Response, Response> {
+    let kind = parameters(&uri).remove("type").unwrap_or_default();
+    let is_meant = move |info: &RegionInfo, peer: &Peer| match &kind[..] {
+        b"leader" => peer.id == info.leader.id,
+        b"learner" => peer.role() == PeerRole::Learner,
+        b"pending" => info.pending_peers.iter().any(|pending| pending.id == peer.id),
+        _ => true,
+    };
+    let keep = move |info: &RegionInfo| {
+        let mut peers = info.region.peers.iter();
+        peers.any(|peer| peer.store_id == store && is_meant(info, peer))
+    };
+    list(Walk::new(handle, Bytes::new(), Bytes::new()), usize::MAX, keep).await
+}
+
+/// Regions in one kind of trouble.
+async fn check(State(handle): State<Handle>, Path(what): Path<String>) -> Result<Response, Response> {
+    let walk = Walk::new(handle.clone(), Bytes::new(), Bytes::new());
+    match what.as_str() {
+        "down-peer" => list(walk, usize::MAX, |info| !info.down_peers.is_empty()).await,
+        "pending-peer" => list(walk, usize::MAX, |info| !info.pending_peers.is_empty()).await,
+        "learner-peer" => {
+            let learns = |info: &RegionInfo| info.region.peers.iter().any(|peer| peer.role() == PeerRole::Learner);
+            list(walk, usize::MAX, learns).await
+        }
+        "empty-region" => {
+            list(walk, usize::MAX, |info| {
+                info.term > 0 && info.approximate_bytes <= EMPTY_BYTES
+            })
+            .await
+        }
+        "offline-peer" => {
+            let Reply::Stores(stores) = ask(&handle, Request::AllStores).await? else {
+                unreachable!("it is answered by stores")
+            };
+            let leaving = stores.iter().filter(|view| view.store.state() == StoreState::Offline);
+            let leaving: Vec<u64> = leaving.map(|view| view.store.id).collect();
+            let leaves = move |info: &RegionInfo| info.region.peers.iter().any(|peer| leaving.contains(&peer.store_id));
+            list(walk, usize::MAX, leaves).await
+        }
+        "miss-peer" => with_fault(walk, |fault| matches!(fault, Fault::LacksPeer { .. })).await,
+        "extra-peer" => with_fault(walk, |fault| matches!(fault, Fault::SparePeer { .. })).await,
+        _ => Err(bad_request(
+            "expected miss-peer, extra-peer, down-peer, pending-peer, learner-peer, offline-peer or empty-region",
+        )),
+    }
+}
+
+/// The first regions that are not as their rules want them, for a reason that is `meant`.
+async fn with_fault(mut walk: Walk, meant: fn(&Fault) -> bool) -> Result<Response, Response> {
+    let mut found = Vec::new();
+    while let Some(faults) = next_faults(&mut walk).await? {
+        let faults = faults.into_iter().filter(|(_, fault)| meant(fault));
+        found.extend(faults.map(|(region, _)| Lookup::Id(region)));
+        if found.len() >= LIMIT_MAX {
+            break;
+        }
+    }
+    Ok(told(&look_up(&walk.handle, found).await?).into_response())
+}
+
+/// What is not as rules want it on the next page, if there is one.
+async fn next_faults(walk: &mut Walk) -> Result<Option<Vec<(RegionId, Fault)>>, Response> {
+    let page = walk.next().await.map_err(refused)?;
+    let Some(first) = page.first() else { return Ok(None) };
+    let request = Request::CheckRules {
+        start: first.region.start_key.clone(),
+        limit: page.len(),
+    };
+    match ask(&walk.handle, request).await? {
+        Reply::RulesChecked(report) => Ok(Some(report.faults)),
+        other => mismatch(other),
+    }
+}
+
+/// Whether the regions of a range are where rules want them: TiDB asks while tables move.
+async fn replicated(State(handle): State<Handle>, uri: Uri) -> Page {
+    let parameters = parameters(&uri);
+    let key = |name: &str| of_hex(parameters.get(name).map_or(&[], |key| &key[..]));
+    let mut walk = Walk::new(handle, key("startKey")?, key("endKey")?);
+    while let Some(faults) = next_faults(&mut walk).await? {
+        if faults.iter().any(|(_, fault)| !matches!(fault, Fault::Lags { .. })) {
+            return Ok(Json("INPROGRESS".into()));
+        }
+    }
+    Ok(Json("REPLICATED".into()))
+}
+
+/// Those with most of something.
+async fn first_by(State(handle): State<Handle>, Path(order): Path<String>, uri: Uri) -> Page {
+    let size: fn(&RegionInfo) -> u64 = match order.as_str() {
+        "size" => |info| info.approximate_bytes,
+        "keys" => |info| info.approximate_keys,
+        "writeflow" => |info| info.flow.written_bytes,
+        "readflow" => |info| info.flow.read_bytes,
+        "confver" => |info| info.region.region_epoch.unwrap_or_default().conf_ver,
+        "version" => |info| info.region.region_epoch.unwrap_or_default().version,
+        _ => return Err((StatusCode::NOT_FOUND, "no such endpoint\n").into_response()),
+    };
+    let limit = number(&parameters(&uri), "limit")?.map_or(LIMIT, |limit| limit.clamp(0, LIMIT_MAX as i64) as usize);
+    let mut walk = Walk::new(handle, Bytes::new(), Bytes::new());
+    let mut first: Vec<Arc<RegionInfo>> = Vec::new();
+    loop {
+        let page = walk.next().await.map_err(refused)?;
+        if page.is_empty() {
+            return Ok(told(&first));
+        }
+        first.extend(page);
+        first.sort_by_key(|info| std::cmp::Reverse(size(info)));
+        first.truncate(limit);
+    }
+}
+
+/// What the regions of a range hold together, and how they lie on stores.
+async fn stats(State(handle): State<Handle>, uri: Uri) -> Page {
+    #[derive(Default)]
+    struct Sum {
+        count: u64,
+        mib: u64,
+        keys: u64,
+    }
+    impl Sum {
+        fn add(&mut self, info: &RegionInfo) {
+            self.count += 1;
+            self.mib += info.approximate_bytes >> 20;
+            self.keys += info.approximate_keys;
+        }
+    }
+    let mut parameters = parameters(&uri);
+    let mut key = |name: &str| parameters.remove(name).unwrap_or_default();
+    let mut walk = Walk::new(handle, key("start_key"), key("end_key"));
+    let (mut all, mut empty) = (Sum::default(), 0);
+    let (mut peers, mut leaders): (BTreeMap<u64, Sum>, BTreeMap<u64, Sum>) = Default::default();
+    loop {
+        let page = walk.next().await.map_err(refused)?;
+        if page.is_empty() {
+            break;
+        }
+        for info in &page {
+            all.add(info);
+            empty += u64::from(info.approximate_bytes <= EMPTY_BYTES);
+            leaders.entry(info.leader.store_id).or_default().add(info);
+            for peer in &info.region.peers {
+                peers.entry(peer.store_id).or_default().add(info);
+            }
+        }
+    }
+    let by_store = |sums: &BTreeMap<u64, Sum>, of: fn(&Sum) -> u64| -> Value {
+        sums.iter()
+            .map(|(store, sum)| (store.to_string(), Value::from(of(sum))))
+            .collect()
+    };
+    Ok(Json(json!({
+        "count": all.count,
+        "empty_count": empty,
+        "storage_size": all.mib,
+        "storage_keys": all.keys,
+        "store_leader_count": by_store(&leaders, |sum| sum.count),
+        "store_leader_size": by_store(&leaders, |sum| sum.mib),
+        "store_leader_keys": by_store(&leaders, |sum| sum.keys),
+        "store_peer_count": by_store(&peers, |sum| sum.count),
+        "store_peer_size": by_store(&peers, |sum| sum.mib),
+        "store_peer_keys": by_store(&peers, |sum| sum.keys),
+    })))
+}

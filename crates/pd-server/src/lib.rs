@@ -1,0 +1,10 @@
+//! The network side of PD: its gRPC services, HTTP API and etcd API, the transport between members, and the leader's background tasks.
+
+pub mod clock;
+pub mod drain;
+pub mod etcd;
+pub mod gc_driver;
+pub mod health;
+pub mod http_api;
+pub mod peers;
+pub mod service;

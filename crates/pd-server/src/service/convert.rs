@@ -1,0 +1,53 @@
+//! Builds the parts that many PD responses share.
+
+use proto::metapb::Region;
+use proto::{keyspacepb, pdpb};
+
+use super::Answer;
+
+/// One region found, in each of the forms in which answers have it. All have these fields; buckets are never kept.
+macro_rules! found {
+    ($info:expr => $answer:ident) => {
+        $answer {
+            region: Some($info.region.clone()),
+            leader: Some($info.leader.clone()),
+            down_peers: pd::wire::down_peers($info),
+            pending_peers: $info.pending_peers.clone(),
+            ..$answer::default()
+        }
+    };
+}
+pub(super) use found;
+
+/// Region and leader in two lists, as the oldest form of a scan has them.
+pub(super) fn in_lists(regions: &[pdpb::Region]) -> (Vec<Region>, Vec<proto::metapb::Peer>) {
+    regions
+        .iter()
+        .map(|found| (found.region.clone().unwrap_or_default(), found.leader.unwrap_or_default()))
+        .unzip()
+}
+
+macro_rules! answers {
+    ($package:ident: $($answer:ident),* $(,)?) => {
+        $(impl Answer for $package::$answer {
+            fn set_header(&mut self, header: pdpb::ResponseHeader) {
+                self.header = Some(header);
+            }
+        })*
+    };
+}
+
+answers! { keyspacepb: GetAllKeyspacesResponse }
+
+answers! {
+    pdpb:
+    AdvanceGcSafePointResponse, AdvanceTxnSafePointResponse, AllocIdResponse, BatchScanRegionsResponse, BootstrapResponse,
+    DeleteGcBarrierResponse, DeleteGlobalGcBarrierResponse, GetAllKeyspacesGcStatesResponse, GetAllStoresResponse, GetClusterConfigResponse,
+    GetClusterInfoResponse, GetGcSafePointResponse, GetGcStateResponse, GetMembersResponse, GetMinTsResponse, GetRegionResponse,
+    GetStoreResponse, IsBootstrappedResponse, IsSnapshotRecoveringResponse, PutClusterConfigResponse, PutStoreResponse,
+    AskBatchSplitResponse, GetOperatorResponse, ReportBatchSplitResponse, ReportSplitResponse, ScatterRegionResponse,
+    SplitAndScatterRegionsResponse, QueryRegionResponse, RegionHeartbeatResponse, ScanRegionsResponse, SetGcBarrierResponse, SetGlobalGcBarrierResponse,
+    SplitRegionsResponse, StoreHeartbeatResponse,
+    TsoResponse, UpdateGcSafePointResponse, UpdateServiceGcSafePointResponse,
+    GetAllGcSafePointV2Response, GetGcSafePointV2Response, UpdateGcSafePointV2Response, UpdateServiceSafePointV2Response,
+}

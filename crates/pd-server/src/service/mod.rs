@@ -1,0 +1,169 @@
+//! The placement driver on the wire: `pdpb.PD`, `keyspacepb.Keyspace` and `grpc.health.v1` over a [`pd::Handle`].
+//!
+//! Every answer begins with a header that names the cluster, and errors that clients must tell apart travel in it under an OK
+//! status. A member that does not lead answers who does, and all else with UNAVAILABLE, "not leader". A request for another cluster is
+//! refused, except the two with which clients begin. RPCs that are not here answer UNIMPLEMENTED, on which clients fall back: global
+//! configuration, states of keyspaces.
+
+use std::sync::Arc;
+
+use axum::Router;
+use base::ClusterId;
+use pd::{Handle, Reply, Request, Wanted};
+use proto::keyspacepb::keyspace_server::KeyspaceServer;
+use proto::pdpb::pd_server::PdServer;
+use proto::pdpb::{self, RequestHeader, ResponseHeader};
+use tokio::sync::{broadcast, oneshot, watch};
+use tonic::{Response, Status};
+
+mod convert;
+pub(crate) mod error;
+mod fence;
+pub mod forward;
+mod gc;
+pub(crate) mod keyspace;
+mod orders;
+mod rpc;
+pub mod tso;
+
+#[cfg(test)]
+mod tests;
+
+pub use gc::gc_states;
+
+/// Version that the cluster announces: clients choose their behavior by it.
+pub const CLUSTER_VERSION: &str = "8.5.0";
+/// Largest request: a heartbeat or a batch of look-ups is far smaller.
+const REQUEST_BYTES_MAX: usize = 16 << 20;
+
+/// Reports that are wanted and that a stream of heartbeats has not asked for yet; beyond that it asks for all.
+const REPORTS_WANTED_MAX: usize = 4096;
+
+/// Everything that a placement driver serves to clients over gRPC, for the listener to serve.
+pub fn routes(handle: Handle) -> Router {
+    services(handle).into_axum_router()
+}
+
+/// The services of [`routes`], for further ones to be added.
+pub fn services(handle: Handle) -> tonic::service::Routes {
+    let reports_wanted = Arc::new(broadcast::Sender::new(REPORTS_WANTED_MAX));
+    let listener = Arc::downgrade(&reports_wanted);
+    handle.on_want_reports(Box::new(move |wanted| {
+        listener.upgrade().is_some_and(|streams| {
+            // Nobody may be there to hear it.
+            drop(streams.send(wanted));
+            true
+        })
+    }));
+    let role_changed = Arc::new(watch::Sender::new(()));
+    let listener = Arc::downgrade(&role_changed);
+    handle.on_status(Box::new(move || {
+        listener.upgrade().is_some_and(|changed| {
+            changed.send_replace(());
+            true
+        })
+    }));
+    let service = PdService {
+        handle,
+        reports_wanted,
+        role_changed,
+    };
+    let (_, health) = tonic_health::server::health_reporter();
+    let pd = PdServer::new(service.clone()).max_decoding_message_size(REQUEST_BYTES_MAX);
+    tonic::service::Routes::new(pd)
+        .add_service(KeyspaceServer::new(service))
+        .add_service(health)
+}
+
+/// Asks and waits for the answer.
+pub async fn ask(handle: &Handle, request: Request) -> Result<Reply, pd::Error> {
+    let (sender, receiver) = oneshot::channel();
+    // Whoever asked may be gone when the answer comes.
+    handle.submit(request, Box::new(move |outcome| drop(sender.send(outcome))));
+    receiver.await.unwrap_or(Err(pd::Error::Stopped))
+}
+
+/// See the module.
+#[derive(Clone)]
+struct PdService {
+    handle: Handle,
+    /// Tells all streams of heartbeats what leaders should report at once.
+    reports_wanted: Arc<broadcast::Sender<Wanted>>,
+    /// Changes whenever another member may lead.
+    role_changed: Arc<watch::Sender<()>>,
+}
+
+/// An answer of PD, which begins with a header.
+trait Answer: Default {
+    fn set_header(&mut self, header: ResponseHeader);
+}
+
+impl PdService {
+    /// Asks, and makes the answer of the reply by `fill`, which leaves the header out.
+    async fn answer<A: Answer>(
+        &self,
+        header: Option<RequestHeader>,
+        request: Request,
+        fill: impl FnOnce(Reply) -> A,
+    ) -> Result<Response<A>, Status> {
+        self.check_cluster(header)?;
+        self.answer_anyone(request, fill).await
+    }
+
+    /// Like [`PdService::answer`], whatever cluster the asker takes this for.
+    async fn answer_anyone<A: Answer>(&self, request: Request, fill: impl FnOnce(Reply) -> A) -> Result<Response<A>, Status> {
+        self.tell(ask(&self.handle, request).await.map(fill))
+    }
+
+    /// An error of PD becomes the answer's header.
+    fn tell<A: Answer>(&self, outcome: Result<A, pd::Error>) -> Result<Response<A>, Status> {
+        let (mut answer, error) = match outcome {
+            Ok(answer) => (answer, None),
+            Err(error) => (A::default(), Some(error::to_wire(error)?)),
+        };
+        answer.set_header(self.header(error));
+        Ok(Response::new(answer))
+    }
+
+    fn header(&self, error: Option<pdpb::Error>) -> ResponseHeader {
+        ResponseHeader {
+            cluster_id: self.handle.cluster().0,
+            error,
+        }
+    }
+
+    fn check_leads(&self) -> Result<(), Status> {
+        check_leads(&self.handle)
+    }
+
+    /// Resolves once this member does not lead.
+    async fn led_no_more(&self) {
+        let mut changes = self.role_changed.subscribe();
+        while self.check_leads().is_ok() && changes.changed().await.is_ok() {}
+    }
+
+    fn check_cluster(&self, header: Option<RequestHeader>) -> Result<(), Status> {
+        check_cluster(&self.handle, header)
+    }
+}
+
+/// Errors as clients expect unless this member leads, as far as it knows.
+fn check_leads(handle: &Handle) -> Result<(), Status> {
+    match handle.status().leads() {
+        true => Ok(()),
+        false => Err(error::to_status(pd::Error::NotLeader)),
+    }
+}
+
+/// The same, and unless the request is for this cluster.
+fn check_cluster(handle: &Handle, header: Option<RequestHeader>) -> Result<(), Status> {
+    let found = ClusterId(header.map_or(0, |header| header.cluster_id));
+    let wanted = handle.cluster();
+    check_leads(handle)?;
+    match found == wanted {
+        true => Ok(()),
+        false => Err(Status::failed_precondition(format!(
+            "mismatch cluster id, need {wanted} but got {found}"
+        ))),
+    }
+}

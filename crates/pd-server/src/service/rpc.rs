@@ -1,0 +1,739 @@
+//! The RPCs of `pdpb.PD`, one method each: what is asked of `pd`, and how its reply is told.
+
+use std::future::ready;
+use std::sync::Arc;
+
+use base::{RegionId, StoreId, Ts};
+use futures::{StreamExt, stream};
+use pd::wire::{heartbeat_of_wire, operator_to_wire};
+use pd::{KeyRange, Lookup, MemberId, RegionInfo, Reply, Request, Wanted};
+use proto::pdpb::pd_server::Pd;
+use proto::pdpb::*;
+use proto::{ferrite_pd, metapb};
+use tokio_stream::wrappers::BroadcastStream;
+use tokio_stream::wrappers::errors::BroadcastStreamRecvError;
+use tonic::codegen::BoxStream;
+use tonic::{Request as Call, Response, Status, Streaming};
+
+use super::convert::{found, in_lists};
+use super::gc::{gc_states, scope_of, scope_of_id};
+use super::orders::{operator_kind, operator_status, percentage};
+use super::tso::{self, timestamp};
+use super::{CLUSTER_VERSION, PdService, ask, error, gc};
+
+/// Requests of one stream that are worked on at once; answers keep their order. More wait in the stream's window.
+const STREAM_PIPELINE: usize = 32;
+
+type Outcome<T> = Result<Response<T>, Status>;
+
+/// Each request has its kind of reply.
+pub(super) fn mismatch(reply: Reply) -> ! {
+    unreachable!("a reply to another request: {reply:?}")
+}
+
+macro_rules! fill {
+    ($pattern:pat => $answer:expr) => {
+        |reply: Reply| match reply {
+            $pattern => $answer,
+            other => mismatch(other),
+        }
+    };
+}
+
+#[tonic::async_trait]
+impl Pd for PdService {
+    async fn get_members(&self, _: Call<GetMembersRequest>) -> Outcome<GetMembersResponse> {
+        self.answer_anyone(
+            Request::Members,
+            fill!(Reply::Members { all, leader } => members(all, leader)),
+        )
+        .await
+    }
+
+    async fn get_cluster_info(&self, _: Call<GetClusterInfoRequest>) -> Outcome<GetClusterInfoResponse> {
+        if !self.handle.cluster().is_some() {
+            return Err(error::to_status(pd::Error::NotLeader));
+        }
+        let service_modes = vec![ServiceMode::PdSvcMode as i32];
+        Ok(Response::new(GetClusterInfoResponse {
+            header: Some(self.header(None)),
+            service_modes,
+            tso_urls: Vec::new(),
+        }))
+    }
+
+    async fn tso(&self, call: Call<Streaming<TsoRequest>>) -> Outcome<BoxStream<TsoResponse>> {
+        let handle = self.handle.clone();
+        let answers = call.into_inner().map(move |request| {
+            let handle = handle.clone();
+            async move { tso::timestamps(&handle, request?).await }
+        });
+        Ok(Response::new(Box::pin(answers.buffered(STREAM_PIPELINE))))
+    }
+
+    async fn get_min_ts(&self, call: Call<GetMinTsRequest>) -> Outcome<GetMinTsResponse> {
+        let GetMinTsRequest { header } = call.into_inner();
+        let told = fill!(Reply::Timestamps { last, .. } => GetMinTsResponse { timestamp: Some(timestamp(last)), header: None });
+        self.answer(header, Request::Tso { count: 1 }, told).await
+    }
+
+    async fn bootstrap(&self, call: Call<BootstrapRequest>) -> Outcome<BootstrapResponse> {
+        let BootstrapRequest {
+            header,
+            store,
+            region,
+            ferrite_regions,
+        } = call.into_inner();
+        let regions = region.into_iter().chain(ferrite_regions).collect();
+        let request = Request::Bootstrap {
+            store: store.unwrap_or_default(),
+            regions,
+        };
+        self.answer(header, request, fill!(Reply::Done => BootstrapResponse::default()))
+            .await
+    }
+
+    async fn is_bootstrapped(&self, call: Call<IsBootstrappedRequest>) -> Outcome<IsBootstrappedResponse> {
+        let IsBootstrappedRequest { header } = call.into_inner();
+        let told = fill!(Reply::Bootstrapped(bootstrapped) => IsBootstrappedResponse { bootstrapped, header: None });
+        self.answer(header, Request::IsBootstrapped, told).await
+    }
+
+    async fn alloc_id(&self, call: Call<AllocIdRequest>) -> Outcome<AllocIdResponse> {
+        let AllocIdRequest { header, count } = call.into_inner();
+        let told = fill!(Reply::Ids { first, count } => {
+            AllocIdResponse { id: first + count - 1, count: count as u32, header: None }
+        });
+        // Older stores do not say how many: one.
+        self.answer(
+            header,
+            Request::AllocIds {
+                count: count.max(1).into(),
+            },
+            told,
+        )
+        .await
+    }
+
+    /// Recovery from a volume's snapshot is not offered, so no cluster is ever marked for it.
+    async fn is_snapshot_recovering(&self, call: Call<IsSnapshotRecoveringRequest>) -> Outcome<IsSnapshotRecoveringResponse> {
+        self.check_cluster(call.into_inner().header)?;
+        Ok(Response::new(IsSnapshotRecoveringResponse {
+            header: Some(self.header(None)),
+            marked: false,
+        }))
+    }
+
+    async fn get_store(&self, call: Call<GetStoreRequest>) -> Outcome<GetStoreResponse> {
+        let GetStoreRequest { header, store_id } = call.into_inner();
+        let told = fill!(Reply::Store(view) => {
+            GetStoreResponse { store: Some(view.store), stats: view.stats, header: None }
+        });
+        self.answer(header, Request::Store(StoreId(store_id)), told).await
+    }
+
+    async fn put_store(&self, call: Call<PutStoreRequest>) -> Outcome<PutStoreResponse> {
+        let PutStoreRequest { header, store } = call.into_inner();
+        let request = Request::PutStore(store.unwrap_or_default());
+        self.answer(header, request, fill!(Reply::Done => PutStoreResponse::default()))
+            .await
+    }
+
+    async fn get_all_stores(&self, call: Call<GetAllStoresRequest>) -> Outcome<GetAllStoresResponse> {
+        let GetAllStoresRequest {
+            header,
+            exclude_tombstone_stores,
+        } = call.into_inner();
+        let told = fill!(Reply::Stores(views) => {
+            let stores = views.into_iter().map(|view| view.store);
+            let wanted = |store: &metapb::Store| !(exclude_tombstone_stores && store.state() == metapb::StoreState::Tombstone);
+            GetAllStoresResponse { stores: stores.filter(wanted).collect(), header: None }
+        });
+        self.answer(header, Request::AllStores, told).await
+    }
+
+    async fn store_heartbeat(&self, call: Call<StoreHeartbeatRequest>) -> Outcome<StoreHeartbeatResponse> {
+        let StoreHeartbeatRequest { header, stats, .. } = call.into_inner();
+        let told = fill!(Reply::Done => {
+            StoreHeartbeatResponse { cluster_version: CLUSTER_VERSION.to_owned(), ..StoreHeartbeatResponse::default() }
+        });
+        self.answer(header, Request::StoreHeartbeat(stats.unwrap_or_default()), told)
+            .await
+    }
+
+    async fn region_heartbeat(
+        &self,
+        call: Call<Streaming<RegionHeartbeatRequest>>,
+    ) -> Outcome<BoxStream<RegionHeartbeatResponse>> {
+        let service = self.clone();
+        let answers = call.into_inner().map(move |request| {
+            let service = service.clone();
+            async move { service.heartbeat(request?).await }
+        });
+        // Most heartbeats need no answer.
+        let told = answers
+            .buffered(STREAM_PIPELINE)
+            .filter_map(|answer| async { answer.transpose() });
+        // An answer for no leader asks for a heartbeat of its region, if the store leads it; about no region, for those of all.
+        let header = self.header(None);
+        let wanted = BroadcastStream::new(self.reports_wanted.subscribe()).map(move |wanted| {
+            let region_id = match wanted {
+                Ok(Wanted::Region(region)) => region.0,
+                Ok(Wanted::AllRegions) | Err(BroadcastStreamRecvError::Lagged(_)) => 0,
+            };
+            Ok(RegionHeartbeatResponse {
+                header: Some(header.clone()),
+                region_id,
+                ..RegionHeartbeatResponse::default()
+            })
+        });
+        // The end of the heartbeats ends both.
+        let told = told.map(Some).chain(stream::once(ready(None)));
+        // Who sends heartbeats to a member that leads no more must look for the next, which knows no region yet.
+        let service = self.clone();
+        let deposed = stream::once(async move {
+            service.led_no_more().await;
+            Some(Err(error::to_status(pd::Error::NotLeader)))
+        });
+        let all = stream::select(stream::select(told, wanted.map(Some)), deposed);
+        Ok(Response::new(Box::pin(all.scan((), |(), answer| ready(answer)))))
+    }
+
+    async fn get_region(&self, call: Call<GetRegionRequest>) -> Outcome<GetRegionResponse> {
+        let GetRegionRequest { header, region_key, .. } = call.into_inner();
+        self.region(header, Lookup::Key(region_key)).await
+    }
+
+    async fn get_prev_region(&self, call: Call<GetRegionRequest>) -> Outcome<GetRegionResponse> {
+        let GetRegionRequest { header, region_key, .. } = call.into_inner();
+        self.region(header, Lookup::Previous(region_key)).await
+    }
+
+    async fn get_region_by_id(&self, call: Call<GetRegionByIdRequest>) -> Outcome<GetRegionResponse> {
+        let GetRegionByIdRequest { header, region_id, .. } = call.into_inner();
+        self.region(header, Lookup::Id(RegionId(region_id))).await
+    }
+
+    async fn query_region(&self, call: Call<Streaming<QueryRegionRequest>>) -> Outcome<BoxStream<QueryRegionResponse>> {
+        let service = self.clone();
+        let answers = call.into_inner().map(move |request| {
+            let service = service.clone();
+            async move { service.query(request?).await }
+        });
+        Ok(Response::new(Box::pin(answers.buffered(STREAM_PIPELINE))))
+    }
+
+    async fn scan_regions(&self, call: Call<ScanRegionsRequest>) -> Outcome<ScanRegionsResponse> {
+        let ScanRegionsRequest {
+            header,
+            start_key,
+            limit,
+            end_key,
+        } = call.into_inner();
+        let ranges = vec![KeyRange {
+            start: start_key,
+            end: end_key,
+        }];
+        let told = fill!(Reply::Scanned(infos) => {
+            let regions = regions(&infos);
+            let (region_metas, leaders) = in_lists(&regions);
+            ScanRegionsResponse { region_metas, leaders, regions, header: None }
+        });
+        self.answer(
+            header,
+            Request::Scan {
+                ranges,
+                limit: limit_of(limit),
+                no_gaps: false,
+            },
+            told,
+        )
+        .await
+    }
+
+    async fn batch_scan_regions(&self, call: Call<BatchScanRegionsRequest>) -> Outcome<BatchScanRegionsResponse> {
+        let BatchScanRegionsRequest {
+            header,
+            ranges,
+            limit,
+            contain_all_key_range,
+            ..
+        } = call.into_inner();
+        let ranges = ranges
+            .into_iter()
+            .map(|range| pd::KeyRange {
+                start: range.start_key,
+                end: range.end_key,
+            })
+            .collect();
+        let told = fill!(Reply::Scanned(infos) => BatchScanRegionsResponse { regions: regions(&infos), header: None });
+        self.answer(
+            header,
+            Request::Scan {
+                ranges,
+                limit: limit_of(limit),
+                no_gaps: contain_all_key_range,
+            },
+            told,
+        )
+        .await
+    }
+
+    async fn get_cluster_config(&self, call: Call<GetClusterConfigRequest>) -> Outcome<GetClusterConfigResponse> {
+        let GetClusterConfigRequest { header } = call.into_inner();
+        let id = self.handle.cluster().0;
+        let told = fill!(Reply::MaxPeerCount(max_peer_count) => {
+            GetClusterConfigResponse { cluster: Some(metapb::Cluster { id, max_peer_count }), header: None }
+        });
+        self.answer(header, Request::MaxPeerCount, told).await
+    }
+
+    async fn put_cluster_config(&self, call: Call<PutClusterConfigRequest>) -> Outcome<PutClusterConfigResponse> {
+        let PutClusterConfigRequest { header, cluster } = call.into_inner();
+        let request = Request::PutMaxPeerCount(cluster.unwrap_or_default().max_peer_count);
+        self.answer(header, request, fill!(Reply::Done => PutClusterConfigResponse::default()))
+            .await
+    }
+
+    /// The lowest of all scopes, because stores that predate keyspace-level GC apply it to every key.
+    async fn get_gc_safe_point(&self, call: Call<GetGcSafePointRequest>) -> Outcome<GetGcSafePointResponse> {
+        self.check_cluster(call.into_inner().header)?;
+        self.tell(gc_states(&self.handle).await.map(|states| GetGcSafePointResponse {
+            safe_point: states.lowest_gc_safe_point().0,
+            header: None,
+        }))
+    }
+
+    async fn update_gc_safe_point(&self, call: Call<UpdateGcSafePointRequest>) -> Outcome<UpdateGcSafePointResponse> {
+        let UpdateGcSafePointRequest { header, safe_point } = call.into_inner();
+        self.check_cluster(header)?;
+        let reached = self.update_gc(None, Ts(safe_point)).await;
+        self.tell(reached.map(|ts| UpdateGcSafePointResponse {
+            new_safe_point: ts.0,
+            header: None,
+        }))
+    }
+
+    async fn update_service_gc_safe_point(
+        &self,
+        call: Call<UpdateServiceGcSafePointRequest>,
+    ) -> Outcome<UpdateServiceGcSafePointResponse> {
+        let request = call.into_inner();
+        self.check_cluster(request.header)?;
+        let lowest = self
+            .put_service(None, &request.service_id, Ts(request.safe_point), request.ttl)
+            .await;
+        self.tell(lowest.map(|lowest| UpdateServiceGcSafePointResponse {
+            service_id: lowest.service.into(),
+            ttl: lowest.ttl_seconds,
+            min_safe_point: lowest.ts.0,
+            header: None,
+        }))
+    }
+
+    async fn get_gc_safe_point_v2(&self, call: Call<GetGcSafePointV2Request>) -> Outcome<GetGcSafePointV2Response> {
+        let GetGcSafePointV2Request { header, keyspace_id } = call.into_inner();
+        self.check_cluster(header)?;
+        self.tell(gc_states(&self.handle).await.map(|states| GetGcSafePointV2Response {
+            safe_point: states.of(scope_of_id(keyspace_id)).gc_safe_point.0,
+            header: None,
+        }))
+    }
+
+    async fn update_gc_safe_point_v2(&self, call: Call<UpdateGcSafePointV2Request>) -> Outcome<UpdateGcSafePointV2Response> {
+        let request = call.into_inner();
+        self.check_cluster(request.header)?;
+        let reached = self.update_gc(scope_of_id(request.keyspace_id), Ts(request.safe_point)).await;
+        self.tell(reached.map(|ts| UpdateGcSafePointV2Response {
+            new_safe_point: ts.0,
+            header: None,
+        }))
+    }
+
+    async fn update_service_safe_point_v2(
+        &self,
+        call: Call<UpdateServiceSafePointV2Request>,
+    ) -> Outcome<UpdateServiceSafePointV2Response> {
+        let request = call.into_inner();
+        self.check_cluster(request.header)?;
+        let scope = scope_of_id(request.keyspace_id);
+        let lowest = self
+            .put_service(scope, &request.service_id, Ts(request.safe_point), request.ttl)
+            .await;
+        self.tell(lowest.map(|lowest| UpdateServiceSafePointV2Response {
+            service_id: lowest.service.into(),
+            ttl: lowest.ttl_seconds,
+            min_safe_point: lowest.ts.0,
+            header: None,
+        }))
+    }
+
+    async fn get_all_gc_safe_point_v2(&self, call: Call<GetAllGcSafePointV2Request>) -> Outcome<GetAllGcSafePointV2Response> {
+        self.check_cluster(call.into_inner().header)?;
+        self.tell(gc_states(&self.handle).await.map(|states| GetAllGcSafePointV2Response {
+            gc_safe_points: gc::all_safe_points(&states),
+            ..GetAllGcSafePointV2Response::default()
+        }))
+    }
+
+    async fn advance_gc_safe_point(&self, call: Call<AdvanceGcSafePointRequest>) -> Outcome<AdvanceGcSafePointResponse> {
+        let request = call.into_inner();
+        self.check_cluster(request.header)?;
+        self.tell(self.advance_gc(scope_of(request.keyspace_scope), Ts(request.target)).await)
+    }
+
+    async fn advance_txn_safe_point(&self, call: Call<AdvanceTxnSafePointRequest>) -> Outcome<AdvanceTxnSafePointResponse> {
+        let request = call.into_inner();
+        self.check_cluster(request.header)?;
+        let moved = self.advance_txn(scope_of(request.keyspace_scope), Ts(request.target)).await;
+        self.tell(moved.map(|moved| AdvanceTxnSafePointResponse {
+            old_txn_safe_point: moved.old.0,
+            new_txn_safe_point: moved.new.0,
+            blocker_description: moved.blocker,
+            header: None,
+        }))
+    }
+
+    async fn set_gc_barrier(&self, call: Call<SetGcBarrierRequest>) -> Outcome<SetGcBarrierResponse> {
+        let SetGcBarrierRequest {
+            header,
+            keyspace_scope,
+            barrier_id,
+            barrier_ts,
+            ttl_seconds,
+        } = call.into_inner();
+        self.check_cluster(header)?;
+        let set = self
+            .put_barrier(scope_of(keyspace_scope), barrier_id.clone(), Ts(barrier_ts), ttl_seconds)
+            .await;
+        let new_barrier_info = Some(GcBarrierInfo {
+            barrier_id,
+            barrier_ts,
+            ttl_seconds,
+        });
+        self.tell(set.map(|()| SetGcBarrierResponse {
+            new_barrier_info,
+            header: None,
+        }))
+    }
+
+    async fn delete_gc_barrier(&self, call: Call<DeleteGcBarrierRequest>) -> Outcome<DeleteGcBarrierResponse> {
+        let request = call.into_inner();
+        self.check_cluster(request.header)?;
+        let deleted = self
+            .delete_barrier(scope_of(request.keyspace_scope), request.barrier_id)
+            .await;
+        self.tell(deleted.map(|deleted| DeleteGcBarrierResponse {
+            deleted_barrier_info: deleted.map(|pin| gc::barrier(&pin, 0)),
+            header: None,
+        }))
+    }
+
+    async fn set_global_gc_barrier(&self, call: Call<SetGlobalGcBarrierRequest>) -> Outcome<SetGlobalGcBarrierResponse> {
+        let SetGlobalGcBarrierRequest {
+            header,
+            barrier_id,
+            barrier_ts,
+            ttl_seconds,
+        } = call.into_inner();
+        self.check_cluster(header)?;
+        let set = self
+            .put_barrier(None, gc::global_name(&barrier_id), Ts(barrier_ts), ttl_seconds)
+            .await;
+        let new_barrier_info = Some(GlobalGcBarrierInfo {
+            barrier_id,
+            barrier_ts,
+            ttl_seconds,
+        });
+        self.tell(set.map(|()| SetGlobalGcBarrierResponse {
+            new_barrier_info,
+            header: None,
+        }))
+    }
+
+    async fn delete_global_gc_barrier(&self, call: Call<DeleteGlobalGcBarrierRequest>) -> Outcome<DeleteGlobalGcBarrierResponse> {
+        let DeleteGlobalGcBarrierRequest { header, barrier_id } = call.into_inner();
+        self.check_cluster(header)?;
+        let deleted = self.delete_barrier(None, gc::global_name(&barrier_id)).await;
+        self.tell(deleted.map(|deleted| DeleteGlobalGcBarrierResponse {
+            deleted_barrier_info: deleted.map(|pin| gc::global_barrier(&pin, 0)),
+            header: None,
+        }))
+    }
+
+    async fn get_gc_state(&self, call: Call<GetGcStateRequest>) -> Outcome<GetGcStateResponse> {
+        let GetGcStateRequest { header, keyspace_scope } = call.into_inner();
+        self.check_cluster(header)?;
+        self.tell(gc_states(&self.handle).await.map(|states| GetGcStateResponse {
+            gc_state: Some(gc::state(&states, scope_of(keyspace_scope))),
+            header: None,
+        }))
+    }
+
+    async fn get_all_keyspaces_gc_states(
+        &self,
+        call: Call<GetAllKeyspacesGcStatesRequest>,
+    ) -> Outcome<GetAllKeyspacesGcStatesResponse> {
+        self.check_cluster(call.into_inner().header)?;
+        self.tell(gc_states(&self.handle).await.map(|states| gc::all_states(&states)))
+    }
+
+    /// Ids for the parts of a region that its leader is to divide.
+    async fn ask_batch_split(&self, call: Call<AskBatchSplitRequest>) -> Outcome<AskBatchSplitResponse> {
+        let AskBatchSplitRequest {
+            header,
+            region,
+            split_count,
+            ..
+        } = call.into_inner();
+        let peers = region.map_or(0, |region| region.peers.len()) as u64;
+        let count = u64::from(split_count);
+        if peers == 0 || count == 0 {
+            return Err(Status::invalid_argument(
+                "the request requires a region with peers and a split count",
+            ));
+        }
+        let ids = |first: u64| {
+            let each = move |at: u64| first + at * (1 + peers);
+            let split = move |at| SplitId {
+                new_region_id: each(at),
+                new_peer_ids: (each(at) + 1..each(at + 1)).collect(),
+            };
+            (0..count).map(split).collect()
+        };
+        let told = fill!(Reply::Ids { first, .. } => AskBatchSplitResponse { ids: ids(first), header: None });
+        let request = Request::AllocIds {
+            count: count * (1 + peers),
+        };
+        self.answer(header, request, told).await
+    }
+
+    /// Leaders tell of the parts themselves: nothing has to be done.
+    async fn report_batch_split(&self, call: Call<ReportBatchSplitRequest>) -> Outcome<ReportBatchSplitResponse> {
+        self.check_cluster(call.into_inner().header)?;
+        let header = Some(self.header(None));
+        Ok(Response::new(ReportBatchSplitResponse { header }))
+    }
+
+    async fn report_split(&self, call: Call<ReportSplitRequest>) -> Outcome<ReportSplitResponse> {
+        self.check_cluster(call.into_inner().header)?;
+        let header = Some(self.header(None));
+        Ok(Response::new(ReportSplitResponse { header }))
+    }
+
+    /// Waits until regions end at the keys, for a few seconds at most.
+    async fn split_regions(&self, call: Call<SplitRegionsRequest>) -> Outcome<SplitRegionsResponse> {
+        let SplitRegionsRequest { header, split_keys, .. } = call.into_inner();
+        self.check_cluster(header)?;
+        Ok(Response::new(match self.split_at(&split_keys).await {
+            Ok(regions_id) => SplitRegionsResponse {
+                header: Some(self.header(None)),
+                finished_percentage: percentage(regions_id.len(), split_keys.len()),
+                regions_id,
+            },
+            Err(error) => SplitRegionsResponse {
+                header: Some(self.header(Some(error::to_wire(error)?))),
+                ..SplitRegionsResponse::default()
+            },
+        }))
+    }
+
+    /// Answers once it is known where the regions go, not when they are there: `GetOperator` tells that.
+    async fn scatter_region(&self, call: Call<ScatterRegionRequest>) -> Outcome<ScatterRegionResponse> {
+        let ScatterRegionRequest {
+            header,
+            region_id,
+            regions_id,
+            group,
+            ..
+        } = call.into_inner();
+        // Older clients name one.
+        let one = Some(region_id).filter(|id| *id != 0 && regions_id.is_empty());
+        let regions: Vec<RegionId> = regions_id.into_iter().chain(one).map(RegionId).collect();
+        let wanted = regions.len();
+        let told = fill!(Reply::Scattered { failed } => ScatterRegionResponse {
+            finished_percentage: percentage(wanted - failed.len(), wanted),
+            failed_regions_id: failed.into_iter().map(|region| region.0).collect(),
+            header: None,
+        });
+        self.answer(header, Request::Scatter { regions, group }, told).await
+    }
+
+    async fn split_and_scatter_regions(
+        &self,
+        call: Call<SplitAndScatterRegionsRequest>,
+    ) -> Outcome<SplitAndScatterRegionsResponse> {
+        let SplitAndScatterRegionsRequest {
+            header,
+            split_keys,
+            group,
+            ..
+        } = call.into_inner();
+        self.check_cluster(header)?;
+        let done = match self.split_at(&split_keys).await {
+            Ok(regions_id) => self
+                .scatter(&regions_id, group)
+                .await
+                .map(|scattered| (regions_id, scattered)),
+            Err(error) => Err(error),
+        };
+        Ok(Response::new(match done {
+            Ok((regions_id, scattered)) => SplitAndScatterRegionsResponse {
+                header: Some(self.header(None)),
+                split_finished_percentage: percentage(regions_id.len(), split_keys.len()),
+                scatter_finished_percentage: percentage(scattered, regions_id.len()),
+                regions_id,
+            },
+            Err(error) => SplitAndScatterRegionsResponse {
+                header: Some(self.header(Some(error::to_wire(error)?))),
+                ..SplitAndScatterRegionsResponse::default()
+            },
+        }))
+    }
+
+    /// The order of a region, or how its last one ended.
+    async fn get_operator(&self, call: Call<GetOperatorRequest>) -> Outcome<GetOperatorResponse> {
+        let GetOperatorRequest { header, region_id } = call.into_inner();
+        let found = fill!(Reply::OperatorOf(found) => found);
+        let mut order = None;
+        let answer = |reply| {
+            order = found(reply);
+            GetOperatorResponse::default()
+        };
+        let answer = self.answer(header, Request::OperatorOf(RegionId(region_id)), answer).await?;
+        if answer.get_ref().header.as_ref().is_some_and(|header| header.error.is_some()) {
+            return Ok(answer);
+        }
+        let error = order.is_none().then(|| Error {
+            r#type: ErrorType::RegionNotFound as i32,
+            message: "Not Found".to_owned(),
+        });
+        let header = Some(self.header(error));
+        Ok(Response::new(match order {
+            None => GetOperatorResponse {
+                header,
+                ..GetOperatorResponse::default()
+            },
+            Some((why, progress)) => GetOperatorResponse {
+                header,
+                region_id,
+                desc: why.name().into(),
+                status: operator_status(progress) as i32,
+                kind: operator_kind(why).into(),
+            },
+        }))
+    }
+}
+
+impl PdService {
+    async fn region(&self, header: Option<RequestHeader>, lookup: Lookup) -> Outcome<GetRegionResponse> {
+        let told = fill!(Reply::Regions(mut infos) => match infos.pop().flatten() {
+            Some(info) => found!(&info => GetRegionResponse),
+            None => GetRegionResponse::default(),
+        });
+        self.check_cluster(header.clone())?;
+        self.fence(header.as_ref(), std::slice::from_ref(&lookup)).await;
+        let mut looks = 0;
+        loop {
+            let answer = self
+                .answer(header.clone(), Request::Regions(vec![lookup.clone()]), told)
+                .await?;
+            let found = answer.get_ref();
+            let refused = found.header.as_ref().is_some_and(|header| header.error.is_some());
+            // Between the words of two leaders about a region that was divided, part of its range is nobody's.
+            let is_gap = found.region.is_none() && !refused && matches!(lookup, Lookup::Key(_));
+            if !is_gap || looks == GAP_LOOKS {
+                return Ok(answer);
+            }
+            looks += 1;
+            tokio::time::sleep(GAP_PAUSE).await;
+        }
+    }
+
+    async fn query(&self, request: QueryRegionRequest) -> Result<QueryRegionResponse, Status> {
+        let QueryRegionRequest {
+            header,
+            ids,
+            keys,
+            prev_keys,
+            ..
+        } = request;
+        let (keys_len, prev_keys_len) = (keys.len(), prev_keys.len());
+        let keys = keys.into_iter().map(Lookup::Key);
+        let lookups = keys
+            .chain(prev_keys.into_iter().map(Lookup::Previous))
+            .chain(ids.into_iter().map(|id| Lookup::Id(RegionId(id))));
+        let lookups: Vec<Lookup> = lookups.collect();
+        self.check_cluster(header.clone())?;
+        self.fence(header.as_ref(), &lookups).await;
+        let told = fill!(Reply::Regions(infos) => {
+            let id = |info: &Option<Arc<RegionInfo>>| info.as_ref().map_or(0, |info| info.region.id);
+            QueryRegionResponse {
+                key_id_map: infos[..keys_len].iter().map(id).collect(),
+                prev_key_id_map: infos[keys_len..keys_len + prev_keys_len].iter().map(id).collect(),
+                regions_by_id: infos.iter().flatten().map(|info| (info.region.id, found!(info => RegionResponse))).collect(),
+                header: None,
+            }
+        });
+        self.answer(header, Request::Regions(lookups), told)
+            .await
+            .map(Response::into_inner)
+    }
+
+    /// The answer to a heartbeat: an operator, or why it was not believed.
+    async fn heartbeat(&self, request: RegionHeartbeatRequest) -> Result<Option<RegionHeartbeatResponse>, Status> {
+        self.check_cluster(request.header.clone())?;
+        let info = heartbeat_of_wire(request);
+        let (response, error) = match ask(&self.handle, Request::RegionHeartbeat(info.clone())).await {
+            Ok(Reply::Operator(None)) => return Ok(None),
+            Ok(Reply::Operator(Some(operator))) => (operator_to_wire(&info, operator), None),
+            Ok(other) => mismatch(other),
+            Err(error) => {
+                let (region_id, target_peer) = (info.region.id, Some(info.leader));
+                let response = RegionHeartbeatResponse {
+                    region_id,
+                    target_peer,
+                    ..RegionHeartbeatResponse::default()
+                };
+                (response, Some(error::to_wire(error)?))
+            }
+        };
+        Ok(Some(RegionHeartbeatResponse {
+            header: Some(self.header(error)),
+            ..response
+        }))
+    }
+}
+
+/// How often a key's region is looked for that nobody holds, and how long between two looks: clients take none for an answer.
+const GAP_LOOKS: u32 = 10;
+const GAP_PAUSE: std::time::Duration = std::time::Duration::from_millis(20);
+
+fn members(all: Vec<ferrite_pd::Member>, leader: Option<MemberId>) -> GetMembersResponse {
+    let member = |member: ferrite_pd::Member| Member {
+        name: member.name,
+        member_id: member.id,
+        peer_urls: member.peer_urls,
+        client_urls: member.client_urls,
+        binary_version: CLUSTER_VERSION.to_owned(),
+        ferrite_tso_frames: true,
+        ..Member::default()
+    };
+    let members: Vec<Member> = all.into_iter().map(member).collect();
+    let leader = leader.and_then(|leader| members.iter().find(|member| member.member_id == leader.0).cloned());
+    GetMembersResponse {
+        etcd_leader: leader.clone(),
+        leader,
+        members,
+        ..GetMembersResponse::default()
+    }
+}
+
+fn regions(infos: &[Arc<RegionInfo>]) -> Vec<Region> {
+    infos.iter().map(|info| found!(info => Region)).collect()
+}
+
+/// A limit of zero or less means none.
+fn limit_of(limit: i32) -> Option<usize> {
+    usize::try_from(limit).ok().filter(|&limit| limit > 0)
+}

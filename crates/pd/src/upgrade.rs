@@ -1,0 +1,53 @@
+//! Feature levels, which keep the state of all members identical during a rolling upgrade.
+//!
+//! An old member skips protobuf fields that it does not know. It would apply "advance the safe point of keyspace 7" to the whole
+//! cluster. The leader therefore proposes only what the replicated *feature level* allows. Every Raft message carries the highest
+//! level that its sender supports, and the leader raises the replicated level once all members support a higher one. From then on,
+//! members ignore messages from older binaries.
+//!
+//! | Level | Adds |
+//! |---|---|
+//! | 0 | Release 0.1.0 |
+//! | 1 | GC per keyspace, expiring GC takeovers, TSO gaps, rule batches and groups, label rules, the external timestamp |
+
+use proto::ferrite_pd::command::Kind as Command;
+use proto::ferrite_pd::schedule::Kind as Schedule;
+
+/// The highest level that this binary supports.
+pub const FEATURE_LEVEL: u32 = 1;
+
+/// Returns `command` in a form that all members at `level` apply identically, or `None` if there is no such form.
+pub(crate) fn restrict(mut command: Command, level: u32) -> Option<Command> {
+    if level >= 1 {
+        return Some(command);
+    }
+    match &mut command {
+        Command::SetExternalTs(_) => return None,
+        Command::Schedule(c) if matches!(c.kind, Some(Schedule::RuleBatch(_) | Schedule::LabelPatch(_))) => return None,
+        Command::ReserveTso(c) => c.gap = None,
+        Command::AdvanceGcSafePoint(c) => c.keyspace = None,
+        Command::AdvanceTxnSafePoint(c) => (c.keyspace, c.lease_seconds) = (None, 0),
+        Command::DropPin(c) => c.keyspace = None,
+        Command::PutPin(c) => {
+            c.keyspace = None;
+            c.pin.get_or_insert_default().scoped = false;
+        }
+        Command::PutServiceSafePoint(c) => {
+            (c.keyspace, c.lease_seconds) = (None, 0);
+            c.pin.get_or_insert_default().scoped = false;
+        }
+        Command::Init(_)
+        | Command::PutMember(_)
+        | Command::ChangeMember(_)
+        | Command::Bootstrap(_)
+        | Command::PutStore(_)
+        | Command::ReserveIds(_)
+        | Command::PutClusterConfig(_)
+        | Command::UpdateGcSafePoint(_)
+        | Command::Schedule(_)
+        | Command::Etcd(_)
+        | Command::CreateKeyspace(_)
+        | Command::RaiseFeatureLevel(_) => {}
+    }
+    Some(command)
+}

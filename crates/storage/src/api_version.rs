@@ -1,0 +1,32 @@
+//! The API version of a store.
+
+use serde::{Deserialize, Serialize};
+
+/// How keys and values of raw and transactional clients lie in a store. Belongs to the data: it is fixed at first start.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+pub enum ApiVersion {
+    /// Raw keys as they are, without time to live.
+    #[default]
+    #[serde(rename = "v1")]
+    #[value(name = "v1", alias = "1")]
+    V1,
+    /// Raw keys as they are, values with time to live.
+    #[serde(rename = "v1ttl")]
+    #[value(name = "v1ttl", alias = "1ttl")]
+    V1Ttl,
+    /// Keyspaces: every key starts with a mode and a keyspace; values with time to live.
+    #[serde(rename = "v2")]
+    #[value(name = "v2", alias = "2")]
+    V2,
+}
+
+impl ApiVersion {
+    /// As users write it.
+    pub fn name(self) -> &'static str {
+        match self {
+            ApiVersion::V1 => "v1",
+            ApiVersion::V1Ttl => "v1ttl",
+            ApiVersion::V2 => "v2",
+        }
+    }
+}

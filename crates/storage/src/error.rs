@@ -1,0 +1,242 @@
+//! The one place where errors become wire errors: what clients see, and so whether they retry, look the region up again or
+//! give up. Every `match` is exhaustive. Text from inside stays in the log.
+//!
+//! What clients make of it (the Rust, Go and Java clients agree unless noted):
+//! - `NotLeader` with a leader: try there at once; without: look up and back off. `StaleCommand`, `RegionNotFound`,
+//!   `EpochNotMatch`, `StoreNotMatch`, `MismatchPeerId`, `ReadIndexNotReady`, `RegionNotInitialized`: look up, back off, retry.
+//! - `ServerIsBusy`: back off for long, retry there. It is fatal to the Rust client, while Go goes round all copies without a pause
+//!   after a `StaleCommand`. So a full queue, which [`crate::raw`] has waited for already, is `StaleCommand` to a unary call, as Rust
+//!   makes them, and `ServerIsBusy` to a command of a batch ([`WireError::for_unary`]). A passed deadline, where nobody should retry,
+//!   is `ServerIsBusy` to all, with the text that Go looks for.
+//! - `UndeterminedResult` ends the request in Go; older clients do not know it and retry, which plain writes bear but a
+//!   compare-and-swap does not: there the outcome is told as text, which ends the request everywhere. A transaction's commands may
+//!   all be sent again.
+//! - Of a key's error one field is set, but `TxnLockNotFound`, which older clients look for in the text of `retryable`.
+
+use base::codec;
+use engine::kv;
+use net::limits::{ANSWERS_WAIT, TooMuch};
+use proto::errorpb;
+use proto::kvrpcpb::KeyError;
+use proto::metapb::Region;
+
+use crate::call::Act;
+use crate::raw;
+use crate::txn as transaction;
+use crate::txn::wire::key_error;
+
+/// What a client is told.
+#[derive(Clone, Debug, PartialEq)]
+pub enum WireError {
+    /// For the field `region_error`: clients act on it by themselves.
+    Region(Box<errorpb::Error>),
+    /// For the field `error`, or `abort` of a key's error: given to the user as it is.
+    Text(String),
+    /// For the field `error` or `errors` of a transaction's answer: clients resolve locks, begin anew, or give up.
+    Key(Box<KeyError>),
+}
+
+impl WireError {
+    /// What a unary call is told in place of this, where its clients understand something else.
+    pub fn for_unary(mut self) -> WireError {
+        if let WireError::Region(error) = &mut self
+            && error.server_is_busy.take_if(|busy| busy.reason != DEADLINE).is_some()
+        {
+            error.stale_command = Some(errorpb::StaleCommand {});
+        }
+        self
+    }
+}
+
+impl From<raw::Error> for WireError {
+    fn from(error: raw::Error) -> WireError {
+        of_raw(error)
+    }
+}
+
+impl From<transaction::Error> for WireError {
+    fn from(error: transaction::Error) -> WireError {
+        of_transaction(error)
+    }
+}
+
+/// Text of a deadline that passed; the Go client matches it.
+const DEADLINE: &str = "deadline is exceeded";
+const UNDETERMINED: &str = "result is undetermined: the write may or may not have taken place";
+
+/// The wire error of a raw request. Logs what an operator must know of.
+pub fn of_raw(error: raw::Error) -> WireError {
+    use raw::Error as E;
+    match error {
+        E::Region { act, source } => of_region(source, act),
+        E::TooMuch(TooMuch::Answers) => answers_wait(),
+        E::Engine(ref source) => {
+            tracing::error!(error = %base::log::chain(source), "read storage engine");
+            match source {
+                engine::Error::Corrupt { .. } => {
+                    WireError::Text(format!("{error}: its data is damaged; see the store's log for the location"))
+                }
+                _ => WireError::Text(error.to_string()),
+            }
+        }
+        E::Damaged { what } => {
+            tracing::error!(what, "stored data is damaged or of another API version");
+            WireError::Text(error.to_string())
+        }
+        E::ApiVersion { .. }
+        | E::KeyMode
+        | E::Cf
+        | E::TooMuch(_)
+        | E::RangeTurned
+        | E::TtlNotEnabled
+        | E::TtlCount { .. }
+        | E::ChecksumAlgorithm(_) => WireError::Text(error.to_string()),
+    }
+}
+
+/// The wire error of a transaction's request.
+pub fn of_transaction(error: transaction::Error) -> WireError {
+    use transaction::Error as E;
+    match error {
+        E::Txn(txn::Error::Region { proposed, source }) => of_region_of_transaction(source, proposed),
+        E::Txn(error) => WireError::Key(Box::new(key_error(error))),
+        E::TooMuch(TooMuch::Answers) => answers_wait(),
+        // Programs look for the first word.
+        E::TooMuch(TooMuch::Key(_)) => WireError::Text(format!("KeyTooLarge: {error}")),
+        E::ApiVersion { .. } | E::NoTransactions | E::KeyMode | E::TooMuch(_) | E::RangeTurned => {
+            WireError::Text(error.to_string())
+        }
+    }
+}
+
+fn answers_wait() -> WireError {
+    of_region(kv::Error::Busy { reason: ANSWERS_WAIT }, Act::Read)
+}
+
+/// As a write that may be sent again; before anything was proposed, a passed deadline is only a reason to look for another leader.
+fn of_region_of_transaction(source: kv::Error, proposed: bool) -> WireError {
+    // TiKV's clients fail on a boundary that they cannot decode. Without it they ask PD, which fences raw boundaries off.
+    let is_decodable = |region: &Region| {
+        [&region.start_key, &region.end_key]
+            .into_iter()
+            .all(|key| codec::is_decodable_boundary(key))
+    };
+    let source = match source {
+        kv::Error::EpochNotMatch { current } if !current.iter().all(is_decodable) => {
+            kv::Error::EpochNotMatch { current: Vec::new() }
+        }
+        kv::Error::KeyNotInRegion { region, .. } if !is_decodable(&region) => kv::Error::EpochNotMatch { current: Vec::new() },
+        source => source,
+    };
+    match (source, proposed) {
+        (kv::Error::Deadline, false) => of_region(kv::Error::StaleCommand, Act::Read),
+        (source, false) => of_region(source, Act::Read),
+        (source, true) => of_region(source, Act::Write),
+    }
+}
+
+/// The wire error of a region that did not serve while `act` was under way.
+pub fn of_region(error: kv::Error, act: Act) -> WireError {
+    use kv::Error as E;
+    let mut wire = errorpb::Error {
+        message: error.to_string(),
+        ..Default::default()
+    };
+    match error {
+        E::NotLeader { region, leader } => {
+            wire.not_leader = Some(errorpb::NotLeader {
+                region_id: region.0,
+                leader,
+            })
+        }
+        E::RegionNotFound { region } => wire.region_not_found = Some(errorpb::RegionNotFound { region_id: region.0 }),
+        E::EpochNotMatch { current } => {
+            wire.epoch_not_match = Some(errorpb::EpochNotMatch {
+                current_regions: current,
+            })
+        }
+        E::KeyNotInRegion { key, region } => {
+            let (start_key, end_key) = (region.start_key, region.end_key);
+            wire.key_not_in_region = Some(errorpb::KeyNotInRegion {
+                key,
+                region_id: region.id,
+                start_key,
+                end_key,
+            });
+        }
+        E::StoreNotMatch { wanted, actual } => {
+            wire.store_not_match = Some(errorpb::StoreNotMatch {
+                request_store_id: wanted,
+                actual_store_id: actual,
+            });
+        }
+        E::MismatchPeer { wanted, actual } => {
+            wire.mismatch_peer_id = Some(errorpb::MismatchPeerId {
+                request_peer_id: wanted,
+                store_peer_id: actual,
+            });
+        }
+        E::EntryTooLarge { region, size, .. } => {
+            wire.raft_entry_too_large = Some(errorpb::RaftEntryTooLarge {
+                region_id: region.0,
+                entry_size: size,
+            });
+        }
+        E::NotInitialized { region } => {
+            wire.region_not_initialized = Some(errorpb::RegionNotInitialized { region_id: region.0 });
+        }
+        E::ReadIndexNotReady { region } => {
+            let reason = String::new();
+            wire.read_index_not_ready = Some(errorpb::ReadIndexNotReady {
+                reason,
+                region_id: region.0,
+            });
+        }
+        E::DataIsNotReady { region, peer, safe_ts } => {
+            wire.data_is_not_ready = Some(errorpb::DataIsNotReady {
+                region_id: region.0,
+                peer_id: peer.0,
+                safe_ts: safe_ts.0,
+            });
+        }
+        E::Merging { region } => {
+            wire.proposal_in_merging_mode = Some(errorpb::ProposalInMergingMode { region_id: region.0 });
+        }
+        E::DiskFull { store } => {
+            wire.disk_full = Some(errorpb::DiskFull {
+                store_id: vec![store],
+                reason: String::new(),
+            });
+        }
+        E::Busy { reason } => wire.server_is_busy = Some(busy(reason)),
+        E::StaleCommand => match act {
+            Act::Read | Act::Write => wire.stale_command = Some(errorpb::StaleCommand {}),
+            Act::Swap => return WireError::Text(UNDETERMINED.into()),
+        },
+        E::Deadline => match act {
+            Act::Read => wire.server_is_busy = Some(busy(DEADLINE)),
+            Act::Write => wire.undetermined_result = Some(undetermined()),
+            Act::Swap => return WireError::Text(UNDETERMINED.into()),
+        },
+        // Another store will lead soon.
+        E::Shutdown => match act {
+            Act::Read => wire.stale_command = Some(errorpb::StaleCommand {}),
+            Act::Write => wire.undetermined_result = Some(undetermined()),
+            Act::Swap => return WireError::Text(UNDETERMINED.into()),
+        },
+    }
+    WireError::Region(Box::new(wire))
+}
+
+fn busy(reason: &str) -> errorpb::ServerIsBusy {
+    errorpb::ServerIsBusy {
+        reason: reason.into(),
+        ..Default::default()
+    }
+}
+
+fn undetermined() -> errorpb::UndeterminedResult {
+    errorpb::UndeterminedResult {
+        message: UNDETERMINED.into(),
+    }
+}

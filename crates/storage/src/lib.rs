@@ -1,0 +1,9 @@
+//! Raw and transactional request logic over [`engine::kv::Kv`]: validation, reads, follower reads, commands and GC.
+
+mod api_version;
+pub mod call;
+pub mod error;
+pub mod raw;
+pub mod txn;
+
+pub use api_version::ApiVersion;

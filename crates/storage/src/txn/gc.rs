@@ -1,0 +1,131 @@
+//! Collects old versions up to the placement driver's gc safe point: tells the engine's compactions of it, and drives [`Worker`] over the
+//! regions that this store leads.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::MonoTime;
+use futures::future::BoxFuture;
+use tokio::sync::watch;
+use tracing::info;
+use txn::gc::{Effects, Event, Led, SafePoints, Worker};
+
+use super::Txn;
+
+/// How often the placement driver is asked how far to go.
+const POLL: Duration = Duration::from_secs(3);
+/// One slice takes milliseconds; whoever waits longer for room and latches tries again.
+const SLICE_WAIT: Duration = Duration::from_secs(10);
+
+/// Where the collector learns what to do.
+pub trait Source: Send + Sync + 'static {
+    /// The cluster's GC safe points; zero if they are not known now.
+    fn safe_point(&self) -> BoxFuture<'_, SafePoints>;
+    /// Regions led here.
+    fn regions(&self) -> Vec<Led>;
+}
+
+/// Collects until aborted.
+pub async fn run(txn: Arc<Txn>, source: Arc<dyn Source>) {
+    let (told, mut known) = watch::channel(SafePoints::default());
+    let follow = follow(&txn, &*source, told);
+    let collect = async {
+        let mut worker = Worker::default();
+        while let Ok(safe_point) = known
+            .wait_for(|safe_point| worker.wants(safe_point))
+            .await
+            .map(|known| known.clone())
+        {
+            round(&txn, &mut worker, safe_point, source.regions()).await;
+        }
+    };
+    tokio::join!(follow, collect);
+}
+
+/// Asks for the safe point, also while a round runs.
+async fn follow(txn: &Txn, source: &dyn Source, told: watch::Sender<SafePoints>) {
+    let mut polls = tokio::time::interval(POLL);
+    polls.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        polls.tick().await;
+        let safe_point = source.safe_point().await;
+        if safe_point.exceeds(&told.borrow()) {
+            txn.concurrency.collected().raise_each(&safe_point);
+            txn::gc::filter(&*txn.engine, safe_point.clone());
+            told.send_replace(safe_point);
+        }
+    }
+}
+
+/// Goes once over `regions`.
+async fn round(txn: &Txn, worker: &mut Worker, safe_point: SafePoints, regions: Vec<Led>) {
+    let (before, lowest) = (worker.counts(), safe_point.lowest());
+    let mut event = Event::SafePoint { safe_point, regions };
+    loop {
+        let Effects { submit, wake_at } = worker.step(MonoTime::now(), event);
+        event = if let Some((ctx, command)) = submit {
+            Event::Answer(txn.submit(ctx, command, MonoTime::now() + SLICE_WAIT).await)
+        } else if let Some(at) = wake_at {
+            tokio::time::sleep(at.since(MonoTime::now())).await;
+            Event::Tick
+        } else {
+            break;
+        };
+    }
+    let deleted = worker.counts().deleted - before.deleted;
+    if deleted > 0 {
+        info!(safe_point = lowest.0, deleted, "collected old versions");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base::Ts;
+    use bytes::Bytes;
+    use engine::kv::{self, Kv, MemKv, Modify, memory};
+    use engine::{Cf, keys};
+    use txn::{Key, Write, WriteKind};
+
+    use super::*;
+    use crate::txn::tests::over;
+
+    /// More versions than fit into one slice, and a store that is busy at first.
+    #[tokio::test]
+    async fn a_round_leaves_what_the_safe_point_sees() {
+        let memory = Arc::new(MemKv::whole());
+        let put = |ts: u64| Write::new(WriteKind::Put, Ts(ts), Some(Bytes::from_static(b"v"))).encode();
+        for name in 0..3000u32 {
+            let key = Key::from_user(&name.to_be_bytes());
+            let change = |ts: u64| Modify::Put {
+                cf: Cf::Write,
+                key: key.at(Ts(ts)),
+                value: put(ts - 1),
+            };
+            let reply = Box::new(|outcome: Result<(), _>| outcome.expect("serves"));
+            memory.write(
+                &memory::context(1),
+                vec![change(20), change(40), change(60)],
+                MonoTime(u64::MAX),
+                reply,
+            );
+        }
+        let busy = || kv::Error::Busy { reason: "test" };
+        memory.fail_next([busy(), busy()]);
+        let txn = over(memory.clone());
+        let mut worker = Worker::default();
+        let led = Led {
+            ctx: memory::context(1),
+            applied: 0,
+        };
+        round(&txn, &mut worker, Ts(50).into(), vec![led]).await;
+        let mut cursor = memory.engine().snapshot().cursor(Cf::Write, b"", b"").expect("memory");
+        let mut left = Vec::new();
+        while let Some((key, _)) = cursor.next().expect("memory") {
+            let (_, ts) = Key::split(&key.slice(keys::data_key(b"").len()..)).expect("versioned");
+            left.push(ts.0);
+        }
+        assert_eq!((left.len(), worker.counts().deleted), (6000, 3000));
+        assert!(left.chunks(2).all(|of_key| of_key == [60, 40]));
+        assert!(!worker.wants(&Ts(50).into()) && worker.wants(&Ts(51).into()));
+    }
+}

@@ -1,0 +1,182 @@
+//! Checks that the timestamps in requests were issued by PD.
+//!
+//! A read raises the store's `max_ts`, and async commit and 1PC commit above it. A read from the future would therefore push later
+//! commits beyond the snapshots of all other clients. The store samples the TSO periodically and extrapolates with its monotonic
+//! clock. A timestamp beyond that estimate is compared with a fresh one from PD:
+//!
+//! - If PD has issued it, the request is served as usual.
+//! - If it is at most [`DRIFT_MAX`] ahead, the request is served, but raises `max_ts` only to PD's timestamp. Such a read is not
+//!   repeatable in any case, because 2PC can still commit below it.
+//! - Otherwise the request is rejected.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use base::{MonoTime, Ts, WallTime};
+use engine::kv;
+use parking_lot::Mutex;
+use txn::concurrency::Concurrency;
+
+use super::Timestamps;
+
+/// How far a request's timestamp may be ahead of PD. TiKV's `storage.max-ts.max-drift` has the same default.
+const DRIFT_MAX: Duration = Duration::from_secs(60);
+/// Added to the estimate, so that issued timestamps rarely cost a round trip. TiKV's PD advances its TSO in steps of this size.
+const SLACK: Duration = Duration::from_millis(50);
+const SAMPLE_EVERY: Duration = Duration::from_secs(5);
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// One per store.
+pub(super) struct Horizon {
+    concurrency: Arc<Concurrency>,
+    timestamps: Timestamps,
+    sample: Mutex<Option<Sample>>,
+    /// The time and result of the latest query of PD. Held during a query, so that concurrent requests share the next one.
+    query: tokio::sync::Mutex<(MonoTime, Option<Ts>)>,
+}
+
+#[derive(Clone, Copy)]
+struct Sample {
+    ts: Ts,
+    /// Taken before PD issued `ts`.
+    asked: MonoTime,
+}
+
+impl Horizon {
+    /// Starts sampling on the current runtime, until the result is dropped.
+    pub fn start(concurrency: Arc<Concurrency>, timestamps: Timestamps) -> Arc<Horizon> {
+        // Enables the cap on `max_ts`.
+        concurrency.raise_horizon(Ts(1));
+        let horizon = Arc::new(Horizon {
+            concurrency,
+            timestamps,
+            sample: Mutex::default(),
+            query: tokio::sync::Mutex::default(),
+        });
+        tokio::spawn(keep_sampling(Arc::downgrade(&horizon)));
+        horizon
+    }
+
+    /// Checks the greatest timestamp of a request. Call it before the request raises `max_ts`.
+    pub async fn admit(&self, ts: Ts) -> txn::Result<()> {
+        if ts <= self.concurrency.horizon() {
+            return Ok(());
+        }
+        let arrived = MonoTime::now();
+        if self.estimate(arrived).is_some_and(|estimate| ts <= estimate) {
+            self.concurrency.raise_horizon(ts);
+            return Ok(());
+        }
+        // Boxed: it is rare, and every request would carry its size.
+        Box::pin(self.verify(ts, arrived)).await
+    }
+
+    async fn verify(&self, ts: Ts, arrived: MonoTime) -> txn::Result<()> {
+        if let Some(issued) = self.query(arrived).await {
+            let limit = later(issued, DRIFT_MAX);
+            return (ts <= limit).then_some(()).ok_or(txn::Error::TsTooLarge { ts, limit });
+        }
+        // Without PD, a plausible timestamp must count as issued, or a valid read would not be repeatable.
+        let estimate = self.estimate(arrived).unwrap_or_else(|| Ts::compose(WallTime::now().0, 0));
+        if ts <= later(estimate, DRIFT_MAX) {
+            self.concurrency.raise_horizon(ts);
+            return Ok(());
+        }
+        Err(txn::Error::Region {
+            proposed: false,
+            source: kv::Error::Busy {
+                reason: "PD is unreachable, so the request's timestamp cannot be verified",
+            },
+        })
+    }
+
+    /// A timestamp that PD has probably not passed at `now`.
+    fn estimate(&self, now: MonoTime) -> Option<Ts> {
+        let sample = *self.sample.lock();
+        sample.map(|sample| later(sample.ts, now.since(sample.asked) + SLACK))
+    }
+
+    /// A timestamp that PD issued after `since`.
+    async fn query(&self, since: MonoTime) -> Option<Ts> {
+        let mut latest = self.query.lock().await;
+        if latest.0 <= since {
+            let asked = MonoTime::now();
+            let issued = (self.timestamps)(asked + SAMPLE_TIMEOUT).await;
+            if let Some(ts) = issued {
+                *self.sample.lock() = Some(Sample { ts, asked });
+                // Stores compute commit timestamps a few logical ticks above issued ones, and clients may read at those.
+                self.concurrency.raise_horizon(later(ts, Duration::from_millis(1)));
+            }
+            *latest = (asked, issued);
+        }
+        latest.1
+    }
+}
+
+fn later(ts: Ts, by: Duration) -> Ts {
+    Ts(ts.0.saturating_add(Ts::compose(by.as_millis() as u64, 0).0))
+}
+
+async fn keep_sampling(horizon: Weak<Horizon>) {
+    while let Some(horizon) = horizon.upgrade() {
+        horizon.query(MonoTime::now()).await;
+        drop(horizon);
+        tokio::time::sleep(SAMPLE_EVERY).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use futures::FutureExt;
+
+    use super::*;
+
+    const NOW_MS: u64 = 1_000_000_000;
+
+    fn seconds_ahead(seconds: u64) -> Ts {
+        Ts::compose(NOW_MS + seconds * 1000, 0)
+    }
+
+    /// A horizon that has sampled a PD whose answer the caller controls.
+    async fn horizon() -> (Arc<Horizon>, Arc<Mutex<Option<Ts>>>) {
+        let pd = Arc::new(Mutex::new(Some(seconds_ahead(0))));
+        let answer = pd.clone();
+        let concurrency = Arc::new(Concurrency::new(Ts(0), Default::default()));
+        let horizon = Horizon::start(concurrency, Arc::new(move |_| ready(*answer.lock()).boxed()));
+        tokio::task::yield_now().await;
+        (horizon, pd)
+    }
+
+    /// The store's `max_ts` after a read at `ts`.
+    async fn read(horizon: &Horizon, ts: Ts) -> txn::Result<Ts> {
+        horizon.admit(ts).await?;
+        horizon.concurrency.raise_max_ts(ts);
+        Ok(horizon.concurrency.max_ts())
+    }
+
+    #[tokio::test]
+    async fn a_future_read_never_raises_max_ts_beyond_pd() {
+        let (horizon, _pd) = horizon().await;
+        assert_eq!(read(&horizon, seconds_ahead(50)).await.unwrap().physical_ms(), NOW_MS + 1);
+        let rejected = read(&horizon, seconds_ahead(1800)).await;
+        assert!(matches!(rejected, Err(txn::Error::TsTooLarge { .. })), "{rejected:?}");
+    }
+
+    #[tokio::test]
+    async fn timestamps_are_accepted_after_the_tso_jumps() {
+        let (horizon, pd) = horizon().await;
+        *pd.lock() = Some(seconds_ahead(7200));
+        assert_eq!(read(&horizon, seconds_ahead(7200)).await.unwrap(), seconds_ahead(7200));
+    }
+
+    #[tokio::test]
+    async fn without_pd_plausible_reads_are_served_and_others_are_retried() {
+        let (horizon, pd) = horizon().await;
+        *pd.lock() = None;
+        assert_eq!(read(&horizon, seconds_ahead(50)).await.unwrap(), seconds_ahead(50));
+        let deferred = read(&horizon, seconds_ahead(1800)).await;
+        assert!(matches!(deferred, Err(txn::Error::Region { .. })), "{deferred:?}");
+    }
+}

@@ -1,0 +1,387 @@
+//! Transactions on the regions of one store: what stands between the service and [`txn`].
+//!
+//! Requests come from `tikv_service` with keys as clients sent them ([`keys`] checks and encodes them). Commands go through the
+//! [`Scheduler`](txn::scheduler::Scheduler), which `shell` drives; reads go past it ([`read`]). Both meet in [`Concurrency`]. Waits for
+//! locks are told the detector of deadlocks, which may be on another store ([`deadlock`]). Old versions are collected by [`gc`].
+//! Not here: what commands do, which is `txn`'s, and wire errors, which are [`crate::error`]'s.
+
+mod admin;
+pub mod deadlock;
+pub mod gc;
+mod horizon;
+pub mod keys;
+pub mod read;
+pub mod replica;
+mod shell;
+pub mod wire;
+
+use std::sync::Arc;
+
+use base::{MonoTime, RegionId, Ts};
+use engine::Engine;
+use engine::kv::{self, Kv};
+use futures::future::BoxFuture;
+use net::limits::TooMuch;
+use proto::deadlock::WaitForEntry;
+use proto::metapb::Region;
+use tokio::sync::oneshot;
+use tracing::debug;
+use txn::concurrency::Concurrency;
+use txn::scheduler::{Config, Event, InMemory};
+use txn::{Command, Error as TxnError, Output};
+
+use crate::ApiVersion;
+use crate::call::Call;
+use horizon::Horizon;
+use keys::Keys;
+use shell::Shell;
+
+/// Why a transaction's request was not served.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error(transparent)]
+    Txn(#[from] TxnError),
+    #[error("store holds data of API {store}, but the request uses API version {request}")]
+    ApiVersion { store: &'static str, request: i32 },
+    #[error("a store with API V1TTL does not support transactions")]
+    NoTransactions,
+    #[error("key is not a transactional key: API V2 requires the prefix `x` and a three-byte keyspace id")]
+    KeyMode,
+    #[error(transparent)]
+    TooMuch(#[from] TooMuch),
+    #[error("range ends before it starts")]
+    RangeTurned,
+}
+
+pub type Result<T> = std::result::Result<T, Error>;
+
+/// Gives a timestamp that the TSO gave after it was asked; `None` when it did not answer by then.
+pub type Timestamps = Arc<dyn Fn(MonoTime) -> BoxFuture<'static, Option<Ts>> + Send + Sync>;
+
+/// What transactions run on.
+pub struct Parts {
+    pub kv: Arc<dyn Kv>,
+    /// Under the regions of this store, for what goes past regions.
+    pub engine: Arc<dyn Engine>,
+    /// All stores of a cluster have the same, for good.
+    pub api: ApiVersion,
+    pub timestamps: Timestamps,
+    pub detectors: Arc<dyn deadlock::Detectors>,
+    pub leaders: Arc<dyn replica::Leaders>,
+    pub scheduler: Config,
+    pub safe_point: txn::gc::SafePoint,
+}
+
+/// Transactions of one store.
+pub struct Txn {
+    kv: Arc<dyn Kv>,
+    engine: Arc<dyn Engine>,
+    api: ApiVersion,
+    concurrency: Arc<Concurrency>,
+    horizon: Arc<Horizon>,
+    shell: Arc<Shell>,
+    deadlocks: Arc<deadlock::Deadlocks>,
+    timestamps: Timestamps,
+    leaders: Arc<dyn replica::Leaders>,
+    safe_times: replica::SafeTimes,
+}
+
+impl Txn {
+    /// Call it on the runtime that shall carry the work.
+    pub fn new(parts: Parts) -> Txn {
+        // What an earlier process read at is below the timestamp that each region asks the TSO for before its first async commit.
+        let concurrency = Arc::new(Concurrency::new(Ts(0), parts.safe_point));
+        let deadlocks = Arc::new(deadlock::Deadlocks::new(parts.detectors));
+        let (waits, inbox) = deadlock::queue();
+        let shell = Shell::start(
+            parts.kv.clone(),
+            concurrency.clone(),
+            parts.timestamps.clone(),
+            waits,
+            parts.scheduler,
+        );
+        tokio::spawn(deadlock::run(deadlocks.clone(), inbox, Arc::downgrade(&shell)));
+        Txn {
+            kv: parts.kv,
+            engine: parts.engine,
+            api: parts.api,
+            horizon: Horizon::start(concurrency.clone(), parts.timestamps.clone()),
+            concurrency,
+            shell,
+            deadlocks,
+            timestamps: parts.timestamps,
+            leaders: parts.leaders,
+            safe_times: replica::SafeTimes::default(),
+        }
+    }
+
+    /// The keys that a call may name.
+    pub fn keys(&self, call: &Call) -> Result<Keys> {
+        Keys::of(self.api, call.version)
+    }
+
+    /// Notes a read at `ts`.
+    async fn note_read(&self, ts: Ts) -> Result<()> {
+        if ts != Ts::MAX {
+            self.horizon.admit(ts).await?;
+            self.concurrency.raise_max_ts(ts);
+        }
+        Ok(())
+    }
+
+    /// Runs a command on the call's region. It goes on when the caller no longer waits.
+    pub async fn run(&self, call: &Call, command: Command) -> Result<Output> {
+        self.horizon.admit(command.greatest_ts()).await?;
+        Ok(self.submit(call.ctx.clone(), command, call.deadline).await?)
+    }
+
+    /// Runs a command on a region, whoever wants it.
+    async fn submit(&self, ctx: kv::Context, command: Command, deadline: MonoTime) -> txn::Result<Output> {
+        let (answer, answered) = oneshot::channel();
+        self.shell.on(Event::Submit {
+            ctx,
+            command,
+            deadline,
+            reply: Box::new(move |outcome| drop(answer.send(outcome))),
+        });
+        let stopped = TxnError::Region {
+            proposed: true,
+            source: kv::Error::Shutdown,
+        };
+        answered.await.unwrap_or(Err(stopped))
+    }
+
+    /// Writes the pessimistic locks that are kept in memory of a region which is led here, and keeps no more for a while. Those that could not be
+    /// written by `deadline` may be lost, which transactions notice only if another writes the key.
+    pub async fn store_locks(&self, region: &Region, deadline: MonoTime) {
+        let ctx = kv::Context {
+            region: RegionId(region.id),
+            epoch: region.region_epoch.unwrap_or_default(),
+            ..kv::Context::default()
+        };
+        let stored = self.submit(ctx, Command::StoreLocks { keys: Vec::new() }, deadline).await;
+        if let Err(error) = stored {
+            debug!(region_id = region.id, error = %base::log::chain(&error), "pessimistic locks in memory may be lost");
+        }
+    }
+
+    /// Pessimistic locks that are kept in memory.
+    fn memory_locks(&self, call: &Call, start: &[u8], end: &[u8]) -> InMemory {
+        self.shell
+            .look(|scheduler| scheduler.memory_locks(call.ctx.region, start, end))
+    }
+
+    /// Who waits for whose lock on this store.
+    pub fn waits(&self) -> Vec<WaitForEntry> {
+        let waits = self.shell.look(|scheduler| scheduler.waits());
+        waits.into_iter().map(wire::wait_entry).collect()
+    }
+
+    /// The detector's part on this store, and the way to it.
+    pub fn deadlocks(&self) -> &Arc<deadlock::Deadlocks> {
+        &self.deadlocks
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+    use std::time::Duration;
+
+    use base::WallTime;
+    use bytes::Bytes;
+    use engine::Cf;
+    use engine::kv::{MemKv, Modify, memory};
+    use futures::FutureExt;
+    use txn::mvcc::{Isolation, ReadOptions};
+    use txn::{Key, Lock, LockKind, Write, WriteKind};
+
+    use super::*;
+
+    struct Nowhere;
+
+    impl deadlock::Detectors for Nowhere {
+        fn here(&self) -> Option<(base::RegionId, u64)> {
+            None
+        }
+
+        fn there(&self) -> BoxFuture<'static, Option<String>> {
+            ready(None).boxed()
+        }
+    }
+
+    /// Transactions over one region in memory, without a cluster around.
+    pub fn over(kv: Arc<MemKv>) -> Txn {
+        timed(kv, Arc::new(|_| ready(Some(Ts(1))).boxed()))
+    }
+
+    fn timed(kv: Arc<MemKv>, timestamps: Timestamps) -> Txn {
+        Txn::new(Parts {
+            safe_point: Default::default(),
+            engine: kv.engine().clone(),
+            kv,
+            api: ApiVersion::V1,
+            timestamps,
+            detectors: Arc::new(Nowhere),
+            leaders: Arc::new(replica::NoLeaders),
+            scheduler: Config::default(),
+        })
+    }
+
+    fn call(time: Duration) -> Call {
+        let now = MonoTime::now();
+        Call {
+            ctx: memory::context(1),
+            version: 0,
+            stale: false,
+            now,
+            wall: WallTime::now(),
+            deadline: now + time,
+        }
+    }
+
+    #[tokio::test]
+    async fn a_scan_of_deleted_keys_ends_at_its_deadline() {
+        let memory = Arc::new(MemKv::whole());
+        let deleted = (0..1000u32).map(|name| Modify::Put {
+            cf: Cf::Write,
+            key: Key::from_user(&name.to_be_bytes()).at(Ts(2)),
+            value: Write::new(WriteKind::Delete, Ts(1), None).encode(),
+        });
+        let reply = Box::new(|outcome: std::result::Result<(), _>| outcome.expect("serves"));
+        memory.write(&memory::context(1), deleted.collect(), MonoTime(u64::MAX), reply);
+        let txn = over(memory);
+        let scan = |end: u32| read::Scan {
+            start: Bytes::from_static(b"\0"),
+            end: Bytes::copy_from_slice(&end.to_be_bytes()),
+            limit: 1,
+            key_only: false,
+            reverse: false,
+            sample_step: 0,
+        };
+        let late = call(Duration::ZERO);
+        let few = txn.scan(&late, scan(10), ReadOptions::snapshot(Ts(5))).await;
+        assert_eq!(few.expect("does not look at the clock"), []);
+        let many = txn.scan(&late, scan(1000), ReadOptions::snapshot(Ts(5))).await;
+        assert!(
+            matches!(
+                many,
+                Err(Error::Txn(TxnError::Region {
+                    source: kv::Error::Deadline,
+                    ..
+                }))
+            ),
+            "{many:?}"
+        );
+    }
+
+    /// Whether a get (0), a batch get (1) or a scan of the key `k` at `ts` is told of a lock.
+    async fn read_by(way: usize, txn: &Txn, ts: u64) -> bool {
+        let (call, options) = (call(Duration::from_secs(20)), ReadOptions::snapshot(Ts(ts)));
+        let key = Bytes::from_static(b"k");
+        let scan = read::Scan {
+            start: key.clone(),
+            end: Bytes::from_static(b"l"),
+            limit: 1,
+            key_only: false,
+            reverse: false,
+            sample_step: 0,
+        };
+        let pairs = match way {
+            0 => txn.get(&call, key, options).await.map(|_| Vec::new()),
+            1 => txn.batch_get(&call, vec![key], options, false).await,
+            _ => txn.scan(&call, scan, options).await,
+        };
+        match pairs {
+            Ok(pairs) => pairs
+                .iter()
+                .any(|pair| pair.error.as_ref().is_some_and(|error| error.locked.is_some())),
+            Err(Error::Txn(TxnError::Locked(_))) => true,
+            Err(error) => panic!("way {way}: {error}"),
+        }
+    }
+
+    /// Snapshot isolation beside async commits stands on both, and the simulator has a way of its own to read.
+    #[tokio::test]
+    async fn every_read_pushes_later_commits_and_meets_locks_in_memory() {
+        for way in 0..3 {
+            let txn = over(Arc::new(MemKv::whole()));
+            assert!(!read_by(way, &txn, 50).await);
+            let lock = Lock::new(LockKind::Put, Bytes::from_static(b"k"), Ts(10), 1000);
+            let (commit_ts, held) = txn.concurrency.lock_keys(vec![(Key::from_user(b"k"), lock)], Ts(0));
+            assert_eq!(commit_ts, Ts(51), "way {way}");
+            assert!(!read_by(way, &txn, 50).await, "way {way}: it commits later");
+            assert!(read_by(way, &txn, 51).await, "way {way}");
+            drop(held);
+            assert!(!read_by(way, &txn, 51).await, "way {way}");
+        }
+    }
+
+    /// Their stores may not have heard of it.
+    #[tokio::test]
+    async fn replicas_are_refused_what_is_collected() {
+        let txn = over(Arc::new(MemKv::whole()));
+        txn.concurrency.collected().raise(Ts(50));
+        let call = call(Duration::from_secs(20));
+        let refused = txn.read_index(&call, &ReadOptions::snapshot(Ts(49)), Vec::new()).await;
+        assert!(
+            matches!(refused, Err(Error::Txn(TxnError::TsCollected { .. }))),
+            "{refused:?}"
+        );
+        for ts in [Ts(50), Ts(0)] {
+            let index = txn.read_index(&call, &ReadOptions::snapshot(ts), Vec::new()).await;
+            index.expect("all of it is there, or no time is named");
+        }
+    }
+
+    fn stale(ts: u64) -> ReadOptions {
+        ReadOptions {
+            isolation: Isolation::ReadCommitted,
+            ..ReadOptions::snapshot(Ts(ts))
+        }
+    }
+
+    #[tokio::test]
+    async fn the_leader_serves_stale_reads_without_the_placement_driver() {
+        let memory = Arc::new(MemKv::whole());
+        let away = |deadline: MonoTime| async move {
+            tokio::time::sleep(deadline.since(MonoTime::now())).await;
+            None
+        };
+        let txn = timed(memory.clone(), Arc::new(move |deadline| away(deadline).boxed()));
+        let mut call = call(Duration::from_secs(2));
+        call.stale = true;
+        let get = async |ts| txn.get(&call, Bytes::from_static(b"k"), stale(ts)).await;
+        assert!(get(5).await.expect("is served").is_none());
+        assert_eq!(txn.store_safe_ts(), Ts(5));
+
+        let leader = Some(proto::metapb::Peer::default());
+        let region = base::RegionId(1);
+        memory.fail_next([kv::Error::NotLeader { region, leader }]);
+        let refused = get(6).await.expect_err("the leader does not answer");
+        assert!(
+            matches!(
+                refused,
+                Error::Txn(TxnError::Region {
+                    source: kv::Error::DataIsNotReady { .. },
+                    ..
+                })
+            ),
+            "clients then go to the leader: {refused:?}"
+        );
+    }
+
+    #[tokio::test]
+    async fn locks_of_one_region_do_not_hold_the_time_of_others_back() {
+        let regions = vec![memory::region(1, b"", b"m"), memory::region(2, b"m", b"")];
+        let memory = MemKv::new(Arc::new(engine::MemEngine::new()), base::StoreId(1), regions);
+        let txn = timed(Arc::new(memory), Arc::new(|_| ready(Some(Ts(100))).boxed()));
+        let lock = Lock::new(LockKind::Put, Bytes::from_static(b"a"), Ts(1), 1000);
+        let (_, _held) = txn.concurrency.lock_keys(vec![(Key::from_user(b"a"), lock)], Ts(0));
+        let mut call = call(Duration::ZERO);
+        let stuck = txn.safe_time(&call).await;
+        assert!(matches!(stuck, Err(Error::Txn(TxnError::Locked(_)))), "{stuck:?}");
+        call.ctx = memory::context(2);
+        assert_eq!(txn.safe_time(&call).await.expect("nothing is in its way").safe_ts, Ts(100));
+    }
+}

@@ -1,0 +1,142 @@
+//! Converts transaction errors to the `KeyError` of the wire.
+
+use proto::deadlock;
+use proto::kvrpcpb::{self as wire, KeyError};
+use txn::command::Assertion;
+use txn::error::ConflictReason;
+
+/// What a client is told of one key. Logs what an operator must know of.
+pub fn key_error(error: txn::Error) -> KeyError {
+    let text = error.to_string();
+    try_key_error(error, text).unwrap_or_else(|damaged| {
+        tracing::error!(error = %base::log::chain(&damaged), "stored data is damaged");
+        abort(damaged.to_string())
+    })
+}
+
+pub fn abort(text: String) -> KeyError {
+    KeyError {
+        abort: text,
+        ..Default::default()
+    }
+}
+
+/// Errors when a key of the error is not an encoded one.
+fn try_key_error(error: txn::Error, text: String) -> txn::Result<KeyError> {
+    use txn::Error as E;
+    let mut told = KeyError::default();
+    match error {
+        E::Locked(locked) => told.locked = Some(Box::new(super::lock_info(&locked)?)),
+        E::PrimaryMismatch(locked) => {
+            let lock_info = Some(Box::new(super::lock_info(&locked)?));
+            told.primary_mismatch = Some(wire::PrimaryMismatch { lock_info });
+        }
+        E::WriteConflict {
+            start_ts,
+            conflict_start_ts,
+            conflict_commit_ts,
+            key,
+            primary,
+            reason,
+        } => {
+            told.conflict = Some(wire::WriteConflict {
+                start_ts: start_ts.0,
+                conflict_ts: conflict_start_ts.0,
+                key: key.user()?,
+                primary,
+                conflict_commit_ts: conflict_commit_ts.0,
+                reason: conflict_reason(reason).into(),
+            });
+        }
+        E::AlreadyExists { key, .. } => told.already_exist = Some(wire::AlreadyExist { key: key.user()? }),
+        E::Deadlock { .. } => told.deadlock = Some(deadlock_of(error)?),
+        E::CommitTsExpired {
+            start_ts,
+            commit_ts,
+            min_commit_ts,
+            key,
+        } => {
+            told.commit_ts_expired = Some(wire::CommitTsExpired {
+                start_ts: start_ts.0,
+                attempted_commit_ts: commit_ts.0,
+                key: key.user()?,
+                min_commit_ts: min_commit_ts.0,
+            });
+        }
+        E::TxnNotFound { start_ts, key } => {
+            told.txn_not_found = Some(wire::TxnNotFound {
+                start_ts: start_ts.0,
+                primary_key: key.user()?,
+            });
+        }
+        E::TxnLockNotFound { key, .. } => {
+            told.txn_lock_not_found = Some(wire::TxnLockNotFound { key: key.user()? });
+            told.retryable = format!("TxnLockNotFound: {text}");
+        }
+        E::AssertionFailed {
+            start_ts,
+            key,
+            assertion,
+            existing_start_ts,
+            existing_commit_ts,
+        } => {
+            told.assertion_failed = Some(wire::AssertionFailed {
+                start_ts: start_ts.0,
+                key: key.user()?,
+                assertion: assertion_of(assertion).into(),
+                existing_start_ts: existing_start_ts.0,
+                existing_commit_ts: existing_commit_ts.0,
+            });
+        }
+        E::PessimisticLockNotFound { .. } => told.abort = format!("PessimisticLockNotFound: {text}"),
+        E::PessimisticLockRolledBack { .. } => told.abort = format!("PessimisticLockRolledBack: {text}"),
+        E::LockKindMismatch { .. } => told.abort = format!("LockTypeNotMatch: {text}"),
+        E::Committed { .. } => told.abort = format!("Committed: {text}"),
+        E::Invalid { .. } | E::TsTooLarge { .. } | E::TsCollected { .. } => told.abort = text,
+        E::Engine(_) | E::Damaged { .. } => return Err(error),
+        E::Region { .. } => unreachable!("a region's error is not a key's"),
+    }
+    Ok(told)
+}
+
+fn deadlock_of(error: txn::Error) -> txn::Result<wire::Deadlock> {
+    let txn::Error::Deadlock {
+        holder,
+        key,
+        deadlock_key_hash,
+        deadlock_key,
+        chain,
+        ..
+    } = error
+    else {
+        return Err(error);
+    };
+    let wait_chain: Vec<deadlock::WaitForEntry> = chain.into_iter().map(super::wait_entry).collect();
+    Ok(wire::Deadlock {
+        lock_ts: holder.0,
+        lock_key: key.user()?,
+        deadlock_key_hash,
+        wait_chain,
+        deadlock_key,
+    })
+}
+
+fn conflict_reason(reason: ConflictReason) -> wire::write_conflict::Reason {
+    use wire::write_conflict::Reason;
+    match reason {
+        ConflictReason::Optimistic => Reason::Optimistic,
+        ConflictReason::PessimisticRetry => Reason::PessimisticRetry,
+        ConflictReason::SelfRolledBack => Reason::SelfRolledBack,
+        ConflictReason::RcCheckTs => Reason::RcCheckTs,
+        ConflictReason::LazyUniquenessCheck => Reason::LazyUniquenessCheck,
+        ConflictReason::NotLockedKeyConflict => Reason::NotLockedKeyConflict,
+    }
+}
+
+fn assertion_of(assertion: Assertion) -> wire::Assertion {
+    match assertion {
+        Assertion::None => wire::Assertion::None,
+        Assertion::Exists => wire::Assertion::Exist,
+        Assertion::NotExists => wire::Assertion::NotExist,
+    }
+}

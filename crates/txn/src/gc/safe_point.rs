@@ -1,0 +1,194 @@
+//! GC safe points as a store knows them. Versions that only reads below the safe point can see may be gone.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+
+use base::{Ts, codec};
+use parking_lot::RwLock;
+use proto::ferrite_raft as wire;
+
+/// The first byte of a transactional key in API V2. Three bytes of keyspace id follow, and the encoding leaves all four in place.
+const TXN_MODE: u8 = b'x';
+
+/// The safe point of every key at one moment. Cloning is cheap.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SafePoints {
+    /// For keys outside of `keyspaces`.
+    shared: Ts,
+    keyspaces: Arc<BTreeMap<u32, Ts>>,
+}
+
+impl SafePoints {
+    /// The safe point of an encoded key.
+    pub fn of(&self, key: &[u8]) -> Ts {
+        keyspace_of(key).map_or(self.shared, |id| self.of_keyspace(id))
+    }
+
+    /// An upper bound of the safe points in the encoded range `[start, end)`. It is exact for a range within one keyspace or outside
+    /// of all. An empty end is unbounded.
+    pub fn of_range(&self, start: &[u8], end: &[u8]) -> Ts {
+        let ends_by = |limit: &[u8]| !end.is_empty() && end <= limit;
+        let end_of = |id: u32| codec::encode_bytes(&((u32::from(TXN_MODE) << 24) + id + 1).to_be_bytes());
+        match keyspace_of(start) {
+            Some(id) if ends_by(&end_of(id)) => self.of_keyspace(id),
+            None if ends_by(&[TXN_MODE]) || start.first() > Some(&TXN_MODE) => self.shared,
+            _ => self.highest(),
+        }
+    }
+
+    /// The safe point that holds for every key.
+    pub fn lowest(&self) -> Ts {
+        self.keyspaces.values().copied().fold(self.shared, Ts::min)
+    }
+
+    /// No key has a higher safe point.
+    pub fn highest(&self) -> Ts {
+        self.keyspaces.values().copied().fold(self.shared, Ts::max)
+    }
+
+    /// Returns true if the safe point of any key is higher here than in `other`.
+    pub fn exceeds(&self, other: &SafePoints) -> bool {
+        let mut ids = self.keyspaces.keys().chain(other.keyspaces.keys());
+        self.shared > other.shared || ids.any(|&id| self.of_keyspace(id) > other.of_keyspace(id))
+    }
+
+    /// The form sent to other stores, unless [`SafePoints::lowest`] says it all.
+    pub fn to_wire(&self) -> Option<wire::SafePoints> {
+        (!self.keyspaces.is_empty()).then(|| wire::SafePoints {
+            shared: self.shared.0,
+            keyspaces: self.keyspaces.iter().map(|(id, ts)| (*id, ts.0)).collect(),
+        })
+    }
+
+    fn of_keyspace(&self, id: u32) -> Ts {
+        self.keyspaces.get(&id).copied().unwrap_or(self.shared)
+    }
+
+    /// For each key, the higher of the two safe points.
+    fn union(&self, other: &SafePoints) -> SafePoints {
+        let ids = self.keyspaces.keys().chain(other.keyspaces.keys());
+        let higher = |&id: &u32| (id, self.of_keyspace(id).max(other.of_keyspace(id)));
+        SafePoints {
+            shared: self.shared.max(other.shared),
+            keyspaces: Arc::new(ids.map(higher).collect()),
+        }
+    }
+}
+
+impl From<Ts> for SafePoints {
+    fn from(shared: Ts) -> SafePoints {
+        SafePoints {
+            shared,
+            keyspaces: Arc::default(),
+        }
+    }
+}
+
+impl From<wire::SafePoints> for SafePoints {
+    fn from(wire: wire::SafePoints) -> SafePoints {
+        SafePoints {
+            shared: Ts(wire.shared),
+            keyspaces: Arc::new(wire.keyspaces.into_iter().map(|(id, ts)| (id, Ts(ts))).collect()),
+        }
+    }
+}
+
+fn keyspace_of(key: &[u8]) -> Option<u32> {
+    match *key {
+        [TXN_MODE, a, b, c, ..] => Some(u32::from_be_bytes([0, a, b, c])),
+        _ => None,
+    }
+}
+
+/// A store's current [`SafePoints`], which only rise. Clones share them.
+///
+/// They are raised before the store drops anything under them, and before it takes in data from a store that did.
+#[derive(Clone, Debug, Default)]
+pub struct SafePoint(Arc<Current>);
+
+/// The atomics summarize `all` and change under its write lock, so that most reads and Raft messages need no lock.
+#[derive(Debug, Default)]
+struct Current {
+    all: RwLock<SafePoints>,
+    lowest: AtomicU64,
+    highest: AtomicU64,
+    version: AtomicU64,
+}
+
+impl SafePoint {
+    pub fn all(&self) -> SafePoints {
+        self.0.all.read().clone()
+    }
+
+    /// See [`SafePoints::lowest`].
+    pub fn lowest(&self) -> Ts {
+        Ts(self.0.lowest.load(SeqCst))
+    }
+
+    /// See [`SafePoints::highest`].
+    pub fn highest(&self) -> Ts {
+        Ts(self.0.highest.load(SeqCst))
+    }
+
+    /// Increases with every change. A later call of [`SafePoint::all`] includes that change.
+    pub fn version(&self) -> u64 {
+        self.0.version.load(SeqCst)
+    }
+
+    /// Raises the safe point of every key to at least `to`.
+    pub fn raise(&self, to: Ts) {
+        if to > self.lowest() {
+            self.raise_each(&to.into());
+        }
+    }
+
+    /// Raises the safe point of every key to at least the one that `to` has for it.
+    pub fn raise_each(&self, to: &SafePoints) {
+        let mut all = self.0.all.write();
+        let raised = all.union(to);
+        if raised != *all {
+            self.0.highest.store(raised.highest().0, SeqCst);
+            self.0.lowest.store(raised.lowest().0, SeqCst);
+            self.0.version.fetch_add(1, SeqCst);
+            *all = raised;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn points(shared: u64, keyspaces: &[(u32, u64)]) -> SafePoints {
+        let keyspaces = keyspaces.iter().copied().collect();
+        wire::SafePoints { shared, keyspaces }.into()
+    }
+
+    #[test]
+    fn keys_and_ranges_have_the_safe_point_of_their_keyspace() {
+        let points = points(50, &[(1, 90), (2, 10), (0xff_ffff, 20)]);
+        let key = codec::encode_bytes;
+        let of = [&b"x\0\0\x01k"[..], b"x\0\0\x02", b"x\0\0\x03k", b"t\0\0\x01k"].map(|user| points.of(&key(user)).0);
+        assert_eq!(of, [90, 10, 50, 50]);
+        let of_range = |start: &[u8], end: &[u8]| points.of_range(&key(start), &key(end)).0;
+        assert_eq!(of_range(b"x\0\0\x02", b"x\0\0\x03"), 10);
+        assert_eq!(of_range(b"x\xff\xff\xff", b"y\0\0\0"), 20);
+        assert_eq!(of_range(b"m", b"u"), 50);
+        assert_eq!(of_range(b"x\0\0\0", b"x\0\0\x01k"), 90);
+        assert_eq!(points.of_range(b"", b""), Ts(90));
+    }
+
+    #[test]
+    fn safe_points_only_rise_in_whatever_order_they_arrive() {
+        let (older, newer) = (points(10, &[(1, 30)]), points(50, &[(1, 40), (2, 10)]));
+        for order in [[&older, &newer], [&newer, &older]] {
+            let current = SafePoint::default();
+            order.into_iter().for_each(|points| current.raise_each(points));
+            let version = current.version();
+            current.raise(newer.lowest());
+            assert_eq!((current.all(), current.version()), (newer.clone(), version));
+            assert_eq!((current.lowest(), current.highest()), (Ts(10), Ts(50)));
+        }
+    }
+}

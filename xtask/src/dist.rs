@@ -1,0 +1,126 @@
+//! `dist`: builds the release tarball and the Debian package from the files in `packaging/`.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result};
+
+use crate::stage::{self, Outcome, Report};
+use crate::workspace::{self, Profile};
+use crate::{needs, system};
+
+/// Build a tarball and a Debian package in target/dist.
+///
+/// Both contain `ferrite` and the three services, systemd units, shell completions and example
+/// configurations. The package requires dpkg-dev. packaging/test-install.sh tests both.
+#[derive(clap::Args)]
+pub struct Args {
+    /// Package the debug build, to test the packaging quickly.
+    #[arg(long)]
+    dev: bool,
+}
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+const COMPLETIONS: [(&str, &str); 3] = [
+    ("bash", "share/bash-completion/completions/ferrite"),
+    ("fish", "share/fish/vendor_completions.d/ferrite.fish"),
+    ("zsh", "share/zsh/site-functions/_ferrite"),
+];
+/// Paths in the checkout, and where they go under the installation prefix.
+const FILES: [(&str, &str); 6] = [
+    ("packaging/systemd", "lib/systemd/system"),
+    ("packaging/sysusers.conf", "lib/sysusers.d/ferrite.conf"),
+    ("packaging/config", "share/ferrite/config"),
+    ("config.example.toml", "share/ferrite/config.example.toml"),
+    ("CHANGELOG.md", "share/doc/ferrite/CHANGELOG.md"),
+    ("LICENSE", "share/doc/ferrite/copyright"),
+];
+
+pub fn run(args: &Args) -> Result<bool> {
+    system::ensure_with(needs::CODECS)?;
+    let profile = if args.dev { Profile::Dev } else { Profile::Release };
+    stage::must(&mut workspace::build(
+        profile,
+        &[&["ferrite-server"], &workspace::SERVICES[..]].concat(),
+    ))?;
+    let out = workspace::empty_dir(workspace::target().join("dist"))?;
+    let staging = out.join("staging");
+    let name = format!("ferrite-{VERSION}-linux-{}", std::env::consts::ARCH);
+    let prefix = staging.join(&name);
+    install(profile, &prefix)?;
+
+    let mut report = Report::new("dist");
+    let mut tar = Command::new("tar");
+    tar.args(["--owner=0", "--group=0", "--mode=u=rwX,go=rX", "--sort=name", "-czf"]);
+    report.command(
+        "tarball",
+        tar.arg(out.join(format!("{name}.tar.gz"))).arg(&name).current_dir(&staging),
+    );
+    report.stage("Debian package", || debian(&prefix, &staging, &out));
+    fs::remove_dir_all(staging)?;
+    report.notes.push(format!("output directory: {}", out.display()));
+    Ok(report.finish())
+}
+
+fn install(profile: Profile, prefix: &Path) -> Result<()> {
+    for program in workspace::programs() {
+        // Symbols stay, because the profiler needs them.
+        copy(&workspace::binary(profile, program), &prefix.join("bin").join(program))?;
+    }
+    for (from, to) in FILES {
+        copy(&workspace::root().join(from), &prefix.join(to))?;
+    }
+    for (shell, to) in COMPLETIONS {
+        let script = stage::output(Command::new(prefix.join("bin/ferrite")).args(["completions", shell]))?;
+        write(&prefix.join(to), &script)?;
+    }
+    Ok(())
+}
+
+/// Moves `prefix` into a package tree and builds the package in `out`.
+fn debian(prefix: &Path, staging: &Path, out: &Path) -> Result<Outcome> {
+    if !system::has("dpkg") {
+        return Ok(Outcome::Skipped("this system does not use dpkg".into()));
+    }
+    system::ensure_with(&[("dpkg-shlibdeps", "dpkg-dev")])?;
+    let (root, packaging) = (staging.join("debian/ferrite"), workspace::root().join("packaging"));
+    copy(&packaging.join("debian"), &root.join("DEBIAN"))?;
+    copy(&packaging.join("config"), &root.join("etc/ferrite"))?;
+    fs::rename(prefix, root.join("usr"))?;
+    let zsh = root.join("usr/share/zsh");
+    fs::rename(zsh.join("site-functions"), zsh.join("vendor-completions"))?;
+
+    // dpkg-shlibdeps runs only in a directory that looks like a source package.
+    write(&staging.join("debian/control"), "Source: ferrite\n")?;
+    let binaries = workspace::programs().map(|program| root.join("usr/bin").join(program));
+    let libraries = stage::output(Command::new("dpkg-shlibdeps").arg("-O").args(binaries).current_dir(staging))?;
+    let architecture = stage::output(Command::new("dpkg").arg("--print-architecture"))?;
+    let control = fs::read_to_string(root.join("DEBIAN/control"))?
+        .replace("@VERSION@", VERSION)
+        .replace("@ARCHITECTURE@", architecture.trim())
+        .replace("@LIBRARIES@", libraries.trim().trim_start_matches("shlibs:Depends="));
+    write(&root.join("DEBIAN/control"), &control)?;
+    stage::must(Command::new("chmod").args(["-R", "u=rwX,go=rX,a-s"]).arg(&root))?;
+    stage::run(
+        Command::new("dpkg-deb")
+            .args(["--root-owner-group", "-Zgzip", "-z6", "--build"])
+            .arg(root)
+            .arg(out),
+    )
+}
+
+fn write(path: &Path, text: &str) -> Result<()> {
+    create_parent(path)?;
+    fs::write(path, text).with_context(|| format!("write {}", path.display()))
+}
+
+/// Copies a file or a directory tree.
+fn copy(from: &Path, to: &Path) -> Result<()> {
+    create_parent(to)?;
+    stage::output(Command::new("cp").arg("-RT").arg(from).arg(to)).map(drop)
+}
+
+fn create_parent(path: &Path) -> Result<()> {
+    Ok(fs::create_dir_all(path.parent().context("the path has no parent")?)?)
+}

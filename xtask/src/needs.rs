@@ -1,0 +1,87 @@
+//! The system packages that each task requires. [`crate::system`] installs them.
+
+/// A program name or an absolute path, and the Debian package that provides it.
+pub type Need = (&'static str, &'static str);
+
+/// Debian ships Python without this module, so the interpreter's presence is not enough.
+pub const VENV: Need = ("python3 -m venv", "python3-venv");
+pub const ETCD: Need = ("etcd", "etcd-server");
+pub const HEIF: Need = ("heif-enc", "libheif-examples");
+/// Newer distributions ship libheif's codecs separately. On older ones, this apt pattern matches nothing.
+pub const HEIF_PLUGINS: &str = "?name(^libheif-plugin-libde265$)|?name(^libheif-plugin-x265$)";
+/// Builds the thumbnail service's codecs.
+pub const CODECS: &[Need] = &[("cmake", "cmake"), ("nasm", "nasm"), ("perl", "perl")];
+pub const NETWORK: &[Need] = &[("ip", "iproute2"), ("nft", "nftables"), ("unshare", "util-linux")];
+pub const DISKS: &[Need] = &[("mkfs.ext4", "e2fsprogs"), ("mount", "mount")];
+
+const CURL: Need = ("curl", "curl");
+const CCACHE: Need = ("ccache", "ccache");
+const PYTHON: Need = ("python3", "python3");
+const CACHE_SERVERS: &[Need] = &[
+    ("redis-server", "redis-server"),
+    ("redis-cli", "redis-tools"),
+    ("memcached", "memcached"),
+    ("nutcracker", "nutcracker"),
+];
+const CACHE_PROXY_TESTS: &[Need] = &[
+    ("memccapable", "libmemcached-tools"),
+    ("/usr/lib/redis/modules/redisearch.so", "redis-redisearch"),
+    // The tests run the system's interpreter, even if PATH has another.
+    ("/usr/bin/pip3", "python3-pip"),
+];
+const IMAGE_TOOLS: &[Need] = &[
+    ("vips", "libvips-tools"),
+    ("tiffcp", "libtiff-tools"),
+    ("avifenc", "libavif-bin"),
+    HEIF,
+    ("/usr/share/fonts/truetype/dejavu/DejaVuSans.ttf", "fonts-dejavu-core"),
+];
+/// Build tools that `test --clients` runs against the build cache. `clients-install.sh` installs the rest.
+pub const BUILD_TOOLS: &[Need] = &[
+    CCACHE,
+    CURL,
+    PYTHON,
+    ("gradle", "gradle"),
+    ("bazel", "bazel-bootstrap"),
+    ("mvn", "maven"),
+    ("npm", "npm"),
+    ("git", "git"),
+];
+
+/// What the tests of a workspace package require.
+pub fn of_tests(package: &str) -> Vec<Need> {
+    match package {
+        "ferrite-engine" => DISKS.to_vec(),
+        "ferrite-server" => [DISKS, NETWORK, &[ETCD, ("etcdctl", "etcd-client"), ("kill", "procps")]].concat(),
+        "ferrite-build-cache" => vec![CCACHE, CURL, PYTHON, ("kill", "procps")],
+        "ferrite-cache-proxy" => [CACHE_SERVERS, CACHE_PROXY_TESTS].concat(),
+        "ferrite-thumbnails" => [CODECS, IMAGE_TOOLS].concat(),
+        _ => Vec::new(),
+    }
+}
+
+/// What the commands in the README and the tutorials require.
+pub fn of_docs() -> Vec<Need> {
+    [CODECS, NETWORK, CACHE_SERVERS, &[CCACHE, CURL]].concat()
+}
+
+/// What a benchmark and the systems that it compares with require.
+pub fn of_bench(name: &str) -> Vec<Need> {
+    match name {
+        "build-cache" => vec![
+            ("nginx", "libnginx-mod-http-dav-ext"),
+            ("wrk", "wrk"),
+            ("zstd", "zstd"),
+            ("ip", "iproute2"),
+            CURL,
+            PYTHON,
+        ],
+        "cache-proxy" => [CACHE_SERVERS, &[PYTHON, ("strace", "strace")]].concat(),
+        "thumbnails" => [
+            CODECS,
+            &[("vipsthumbnail", "libvips-tools"), ("npm", "npm"), ("pip3", "python3-pip")],
+        ]
+        .concat(),
+        _ => Vec::new(),
+    }
+}

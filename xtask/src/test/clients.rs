@@ -1,0 +1,87 @@
+//! Suites that run third-party clients against Ferrite. Each starts its own servers.
+
+use std::ffi::OsStr;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result};
+
+use super::output;
+use crate::stage::{self, Outcome, Report};
+use crate::workspace::{self, Profile};
+use crate::{needs, system, tools};
+
+/// Runs TiKV's clients for `languages`, or for all languages if it is empty.
+pub fn ecosystem(report: &mut Report, languages: &[String]) -> Result<()> {
+    build_server()?;
+    let is_selected = |name: &str| languages.is_empty() || languages.iter().any(|language| language == name);
+    if is_selected("go") {
+        go(report);
+    }
+    if is_selected("java") {
+        report.stage("TiKV's Java client", || {
+            system::ensure_with(&[("mvn", "maven"), ("javac", "default-jdk-headless")])?;
+            let out = format!("-Dout={}", workspace::target().join("ecosystem/java").display());
+            stage::run(in_suite("ecosystem/java", "mvn").args(["-B", "-ntp", &out, "test"]))
+        });
+    }
+    if is_selected("python") {
+        report.stage("TiKV's Python client", || {
+            stage::run(python("ecosystem/python")?.args(["-m", "unittest", "-v"]))
+        });
+    }
+    Ok(())
+}
+
+/// Runs TiKV's Go client against the server that was built last.
+pub fn go(report: &mut Report) {
+    let name = "TiKV's Go client";
+    match tools::go() {
+        Ok(go) => output::stage(
+            report,
+            name,
+            in_suite("ecosystem/go", go).args(["test", "-count=1", "-timeout=20m", "-v"]),
+        ),
+        Err(error) => report.stage(name, || Outcome::missing(error)),
+    }
+}
+
+/// Runs real build tools against the build cache.
+pub fn build_tools(report: &mut Report) -> Result<()> {
+    system::ensure_with(needs::BUILD_TOOLS)?;
+    stage::must(&mut workspace::build(Profile::Dev, &["ferrite-build-cache"]))?;
+    let tests = workspace::root().join("services/build-cache/tests");
+    let mut install = Command::new(tests.join("clients-install.sh"));
+    let variables = stage::output(install.arg(workspace::cache().join("tools/clients")).stderr(Stdio::inherit()))?;
+    let mut clients = Command::new(tests.join("clients.sh"));
+    clients.arg(workspace::binary(Profile::Dev, "ferrite-build-cache"));
+    clients.arg(workspace::target().join("clients"));
+    report.command(
+        "build tools",
+        clients.envs(variables.lines().filter_map(|line| line.split_once('='))),
+    );
+    Ok(())
+}
+
+fn build_server() -> Result<()> {
+    system::ensure()?;
+    stage::must(&mut workspace::build(Profile::Dev, &["ferrite-server"]))
+}
+
+fn suite_dir(suite: &str) -> PathBuf {
+    workspace::root().join("tests").join(suite)
+}
+
+fn in_suite(suite: &str, program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    command.current_dir(suite_dir(suite));
+    command.env("FERRITE", workspace::binary(Profile::Dev, "ferrite"));
+    command
+}
+
+/// Returns an interpreter that has the packages in the suite's `requirements.txt`.
+fn python(suite: &str) -> Result<Command> {
+    let path = suite_dir(suite).join("requirements.txt");
+    let requirements = std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
+    Ok(in_suite(suite, tools::python(suite, &requirements)?.join("python")))
+}

@@ -1,0 +1,184 @@
+//! `test`: the whole test suite, or a part of it.
+
+mod clients;
+mod docs;
+pub mod output;
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use anyhow::Result;
+
+use crate::packages::{self, Package};
+use crate::stage::{self, Report};
+use crate::workspace::{self, Profile};
+use crate::{bindings, codegen, needs, sim, system, tools};
+
+/// Each simulator workload, with enough seeds to reach all of its coverage sites.
+const SIMULATIONS: [(&str, &[&str], &str); 3] = [
+    ("simulation: raw operations", &[], "200"),
+    ("simulation: transactions", &["txn"], "2000"),
+    ("simulation: splits, merges and moves", &["elastic"], "300"),
+];
+const QUICK_SEEDS: &str = "4";
+const NEXTEST: &str = "cargo-nextest=0.9.132";
+
+/// Run the tests.
+///
+/// Without arguments, runs what CI runs: all Rust tests, the simulator, the client bindings,
+/// TiKV's Go client, and the commands in the README and the tutorials.
+///
+///   cargo xtask test --quick                  changed crates and a few simulator seeds
+///   cargo xtask test -p ferrite-engine crash  passes the arguments to `cargo test`
+///
+/// As root on Debian or Ubuntu, missing system packages are installed. Otherwise the install
+/// command is printed. The summary lists skipped tests. A filter that matches no test fails.
+#[derive(clap::Args)]
+#[command(verbatim_doc_comment, group(clap::ArgGroup::new("suite")))]
+pub struct Args {
+    /// Test the crates with uncommitted changes, or those of the last commit. Omits the chaos tests.
+    #[arg(long, group = "suite")]
+    quick: bool,
+    /// With --quick, test the crates changed since this revision.
+    #[arg(long, requires = "quick", value_name = "REVISION")]
+    since: Option<String>,
+    /// Run the commands in these pages [default: the README and the tutorials].
+    #[arg(long, group = "suite", num_args = 0.., value_name = "PAGE")]
+    docs: Option<Vec<String>>,
+    /// Run real build tools against the build cache.
+    #[arg(long, group = "suite")]
+    clients: bool,
+    /// Run TiKV's published clients against Ferrite [default: all languages].
+    #[arg(long, group = "suite", num_args = 0.., value_name = "LANGUAGE", value_parser = ["go", "java", "python"])]
+    ecosystem: Option<Vec<String>>,
+    /// Test the optional rav1e AVIF encoder, with and without libaom.
+    #[arg(long, group = "suite")]
+    rav1e: bool,
+    /// Arguments for `cargo test`.
+    #[arg(group = "suite", trailing_var_arg = true, allow_hyphen_values = true)]
+    cargo: Vec<String>,
+}
+
+pub fn run(args: &Args) -> Result<bool> {
+    let mut report = Report::new("test");
+    match args {
+        Args { quick: true, .. } => quick(&mut report, args.since.as_deref())?,
+        Args { docs: Some(pages), .. } => docs::build_and_run(&mut report, pages)?,
+        Args { clients: true, .. } => clients::build_tools(&mut report)?,
+        Args {
+            ecosystem: Some(only), ..
+        } => clients::ecosystem(&mut report, only)?,
+        Args { rav1e: true, .. } => rav1e(&mut report)?,
+        _ if args.cargo.is_empty() => everything(&mut report)?,
+        _ => selection(&mut report, &args.cargo)?,
+    }
+    Ok(report.finish())
+}
+
+fn everything(report: &mut Report) -> Result<()> {
+    install_prerequisites(&packages::all()?)?;
+    report.command("build", &mut workspace::build_all());
+    if report.has_failed() {
+        return Ok(());
+    }
+    rust_tests(report, &["--workspace"], "default");
+    report.command(
+        "doctests",
+        &mut workspace::cargo(&["test", "--locked", "--workspace", "--doc", "--quiet"]),
+    );
+    for (name, workload, seeds) in SIMULATIONS {
+        report.command(name, sim::command(Profile::Dev).args(workload).args(["--seeds", seeds]));
+    }
+    bindings::short_test(report);
+    clients::go(report);
+    report.stage("command-line reference", codegen::check_cli);
+    docs::run(report);
+    Ok(())
+}
+
+fn quick(report: &mut Report, since: Option<&str>) -> Result<()> {
+    let changed = packages::changed(since)?;
+    prepare(&changed)?;
+    if changed.is_empty() {
+        eprintln!("no crate has changed; use --since to compare with an earlier revision");
+    } else {
+        let names = changed
+            .iter()
+            .map(|package| package.name.as_str())
+            .chain([workspace::FEATURES]);
+        rust_tests(
+            report,
+            &names.flat_map(|name| ["--package", name]).collect::<Vec<_>>(),
+            "quick",
+        );
+    }
+    if !report.has_failed() {
+        report.command("build the simulator", &mut workspace::build(Profile::Dev, &["ferrite-sim"]));
+    }
+    if !report.has_failed() {
+        for (name, workload, _) in SIMULATIONS {
+            report.command(name, sim::command(Profile::Dev).args(workload).args(["--seeds", QUICK_SEEDS]));
+        }
+    }
+    Ok(())
+}
+
+fn selection(report: &mut Report, arguments: &[String]) -> Result<()> {
+    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    prepare(&packages::selected(&arguments)?)?;
+    let mut test = workspace::cargo(&["test", "--locked"]);
+    // Naming a package would deselect the default ones.
+    if !packages::named(&arguments).is_empty() {
+        test.args(["--package", workspace::FEATURES]);
+    }
+    test.args(&arguments);
+    match arguments.iter().any(|word| ["--no-run", "--list"].contains(word)) {
+        true => report.command("cargo test", &mut test),
+        false => output::stage(report, "cargo test", &mut test),
+    }
+    Ok(())
+}
+
+fn install_prerequisites(packages: &[Package]) -> Result<()> {
+    let needs: Vec<_> = packages.iter().flat_map(|package| needs::of_tests(&package.name)).collect();
+    system::ensure_with(&needs)
+}
+
+/// Installs and builds the programs that the tests of `packages` start.
+fn prepare(packages: &[Package]) -> Result<()> {
+    install_prerequisites(packages)?;
+    if packages.iter().any(|package| package.runs_server) {
+        stage::must(&mut workspace::build(Profile::Dev, &["ferrite-server"]))?;
+    }
+    Ok(())
+}
+
+/// Runs unit and integration tests with a profile of `.config/nextest.toml`. Without nextest, `cargo test` runs all of them.
+fn rust_tests(report: &mut Report, selection: &[&str], profile: &str) {
+    let name = "unit and integration tests";
+    let nextest = tools::conda("cargo-nextest", NEXTEST).ok();
+    let Some(nextest) = nextest.or_else(|| system::has("cargo-nextest").then(|| PathBuf::from("cargo-nextest"))) else {
+        eprintln!("using cargo test; install cargo-nextest or micromamba to run test binaries in parallel");
+        let mut test = workspace::cargo(&["test", "--locked", "--no-fail-fast", "--tests"]);
+        return output::stage(report, name, test.args(selection));
+    };
+    let mut test = Command::new(nextest);
+    workspace::configure(&mut test);
+    test.args(["nextest", "run", "--locked", "--profile", profile])
+        .args(selection);
+    if std::env::var_os("NEXTEST_TEST_THREADS").is_none() {
+        // Two slots per core, because most tests wait for other processes. CPU-bound tests take both.
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        test.arg(format!("--test-threads={}", 2 * cores));
+    }
+    report.command(name, &mut test);
+}
+
+fn rav1e(report: &mut Report) -> Result<()> {
+    system::ensure_with(needs::CODECS)?;
+    for (name, flags) in [("with libaom", &[][..]), ("without libaom", &["--no-default-features"])] {
+        let mut test = workspace::cargo(&["test", "--locked", "-p", "ferrite-thumbnails", "-p", workspace::FEATURES]);
+        output::stage(report, name, test.args(flags).args(["--features", "rav1e", "--lib", "avif"]));
+    }
+    Ok(())
+}
