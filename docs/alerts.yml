@@ -1,4 +1,4 @@
-# Alerts for Prometheus; docs/operations.md tells what to do at each. Scrape the status port of every process as job "ferrite".
+# Alerts for Prometheus; docs/how-to/monitor.md explains each. Scrape the status port of every process as job "ferrite".
 groups:
   - name: ferrite
     rules:
@@ -6,46 +6,46 @@ groups:
         expr: up{job="ferrite"} == 0
         for: 1m
         annotations:
-          summary: "{{ $labels.instance }} does not answer: read its log, start it"
+          summary: "{{ $labels.instance }} is down"
       - alert: FerriteNotReady
         expr: ferrite_server_ready == 0
         for: 1m
         annotations:
-          summary: "{{ $labels.instance }} runs but does not serve: /ready and its log tell what it waits for"
+          summary: "{{ $labels.instance }} is not ready: see /ready and its log"
       - alert: FerritePlacementDriverAlone
         expr: ferrite_pd_leader_known == 0
         for: 1m
         annotations:
-          summary: "the placement driver on {{ $labels.instance }} hears of no majority of its members: start them, look at the network"
+          summary: "PD on {{ $labels.instance }} has no leader: check the other members and the network"
       - alert: FerriteRegionsDown
         expr: ferrite_pd_regions_down > 0
         for: 1m
         annotations:
-          summary: "{{ $value }} regions serve nobody, as most of their stores are silent: see `ferrite ctl store`"
+          summary: "{{ $value }} regions have no quorum: see `ferrite ctl store`"
       - alert: FerriteStoreSilent
         expr: ferrite_pd_silent_stores > 0 or ferrite_raftstore_silent_stores > 0
         for: 2m
         annotations:
-          summary: "{{ $labels.instance }} does not hear {{ $value }} stores: see `ferrite ctl store`"
+          summary: "{{ $labels.instance }} cannot reach {{ $value }} stores: see `ferrite ctl store`"
       - alert: FerriteCopiesMissing
         expr: ferrite_pd_regions_lacking > 0
         for: 1h
         annotations:
-          summary: "{{ $value }} regions lack a copy and none comes: see `ferrite ctl rule check`"
+          summary: "{{ $value }} regions are under-replicated: see `ferrite ctl rule check`"
       - alert: FerriteCertificateEnds
         expr: ferrite_server_certificate_end_timestamp_seconds - time() < 30 * 24 * 3600
         annotations:
-          summary: "the certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}: nobody talks to it then"
+          summary: "the certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
       - alert: FerriteDiskFull
         expr: ferrite_server_disk_free_bytes / ferrite_server_disk_capacity_bytes < 0.2
         for: 1m
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of its disk left: add a store, or room"
+          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of its disk left: add a store or free up space"
       - alert: FerriteDiskFullSoon
         expr: predict_linear(ferrite_server_disk_free_bytes[6h], 24 * 3600) < 0
         for: 1h
         annotations:
-          summary: "the disk of {{ $labels.instance }} is full within a day"
+          summary: "the disk of {{ $labels.instance }} will be full within a day"
       - alert: FerriteDiskSlow
         expr: histogram_quantile(0.99, rate(ferrite_raftstore_log_write_seconds_bucket[5m])) > 0.05
         for: 10m
