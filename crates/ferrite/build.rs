@@ -1,25 +1,34 @@
-//! Tells the binary which commit it is built from: `FERRITE_COMMIT` of the environment, else git's, else `unknown`.
+//! Sets `FERRITE_COMMIT`, the commit that `ferrite --version` and `/status` report.
+//!
+//! The environment variable of that name takes precedence. Otherwise a release build asks git. A debug build reports
+//! `debug`, so that a commit does not recompile the binary and its tests.
 
 use std::process::Command;
-
-fn git(args: &[&str]) -> Option<String> {
-    let output = Command::new("git").args(args).output().ok().filter(|o| o.status.success())?;
-    Some(String::from_utf8(output.stdout).ok()?.trim().to_owned()).filter(|text| !text.is_empty())
-}
 
 fn main() {
     println!("cargo::rerun-if-env-changed=FERRITE_COMMIT");
     println!("cargo::rerun-if-changed=build.rs");
-    let given = std::env::var("FERRITE_COMMIT").ok().filter(|commit| !commit.is_empty());
-    let commit = given.unwrap_or_else(|| {
-        // HEAD names the branch, the branch's file the commit; either changes when the commit does.
-        let branch = git(&["symbolic-ref", "-q", "HEAD"]);
-        for name in std::iter::once("HEAD").chain(branch.as_deref()) {
-            if let Some(path) = git(&["rev-parse", "--path-format=absolute", "--git-path", name]) {
-                println!("cargo::rerun-if-changed={path}");
-            }
-        }
-        git(&["rev-parse", "--short=12", "HEAD"]).unwrap_or_else(|| "unknown".to_owned())
-    });
+    let commit = match std::env::var("FERRITE_COMMIT") {
+        Ok(commit) if !commit.is_empty() => commit,
+        _ if std::env::var("PROFILE").is_ok_and(|profile| profile == "debug") => "debug".to_owned(),
+        _ => head_commit().unwrap_or_else(|| "unknown".to_owned()),
+    };
     println!("cargo::rustc-env=FERRITE_COMMIT={commit}");
+}
+
+/// Returns the checked-out commit, and makes cargo rerun this script when it changes.
+fn head_commit() -> Option<String> {
+    // HEAD names the branch, and the branch's file names the commit.
+    let branch = git(&["symbolic-ref", "-q", "HEAD"]);
+    for name in std::iter::once("HEAD").chain(branch.as_deref()) {
+        if let Some(path) = git(&["rev-parse", "--path-format=absolute", "--git-path", name]) {
+            println!("cargo::rerun-if-changed={path}");
+        }
+    }
+    git(&["rev-parse", "--short=12", "HEAD"])
+}
+
+fn git(args: &[&str]) -> Option<String> {
+    let output = Command::new("git").args(args).output().ok().filter(|o| o.status.success())?;
+    Some(String::from_utf8(output.stdout).ok()?.trim().to_owned()).filter(|text| !text.is_empty())
 }
