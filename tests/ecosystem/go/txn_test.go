@@ -390,7 +390,8 @@ func garbageCollection(d db) {
 		if err == nil {
 			return fmt.Errorf("read %q", entry.Value)
 		}
-		require.ErrorContains(d, err, "older than the GC safe point")
+		// The client rejects the read itself once it has polled the safe point. Until then the store does.
+		require.Regexp(d, "older than the GC safe point|GC life time is shorter than transaction duration", err.Error())
 		return nil
 	})
 	d.holds("new", b("collected"))
