@@ -150,7 +150,9 @@ async fn waits(client: &TxnClient, out: &mut Output<impl Write>, prefix: &Bytes)
 async fn waits_of(client: &TxnClient, address: &str) -> anyhow::Result<kvrpcpb::GetLockWaitInfoResponse> {
     let mut store = dial(address, client.pd().dialer()).await?;
     let asked = store.get_lock_wait_info(kvrpcpb::GetLockWaitInfoRequest::default());
-    let answer = tokio::time::timeout(PATIENCE, asked).await.context("no answer")??;
+    let answer = tokio::time::timeout(PATIENCE, asked)
+        .await
+        .context("the request timed out")??;
     let mut answer = answer.into_inner();
     check(std::mem::take(&mut answer.error))?;
     Ok(answer)

@@ -70,7 +70,7 @@ pub async fn run(client: &RawClient, out: &mut Output<impl Write>, args: &Member
                 return Ok(false);
             };
             transfer(client, &member, deadline).await?;
-            eprintln!("{} leads", member.name);
+            eprintln!("{} is the leader", member.name);
             Ok(true)
         }
     }

@@ -425,7 +425,7 @@ pub async fn hot(client: &RawClient, out: &mut Output<impl Write>, args: &HotArg
     })
     .await?;
     if answer.regions.is_empty() {
-        eprintln!("no region is busy");
+        eprintln!("no hot regions");
     }
     let stores = answer.stores.into_iter().map(|store| {
         vec![

@@ -13,24 +13,24 @@ use tokio::sync::mpsc;
 use super::advise;
 use super::output::Output;
 
-const HELP: &str = r#"begin [pessimistic]        an optimistic transaction, or one that locks keys as it writes them
-get KEY                    its value, as of the beginning of the transaction and with its own writes
-scan [START [END]] [N]     pairs in order, at most N (100); a bound left out or '' is none
-rscan [START [END]] [N]    the same from the end
-put KEY VALUE              write
+const HELP: &str = r#"begin [pessimistic]        start a transaction; a pessimistic one locks keys as it writes them
+get KEY                    read a key from the transaction's snapshot, including its own writes
+scan [START [END]] [N]     read up to N pairs (100) in order; a missing or '' bound is unbounded
+rscan [START [END]] [N]    scan in reverse order
+put KEY VALUE              write a key
 insert KEY VALUE           write a key that must not exist
-delete KEY                 remove
-lock KEY...                keep others from writing, and print the values: pessimistic ones are the latest
+delete KEY                 delete a key
+lock KEY...                lock keys and print their values (the latest ones, if pessimistic)
 commit                     apply all writes atomically
 rollback                   discard all writes
-help, quit                 quit and the end of the input roll back
+help, quit                 quit, like the end of the input, rolls back an open transaction
 
 Quote a word that contains spaces: put greeting 'hello world'. # starts a comment.
 An unquoted number at the end of a scan is N, so quote numeric bounds: scan '2024' '2026'."#;
 
 /// Run transactions interactively, or from a script on standard input.
 #[derive(Debug, clap::Args)]
-#[command(after_help = format!("Commands, a line each:\n{HELP}"))]
+#[command(after_help = format!("Commands, one per line:\n{HELP}"))]
 pub struct TxnArgs {}
 
 /// One line of input.
@@ -73,7 +73,7 @@ pub async fn run(client: &TxnClient, out: &mut Output<impl Write>) -> anyhow::Re
 async fn serve_input(session: &mut Session<'_>, out: &mut Output<impl Write>) -> anyhow::Result<()> {
     let is_person = io::stdin().is_terminal();
     if is_person {
-        eprintln!("`begin` begins a transaction, `help` lists the commands");
+        eprintln!("`begin` starts a transaction, `help` lists the commands");
     }
     let mut lines = read_lines()?;
     for number in 1.. {

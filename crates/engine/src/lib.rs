@@ -137,7 +137,7 @@ pub enum Error {
     #[error("data directory {dir} is in use by another process")]
     Locked { dir: String },
     /// A checksum or structure on disk is not what was written.
-    #[error("data is damaged: {what}")]
+    #[error("data is corrupt: {what}")]
     Corrupt { what: String },
     /// The disk has no room left.
     #[error("no space left on the disk of {dir}")]

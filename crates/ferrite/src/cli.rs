@@ -155,9 +155,9 @@ pub struct LogArgs {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum Format {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// For programs: one object a line.
+    /// One JSON object per line.
     Json,
 }
 

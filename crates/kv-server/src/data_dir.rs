@@ -18,7 +18,7 @@ pub enum Error {
         path: PathBuf,
         source: std::io::Error,
     },
-    #[error("disk of {} is full: {free} free, a start needs {wanted}, a quarter of server.disk-reserve; free up space outside the data directory", .dir.display())]
+    #[error("disk of {} is full: {free} free, startup requires {wanted}, a quarter of server.disk-reserve; free up space outside the data directory", .dir.display())]
     DiskFull {
         dir: PathBuf,
         free: base::ByteSize,

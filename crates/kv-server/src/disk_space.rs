@@ -30,7 +30,7 @@ pub async fn watch(raft: RaftStore, dir: PathBuf, reserve: ByteSize) {
         let free = match free_bytes(&dir) {
             Ok(free) => free,
             Err(error) => {
-                warn!(dir = %dir.display(), %error, "ask for free disk space");
+                warn!(dir = %dir.display(), %error, "failed to read the free disk space");
                 continue;
             }
         };

@@ -32,7 +32,7 @@ pub enum Error {
     },
     #[error("no space left on the disk of {dir}")]
     DiskFull { dir: PathBuf },
-    #[error("raft log in {dir} is damaged: {message}")]
+    #[error("raft log in {dir} is corrupt: {message}")]
     Corrupt { dir: PathBuf, message: String },
     /// What was written may be lost: stop, restart, recover.
     #[error("sync in {dir} failed: {message}")]

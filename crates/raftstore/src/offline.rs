@@ -269,7 +269,7 @@ fn check_one(facts: &Facts) -> Vec<String> {
     }
     if facts.applied.index > log.last.index {
         faults.push(format!(
-            "{} is applied, but its log ends at {}: the raft log is damaged",
+            "{} is applied, but its log ends at {}: the raft log is corrupt",
             facts.applied.index, log.last.index
         ));
     }

@@ -399,7 +399,7 @@ impl Registry {
                 continue;
             }
             if let Some(range) = other.and_then(|held| held.region.as_ref()) {
-                panic!("region {id} is born over its own peer, which holds {range:?}");
+                panic!("a split creates region {id}, but its peer already holds {range:?}");
             }
             let was_waiting = other.is_some();
             let held = Held {

@@ -296,7 +296,7 @@ impl Store {
         if found.last_index < applied.index {
             // Nothing is applied before its entry is durable: the log lost what it had promised to keep, maybe votes too.
             let what = format!(
-                "its log ends at {}, but {} is applied: the raft log is damaged",
+                "its log ends at {}, but {} is applied: the raft log is corrupt",
                 found.last_index, applied.index
             );
             return Err(Error::Inconsistent { region: id, what });

@@ -112,7 +112,8 @@ pub enum Error {
     #[error("timestamp {ts} is in the future (the limit is {limit}): use a timestamp issued by PD")]
     TsTooLarge { ts: Ts, limit: Ts },
     /// What the transaction or snapshot would have to see may be gone.
-    #[error("timestamp {ts} is older than the GC safe point {safe_point}: begin anew")]
+    // Released clients match "begin anew" to classify this error as retryable in a new transaction.
+    #[error("timestamp {ts} is older than the GC safe point {safe_point}: begin anew with a newer timestamp")]
     TsCollected { ts: Ts, safe_point: Ts },
     /// The request contradicts itself.
     #[error("bad request: {reason}")]

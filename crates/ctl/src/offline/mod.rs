@@ -183,7 +183,7 @@ fn hold(dir: &Path) -> anyhow::Result<DataDir> {
 /// Files that another user than the server's leaves in its directory are out of the server's reach afterwards.
 fn belongs_to(user: u32, dir: &Path) -> anyhow::Result<()> {
     let owner = std::fs::metadata(dir)
-        .with_context(|| format!("look at {}", dir.display()))?
+        .with_context(|| format!("read the owner of {}", dir.display()))?
         .uid();
     if owner != user {
         bail!(

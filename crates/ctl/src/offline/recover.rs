@@ -259,7 +259,7 @@ pub(crate) fn tell(plan: &Plan, form: Form) {
         eprintln!(
             "none of the given stores holds anything from {} to {}",
             text(start, "the first key"),
-            text(end, "behind the last key")
+            text(end, "the end of the key space")
         );
     }
 }

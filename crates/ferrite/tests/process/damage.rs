@@ -222,7 +222,11 @@ fn a_flipped_bit_in_data_files() {
         let told = told_damage(damaged.path(), BRIEFLY);
         println!("{}: {told:?}", name.display());
         match told {
-            Some(told) => assert!(told.contains("damaged"), "{}: {told}", name.display()),
+            Some(told) => assert!(
+                told.contains("corrupt") || told.contains("damaged"),
+                "{}: {told}",
+                name.display()
+            ),
             None => unnoticed.push(name),
         }
     }
