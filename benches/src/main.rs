@@ -1,7 +1,8 @@
 //! `ferrite-bench`: the demo and whole-system benchmarks, started by `cargo xtask demo` and `cargo xtask bench`.
 //!
-//! Each ends with a line per goal and exits 1 if one is missed, 2 if it could not be measured.
+//! Each ends with one line per goal. The exit code is 1 if a required goal is missed, and 2 if the measurement failed.
 
+mod cache_proxy;
 mod clients;
 mod demo;
 mod engine;
@@ -18,18 +19,20 @@ use clap::Parser;
 #[derive(Parser)]
 #[command(name = "ferrite-bench", version, about = "Whole-system benchmarks of Ferrite")]
 enum Bench {
-    /// Each engine alone: loads, synced batches, gets, seeks, scans, memory, disk.
+    /// Measure the storage engines: loads, synced batches, gets, seeks, scans, memory and disk use.
     Engine(engine::Args),
-    /// Start, idle size, put and get under load and fail-over, beside a bare echo, etcd and the disk's floor.
+    /// Measure puts, gets, startup and failover, compared with etcd, a gRPC echo server and the disk's fsync rate.
     Kv(kv::Args),
-    /// Transactions of one and two keys in each way of committing, beside etcd's.
+    /// Measure transactions of one and two keys with 1PC, async commit and 2PC, compared with etcd.
     Txn(txn::Args),
-    /// Timestamps a second, of one placement driver and of three.
+    /// Measure timestamp throughput with one and three PD members.
     Tso(tso::Args),
-    /// What thousands of regions cost while nobody uses them.
+    /// Measure the CPU, memory and restart time of thousands of idle regions.
     Idle(idle::Args),
-    /// A call's cost in each language beside the Rust core, and that beside the registry's tikv-client.
+    /// Measure each binding's overhead, and compare the Rust client with tikv-client.
     Clients(clients::Args),
+    /// Measure the cache proxy's latency and throughput, compared with nutcracker.
+    CacheProxy(cache_proxy::Args),
     Demo(demo::Args),
     /// The bare echo server that `kv` measures against: answers raw gets and puts at once.
     #[command(hide = true)]
@@ -47,6 +50,7 @@ fn main() -> ExitCode {
         Bench::Tso(args) => tso::run(&args),
         Bench::Idle(args) => idle::run(&args),
         Bench::Clients(args) => clients::run(&args),
+        Bench::CacheProxy(args) => cache_proxy::run(&args).map(|()| true),
         Bench::Demo(args) => demo::run(&args).map(|()| true),
         Bench::TikvClientLoad(args) => clients::tikv_client_load(&args).map(|()| true),
         Bench::Echo(args) => kv::echo::serve(&args).map(|()| true),

@@ -20,7 +20,7 @@ use crate::{needs, system};
 ///   placement    PD scheduling for 100 simulated stores and 1,000,000 regions
 ///   clients      each binding's overhead, and the Rust client compared with tikv-client
 ///   build-cache  compared with nginx
-///   cache-proxy  compared with nutcracker
+///   cache-proxy  latency and throughput, compared with nutcracker
 ///   thumbnails   compared with sharp, vipsthumbnail and oximg
 ///
 /// Further arguments go to the benchmark: try `cargo xtask bench kv --help`. Use an idle machine.
@@ -29,7 +29,7 @@ use crate::{needs, system};
 #[derive(clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Args {
-    /// Write the results of `kv` or `txn` to docs/reference/benchmarks.md.
+    /// Write the results of `kv`, `txn` or `cache-proxy` to docs/reference/benchmarks.md.
     #[arg(long)]
     record: bool,
     /// Name of the benchmark and its arguments.
@@ -37,11 +37,14 @@ pub struct Args {
     bench: Vec<String>,
 }
 
+/// What `ferrite-bench` needs. All of its benchmarks use one selection, because another would compile the dependencies again.
+const PACKAGES: &[&str] = &["ferrite-server", "ferrite-cache-proxy", "ferrite-bench"];
+
 pub fn run(args: &Args) -> Result<bool> {
     let mut report = Report::new("bench");
     ensure!(
-        !args.record || ["kv", "txn"].contains(&args.bench[0].as_str()),
-        "--record supports only kv and txn"
+        !args.record || ["kv", "txn", "cache-proxy"].contains(&args.bench[0].as_str()),
+        "--record supports only kv, txn and cache-proxy"
     );
     if let Some(service) = SERVICES.iter().find(|service| **service == args.bench[0]) {
         system::ensure_with(&needs::of_bench(service))?;
@@ -55,13 +58,13 @@ pub fn run(args: &Args) -> Result<bool> {
     if args.bench[0] == "clients" {
         return clients(report, &args.bench);
     }
-    system::ensure()?;
+    system::ensure_with(&needs::of_bench(&args.bench[0]))?;
     if args.bench[0] == "engine" {
         report.stage("bench", || engine(&args.bench));
         return Ok(report.finish());
     }
     report.stage("bench", || {
-        stage::must(&mut workspace::build(Profile::Release, &["ferrite-server", "ferrite-bench"]))?;
+        stage::must(&mut workspace::build(Profile::Release, PACKAGES))?;
         if args.record {
             record(&args.bench)
         } else {
@@ -97,8 +100,7 @@ fn replace_section(page: &str, name: &str, section: &str) -> Option<String> {
 fn engine(arguments: &[String]) -> Result<Outcome> {
     let (rocksdb, arguments): (Vec<_>, Vec<_>) = arguments.iter().cloned().partition(|word| word == "--rocksdb");
     stage::must(&mut match rocksdb.is_empty() {
-        // As for the other benchmarks, so that nothing is compiled twice.
-        true => workspace::build(Profile::Release, &["ferrite-server", "ferrite-bench"]),
+        true => workspace::build(Profile::Release, PACKAGES),
         false => workspace::cargo(&[
             "build",
             "--locked",
@@ -171,7 +173,7 @@ fn without_pacing(command: Command) -> Result<Command> {
 }
 
 /// Benches of services drive processes of others and read their CPU time: scripts, which get the path of our binary.
-const SERVICES: [&str; 3] = ["build-cache", "cache-proxy", "thumbnails"];
+const SERVICES: [&str; 2] = ["build-cache", "thumbnails"];
 
 fn script(service: &str, arguments: &[String]) -> Result<Outcome> {
     let package = format!("ferrite-{service}");

@@ -76,7 +76,7 @@ pub fn of_bench(name: &str) -> Vec<Need> {
             CURL,
             PYTHON,
         ],
-        "cache-proxy" => [CACHE_SERVERS, &[PYTHON, ("strace", "strace")]].concat(),
+        "cache-proxy" => CACHE_SERVERS.to_vec(),
         "thumbnails" => [
             CODECS,
             &[("vipsthumbnail", "libvips-tools"), ("npm", "npm"), ("pip3", "python3-pip")],
