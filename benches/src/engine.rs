@@ -29,13 +29,13 @@ enum Kind {
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// Engines to measure, parted by commas; all when left out.
+    /// Comma-separated engines to measure [default: all].
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<Kind>,
-    /// Pairs to load.
+    /// Number of key-value pairs to load.
     #[arg(long, default_value_t = 1_000_000)]
     count: u64,
-    /// Directory for the data; a temporary one when left out.
+    /// Directory for the data [default: a temporary one].
     #[arg(long)]
     dir: Option<std::path::PathBuf>,
     /// Measures one engine in this process and prints its figures as JSON.
@@ -46,7 +46,7 @@ pub struct Args {
 /// Rows of the table, in order: key of the figure, how it is told.
 const FIGURES: [(&str, &str); 13] = [
     ("load", "load, pairs/s (batches of 100)"),
-    ("load_synced", "the same until all is durable"),
+    ("load_synced", "same, including the final sync"),
     ("sync_1", "16-put batch + sync, 1 thread, batches/s"),
     ("sync_16", "same, 16 threads"),
     ("sync_16_p99", "p99 of these, ms"),
@@ -173,7 +173,7 @@ fn measure(kind: Kind, dir: &Path, count: u64) -> Result<Map<String, Value>> {
         per_second(reads, |number| {
             ensure!(
                 engine.get(Cf::Default, &key(u64::MAX - number))?.is_none(),
-                "a key that nobody wrote"
+                "found a key that was never written"
             );
             Ok(())
         })?,

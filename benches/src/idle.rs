@@ -27,7 +27,7 @@ pub struct Args {
     /// Numbers of regions.
     #[arg(long, value_delimiter = ',', default_values_t = [1, 100, 1_000, 10_000, 30_000])]
     regions: Vec<usize>,
-    /// Seconds for which processor time is counted once all regions hibernate.
+    /// Seconds for which CPU time is measured after all regions have hibernated.
     #[arg(long, default_value_t = 20)]
     seconds: u64,
     /// Directory for the data, on a real disk; removed at the end.
@@ -51,7 +51,10 @@ struct Cost {
 
 /// Measures and prints; whether the goals were met.
 pub fn run(args: &Args) -> Result<bool> {
-    ensure!(!args.regions.is_empty() && args.seconds > 0, "zero numbers or seconds");
+    ensure!(
+        !args.regions.is_empty() && args.seconds > 0,
+        "--regions and --seconds must be at least 1"
+    );
     println!("{}", Origin::of(&args.dir).line());
     std::fs::create_dir_all(&args.dir)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
@@ -61,7 +64,7 @@ pub fn run(args: &Args) -> Result<bool> {
         let cost = runtime.block_on(measure(args, dir.path(), regions))?;
         let each = costs.first().map_or(0.0, |base| kib_each(base, &cost));
         println!(
-            "{:>6} regions: first answer {:.0} ms, all at rest {:.0} s later, {:.2}% of a core, {:.1} MiB in memory ({each:.1} KiB for each beyond the first line's), answers {:.0} ms after a restart",
+            "{:>6} regions: first response after {:.0} ms, all hibernated {:.0} s later, {:.2}% of a core, {:.1} MiB in memory ({each:.1} KiB per additional region), responds {:.0} ms after a restart",
             cost.regions,
             cost.start_ms,
             cost.rest_s,
@@ -72,7 +75,7 @@ pub fn run(args: &Args) -> Result<bool> {
         costs.push(cost);
     }
     let Some((base, wanted)) = costs.first().zip(costs.iter().find(|cost| cost.regions == GOAL_REGIONS)) else {
-        println!("no goal: {GOAL_REGIONS} regions were not asked for");
+        println!("no goal: --regions does not include {GOAL_REGIONS}");
         return Ok(true);
     };
     let goals = [

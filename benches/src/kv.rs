@@ -41,36 +41,36 @@ enum Part {
     Ferrite,
     /// A fresh single server: start, memory, disk.
     Single,
-    /// Killing the leader under load.
+    /// Failover: kill the leader under load.
     Failover,
 }
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// Parts to measure, parted by commas; all when left out.
+    /// Comma-separated parts to measure [default: all].
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<Part>,
-    /// A smoke test of a few seconds: short spans, one round, few clients. Its figures mean nothing.
+    /// Run a smoke test of a few seconds. Its results are not meaningful.
     #[arg(long)]
     quick: bool,
     /// Numbers of closed-loop clients.
     #[arg(long, value_delimiter = ',', default_value = "1,16,64,256")]
     clients: Vec<usize>,
-    /// Operations to measure, parted by commas.
+    /// Comma-separated operations to measure.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "put,get")]
     ops: Vec<Op>,
-    /// Ways to send them, parted by commas; etcd knows the first alone.
+    /// Comma-separated RPC forms. etcd supports only `unary`.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "unary,batch")]
     forms: Vec<Form>,
-    /// Times that each cell is measured; its figures are medians.
+    /// Number of times that each cell is measured. Results are medians.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// Seconds that each cell is measured for, after its warm-up.
+    /// Duration of each measurement in seconds, after its warm-up.
     #[arg(long, default_value_t = 2.0)]
     seconds: f64,
     #[arg(long, default_value_t = 0.5)]
     warm_up_seconds: f64,
-    /// Different keys, read and written with equal chance.
+    /// Number of keys, which are chosen uniformly.
     #[arg(long, default_value_t = 10_000)]
     keys: u64,
     #[arg(long, default_value_t = 16)]
@@ -83,7 +83,7 @@ pub struct Args {
     /// Seconds without a request before the idle memory of a fresh server is read.
     #[arg(long, default_value_t = 10.0)]
     idle_seconds: f64,
-    /// Times that the leader is killed.
+    /// Number of times that the leader is killed.
     #[arg(long, default_value_t = 5)]
     kills: usize,
     /// Directory for all data, on a real disk; removed at the end.
@@ -92,7 +92,7 @@ pub struct Args {
     /// Directory for the result files `kv.json` and `kv.md`.
     #[arg(long, default_value = "target/bench")]
     out: PathBuf,
-    /// The `ferrite` binary [default: beside this one].
+    /// The `ferrite` binary [default: in this program's directory].
     #[arg(long, env = "FERRITE_BIN")]
     ferrite: Option<PathBuf>,
 }
@@ -127,7 +127,7 @@ impl Args {
         let binary = self.ferrite.clone().map_or_else(beside, Ok)?;
         ensure!(
             binary.exists(),
-            "no ferrite at {}: build it (cargo build --release) or name it with --ferrite",
+            "{} does not exist: run `cargo build --release`, or pass --ferrite",
             binary.display()
         );
         Ok(binary)
@@ -138,15 +138,15 @@ impl Args {
 pub fn run(args: &Args) -> Result<bool> {
     ensure!(
         !args.clients().contains(&0) && args.rounds > 0 && args.connections > 0,
-        "zero clients, rounds or connections"
+        "--clients, --rounds and --connections must be at least 1"
     );
-    std::fs::create_dir_all(&args.dir).context("make --dir")?;
-    std::fs::create_dir_all(&args.out).context("make --out")?;
+    std::fs::create_dir_all(&args.dir).context("create --dir")?;
+    std::fs::create_dir_all(&args.out).context("create --out")?;
     let dir = tempfile::tempdir_in(&args.dir)?;
     let origin = Origin::of(dir.path());
     ensure!(
         origin.file_system != "tmpfs",
-        "{} is in memory, where fsync costs nothing: name a disk with --dir",
+        "{} is in memory, where fsync costs nothing: pass a directory on a disk to --dir",
         args.dir.display()
     );
     eprintln!("{}", origin.line());

@@ -19,13 +19,13 @@ const PER_SECOND_MIN: f64 = 500_000.0;
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// Seconds of each measurement, after one of warming up.
+    /// Duration of each measurement in seconds, after one second of warm-up.
     #[arg(long, default_value_t = 5)]
     seconds: u64,
-    /// Streams at once, each with one request under way.
+    /// Concurrent streams, each with one request in flight.
     #[arg(long, default_value_t = 8)]
     streams: usize,
-    /// Timestamps of one request.
+    /// Timestamps per request.
     #[arg(long, default_value_t = 1024)]
     batch: u32,
     /// The binary to measure.
@@ -37,7 +37,7 @@ pub struct Args {
 pub fn run(args: &Args) -> Result<bool> {
     ensure!(
         args.streams > 0 && args.seconds > 0 && args.batch > 0,
-        "zero streams, seconds or timestamps"
+        "--streams, --seconds and --batch must be at least 1"
     );
     println!("{}", Origin::of(&std::env::temp_dir()).line());
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;

@@ -31,16 +31,16 @@ const RETAKES_MAX: usize = 4;
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// A smoke test of a few seconds: short spans, one round, few clients. Its figures mean nothing.
+    /// Run a smoke test of a few seconds. Its results are not meaningful.
     #[arg(long)]
     quick: bool,
     /// Numbers of closed-loop clients.
     #[arg(long, value_delimiter = ',', default_value = "1,16,64,256")]
     clients: Vec<usize>,
-    /// Times that each cell is measured; its figures are medians.
+    /// Number of times that each cell is measured. Results are medians.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// Seconds that each cell is measured for, after its warm-up.
+    /// Duration of each measurement in seconds, after its warm-up.
     #[arg(long, default_value_t = 2.0)]
     seconds: f64,
     #[arg(long, default_value_t = 0.5)]
@@ -50,10 +50,10 @@ pub struct Args {
     /// Connections to each store, and to etcd.
     #[arg(long, default_value_t = 4)]
     connections: usize,
-    /// Leave etcd out.
+    /// Do not measure etcd.
     #[arg(long)]
     no_etcd: bool,
-    /// Only cells whose name contains this, as it is printed: `2 keys, 2 regions × 64`, or `pessimistic`.
+    /// Measure only the cells whose printed name contains this text, such as `2 keys, 2 regions × 64` or `pessimistic`.
     #[arg(long)]
     only: Option<String>,
     /// Directory for all data, on a real disk; removed at the end.
@@ -62,7 +62,7 @@ pub struct Args {
     /// Directory for the result files `txn.json` and `txn.md`.
     #[arg(long, default_value = "target/bench")]
     out: PathBuf,
-    /// The `ferrite` binary [default: beside this one].
+    /// The `ferrite` binary [default: in this program's directory].
     #[arg(long, env = "FERRITE_BIN")]
     ferrite: Option<PathBuf>,
 }
@@ -82,14 +82,17 @@ impl Args {
 
 /// Runs the benchmark; `true` if every goal was met.
 pub fn run(args: &Args) -> Result<bool> {
-    ensure!(!args.clients.contains(&0) && args.rounds > 0, "zero clients or rounds");
-    std::fs::create_dir_all(&args.dir).context("make --dir")?;
-    std::fs::create_dir_all(&args.out).context("make --out")?;
+    ensure!(
+        !args.clients.contains(&0) && args.rounds > 0,
+        "--clients and --rounds must be at least 1"
+    );
+    std::fs::create_dir_all(&args.dir).context("create --dir")?;
+    std::fs::create_dir_all(&args.out).context("create --out")?;
     let dir = tempfile::tempdir_in(&args.dir)?;
     let origin = Origin::of(dir.path());
     ensure!(
         origin.file_system != "tmpfs",
-        "{} is in memory: name a disk with --dir",
+        "{} is in memory: pass a directory on a disk to --dir",
         args.dir.display()
     );
     eprintln!("{}", origin.line());
@@ -148,7 +151,7 @@ impl Systems {
         let binary = args.ferrite.clone().map_or_else(beside, Ok)?;
         ensure!(
             binary.exists(),
-            "no ferrite at {}: build it or name it with --ferrite",
+            "{} does not exist: run `cargo build --release`, or pass --ferrite",
             binary.display()
         );
         let dir_of = |name| sub_dir(dir, name);
@@ -163,18 +166,22 @@ impl Systems {
         let endpoint = [&cluster.pd_address];
         let txn = TxnClient::connect(&endpoint, options.clone()).await?;
         let raw = RawClient::connect(&endpoint, options).await?;
-        wait_for("a copy of each region on every store", Duration::from_secs(60), async || {
-            let regions = txn.pd().scan_regions(Bytes::new(), Bytes::new(), 0).await?;
-            let copies = regions
-                .iter()
-                .map(|region| region.region.as_ref().map_or(0, |region| region.peers.len()));
-            ensure!(
-                regions.len() == 2 && copies.min() == Some(STORES),
-                "{} regions",
-                regions.len()
-            );
-            Ok(())
-        })
+        wait_for(
+            "a replica of each region on every store",
+            Duration::from_secs(60),
+            async || {
+                let regions = txn.pd().scan_regions(Bytes::new(), Bytes::new(), 0).await?;
+                let copies = regions
+                    .iter()
+                    .map(|region| region.region.as_ref().map_or(0, |region| region.peers.len()));
+                ensure!(
+                    regions.len() == 2 && copies.min() == Some(STORES),
+                    "{} regions",
+                    regions.len()
+                );
+                Ok(())
+            },
+        )
         .await?;
         let etcd = match args.no_etcd {
             true => None,
@@ -234,7 +241,7 @@ impl Systems {
             if share <= 0.05 {
                 return Ok(sample);
             }
-            eprintln!("{cell}: again, as the host took {:.0} % of the processors", 100.0 * share);
+            eprintln!("{cell}: repeating, because CPU steal time was {:.0} %", 100.0 * share);
         }
         self.measure(cell, args).await
     }

@@ -33,31 +33,31 @@ const WHOLE: &str = "[server]\nsplit-qps = 0\nsplit-byte-rate = 0\nsplit-cpu = 0
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// A client and the command of its load, as `python=python3 load.py`; `rust` must be among them.
+    /// A client and the command that generates its load, such as `python=python3 load.py`. `rust` is required.
     #[arg(long = "runner", value_name = "CLIENT=COMMAND", required = true)]
     runners: Vec<String>,
     /// Calls in flight.
     #[arg(long, value_delimiter = ',', default_value = "1,64")]
     in_flight: Vec<usize>,
-    /// Times that each cell is measured; its figures are medians.
+    /// Number of times that each cell is measured. Results are medians.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// Milliseconds that each cell is measured for, after a warm-up of half of that.
+    /// Duration of each measurement in milliseconds, after a warm-up of half that time.
     #[arg(long, default_value_t = 1000)]
     milliseconds: u64,
-    /// Only cells whose name holds this, such as `get 64 python`.
+    /// Measure only the cells whose name contains this text, such as `get 64 python`.
     #[arg(long)]
     only: Option<String>,
-    /// Leave `tikv-client` out.
+    /// Do not measure `tikv-client`.
     #[arg(long)]
     no_peer: bool,
-    /// Directory for all data, removed at the end. In memory, so that clients are compared and not how cold a disk lets their caches become.
+    /// Directory for all data, removed at the end. The default is in memory, so that disk latency does not hide client overhead.
     #[arg(long, default_value = "/dev/shm")]
     dir: PathBuf,
     /// Directory for the result files `clients.json` and `clients.md`.
     #[arg(long, default_value = "target/bench")]
     out: PathBuf,
-    /// The `ferrite` binary [default: beside this one].
+    /// The `ferrite` binary [default: in this program's directory].
     #[arg(long, env = "FERRITE_BIN")]
     ferrite: Option<PathBuf>,
 }
@@ -86,9 +86,12 @@ type Cells = BTreeMap<Cell, Vec<Pair>>;
 
 /// Runs the benchmark; `true` if every goal was met.
 pub fn run(args: &Args) -> Result<bool> {
-    ensure!(!args.in_flight.contains(&0) && args.rounds > 0, "zero calls or rounds");
-    std::fs::create_dir_all(&args.dir).context("make --dir")?;
-    std::fs::create_dir_all(&args.out).context("make --out")?;
+    ensure!(
+        !args.in_flight.contains(&0) && args.rounds > 0,
+        "--in-flight and --rounds must be at least 1"
+    );
+    std::fs::create_dir_all(&args.dir).context("create --dir")?;
+    std::fs::create_dir_all(&args.out).context("create --out")?;
     let dir = tempfile::tempdir_in(&args.dir)?;
     let origin = Origin::of(dir.path());
     eprintln!("{}", origin.line());
@@ -131,7 +134,7 @@ fn measure(args: &Args, cluster: &Cluster) -> Result<Cells> {
     for runner in &args.runners {
         let (client, command) = runner
             .split_once('=')
-            .with_context(|| format!("{runner}: wanted CLIENT=COMMAND"))?;
+            .with_context(|| format!("{runner}: expected CLIENT=COMMAND"))?;
         commands.insert(client.to_owned(), command.to_owned());
     }
     let core = commands
@@ -232,7 +235,7 @@ fn markdown(cells: &Cells) -> String {
         "in flight",
         "client",
         "per second",
-        "CPU µs a call",
+        "CPU µs per call",
         "added to the core",
         "p50 µs",
         "p99 µs",

@@ -27,7 +27,7 @@ const ROOTS: [&str; 2] = ["/etc", "/usr"];
 /// Share of the second reading after which the store is killed.
 const KILL_AFTER: usize = 4;
 
-/// Load real records into three stores, read them back, kill a store, read on.
+/// Load records into three stores, verify them, kill a store, and verify them again.
 #[derive(clap::Args)]
 pub struct Args {
     /// How many records to load.
@@ -61,7 +61,7 @@ async fn show(args: &Args) -> Result<()> {
     drop(cluster);
     dir.close().context("remove the data")?;
     println!(
-        "done in {:.1} s; processes and data are gone",
+        "done in {:.1} s; stopped the processes and removed the data",
         MonoTime::now().since(begin).as_secs_f64()
     );
     Ok(())
@@ -78,7 +78,7 @@ async fn drive(cluster: &mut Cluster, dir: &Path, records: &Arc<Vec<Record>>) ->
 
     let wrote = write_all(&client, records).await.context("load the records")?;
     println!(
-        "wrote  {}; each on a majority of disks before it was answered",
+        "wrote  {}; each was synced on a majority of stores before it was acknowledged",
         wrote.line(records.len(), BATCH)
     );
     println!(
@@ -88,25 +88,22 @@ async fn drive(cluster: &mut Cluster, dir: &Path, records: &Arc<Vec<Record>>) ->
     );
 
     let read = read_all(&client, records, || Ok(())).await.context("read the records back")?;
-    println!("read   {}; every value compared", read.line(records.len(), 1));
+    println!("read   {}; all values verified", read.line(records.len(), 1));
 
     let victim = leader(cluster).await?;
     read_while_one_dies(cluster, &client, records, &victim).await?;
 
     let fresh = Arc::new(changed(records));
     let wrote = write_all(&client, &fresh).await.context("write with two stores")?;
-    println!("wrote  {} on the two stores that are left", wrote.line(fresh.len(), BATCH));
+    println!("wrote  {} on the two remaining stores", wrote.line(fresh.len(), BATCH));
     let read = read_all(&client, &fresh, || Ok(())).await.context("read with two stores")?;
-    println!("read   {}; every value compared", read.line(fresh.len(), 1));
+    println!("read   {}; all values verified", read.line(fresh.len(), 1));
 
     // The store that was away now counts: without it there is no majority, so it must have caught up with all it missed.
     cluster.restart(&victim)?;
-    println!("started the killed store again, on the data it had");
+    println!("restarted the killed store with its existing data");
     let other = leader(cluster).await?;
-    ensure!(
-        other != victim,
-        "the placement driver still believes that the killed store leads"
-    );
+    ensure!(other != victim, "PD still reports the killed store as the leader");
     read_while_one_dies(cluster, &client, &fresh, &other).await
 }
 
@@ -114,13 +111,13 @@ async fn drive(cluster: &mut Cluster, dir: &Path, records: &Arc<Vec<Record>>) ->
 async fn read_while_one_dies(cluster: &mut Cluster, client: &RawClient, records: &Arc<Vec<Record>>, victim: &str) -> Result<()> {
     let read = read_all(client, records, || {
         cluster.store_at(victim)?.server.kill();
-        println!("killed the store on {victim}, which led, with SIGKILL while reading");
+        println!("killed the leader's store, {victim}, with SIGKILL during reads");
         Ok(())
     });
     let read = read.await.with_context(|| format!("read while the store on {victim} dies"))?;
-    println!("read   {}; every value compared", read.line(records.len(), 1));
+    println!("read   {}; all values verified", read.line(records.len(), 1));
     println!(
-        "       longest wait of a read {:.2} s: until the two left had a new leader",
+        "       the slowest read took {:.2} s, waiting for the remaining stores to elect a leader",
         read.longest().as_secs_f64()
     );
     Ok(())
@@ -137,12 +134,12 @@ fn collect(wanted: usize) -> Result<Vec<Record>> {
     let records = records::collect(&roots, wanted);
     ensure!(
         records.len() >= wanted,
-        "the files below {ROOTS:?} give only {} records, wanted {wanted}",
+        "the files below {ROOTS:?} yield only {} records, expected {wanted}",
         records.len()
     );
     let took = MonoTime::now().since(begin).as_secs_f64();
     println!(
-        "made   {} records ({:.1} MiB) of this machine's files in {took:.1} s",
+        "made   {} records ({:.1} MiB) from this machine's files in {took:.1} s",
         records.len(),
         mib(bytes_of(&records))
     );
@@ -153,7 +150,7 @@ async fn start(binary: &Path, dir: &Path) -> Result<Cluster> {
     let begin = MonoTime::now();
     let cluster = Cluster::start(binary, dir).await?;
     let took = MonoTime::now().since(begin).as_secs_f64();
-    println!("started a placement driver and {STORES} stores in {took:.2} s; each store holds a copy of all data");
+    println!("started PD and {STORES} stores in {took:.2} s; each store holds a replica of all data");
     Ok(cluster)
 }
 
@@ -190,7 +187,7 @@ impl Pass {
             format!("a batch of {batch}")
         };
         format!(
-            "{records} records in {:.1} s, {rate:.0} a second, {unit} took {:.1} ms (p50), {:.1} ms (p99)",
+            "{records} records in {:.1} s, {rate:.0} per second, {unit} took {:.1} ms (p50), {:.1} ms (p99)",
             self.took.as_secs_f64(),
             millis(50),
             millis(99)
@@ -231,7 +228,7 @@ async fn read_all(client: &RawClient, records: &Arc<Vec<Record>>, midway: impl F
             let name = String::from_utf8_lossy(&record.key);
             ensure!(
                 found.as_ref() == Some(&record.value),
-                "{name}: what was read is not what was written"
+                "{name}: the value read differs from the value written"
             );
             Ok(MonoTime::now().since(asked))
         }

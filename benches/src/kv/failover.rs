@@ -30,7 +30,7 @@ pub async fn measure(cluster: &mut Cluster, keys: &Arc<Keys>, kills: usize) -> R
             .await
             .with_context(|| format!("kill {} of {kills}", n + 1))?;
         eprintln!(
-            "fail-over {} of {kills}: no write acknowledged for {:.0} ms",
+            "failover {} of {kills}: no write acknowledged for {:.0} ms",
             n + 1,
             gap.as_secs_f64() * 1e3
         );

@@ -82,7 +82,7 @@ impl Cluster {
     /// Until the region has a voter on every store, none of them down or behind.
     pub async fn wait_for_copies(&mut self, patience: Duration) -> Result<()> {
         let pd_address = self.pd_address.clone();
-        wait_for("a copy of the region on every store", patience, async || {
+        wait_for("a replica of the region on every store", patience, async || {
             self.pd.check_alive()?;
             self.stores.iter_mut().try_for_each(|store| store.server.check_alive())?;
             let found = find_region(&pd_address).await?;
@@ -246,7 +246,7 @@ async fn find_region(pd_address: &str) -> Result<GetRegionResponse> {
     let end = found.region.as_ref().map_or(&[][..], |region| &region.end_key);
     ensure!(
         end.is_empty() || end > &b"bench0"[..],
-        "the benchmark's keys lie in more than one region"
+        "the benchmark's keys span more than one region"
     );
     Ok(found)
 }

@@ -170,7 +170,7 @@ pub async fn measure_workers(workers: Vec<impl Worker>, plan: Plan, cpu: impl Fn
     let done = latencies_us.len() as u64;
     ensure!(
         errors * 100 <= done,
-        "{errors} errors beside {done} answers, the last: {}",
+        "{errors} requests failed and {done} succeeded; last error: {}",
         last_error.unwrap_or_default()
     );
     Ok(Sample::new(latencies_us, errors, window))

@@ -45,7 +45,7 @@ impl Server {
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
         let end: Vec<_> = log.lines().rev().take(8).collect();
         bail!(
-            "{} ended ({status}); its last lines:\n{}",
+            "{} exited ({status}); its log ends with:\n{}",
             self.name,
             end.into_iter().rev().collect::<Vec<_>>().join("\n")
         )
@@ -136,7 +136,9 @@ pub async fn wait_for<T>(what: &str, patience: Duration, mut done: impl AsyncFnM
     loop {
         match done().await {
             Ok(value) => return Ok(value),
-            Err(error) if MonoTime::now() > end => return Err(error).with_context(|| format!("{what}: not within {patience:?}")),
+            Err(error) if MonoTime::now() > end => {
+                return Err(error).with_context(|| format!("timed out after {patience:?}: {what}"));
+            }
             Err(_) => tokio::time::sleep(Duration::from_millis(2)).await,
         }
     }

@@ -125,7 +125,7 @@ impl Results {
         if let Some(single) = &self.single {
             let mut table = Table::new(&["one fresh server", "figure"]);
             table.row(vec![
-                "start to first answered put and get".into(),
+                "start to first put and get".into(),
                 format!("{:.0} ms", single.start_ms),
             ]);
             table.row(vec![
@@ -183,7 +183,7 @@ impl Results {
             let mut table = Table::new(&["leader killed (SIGKILL) under load", "median", "longest"]);
             let ms = |gap: Duration| format!("{:.0} ms", gap.as_secs_f64() * 1e3);
             let row = [
-                format!("no acknowledged write for, of {} kills", gaps.len()),
+                format!("write outage, {} kills", gaps.len()),
                 ms(gaps[gaps.len() / 2]),
                 ms(gaps[gaps.len() - 1]),
             ];

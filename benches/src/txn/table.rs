@@ -159,7 +159,7 @@ impl Results {
             "per second",
             "p50 µs",
             "p99 µs",
-            "server CPU µs each",
+            "server CPU µs/op",
             "spread",
         ];
         let mut table = Table::new(&columns);
@@ -178,7 +178,7 @@ impl Results {
         }
         let in_turns = self.in_turns.map(|turns| {
             format!(
-                "\nOne client in short turns, p50 µs: raw put {}; timestamp, raw put {}; one phase {}.\n",
+                "\np50 µs of one client that alternates between them: raw put {}; timestamp and raw put {}; 1PC {}.\n",
                 turns.raw_put, turns.stamped_put, turns.one_phase
             )
         });

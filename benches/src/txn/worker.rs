@@ -78,9 +78,9 @@ impl Way {
         match self {
             Way::RawPut => "raw put",
             Way::StampedPut => "timestamp, raw put",
-            Way::OnePhase => "one phase",
+            Way::OnePhase => "1PC",
             Way::Async => "async commit",
-            Way::TwoPhase => "two phases",
+            Way::TwoPhase => "2PC",
             Way::Pessimistic => "pessimistic",
             Way::Etcd => "etcd Txn",
         }

@@ -78,7 +78,10 @@ impl Cluster {
     pub fn wait(&mut self, what: &str, done: impl Fn(&Self) -> bool) -> Result<(), String> {
         let end = self.ticks + PATIENCE;
         while !done(self) {
-            check(self.ticks < end, format!("{what}: not within {PATIENCE} ticks"))?;
+            check(
+                self.ticks < end,
+                format!("timed out after {PATIENCE} ticks waiting for {what}"),
+            )?;
             self.tick();
         }
         Ok(())
@@ -91,7 +94,7 @@ impl Cluster {
     }
 
     pub fn leading(&mut self) -> Result<&mut Node, String> {
-        let leader = self.leader().ok_or("nobody leads")?;
+        let leader = self.leader().ok_or("there is no leader")?;
         Ok(self.nodes.get_mut(&leader).expect("it was found there"))
     }
 

@@ -21,12 +21,12 @@ use node::{Node, conf_change, new_node};
 const START: (u64, u64) = (1, 1);
 
 fn heading(text: &str, look_at: &str) {
-    println!("\n{text}\n   look at: {look_at}");
+    println!("\n{text}\n   source: {look_at}");
 }
 
 fn one_voter(cluster: &mut Cluster) -> Result<(), String> {
     heading(
-        "1. One voter. Node 1 starts alone, as a follower like every node (Raft paper, section 5.2).",
+        "1. One voter. Like every node, node 1 starts as a follower (Raft paper, section 5.2).",
         "node.rs: new_node, tick",
     );
     let mut disk = Disk {
@@ -37,38 +37,38 @@ fn one_voter(cluster: &mut Cluster) -> Result<(), String> {
     (disk.hard_state.term, disk.hard_state.commit) = (START.1, START.0);
     disk.members.set_voters(vec![1]);
     cluster.nodes.insert(1, new_node(1, disk));
-    cluster.wait("node 1 leads", |c| c.leader() == Some(1))?;
+    cluster.wait("node 1 to become the leader", |c| c.leader() == Some(1))?;
     let term = cluster.leading()?.raft.term;
     cluster.say(format!(
-        "heard no leader for its election timeout, voted for itself: a majority of one. Leads term {term}."
+        "node 1 timed out and voted for itself, which is a majority of one. It is the leader in term {term}."
     ));
-    check(term == START.1 + 1, "one election is one term")
+    check(term == START.1 + 1, "one election must increment the term once")
 }
 
 fn five_voters(cluster: &mut Cluster) -> Result<(), String> {
     heading(
-        "2. Five voters. Each joins by a conf change, an entry of the log like any other (section 6; thesis 4.1).",
+        "2. Five voters. Each joins through a membership change, which is a log entry (section 6; thesis 4.1).",
         "node.rs: conf_change, apply; disk.rs: install",
     );
     for id in 2..=5 {
         cluster.start_empty(id);
         cluster.change_members(conf_change(&[(ConfChangeType::AddNode, id)]))?;
         let voters: Vec<_> = (1..=id).collect();
-        cluster.wait("the new voter knows the group", |c| c.agrees(0, &voters))?;
+        cluster.wait("the new voter to learn the membership", |c| c.agrees(0, &voters))?;
         let start = cluster.nodes[&id].store().start.0;
         cluster.say(format!(
-            "node {id} came empty, got a snapshot of index {start} and the log behind it. Voters {voters:?}."
+            "node {id} started empty and received a snapshot at index {start}, then the later entries. Voters: {voters:?}."
         ));
     }
     check(
         cluster.snapshots_sent == 4,
-        format!("four snapshots, not {}", cluster.snapshots_sent),
+        format!("expected four snapshots, got {}", cluster.snapshots_sent),
     )
 }
 
 fn hundred_entries(cluster: &mut Cluster) -> Result<(), String> {
     heading(
-        "3. A hundred entries: proposed at the leader, committed once three of five hold them, applied by all (5.3).",
+        "3. Replication. The leader proposes 100 entries. Each commits once three of five nodes store it (section 5.3).",
         "node.rs: on_ready",
     );
     for n in 0..100 {
@@ -76,39 +76,39 @@ fn hundred_entries(cluster: &mut Cluster) -> Result<(), String> {
     }
     let (committed, term) = (cluster.leading()?.raft.raft_log.committed, cluster.leading()?.raft.term);
     cluster.say(format!(
-        "the leader has committed index {committed}: no tick has passed, messages alone did it."
+        "the leader committed index {committed} without a tick: messages drive replication."
     ));
-    cluster.wait("all apply 100 entries", |c| c.agrees(100, &[1, 2, 3, 4, 5]))?;
+    cluster.wait("all nodes to apply 100 entries", |c| c.agrees(100, &[1, 2, 3, 4, 5]))?;
     cluster.say(format!(
-        "all five have applied key000 .. key099. Index {committed} = start + conf changes + first entry of term {term} + 100."
+        "all nodes applied key000 to key099. Index {committed} = 1 initial + 1 empty entry of term {term} + 4 changes + 100."
     ));
     check(
         committed == START.0 + 4 + 1 + 100,
-        format!("no entry more than was proposed, but the index is {committed}"),
+        format!("the commit index {committed} does not match the number of proposals"),
     )
 }
 
-fn hand_over(cluster: &mut Cluster) -> Result<(), String> {
+fn transfer_leader(cluster: &mut Cluster) -> Result<(), String> {
     heading(
-        "4. Handing over. The leader brings node 3 up to date and tells it to campaign at once (thesis 3.10).",
-        "main.rs: hand_over",
+        "4. Leader transfer. The leader brings node 3 up to date and makes it campaign immediately (thesis 3.10).",
+        "main.rs: transfer_leader",
     );
     let term = cluster.leading()?.raft.term;
     cluster.leading()?.transfer_leader(3);
     cluster.settle();
     let (leader, now) = (cluster.leader(), cluster.leading()?.raft.term);
     cluster.say(format!(
-        "node 3 leads term {now}. Nobody waited for a timeout, and votes were given though a leader was heard."
+        "node 3 is the leader in term {now}. No timeout elapsed, and the voters ignored their live leader."
     ));
     check(
         leader == Some(3) && now == term + 1,
-        format!("node 3 should lead term {}, but {leader:?} leads {now}", term + 1),
+        format!("expected leader 3 in term {}, got {leader:?} in term {now}", term + 1),
     )
 }
 
 fn replace_node(cluster: &mut Cluster) -> Result<(), String> {
     heading(
-        "5. A dead leader, replaced. Node 3 dies with its disk; node 6 takes its place under a new id (section 7).",
+        "5. Leader failure. Node 3 is lost with its disk, and node 6 replaces it under a new ID (section 7).",
         "disk.rs: compact, snapshot; cluster.rs: deliver",
     );
     cluster.nodes.remove(&3);
@@ -116,46 +116,43 @@ fn replace_node(cluster: &mut Cluster) -> Result<(), String> {
     cluster.wait("a new leader", |c| c.leader().is_some())?;
     let (leader, term) = (cluster.leading()?.raft.id, cluster.leading()?.raft.term);
     cluster.say(format!(
-        "node {leader} lost patience first: a round of pre-votes, a round of votes, leads term {term}."
+        "node {leader} timed out and won the pre-vote and the vote. It is the leader in term {term}."
     ));
 
     for n in 100..105 {
         cluster.propose(&format!("key{n:03}=value{n}"))?;
     }
-    cluster.wait("four of five go on", |c| {
+    cluster.wait("the four remaining nodes to apply 105 entries", |c| {
         c.nodes.values().all(|node| node.store().applied.len() == 105)
     })?;
     cluster.nodes.values_mut().for_each(|node| node.mut_store().compact());
     let start = cluster.leading()?.store().start.0;
     cluster.say(format!(
-        "four of five still are a majority: five entries more. All forget their logs up to index {start}."
+        "four of five are a majority and commit five more entries. They compact their logs up to index {start}."
     ));
 
     cluster.start_empty(6);
     cluster.change_members(conf_change(&[(ConfChangeType::RemoveNode, 3), (ConfChangeType::AddNode, 6)]))?;
-    cluster.wait("node 6 has taken the place of 3", |c| c.agrees(105, &[1, 2, 4, 5, 6]))?;
+    cluster.wait("node 6 to replace node 3", |c| c.agrees(105, &[1, 2, 4, 5, 6]))?;
     let disk = cluster.nodes[&6].store();
-    cluster.say("two changes at once are a joint change: majorities of old and new members, then of the new alone (section 6).");
+    cluster.say("two changes at once use joint consensus: they need majorities of the old and new members (section 6).");
     cluster.say(format!(
-        "node 6 was sent a snapshot of index {} with {} lines, then the log behind it.",
+        "node 6 received a snapshot at index {} with {} commands, then the later entries.",
         disk.start.0,
         disk.applied.len()
     ));
-    check(
-        disk.start.0 >= start,
-        "the log before the snapshot was forgotten by all: node 6 cannot have it",
-    )
+    check(disk.start.0 >= start, "node 6 has entries that every other node compacted")
 }
 
 fn all_equal(cluster: &mut Cluster) -> Result<(), String> {
     heading(
-        "6. The sum. Five entries more through the new group, then every log is compared with every other.",
+        "6. Verification. The new group commits five more entries, and all logs are compared.",
         "main.rs: all_equal",
     );
     for n in 105..110 {
         cluster.propose(&format!("key{n:03}=value{n}"))?;
     }
-    cluster.wait("all apply 110 entries", |c| c.agrees(110, &[1, 2, 4, 5, 6]))?;
+    cluster.wait("all nodes to apply 110 entries", |c| c.agrees(110, &[1, 2, 4, 5, 6]))?;
     let wanted: Vec<_> = (0..110).map(|n| format!("key{n:03}=value{n}")).collect();
     let entries = |node: &Node| {
         node.store()
@@ -167,7 +164,7 @@ fn all_equal(cluster: &mut Cluster) -> Result<(), String> {
     for (id, node) in &cluster.nodes {
         check(
             node.store().applied == wanted,
-            format!("node {id} applied something else or in another order"),
+            format!("node {id} applied different commands, or in a different order"),
         )?;
         let mine = entries(node);
         for (other_id, other) in &cluster.nodes {
@@ -179,7 +176,7 @@ fn all_equal(cluster: &mut Cluster) -> Result<(), String> {
         }
         let (start, last) = (node.store().start.0, node.raft.raft_log.last_index());
         cluster.say(format!(
-            "node {id}: snapshot up to {start}, log up to {last}, 110 lines applied, as proposed."
+            "node {id}: snapshot up to {start}, log up to {last}, all 110 commands applied in order."
         ));
     }
     Ok(())
@@ -188,7 +185,14 @@ fn all_equal(cluster: &mut Cluster) -> Result<(), String> {
 /// The whole story. The error tells which check did not hold.
 fn run(seed: u64) -> Result<Cluster, String> {
     let mut cluster = Cluster::new(seed);
-    for step in [one_voter, five_voters, hundred_entries, hand_over, replace_node, all_equal] {
+    for step in [
+        one_voter,
+        five_voters,
+        hundred_entries,
+        transfer_leader,
+        replace_node,
+        all_equal,
+    ] {
         step(&mut cluster)?;
     }
     Ok(cluster)
@@ -209,7 +213,7 @@ fn main() -> ExitCode {
     match run(seed) {
         Ok(cluster) => {
             println!(
-                "\nEvery check held, in {} ticks and {} snapshots.",
+                "\nAll checks passed after {} ticks and {} snapshots.",
                 cluster.ticks, cluster.snapshots_sent
             );
             ExitCode::SUCCESS
