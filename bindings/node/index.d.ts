@@ -1,6 +1,6 @@
-/** A client of Ferrite, and of every cluster that speaks its wire. All calls give promises and may be cancelled by a signal. */
+/** A client for Ferrite and TiKV. All calls return promises and can be cancelled with an AbortSignal. */
 
-/** Keys and values are bytes; a string stands for its UTF-8. */
+/** Keys and values are bytes; a string is encoded as UTF-8. */
 export type Bytes = Uint8Array | string
 export type Pair = [key: Buffer, value: Buffer]
 
@@ -14,16 +14,19 @@ export class FerriteError extends Error {
   readonly kind: Kind
   /** `FERRITE_` and the kind. */
   readonly code: string
-  /** What to do about it. */
+  /** Advice on how to handle the error. */
   readonly hint: string
-  /** Whether all of it, for a transaction from its begin, may be tried again. */
+  /** Whether the call can be retried. A transaction must be retried from its beginning. */
   readonly retryable: boolean
-  /** The key it is about, if it is about one. */
+  /** The key that caused the error, if any. */
   readonly key?: Buffer
 }
 
 export interface CallOptions {
-  /** Aborted, it cancels the request; the promise is rejected with its reason. What was to be written may be done or not. */
+  /**
+   * Aborting it cancels the request and rejects the promise with the signal's reason. A cancelled write may or may not be
+   * applied.
+   */
   signal?: AbortSignal
 }
 
@@ -38,11 +41,11 @@ export interface ClientOptions extends CallOptions {
   connections?: number
   retryUndetermined?: boolean
   answerBytesMax?: number
-  /** For TLS, the authority of the cluster's certificates: the path of a PEM file, read again when it changes, or PEM text. */
+  /** The trusted CA for TLS: PEM text, or the path of a PEM file that is reloaded when it changes. */
   ca?: string
-  /** A certificate to show to the cluster, as `ca`. */
+  /** The client certificate, in the same form as `ca`. */
   cert?: string
-  /** The key of it, as `ca`. */
+  /** The client's private key, in the same form as `ca`. */
   key?: string
 }
 
@@ -51,22 +54,22 @@ export interface ScanOptions extends CallOptions {
   start?: Bytes
   /** The first key after the range; no bound if not given. */
   end?: Bytes
-  /** Most pairs to give; all if not given. */
+  /** The maximum number of pairs; all if not given. */
   limit?: number
   reverse?: boolean
-  /** Leaves the values empty. */
+  /** Returns keys with empty values. */
   keysOnly?: boolean
 }
 
 export interface PutOptions extends CallOptions {
-  /** Milliseconds that the key lives, rounded up to seconds; for ever if not given. */
+  /** The TTL in milliseconds, rounded up to seconds. By default, the key does not expire. */
   ttl?: number
 }
 
 export interface TransactionOptions extends CallOptions {
-  /** Locks keys when they are written or read for update; what will be written must be read with `getForUpdate`. */
+  /** Locks keys when they are written or read for update; use `getForUpdate` to read keys that you will write. */
   pessimistic?: boolean
-  /** Milliseconds to wait for others' locks: 0 not at all; as long as the deadline allows if not given. */
+  /** The lock wait timeout in milliseconds; 0 fails immediately. The default is to wait until the deadline. */
   lockWait?: number
   asyncCommit?: boolean
   onePhase?: boolean
@@ -77,15 +80,15 @@ export interface TransactionOptions extends CallOptions {
 
 export interface SnapshotOptions {
   /**
-   * Which copies serve its reads: those that lead, if not given; any, which are as fresh, at the price of a round trip to one that leads; or any, each by
-   * itself what it knows to be over, for snapshots a few seconds old.
+   * Selects the replicas that serve reads. `leader` is the default. `replica` (follower read) is as fresh, but adds a round trip
+   * to the leader. `stale` reads any replica up to its resolved timestamp, for snapshots a few seconds old.
    */
   readFrom?: 'leader' | 'replica' | 'stale'
 }
 
 export interface Swap {
   done: boolean
-  /** What was there before, done or not. */
+  /** The previous value, whether or not the swap succeeded. */
   previous?: Buffer
 }
 
@@ -96,78 +99,84 @@ export interface Checksum {
 }
 
 declare class Held {
-  /** Lets it go; later calls fail with the kind `closed`. What is not closed goes with the object. */
+  /** Releases the handle, as garbage collection also does. Later calls fail with the kind `closed`. */
   close(): void
 }
 
 declare class Reader extends Held {
   /** Value of a key, undefined if there is none. */
   get(key: Bytes, options?: CallOptions): Promise<Buffer | undefined>
-  /** The pairs of those keys that are there, by key. */
+  /** Returns the pairs of those keys that exist, in key order. */
   batchGet(keys: Iterable<Bytes>, options?: CallOptions): Promise<Pair[]>
-  /** Pairs of a range, page by page: `for await (const [key, value] of client.scan())`. A loop that is left ends it. */
+  /** Pairs of a range, page by page: `for await (const [key, value] of client.scan())`. Leaving the loop ends the scan. */
   scan(options?: ScanOptions): AsyncGenerator<Pair, void, void>
 }
 
-/** Keys without transactions. */
+/** A raw (non-transactional) client. */
 export class RawClient extends Reader {
   private constructor()
   /** Connects through any of the placement driver's endpoints. */
   static connect(endpoints: string | Iterable<string>, options?: ClientOptions): Promise<RawClient>
-  /** The same client, whose calls may take so long. */
+  /** Returns a handle to the same client with a different deadline per call. */
   withDeadline(milliseconds: number): Promise<RawClient>
   /**
-   * The same client, whose gets and scans are spread over all copies of a region: as fresh as from the one that leads, at the price of a round trip from a
-   * copy to it.
+   * Returns a handle to the same client that spreads gets and scans over all replicas. These follower reads are as fresh as
+   * leader reads, but add a round trip to the leader.
    */
   withReplicaReads(): Promise<RawClient>
-  /** What the client has done since it was connected, as the text that Prometheus reads. */
+  /** Returns the client's metrics in the Prometheus text format. */
   metrics(): Promise<string>
   put(key: Bytes, value: Bytes, options?: PutOptions): Promise<void>
   delete(key: Bytes, options?: CallOptions): Promise<void>
-  /** Sets all pairs, which is not one step. */
+  /** Sets all pairs. The batch is not atomic. */
   batchPut(pairs: Iterable<[Bytes, Bytes]>, options?: PutOptions): Promise<void>
   batchDelete(keys: Iterable<Bytes>, options?: CallOptions): Promise<void>
-  /** Removes all keys from `start` to before `end` (empty: no bound). */
+  /** Deletes all keys from `start` inclusive to `end` exclusive (empty: no bound). */
   deleteRange(start: Bytes, end: Bytes, options?: CallOptions): Promise<void>
-  /** Sets a key to `value` (undefined removes it) if its value is `expected` (undefined: if it is not there). Never repeated on an unknown outcome. */
+  /**
+   * Sets a key to `value` (undefined removes it) if its value is `expected` (undefined: if it does not exist). It is never
+   * retried after an unknown outcome.
+   */
   compareAndSwap(key: Bytes, expected: Bytes | undefined, value: Bytes | undefined, options?: CallOptions): Promise<Swap>
-  /** Seconds that a key will live, Infinity for ever, undefined if it is not there. */
+  /** Returns a key's remaining TTL in seconds: Infinity if it does not expire, undefined if it does not exist. */
   ttl(key: Bytes, options?: CallOptions): Promise<number | undefined>
-  /** Fingerprint of the pairs in a range. */
+  /** The checksum of the pairs in a range. */
   checksum(start?: Bytes, end?: Bytes, options?: CallOptions): Promise<Checksum>
 }
 
-/** What was committed at or before a timestamp. */
+/** A read-only view of the data committed at or before a timestamp. */
 export class Snapshot extends Reader {
   private constructor()
 }
 
-/** A transaction. Closed before its end it is rolled back. */
+/** A transaction. Closing an unfinished transaction rolls it back. */
 export class Transaction extends Reader {
   private constructor()
-  /** The timestamp at which it reads: from now on, if nothing was read or locked yet. */
+  /** Returns the start timestamp. Gets it from PD if nothing was read or locked yet. */
   startTs(options?: CallOptions): Promise<bigint>
   /**
-   * Value of a key, undefined if there is none. What a pessimistic transaction will write it must read with `getForUpdate`: until it has locked the key this
-   * gives the value as of its begin, and no conflict tells of a newer one.
+   * Value of a key, undefined if there is none. In a pessimistic transaction, use `getForUpdate` to read keys that you will
+   * write. Until the key is locked, this returns its value at the start timestamp, and a newer value causes no conflict.
    */
   get(key: Bytes, options?: CallOptions): Promise<Buffer | undefined>
-  /** Locks a key and reads it, its latest value in a pessimistic transaction. */
+  /** Locks a key and reads it. A pessimistic transaction reads the latest value. */
   getForUpdate(key: Bytes, options?: CallOptions): Promise<Buffer | undefined>
   batchGetForUpdate(keys: Iterable<Bytes>, options?: CallOptions): Promise<Pair[]>
   put(key: Bytes, value: Bytes, options?: CallOptions): Promise<void>
   batchPut(pairs: Iterable<[Bytes, Bytes]>, options?: CallOptions): Promise<void>
-  /** Sets a key that must not be there: fails with the kind `exists`, now or at commit. */
+  /** Sets a key that must not exist. Otherwise this call or the commit fails with the kind `exists`. */
   insert(key: Bytes, value: Bytes, options?: CallOptions): Promise<void>
   delete(key: Bytes, options?: CallOptions): Promise<void>
-  /** Keeps others from writing keys while the transaction is under way. */
+  /** Locks keys against writes by other transactions, without changing them. */
   lockKeys(keys: Iterable<Bytes>, options?: CallOptions): Promise<void>
-  /** Remembers the writes so far. */
+  /** Creates a savepoint. */
   savepoint(options?: CallOptions): Promise<bigint>
-  /** Undoes the writes since a savepoint; locks stay. */
+  /** Undoes the writes since a savepoint. Locks are kept. */
   rollbackTo(savepoint: bigint, options?: CallOptions): Promise<void>
-  /** Commits; gives the commit timestamp, undefined if there was nothing to write. Once begun it goes on if it is cancelled. */
+  /**
+   * Commits and returns the commit timestamp, or undefined if there were no writes. A started commit continues if the call is
+   * cancelled.
+   */
   commit(options?: CallOptions): Promise<bigint | undefined>
   rollback(options?: CallOptions): Promise<void>
 }
@@ -176,22 +185,22 @@ export class Transaction extends Reader {
 export class TxnClient extends Held {
   private constructor()
   static connect(endpoints: string | Iterable<string>, options?: ClientOptions): Promise<TxnClient>
-  /** The same client, whose calls, and those of its transactions, may take so long. */
+  /** Returns a handle to the same client with a different deadline per call, also in its transactions. */
   withDeadline(milliseconds: number): Promise<TxnClient>
-  /** What the client has done since it was connected, as the text that Prometheus reads. */
+  /** Returns the client's metrics in the Prometheus text format. */
   metrics(): Promise<string>
   begin(options?: TransactionOptions): Promise<Transaction>
   /** Runs `work` in a transaction, which is committed when it is done and rolled back if it throws. */
   transaction<T>(work: (txn: Transaction) => Promise<T>, options?: TransactionOptions): Promise<T>
-  /** A timestamp greater than every one before. */
+  /** Gets a timestamp from PD that is greater than all earlier ones. */
   timestamp(options?: CallOptions): Promise<bigint>
-  /** Reads as of `ts`, one that `timestamp` gave; without one the first read takes it. */
+  /** Creates a snapshot at `ts`, a timestamp from `timestamp`. By default, the first read gets the timestamp. */
   snapshot(ts?: bigint, options?: SnapshotOptions): Promise<Snapshot>
-  /** Ends what dead clients left and lets stores drop old versions; gives the safe point as it is then. */
+  /** Resolves old locks and advances the GC safe point. Returns the resulting safe point. */
   gc(safePoint: bigint, options?: CallOptions): Promise<bigint>
-  /** Ends transactions that began up to `ts` and left locks in the range; gives how many locks. */
+  /** Resolves the range's locks of transactions that started at or before `ts`. Returns the number of locks. */
   resolveLocks(start: Bytes, end: Bytes, ts: bigint, options?: CallOptions): Promise<bigint>
 }
 
-/** For `snapshot`: reads the latest of each key, which over several keys is no snapshot. */
+/** For `snapshot`: reads the latest version of each key, which is not consistent across keys. */
 export const LATEST: bigint

@@ -8,11 +8,11 @@ use binding::{Attended, Call, Outcome};
 use crate::handle::{boxed, free};
 use crate::result::ResultHandle;
 
-/// Called at the end of a call, once, on a thread of the library; must not block. `result` is the callee's, who gives it to
-/// `ferrite_result_free`, now or later, on any thread.
+/// The completion callback. It runs once, on a library thread, and must not block. It owns `result` and must pass it to
+/// `ferrite_result_free`, at any time and on any thread.
 pub type Done = Option<unsafe extern "C" fn(user: *mut c_void, result: *mut ResultHandle)>;
 
-/// A call under way, to cancel it or to wait for it.
+/// A call in flight, which can be cancelled or waited for.
 pub struct CallHandle {
     call: Call,
     /// The result of a call without callback, once it is there.
@@ -77,8 +77,8 @@ fn begin(
     binding::spawn(run);
 }
 
-/// Ends the call with the class `FERRITE_CLASS_CANCELLED` unless it has ended. Its callback is called as ever. What the call was to write may be
-/// done or not.
+/// Cancels the call with `FERRITE_CLASS_CANCELLED`, unless it has completed. Its callback still runs. A cancelled write may or
+/// may not be applied.
 ///
 /// # Safety
 /// `call` must be NULL or not freed yet.
@@ -90,8 +90,8 @@ pub unsafe extern "C" fn ferrite_call_cancel(call: *const CallHandle) {
     }
 }
 
-/// Waits for a call that was started without callback, on a thread that is not the library's. Gives its result once; NULL after that, and for a
-/// call with a callback.
+/// Waits for a call that was started without a callback, and returns its result. Returns NULL if the result was already taken or
+/// the call has a callback. Do not call this on a library thread.
 ///
 /// # Safety
 /// `call` must be NULL or not freed yet.
@@ -103,7 +103,7 @@ pub unsafe extern "C" fn ferrite_call_wait(call: *mut CallHandle) -> *mut Result
     ResultHandle::boxed(kept.wait())
 }
 
-/// Frees a handle of a call, which goes on.
+/// Frees the handle without cancelling the call.
 ///
 /// # Safety
 /// `call` must be NULL or not freed yet.

@@ -18,7 +18,7 @@ mod scan;
 mod txn;
 mod value;
 
-/// Counts additions to the ABI.
+/// Returns the ABI version, which increases with each addition.
 #[unsafe(no_mangle)]
 pub extern "C" fn ferrite_abi_version() -> u32 {
     4

@@ -11,10 +11,10 @@ use crate::result::ResultHandle;
 use crate::scan::ScanHandle;
 use crate::value::{Pair, ScanRange, Slice, copy_keys, copy_optional, copy_pairs, copy_text};
 
-/// A client for keys without transactions; may be used from any thread.
+/// A raw (non-transactional) client; may be used from any thread.
 pub struct RawHandle(pub(crate) Raw);
 
-/// Frees the handle; its calls go on.
+/// Frees the handle; calls in flight continue.
 ///
 /// # Safety
 /// `raw` must be NULL or not freed yet.
@@ -24,13 +24,13 @@ pub unsafe extern "C" fn ferrite_raw_free(raw: *mut RawHandle) {
     unsafe { free(raw) }
 }
 
-/// Connects to the cluster of the placement driver's `endpoints`, parted by commas. `options` are `name=value`, parted by commas, or NULL:
-/// `deadline` (of each call, as `500ms`; 5s if not given), `keyspace`, `keyspace-id`, `batch-commands`, `connections`,
-/// `retry-undetermined`, `answer-bytes-max`; for TLS `ca`, `cert` and `key`, each the path of a PEM file or PEM text. The result gives the
-/// client to `ferrite_result_take_raw`.
+/// Connects to a cluster. `endpoints` are comma-separated PD addresses. `options` is NULL or a comma-separated list of
+/// `name=value`: `deadline` (per call, such as `500ms`; default 5s), `keyspace`, `keyspace-id`, `batch-commands`, `connections`,
+/// `retry-undetermined`, `answer-bytes-max`; for TLS `ca`, `cert` and `key`, each the path of a PEM file or PEM text. Get the
+/// client from the result with `ferrite_result_take_raw`.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_raw_connect(
     endpoints: *const c_char,
@@ -49,7 +49,7 @@ pub unsafe extern "C" fn ferrite_raw_connect(
     }
 }
 
-/// The same client, whose calls may take so long. Is freed like the other.
+/// Returns a handle to the same client with a different deadline per call. It must be freed separately.
 ///
 /// # Safety
 /// `raw` must be NULL or not freed yet.
@@ -63,8 +63,8 @@ pub unsafe extern "C" fn ferrite_raw_with_deadline(raw: *const RawHandle, millis
     }
 }
 
-/// The same client, whose gets and scans are spread over all copies of a region: as fresh as from the one that leads, at the price of a round
-/// trip from a copy to it. Is freed like the other.
+/// Returns a handle to the same client that spreads gets and scans over all replicas. These follower reads are as fresh as leader
+/// reads, but add a round trip to the leader. It must be freed separately.
 ///
 /// # Safety
 /// `raw` must be NULL or not freed yet.
@@ -74,7 +74,7 @@ pub unsafe extern "C" fn ferrite_raw_with_replica_reads(raw: *const RawHandle) -
     unsafe { derive(raw, |raw| boxed(RawHandle(raw.0.with_replica_reads()))) }
 }
 
-/// What the client has done since it was connected, as the text that Prometheus reads: `ferrite_result_value`. NULL only if `raw` is.
+/// Returns the client's metrics in the Prometheus text format: `ferrite_result_value`. Returns NULL only if `raw` is NULL.
 ///
 /// # Safety
 /// `raw` must be NULL or not freed yet.
@@ -87,7 +87,7 @@ pub unsafe extern "C" fn ferrite_raw_metrics(raw: *const RawHandle) -> *mut Resu
 /// Reads a key: `ferrite_result_value`.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_raw_get(
     raw: *const RawHandle,
@@ -100,10 +100,10 @@ pub unsafe extern "C" fn ferrite_raw_get(
     unsafe { launch(done, user, call, || get(raw).0.get(key.copy())) }
 }
 
-/// Sets a key, for `ttl_ms` rounded up to seconds, or for ever if it is 0.
+/// Sets a key. `ttl_ms` is rounded up to seconds, and 0 means no expiry.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_raw_put(
     raw: *const RawHandle,
@@ -118,10 +118,10 @@ pub unsafe extern "C" fn ferrite_raw_put(
     unsafe { launch(done, user, call, || get(raw).0.put(key.copy(), value.copy(), ttl(ttl_ms))) }
 }
 
-/// Removes a key, if it is there.
+/// Deletes a key if it exists.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_raw_delete(
     raw: *const RawHandle,
@@ -134,10 +134,10 @@ pub unsafe extern "C" fn ferrite_raw_delete(
     unsafe { launch(done, user, call, || get(raw).0.delete(key.copy())) }
 }
 
-/// Reads keys; those that are there come by `ferrite_result_pairs`.
+/// Reads several keys. Get the pairs that exist with `ferrite_result_pairs`.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_raw_batch_get(
     raw: *const RawHandle,
@@ -151,10 +151,10 @@ pub unsafe extern "C" fn ferrite_raw_batch_get(
     unsafe { launch(done, user, call, || get(raw).0.batch_get(copy_keys(keys, count))) }
 }
 
-/// Sets many keys, which is not one step; `ttl_ms` as with `ferrite_raw_put`.
+/// Sets several keys, not atomically. `ttl_ms` is as in `ferrite_raw_put`.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_raw_batch_put(
     raw: *const RawHandle,
@@ -173,10 +173,10 @@ pub unsafe extern "C" fn ferrite_raw_batch_put(
     }
 }
 
-/// Removes many keys.
+/// Deletes several keys.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_raw_batch_delete(
     raw: *const RawHandle,
@@ -190,10 +190,10 @@ pub unsafe extern "C" fn ferrite_raw_batch_delete(
     unsafe { launch(done, user, call, || get(raw).0.batch_delete(copy_keys(keys, count))) }
 }
 
-/// Removes all keys from `start` to before `end` (empty: no bound).
+/// Deletes all keys from `start` inclusive to `end` exclusive (empty: no bound).
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_raw_delete_range(
     raw: *const RawHandle,
@@ -207,11 +207,11 @@ pub unsafe extern "C" fn ferrite_raw_delete_range(
     unsafe { launch(done, user, call, || get(raw).0.delete_range(range(start.copy(), end.copy()))) }
 }
 
-/// Sets a key to `new` (NULL removes it) if its value is `expected` (NULL: if it is not there): `ferrite_result_swapped`, and what was
-/// there before by `ferrite_result_value`. Never repeated if it is unknown whether it was done.
+/// Sets a key to `new_value` (NULL removes it) if its value is `expected` (NULL: if it does not exist): `ferrite_result_swapped`
+/// returns the outcome, and `ferrite_result_value` the previous value. It is never retried after an unknown outcome.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_raw_compare_and_swap(
     raw: *const RawHandle,
@@ -232,10 +232,10 @@ pub unsafe extern "C" fn ferrite_raw_compare_and_swap(
     }
 }
 
-/// How long a key will live: `ferrite_result_ttl`.
+/// Reads a key's remaining TTL: `ferrite_result_ttl`.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_raw_ttl(
     raw: *const RawHandle,
@@ -248,10 +248,10 @@ pub unsafe extern "C" fn ferrite_raw_ttl(
     unsafe { launch(done, user, call, || get(raw).0.ttl(key.copy())) }
 }
 
-/// Fingerprint of a range: `ferrite_result_checksum`.
+/// Computes the checksum of a range: `ferrite_result_checksum`.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_raw_checksum(
     raw: *const RawHandle,
@@ -265,10 +265,11 @@ pub unsafe extern "C" fn ferrite_raw_checksum(
     unsafe { launch(done, user, call, || get(raw).0.checksum(range(start.copy(), end.copy()))) }
 }
 
-/// A scan over the pairs of a range, which begins with its first page; not a snapshot. NULL only if an argument is.
+/// Creates a scan of a range. It starts when its first page is read, and is not a snapshot. Returns NULL only if an argument is
+/// NULL.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_raw_scan(raw: *const RawHandle, range: *const ScanRange) -> *mut ScanHandle {
     // SAFETY: the caller keeps the rules at the top of the header.

@@ -10,7 +10,7 @@ use crate::raw::RawHandle;
 use crate::txn::{TxnHandle, TxnsHandle};
 use crate::value::{Pair, Slice};
 
-/// How a call ended. What is read out of it is valid until it is freed.
+/// The result of a call. Data read from it is valid until it is freed.
 pub struct ResultHandle {
     outcome: Outcome,
     /// Points into `outcome`.
@@ -19,60 +19,60 @@ pub struct ResultHandle {
     hint: Option<CString>,
 }
 
-/// Kind of a failure; `FERRITE_CLASS_OK` for none.
+/// The kind of an error, or `FERRITE_CLASS_OK` for success.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub enum ClassCode {
     Ok = 0,
-    /// The cluster could not serve the call now.
+    /// The cluster is temporarily unable to serve the call.
     Retryable = 1,
-    /// The time of the call is over, and it has not been done.
+    /// The deadline expired. The call had no effect, or is safe to repeat.
     Deadline = 2,
-    /// Another transaction wrote a key of this one.
+    /// Write conflict: another transaction wrote one of this transaction's keys.
     Conflict = 3,
-    /// Another transaction holds a lock that was not waited for.
+    /// Another transaction holds a lock, and the call did not wait for its release.
     Locked = 4,
-    /// Waiting for a lock would have closed a circle.
+    /// Waiting for a lock would have caused a deadlock.
     Deadlock = 5,
-    /// The transaction was rolled back by others.
+    /// The transaction was rolled back by another client.
     Aborted = 6,
-    /// A key that was to be inserted is there.
+    /// An inserted key already exists.
     Exists = 7,
-    /// It is unknown whether a write was done.
+    /// It is unknown whether a write was applied.
     Undetermined = 8,
-    /// An entry that was named does not exist, such as a keyspace.
+    /// A named object, such as a keyspace, does not exist.
     NotFound = 9,
-    /// Addresses, options, arguments or the form of keys are wrong.
+    /// An address, option, argument or key format is invalid.
     Configuration = 10,
-    /// The cluster refuses the request as it stands.
+    /// The cluster rejected the request. Repeating it unchanged does not help.
     Refused = 11,
     /// The caller cancelled the call.
     Cancelled = 12,
-    /// The transaction was used after its end.
+    /// The transaction was used after commit or rollback.
     Closed = 13,
-    /// A fault of the library.
+    /// A bug in the library.
     Internal = 14,
 }
 
-/// How long a key will live.
+/// A key's remaining time to live (TTL).
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub enum TtlKind {
-    /// The key is not there.
+    /// The key does not exist.
     Missing = 0,
     Forever = 1,
-    /// For a number of seconds.
+    /// The key expires after a number of seconds.
     Seconds = 2,
 }
 
-/// Fingerprint of the pairs in a range.
+/// The checksum of the pairs in a range.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct ChecksumParts {
-    /// Exclusive or of each pair's CRC-64.
+    /// The XOR of each pair's CRC-64.
     pub crc64_xor: u64,
     pub pairs: u64,
-    /// Of keys and values together, as the store has them.
+    /// The total size of the keys and values, as stored.
     pub bytes: u64,
 }
 
@@ -171,7 +171,7 @@ pub unsafe extern "C" fn ferrite_result_class(result: *const ResultHandle) -> Cl
     }
 }
 
-/// What happened, in one line of UTF-8; NULL if the call did not fail.
+/// Returns the error message, one line of UTF-8; NULL if the call did not fail.
 ///
 /// # Safety
 /// `result` must be NULL or not freed yet.
@@ -182,7 +182,7 @@ pub unsafe extern "C" fn ferrite_result_message(result: *const ResultHandle) -> 
     message.map_or(null(), |message| message.as_ptr())
 }
 
-/// What to do about the failure; NULL if the call did not fail.
+/// Returns advice on how to handle the error; NULL if the call did not fail.
 ///
 /// # Safety
 /// `result` must be NULL or not freed yet.
@@ -193,7 +193,7 @@ pub unsafe extern "C" fn ferrite_result_hint(result: *const ResultHandle) -> *co
     hint.map_or(null(), |hint| hint.as_ptr())
 }
 
-/// Whether a failed call, for a transaction all of it, may be tried again.
+/// Returns true if the failed call can be retried. A transaction must be retried from its beginning.
 ///
 /// # Safety
 /// `result` must be NULL or not freed yet.
@@ -204,7 +204,7 @@ pub unsafe extern "C" fn ferrite_result_retryable(result: *const ResultHandle) -
     failure.is_some_and(|failure| failure.retryable)
 }
 
-/// The key that a failure is about, if it is about one.
+/// Gets the key that caused the error. Returns false if there is none.
 ///
 /// # Safety
 /// `result` must be NULL or not freed yet; `key` NULL or writable.
@@ -217,7 +217,7 @@ pub unsafe extern "C" fn ferrite_result_key(result: *const ResultHandle, key: *m
     unsafe { give(key, found) }
 }
 
-/// The value of a get, what was there before a compare-and-swap, or a text; false if there is none.
+/// Gets the value of a get, the previous value of a compare-and-swap, or the metrics text. Returns false if there is none.
 ///
 /// # Safety
 /// `result` must be NULL or not freed yet; `value` NULL or writable.
@@ -233,7 +233,7 @@ pub unsafe extern "C" fn ferrite_result_value(result: *const ResultHandle, value
     unsafe { give(value, found.map(Slice::of)) }
 }
 
-/// Whether a compare-and-swap was done.
+/// Returns true if a compare-and-swap wrote its value.
 ///
 /// # Safety
 /// `result` must be NULL or not freed yet.
@@ -243,7 +243,7 @@ pub unsafe extern "C" fn ferrite_result_swapped(result: *const ResultHandle) -> 
     matches!(unsafe { reply(result) }, Some(Reply::Swap(swap)) if swap.done)
 }
 
-/// The pairs of a batch or of a scan's page, by key; their number goes to `count`. A scan is at its end when a page is empty.
+/// Returns the pairs of a batch or scan page and stores their number in `count`. An empty page ends a scan.
 ///
 /// # Safety
 /// `result` must be NULL or not freed yet; `count` NULL or writable.
@@ -256,7 +256,7 @@ pub unsafe extern "C" fn ferrite_result_pairs(result: *const ResultHandle, count
     pairs.as_ptr()
 }
 
-/// The answer of `ferrite_raw_ttl`; seconds go to `seconds`.
+/// Returns the result of `ferrite_raw_ttl` and stores the remaining time in `seconds`.
 ///
 /// # Safety
 /// `result` must be NULL or not freed yet; `seconds` NULL or writable.
@@ -276,7 +276,7 @@ pub unsafe extern "C" fn ferrite_result_ttl(result: *const ResultHandle, seconds
     }
 }
 
-/// A timestamp or a count; false if there is none, as for the commit of a transaction that wrote nothing.
+/// Gets a timestamp or a count. Returns false if there is none, as for the commit of a transaction that wrote nothing.
 ///
 /// # Safety
 /// `result` must be NULL or not freed yet; `number` NULL or writable.
@@ -292,7 +292,7 @@ pub unsafe extern "C" fn ferrite_result_number(result: *const ResultHandle, numb
     unsafe { give(number, found) }
 }
 
-/// The answer of `ferrite_raw_checksum`.
+/// Gets the result of `ferrite_raw_checksum`.
 ///
 /// # Safety
 /// `result` must be NULL or not freed yet; `checksum` NULL or writable.
@@ -311,7 +311,8 @@ pub unsafe extern "C" fn ferrite_result_checksum(result: *const ResultHandle, ch
     unsafe { give(checksum, found) }
 }
 
-/// The client of `ferrite_raw_connect`, once; NULL after that and for other results. Is freed by `ferrite_raw_free`.
+/// Takes the client from a result of `ferrite_raw_connect`. Returns NULL on later calls and for other results. Free it with
+/// `ferrite_raw_free`.
 ///
 /// # Safety
 /// `result` must be NULL or not freed yet.
@@ -324,7 +325,8 @@ pub unsafe extern "C" fn ferrite_result_take_raw(result: *mut ResultHandle) -> *
     }
 }
 
-/// The client of `ferrite_txns_connect`, once; NULL after that and for other results. Is freed by `ferrite_txns_free`.
+/// Takes the client from a result of `ferrite_txns_connect`. Returns NULL on later calls and for other results. Free it with
+/// `ferrite_txns_free`.
 ///
 /// # Safety
 /// `result` must be NULL or not freed yet.
@@ -337,7 +339,8 @@ pub unsafe extern "C" fn ferrite_result_take_txns(result: *mut ResultHandle) -> 
     }
 }
 
-/// The transaction of `ferrite_txns_begin`, once; NULL after that and for other results. Is freed by `ferrite_txn_free`.
+/// Takes the transaction from a result of `ferrite_txns_begin`. Returns NULL on later calls and for other results. Free it with
+/// `ferrite_txn_free`.
 ///
 /// # Safety
 /// `result` must be NULL or not freed yet.
@@ -350,7 +353,7 @@ pub unsafe extern "C" fn ferrite_result_take_txn(result: *mut ResultHandle) -> *
     }
 }
 
-/// Frees a result and all that was read out of it, but not what was taken.
+/// Frees a result and the data read from it. Handles taken from it stay valid.
 ///
 /// # Safety
 /// `result` must be NULL or not freed yet.
@@ -360,7 +363,7 @@ pub unsafe extern "C" fn ferrite_result_free(result: *mut ResultHandle) {
     unsafe { free(result) }
 }
 
-/// The word for a class, such as `conflict`; `ok` for `FERRITE_CLASS_OK`, `unknown` for a number without meaning.
+/// Returns the name of a class, such as `conflict`: `ok` for `FERRITE_CLASS_OK`, and `unknown` for an invalid number.
 #[unsafe(no_mangle)]
 pub extern "C" fn ferrite_class_name(class: u32) -> *const c_char {
     let names = [

@@ -9,7 +9,7 @@ use binding::Scan;
 use crate::call::{CallHandle, Done, launch};
 use crate::handle::{boxed, free, get};
 
-/// A scan under way; may be used from any thread.
+/// A scan in progress; may be used from any thread.
 pub struct ScanHandle(Scan);
 
 impl ScanHandle {
@@ -22,11 +22,11 @@ impl ScanHandle {
     }
 }
 
-/// The next pairs, at most `pairs_max` or for 0 about a MiB: `ferrite_result_pairs`, none at the end. After a failure the next call goes on where the
-/// scan was; a cancelled one loses no pair.
+/// Reads up to `pairs_max` pairs, or about 1 MiB if it is 0: `ferrite_result_pairs`. The page is empty at the end. After an error
+/// or cancellation, the next call resumes at the same position.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_scan_next(
     scan: *const ScanHandle,
@@ -39,7 +39,7 @@ pub unsafe extern "C" fn ferrite_scan_next(
     unsafe { launch(done, user, call, || get(scan).0.next(pairs_max)) }
 }
 
-/// Frees the scan; a page that is being read goes on.
+/// Frees the scan; a read in flight continues.
 ///
 /// # Safety
 /// `scan` must be NULL or not freed yet.

@@ -15,7 +15,7 @@ use crate::value::{Pair, ScanRange, Slice, copy_keys, copy_pairs, copy_text};
 /// A client for transactions; may be used from any thread.
 pub struct TxnsHandle(pub(crate) Txns);
 
-/// Frees the handle; its calls go on.
+/// Frees the handle; calls in flight continue.
 ///
 /// # Safety
 /// `txns` must be NULL or not freed yet.
@@ -25,10 +25,10 @@ pub unsafe extern "C" fn ferrite_txns_free(txns: *mut TxnsHandle) {
     unsafe { free(txns) }
 }
 
-/// Reads as of one time; may be used from any thread.
+/// A read-only snapshot at one timestamp; may be used from any thread.
 pub struct SnapHandle(pub(crate) Snap);
 
-/// Frees the handle; its calls go on.
+/// Frees the handle; calls in flight continue.
 ///
 /// # Safety
 /// `snapshot` must be NULL or not freed yet.
@@ -38,10 +38,10 @@ pub unsafe extern "C" fn ferrite_snapshot_free(snapshot: *mut SnapHandle) {
     unsafe { free(snapshot) }
 }
 
-/// A transaction; may be used from any thread. Freed before its end it is rolled back.
+/// A transaction; may be used from any thread. Freeing an unfinished transaction rolls it back.
 pub struct TxnHandle(pub(crate) Txn);
 
-/// Frees the handle; its calls go on.
+/// Frees the handle; calls in flight continue.
 ///
 /// # Safety
 /// `txn` must be NULL or not freed yet.
@@ -51,13 +51,13 @@ pub unsafe extern "C" fn ferrite_txn_free(txn: *mut TxnHandle) {
     unsafe { free(txn) }
 }
 
-/// Connects to the cluster of the placement driver's `endpoints`, parted by commas. `options` are `name=value`, parted by commas, or NULL:
-/// `deadline` (of each call, as `500ms`; 5s if not given), `keyspace`, `keyspace-id`, `batch-commands`, `connections`,
-/// `retry-undetermined`, `answer-bytes-max`; for TLS `ca`, `cert` and `key`, each the path of a PEM file or PEM text. The result gives the
-/// client to `ferrite_result_take_txns`.
+/// Connects to a cluster. `endpoints` are comma-separated PD addresses. `options` is NULL or a comma-separated list of
+/// `name=value`: `deadline` (per call, such as `500ms`; default 5s), `keyspace`, `keyspace-id`, `batch-commands`, `connections`,
+/// `retry-undetermined`, `answer-bytes-max`; for TLS `ca`, `cert` and `key`, each the path of a PEM file or PEM text. Get the
+/// client from the result with `ferrite_result_take_txns`.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txns_connect(
     endpoints: *const c_char,
@@ -76,7 +76,7 @@ pub unsafe extern "C" fn ferrite_txns_connect(
     }
 }
 
-/// The same client, whose calls, and those of its transactions, may take so long. Is freed like the other.
+/// Returns a handle to the same client with a different deadline per call, also in its transactions. It must be freed separately.
 ///
 /// # Safety
 /// `txns` must be NULL or not freed yet.
@@ -90,12 +90,13 @@ pub unsafe extern "C" fn ferrite_txns_with_deadline(txns: *const TxnsHandle, mil
     }
 }
 
-/// Makes a transaction, which `ferrite_result_take_txn` gives; it begins with its first read, lock or commit. `options` are `name=value`, parted by commas, or NULL: `pessimistic`,
-/// `lock-wait` (`no`, `deadline`, or a time as `50ms`), `async-commit`, `one-phase`, `causal`, `deadline`.
-/// With `pessimistic` what will be written must be read with `ferrite_txn_get_for_update`.
+/// Creates a transaction: `ferrite_result_take_txn`. It begins with its first read, lock or commit. `options` is NULL or a
+/// comma-separated list of `name=value`: `pessimistic`, `lock-wait` (`no`, `deadline`, or a time as `50ms`), `async-commit`,
+/// `one-phase`, `causal`, `deadline`. In a pessimistic transaction, use `ferrite_txn_get_for_update` to read keys that you will
+/// write.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txns_begin(
     txns: *const TxnsHandle,
@@ -114,10 +115,10 @@ pub unsafe extern "C" fn ferrite_txns_begin(
     }
 }
 
-/// A timestamp greater than every one before: `ferrite_result_number`.
+/// Gets a timestamp from PD that is greater than all earlier ones: `ferrite_result_number`.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txns_timestamp(
     txns: *const TxnsHandle,
@@ -129,11 +130,10 @@ pub unsafe extern "C" fn ferrite_txns_timestamp(
     unsafe { launch(done, user, call, || get(txns).0.timestamp()) }
 }
 
-/// Ends what dead clients left, and lets stores drop versions that no snapshot from `safe_point` on sees: `ferrite_result_number` tells
-/// the safe point as it is then.
+/// Resolves old locks and advances the GC safe point to `safe_point`. `ferrite_result_number` returns the resulting safe point.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txns_gc(
     txns: *const TxnsHandle,
@@ -146,10 +146,11 @@ pub unsafe extern "C" fn ferrite_txns_gc(
     unsafe { launch(done, user, call, || get(txns).0.gc(safe_point)) }
 }
 
-/// Ends transactions that began up to `ts` and left locks from `start` to before `end`: `ferrite_result_number` tells how many locks.
+/// Resolves the locks in [`start`, `end`) of transactions that started at or before `ts`. `ferrite_result_number` returns the
+/// number of locks.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txns_resolve_locks(
     txns: *const TxnsHandle,
@@ -168,7 +169,7 @@ pub unsafe extern "C" fn ferrite_txns_resolve_locks(
     }
 }
 
-/// What the client has done since it was connected, as the text that Prometheus reads: `ferrite_result_value`. NULL only if `txns` is.
+/// Returns the client's metrics in the Prometheus text format: `ferrite_result_value`. Returns NULL only if `txns` is NULL.
 ///
 /// # Safety
 /// `txns` must be NULL or not freed yet.
@@ -182,20 +183,20 @@ pub unsafe extern "C" fn ferrite_txns_metrics(txns: *const TxnsHandle) -> *mut R
     }
 }
 
-/// Which copies of the data serve the reads of a snapshot. What does not answer from another copy is asked of the one that leads.
+/// Selects the replicas that serve a snapshot's reads. A read that fails on a follower is retried on the leader.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub enum ReadFromCode {
-    /// The one of each region that leads.
+    /// The leader of each region.
     Leader = 0,
-    /// Any copy: as fresh, at the price of a round trip from that copy to the one that leads.
+    /// Follower read: any replica. It is as fresh as a leader read, but adds a round trip to the leader.
     Replica = 1,
-    /// Any copy, which serves by itself what it knows to be over: for snapshots a few seconds old.
+    /// Stale read: any replica, up to its resolved timestamp, without the leader. Use it for snapshots a few seconds old.
     Stale = 2,
 }
 
-/// Reads as of `ts`: one that `ferrite_txns_timestamp` gave, 0 for one that the first read takes, or `UINT64_MAX` for the latest of each key, which over
-/// several keys is no snapshot.
+/// Creates a snapshot at `ts`, a timestamp from `ferrite_txns_timestamp`. With 0, the first read gets the timestamp. `UINT64_MAX`
+/// reads the latest version of each key, which is not consistent across keys.
 ///
 /// # Safety
 /// `txns` must be NULL or not freed yet.
@@ -205,7 +206,8 @@ pub unsafe extern "C" fn ferrite_txns_snapshot(txns: *const TxnsHandle, ts: u64)
     unsafe { ferrite_txns_snapshot_from(txns, ts, ReadFromCode::Leader as u32) }
 }
 
-/// The same from other copies: `read_from` is a `ferrite_read_from`. NULL if `txns` is, or if there is no such `read_from`.
+/// Like `ferrite_txns_snapshot`, with a `ferrite_read_from` that selects the replicas. Returns NULL if `txns` is NULL or
+/// `read_from` is invalid.
 ///
 /// # Safety
 /// `txns` must be NULL or not freed yet.
@@ -228,7 +230,7 @@ pub unsafe extern "C" fn ferrite_txns_snapshot_from(txns: *const TxnsHandle, ts:
 /// Reads a key: `ferrite_result_value`.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_snapshot_get(
     snapshot: *const SnapHandle,
@@ -241,10 +243,10 @@ pub unsafe extern "C" fn ferrite_snapshot_get(
     unsafe { launch(done, user, call, || get(snapshot).0.get(key.copy())) }
 }
 
-/// Reads keys; those that are there come by `ferrite_result_pairs`.
+/// Reads several keys. Get the pairs that exist with `ferrite_result_pairs`.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_snapshot_batch_get(
     snapshot: *const SnapHandle,
@@ -258,31 +260,31 @@ pub unsafe extern "C" fn ferrite_snapshot_batch_get(
     unsafe { launch(done, user, call, || get(snapshot).0.batch_get(copy_keys(keys, count))) }
 }
 
-/// A scan over the pairs of a range. NULL only if an argument is.
+/// A scan over the pairs of a range. Returns NULL only if an argument is NULL.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_snapshot_scan(snapshot: *const SnapHandle, range: *const ScanRange) -> *mut ScanHandle {
     // SAFETY: the caller keeps the rules at the top of the header.
     ScanHandle::boxed(|| unsafe { get(snapshot).0.scan(ScanRange::copy(range)) })
 }
 
-/// The timestamp at which the transaction reads, from now on if nothing was read or locked yet: `ferrite_result_number`.
+/// Gets the start timestamp, from PD if nothing was read or locked yet: `ferrite_result_number`.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txn_start(txn: *const TxnHandle, done: Done, user: *mut c_void, call: *mut *mut CallHandle) {
     // SAFETY: the caller keeps the rules at the top of the header.
     unsafe { launch(done, user, call, || get(txn).0.start_ts()) }
 }
 
-/// Reads a key: `ferrite_result_value`. What a pessimistic transaction will write it must read with `ferrite_txn_get_for_update`: until it has locked the
-/// key this gives the value as of its begin, and no conflict tells of a newer one.
+/// Reads a key: `ferrite_result_value`. In a pessimistic transaction, use `ferrite_txn_get_for_update` to read keys that you will
+/// write. Until the key is locked, this returns its value at the start timestamp, and a newer value causes no conflict.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txn_get(
     txn: *const TxnHandle,
@@ -295,10 +297,10 @@ pub unsafe extern "C" fn ferrite_txn_get(
     unsafe { launch(done, user, call, || get(txn).0.get(key.copy())) }
 }
 
-/// Reads keys; those that are there come by `ferrite_result_pairs`.
+/// Reads several keys. Get the pairs that exist with `ferrite_result_pairs`.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txn_batch_get(
     txn: *const TxnHandle,
@@ -312,10 +314,10 @@ pub unsafe extern "C" fn ferrite_txn_batch_get(
     unsafe { launch(done, user, call, || get(txn).0.batch_get(copy_keys(keys, count))) }
 }
 
-/// Locks a key and reads it, its latest value in a pessimistic transaction.
+/// Locks a key and reads it. A pessimistic transaction reads the latest value.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txn_get_for_update(
     txn: *const TxnHandle,
@@ -331,7 +333,7 @@ pub unsafe extern "C" fn ferrite_txn_get_for_update(
 /// Locks keys and reads them.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txn_batch_get_for_update(
     txn: *const TxnHandle,
@@ -348,7 +350,7 @@ pub unsafe extern "C" fn ferrite_txn_batch_get_for_update(
 /// Sets a key. A pessimistic transaction locks it now, as with all writes.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txn_put(
     txn: *const TxnHandle,
@@ -365,7 +367,7 @@ pub unsafe extern "C" fn ferrite_txn_put(
 /// Sets many keys.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txn_batch_put(
     txn: *const TxnHandle,
@@ -379,10 +381,10 @@ pub unsafe extern "C" fn ferrite_txn_batch_put(
     unsafe { launch(done, user, call, || get(txn).0.batch_put(copy_pairs(pairs, count))) }
 }
 
-/// Sets a key that must not be there: else `FERRITE_CLASS_EXISTS`, now or at commit.
+/// Sets a key that must not exist. Otherwise this call or the commit fails with `FERRITE_CLASS_EXISTS`.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txn_insert(
     txn: *const TxnHandle,
@@ -396,10 +398,10 @@ pub unsafe extern "C" fn ferrite_txn_insert(
     unsafe { launch(done, user, call, || get(txn).0.insert(key.copy(), value.copy())) }
 }
 
-/// Removes a key, if it is there.
+/// Deletes a key if it exists.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txn_delete(
     txn: *const TxnHandle,
@@ -412,10 +414,10 @@ pub unsafe extern "C" fn ferrite_txn_delete(
     unsafe { launch(done, user, call, || get(txn).0.delete(key.copy())) }
 }
 
-/// Keeps others from writing keys while the transaction is under way.
+/// Locks keys against writes by other transactions, without changing them.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txn_lock_keys(
     txn: *const TxnHandle,
@@ -429,31 +431,31 @@ pub unsafe extern "C" fn ferrite_txn_lock_keys(
     unsafe { launch(done, user, call, || get(txn).0.lock_keys(copy_keys(keys, count))) }
 }
 
-/// A scan over the pairs of a range, with the writes of the transaction as they are at its first page. NULL only if an argument is.
-/// If the transaction is freed before that page is asked for, it fails with `FERRITE_CLASS_CLOSED`.
+/// A scan over the pairs of a range, including the transaction's writes up to the first page read. Returns NULL only if an
+/// argument is NULL. If the transaction is freed before that read, the scan fails with `FERRITE_CLASS_CLOSED`.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txn_scan(txn: *const TxnHandle, range: *const ScanRange) -> *mut ScanHandle {
     // SAFETY: the caller keeps the rules at the top of the header.
     ScanHandle::boxed(|| unsafe { get(txn).0.scan(ScanRange::copy(range)) })
 }
 
-/// Remembers the writes so far; `ferrite_result_number` tells the number for `ferrite_txn_rollback_to`.
+/// Creates a savepoint. `ferrite_result_number` returns its number, for `ferrite_txn_rollback_to`.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txn_savepoint(txn: *const TxnHandle, done: Done, user: *mut c_void, call: *mut *mut CallHandle) {
     // SAFETY: the caller keeps the rules at the top of the header.
     unsafe { launch(done, user, call, || get(txn).0.savepoint()) }
 }
 
-/// Undoes the writes since a savepoint; locks stay.
+/// Undoes the writes since a savepoint. Locks are kept.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txn_rollback_to(
     txn: *const TxnHandle,
@@ -466,21 +468,22 @@ pub unsafe extern "C" fn ferrite_txn_rollback_to(
     unsafe { launch(done, user, call, || get(txn).0.rollback_to(savepoint)) }
 }
 
-/// Commits: `ferrite_result_number` tells the timestamp, if there was something to write. Once begun it goes on if it is cancelled. After `FERRITE_CLASS_UNDETERMINED`
-/// it may be committed or not; after any other failure it is not.
+/// Commits. `ferrite_result_number` returns the commit timestamp, unless there were no writes. A started commit continues if the
+/// call is cancelled. After `FERRITE_CLASS_UNDETERMINED` the outcome is unknown. After any other error, the transaction is not
+/// committed.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txn_commit(txn: *const TxnHandle, done: Done, user: *mut c_void, call: *mut *mut CallHandle) {
     // SAFETY: the caller keeps the rules at the top of the header.
     unsafe { launch(done, user, call, || get(txn).0.commit()) }
 }
 
-/// Gives up what was written.
+/// Discards the writes and releases the locks.
 ///
 /// # Safety
-/// As the header says at its top.
+/// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txn_rollback(txn: *const TxnHandle, done: Done, user: *mut c_void, call: *mut *mut CallHandle) {
     // SAFETY: the caller keeps the rules at the top of the header.

@@ -4,7 +4,7 @@ use std::ffi::{CStr, c_char};
 
 use binding::{Ask, Bytes, Failure};
 
-/// Bytes of somebody else; binary, may hold zeros. `data` may be NULL if `len` is 0.
+/// Borrowed bytes, which may contain zeros. `data` may be NULL if `len` is 0.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct Slice {
@@ -20,7 +20,7 @@ pub struct Pair {
     pub value: Slice,
 }
 
-/// What a scan shall give.
+/// The range and options of a scan.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct ScanRange {
@@ -28,11 +28,11 @@ pub struct ScanRange {
     pub start: Slice,
     /// The first key after the range; empty for no bound.
     pub end: Slice,
-    /// Most pairs to give; 0 for all.
+    /// The maximum number of pairs; 0 for all.
     pub limit: u64,
-    /// From the end of the range to its start.
+    /// Scans in descending key order.
     pub reverse: bool,
-    /// Leaves the values empty.
+    /// Returns keys with empty values.
     pub keys_only: bool,
 }
 

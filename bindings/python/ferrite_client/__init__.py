@@ -1,7 +1,7 @@
-"""A client of Ferrite, and of every cluster that speaks its wire.
+"""A client for Ferrite and TiKV.
 
-Every call gives a :class:`Call`: ``await`` it under asyncio, or ``.wait()`` for it in a blocking program. Work starts when it is awaited, and
-cancelling the task cancels the request.
+Every call returns a :class:`Call`: ``await`` it under asyncio, or ``.wait()`` for it in a blocking program. Work starts when
+it is awaited, and cancelling the task cancels the request.
 
     client = await RawClient.connect("127.0.0.1:2379")
     await client.put(b"greeting", b"hello")

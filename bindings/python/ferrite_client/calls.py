@@ -94,7 +94,7 @@ class Scan:
             yield from self._taken()
 
     def page(self, pairs_max: int = 0) -> Call[list[tuple[bytes, bytes]]]:
-        """The next pairs, at most ``pairs_max`` or for 0 about a MiB; empty at the end."""
+        """Reads up to ``pairs_max`` pairs, or about 1 MiB if it is 0. The page is empty at the end."""
         return Call(_Reading(self, pairs_max))
 
     def _more(self) -> Call[bool]:

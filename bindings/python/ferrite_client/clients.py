@@ -34,7 +34,7 @@ class Swap(NamedTuple):
 
 
 class Checksum(NamedTuple):
-    """Fingerprint of the pairs in a range."""
+    """The checksum of the pairs in a range."""
 
     crc64_xor: int
     pairs: int
@@ -56,7 +56,7 @@ def _options(options: dict[str, Any]) -> str:
 
 
 class ClientOptions(TypedDict, total=False):
-    """Options of a client; those that are not given, or None, are as usual."""
+    """Options of a client; missing or None values select the default."""
 
     #: Seconds that each call may take, 5 if not given.
     deadline: float | None
@@ -91,7 +91,7 @@ def _endpoints(endpoints: str | Iterable[str]) -> str:
 
 
 class _Reader:
-    """What can be read from."""
+    """Read operations shared by clients, snapshots and transactions."""
 
     _native: extension.Raw | extension.Snapshot | extension.Txn
 
@@ -100,18 +100,18 @@ class _Reader:
         return Call(self._native.get(key))
 
     def batch_get(self, keys: Iterable[bytes]) -> Call[list[Pair]]:
-        """The pairs of those ``keys`` that are there, by key."""
+        """Returns the pairs of those ``keys`` that exist, in key order."""
         return Call(self._native.batch_get(list(keys)))
 
     def scan(
         self, start: bytes = b"", end: bytes = b"", *, limit: int = 0, reverse: bool = False, keys_only: bool = False
     ) -> Scan:
-        """Pairs from ``start`` to before ``end`` (empty: no bound), at most ``limit`` (0: all)."""
+        """Scans the pairs from ``start`` inclusive to ``end`` exclusive (empty: no bound), at most ``limit`` (0: all)."""
         return Scan(self._native.scan(start, end, limit, reverse, keys_only), self)
 
 
 class Snapshot(_Reader):
-    """What was committed at or before a timestamp."""
+    """A read-only view of the data committed at or before a timestamp."""
 
     _native: extension.Snapshot
 
@@ -120,10 +120,10 @@ class Snapshot(_Reader):
 
 
 class Transaction(_Reader):
-    """A transaction: see :meth:`TxnClient.begin`. Let go before its end it is rolled back.
+    """A transaction: see :meth:`TxnClient.begin`. An unfinished transaction is rolled back when it is garbage collected.
 
-    What a pessimistic one will write it must read with :meth:`get_for_update`: until it has locked the key, :meth:`get` gives the value as of
-    its begin, and no conflict tells of a newer one.
+    In a pessimistic transaction, use :meth:`get_for_update` to read keys that you will write. Until the key is locked,
+    :meth:`get` returns its value at the start timestamp, and a newer value causes no conflict.
     """
 
     _native: extension.Txn
@@ -133,15 +133,15 @@ class Transaction(_Reader):
         self._given_up = False
 
     def start_ts(self) -> Call[int]:
-        """The timestamp at which it reads: from now on, if nothing was read or locked yet."""
+        """Returns the start timestamp. Gets it from PD if nothing was read or locked yet."""
         return Call(self._native.start_ts())
 
     def get_for_update(self, key: bytes) -> Call[bytes | None]:
-        """Locks ``key`` and reads it, its latest value in a pessimistic transaction."""
+        """Locks ``key`` and reads it. A pessimistic transaction reads the latest value."""
         return Call(self._native.get_for_update(key))
 
     def batch_get_for_update(self, keys: Iterable[bytes]) -> Call[list[Pair]]:
-        """Locks keys and reads those that are there."""
+        """Locks keys and returns the pairs that exist."""
         return Call(self._native.batch_get_for_update(list(keys)))
 
     def put(self, key: bytes, value: bytes) -> Call[None]:
@@ -153,40 +153,41 @@ class Transaction(_Reader):
         return Call(self._native.batch_put(list(pairs)))
 
     def insert(self, key: bytes, value: bytes) -> Call[None]:
-        """Sets ``key``, which must not be there: ExistsError now, or at commit of an optimistic transaction."""
+        """Sets ``key``, which must not exist. Otherwise this call, or an optimistic transaction's commit, raises ExistsError."""
         return Call(self._native.insert(key, value))
 
     def delete(self, key: bytes) -> Call[None]:
-        """Removes ``key``, if it is there."""
+        """Deletes ``key`` if it exists."""
         return Call(self._native.delete(key))
 
     def lock_keys(self, keys: Iterable[bytes]) -> Call[None]:
-        """Keeps others from writing ``keys`` while the transaction is under way."""
+        """Locks ``keys`` against writes by other transactions, without changing them."""
         return Call(self._native.lock_keys(list(keys)))
 
     def savepoint(self) -> Call[int]:
-        """Remembers the writes so far."""
+        """Creates a savepoint."""
         return Call(self._native.savepoint())
 
     def rollback_to(self, savepoint: int) -> Call[None]:
-        """Undoes the writes since a savepoint; locks stay."""
+        """Undoes the writes since a savepoint. Locks are kept."""
         return Call(self._native.rollback_to(savepoint))
 
     def commit(self) -> Call[int | None]:
-        """Commits; gives the commit timestamp, None if there was nothing to write. Once begun it goes on if it is cancelled, as by ``asyncio.timeout``:
-        whether it is committed is unknown then."""
+        """Commits and returns the commit timestamp, or None if there were no writes. A started commit continues if the call
+        is cancelled, for example by ``asyncio.timeout``, and its outcome is then unknown."""
         return Call(self._native.commit())
 
     def rollback(self) -> Call[None]:
-        """Gives up what was written."""
+        """Discards the writes and releases the locks."""
         # A block whose rollback was forgotten must not commit at its end.
         self._given_up = True
         return Call(self._native.rollback())
 
 
 class TransactionStart(Call[Transaction]):
-    """A call that begins a transaction: await it, wait for it, or use it in ``async with`` or ``with``, which commit at the end of
-    the block and roll back if it raises. A time-out of one's own around the block may end that commit: see :meth:`Transaction.commit`."""
+    """A call that begins a transaction: await it, wait for it, or use it in ``async with`` or ``with``, which commit at the
+    end of the block and roll back if it raises. A timeout around the block may cancel that commit: see
+    :meth:`Transaction.commit`."""
 
     __slots__ = ("_transaction",)
 
@@ -247,11 +248,11 @@ class TxnClient:
         return Call(extension.connect_txns(_endpoints(endpoints), _client_options(options)), TxnClient)
 
     def with_deadline(self, seconds: float) -> TxnClient:
-        """The same client, whose calls, and those of its transactions, may take so long."""
+        """Returns a handle to the same client with a different deadline per call, also in its transactions."""
         return TxnClient(self._native.with_deadline(seconds))
 
     def metrics(self) -> str:
-        """What the client has done since it was connected, as the text that Prometheus reads."""
+        """Returns the client's metrics in the Prometheus text format."""
         return self._native.metrics()
 
     def begin(
@@ -264,9 +265,10 @@ class TxnClient:
         causal: bool | None = None,
         deadline: float | None = None,
     ) -> TransactionStart:
-        """Makes a transaction; it begins with its first read, lock or commit. A ``pessimistic`` one locks keys when they are written or read
-        for update, and must read so what it will write. ``lock_wait`` is the seconds that it waits for others' locks: 0 not at all, None
-        as long as the deadline allows. ``deadline`` is the seconds for each of its calls."""
+        """Creates a transaction. It begins with its first read, lock or commit. A ``pessimistic`` one locks keys when they
+        are written or read for update, and must use ``get_for_update`` to read keys that it will write. ``lock_wait`` is the
+        lock wait timeout in seconds: 0 fails immediately, and None waits until the deadline. ``deadline`` is the timeout of
+        each call in seconds."""
         options: dict[str, Any] = {
             "pessimistic": pessimistic,
             "async_commit": async_commit,
@@ -279,24 +281,24 @@ class TxnClient:
         return TransactionStart(self._native.begin(_options(options)))
 
     def timestamp(self) -> Call[int]:
-        """A timestamp greater than every one before."""
+        """Gets a timestamp from PD that is greater than all earlier ones."""
         return Call(self._native.timestamp())
 
     def snapshot(self, ts: int | None = None, *, read_from: ReadFrom = "leader") -> Snapshot:
-        """Reads as of ``ts``, one that :meth:`timestamp` gave; without one the first read takes it."""
+        """Creates a snapshot at ``ts``, a timestamp from :meth:`timestamp`. By default, the first read gets the timestamp."""
         return Snapshot(self._native.snapshot(ts or 0, read_from))
 
     def gc(self, safe_point: int) -> Call[int]:
-        """Ends what dead clients left and lets stores drop old versions; gives the safe point as it is then."""
+        """Resolves old locks and advances the GC safe point. Returns the resulting safe point."""
         return Call(self._native.gc(safe_point))
 
     def resolve_locks(self, start: bytes, end: bytes, ts: int) -> Call[int]:
-        """Ends transactions that began up to ``ts`` and left locks in the range; gives how many locks."""
+        """Resolves the range's locks of transactions that started at or before ``ts``. Returns the number of locks."""
         return Call(self._native.resolve_locks(start, end, ts))
 
 
 class RawClient(_Reader):
-    """A client for keys without transactions; may be used from any thread and any event loop. A scan of it is not a snapshot."""
+    """A raw (non-transactional) client; may be used from any thread and any event loop. A scan of it is not a snapshot."""
 
     _native: extension.Raw
 
@@ -309,47 +311,47 @@ class RawClient(_Reader):
         return Call(extension.connect_raw(_endpoints(endpoints), _client_options(options)), RawClient)
 
     def with_deadline(self, seconds: float) -> RawClient:
-        """The same client, whose calls may take so long."""
+        """Returns a handle to the same client with a different deadline per call."""
         return RawClient(self._native.with_deadline(seconds))
 
     def with_replica_reads(self) -> RawClient:
-        """The same client, whose gets and scans are spread over all copies of a region: as fresh as from the one that leads, at the price of a
-        round trip from a copy to it."""
+        """Returns a handle to the same client that spreads gets and scans over all replicas. These follower reads are as
+        fresh as leader reads, but add a round trip to the leader."""
         return RawClient(self._native.with_replica_reads())
 
     def metrics(self) -> str:
-        """What the client has done since it was connected, as the text that Prometheus reads."""
+        """Returns the client's metrics in the Prometheus text format."""
         return self._native.metrics()
 
     def put(self, key: bytes, value: bytes, *, ttl: float | None = None) -> Call[None]:
-        """Sets ``key``, for ``ttl`` seconds rounded up to whole ones, or for ever."""
+        """Sets ``key``. ``ttl`` is rounded up to whole seconds. Without it, the key does not expire."""
         return Call(self._native.put(key, value, ttl))
 
     def delete(self, key: bytes) -> Call[None]:
-        """Removes ``key``, if it is there."""
+        """Deletes ``key`` if it exists."""
         return Call(self._native.delete(key))
 
     def batch_put(self, pairs: Iterable[Pair], *, ttl: float | None = None) -> Call[None]:
-        """Sets all pairs, which is not one step."""
+        """Sets all pairs. The batch is not atomic."""
         return Call(self._native.batch_put(list(pairs), ttl))
 
     def batch_delete(self, keys: Iterable[bytes]) -> Call[None]:
-        """Removes all ``keys`` that are there."""
+        """Deletes the given ``keys``."""
         return Call(self._native.batch_delete(list(keys)))
 
     def delete_range(self, start: bytes, end: bytes) -> Call[None]:
-        """Removes all keys from ``start`` to before ``end`` (empty: no bound)."""
+        """Deletes all keys from ``start`` inclusive to ``end`` exclusive (empty: no bound)."""
         return Call(self._native.delete_range(start, end))
 
     def compare_and_swap(self, key: bytes, expected: bytes | None, new: bytes | None) -> Call[Swap]:
-        """Sets ``key`` to ``new`` (None removes it) if its value is ``expected`` (None: if it is not there). Never repeated if it is unknown
-        whether it was done."""
+        """Sets ``key`` to ``new`` (None removes it) if its value is ``expected`` (None: if it does not exist). It is never
+        retried after an unknown outcome."""
         return Call(self._native.compare_and_swap(key, expected, new), Swap._make)
 
     def ttl(self, key: bytes) -> Call[float | None]:
-        """Seconds that ``key`` will live, ``math.inf`` for ever, None if it is not there."""
+        """Returns the remaining TTL in seconds: ``math.inf`` if ``key`` does not expire, None if it does not exist."""
         return Call(self._native.ttl(key))
 
     def checksum(self, start: bytes = b"", end: bytes = b"") -> Call[Checksum]:
-        """Fingerprint of the pairs in a range."""
+        """The checksum of the pairs in a range."""
         return Call(self._native.checksum(start, end), Checksum._make)

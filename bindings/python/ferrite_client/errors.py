@@ -1,4 +1,4 @@
-"""What calls raise. Every error has a hint: what to do about it."""
+"""The exceptions that calls raise. Each has a hint on how to handle it."""
 
 from __future__ import annotations
 
@@ -25,67 +25,67 @@ class FerriteError(Exception):
 
 
 class RetryableError(FerriteError):
-    """The cluster could not serve the call now."""
+    """The cluster is temporarily unable to serve the call."""
 
     kind = "retryable"
 
 
 class DeadlineError(FerriteError, TimeoutError):
-    """The time of the call is over, and it has not been done."""
+    """The deadline expired. The call had no effect, or is safe to repeat."""
 
     kind = "deadline"
 
 
 class ConflictError(FerriteError):
-    """Another transaction wrote a key of this one."""
+    """Write conflict: another transaction wrote one of this transaction's keys."""
 
     kind = "conflict"
 
 
 class LockedError(FerriteError):
-    """Another transaction holds a lock that was not waited for."""
+    """Another transaction holds a lock, and the call did not wait for its release."""
 
     kind = "locked"
 
 
 class DeadlockError(FerriteError):
-    """Waiting for a lock would have closed a circle."""
+    """Waiting for a lock would have caused a deadlock."""
 
     kind = "deadlock"
 
 
 class AbortedError(FerriteError):
-    """The transaction was rolled back by others."""
+    """The transaction was rolled back by another client."""
 
     kind = "aborted"
 
 
 class ExistsError(FerriteError):
-    """A key that was to be inserted is there."""
+    """An inserted key already exists."""
 
     kind = "exists"
 
 
 class UndeterminedError(FerriteError):
-    """It is unknown whether a write was done."""
+    """It is unknown whether a write was applied."""
 
     kind = "undetermined"
 
 
 class NotFoundError(FerriteError):
-    """An entry that was named does not exist, such as a keyspace."""
+    """A named object, such as a keyspace, does not exist."""
 
     kind = "not_found"
 
 
 class ConfigurationError(FerriteError, ValueError):
-    """Addresses, options or the form of keys are wrong."""
+    """An address, option or key format is invalid."""
 
     kind = "configuration"
 
 
 class RefusedError(FerriteError):
-    """The cluster refuses the request as it stands."""
+    """The cluster rejected the request. Repeating it unchanged does not help."""
 
     kind = "refused"
 
@@ -97,7 +97,7 @@ class CancelledError(FerriteError):
 
 
 class ClosedError(FerriteError):
-    """The transaction was used after its end."""
+    """The transaction was used after commit or rollback."""
 
     kind = "closed"
 

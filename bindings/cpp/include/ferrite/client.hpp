@@ -1,8 +1,8 @@
-// A client of Ferrite, and of every cluster that speaks its wire, for C++20. Header-only, over the C interface (ferrite_client.h).
+// The C++20 client for Ferrite and TiKV. It is a header-only wrapper of the C interface (ferrite_client.h).
 //
-// Every function that asks the cluster begins at once and gives a call<T>: get() blocks for its result<T>, co_await suspends until it is there.
-// A coroutine is resumed on a thread of the library and must not block there. Arguments are copied before the function returns, so views may end
-// right after. What is read stays in the library's memory and is seen through views, without a copy.
+// Each request starts immediately and returns a call<T>. get() blocks for its result<T>, and co_await suspends for it. A
+// coroutine is resumed on a thread of the library and must not block there. Arguments are copied before the function returns, so
+// they need not outlive the call. Results stay in the library's memory and are accessed through views, without copying.
 #ifndef FERRITE_CLIENT_HPP
 #define FERRITE_CLIENT_HPP
 
@@ -28,7 +28,7 @@
 
 namespace ferrite {
 
-/// Bytes that somebody else owns. Made from a string_view, a string or a span of bytes; they may hold zeros.
+/// Borrowed bytes, which may contain zeros. Converts from a string_view, a string or a span of bytes.
 class bytes_view {
 public:
     bytes_view() = default;
@@ -54,7 +54,7 @@ private:
     std::size_t size_ = 0;
 };
 
-/// Kinds of failures; the same words in every language.
+/// Error kinds. Their names are the same in every language.
 enum class kind : std::uint8_t {
     retryable = FERRITE_CLASS_RETRYABLE,
     deadline = FERRITE_CLASS_DEADLINE,
@@ -76,11 +76,11 @@ enum class kind : std::uint8_t {
 struct error {
     ferrite::kind kind = ferrite::kind::internal;
     std::string message;
-    /// What to do about it.
+    /// Advice on how to handle the error.
     std::string hint;
-    /// Whether all of it, for a transaction from its begin, may be tried again.
+    /// Whether the call can be retried. A transaction must be retried from its beginning.
     bool retryable = false;
-    /// The key it is about, if it is about one.
+    /// The key that caused the error, if any.
     std::optional<std::string> key;
 
     std::string_view name() const { return ferrite_class_name(static_cast<std::uint32_t>(kind)); }
@@ -107,16 +107,16 @@ public:
     bool has_value() const { return content_.index() == 0; }
     explicit operator bool() const { return has_value(); }
 
-    /// Throws `failed` if there is none.
+    /// Returns the value, or throws `failed`.
     T& value() & { return check(), std::get<0>(content_); }
     const T& value() const& { return check(), std::get<0>(content_); }
-    /// By value, as `error` below: a loop over what a call gave outlives its result.
+    /// Returns by value, like `error` below, so that a range-for over a temporary result does not dangle.
     T value() && { return check(), std::get<0>(std::move(content_)); }
-    /// Must have a value.
+    /// Requires a value.
     T& operator*() & { return std::get<0>(content_); }
     T operator*() && { return std::get<0>(std::move(content_)); }
     T* operator->() { return &std::get<0>(content_); }
-    /// Must have none.
+    /// Requires an error.
     const ferrite::error& error() const& { return std::get<1>(content_); }
     ferrite::error error() && { return std::get<1>(std::move(content_)); }
 
@@ -130,7 +130,7 @@ private:
     std::variant<T, ferrite::error> content_;
 };
 
-/// Nothing, as the value of calls that only do something.
+/// The value of calls that return nothing.
 using done = std::monostate;
 
 namespace detail {
@@ -193,7 +193,7 @@ struct state {
 
 }  // namespace detail
 
-/// A call under way. Dropped, it goes on and nobody hears of it.
+/// A call in flight. If it is destroyed, the request continues and its result is discarded.
 template <class T>
 class [[nodiscard]] call {
 public:
@@ -213,10 +213,10 @@ public:
         }
     }
 
-    /// Ends it with kind::cancelled, unless it has ended. What was to be written may be done or not.
+    /// Cancels the call with kind::cancelled, unless it has completed. A cancelled write may or may not be applied.
     void cancel() const { ferrite_call_cancel(state_->call); }
 
-    /// Blocks until it has ended. Not on a thread of the library. Once.
+    /// Blocks until the call completes. Call it at most once, and not on a library thread.
     result<T> get() {
         state_->word.wait(nullptr, std::memory_order_acquire);
         return take();
@@ -279,7 +279,7 @@ struct pair_view {
     bytes_view value;
 };
 
-/// Pairs that were read, by key, in the library's memory.
+/// The pairs that a call read, in the library's memory.
 class pairs {
 public:
     explicit pairs(detail::result_ptr result) : result_(std::move(result)) {
@@ -317,14 +317,14 @@ private:
 /// Outcome of a compare-and-swap.
 struct swapped {
     bool done;
-    /// What was there before, done or not.
+    /// The previous value, whether or not the swap succeeded.
     std::optional<ferrite::value> previous;
 };
 
-/// How long a key will live.
+/// A key's remaining time to live (TTL).
 struct lifetime {
     static constexpr std::chrono::seconds forever = std::chrono::seconds::max();
-    /// None if the key is not there.
+    /// Empty if the key does not exist.
     std::optional<std::chrono::seconds> left;
 };
 
@@ -400,31 +400,32 @@ inline std::vector<ferrite_pair> raw(std::span<const pair_view> pairs) {
 
 }  // namespace detail
 
-/// What a scan gives: from `start` to before `end` (empty: no bound).
+/// The range and options of a scan: from `start` inclusive to `end` exclusive (empty: no bound).
 struct range {
     bytes_view start{};
     bytes_view end{};
-    /// Most pairs to give; 0 for all.
+    /// The maximum number of pairs; 0 for all.
     std::uint64_t limit = 0;
     bool reverse = false;
-    /// Leaves the values empty.
+    /// Returns keys with empty values.
     bool keys_only = false;
 
     ferrite_range raw() const { return {start.raw(), end.raw(), limit, reverse, keys_only}; }
 };
 
-/// A scan under way, page by page.
+/// A scan in progress, read page by page.
 class scan {
 public:
     explicit scan(ferrite_scan* handle) : handle_(handle) {}
 
-    /// The next pairs, at most `pairs_max` or for 0 about a MiB; empty at the end. After a failure the next call goes on where the scan was; a
-    /// cancelled one loses no pair. It goes on behind the page in which a for_each() was left.
+    /// Reads up to `pairs_max` pairs, or about 1 MiB if it is 0. The page is empty at the end. After an error or cancellation,
+    /// the next call resumes at the same position. After an interrupted for_each(), it skips the rest of that page.
     call<pairs> next(std::size_t pairs_max = 0) {
         return call<pairs>::begin(detail::all_pairs, [&](auto... to) { ferrite_scan_next(handle_.get(), pairs_max, to...); });
     }
 
-    /// Blocks and hands every pair to `take`, until that returns false. Called again, also after a failure or what `take` threw, it goes on there.
+    /// Blocks and passes each pair to `take` until it returns false. Another call resumes the scan, also after an error or
+    /// exception.
     template <class F>
     result<done> for_each(F&& take) {
         for (;;) {
@@ -452,43 +453,44 @@ private:
     std::size_t taken_ = 0;
 };
 
-/// Keys without transactions. May be used from any thread.
+/// A raw (non-transactional) client. May be used from any thread.
 class raw_client {
 public:
-    /// Connects through any of the placement driver's endpoints, parted by commas. Options are `name=value`, parted by commas; see ferrite_client.h.
+    /// Connects through any of the comma-separated PD endpoints. Options are a comma-separated list of `name=value`; see
+    /// ferrite_client.h.
     static call<raw_client> connect(const std::string& endpoints, const std::string& options = {}) {
         return call<raw_client>::begin(
             [](detail::result_ptr result) { return raw_client(ferrite_result_take_raw(result.get())); },
             [&](auto... to) { ferrite_raw_connect(endpoints.c_str(), options.c_str(), to...); });
     }
 
-    /// The same client, whose calls may take so long.
+    /// Returns a handle to the same client with a different deadline per call.
     raw_client with_deadline(std::chrono::milliseconds deadline) const {
         return raw_client(ferrite_raw_with_deadline(handle_.get(), detail::millis(deadline)));
     }
 
-    /// The same client, whose gets and scans are spread over all copies of a region: as fresh as from the one that leads, at the price of a round
-    /// trip from a copy to it.
+    /// Returns a handle to the same client that spreads gets and scans over all replicas. These follower reads are as fresh as
+    /// leader reads, but add a round trip to the leader.
     raw_client with_replica_reads() const { return raw_client(ferrite_raw_with_replica_reads(handle_.get())); }
 
-    /// What the client has done since it was connected, as the text that Prometheus reads.
+    /// Returns the client's metrics in the Prometheus text format.
     std::string metrics() const { return detail::text(ferrite_raw_metrics(handle_.get())); }
 
     /// Value of a key, if there is one.
     call<std::optional<value>> get(bytes_view key) const {
         return begin<std::optional<value>>(detail::optional_value, ferrite_raw_get, key.raw());
     }
-    /// Sets a key, for `ttl` rounded up to seconds, or for ever without one.
+    /// Sets a key. `ttl` is rounded up to seconds. Without it, the key does not expire.
     call<done> put(bytes_view key, bytes_view value, std::optional<std::chrono::milliseconds> ttl = {}) const {
         return begin<done>(detail::nothing, ferrite_raw_put, key.raw(), value.raw(), detail::life(ttl));
     }
     call<done> remove(bytes_view key) const { return begin<done>(detail::nothing, ferrite_raw_delete, key.raw()); }
-    /// The pairs of those keys that are there, by key.
+    /// Returns the pairs of those keys that exist, in key order.
     call<pairs> batch_get(std::span<const bytes_view> keys) const {
         auto raw = detail::raw(keys);
         return begin<pairs>(detail::all_pairs, ferrite_raw_batch_get, raw.data(), raw.size());
     }
-    /// Sets all pairs, which is not one step.
+    /// Sets all pairs. The batch is not atomic.
     call<done> batch_put(std::span<const pair_view> pairs, std::optional<std::chrono::milliseconds> ttl = {}) const {
         auto raw = detail::raw(pairs);
         return begin<done>(detail::nothing, ferrite_raw_batch_put, raw.data(), raw.size(), detail::life(ttl));
@@ -497,22 +499,23 @@ public:
         auto raw = detail::raw(keys);
         return begin<done>(detail::nothing, ferrite_raw_batch_delete, raw.data(), raw.size());
     }
-    /// Removes all keys from `start` to before `end` (empty: no bound).
+    /// Deletes all keys from `start` inclusive to `end` exclusive (empty: no bound).
     call<done> remove_range(bytes_view start, bytes_view end) const {
         return begin<done>(detail::nothing, ferrite_raw_delete_range, start.raw(), end.raw());
     }
-    /// Sets a key to `wanted` (none removes it) if its value is `expected` (none: if it is not there). Never repeated on an unknown outcome.
+    /// Sets a key to `wanted` (none removes it) if its value is `expected` (none: if it does not exist). It is never retried
+    /// after an unknown outcome.
     call<swapped> compare_and_swap(bytes_view key, std::optional<bytes_view> expected, std::optional<bytes_view> wanted) const {
         ferrite_bytes before = expected.value_or(bytes_view{}).raw(), after = wanted.value_or(bytes_view{}).raw();
         return begin<swapped>(detail::swap, ferrite_raw_compare_and_swap, key.raw(), expected ? &before : nullptr,
                               wanted ? &after : nullptr);
     }
     call<lifetime> ttl(bytes_view key) const { return begin<lifetime>(detail::ttl, ferrite_raw_ttl, key.raw()); }
-    /// Fingerprint of the pairs in a range.
+    /// The checksum of the pairs in a range.
     call<ferrite_checksum> checksum(bytes_view start, bytes_view end) const {
         return begin<ferrite_checksum>(detail::checksum, ferrite_raw_checksum, start.raw(), end.raw());
     }
-    /// Not a snapshot; begins with its first page.
+    /// Creates a scan of a range. It starts when its first page is read, and is not a snapshot.
     ferrite::scan scan(const range& range) const {
         ferrite_range raw = range.raw();
         return ferrite::scan(ferrite_raw_scan(handle_.get(), &raw));
@@ -529,7 +532,7 @@ private:
     detail::unique<ferrite_raw, ferrite_raw_free> handle_;
 };
 
-/// What was committed at or before a timestamp. May be used from any thread.
+/// A read-only view of the data committed at or before a timestamp. May be used from any thread.
 class snapshot {
 public:
     explicit snapshot(ferrite_snapshot* handle) : handle_(handle) {}
@@ -553,20 +556,20 @@ private:
     detail::unique<ferrite_snapshot, ferrite_snapshot_free> handle_;
 };
 
-/// A transaction. Destroyed before its end it is rolled back.
+/// A transaction. Destroying an unfinished transaction rolls it back.
 class transaction {
 public:
     explicit transaction(ferrite_txn* handle) : handle_(handle) {}
 
-    /// The timestamp at which it reads: from now on, if nothing was read or locked yet.
+    /// Returns the start timestamp. Gets it from PD if nothing was read or locked yet.
     call<std::uint64_t> start_ts() const {
         return call<std::uint64_t>::begin(detail::number, [&](auto... to) { ferrite_txn_start(handle_.get(), to...); });
     }
 
-    /// What a pessimistic transaction will write it must read with get_for_update(): until it has locked the key this gives the value as of its
-    /// begin, and no conflict tells of a newer one.
+    /// In a pessimistic transaction, use get_for_update() to read keys that you will write. Until the key is locked, this returns
+    /// its value at the start timestamp, and a newer value causes no conflict.
     call<std::optional<value>> get(bytes_view key) const { return read(ferrite_txn_get, key); }
-    /// Locks a key and reads it, its latest value in a pessimistic transaction.
+    /// Locks a key and reads it. A pessimistic transaction reads the latest value.
     call<std::optional<value>> get_for_update(bytes_view key) { return read(ferrite_txn_get_for_update, key); }
     call<pairs> batch_get(std::span<const bytes_view> keys) const { return read(ferrite_txn_batch_get, keys); }
     call<pairs> batch_get_for_update(std::span<const bytes_view> keys) { return read(ferrite_txn_batch_get_for_update, keys); }
@@ -576,26 +579,27 @@ public:
         auto raw = detail::raw(pairs);
         return write(ferrite_txn_batch_put, raw.data(), raw.size());
     }
-    /// Sets a key that must not be there: kind::exists, now or at commit.
+    /// Sets a key that must not exist. Otherwise this call or the commit fails with kind::exists.
     call<done> insert(bytes_view key, bytes_view value) { return write(ferrite_txn_insert, key.raw(), value.raw()); }
     call<done> remove(bytes_view key) { return write(ferrite_txn_delete, key.raw()); }
-    /// Keeps others from writing keys while the transaction is under way.
+    /// Locks keys against writes by other transactions, without changing them.
     call<done> lock_keys(std::span<const bytes_view> keys) {
         auto raw = detail::raw(keys);
         return write(ferrite_txn_lock_keys, raw.data(), raw.size());
     }
-    /// With its own writes as they are at the first page. The transaction must live until that is asked for.
+    /// Scans a range, including the transaction's writes up to the first page read. The transaction must outlive that read.
     ferrite::scan scan(const range& range) const {
         ferrite_range raw = range.raw();
         return ferrite::scan(ferrite_txn_scan(handle_.get(), &raw));
     }
-    /// Remembers the writes so far.
+    /// Creates a savepoint.
     call<std::uint64_t> savepoint() {
         return call<std::uint64_t>::begin(detail::number, [&](auto... to) { ferrite_txn_savepoint(handle_.get(), to...); });
     }
-    /// Undoes the writes since a savepoint; locks stay.
+    /// Undoes the writes since a savepoint. Locks are kept.
     call<done> rollback_to(std::uint64_t savepoint) { return write(ferrite_txn_rollback_to, savepoint); }
-    /// Gives the commit timestamp, if there was something to write. Once begun it goes on if it is cancelled.
+    /// Commits and returns the commit timestamp, unless there were no writes. A started commit continues if the call is
+    /// cancelled.
     call<std::optional<std::uint64_t>> commit() {
         return call<std::optional<std::uint64_t>>::begin(detail::optional_number,
                                                          [&](auto... to) { ferrite_txn_commit(handle_.get(), to...); });
@@ -622,20 +626,20 @@ private:
     detail::unique<ferrite_txn, ferrite_txn_free> handle_;
 };
 
-/// Which copies of the data serve the reads of a snapshot. What does not answer from another copy is asked of the one that leads.
+/// Selects the replicas that serve a snapshot's reads. A read that fails on a follower is retried on the leader.
 enum class read_from : std::uint8_t {
-    /// The one of each region that leads.
+    /// The leader of each region.
     leader = FERRITE_READ_FROM_LEADER,
-    /// Any copy: as fresh, at the price of a round trip from that copy to the one that leads.
+    /// Follower read: any replica. It is as fresh as a leader read, but adds a round trip to the leader.
     replica = FERRITE_READ_FROM_REPLICA,
-    /// Any copy, which serves by itself what it knows to be over: for snapshots a few seconds old.
+    /// Stale read: any replica, up to its resolved timestamp, without the leader. Use it for snapshots a few seconds old.
     stale = FERRITE_READ_FROM_STALE,
 };
 
 /// A client for transactions. May be used from any thread.
 class txn_client {
 public:
-    /// For snapshot(): reads the latest of each key, which over several keys is no snapshot.
+    /// For snapshot(): reads the latest version of each key, which is not consistent across keys.
     static constexpr std::uint64_t latest = std::numeric_limits<std::uint64_t>::max();
 
     /// Connects; see raw_client::connect.
@@ -645,34 +649,34 @@ public:
             [&](auto... to) { ferrite_txns_connect(endpoints.c_str(), options.c_str(), to...); });
     }
 
-    /// The same client, whose calls, and those of its transactions, may take so long.
+    /// Returns a handle to the same client with a different deadline per call, also in its transactions.
     txn_client with_deadline(std::chrono::milliseconds deadline) const {
         return txn_client(ferrite_txns_with_deadline(handle_.get(), detail::millis(deadline)));
     }
 
-    /// What the client has done since it was connected, as the text that Prometheus reads.
+    /// Returns the client's metrics in the Prometheus text format.
     std::string metrics() const { return detail::text(ferrite_txns_metrics(handle_.get())); }
 
-    /// Begins a transaction. Options are `name=value`, parted by commas: `pessimistic`, `lock-wait=50ms`; see ferrite_client.h. With
-    /// `pessimistic` what will be written must be read with get_for_update().
+    /// Begins a transaction. Options are a comma-separated list of `name=value`: `pessimistic`, `lock-wait=50ms`; see
+    /// ferrite_client.h. In a pessimistic transaction, use get_for_update() to read keys that you will write.
     call<transaction> begin(const std::string& options = {}) const {
         return call<transaction>::begin(
             [](detail::result_ptr result) { return transaction(ferrite_result_take_txn(result.get())); },
             [&](auto... to) { ferrite_txns_begin(handle_.get(), options.c_str(), to...); });
     }
-    /// A timestamp greater than every one before.
+    /// Gets a timestamp from PD that is greater than all earlier ones.
     call<std::uint64_t> timestamp() const {
         return call<std::uint64_t>::begin(detail::number, [&](auto... to) { ferrite_txns_timestamp(handle_.get(), to...); });
     }
-    /// Reads as of `ts`, one that timestamp() gave; without one the first read takes it.
+    /// Creates a snapshot at `ts`, a timestamp from timestamp(). By default, the first read gets the timestamp.
     ferrite::snapshot snapshot(std::optional<std::uint64_t> ts = {}, read_from from = read_from::leader) const {
         return ferrite::snapshot(ferrite_txns_snapshot_from(handle_.get(), ts.value_or(0), static_cast<std::uint32_t>(from)));
     }
-    /// Ends what dead clients left and lets stores drop old versions; gives the safe point as it is then.
+    /// Resolves old locks and advances the GC safe point. Returns the resulting safe point.
     call<std::uint64_t> gc(std::uint64_t safe_point) const {
         return call<std::uint64_t>::begin(detail::number, [&](auto... to) { ferrite_txns_gc(handle_.get(), safe_point, to...); });
     }
-    /// Ends transactions that began up to `ts` and left locks in the range; gives how many locks.
+    /// Resolves the range's locks of transactions that started at or before `ts`. Returns the number of locks.
     call<std::uint64_t> resolve_locks(bytes_view start, bytes_view end, std::uint64_t ts) const {
         return call<std::uint64_t>::begin(detail::number, [&](auto... to) {
             ferrite_txns_resolve_locks(handle_.get(), start.raw(), end.raw(), ts, to...);
@@ -685,7 +689,7 @@ private:
     detail::unique<ferrite_txns, ferrite_txns_free> handle_;
 };
 
-/// A coroutine that begins at once and whose end can be waited for: `get()` blocks, `co_await` suspends.
+/// A coroutine that starts immediately. Wait for it with `get()`, which blocks, or with `co_await`.
 template <class T>
 class [[nodiscard]] task {
 public:
@@ -733,7 +737,7 @@ public:
         }
     }
 
-    /// Blocks until the coroutine has ended; throws what it threw. Once, and not on a thread of the library.
+    /// Blocks until the coroutine has ended; rethrows its exception. Call it at most once, and not on a library thread.
     T get() {
         self_.promise().word.wait(nullptr, std::memory_order_acquire);
         return take();

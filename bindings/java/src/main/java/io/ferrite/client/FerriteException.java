@@ -1,6 +1,6 @@
 package io.ferrite.client;
 
-/** A call failed. Futures give it as the cause. */
+/** A call failed. A failed future has this as its cause. */
 public final class FerriteException extends Exception {
     private static final long serialVersionUID = 1;
 
@@ -21,17 +21,17 @@ public final class FerriteException extends Exception {
         return kind;
     }
 
-    /** What to do about it. */
+    /** Advice on how to handle the error. */
     public String hint() {
         return hint;
     }
 
-    /** Whether all of it, for a transaction from its begin, may be tried again. */
+    /** Whether the call can be retried. A transaction must be retried from its beginning. */
     public boolean isRetryable() {
         return retryable;
     }
 
-    /** The key it is about; null if it is about none. */
+    /** The key that caused the error, or null. */
     public byte[] key() {
         return key == null ? null : key.clone();
     }

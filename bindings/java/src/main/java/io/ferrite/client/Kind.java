@@ -1,34 +1,34 @@
 package io.ferrite.client;
 
-/** Kinds of failures; the same words in every language. */
+/** Error kinds. Their names are the same in every language. */
 public enum Kind {
-    /** The cluster could not serve the call now. */
+    /** The cluster is temporarily unable to serve the call. */
     RETRYABLE,
-    /** The time of the call is over, and it has not been done. */
+    /** The deadline expired. The call had no effect, or is safe to repeat. */
     DEADLINE,
-    /** Another transaction wrote a key of this one. */
+    /** Write conflict: another transaction wrote one of this transaction's keys. */
     CONFLICT,
-    /** Another transaction holds a lock that was not waited for. */
+    /** Another transaction holds a lock, and the call did not wait for its release. */
     LOCKED,
-    /** Waiting for a lock would have closed a circle. */
+    /** Waiting for a lock would have caused a deadlock. */
     DEADLOCK,
-    /** The transaction was rolled back by others. */
+    /** The transaction was rolled back by another client. */
     ABORTED,
-    /** A key that was to be inserted is there. */
+    /** An inserted key already exists. */
     EXISTS,
-    /** It is unknown whether a write was done. */
+    /** It is unknown whether a write was applied. */
     UNDETERMINED,
-    /** An entry that was named does not exist, such as a keyspace. */
+    /** A named object, such as a keyspace, does not exist. */
     NOT_FOUND,
-    /** Addresses, options or the form of keys are wrong. */
+    /** An address, option or key format is invalid. */
     CONFIGURATION,
-    /** The cluster refuses the request as it stands. */
+    /** The cluster rejected the request. Repeating it unchanged does not help. */
     REFUSED,
     /** The caller cancelled the call. */
     CANCELLED,
-    /** The transaction was used after its end. */
+    /** The transaction was used after commit or rollback. */
     CLOSED,
-    /** A fault of the library. */
+    /** A bug in the library. */
     INTERNAL;
 
     private static final Kind[] ALL = values();

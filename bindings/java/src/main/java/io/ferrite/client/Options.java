@@ -6,21 +6,25 @@ import java.util.Map;
 import java.util.stream.Collectors;
 
 /**
- * Options of a client or of a transaction. The library knows their names and tells faults: {@link Kind#CONFIGURATION}.
+ * Options of a client or of a transaction. An invalid option fails with {@link Kind#CONFIGURATION}.
  *
- * <p>Of clients: {@code deadline} (of each call, 5 s if not given), {@code keyspace}, {@code keyspace-id}, {@code batch-commands}, {@code connections},
- * {@code retry-undetermined}, {@code answer-bytes-max}; for TLS {@code ca}, {@code cert} and {@code key}, each the path of a PEM file or PEM text. Of transactions: {@code pessimistic}, {@code lock-wait}, {@code async-commit},
+ * <p>Client options: {@code deadline} (per call, default 5 s), {@code keyspace}, {@code keyspace-id}, {@code batch-commands},
+ * {@code connections}, {@code retry-undetermined}, {@code answer-bytes-max}; for TLS {@code ca}, {@code cert} and {@code key},
+ * each the path of a PEM file or PEM text. Transaction options: {@code pessimistic}, {@code lock-wait}, {@code async-commit},
  * {@code one-phase}, {@code causal}, {@code deadline}.
  */
 public final class Options {
     private final Map<String, String> named = new LinkedHashMap<>();
 
-    /** None given. */
+    /** The defaults. */
     public static Options none() {
         return new Options();
     }
 
-    /** A transaction that locks keys when they are written or read for update; what it will write it must read with {@link Transaction#getForUpdate}. */
+    /**
+     * A transaction that locks keys when they are written or read for update; use {@link Transaction#getForUpdate} to read keys
+     * that you will write.
+     */
     public static Options pessimistic() {
         return new Options().with("pessimistic", true);
     }
@@ -34,12 +38,15 @@ public final class Options {
         return with("deadline", deadline);
     }
 
-    /** TLS to a cluster whose certificates are of {@code ca}; each the path of a PEM file, read again when it changes, or PEM text. */
+    /**
+     * Enables TLS, with {@code ca} as the trusted CA. Each argument is PEM text, or the path of a PEM file that is reloaded when
+     * it changes.
+     */
     public Options tls(String ca, String cert, String key) {
         return with("ca", ca).with("cert", cert).with("key", key);
     }
 
-    /** How long a pessimistic transaction waits for others' locks; zero not at all. */
+    /** How long a pessimistic transaction waits for a lock. Zero fails immediately. */
     public Options lockWait(Duration wait) {
         return wait.isZero() ? with("lock-wait", "no") : with("lock-wait", wait);
     }

@@ -1,11 +1,11 @@
 package io.ferrite.client;
 
-/** Which copies of the data serve the reads of a snapshot. What does not answer from another copy is asked of the one that leads. */
+/** Selects the replicas that serve a snapshot's reads. A read that fails on a follower is retried on the leader. */
 public enum ReadFrom {
-    /** The one of each region that leads. */
+    /** The leader of each region. */
     LEADER,
-    /** Any copy: as fresh, at the price of a round trip from that copy to the one that leads. */
+    /** Follower read: any replica. It is as fresh as a leader read, but adds a round trip to the leader. */
     REPLICA,
-    /** Any copy, which serves by itself what it knows to be over: for snapshots a few seconds old. */
+    /** Stale read: any replica, up to its resolved timestamp, without the leader. Use it for snapshots a few seconds old. */
     STALE
 }

@@ -4,7 +4,10 @@ import java.util.Collection;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
 
-/** What can be read from. Each call is there twice: blocking, and with a future whose cancellation reaches the request. */
+/**
+ * Read operations shared by clients, snapshots and transactions. Each call has a blocking form, and a form that returns a future.
+ * Cancelling the future cancels the request.
+ */
 public abstract sealed class Reader extends Held permits RawClient, Snapshot, Transaction {
     Reader(long handle) {
         super(handle);
@@ -20,12 +23,12 @@ public abstract sealed class Reader extends Held permits RawClient, Snapshot, Tr
         return start(Op.GET, Args.begin().bytes(key), Shape.VALUE);
     }
 
-    /** The pairs of those keys that are there, by key. */
+    /** Returns the pairs of those keys that exist, in key order. */
     public List<Pair> batchGet(Collection<byte[]> keys) throws FerriteException {
         return run(Op.BATCH_GET, Args.begin().keys(keys), Shape.PAIRS);
     }
 
-    /** The pairs of those keys that are there, by key. */
+    /** Returns the pairs of those keys that exist, in key order. */
     public CompletableFuture<List<Pair>> batchGetAsync(Collection<byte[]> keys) {
         return start(Op.BATCH_GET, Args.begin().keys(keys), Shape.PAIRS);
     }

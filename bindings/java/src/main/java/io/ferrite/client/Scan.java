@@ -5,8 +5,10 @@ import java.util.List;
 import java.util.NoSuchElementException;
 import java.util.concurrent.CompletableFuture;
 
-/** A scan under way: an iterator over its pairs, or page by page with futures. Read on after a failure, it goes on there. Close it unless
- * it was read to its end. */
+/**
+ * A scan in progress: iterate over its pairs, or read pages with futures. After an error, the next read resumes at the same
+ * position. Close it unless it was read to the end.
+ */
 public final class Scan extends Held implements Iterator<Pair> {
     /** Kept, as a transaction that is forgotten ends. */
     private final Held source;
@@ -18,12 +20,18 @@ public final class Scan extends Held implements Iterator<Pair> {
         this.source = source;
     }
 
-    /** The next pairs, at most {@code pairsMax} or for 0 about a MiB; empty at the end. With a cancelled future pairs may be lost. */
+    /**
+     * Reads up to {@code pairsMax} pairs, or about 1 MiB if it is 0. The page is empty at the end. Cancelling the future may skip
+     * pairs.
+     */
     public CompletableFuture<List<Pair>> nextPage(int pairsMax) {
         return start(Op.NEXT, Args.begin().u32(pairsMax), Shape.PAIRS);
     }
 
-    /** Throws a {@link FerriteException} inside of an {@link IllegalStateException}, as an iterator can. */
+    /**
+     * Throws a {@link FerriteException} wrapped in an {@link IllegalStateException}, because iterators cannot throw checked
+     * exceptions.
+     */
     @Override
     public boolean hasNext() {
         while (!page.hasNext() && !ended) {

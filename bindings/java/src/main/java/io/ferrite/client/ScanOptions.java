@@ -1,10 +1,11 @@
 package io.ferrite.client;
 
 /**
- * What a scan gives: from {@code start} to before {@code end} (null: no bound), at most {@code limit} pairs (0: all).
+ * The range and options of a scan: from {@code start} inclusive to {@code end} exclusive (null: no bound), at most {@code limit}
+ * pairs (0: all).
  */
 public record ScanOptions(byte[] start, byte[] end, long limit, boolean reverse, boolean keysOnly) {
-    /** All pairs from {@code start} to before {@code end}, forward. */
+    /** All pairs from {@code start} inclusive to {@code end} exclusive, in ascending order. */
     public static ScanOptions range(byte[] start, byte[] end) {
         return new ScanOptions(start, end, 0, false, false);
     }
@@ -17,7 +18,7 @@ public record ScanOptions(byte[] start, byte[] end, long limit, boolean reverse,
         return new ScanOptions(start, end, limit, !reverse, keysOnly);
     }
 
-    /** Leaves the values empty. */
+    /** Returns keys with empty values. */
     public ScanOptions withKeysOnly() {
         return new ScanOptions(start, end, limit, reverse, true);
     }

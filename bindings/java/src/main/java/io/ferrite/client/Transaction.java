@@ -6,10 +6,10 @@ import java.util.OptionalLong;
 import java.util.concurrent.CompletableFuture;
 
 /**
- * A transaction; may be used from any thread. Closed before its end it is rolled back.
+ * A transaction; may be used from any thread. Closing an unfinished transaction rolls it back.
  *
- * <p>What a pessimistic one will write it must read with {@link #getForUpdate}: until it has locked the key, {@link #get} gives the value as of its begin,
- * and no conflict tells of a newer one.
+ * <p>In a pessimistic transaction, use {@link #getForUpdate} to read keys that you will write. Until the key is locked,
+ * {@link #get} returns its value at the start timestamp, and a newer value causes no conflict.
  */
 public final class Transaction extends Reader {
     private volatile boolean isEnded;
@@ -26,32 +26,32 @@ public final class Transaction extends Reader {
         };
     }
 
-    /** The timestamp at which it reads: from now on, if nothing was read or locked yet. */
+    /** Returns the start timestamp. Gets it from PD if nothing was read or locked yet. */
     public long startTs() throws FerriteException {
         return run(Op.START_TS, Args.begin(), Shape.NUMBER);
     }
 
-    /** The timestamp at which it reads: from now on, if nothing was read or locked yet. */
+    /** Returns the start timestamp. Gets it from PD if nothing was read or locked yet. */
     public CompletableFuture<Long> startTsAsync() {
         return start(Op.START_TS, Args.begin(), Shape.NUMBER);
     }
 
-    /** Locks a key and reads it, its latest value in a pessimistic transaction. */
+    /** Locks a key and reads it. A pessimistic transaction reads the latest value. */
     public byte[] getForUpdate(byte[] key) throws FerriteException {
         return run(Op.GET_FOR_UPDATE, Args.begin().bytes(key), Shape.VALUE);
     }
 
-    /** Locks a key and reads it, its latest value in a pessimistic transaction. */
+    /** Locks a key and reads it. A pessimistic transaction reads the latest value. */
     public CompletableFuture<byte[]> getForUpdateAsync(byte[] key) {
         return start(Op.GET_FOR_UPDATE, Args.begin().bytes(key), Shape.VALUE);
     }
 
-    /** Locks keys and reads those that are there. */
+    /** Locks keys and returns the pairs that exist. */
     public List<Pair> batchGetForUpdate(Collection<byte[]> keys) throws FerriteException {
         return run(Op.BATCH_GET_FOR_UPDATE, Args.begin().keys(keys), Shape.PAIRS);
     }
 
-    /** Locks keys and reads those that are there. */
+    /** Locks keys and returns the pairs that exist. */
     public CompletableFuture<List<Pair>> batchGetForUpdateAsync(Collection<byte[]> keys) {
         return start(Op.BATCH_GET_FOR_UPDATE, Args.begin().keys(keys), Shape.PAIRS);
     }
@@ -76,75 +76,79 @@ public final class Transaction extends Reader {
         return start(Op.BATCH_PUT, Args.begin().pairs(pairs), Shape.NOTHING);
     }
 
-    /** Sets a key that must not be there: {@link Kind#EXISTS}, now or at commit. */
+    /** Sets a key that must not exist. Otherwise this call or the commit fails with {@link Kind#EXISTS}. */
     public void insert(byte[] key, byte[] value) throws FerriteException {
         run(Op.INSERT, Args.begin().bytes(key).bytes(value), Shape.NOTHING);
     }
 
-    /** Sets a key that must not be there: {@link Kind#EXISTS}, now or at commit. */
+    /** Sets a key that must not exist. Otherwise this call or the commit fails with {@link Kind#EXISTS}. */
     public CompletableFuture<Void> insertAsync(byte[] key, byte[] value) {
         return start(Op.INSERT, Args.begin().bytes(key).bytes(value), Shape.NOTHING);
     }
 
-    /** Removes a key, if it is there. */
+    /** Deletes a key if it exists. */
     public void delete(byte[] key) throws FerriteException {
         run(Op.DELETE, Args.begin().bytes(key), Shape.NOTHING);
     }
 
-    /** Removes a key, if it is there. */
+    /** Deletes a key if it exists. */
     public CompletableFuture<Void> deleteAsync(byte[] key) {
         return start(Op.DELETE, Args.begin().bytes(key), Shape.NOTHING);
     }
 
-    /** Keeps others from writing keys while the transaction is under way. */
+    /** Locks keys against writes by other transactions, without changing them. */
     public void lockKeys(Collection<byte[]> keys) throws FerriteException {
         run(Op.LOCK_KEYS, Args.begin().keys(keys), Shape.NOTHING);
     }
 
-    /** Keeps others from writing keys while the transaction is under way. */
+    /** Locks keys against writes by other transactions, without changing them. */
     public CompletableFuture<Void> lockKeysAsync(Collection<byte[]> keys) {
         return start(Op.LOCK_KEYS, Args.begin().keys(keys), Shape.NOTHING);
     }
 
-    /** Remembers the writes so far. */
+    /** Creates a savepoint. */
     public long savepoint() throws FerriteException {
         return run(Op.SAVEPOINT, Args.begin(), Shape.NUMBER);
     }
 
-    /** Remembers the writes so far. */
+    /** Creates a savepoint. */
     public CompletableFuture<Long> savepointAsync() {
         return start(Op.SAVEPOINT, Args.begin(), Shape.NUMBER);
     }
 
-    /** Undoes the writes since a savepoint; locks stay. */
+    /** Undoes the writes since a savepoint. Locks are kept. */
     public void rollbackTo(long savepoint) throws FerriteException {
         run(Op.ROLLBACK_TO, Args.begin().u64(savepoint), Shape.NOTHING);
     }
 
-    /** Undoes the writes since a savepoint; locks stay. */
+    /** Undoes the writes since a savepoint. Locks are kept. */
     public CompletableFuture<Void> rollbackToAsync(long savepoint) {
         return start(Op.ROLLBACK_TO, Args.begin().u64(savepoint), Shape.NOTHING);
     }
 
-    /** Commits; gives the commit timestamp, if there was something to write. Once begun it goes on if it is cancelled. */
+    /**
+     * Commits and returns the commit timestamp, unless there were no writes. A started commit continues if the call is cancelled.
+     */
     public OptionalLong commit() throws FerriteException {
         isEnded = true;
         return run(Op.COMMIT, Args.begin(), Shape.OPTIONAL);
     }
 
-    /** Commits; gives the commit timestamp, if there was something to write. Once begun it goes on if it is cancelled. */
+    /**
+     * Commits and returns the commit timestamp, unless there were no writes. A started commit continues if the call is cancelled.
+     */
     public CompletableFuture<OptionalLong> commitAsync() {
         isEnded = true;
         return start(Op.COMMIT, Args.begin(), Shape.OPTIONAL);
     }
 
-    /** Gives up what was written. */
+    /** Discards the writes and releases the locks. */
     public void rollback() throws FerriteException {
         isEnded = true;
         run(Op.ROLLBACK, Args.begin(), Shape.NOTHING);
     }
 
-    /** Gives up what was written. */
+    /** Discards the writes and releases the locks. */
     public CompletableFuture<Void> rollbackAsync() {
         isEnded = true;
         return start(Op.ROLLBACK, Args.begin(), Shape.NOTHING);

@@ -8,7 +8,7 @@ import java.util.concurrent.CompletableFuture;
 public final class TxnClient extends Held {
     /** For {@link #snapshot}: the first read takes the timestamp. */
     public static final long NOW = 0;
-    /** For {@link #snapshot}: reads the latest of each key, which over several keys is no snapshot. */
+    /** For {@link #snapshot}: reads the latest version of each key, which is not consistent across keys. */
     public static final long LATEST = -1;
 
     private TxnClient(long handle) {
@@ -20,37 +20,37 @@ public final class TxnClient extends Held {
         return operation == Op.BEGIN;
     }
 
-    /** Connects through any of the placement driver's endpoints, {@code host:port} parted by commas. */
+    /** Connects through any of the comma-separated PD endpoints, each {@code host:port}. */
     public static TxnClient connect(String endpoints, Options options) throws FerriteException {
         return Calls.run(0, Op.TXNS_CONNECT, Args.begin().text(endpoints).text(options.text()), reply -> new TxnClient(Shape.handle(reply)));
     }
 
-    /** Connects through any of the placement driver's endpoints, {@code host:port} parted by commas. */
+    /** Connects through any of the comma-separated PD endpoints, each {@code host:port}. */
     public static CompletableFuture<TxnClient> connectAsync(String endpoints, Options options) {
         return Calls.start(Op.TXNS_CONNECT, Args.begin().text(endpoints).text(options.text()), reply -> new TxnClient(Shape.handle(reply)));
     }
 
-    /** The same client, whose calls, and those of its transactions, may take so long. */
+    /** Returns a handle to the same client with a different deadline per call, also in its transactions. */
     public TxnClient withDeadline(Duration deadline) throws FerriteException {
         return run(Op.WITH_DEADLINE, Args.begin().u64(Math.max(0, deadline.toMillis())), reply -> new TxnClient(Shape.handle(reply)));
     }
 
-    /** What the client has done since it was connected, as the text that Prometheus reads. */
+    /** Returns the client's metrics in the Prometheus text format. */
     public String metrics() throws FerriteException {
         return run(Op.METRICS, Args.begin(), Shape.TEXT);
     }
 
-    /** Reads as of a timestamp that its first read takes. */
+    /** Creates a snapshot whose first read gets the timestamp. */
     public Snapshot snapshot() throws FerriteException {
         return snapshot(NOW);
     }
 
-    /** Reads as of {@code ts}: one that {@link #timestamp} gave, {@link #NOW} or {@link #LATEST}. */
+    /** Creates a snapshot at {@code ts}: a timestamp from {@link #timestamp}, {@link #NOW} or {@link #LATEST}. */
     public Snapshot snapshot(long ts) throws FerriteException {
         return snapshot(ts, ReadFrom.LEADER);
     }
 
-    /** The same from these copies of the data. */
+    /** Creates a snapshot at {@code ts} that reads from the given replicas. */
     public Snapshot snapshot(long ts, ReadFrom from) throws FerriteException {
         Args args = Args.begin().u64(ts).text(from.name().toLowerCase(Locale.ROOT));
         return run(Op.SNAPSHOT, args, reply -> new Snapshot(Shape.NUMBER.apply(reply)));
@@ -67,7 +67,7 @@ public final class TxnClient extends Held {
         }
     }
 
-    /** What is done in a transaction. */
+    /** The body of a transaction. */
     public interface Work<T> {
         T apply(Transaction txn) throws Exception;
     }
@@ -82,32 +82,32 @@ public final class TxnClient extends Held {
         return start(Op.BEGIN, Args.begin().text(options.text()), reply -> new Transaction((Frame.Opened) reply));
     }
 
-    /** A timestamp greater than every one before. */
+    /** Gets a timestamp from PD that is greater than all earlier ones. */
     public long timestamp() throws FerriteException {
         return run(Op.TIMESTAMP, Args.begin(), Shape.NUMBER);
     }
 
-    /** A timestamp greater than every one before. */
+    /** Gets a timestamp from PD that is greater than all earlier ones. */
     public CompletableFuture<Long> timestampAsync() {
         return start(Op.TIMESTAMP, Args.begin(), Shape.NUMBER);
     }
 
-    /** Ends what dead clients left and lets stores drop old versions; gives the safe point as it is then. */
+    /** Resolves old locks and advances the GC safe point. Returns the resulting safe point. */
     public long gc(long safePoint) throws FerriteException {
         return run(Op.GC, Args.begin().u64(safePoint), Shape.NUMBER);
     }
 
-    /** Ends what dead clients left and lets stores drop old versions; gives the safe point as it is then. */
+    /** Resolves old locks and advances the GC safe point. Returns the resulting safe point. */
     public CompletableFuture<Long> gcAsync(long safePoint) {
         return start(Op.GC, Args.begin().u64(safePoint), Shape.NUMBER);
     }
 
-    /** Ends transactions that began up to {@code ts} and left locks in the range; gives how many locks. */
+    /** Resolves the range's locks of transactions that started at or before {@code ts}. Returns the number of locks. */
     public long resolveLocks(byte[] start, byte[] end, long ts) throws FerriteException {
         return run(Op.RESOLVE_LOCKS, Args.begin().range(start, end).u64(ts), Shape.NUMBER);
     }
 
-    /** Ends transactions that began up to {@code ts} and left locks in the range; gives how many locks. */
+    /** Resolves the range's locks of transactions that started at or before {@code ts}. Returns the number of locks. */
     public CompletableFuture<Long> resolveLocksAsync(byte[] start, byte[] end, long ts) {
         return start(Op.RESOLVE_LOCKS, Args.begin().range(start, end).u64(ts), Shape.NUMBER);
     }
