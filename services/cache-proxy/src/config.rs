@@ -105,8 +105,8 @@ section! { "pools",
         pub sentinel_password: String = String::new(),
         /// `ketama`, `modula` or `random`. Changes on reload.
         pub distribution: Distribution = Distribution::Ketama,
-        /// `fnv1a_64`, `fnv1_64`, `fnv1_32`, `fnv1a_32`, `one_at_a_time`, `md5`, `crc16`, `crc32`, `crc32a` or `murmur`, each with twemproxy's
-        /// numbers. Changes on reload.
+        /// `fnv1a_64`, `fnv1_64`, `fnv1_32`, `fnv1a_32`, `one_at_a_time`, `md5`, `crc16`, `crc32`, `crc32a`, `murmur`, `hsieh` or
+        /// `jenkins`. Each places keys as twemproxy does. Changes on reload.
         pub hash: Hash = Hash::Fnv1a64,
         /// Two characters; what stands between them in a key is hashed in its place. Empty: the whole key. Changes on reload.
         pub hash_tag: String = String::new(),

@@ -1,6 +1,6 @@
-//! Hashes of keys, number for number those of twemproxy: pools move between the two without losing a key.
+//! Key hashes. Each returns the same value as twemproxy's, so that a pool can switch between the two without moving keys.
 //!
-//! twemproxy reads bytes as signed where noted: a byte above 0x7f is sign-extended, which its keys depend on.
+//! Some of twemproxy's hashes sign-extend bytes above 0x7f, as C does on x86. `signed` reproduces that.
 
 use md5::{Digest as _, Md5};
 use serde::{Deserialize, Serialize};
@@ -24,11 +24,13 @@ pub enum Hash {
     #[serde(rename = "fnv1a_32")]
     Fnv1a32,
     Murmur,
+    Hsieh,
+    Jenkins,
 }
 
 impl Hash {
     /// Every hash.
-    pub const ALL: [Hash; 10] = [
+    pub const ALL: [Hash; 12] = [
         Hash::OneAtATime,
         Hash::Md5,
         Hash::Crc16,
@@ -39,6 +41,8 @@ impl Hash {
         Hash::Fnv1_32,
         Hash::Fnv1a32,
         Hash::Murmur,
+        Hash::Hsieh,
+        Hash::Jenkins,
     ];
 
     /// Of `key`. An empty key has hash 0, whatever the function.
@@ -62,6 +66,8 @@ impl Hash {
                 .iter()
                 .fold(FNV_32_INIT, |hash, byte| (hash ^ signed(*byte)).wrapping_mul(FNV_32_PRIME)),
             Hash::Murmur => murmur2(key),
+            Hash::Hsieh => hsieh(key),
+            Hash::Jenkins => jenkins(key),
         }
     }
 }
@@ -123,6 +129,51 @@ fn murmur2(key: &[u8]) -> u32 {
     hash ^= hash >> 13;
     hash = hash.wrapping_mul(M);
     hash ^ (hash >> 15)
+}
+
+/// Paul Hsieh's SuperFastHash, with a seed of 0 instead of the key length.
+fn hsieh(key: &[u8]) -> u32 {
+    let half = |low: u8, high: u8| u32::from(u16::from_le_bytes([low, high]));
+    let xor_left = |hash: u32, bits: u32| hash ^ (hash << bits);
+    let add_right = |hash: u32, bits: u32| hash.wrapping_add(hash >> bits);
+    let (words, tail) = key.as_chunks::<4>();
+    let hash = words.iter().fold(0u32, |hash, &[a, b, c, d]| {
+        add_right(xor_left(hash.wrapping_add(half(a, b)), 16) ^ (half(c, d) << 11), 11)
+    });
+    let hash = match *tail {
+        [a, b, c] => add_right(xor_left(hash.wrapping_add(half(a, b)), 16) ^ (signed(c) << 18), 11),
+        [a, b] => add_right(xor_left(hash.wrapping_add(half(a, b)), 11), 17),
+        [a] => add_right(xor_left(hash.wrapping_add(u32::from(a)), 10), 1),
+        _ => hash,
+    };
+    [(3, 5), (4, 17), (25, 6)]
+        .into_iter()
+        .fold(hash, |hash, (left, right)| add_right(xor_left(hash, left), right))
+}
+
+/// Bob Jenkins's lookup3 (`hashlittle`), with a seed of 13.
+fn jenkins(key: &[u8]) -> u32 {
+    let mut state = [0xdead_beef_u32.wrapping_add(key.len() as u32).wrapping_add(13); 3];
+    let mut blocks = key.chunks(12).peekable();
+    while let Some(block) = blocks.next() {
+        for (at, byte) in block.iter().enumerate() {
+            state[at / 4] = state[at / 4].wrapping_add(u32::from(*byte) << (8 * (at % 4)));
+        }
+        // Each round updates one word from the word before it.
+        if blocks.peek().is_some() {
+            for (round, bits) in [4, 6, 8, 16, 19, 4].into_iter().enumerate() {
+                let [word, next, previous] = [round % 3, (round + 1) % 3, (round + 2) % 3];
+                state[word] = state[word].wrapping_sub(state[previous]) ^ state[previous].rotate_left(bits);
+                state[previous] = state[previous].wrapping_add(state[next]);
+            }
+        } else {
+            for (round, bits) in [14, 11, 25, 16, 4, 14, 24].into_iter().enumerate() {
+                let [word, previous] = [(round + 2) % 3, (round + 1) % 3];
+                state[word] = (state[word] ^ state[previous]).wrapping_sub(state[previous].rotate_left(bits));
+            }
+        }
+    }
+    state[2]
 }
 
 /// MD5 of `bytes`.

@@ -11,12 +11,15 @@ fn keys() -> Vec<Vec<u8>> {
     let mut keys: Vec<Vec<u8>> = (0..150).map(|number| format!("key:{number}").into_bytes()).collect();
     keys.extend((0..30).map(|number| format!("pre{{tag{number}}}post").into_bytes()));
     keys.extend((0..20u8).map(|number| vec![b'x', 0x80 + number, 0xff, number + b'a']));
+    // Every length up to three of Jenkins's blocks, with a high byte in every position.
+    keys.extend((1..=37u8).map(|len| (0..len).map(|at| 0x80 | (3 * len + at)).collect()));
     keys
 }
 
 #[test]
 fn every_hash_and_distribution_finds_what_twemproxy_wrote() {
     let servers = [redis(), redis(), redis()];
+    assert_eq!(Hash::ALL.len(), 12, "twemproxy 0.5.0 has 12 hashes");
     let weights = [1, 3, 2];
     let mut yaml = String::new();
     let mut ports = Vec::new();
