@@ -308,7 +308,7 @@ impl Pool {
         }
         let store = match plan.config.backend {
             crate::config::Backend::Ferrite if keeps && old.store.is_some() => old.store.clone(),
-            crate::config::Backend::Ferrite => Some(Rc::new(Store::new(&plan.config, Arc::clone(&plan.cursors)))),
+            crate::config::Backend::Ferrite => Some(Rc::new(Store::new(&plan.config, Arc::clone(&plan.ferrite)))),
             _ => None,
         };
         *self.view.borrow_mut() = Rc::new(View {
@@ -630,7 +630,7 @@ mod tests {
                 addr: ([127, 0, 0, 1], 1).into(),
                 stale: Arc::default(),
                 health: Arc::default(),
-                cursors: Arc::default(),
+                ferrite: Arc::default(),
             })
         };
         let pool = Pool::new(plan(&topology), Rc::default());

@@ -187,8 +187,8 @@ pub struct PoolPlan {
     pub stale: Arc<tokio::sync::Notify>,
     /// Failures in a row by server, written by the threads and read by the control plane.
     pub health: Arc<crate::health::Board>,
-    /// Where walks over a Ferrite cluster stand.
-    pub cursors: Arc<crate::ferrite::Cursors>,
+    /// Scan cursors and key locks of a Ferrite pool.
+    pub ferrite: Arc<crate::ferrite::Shared>,
 }
 
 /// All pools: what the control plane publishes.

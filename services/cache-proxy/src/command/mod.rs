@@ -535,10 +535,12 @@ fn from_fact(fact: &Value) -> Option<Command> {
 /// The table as a page for users.
 pub fn page() -> String {
     let mut page = String::from(
-        "# Cache proxy: commands\n\n<!-- Made from services/cache-proxy/commands/redis.tsv; edit there. -->\n\n\
-         What is not in this table is refused by name unless `learn-commands` finds it at a server; the connection stays. Arity counts the \
-         name; negative: at least. *Ferrite*: also served by pools of a Ferrite cluster.\n\n\
-         | command | arity | flags | group | what the proxy does |\n|---|---|---|---|---|\n",
+        "# Cache proxy: commands\n\n<!-- Generated from services/cache-proxy/commands/redis.tsv. Do not edit. -->\n\n\
+         The proxy returns an error for a command that is not in this table, unless `learn-commands` finds it on a server.\n\
+         The connection stays open. Arity includes the command name, and a negative arity is a minimum.\n\n\
+         A Ferrite pool supports the commands marked *Ferrite* and those that the proxy answers itself. It has no other data\n\
+         types, transactions, pub/sub or Lua. It rejects each command after `MULTI`, so `EXEC` aborts and changes nothing.\n\n\
+         | Command | Arity | Flags | Group | Handling |\n|---|---|---|---|---|\n",
     );
     for command in Table::redis().commands() {
         let what = HANDLINGS.iter().find(|(_, handling, _)| *handling == command.handling);

@@ -204,7 +204,7 @@ fn with(plan: &PoolPlan, topology: Option<Topology>, table: Option<Arc<Table>>) 
         addr: plan.addr,
         stale: Arc::clone(&plan.stale),
         health: Arc::clone(&plan.health),
-        cursors: Arc::clone(&plan.cursors),
+        ferrite: Arc::clone(&plan.ferrite),
     }
 }
 
@@ -249,7 +249,7 @@ fn make_plan(pool: &PoolConfig, old: Option<&PoolState>) -> anyhow::Result<(Arc<
         addr,
         stale: Arc::new(Notify::new()),
         health: old.map_or_else(Arc::default, |old| Arc::clone(&old.plan.health)),
-        cursors: old.map_or_else(Arc::default, |old| Arc::clone(&old.plan.cursors)),
+        ferrite: old.map_or_else(Arc::default, |old| Arc::clone(&old.plan.ferrite)),
     };
     Ok((Arc::new(plan), reserved))
 }

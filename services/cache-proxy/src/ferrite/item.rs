@@ -1,22 +1,22 @@
-//! How a value lies in the cluster: one byte of version (1), four of memcached's flags, eight of expiry (milliseconds since 1970, 0: never),
-//! both big-endian, then the data.
+//! The stored form of a value: a version byte (1), memcached's flags (4 bytes), the expiry in Unix milliseconds (8 bytes, 0 for
+//! none), and the data. Numbers are big-endian. Keeping the expiry in the value works with every API version of the cluster.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
 const VERSION: u8 = 1;
 const HEAD: usize = 13;
 
-/// A value with what belongs to it.
+/// A value with its metadata.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Item {
     pub flags: u32,
-    /// Milliseconds since 1970; 0: never.
+    /// Unix milliseconds, or 0 if the item does not expire.
     pub expires: u64,
     pub data: Bytes,
 }
 
 impl Item {
-    /// A value that stays.
+    /// Creates an item that does not expire.
     pub fn new(data: impl Into<Bytes>) -> Item {
         Item {
             data: data.into(),
@@ -24,7 +24,7 @@ impl Item {
         }
     }
 
-    /// As it lies in the cluster.
+    /// Returns the stored form.
     pub fn encode(&self) -> Bytes {
         let mut bytes = BytesMut::with_capacity(HEAD + self.data.len());
         bytes.put_u8(VERSION);
@@ -34,12 +34,12 @@ impl Item {
         bytes.freeze()
     }
 
-    /// Reads what lies in the cluster; `None` if it has expired at `now` or is nothing of ours.
-    pub fn live(bytes: &Bytes, now: u64) -> Option<Item> {
+    /// Parses the stored form. Returns `None` for a value that the proxy did not write.
+    pub fn decode(bytes: &Bytes) -> Option<Item> {
         let head = bytes.first_chunk::<HEAD>()?;
         let [version, f0, f1, f2, f3, e0, e1, e2, e3, e4, e5, e6, e7] = *head;
         let expires = u64::from_be_bytes([e0, e1, e2, e3, e4, e5, e6, e7]);
-        if version != VERSION || (expires > 0 && expires <= now) {
+        if version != VERSION {
             return None;
         }
         Some(Item {
@@ -49,7 +49,12 @@ impl Item {
         })
     }
 
-    /// The same with other data.
+    /// Returns true unless the item has expired at `now`.
+    pub fn is_live(&self, now: u64) -> bool {
+        self.expires == 0 || self.expires > now
+    }
+
+    /// Returns an item with the same flags and expiry, and new data.
     pub fn with(&self, data: impl Into<Bytes>) -> Item {
         Item {
             data: data.into(),
@@ -63,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn items_are_read_as_they_were_written_until_they_expire() {
+    fn released_format_round_trips() {
         let item = Item {
             flags: 7,
             expires: 1000,
@@ -71,9 +76,9 @@ mod tests {
         };
         let bytes = item.encode();
         assert_eq!(&*bytes, b"\x01\0\0\0\x07\0\0\0\0\0\0\x03\xe8abc");
-        assert_eq!(Item::live(&bytes, 999), Some(item));
-        assert_eq!(Item::live(&bytes, 1000), None);
-        assert_eq!(Item::live(&Bytes::from_static(b"\x02aaaaaaaaaaaaaaaa"), 0), None);
-        assert_eq!(Item::live(&Bytes::from_static(b"\x01"), 0), None);
+        assert!(item.is_live(999) && !item.is_live(1000));
+        assert_eq!(Item::decode(&bytes), Some(item));
+        assert_eq!(Item::decode(&Bytes::from_static(b"\x02aaaaaaaaaaaaaaaa")), None);
+        assert_eq!(Item::decode(&Bytes::from_static(b"\x01")), None);
     }
 }

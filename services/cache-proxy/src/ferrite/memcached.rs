@@ -1,35 +1,42 @@
-//! Items of memcached before a Ferrite cluster. What the text, meta and binary protocols ask comes to the same few acts, which are done here;
-//! each protocol reads its requests and writes its answers in a module of its own.
+//! memcached commands on a Ferrite pool.
+//!
+//! The text, meta and binary protocols each parse requests into a [`Call`] and format its [`Answer`]. This module runs the calls.
 
 mod binary;
 mod meta;
 mod text;
 
+use std::rc::Rc;
+use std::sync::Arc;
+
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
-use super::{Change, Item, Job, Outcome, Store, Work};
+use super::lane::{Job, Work};
+use super::{Change, Error, Item, Outcome, Store};
 use crate::memcached::Session;
 use crate::memcached::frame::Packet;
 use crate::memcached::scan::{Expected, Form as ReplyForm, Quiet};
 use crate::meter::Tally;
 
-/// Expiry times up to this are seconds from now, larger ones moments.
+/// Expiry times up to this are seconds from now. Larger ones are Unix times.
 const SPAN_MAX: i64 = 60 * 60 * 24 * 30;
+/// Keys of one `gat` that are updated concurrently.
+const TOUCH_KEYS_MAX: usize = 128;
 const BAD_LINE: &str = "CLIENT_ERROR bad command line format";
 
-/// What is done with an item. Times are memcached's: seconds from now, or a moment, or below zero for what is past.
+/// An operation on an item. A time is seconds from now, a Unix time, 0 for no expiry, or negative to expire the item at once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Ask {
     Get,
-    /// Gives it another expiry, and is told what is there.
+    /// Sets the expiry and returns the item.
     Touch {
         time: i64,
     },
     Put(Put),
     Count(Count),
     Delete,
-    /// Everything under the pool's prefix goes.
+    /// Deletes every key under the pool's prefix.
     Clear,
 }
 
@@ -40,7 +47,7 @@ pub(crate) struct Put {
     pub flags: u32,
     pub time: i64,
     pub data: Bytes,
-    /// Whether what would be appended to is made if it is not there.
+    /// Whether an append or prepend creates a missing item.
     pub makes: bool,
 }
 
@@ -59,26 +66,26 @@ pub(crate) enum Mode {
 pub(crate) struct Count {
     pub is_up: bool,
     pub delta: u64,
-    /// Value and time of what is made if nothing is there.
+    /// The value and expiry time of the item to create if there is none.
     pub initial: Option<(u64, i64)>,
-    /// A new time for what is there.
+    /// A new expiry time, which also overrides that of `initial`.
     pub time: Option<i64>,
 }
 
-/// What came of it.
+/// The status of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Done,
     /// There is no such item.
     Missing,
-    /// The mode of a write did not suit what is there.
+    /// The condition of the write mode did not hold.
     NotStored,
-    /// The item is not the one that was to be compared with.
+    /// The CAS token did not match.
     Differs,
     NotNumeric,
 }
 
-/// What came of it, with the item as it is now.
+/// The status of an operation, and the item after it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Answer {
     pub verdict: Verdict,
@@ -122,10 +129,32 @@ pub(crate) enum Form {
 }
 
 impl Call {
-    /// Does it with what is there.
+    /// Returns the keys if the call only reads them.
+    pub fn read_keys(&self) -> Option<&[Bytes]> {
+        (self.ask == Ask::Get).then_some(&self.keys)
+    }
+
+    /// Computes the reply of a read from the items of its [`Call::read_keys`].
+    pub fn read_reply(&self, items: &[Option<Item>], now: u64) -> Vec<u8> {
+        let mut out = Vec::new();
+        for (key, item) in self.keys.iter().zip(items) {
+            self.write(&mut out, key, &self.act(item.as_ref(), now).0, now);
+        }
+        self.end(out)
+    }
+
+    /// Completes a reply after its last key.
+    fn end(&self, mut out: Vec<u8>) -> Vec<u8> {
+        if let Form::Text(form) = &self.form {
+            form.end(&mut out);
+        }
+        out
+    }
+
+    /// Runs the call on one key.
     fn act(&self, old: Option<&Item>, now: u64) -> (Answer, Change) {
-        if let (Some(wanted), Some(old)) = (self.compare, old)
-            && unique(old) != wanted
+        if let (Some(expected), Some(old)) = (self.compare, old)
+            && unique(old) != expected
         {
             return Answer::not(Verdict::Differs);
         }
@@ -143,7 +172,7 @@ impl Call {
         }
     }
 
-    /// What is written whatever is there.
+    /// Returns the item to write if the call does not depend on the old one.
     fn blind(&self, now: u64) -> Option<Item> {
         match &self.ask {
             Ask::Put(put) if put.mode == Mode::Set && self.compare.is_none() => Some(put.item(now)),
@@ -172,7 +201,7 @@ impl Put {
     fn act(&self, old: Option<&Item>, compares: bool, now: u64) -> (Answer, Change) {
         let new = self.item(now);
         match (self.mode, old) {
-            (Mode::Set, None) if compares => Answer::not(Verdict::Missing),
+            (Mode::Set | Mode::Replace, None) if compares => Answer::not(Verdict::Missing),
             (Mode::Set, _) | (Mode::Add, None) | (Mode::Replace, Some(_)) => Answer::put(new),
             (Mode::Append, Some(old)) => Answer::put(old.with([&old.data[..], &new.data].concat())),
             (Mode::Prepend, Some(old)) => Answer::put(old.with([&new.data[..], &old.data].concat())),
@@ -187,13 +216,13 @@ impl Count {
         let Some(old) = old else {
             return match self.initial {
                 Some((value, time)) => Answer::put(Item {
-                    expires: expiry(time, now),
+                    expires: expiry(self.time.unwrap_or(time), now),
                     ..Item::new(value.to_string())
                 }),
                 None => Answer::not(Verdict::Missing),
             };
         };
-        let Some(value) = unsigned(old.data.trim_ascii_end()) else {
+        let Some(value) = unsigned(old.data.trim_ascii()) else {
             return Answer::not(Verdict::NotNumeric);
         };
         let value = match self.is_up {
@@ -207,20 +236,18 @@ impl Count {
     }
 }
 
-/// A number of up to 64 bits, without a sign.
+/// Parses an unsigned 64-bit number. Like memcached, it accepts a leading `+`.
 fn unsigned(digits: &[u8]) -> Option<u64> {
-    let is_plain = digits.iter().all(u8::is_ascii_digit);
-    std::str::from_utf8(digits).ok().filter(|_| is_plain)?.parse().ok()
+    std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
-/// What `cas` compares: the same for the same content, else different but for one case in 2^64. Never 0, which asks for no comparison in
-/// the binary protocol.
+/// Returns the item's CAS token, a hash of its stored form. It is never 0, which disables the comparison in the binary protocol.
 fn unique(item: &Item) -> u64 {
     let digest = Sha256::digest(item.encode());
     digest.first_chunk::<8>().map_or(1, |bytes| u64::from_be_bytes(*bytes).max(1))
 }
 
-/// Milliseconds since 1970; a time that is past expires at once.
+/// Converts a memcached expiry time to Unix milliseconds.
 fn expiry(time: i64, now: u64) -> u64 {
     match time {
         0 => 0,
@@ -277,48 +304,50 @@ impl Session {
         let Some(store) = &self.view.store else {
             return;
         };
-        let number = self.mailbox.expect(tally);
         let job = Job {
-            keys: call.keys.clone(),
-            is_write: call.ask != Ask::Get,
-            work: Work::Memcached(Box::new(call)),
-            number,
+            store: Rc::clone(store),
+            work: Work::Memcached(Arc::new(call)),
+            number: self.mailbox.expect(tally),
             expected,
         };
-        self.ferrite.push(store, &self.mailbox, job);
+        self.ferrite.push(&self.mailbox, job);
     }
 }
 
-pub(super) async fn run(store: &Store, call: &Call) -> Result<Vec<u8>, String> {
+pub(super) async fn run(store: &Store, call: &Arc<Call>) -> Result<Vec<u8>, Error> {
     let mut out = Vec::new();
     let now = base::WallTime::now().0;
     match (&call.ask, call.keys.as_slice()) {
+        (Ask::Get, keys) => return Ok(call.read_reply(&store.read(keys, store.reply_max).await?, now)),
         (Ask::Clear, _) => {
             store.clear().await?;
             call.write(&mut out, b"", &Answer::not(Verdict::Done).0, now);
         }
-        (Ask::Get, keys) => {
-            for (key, item) in keys.iter().zip(store.read_many(keys).await?) {
-                let (answer, _none) = call.act(item.as_ref(), now);
-                call.write(&mut out, key, &answer, now);
-            }
-        }
         (_, [key]) if let Some(item) = call.blind(now) => {
-            store.put(key, &item).await?;
+            store.put([(key, item.clone())]).await?;
             call.write(&mut out, key, &Answer::found(&item), now);
         }
+        (_, [key]) => out = update(store, call, key).await?,
         (_, keys) => {
-            let changes = keys
-                .iter()
-                .map(|key| store.update(key, move |old, now| Ok(change(call, key, old, now))));
-            let parts = futures::future::try_join_all(changes).await?;
-            out = parts.concat();
+            for keys in keys.chunks(TOUCH_KEYS_MAX) {
+                // `try_join_all` would cancel the remaining updates, which may be applying those of other clients.
+                for part in futures::future::join_all(keys.iter().map(|key| update(store, call, key))).await {
+                    out.extend(part?);
+                }
+                if out.len() > store.reply_max.as_usize() {
+                    return Err(Error::ReplyTooLarge(store.reply_max));
+                }
+            }
         }
     }
-    if let Form::Text(form) = &call.form {
-        form.end(&mut out);
-    }
-    Ok(out)
+    Ok(call.end(out))
+}
+
+async fn update(store: &Store, call: &Arc<Call>, key: &Bytes) -> Result<Vec<u8>, Error> {
+    let (call, name) = (Arc::clone(call), key.clone());
+    store
+        .update(key, Box::new(move |old, now| Ok(change(&call, &name, old, now))))
+        .await
 }
 
 fn change(call: &Call, key: &[u8], old: Option<&Item>, now: u64) -> Outcome {
@@ -398,7 +427,7 @@ mod tests {
         assert_eq!(act(count(true, u64::MAX, None), None, Some(&old)), is("9"));
         assert_eq!(act(count(true, 5, Some((3, 0))), None, None), is("3"));
         assert_eq!(act(count(true, 5, None), None, None), (Verdict::Missing, Change::None));
-        for text in ["x", "", "+1", "18446744073709551616"] {
+        for text in ["x", "", "-1", "18446744073709551616"] {
             let old = Item::new(text);
             let found = act(count(true, 1, None), None, Some(&old));
             assert_eq!(found, (Verdict::NotNumeric, Change::None), "{text}");

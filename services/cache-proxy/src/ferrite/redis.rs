@@ -1,190 +1,213 @@
-//! Redis' string commands before a Ferrite cluster.
+//! Redis commands on a Ferrite pool.
 
 use std::rc::Rc;
+use std::sync::Arc;
 
+use base::{ByteSize, WallTime};
 use bytes::Bytes;
 
-use super::string::{self, SetOptions};
-use super::{Item, Job, Store, Work};
+use super::lane::{Job, Work};
+use super::string::{self, SYNTAX, Set};
+use super::{Error, Item, Store};
 use crate::command::{Command, Handling};
 use crate::memcached::scan::Expected;
 use crate::meter::Tally;
 use crate::pool::View;
 use crate::redis::{Flow, Request, Session};
-use crate::resp::number;
 use crate::resp::write::{self, Version};
 
-/// What is served, beside what the proxy answers itself.
-const SERVED: &[&str] = &[
-    "append",
-    "decr",
-    "decrby",
-    "del",
-    "exists",
-    "expire",
-    "expireat",
-    "expiretime",
-    "flushall",
-    "flushdb",
-    "get",
-    "getdel",
-    "getex",
-    "getrange",
-    "getset",
-    "incr",
-    "incrby",
-    "incrbyfloat",
-    "mget",
-    "mset",
-    "persist",
-    "pexpire",
-    "pexpireat",
-    "pexpiretime",
-    "psetex",
-    "pttl",
-    "scan",
-    "set",
-    "setex",
-    "setnx",
-    "setrange",
-    "strlen",
-    "substr",
-    "touch",
-    "ttl",
-    "type",
-    "unlink",
+/// How a command uses the store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Access {
+    /// `GET`: returns the value of one key.
+    Get,
+    /// `MGET`: returns the values of several keys.
+    GetMany,
+    /// Counts the keys that exist.
+    Count,
+    /// Computes its reply from one key.
+    Inspect,
+    /// Reads and modifies one key.
+    Update,
+    /// Writes one key, and reads it first if its options require that.
+    Set,
+    SetMany,
+    Delete,
+    Flush,
+    Scan,
+}
+
+/// The supported commands, sorted, apart from those that the proxy answers itself.
+const COMMANDS: &[(&str, Access)] = &[
+    ("append", Access::Update),
+    ("decr", Access::Update),
+    ("decrby", Access::Update),
+    ("del", Access::Delete),
+    ("exists", Access::Count),
+    ("expire", Access::Update),
+    ("expireat", Access::Update),
+    ("expiretime", Access::Inspect),
+    ("flushall", Access::Flush),
+    ("flushdb", Access::Flush),
+    ("get", Access::Get),
+    ("getdel", Access::Update),
+    ("getex", Access::Update),
+    ("getrange", Access::Inspect),
+    ("getset", Access::Update),
+    ("incr", Access::Update),
+    ("incrby", Access::Update),
+    ("incrbyfloat", Access::Update),
+    ("mget", Access::GetMany),
+    ("mset", Access::SetMany),
+    ("persist", Access::Update),
+    ("pexpire", Access::Update),
+    ("pexpireat", Access::Update),
+    ("pexpiretime", Access::Inspect),
+    ("psetex", Access::Set),
+    ("pttl", Access::Inspect),
+    ("scan", Access::Scan),
+    ("set", Access::Set),
+    ("setex", Access::Set),
+    ("setnx", Access::Update),
+    ("setrange", Access::Update),
+    ("strlen", Access::Inspect),
+    ("substr", Access::Inspect),
+    ("touch", Access::Count),
+    ("ttl", Access::Inspect),
+    ("type", Access::Inspect),
+    ("unlink", Access::Delete),
 ];
 
-/// Whether pools of a Ferrite cluster serve the command.
+/// A supported command with a valid number of arguments.
+pub(super) struct Call {
+    name: &'static str,
+    access: Access,
+    version: Version,
+    /// Starts with the command name.
+    args: Vec<Bytes>,
+}
+
+/// Returns true if a Ferrite pool runs the command against the cluster.
 pub fn serves(name: &str) -> bool {
-    SERVED.binary_search(&name).is_ok()
+    find(name).is_some()
+}
+
+fn find(name: &str) -> Option<(&'static str, Access)> {
+    let at = COMMANDS.binary_search_by_key(&name, |(name, _)| name).ok()?;
+    Some(COMMANDS[at])
 }
 
 impl Session {
+    /// Queues a command for the cluster.
     pub(crate) fn ask_store(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command, tally: Tally) -> Flow {
-        let Some(store) = view.store.as_ref().filter(|_| serves(&command.name)) else {
-            let name = &command.name;
-            return self.error(&format!("ERR command '{name}' is not served by a pool of a Ferrite cluster"));
+        let (Some(store), Some((name, access))) = (&view.store, find(&command.name)) else {
+            return self.error(&format!("ERR command '{}' is not supported on a Ferrite pool", command.name));
         };
         if command.handling == Handling::FanOk && !view.config.admin {
             return self.wants_admin(command);
         }
-        let args: Vec<_> = request
-            .args
-            .iter()
-            .map(|arg| Bytes::copy_from_slice(arg.of(request.bytes)))
-            .collect();
-        let keys = self.keys.iter().filter_map(|at| args.get(*at as usize).cloned()).collect();
-        let number = self.mailbox.expect(tally);
+        let args = request.args.iter().map(|arg| Bytes::copy_from_slice(arg.of(request.bytes)));
+        let call = Call {
+            name,
+            access,
+            version: self.version,
+            args: args.collect(),
+        };
         let job = Job {
-            work: Work::Redis {
-                name: command.name.clone(),
-                version: self.version,
-                args,
-            },
-            keys,
-            is_write: command.is_write,
-            number,
+            store: Rc::clone(store),
+            work: Work::Redis(Arc::new(call)),
+            number: self.mailbox.expect(tally),
             expected: Expected::default(),
         };
-        self.ferrite.push(store, &self.mailbox, job);
+        self.ferrite.push(&self.mailbox, job);
         Flow::Done
     }
 }
 
-pub(super) async fn run(store: &Store, name: &str, version: Version, args: &[Bytes]) -> Result<Vec<u8>, String> {
-    let rest = args.get(1..).unwrap_or_default();
-    let mut out = Vec::new();
-    match name {
-        "get" => match store.read_many(rest).await?.into_iter().next().flatten() {
-            Some(item) => write::bulk(&mut out, &item.data),
-            None => write::null(&mut out, version),
-        },
-        "mget" => {
-            let items = store.read_many(rest).await?;
-            write::array(&mut out, items.len());
-            for item in items {
-                match item {
-                    Some(item) => write::bulk(&mut out, &item.data),
-                    None => write::null(&mut out, version),
+impl Call {
+    /// Returns the keys if the command only reads them.
+    pub fn read_keys(&self) -> Option<&[Bytes]> {
+        match self.access {
+            Access::Get | Access::GetMany | Access::Count => self.args.get(1..),
+            Access::Inspect => self.args.get(1..2),
+            Access::Update | Access::Set | Access::SetMany | Access::Delete | Access::Flush | Access::Scan => None,
+        }
+    }
+
+    /// Computes the reply of a read from the items of its [`Call::read_keys`].
+    pub fn read_reply(&self, items: &[Option<Item>], now: u64) -> Result<Vec<u8>, Error> {
+        let mut out = Vec::new();
+        match self.access {
+            Access::Get | Access::GetMany => {
+                if self.access == Access::GetMany {
+                    write::array(&mut out, items.len());
+                }
+                items
+                    .iter()
+                    .for_each(|item| string::value(&mut out, self.version, item.as_ref()));
+            }
+            Access::Count => out = count_reply(items.iter().flatten().count()),
+            _ => out = string::single(self.name, &self.args, items.iter().flatten().next(), now, self.version)?.reply,
+        }
+        Ok(out)
+    }
+}
+
+pub(super) async fn run(store: &Store, call: &Arc<Call>) -> Result<Vec<u8>, Error> {
+    let rest = call.args.get(1..).unwrap_or_default();
+    match call.access {
+        Access::Get | Access::GetMany => call.read_reply(&store.read(rest, store.reply_max).await?, WallTime::now().0),
+        Access::Inspect => {
+            // The reply need not contain the value, so `reply-max` does not limit the read.
+            let items = store.read(call.read_keys().unwrap_or_default(), ByteSize(u64::MAX)).await?;
+            call.read_reply(&items, WallTime::now().0)
+        }
+        Access::Count => Ok(count_reply(store.count(rest).await?)),
+        // A single key is deleted by compare-and-swap, so that exactly one client is told that it deleted it.
+        Access::Delete if rest.len() > 1 => Ok(count_reply(store.delete(rest).await?)),
+        Access::Delete | Access::Update => {
+            let (key, call) = (rest.first().ok_or(SYNTAX)?, Arc::clone(call));
+            let plan = move |old: Option<&Item>, now| string::single(call.name, &call.args, old, now, call.version);
+            store.update(key, Box::new(plan)).await
+        }
+        Access::Set => {
+            let (key, version) = (rest.first().ok_or(SYNTAX)?, call.version);
+            let set = Set::parse(call.name, &call.args, WallTime::now().0)?;
+            match set.unconditional() {
+                Some(item) => store.put([(key, item)]).await.map(ok_reply),
+                None => {
+                    store
+                        .update(key, Box::new(move |old, _now| Ok(set.apply(old, version))))
+                        .await
                 }
             }
         }
-        "exists" | "touch" => {
-            let items = store.get_many(rest).await?;
-            write::integer(&mut out, items.iter().flatten().count() as i64);
-        }
-        "mset" => {
-            let pairs = rest.as_chunks::<2>();
-            if !pairs.1.is_empty() {
+        Access::SetMany => {
+            let (pairs, []) = rest.as_chunks::<2>() else {
                 return Err("ERR wrong number of arguments for 'mset' command".into());
-            }
-            let pairs = pairs.0.iter().map(|[key, value]| (key.clone(), Item::new(value.clone())));
-            // Of a key that stands there twice the last value counts.
-            let pairs: std::collections::BTreeMap<_, _> = pairs.collect();
-            store.put_many(pairs.into_iter().collect()).await?;
-            write::simple(&mut out, "OK");
-        }
-        "del" | "unlink" => {
-            let mut count = 0;
-            for key in rest {
-                let reply = store
-                    .update(key, |old, now| string::single("del", args, old, now, version))
-                    .await?;
-                count += i64::from(reply == b":1\r\n");
-            }
-            write::integer(&mut out, count);
-        }
-        "flushall" | "flushdb" => {
-            store.clear().await?;
-            write::simple(&mut out, "OK");
-        }
-        "scan" => return super::scan::run(store, args).await,
-        "set" => return set(store, args, version).await,
-        "setex" | "psetex" => {
-            let [_, key, span, value] = args else {
-                return Err("ERR syntax error".into());
             };
-            let unit = if name == "setex" { "EX" } else { "PX" };
-            let args = [
-                Bytes::new(),
-                key.clone(),
-                value.clone(),
-                Bytes::from_static(unit.as_bytes()),
-                span.clone(),
-            ];
-            if number(span).is_none_or(|span| span <= 0) {
-                return Err(format!("ERR invalid expire time in '{name}' command"));
+            let items = pairs.iter().map(|[key, value]| (key, Item::new(value.clone())));
+            store.put(items).await.map(ok_reply)
+        }
+        Access::Flush => match rest {
+            [] => store.clear().await.map(ok_reply),
+            [mode] if mode.eq_ignore_ascii_case(b"sync") || mode.eq_ignore_ascii_case(b"async") => {
+                store.clear().await.map(ok_reply)
             }
-            return set(store, &args, version).await;
-        }
-        _ => {
-            let key = rest.first().ok_or("ERR syntax error")?;
-            return store
-                .update(key, |old, now| string::single(name, args, old, now, version))
-                .await;
-        }
+            _ => Err(SYNTAX.into()),
+        },
+        Access::Scan => super::scan::run(store, &call.args).await,
     }
-    Ok(out)
 }
 
-async fn set(store: &Store, args: &[Bytes], version: Version) -> Result<Vec<u8>, String> {
-    let [_, key, value, rest @ ..] = args else {
-        return Err("ERR syntax error".into());
-    };
-    let options = SetOptions::read(rest, base::WallTime::now().0)?;
-    if !options.is_blind() {
-        return store
-            .update(key, |old, _now| string::set(value, &options, old, version))
-            .await;
-    }
-    let item = Item {
-        flags: 0,
-        expires: options.expires.unwrap_or(0),
-        data: value.clone(),
-    };
-    store.put(key, &item).await?;
-    Ok(b"+OK\r\n".to_vec())
+fn ok_reply((): ()) -> Vec<u8> {
+    b"+OK\r\n".to_vec()
+}
+
+fn count_reply(count: usize) -> Vec<u8> {
+    let mut out = Vec::new();
+    write::integer(&mut out, count as i64);
+    out
 }
 
 #[cfg(test)]
@@ -192,9 +215,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_served_is_sorted_and_known() {
-        assert!(SERVED.is_sorted());
+    fn commands_are_sorted_and_match_the_command_table() {
+        assert!(COMMANDS.is_sorted_by_key(|(name, _)| name));
         let table = crate::command::Table::redis();
-        assert!(SERVED.iter().all(|name| table.named(name).is_some()));
+        for (name, access) in COMMANDS {
+            let (_, command) = table.named(name).expect("is a Redis command");
+            let is_read = matches!(
+                access,
+                Access::Get | Access::GetMany | Access::Count | Access::Inspect | Access::Scan
+            );
+            assert_eq!(command.is_readonly(), is_read, "{name}");
+        }
     }
 }

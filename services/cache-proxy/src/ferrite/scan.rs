@@ -1,4 +1,4 @@
-//! `SCAN` over a Ferrite cluster: keys in their order, a page at a time.
+//! `SCAN` on a Ferrite pool, which returns keys in sorted order.
 
 use std::collections::VecDeque;
 
@@ -9,20 +9,20 @@ use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{RngCore as _, SeedableRng as _};
 
-use super::{Item, Store, told};
-use crate::resp::number;
+use super::string::{SYNTAX, integer};
+use super::{Error, Item, Store};
 use crate::resp::write;
 
-/// Pages whose cursors are remembered; a walk that was overtaken by so many pages of others must start over.
+/// The number of recent pages whose cursors stay valid.
 const PLACES_MAX: usize = 4096;
-/// Pairs of a page where the client does not say, and at most.
+/// The default and the maximum number of keys that one page examines.
 const COUNT: (usize, usize) = (10, 10_000);
 
-/// Where walks of a pool's clients stand: any connection, on any thread, may go on with any of them.
+/// The open scans of a pool. Any connection on any thread can continue any of them.
 pub struct Cursors(Mutex<Places>);
 
 struct Places {
-    /// The cursor of the next page. The first one is drawn, so that nobody's old cursor is taken for one of this process.
+    /// The cursor of the next page. It starts at a random value, so that cursors from before a restart are rejected.
     next: u64,
     /// The last key of each page, of the latest pages.
     latest: VecDeque<Bytes>,
@@ -39,7 +39,7 @@ impl Default for Cursors {
 }
 
 impl Cursors {
-    /// The cursor of a page that ended with `key`.
+    /// Returns a new cursor for a page that ended with `key`.
     fn note(&self, key: Bytes) -> u64 {
         let mut places = self.0.lock();
         if places.latest.len() == PLACES_MAX {
@@ -50,7 +50,7 @@ impl Cursors {
         places.next - 1
     }
 
-    /// Where the page with this cursor ended.
+    /// Returns the last key of the page with this cursor.
     fn find(&self, cursor: u64) -> Option<Bytes> {
         let places = self.0.lock();
         let age = places.next.checked_sub(cursor)?;
@@ -59,12 +59,12 @@ impl Cursors {
     }
 }
 
-/// What a walk asks for.
+/// The options of `SCAN`.
 #[derive(Debug, PartialEq, Eq)]
 struct Options {
     pattern: Option<Bytes>,
     count: usize,
-    /// Whether no key can be of the type asked for.
+    /// True if `TYPE` names a type other than string.
     is_empty: bool,
 }
 
@@ -81,22 +81,22 @@ impl Options {
                 b"MATCH" => options.pattern = Some(value.clone()),
                 b"TYPE" => options.is_empty = !value.eq_ignore_ascii_case(b"string"),
                 b"COUNT" => {
-                    let count = number(value).ok_or("ERR value is not an integer or out of range")?;
+                    let count = integer(value)?;
                     let count = usize::try_from(count).ok().filter(|count| *count > 0);
-                    options.count = count.ok_or("ERR syntax error")?.min(COUNT.1);
+                    options.count = count.ok_or(SYNTAX)?.min(COUNT.1);
                 }
-                _ => return Err("ERR syntax error".into()),
+                _ => return Err(SYNTAX.into()),
             }
         }
         match rest {
             [] => Ok(options),
-            _ => Err("ERR syntax error".into()),
+            _ => Err(SYNTAX.into()),
         }
     }
 }
 
 /// The reply to `SCAN`; `args` with its name.
-pub(super) async fn run(store: &Store, args: &[Bytes]) -> Result<Vec<u8>, String> {
+pub(super) async fn run(store: &Store, args: &[Bytes]) -> Result<Vec<u8>, Error> {
     let cursor = args
         .get(1)
         .and_then(|word| std::str::from_utf8(word).ok()?.parse::<u64>().ok());
@@ -104,9 +104,10 @@ pub(super) async fn run(store: &Store, args: &[Bytes]) -> Result<Vec<u8>, String
         0 => None,
         cursor => Some(
             store
+                .shared
                 .cursors
                 .find(cursor)
-                .ok_or("ERR invalid cursor: it is not known (any more); start over")?,
+                .ok_or("ERR invalid cursor: it is unknown or has expired, so restart the scan at 0")?,
         ),
     };
     let options = Options::read(args.get(2..).unwrap_or_default())?;
@@ -124,18 +125,18 @@ pub(super) async fn run(store: &Store, args: &[Bytes]) -> Result<Vec<u8>, String
     };
     let mut pairs = store.client().await?.scan(range, limits);
     let (mut count, mut last, mut keys) = (0, None, Vec::new());
-    while let Some((key, value)) = pairs.try_next().await.map_err(told)? {
-        // A copy: what came is a part of its message, and would keep all values in it.
+    while let Some((key, value)) = pairs.try_next().await? {
+        // The returned key is a slice of the response and would keep its values in memory.
         let key = Bytes::copy_from_slice(&key);
         let name = key.slice(store.prefix.len().min(key.len())..);
-        let is_live = Item::live(&value, base::WallTime::now().0).is_some();
+        let is_live = Item::decode(&value).is_some_and(|item| item.is_live(base::WallTime::now().0));
         if is_live && options.pattern.as_ref().is_none_or(|pattern| matches(pattern, &name)) {
             keys.push(name);
         }
         (count, last) = (count + 1, Some(key));
     }
     let next = match last {
-        Some(last) if count == options.count => store.cursors.note(last),
+        Some(last) if count == options.count => store.shared.cursors.note(last),
         _ => 0,
     };
     Ok(page(next, &keys))
@@ -150,7 +151,7 @@ fn page(cursor: u64, keys: &[Bytes]) -> Vec<u8> {
     out
 }
 
-/// Whether `text` is of the form that `pattern` tells: `*`, `?`, `[a-z]`, `[^a]`, and `\` before what is meant as it stands.
+/// Matches `text` against a glob with `*`, `?`, `[a-z]`, `[^a]` and `\` escapes.
 fn matches(pattern: &[u8], text: &[u8]) -> bool {
     let (mut at, mut here) = (0, 0);
     // Behind the last star, and the end of what that star stood for when it was tried last.

@@ -1,68 +1,144 @@
-//! Commands on one string as plain functions: what was there and the arguments give a reply and a change.
+//! Redis commands on one string, as pure functions from the old item and the arguments to a reply and a change.
+//!
+//! Arguments are checked in the same order as in Redis 7.0, so that a command with several faults gets the same error.
 
 use bytes::Bytes;
 
 use super::{Change, Item, Outcome};
-use crate::resp::number;
 use crate::resp::write::{self, Version};
 
-const NOT_A_NUMBER: &str = "ERR value is not an integer or out of range";
+pub const NOT_A_NUMBER: &str = "ERR value is not an integer or out of range";
+pub const SYNTAX: &str = "ERR syntax error";
 const NOT_A_FLOAT: &str = "ERR value is not a valid float";
-const SYNTAX: &str = "ERR syntax error";
 const TOO_LONG: &str = "ERR string exceeds maximum allowed size";
-/// Longest string that is filled up with zeros: as much as a cluster takes in one write, unless `raft.entry-max` is changed there.
+/// The longest string that `SETRANGE` creates. It equals the cluster's default `raft.entry-max`.
 const FILLED_MAX: usize = 8 << 20;
 
-/// The options of `SET` and its like.
+/// A parsed `SET`, `SETEX` or `PSETEX`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SetOptions {
-    pub if_missing: bool,
-    pub if_present: bool,
-    pub wants_old: bool,
-    pub keeps_expiry: bool,
-    /// Milliseconds since 1970.
-    pub expires: Option<u64>,
+pub struct Set {
+    item: Item,
+    if_missing: bool,
+    if_present: bool,
+    returns_old: bool,
+    keeps_expiry: bool,
 }
 
-impl SetOptions {
-    /// Reads what follows key and value.
-    pub fn read(args: &[Bytes], now: u64) -> Result<SetOptions, String> {
-        let mut options = SetOptions::default();
-        let mut rest = args.iter();
-        while let Some(word) = rest.next() {
+/// How a time argument is interpreted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum TimeUnit {
+    Seconds,
+    Millis,
+    UnixSeconds,
+    UnixMillis,
+}
+
+/// The expiry option of `SET` and `GETEX`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Expiry<'a> {
+    Absent,
+    /// `KEEPTTL` for `SET`, `PERSIST` for `GETEX`.
+    Keyword,
+    Time(TimeUnit, &'a [u8]),
+}
+
+impl TimeUnit {
+    /// Converts `time` to Unix milliseconds.
+    fn resolve(self, time: i64, now: u64, command: &str) -> Result<i64, String> {
+        let millis = match self {
+            TimeUnit::Seconds => time.checked_mul(1000).and_then(|span| span.checked_add_unsigned(now)),
+            TimeUnit::Millis => time.checked_add_unsigned(now),
+            TimeUnit::UnixSeconds => time.checked_mul(1000),
+            TimeUnit::UnixMillis => Some(time),
+        };
+        millis.ok_or_else(|| invalid_expiry(command))
+    }
+
+    /// Parses a time that must be positive and converts it to Unix milliseconds.
+    fn resolve_positive(self, time: &[u8], now: u64, command: &str) -> Result<u64, String> {
+        match integer(time)? {
+            ..=0 => Err(invalid_expiry(command)),
+            time => Ok(self.resolve(time, now, command)?.unsigned_abs()),
+        }
+    }
+}
+
+impl<'a> Expiry<'a> {
+    /// Parses the uppercase option `word`, and takes its time from `rest`. An option may repeat, but excludes the others.
+    fn parse(&mut self, word: &[u8], keyword: &[u8], rest: &mut impl Iterator<Item = &'a Bytes>) -> Result<(), String> {
+        let mut time = |unit| rest.next().map(|time| Expiry::Time(unit, time)).ok_or(SYNTAX);
+        let new = match word {
+            b"EX" => time(TimeUnit::Seconds)?,
+            b"PX" => time(TimeUnit::Millis)?,
+            b"EXAT" => time(TimeUnit::UnixSeconds)?,
+            b"PXAT" => time(TimeUnit::UnixMillis)?,
+            _ if word == keyword => Expiry::Keyword,
+            _ => return Err(SYNTAX.into()),
+        };
+        match (std::mem::replace(self, new), new) {
+            (Expiry::Absent, _) | (Expiry::Keyword, Expiry::Keyword) => Ok(()),
+            (Expiry::Time(old, _), Expiry::Time(new, _)) if old == new => Ok(()),
+            _ => Err(SYNTAX.into()),
+        }
+    }
+}
+
+impl Set {
+    /// Parses the command `name`. `args` start with the name.
+    pub fn parse(name: &str, args: &[Bytes], now: u64) -> Result<Set, String> {
+        let (value, mut expiry, options) = match (name, args) {
+            ("set", [_, _, value, options @ ..]) => (value, Expiry::Absent, options),
+            ("setex", [_, _, time, value]) => (value, Expiry::Time(TimeUnit::Seconds, time), &[][..]),
+            ("psetex", [_, _, time, value]) => (value, Expiry::Time(TimeUnit::Millis, time), &[][..]),
+            _ => return Err(SYNTAX.into()),
+        };
+        let mut set = Set {
+            item: Item::new(value.clone()),
+            ..Set::default()
+        };
+        let mut options = options.iter();
+        while let Some(word) = options.next() {
             match word.to_ascii_uppercase().as_slice() {
-                b"NX" => options.if_missing = true,
-                b"XX" => options.if_present = true,
-                b"GET" => options.wants_old = true,
-                b"KEEPTTL" => options.keeps_expiry = true,
-                unit @ (b"EX" | b"PX" | b"EXAT" | b"PXAT") if options.expires.is_none() => {
-                    options.expires = Some(expiry(unit, rest.next(), now, "set")?);
-                }
-                _ => return Err(SYNTAX.into()),
+                b"NX" if !set.if_present => set.if_missing = true,
+                b"XX" if !set.if_missing => set.if_present = true,
+                b"GET" => set.returns_old = true,
+                word => expiry.parse(word, b"KEEPTTL", &mut options)?,
             }
         }
-        if (options.if_missing && options.if_present) || (options.keeps_expiry && options.expires.is_some()) {
-            return Err(SYNTAX.into());
+        match expiry {
+            Expiry::Absent => {}
+            Expiry::Keyword => set.keeps_expiry = true,
+            Expiry::Time(unit, time) => set.item.expires = unit.resolve_positive(time, now, name)?,
         }
-        Ok(options)
+        Ok(set)
     }
 
-    /// Whether it does not matter what was there.
-    pub fn is_blind(&self) -> bool {
-        !(self.if_missing || self.if_present || self.wants_old || self.keeps_expiry)
+    /// Returns the item to write if neither it nor the reply depends on the old item.
+    pub fn unconditional(&self) -> Option<Item> {
+        let reads_old = self.if_missing || self.if_present || self.returns_old || self.keeps_expiry;
+        (!reads_old).then(|| self.item.clone())
+    }
+
+    /// Runs the command on `old`.
+    pub fn apply(&self, old: Option<&Item>, version: Version) -> Outcome {
+        let passes = if old.is_some() { !self.if_missing } else { !self.if_present };
+        let mut item = self.item.clone();
+        if let Some(old) = old.filter(|_| self.keeps_expiry) {
+            item.expires = old.expires;
+        }
+        let mut reply = Vec::new();
+        match (self.returns_old, passes) {
+            (true, _) => value(&mut reply, version, old),
+            (false, true) => write::simple(&mut reply, "OK"),
+            (false, false) => write::null(&mut reply, version),
+        }
+        let change = if passes { Change::Put(item) } else { Change::None };
+        Outcome { reply, change }
     }
 }
 
-fn expiry(unit: &[u8], value: Option<&Bytes>, now: u64, command: &str) -> Result<u64, String> {
-    let value = value.ok_or(SYNTAX)?;
-    let value = number(value).ok_or(NOT_A_NUMBER)?;
-    let scale = if unit.starts_with(b"P") { 1 } else { 1000 };
-    let base = if unit.ends_with(b"AT") { 0 } else { now as i64 };
-    let at = value.checked_mul(scale).and_then(|span| span.checked_add(base));
-    match at.and_then(|at| u64::try_from(at).ok()).filter(|at| *at > 0 && value > 0) {
-        Some(at) => Ok(at),
-        None => Err(format!("ERR invalid expire time in '{command}' command")),
-    }
+fn invalid_expiry(command: &str) -> String {
+    format!("ERR invalid expire time in '{command}' command")
 }
 
 fn outcome(change: Change, reply: impl FnOnce(&mut Vec<u8>)) -> Result<Outcome, String> {
@@ -71,39 +147,21 @@ fn outcome(change: Change, reply: impl FnOnce(&mut Vec<u8>)) -> Result<Outcome, 
     Ok(Outcome { reply: bytes, change })
 }
 
-fn value(out: &mut Vec<u8>, version: Version, item: Option<&Item>) {
+/// Writes the data of `item`, or null.
+pub fn value(out: &mut Vec<u8>, version: Version, item: Option<&Item>) {
     match item {
         Some(item) => write::bulk(out, &item.data),
         None => write::null(out, version),
     }
 }
 
-/// `SET` where it matters what was there.
-pub fn set(new: &Bytes, options: &SetOptions, old: Option<&Item>, version: Version) -> Result<Outcome, String> {
-    let passes = !(options.if_missing && old.is_some() || options.if_present && old.is_none());
-    let kept = old.filter(|_| options.keeps_expiry).map_or(0, |old| old.expires);
-    let change = match passes {
-        true => Change::Put(Item {
-            flags: 0,
-            expires: options.expires.unwrap_or(kept),
-            data: new.clone(),
-        }),
-        false => Change::None,
-    };
-    outcome(change, |out| match (options.wants_old, passes) {
-        (true, _) => value(out, version, old),
-        (false, true) => write::simple(out, "OK"),
-        (false, false) => write::null(out, version),
-    })
-}
-
-/// The other commands on one key. `args` begin with the command's name.
+/// Runs any other command on one key. `args` start with the command name.
 pub fn single(name: &str, args: &[Bytes], old: Option<&Item>, now: u64, version: Version) -> Result<Outcome, String> {
     let arg = |at: usize| args.get(at).cloned().unwrap_or_default();
     let data = old.map_or(Bytes::new(), |old| old.data.clone());
     match name {
         "getset" => outcome(Change::Put(Item::new(arg(2))), |out| value(out, version, old)),
-        "getdel" => outcome(deleted(old), |out| value(out, version, old)),
+        "getdel" => outcome(Change::Delete, |out| value(out, version, old)),
         "getex" => getex(args, old, now, version),
         "setnx" => match old {
             Some(_) => outcome(Change::None, |out| write::integer(out, 0)),
@@ -111,8 +169,8 @@ pub fn single(name: &str, args: &[Bytes], old: Option<&Item>, now: u64, version:
         },
         "incr" => add(old, 1),
         "decr" => add(old, -1),
-        "incrby" => add(old, integer(&arg(2)).ok_or(NOT_A_NUMBER)?),
-        "decrby" => add(old, integer(&arg(2)).and_then(i64::checked_neg).ok_or(NOT_A_NUMBER)?),
+        "incrby" => add(old, integer(&arg(2))?),
+        "decrby" => add(old, integer(&arg(2))?.checked_neg().ok_or("ERR decrement would overflow")?),
         "incrbyfloat" => add_float(old, &arg(2)),
         "append" => {
             let new = [&data[..], &arg(2)].concat();
@@ -121,17 +179,17 @@ pub fn single(name: &str, args: &[Bytes], old: Option<&Item>, now: u64, version:
         }
         "strlen" => outcome(Change::None, |out| write::integer(out, data.len() as i64)),
         "getrange" | "substr" => {
-            let (start, end) = (number(&arg(2)).ok_or(NOT_A_NUMBER)?, number(&arg(3)).ok_or(NOT_A_NUMBER)?);
+            let (start, end) = (integer(&arg(2))?, integer(&arg(3))?);
             outcome(Change::None, |out| write::bulk(out, part(&data, start, end)))
         }
         "setrange" => setrange(&arg(2), &arg(3), old),
-        "expire" | "pexpire" | "expireat" | "pexpireat" => expire(name, args, old, now),
+        "expire" => expire(name, TimeUnit::Seconds, args, old, now),
+        "pexpire" => expire(name, TimeUnit::Millis, args, old, now),
+        "expireat" => expire(name, TimeUnit::UnixSeconds, args, old, now),
+        "pexpireat" => expire(name, TimeUnit::UnixMillis, args, old, now),
         "persist" => {
             let change = match old {
-                Some(old) if old.expires > 0 => Change::Put(Item {
-                    expires: 0,
-                    ..old.clone()
-                }),
+                Some(old) if old.expires > 0 => expire_at(old, 0),
                 _ => Change::None,
             };
             let did = i64::from(change != Change::None);
@@ -141,44 +199,44 @@ pub fn single(name: &str, args: &[Bytes], old: Option<&Item>, now: u64, version:
         "type" => outcome(Change::None, |out| {
             write::simple(out, if old.is_some() { "string" } else { "none" })
         }),
-        "del" => outcome(deleted(old), |out| write::integer(out, i64::from(old.is_some()))),
-        _ => Err(format!("ERR command '{name}' is not served by a pool of a Ferrite cluster")),
+        "del" | "unlink" => outcome(Change::Delete, |out| write::integer(out, i64::from(old.is_some()))),
+        _ => Err(format!("ERR command '{name}' is not supported on a Ferrite pool")),
     }
 }
 
-fn deleted(old: Option<&Item>) -> Change {
-    if old.is_some() { Change::Delete } else { Change::None }
-}
-
-/// Other data, with flags and expiry as they were.
+/// Replaces the data and keeps the flags and the expiry.
 fn put(old: Option<&Item>, data: impl Into<Bytes>) -> Change {
     Change::Put(old.cloned().unwrap_or_default().with(data))
 }
 
 fn getex(args: &[Bytes], old: Option<&Item>, now: u64, version: Version) -> Result<Outcome, String> {
-    let expires = match args.get(2).map(|word| word.to_ascii_uppercase()) {
-        None => None,
-        Some(word) if word == b"PERSIST" && args.len() == 3 => Some(0),
-        Some(unit) if args.len() == 4 && [&b"EX"[..], b"PX", b"EXAT", b"PXAT"].contains(&unit.as_slice()) => {
-            Some(expiry(&unit, args.get(3), now, "getex")?)
-        }
-        Some(_) => return Err(SYNTAX.into()),
-    };
-    let change = match (old, expires) {
-        (Some(old), Some(expires)) => Change::Put(Item { expires, ..old.clone() }),
-        _ => Change::None,
+    let mut expiry = Expiry::Absent;
+    let mut options = args.iter().skip(2);
+    while let Some(word) = options.next() {
+        expiry.parse(&word.to_ascii_uppercase(), b"PERSIST", &mut options)?;
+    }
+    let change = match (old, expiry) {
+        (None, _) | (_, Expiry::Absent) => Change::None,
+        (Some(old), Expiry::Keyword) => expire_at(old, 0),
+        (Some(old), Expiry::Time(unit, time)) => expire_at(old, unit.resolve_positive(time, now, "getex")?),
     };
     outcome(change, |out| value(out, version, old))
 }
 
-/// Any number that a counter can hold; [`number`] reads no more than 18 digits.
-fn integer(text: &[u8]) -> Option<i64> {
-    std::str::from_utf8(text).ok()?.parse().ok()
+fn expire_at(old: &Item, expires: u64) -> Change {
+    Change::Put(Item { expires, ..old.clone() })
+}
+
+/// Parses a 64-bit integer in its canonical form. Like Redis, it rejects `+1`, `01` and `-0`.
+pub fn integer(text: &[u8]) -> Result<i64, &'static str> {
+    let is_canonical = matches!(text, [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
+    let text = std::str::from_utf8(text).ok().filter(|_| is_canonical);
+    text.and_then(|text| text.parse().ok()).ok_or(NOT_A_NUMBER)
 }
 
 fn add(old: Option<&Item>, delta: i64) -> Result<Outcome, String> {
     let text = old.map_or(&b"0"[..], |old| &old.data);
-    let value = integer(text).ok_or(NOT_A_NUMBER)?;
+    let value = integer(text)?;
     let value = value.checked_add(delta).ok_or("ERR increment or decrement would overflow")?;
     outcome(put(old, value.to_string()), |out| write::integer(out, value))
 }
@@ -189,7 +247,7 @@ fn add_float(old: Option<&Item>, delta: &[u8]) -> Result<Outcome, String> {
             .ok()?
             .parse::<f64>()
             .ok()
-            .filter(|value| value.is_finite())
+            .filter(|value| !value.is_nan())
     };
     let value = parse(old.map_or(b"0", |old| &old.data)).ok_or(NOT_A_FLOAT)?;
     let delta = parse(delta).ok_or(NOT_A_FLOAT)?;
@@ -197,7 +255,7 @@ fn add_float(old: Option<&Item>, delta: &[u8]) -> Result<Outcome, String> {
     if !sum.is_finite() {
         return Err("ERR increment would produce NaN or Infinity".into());
     }
-    // Sums like 0.1 + 0.2 carry digits that nobody wrote: a true sum has no more decimals than its parts. Redis tells at most 17.
+    // An exact sum has no more decimals than its operands, so rounding turns 0.1 + 0.2 into 0.3. Redis prints at most 17.
     let places = decimals(value).max(decimals(delta)).min(17);
     let rounded: f64 = format!("{sum:.places$}").parse().unwrap_or(sum);
     // Zero has no sign.
@@ -205,7 +263,7 @@ fn add_float(old: Option<&Item>, delta: &[u8]) -> Result<Outcome, String> {
     outcome(put(old, data.clone()), |out| write::bulk(out, data.as_bytes()))
 }
 
-/// Digits behind the point, in the shortest text that stands for `value`.
+/// Returns the number of decimals in the shortest representation of `value`.
 fn decimals(value: f64) -> usize {
     value.to_string().split_once('.').map_or(0, |(_, digits)| digits.len())
 }
@@ -225,7 +283,7 @@ fn part(data: &[u8], start: i64, end: i64) -> &[u8] {
 }
 
 fn setrange(offset: &[u8], new: &[u8], old: Option<&Item>) -> Result<Outcome, String> {
-    let offset = number(offset).ok_or(NOT_A_NUMBER)?;
+    let offset = integer(offset)?;
     let offset = usize::try_from(offset).map_err(|_negative| "ERR offset is out of range")?;
     let before = old.map_or(&[][..], |old| &old.data);
     if new.is_empty() {
@@ -245,52 +303,55 @@ fn setrange(offset: &[u8], new: &[u8], old: Option<&Item>) -> Result<Outcome, St
     outcome(put(old, data), |out| write::integer(out, len as i64))
 }
 
-fn expire(name: &str, args: &[Bytes], old: Option<&Item>, now: u64) -> Result<Outcome, String> {
-    let value = args.get(2).and_then(|value| number(value)).ok_or(NOT_A_NUMBER)?;
-    let scale = if name.starts_with('p') { 1 } else { 1000 };
-    let base = if name.ends_with("at") { 0 } else { now as i64 };
-    let at = value.checked_mul(scale).and_then(|span| span.checked_add(base));
-    let at = at.ok_or_else(|| format!("ERR invalid expire time in '{name}' command"))?;
-    let Some(old) = old else {
-        return outcome(Change::None, |out| write::integer(out, 0));
-    };
-    let current = old.expires as i64;
-    let mut passes = true;
-    for flag in args.iter().skip(3) {
-        passes &= match flag.to_ascii_uppercase().as_slice() {
-            b"NX" => current == 0,
-            b"XX" => current > 0,
-            b"GT" => current > 0 && at > current,
-            b"LT" => current == 0 || at < current,
-            _ => return Err(format!("ERR Unsupported option {}", String::from_utf8_lossy(flag))),
-        };
+fn expire(name: &str, unit: TimeUnit, args: &[Bytes], old: Option<&Item>, now: u64) -> Result<Outcome, String> {
+    let (mut nx, mut xx, mut gt, mut lt) = (false, false, false, false);
+    for option in args.iter().skip(3) {
+        match option.to_ascii_uppercase().as_slice() {
+            b"NX" => nx = true,
+            b"XX" => xx = true,
+            b"GT" => gt = true,
+            b"LT" => lt = true,
+            _ => return Err(format!("ERR Unsupported option {}", String::from_utf8_lossy(option))),
+        }
     }
-    let change = match passes {
-        false => Change::None,
-        true if at <= now as i64 => Change::Delete,
-        true => Change::Put(Item {
-            expires: at as u64,
-            ..old.clone()
-        }),
+    if nx && (xx || gt || lt) {
+        return Err("ERR NX and XX, GT or LT options at the same time are not compatible".into());
+    }
+    if gt && lt {
+        return Err("ERR GT and LT options at the same time are not compatible".into());
+    }
+    let at = unit.resolve(integer(args.get(2).ok_or(SYNTAX)?)?, now, name)?;
+    // A negative time is in the past, like 0.
+    let at = u64::try_from(at).unwrap_or(0);
+    let passes = |old: &&Item| match old.expires {
+        0 => !xx && !gt,
+        current => !nx && (!gt || at > current) && (!lt || at < current),
     };
-    outcome(change, |out| write::integer(out, i64::from(passes)))
+    let change = match old.filter(passes) {
+        None => Change::None,
+        Some(_) if at <= now => Change::Delete,
+        Some(old) => expire_at(old, at),
+    };
+    let changed = i64::from(change != Change::None);
+    outcome(change, |out| write::integer(out, changed))
 }
 
 fn ttl(name: &str, old: Option<&Item>, now: u64) -> Result<Outcome, String> {
-    let value = match old {
+    let value = match old.map(|old| old.expires) {
         None => -2,
-        Some(old) if old.expires == 0 => -1,
-        Some(old) => {
-            let millis = match name.ends_with("ttl") {
-                true => old.expires.saturating_sub(now),
-                false => old.expires,
+        Some(0) => -1,
+        Some(expires) => {
+            let millis = if name.ends_with("ttl") {
+                expires.saturating_sub(now)
+            } else {
+                expires
             };
-            match name.starts_with('p') {
-                true => millis as i64,
-                // Seconds of a span are rounded, those of a moment cut.
-                false if name == "ttl" => (millis as i64 + 500) / 1000,
-                false => millis as i64 / 1000,
-            }
+            let time = if name.starts_with('p') {
+                millis
+            } else {
+                millis.saturating_add(500) / 1000
+            };
+            i64::try_from(time).unwrap_or(i64::MAX)
         }
     };
     outcome(Change::None, |out| write::integer(out, value))
@@ -340,7 +401,7 @@ mod tests {
             ("SETRANGE k 8388608 x", None, TOO_LONG, Change::None),
             ("SETNX k v", Some(&ten), ":0", Change::None),
             ("GETDEL k", Some(&ten), "$2 10", Change::Delete),
-            ("GETDEL k", None, "$-1", Change::None),
+            ("GETDEL k", None, "$-1", Change::Delete),
             ("TTL k", Some(&hello), ":5", Change::None),
             ("PTTL k", Some(&hello), ":5000", Change::None),
             ("TTL k", Some(&ten), ":-1", Change::None),
@@ -368,9 +429,9 @@ mod tests {
         }
     }
 
-    /// As Redis 7.0 answers.
+    /// The expected sums are those of Redis 7.0.
     #[test]
-    fn sums_of_floats_have_no_digits_that_nobody_wrote() {
+    fn float_sums_are_rounded() {
         for (old, delta, sum) in [
             ("0.1", "0.2", "0.3"),
             ("0.7", "0.1", "0.8"),
@@ -388,19 +449,19 @@ mod tests {
     }
 
     #[test]
-    fn the_options_of_set() {
-        let options = |words: &str| {
-            let args: Vec<_> = words.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
-            SetOptions::read(&args, NOW)
+    fn set_reads_the_old_item_only_if_an_option_needs_it() {
+        let parse = |options: &str| {
+            let args: Vec<_> = format!("SET k new {options}")
+                .split(' ')
+                .map(|word| Bytes::from(word.to_owned()))
+                .collect();
+            Set::parse("set", &args, NOW).expect("is valid")
         };
-        assert_eq!(options("ex 5").map(|options| options.expires), Ok(Some(NOW + 5_000)));
-        assert!(options("NX GET").is_ok_and(|options| !options.is_blind()));
-        for bad in ["NX XX", "EX", "EX 0", "EX x", "EX 1 KEEPTTL", "FOO"] {
-            assert!(options(bad).is_err(), "{bad}");
+        assert_eq!(parse("ex 5").unconditional(), Some(item("new", NOW + 5_000)));
+        for options in ["NX", "XX", "GET", "KEEPTTL"] {
+            assert_eq!(parse(options).unconditional(), None, "{options}");
         }
-        let old = item("old", NOW + 1);
-        let keep = options("KEEPTTL").expect("reads");
-        let kept = set(&Bytes::from_static(b"new"), &keep, Some(&old), Version::Resp2).expect("sets");
+        let kept = parse("KEEPTTL").apply(Some(&item("old", NOW + 1)), Version::Resp2);
         assert_eq!(kept.change, Change::Put(item("new", NOW + 1)));
     }
 }

@@ -15,7 +15,7 @@ use crate::pool::{Pool, View};
 use crate::session::End;
 
 /// What a flush that is to wait is told before a Ferrite cluster.
-const NO_DELAY: &str = "a pool of a Ferrite cluster is emptied at once or not at all";
+const NO_DELAY: &str = "a delayed flush is not supported on a Ferrite pool";
 
 /// Why a server is sent no `ms`.
 pub const NO_MS: &str = "it is too old for ms, which wants memcached 1.6.10";

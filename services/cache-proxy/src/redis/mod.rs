@@ -307,8 +307,16 @@ impl Session {
     }
 
     fn dispatch(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command, tally: Tally) -> Flow {
-        if view.store.is_some() && !matches!(command.handling, Handling::Local) {
-            return self.ask_store(view, request, command, tally);
+        if view.store.is_some() {
+            // A Ferrite pool has no transactions. It accepts `MULTI` and rejects what follows, so that `EXEC` aborts.
+            let is_bracket = matches!(command.name.as_str(), "multi" | "exec" | "discard");
+            if self.txn.is_open() && !is_bracket && !matches!(command.name.as_str(), "quit" | "reset") {
+                self.spoil_txn();
+                return self.error("ERR transactions are not supported on a Ferrite pool: send the command without MULTI");
+            }
+            if command.handling != Handling::Local && !is_bracket && command.name != "unwatch" {
+                return self.ask_store(view, request, command, tally);
+            }
         }
         if self.txn.is_open() && !matches!(command.handling, Handling::Txn | Handling::Local) {
             return self.in_txn(view, request, command, tally);

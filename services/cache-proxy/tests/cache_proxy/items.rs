@@ -133,7 +133,7 @@ const META: &[&str] = &[
 ];
 
 /// What a client of text is told for a request, with the numbers that servers choose made alike.
-fn text(client: &mut Client, request: &str) -> Vec<String> {
+pub fn text(client: &mut Client, request: &str) -> Vec<String> {
     client.send(format!("{request}\r\nmn\r\n").as_bytes());
     let mut lines = Vec::new();
     loop {
@@ -288,13 +288,10 @@ fn only_ours(proxy: &Proxy) {
         ("set ten 0 0 2\r\n10", &["STORED"]),
         ("decr ten 1", &["9"]),
         ("get ten", &["VALUE ten 0 1", "9", "END"]),
-        (
-            "mg m h",
-            &["CLIENT_ERROR flag h is not served by a pool of a Ferrite cluster"],
-        ),
+        ("mg m h", &["CLIENT_ERROR flag h is not supported on a Ferrite pool"]),
         (
             "flush_all 5",
-            &["CLIENT_ERROR a pool of a Ferrite cluster is emptied at once or not at all"],
+            &["CLIENT_ERROR a delayed flush is not supported on a Ferrite pool"],
         ),
         ("set kept 0 0 1\r\nx", &["STORED"]),
         ("flush_all", &["OK"]),

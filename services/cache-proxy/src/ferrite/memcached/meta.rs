@@ -1,5 +1,6 @@
-//! Meta commands as calls, and their answers: `mg`, `ms`, `md`, `ma` and `me` with the flags that say something about what an item keeps here.
-//! Marks of stale items, of their winners and of earlier reads are not kept, so flags about them are refused by name.
+//! The meta commands `mg`, `ms`, `md`, `ma` and `me`.
+//!
+//! Items do not record staleness, recache winners or earlier reads, so the flags that need those are rejected.
 
 use std::borrow::Cow;
 
@@ -9,16 +10,23 @@ use super::{Answer, Ask, BAD_LINE, Call, Count, Mode, Put, Verdict, unique, unsi
 use crate::ferrite::Item;
 use crate::resp::number;
 
-/// Flags of each command: what it may be told, as it stands in the manual of the protocol.
+/// The supported flags of each command. `u` has no effect because there is no LRU list.
 const SERVED: &[(&[u8], &[u8])] = &[
-    (b"mg", b"bcfkOqstvT"),
+    (b"mg", b"bcfkOqstuvT"),
     (b"ms", b"bckOqCFTMN"),
     (b"md", b"bkOqC"),
     (b"ma", b"bckOqtvCNJDTM"),
     (b"me", b"b"),
 ];
-/// Flags that exist and are not served.
-const REFUSED: &[u8] = b"hlENRIxS";
+/// Routing hints for proxies, which memcached ignores.
+const IGNORED: &[u8] = b"PL";
+/// Flags that memcached has and a Ferrite pool does not support.
+const UNSUPPORTED: &[u8] = b"hlENRIxS";
+/// The longest opaque token, including its `O`.
+const OPAQUE_MAX: usize = 32;
+const BAD_TOKEN: &str = "CLIENT_ERROR bad token in command line format";
+/// The one error that `md` and `ma` report for any malformed flag.
+const BAD_FLAG: &str = "CLIENT_ERROR invalid or duplicate flag";
 
 /// The shape of an answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,13 +38,17 @@ pub(crate) struct Form {
 }
 
 /// The flags of a request.
-struct Flags<'a>(&'a [&'a [u8]]);
+struct Flags<'a> {
+    words: &'a [&'a [u8]],
+    /// The error for a malformed token.
+    bad_token: &'static str,
+}
 
 impl<'a> Flags<'a> {
     /// What stands after a flag, if that is there.
     fn token(&self, flag: u8) -> Option<&'a [u8]> {
         let found = self
-            .0
+            .words
             .iter()
             .find_map(|word| word.split_first().filter(|(first, _)| **first == flag))?;
         Some(found.1)
@@ -44,16 +56,12 @@ impl<'a> Flags<'a> {
 
     fn number(&self, flag: u8) -> Result<Option<i64>, &'static str> {
         let token = self.token(flag);
-        token
-            .map(|token| number(token).ok_or("CLIENT_ERROR bad token in command line format"))
-            .transpose()
+        token.map(|token| number(token).ok_or(self.bad_token)).transpose()
     }
 
     fn unsigned(&self, flag: u8) -> Result<Option<u64>, &'static str> {
         let token = self.token(flag);
-        token
-            .map(|token| unsigned(token).ok_or("CLIENT_ERROR bad token in command line format"))
-            .transpose()
+        token.map(|token| unsigned(token).ok_or(self.bad_token)).transpose()
     }
 }
 
@@ -65,7 +73,14 @@ pub(super) fn call(words: &[&[u8]], key: &[u8], block: &[u8]) -> Result<Call, Co
     let first = if name == *b"ms" { 3 } else { 2 };
     let flags = words.get(first..).unwrap_or_default();
     check(&name, flags)?;
-    let flags = Flags(flags);
+    let flags = Flags {
+        words: flags,
+        bad_token: if matches!(&name, b"md" | b"ma") { BAD_FLAG } else { BAD_TOKEN },
+    };
+    if flags.token(b'O').is_some_and(|token| token.len() >= OPAQUE_MAX) {
+        return Err("CLIENT_ERROR opaque token too long".into());
+    }
+    let compare = flags.unsigned(b'C')?;
     let time = flags.number(b'T')?;
     let ask = match &name {
         b"mg" => time.map_or(Ask::Get, |time| Ask::Touch { time }),
@@ -74,14 +89,24 @@ pub(super) fn call(words: &[&[u8]], key: &[u8], block: &[u8]) -> Result<Call, Co
         b"ma" => Ask::Count(count(&flags, time)?),
         _ => Ask::Get,
     };
+    let compare = match &ask {
+        Ask::Put(put) if put.mode == Mode::Add => None,
+        // For these operations, a token of 0 disables the comparison.
+        Ask::Put(Put {
+            mode: Mode::Append | Mode::Prepend,
+            ..
+        })
+        | Ask::Count(_) => compare.filter(|token| *token != 0),
+        _ => compare,
+    };
     Ok(Call {
         keys: vec![Bytes::copy_from_slice(key)],
         ask,
-        compare: flags.unsigned(b'C')?,
+        compare,
         form: super::Form::Meta(Form {
             name,
             key: Bytes::copy_from_slice(told),
-            flags: flags.0.iter().map(|flag| Bytes::copy_from_slice(flag)).collect(),
+            flags: flags.words.iter().map(|flag| Bytes::copy_from_slice(flag)).collect(),
         }),
     })
 }
@@ -93,40 +118,39 @@ fn check(name: &[u8; 2], flags: &[&[u8]]) -> Result<(), Cow<'static, str>> {
         .map_or(&b""[..], |(_, served)| *served);
     let mut seen = [false; 128];
     for flag in flags.iter().filter_map(|word| word.first()) {
-        if !served.contains(flag) {
-            return Err(match REFUSED.contains(flag) {
-                true => format!(
-                    "CLIENT_ERROR flag {} is not served by a pool of a Ferrite cluster",
-                    char::from(*flag)
-                )
-                .into(),
+        if !served.contains(flag) && !IGNORED.contains(flag) {
+            return Err(match UNSUPPORTED.contains(flag) {
+                true => format!("CLIENT_ERROR flag {} is not supported on a Ferrite pool", char::from(*flag)).into(),
                 false => "CLIENT_ERROR invalid flag".into(),
             });
         }
         if let Some(seen) = seen.get_mut(usize::from(*flag))
             && std::mem::replace(seen, true)
         {
-            return Err("CLIENT_ERROR duplicate flag".into());
+            let is_generic = matches!(name, b"md" | b"ma");
+            return Err(if is_generic { BAD_FLAG } else { "CLIENT_ERROR duplicate flag" }.into());
         }
     }
     Ok(())
 }
 
 fn put(flags: &Flags<'_>, time: i64, block: &[u8]) -> Result<Put, Cow<'static, str>> {
-    let mode = match flags.token(b'M') {
-        None | Some([b'S' | b's']) => Mode::Set,
-        Some([b'E' | b'e']) => Mode::Add,
-        Some([b'R' | b'r']) => Mode::Replace,
-        Some([b'A' | b'a']) => Mode::Append,
-        Some([b'P' | b'p']) => Mode::Prepend,
-        Some(_) => return Err("CLIENT_ERROR invalid mode for ms M token".into()),
-    };
+    let client_flags = flags.unsigned(b'F').map_err(|_error| BAD_LINE)?.unwrap_or(0);
     let makes = flags.number(b'N')?;
-    let told = flags.unsigned(b'F')?.unwrap_or(0);
+    let mode = match flags.token(b'M') {
+        None | Some(b"S") => Mode::Set,
+        Some(b"E") => Mode::Add,
+        Some(b"R") => Mode::Replace,
+        Some(b"A") => Mode::Append,
+        Some(b"P") => Mode::Prepend,
+        Some([_]) => return Err("CLIENT_ERROR invalid mode for ms M token".into()),
+        Some(_) => return Err("CLIENT_ERROR incorrect length for M token".into()),
+    };
+    let makes = makes.filter(|_| matches!(mode, Mode::Append | Mode::Prepend));
     Ok(Put {
         mode,
-        flags: u32::try_from(told).map_err(|_error| BAD_LINE)?,
-        // What is made by appending has the time that was told for that.
+        flags: u32::try_from(client_flags).map_err(|_error| BAD_LINE)?,
+        // An item that an append creates takes its expiry from `N`.
         time: makes.unwrap_or(time),
         data: Bytes::copy_from_slice(block),
         makes: makes.is_some(),
@@ -134,16 +158,19 @@ fn put(flags: &Flags<'_>, time: i64, block: &[u8]) -> Result<Put, Cow<'static, s
 }
 
 fn count(flags: &Flags<'_>, time: Option<i64>) -> Result<Count, Cow<'static, str>> {
-    let is_up = match flags.token(b'M') {
-        None | Some([b'I' | b'i' | b'+']) => true,
-        Some([b'D' | b'd' | b'-']) => false,
-        Some(_) => return Err("CLIENT_ERROR invalid mode for ma M token".into()),
-    };
     let initial = flags.unsigned(b'J')?.unwrap_or(0);
+    let delta = flags.unsigned(b'D')?.unwrap_or(1);
+    let makes = flags.number(b'N')?;
+    let is_up = match flags.token(b'M') {
+        None | Some(b"I" | b"+") => true,
+        Some(b"D" | b"-") => false,
+        Some([_]) => return Err("CLIENT_ERROR invalid mode for ma M token".into()),
+        Some(_) => return Err(BAD_FLAG.into()),
+    };
     Ok(Count {
         is_up,
-        delta: flags.unsigned(b'D')?.unwrap_or(1),
-        initial: flags.number(b'N')?.map(|time| (initial, time)),
+        delta,
+        initial: makes.map(|time| (initial, time)),
         time,
     })
 }
@@ -166,11 +193,11 @@ impl Form {
             (Verdict::NotNumeric, ..) => {
                 out.extend_from_slice(b"CLIENT_ERROR cannot increment or decrement non-numeric value");
             }
-            // A miss of these tells nothing more.
-            (Verdict::Missing, b"mg" | b"me", _) => out.extend_from_slice(b"EN"),
+            (Verdict::Missing, b"me", _) => out.extend_from_slice(b"EN"),
             (verdict, ..) => {
                 out.extend_from_slice(match verdict {
                     Verdict::Done => b"HD",
+                    Verdict::Missing if self.name == *b"mg" => b"EN",
                     Verdict::Missing => b"NF",
                     Verdict::Differs => b"EX",
                     Verdict::NotStored | Verdict::NotNumeric => b"NS",
@@ -237,13 +264,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_served_is_told() {
+    fn invalid_and_unsupported_flags_are_rejected() {
         for (line, wanted) in [
             ("mg k v v", "CLIENT_ERROR duplicate flag"),
             ("mg k !", "CLIENT_ERROR invalid flag"),
-            ("mg k h", "CLIENT_ERROR flag h is not served by a pool of a Ferrite cluster"),
+            ("mg k h", "CLIENT_ERROR flag h is not supported on a Ferrite pool"),
             ("ms k 1 MX", "CLIENT_ERROR invalid mode for ms M token"),
-            ("ma k Dx", "CLIENT_ERROR bad token in command line format"),
+            ("ma k Dx", BAD_FLAG),
         ] {
             assert_eq!(read(line).map(|call| call.ask), Err(wanted.into()), "{line}");
         }

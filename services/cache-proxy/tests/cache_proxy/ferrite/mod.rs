@@ -1,4 +1,8 @@
-//! A Ferrite cluster behind a pool: a real one, in a process of its own.
+//! Ferrite pools, in front of a real cluster.
+
+mod consistency;
+mod differential;
+mod rig;
 
 use std::time::Duration;
 
@@ -100,10 +104,7 @@ fn strings(proxy: &Proxy) {
             ("TYPE s", "string"),
             ("DEL a b none", "2"),
             ("UNLINK c", "1"),
-            (
-                "LPUSH l x",
-                "!ERR command 'lpush' is not served by a pool of a Ferrite cluster",
-            ),
+            ("LPUSH l x", "!ERR command 'lpush' is not supported on a Ferrite pool"),
             ("PING", "PONG"),
         ],
     );
