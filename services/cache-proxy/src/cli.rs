@@ -114,21 +114,12 @@ fn hash_password() -> anyhow::Result<ExitCode> {
     print(&format!("{}\n", Secret::new(password.as_bytes(), &salt)))
 }
 
-fn has_uring() -> bool {
-    let probed = crate::uring::probe();
-    if let Err(error) = &probed {
-        tracing::info!(%error, "no io_uring here: connections go by epoll, for more system calls");
-    }
-    probed.is_ok()
-}
-
 /// Runs the control plane on this thread and an event loop on each of the others, until asked to stop.
 fn serve(config: Config, path: Option<PathBuf>) -> anyhow::Result<ExitCode> {
     let threads = match config.server.threads {
         0 => std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
         threads => threads,
     };
-    let has_uring = config.server.io_uring && has_uring();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -140,9 +131,7 @@ fn serve(config: Config, path: Option<PathBuf>) -> anyhow::Result<ExitCode> {
         let workers: Vec<_> = (0..threads)
             .map(|number| {
                 let (plans, insight, started) = (control.plans(), Arc::clone(&insight), started.clone());
-                base::thread::spawn(&format!("proxy-{number}"), move || {
-                    worker::run(plans, insight, has_uring, started)
-                })
+                base::thread::spawn(&format!("proxy-{number}"), move || worker::run(plans, insight, started))
             })
             .collect();
         for _ in &workers {

@@ -55,7 +55,7 @@ section! { "server",
     pub struct ServerConfig {
         /// Threads, each with a listener, an event loop and server connections of its own; 0: one per core. Bound 256. Fixed at start.
         pub threads: usize = 0,
-        /// Whether connections without TLS go by io_uring where the system allows it, which saves most system calls. Fixed at start.
+        /// Ignored: the proxy always uses epoll. The key is accepted so that existing files load. Changes on reload.
         pub io_uring: bool = true,
         /// Address of metrics (`/metrics`), health (`/healthz`) and pools (`/pools`), over HTTP; empty: off. Fixed at start.
         pub admin_addr: String = String::new(),

@@ -26,12 +26,11 @@ use crate::mailbox::{Bell, Mailbox};
 use crate::memcached::gets::Gets;
 use crate::memcached::scan::{Expected, Form};
 use crate::meter::is_error;
-use crate::net::{In, Patience, Round, Socket, Step, Stream};
+use crate::net::{In, Round, Step, Stream};
 use crate::out::Out;
 use crate::pool::{Node, Pool};
 use crate::resp::reply::{self, Found, ReplyScanner};
 use crate::resp::write::Version;
-use crate::uring;
 use crate::worker::scratch;
 use subscriptions::Subscriptions;
 
@@ -477,21 +476,16 @@ enum Scanner {
     Memcached(crate::memcached::scan::Scanner),
 }
 
-async fn serve(conn: &Rc<Conn>, pool: &Rc<Pool>, stream: Stream) -> Fault {
-    let mut stream = match Socket::new(stream) {
-        Ok(stream) => stream,
-        Err(error) => return Fault::Io(error),
-    };
+async fn serve(conn: &Rc<Conn>, pool: &Rc<Pool>, mut stream: Stream) -> Fault {
     let mut inbox = In::default();
     let mut scanner = match pool.is_memcached() {
         true => Scanner::Memcached(Default::default()),
         false => Scanner::Resp(ReplyScanner::default()),
     };
     let (mut alarm, mut hedge) = (Alarm::default(), Alarm::default());
-    let mut patience = Patience::default();
     poll_fn(|cx| {
         conn.bell.answer(cx);
-        uring::tick();
+        clock::tick();
         conn.inner.borrow_mut().end_gets();
         let ended = poll_replies(conn, pool, &mut stream, &mut inbox, &mut scanner, cx);
         // What came before that was for whoever asked. What comes of it now is nobody's fault.
@@ -501,18 +495,12 @@ async fn serve(conn: &Rc<Conn>, pool: &Rc<Pool>, stream: Stream) -> Fault {
         if let Poll::Ready(fault) = ended {
             return Poll::Ready(fault);
         }
-        // A request alone goes at once; where there are several, more are likely to come in. By io_uring those of one turn leave together anyway,
-        // and the server should not sit idle while the thread gathers.
-        let mut inner = conn.inner.borrow_mut();
-        let has_more = matches!(stream, Socket::Epoll(_)) && inner.pending.len() > 1;
-        if !patience.waits(cx, &mut stream, inner.out.len(), has_more) {
-            match stream.poll_write(cx, &mut inner.out) {
-                Poll::Ready(Ok(bytes)) => conn.node.sheet.bytes_out.add(bytes as u64),
-                Poll::Ready(Err(error)) => return Poll::Ready(Fault::Io(error)),
-                Poll::Pending => {}
-            }
+        // Requests leave at once. Those that arrived in the same turn of the event loop share a write, because this task runs after their sessions.
+        match stream.poll_drain(cx, &mut conn.inner.borrow_mut().out) {
+            Poll::Ready(Ok(bytes)) => conn.node.sheet.bytes_out.add(bytes as u64),
+            Poll::Ready(Err(error)) => return Poll::Ready(Fault::Io(error)),
+            Poll::Pending => {}
         }
-        drop(inner);
         if conn.is_retired.get() && conn.is_quiet() && conn.listener.borrow().is_none() {
             return Poll::Ready(Fault::Dropped);
         }
@@ -537,7 +525,7 @@ fn poll_hedge(conn: &Rc<Conn>, pool: &Rc<Pool>, hedge: &mut Alarm, cx: &mut Cont
 fn poll_replies(
     conn: &Rc<Conn>,
     pool: &Rc<Pool>,
-    stream: &mut Socket,
+    stream: &mut Stream,
     inbox: &mut In,
     scanner: &mut Scanner,
     cx: &mut Context<'_>,

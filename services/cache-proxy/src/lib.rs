@@ -2,7 +2,7 @@
 //!
 //! Each thread ([`worker`]) has listeners, clients ([`session`]) and server connections ([`conn`]) of its own. A request is found by a parser
 //! ([`resp`], [`memcached`]), looked up in a table of commands ([`command`]), and put into the queue ([`out`]) of the server that its keys
-//! belong to ([`topology`], [`ring`], [`hash`]), a large one without a copy ([`piece`]); its reply comes back to the client's [`mailbox`], which
+//! belong to ([`topology`], [`ring`], [`hash`]); its reply comes back to the client's [`mailbox`], which
 //! keeps the order. The control plane ([`control`]) probes servers, follows clusters and configuration files, and publishes immutable plans
 //! that threads take over.
 //!
@@ -32,7 +32,6 @@ pub mod meter;
 pub mod metrics;
 pub mod net;
 pub mod out;
-pub mod piece;
 pub mod pool;
 pub mod redis;
 pub mod resp;
@@ -41,6 +40,5 @@ pub mod session;
 pub mod spare;
 pub mod tls;
 pub mod topology;
-pub mod uring;
 pub mod users;
 pub mod worker;

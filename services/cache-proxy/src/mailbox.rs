@@ -12,7 +12,6 @@ use crate::ahead::{AHEAD, prefetch};
 use crate::join::Join;
 use crate::meter::{Meter, Tally, is_error};
 use crate::out::{APART_MIN, Out};
-use crate::piece::{PIECE_MIN, Piece};
 use crate::spare;
 
 /// Bytes of messages that a subscriber may leave unread before it is disconnected. Of others as much is held, or twice
@@ -113,8 +112,8 @@ enum State {
         start: u32,
         len: u32,
     },
-    /// The same, where it came in or by itself.
-    Apart(Piece),
+    /// The same, in a buffer of its own.
+    Apart(Bytes),
     Joining(Box<Join>),
 }
 
@@ -289,16 +288,13 @@ impl Mailbox {
             }
             State::Waiting => {
                 slot.tally.is_error = is_error(reply);
-                let lent = Piece::lent(reply);
-                slot.state = if lent.is_none()
-                    && let Some(start) = inner.early.keep(reply)
-                {
+                slot.state = if let Some(start) = inner.early.keep(reply) {
                     let len = reply.len() as u32;
                     State::Early { start, len }
                 } else {
                     inner.apart += reply.len();
                     self.tell_much(inner.apart);
-                    State::Apart(lent.unwrap_or_else(|| reply.to_vec().into()))
+                    State::Apart(Bytes::copy_from_slice(reply))
                 };
                 // Nothing can leave before the first one.
                 return;
@@ -338,10 +334,7 @@ impl Mailbox {
                 State::Early { start, len } => inner.early.release(*start, *len, out),
                 State::Apart(piece) => {
                     inner.apart -= piece.len();
-                    match piece.len() < PIECE_MIN {
-                        true => out.push(piece),
-                        false => out.push_piece(piece.clone()),
-                    }
+                    out.push_owned(std::mem::take(piece));
                 }
                 State::Joining(join) => {
                     inner.apart -= join.bytes();

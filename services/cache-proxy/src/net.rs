@@ -10,12 +10,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use crate::out::Out;
-use crate::uring::UringStream;
 
 /// Slices of one write.
 const SLICES_MAX: usize = 64;
-/// Nothing above this is held back for what may come after it.
-const EARLY_MAX: usize = 64 * 1024;
 
 /// A connection that any thread may hold.
 pub enum Stream {
@@ -47,8 +44,8 @@ impl Stream {
         }
     }
 
-    /// As [`Socket::poll_write`].
-    fn poll_drain(&mut self, cx: &mut Context<'_>, out: &mut Out) -> Poll<io::Result<usize>> {
+    /// Writes until `out` is empty or the stream is full. Returns the number of bytes written.
+    pub fn poll_drain(&mut self, cx: &mut Context<'_>, out: &mut Out) -> Poll<io::Result<usize>> {
         let mut total = 0;
         while !out.is_empty() {
             let written = match out.as_slice() {
@@ -80,50 +77,6 @@ impl Stream {
             Stream::Tcp(_) => Poll::Ready(Ok(())),
             Stream::TlsServer(stream) => Pin::new(stream.as_mut()).poll_flush(cx),
             Stream::TlsClient(stream) => Pin::new(stream.as_mut()).poll_flush(cx),
-        }
-    }
-}
-
-/// A connection on its way through an event loop.
-pub enum Socket {
-    Epoll(Stream),
-    Uring(UringStream),
-}
-
-impl Socket {
-    /// By io_uring, if the thread has a ring and nothing is encrypted.
-    pub fn new(stream: Stream) -> io::Result<Socket> {
-        let Stream::Tcp(tcp) = stream else {
-            return Ok(Socket::Epoll(stream));
-        };
-        let taken = UringStream::new(tcp)?;
-        Ok(taken.map_or_else(|tcp| Socket::Epoll(Stream::Tcp(tcp)), Socket::Uring))
-    }
-
-    /// Reads once and shows that to `see`, nothing at the end: where it lies if the ring has it, else in `scratch`.
-    fn poll_read<T>(&mut self, cx: &mut Context<'_>, scratch: &mut [u8], see: impl FnOnce(&[u8]) -> T) -> Poll<io::Result<T>> {
-        match self {
-            Socket::Epoll(stream) => {
-                let mut into = ReadBuf::new(scratch);
-                stream.poll_read(cx, &mut into).map_ok(|()| see(into.filled()))
-            }
-            Socket::Uring(stream) => stream.poll_read(cx).map_ok(|came| came.show(see)),
-        }
-    }
-
-    /// Writes until nothing waits or the stream takes no more. Returns the bytes written.
-    pub fn poll_write(&mut self, cx: &mut Context<'_>, out: &mut Out) -> Poll<io::Result<usize>> {
-        match self {
-            Socket::Epoll(stream) => stream.poll_drain(cx, out),
-            Socket::Uring(stream) => stream.poll_write(cx, out),
-        }
-    }
-
-    /// Ready once the system has all that was written: to close before would lose the rest.
-    pub fn poll_sent(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        match self {
-            Socket::Epoll(stream) => stream.poll_flush(cx).map(drop),
-            Socket::Uring(stream) => stream.poll_sent(cx),
         }
     }
 }
@@ -170,32 +123,35 @@ impl In {
     pub fn poll_round<E: From<io::Error>>(
         &mut self,
         cx: &mut Context<'_>,
-        stream: &mut Socket,
+        stream: &mut Stream,
         scratch: &mut [u8],
         mut step: impl FnMut(&[u8]) -> Result<Step, E>,
     ) -> Poll<Result<(Round, usize), E>> {
         if !self.own.is_empty() && self.show(&[], &mut step)? == Round::Paused {
             return Poll::Ready(Ok((Round::Paused, 0)));
         }
-        stream.poll_read(cx, scratch, |bytes| match bytes {
+        let mut into = ReadBuf::new(scratch);
+        ready!(stream.poll_read(cx, &mut into))?;
+        Poll::Ready(match into.filled() {
             [] => Ok((Round::End, 0)),
             bytes => Ok((self.show(bytes, &mut step)?, bytes.len())),
-        })?
+        })
     }
 
     /// Reads on, up to so many bytes, although nothing may be understood now; ready when the other side is done.
     pub fn poll_end(
         &mut self,
         cx: &mut Context<'_>,
-        stream: &mut Socket,
+        stream: &mut Stream,
         scratch: &mut [u8],
         bytes_max: usize,
     ) -> Poll<io::Result<()>> {
         while self.own.len() < bytes_max {
-            let before = self.own.len();
-            ready!(stream.poll_read(cx, scratch, |bytes| self.own.extend_from_slice(bytes)))?;
-            if self.own.len() == before {
-                return Poll::Ready(Ok(()));
+            let mut into = ReadBuf::new(scratch);
+            ready!(stream.poll_read(cx, &mut into))?;
+            match into.filled() {
+                [] => return Poll::Ready(Ok(())),
+                bytes => self.own.extend_from_slice(bytes),
             }
         }
         Poll::Pending
@@ -251,33 +207,6 @@ impl In {
         let missing = wanted.saturating_sub(rest.len());
         self.own.reserve(rest.len() + missing.clamp(MORE_MIN, AHEAD_MAX));
         self.own.extend_from_slice(rest);
-    }
-}
-
-/// Holds a write back, once, until the event loop has looked for what came in meanwhile: one write then carries more. It costs a look that
-/// does not wait, and no time that anybody would notice.
-#[derive(Default)]
-pub struct Patience {
-    is_spent: bool,
-}
-
-impl Patience {
-    /// True if the task is to wait, and will be woken when the loop has looked: if so few `bytes` are there, and more are to follow. False the
-    /// second time in a row.
-    pub fn waits(&mut self, cx: &mut Context<'_>, stream: &mut Socket, bytes: usize, has_more: bool) -> bool {
-        let wants = has_more && (1..EARLY_MAX).contains(&bytes);
-        if let Socket::Uring(stream) = stream {
-            // It holds back what was written.
-            stream.set_early(wants);
-            return false;
-        }
-        self.is_spent = wants && !self.is_spent;
-        if self.is_spent {
-            // Its first poll leaves the waker with the loop, and that is all it does.
-            let looked = std::pin::pin!(tokio::task::yield_now()).poll(cx);
-            debug_assert!(looked.is_pending());
-        }
-        self.is_spent
     }
 }
 
@@ -343,8 +272,7 @@ mod tests {
         while let Poll::Ready(written) = poll_fn(|cx| Poll::Ready(server.poll_write(cx, &part))).await {
             total += written.expect("writes");
         }
-        let mut server = Socket::Epoll(server);
-        assert!(poll_fn(|cx| Poll::Ready(server.poll_sent(cx))).await.is_pending());
+        assert!(poll_fn(|cx| Poll::Ready(server.poll_flush(cx))).await.is_pending());
         let mut room = vec![0; 100_000];
         let reading = async {
             while total > 0 {
@@ -354,7 +282,7 @@ mod tests {
             }
         };
         let sending = async {
-            poll_fn(|cx| server.poll_sent(cx)).await;
+            poll_fn(|cx| server.poll_flush(cx)).await.expect("flushes");
             drop(server);
         };
         tokio::join!(reading, sending);

@@ -1,14 +1,13 @@
-//! What waits to be written: copies side by side, and between them pieces that stay where they lie.
+//! An output queue: small frames share one buffer, and each large frame has its own.
 
 use std::collections::VecDeque;
 
-use crate::piece::{PIECE_MAX, Piece};
+use bytes::{Buf as _, Bytes};
+
 use crate::spare;
 
 /// From so many bytes on a copy lies by itself: among the others it would be copied again as they grow.
 pub const APART_MIN: usize = 16 * 1024;
-/// Room for pieces that is made with the first one.
-const PIECES: usize = 32;
 
 /// Bytes in the order in which they are to leave. It holds no memory while it is empty.
 #[derive(Default)]
@@ -17,7 +16,7 @@ pub struct Out {
     /// Of the copies, what has left.
     gone: usize,
     /// Each with the place among the copies before which it stands.
-    pieces: VecDeque<(usize, Piece)>,
+    pieces: VecDeque<(usize, Bytes)>,
     len: usize,
     /// Bytes of copies that lately left at once.
     usual: usize,
@@ -34,13 +33,12 @@ impl Out {
         self.len == 0
     }
 
-    /// Appends `bytes`: from where they lie if that is possible and worth it, else a copy.
+    /// Appends a copy of `bytes`.
     #[inline(always)]
     pub fn push(&mut self, bytes: &[u8]) {
-        match Piece::lent(bytes) {
-            Some(piece) => self.push_piece(piece),
-            None if (APART_MIN..=PIECE_MAX).contains(&bytes.len()) => self.push_piece(bytes.to_vec().into()),
-            None => self.with(|copies| copies.extend_from_slice(bytes)),
+        match bytes.len() < APART_MIN {
+            true => self.with(|copies| copies.extend_from_slice(bytes)),
+            false => self.push_owned(Bytes::copy_from_slice(bytes)),
         }
     }
 
@@ -55,21 +53,13 @@ impl Out {
         self.len += self.copies.len() - before;
     }
 
-    /// Appends a piece as it is.
-    #[inline]
-    pub fn push_piece(&mut self, piece: Piece) {
-        self.len += piece.len();
-        let place = self.copies.len();
-        let is_joined = self
-            .pieces
-            .back_mut()
-            .is_some_and(|(at, last)| *at == place && last.join(&piece));
-        if !is_joined && !piece.is_empty() {
-            if self.pieces.capacity() == 0 {
-                self.pieces.reserve(PIECES);
-            }
-            self.pieces.push_back((place, piece));
+    /// Appends `bytes`, without a copy if they are large.
+    pub fn push_owned(&mut self, bytes: Bytes) {
+        if bytes.len() < APART_MIN {
+            return self.with(|copies| copies.extend_from_slice(&bytes));
         }
+        self.len += bytes.len();
+        self.pieces.push_back((self.copies.len(), bytes));
     }
 
     /// What waits, if it lies in one place.
@@ -111,48 +101,22 @@ impl Out {
         if bytes >= self.len {
             return self.clear();
         }
-        self.take_front(bytes, None);
+        self.take_front(bytes);
     }
 
-    /// Moves so many bytes, or all, behind those of `other`. Returns how many.
-    pub fn move_to(&mut self, other: &mut Out, most: usize) -> usize {
-        let len = self.len;
-        if len <= most && other.is_empty() {
-            // It forgets slowly: to grow a buffer anew costs more than to hold one that is too large for some turns.
-            let usual = self.copies.len().max(self.usual - self.usual / 8);
-            std::mem::swap(self, other);
-            self.usual = usual;
-        } else {
-            self.take_front(len.min(most), Some(other));
-        }
-        len.min(most)
-    }
-
-    fn take_front(&mut self, mut bytes: usize, mut to: Option<&mut Out>) {
+    /// Drops `bytes` from the front, which are fewer than all.
+    fn take_front(&mut self, mut bytes: usize) {
         self.len -= bytes;
         while bytes > 0 {
-            let piece = match self.pieces.front_mut() {
-                Some((at, piece)) if *at == self.gone && piece.len() > bytes => Some(piece.split_to(bytes)),
-                Some((at, _)) if *at == self.gone => self.pieces.pop_front().map(|(_, piece)| piece),
-                _ => None,
-            };
-            if let Some(piece) = piece {
-                bytes -= piece.len();
-                to.iter_mut().for_each(|to| to.push_piece(piece.clone()));
-                continue;
+            let taken = self.first().len().min(bytes);
+            match self.pieces.front_mut() {
+                Some((at, piece)) if *at == self.gone && piece.len() > taken => piece.advance(taken),
+                Some((at, _)) if *at == self.gone => drop(self.pieces.pop_front()),
+                _ => self.gone += taken,
             }
-            let first = self.first();
-            let first = first.get(..bytes).unwrap_or(first);
-            if let Some(to) = &mut to {
-                spare::reserve(&mut to.copies, first.len());
-                to.with(|copies| copies.extend_from_slice(first));
-            }
-            let len = first.len();
-            (self.gone, bytes) = (self.gone + len, bytes - len);
+            bytes -= taken;
         }
-        if self.len == 0 {
-            self.clear();
-        } else if self.gone > APART_MIN.max(self.copies.len() / 2) {
+        if self.gone > APART_MIN.max(self.copies.len() / 2) {
             // Where something always waits, what has left would stay for ever.
             let gone = std::mem::take(&mut self.gone);
             self.copies.drain(..gone);
@@ -182,58 +146,30 @@ mod tests {
     use rand::{Rng as _, SeedableRng as _};
 
     use super::*;
-    use crate::piece;
 
-    /// Against plain queues of bytes: from a writer's through a socket's to the system, which takes what it likes.
     #[test]
-    fn bytes_leave_as_they_came_however_they_lie_and_are_cut() {
+    fn output_matches_a_plain_byte_queue() {
         for seed in 0..200 {
             let mut random = SmallRng::seed_from_u64(seed);
-            let (mut writer, mut socket) = (Out::default(), Out::default());
-            let (mut at_writer, mut at_socket) = (Vec::new(), Vec::new());
+            let (mut out, mut model) = (Out::default(), Vec::new());
             let mut next = (0..=250).cycle();
             for _ in 0..60 {
                 let len = random.random_range(0..[10, 2000, 40_000][seed as usize % 3]);
-                match random.random_range(0..4) {
-                    0 | 1 => {
-                        let mut buffer: Vec<u8> = next.by_ref().take(len).collect();
-                        let size = random.random_range(1..=len + 1);
-                        piece::lend(&mut buffer, |bytes| {
-                            for frame in bytes.chunks(size).filter(|_| random.random_bool(0.8)) {
-                                writer.push(frame);
-                                at_writer.extend_from_slice(frame);
-                            }
-                        });
-                    }
-                    2 => {
-                        let moved = writer.move_to(&mut socket, 2 * len);
-                        assert_eq!(moved, at_writer.len().min(2 * len));
-                        at_socket.extend(at_writer.drain(..moved));
-                    }
-                    _ => {
-                        let mut front = Vec::new();
-                        socket.slices(3, |slice| front.push(slice.to_vec()));
-                        assert!(front.len() <= 3 && !front.contains(&Vec::new()) && at_socket.starts_with(&front.concat()));
-                        assert_eq!(socket.as_slice().is_some(), front.len() <= 1, "seed {seed}");
-                        socket.advance(len);
-                        at_socket.drain(..len.min(at_socket.len()));
-                    }
+                if random.random_bool(0.6) {
+                    let frame: Vec<u8> = next.by_ref().take(len).collect();
+                    out.push(&frame);
+                    model.extend(frame);
+                } else {
+                    let mut front = Vec::new();
+                    out.slices(3, |slice| front.push(slice.to_vec()));
+                    assert!(front.len() <= 3 && !front.contains(&Vec::new()) && model.starts_with(&front.concat()));
+                    assert_eq!(out.as_slice().is_some(), front.len() <= 1, "seed {seed}");
+                    out.advance(len);
+                    model.drain(..len.min(model.len()));
                 }
-                for (out, model) in [(&writer, &at_writer), (&socket, &at_socket)] {
-                    assert!(out.len() == model.len() && out.to_vec() == *model, "seed {seed}");
-                }
+                assert!(out.len() == model.len() && out.to_vec() == model, "seed {seed}");
             }
         }
-    }
-
-    #[test]
-    fn frames_of_one_buffer_leave_from_there_as_one() {
-        let (mut buffer, mut out) = (vec![7; 10_000], Out::default());
-        let at = buffer.as_ptr();
-        piece::lend(&mut buffer, |bytes| bytes.chunks(1000).for_each(|frame| out.push(frame)));
-        assert_eq!(out.as_slice().map(|slice| (slice.as_ptr(), slice.len())), Some((at, 10_000)));
-        out.advance(10_000);
-        assert_eq!((out.copies.capacity(), out.pieces.capacity()), (0, 0));
     }
 
     #[test]

@@ -13,10 +13,10 @@ use tokio::time::{Instant, Sleep};
 use crate::clock;
 use crate::insight::Card;
 use crate::mailbox::{MESSAGES_MAX, Mailbox};
-use crate::net::{In, Patience, Round, Socket, Step, Stream};
+use crate::net::{In, Round, Step, Stream};
 use crate::pool::Pool;
 use crate::worker::scratch;
-use crate::{memcached, redis, uring};
+use crate::{memcached, redis};
 
 /// Bytes of replies that a client may leave unread before no further request of it is read.
 const BACKLOG_MAX: usize = 1024 * 1024;
@@ -24,6 +24,8 @@ const BACKLOG_MAX: usize = 1024 * 1024;
 const AHEAD_MAX: usize = 64 * 1024;
 /// Bytes of requests that are read before all earlier ones are answered.
 const REQUESTS_MAX: usize = 16 * 1024 * 1024;
+/// A partial batch of replies of this size is written without looking for the rest.
+const COALESCE_MAX: usize = 64 * 1024;
 
 /// Why a session ends early.
 #[derive(Debug, thiserror::Error)]
@@ -105,15 +107,11 @@ pub async fn run(stream: Stream, pool: &Rc<Pool>, card: &Arc<Card>, mailbox: &Rc
         true => Speaker::Memcached(Box::new(memcached::Session::new(pool, mailbox))),
         false => Speaker::Redis(Box::new(redis::Session::new(pool, card, mailbox))),
     };
-    let stream = match Socket::new(stream) {
-        Ok(stream) => stream,
-        Err(error) => return tracing::debug!(client = card.id, %error, "take a connection over"),
-    };
     let mut client = Client {
         stream,
         speaker,
         inbox: In::default(),
-        patience: Patience::default(),
+        has_yielded: false,
         reading: Reading::Open,
         ahead: 0,
         is_active: false,
@@ -138,10 +136,11 @@ enum Reading {
 }
 
 struct Client {
-    stream: Socket,
+    stream: Stream,
     speaker: Speaker,
     inbox: In,
-    patience: Patience,
+    /// The last write was postponed by one poll of the event loop.
+    has_yielded: bool,
     reading: Reading,
     /// Bytes that were read since nothing was awaited.
     ahead: usize,
@@ -155,7 +154,7 @@ struct Client {
 impl Client {
     fn turn(&mut self, pool: &Rc<Pool>, mailbox: &Mailbox, cx: &mut Context<'_>) -> Poll<Result<(), End>> {
         mailbox.bell().answer(cx);
-        uring::tick();
+        clock::tick();
         self.speaker.turn();
         let view = pool.view();
         let pipeline_max = view.config.pipeline_max;
@@ -176,7 +175,9 @@ impl Client {
                 return Poll::Ready(Err(End::Unread));
             }
             match self.reading {
-                Reading::Closing if mailbox.waiting() == 0 && mailbox.backlog() == 0 => return self.stream.poll_sent(cx).map(Ok),
+                Reading::Closing if mailbox.waiting() == 0 && mailbox.backlog() == 0 => {
+                    return self.stream.poll_flush(cx).map_err(End::Io);
+                }
                 Reading::Closing => return Poll::Pending,
                 // What was in the way may be over now: a reply made at once, output that went out. Also where nothing lies here it reads on: who
                 // did not read must ask to be woken by what comes.
@@ -232,13 +233,15 @@ impl Client {
         Ok(())
     }
 
-    /// Writes replies. While more are on their way, those that are there may wait for the next ones.
+    /// Writes replies. If a pipeline is only partly answered, the event loop first polls its sockets once, without sleeping, so that replies that
+    /// other servers have already sent share the write.
     fn write_out(&mut self, pool: &Pool, mailbox: &Mailbox, cx: &mut Context<'_>) -> Result<(), End> {
-        if !self
-            .patience
-            .waits(cx, &mut self.stream, mailbox.backlog(), mailbox.waiting() > 0)
-            && let Poll::Ready(written) = mailbox.with_out(|out| self.stream.poll_write(cx, out))
-        {
+        self.has_yielded = !self.has_yielded && mailbox.waiting() > 0 && (1..COALESCE_MAX).contains(&mailbox.backlog());
+        if self.has_yielded {
+            // The first poll only schedules this task behind the next poll of the sockets.
+            let yielded = std::pin::pin!(tokio::task::yield_now()).poll(cx);
+            debug_assert!(yielded.is_pending());
+        } else if let Poll::Ready(written) = mailbox.with_out(|out| self.stream.poll_drain(cx, out)) {
             let written = written?;
             pool.meter.sheet.bytes_out.add(written as u64);
             self.is_active |= written > 0;

@@ -1,5 +1,5 @@
 //! Buffers that nobody uses now. A connection takes one when it has something to write and gives it back when that has left, so that
-//! thousands of quiet ones hold none; the ring takes one in place of each that it has lent.
+//! thousands of quiet ones hold none.
 
 use std::cell::RefCell;
 
@@ -8,10 +8,6 @@ const SIZE_MIN: usize = 1024;
 const SIZES: usize = 7;
 /// Bytes that a thread keeps of each size: large ones, which a burst leaves behind, must not take the place of the small ones.
 const KEPT_MAX: usize = 256 * 1024;
-/// The same for the size that a ring reads into: in one turn it may lend all that it has.
-const READ_KEPT_MAX: usize = 64 * READ_SIZE;
-/// That size. What a client sends at once should fit: each further buffer is another read in the kernel, and cuts a frame.
-pub const READ_SIZE: usize = 32 * 1024;
 /// Room that is made ahead at most. Beyond the sizes that are kept it still spares a buffer to grow step by step.
 const ROOM_MAX: usize = 512 * 1024;
 
@@ -55,7 +51,7 @@ pub fn give(mut buffer: Vec<u8>) {
     let room = SIZE_MIN << size;
     SPARE.with_borrow_mut(|spare| {
         if let Some(buffers) = spare.get_mut(size as usize)
-            && (buffers.len() + 1) * room <= if room == READ_SIZE { READ_KEPT_MAX } else { KEPT_MAX }
+            && (buffers.len() + 1) * room <= KEPT_MAX
         {
             buffers.push(buffer);
         }

@@ -20,7 +20,7 @@ use crate::meter::{Meter, Sheet};
 use crate::net::{self, SCRATCH, Stream};
 use crate::pool::Pool;
 use crate::topology::{Plan, PoolPlan};
-use crate::{session, spare, uring};
+use crate::{session, spare};
 
 thread_local! {
     static ROOM: RefCell<Vec<u8>> = RefCell::new(vec![0; SCRATCH]);
@@ -32,10 +32,11 @@ pub fn scratch<T>(with: impl FnOnce(&mut [u8]) -> T) -> T {
 }
 
 /// Runs until the plans end, then waits for running requests. `started` is told once it listens.
-pub fn run(plans: watch::Receiver<Arc<Plan>>, insight: Arc<Insight>, has_uring: bool, started: std::sync::mpsc::SyncSender<()>) {
+pub fn run(plans: watch::Receiver<Arc<Plan>>, insight: Arc<Insight>, started: std::sync::mpsc::SyncSender<()>) {
     let built = tokio::runtime::Builder::new_current_thread()
-        .on_thread_park(uring::before_wait)
-        .on_thread_unpark(uring::after_wait)
+        .on_thread_unpark(|| {
+            clock::refresh();
+        })
         .enable_all()
         .build_local(Default::default());
     let runtime = match built {
@@ -50,12 +51,7 @@ pub fn run(plans: watch::Receiver<Arc<Plan>>, insight: Arc<Insight>, has_uring: 
         pools: RefCell::default(),
         sessions: RefCell::default(),
     });
-    runtime.block_on(async {
-        if has_uring && let Err(error) = uring::open() {
-            tracing::warn!(%error, "a thread does without io_uring");
-        }
-        worker.main(plans, started).await;
-    });
+    runtime.block_on(worker.main(plans, started));
     // Requests of the stores' clients may still hold tasks; they end with the process.
     runtime.shutdown_timeout(Duration::from_millis(100));
 }
@@ -104,7 +100,7 @@ impl Worker {
 
     async fn drained(&self) {
         // Each session ends once its client has all.
-        while !self.sessions.borrow().is_empty() || !uring::is_idle() {
+        while !self.sessions.borrow().is_empty() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }

@@ -77,7 +77,6 @@ impl Control {
             }
         };
         keeps("server.threads", old.server.threads == new.server.threads);
-        keeps("server.io-uring", old.server.io_uring == new.server.io_uring);
         keeps("server.admin-addr", old.server.admin_addr == new.server.admin_addr);
         keeps("server.drain", old.server.drain == new.server.drain);
         keeps("log", old.log == new.log);

@@ -109,7 +109,7 @@ fn who_announces_much_and_sends_little_costs_little() {
 fn wrong_lines_cost_no_more_for_being_many() {
     const LINES: usize = 1 << 16;
     let server = memcached();
-    let config = pool(&[&server], "protocol = \"memcached\"").replace("[server]", "[server]\nio-uring = false");
+    let config = pool(&[&server], "protocol = \"memcached\"");
     let proxy = Proxy::start(&config);
     let mut bad = proxy.client();
     bad.send(&[b'\n'; LINES]);

@@ -73,25 +73,23 @@ fn who_listens_or_reads_slowly_is_not_silent() {
     let mut direct = Client::connect(&server.addr);
     let size = 40_000_000;
     direct.ask(&format!("SETRANGE large {} x", size - 1));
-    for way in ["true", "false"] {
-        let config = pool(&[&server], "timeout-client = \"3s\"");
-        let proxy = Proxy::start(&config.replace("threads = 2", &format!("threads = 1\nio-uring = {way}")));
-        let (mut subscriber, mut reader, mut silent) = (proxy.client(), proxy.client(), proxy.client());
-        assert_eq!(subscriber.ask("SUBSCRIBE news"), "[subscribe news 1]");
-        assert_eq!(silent.ask("PING"), "PONG");
-        reader.command("GET large");
-        let header = format!("${size}\r\n");
-        assert_eq!(reader.bytes(header.len()), header.as_bytes());
-        for _ in 0..25 {
-            // It takes its time.
-            direct.ask("BLPOP none 0.3");
-            reader.bytes(size / 25);
-        }
-        assert_eq!(reader.bytes(2), b"\r\n");
-        assert!(silent.is_closed());
-        assert_eq!(direct.ask("PUBLISH news 1"), "1");
-        assert_eq!(subscriber.answer(), "[message news 1]");
+    let config = pool(&[&server], "timeout-client = \"3s\"");
+    let proxy = Proxy::start(&config.replace("threads = 2", "threads = 1"));
+    let (mut subscriber, mut reader, mut silent) = (proxy.client(), proxy.client(), proxy.client());
+    assert_eq!(subscriber.ask("SUBSCRIBE news"), "[subscribe news 1]");
+    assert_eq!(silent.ask("PING"), "PONG");
+    reader.command("GET large");
+    let header = format!("${size}\r\n");
+    assert_eq!(reader.bytes(header.len()), header.as_bytes());
+    for _ in 0..25 {
+        // It takes its time.
+        direct.ask("BLPOP none 0.3");
+        reader.bytes(size / 25);
     }
+    assert_eq!(reader.bytes(2), b"\r\n");
+    assert!(silent.is_closed());
+    assert_eq!(direct.ask("PUBLISH news 1"), "1");
+    assert_eq!(subscriber.answer(), "[message news 1]");
 }
 
 #[test]
@@ -626,13 +624,10 @@ fn who_has_many_large_replies_to_read_is_disconnected() {
 #[test]
 fn a_large_reply_does_not_end_the_reading() {
     let server = redis();
-    for way in ["true", "false"] {
-        let config = pool(&[&server], "").replace("threads = 2", &format!("threads = 2\nio-uring = {way}"));
-        let proxy = Proxy::start(&config);
-        let mut client = proxy.client();
-        for size in (1..20).map(|size| size * 200_000) {
-            assert_eq!(client.ask(&format!("ECHO {}", "x".repeat(size))).len(), size);
-        }
+    let proxy = Proxy::start(&pool(&[&server], ""));
+    let mut client = proxy.client();
+    for size in (1..20).map(|size| size * 200_000) {
+        assert_eq!(client.ask(&format!("ECHO {}", "x".repeat(size))).len(), size);
     }
 }
 

@@ -4,18 +4,8 @@ use crate::harness::*;
 
 #[test]
 fn commands_reach_their_servers_and_replies_come_in_order() {
-    reach_in_order("io-uring = true");
-}
-
-/// As where the system has no io_uring.
-#[test]
-fn they_do_so_by_epoll() {
-    reach_in_order("io-uring = false");
-}
-
-fn reach_in_order(option: &str) {
     let servers = [redis(), redis(), redis()];
-    let config = pool(&servers.each_ref(), "hash = \"murmur\"").replacen("[server]", &format!("[server]\n{option}"), 1);
+    let config = pool(&servers.each_ref(), "hash = \"murmur\"");
     let proxy = Proxy::start(&config);
     let mut client = proxy.client();
     assert_eq!(client.ask("SET a 1"), "OK");
@@ -156,7 +146,7 @@ fn large_values_pass_whole() {
     }
 }
 
-/// Values of sizes around those from which on they are not copied, of clients that read nothing until all have asked.
+/// Values of many sizes, for clients that read nothing until all of them have sent their requests.
 #[test]
 fn values_in_pipelines_reach_who_asked_for_them() {
     let value = |client: usize, number: usize| {
@@ -182,11 +172,9 @@ fn values_in_pipelines_reach_who_asked_for_them() {
         }
     };
     let servers = [redis(), redis(), redis()];
-    for option in ["threads = 1", "threads = 1\nio-uring = false"] {
-        let proxy = Proxy::start(&pool(&servers.each_ref(), "hash = \"murmur\"").replace("threads = 2", option));
-        let links = [1, 2, 3, 4, 5, 6].map(|client| (ask(&proxy, client), client));
-        links.into_iter().rev().for_each(|(link, client)| check(link, client));
-    }
+    let proxy = Proxy::start(&pool(&servers.each_ref(), "hash = \"murmur\"").replace("threads = 2", "threads = 1"));
+    let links = [1, 2, 3, 4, 5, 6].map(|client| (ask(&proxy, client), client));
+    links.into_iter().rev().for_each(|(link, client)| check(link, client));
 }
 
 #[test]

@@ -91,6 +91,19 @@ fn what_is_fixed_at_start_is_not_taken_in_silence() {
     let server = redis();
     let config = pool(&[&server], "");
     let proxy = Proxy::start(&config);
-    std::fs::write(&proxy.file, config.replace("threads = 2", "threads = 2\nio-uring = false")).expect("writes");
-    eventually("it is refused", || proxy.log().contains("server.io-uring: fixed at start"));
+    std::fs::write(&proxy.file, config.replace("threads = 2", "threads = 3")).expect("writes");
+    eventually("it is refused", || proxy.log().contains("server.threads: fixed at start"));
+}
+
+#[test]
+fn the_io_uring_key_is_accepted_and_ignored() {
+    let server = redis();
+    let config = |value: bool| pool(&[&server], "").replace("[server]", &format!("[server]\nio-uring = {value}"));
+    let proxy = Proxy::start(&config(true));
+    assert_eq!(proxy.client().ask("SET a 1"), "OK");
+    let files = std::fs::read_dir(format!("/proc/{}/fd", proxy.process.0.id())).expect("lists");
+    let mut targets = files.filter_map(|file| std::fs::read_link(file.ok()?.path()).ok());
+    assert!(!targets.any(|target| target.to_string_lossy().contains("io_uring")));
+    std::fs::write(&proxy.file, config(false)).expect("writes");
+    eventually("the file is reloaded", || proxy.log().contains("configuration reloaded"));
 }
