@@ -12,7 +12,7 @@ use std::time::Duration;
 use base::{ClusterId, MonoTime, RegionId, StoreId, Ts};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use pd::{Lookup, Operator, RegionInfo, Reply, Request, Wanted};
+use pd::{ClusterRequest, Lookup, Operator, RegionInfo, Reply, Request, Wanted};
 use proto::metapb::{Peer, Region, RegionEpoch, Store, StoreState};
 use proto::pdpb::StoreStats;
 use tls::Dialer;
@@ -161,7 +161,8 @@ impl StorePd {
         })
     }
 
-    async fn ask(&self, request: Request, deadline: MonoTime) -> Result<Reply, Error> {
+    async fn ask(&self, request: impl Into<Request>, deadline: MonoTime) -> Result<Reply, Error> {
+        let request: Request = request.into();
         match &self.link {
             Link::Local { pd, .. } => retry(deadline, || "this process".to_owned(), || ask_local(pd, request.clone())).await,
             Link::Remote(remote) => retry(deadline, || remote.endpoints(), || remote.ask(request.clone())).await,
@@ -203,7 +204,7 @@ impl PdLink for StorePd {
     }
 
     async fn store_heartbeat(&self, stats: StoreStats, deadline: MonoTime) -> Result<(), Error> {
-        self.ask(Request::StoreHeartbeat(stats), deadline).await.map(drop)
+        self.ask(ClusterRequest::StoreHeartbeat(stats), deadline).await.map(drop)
     }
 
     async fn store(&self, id: StoreId, deadline: MonoTime) -> Result<Store, Error> {
@@ -211,7 +212,7 @@ impl PdLink for StorePd {
         if let Some(store) = known {
             return Ok(store);
         }
-        match self.ask(Request::Store(id), deadline).await? {
+        match self.ask(ClusterRequest::Store(id), deadline).await? {
             Reply::Store(view) => {
                 self.stores.lock().insert(id, view.store.clone());
                 Ok(view.store)
@@ -221,7 +222,7 @@ impl PdLink for StorePd {
     }
 
     async fn stores(&self, deadline: MonoTime) -> Result<Vec<Store>, Error> {
-        match self.ask(Request::AllStores, deadline).await? {
+        match self.ask(ClusterRequest::AllStores, deadline).await? {
             Reply::Stores(views) => {
                 let stores = views.into_iter().map(|view| view.store);
                 Ok(stores.filter(|store| store.state() != StoreState::Tombstone).collect())
@@ -231,14 +232,14 @@ impl PdLink for StorePd {
     }
 
     async fn region(&self, id: RegionId, deadline: MonoTime) -> Result<Option<Region>, Error> {
-        match self.ask(Request::Regions(vec![Lookup::Id(id)]), deadline).await? {
+        match self.ask(ClusterRequest::Regions(vec![Lookup::Id(id)]), deadline).await? {
             Reply::Regions(mut found) => Ok(found.pop().flatten().map(|info| info.region.clone())),
             other => mismatch(other),
         }
     }
 
     async fn leader_of(&self, key: Bytes, deadline: MonoTime) -> Result<Option<StoreId>, Error> {
-        match self.ask(Request::Regions(vec![Lookup::Key(key)]), deadline).await? {
+        match self.ask(ClusterRequest::Regions(vec![Lookup::Key(key)]), deadline).await? {
             Reply::Regions(mut found) => {
                 let leader = found.pop().flatten().map(|info| StoreId(info.leader.store_id));
                 Ok(leader.filter(|leader| leader.is_some()))
@@ -349,5 +350,5 @@ fn heartbeat_local(pd: &pd::Handle, on_news: OnNews, info: RegionInfo) {
         Ok(_) => {}
         Err(error) => tracing::debug!(region_id = region.0, %error, "region heartbeat was rejected"),
     };
-    pd.submit(Request::RegionHeartbeat(info), Box::new(told));
+    pd.submit(ClusterRequest::RegionHeartbeat(info), Box::new(told));
 }

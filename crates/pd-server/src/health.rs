@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use pd::{Fault, Handle, Liveness, Reply, Request, StoreView, metrics};
+use pd::{ClusterRequest, Fault, Handle, Liveness, Reply, StoreView, metrics};
 use proto::metapb::StoreState;
 
 use crate::service::ask;
@@ -44,18 +44,18 @@ pub async fn watch(handle: Handle) {
 /// Errors while the cluster is not bootstrapped, or when another member comes to lead.
 async fn look(handle: &Handle) -> Result<Troubles, pd::Error> {
     let is_silent = |view: &&StoreView| view.liveness != Liveness::Up && view.store.state() != StoreState::Tombstone;
-    let mut found = match ask(handle, Request::AllStores).await? {
+    let mut found = match ask(handle, ClusterRequest::AllStores).await? {
         Reply::Stores(stores) => Troubles {
             silent_stores: stores.iter().filter(is_silent).count() as i64,
             ..Troubles::default()
         },
-        other => unreachable!("a reply to another request: {other:?}"),
+        other => unreachable!("unexpected reply type: {other:?}"),
     };
     let mut next = Some(Bytes::new());
     while let Some(start) = next {
-        let report = match ask(handle, Request::CheckRules { start, limit: LOOK }).await? {
+        let report = match ask(handle, ClusterRequest::CheckRules { start, limit: LOOK }).await? {
             Reply::RulesChecked(report) => report,
-            other => unreachable!("a reply to another request: {other:?}"),
+            other => unreachable!("unexpected reply type: {other:?}"),
         };
         for (_, fault) in &report.faults {
             match fault {

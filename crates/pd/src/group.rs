@@ -433,12 +433,12 @@ impl Group {
         let conf = self.node.raft.prs().conf();
         let (votes, learns) = (conf.voters().contains(member), conf.learners().contains(&member));
         match change.kind() {
-            Kind::AddLearner if votes || learns => return stay("it is already a member"),
-            Kind::Promote if !learns => return stay("it is not a learner"),
+            Kind::AddLearner if votes || learns => return stay("the member already exists"),
+            Kind::Promote if !learns => return stay("the member is not a learner"),
             // Whoever asks again did not hear the first answer.
             Kind::Remove | Kind::RemoveLost if !votes && !learns => return self.confirm(id),
             Kind::Remove | Kind::RemoveLost if member == self.me.0 => {
-                return stay("it is the leader: transfer leadership first");
+                return stay("the member is the leader: transfer leadership first");
             }
             Kind::RemoveLost if self.spoke_lately(member) => return stay("a member with that name or address is running"),
             Kind::Remove | Kind::RemoveLost if votes && !self.has_majority_without(member) => {

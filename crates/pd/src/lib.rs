@@ -1,13 +1,39 @@
-//! The placement driver: gives out timestamps and ids, knows the stores, and tells which region holds a key.
+//! The placement driver (PD). It issues timestamps and ids, tracks stores and regions, and decides where replicas go.
 //!
-//! [`Machine`] is pure: requests and log events go in, commands to replicate and replies come out. Its [`State`] changes only by
-//! commands that came back from the log, so an answer never rests on what a crash could take back. The log is that of a raft
-//! [`Group`](group::Group) of one or more members, pure as well. [`shell`] runs the two on threads over files; `sim` runs the same objects
-//! under virtual time. gRPC is in `server`.
+//! # Algorithm
 //!
-//! Invariants: no timestamp and no id is handed out twice, and no timestamp after a larger one, over restarts and whatever the wall
-//! clock does; the directory's regions never overlap, and each has a leader to name; safe points never go back.
-//! Not here: sockets, the wire's errors, users' data.
+//! PD is a replicated state machine. Its members form one Raft [`Group`](group::Group), and each member runs a [`Machine`] that
+//! applies the committed commands to its [`State`]. The leader serves a [`Request`] in one of four ways:
+//!
+//! | Request | How it is served |
+//! |---|---|
+//! | A durable change: members, stores, rules, safe points, etcd writes | The leader proposes a command, and replies when it is applied |
+//! | A read | From memory, while the leader's lease is valid. Without the lease, the request waits |
+//! | Timestamps and ids | From a range that an earlier command reserved, so most requests do not wait for the disk ([`tso`]) |
+//! | A heartbeat | It updates the region directory or the store statistics. Both are in memory only; a new leader rebuilds them |
+//!
+//! Region heartbeats drive scheduling. For each one, the leader matches the region's peers to the placement rules ([`fit`]) and
+//! picks at most one step: a repair ([`checker`]), a split, a requested move, a balancing move ([`hot`], [`balance`]) or a merge
+//! ([`merges`]), in that order. The reply carries that [`Operator`]. The leader repeats it until a heartbeat shows that it is done.
+//!
+//! # Example: timestamps across a leader change
+//!
+//! 1. Member A leads, and its clock reads 10,000 ms. It commits `ReserveTso { bound_ms: 13_000 }`.
+//! 2. A client requests two timestamps. A issues `(10_000, 0)` and `(10_000, 1)` from memory, because both are below the bound.
+//! 3. A is cut off from the other members. Its lease expires before they can elect a leader, so it stops issuing timestamps.
+//! 4. Member B is elected. Its clock is slow and reads 9,000 ms. B does not know which timestamps A issued, but it has applied the
+//!    bound, so it starts at 13,000 ms.
+//! 5. The next request waits until B has committed `ReserveTso { bound_ms: 16_000 }`. It then gets `(13_000, 0)`, which is greater
+//!    than every timestamp that A could have issued.
+//!
+//! # Invariants
+//!
+//! - Timestamps increase strictly and no id is issued twice, regardless of restarts, elections and the wall clock.
+//! - The regions in the directory never overlap, and each has a leader.
+//! - Safe points never decrease.
+//!
+//! `Machine` and `Group` are pure: they use no threads, I/O or clocks. [`shell`] runs them on threads and files, and the simulator
+//! runs them under virtual time. The `pd-server` crate provides the gRPC and HTTP APIs.
 
 use base::{RegionId, StoreId, Ts};
 
@@ -49,7 +75,7 @@ pub use leases::lease_label;
 pub use machine::{Effects, Event, Machine, Options, Status, Wanted};
 pub use operator::{Operator, Progress, Why};
 pub use regions::{DownPeer, Flow, KeyRange, Lookup, RegionInfo};
-pub use request::{Fault, Reply, Request, Want};
+pub use request::{ClusterRequest, Fault, Reply, Request, Want};
 pub use shell::{Handle, Pd, Transport};
 pub use state::State;
 pub use stores::{Liveness, StoreView};
@@ -58,16 +84,16 @@ pub use stores::{Liveness, StoreView};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MemberId(pub u64);
 
-/// Why a request was refused. Every variant becomes a wire error in `server`.
+/// Why a request was rejected. `pd-server` converts every variant to a wire error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// Another member leads, or none yet. What was asked may still take effect.
+    /// This member is not the leader. The request may still take effect.
     #[error("not leader")]
     NotLeader,
-    /// A change of the members cannot be made now, or never.
+    /// A membership change is invalid, or is unsafe at the moment.
     #[error("membership change rejected: {reason}")]
     MembersStay { reason: String },
-    #[error("no member has the id {member:?}")]
+    #[error("PD member {} does not exist", .member.0)]
     MemberNotFound { member: MemberId },
     #[error("cluster is not bootstrapped")]
     NotBootstrapped,
@@ -79,13 +105,13 @@ pub enum Error {
     // Clients look for this text.
     #[error("invalid store ID {store}, not found")]
     StoreNotFound { store: StoreId },
-    /// The store was taken out of the cluster for good, and its id with it.
+    /// The store was removed permanently, and its id cannot be reused.
     #[error("store {store} is a tombstone")]
     StoreTombstone { store: StoreId },
-    /// A store is never given up for silence alone: it may come back with its data.
+    /// An unreachable store keeps its address, because it may return with its data.
     #[error("address {address} belongs to store {store}; if its disk is lost: ferrite ctl store remove {store} --yes")]
     AddressTaken { address: String, store: StoreId },
-    /// A heartbeat from a leader or of a range that is past.
+    /// A heartbeat has an outdated term or epoch.
     #[error("region {region} is stale: region {newer} is newer")]
     StaleRegion { region: RegionId, newer: RegionId },
     /// Ranges that had to be covered by known regions are not.
@@ -99,13 +125,13 @@ pub enum Error {
     TxnSafePointBehind { target: Ts, current: Ts },
     #[error("{target} is ahead of the txn safe point {txn_safe_point}")]
     SafePointAhead { target: Ts, txn_safe_point: Ts },
-    /// Of the store for etcd's clients.
+    /// An error of the etcd store.
     #[error(transparent)]
     Etcd(etcd::Error),
     /// Too many requests are in flight; nothing was done.
     #[error("placement driver is busy")]
     Busy,
-    /// The placement driver stops; what was asked may have taken effect.
+    /// The request may have taken effect.
     #[error("placement driver is shutting down")]
     Stopped,
 }

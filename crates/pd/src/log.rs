@@ -223,8 +223,8 @@ pub enum Error {
     #[error("{path} is in use by another process")]
     Locked { path: String },
     /// Bytes that were durable once are no longer what they were.
-    #[error("{path} is damaged at byte {at}: {what}")]
-    Damaged { path: String, at: u64, what: &'static str },
+    #[error("{path} is corrupt at byte {at}: {what}")]
+    Corrupt { path: String, at: u64, what: &'static str },
     #[error("{path} has format {found}, this version reads up to {wanted}")]
     Format { path: String, found: u32, wanted: u32 },
     /// A newer version wrote it, most likely.

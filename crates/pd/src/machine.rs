@@ -22,7 +22,7 @@ use crate::merges::{self, Merges};
 use crate::operator::{Operator, Operators};
 use crate::planted::{self, Bug};
 use crate::regions::{Directory, KeyRange, Lookup, RegionInfo};
-use crate::request::{Reply, Request};
+use crate::request::{ClusterRequest, Reply, Request};
 use crate::rules::RuleSet;
 use crate::splits::Splits;
 use crate::state::{State, is_tombstone};
@@ -32,6 +32,7 @@ use crate::upgrade::{self, FEATURE_LEVEL};
 use crate::wishes::Wishes;
 use crate::{Error, MemberId};
 
+mod cluster;
 mod etcd;
 mod gc;
 mod members;
@@ -52,6 +53,14 @@ pub const ID_COUNT_MAX: u64 = 1 << 20;
 pub enum Event<T> {
     Request(T, Request),
     Log(LogEvent),
+}
+
+/// How a valid request is served.
+enum Step {
+    /// From the current state.
+    Reply(Reply),
+    /// With the result of applying the command, once it is committed.
+    Propose(Command),
 }
 
 /// What the shell must do.
@@ -195,7 +204,7 @@ impl<T> Machine<T> {
         let (cluster, id) = (options.cluster_id_if_new, options.member);
         assert!(
             cluster != 0 && id.0 != 0,
-            "ids of zero stand for none: cluster {cluster}, member {id:?}"
+            "the cluster id ({cluster}) and the member id ({id:?}) must not be zero"
         );
         let member = record::Member {
             id: id.0,
@@ -331,54 +340,54 @@ impl<T> Machine<T> {
     }
 
     fn on_request(&mut self, now: MonoTime, wall: WallTime, token: T, request: Request, effects: &mut Effects<T>) {
-        if request == Request::Members && self.state.cluster.is_some() {
-            return effects.reply.push((token, Ok(self.members())));
+        if !self.any_member_serves(&request) {
+            if !self.is_ready() {
+                return effects.reply.push((token, Err(Error::NotLeader)));
+            }
+            if !self.has_lease(now) {
+                return self.parked.push_back((token, request));
+            }
         }
-        let request = match request {
-            Request::Etcd(ask) if ask.is_for_anyone() => return self.on_etcd(now, token, ask, effects),
-            request => request,
+        let step = match request {
+            // These keep the token, because they may have to wait for something other than one proposal.
+            Request::Tso { count } => return self.on_tso(now, wall, token, count, effects),
+            Request::AllocIds { count } => return self.on_alloc_ids(token, count, effects),
+            Request::Etcd(ask) => return self.on_etcd(now, token, ask, effects),
+            Request::Members => Ok(Step::Reply(self.members())),
+            Request::Enlist(member) => self.plan_enlist(member),
+            Request::RemoveMember(id) => Ok(members::plan_removal(id)),
+            Request::TransferLeader(to) => self.on_transfer_leader(to, effects).map(Step::Reply),
+            Request::IsBootstrapped => Ok(Step::Reply(Reply::Bootstrapped(self.state.is_bootstrapped()))),
+            Request::Bootstrap { store, regions } => {
+                let store = Some(store);
+                Ok(Step::Propose(Command::Bootstrap(record::Bootstrap { store, regions })))
+            }
+            Request::PutStore(store) => Ok(Step::Propose(Command::PutStore(record::PutStore { store: Some(store) }))),
+            Request::CreateKeyspace(mut keyspace) => {
+                keyspace.now_seconds = wall.seconds();
+                Ok(Step::Propose(Command::CreateKeyspace(keyspace)))
+            }
+            Request::Keyspace(name) => {
+                let found = self.state.keyspaces.find(&name).cloned();
+                Ok(Step::Reply(Reply::Keyspaces(found.into_iter().collect())))
+            }
+            Request::Keyspaces { start } => Ok(Step::Reply(Reply::Keyspaces(self.state.keyspaces.tail(start).to_vec()))),
+            Request::Gc(request) => self.plan_gc(wall, request),
+            Request::Cluster(request) => self.on_cluster_request(now, wall, request, effects),
         };
-        if !self.is_ready() {
-            return effects.reply.push((token, Err(Error::NotLeader)));
+        match step {
+            Ok(Step::Propose(command)) => self.propose(command, Some(token), effects),
+            Ok(Step::Reply(reply)) => effects.reply.push((token, Ok(reply))),
+            Err(error) => effects.reply.push((token, Err(error))),
         }
-        if !self.has_lease(now) {
-            return self.parked.push_back((token, request));
-        }
+    }
+
+    /// Returns true if `request` requires neither leadership nor the lease.
+    fn any_member_serves(&self, request: &Request) -> bool {
         match request {
-            Request::Tso { count } => self.on_tso(now, wall, token, count, effects),
-            Request::Enlist(member) => self.on_enlist(member, token, effects),
-            Request::RemoveMember(id) => self.on_remove_member(id, token, effects),
-            Request::Etcd(ask) => self.on_etcd(now, token, ask, effects),
-            Request::Gc(request) => self.on_gc(wall, token, request, effects),
-            Request::TransferLeader(to) => self.on_transfer_leader(to, token, effects),
-            Request::StoreHeartbeat(stats) if self.state.is_bootstrapped() => {
-                let store = StoreId(stats.store_id);
-                effects.reply.push((token, self.on_store_heartbeat(now, wall, stats)));
-                self.after_store_heartbeat(now, store, effects);
-            }
-            Request::Want(region, want) if self.state.is_bootstrapped() => {
-                effects.want_reports.push(Wanted::Region(region));
-                effects.reply.push((token, self.on_want(now, region, &want)));
-            }
-            Request::Scatter { regions, group } if self.state.is_bootstrapped() => {
-                effects.want_reports.extend(regions.iter().copied().map(Wanted::Region));
-                effects.reply.push((token, Ok(self.on_scatter(now, &regions, &group))));
-            }
-            Request::AllocIds { count } => self.on_alloc_ids(token, count, effects),
-            Request::SplitAt(keys) if self.state.is_bootstrapped() => {
-                let reply = self.on_split_at(now, keys, effects);
-                effects.reply.push((token, reply));
-            }
-            Request::Schedule(change) if let Err(refused) = self.check_change(now, &change) => {
-                effects.reply.push((token, Err(refused)));
-            }
-            request => match self.command(wall, request) {
-                Ok(command) => self.propose(command, Some(token), effects),
-                Err(query) => {
-                    let reply = self.answer(now, wall, query);
-                    effects.reply.push((token, reply));
-                }
-            },
+            Request::Members => self.state.cluster.is_some(),
+            Request::Etcd(ask) => ask.is_for_anyone(),
+            _ => false,
         }
     }
 
@@ -408,7 +417,11 @@ impl<T> Machine<T> {
     }
 
     fn on_restored(&mut self, index: u64, state: record::State, effects: &mut Effects<T>) {
-        assert!(index > self.applied, "a snapshot goes back from {} to {index}", self.applied);
+        assert!(
+            index > self.applied,
+            "snapshot index {index} is not above the applied index {}",
+            self.applied
+        );
         self.state = State::from_record(state);
         (self.applied, self.snapshot) = (index, index);
         self.regions = first_regions(&self.state);
@@ -417,134 +430,9 @@ impl<T> Machine<T> {
         effects.status_changed = true;
     }
 
-    /// The command that a request asks for, or the request itself if it changes nothing that is replicated.
-    fn command(&self, wall: WallTime, request: Request) -> Result<Command, Request> {
-        let now_seconds = wall.seconds();
-        Ok(match request {
-            Request::Bootstrap { store, regions } => Command::Bootstrap(record::Bootstrap {
-                store: Some(store),
-                regions,
-            }),
-            Request::PutStore(store) => Command::PutStore(record::PutStore { store: Some(store) }),
-            Request::CreateKeyspace(wanted) => Command::CreateKeyspace(record::CreateKeyspace { now_seconds, ..wanted }),
-            Request::PutMaxPeerCount(max_peer_count) if self.state.is_bootstrapped() && max_peer_count > 0 => {
-                Command::PutClusterConfig(record::PutClusterConfig { max_peer_count })
-            }
-            Request::Schedule(change) if self.state.is_bootstrapped() => Command::Schedule(schedule::at(change, now_seconds)),
-            request => return Err(request),
-        })
-    }
-
-    fn answer(&mut self, now: MonoTime, wall: WallTime, query: Request) -> Result<Reply, Error> {
-        match &query {
-            Request::IsBootstrapped => return Ok(Reply::Bootstrapped(self.state.is_bootstrapped())),
-            Request::Keyspace(name) => {
-                let found = self.state.keyspaces.find(name).cloned();
-                return Ok(Reply::Keyspaces(found.into_iter().collect()));
-            }
-            Request::Keyspaces { start } => return Ok(Reply::Keyspaces(self.state.keyspaces.tail(*start).to_vec())),
-            _ if !self.state.is_bootstrapped() => return Err(Error::NotBootstrapped),
-            _ => {}
-        }
-        match query {
-            Request::Store(id) => self.store(id).map(|store| Reply::Store(Box::new(self.view(now, store)))),
-            Request::AllStores => Ok(Reply::Stores(
-                self.state.stores.values().map(|store| self.view(now, store)).collect(),
-            )),
-            Request::Operators => Ok(self.standing_orders(now)),
-            Request::OperatorOf(region) => Ok(Reply::OperatorOf(self.order_of(region))),
-            Request::GiveUp(region) => self.on_give_up(region),
-            Request::Scheduling => Ok(self.scheduling(wall)),
-            Request::CheckRules { start, limit } => Ok(self.check_rules(now, &start, limit)),
-            Request::Hot { limit } => Ok(self.hot_report(limit)),
-            Request::RegionHeartbeat(info) => self.on_region_heartbeat(now, wall, info),
-            Request::Regions(lookups) => Ok(Reply::Regions(
-                lookups.iter().map(|lookup| self.regions.get(lookup).cloned()).collect(),
-            )),
-            Request::Scan { ranges, limit, no_gaps } => self.scan(&ranges, limit.unwrap_or(usize::MAX), no_gaps),
-            Request::MaxPeerCount => Ok(Reply::MaxPeerCount(self.state.max_peer_count)),
-            Request::PutMaxPeerCount(_) => Err(Error::Invalid {
-                reason: "a region needs at least one peer".to_owned(),
-            }),
-            Request::Tso { .. }
-            | Request::SplitAt(_)
-            | Request::Want(..)
-            | Request::Scatter { .. }
-            | Request::Enlist(_)
-            | Request::RemoveMember(_)
-            | Request::TransferLeader(_)
-            | Request::StoreHeartbeat(_)
-            | Request::Schedule(_)
-            | Request::AllocIds { .. }
-            | Request::Etcd(_)
-            | Request::Members
-            | Request::IsBootstrapped
-            | Request::Keyspace(_)
-            | Request::Keyspaces { .. }
-            | Request::CreateKeyspace(_)
-            | Request::Bootstrap { .. }
-            | Request::PutStore(_)
-            | Request::Gc(_) => unreachable!("answered before, or proposed"),
-        }
-    }
-
     fn members(&self) -> Reply {
         let Status { members, leader, .. } = self.status();
         Reply::Members { all: members, leader }
-    }
-
-    fn store(&self, id: StoreId) -> Result<&Store, Error> {
-        self.state.stores.get(&id).ok_or(Error::StoreNotFound { store: id })
-    }
-
-    /// A store that may speak: known, and not taken out.
-    fn living_store(&self, id: StoreId) -> Result<&Store, Error> {
-        let store = self.store(id)?;
-        if is_tombstone(store) {
-            Err(Error::StoreTombstone { store: id })
-        } else {
-            Ok(store)
-        }
-    }
-
-    fn view(&self, now: MonoTime, store: &Store) -> StoreView {
-        self.beats.view(now, store, self.regions.load(StoreId(store.id)))
-    }
-
-    fn on_store_heartbeat(&mut self, now: MonoTime, wall: WallTime, stats: StoreStats) -> Result<Reply, Error> {
-        let store = StoreId(stats.store_id);
-        self.living_store(store)?;
-        // Regions may wait for it, if it is new or was away.
-        self.reports_due |= self.beats.liveness(now, store) != Liveness::Up;
-        let left = self.regions.take_left(store);
-        self.beats.put(now, wall, stats, self.regions.load(store), left);
-        self.fleet.outdate();
-        Ok(Reply::Done)
-    }
-
-    fn scan(&self, ranges: &[KeyRange], limit: usize, no_gaps: bool) -> Result<Reply, Error> {
-        check_ascending(ranges)?;
-        let mut found: Vec<Arc<RegionInfo>> = Vec::new();
-        for range in ranges {
-            let mut next = Some(&range.start); // first key not yet covered, if any is left
-            for info in self.regions.scan(range, usize::MAX) {
-                if found.len() >= limit {
-                    return Ok(Reply::Scanned(found));
-                }
-                if no_gaps && next.is_none_or(|next| info.region.start_key > *next) {
-                    return Err(Error::Gap);
-                }
-                next = Some(&info.region.end_key).filter(|end| !end.is_empty());
-                if found.last().is_none_or(|last| last.id() != info.id()) {
-                    found.push(info.clone());
-                }
-            }
-            let covered = next.is_none_or(|next| !range.end.is_empty() && *next >= range.end);
-            if no_gaps && !covered && found.len() < limit {
-                return Err(Error::Gap);
-            }
-        }
-        Ok(Reply::Scanned(found))
     }
 
     fn on_tso(&mut self, now: MonoTime, wall: WallTime, token: T, count: u32, effects: &mut Effects<T>) {
@@ -566,7 +454,7 @@ impl<T> Machine<T> {
             }
             let granted = self.tso.grant(now, wall, count);
             let Some(last) = granted else { return };
-            let (token, count) = self.tso_waiting.pop_front().expect("its front was just seen");
+            let (token, count) = self.tso_waiting.pop_front().expect("the queue is not empty");
             effects.reply.push((token, Ok(Reply::Timestamps { last, count })));
         }
     }
@@ -585,7 +473,7 @@ impl<T> Machine<T> {
             if self.ids.end - self.ids.start < count {
                 return;
             }
-            let (token, count) = self.ids_waiting.pop_front().expect("its front was just seen");
+            let (token, count) = self.ids_waiting.pop_front().expect("the queue is not empty");
             let first = self.ids.start;
             self.ids.start += count;
             effects.reply.push((token, Ok(Reply::Ids { first, count })));
@@ -639,7 +527,7 @@ impl<T> Machine<T> {
         command: Option<&Command>,
         effects: &mut Effects<T>,
     ) {
-        assert_eq!(index, self.applied + 1, "the log skips or repeats a command");
+        assert_eq!(index, self.applied + 1, "committed indexes must be consecutive");
         self.applied = index;
         // The log takes more again.
         if std::mem::take(&mut self.reserve_refused) {
@@ -741,18 +629,6 @@ fn first_regions(state: &State) -> Directory {
             .expect("bootstrap checked that the first regions are disjoint");
     }
     regions
-}
-
-/// Ranges must be well formed, ascending and disjoint.
-fn check_ascending(ranges: &[KeyRange]) -> Result<(), Error> {
-    let is_empty = |range: &KeyRange| !range.end.is_empty() && range.start > range.end;
-    let overlaps = |pair: &[KeyRange]| pair[0].end.is_empty() || pair[0].end > pair[1].start;
-    if ranges.iter().any(is_empty) || ranges.windows(2).any(overlaps) {
-        return Err(Error::Invalid {
-            reason: "key ranges must be ascending and must not overlap".to_owned(),
-        });
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! What the placement driver is asked, and what it answers.
+//! The requests that PD serves, and their replies.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,87 +18,100 @@ use crate::operator::{Operator, Progress, Why};
 use crate::regions::{KeyRange, Lookup, RegionInfo};
 use crate::stores::StoreView;
 
-/// What a request asks for.
+/// A request to PD. Only the leader serves it, unless its variant says otherwise.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Request {
-    /// `count` timestamps, up to [`BATCH_MAX`](crate::tso::BATCH_MAX).
+    /// Issues `count` timestamps, up to [`BATCH_MAX`](crate::tso::BATCH_MAX).
     Tso {
         count: u32,
     },
-    /// Makes this a member of the placement driver, or corrects what is known of it.
-    Enlist(record::Member),
-    /// Takes a member out, if it is one. Answered once none of the others will ever need it again.
-    RemoveMember(MemberId),
-    /// Has another member lead. Answered before it does.
-    TransferLeader(MemberId),
-    /// Changes how regions are spread over stores.
-    Schedule(record::Schedule),
-    /// Orders to regions that stand.
-    Operators,
-    /// The order of a region, or how its last one ended.
-    OperatorOf(RegionId),
-    /// Has a region be elsewhere.
-    Want(RegionId, Want),
-    /// Gives up what a region was to do.
-    GiveUp(RegionId),
-    /// Peers and leaders of regions go to stores that hold few of the same group.
-    Scatter {
-        regions: Vec<RegionId>,
-        group: String,
-    },
-    /// How regions are to be spread.
-    Scheduling,
-    /// Looks whether so many regions from a region key on are as rules want them.
-    CheckRules {
-        start: Bytes,
-        limit: usize,
-    },
-    /// Stores with much to do, and so many regions.
-    Hot {
-        limit: usize,
-    },
-    /// `count` ids, up to [`ID_COUNT_MAX`](crate::machine::ID_COUNT_MAX), for regions, peers and stores.
+    /// Issues `count` ids, up to [`ID_COUNT_MAX`](crate::machine::ID_COUNT_MAX), for regions, peers and stores.
     AllocIds {
         count: u64,
     },
-    /// All members and which of them leads. The one request that members answer which do not lead.
+    /// Lists the members and the leader. Followers serve it too.
     Members,
+    /// Adds a member, or updates its name and addresses.
+    Enlist(record::Member),
+    /// Removes a member, if it is one. The reply comes when the other members no longer need it.
+    RemoveMember(MemberId),
+    /// Starts a leadership transfer. The reply does not wait for it.
+    TransferLeader(MemberId),
     IsBootstrapped,
-    /// Makes the cluster: its first store, and its first regions, which cover all keys in order.
+    /// Creates the cluster with its first store and its first regions, which cover all keys in order.
     Bootstrap {
         store: Store,
         regions: Vec<Region>,
     },
-    /// A store tells its address, labels and version.
+    /// Registers a store's address, labels and version.
     PutStore(Store),
+    /// A request to the etcd store. Followers serve some of them: see [`etcd::Ask::is_for_anyone`].
+    Etcd(etcd::Ask),
+    /// Creates a keyspace. The leader sets the creation time.
+    CreateKeyspace(record::CreateKeyspace),
+    /// Looks up a keyspace by name.
+    Keyspace(String),
+    /// Lists the keyspaces with an id of `start` or greater, ascending.
+    Keyspaces {
+        start: u32,
+    },
+    Gc(GcRequest),
+    Cluster(ClusterRequest),
+}
+
+/// A request about stores, regions or scheduling. It fails with [`Error::NotBootstrapped`](crate::Error::NotBootstrapped) until the
+/// cluster is bootstrapped.
+#[derive(Clone, Debug, PartialEq)]
+pub enum ClusterRequest {
     Store(StoreId),
     AllStores,
     StoreHeartbeat(StoreStats),
     /// A region as its leader sees it.
     RegionHeartbeat(RegionInfo),
-    /// Looks up several regions, answered in the same order.
+    /// Looks up several regions. The reply has the same order.
     Regions(Vec<Lookup>),
-    /// Regions of ascending disjoint ranges, in order, each once. With `no_gaps`, a gap before the limit is reached is an error.
+    /// Lists the regions of ascending, disjoint ranges, each once. With `no_gaps`, a gap before the limit is reached is an error.
     Scan {
         ranges: Vec<KeyRange>,
         limit: Option<usize>,
         no_gaps: bool,
     },
-    /// Regions should end at these region keys: their leaders are told. Whether they do is to be looked up.
+    /// Asks region leaders to split at these region keys. The reply does not wait for the splits.
     SplitAt(Vec<Bytes>),
-    /// Of the store for etcd's clients.
-    Etcd(etcd::Ask),
-    /// Makes a keyspace; the time is of no account.
-    CreateKeyspace(record::CreateKeyspace),
-    /// The keyspace of this name, if there is one.
-    Keyspace(String),
-    /// Those with `start` and greater ids, in their order.
-    Keyspaces {
-        start: u32,
+    /// Moves peers and leaders to the stores that hold the fewest regions of `group`.
+    Scatter {
+        regions: Vec<RegionId>,
+        group: String,
+    },
+    /// Moves a region's leader or one of its peers.
+    Want(RegionId, Want),
+    /// Cancels a region's operator.
+    GiveUp(RegionId),
+    /// Lists the running operators.
+    Operators,
+    /// Returns a region's running operator, or the result of its last one.
+    OperatorOf(RegionId),
+    /// Returns the scheduling configuration.
+    Scheduling,
+    /// Changes the scheduling configuration.
+    Schedule(record::Schedule),
+    /// Checks up to `limit` regions against the placement rules, starting at a region key.
+    CheckRules {
+        start: Bytes,
+        limit: usize,
+    },
+    /// Returns the load of all stores and of the `limit` hottest regions.
+    Hot {
+        limit: usize,
     },
     MaxPeerCount,
     PutMaxPeerCount(u32),
-    Gc(GcRequest),
+}
+
+impl From<ClusterRequest> for Request {
+    fn from(request: ClusterRequest) -> Request {
+        Request::Cluster(request)
+    }
 }
 
 /// Where a region is to be.

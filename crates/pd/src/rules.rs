@@ -245,15 +245,15 @@ pub fn check(rule: &record::PlacementRule, rules: usize) -> Result<(), Error> {
     let small = |constraint: &record::LabelConstraint| !constraint.key.is_empty() && constraint.values.len() <= LABELS_MAX;
     let fault = match rule {
         _ if rules >= RULES_MAX => "exceeds the limit on the number of rules: delete others first",
-        _ if !is_name(&rule.group) || !is_name(&rule.id) => "needs a group and an id of up to 128 bytes, without `/`",
+        _ if !is_name(&rule.group) || !is_name(&rule.id) => "requires a group and an id of up to 128 bytes, without `/`",
         _ if !rule.end_key.is_empty() && rule.start_key >= rule.end_key => {
             "has an end key that is not greater than its start key"
         }
-        _ if rule.count == 0 || rule.count as usize > PEERS_MAX => "needs a count from 1 to 16",
+        _ if rule.count == 0 || rule.count as usize > PEERS_MAX => "requires a count from 1 to 16",
         _ if Role::try_from(rule.role).is_err() || !rule.constraints.iter().all(known_op) => "requires a newer version",
         _ if rule.constraints.len() > LABELS_MAX || rule.location_labels.len() > LABELS_MAX => "has too many labels",
         _ if !rule.constraints.iter().all(small) => "has a constraint without key or with too many values",
-        _ if !rule.constraints.iter().all(valued) => "needs values for in and notIn, and none for exists and notExists",
+        _ if !rule.constraints.iter().all(valued) => "requires values for in and notIn, and none for exists and notExists",
         _ => return Ok(()),
     };
     Err(invalid_reason(format!("rule {}/{} {fault}", rule.group, rule.id)))

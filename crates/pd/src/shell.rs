@@ -109,14 +109,14 @@ impl Handle {
     }
 
     /// Asks without waiting. The callback runs here if the answer is known at once, as that to who asks for timestamps mostly is.
-    pub fn submit(&self, request: Request, callback: Callback) {
-        if let Err((callback, error)) = self.inbox.push(request, callback) {
+    pub fn submit(&self, request: impl Into<Request>, callback: Callback) {
+        if let Err((callback, error)) = self.inbox.push(request.into(), callback) {
             callback(Err(error));
         }
     }
 
     /// Asks and waits. Not for async code.
-    pub fn ask(&self, request: Request) -> Result<Reply, Error> {
+    pub fn ask(&self, request: impl Into<Request>) -> Result<Reply, Error> {
         let (sender, receiver) = mpsc::sync_channel(1);
         self.submit(request, Box::new(move |outcome| drop(sender.send(outcome))));
         receiver.recv().unwrap_or(Err(Error::Stopped))

@@ -10,7 +10,7 @@ use net::listen::{self, Listener, Served};
 use net::security::Security;
 use pd::log::Stored;
 use pd::log::file::FileLog;
-use pd::{Handle, MemberId, Options, Pd, Reply, Request};
+use pd::{ClusterRequest, Handle, MemberId, Options, Pd, Reply};
 use pd_server::etcd;
 use pd_server::http_api;
 use pd_server::peers::begin::{self, With};
@@ -231,7 +231,7 @@ fn report(handle: &Handle, address: &str, status: &Status) {
 
 /// Stores of the cluster, and regions that one of them leads.
 async fn count(handle: &pd::Handle) -> Option<(u64, u64)> {
-    match service::ask(handle, Request::AllStores).await.ok()? {
+    match service::ask(handle, ClusterRequest::AllStores).await.ok()? {
         Reply::Stores(stores) => Some((stores.len() as u64, stores.iter().map(|view| view.load.leaders).sum())),
         other => unreachable!("a reply to another request: {other:?}"),
     }

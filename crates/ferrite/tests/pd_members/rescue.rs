@@ -266,7 +266,7 @@ async fn a_store_that_lost_its_disk_is_replaced() {
     let lost = ids[2].to_string();
     let early = must_end(&cluster, 2, &["store", "remove", &lost, "--yes"]);
     assert!(
-        text(&early.stderr).contains("heard of a moment ago"),
+        text(&early.stderr).contains("sent a heartbeat in the last 20 s"),
         "{}",
         text(&early.stderr)
     );
@@ -317,7 +317,7 @@ async fn a_cluster_that_runs_goes_on_without_most_of_its_stores() {
     assert!(dry.iter().all(|row| row["store"] == ids[1]), "{dry:?}");
     let early = must_end(&cluster, 2, &[&unsafe_recover[..], &["--yes"]].concat());
     assert!(
-        text(&early.stderr).contains("heard of a moment ago"),
+        text(&early.stderr).contains("sent a heartbeat in the last 20 s"),
         "{}",
         text(&early.stderr)
     );

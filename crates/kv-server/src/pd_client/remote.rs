@@ -8,7 +8,7 @@ use base::{ClusterId, MonoTime, RegionId, Ts};
 use futures::StreamExt;
 use parking_lot::Mutex;
 use pd::wire::{heartbeat_to_wire, operator_of_wire};
-use pd::{Liveness, RegionInfo, Reply, Request, StoreView};
+use pd::{ClusterRequest, Liveness, RegionInfo, Reply, Request, StoreView};
 use proto::metapb::Store;
 use proto::pdpb::pd_client::PdClient;
 use proto::pdpb::*;
@@ -97,7 +97,7 @@ impl Remote {
     /// One try of a request that stores make.
     pub async fn ask(&self, request: Request) -> Result<Reply, Failure> {
         let client = self.client().await?;
-        if matches!(request, Request::StoreHeartbeat(_)) {
+        if matches!(request, Request::Cluster(ClusterRequest::StoreHeartbeat(_))) {
             self.learn_members(client.clone()).await;
         }
         let outcome = tokio::time::timeout(TRY_TIMEOUT, call(client, self.header(), request)).await;
@@ -226,7 +226,7 @@ async fn call(mut client: PdClient<Channel>, header: RequestHeader, request: Req
             };
             check(client.put_store(request).await?.into_inner().header).map(|()| Reply::Done)
         }
-        Request::StoreHeartbeat(stats) => {
+        Request::Cluster(ClusterRequest::StoreHeartbeat(stats)) => {
             let request = StoreHeartbeatRequest {
                 header,
                 stats: Some(stats),
@@ -234,7 +234,7 @@ async fn call(mut client: PdClient<Channel>, header: RequestHeader, request: Req
             };
             check(client.store_heartbeat(request).await?.into_inner().header).map(|()| Reply::Done)
         }
-        Request::Store(id) => {
+        Request::Cluster(ClusterRequest::Store(id)) => {
             let answer = client
                 .get_store(GetStoreRequest { header, store_id: id.0 })
                 .await?
@@ -242,7 +242,7 @@ async fn call(mut client: PdClient<Channel>, header: RequestHeader, request: Req
             let view = view(answer.store.unwrap_or_default(), answer.stats);
             check(answer.header).map(|()| Reply::Store(Box::new(view)))
         }
-        Request::AllStores => {
+        Request::Cluster(ClusterRequest::AllStores) => {
             let request = GetAllStoresRequest {
                 header,
                 exclude_tombstone_stores: true,
@@ -251,7 +251,7 @@ async fn call(mut client: PdClient<Channel>, header: RequestHeader, request: Req
             let views = answer.stores.into_iter().map(|store| view(store, None));
             check(answer.header).map(|()| Reply::Stores(views.collect()))
         }
-        Request::Regions(lookups) => {
+        Request::Cluster(ClusterRequest::Regions(lookups)) => {
             let mut found = Vec::new();
             for lookup in lookups {
                 let header = header.clone();
@@ -539,7 +539,7 @@ mod tests {
         let remote = remote.expect("it listens");
 
         remote.leader.lock().endpoints = vec![GONE.to_owned()];
-        let _answer = remote.ask(Request::StoreHeartbeat(StoreStats::default())).await;
+        let _answer = remote.ask(ClusterRequest::StoreHeartbeat(StoreStats::default()).into()).await;
         assert_ne!(remote.endpoints(), GONE);
 
         *remote.leader.lock() = Leader {

@@ -81,7 +81,7 @@ async fn a_store_starts_over_either_link() {
         );
         let found = test_pd::ask_pd(
             pd.pd.handle(),
-            Request::Regions(vec![Lookup::Key(bytes::Bytes::from_static(b"h"))]),
+            ClusterRequest::Regions(vec![Lookup::Key(bytes::Bytes::from_static(b"h"))]),
         )
         .await;
         assert!(matches!(found, Ok(Reply::Regions(found)) if found[0].as_ref().unwrap().id() == RegionId(11)));
@@ -158,7 +158,7 @@ async fn a_link_outlives_a_restart_and_is_told_that_all_is_forgotten() {
     assert_eq!(must_hear(&mut news).await, News::Forgotten);
     link.region_heartbeat(heartbeat(region(12, b"q", b"", 3)));
     loop {
-        let found = test_pd::ask_pd(pd.pd.handle(), Request::Regions(vec![Lookup::Id(RegionId(12))])).await;
+        let found = test_pd::ask_pd(pd.pd.handle(), ClusterRequest::Regions(vec![Lookup::Id(RegionId(12))])).await;
         if matches!(found, Ok(Reply::Regions(found)) if found[0].is_some()) {
             break;
         }

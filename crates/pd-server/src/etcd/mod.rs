@@ -66,7 +66,7 @@ macro_rules! answer {
 
 /// Each request has its kind of answer.
 fn mismatch(answer: Answer) -> ! {
-    unreachable!("an answer to another request: {answer:?}")
+    unreachable!("unexpected reply type: {answer:?}")
 }
 
 impl Etcd {
@@ -74,7 +74,7 @@ impl Etcd {
     async fn ask(&self, ask: Ask) -> Result<Answer, Status> {
         match service::ask(&self.handle, Request::Etcd(ask)).await {
             Ok(Reply::Etcd(answer)) => Ok(*answer),
-            Ok(other) => unreachable!("a reply to another request: {other:?}"),
+            Ok(other) => unreachable!("unexpected reply type: {other:?}"),
             Err(refused) => Err(error::to_status(refused)),
         }
     }

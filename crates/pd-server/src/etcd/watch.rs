@@ -251,7 +251,7 @@ impl Session {
                 Answer::Changes(changes) => changes,
                 other => super::mismatch(other),
             },
-            Ok(other) => unreachable!("a reply to another request: {other:?}"),
+            Ok(other) => unreachable!("unexpected reply type: {other:?}"),
             Err(refused) => return Err(self.fail(error::to_status(refused)).await),
         };
         if let Some(compacted) = changes.compacted {

@@ -16,7 +16,7 @@ use base::WallTime;
 use bytes::Bytes;
 use futures::future::join_all;
 use net::addr::strip_scheme;
-use pd::{Handle, Reply, Request};
+use pd::{ClusterRequest, Handle, Reply, Request};
 use percent_encoding::percent_decode_str;
 use proto::ferrite_pd::Member;
 use serde_json::{Value, json};
@@ -56,7 +56,7 @@ pub fn routes(handle: Handle, commit: &'static str) -> Router {
         .with_state(handle)
 }
 
-async fn ask(handle: &Handle, request: Request) -> Result<Reply, Response> {
+async fn ask(handle: &Handle, request: impl Into<Request>) -> Result<Reply, Response> {
     service::ask(handle, request).await.map_err(refused)
 }
 
@@ -75,7 +75,7 @@ fn bad_request(reason: &str) -> Response {
 
 /// Each request has its kind of reply.
 fn mismatch(reply: Reply) -> ! {
-    unreachable!("a reply to another request: {reply:?}")
+    unreachable!("unexpected reply type: {reply:?}")
 }
 
 /// What a URL says in bytes that it cannot hold.
@@ -108,7 +108,7 @@ fn status(started: WallTime, commit: &str) -> Value {
 }
 
 async fn cluster(State(handle): State<Handle>) -> Page {
-    match ask(&handle, Request::MaxPeerCount).await? {
+    match ask(&handle, ClusterRequest::MaxPeerCount).await? {
         Reply::MaxPeerCount(count) => Ok(Json(json!({ "id": handle.cluster().0, "max_peer_count": count }))),
         other => mismatch(other),
     }

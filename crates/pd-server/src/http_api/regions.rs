@@ -13,7 +13,7 @@ use axum::routing::get;
 use base::RegionId;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use pd::{Fault, Handle, KeyRange, Lookup, RegionInfo, Reply, Request};
+use pd::{ClusterRequest, Fault, Handle, KeyRange, Lookup, RegionInfo, Reply};
 use proto::metapb::{Peer, PeerRole, StoreState};
 use serde_json::{Value, json};
 
@@ -81,7 +81,7 @@ fn hex(key: &[u8]) -> String {
 fn of_hex(text: &[u8]) -> Result<Bytes, Response> {
     let digits: Option<Vec<u32>> = text.iter().map(|digit| char::from(*digit).to_digit(16)).collect();
     let digits = digits.filter(|digits| digits.len() % 2 == 0);
-    let digits = digits.ok_or_else(|| bad_request("keys must be hexadecimal here"))?;
+    let digits = digits.ok_or_else(|| bad_request("keys must be hexadecimal"))?;
     Ok(digits.chunks(2).map(|pair| (pair[0] * 16 + pair[1]) as u8).collect())
 }
 
@@ -104,7 +104,7 @@ impl Walk {
             return Ok(Vec::new());
         };
         let end = range.end.clone();
-        let request = Request::Scan {
+        let request = ClusterRequest::Scan {
             ranges: vec![range],
             limit: Some(PAGE),
             no_gaps: false,
@@ -159,7 +159,7 @@ fn told(found: &[Arc<RegionInfo>]) -> Json<Value> {
 
 /// Those of the regions that there are.
 async fn look_up(handle: &Handle, lookups: Vec<Lookup>) -> Result<Vec<Arc<RegionInfo>>, Response> {
-    match ask(handle, Request::Regions(lookups)).await? {
+    match ask(handle, ClusterRequest::Regions(lookups)).await? {
         Reply::Regions(found) => Ok(found.into_iter().flatten().collect()),
         other => mismatch(other),
     }
@@ -239,8 +239,8 @@ async fn check(State(handle): State<Handle>, Path(what): Path<String>) -> Result
             .await
         }
         "offline-peer" => {
-            let Reply::Stores(stores) = ask(&handle, Request::AllStores).await? else {
-                unreachable!("it is answered by stores")
+            let Reply::Stores(stores) = ask(&handle, ClusterRequest::AllStores).await? else {
+                unreachable!("unexpected reply type")
             };
             let leaving = stores.iter().filter(|view| view.store.state() == StoreState::Offline);
             let leaving: Vec<u64> = leaving.map(|view| view.store.id).collect();
@@ -272,7 +272,7 @@ async fn with_fault(mut walk: Walk, meant: fn(&Fault) -> bool) -> Result<Respons
 async fn next_faults(walk: &mut Walk) -> Result<Option<Vec<(RegionId, Fault)>>, Response> {
     let page = walk.next().await.map_err(refused)?;
     let Some(first) = page.first() else { return Ok(None) };
-    let request = Request::CheckRules {
+    let request = ClusterRequest::CheckRules {
         start: first.region.start_key.clone(),
         limit: page.len(),
     };

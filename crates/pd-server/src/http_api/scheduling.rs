@@ -8,7 +8,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use pd::hot::Rates;
-use pd::{Handle, Lookup, Reply, Request};
+use pd::{ClusterRequest, Handle, Lookup, Reply};
 use proto::ferrite_pd::label_constraint::Op;
 use proto::ferrite_pd::placement_rule::Role;
 use proto::ferrite_pd::{LabelConstraint, PlacementRule, Scheduler, SchedulingAnswer};
@@ -38,15 +38,15 @@ pub fn routes() -> Router<Handle> {
 }
 
 async fn scheduling(handle: &Handle) -> Result<SchedulingAnswer, Response> {
-    match ask(handle, Request::Scheduling).await? {
+    match ask(handle, ClusterRequest::Scheduling).await? {
         Reply::Scheduling(answer) => Ok(*answer),
         other => mismatch(other),
     }
 }
 
 async fn replication_of(handle: &Handle) -> Result<Value, Response> {
-    let Reply::MaxPeerCount(peers) = ask(handle, Request::MaxPeerCount).await? else {
-        unreachable!("it is answered by a number")
+    let Reply::MaxPeerCount(peers) = ask(handle, ClusterRequest::MaxPeerCount).await? else {
+        unreachable!("unexpected reply type")
     };
     let labels = scheduling(handle).await?.scheduling.unwrap_or_default().location_labels;
     Ok(json!({
@@ -89,8 +89,8 @@ async fn schedulers(State(handle): State<Handle>) -> Page {
 }
 
 async fn operators(State(handle): State<Handle>) -> Page {
-    let Reply::Operators(standing) = ask(&handle, Request::Operators).await? else {
-        unreachable!("it is answered by orders")
+    let Reply::Operators(standing) = ask(&handle, ClusterRequest::Operators).await? else {
+        unreachable!("unexpected reply type")
     };
     let text = |order: &pd::request::Standing| {
         let (why, region, age) = (order.why.name(), order.region, order.age.as_secs());
@@ -181,12 +181,12 @@ struct Busy {
 
 /// Busy regions by the stores that lead them, and by all that hold them.
 async fn hottest(handle: &Handle, flow: fn(&Rates) -> (u64, u64)) -> Page {
-    let Reply::Hot(report) = ask(handle, Request::Hot { limit: HOT_MAX }).await? else {
-        unreachable!("it is answered by what is hot")
+    let Reply::Hot(report) = ask(handle, ClusterRequest::Hot { limit: HOT_MAX }).await? else {
+        unreachable!("unexpected reply type")
     };
     let lookups = report.regions.iter().map(|(region, ..)| Lookup::Id(*region)).collect();
-    let Reply::Regions(infos) = ask(handle, Request::Regions(lookups)).await? else {
-        unreachable!("look-ups are answered by regions")
+    let Reply::Regions(infos) = ask(handle, ClusterRequest::Regions(lookups)).await? else {
+        unreachable!("unexpected reply type")
     };
     let (mut leaders, mut peers): (BTreeMap<u64, Busy>, BTreeMap<u64, Busy>) = Default::default();
     for ((region, leader, rates), info) in report.regions.iter().zip(&infos) {

@@ -5,7 +5,7 @@ use axum::http::Uri;
 use axum::routing::get;
 use axum::{Json, Router};
 use base::{ByteSize, StoreId, WallTime};
-use pd::{Handle, Liveness, Reply, Request, StoreView};
+use pd::{ClusterRequest, Handle, Liveness, Reply, StoreView};
 use proto::metapb::StoreState;
 use serde_json::{Value, json};
 
@@ -18,7 +18,7 @@ pub fn routes() -> Router<Handle> {
 }
 
 async fn one(State(handle): State<Handle>, Path(id): Path<u64>) -> Page {
-    match ask(&handle, Request::Store(StoreId(id))).await? {
+    match ask(&handle, ClusterRequest::Store(StoreId(id))).await? {
         Reply::Store(view) => Ok(Json(store(&view))),
         other => mismatch(other),
     }
@@ -31,7 +31,7 @@ async fn all(State(handle): State<Handle>, uri: Uri) -> Page {
         None => view.store.state() != StoreState::Tombstone,
         Some(state) => view.store.state.to_string().as_bytes() == &state[..],
     };
-    match ask(&handle, Request::AllStores).await? {
+    match ask(&handle, ClusterRequest::AllStores).await? {
         Reply::Stores(stores) => {
             let stores: Vec<Value> = stores.iter().filter(is_wanted).map(store).collect();
             Ok(Json(json!({ "count": stores.len(), "stores": stores })))

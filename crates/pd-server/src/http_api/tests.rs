@@ -74,7 +74,9 @@ async fn three_regions() -> (TestPd, Router) {
     regions[0].peers.push(peer(210, 2));
     for (at, region) in (0..).zip(regions) {
         let info = heartbeat(region, 1 + 3 * at, at == 0);
-        ask(&handle, Request::RegionHeartbeat(info)).await.expect("a good heartbeat");
+        ask(&handle, ClusterRequest::RegionHeartbeat(info))
+            .await
+            .expect("a good heartbeat");
     }
     (pd, routes(handle, "unknown"))
 }

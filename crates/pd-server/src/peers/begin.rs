@@ -67,7 +67,7 @@ pub async fn begin(with: &With, me: &Member, dialer: &Dialer) -> Stored {
         }
         tokio::time::sleep(PAUSE).await;
     }
-    unreachable!("it asks without end")
+    unreachable!("the loop never ends")
 }
 
 /// Asks everybody but itself.
@@ -123,7 +123,7 @@ pub async fn enlist(handle: Handle, group: u64, me: Member, seeds: Vec<String>, 
             if let Some(reason) = enlist_at(url, group, &me, &dialer).await
                 && reason != told
             {
-                warn!(url, reason, "join the PD cluster");
+                warn!(url, reason, "failed to join the PD cluster; retrying");
                 told = reason;
             }
         }

@@ -8,7 +8,7 @@ use base::{RegionId, StoreId};
 use futures::StreamExt;
 use parking_lot::Mutex;
 use pd::log::Identity;
-use pd::{Handle, MemberId, Reply, Request, Want};
+use pd::{ClusterRequest, Handle, MemberId, Reply, Request, Want};
 use proto::ferrite_pd::pd_peers_server::{PdPeers, PdPeersServer};
 use proto::ferrite_pd::*;
 use tonic::{Request as Call, Response, Status, Streaming};
@@ -55,7 +55,7 @@ impl Peers {
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    async fn done(&self, request: Request) -> Result<Response<Done>, Status> {
+    async fn done(&self, request: impl Into<Request>) -> Result<Response<Done>, Status> {
         match ask(&self.handle, request).await {
             Ok(_) => Ok(Response::new(Done {})),
             Err(refused) => Err(error::to_status(refused)),
@@ -63,7 +63,7 @@ impl Peers {
     }
 
     /// Asks, and makes the answer of the reply.
-    async fn told<A>(&self, request: Request, tell: impl FnOnce(Reply) -> A) -> Result<Response<A>, Status> {
+    async fn told<A>(&self, request: impl Into<Request>, tell: impl FnOnce(Reply) -> A) -> Result<Response<A>, Status> {
         match ask(&self.handle, request).await {
             Ok(reply) => Ok(Response::new(tell(reply))),
             Err(refused) => Err(error::to_status(refused)),
@@ -126,12 +126,12 @@ impl PdPeers for Peers {
     async fn change_schedule(&self, call: Call<ScheduleRequest>) -> Result<Response<Done>, Status> {
         let ScheduleRequest { cluster_id, change } = call.into_inner();
         self.check_cluster(cluster_id)?;
-        self.done(Request::Schedule(change.unwrap_or_default())).await
+        self.done(ClusterRequest::Schedule(change.unwrap_or_default())).await
     }
 
     async fn get_operators(&self, call: Call<OperatorsRequest>) -> Result<Response<OperatorsAnswer>, Status> {
         self.check_cluster(call.into_inner().cluster_id)?;
-        self.told(Request::Operators, told::operators).await
+        self.told(ClusterRequest::Operators, told::operators).await
     }
 
     async fn add_operator(&self, call: Call<AddOperatorRequest>) -> Result<Response<Done>, Status> {
@@ -142,13 +142,13 @@ impl PdPeers for Peers {
             .kind
             .ok_or_else(|| Status::invalid_argument("this version does not support that request"))?
         {
-            add_operator_request::Kind::TransferLeader(store) => Request::Want(region, Want::Leader(StoreId(store))),
+            add_operator_request::Kind::TransferLeader(store) => ClusterRequest::Want(region, Want::Leader(StoreId(store))),
             add_operator_request::Kind::MovePeer(MovePeer { from_store, to_store }) => {
-                Request::Want(region, Want::Move(StoreId(from_store), StoreId(to_store)))
+                ClusterRequest::Want(region, Want::Move(StoreId(from_store), StoreId(to_store)))
             }
             add_operator_request::Kind::Scatter(group) => {
                 let regions = vec![region];
-                return self.told(Request::Scatter { regions, group }, |_| Done {}).await;
+                return self.told(ClusterRequest::Scatter { regions, group }, |_| Done {}).await;
             }
         };
         self.done(wanted).await
@@ -157,18 +157,18 @@ impl PdPeers for Peers {
     async fn remove_operator(&self, call: Call<RemoveOperatorRequest>) -> Result<Response<Done>, Status> {
         let RemoveOperatorRequest { cluster_id, region_id } = call.into_inner();
         self.check_cluster(cluster_id)?;
-        self.done(Request::GiveUp(RegionId(region_id))).await
+        self.done(ClusterRequest::GiveUp(RegionId(region_id))).await
     }
 
     async fn get_scheduling(&self, call: Call<SchedulingRequest>) -> Result<Response<SchedulingAnswer>, Status> {
         self.check_cluster(call.into_inner().cluster_id)?;
-        self.told(Request::Scheduling, told::scheduling).await
+        self.told(ClusterRequest::Scheduling, told::scheduling).await
     }
 
     async fn check_rules(&self, call: Call<CheckRulesRequest>) -> Result<Response<CheckRulesAnswer>, Status> {
         let request = call.into_inner();
         self.check_cluster(request.cluster_id)?;
-        let look = Request::CheckRules {
+        let look = ClusterRequest::CheckRules {
             start: request.start_key,
             limit: request.limit as usize,
         };
@@ -178,7 +178,7 @@ impl PdPeers for Peers {
     async fn get_hot(&self, call: Call<HotRequest>) -> Result<Response<HotAnswer>, Status> {
         let HotRequest { cluster_id, limit } = call.into_inner();
         self.check_cluster(cluster_id)?;
-        self.told(Request::Hot { limit: limit as usize }, told::hot).await
+        self.told(ClusterRequest::Hot { limit: limit as usize }, told::hot).await
     }
 
     async fn list_members(&self, call: Call<MembersRequest>) -> Result<Response<MembersAnswer>, Status> {

@@ -9,7 +9,7 @@ use crate::service::keyspace;
 
 /// Each request has its kind of reply.
 fn mismatch(reply: Reply) -> ! {
-    unreachable!("a reply to another request: {reply:?}")
+    unreachable!("unexpected reply type: {reply:?}")
 }
 
 pub fn operators(reply: Reply) -> OperatorsAnswer {

@@ -9,7 +9,7 @@
 
 use base::codec;
 use bytes::Bytes;
-use pd::{Lookup, Reply, Request};
+use pd::{ClusterRequest, Lookup, Reply};
 use proto::metapb::Region;
 use proto::pdpb::RequestHeader;
 
@@ -32,7 +32,7 @@ impl PdService {
         if lookups.is_empty() {
             return;
         }
-        let Ok(Reply::Regions(found)) = ask(&self.handle, Request::Regions(lookups)).await else {
+        let Ok(Reply::Regions(found)) = ask(&self.handle, ClusterRequest::Regions(lookups)).await else {
             return;
         };
         let keys: Vec<Bytes> = found.iter().flatten().flat_map(|info| fences(&info.region)).collect();

@@ -119,7 +119,7 @@ async fn forward(mut channel: Channel, request: Request) -> Response {
     match answer {
         Ok(answer) => answer.map(Body::new),
         Err(error) => {
-            tracing::debug!(error = %base::log::chain(&error), "forward a request to the leader");
+            tracing::debug!(error = %base::log::chain(&error), "failed to forward a request to the leader");
             match is_grpc {
                 true => tonic::Status::unavailable("not leader, and the leader cannot be reached").into_http::<Body>(),
                 false => axum::http::StatusCode::SERVICE_UNAVAILABLE.into_response(),

@@ -14,7 +14,7 @@ use super::{PdService, ask, error};
 pub fn keyspaces(reply: Reply) -> Vec<KeyspaceMeta> {
     match reply {
         Reply::Keyspaces(found) => found,
-        other => unreachable!("a reply to another request: {other:?}"),
+        other => unreachable!("unexpected reply type: {other:?}"),
     }
 }
 

@@ -76,7 +76,7 @@ pub fn services(handle: Handle) -> tonic::service::Routes {
 }
 
 /// Asks and waits for the answer.
-pub async fn ask(handle: &Handle, request: Request) -> Result<Reply, pd::Error> {
+pub async fn ask(handle: &Handle, request: impl Into<Request>) -> Result<Reply, pd::Error> {
     let (sender, receiver) = oneshot::channel();
     // Whoever asked may be gone when the answer comes.
     handle.submit(request, Box::new(move |outcome| drop(sender.send(outcome))));
@@ -103,7 +103,7 @@ impl PdService {
     async fn answer<A: Answer>(
         &self,
         header: Option<RequestHeader>,
-        request: Request,
+        request: impl Into<Request>,
         fill: impl FnOnce(Reply) -> A,
     ) -> Result<Response<A>, Status> {
         self.check_cluster(header)?;
@@ -111,7 +111,11 @@ impl PdService {
     }
 
     /// Like [`PdService::answer`], whatever cluster the asker takes this for.
-    async fn answer_anyone<A: Answer>(&self, request: Request, fill: impl FnOnce(Reply) -> A) -> Result<Response<A>, Status> {
+    async fn answer_anyone<A: Answer>(
+        &self,
+        request: impl Into<Request>,
+        fill: impl FnOnce(Reply) -> A,
+    ) -> Result<Response<A>, Status> {
         self.tell(ask(&self.handle, request).await.map(fill))
     }
 

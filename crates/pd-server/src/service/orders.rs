@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use base::RegionId;
-use pd::{Lookup, Progress, RegionInfo, Reply, Request, Why};
+use pd::{ClusterRequest, Lookup, Progress, RegionInfo, Reply, Why};
 use proto::pdpb::OperatorStatus;
 
 use super::{PdService, ask};
@@ -18,9 +18,9 @@ impl PdService {
         let mut begins = Vec::new();
         for _ in 0..SPLIT_LOOKS {
             let lookups = keys.iter().cloned().map(Lookup::Key).collect();
-            let found = match ask(&self.handle, Request::Regions(lookups)).await? {
+            let found = match ask(&self.handle, ClusterRequest::Regions(lookups)).await? {
                 Reply::Regions(found) => found,
-                other => unreachable!("a reply to another request: {other:?}"),
+                other => unreachable!("unexpected reply type: {other:?}"),
             };
             let begins_there = |(info, key): (&Option<Arc<RegionInfo>>, &bytes::Bytes)| {
                 info.as_ref()
@@ -31,7 +31,7 @@ impl PdService {
             if begins.len() == keys.len() {
                 break;
             }
-            ask(&self.handle, Request::SplitAt(keys.to_vec())).await?;
+            ask(&self.handle, ClusterRequest::SplitAt(keys.to_vec())).await?;
             tokio::time::sleep(SPLIT_PAUSE).await;
         }
         Ok(begins)
@@ -40,9 +40,9 @@ impl PdService {
     /// Scatters regions; how many will go.
     pub(super) async fn scatter(&self, regions: &[u64], group: String) -> Result<usize, pd::Error> {
         let wanted = regions.iter().copied().map(RegionId).collect();
-        match ask(&self.handle, Request::Scatter { regions: wanted, group }).await? {
+        match ask(&self.handle, ClusterRequest::Scatter { regions: wanted, group }).await? {
             Reply::Scattered { failed } => Ok(regions.len() - failed.len()),
-            other => unreachable!("a reply to another request: {other:?}"),
+            other => unreachable!("unexpected reply type: {other:?}"),
         }
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use base::{RegionId, StoreId, Ts};
 use futures::{StreamExt, stream};
 use pd::wire::{heartbeat_of_wire, operator_to_wire};
-use pd::{KeyRange, Lookup, MemberId, RegionInfo, Reply, Request, Wanted};
+use pd::{ClusterRequest, KeyRange, Lookup, MemberId, RegionInfo, Reply, Request, Wanted};
 use proto::pdpb::pd_server::Pd;
 use proto::pdpb::*;
 use proto::{ferrite_pd, metapb};
@@ -28,7 +28,7 @@ type Outcome<T> = Result<Response<T>, Status>;
 
 /// Each request has its kind of reply.
 pub(super) fn mismatch(reply: Reply) -> ! {
-    unreachable!("a reply to another request: {reply:?}")
+    unreachable!("unexpected reply type: {reply:?}")
 }
 
 macro_rules! fill {
@@ -129,7 +129,7 @@ impl Pd for PdService {
         let told = fill!(Reply::Store(view) => {
             GetStoreResponse { store: Some(view.store), stats: view.stats, header: None }
         });
-        self.answer(header, Request::Store(StoreId(store_id)), told).await
+        self.answer(header, ClusterRequest::Store(StoreId(store_id)), told).await
     }
 
     async fn put_store(&self, call: Call<PutStoreRequest>) -> Outcome<PutStoreResponse> {
@@ -149,7 +149,7 @@ impl Pd for PdService {
             let wanted = |store: &metapb::Store| !(exclude_tombstone_stores && store.state() == metapb::StoreState::Tombstone);
             GetAllStoresResponse { stores: stores.filter(wanted).collect(), header: None }
         });
-        self.answer(header, Request::AllStores, told).await
+        self.answer(header, ClusterRequest::AllStores, told).await
     }
 
     async fn store_heartbeat(&self, call: Call<StoreHeartbeatRequest>) -> Outcome<StoreHeartbeatResponse> {
@@ -157,7 +157,7 @@ impl Pd for PdService {
         let told = fill!(Reply::Done => {
             StoreHeartbeatResponse { cluster_version: CLUSTER_VERSION.to_owned(), ..StoreHeartbeatResponse::default() }
         });
-        self.answer(header, Request::StoreHeartbeat(stats.unwrap_or_default()), told)
+        self.answer(header, ClusterRequest::StoreHeartbeat(stats.unwrap_or_default()), told)
             .await
     }
 
@@ -241,7 +241,7 @@ impl Pd for PdService {
         });
         self.answer(
             header,
-            Request::Scan {
+            ClusterRequest::Scan {
                 ranges,
                 limit: limit_of(limit),
                 no_gaps: false,
@@ -269,7 +269,7 @@ impl Pd for PdService {
         let told = fill!(Reply::Scanned(infos) => BatchScanRegionsResponse { regions: regions(&infos), header: None });
         self.answer(
             header,
-            Request::Scan {
+            ClusterRequest::Scan {
                 ranges,
                 limit: limit_of(limit),
                 no_gaps: contain_all_key_range,
@@ -285,12 +285,12 @@ impl Pd for PdService {
         let told = fill!(Reply::MaxPeerCount(max_peer_count) => {
             GetClusterConfigResponse { cluster: Some(metapb::Cluster { id, max_peer_count }), header: None }
         });
-        self.answer(header, Request::MaxPeerCount, told).await
+        self.answer(header, ClusterRequest::MaxPeerCount, told).await
     }
 
     async fn put_cluster_config(&self, call: Call<PutClusterConfigRequest>) -> Outcome<PutClusterConfigResponse> {
         let PutClusterConfigRequest { header, cluster } = call.into_inner();
-        let request = Request::PutMaxPeerCount(cluster.unwrap_or_default().max_peer_count);
+        let request = ClusterRequest::PutMaxPeerCount(cluster.unwrap_or_default().max_peer_count);
         self.answer(header, request, fill!(Reply::Done => PutClusterConfigResponse::default()))
             .await
     }
@@ -556,7 +556,7 @@ impl Pd for PdService {
             failed_regions_id: failed.into_iter().map(|region| region.0).collect(),
             header: None,
         });
-        self.answer(header, Request::Scatter { regions, group }, told).await
+        self.answer(header, ClusterRequest::Scatter { regions, group }, told).await
     }
 
     async fn split_and_scatter_regions(
@@ -600,7 +600,9 @@ impl Pd for PdService {
             order = found(reply);
             GetOperatorResponse::default()
         };
-        let answer = self.answer(header, Request::OperatorOf(RegionId(region_id)), answer).await?;
+        let answer = self
+            .answer(header, ClusterRequest::OperatorOf(RegionId(region_id)), answer)
+            .await?;
         if answer.get_ref().header.as_ref().is_some_and(|header| header.error.is_some()) {
             return Ok(answer);
         }
@@ -636,7 +638,7 @@ impl PdService {
         let mut looks = 0;
         loop {
             let answer = self
-                .answer(header.clone(), Request::Regions(vec![lookup.clone()]), told)
+                .answer(header.clone(), ClusterRequest::Regions(vec![lookup.clone()]), told)
                 .await?;
             let found = answer.get_ref();
             let refused = found.header.as_ref().is_some_and(|header| header.error.is_some());
@@ -675,7 +677,7 @@ impl PdService {
                 header: None,
             }
         });
-        self.answer(header, Request::Regions(lookups), told)
+        self.answer(header, ClusterRequest::Regions(lookups), told)
             .await
             .map(Response::into_inner)
     }
@@ -684,7 +686,7 @@ impl PdService {
     async fn heartbeat(&self, request: RegionHeartbeatRequest) -> Result<Option<RegionHeartbeatResponse>, Status> {
         self.check_cluster(request.header.clone())?;
         let info = heartbeat_of_wire(request);
-        let (response, error) = match ask(&self.handle, Request::RegionHeartbeat(info.clone())).await {
+        let (response, error) = match ask(&self.handle, ClusterRequest::RegionHeartbeat(info.clone())).await {
             Ok(Reply::Operator(None)) => return Ok(None),
             Ok(Reply::Operator(Some(operator))) => (operator_to_wire(&info, operator), None),
             Ok(other) => mismatch(other),

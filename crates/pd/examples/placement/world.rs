@@ -9,7 +9,7 @@ use std::time::Duration;
 use base::{MonoTime, StoreId, WallTime};
 use bytes::Bytes;
 use pd::log::memory::MemoryLog;
-use pd::{Effects, Event, Machine, MemberId, Operator, Options, RegionInfo, Reply, Request, State, Wanted};
+use pd::{ClusterRequest, Effects, Event, Machine, MemberId, Operator, Options, RegionInfo, Reply, Request, State, Wanted};
 use proto::ferrite_pd::schedule::Kind;
 use proto::ferrite_pd::{LocationLabels, Schedule, StoreLimit};
 use proto::metapb::{Peer, Region, RegionEpoch, Store, StoreLabel};
@@ -165,11 +165,11 @@ impl World {
 
     /// Changes how regions are spread.
     pub fn change(&mut self, kind: Kind) {
-        self.ask(Request::Schedule(Schedule { kind: Some(kind) }));
+        self.ask(ClusterRequest::Schedule(Schedule { kind: Some(kind) }));
     }
 
-    fn ask(&mut self, request: Request) {
-        self.step(vec![Event::Request(Asker::Nobody, request)]);
+    fn ask(&mut self, request: impl Into<Request>) {
+        self.step(vec![Event::Request(Asker::Nobody, request.into())]);
     }
 
     fn now(&self) -> MonoTime {
@@ -281,7 +281,7 @@ impl World {
             approximate_keys: 1000,
             ..RegionInfo::default()
         };
-        Event::Request(Asker::Region(at), Request::RegionHeartbeat(info))
+        Event::Request(Asker::Region(at), ClusterRequest::RegionHeartbeat(info).into())
     }
 
     fn report(&mut self, regions: impl Iterator<Item = usize>) {
@@ -332,7 +332,7 @@ impl World {
             region_count: self.peers_on(id) as u32,
             ..StoreStats::default()
         };
-        self.ask(Request::StoreHeartbeat(stats));
+        self.ask(ClusterRequest::StoreHeartbeat(stats));
     }
 
     /// Every store tells how much it holds.

@@ -102,7 +102,7 @@ pub struct Changes {
 /// Why the store refused something. `server` has etcd's words for it, by which clients tell them apart.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    #[error("a key is missing")]
+    #[error("the key is empty")]
     EmptyKey,
     #[error("ignore_value or ignore_lease requires an existing key")]
     KeyNotFound,
@@ -120,7 +120,7 @@ pub enum Error {
     Compacted,
     #[error("the revision is in the future")]
     FutureRevision,
-    #[error("the store is full")]
+    #[error("the etcd store is full: delete keys or leases")]
     NoSpace,
     #[error("the request exceeds {REQUEST_BYTES_MAX} bytes")]
     TooLarge,

@@ -19,7 +19,7 @@ use prost::Message;
 use proto::ferrite_pd::{self as record, LogWrite, MemberSnapshot};
 use raftstore::storage::LogPosition;
 
-use super::frame::{self, Frames, LOG_MAGIC, SNAPSHOT_MAGIC, damaged, io_error, write_new};
+use super::frame::{self, Frames, LOG_MAGIC, SNAPSHOT_MAGIC, corrupt, io_error, write_new};
 use super::{Error, HardState, Identity, Snapshot, Stored, Write, old};
 use crate::MemberId;
 
@@ -175,7 +175,7 @@ fn read(dir: &Path, member_if_new: MemberId) -> Result<Found, Error> {
     let snapshot_format = format(&snapshot_path, snapshot.as_deref(), SNAPSHOT_MAGIC)?;
     match (log.as_deref(), snapshot.as_deref()) {
         (None, None) => Ok(Found::Nothing),
-        (None, Some(_)) => Err(damaged(&log_path, 0, "it is missing, but there is a snapshot")),
+        (None, Some(_)) => Err(corrupt(&log_path, 0, "the log is missing, but a snapshot exists")),
         // It died in the middle of its upgrade.
         (Some(_), Some(snapshot)) if log_format == Some(old::FORMAT) && snapshot_format == Some(FORMAT) => {
             Ok(Found::Old(Box::new(read_snapshot(&snapshot_path, snapshot)?)))
@@ -186,7 +186,7 @@ fn read(dir: &Path, member_if_new: MemberId) -> Result<Found, Error> {
         }
         // It died at its first start, when nobody counted on it yet.
         (Some(log), None) if is_first_write(&log_path, log)? => Ok(Found::Nothing),
-        (Some(_), None) => Err(damaged(&snapshot_path, 0, "it is missing, but there is a log")),
+        (Some(_), None) => Err(corrupt(&snapshot_path, 0, "the snapshot is missing, but a log exists")),
         (Some(log), Some(snapshot)) => {
             let stored = read_snapshot(&snapshot_path, snapshot)?;
             read_log(&log_path, log, stored)
@@ -210,8 +210,8 @@ fn upgraded(state: record::State, last: u64, member_if_new: MemberId) -> Stored 
 
 fn read_snapshot(path: &Path, bytes: &[u8]) -> Result<Stored, Error> {
     let at = frame::HEAD_BYTES;
-    let (index, payload) = frame::read_frame(&bytes[at..]).map_err(|what| damaged(path, at, what))?;
-    let read = MemberSnapshot::decode(payload).map_err(|_| damaged(path, at, "its state cannot be read"))?;
+    let (index, payload) = frame::read_frame(&bytes[at..]).map_err(|what| corrupt(path, at, what))?;
+    let read = MemberSnapshot::decode(payload).map_err(|_| corrupt(path, at, "the snapshot cannot be decoded"))?;
     let position = LogPosition { index, term: read.term };
     Ok(Stored {
         identity: Identity {
@@ -239,9 +239,9 @@ fn read_log(path: &Path, bytes: &[u8], mut stored: Stored) -> Result<Found, Erro
     while let Some((number, payload)) = frames.next()? {
         writes += 1;
         if number != writes {
-            return Err(damaged(path, frames.end, "a preceding record is missing"));
+            return Err(corrupt(path, frames.end, "a preceding record is missing"));
         }
-        let write = LogWrite::decode(payload).map_err(|_| damaged(path, frames.end, "a record cannot be decoded"))?;
+        let write = LogWrite::decode(payload).map_err(|_| corrupt(path, frames.end, "a record cannot be decoded"))?;
         if writes == 1 {
             after = LogPosition {
                 index: write.after_index,
@@ -255,7 +255,7 @@ fn read_log(path: &Path, bytes: &[u8], mut stored: Stored) -> Result<Found, Erro
             .zip(write.entries.iter().skip(1))
             .all(|(a, b)| b.index == a.index + 1);
         if !follow || write.entries.first().is_some_and(|first| first.index > last + 1) {
-            return Err(damaged(path, frames.end, "preceding entries are missing"));
+            return Err(corrupt(path, frames.end, "preceding entries are missing"));
         }
         stored.apply(&Write {
             entries: write.entries,
@@ -268,7 +268,7 @@ fn read_log(path: &Path, bytes: &[u8], mut stored: Stored) -> Result<Found, Erro
         });
     }
     if writes == 0 {
-        return Err(damaged(path, frames.end, "its first record is missing"));
+        return Err(corrupt(path, frames.end, "the first record is missing"));
     }
     if frames.end < bytes.len() {
         tracing::info!(path = %path.display(), "truncated a torn write after a crash");

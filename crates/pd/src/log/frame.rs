@@ -31,9 +31,9 @@ pub(super) fn head(magic: &[u8; 8], format: u32) -> Vec<u8> {
 pub(super) fn format_of(path: &Path, bytes: &[u8], magic: &[u8; 8]) -> Result<u32, Error> {
     let whole = bytes
         .get(..HEAD_BYTES)
-        .ok_or_else(|| damaged(path, 0, "its header is truncated"))?;
+        .ok_or_else(|| corrupt(path, 0, "the header is truncated"))?;
     if whole[..8] != magic[..] || crc32fast::hash(&whole[..12]) != u32_at(whole, 12) {
-        return Err(damaged(path, 0, "header checksum mismatch"));
+        return Err(corrupt(path, 0, "header checksum mismatch"));
     }
     Ok(u32_at(whole, 8))
 }
@@ -68,7 +68,7 @@ impl<'a> Frames<'a> {
                 Ok(Some((number, payload)))
             }
             Err(_) if may_be_torn(rest, self.end) => Ok(None),
-            Err(what) => Err(damaged(self.path, self.end, what)),
+            Err(what) => Err(corrupt(self.path, self.end, what)),
         }
     }
 }
@@ -92,7 +92,7 @@ pub(super) fn read_frame(bytes: &[u8]) -> Result<(u64, &[u8]), &'static str> {
     let head = read_frame_head(bytes)?;
     let payload = bytes[FRAME_HEAD_BYTES..]
         .get(..head.payload_bytes)
-        .ok_or("its payload is truncated")?;
+        .ok_or("the payload is truncated")?;
     if crc32fast::hash(payload) != head.payload_checksum {
         return Err("payload checksum mismatch");
     }
@@ -106,7 +106,7 @@ struct FrameHead {
 }
 
 fn read_frame_head(bytes: &[u8]) -> Result<FrameHead, &'static str> {
-    let head = bytes.get(..FRAME_HEAD_BYTES).ok_or("its header is truncated")?;
+    let head = bytes.get(..FRAME_HEAD_BYTES).ok_or("the header is truncated")?;
     if crc32fast::hash(&head[..16]) != u32_at(head, 16) {
         return Err("header checksum mismatch");
     }
@@ -175,8 +175,8 @@ pub(super) fn io_error(act: &'static str, path: &Path) -> impl Fn(io::Error) -> 
     }
 }
 
-pub(super) fn damaged(path: &Path, at: usize, what: &'static str) -> Error {
-    Error::Damaged {
+pub(super) fn corrupt(path: &Path, at: usize, what: &'static str) -> Error {
+    Error::Corrupt {
         path: path.display().to_string(),
         at: at as u64,
         what,

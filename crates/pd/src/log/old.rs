@@ -10,7 +10,7 @@ use proto::ferrite_pd as record;
 use proto::ferrite_pd::LogBatch;
 
 use super::Error;
-use super::frame::{self, Frames, damaged, read_frame};
+use super::frame::{self, Frames, corrupt, read_frame};
 use crate::State;
 
 pub(super) const FORMAT: u32 = 1;
@@ -30,9 +30,9 @@ pub(super) fn read(log: (&Path, &[u8]), snapshot: Option<(&Path, &[u8])>) -> Res
             Some(next) => first == next,
         };
         if !follows {
-            return Err(damaged(path, frames.end, "preceding commands are missing"));
+            return Err(corrupt(path, frames.end, "preceding commands are missing"));
         }
-        let batch = LogBatch::decode(payload).map_err(|_| damaged(path, frames.end, "its commands cannot be read"))?;
+        let batch = LogBatch::decode(payload).map_err(|_| corrupt(path, frames.end, "a record cannot be decoded"))?;
         next = Some(first + batch.commands.len() as u64);
         for (index, command) in (first..).zip(batch.commands) {
             if index <= last {
@@ -40,20 +40,20 @@ pub(super) fn read(log: (&Path, &[u8]), snapshot: Option<(&Path, &[u8])>) -> Res
             }
             let command = command
                 .kind
-                .ok_or_else(|| damaged(path, frames.end, "it contains a command that this version does not support"))?;
+                .ok_or_else(|| corrupt(path, frames.end, "it contains a command that this version does not support"))?;
             // A refusal is a result like any other.
             let _outcome = state.apply(&command);
             last = index;
         }
     }
     if next.unwrap_or(1) <= snapshot_index {
-        return Err(damaged(path, frames.end, "it ends before the snapshot does"));
+        return Err(corrupt(path, frames.end, "the log ends before the snapshot's index"));
     }
     Ok((state, last))
 }
 
 fn read_snapshot(path: &Path, bytes: &[u8]) -> Result<(State, u64), Error> {
-    let (index, payload) = read_frame(&bytes[frame::HEAD_BYTES..]).map_err(|what| damaged(path, frame::HEAD_BYTES, what))?;
-    let state = record::State::decode(payload).map_err(|_| damaged(path, frame::HEAD_BYTES, "its state cannot be read"))?;
+    let (index, payload) = read_frame(&bytes[frame::HEAD_BYTES..]).map_err(|what| corrupt(path, frame::HEAD_BYTES, what))?;
+    let state = record::State::decode(payload).map_err(|_| corrupt(path, frame::HEAD_BYTES, "the snapshot cannot be decoded"))?;
     Ok((State::from_record(state), index))
 }

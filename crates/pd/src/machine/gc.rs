@@ -13,22 +13,8 @@ use crate::keyspaces;
 const PINS_MAX: usize = 16_384;
 const PIN_NAME_BYTES_MAX: usize = 512;
 
-/// How a request is served.
-enum Step {
-    Reply(Reply),
-    Propose(Command),
-}
-
 impl<T> Machine<T> {
-    pub(super) fn on_gc(&mut self, wall: WallTime, token: T, request: GcRequest, effects: &mut Effects<T>) {
-        match self.plan_gc(wall, request) {
-            Ok(Step::Propose(command)) => self.propose(command, Some(token), effects),
-            Ok(Step::Reply(reply)) => effects.reply.push((token, Ok(reply))),
-            Err(error) => effects.reply.push((token, Err(error))),
-        }
-    }
-
-    fn plan_gc(&self, wall: WallTime, request: GcRequest) -> Result<Step, Error> {
+    pub(super) fn plan_gc(&self, wall: WallTime, request: GcRequest) -> Result<Step, Error> {
         if !self.state.is_bootstrapped() {
             return Err(Error::NotBootstrapped);
         }

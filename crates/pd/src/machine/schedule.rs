@@ -95,8 +95,9 @@ impl<T> Machine<T> {
     pub(super) fn check_change(&self, now: MonoTime, change: &record::Schedule) -> Result<(), Error> {
         match &change.kind {
             Some(Kind::LoseStore(store)) if self.beats.liveness(now, StoreId(*store)) == Liveness::Up => {
-                let reason = "the store was heard of a moment ago: only one that is silent for 20 s can be lost; see `ferrite ctl store drain`";
-                Err(invalid_reason(reason.to_owned()))
+                Err(invalid_reason(format!(
+                    "store {store} sent a heartbeat in the last 20 s, so it cannot be removed as lost; use `ferrite ctl store drain`"
+                )))
             }
             Some(Kind::PutRule(rule)) => self.check_borders([&rule.start_key, &rule.end_key]),
             Some(Kind::RuleBatch(batch)) => batch.changes.iter().try_for_each(|change| match &change.kind {

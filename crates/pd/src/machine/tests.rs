@@ -81,9 +81,9 @@ impl Bench {
         }
     }
 
-    fn send(&mut self, request: Request) -> u64 {
+    fn send(&mut self, request: impl Into<Request>) -> u64 {
         self.tokens += 1;
-        self.step(vec![Event::Request(self.tokens, request)]);
+        self.step(vec![Event::Request(self.tokens, request.into())]);
         self.tokens
     }
 
@@ -92,13 +92,13 @@ impl Bench {
         Some(self.replies.remove(at).1)
     }
 
-    fn ask(&mut self, request: Request) -> Result<Reply, Error> {
+    fn ask(&mut self, request: impl Into<Request>) -> Result<Reply, Error> {
         let token = self.send(request);
         self.settle();
         self.take_reply(token).expect("every request is answered once all is durable")
     }
 
-    fn must_ask(&mut self, request: Request) -> Reply {
+    fn must_ask(&mut self, request: impl Into<Request>) -> Reply {
         self.ask(request).unwrap()
     }
 
@@ -117,21 +117,21 @@ impl Bench {
     }
 
     fn must_find(&mut self, lookup: Lookup) -> Option<RegionId> {
-        match self.must_ask(Request::Regions(vec![lookup])) {
+        match self.must_ask(ClusterRequest::Regions(vec![lookup])) {
             Reply::Regions(found) => found[0].as_ref().map(|info| info.id()),
             other => panic!("{other:?}"),
         }
     }
 
     fn must_store(&mut self, id: u64) -> StoreView {
-        match self.must_ask(Request::Store(StoreId(id))) {
+        match self.must_ask(ClusterRequest::Store(StoreId(id))) {
             Reply::Store(view) => *view,
             other => panic!("{other:?}"),
         }
     }
 
     fn beat(&mut self, info: RegionInfo) -> Result<Option<Operator>, Error> {
-        self.ask(Request::RegionHeartbeat(info)).map(|reply| match reply {
+        self.ask(ClusterRequest::RegionHeartbeat(info)).map(|reply| match reply {
             Reply::Operator(operator) => operator,
             other => panic!("{other:?}"),
         })
@@ -217,7 +217,7 @@ fn range(start: &'static [u8], end: &'static [u8]) -> KeyRange {
 
 fn scan(bench: &mut Bench, ranges: &[KeyRange], limit: Option<usize>, no_gaps: bool) -> Result<Vec<u64>, Error> {
     bench
-        .ask(Request::Scan {
+        .ask(ClusterRequest::Scan {
             ranges: ranges.to_vec(),
             limit,
             no_gaps,
@@ -252,7 +252,10 @@ fn a_new_member_makes_its_cluster_and_finds_itself_after_a_restart() {
 #[test]
 fn bootstrap_happens_once_and_fills_the_directory() {
     let mut bench = Bench::new();
-    assert_eq!(bench.ask(Request::Regions(vec![key(b"a")])), Err(Error::NotBootstrapped));
+    assert_eq!(
+        bench.ask(ClusterRequest::Regions(vec![key(b"a")])),
+        Err(Error::NotBootstrapped)
+    );
     assert_eq!(bench.ask(Request::PutStore(store(2))), Err(Error::NotBootstrapped));
     assert_eq!(bench.ask(gc::advance(None, Ts(1))), Err(Error::NotBootstrapped));
     assert_eq!(bench.must_ask(Request::IsBootstrapped), Reply::Bootstrapped(false));
@@ -262,7 +265,7 @@ fn bootstrap_happens_once_and_fills_the_directory() {
     assert_eq!(bench.take_reply(first), Some(Ok(Reply::Done)));
     assert_eq!(bench.take_reply(second), Some(Err(Error::AlreadyBootstrapped)));
     assert_eq!(bench.must_ask(Request::IsBootstrapped), Reply::Bootstrapped(true));
-    let Reply::Regions(found) = bench.must_ask(Request::Regions(vec![key(b"n")])) else {
+    let Reply::Regions(found) = bench.must_ask(ClusterRequest::Regions(vec![key(b"n")])) else {
         panic!("regions")
     };
     assert_eq!(
@@ -353,14 +356,14 @@ fn stores_keep_what_is_not_theirs_to_tell() {
         bench.ask(Request::PutStore(Store::default())),
         Err(Error::Invalid { .. })
     ));
-    let unknown = bench.ask(Request::Store(StoreId(9))).unwrap_err();
+    let unknown = bench.ask(ClusterRequest::Store(StoreId(9))).unwrap_err();
     assert_eq!(unknown.to_string(), "invalid store ID 9, not found");
     let stats = StoreStats {
         store_id: 9,
         ..StoreStats::default()
     };
     assert_eq!(
-        bench.ask(Request::StoreHeartbeat(stats)),
+        bench.ask(ClusterRequest::StoreHeartbeat(stats)),
         Err(Error::StoreNotFound { store: StoreId(9) })
     );
 }
@@ -378,7 +381,7 @@ fn a_tombstone_never_speaks_again() {
         ..StoreStats::default()
     };
     assert_eq!(
-        bench.ask(Request::StoreHeartbeat(stats)),
+        bench.ask(ClusterRequest::StoreHeartbeat(stats)),
         Err(Error::StoreTombstone { store: StoreId(1) })
     );
     let successor = Store { id: 4, ..store(1) };
@@ -397,7 +400,7 @@ fn silence_makes_a_store_disconnected_then_down() {
         capacity: 42,
         ..StoreStats::default()
     };
-    bench.must_ask(Request::StoreHeartbeat(stats.clone()));
+    bench.must_ask(ClusterRequest::StoreHeartbeat(stats.clone()));
     let view = bench.must_store(1);
     assert_eq!(
         (view.liveness, view.stats, view.store.last_heartbeat),
@@ -476,7 +479,7 @@ fn a_deposed_leader_is_not_believed() {
         bench.beat(heartbeat(region(11, b"m", b"", 1, &two), 6)),
         Err(Error::StaleRegion { .. })
     ));
-    let Reply::Regions(found) = bench.must_ask(Request::Regions(vec![key(b"n")])) else {
+    let Reply::Regions(found) = bench.must_ask(ClusterRequest::Regions(vec![key(b"n")])) else {
         panic!("regions")
     };
     assert_eq!(found[0].as_ref().unwrap().leader, peer(211, 2));
@@ -560,7 +563,7 @@ fn regions_are_brought_to_their_number_of_peers() {
     assert_eq!(bench.beat(info.clone()), Ok(None), "no other store");
     bench.must_ask(Request::PutStore(store(2)));
     assert_eq!(bench.beat(info.clone()), Ok(None), "it may be full");
-    bench.must_ask(Request::StoreHeartbeat(StoreStats {
+    bench.must_ask(ClusterRequest::StoreHeartbeat(StoreStats {
         store_id: 2,
         ..StoreStats::default()
     }));
@@ -607,7 +610,7 @@ fn leaders_should_report_once_a_new_store_has_told_of_itself() {
     let mut bench = Bench::bootstrapped();
     bench.must_ask(Request::PutStore(store(2)));
     let beat = |store_id, region_count| {
-        Request::StoreHeartbeat(StoreStats {
+        ClusterRequest::StoreHeartbeat(StoreStats {
             store_id,
             region_count,
             ..StoreStats::default()
@@ -629,13 +632,13 @@ fn leaders_should_report_once_a_new_store_has_told_of_itself() {
 fn a_peer_on_a_store_that_is_down_is_replaced_then_removed() {
     let mut bench = Bench::new();
     bench.must_ask(bootstrap(&[]));
-    bench.must_ask(Request::PutMaxPeerCount(2));
+    bench.must_ask(ClusterRequest::PutMaxPeerCount(2));
     for id in 2..=3 {
         bench.must_ask(Request::PutStore(store(id)));
     }
     bench.now = bench.now + Duration::from_secs(31 * 60);
     for id in [1, 3] {
-        bench.must_ask(Request::StoreHeartbeat(StoreStats {
+        bench.must_ask(ClusterRequest::StoreHeartbeat(StoreStats {
             store_id: id,
             ..StoreStats::default()
         }));
@@ -676,7 +679,7 @@ fn the_state_survives_its_record() {
     bench.must_tso(3);
     bench.must_alloc(7);
     bench.must_ask(Request::PutStore(store(2)));
-    bench.must_ask(Request::PutMaxPeerCount(5));
+    bench.must_ask(ClusterRequest::PutMaxPeerCount(5));
     bench.must_ask(gc::service(None, "feed", Ts(9), TTL_FOREVER));
     assert_eq!(State::from_record(bench.machine.state().to_record()), *bench.machine.state());
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::{MonoTime, RegionId, StoreId};
-use pd::{Lookup, MemberId, RegionInfo, Reply, Request};
+use pd::{ClusterRequest, Lookup, MemberId, RegionInfo, Reply, Request};
 use proto::metapb::RegionEpoch;
 use raftstore::peer::Report;
 use raftstore::store;
@@ -138,7 +138,7 @@ impl Link {
             Message::Report(report) => {
                 let epoch = raftstore::region::epoch(&report.region);
                 let what = What::Report(RegionId(report.region.id), epoch);
-                (what, Request::RegionHeartbeat(info(*report)))
+                (what, ClusterRequest::RegionHeartbeat(info(*report)).into())
             }
             message => {
                 let request = request(&message);
@@ -252,12 +252,12 @@ fn info(report: Report) -> RegionInfo {
 
 fn request(message: &Message) -> Request {
     match message {
-        Message::Locate { key } => Request::Regions(vec![Lookup::Key(key.clone())]),
-        Message::AskMembership(question) => Request::Regions(vec![Lookup::Id(RegionId(question.region_id))]),
-        Message::AskWitnesses(_) => Request::AllStores,
+        Message::Locate { key } => ClusterRequest::Regions(vec![Lookup::Key(key.clone())]).into(),
+        Message::AskMembership(question) => ClusterRequest::Regions(vec![Lookup::Id(RegionId(question.region_id))]).into(),
+        Message::AskWitnesses(_) => ClusterRequest::AllStores.into(),
         Message::AskTimestamp { .. } => Request::Tso { count: 1 },
         Message::AskIds { count, .. } => Request::AllocIds { count: *count },
-        Message::StoreBeat(stats) => Request::StoreHeartbeat((**stats).clone()),
+        Message::StoreBeat(stats) => ClusterRequest::StoreHeartbeat((**stats).clone()).into(),
         other => unreachable!("{} is not for the placement driver", other.name()),
     }
 }

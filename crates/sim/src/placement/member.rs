@@ -6,7 +6,7 @@ use base::{MonoTime, RegionId, WallTime};
 use pd::group::{self, Group, NumberedWrite};
 use pd::log::{LogEvent, ProposalId, Stored};
 use pd::machine::{self, Machine};
-use pd::{MemberId, Options, Reply, Request, State};
+use pd::{ClusterRequest, MemberId, Options, Reply, Request, State};
 use proto::ferrite_pd::command::Kind as Command;
 use proto::ferrite_pd::{GroupMessage, Member as Record};
 
@@ -110,7 +110,7 @@ impl Member {
             Message::Group(message) => self.step_group(now, wall, vec![group::Event::Message(message)], out),
             Message::Ask { id, request } => {
                 let region = match &request {
-                    Request::RegionHeartbeat(info) => Some(info.id()),
+                    Request::Cluster(ClusterRequest::RegionHeartbeat(info)) => Some(info.id()),
                     _ => None,
                 };
                 if region.is_some() {

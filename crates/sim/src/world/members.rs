@@ -2,7 +2,7 @@
 
 use base::{MonoTime, RegionId, StoreId};
 use bytes::Bytes;
-use pd::{Reply, Request, State, Want};
+use pd::{ClusterRequest, Reply, Request, State, Want};
 use proto::ferrite_pd::placement_rule::Role;
 use proto::ferrite_pd::schedule::Kind as Change;
 use proto::ferrite_pd::{PlacementRule, RuleName, Schedule, Scheduler, SchedulerSwitch};
@@ -85,13 +85,13 @@ impl World {
     }
 
     /// Asks the placement driver as somebody does who waits for nothing. None if nobody leads it; within, the answer if there is one at once.
-    pub fn ask_placement(&mut self, request: Request) -> Option<Option<Reply>> {
-        self.with_members(|members, now, _, out| members.ask_leader(now, request, out))
+    pub fn ask_placement(&mut self, request: impl Into<Request>) -> Option<Option<Reply>> {
+        self.with_members(|members, now, _, out| members.ask_leader(now, request.into(), out))
     }
 
     /// A region that is not as rules want it; none while the placement driver does not say that all are.
     pub fn misplaced(&mut self) -> Option<String> {
-        let request = Request::CheckRules {
+        let request = ClusterRequest::CheckRules {
             start: Bytes::new(),
             limit: usize::MAX,
         };
@@ -105,14 +105,14 @@ impl World {
     }
 
     /// Somebody asks the placement driver for something, and does not look what comes of it.
-    fn wish(&mut self, name: &'static str, request: Request) {
+    fn wish(&mut self, name: &'static str, request: ClusterRequest) {
         if self.ask_placement(request).is_some() {
             self.counts.add(name);
         }
     }
 
     fn change_schedule(&mut self, name: &'static str, kind: Change) {
-        self.wish(name, Request::Schedule(Schedule { kind: Some(kind) }));
+        self.wish(name, ClusterRequest::Schedule(Schedule { kind: Some(kind) }));
     }
 
     /// What people do with `ferrite ctl` and clients with their requests.
@@ -126,18 +126,18 @@ impl World {
             0 => {
                 let regions = self.region_ids().into_iter().collect();
                 let group = "sim".to_owned();
-                self.wish("wish_scatter", Request::Scatter { regions, group });
+                self.wish("wish_scatter", ClusterRequest::Scatter { regions, group });
             }
             1 => {
                 if let Some((_, borders)) = self.borders_within(region) {
                     let border = self.rng_faults.pick(&borders).clone();
-                    self.wish("wish_split", Request::SplitAt(vec![border]));
+                    self.wish("wish_split", ClusterRequest::SplitAt(vec![border]));
                 }
             }
-            2 => self.wish("wish_leader", Request::Want(region, Want::Leader(StoreId(store)))),
+            2 => self.wish("wish_leader", ClusterRequest::Want(region, Want::Leader(StoreId(store)))),
             3 => {
                 let want = Want::Move(StoreId(store), StoreId(other));
-                self.wish("wish_move", Request::Want(region, want));
+                self.wish("wish_move", ClusterRequest::Want(region, want));
             }
             4 => {
                 let scheduler = *self.rng_faults.pick(&SHUFFLERS);
@@ -150,7 +150,7 @@ impl World {
                 self.change_schedule("wish_rule", Change::PutRule(rule));
             }
             6 => self.change_schedule("wish_no_rule", drop_rule()),
-            _ => self.wish("wish_give_up", Request::GiveUp(region)),
+            _ => self.wish("wish_give_up", ClusterRequest::GiveUp(region)),
         }
     }
 
@@ -186,7 +186,7 @@ impl World {
         }
         let calm = SHUFFLERS.map(|one| switch(one, false)).into_iter();
         for kind in calm.chain(stores.into_iter().map(Change::AdmitLeaders)) {
-            self.ask_placement(Request::Schedule(Schedule { kind: Some(kind) }));
+            self.ask_placement(ClusterRequest::Schedule(Schedule { kind: Some(kind) }));
         }
         false
     }

@@ -161,7 +161,7 @@ fn a_flipped_bit_anywhere_refuses_the_start() {
             flipped[at] ^= 1 << (at % 8);
             fs::write(dir.path().join(name), &flipped).unwrap();
             let error = must_refuse(dir.path());
-            assert!(matches!(error, Error::Damaged { .. }), "byte {at} of {name}: {error}");
+            assert!(matches!(error, Error::Corrupt { .. }), "byte {at} of {name}: {error}");
         }
         fs::write(dir.path().join(name), &whole).unwrap();
     }
@@ -175,7 +175,7 @@ fn a_missing_write_is_damage() {
     for gone in 0..2 {
         let without = [&bytes[..ends[gone]], &bytes[ends[gone + 1]..]].concat();
         fs::write(dir.path().join("log"), &without).unwrap();
-        assert!(matches!(must_refuse(dir.path()), Error::Damaged { .. }), "write {gone}");
+        assert!(matches!(must_refuse(dir.path()), Error::Corrupt { .. }), "write {gone}");
     }
 }
 
@@ -186,7 +186,10 @@ fn a_missing_file_refuses_the_start() {
         three_writes(dir.path());
         fs::remove_file(dir.path().join(gone)).unwrap();
         let error = must_refuse(dir.path()).to_string();
-        assert!(error.ends_with(&format!("it is missing, but there is a {kept}")), "{error}");
+        assert!(
+            error.ends_with(&format!("the {gone} is missing, but a {kept} exists")),
+            "{error}"
+        );
     }
 }
 

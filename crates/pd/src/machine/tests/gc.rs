@@ -280,7 +280,7 @@ fn a_mixed_group_stores_only_what_the_previous_release_understands() {
     bench.must_ask(service(None, GC_WORKER, now, TTL_FOREVER));
     bench.age(None);
     let kind = Some(record::schedule::Kind::RuleBatch(Default::default()));
-    let error = bench.ask(Request::Schedule(record::Schedule { kind })).unwrap_err();
+    let error = bench.ask(ClusterRequest::Schedule(record::Schedule { kind })).unwrap_err();
     assert!(error.to_string().contains("upgraded"), "{error}");
 
     let state = bench.machine.state().to_record();

@@ -61,7 +61,7 @@ fn labels_decide_whether_regions_merge() {
     ] {
         let mut bench = Bench::bootstrapped();
         bench.machine.merge_after = Duration::from_secs(1);
-        bench.must_ask(Request::PutMaxPeerCount(1));
+        bench.must_ask(ClusterRequest::PutMaxPeerCount(1));
         for rule in rules.clone() {
             schedule(&mut bench, rule).unwrap();
         }

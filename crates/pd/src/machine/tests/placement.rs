@@ -24,7 +24,7 @@ pub(super) fn four_stores() -> (Bench, RegionInfo) {
 }
 
 pub(super) fn beat_of_store(bench: &mut Bench, store_id: u64, region_count: u32) {
-    bench.must_ask(Request::StoreHeartbeat(StoreStats {
+    bench.must_ask(ClusterRequest::StoreHeartbeat(StoreStats {
         store_id,
         region_count,
         ..StoreStats::default()
@@ -32,7 +32,7 @@ pub(super) fn beat_of_store(bench: &mut Bench, store_id: u64, region_count: u32)
 }
 
 pub(super) fn schedule(bench: &mut Bench, kind: Kind) -> Result<Reply, Error> {
-    bench.ask(Request::Schedule(Schedule { kind: Some(kind) }))
+    bench.ask(ClusterRequest::Schedule(Schedule { kind: Some(kind) }))
 }
 
 fn rule(id: &str, start: &'static str, end: &'static str, role: Role, count: u32) -> Kind {
@@ -48,14 +48,14 @@ fn rule(id: &str, start: &'static str, end: &'static str, role: Role, count: u32
 }
 
 fn order(bench: &mut Bench) -> Option<(Why, Progress)> {
-    match bench.must_ask(Request::OperatorOf(RegionId(10))) {
+    match bench.must_ask(ClusterRequest::OperatorOf(RegionId(10))) {
         Reply::OperatorOf(order) => order,
         other => panic!("{other:?}"),
     }
 }
 
 fn faults(bench: &mut Bench) -> Vec<String> {
-    let request = Request::CheckRules {
+    let request = ClusterRequest::CheckRules {
         start: Bytes::new(),
         limit: 100,
     };
@@ -204,8 +204,12 @@ fn leaders_report_once_a_new_store_speaks() {
 fn a_wish_is_told_until_it_is_done() {
     let (mut bench, mut info) = four_stores();
     assert_eq!(order(&mut bench), None);
-    assert!(bench.ask(Request::Want(RegionId(10), Want::Leader(StoreId(4)))).is_err());
-    bench.must_ask(Request::Want(RegionId(10), Want::Leader(StoreId(3))));
+    assert!(
+        bench
+            .ask(ClusterRequest::Want(RegionId(10), Want::Leader(StoreId(4))))
+            .is_err()
+    );
+    bench.must_ask(ClusterRequest::Want(RegionId(10), Want::Leader(StoreId(3))));
     assert_eq!(order(&mut bench), Some((Why::Wish, Progress::Runs)));
     let to = info.region.peers[2];
     for _ in 0..2 {
@@ -215,13 +219,13 @@ fn a_wish_is_told_until_it_is_done() {
     assert_eq!(bench.beat(info.clone()), Ok(None));
     assert_eq!(order(&mut bench), Some((Why::Wish, Progress::Done)));
 
-    bench.must_ask(Request::Want(RegionId(10), Want::Move(StoreId(1), StoreId(4))));
+    bench.must_ask(ClusterRequest::Want(RegionId(10), Want::Move(StoreId(1), StoreId(4))));
     assert!(matches!(bench.beat(info.clone()), Ok(Some(Operator::AddLearner(peer))) if peer.store_id == 4));
-    bench.must_ask(Request::GiveUp(RegionId(10)));
+    bench.must_ask(ClusterRequest::GiveUp(RegionId(10)));
     assert_eq!(order(&mut bench), Some((Why::Wish, Progress::GivenUp)));
     assert_eq!(bench.beat(info), Ok(None));
     assert!(
-        bench.ask(Request::GiveUp(RegionId(10))).is_err(),
+        bench.ask(ClusterRequest::GiveUp(RegionId(10))).is_err(),
         "there is no order any more"
     );
 }
@@ -231,9 +235,9 @@ fn a_wish_is_told_until_it_is_done() {
 fn a_store_that_is_about_to_stop_leads_no_more() {
     let (mut bench, mut info) = four_stores();
     let to = info.region.peers[2];
-    let wish = Request::Want(RegionId(10), Want::Leader(StoreId(3)));
+    let wish = ClusterRequest::Want(RegionId(10), Want::Leader(StoreId(3)));
     let beat = |is_busy| {
-        Request::StoreHeartbeat(StoreStats {
+        ClusterRequest::StoreHeartbeat(StoreStats {
             store_id: 3,
             region_count: 1,
             is_busy,
@@ -266,7 +270,7 @@ fn borders_that_clients_could_not_read_are_refused() {
             ..PlacementRule::default()
         })
     };
-    bench.must_ask(Request::SplitAt(vec!["m".into()]));
+    bench.must_ask(ClusterRequest::SplitAt(vec!["m".into()]));
     let mut second = store(2);
     second.labels.push(proto::metapb::StoreLabel {
         key: proto::API_LABEL.to_owned(),
@@ -279,7 +283,7 @@ fn borders_that_clients_could_not_read_are_refused() {
         ([encoded("m"), "m".into()].concat().into(), false),
     ] {
         assert_eq!(
-            bench.ask(Request::SplitAt(vec![border.clone()])).is_ok(),
+            bench.ask(ClusterRequest::SplitAt(vec![border.clone()])).is_ok(),
             is_good,
             "{border:?}"
         );
@@ -375,9 +379,9 @@ fn only_the_regions_that_are_meant_are_asked_for() {
     let (mut bench, _) = four_stores();
     let region = RegionId(10);
     for request in [
-        Request::SplitAt(vec!["m".into()]),
-        Request::Want(region, Want::Leader(StoreId(3))),
-        Request::Scatter {
+        ClusterRequest::SplitAt(vec!["m".into()]),
+        ClusterRequest::Want(region, Want::Leader(StoreId(3))),
+        ClusterRequest::Scatter {
             regions: vec![region],
             group: String::new(),
         },
@@ -396,7 +400,7 @@ fn regions_that_wait_for_their_turn_are_asked_soon() {
     let mut asked_after = |span: Duration| {
         bench.want_reports.clear();
         bench.now = bench.now + span;
-        bench.must_ask(Request::AllStores);
+        bench.must_ask(ClusterRequest::AllStores);
         bench.want_reports.len()
     };
     assert_eq!(asked_after(Duration::from_millis(400)), 0);

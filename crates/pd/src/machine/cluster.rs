@@ -1,0 +1,125 @@
+//! Serves the requests about stores, regions and scheduling.
+
+use super::*;
+use crate::regions::invalid_reason;
+
+impl<T> Machine<T> {
+    pub(super) fn on_cluster_request(
+        &mut self,
+        now: MonoTime,
+        wall: WallTime,
+        request: ClusterRequest,
+        effects: &mut Effects<T>,
+    ) -> Result<Step, Error> {
+        if !self.state.is_bootstrapped() {
+            return Err(Error::NotBootstrapped);
+        }
+        let reply = match request {
+            ClusterRequest::Store(id) => Reply::Store(Box::new(self.view(now, self.store(id)?))),
+            ClusterRequest::AllStores => Reply::Stores(self.state.stores.values().map(|store| self.view(now, store)).collect()),
+            ClusterRequest::StoreHeartbeat(stats) => {
+                let store = StoreId(stats.store_id);
+                let outcome = self.on_store_heartbeat(now, wall, stats);
+                self.after_store_heartbeat(now, store, effects);
+                outcome?
+            }
+            ClusterRequest::RegionHeartbeat(info) => self.on_region_heartbeat(now, wall, info)?,
+            ClusterRequest::Regions(lookups) => {
+                Reply::Regions(lookups.iter().map(|lookup| self.regions.get(lookup).cloned()).collect())
+            }
+            ClusterRequest::Scan { ranges, limit, no_gaps } => self.scan(&ranges, limit.unwrap_or(usize::MAX), no_gaps)?,
+            ClusterRequest::SplitAt(keys) => self.on_split_at(now, keys, effects)?,
+            ClusterRequest::Scatter { regions, group } => {
+                effects.want_reports.extend(regions.iter().copied().map(Wanted::Region));
+                self.on_scatter(now, &regions, &group)
+            }
+            ClusterRequest::Want(region, want) => {
+                effects.want_reports.push(Wanted::Region(region));
+                self.on_want(now, region, &want)?
+            }
+            ClusterRequest::GiveUp(region) => self.on_give_up(region)?,
+            ClusterRequest::Operators => self.standing_orders(now),
+            ClusterRequest::OperatorOf(region) => Reply::OperatorOf(self.order_of(region)),
+            ClusterRequest::Scheduling => self.scheduling(wall),
+            ClusterRequest::Schedule(change) => {
+                self.check_change(now, &change)?;
+                return Ok(Step::Propose(Command::Schedule(schedule::at(change, wall.seconds()))));
+            }
+            ClusterRequest::CheckRules { start, limit } => self.check_rules(now, &start, limit),
+            ClusterRequest::Hot { limit } => self.hot_report(limit),
+            ClusterRequest::MaxPeerCount => Reply::MaxPeerCount(self.state.max_peer_count),
+            ClusterRequest::PutMaxPeerCount(0) => return Err(invalid_reason("the replica count must be at least 1".to_owned())),
+            ClusterRequest::PutMaxPeerCount(max_peer_count) => {
+                let config = record::PutClusterConfig { max_peer_count };
+                return Ok(Step::Propose(Command::PutClusterConfig(config)));
+            }
+        };
+        Ok(Step::Reply(reply))
+    }
+
+    fn store(&self, id: StoreId) -> Result<&Store, Error> {
+        self.state.stores.get(&id).ok_or(Error::StoreNotFound { store: id })
+    }
+
+    /// Returns the store unless it is unknown or a tombstone.
+    pub(super) fn living_store(&self, id: StoreId) -> Result<&Store, Error> {
+        let store = self.store(id)?;
+        if is_tombstone(store) {
+            Err(Error::StoreTombstone { store: id })
+        } else {
+            Ok(store)
+        }
+    }
+
+    fn view(&self, now: MonoTime, store: &Store) -> StoreView {
+        self.beats.view(now, store, self.regions.load(StoreId(store.id)))
+    }
+
+    fn on_store_heartbeat(&mut self, now: MonoTime, wall: WallTime, stats: StoreStats) -> Result<Reply, Error> {
+        let store = StoreId(stats.store_id);
+        self.living_store(store)?;
+        // Regions may be waiting for a store that is new or was disconnected.
+        self.reports_due |= self.beats.liveness(now, store) != Liveness::Up;
+        let left = self.regions.take_left(store);
+        self.beats.put(now, wall, stats, self.regions.load(store), left);
+        self.fleet.outdate();
+        Ok(Reply::Done)
+    }
+
+    fn scan(&self, ranges: &[KeyRange], limit: usize, no_gaps: bool) -> Result<Reply, Error> {
+        check_ascending(ranges)?;
+        let mut found: Vec<Arc<RegionInfo>> = Vec::new();
+        for range in ranges {
+            let mut next = Some(&range.start); // first key not yet covered, if any is left
+            for info in self.regions.scan(range, usize::MAX) {
+                if found.len() >= limit {
+                    return Ok(Reply::Scanned(found));
+                }
+                if no_gaps && next.is_none_or(|next| info.region.start_key > *next) {
+                    return Err(Error::Gap);
+                }
+                next = Some(&info.region.end_key).filter(|end| !end.is_empty());
+                if found.last().is_none_or(|last| last.id() != info.id()) {
+                    found.push(info.clone());
+                }
+            }
+            let covered = next.is_none_or(|next| !range.end.is_empty() && *next >= range.end);
+            if no_gaps && !covered && found.len() < limit {
+                return Err(Error::Gap);
+            }
+        }
+        Ok(Reply::Scanned(found))
+    }
+}
+
+/// Ranges must be well formed, ascending and disjoint.
+fn check_ascending(ranges: &[KeyRange]) -> Result<(), Error> {
+    let is_empty = |range: &KeyRange| !range.end.is_empty() && range.start > range.end;
+    let overlaps = |pair: &[KeyRange]| pair[0].end.is_empty() || pair[0].end > pair[1].start;
+    if ranges.iter().any(is_empty) || ranges.windows(2).any(overlaps) {
+        return Err(Error::Invalid {
+            reason: "key ranges must be ascending and must not overlap".to_owned(),
+        });
+    }
+    Ok(())
+}
