@@ -65,6 +65,7 @@ pub mod state;
 pub mod stores;
 #[cfg(test)]
 mod testkit;
+pub mod tokens;
 pub mod tso;
 pub mod upgrade;
 pub mod wire;

@@ -106,6 +106,10 @@ pub enum ClusterRequest {
     },
     MaxPeerCount,
     PutMaxPeerCount(u32),
+    /// Returns the timestamp that a replication tool has published, or zero.
+    ExternalTs,
+    /// Publishes a timestamp, which must be greater than the current one.
+    SetExternalTs(Ts),
 }
 
 impl From<ClusterRequest> for Request {
@@ -213,6 +217,7 @@ pub enum Reply {
     /// Also the one that was made.
     Keyspaces(Vec<KeyspaceMeta>),
     MaxPeerCount(u32),
+    ExternalTs(Ts),
     SafePoints(proto::ferrite_raft::SafePoints),
     ServiceSafePoint(ServiceSafePoint),
     Advanced(Advanced),

@@ -235,6 +235,16 @@ fn is_name(name: &str) -> bool {
     !name.is_empty() && name.len() <= 128 && !name.contains('/')
 }
 
+/// Returns an error unless `id` can name a rule group.
+pub fn check_group_id(id: &str) -> Result<(), Error> {
+    match is_name(id) {
+        true => Ok(()),
+        false => Err(invalid_reason(format!(
+            "rule group id {id:?} must have 1 to 128 bytes and no `/`"
+        ))),
+    }
+}
+
 /// Errors unless a rule is well formed by itself.
 pub fn check(rule: &record::PlacementRule, rules: usize) -> Result<(), Error> {
     let valued = |constraint: &record::LabelConstraint| match constraint.op() {

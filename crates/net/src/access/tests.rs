@@ -86,6 +86,12 @@ fn certificates_get_only_their_roles() {
         (rpc("/pdpb.PD/x/PutStore"), "db"),
         (Request::get("/pd/api/v2/keyspaces").body(()).unwrap(), "app ops db"),
         (Request::post("/pd/api/v2/keyspaces").body(()).unwrap(), "ops db"),
+        (
+            Request::patch("/pd/api/v1/config/region-label/rules").body(()).unwrap(),
+            "ops db",
+        ),
+        (Request::delete("/pd/api/v1/config/rule/a/b").body(()).unwrap(), "ops db"),
+        (rpc("/resource_manager.ResourceManager/AddResourceGroup"), "ops db"),
         (Request::get("/debug/pprof/heap").body(()).unwrap(), "ops db"),
         (Request::get("/unassigned").body(()).unwrap(), "db"),
     ];

@@ -3,12 +3,9 @@
 //! Every member serves it, as etcd's do: pairs and leases are the leader's, to which `service::forward` passes requests on; watches and
 //! what concerns a member itself are answered where they are asked. What else etcd has answers UNIMPLEMENTED.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-
 use futures::StreamExt;
+use pd::Handle;
 use pd::etcd::{Answer, Ask};
-use pd::{Handle, Reply, Request};
 use proto::etcdserverpb::auth_server::{Auth, AuthServer};
 use proto::etcdserverpb::cluster_server::{Cluster, ClusterServer};
 use proto::etcdserverpb::kv_server::{Kv, KvServer};
@@ -21,9 +18,8 @@ use tonic::codegen::BoxStream;
 use tonic::{Request as Call, Response, Status, Streaming};
 
 mod error;
+pub(crate) mod local;
 mod watch;
-
-use crate::service;
 
 type Outcome<T> = Result<Response<T>, Status>;
 
@@ -34,14 +30,11 @@ const VERSION: &str = "3.5.0";
 #[derive(Clone)]
 struct Etcd {
     handle: Handle,
-    /// Tells questions apart that may have to be taken back.
-    questions: Arc<AtomicU64>,
 }
 
 /// `routes` with the services.
 pub fn add(routes: tonic::service::Routes, handle: Handle) -> tonic::service::Routes {
-    let questions = Arc::new(AtomicU64::new(1));
-    let service = Etcd { handle, questions };
+    let service = Etcd { handle };
     routes
         .add_service(KvServer::new(service.clone()))
         .add_service(LeaseServer::new(service.clone()))
@@ -72,11 +65,7 @@ fn mismatch(answer: Answer) -> ! {
 impl Etcd {
     /// Asks this member.
     async fn ask(&self, ask: Ask) -> Result<Answer, Status> {
-        match service::ask(&self.handle, Request::Etcd(ask)).await {
-            Ok(Reply::Etcd(answer)) => Ok(*answer),
-            Ok(other) => unreachable!("unexpected reply type: {other:?}"),
-            Err(refused) => Err(error::to_status(refused)),
-        }
+        local::ask(&self.handle, ask).await.map_err(error::to_status)
     }
 
     fn header(&self, revision: i64) -> Option<ResponseHeader> {
@@ -86,10 +75,6 @@ impl Etcd {
             revision,
             raft_term: self.handle.term(),
         })
-    }
-
-    fn next_question(&self) -> u64 {
-        self.questions.fetch_add(1, Ordering::Relaxed)
     }
 }
 

@@ -21,7 +21,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::BoxStream;
 use tonic::{Request as Call, Response, Status, Streaming};
 
-use super::{Etcd, Outcome, error};
+use super::{Etcd, Outcome, error, local};
 
 /// Answers that wait for a client to read them; each holds a megabyte of events, and the rest of the last one's revision.
 const ANSWERS_MAX: usize = 4;
@@ -231,7 +231,7 @@ impl Session {
     /// Has the store say what happens next in a watch.
     fn ask(&mut self, watch_id: i64) {
         let watch = self.watches.get_mut(&watch_id).expect("only watches that are there ask");
-        let asked = self.service.next_question();
+        let asked = local::next_watch_id();
         watch.question.id = asked;
         let (sender, receiver) = oneshot::channel();
         // Now, not when the answer is first looked for: it may be roused before that.

@@ -13,7 +13,7 @@ use proto::ferrite_pd::CreateKeyspace;
 use proto::keyspacepb::KeyspaceMeta;
 use serde_json::{Value, json};
 
-use super::{Page, ask, bad_request, number, parameters};
+use super::{Page, ask, bad_request, number, parameters, parse_body};
 use crate::service::keyspace::keyspaces;
 
 pub fn routes() -> Router<Handle> {
@@ -71,9 +71,8 @@ struct Wanted {
     config: Option<BTreeMap<String, String>>,
 }
 
-/// Whatever the type is that the body is said to be of, as `curl` does not know.
 async fn create(State(handle): State<Handle>, body: Bytes) -> Page {
-    let wanted: Wanted = serde_json::from_slice(&body).map_err(|error| bad_request(&error.to_string()))?;
+    let wanted: Wanted = parse_body(&body)?;
     let command = CreateKeyspace {
         name: wanted.name,
         id: wanted.id,

@@ -1,8 +1,7 @@
-//! The part of PD's HTTP API that reads: what its command line, dashboards, TiDB and people with `curl` ask for. `ferrite ctl` changes things,
-//! but for keyspaces, which may be made here too.
+//! PD's HTTP API, in the format of TiKV's PD. It can read everything, and can change keyspaces, placement rules and label rules.
 //!
-//! Answers have PD's form; a list of regions is walked page by page and sent as it is found, so that however many there are hold up neither the
-//! placement driver nor memory. Keys in a request are bytes, escaped as in any URL; those in an answer are hexadecimal.
+//! Region lists are streamed page by page, so their size affects neither PD's latency nor its memory. Keys in a URL are
+//! percent-encoded bytes, and keys in JSON are hexadecimal. The listener requires the admin role for every method that writes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,13 +18,17 @@ use net::addr::strip_scheme;
 use pd::{ClusterRequest, Handle, Reply, Request};
 use percent_encoding::percent_decode_str;
 use proto::ferrite_pd::Member;
+use serde::de::{Deserialize, DeserializeOwned, Deserializer};
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
 use crate::service::{self, CLUSTER_VERSION};
 
 mod keyspaces;
+mod labels;
+mod placement;
 mod regions;
+mod resolved_ts;
 mod scheduling;
 mod stores;
 #[cfg(test)]
@@ -46,10 +49,13 @@ pub fn routes(handle: Handle, commit: &'static str) -> Router {
         .route("/pd/api/v1/health", get(health))
         .route("/pd/api/v1/leader", get(leader))
         .route("/pd/api/v1/members", get(members))
+        .route("/pd/api/v1/min-resolved-ts", get(resolved_ts::min_resolved_ts))
         .route("/pd/api/v1/ping", get(|| async {}))
         .route("/pd/api/v1/status", get(move || async move { Json(status(started, commit)) }))
         .route("/pd/api/v1/version", get(version))
         .merge(keyspaces::routes())
+        .merge(labels::routes())
+        .merge(placement::routes())
         .merge(regions::routes())
         .merge(scheduling::routes())
         .merge(stores::routes())
@@ -97,6 +103,27 @@ fn number(parameters: &BTreeMap<&str, Bytes>, name: &str) -> Result<Option<i64>,
     number
         .map(Some)
         .ok_or_else(|| bad_request(&format!("{name} must be a number")))
+}
+
+/// Ignores the content type, which `curl` does not set to JSON.
+fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, Response> {
+    serde_json::from_slice(body).map_err(|error| bad_request(&error.to_string()))
+}
+
+/// Go encodes an empty list as `null`.
+fn null_as_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(deserializer: D) -> Result<T, D::Error> {
+    Option::deserialize(deserializer).map(Option::unwrap_or_default)
+}
+
+fn lower_hex(key: &[u8]) -> String {
+    key.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn of_hex(text: &[u8]) -> Result<Bytes, Response> {
+    let digits: Option<Vec<u32>> = text.iter().map(|digit| char::from(*digit).to_digit(16)).collect();
+    let digits = digits.filter(|digits| digits.len() % 2 == 0);
+    let digits = digits.ok_or_else(|| bad_request("keys must be hexadecimal"))?;
+    Ok(digits.chunks(2).map(|pair| (pair[0] * 16 + pair[1]) as u8).collect())
 }
 
 fn status(started: WallTime, commit: &str) -> Value {

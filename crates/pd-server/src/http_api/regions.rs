@@ -17,7 +17,7 @@ use pd::{ClusterRequest, Fault, Handle, KeyRange, Lookup, RegionInfo, Reply};
 use proto::metapb::{Peer, PeerRole, StoreState};
 use serde_json::{Value, json};
 
-use super::{Page, ask, bad_request, mismatch, number, parameters, refused, unescape};
+use super::{Page, ask, bad_request, mismatch, number, of_hex, parameters, refused, unescape};
 use crate::service;
 
 /// Regions that the placement driver looks up at a time.
@@ -76,13 +76,6 @@ fn peer(peer: &Peer) -> Value {
 /// Borders as PD prints them: upper case, without prefix.
 fn hex(key: &[u8]) -> String {
     key.iter().map(|byte| format!("{byte:02X}")).collect()
-}
-
-fn of_hex(text: &[u8]) -> Result<Bytes, Response> {
-    let digits: Option<Vec<u32>> = text.iter().map(|digit| char::from(*digit).to_digit(16)).collect();
-    let digits = digits.filter(|digits| digits.len() % 2 == 0);
-    let digits = digits.ok_or_else(|| bad_request("keys must be hexadecimal"))?;
-    Ok(digits.chunks(2).map(|pair| (pair[0] * 16 + pair[1]) as u8).collect())
 }
 
 /// Goes through the regions of a range, a page at a time.

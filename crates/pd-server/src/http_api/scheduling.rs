@@ -1,17 +1,15 @@
-//! Pages about how regions are spread: rules, schedulers, what is under way, what is busy, and what keeps old versions from collection.
+//! Endpoints for the scheduling configuration, operators, hot regions and GC safe points.
 
 use std::collections::BTreeMap;
 
-use axum::extract::{Path, State};
-use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
+use axum::extract::State;
+use axum::response::Response;
 use axum::routing::get;
 use axum::{Json, Router};
 use pd::hot::Rates;
 use pd::{ClusterRequest, Handle, Lookup, Reply};
-use proto::ferrite_pd::label_constraint::Op;
-use proto::ferrite_pd::placement_rule::Role;
-use proto::ferrite_pd::{LabelConstraint, PlacementRule, Scheduler, SchedulingAnswer};
+use proto::ferrite_pd::schedule::Kind;
+use proto::ferrite_pd::{Schedule, Scheduler, SchedulingAnswer};
 use serde_json::{Value, json};
 
 use super::{Page, ask, mismatch};
@@ -24,12 +22,7 @@ pub fn routes() -> Router<Handle> {
     Router::new()
         .route("/pd/api/v1/config", get(config))
         .route("/pd/api/v1/config/cluster-version", get(|| async { Json(CLUSTER_VERSION) }))
-        .route("/pd/api/v1/config/placement-rule", get(bundles))
-        .route("/pd/api/v1/config/placement-rule/{group}", get(bundle))
         .route("/pd/api/v1/config/replicate", get(replication))
-        .route("/pd/api/v1/config/rule/{group}/{id}", get(one_rule))
-        .route("/pd/api/v1/config/rules", get(rules))
-        .route("/pd/api/v1/config/rules/group/{group}", get(rules_of))
         .route("/pd/api/v1/gc/safepoint", get(safe_points))
         .route("/pd/api/v1/hotspot/regions/read", get(read_most))
         .route("/pd/api/v1/hotspot/regions/write", get(written_most))
@@ -37,7 +30,12 @@ pub fn routes() -> Router<Handle> {
         .route("/pd/api/v1/schedulers", get(schedulers))
 }
 
-async fn scheduling(handle: &Handle) -> Result<SchedulingAnswer, Response> {
+pub(super) async fn change_schedule(handle: &Handle, change: Kind) -> Page {
+    ask(handle, ClusterRequest::Schedule(Schedule { kind: Some(change) })).await?;
+    Ok(Json("The rules were updated.".into()))
+}
+
+pub(super) async fn scheduling(handle: &Handle) -> Result<SchedulingAnswer, Response> {
     match ask(handle, ClusterRequest::Scheduling).await? {
         Reply::Scheduling(answer) => Ok(*answer),
         other => mismatch(other),
@@ -97,70 +95,6 @@ async fn operators(State(handle): State<Handle>) -> Page {
         format!("{why} (region:{region}, since {age}s): {:?}", order.operator)
     };
     Ok(Json(standing.iter().map(text).collect()))
-}
-
-fn rule(rule: &PlacementRule) -> Value {
-    let hex = |key: &[u8]| -> String { key.iter().map(|byte| format!("{byte:02x}")).collect() };
-    let role = match rule.role() {
-        Role::Voter => "voter",
-        Role::Leader => "leader",
-        Role::Follower => "follower",
-        Role::Learner => "learner",
-    };
-    let constraint = |constraint: &LabelConstraint| {
-        let op = match constraint.op() {
-            Op::In => "in",
-            Op::NotIn => "notIn",
-            Op::Exists => "exists",
-            Op::NotExists => "notExists",
-        };
-        json!({ "key": constraint.key, "op": op, "values": constraint.values })
-    };
-    json!({
-        "group_id": rule.group,
-        "id": rule.id,
-        "index": rule.index,
-        "override": rule.overrides,
-        "start_key": hex(&rule.start_key),
-        "end_key": hex(&rule.end_key),
-        "role": role,
-        "is_witness": false,
-        "count": rule.count,
-        "label_constraints": rule.constraints.iter().map(constraint).collect::<Vec<_>>(),
-        "location_labels": rule.location_labels,
-    })
-}
-
-async fn rules(State(handle): State<Handle>) -> Page {
-    Ok(Json(scheduling(&handle).await?.rules.iter().map(rule).collect()))
-}
-
-async fn rules_of(State(handle): State<Handle>, Path(group): Path<String>) -> Page {
-    let rules = scheduling(&handle).await?.rules;
-    Ok(Json(rules.iter().filter(|rule| rule.group == group).map(rule).collect()))
-}
-
-async fn one_rule(State(handle): State<Handle>, Path((group, id)): Path<(String, String)>) -> Page {
-    let rules = scheduling(&handle).await?.rules;
-    let found = rules.iter().find(|rule| rule.group == group && rule.id == id);
-    let found = found.map(|found| Json(rule(found)));
-    found.ok_or_else(|| (StatusCode::NOT_FOUND, Json("rule not found")).into_response())
-}
-
-fn bundle_of(group: &str, rules: &[PlacementRule]) -> Value {
-    let own: Vec<Value> = rules.iter().filter(|rule| rule.group == group).map(rule).collect();
-    json!({ "group_id": group, "group_index": 0, "group_override": false, "rules": own })
-}
-
-/// All rules, by their groups.
-async fn bundles(State(handle): State<Handle>) -> Page {
-    let rules = scheduling(&handle).await?.rules;
-    let groups: std::collections::BTreeSet<&str> = rules.iter().map(|rule| &*rule.group).collect();
-    Ok(Json(groups.into_iter().map(|group| bundle_of(group, &rules)).collect()))
-}
-
-async fn bundle(State(handle): State<Handle>, Path(group): Path<String>) -> Page {
-    Ok(Json(bundle_of(&group, &scheduling(&handle).await?.rules)))
 }
 
 async fn read_most(State(handle): State<Handle>) -> Page {

@@ -10,12 +10,14 @@ use tower::ServiceExt;
 
 use super::*;
 
+mod rules;
+
 async fn get(routes: &Router, path: &str) -> (u16, Value) {
     answer(routes, Call::get(format!("/pd/api/v1/{path}")), "").await
 }
 
-async fn answer(routes: &Router, call: Builder, body: &'static str) -> (u16, Value) {
-    let call = call.body(Body::from(body)).expect("a request");
+async fn answer(routes: &Router, call: Builder, body: impl Into<Body>) -> (u16, Value) {
+    let call = call.body(body.into()).expect("a request");
     let answer = routes.clone().oneshot(call).await.expect("routes always answer");
     let code = answer.status().as_u16();
     let text = to_bytes(answer.into_body(), usize::MAX).await.expect("all of it");

@@ -1,9 +1,11 @@
 //! Builds the parts that many PD responses share.
 
+use pd::MemberId;
 use proto::metapb::Region;
-use proto::{keyspacepb, pdpb};
+use proto::pdpb::{GetMembersResponse, Member};
+use proto::{ferrite_pd, keyspacepb, pdpb};
 
-use super::Answer;
+use super::{Answer, CLUSTER_VERSION};
 
 /// One region found, in each of the forms in which answers have it. All have these fields; buckets are never kept.
 macro_rules! found {
@@ -25,6 +27,26 @@ pub(super) fn in_lists(regions: &[pdpb::Region]) -> (Vec<Region>, Vec<proto::met
         .iter()
         .map(|found| (found.region.clone().unwrap_or_default(), found.leader.unwrap_or_default()))
         .unzip()
+}
+
+pub(super) fn members(all: Vec<ferrite_pd::Member>, leader: Option<MemberId>) -> GetMembersResponse {
+    let member = |member: ferrite_pd::Member| Member {
+        name: member.name,
+        member_id: member.id,
+        peer_urls: member.peer_urls,
+        client_urls: member.client_urls,
+        binary_version: CLUSTER_VERSION.to_owned(),
+        ferrite_tso_frames: true,
+        ..Member::default()
+    };
+    let members: Vec<Member> = all.into_iter().map(member).collect();
+    let leader = leader.and_then(|leader| members.iter().find(|member| member.member_id == leader.0).cloned());
+    GetMembersResponse {
+        etcd_leader: leader.clone(),
+        leader,
+        members,
+        ..GetMembersResponse::default()
+    }
 }
 
 macro_rules! answers {
@@ -49,5 +71,6 @@ answers! {
     SplitAndScatterRegionsResponse, QueryRegionResponse, RegionHeartbeatResponse, ScanRegionsResponse, SetGcBarrierResponse, SetGlobalGcBarrierResponse,
     SplitRegionsResponse, StoreHeartbeatResponse,
     TsoResponse, UpdateGcSafePointResponse, UpdateServiceGcSafePointResponse,
+    GetExternalTimestampResponse, SetExternalTimestampResponse,
     GetAllGcSafePointV2Response, GetGcSafePointV2Response, UpdateGcSafePointV2Response, UpdateServiceSafePointV2Response,
 }

@@ -1,9 +1,8 @@
-//! The placement driver on the wire: `pdpb.PD`, `keyspacepb.Keyspace` and `grpc.health.v1` over a [`pd::Handle`].
+//! PD's gRPC services over a [`pd::Handle`]: `pdpb.PD`, keyspaces, the meta storage, resource groups and `grpc.health.v1`.
 //!
-//! Every answer begins with a header that names the cluster, and errors that clients must tell apart travel in it under an OK
-//! status. A member that does not lead answers who does, and all else with UNAVAILABLE, "not leader". A request for another cluster is
-//! refused, except the two with which clients begin. RPCs that are not here answer UNIMPLEMENTED, on which clients fall back: global
-//! configuration, states of keyspaces.
+//! A `pdpb` response starts with a header that names the cluster. Errors that clients must distinguish are in that header, under an
+//! OK status. A follower serves `GetMembers` and watches, and otherwise returns UNAVAILABLE with the text "not leader". A request for
+//! another cluster is rejected, except for the two with which clients start. Other RPCs return UNIMPLEMENTED.
 
 use std::sync::Arc;
 
@@ -11,8 +10,10 @@ use axum::Router;
 use base::ClusterId;
 use pd::{Handle, Reply, Request, Wanted};
 use proto::keyspacepb::keyspace_server::KeyspaceServer;
+use proto::meta_storagepb::meta_storage_server::MetaStorageServer;
 use proto::pdpb::pd_server::PdServer;
 use proto::pdpb::{self, RequestHeader, ResponseHeader};
+use proto::resource_manager::resource_manager_server::ResourceManagerServer;
 use tokio::sync::{broadcast, oneshot, watch};
 use tonic::{Response, Status};
 
@@ -21,13 +22,16 @@ pub(crate) mod error;
 mod fence;
 pub mod forward;
 mod gc;
+mod global_config;
 pub(crate) mod keyspace;
+mod meta_storage;
 mod orders;
+mod resource_groups;
 mod rpc;
 pub mod tso;
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 pub use gc::gc_states;
 
@@ -63,6 +67,8 @@ pub fn services(handle: Handle) -> tonic::service::Routes {
             true
         })
     }));
+    let meta_storage = MetaStorageServer::new(meta_storage::MetaStorageService(handle.clone()));
+    let resource_groups = ResourceManagerServer::new(resource_groups::ResourceGroups::new(handle.clone()));
     let service = PdService {
         handle,
         reports_wanted,
@@ -72,6 +78,8 @@ pub fn services(handle: Handle) -> tonic::service::Routes {
     let pd = PdServer::new(service.clone()).max_decoding_message_size(REQUEST_BYTES_MAX);
     tonic::service::Routes::new(pd)
         .add_service(KeyspaceServer::new(service))
+        .add_service(meta_storage)
+        .add_service(resource_groups)
         .add_service(health)
 }
 
@@ -161,9 +169,12 @@ fn check_leads(handle: &Handle) -> Result<(), Status> {
 
 /// The same, and unless the request is for this cluster.
 fn check_cluster(handle: &Handle, header: Option<RequestHeader>) -> Result<(), Status> {
-    let found = ClusterId(header.map_or(0, |header| header.cluster_id));
-    let wanted = handle.cluster();
     check_leads(handle)?;
+    check_cluster_id(handle, header.map_or(0, |header| header.cluster_id))
+}
+
+fn check_cluster_id(handle: &Handle, cluster_id: u64) -> Result<(), Status> {
+    let (found, wanted) = (ClusterId(cluster_id), handle.cluster());
     match found == wanted {
         true => Ok(()),
         false => Err(Status::failed_precondition(format!(

@@ -6,20 +6,20 @@ use std::sync::Arc;
 use base::{RegionId, StoreId, Ts};
 use futures::{StreamExt, stream};
 use pd::wire::{heartbeat_of_wire, operator_to_wire};
-use pd::{ClusterRequest, KeyRange, Lookup, MemberId, RegionInfo, Reply, Request, Wanted};
+use pd::{ClusterRequest, KeyRange, Lookup, RegionInfo, Reply, Request, Wanted};
+use proto::metapb;
 use proto::pdpb::pd_server::Pd;
 use proto::pdpb::*;
-use proto::{ferrite_pd, metapb};
 use tokio_stream::wrappers::BroadcastStream;
 use tokio_stream::wrappers::errors::BroadcastStreamRecvError;
 use tonic::codegen::BoxStream;
 use tonic::{Request as Call, Response, Status, Streaming};
 
-use super::convert::{found, in_lists};
+use super::convert::{found, in_lists, members};
 use super::gc::{gc_states, scope_of, scope_of_id};
 use super::orders::{operator_kind, operator_status, percentage};
 use super::tso::{self, timestamp};
-use super::{CLUSTER_VERSION, PdService, ask, error, gc};
+use super::{CLUSTER_VERSION, PdService, ask, error, gc, global_config};
 
 /// Requests of one stream that are worked on at once; answers keep their order. More wait in the stream's window.
 const STREAM_PIPELINE: usize = 32;
@@ -478,6 +478,30 @@ impl Pd for PdService {
         self.tell(gc_states(&self.handle).await.map(|states| gc::all_states(&states)))
     }
 
+    async fn get_external_timestamp(&self, call: Call<GetExternalTimestampRequest>) -> Outcome<GetExternalTimestampResponse> {
+        let fill = fill!(Reply::ExternalTs(ts) => GetExternalTimestampResponse { timestamp: ts.0, header: None });
+        self.answer(call.into_inner().header, ClusterRequest::ExternalTs, fill).await
+    }
+
+    async fn set_external_timestamp(&self, call: Call<SetExternalTimestampRequest>) -> Outcome<SetExternalTimestampResponse> {
+        let SetExternalTimestampRequest { header, timestamp } = call.into_inner();
+        self.check_cluster(header)?;
+        let outcome = self.set_external_ts(Ts(timestamp)).await;
+        self.tell(outcome.map(|()| SetExternalTimestampResponse::default()))
+    }
+
+    async fn store_global_config(&self, call: Call<StoreGlobalConfigRequest>) -> Outcome<StoreGlobalConfigResponse> {
+        global_config::store(&self.handle, call.into_inner()).await.map(Response::new)
+    }
+
+    async fn load_global_config(&self, call: Call<LoadGlobalConfigRequest>) -> Outcome<LoadGlobalConfigResponse> {
+        global_config::load(&self.handle, call.into_inner()).await.map(Response::new)
+    }
+
+    async fn watch_global_config(&self, call: Call<WatchGlobalConfigRequest>) -> Outcome<BoxStream<WatchGlobalConfigResponse>> {
+        global_config::watch(&self.handle, call.into_inner()).await.map(Response::new)
+    }
+
     /// Ids for the parts of a region that its leader is to divide.
     async fn ask_batch_split(&self, call: Call<AskBatchSplitRequest>) -> Outcome<AskBatchSplitResponse> {
         let AskBatchSplitRequest {
@@ -628,6 +652,16 @@ impl Pd for PdService {
 }
 
 impl PdService {
+    /// The external timestamp never decreases, so one from the future would block all later updates.
+    async fn set_external_ts(&self, ts: Ts) -> Result<(), pd::Error> {
+        let now = fill!(Reply::Timestamps { last, .. } => last)(ask(&self.handle, Request::Tso { count: 1 }).await?);
+        if ts > now {
+            let reason = format!("external timestamp {ts} is in the future: the current timestamp is {now}");
+            return Err(pd::Error::Invalid { reason });
+        }
+        ask(&self.handle, ClusterRequest::SetExternalTs(ts)).await.map(drop)
+    }
+
     async fn region(&self, header: Option<RequestHeader>, lookup: Lookup) -> Outcome<GetRegionResponse> {
         let told = fill!(Reply::Regions(mut infos) => match infos.pop().flatten() {
             Some(info) => found!(&info => GetRegionResponse),
@@ -710,26 +744,6 @@ impl PdService {
 /// How often a key's region is looked for that nobody holds, and how long between two looks: clients take none for an answer.
 const GAP_LOOKS: u32 = 10;
 const GAP_PAUSE: std::time::Duration = std::time::Duration::from_millis(20);
-
-fn members(all: Vec<ferrite_pd::Member>, leader: Option<MemberId>) -> GetMembersResponse {
-    let member = |member: ferrite_pd::Member| Member {
-        name: member.name,
-        member_id: member.id,
-        peer_urls: member.peer_urls,
-        client_urls: member.client_urls,
-        binary_version: CLUSTER_VERSION.to_owned(),
-        ferrite_tso_frames: true,
-        ..Member::default()
-    };
-    let members: Vec<Member> = all.into_iter().map(member).collect();
-    let leader = leader.and_then(|leader| members.iter().find(|member| member.member_id == leader.0).cloned());
-    GetMembersResponse {
-        etcd_leader: leader.clone(),
-        leader,
-        members,
-        ..GetMembersResponse::default()
-    }
-}
 
 fn regions(infos: &[Arc<RegionInfo>]) -> Vec<Region> {
     infos.iter().map(|info| found!(info => Region)).collect()

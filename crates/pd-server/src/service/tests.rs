@@ -20,8 +20,11 @@ use tonic::transport::Channel;
 
 use super::*;
 
+mod meta_storage;
+mod resource_groups;
 mod safe_points;
 mod scatter;
+mod settings;
 mod tso_frames;
 
 fn must_fail(header: Option<ResponseHeader>, kind: ErrorType) -> String {
@@ -30,6 +33,17 @@ fn must_fail(header: Option<ResponseHeader>, kind: ErrorType) -> String {
     let error = header.error.expect("an error");
     assert_eq!(error.r#type(), kind, "{}", error.message);
     error.message
+}
+
+/// Waits until the bootstrapped member accepts commands of the current feature level.
+pub(crate) async fn wait_for_feature_level(pd: &TestPd) {
+    let kind = Some(proto::ferrite_pd::schedule::Kind::LabelPatch(Default::default()));
+    let probe = pd::ClusterRequest::Schedule(proto::ferrite_pd::Schedule { kind });
+    let deadline = MonoTime::now() + std::time::Duration::from_secs(60);
+    while let Err(error) = ask(pd.pd.handle(), probe.clone()).await {
+        assert!(MonoTime::now() < deadline, "{error}");
+        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+    }
 }
 
 async fn must_start() -> (TestPd, PdClient<Channel>) {
@@ -503,13 +517,6 @@ async fn configuration_operators_and_unknown_rpcs() {
         .into_inner();
     must_be_ok(recovering.header);
     assert!(!recovering.marked);
-    let external = client
-        .set_external_timestamp(SetExternalTimestampRequest {
-            header: header(),
-            ..SetExternalTimestampRequest::default()
-        })
-        .await;
-    assert_eq!(external.unwrap_err().code(), Code::Unimplemented);
     let split = client
         .ask_batch_split(AskBatchSplitRequest {
             header: header(),

@@ -53,6 +53,8 @@ impl<T> Machine<T> {
                 let config = record::PutClusterConfig { max_peer_count };
                 return Ok(Step::Propose(Command::PutClusterConfig(config)));
             }
+            ClusterRequest::ExternalTs => Reply::ExternalTs(self.state.external_ts),
+            ClusterRequest::SetExternalTs(ts) => return Ok(Step::Propose(Command::SetExternalTs(ts.0))),
         };
         Ok(Step::Reply(reply))
     }

@@ -6,7 +6,7 @@ use prost::Message;
 use proto::ferrite_pd::rule_change::Kind as Change;
 use proto::ferrite_pd::{PlacementRule, RuleBatch, RuleGroup, RuleName};
 
-use super::{Groups, RuleSet, check, default_rule, is_name};
+use super::{Groups, RuleSet, check, check_group_id, default_rule};
 use crate::Error;
 use crate::regions::invalid_reason;
 
@@ -108,12 +108,7 @@ impl StoredRules {
     }
 
     fn put_group(&mut self, group: &RuleGroup) -> Result<(), Error> {
-        if !is_name(&group.id) {
-            return Err(invalid_reason(format!(
-                "rule group id {:?} must have 1 to 128 bytes and no `/`",
-                group.id
-            )));
-        }
+        check_group_id(&group.id)?;
         self.groups.remove(&group.id);
         if group.index != 0 || group.overrides {
             self.groups.insert(group.id.clone(), group.clone());

@@ -1,0 +1,193 @@
+//! Endpoints for region label rules ([`pd::labels`]). TiDB stores table attributes in them.
+
+use std::collections::BTreeSet;
+
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use base::WallTime;
+use bytes::Bytes;
+use pd::Handle;
+use pd::labels::LabelRules;
+use proto::ferrite_pd::schedule::Kind;
+use proto::ferrite_pd::{LabelPatch, LabelRange, LabelRule, RegionLabel};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::scheduling::{change_schedule, scheduling};
+use super::{Page, bad_request, lower_hex, null_as_default, of_hex, parse_body};
+
+const RULE_TYPE: &str = "key-range";
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RuleBody {
+    id: String,
+    index: i32,
+    #[serde(deserialize_with = "null_as_default")]
+    labels: Vec<LabelBody>,
+    rule_type: String,
+    #[serde(deserialize_with = "null_as_default")]
+    data: Vec<RangeBody>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct LabelBody {
+    key: String,
+    value: String,
+    ttl: String,
+}
+
+#[derive(Deserialize)]
+struct RangeBody {
+    start_key: String,
+    end_key: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct PatchBody {
+    #[serde(deserialize_with = "null_as_default")]
+    sets: Vec<RuleBody>,
+    #[serde(deserialize_with = "null_as_default")]
+    deletes: Vec<String>,
+}
+
+pub fn routes() -> Router<Handle> {
+    Router::new()
+        .route("/pd/api/v1/config/region-label/rule", post(set))
+        .route("/pd/api/v1/config/region-label/rule/{*id}", get(one).delete(delete))
+        .route("/pd/api/v1/config/region-label/rules", get(all).patch(patch))
+        .route("/pd/api/v1/config/region-label/rules/ids", get(by_ids))
+}
+
+async fn live_rules(handle: &Handle) -> Result<Vec<LabelRule>, Response> {
+    let stored = scheduling(handle).await?.scheduling.unwrap_or_default().label_rules;
+    Ok(LabelRules::new(stored).live(WallTime::now().seconds()).collect())
+}
+
+async fn all(State(handle): State<Handle>) -> Page {
+    Ok(Json(live_rules(&handle).await?.iter().map(rule_json).collect()))
+}
+
+/// The body of this GET request lists the ids. Unknown ids are ignored.
+async fn by_ids(State(handle): State<Handle>, body: Bytes) -> Page {
+    let ids: BTreeSet<String> = parse_body(&body)?;
+    let rules = live_rules(&handle).await?;
+    Ok(Json(
+        rules.iter().filter(|rule| ids.contains(&rule.id)).map(rule_json).collect(),
+    ))
+}
+
+async fn one(State(handle): State<Handle>, Path(id): Path<String>) -> Page {
+    let rules = live_rules(&handle).await?;
+    let found = rules.iter().find(|rule| rule.id == id).map(|rule| Json(rule_json(rule)));
+    found.ok_or_else(|| (StatusCode::NOT_FOUND, Json("label rule not found")).into_response())
+}
+
+async fn set(State(handle): State<Handle>, body: Bytes) -> Page {
+    apply(&handle, vec![parse_body(&body)?], Vec::new()).await
+}
+
+async fn delete(State(handle): State<Handle>, Path(id): Path<String>) -> Page {
+    apply(&handle, Vec::new(), vec![id]).await
+}
+
+async fn patch(State(handle): State<Handle>, body: Bytes) -> Page {
+    let PatchBody { sets, deletes } = parse_body(&body)?;
+    apply(&handle, sets, deletes).await
+}
+
+async fn apply(handle: &Handle, sets: Vec<RuleBody>, deletes: Vec<String>) -> Page {
+    let patch = LabelPatch {
+        sets: sets.into_iter().map(rule).collect::<Result<_, _>>()?,
+        deletes,
+        ..LabelPatch::default()
+    };
+    change_schedule(handle, Kind::LabelPatch(patch)).await
+}
+
+fn rule(body: RuleBody) -> Result<LabelRule, Response> {
+    if body.rule_type != RULE_TYPE {
+        return Err(bad_request(&format!(
+            "invalid rule_type {:?}: expected {RULE_TYPE}",
+            body.rule_type
+        )));
+    }
+    let label = |LabelBody { key, value, ttl }| {
+        let invalid = || bad_request(&format!("invalid ttl {ttl:?}: expected a duration such as 1h30m or 90s"));
+        Ok(RegionLabel {
+            key,
+            value,
+            ttl_seconds: ttl_seconds(&ttl).ok_or_else(invalid)?,
+            start_seconds: 0,
+        })
+    };
+    let range = |range: &RangeBody| {
+        Ok(LabelRange {
+            start_key: of_hex(range.start_key.as_bytes())?,
+            end_key: of_hex(range.end_key.as_bytes())?,
+        })
+    };
+    Ok(LabelRule {
+        id: body.id,
+        index: body.index,
+        labels: body.labels.into_iter().map(label).collect::<Result<_, Response>>()?,
+        ranges: body.data.iter().map(range).collect::<Result<_, Response>>()?,
+    })
+}
+
+/// Parses a duration in Go's format. The empty text gives zero, which means permanent, so all others are rounded up to at least 1 s.
+fn ttl_seconds(text: &str) -> Option<u64> {
+    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
+    let (mut rest, mut seconds) = (text, 0.0);
+    while !rest.is_empty() {
+        let (number, tail) = rest.split_at(rest.find(|c| !is_numeric(c))?);
+        let (unit, tail) = tail.split_at(tail.find(is_numeric).unwrap_or(tail.len()));
+        let scale = match unit {
+            "h" => 3600.0,
+            "m" => 60.0,
+            "s" => 1.0,
+            "ms" => 1e-3,
+            "us" | "µs" => 1e-6,
+            "ns" => 1e-9,
+            _ => return None,
+        };
+        seconds += number.parse::<f64>().ok()? * scale;
+        rest = tail;
+    }
+    Some((seconds.ceil() as u64).max(u64::from(!text.is_empty())))
+}
+
+fn rule_json(rule: &LabelRule) -> Value {
+    let label = |label: &RegionLabel| match label.ttl_seconds {
+        0 => json!({ "key": label.key, "value": label.value }),
+        ttl => json!({ "key": label.key, "value": label.value, "ttl": format!("{ttl}s") }),
+    };
+    let range = |range: &LabelRange| json!({ "start_key": lower_hex(&range.start_key), "end_key": lower_hex(&range.end_key) });
+    json!({
+        "id": rule.id,
+        "index": rule.index,
+        "labels": rule.labels.iter().map(label).collect::<Vec<_>>(),
+        "rule_type": RULE_TYPE,
+        "data": rule.ranges.iter().map(range).collect::<Vec<_>>(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ttls_are_go_durations() {
+        for (text, seconds) in [("", 0), ("0s", 1), ("1h5m0s", 3900), ("1.5s", 2), ("250µs", 1)] {
+            assert_eq!(ttl_seconds(text), Some(seconds), "{text}");
+        }
+        for text in ["5", "s", "-1s", "1d", "1..2s", "1s "] {
+            assert_eq!(ttl_seconds(text), None, "{text}");
+        }
+    }
+}
