@@ -37,7 +37,7 @@ impl Peer {
     pub(super) fn pace_applier(&mut self, now: MonoTime, fx: &mut Effects) {
         // Where all of the log is committed, no more may come.
         let is_busy = self.committed_index() < self.last_index();
-        let is_unread = self.node.raft.state == StateRole::Follower && self.reads.is_empty() && !self.destroyed;
+        let is_unread = self.node.raft.state == StateRole::Follower && self.reads.is_empty() && !self.is_destroyed();
         let backlog = &mut self.backlog;
         if backlog.tasks.is_empty() {
             (backlog.bytes, backlog.since) = (0, now);

@@ -85,7 +85,7 @@ impl Peer {
         }
         // Given up.
         if transfers && self.is_leader() && self.node.raft.lead_transferee.is_none() {
-            self.unheeded = Some(self.config.tick.0);
+            self.reporting.retry_after = Some(self.config.tick.0);
         }
         let campaigns = matches!(self.node.raft.state, StateRole::PreCandidate | StateRole::Candidate);
         if campaigns && was != (self.node.raft.state, self.node.raft.term) {
@@ -117,7 +117,7 @@ impl Peer {
     fn hand_over(&mut self) {
         let others = self.region.peers.iter().filter(|peer| peer.id != self.me.id);
         let voters = others.filter(|peer| peer.role() != PeerRole::Learner);
-        if let Some(next) = voters.max_by_key(|peer| (self.heard.get(&peer.id), peer.id)) {
+        if let Some(next) = voters.max_by_key(|peer| (self.remotes.last_contact.get(&peer.id), peer.id)) {
             self.node.raft.send_timeout_now(next.id);
         }
     }

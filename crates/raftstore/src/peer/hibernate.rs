@@ -91,7 +91,7 @@ impl Peer {
         self.node.raft.election_elapsed = 0;
         if self.is_leader() {
             // Nobody was asked to speak meanwhile: their silence counts from now.
-            self.heard.values_mut().for_each(|heard| *heard = now);
+            self.remotes.last_contact.values_mut().for_each(|heard| *heard = now);
             for (_, progress) in self.node.raft.mut_prs().iter_mut() {
                 progress.recent_active = true;
             }
@@ -197,13 +197,13 @@ impl Peer {
         let votes = region::peer_of(&self.region, self.peer_id()).is_some_and(|me| me.role() == PeerRole::Voter);
         self.is_leader()
             && votes
-            && self.published
+            && self.is_published
             && self.has_settled()
             && self.node.raft.lead_transferee.is_none()
-            && !self.generating
-            && self.merge_probe.is_none()
-            && self.unheeded.is_none()
-            && self.reported_lacking.is_empty()
+            && !self.snapshots.is_generating
+            && self.merge.probe.is_none()
+            && self.reporting.retry_after.is_none()
+            && self.reporting.lacking.is_empty()
             && self.lacking(now).next().is_none()
             && self.size.is_settled(&Limits::of(&self.config))
             && !self.wants_compaction()
@@ -220,12 +220,12 @@ impl Peer {
         let last = self.last_index();
         self.applied.index == last
             && self.committed_index() == last
-            && self.unpersisted.is_empty()
-            && self.proposals.is_empty()
+            && self.writes.pending.is_empty()
+            && self.proposals.pending.is_empty()
             && self.reads.is_empty()
-            && self.standing.is_none()
-            && self.incoming.is_none()
-            && !self.lacks_source
+            && self.merge.prepared.is_none()
+            && self.snapshots.incoming.is_none()
+            && !self.merge.lacks_source
     }
 
     /// What leader and followers tell each other about rest.

@@ -26,6 +26,28 @@ const REPEAT_TICKS: u64 = 2;
 /// A source that waits this many election timeouts for one of its peers gives up.
 const PATIENCE_ELECTIONS: u64 = 4;
 
+/// The peer's part in a merge, as the source or the target.
+#[derive(Default)]
+pub(super) struct Merge {
+    /// Source: a request that has not been proposed yet.
+    pub probe: Option<Probe>,
+    /// Source: the prepare has been applied, and the region serves no requests.
+    pub prepared: Option<Prepared>,
+    /// Target: the last proposal to commit or abandon a merge.
+    last_proposal: LogPosition,
+    /// Target: the source is no longer on this store, so only a Raft snapshot can bring its data.
+    pub lacks_source: bool,
+}
+
+impl Merge {
+    /// Records that a message arrived from `peer`.
+    pub fn on_response(&mut self, peer: u64) {
+        if let Some(probe) = &mut self.probe {
+            probe.waiting.remove(&peer);
+        }
+    }
+}
+
 /// A merge request whose followers have not all responded since it arrived.
 ///
 /// A source serves no requests from its prepare until every replica holds that entry. A follower on a store that has just stopped
@@ -38,14 +60,8 @@ pub(super) struct Probe {
     deadline_tick: u64,
 }
 
-impl Probe {
-    pub fn on_response(&mut self, peer: u64) {
-        self.waiting.remove(&peer);
-    }
-}
-
-/// A region that stands still, to be taken over.
-pub(super) struct Standing {
+/// A source region that waits for its target to commit the merge.
+pub(super) struct Prepared {
     merging: Merging,
     /// None: since before this start of the store.
     since: Option<MonoTime>,
@@ -56,9 +72,9 @@ pub(super) struct Standing {
     rollback: LogPosition,
 }
 
-impl Standing {
-    fn new(merging: Merging, since: Option<MonoTime>, left: bool) -> Standing {
-        Standing {
+impl Prepared {
+    fn new(merging: Merging, since: Option<MonoTime>, left: bool) -> Prepared {
+        Prepared {
             merging,
             since,
             left,
@@ -74,7 +90,7 @@ impl Peer {
             return fx.admin_answers.push((reply, Err(error)));
         }
         let peers = self.region.peers.iter().map(|peer| peer.id);
-        self.merge_probe = Some(Probe {
+        self.merge.probe = Some(Probe {
             epoch,
             target,
             reply,
@@ -86,9 +102,9 @@ impl Peer {
 
     /// Proposes the merge once every follower has responded, or rejects it after an election timeout.
     pub(super) fn maybe_finish_merge_probe(&mut self, now: MonoTime, fx: &mut Effects) {
-        let (ticks, is_leader) = (self.ticks, self.is_leader() && !self.destroyed);
+        let (ticks, is_leader) = (self.ticks, self.is_leader() && !self.is_destroyed());
         let is_finished = |probe: &mut Probe| probe.waiting.is_empty() || ticks >= probe.deadline_tick || !is_leader;
-        let Some(probe) = self.merge_probe.take_if(is_finished) else {
+        let Some(probe) = self.merge.probe.take_if(is_finished) else {
             return;
         };
         let proposed = if !is_leader {
@@ -108,7 +124,7 @@ impl Peer {
 
     fn check_merge(&self, epoch: RegionEpoch, target: &Region) -> Result<(), AdminError> {
         self.check_may_change()?;
-        if self.merge_probe.is_some() {
+        if self.merge.probe.is_some() {
             return Err(self.refused("another merge request is pending"));
         }
         merge::prepare(&self.region, epoch, target)?;
@@ -145,7 +161,7 @@ impl Peer {
         if !self.is_leader() {
             return Err(self.not_leader().into());
         }
-        match self.standing {
+        match self.merge.prepared {
             None => Ok(()),
             Some(_) => Err(self.refused("the region is merging")),
         }
@@ -153,17 +169,20 @@ impl Peer {
 
     /// What this region stands still for, and whether its target went on without it.
     pub fn merging(&self) -> Option<(&Merging, bool)> {
-        self.standing.as_ref().map(|standing| (&standing.merging, standing.left))
+        self.merge
+            .prepared
+            .as_ref()
+            .map(|prepared| (&prepared.merging, prepared.left))
     }
 
     /// Since when this region stands still, if it came to that since the store started.
     pub(crate) fn stands_since(&self) -> Option<MonoTime> {
-        self.standing.as_ref()?.since
+        self.merge.prepared.as_ref()?.since
     }
 
     /// Whether the region serves anybody.
-    pub(super) fn check_standing(&self) -> Result<(), Error> {
-        match self.standing {
+    pub(super) fn check_not_merging(&self) -> Result<(), Error> {
+        match self.merge.prepared {
             None => Ok(()),
             Some(_) => Err(Error::Merging {
                 region: self.region_id(),
@@ -173,13 +192,13 @@ impl Peer {
 
     /// What a restart found.
     pub(crate) fn recall_merging(&mut self, merging: Option<Merging>) {
-        self.standing = merging.map(|merging| Standing::new(merging, None, false));
+        self.merge.prepared = merging.map(|merging| Prepared::new(merging, None, false));
     }
 
     /// The target went on without this region.
     pub(crate) fn on_left(&mut self) {
-        if let Some(standing) = &mut self.standing {
-            standing.left = true;
+        if let Some(prepared) = &mut self.merge.prepared {
+            prepared.left = true;
         }
     }
 
@@ -189,7 +208,7 @@ impl Peer {
         self.on_range(region);
         match step {
             MergeStep::Prepared { merging, left } => {
-                self.standing = Some(Standing::new(merging, Some(now), left));
+                self.merge.prepared = Some(Prepared::new(merging, Some(now), left));
                 self.unpublish(fx);
                 self.ask_target(fx);
             }
@@ -198,9 +217,9 @@ impl Peer {
                 self.size.on_grown();
             }
             MergeStep::GivenUp => {}
-            MergeStep::RolledBack => self.standing = None,
+            MergeStep::RolledBack => self.merge.prepared = None,
         }
-        if self.is_leader() && !self.destroyed {
+        if self.is_leader() && !self.is_destroyed() {
             self.report(now, fx);
             if self.applied_in_term() {
                 self.publish(fx);
@@ -216,15 +235,15 @@ impl Peer {
     }
 
     pub(super) fn tick_merge(&mut self, now: MonoTime, fx: &mut Effects) {
-        if self.lacks_source && self.ticks.is_multiple_of(REPEAT_TICKS) {
+        if self.merge.lacks_source && self.ticks.is_multiple_of(REPEAT_TICKS) {
             self.ask_for_snapshot();
         }
-        let Some(standing) = &mut self.standing else { return };
-        standing.ticks += 1;
-        if !standing.ticks.is_multiple_of(REPEAT_TICKS) {
+        let Some(prepared) = &mut self.merge.prepared else { return };
+        prepared.ticks += 1;
+        if !prepared.ticks.is_multiple_of(REPEAT_TICKS) {
             return;
         }
-        match standing.left {
+        match prepared.left {
             true => self.go_on(now, fx),
             false => self.ask_target(fx),
         }
@@ -232,23 +251,23 @@ impl Peer {
 
     /// Lets the region go on, or tells the one who can.
     fn go_on(&mut self, now: MonoTime, fx: &mut Effects) {
-        let Some(standing) = &self.standing else { return };
+        let Some(prepared) = &self.merge.prepared else { return };
         if !self.is_leader() {
-            let message = self.message(Kind::WentOn, standing);
+            let message = self.message(Kind::WentOn, prepared);
             let leader = self.leader().filter(|leader| leader.id != self.me.id);
             fx.tell
                 .extend(leader.map(|leader| self.envelope(self.region.id, leader, message)));
             return;
         }
-        if !self.applied_in_term() || self.is_under_way(standing.rollback) {
+        if !self.applied_in_term() || self.is_under_way(prepared.rollback) {
             return;
         }
         let data = merge::encode_rollback(region::epoch(&self.region));
         if self.node.propose(Vec::new(), data).is_ok() {
             self.note_proposal(now, Vec::new(), None);
             let at = self.last_position();
-            if let Some(standing) = &mut self.standing {
-                standing.rollback = at;
+            if let Some(prepared) = &mut self.merge.prepared {
+                prepared.rollback = at;
             }
         }
     }
@@ -267,10 +286,15 @@ impl Peer {
 
     /// Asks the target to take this region over once all peers hold its log, or to give up when one of them does not come along.
     fn ask_target(&self, fx: &mut Effects) {
-        let Some(standing) = self.standing.as_ref().filter(|_| self.is_leader() && self.applied_in_term()) else {
+        let Some(prepared) = self
+            .merge
+            .prepared
+            .as_ref()
+            .filter(|_| self.is_leader() && self.applied_in_term())
+        else {
             return;
         };
-        let at = standing.merging.at.index;
+        let at = prepared.merging.at.index;
         let is_whole = self
             .node
             .raft
@@ -279,18 +303,18 @@ impl Peer {
             .all(|(&id, progress)| id == self.me.id || progress.matched >= at);
         let kind = if is_whole || planted::on(Bug::MergeWithoutAll) {
             Kind::Commit
-        } else if standing.ticks >= PATIENCE_ELECTIONS * u64::from(self.config.election_ticks) {
+        } else if prepared.ticks >= PATIENCE_ELECTIONS * u64::from(self.config.election_ticks) {
             Kind::GiveUp
         } else {
             return;
         };
-        let target = &standing.merging.target;
-        let tell = |peer: &metapb::Peer| self.envelope(target.id, *peer, self.message(kind, standing));
+        let target = &prepared.merging.target;
+        let tell = |peer: &metapb::Peer| self.envelope(target.id, *peer, self.message(kind, prepared));
         fx.tell.extend(target.peers.iter().map(tell));
     }
 
-    fn message(&self, kind: Kind, standing: &Standing) -> MergeMessage {
-        let Merging { target, at } = &standing.merging;
+    fn message(&self, kind: Kind, prepared: &Prepared) -> MergeMessage {
+        let Merging { target, at } = &prepared.merging;
         MergeMessage {
             kind: kind as i32,
             epoch: target.region_epoch,
@@ -321,12 +345,12 @@ impl Peer {
                 index: source.index,
                 term: source.term,
             };
-            let standing = self.standing.as_mut().filter(|standing| standing.merging.at == at);
-            standing.into_iter().for_each(|standing| standing.left = true);
+            let prepared = self.merge.prepared.as_mut().filter(|prepared| prepared.merging.at == at);
+            prepared.into_iter().for_each(|prepared| prepared.left = true);
             return;
         }
         // Asked again and again: what was proposed may not be applied yet.
-        if self.is_under_way(self.take_over) || self.check_may_change().is_err() || !self.applied_in_term() {
+        if self.is_under_way(self.merge.last_proposal) || self.check_may_change().is_err() || !self.applied_in_term() {
             return;
         }
         let Some(region) = &source.region else { return };
@@ -340,7 +364,7 @@ impl Peer {
         self.flush_writes(now, fx);
         if self.node.propose(context, data).is_ok() {
             self.note_proposal(now, Vec::new(), None);
-            self.take_over = self.last_position();
+            self.merge.last_proposal = self.last_position();
         }
     }
 
@@ -355,7 +379,7 @@ impl Peer {
 
     /// A region that this one is to take over is no more, here: only a raft snapshot brings its data.
     pub(super) fn on_source_gone(&mut self) {
-        self.lacks_source = true;
+        self.merge.lacks_source = true;
         self.ask_for_snapshot();
     }
 

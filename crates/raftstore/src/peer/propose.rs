@@ -1,18 +1,46 @@
 //! Writes and changes of membership, from request to raft entry.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use base::{MonoTime, PeerId};
 use engine::kv::{Context, Error, Modify, Reply};
 use proto::metapb::RegionEpoch;
 
-use super::{AdminReply, Effects, Peer, Proposal};
+use super::{AdminReply, Effects, Peer};
 use crate::command::{self, AdminError, ConfOne};
 use crate::region;
 
+/// The requests that wait for a log entry to commit.
+#[derive(Default)]
+pub(super) struct Proposals {
+    /// Writes that have not been proposed yet.
+    pub batch: Batch,
+    /// Proposed entries, in log order.
+    pub pending: VecDeque<Proposal>,
+    /// How long the last entry took from proposal to commit.
+    pub commit_time: Duration,
+}
+
+impl Proposals {
+    pub fn is_empty(&self) -> bool {
+        self.batch.is_empty() && self.pending.is_empty()
+    }
+}
+
+/// A proposed entry and the callers that wait for it.
+pub(super) struct Proposal {
+    pub index: u64,
+    pub term: u64,
+    /// When it was proposed. Its commit extends the lease from this time.
+    pub asked: MonoTime,
+    pub replies: Vec<Reply<()>>,
+    pub admin: Option<AdminReply>,
+}
+
 /// Writes that will share an entry. They were checked under one epoch and one leadership.
 #[derive(Default)]
-pub(super) struct Gather {
+pub(super) struct Batch {
     changes: Vec<Modify>,
     replies: Vec<Reply<()>>,
     bytes: usize,
@@ -20,7 +48,7 @@ pub(super) struct Gather {
     term: u64,
 }
 
-impl Gather {
+impl Batch {
     pub fn is_empty(&self) -> bool {
         self.replies.is_empty()
     }
@@ -53,13 +81,16 @@ impl Peer {
         let under = (region::epoch(&self.region), self.term());
         // Long ranges are told by an entry that holds nothing else.
         let is_alone = command::is_of_ranges(&changes);
-        if is_alone || self.gather.bytes + bytes > GATHER_BYTES || (self.gather.epoch, self.gather.term) != under {
+        if is_alone
+            || self.proposals.batch.bytes + bytes > GATHER_BYTES
+            || (self.proposals.batch.epoch, self.proposals.batch.term) != under
+        {
             self.flush_writes(now, fx);
         }
-        (self.gather.epoch, self.gather.term) = under;
-        self.gather.bytes += bytes;
-        self.gather.changes.extend(changes);
-        self.gather.replies.push(reply);
+        (self.proposals.batch.epoch, self.proposals.batch.term) = under;
+        self.proposals.batch.bytes += bytes;
+        self.proposals.batch.changes.extend(changes);
+        self.proposals.batch.replies.push(reply);
         if is_alone {
             self.flush_writes(now, fx);
         }
@@ -88,7 +119,7 @@ impl Peer {
         if !self.is_leader() {
             return Err(self.not_leader());
         }
-        self.check_standing()?;
+        self.check_not_merging()?;
         // A client that saw an older term by more than one speaks of a leadership long past.
         if ctx.term > 0 && self.term() > ctx.term + 1 {
             return Err(Error::StaleCommand);
@@ -111,24 +142,24 @@ impl Peer {
     /// dozen writes in it. Where writes are few or followers far, entries follow each other without waiting. There is no timer: if the commit is
     /// late, the region's next event ends the wait, a tick at the latest.
     fn is_about_to_commit(&self, now: MonoTime) -> bool {
-        self.proposals.back().is_some_and(|last| {
+        self.proposals.pending.back().is_some_and(|last| {
             let is_open = last.index > self.node.raft.raft_log.committed;
-            is_open && last.replies.len() > 1 && self.commit_time.max(now.since(last.asked)) < QUORUM_NEAR
+            is_open && last.replies.len() > 1 && self.proposals.commit_time.max(now.since(last.asked)) < QUORUM_NEAR
         })
     }
 
     /// Proposes what was gathered, as one entry.
     pub(super) fn flush_writes(&mut self, now: MonoTime, fx: &mut Effects) {
-        if self.gather.is_empty() {
+        if self.proposals.batch.is_empty() {
             return;
         }
-        let Gather {
+        let Batch {
             changes,
             replies,
             epoch,
             term,
             ..
-        } = std::mem::take(&mut self.gather);
+        } = std::mem::take(&mut self.proposals.batch);
         // The leadership under which they were checked may be over. The crate would forward them.
         if !self.is_leader() || self.term() != term {
             let error = self.not_leader();
@@ -150,7 +181,7 @@ impl Peer {
     /// Before what may commit the log up to `index`. If more follows, followers hear of that with it, or with its commit: a message of its
     /// own and the answer to it would be half of all that a busy region sends.
     pub(super) fn spare_commit_message(&mut self, index: u64) {
-        let is_followed = index < self.last_index() || !self.gather.is_empty();
+        let is_followed = index < self.last_index() || !self.proposals.batch.is_empty();
         self.node.skip_bcast_commit(is_followed);
     }
 
@@ -170,7 +201,7 @@ impl Peer {
 
     pub(super) fn note_proposal(&mut self, now: MonoTime, replies: Vec<Reply<()>>, admin: Option<AdminReply>) {
         let index = self.node.raft.raft_log.last_index();
-        self.proposals.push_back(Proposal {
+        self.proposals.pending.push_back(Proposal {
             index,
             term: self.term(),
             asked: now,
@@ -192,7 +223,7 @@ impl Peer {
         match self.propose_conf_change(epoch, changes) {
             Ok(()) => self.note_proposal(now, Vec::new(), Some(reply)),
             Err(error) => {
-                self.unheeded = Some(self.config.tick.0);
+                self.reporting.retry_after = Some(self.config.tick.0);
                 fx.admin_answers.push((reply, Err(error)));
             }
         }
@@ -231,7 +262,7 @@ impl Peer {
         self.flush_writes(now, fx);
         let outcome = self.transfer_leader(now, to);
         if outcome.is_err() {
-            self.unheeded = Some(self.config.election_timeout());
+            self.reporting.retry_after = Some(self.config.election_timeout());
         }
         fx.admin_answers.push((reply, outcome));
     }

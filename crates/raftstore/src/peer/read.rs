@@ -138,7 +138,7 @@ impl Peer {
                 region: self.region_id(),
             });
         }
-        self.check_standing()?;
+        self.check_not_merging()?;
         // Who brings the index asks no leader.
         if self.node.raft.leader_id == 0 && at.is_none() {
             return Err(Error::ReadIndexNotReady {
@@ -230,7 +230,7 @@ impl Peer {
             .partition(|round| round.index.is_some());
         // A confirmed index stays true whoever leads: those reads only wait for it to be applied.
         self.reads.rounds = confirmed;
-        let asked = if self.role == StateRole::Leader {
+        let asked = if self.observed.0 == StateRole::Leader {
             self.reads.new.len()
         } else {
             0

@@ -1,29 +1,63 @@
 //! What the crate wants done after a step, turned into effects, and what comes back of it.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
-use base::{MonoTime, PeerId};
-use bytes::Bytes;
+use base::MonoTime;
 use engine::kv::Error;
-use proto::metapb;
 use raft::eraftpb::{self, Entry, MessageType};
 use raft::{Ready, StateRole};
 
+use super::propose::Proposal;
 use super::read::Reads;
-use super::{Effects, Incoming, Peer, Proposal, RaftWrite};
+use super::{Effects, Lifecycle, Peer, RaftWrite};
 use crate::RaftMessage;
 use crate::apply::{Applied, ApplyTask, Change, Committed};
 use crate::planted::{self, Bug};
 use crate::region;
-use crate::snapshot::{Generated, Key};
+use crate::snapshot::Key;
 use crate::storage::{Fetch, LogPosition};
 
-/// A raft snapshot is kept for the peer that needs it for so many election timeouts.
-const UNSENT_ELECTIONS: u64 = 3;
+/// The Raft log writes that the peer has returned to the shell. Each has a number, derived from the `raft` crate's.
+pub(super) struct Writes {
+    /// The numbers of the writes that are not durable yet, oldest first.
+    pub pending: VecDeque<u64>,
+    /// The last write that changed the term or the vote.
+    last_with_term: u64,
+    /// Added to the crate's numbers, which start at 1. Completions can still arrive for earlier peers of the region on this
+    /// store, so a new peer starts above their numbers: at the time in nanoseconds.
+    base: u64,
+    last: u64,
+}
+
+impl Writes {
+    pub fn starting_after(base: u64) -> Writes {
+        Writes {
+            pending: VecDeque::new(),
+            last_with_term: 0,
+            base,
+            last: base,
+        }
+    }
+
+    /// Takes a number for a write that does not come from the crate. Only valid just before [`Writes::hand_over`].
+    pub fn reserve(&mut self) -> u64 {
+        self.last += 1;
+        self.last
+    }
+
+    /// Returns the state for a peer that replaces this one and waits for the same pending writes.
+    pub fn hand_over(&mut self) -> Writes {
+        Writes {
+            pending: std::mem::take(&mut self.pending),
+            ..Writes::starting_after(self.last)
+        }
+    }
+}
 
 impl Peer {
     pub(super) fn collect_ready(&mut self, now: MonoTime, fx: &mut Effects) {
-        while !self.destroyed && self.node.has_ready() {
+        while !self.is_destroyed() && self.node.has_ready() {
             let ready = self.node.ready();
             self.on_ready(now, ready, fx);
         }
@@ -32,8 +66,8 @@ impl Peer {
     }
 
     fn on_ready(&mut self, now: MonoTime, mut ready: Ready, fx: &mut Effects) {
-        let number = self.ready_base + ready.number();
-        self.ready_last = number;
+        let number = self.writes.base + ready.number();
+        self.writes.last = number;
         self.observe_role(now, fx);
         let mut write = RaftWrite {
             region: self.region_id(),
@@ -45,9 +79,14 @@ impl Peer {
             .hs()
             .is_some_and(|state| (before.term, before.vote) != (state.term, state.vote))
         {
-            self.new_term = number;
+            self.writes.last_with_term = number;
         }
-        let has_term = self.new_term < number && self.unpersisted.front().is_none_or(|&first| self.new_term < first);
+        let has_term = self.writes.last_with_term < number
+            && self
+                .writes
+                .pending
+                .front()
+                .is_none_or(|&first| self.writes.last_with_term < first);
         for message in ready.take_messages() {
             // A sole voter leads at once: after a crash it could lead the same term again, with other entries.
             let to = if has_term { &mut fx.send } else { &mut write.send_after };
@@ -78,18 +117,22 @@ impl Peer {
             };
             let conf_state = meta.get_conf_state().clone();
             self.node.mut_store().reset(position, conf_state);
-            let incoming = self.incoming.as_mut().filter(|incoming| incoming.position == position);
+            let incoming = self
+                .snapshots
+                .incoming
+                .as_mut()
+                .filter(|incoming| incoming.position == position);
             incoming.expect("raft restores only a snapshot that was admitted").ready = Some(write.ready);
-            self.log_bytes = 0;
+            self.compaction.log_bytes = 0;
             (write.reset, write.sync) = (true, true);
             // It does not tell whether it holds them.
-            for proposal in std::mem::take(&mut self.proposals) {
+            for proposal in std::mem::take(&mut self.proposals.pending) {
                 self.refuse_proposal(proposal, Error::Deadline, fx);
             }
         }
         let entries = ready.take_entries();
         if !entries.is_empty() {
-            self.log_bytes += entries
+            self.compaction.log_bytes += entries
                 .iter()
                 .map(|e| (e.data.len() + e.context.len() + 32) as u64)
                 .sum::<u64>();
@@ -110,23 +153,24 @@ impl Peer {
 
     /// Hands the write out; one that holds nothing and waits for nothing is done at once.
     pub(super) fn give_write(&mut self, write: RaftWrite, fx: &mut Effects) {
-        if write.sync || !self.unpersisted.is_empty() {
-            self.unpersisted.push_back(write.ready);
+        if write.sync || !self.writes.pending.is_empty() {
+            self.writes.pending.push_back(write.ready);
             return fx.writes.push(write);
         }
         fx.send.extend(write.send_after);
-        self.node.on_persist_ready(write.ready - self.ready_base);
+        self.node.on_persist_ready(write.ready - self.writes.base);
     }
 
     pub(super) fn on_persisted(&mut self, number: u64, fx: &mut Effects) {
-        while self.unpersisted.front().is_some_and(|&first| first <= number) {
-            self.unpersisted.pop_front();
+        while self.writes.pending.front().is_some_and(|&first| first <= number) {
+            self.writes.pending.pop_front();
         }
-        if number > self.ready_base {
+        if number > self.writes.base {
             self.spare_commit_message(self.last_index());
-            self.node.on_persist_ready(number - self.ready_base);
+            self.node.on_persist_ready(number - self.writes.base);
         }
         if let Some(incoming) = self
+            .snapshots
             .incoming
             .take_if(|incoming| incoming.ready.is_some_and(|ready| ready <= number))
         {
@@ -156,13 +200,13 @@ impl Peer {
             };
             // Terms never fall along a log: what was proposed in an earlier one and is not met by now never will be.
             let is_due = |proposal: &mut Proposal| proposal.index <= entry.index || proposal.term < entry.term;
-            while let Some(proposal) = self.proposals.pop_front_if(is_due) {
+            while let Some(proposal) = self.proposals.pending.pop_front_if(is_due) {
                 if (proposal.index, proposal.term) == (entry.index, entry.term) {
                     applied.replies = proposal.replies;
                     applied.admin = proposal.admin;
                     if leads && proposal.term == term {
                         self.lease.renew(proposal.asked);
-                        self.commit_time = now.since(proposal.asked);
+                        self.proposals.commit_time = now.since(proposal.asked);
                     }
                     break;
                 }
@@ -185,7 +229,7 @@ impl Peer {
 
     pub(super) fn observe_role(&mut self, now: MonoTime, fx: &mut Effects) {
         let (role, term) = (self.node.raft.state, self.node.raft.term);
-        if (role, term) == (self.role, self.term) {
+        if (role, term) == self.observed {
             return;
         }
         self.wake(now, fx);
@@ -194,28 +238,28 @@ impl Peer {
             self.lease.begin();
             // The entry with which a leader begins its term; a lease may count from now once it is committed.
             self.note_proposal(now, Vec::new(), None);
-            self.heard = self.node.raft.prs().iter().map(|(&id, _)| (id, now)).collect();
+            self.remotes.last_contact = self.node.raft.prs().iter().map(|(&id, _)| (id, now)).collect();
             self.report(now, fx);
         } else {
             self.lease.revoke();
             self.unpublish(fx);
-            if self.role == StateRole::Leader {
+            if self.observed.0 == StateRole::Leader {
                 self.drop_generated();
             }
         }
-        (self.role, self.term) = (role, term);
+        self.observed = (role, term);
     }
 
     pub(super) fn unpublish(&mut self, fx: &mut Effects) {
-        if std::mem::take(&mut self.published) {
+        if std::mem::take(&mut self.is_published) {
             fx.publish = Some(None);
         }
     }
 
     /// Lends reads to other threads once this leader applied an entry of its term, and again when the region changes.
     pub(super) fn publish(&mut self, fx: &mut Effects) {
-        if self.is_leader() && self.applied_in_term() && self.standing.is_none() {
-            self.published = true;
+        if self.is_leader() && self.applied_in_term() && self.merge.prepared.is_none() {
+            self.is_published = true;
             fx.publish = Some(Some(crate::delegate::Delegate {
                 region: self.region.clone(),
                 siblings: self.siblings.clone(),
@@ -235,9 +279,9 @@ impl Peer {
             let conf_state = region::conf_state(&region);
             self.region = Arc::new(region);
             self.siblings = Arc::default();
-            (self.standing, self.lacks_source) = (None, false);
+            (self.merge.prepared, self.merge.lacks_source) = (None, false);
             // It took the place of all that waited to be applied, maybe of the making of another.
-            self.generating = false;
+            self.snapshots.is_generating = false;
             self.node.mut_store().set_conf_state(conf_state);
         }
         self.size.on_put(applied.put_bytes, applied.put_keys);
@@ -281,7 +325,7 @@ impl Peer {
         );
         let first_of_term = applied.position.term == self.term() && self.applied.term != self.term();
         self.applied = applied.position;
-        if self.destroyed {
+        if self.is_destroyed() {
             return;
         }
         self.node.advance_apply_to(self.applied.index);
@@ -302,8 +346,7 @@ impl Peer {
 
     fn on_membership_changed(&mut self, now: MonoTime, fx: &mut Effects) {
         self.drop_generated();
-        self.known
-            .retain(|id, _| region::peer_of(&self.region, PeerId(*id)).is_none());
+        self.remotes.on_membership_changed(&self.region);
         match region::peer_of(&self.region, self.peer_id()) {
             None => self.destroy(fx),
             Some(me) => {
@@ -318,7 +361,10 @@ impl Peer {
 
     /// Ends this peer: everybody who waits is answered. Whether their entries are applied elsewhere is not known.
     pub fn destroy(&mut self, fx: &mut Effects) {
-        self.destroyed = true;
+        if let Lifecycle::Recovering(reply) = std::mem::replace(&mut self.lifecycle, Lifecycle::Destroyed) {
+            let region = self.region_id();
+            fx.admin_answers.push((reply, Err(Error::RegionNotFound { region }.into())));
+        }
         self.lease.revoke();
         self.unpublish(fx);
         self.refuse_all(Error::Deadline, fx);
@@ -327,102 +373,16 @@ impl Peer {
 
     /// Answers everybody who waits: what was proposed with this error, what was not by that the region is gone.
     pub(super) fn refuse_all(&mut self, error: Error, fx: &mut Effects) {
-        for proposal in std::mem::take(&mut self.proposals) {
+        for proposal in std::mem::take(&mut self.proposals.pending) {
             self.refuse_proposal(proposal, error.clone(), fx);
         }
         let gone = Error::RegionNotFound {
             region: self.region_id(),
         };
-        let gathered = std::mem::take(&mut self.gather).into_replies();
+        let gathered = std::mem::take(&mut self.proposals.batch).into_replies();
         fx.answers
             .extend(gathered.into_iter().map(|reply| (reply, Err(gone.clone()))));
         self.refuse_all_reads(&gone, fx);
-    }
-
-    /// Takes in a raft snapshot's message if it fits; its file is on this store already.
-    pub(super) fn admit_snapshot(&mut self, message: &mut RaftMessage) -> bool {
-        let Some(meta) = message.snapshot.as_mut() else { return false };
-        let Some(mut region) = meta.region.take() else { return false };
-        // Keys of a message hold on to all of it.
-        for key in [&mut region.start_key, &mut region.end_key] {
-            *key = Bytes::copy_from_slice(key);
-        }
-        let is_member = region::peer_of(&region, self.peer_id()).is_some();
-        // One is on its way into place, or raft has just taken it.
-        let is_taken = self.node.raft.raft_log.unstable.snapshot.is_some();
-        let installing = is_taken || self.incoming.as_ref().is_some_and(|incoming| incoming.ready.is_some());
-        if region.id != self.region.id || !is_member || installing || meta.index <= self.applied.index {
-            return false;
-        }
-        let position = LogPosition {
-            index: meta.index,
-            term: meta.term,
-        };
-        self.incoming = Some(Incoming {
-            position,
-            region,
-            ready: None,
-        });
-        true
-    }
-
-    /// One that came will not be put in place. Another that is about to be keeps its range, and its file, which may be the same.
-    pub(super) fn refuse_snapshot(&self, position: LogPosition, fx: &mut Effects) {
-        let kept = match &self.incoming {
-            Some(incoming) => Some(incoming.position),
-            None => self.is_installing().then(|| self.node.store().truncated()),
-        };
-        fx.snapshot_refused |= kept.is_none();
-        if kept != Some(position) {
-            fx.snapshots_unwanted.push(position);
-        }
-    }
-
-    /// Forgets a raft snapshot that was admitted if raft does not take it, as one of an older term; whether it did.
-    pub(super) fn forget_unwanted_snapshot(&mut self) -> bool {
-        let is_taken = self.node.raft.raft_log.unstable.snapshot.is_some();
-        let unwanted = self.incoming.take_if(|incoming| incoming.ready.is_none() && !is_taken);
-        unwanted.is_some()
-    }
-
-    pub(super) fn on_generated(&mut self, generated: Option<Generated>) {
-        self.generating = false;
-        // A snapshot of another membership may not list the peer that needs it, which then refuses it for ever.
-        let is_current = |generated: &Generated| region::epoch(&generated.region) == region::epoch(&self.region);
-        // Nor does one tell that the region stands still.
-        let Some(generated) = generated.filter(|generated| is_current(generated) && self.standing.is_none()) else {
-            return;
-        };
-        let mut snapshot = eraftpb::Snapshot::default();
-        let meta = snapshot.mut_metadata();
-        (meta.index, meta.term) = (generated.key.position.index, generated.key.position.term);
-        meta.set_conf_state(region::conf_state(&generated.region));
-        self.node.mut_store().put_snapshot(snapshot);
-        (self.generated, self.generated_at) = (Some(generated), self.ticks);
-        // Peers that waited for it are asked again with the next heartbeat's answer.
-    }
-
-    /// The raft snapshot at hand is not to be sent any more; raft asks for another one when it needs it.
-    pub(super) fn drop_generated(&mut self) {
-        self.generated = None;
-        self.node.mut_store().drop_snapshot();
-    }
-
-    pub(super) fn on_snapshot_sent(&mut self, to: PeerId, ok: bool) {
-        let status = match ok {
-            true => raft::SnapshotStatus::Finish,
-            false => raft::SnapshotStatus::Failure,
-        };
-        self.node.report_snapshot(to.0, status);
-        self.drop_generated();
-    }
-
-    /// Nobody may ever come for it, as when the peer that needed it is away, and the engine keeps all that it holds.
-    pub(super) fn tick_generated(&mut self) {
-        let patience = UNSENT_ELECTIONS * u64::from(self.config.election_ticks);
-        if self.generated.is_some() && self.ticks >= self.generated_at + patience {
-            self.drop_generated();
-        }
     }
 
     pub(super) fn on_fetched(&mut self, fetch: Fetch, entries: Vec<Entry>) {
@@ -433,16 +393,18 @@ impl Peer {
     fn collect_wanted(&mut self, fx: &mut Effects) {
         let wanted = self.node.mut_store().take_wanted();
         fx.fetch.extend(wanted.fetches);
-        let may_generate = !self.generating && self.standing.is_none();
+        let may_generate = !self.snapshots.is_generating && self.merge.prepared.is_none();
         if wanted.snapshot.is_some() && may_generate && self.is_leader() && self.is_initialized() {
-            self.generating = true;
+            self.snapshots.is_generating = true;
             fx.apply.push(ApplyTask::Generate);
         }
     }
 
     /// Puts raft's message on its way, with what the receiver must know of the region.
     fn send(&mut self, mut message: eraftpb::Message, to: &mut Vec<RaftMessage>, snapshots: &mut Vec<RaftMessage>) {
-        let Some(peer) = self.address(message.to) else { return };
+        let Some(peer) = self.remotes.find(&self.region, message.to) else {
+            return;
+        };
         if message.msg_type == MessageType::MsgReadIndexResp {
             Reads::unnumber(&mut message.entries[0].data);
         }
@@ -463,20 +425,19 @@ impl Peer {
             index: meta.index,
             term: meta.term,
         };
-        if let Some(generated) = self.generated.as_ref().filter(|generated| generated.key.position == position) {
+        if let Some(generated) = self
+            .snapshots
+            .generated
+            .as_ref()
+            .filter(|generated| generated.key.position == position)
+        {
             meta.region = Some(generated.region.clone());
-            self.restored.insert(peer.id);
+            self.snapshots.catching_up.insert(peer.id);
             return snapshots.push(wire);
         }
         // Its data is gone. The crate waits for the end of every snapshot it gave out, and sends nothing else meanwhile.
         let to = wire.to.as_ref().map_or(0, |peer| peer.id);
         self.node.report_snapshot(to, raft::SnapshotStatus::Failure);
-    }
-
-    fn address(&self, id: u64) -> Option<metapb::Peer> {
-        region::peer_of(&self.region, PeerId(id))
-            .or_else(|| self.known.get(&id))
-            .cloned()
     }
 }
 

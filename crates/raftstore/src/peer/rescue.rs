@@ -8,7 +8,7 @@ use proto::metapb::{Region, RegionEpoch};
 use raft::eraftpb::HardState;
 use raft::{GetEntriesContext, INVALID_ID};
 
-use super::{AdminReply, Effects, Peer, RaftWrite, Start};
+use super::{AdminReply, Effects, Lifecycle, Peer, RaftWrite, Start};
 use crate::apply::ApplyTask;
 use crate::command::AdminError;
 use crate::log::Found;
@@ -25,7 +25,7 @@ impl Peer {
         match done {
             Ok(None) => fx.admin_answers.push((reply, Ok(()))),
             Ok(Some(region)) => {
-                self.rescue = Some(reply);
+                self.lifecycle = Lifecycle::Recovering(reply);
                 fx.apply.push(ApplyTask::OnlyVoter { region });
             }
             Err(refused) => fx.admin_answers.push((reply, Err(refused))),
@@ -42,10 +42,10 @@ impl Peer {
         if self.is_leader() || self.node.raft.leader_id != INVALID_ID {
             return self.no_rescue("the region has a leader, as far as this store knows");
         }
-        if !self.is_initialized() || self.is_installing() || self.incoming.is_some() {
+        if !self.is_initialized() || self.is_installing() || self.snapshots.incoming.is_some() {
             return self.no_rescue("this store's replica is waiting for a raft snapshot");
         }
-        if self.rescue.is_some() || !self.unpersisted.is_empty() {
+        if matches!(self.lifecycle, Lifecycle::Recovering(_)) || !self.writes.pending.is_empty() {
             return self.no_rescue("a write is in progress: try again");
         }
         Ok(())
@@ -68,7 +68,7 @@ impl Peer {
         if self.applied.index != self.last_index() {
             return self.no_rescue("its log is not applied yet: try again");
         }
-        if self.standing.is_some() && !rolls_back {
+        if self.merge.prepared.is_some() && !rolls_back {
             return self.no_rescue("it is merging: recover its target region first");
         }
         match region::peer_of(&self.region, self.peer_id()) {
@@ -100,13 +100,13 @@ impl Peer {
             is_new: false,
         };
         let mut next = Peer::new(self.config.clone(), start);
-        let number = self.ready_last + 1;
-        (next.ready_base, next.ready_last) = (number, number);
-        next.unpersisted = std::mem::take(&mut self.unpersisted);
-        (next.log_bytes, next.size) = (self.log_bytes, std::mem::take(&mut self.size));
+        let number = self.writes.reserve();
+        next.writes = self.writes.hand_over();
+        (next.compaction.log_bytes, next.size) = (self.compaction.log_bytes, std::mem::take(&mut self.size));
         self.refuse_all(Error::Deadline, fx);
-        fx.admin_answers.extend(self.rescue.take().map(|reply| (reply, Ok(()))));
-        *self = next;
+        if let Lifecycle::Recovering(reply) = std::mem::replace(self, next).lifecycle {
+            fx.admin_answers.push((reply, Ok(())));
+        }
         fx.region_changed = Some(Arc::clone(&self.region));
         let write = RaftWrite {
             region: self.region_id(),

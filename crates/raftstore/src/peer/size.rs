@@ -87,7 +87,7 @@ impl Peer {
     pub(super) fn tick_size(&mut self, fx: &mut Effects) {
         let limits = Limits::of(&self.config);
         let size = &mut self.size;
-        if !self.published || size.measuring || !self.ticks.is_multiple_of(LOOK_TICKS) || self.ticks < size.next_walk {
+        if !self.is_published || size.measuring || !self.ticks.is_multiple_of(LOOK_TICKS) || self.ticks < size.next_walk {
             return;
         }
         if size.wants_walk(&limits) {

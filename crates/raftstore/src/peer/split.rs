@@ -55,7 +55,7 @@ impl Peer {
         // A raft snapshot of the old range would cover what others hold now, and they write to a part of it.
         self.on_range(parts.region);
         self.size.on_divided(parts.children.len() as u64 + 1);
-        if self.is_leader() && !self.destroyed {
+        if self.is_leader() && !self.is_destroyed() {
             fx.campaign.extend(parts.children.iter().map(|child| RegionId(child.id)));
             // Else nobody could tell who asks the placement driver for one of their keys before their leaders are elected.
             fx.report_parts
@@ -63,7 +63,7 @@ impl Peer {
             self.report(now, fx);
         }
         self.siblings = Arc::new(parts.children);
-        if self.published {
+        if self.is_published {
             self.publish(fx);
         }
     }
@@ -90,7 +90,7 @@ impl Peer {
     /// before all that it writes from now on.
     pub(super) fn on_begin(&mut self, now: MonoTime, region: Region, fx: &mut Effects) {
         assert!(
-            !self.is_initialized() && self.incoming.is_none(),
+            !self.is_initialized() && self.snapshots.incoming.is_none(),
             "region {} begins twice, or over a raft snapshot",
             region.id
         );
@@ -107,8 +107,7 @@ impl Peer {
         };
         let mut next = Peer::new(self.config.clone(), start);
         next.election = election::Election::new(next.election.wait(), self.election.votes_from());
-        next.unpersisted = std::mem::take(&mut self.unpersisted);
-        (next.ready_base, next.ready_last) = (self.ready_last, self.ready_last);
+        next.writes = self.writes.hand_over();
         let waiting = Error::RegionNotFound {
             region: self.region_id(),
         };

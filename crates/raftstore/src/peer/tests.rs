@@ -6,8 +6,18 @@ mod merge;
 mod rejection;
 mod split;
 
+use std::time::Duration;
+
+use base::StoreId;
+use engine::kv::{Context, Modify, Reply, SnapshotRef};
+use raft::eraftpb::Entry;
+
 use super::*;
+use crate::apply::{Applied, ApplyTask};
+use crate::command::{AdminError, ConfOne};
 use crate::log::Found;
+use crate::size::Measured;
+use crate::snapshot::Generated;
 use crate::storage::LogPosition;
 use crate::store::INITIAL;
 use parking_lot::Mutex;

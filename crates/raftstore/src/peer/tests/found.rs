@@ -149,12 +149,15 @@ fn a_raft_snapshot_of_another_membership_is_not_kept() {
     };
     let now = peer.region.as_ref().clone();
     let _ = peer.step(START, [generated(now.clone())]);
-    assert!(peer.generated.is_some(), "one of this membership is there to be sent");
+    assert!(
+        peer.snapshots.generated.is_some(),
+        "one of this membership is there to be sent"
+    );
     let mut before = now;
     before.region_epoch = Some(metapb::RegionEpoch { conf_ver: 0, version: 1 });
-    peer.generated = None;
+    peer.snapshots.generated = None;
     let _ = peer.step(START, [generated(before)]);
-    assert!(peer.generated.is_none());
+    assert!(peer.snapshots.generated.is_none());
 }
 
 /// What a raft snapshot is read from holds back the whole engine.
@@ -176,13 +179,13 @@ fn a_raft_snapshot_is_let_go_of_once_it_is_sent_or_nobody_comes_for_it() {
     };
     generate(&mut peer);
     let _ = peer.step(START, [Event::SnapshotSent { to: PeerId(2), ok: true }]);
-    assert!(peer.generated.is_none());
+    assert!(peer.snapshots.generated.is_none());
     generate(&mut peer);
     let elections = |count: u32| (0..count * Config::default().election_ticks).map(|_| Event::Tick);
     let _ = peer.step(START, elections(2));
-    assert!(peer.generated.is_some());
+    assert!(peer.snapshots.generated.is_some());
     let _ = peer.step(START, elections(1));
-    assert!(peer.generated.is_none());
+    assert!(peer.snapshots.generated.is_none());
     assert_eq!(std::sync::Arc::strong_count(&data), 1);
 }
 
@@ -243,7 +246,7 @@ fn a_write_that_comes_with_the_election_leaves_nothing_behind() {
     let settled = settle(&mut peer, START, fx);
     settled.answers.into_iter().for_each(|(reply, outcome)| reply(outcome));
     assert_eq!(written.lock().take(), Some(Ok(())));
-    assert!(peer.has_settled(), "{} proposals wait for ever", peer.proposals.len());
+    assert!(peer.has_settled(), "{} proposals wait for ever", peer.proposals.pending.len());
 }
 
 /// Found by a test of placement under load: the placement driver had to wait a minute for its next chance.
@@ -344,14 +347,14 @@ fn news_for_the_peer_before_is_none_for_this_one() {
     let told = peer.step(START, [from_peer(2, MsgHeartbeat, 6, |_| {})]);
     assert_eq!((told.send.len(), told.writes.len()), (0, 1), "the term must be durable first");
     let _ = peer.step(START, [Event::Persisted { ready: 9 }]);
-    assert!(!peer.unpersisted.is_empty());
+    assert!(!peer.writes.pending.is_empty());
     let _ = peer.step(
         START,
         [Event::Persisted {
             ready: told.writes[0].ready,
         }],
     );
-    assert!(peer.unpersisted.is_empty());
+    assert!(peer.writes.pending.is_empty());
 }
 
 /// Found by reading: a leader that lost its place with writes under way and led again later answered new writes only once its log was as long
@@ -439,13 +442,13 @@ fn a_raft_snapshot_ends_what_an_earlier_leadership_waits_for() {
     let mut peer = lead_three_of_seed(1);
     let (written, reply) = slot();
     let _unheard = peer.step(START, [write("a", reply)]);
-    peer.generating = true;
+    peer.snapshots.is_generating = true;
     let fx = peer.step(START, [snapshot(20, 7)]);
     fx.answers.into_iter().for_each(|(reply, outcome)| reply(outcome));
     assert_eq!(written.lock().take(), Some(Err(Error::Deadline)));
     let ready = fx.writes.last().expect("the log makes room for it").ready;
     let _settled = peer.step(START, [Event::Persisted { ready }, installed(20, 7)]);
-    assert!(!peer.generating);
+    assert!(!peer.snapshots.is_generating);
 }
 
 /// Found by reading: a leader that was elected at an unlucky tick looked at its log's length only when the crate had

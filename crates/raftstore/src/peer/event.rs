@@ -1,0 +1,197 @@
+//! The inputs and outputs of [`Peer::step`](super::Peer::step).
+
+use std::fmt;
+use std::sync::Arc;
+
+use base::{MonoTime, PeerId, RegionId, StoreId};
+use engine::kv::{Context, Error, Modify, Reply, SnapshotRef};
+use proto::ferrite_raft::RaftState;
+use proto::metapb;
+use raft::eraftpb::Entry;
+
+use super::{Report, SplitWanted};
+use crate::RaftMessage;
+use crate::apply::{Applied, ApplyTask};
+use crate::command::{AdminError, ConfOne};
+use crate::delegate::Delegate;
+use crate::rescue::Order;
+use crate::size::Measured;
+use crate::snapshot::Generated;
+use crate::split::SplitOne;
+use crate::storage::{Fetch, LogPosition};
+
+/// Receives the result of an administrative request.
+pub type AdminReply = Box<dyn FnOnce(Result<(), AdminError>) + Send>;
+
+/// An input of a peer. A request that carries an epoch is rejected if the region's epoch differs.
+pub enum Event {
+    /// One `raft.tick` has passed. A delayed shell sends only one, so that its own pause does not count against the leader.
+    Tick,
+    Raft(Box<RaftMessage>),
+    Write {
+        ctx: Context,
+        changes: Vec<Modify>,
+        deadline: MonoTime,
+        reply: Reply<()>,
+    },
+    Read {
+        ctx: Context,
+        /// The read index, if the caller already has one from the leader.
+        at: Option<u64>,
+        reply: Reply<SnapshotRef>,
+    },
+    /// Change the membership.
+    ConfChange {
+        epoch: metapb::RegionEpoch,
+        changes: Vec<ConfOne>,
+        reply: AdminReply,
+    },
+    Split {
+        epoch: metapb::RegionEpoch,
+        parts: Vec<SplitOne>,
+        reply: AdminReply,
+    },
+    /// Prepare to merge into the adjacent region `target`.
+    Merge {
+        epoch: metapb::RegionEpoch,
+        target: Box<metapb::Region>,
+        reply: AdminReply,
+    },
+    /// The merge target on this store waits for this peer to apply its log up to `at`.
+    CatchUp {
+        at: LogPosition,
+    },
+    /// The merge target has changed its epoch, so the merge can no longer commit.
+    Left,
+    /// The source of a merge into this region is no longer on this store.
+    SourceGone,
+    /// A split on this store has created the region of this uninitialized peer.
+    Begin(Box<metapb::Region>),
+    /// The reply confirms only that the transfer has started.
+    TransferLeader {
+        to: PeerId,
+        reply: AdminReply,
+    },
+    /// A step of unsafe recovery. The reply confirms its start, or its completion for [`Order::OnlyVoter`].
+    Rescue {
+        order: Order,
+        reply: AdminReply,
+    },
+    /// Make every replica compute a digest of its data at one log entry. The reply is sent when this peer applies the entry.
+    Digest {
+        wanted: crate::digest::Wanted,
+        reply: AdminReply,
+    },
+    /// Start an election without waiting for the timeout.
+    Campaign,
+    /// Start an election unless there is a known leader, whose lease depends on this peer.
+    Lead,
+    /// Send a region heartbeat to PD.
+    Report,
+    /// Replaces ticks for a hibernated peer, once per `raft.region-heartbeat`.
+    Doze,
+    /// Tells a hibernated peer that a store has been unreachable for an election timeout.
+    StoreSilent(StoreId),
+    /// The log write with this number and all earlier ones are durable.
+    Persisted {
+        ready: u64,
+    },
+    Applied(Applied),
+    /// The result of [`Effects::fetch`]. `entries` is empty if they have been compacted.
+    Fetched {
+        fetch: Fetch,
+        entries: Vec<Entry>,
+    },
+    /// The result of [`ApplyTask::Generate`], or `None` if it failed.
+    Generated(Option<Generated>),
+    /// The transfer of a Raft snapshot has ended.
+    SnapshotSent {
+        to: PeerId,
+        ok: bool,
+    },
+    /// The result of [`Effects::measure`], or `None` if it failed.
+    Measured(Option<Measured>),
+    /// The engine has synced everything up to this applied index.
+    Durable {
+        applied: u64,
+    },
+}
+
+/// A write to the Raft log. The writes of all regions on a store can share one sync.
+#[derive(Debug, Default)]
+pub struct RaftWrite {
+    pub region: RegionId,
+    /// The number for [`Event::Persisted`], or zero if the peer does not wait for this write.
+    pub ready: u64,
+    /// Delete the log first, because a Raft snapshot replaces it.
+    pub reset: bool,
+    /// These replace any entries at the same or a higher index.
+    pub entries: Vec<Entry>,
+    pub state: Option<RaftState>,
+    /// Delete the entries up to and including this index.
+    pub compact_to: Option<u64>,
+    /// The write must be durable before `send_after` is sent and `Persisted` is delivered.
+    pub sync: bool,
+    pub send_after: Vec<RaftMessage>,
+}
+
+/// A read that the engine's current state can serve.
+pub struct ServeRead {
+    pub region: Arc<metapb::Region>,
+    pub term: u64,
+    pub reply: Reply<SnapshotRef>,
+}
+
+/// The work that a step returns. The shell can do it in any order, except where a field says otherwise.
+#[must_use] // dropping an effect loses a write or a reply
+#[derive(Default)]
+pub struct Effects {
+    pub writes: Vec<RaftWrite>,
+    /// Messages that can be sent immediately.
+    pub send: Vec<RaftMessage>,
+    /// Messages that are sent together with a Raft snapshot's file.
+    pub send_snapshot: Vec<RaftMessage>,
+    /// Messages whose receiver can be on this store.
+    pub tell: Vec<RaftMessage>,
+    pub apply: Vec<ApplyTask>,
+    pub answers: Vec<(Reply<()>, Result<(), Error>)>,
+    pub read_errors: Vec<(Reply<SnapshotRef>, Error)>,
+    pub admin_answers: Vec<(AdminReply, Result<(), AdminError>)>,
+    pub serve: Vec<ServeRead>,
+    pub fetch: Vec<Fetch>,
+    /// A new delegate for readers on other threads. `Some(None)` withdraws the current one.
+    pub publish: Option<Option<Delegate>>,
+    pub report: Option<Report>,
+    /// Heartbeats for the regions that a split created. They are sent before `report`.
+    pub report_parts: Vec<Report>,
+    /// The region, if its range or membership has changed.
+    pub region_changed: Option<Arc<metapb::Region>>,
+    /// Regions whose peers on this store should start an election, because this leader's split created them.
+    pub campaign: Vec<RegionId>,
+    /// Scan the region for its size and split keys.
+    pub measure: Option<Arc<metapb::Region>>,
+    /// The region is too large.
+    pub split_wanted: Option<SplitWanted>,
+    /// A received Raft snapshot will not be installed, so its range can be released.
+    pub snapshot_refused: bool,
+    /// Received Raft snapshots whose files can be deleted.
+    pub snapshots_unwanted: Vec<LogPosition>,
+    /// `Some(true)` stops [`Event::Tick`], and `Some(false)` resumes it.
+    pub hibernates: Option<bool>,
+    /// No known peer has answered whether this one is still a member; they may all have moved. The shell asks PD for the
+    /// region's current stores, and sends them [`crate::store::questions`].
+    pub ask_placement: Option<Box<RaftMessage>>,
+    /// This peer is no longer a member. Destroy it and its data.
+    pub destroy: bool,
+}
+
+impl fmt::Debug for Effects {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Effects")
+            .field("writes", &self.writes)
+            .field("send", &self.send)
+            .field("apply", &self.apply.len())
+            .field("serve", &self.serve.len())
+            .finish_non_exhaustive()
+    }
+}
