@@ -287,6 +287,10 @@ pub trait Engine: Send + Sync + fmt::Debug + 'static {
     /// Panics when the keys do not ascend strictly.
     fn ingest(&self, cf: Cf, pairs: &mut dyn Iterator<Item = (Bytes, Bytes)>) -> Result<()>;
 
+    /// Rewrites the keys of `cf` in `[start, end)` without their tombstones, overwritten values and filtered pairs, and returns
+    /// when that is done. Engines also do this automatically. Snapshots keep the old files on disk until they are dropped.
+    fn compact_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<()>;
+
     /// Lets compactions of `cf` drop what `filter` tells, in place of the one before, until the engine is closed. A dropped pair is
     /// gone as if it had been deleted. Snapshots that were taken before this call keep it; later ones may lose it at any time.
     fn set_filter(&self, cf: Cf, filter: Filter);

@@ -367,6 +367,12 @@ impl Engine for MemEngine {
         self.filters.set(cf, filter);
     }
 
+    fn compact_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<()> {
+        self.state.lock().alive()?;
+        self.compact(cf, |key| start <= key && (end.is_empty() || key < end));
+        Ok(())
+    }
+
     fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<u64> {
         let Some(range) = bounds(start, end) else { return Ok(0) };
         let state = self.state.lock();

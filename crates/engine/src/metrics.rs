@@ -39,6 +39,14 @@ pub static FLUSH_SECONDS: LazyLock<Histogram> =
 pub static COMPACTIONS: LazyLock<IntCounterVec> =
     LazyLock::new(|| counters("ferrite_engine_compactions_total", "Compactions that changed SSTs", &["cf"]));
 
+pub static SST_WRITTEN_BYTES: LazyLock<IntCounterVec> = LazyLock::new(|| {
+    counters(
+        "ferrite_engine_sst_written_bytes_total",
+        "Bytes of new SSTs from flushes, compactions and ingestions",
+        &["source"],
+    )
+});
+
 pub static FILTERED: LazyLock<IntCounter> =
     LazyLock::new(|| counter("ferrite_engine_filtered_pairs_total", "Old versions dropped by compactions"));
 

@@ -314,6 +314,13 @@ impl Engine for RocksEngine {
         self.core.filters.set(cf, filter);
     }
 
+    fn compact_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<()> {
+        self.core.alive()?;
+        let end = Some(end).filter(|end| !end.is_empty());
+        self.core.db.compact_range_cf(self.core.cf(cf), Some(start), end);
+        Ok(())
+    }
+
     fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<u64> {
         let end = self.core.end_of(cf, end)?;
         if *start >= *end {

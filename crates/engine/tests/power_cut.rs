@@ -106,6 +106,37 @@ fn full_disk_refuses_writes_until_there_is_room() {
     }
 }
 
+#[test]
+fn deleting_a_range_recovers_a_full_disk() {
+    let Some(disk) = Disk::maybe_create() else { return };
+    let ballast = File::create(disk.mount.join("ballast")).unwrap();
+    let free_bytes = || rustix::fs::statvfs(&disk.mount).map(|fs| fs.f_bavail * fs.f_frsize).unwrap();
+    rustix::fs::fallocate(&ballast, rustix::fs::FallocateFlags::empty(), 0, free_bytes() - (40 << 20)).unwrap();
+    let config = engine::EngineConfig {
+        memtable_size: base::ByteSize::mib(1),
+        ..small()
+    };
+    let engine = FjallEngine::open(&disk.data(), &config).unwrap();
+    let mut random = StdRng::seed_from_u64(1);
+    let mut put = || {
+        let (mut batch, mut value) = (Batch::new(), vec![0; 8000]);
+        random.fill_bytes(&mut value);
+        batch.put(Cf::Default, value[..8].to_vec(), value);
+        engine.write(batch)
+    };
+    let written = std::iter::from_fn(|| put().ok()).count() * 8000;
+    assert!(written > 26 << 20, "a disk of 40 MiB was full after {written} bytes");
+
+    // The memtables cannot be flushed until the first attempt has freed the SSTs.
+    let deadline = base::MonoTime::now() + std::time::Duration::from_secs(60);
+    while let Err(error) = engine.delete_range(Cf::Default, b"", b"").and_then(|()| put()) {
+        assert!(matches!(error, Error::DiskFull { .. }), "{error:?}");
+        assert!(base::MonoTime::now() < deadline, "the disk is still full");
+    }
+    engine.compact_range(Cf::Default, b"", b"").unwrap();
+    assert!(free_bytes() > 36 << 20, "{} bytes are free", free_bytes());
+}
+
 const LACKS: &str = "needs root, mkfs.ext4 and loop devices";
 
 /// An ext4 file system in a file.
@@ -129,7 +160,7 @@ impl Disk {
         let disk = Disk::create();
         if disk.is_none() {
             assert!(std::env::var_os(CUTS).is_none(), "{LACKS}");
-            println!("skipped: {LACKS}");
+            testkit::skip_unsupported(LACKS);
         }
         disk
     }

@@ -186,6 +186,10 @@ impl Engine for Failing<dyn Engine> {
         self.door.snapshot()
     }
 
+    fn compact_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> engine::Result<()> {
+        self.door.compact_range(cf, start, end)
+    }
+
     fn set_filter(&self, cf: Cf, filter: Filter) {
         self.door.set_filter(cf, filter);
     }

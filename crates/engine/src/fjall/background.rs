@@ -1,5 +1,4 @@
-//! The two threads behind the engine: one makes tables of full memtables, one compacts tables. And what a writer does when they
-//! cannot follow: it waits, bounded by their progress, or is told that the disk is full.
+//! The flush thread and the compaction thread, and the backpressure on writers when they fall behind.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -7,12 +6,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use lsm_tree::compaction::Leveled;
-use lsm_tree::{AbstractTree, AnyTree, InternalValue, ValueType};
+use base::MonoTime;
 use parking_lot::{Condvar, Mutex};
 
-use super::memtable::{Entry, Memtable};
-use super::{Core, Front, log, tree_error};
+use super::memtable::Memtable;
+use super::reclaim::Reclaimer;
+use super::span::Span;
+use super::sst::{self, Sst, sst_error};
+use super::{Core, Front, log};
 use crate::{Cf, Error, Result, metrics};
 
 /// Writers wait once the memtables hold this many times their size while the ones before are still being written to disk.
@@ -22,21 +23,14 @@ const MEMTABLES_MAX: u64 = 3;
 /// for a compaction that the disk has no room for.
 const RUNS_MAX: usize = 24;
 
-/// They do with so many: `lsm-tree` notes their number in a byte, and would not open a family with more than that holds.
+/// With this many runs and no space for a compaction, writes fail.
 const RUNS_END: usize = 200;
-
-/// Size at which compaction begins another table, unless half a memtable is less. Small tables make short compactions, which a stop
-/// has to wait for, and sharp estimates of sizes.
-const TABLE_BYTES_MAX: u64 = 32 << 20;
 
 /// Room on the disk that tables leave to the log and to others.
 const SPARE_BYTES: u64 = 4 << 20;
 
-/// Tables that a compaction below the first level takes at most, about: one, and those that it lies over.
-const MERGED_TABLES: u64 = 16;
-
-/// Room that a compaction wants at most.
-const COMPACTION_BYTES_MAX: u64 = 1 << 30;
+/// The interval at which the compaction thread looks for deleted data.
+const TICK: Duration = Duration::from_secs(1);
 
 /// Pause before a flush or compaction is tried again on a full disk.
 const RETRY: Duration = Duration::from_millis(500);
@@ -56,6 +50,8 @@ pub struct Background {
 struct State {
     /// Memtables that wait to become tables, or become them now: all of one moment.
     sealed: Option<Sealed>,
+    /// The last batch of the last completed flush.
+    flushed: u64,
     /// Tables changed since the compacting thread looked.
     uncompacted: bool,
     /// Memtables are over their bound.
@@ -97,6 +93,15 @@ impl Background {
         self.room.notify_all();
     }
 
+    pub fn is_stopping(&self) -> bool {
+        self.state.lock().stop
+    }
+
+    /// Wakes the compaction thread. `runs` is the largest number of level 0 runs.
+    pub fn on_new_version(&self, runs: usize) {
+        self.update(|state| (state.uncompacted, state.runs) = (true, runs));
+    }
+
     pub fn wake_writers(&self) {
         self.room.notify_all();
     }
@@ -111,9 +116,7 @@ impl Background {
         while state.is_crowded() {
             core.alive()?;
             if state.is_full() {
-                return Err(Error::DiskFull {
-                    dir: core.dir.display().to_string(),
-                });
+                return Err(core.disk_full());
             }
             self.room.wait_for(&mut state, RETRY);
         }
@@ -140,6 +143,15 @@ impl Background {
             }
             self.work.wait(&mut state);
         }
+    }
+
+    /// Waits at most a tick for a new version. Returns whether there is one, or `None` to stop.
+    fn next_version(&self) -> Option<bool> {
+        let mut state = self.state.lock();
+        if !state.stop && !state.uncompacted {
+            self.work.wait_for(&mut state, TICK);
+        }
+        (!state.stop).then(|| std::mem::take(&mut state.uncompacted))
     }
 
     /// Waits a moment, or for the stop.
@@ -194,7 +206,7 @@ impl Core {
     fn seal(&self, front: &mut Front) -> Result<Sealed> {
         let segment = front.log.seal()?;
         front.memory.sealed = std::mem::take(&mut front.memory.active).map(Some);
-        self.show(front);
+        self.readers.publish_memory(front.memory.clone());
         let bytes = std::mem::take(&mut front.bytes);
         Ok(Sealed {
             last: front.log.last(),
@@ -203,19 +215,60 @@ impl Core {
         })
     }
 
-    /// Does now what the two threads would.
+    /// Flushes all batches that were written before the call, and waits for that.
+    pub(super) fn flush_now(&self) -> Result<()> {
+        let target = self.front.lock().log.last();
+        loop {
+            self.alive()?;
+            let mut front = self.front.lock();
+            let state = self.background.state.lock();
+            let (flushed, is_flushing) = (state.flushed, state.sealed.is_some());
+            drop(state);
+            if flushed >= target || (!is_flushing && front.bytes == 0) {
+                return Ok(());
+            }
+            if !is_flushing {
+                self.maybe_seal(&mut front)?;
+                if front.bytes > 0 {
+                    return Err(self.disk_full());
+                }
+            }
+            drop(front);
+            if self.is_inline {
+                self.catch_up()?;
+            }
+            let mut state = self.background.state.lock();
+            match (state.stop, state.disk_full) {
+                (true, _) => return Err(Error::Poisoned),
+                (_, true) => return Err(self.disk_full()),
+                _ if state.flushed == flushed => drop(self.background.room.wait_for(&mut state, RETRY)),
+                _ => {}
+            }
+        }
+    }
+
+    pub(super) fn flush_if_overlapping(&self, cf: Cf, span: &Span) -> Result<()> {
+        let overlaps = self.readers.memory().of(cf).any(|memtable| memtable.overlaps(span));
+        if overlaps { self.flush_now() } else { Ok(()) }
+    }
+
+    /// Does the work of both threads on the calling one.
     pub(super) fn catch_up(&self) -> Result<()> {
         let sealed = self.background.state.lock().sealed;
-        let Some(sealed) = sealed else { return Ok(()) };
-        self.flush(sealed)?;
-        self.after_flush();
-        self.compact(&self.strategy())
+        if let Some(sealed) = sealed {
+            self.flush(sealed)?;
+            self.after_flush(sealed);
+        }
+        while std::mem::take(&mut self.background.state.lock().uncompacted) {
+            self.compact_once()?;
+        }
+        Ok(())
     }
 
     fn run_flushes(&self) {
         while let Some(sealed) = self.background.next(|state| state.sealed) {
             match self.flush(sealed) {
-                Ok(()) => self.after_flush(),
+                Ok(()) => self.after_flush(sealed),
                 Err(Error::DiskFull { dir }) => {
                     tracing::warn!(%dir, "disk is full: flush is paused");
                     self.background.update(|state| state.disk_full = true);
@@ -229,191 +282,101 @@ impl Core {
         }
     }
 
-    /// A full disk before the attempt: `lsm-tree` leaves half-written tables behind when it meets one, and each try would eat what
-    /// somebody had freed.
-    fn check_space(&self, wanted: u64) -> Result<()> {
+    pub(super) fn free_bytes(&self) -> Result<u64> {
         let space = rustix::fs::statvfs(&self.dir).map_err(|e| Error::from_io("read free disk space", &self.dir, e.into()))?;
-        let free = space.f_bavail.saturating_mul(space.f_frsize);
-        if free >= wanted + SPARE_BYTES {
-            Ok(())
-        } else {
-            Err(Error::DiskFull {
-                dir: self.dir.display().to_string(),
-            })
+        Ok(space.f_bavail.saturating_mul(space.f_frsize))
+    }
+
+    /// Fails unless SSTs of `bytes` fit on the disk and leave space for the logs.
+    pub(super) fn check_space(&self, bytes: u64) -> Result<()> {
+        match self.free_bytes()? >= bytes + SPARE_BYTES {
+            true => Ok(()),
+            false => Err(self.disk_full()),
         }
     }
 
-    /// Makes tables of the sealed memtables. The order of these steps is what the proof in the module's head rests on.
+    fn disk_full(&self) -> Error {
+        Error::DiskFull {
+            dir: self.dir.display().to_string(),
+        }
+    }
+
+    /// Writes the sealed memtables to SSTs. The crash-safety argument in the parent module depends on the order of the steps.
     fn flush(&self, sealed: Sealed) -> Result<()> {
         let _timer = metrics::FLUSH_SECONDS.start_timer();
         self.check_space(sealed.bytes)?;
         self.log.sync(sealed.last, &self.front)?;
-        let memory = self.readers.memory();
+        let (memory, mut ssts) = (self.readers.memory(), Vec::new());
         for cf in Cf::ALL {
             if let Some(memtable) = &memory.sealed[cf as usize] {
-                self.make_tables(cf, memtable)?;
+                ssts.push((cf, self.write_ssts(cf, memtable)?));
             }
         }
+        self.add_ssts(&ssts, Some(sealed.last))?;
         let mut front = self.front.lock();
         front.log.set_flushed(sealed.last);
         front.memory.sealed = Default::default();
-        self.show(&mut front);
+        self.readers.publish_memory(front.memory.clone());
         drop(front);
         self.log.sync_marks(&self.front)?;
-        log::remove_until(&self.dir.join("log"), sealed.segment)?;
-        self.forget_old_tables()
+        log::remove_until(&self.dir.join("log"), sealed.segment)
     }
 
-    /// Makes tables of a memtable that takes no more writes, unless that was done. Those before it must be tables already.
-    ///
-    /// Readers who see the tables are past all of its batches, so only the last state of each key goes there. What was put and deleted again,
-    /// as locks are, leaves nothing at all unless tables have the key.
-    pub(super) fn make_tables(&self, cf: Cf, memtable: &Arc<Memtable>) -> Result<()> {
-        let tree = self.tree(cf);
-        let _flushing = tree.get_flush_lock();
-        if memtable.is_flushed.load(Ordering::Relaxed) {
-            return Ok(());
-        }
-        let stored = |entry: Entry| match entry.value {
-            Some(value) => {
-                let value = InternalValue::from_components(&*entry.key, &*value, entry.seqno, ValueType::Value);
-                Ok(Some(value))
+    /// Writes the last state of each key. Readers that need an earlier one still hold the memtable.
+    fn write_ssts(&self, cf: Cf, memtable: &Arc<Memtable>) -> Result<Vec<Arc<Sst>>> {
+        let (version, mut output) = (self.readers.version(), self.output(cf, false));
+        let is_stored = |key: &[u8]| version[cf].get(key).map_err(|e| sst_error("flush", &self.dir, e));
+        for entry in memtable.walk([Bound::Unbounded; 2], u64::MAX, true) {
+            // A key that was put and deleted again, as locks are, needs a tombstone only if an SST has an older value.
+            if entry.value.is_none() && entry.began_by_put && is_stored(&entry.key)?.is_none() {
+                continue;
             }
-            None if entry.began_by_put && !tree.contains_key(&entry.key, u64::MAX)? => Ok(None),
-            None => Ok(Some(InternalValue::new_tombstone(&*entry.key, entry.seqno))),
-        };
-        let entries = memtable.walk([Bound::Unbounded; 2], u64::MAX, true);
-        let mut entries = entries.map(stored).filter_map(std::result::Result::transpose).peekable();
-        let error = |e| tree_error("flush", &self.dir, e);
-        if entries.peek().is_some()
-            && let Some((tables, _)) = tree.flush_to_tables(entries).map_err(error)?
-        {
-            tree.register_tables(&tables, None, None, &[], self.readers.oldest())
-                .map_err(error)?;
+            output.add(sst::entry(&entry.key, entry.value.as_deref()))?;
         }
-        memtable.is_flushed.store(true, Ordering::Relaxed);
-        Ok(())
+        output.take()
     }
 
-    fn after_flush(&self) {
-        let runs = self.runs();
+    fn after_flush(&self, sealed: Sealed) {
         self.background.update(|state| {
             state.sealed = None;
+            state.flushed = sealed.last;
             state.memtables_full = false;
             state.disk_full = false;
-            state.uncompacted = true;
-            state.runs = runs;
         });
         let mut front = self.front.lock();
         if front.bytes >= self.config.memtable_size.0 {
-            let _ = self.maybe_seal(&mut front); // told by `fail`
+            let _ = self.maybe_seal(&mut front); // reported by `fail`
         }
-    }
-
-    /// Most runs that a family's first level has.
-    fn runs(&self) -> usize {
-        self.trees.iter().map(|tree| tree.l0_run_count()).max().unwrap_or(0)
-    }
-
-    /// Removes lists of tables, and tables, that no reader can need.
-    fn forget_old_tables(&self) -> Result<()> {
-        for (cf, tree) in Cf::ALL.iter().zip(&self.trees) {
-            let oldest = self.readers.oldest();
-            let outcome = tree.get_version_history_lock().maintenance(&self.dir.join(cf.name()), oldest);
-            outcome.map_err(|e| tree_error("remove obsolete SSTs", &self.dir, e))?;
-        }
-        Ok(())
-    }
-
-    /// Tells the compacting thread that tables changed.
-    pub(super) fn tables_changed(&self) {
-        let runs = self.runs();
-        self.background.update(|state| {
-            state.uncompacted = true;
-            state.runs = runs;
-        });
-    }
-
-    pub(super) fn table_bytes(&self) -> u64 {
-        TABLE_BYTES_MAX.min(self.config.memtable_size.0 / 2)
-    }
-
-    fn strategy(&self) -> Arc<Leveled> {
-        Arc::new(Leveled::default().with_table_target_size(self.table_bytes()))
     }
 
     fn run_compactions(&self) {
-        let strategy = self.strategy();
-        while self
-            .background
-            .next(|state| std::mem::take(&mut state.uncompacted).then_some(()))
-            .is_some()
-        {
-            match self.compact(&strategy) {
-                Ok(()) => {
-                    // A flush may have told of runs that are merged by now, and nobody would correct it.
-                    let runs = self.runs();
-                    self.background.update(|state| {
-                        state.compaction_stuck = false;
-                        state.runs = runs;
-                    });
-                }
-                Err(Error::DiskFull { dir }) => {
-                    tracing::warn!(%dir, "disk is full: compaction is paused");
-                    self.background.update(|state| {
-                        state.uncompacted = true;
-                        state.compaction_stuck = true;
-                    });
-                    self.background.pause();
-                }
-                Err(error) => {
-                    self.fail(error);
-                    return;
+        let (mut reclaimer, mut last_tick) = (Reclaimer::default(), MonoTime::now());
+        let mut was_stuck = false;
+        while let Some(has_new_version) = self.background.next_version() {
+            let mut outcome = Ok(());
+            if MonoTime::now().since(last_tick) >= TICK {
+                last_tick = MonoTime::now();
+                outcome = reclaimer.tick(self);
+            }
+            let mut is_stuck = false;
+            // A compaction that changes the version wakes this thread again.
+            if (has_new_version || was_stuck) && matches!(outcome, Ok(()) | Err(Error::DiskFull { .. })) {
+                outcome = self.compact_once();
+                is_stuck = matches!(outcome, Err(Error::DiskFull { .. }));
+            }
+            if let Err(error) = outcome
+                && !matches!(self.fail(error), Error::DiskFull { .. })
+            {
+                return;
+            }
+            if is_stuck != std::mem::replace(&mut was_stuck, is_stuck) {
+                self.background.update(|state| state.compaction_stuck = is_stuck);
+                match is_stuck {
+                    true => tracing::warn!(dir = %self.dir.display(), "disk is full: compaction is paused"),
+                    false => tracing::info!(dir = %self.dir.display(), "compaction has resumed"),
                 }
             }
         }
-    }
-
-    /// About what the next compaction of a family writes at most. A family may be far larger than that, and than what the disk has left.
-    fn compaction_bytes(&self, tree: &AnyTree) -> u64 {
-        let version = tree.current_version();
-        // All of the first level goes at once, with what it lies over.
-        let below = version.iter_levels().skip(1).find(|level| !level.is_empty());
-        let merged = MERGED_TABLES * self.table_bytes();
-        let first = version.l0().size() + below.map_or(0, |level| level.size().min(merged));
-        first.max(merged).min(tree.disk_space()).min(COMPACTION_BYTES_MAX)
-    }
-
-    /// Compacts until no family needs it or the engine stops. One that the disk has no room for holds up no other.
-    fn compact(&self, strategy: &Arc<Leveled>) -> Result<()> {
-        let mut outcome = Ok(());
-        for cf in Cf::ALL {
-            match self.compact_family(cf, strategy) {
-                Err(full @ Error::DiskFull { .. }) => outcome = Err(full),
-                compacted => compacted?,
-            }
-        }
-        outcome
-    }
-
-    fn compact_family(&self, cf: Cf, strategy: &Arc<Leveled>) -> Result<()> {
-        let tree = self.tree(cf);
-        while !self.background.state.lock().stop {
-            self.check_space(self.compaction_bytes(tree))?;
-            let before = tree.current_version().id();
-            let oldest = self.readers.oldest();
-            tree.compact(strategy.clone(), oldest)
-                .map_err(|e| tree_error("compact", &self.dir, e))?;
-            if tree.current_version().id() == before {
-                break;
-            }
-            metrics::COMPACTIONS.with_label_values(&[cf.name()]).inc();
-            self.show(&mut self.front.lock());
-            self.forget_old_tables()?;
-            let runs = self.runs();
-            self.background.update(|state| state.runs = runs);
-        }
-        Ok(())
     }
 }
 
@@ -435,7 +398,7 @@ mod tests {
         background.update(|state| (state.memtables_full, state.runs) = (false, RUNS_END));
         assert!(
             is_crowded() && background.state.lock().is_full(),
-            "a family with more runs would not open"
+            "the number of runs stays bounded"
         );
     }
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher, Hasher};
 use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::{Bytes, BytesMut};
 use hashbrown::HashTable;
@@ -15,6 +15,7 @@ use parking_lot::RwLock;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::SHARE_FROM;
+use super::span::Span;
 use crate::{Cf, Op};
 
 /// What a change counts for beside its key and value.
@@ -58,8 +59,6 @@ pub struct Memtable {
     /// The first so many slots, by their keys. Its lock is taken before the other.
     order: RwLock<BTreeMap<Bytes, u32>>,
     walks: AtomicU32,
-    /// Whether it has become tables. Under the flush lock of its tree.
-    pub is_flushed: AtomicBool,
 }
 
 #[derive(Default)]
@@ -67,6 +66,7 @@ struct Entries {
     /// One for each key, in the order in which they came.
     slots: Vec<Slot>,
     versions: Vec<Version>,
+    deletes: u64,
     /// Hash of a key and its slot.
     by_hash: HashTable<(u32, u32)>,
     /// Apart from the values, so that sorting touches little memory.
@@ -90,7 +90,6 @@ struct Version {
 /// The state of a key as a reader sees it.
 pub struct Entry {
     pub key: Bytes,
-    pub seqno: u64,
     /// `None` if it is deleted.
     pub value: Option<Bytes>,
     /// The first change that this memtable has of the key is a put.
@@ -105,7 +104,6 @@ impl Default for Memtable {
             entries: RwLock::default(),
             order: RwLock::default(),
             walks: AtomicU32::new(0),
-            is_flushed: AtomicBool::new(false),
         }
     }
 }
@@ -151,6 +149,16 @@ impl Memtable {
         };
         walk.take_from(borders);
         walk
+    }
+
+    /// The number of deletes that it has taken.
+    pub fn deletes(&self) -> u64 {
+        self.entries.read().deletes
+    }
+
+    /// Returns true if it has a value or a tombstone in `span`.
+    pub fn overlaps(&self, span: &Span) -> bool {
+        self.entries.read().slots.iter().any(|slot| span.contains(&slot.key))
     }
 
     /// About the bytes of the pairs in `[start, end)`; an empty end is none.
@@ -225,6 +233,7 @@ impl Entries {
             Op::Put { value, .. } => Some(keep(&mut self.value_piece, value)),
             Op::Delete { .. } => None,
         };
+        self.deletes += u64::from(value.is_none());
         let bytes = op.key().len() + value.as_ref().map_or(0, Bytes::len);
         let newest = u32::try_from(self.versions.len()).expect("a memtable holds some GiB at most");
         let older = match self.find(hash, op.key()) {
@@ -283,7 +292,6 @@ impl Walk {
             let slot = &entries.slots[slot as usize];
             entries.version(slot, self.seqno).map(|version| Entry {
                 key: slot.key.clone(),
-                seqno: version.seqno,
                 value: version.value.clone(),
                 began_by_put: slot.began_by_put,
             })

@@ -24,8 +24,8 @@ pub struct Rows {
 
 #[derive(Clone)]
 struct Row {
-    /// The number at which its tables were shown.
-    tables: u64,
+    /// The generation of the column family that it was read from.
+    generation: u64,
     cf: Cf,
     key_len: u16,
     /// The key, then the value.
@@ -51,10 +51,10 @@ impl Rows {
         }
     }
 
-    /// The value of `key` in the tables of this number, if it is known.
-    pub fn get(&self, tables: u64, cf: Cf, key: &[u8]) -> Option<Bytes> {
+    /// The value of `key` in this generation of the SSTs, if it is known.
+    pub fn get(&self, generation: u64, cf: Cf, key: &[u8]) -> Option<Bytes> {
         let mut row = self.by_hash.get(&self.hash(cf, key))?;
-        if (row.tables, row.cf) != (tables, cf) || row.pair[..row.key_len.into()] != *key {
+        if (row.generation, row.cf) != (generation, cf) || row.pair[..row.key_len.into()] != *key {
             return None;
         }
         row.pair.advance(key.len());
@@ -62,11 +62,11 @@ impl Rows {
     }
 
     /// Notes what those tables gave, unless it is long: then the lookup is the least of its cost.
-    pub fn keep(&self, tables: u64, cf: Cf, key: &[u8], value: &[u8]) {
+    pub fn keep(&self, generation: u64, cf: Cf, key: &[u8], value: &[u8]) {
         if key.len() + value.len() < SHARE_FROM {
             let (key_len, pair) = (key.len() as u16, [key, value].concat().into());
             let row = Row {
-                tables,
+                generation,
                 cf,
                 key_len,
                 pair,

@@ -1,128 +1,104 @@
-//! Readers: numbers taken, snapshots, cursors.
+//! Snapshots and cursors, and the state that readers start from.
 
-use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use lsm_tree::AbstractTree;
 use parking_lot::Mutex;
 
 use super::memtable::Memory;
-use super::merge::{Found, Merged};
-use super::{Core, to_bytes, tree_error};
-use crate::{Cf, Cursor, KEY_BYTES_MAX, Result, Snapshot};
+use super::merge::{Found, Merged, SstMerge};
+use super::span::{Span, successor};
+use super::sst::sst_error;
+use super::version::Version;
+use super::{Core, to_bytes};
+use crate::{Cf, Cursor, Result, Snapshot};
 
-/// Who reads, and what a reader gets who comes now.
+/// What a new reader gets. The lock is never held during I/O.
 pub struct Readers {
-    /// Readers see entries below this.
+    /// Readers see the batches below this sequence number.
     visible: AtomicU64,
-    state: Mutex<State>,
+    current: Mutex<Arc<Current>>,
 }
 
-struct State {
-    /// The numbers at which somebody reads tables, with how many do.
-    numbers: BTreeMap<u64, usize>,
-    /// That at which they were shown last.
-    tables: u64,
+#[derive(Clone)]
+struct Current {
     memory: Arc<Memory>,
+    version: Arc<Version>,
 }
 
 impl Readers {
-    pub fn new(visible: u64, memory: Memory) -> Readers {
-        let (numbers, memory) = (BTreeMap::new(), Arc::new(memory));
+    pub fn new(visible: u64, memory: Memory, version: Version) -> Readers {
+        let (memory, version) = (Arc::new(memory), Arc::new(version));
         Readers {
             visible: AtomicU64::new(visible),
-            state: Mutex::new(State {
-                numbers,
-                tables: visible,
-                memory,
-            }),
+            current: Mutex::new(Arc::new(Current { memory, version })),
         }
     }
 
-    /// All of this batch is in the memtables that were shown last.
-    pub fn show_batch(&self, seqno: u64) {
+    /// Call this once the whole batch is in the published memtables.
+    pub fn publish_batch(&self, seqno: u64) {
         self.visible.store(seqno + 1, Ordering::Release);
     }
 
-    /// From now on readers get these memtables, and the tables that go with them.
-    pub fn show(&self, visible: u64, memory: Memory) {
-        let mut state = self.state.lock();
-        self.visible.store(visible, Ordering::Release);
-        state.tables = visible;
-        let before = std::mem::replace(&mut state.memory, Arc::new(memory));
-        // Freeing takes its time.
-        drop((state, before));
+    pub fn publish_memory(&self, memory: Memory) {
+        self.publish(|current| current.memory = Arc::new(memory));
     }
 
-    /// The memtables of this moment.
+    pub fn publish_version(&self, version: Version) {
+        self.publish(|current| current.version = Arc::new(version));
+    }
+
+    fn publish(&self, change: impl FnOnce(&mut Current)) {
+        let mut current = self.current.lock();
+        let mut next = Current::clone(&current);
+        change(&mut next);
+        let previous = std::mem::replace(&mut *current, Arc::new(next));
+        // Freeing memtables is slow, so release the lock first.
+        drop((current, previous));
+    }
+
     pub fn memory(&self) -> Arc<Memory> {
-        self.state.lock().memory.clone()
+        self.current.lock().memory.clone()
     }
 
-    /// Nobody reads tables below this number, or will.
-    pub fn oldest(&self) -> u64 {
-        let state = self.state.lock();
-        let first = state.numbers.first_key_value();
-        first.map_or(state.tables, |(number, _)| *number)
+    pub fn version(&self) -> Arc<Version> {
+        self.current.lock().version.clone()
     }
 }
 
-/// A reader's place: everything that was visible when it was taken, and stays until it is dropped.
+/// The data that was visible at one moment. It keeps its memtables and SSTs alive.
 pub struct Place {
     core: Arc<Core>,
-    /// It reads the memtables at this number,
+    /// It sees the batches of the memtables below this sequence number.
     seqno: u64,
-    /// and the tables at this one.
-    tables: u64,
-    memory: Arc<Memory>,
+    data: Arc<Current>,
 }
 
 impl Place {
     pub fn new(core: &Arc<Core>) -> Place {
-        let mut state = core.readers.state.lock();
-        let seqno = core.readers.visible.load(Ordering::Acquire);
-        let tables = state.tables;
-        *state.numbers.entry(tables).or_insert(0) += 1;
-        let (core, memory) = (core.clone(), state.memory.clone());
+        let current = core.readers.current.lock();
         Place {
-            core,
-            seqno,
-            tables,
-            memory,
+            core: core.clone(),
+            seqno: core.readers.visible.load(Ordering::Acquire),
+            data: current.clone(),
         }
     }
 
     pub fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>> {
-        if key.is_empty() {
-            return Ok(None);
-        }
-        if let Some(value) = self.memory.of(cf).find_map(|memtable| memtable.get(key, self.seqno)) {
+        if let Some(value) = self.data.memory.of(cf).find_map(|memtable| memtable.get(key, self.seqno)) {
             return Ok(value);
         }
-        let Core { rows, dir, .. } = &*self.core;
-        if let Some(value) = rows.get(self.tables, cf, key) {
+        let (Core { rows, dir, .. }, family) = (&*self.core, &self.data.version[cf]);
+        if let Some(value) = rows.get(family.generation, cf, key) {
             return Ok(Some(value));
         }
-        let stored = self.core.tree(cf).get(key, self.tables);
-        let stored = stored.map_err(|e| tree_error("read", dir, e))?;
+        let stored = family.get(key).map_err(|e| sst_error("read", dir, e))?;
         Ok(stored.map(|value| {
-            rows.keep(self.tables, cf, key, &value);
+            rows.keep(family.generation, cf, key, &value);
             to_bytes(&value)
         }))
-    }
-}
-
-impl Drop for Place {
-    fn drop(&mut self) {
-        let numbers = &mut self.core.readers.state.lock().numbers;
-        let count = numbers.get_mut(&self.tables).expect("left as often as entered");
-        *count -= 1;
-        if *count == 0 {
-            numbers.remove(&self.tables);
-        }
     }
 }
 
@@ -145,8 +121,7 @@ impl Snapshot for View {
             range: Range {
                 place: self.0.clone(),
                 cf,
-                start: start.into(),
-                end: end.into(),
+                span: Span::new(start, end),
             },
             at: At::Fresh,
         }))
@@ -155,21 +130,6 @@ impl Snapshot for View {
 
 /// To start an iterator costs as much as some hundred steps. So a seek to what lies a few keys ahead steps there.
 const SEEK_STEPS: usize = 8;
-
-/// The tree takes no border that is longer than a key may be. Such a one lies right behind the longest key that it begins with.
-fn low_border(low: Bound<&[u8]>) -> Bound<&[u8]> {
-    match low {
-        Bound::Included(key) | Bound::Excluded(key) if key.len() > KEY_BYTES_MAX => Bound::Excluded(&key[..KEY_BYTES_MAX]),
-        low => low,
-    }
-}
-
-fn high_border(high: Bound<&[u8]>) -> Bound<&[u8]> {
-    match high {
-        Bound::Included(key) | Bound::Excluded(key) if key.len() > KEY_BYTES_MAX => Bound::Included(&key[..KEY_BYTES_MAX]),
-        high => high,
-    }
-}
 
 type Pair = (Bytes, Bytes);
 
@@ -182,8 +142,7 @@ struct TreeCursor {
 struct Range {
     place: Arc<Place>,
     cf: Cf,
-    start: Box<[u8]>,
-    end: Box<[u8]>,
+    span: Span,
 }
 
 enum At {
@@ -196,34 +155,35 @@ enum At {
 impl Range {
     /// Stands on the first pair from `from` on, in a direction.
     fn enter(&self, from: Bound<&[u8]>, forward: bool) -> Result<At> {
-        let start = Bound::Included(&*self.start);
-        let end = match self.end.is_empty() {
-            true => Bound::Unbounded,
-            false => Bound::Excluded(&*self.end),
-        };
-        let (low, high) = match from {
-            Bound::Included(key) | Bound::Excluded(key) if forward && *key >= *self.start => (from, end),
-            Bound::Included(key) | Bound::Excluded(key) if !forward && (self.end.is_empty() || *key < *self.end) => (start, from),
-            _ => (start, end),
-        };
-        let (low, high) = (low_border(low), high_border(high));
-        if let (Bound::Included(a) | Bound::Excluded(a), Bound::Included(b) | Bound::Excluded(b)) = (low, high)
-            && (a > b || (a == b && !matches!((low, high), (Bound::Included(_), Bound::Included(_)))))
-        {
+        let mut span = self.span.clone();
+        match (from, forward) {
+            (Bound::Unbounded, _) => {}
+            (Bound::Included(key), true) => span.start = span.start.max(Bytes::copy_from_slice(key)),
+            (Bound::Excluded(key), true) => span.start = span.start.max(successor(key)),
+            (Bound::Included(key), false) => span.end = span.end.min(successor(key)),
+            (Bound::Excluded(key), false) => span.end = span.end.min(Bytes::copy_from_slice(key)),
+        }
+        if span.is_empty() {
             return Ok(At::Past);
         }
-        let place = &*self.place;
-        let walks = place
-            .memory
-            .of(self.cf)
-            .map(|memtable| memtable.walk([low, high], place.seqno, forward));
-        let tables = place.core.tree(self.cf).range::<&[u8], _>((low, high), place.tables, None);
-        self.step(Merged::new(walks.collect(), tables, forward))
+        let Place { core, seqno, data } = &*self.place;
+        let walks = (data.memory.of(self.cf)).map(|memtable| memtable.walk(span.bounds(), *seqno, forward));
+        let sources = data.version[self.cf].runs().filter_map(|(_, run)| run.read(&span, forward));
+        let ssts = SstMerge::new(sources, forward).map_err(|e| sst_error("read", &core.dir, e))?;
+        self.step(Merged::new(walks.collect(), ssts))
     }
 
     fn step(&self, mut run: Merged) -> Result<At> {
-        let pair = run.next().map_err(|e| tree_error("read", &self.place.core.dir, e))?;
-        Ok(pair.map_or(At::Past, |found| At::Pair(found, run)))
+        Ok(self.advance(&mut run)?.map_or(At::Past, |found| At::Pair(found, run)))
+    }
+
+    fn advance(&self, run: &mut Merged) -> Result<Option<Found>> {
+        let core = &self.place.core;
+        let found = run.next().map_err(|e| sst_error("read", &core.dir, e))?;
+        if let Some(skipped) = run.skipped() {
+            core.skips.record(self.cf, skipped);
+        }
+        Ok(found)
     }
 }
 
@@ -289,7 +249,7 @@ impl Cursor for TreeCursor {
             return Ok(());
         };
         while visit(found.key(), found.value()) {
-            match run.next().map_err(|e| tree_error("read", &self.range.place.core.dir, e))? {
+            match self.range.advance(&mut run)? {
                 Some(next) => found = next,
                 None => return Ok(()),
             }

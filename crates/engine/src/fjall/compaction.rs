@@ -1,0 +1,177 @@
+//! Runs compactions.
+//!
+//! A job merges its inputs in key order and commits after every few output files. Each commit replaces the inputs up to the
+//! current key, so finished input files are deleted while the job runs. A job of any size therefore needs little temporary
+//! space, and can stop at any commit without losing work.
+
+use bytes::Bytes;
+
+use super::Core;
+use super::merge::SstMerge;
+use super::picker::{Job, Kind, LEVEL0_RUNS};
+use super::span::Span;
+use super::sst::{self, Output, sst_error};
+use super::version::{Family, Version};
+use crate::{Cf, Error, Result, metrics};
+
+/// A job commits after it has written this many files, or read the size of this many.
+const STEP_FILES_WRITTEN: u64 = 4;
+const STEP_FILES_READ: u64 = 32;
+/// The entries between two checks for shutdown.
+const STOP_CHECK_ENTRIES: u64 = 4096;
+
+pub(super) enum Progress {
+    /// There was nothing to compact.
+    Idle,
+    Finished,
+    /// The job has yielded to a level 0 compaction or to shutdown. Everything before this key is done.
+    Paused(Bytes),
+}
+
+/// The part of a job since its last commit.
+struct Step<'a> {
+    output: Output<'a>,
+    start: Bytes,
+    read_bytes: u64,
+    filtered: bool,
+}
+
+impl Core {
+    /// Runs the most urgent compaction, if any is needed.
+    pub(super) fn compact_once(&self) -> Result<()> {
+        let (picker, free_bytes) = (self.picker, self.free_bytes()?);
+        let picks: [&dyn Fn(&Version) -> Option<Job>; 3] = [
+            &|version| picker.oversized_level(version, free_bytes),
+            &|version| picker.narrowed_extent(version),
+            &|version| picker.dense_tombstones(version),
+        ];
+        let mut outcome = Ok(());
+        for pick in picks {
+            match self.run_job(pick) {
+                Ok(Progress::Idle) => {}
+                Ok(Progress::Finished | Progress::Paused(_)) => return Ok(()),
+                // The other kinds free space, and need less.
+                Err(full @ Error::DiskFull { .. }) => outcome = Err(full),
+                Err(error) => return Err(error),
+            }
+        }
+        outcome
+    }
+
+    /// Flushes the memtables if they overlap `span`, and compacts it into the bottom level on the calling thread.
+    pub(super) fn compact_span(&self, cf: Cf, mut span: Span) -> Result<()> {
+        self.flush_if_overlapping(cf, &span)?;
+        while let Progress::Paused(key) = self.run_job(|version| self.picker.range(version, cf, &span))? {
+            if self.background.is_stopping() {
+                break;
+            }
+            span.start = span.start.max(key);
+            self.compact_once()?;
+        }
+        Ok(())
+    }
+
+    fn run_job(&self, pick: impl FnOnce(&Version) -> Option<Job>) -> Result<Progress> {
+        let _compacting = self.compacting.lock();
+        self.alive()?;
+        let Some((job, version)) = self.begin_job(pick) else {
+            return Ok(Progress::Idle);
+        };
+        let family = version[job.cf].clone();
+        drop(version);
+        let progress = match job.kind {
+            Kind::Move => self.commit_move(&job).map(|()| Progress::Finished),
+            Kind::Merge | Kind::Reclaim => self.merge(&job, family),
+        };
+        self.end_job();
+        self.files.delete_unused();
+        if progress.is_ok() {
+            metrics::COMPACTIONS.with_label_values(&[job.cf.name()]).inc();
+        }
+        progress
+    }
+
+    fn merge(&self, job: &Job, family: Family) -> Result<Progress> {
+        let (span, table_bytes) = (job.span(), self.picker.table_bytes(&family));
+        let older = OlderData::new(&family, job);
+        let sources = (job.inputs.iter()).filter_map(|(position, span)| Some(family.run(*position)?.scan(span)));
+        let read_error = |e| sst_error("compact", &self.dir, e);
+        let mut entries = SstMerge::new(sources, true).map_err(read_error)?;
+        // Only the sources may keep the inputs from being deleted.
+        drop(family);
+        // Leave space for the WAL and a flush, unless the job's purpose is to free space.
+        let required_bytes = match job.kind {
+            Kind::Reclaim => table_bytes,
+            Kind::Merge | Kind::Move => table_bytes + 2 * self.config.memtable_size.0,
+        };
+        let mut filter = self.filters.begin(job.cf);
+        let mut step = Step {
+            output: self.output(job.cf, false),
+            start: span.start,
+            read_bytes: 0,
+            filtered: false,
+        };
+        let mut count = 0u64;
+        while let Some(mut entry) = entries.next().map_err(read_error)? {
+            let key = &*entry.key.user_key;
+            count += 1;
+            if count.is_multiple_of(STOP_CHECK_ENTRIES) && self.background.is_stopping() {
+                return Ok(Progress::Paused(step.start));
+            }
+            let has_written_step =
+                step.output.is_between_files() && step.output.finished_bytes() >= STEP_FILES_WRITTEN * table_bytes;
+            if has_written_step || step.read_bytes >= STEP_FILES_READ * table_bytes {
+                self.finish_step(job, &mut step, key)?;
+                if job.kind == Kind::Reclaim && self.readers.version().level0_runs_max() >= 2 * LEVEL0_RUNS {
+                    return Ok(Progress::Paused(step.start));
+                }
+            }
+            step.read_bytes += (key.len() + entry.value.len()) as u64;
+            let is_filtered = !entry.is_tombstone() && filter(key, &entry.value);
+            step.filtered |= is_filtered;
+            if (is_filtered || entry.is_tombstone()) && !older.may_contain(key) {
+                continue;
+            }
+            if step.output.is_between_files() && self.check_space(required_bytes).is_err() {
+                self.finish_step(job, &mut step, key)?;
+                self.check_space(required_bytes)?;
+            }
+            if is_filtered {
+                entry = sst::entry(key, None);
+            }
+            step.output.add(entry)?;
+        }
+        self.finish_step(job, &mut step, &span.end)?;
+        Ok(Progress::Finished)
+    }
+
+    /// Commits the step up to `end`, and starts the next one there.
+    fn finish_step(&self, job: &Job, step: &mut Step<'_>, end: &[u8]) -> Result<()> {
+        let done = Span::new(&step.start, end);
+        if !done.is_empty() {
+            self.commit_step(job, &done, &step.output.take()?, step.filtered)?;
+            self.files.delete_unused();
+        }
+        (step.start, step.read_bytes, step.filtered) = (done.end, 0, false);
+        Ok(())
+    }
+}
+
+/// The key ranges of the runs below a job's target. A tombstone must stay if one of them may contain its key.
+struct OlderData(Vec<Vec<Span>>);
+
+impl OlderData {
+    fn new(family: &Family, job: &Job) -> OlderData {
+        let span = job.span();
+        let older = family.runs_from(job.target).filter(|(position, _)| *position != job.target);
+        let spans = older.map(|(_, run)| run.overlapping(&span).iter().map(|extent| extent.span.clone()).collect());
+        OlderData(spans.collect())
+    }
+
+    fn may_contain(&self, key: &[u8]) -> bool {
+        self.0.iter().any(|spans| {
+            let index = spans.partition_point(|span| *span.end <= *key);
+            spans.get(index).is_some_and(|span| span.contains(key))
+        })
+    }
+}

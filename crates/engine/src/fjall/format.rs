@@ -1,0 +1,111 @@
+//! The engine's directory: its lock, its `FORMAT` file, and its creation.
+
+use std::fs::{self, File, TryLockError};
+use std::hash::{BuildHasher, Hasher};
+use std::io::{ErrorKind, Write};
+use std::path::Path;
+
+use super::log::{self, Writer};
+use super::manifest::Manifest;
+use super::sst::tables_dir;
+use super::upgrade;
+use super::version::Version;
+use crate::{Cf, Error, Result};
+
+/// Contains the format, the directory's random key and a checksum. It is written last when a directory is created.
+pub const FORMAT_FILE: &str = "FORMAT";
+const FORMAT: &str = "ferrite engine 2";
+pub(super) const FORMAT_1: &str = "ferrite engine 1";
+
+/// Locks the directory for this process.
+pub fn lock(dir: &Path) -> Result<File> {
+    let file = File::options()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .open(dir.join("LOCK"));
+    let file = file.map_err(|e| Error::from_io("open lock file", dir, e))?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => Err(Error::Locked {
+            dir: dir.display().to_string(),
+        }),
+        Err(TryLockError::Error(e)) => Err(Error::from_io("lock directory", dir, e)),
+    }
+}
+
+/// Creates or upgrades the directory if necessary, and returns its key.
+pub fn prepare(dir: &Path) -> Result<u32> {
+    let (manifest, key) = match read_format(dir)? {
+        Some((FORMAT_1, key)) => (Some(upgrade::convert(dir)?), key),
+        Some((_, key)) => (None, key),
+        None => (Some(Manifest::of(&Version::default())), create_wal(dir)?),
+    };
+    if let Some(manifest) = manifest {
+        manifest.prepare(dir)?;
+        Manifest::install(dir)?;
+        write_format(dir, FORMAT, key)?;
+    }
+    upgrade::remove_old_lists(dir)?;
+    Ok(key)
+}
+
+/// Returns the directory's format and key, or `None` if its creation has not completed.
+fn read_format(dir: &Path) -> Result<Option<(&'static str, u32)>> {
+    let found = match fs::read(dir.join(FORMAT_FILE)) {
+        Ok(found) => String::from_utf8_lossy(&found).into_owned(),
+        Err(e) if e.kind() != ErrorKind::NotFound => return Err(Error::from_io("read format", dir, e)),
+        Err(_) if holds_data(dir) => String::new(),
+        Err(_) => return Ok(None),
+    };
+    let parse = |format: &'static str| {
+        let digits = found.strip_prefix(format)?.strip_prefix(" key ")?.get(..8)?;
+        let key = u32::from_str_radix(digits, 16).ok()?;
+        (found == format_line(format, key)).then_some((format, key))
+    };
+    let format = || Error::Format {
+        dir: dir.display().to_string(),
+        found: format!("{:?}", found.trim_end()),
+        wanted: FORMAT.to_owned(),
+    };
+    parse(FORMAT).or_else(|| parse(FORMAT_1)).map(Some).ok_or_else(format)
+}
+
+/// Returns true if anything was ever written. A missing `FORMAT` file is then corruption.
+fn holds_data(dir: &Path) -> bool {
+    let has_tables = |cf: Cf| fs::read_dir(tables_dir(dir, cf)).is_ok_and(|mut tables| tables.next().is_some());
+    log::disk_bytes(&dir.join("log")) > 0 || Cf::ALL.into_iter().any(has_tables)
+}
+
+fn format_line(format: &str, key: u32) -> String {
+    let line = format!("{format} key {key:08x}");
+    format!("{line} crc {:08x}\n", crc32fast::hash(line.as_bytes()))
+}
+
+/// Creates an empty WAL with a new key, and makes the directory itself durable.
+pub(super) fn create_wal(dir: &Path) -> Result<u32> {
+    let io = |e| Error::from_io("create engine", dir, e);
+    // The standard library seeds its hashers from the system's random source.
+    let key = std::hash::RandomState::new().build_hasher().finish() as u32;
+    let log = dir.join("log");
+    match fs::remove_dir_all(&log) {
+        Err(e) if e.kind() != ErrorKind::NotFound => return Err(io(e)),
+        _ => fs::create_dir(&log).map_err(io)?,
+    }
+    Writer::create(&log, key, &log::Found::default())?.sync_locked()?;
+    if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+        log::sync_dir(parent)?;
+    }
+    Ok(key)
+}
+
+/// Records the format atomically. The directory's other entries must be durable.
+pub(super) fn write_format(dir: &Path, format: &str, key: u32) -> Result<()> {
+    let io = |e| Error::from_io("write format", dir, e);
+    let mut file = File::create(dir.join("FORMAT.new")).map_err(io)?;
+    file.write_all(format_line(format, key).as_bytes())
+        .and_then(|()| file.sync_all())
+        .map_err(io)?;
+    fs::rename(dir.join("FORMAT.new"), dir.join(FORMAT_FILE)).map_err(io)?;
+    log::sync_dir(dir)
+}

@@ -1,0 +1,148 @@
+//! Changes to the current [`Version`]: new SSTs, range deletions and the steps of a compaction.
+//!
+//! Each change writes a manifest and then publishes the version to readers. Changes are serialized by one lock, which
+//! readers and writers never take.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::Core;
+use super::manifest::Manifest;
+use super::picker::Job;
+use super::span::Span;
+use super::sst::{Layout, Output, Sst};
+use super::version::{Extent, Family, Position, Version};
+use crate::{Cf, Result, metrics};
+
+/// Indexes and Bloom filters stay in memory for a column family of up to this many times the cache size. They take 1 to
+/// 3 % of the data. In larger families they are partitioned, and compete for the block cache.
+pub const PINNED_CACHES: u64 = 4;
+
+/// The lock for changes, and the compaction that they must take into account.
+pub type Levels = Mutex<Option<Running>>;
+
+pub struct Running {
+    cf: Cf,
+    span: Span,
+    /// Ranges that were deleted since the job started. Its inputs still contain them.
+    deleted: Vec<Span>,
+}
+
+impl Core {
+    pub(super) fn output(&self, cf: Cf, paced: bool) -> Output<'_> {
+        let version = self.readers.version();
+        let layout = Layout {
+            table_bytes: self.picker.table_bytes(&version[cf]),
+            partitioned: version[cf].bytes() > PINNED_CACHES * self.config.cache_size.0,
+            paced,
+        };
+        Output::new(&self.files, cf, layout)
+    }
+
+    /// Adds SSTs that are newer than all existing ones. A flush passes the last batch that they contain.
+    pub(super) fn add_ssts(&self, new: &[(Cf, Vec<Arc<Sst>>)], flushed: Option<u64>) -> Result<()> {
+        let running = self.levels.lock();
+        let mut version = Version::clone(&self.readers.version());
+        for (cf, ssts) in new {
+            let compacting = running.as_ref().filter(|running| running.cf == *cf);
+            self.place(&mut version[*cf], ssts, compacting.map(|running| &running.span));
+        }
+        for cf in Cf::ALL {
+            version[cf].flushed = version[cf].flushed.max(flushed.unwrap_or(0));
+        }
+        let ssts: Vec<_> = new.iter().flat_map(|(_, ssts)| ssts).cloned().collect();
+        self.commit(version, &ssts, if flushed.is_some() { "flush" } else { "ingest" })
+    }
+
+    fn place(&self, family: &mut Family, ssts: &[Arc<Sst>], compacting: Option<&Span>) {
+        let level0 = family.new_level0_position();
+        for sst in ssts {
+            let extent = Extent::whole(sst.clone());
+            // The compaction's output could overlap the new SST.
+            let is_free = compacting.is_none_or(|span| !span.overlaps(&extent.span));
+            let level = self.picker.direct_level(family, &extent).filter(|_| is_free);
+            family.insert(level.map_or(level0, Position::of_level), [extent]);
+            family.generation += 1;
+        }
+    }
+
+    /// Removes `span` from all SSTs by editing the manifest. The memtables are not affected.
+    pub(super) fn remove_from_ssts(&self, cf: Cf, span: &Span) -> Result<()> {
+        let mut running = self.levels.lock();
+        let mut version = Version::clone(&self.readers.version());
+        if version[cf].overlapping(span).next().is_none() {
+            return Ok(());
+        }
+        version[cf].remove_everywhere(span);
+        version[cf].generation += 1;
+        self.commit(version, &[], "")?;
+        if let Some(running) = running.as_mut().filter(|running| running.cf == cf) {
+            running.deleted.push(span.clone());
+        }
+        Ok(())
+    }
+
+    /// Starts the job that `pick` chooses, and returns the version that it must read. The caller holds `compacting`.
+    pub(super) fn begin_job(&self, pick: impl FnOnce(&Version) -> Option<Job>) -> Option<(Job, Arc<Version>)> {
+        let mut running = self.levels.lock();
+        let version = self.readers.version();
+        let job = pick(&version)?;
+        *running = Some(Running {
+            cf: job.cf,
+            span: job.span(),
+            deleted: Vec::new(),
+        });
+        Some((job, version))
+    }
+
+    pub(super) fn end_job(&self) {
+        *self.levels.lock() = None;
+    }
+
+    /// Replaces the job's inputs within `done` by `ssts`. `filtered` means that the compaction filter dropped a value.
+    pub(super) fn commit_step(&self, job: &Job, done: &Span, ssts: &[Arc<Sst>], filtered: bool) -> Result<()> {
+        let running = self.levels.lock();
+        let mut version = Version::clone(&self.readers.version());
+        let family = &mut version[job.cf];
+        for (position, span) in &job.inputs {
+            family.remove(*position, &span.intersection(done));
+        }
+        family.insert(job.target, ssts.iter().cloned().map(Extent::whole));
+        for deleted in running.iter().flat_map(|running| &running.deleted) {
+            family.remove(job.target, &deleted.intersection(done));
+        }
+        family.generation += u64::from(filtered);
+        self.commit(version, ssts, "compaction")
+    }
+
+    /// Moves the job's inputs to its target without rewriting them.
+    pub(super) fn commit_move(&self, job: &Job) -> Result<()> {
+        let _running = self.levels.lock();
+        let mut version = Version::clone(&self.readers.version());
+        for (position, span) in &job.inputs {
+            let extents = version[job.cf].remove(*position, span);
+            version[job.cf].insert(job.target, extents);
+        }
+        self.commit(version, &[], "")
+    }
+
+    /// Makes `version` durable and current. The caller holds `levels`. `source` labels the metric of the new SSTs.
+    fn commit(&self, version: Version, new: &[Arc<Sst>], source: &str) -> Result<()> {
+        self.alive()?;
+        Manifest::of(&version).prepare(&self.dir).map_err(|e| self.fail(e))?;
+        self.files.keep(new);
+        if let Err(error) = Manifest::install(&self.dir) {
+            // Either manifest may be on disk now, so the files of both versions must stay.
+            std::mem::forget(version);
+            return Err(self.fail(error));
+        }
+        let runs = version.level0_runs_max();
+        self.readers.publish_version(version);
+        self.background.on_new_version(runs);
+        for sst in new {
+            metrics::SST_WRITTEN_BYTES.with_label_values(&[source]).inc_by(sst.bytes);
+        }
+        Ok(())
+    }
+}

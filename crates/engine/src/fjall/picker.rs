@@ -1,0 +1,237 @@
+//! Chooses compactions, and the levels of new SSTs. These are pure functions of a [`Version`].
+//!
+//! The levels are sized from the bottom up: each may hold a tenth of the next one. Level 0 is merged into the *base
+//! level*, the highest one whose target is worth a merge. About nine tenths of the data are therefore in the bottom level,
+//! which limits the space that overwritten values take.
+
+use super::span::Span;
+use super::version::{BOTTOM, Extent, Family, Position, Run, Version};
+use crate::Cf;
+
+/// The number of level 0 runs at which they are compacted.
+pub const LEVEL0_RUNS: usize = 4;
+/// The ratio between the sizes of adjacent levels.
+const LEVEL_RATIO: u64 = 10;
+/// A range is compacted to the bottom when one in this many of its entries is a tombstone.
+const TOMBSTONE_RATIO: u64 = 10;
+/// The largest SST for small column families, and for any.
+const TABLE_BYTES_SMALL: u64 = 32 << 20;
+const TABLE_BYTES_MAX: u64 = 64 << 20;
+/// Beyond this many SSTs in a column family, new ones get larger. That keeps the manifest small.
+const TABLES_PER_FAMILY: u64 = 1024;
+
+/// A compaction: it merges the given span of each input run into the target run.
+#[derive(Debug)]
+pub struct Job {
+    pub cf: Cf,
+    pub kind: Kind,
+    /// Newest first. Includes the target, if that overlaps the other inputs.
+    pub inputs: Vec<(Position, Span)>,
+    pub target: Position,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// A level is too large.
+    Merge,
+    /// A level is too large, and the input overlaps nothing in the next one. Only the manifest changes.
+    Move,
+    /// Frees the space of deleted data. It yields when level 0 needs a compaction.
+    Reclaim,
+}
+
+impl Job {
+    /// The range in which the job reads and writes.
+    pub fn span(&self) -> Span {
+        let spans = self.inputs.iter().map(|(_, span)| span.clone());
+        spans.reduce(|a, b| a.hull(&b)).expect("a job has inputs")
+    }
+}
+
+/// All sizes derive from that of the memtables.
+#[derive(Clone, Copy)]
+pub struct Picker {
+    pub memtable_bytes: u64,
+}
+
+impl Picker {
+    /// Small SSTs keep compactions short, their temporary space low, and size estimates accurate.
+    pub fn table_bytes(self, family: &Family) -> u64 {
+        let scaled = TABLE_BYTES_MAX.min(family.bytes() / TABLES_PER_FAMILY);
+        TABLE_BYTES_SMALL.min(self.memtable_bytes / 2).max(scaled)
+    }
+
+    /// Returns the deepest level below level 0 that can take a new SST without a merge. Sequential loads and Raft
+    /// snapshots are therefore written only once.
+    pub fn direct_level(self, family: &Family, extent: &Extent) -> Option<u8> {
+        if self.is_small(family, extent) {
+            return None;
+        }
+        match family.runs().find(|(_, run)| !run.overlapping(&extent.span).is_empty()) {
+            None => Some(BOTTOM),
+            Some((position, _)) => (position.level > self.base_level(family)).then(|| position.level - 1),
+        }
+    }
+
+    /// Compacts the level that exceeds its target most, in any column family. `free_bytes` is the free disk space.
+    pub fn oversized_level(self, version: &Version, free_bytes: u64) -> Option<Job> {
+        let scores = Cf::ALL
+            .into_iter()
+            .flat_map(|cf| (0..BOTTOM).map(move |level| (self.score(&version[cf], level), cf, level)));
+        let (_, cf, level) = scores
+            .filter(|(score, ..)| *score >= 1.0)
+            .max_by(|a, b| a.0.total_cmp(&b.0))?;
+        match level {
+            0 => self.level0(cf, &version[cf], free_bytes),
+            _ => self.next_level(cf, &version[cf], level),
+        }
+    }
+
+    /// Compacts the range of an SST whose tombstones delete a large share of the data under it.
+    pub fn dense_tombstones(self, version: &Version) -> Option<Job> {
+        // Deeper tombstones first: removing them shrinks the data that the upper ones are compared with.
+        let (cf, position, extent) = extents(version).find(|(cf, position, extent)| {
+            let tombstones = extent.scale(extent.sst.tombstones());
+            let affected = version[*cf]
+                .runs_from(*position)
+                .flat_map(|(_, run)| run.overlapping(&extent.span));
+            let entries = affected.map(|extent| extent.scale(extent.sst.entries()));
+            tombstones > 0 && tombstones * TOMBSTONE_RATIO >= entries.sum()
+        })?;
+        self.to_bottom(cf, &version[cf], position, &extent.span)
+    }
+
+    /// Rewrites an SST of which only a part is in use.
+    pub fn narrowed_extent(self, version: &Version) -> Option<Job> {
+        let (cf, target, extent) = extents(version).find(|(.., extent)| !extent.is_whole())?;
+        let span = self.target_input(&version[cf], target, &extent.span)?;
+        Some(Job {
+            cf,
+            kind: Kind::Reclaim,
+            inputs: vec![(target, span)],
+            target,
+        })
+    }
+
+    /// Compacts `span` of all runs into the bottom level.
+    pub fn range(self, version: &Version, cf: Cf, span: &Span) -> Option<Job> {
+        let (newest, _) = version[cf].runs().find(|(_, run)| !run.overlapping(span).is_empty())?;
+        self.to_bottom(cf, &version[cf], newest, span)
+    }
+
+    fn to_bottom(self, cf: Cf, family: &Family, newest: Position, span: &Span) -> Option<Job> {
+        let target = Position::of_level(BOTTOM);
+        let upper = family.runs_from(newest).filter(|(position, _)| *position != target);
+        let inputs = upper.filter_map(|(position, run)| Some((position, run.span_of(run.locate(span))?.intersection(span))));
+        let mut inputs: Vec<_> = inputs.collect();
+        inputs.extend(self.target_input(family, target, span).map(|span| (target, span)));
+        (!inputs.is_empty()).then_some(Job {
+            cf,
+            kind: Kind::Reclaim,
+            inputs,
+            target,
+        })
+    }
+
+    fn level0(self, cf: Cf, family: &Family, free_bytes: u64) -> Option<Job> {
+        // Level 0 inputs are deleted only at the end, so the job needs their size in free space. Take the oldest that fit.
+        let budget = (2 * LEVEL0_RUNS as u64 * self.memtable_bytes).min(free_bytes / 2);
+        let (mut inputs, mut bytes) = (Vec::new(), 0);
+        for (position, run) in family.level0().rev() {
+            if !inputs.is_empty() && bytes + run.bytes > budget {
+                break;
+            }
+            bytes += run.bytes;
+            inputs.insert(0, (position, run.span()));
+        }
+        let highest = family.runs().map(|(position, _)| position.level).find(|level| *level > 0);
+        let base = Position::of_level(self.base_level(family).min(highest.unwrap_or(BOTTOM)));
+        let mut job = Job {
+            cf,
+            kind: Kind::Merge,
+            target: inputs.last()?.0,
+            inputs,
+        };
+        // Small runs are merged with each other first, instead of rewriting the base level for little data.
+        let is_tiny = bytes < 2 * self.memtable_bytes && bytes * LEVEL_RATIO < overlap_bytes(family.run(base), &job.span());
+        if !is_tiny || job.inputs.len() == 1 {
+            let span = self.target_input(family, base, &job.span());
+            job.inputs.extend(span.map(|span| (base, span)));
+            job.target = base;
+        }
+        Some(job)
+    }
+
+    /// Takes the extent that overlaps the least data of the next level, relative to its own size.
+    fn next_level(self, cf: Cf, family: &Family, level: u8) -> Option<Job> {
+        let (source, target) = (Position::of_level(level), Position::of_level(level + 1));
+        let cost = |extent: &&Extent| overlap_bytes(family.run(target), &extent.span) * 1024 / extent.bytes.max(1);
+        let extent = family.run(source)?.extents.iter().min_by_key(cost)?;
+        let mut inputs = vec![(source, extent.span.clone())];
+        inputs.extend(self.target_input(family, target, &extent.span).map(|span| (target, span)));
+        let kind = if inputs.len() == 1 { Kind::Move } else { Kind::Merge };
+        Some(Job {
+            cf,
+            kind,
+            inputs,
+            target,
+        })
+    }
+
+    /// The part of the target run that a job over `span` rewrites. It includes small neighbors, so that they do not pile up.
+    fn target_input(self, family: &Family, target: Position, span: &Span) -> Option<Span> {
+        let run = family.run(target)?;
+        let mut indexes = run.locate(span);
+        let is_small = |index: usize| run.extents.get(index).is_some_and(|extent| self.is_small(family, extent));
+        if indexes.start > 0 && is_small(indexes.start - 1) {
+            indexes.start -= 1;
+        }
+        if is_small(indexes.end) {
+            indexes.end += 1;
+        }
+        run.span_of(indexes)
+    }
+
+    fn is_small(self, family: &Family, extent: &Extent) -> bool {
+        extent.bytes < self.table_bytes(family).min(self.memtable_bytes) / 4
+    }
+
+    /// A level needs a compaction if its score is at least 1.
+    fn score(self, family: &Family, level: u8) -> f64 {
+        if level == 0 {
+            return family.level0().count() as f64 / LEVEL0_RUNS as f64;
+        }
+        match family.run(Position::of_level(level)) {
+            None => 0.0,
+            // The column family has shrunk, and no longer needs this level.
+            Some(run) if level < self.base_level(family) => (run.bytes as f64 / self.base_bytes_min() as f64).max(1.0),
+            Some(run) => run.bytes as f64 / target_bytes(family, level) as f64,
+        }
+    }
+
+    fn base_level(self, family: &Family) -> u8 {
+        let is_large_enough = |level: &u8| target_bytes(family, *level) >= self.base_bytes_min();
+        (1..BOTTOM).find(is_large_enough).unwrap_or(BOTTOM)
+    }
+
+    fn base_bytes_min(self) -> u64 {
+        2 * self.memtable_bytes
+    }
+}
+
+fn target_bytes(family: &Family, level: u8) -> u64 {
+    let bottom = family.run(Position::of_level(BOTTOM)).map_or(0, |run| run.bytes);
+    bottom / LEVEL_RATIO.pow((BOTTOM - level).into())
+}
+
+fn overlap_bytes(run: Option<&Run>, span: &Span) -> u64 {
+    run.map_or(0, |run| run.overlapping(span).iter().map(|extent| extent.bytes).sum())
+}
+
+/// All extents, from the oldest run of each column family to the newest.
+fn extents(version: &Version) -> impl Iterator<Item = (Cf, Position, &Extent)> {
+    Cf::ALL.into_iter().flat_map(move |cf| {
+        let runs = version[cf].runs().rev();
+        runs.flat_map(move |(position, run)| run.extents.iter().map(move |extent| (cf, position, extent)))
+    })
+}

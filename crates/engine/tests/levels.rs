@@ -1,0 +1,240 @@
+//! The default engine with several levels: results under compaction, and the disk space of deleted data.
+
+mod common;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use base::{ByteSize, MonoTime};
+use bytes::Bytes;
+use engine::{Batch, Cf, Engine, EngineConfig, FjallEngine, Snapshot};
+use rand::rngs::SmallRng;
+use rand::{Rng, RngCore, SeedableRng};
+
+const CF: Cf = Cf::RawDefault;
+const MIB: u64 = 1 << 20;
+
+type Model = BTreeMap<Bytes, Bytes>;
+
+fn config(memtable_kib: u64) -> EngineConfig {
+    EngineConfig {
+        memtable_size: ByteSize::kib(memtable_kib),
+        // Small enough that later SSTs get partitioned indexes.
+        cache_size: ByteSize::kib(128),
+        ..EngineConfig::default()
+    }
+}
+
+fn key(number: u32) -> Bytes {
+    format!("key{number:07}").into()
+}
+
+/// Does not compress.
+fn value(rng: &mut SmallRng, bytes: usize) -> Bytes {
+    let mut value = vec![0; bytes];
+    rng.fill_bytes(&mut value);
+    value.into()
+}
+
+/// Writes `count` keys with values of 1,000 bytes, in scattered order.
+fn fill(engine: &FjallEngine, count: u32) {
+    let rng = &mut SmallRng::seed_from_u64(1);
+    for number in 0..count {
+        let mut batch = Batch::new();
+        batch.put(CF, key(number * 7919 % count), value(rng, 1000));
+        engine.write(batch).unwrap();
+    }
+}
+
+fn delete(engine: &FjallEngine, numbers: impl Iterator<Item = u32>) {
+    for number in numbers {
+        let mut batch = Batch::new();
+        batch.delete(CF, key(number));
+        engine.write(batch).unwrap();
+    }
+}
+
+fn directory_bytes(dir: &Path) -> u64 {
+    // A file can be deleted while it is listed.
+    let files = std::fs::read_dir(dir).unwrap().filter_map(|file| {
+        let file = file.ok()?;
+        Some((file.path(), file.metadata().ok()?))
+    });
+    let size = |(path, metadata): (std::path::PathBuf, std::fs::Metadata)| match metadata.is_dir() {
+        true => directory_bytes(&path),
+        false => metadata.len(),
+    };
+    files.map(size).sum()
+}
+
+#[allow(clippy::disallowed_methods, reason = "polls the file system")]
+fn wait_until_smaller(dir: &Path, bytes: u64) {
+    let deadline = MonoTime::now() + Duration::from_secs(120);
+    while directory_bytes(dir) >= bytes {
+        assert!(MonoTime::now() < deadline, "{} bytes, expected under {bytes}", directory_bytes(dir));
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+fn count(snapshot: &dyn Snapshot) -> usize {
+    common::contents(snapshot, CF).len()
+}
+
+#[test]
+fn range_deletion_frees_its_space_and_survives_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = FjallEngine::open(dir.path(), &config(256)).unwrap();
+    fill(&engine, 10_000);
+    engine.delete_range(CF, &key(100), &key(9_900)).unwrap();
+    assert_eq!(count(&*engine.snapshot()), 200);
+    wait_until_smaller(dir.path(), MIB);
+    drop(engine);
+    let engine = FjallEngine::open(dir.path(), &config(256)).unwrap();
+    assert_eq!(count(&*engine.snapshot()), 200);
+}
+
+#[test]
+fn point_deletes_free_their_space_without_further_writes() {
+    // The tombstones fill several memtables in the first case, and stay in one in the second.
+    for memtable_kib in [128, 2048] {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = FjallEngine::open(dir.path(), &config(memtable_kib)).unwrap();
+        fill(&engine, 10_000);
+        delete(&engine, (0..10_000).map(|number| number * 4391 % 10_000).filter(|number| number % 100 != 0));
+        wait_until_smaller(dir.path(), MIB);
+        assert_eq!(count(&*engine.snapshot()), 100);
+    }
+}
+
+#[test]
+fn snapshot_keeps_deleted_files_and_they_count_as_used() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = FjallEngine::open(dir.path(), &config(256)).unwrap();
+    fill(&engine, 4_000);
+    let snapshot = engine.snapshot();
+    engine.delete_range(CF, b"", b"").unwrap();
+    engine.compact_range(CF, b"", b"").unwrap();
+    assert!(engine.disk_bytes() > 3 * MIB, "{}", engine.disk_bytes());
+    assert_eq!(count(&*snapshot), 4_000);
+    drop(snapshot);
+    wait_until_smaller(dir.path(), MIB / 10);
+    assert!(engine.disk_bytes() < MIB / 10, "{}", engine.disk_bytes());
+}
+
+#[test]
+fn scans_over_tombstones_get_them_compacted() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = FjallEngine::open(dir.path(), &config(64 << 10)).unwrap();
+    fill(&engine, 1_001);
+    engine.compact_range(CF, b"", b"").unwrap();
+    // Too few to trigger a flush by themselves.
+    delete(&engine, 0..1_000);
+    for _ in 0..501 {
+        let head = engine.snapshot().cursor(CF, b"", b"").unwrap().next().unwrap();
+        assert_eq!(head.unwrap().0, key(1_000));
+    }
+    wait_until_smaller(dir.path(), MIB / 10);
+}
+
+#[test]
+fn overwritten_values_take_a_small_share_of_the_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = FjallEngine::open_inline(dir.path(), &config(128)).unwrap();
+    (0..3).for_each(|_| fill(&engine, 8_000));
+    let (bytes, live) = (directory_bytes(dir.path()), 8_000 * 1_010);
+    assert!(bytes < live * 5 / 4, "{bytes} bytes on disk for {live}");
+}
+
+#[test]
+fn start_deletes_partial_files() {
+    let dir = tempfile::tempdir().unwrap();
+    fill(&FjallEngine::open(dir.path(), &config(64)).unwrap(), 500);
+    let partial = dir.path().join(CF.name()).join("tables/999999");
+    std::fs::write(&partial, "left by a crash").unwrap();
+    let engine = FjallEngine::open(dir.path(), &config(64)).unwrap();
+    assert!(!partial.exists());
+    assert_eq!(count(&*engine.snapshot()), 500);
+}
+
+const KEYS: u32 = 12_000;
+
+fn assert_same(snapshot: &dyn Snapshot, model: &Model, rng: &mut SmallRng, what: &str) {
+    let mut cursor = snapshot.cursor(CF, b"", b"").unwrap();
+    assert!(std::iter::from_fn(|| cursor.next().unwrap()).eq(model.clone()), "{what}");
+    for _ in 0..30 {
+        let first = rng.random_range(0..KEYS);
+        let (start, end) = (key(first), key(first + rng.random_range(1..400)));
+        assert_eq!(snapshot.get(CF, &start).unwrap().as_ref(), model.get(&start), "{what}");
+        let cursor = || snapshot.cursor(CF, &start, &end).unwrap();
+        let (mut forward, mut backward) = (cursor(), cursor());
+        let expected = model.range(start..end).map(|(key, value)| (key.clone(), value.clone()));
+        assert!(std::iter::from_fn(|| forward.next().unwrap()).eq(expected.clone()), "{what}");
+        assert!(std::iter::from_fn(|| backward.prev().unwrap()).eq(expected.rev()), "{what}");
+    }
+}
+
+/// With `threads`, range deletions and ingestions race with compactions.
+fn random_operations(seed: u64, threads: bool) {
+    let dir = tempfile::tempdir().unwrap();
+    let open = || match threads {
+        true => FjallEngine::open(dir.path(), &config(32)).unwrap(),
+        false => FjallEngine::open_inline(dir.path(), &config(32)).unwrap(),
+    };
+    let (mut engine, mut model, rng) = (open(), Model::new(), &mut SmallRng::seed_from_u64(seed));
+    let mut earlier = None;
+    for step in 0..1_200 {
+        let first = rng.random_range(0..KEYS);
+        let numbers = first..first + (1 << rng.random_range(0..11));
+        let (start, end) = (key(numbers.start), key(numbers.end));
+        match rng.random_range(0..100) {
+            0..5 => {
+                engine.delete_range(CF, &start, &end).unwrap();
+                model.retain(|key, _| !(&start..&end).contains(&key));
+            }
+            5..13 => {
+                let pairs: Vec<_> = numbers.map(|number| (key(number), value(rng, 200))).collect();
+                engine.ingest(CF, &mut pairs.iter().cloned()).unwrap();
+                model.extend(pairs);
+            }
+            13..15 => engine.compact_range(CF, &start, &end).unwrap(),
+            15 => {
+                earlier = None;
+                drop(engine);
+                engine = open();
+            }
+            kind => {
+                let mut batch = Batch::new();
+                for _ in 0..30 {
+                    let key = key(rng.random_range(if kind % 2 == 0 { numbers.clone() } else { 0..KEYS }));
+                    if kind < 30 {
+                        model.remove(&key);
+                        batch.delete(CF, key);
+                    } else {
+                        let value = value(rng, 200);
+                        model.insert(key.clone(), value.clone());
+                        batch.put(CF, key, value);
+                    }
+                }
+                engine.write(batch).unwrap();
+            }
+        }
+        if step % 40 == 39 {
+            let (what, snapshot) = (format!("seed {seed}, step {step}"), engine.snapshot());
+            assert_same(&*snapshot, &model, rng, &what);
+            if let Some((snapshot, model)) = earlier.replace((snapshot, model.clone())) {
+                assert_same(&*snapshot, &model, rng, &format!("{what}, earlier snapshot"));
+            }
+        }
+    }
+    assert!(model.len() > 4_000, "{} keys are too few for three levels", model.len());
+}
+
+/// `FERRITE_LEVEL_SEEDS` sets the number of seeds.
+#[test]
+fn random_operations_match_a_model() {
+    let seeds = std::env::var("FERRITE_LEVEL_SEEDS").map_or(2, |seeds| seeds.parse().unwrap());
+    for seed in 0..seeds {
+        random_operations(seed, seed % 4 != 0);
+    }
+}
