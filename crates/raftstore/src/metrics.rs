@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use prometheus::{Histogram, IntGauge};
+use prometheus::{Histogram, IntCounterVec, IntGauge};
 
 fn sizes(name: &str, help: &str) -> Histogram {
     let buckets = prometheus::exponential_buckets(1.0, 2.0, 12).expect("start, factor and count are positive constants");
@@ -13,6 +13,13 @@ fn sizes(name: &str, help: &str) -> Histogram {
 /// Events that a peer was stepped with at once.
 pub(crate) static EVENTS: LazyLock<Histogram> =
     LazyLock::new(|| sizes("ferrite_raftstore_step_events", "Events processed in one step of a peer"));
+pub(crate) static TRANSITIONS: LazyLock<IntCounterVec> = LazyLock::new(|| {
+    base::metrics::counters(
+        "ferrite_raftstore_region_events_total",
+        "Elections, leader changes, membership changes, splits, merges and snapshots of this store's peers",
+        &["kind"],
+    )
+});
 /// Regions that cost no tick.
 pub(crate) static HIBERNATING: LazyLock<IntGauge> = LazyLock::new(|| {
     base::metrics::gauge(

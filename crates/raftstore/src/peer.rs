@@ -66,7 +66,7 @@ use crate::config::Config;
 use crate::lease::Lease;
 use crate::storage::{LogCache, LogPosition};
 
-pub use event::{AdminReply, Effects, Event, RaftWrite, ServeRead};
+pub use event::{AdminReply, Effects, Event, RaftWrite, ServeRead, Transition};
 pub use report::Report;
 pub use size::SplitWanted;
 
@@ -232,7 +232,7 @@ impl Peer {
             Event::Applied(applied) => self.on_applied(now, applied, fx),
             Event::Fetched { fetch, entries } => self.on_fetched(fetch, entries),
             Event::Generated(generated) => self.on_generated(generated),
-            Event::SnapshotSent { to, ok } => self.on_snapshot_sent(to, ok),
+            Event::SnapshotSent { to, ok } => self.on_snapshot_sent(to, ok, fx),
             Event::Measured(measured) => self.on_measured(measured, fx),
             Event::Durable { applied } => self.on_durable(applied, fx),
         }
@@ -342,6 +342,10 @@ impl Peer {
     /// Whether it has its first data: before, it knows neither its range nor its fellow peers.
     pub fn is_initialized(&self) -> bool {
         !self.region.peers.is_empty()
+    }
+
+    fn store_of(&self, peer: u64) -> Option<u64> {
+        self.remotes.find(&self.region, peer).map(|peer| peer.store_id)
     }
 
     fn is_destroyed(&self) -> bool {

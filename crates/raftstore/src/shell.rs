@@ -12,6 +12,7 @@ mod io;
 pub mod mailbox;
 mod poll;
 mod stall;
+mod transitions;
 
 use std::collections::HashMap;
 use std::io as std_io;
@@ -108,6 +109,7 @@ pub(crate) struct Shared {
     pace: io::Pace,
     stall: stall::Stall,
     delegates: RwLock<HashMap<RegionId, Delegate>>,
+    transitions: transitions::TransitionLog,
     /// Applied index of each region, for compaction and reports.
     applied: Mutex<HashMap<RegionId, u64>>,
     control: Sender<control::Control>,
@@ -172,6 +174,7 @@ impl RaftStore {
             pace: io::Pace::default(),
             stall: stall::Stall::default(),
             delegates: RwLock::default(),
+            transitions: transitions::TransitionLog::default(),
             applied: Mutex::default(),
             control,
             background,

@@ -142,6 +142,49 @@ pub struct ServeRead {
     pub reply: Reply<SnapshotRef>,
 }
 
+/// A change that the shell logs and counts. Stores are named by their IDs, which are `None` if the peer does not know them.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Transition {
+    /// The election timeout has passed, and the peer asks whether it could win an election.
+    PreVote {
+        term: u64,
+        last_leader_store: Option<u64>,
+    },
+    Election {
+        term: u64,
+    },
+    Elected {
+        term: u64,
+    },
+    SteppedDown {
+        term: u64,
+        new_term: u64,
+    },
+    NewLeader {
+        term: u64,
+        store: Option<u64>,
+    },
+    LeaderTransfer {
+        to_store: Option<u64>,
+    },
+    Membership(Arc<metapb::Region>),
+    Split {
+        new_regions: Vec<u64>,
+    },
+    MergePrepared {
+        target: u64,
+    },
+    MergeCommitted,
+    MergeRolledBack,
+    SnapshotSent {
+        to_store: Option<u64>,
+        ok: bool,
+    },
+    SnapshotInstalled {
+        index: u64,
+    },
+}
+
 /// The work that a step returns. The shell can do it in any order, except where a field says otherwise.
 #[must_use] // dropping an effect loses a write or a reply
 #[derive(Default)]
@@ -181,6 +224,7 @@ pub struct Effects {
     /// No known peer has answered whether this one is still a member; they may all have moved. The shell asks PD for the
     /// region's current stores, and sends them [`crate::store::questions`].
     pub ask_placement: Option<Box<RaftMessage>>,
+    pub transitions: Vec<Transition>,
     /// This peer is no longer a member. Destroy it and its data.
     pub destroy: bool,
 }

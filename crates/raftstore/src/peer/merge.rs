@@ -10,7 +10,7 @@ use proto::ferrite_raft::{MergeMessage, MergeSource, merge_message::Kind};
 use proto::metapb::{self, Region, RegionEpoch};
 use raft::ProgressState;
 
-use super::{AdminReply, Effects, Peer};
+use super::{AdminReply, Effects, Peer, Transition};
 use crate::RaftMessage;
 use crate::apply::{MergeApplied, MergeStep};
 use crate::command::AdminError;
@@ -208,16 +208,22 @@ impl Peer {
         self.on_range(region);
         match step {
             MergeStep::Prepared { merging, left } => {
+                let target = merging.target.id;
+                fx.transitions.push(Transition::MergePrepared { target });
                 self.merge.prepared = Some(Prepared::new(merging, Some(now), left));
                 self.unpublish(fx);
                 self.ask_target(fx);
             }
             MergeStep::Committed(_) => {
+                fx.transitions.push(Transition::MergeCommitted);
                 self.siblings = Arc::default();
                 self.size.on_grown();
             }
             MergeStep::GivenUp => {}
-            MergeStep::RolledBack => self.merge.prepared = None,
+            MergeStep::RolledBack => {
+                fx.transitions.push(Transition::MergeRolledBack);
+                self.merge.prepared = None;
+            }
         }
         if self.is_leader() && !self.is_destroyed() {
             self.report(now, fx);

@@ -7,7 +7,7 @@ use base::{MonoTime, PeerId};
 use engine::kv::{Context, Error, Modify, Reply};
 use proto::metapb::RegionEpoch;
 
-use super::{AdminReply, Effects, Peer};
+use super::{AdminReply, Effects, Peer, Transition};
 use crate::command::{self, AdminError, ConfOne};
 use crate::region;
 
@@ -263,6 +263,9 @@ impl Peer {
         let outcome = self.transfer_leader(now, to);
         if outcome.is_err() {
             self.reporting.retry_after = Some(self.config.election_timeout());
+        } else if to != self.peer_id() {
+            let to_store = self.store_of(to.0);
+            fx.transitions.push(Transition::LeaderTransfer { to_store });
         }
         fx.admin_answers.push((reply, outcome));
     }

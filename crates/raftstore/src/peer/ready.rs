@@ -10,7 +10,7 @@ use raft::{Ready, StateRole};
 
 use super::propose::Proposal;
 use super::read::Reads;
-use super::{Effects, Lifecycle, Peer, RaftWrite};
+use super::{Effects, Lifecycle, Peer, RaftWrite, Transition};
 use crate::RaftMessage;
 use crate::apply::{Applied, ApplyTask, Change, Committed};
 use crate::planted::{self, Bug};
@@ -229,6 +229,7 @@ impl Peer {
 
     pub(super) fn observe_role(&mut self, now: MonoTime, fx: &mut Effects) {
         let (role, term) = (self.node.raft.state, self.node.raft.term);
+        self.record_role(fx);
         if (role, term) == self.observed {
             return;
         }
@@ -248,6 +249,32 @@ impl Peer {
             }
         }
         self.observed = (role, term);
+    }
+
+    /// Reports a new role or a new leader to the shell.
+    fn record_role(&mut self, fx: &mut Effects) {
+        let (role, term, leader) = (self.node.raft.state, self.node.raft.term, self.node.raft.leader_id);
+        if (role, term) != self.observed {
+            fx.transitions.extend(match (self.observed, role) {
+                ((StateRole::Leader, old_term), _) => Some(Transition::SteppedDown {
+                    term: old_term,
+                    new_term: term,
+                }),
+                (_, StateRole::Follower) => None,
+                (_, StateRole::PreCandidate) => Some(Transition::PreVote {
+                    term,
+                    last_leader_store: self.store_of(self.remotes.leader.0),
+                }),
+                (_, StateRole::Candidate) => Some(Transition::Election { term }),
+                (_, StateRole::Leader) => Some(Transition::Elected { term }),
+            });
+        }
+        if leader != raft::INVALID_ID && (leader, term) != self.remotes.leader {
+            self.remotes.leader = (leader, term);
+            let store = self.store_of(leader);
+            fx.transitions
+                .extend((leader != self.me.id).then_some(Transition::NewLeader { term, store }));
+        }
     }
 
     pub(super) fn unpublish(&mut self, fx: &mut Effects) {
@@ -276,6 +303,8 @@ impl Peer {
         }
         let before = self.region.clone();
         if let Some(region) = applied.installed {
+            let index = applied.position.index;
+            fx.transitions.push(Transition::SnapshotInstalled { index });
             let conf_state = region::conf_state(&region);
             self.region = Arc::new(region);
             self.siblings = Arc::default();
@@ -346,6 +375,7 @@ impl Peer {
 
     fn on_membership_changed(&mut self, now: MonoTime, fx: &mut Effects) {
         self.drop_generated();
+        fx.transitions.push(Transition::Membership(self.region.clone()));
         self.remotes.on_membership_changed(&self.region);
         match region::peer_of(&self.region, self.peer_id()) {
             None => self.destroy(fx),

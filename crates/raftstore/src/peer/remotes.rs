@@ -13,6 +13,8 @@ pub(super) struct Remotes {
     pub unlisted: BTreeMap<u64, metapb::Peer>,
     /// The newest epoch in any message. An uninitialized peer has no other.
     pub epoch: RegionEpoch,
+    /// The ID of the last known leader, and its term.
+    pub leader: (u64, u64),
     /// When each peer last sent a message, by peer ID.
     pub last_contact: BTreeMap<u64, MonoTime>,
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use proto::metapb;
 use raft::eraftpb;
 
-use super::{Effects, Peer};
+use super::{Effects, Peer, Transition};
 use crate::snapshot::Generated;
 use crate::storage::LogPosition;
 use crate::{RaftMessage, region};
@@ -120,7 +120,9 @@ impl Peer {
         self.node.mut_store().drop_snapshot();
     }
 
-    pub(super) fn on_snapshot_sent(&mut self, to: PeerId, ok: bool) {
+    pub(super) fn on_snapshot_sent(&mut self, to: PeerId, ok: bool, fx: &mut Effects) {
+        let to_store = self.store_of(to.0);
+        fx.transitions.push(Transition::SnapshotSent { to_store, ok });
         let status = match ok {
             true => raft::SnapshotStatus::Finish,
             false => raft::SnapshotStatus::Failure,

@@ -8,7 +8,7 @@ use engine::kv::Error;
 use proto::metapb::{Region, RegionEpoch};
 use rand::Rng;
 
-use super::{AdminReply, Effects, Peer, Report, Start, election};
+use super::{AdminReply, Effects, Peer, Report, Start, Transition, election};
 use crate::apply::ApplyTask;
 use crate::command::AdminError;
 use crate::region;
@@ -54,6 +54,8 @@ impl Peer {
     pub(super) fn on_divided(&mut self, now: MonoTime, parts: Parts, fx: &mut Effects) {
         // A raft snapshot of the old range would cover what others hold now, and they write to a part of it.
         self.on_range(parts.region);
+        let new_regions = parts.children.iter().map(|child| child.id).collect();
+        fx.transitions.push(Transition::Split { new_regions });
         self.size.on_divided(parts.children.len() as u64 + 1);
         if self.is_leader() && !self.is_destroyed() {
             fx.campaign.extend(parts.children.iter().map(|child| RegionId(child.id)));

@@ -152,6 +152,39 @@ fn lead_alone() -> Peer {
 }
 
 #[test]
+fn a_failover_is_reported_step_by_step() {
+    let mut peer = peer(&[1, 2, 3]);
+    let from = |id: u64, kind: raft::eraftpb::MessageType, term| {
+        Event::Raft(Box::new(RaftMessage {
+            from: Some(region(&[id]).peers[0]),
+            to: Some(region(&[1]).peers[0]),
+            kind: kind as _,
+            term,
+            ..RaftMessage::default()
+        }))
+    };
+    let mut step = |event| peer.step(START, [event]).transitions;
+    let following = |term, store| Transition::NewLeader {
+        term,
+        store: Some(store),
+    };
+    assert_eq!(step(from(2, MsgHeartbeat, 5)), [following(5, 2)]);
+    assert_eq!(step(from(2, MsgHeartbeat, 5)), []);
+    let pre_vote = Transition::PreVote {
+        term: 5,
+        last_leader_store: Some(2),
+    };
+    assert_eq!((0..16).flat_map(|_| step(Event::Tick)).collect::<Vec<_>>(), [pre_vote]);
+    assert_eq!(
+        step(from(3, MsgRequestPreVoteResponse, 6)),
+        [Transition::Election { term: 6 }]
+    );
+    assert_eq!(step(from(3, MsgRequestVoteResponse, 6)), [Transition::Elected { term: 6 }]);
+    let stepped_down = Transition::SteppedDown { term: 6, new_term: 7 };
+    assert_eq!(step(from(3, MsgHeartbeat, 7)), [stepped_down, following(7, 3)]);
+}
+
+#[test]
 fn an_answer_waits_for_durable_and_applied() {
     let mut peer = lead_alone();
     let (done, reply) = slot();

@@ -123,6 +123,7 @@ impl Shared {
         self.stall.on_tick(stall::ELECTIONS_MAX * self.config.election_ticks);
         self.send(beat.send);
         for store in beat.silent {
+            tracing::warn!(store_id = store.0, "a store has sent no message for an election timeout");
             self.peers.broadcast_hibernating(|_| true, || Event::StoreSilent(store));
         }
         if number.is_multiple_of(DOZE_TICKS) {

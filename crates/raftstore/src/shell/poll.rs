@@ -59,6 +59,9 @@ impl Batch {
 
 fn carry_out(shared: &Shared, peer: &mut Peer, mut fx: Effects, batch: &mut Batch) {
     let region = peer.region_id();
+    for transition in fx.transitions.drain(..) {
+        shared.transitions.record(region, transition);
+    }
     if let Some(publish) = fx.publish.take() {
         let mut delegates = shared.delegates.write();
         match publish {
