@@ -8,6 +8,9 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
+/// These log only warnings and errors, unless the filter names them.
+const LIBRARIES: [&str; 3] = ["lsm_tree", "raft_engine", "pprof"];
+
 /// How a log line looks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -40,11 +43,6 @@ pub fn check_filter(filter: &str) -> Result<(), String> {
 
 /// Parts between commas: a level for all (else `info`), or `module=level` for what is logged in and below a module.
 fn read_filter(filter: &str) -> Result<Targets, String> {
-    // At the default level, libraries speak only when something is wrong.
-    let filter = match filter {
-        "info" => "info,lsm_tree=warn,raft_engine=warn,pprof=warn",
-        other => other,
-    };
     let level = |word: &str| {
         word.parse::<LevelFilter>()
             .map_err(|_| format!("`{word}` is not a log level"))
@@ -54,9 +52,17 @@ fn read_filter(filter: &str) -> Result<Targets, String> {
     // At every start that module calls the room which was allocated behind the raft log a corruption. The log itself refuses real damage.
     let unless_told = Targets::new()
         .with_default(LevelFilter::INFO)
+        .with_targets(LIBRARIES.map(|library| (library, LevelFilter::WARN)))
         .with_target("raft_engine::file_pipe_log::pipe_builder", LevelFilter::ERROR);
     parts.try_fold(unless_told, |targets, part| match part.split_once('=') {
-        None => Ok(targets.with_default(level(part)?)),
+        None => {
+            let level = level(part)?;
+            let library_levels = LIBRARIES.map(|library| (library, level.min(LevelFilter::WARN)));
+            let unnamed = library_levels
+                .into_iter()
+                .filter(|(library, _)| !filter.contains(&format!("{library}=")));
+            Ok(targets.with_default(level).with_targets(unnamed))
+        }
         Some((module, word)) if is_module(module) => Ok(targets.with_target(module, level(word)?)),
         Some((other, _)) => Err(format!("`{other}` is not a module path, such as raftstore::peer")),
     })
@@ -94,6 +100,16 @@ mod tests {
         assert!(!filter.would_enable("pd", &Level::INFO));
         let filter = read_filter("raftstore=debug").expect("is a filter");
         assert!(filter.would_enable("pd", &Level::INFO) && !filter.would_enable("pd", &Level::DEBUG));
+    }
+
+    #[test]
+    fn libraries_stay_quiet_unless_the_filter_names_them() {
+        let enables = |filter, level| read_filter(filter).expect(filter).would_enable("raft_engine::engine", &level);
+        for filter in ["info", "info,raftstore=debug", "raftstore=debug", "debug"] {
+            assert!(enables(filter, Level::WARN) && !enables(filter, Level::INFO), "{filter}");
+        }
+        assert!(enables("raft_engine=debug,info", Level::DEBUG));
+        assert!(!enables("error", Level::WARN));
     }
 
     #[test]
