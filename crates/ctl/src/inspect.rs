@@ -100,7 +100,7 @@ pub async fn regions(
 }
 
 /// The first regions, at most so many.
-async fn list(client: &RawClient, limit: usize) -> anyhow::Result<Vec<pdpb::Region>> {
+pub(super) async fn list(client: &RawClient, limit: usize) -> anyhow::Result<Vec<pdpb::Region>> {
     let (mut regions, mut from) = (Vec::new(), Bytes::new());
     while regions.len() < limit {
         let wanted = PAGE.min(limit - regions.len());

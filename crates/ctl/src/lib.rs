@@ -3,6 +3,7 @@
 //! Data goes to standard output, a line each, for people or (`--json`) for programs; talk goes to standard error.
 
 mod certificates;
+mod compact;
 mod compare;
 mod data;
 mod inspect;
@@ -11,6 +12,7 @@ mod locks;
 mod member;
 mod offline;
 mod output;
+mod progress;
 mod rule;
 mod schedule;
 mod text;
@@ -105,7 +107,11 @@ pub enum Command {
     /// Write a key.
     Put {
         key: String,
-        value: String,
+        #[arg(required_unless_present = "value_file")]
+        value: Option<String>,
+        /// Read the value from this file, or from standard input for `-`. The bytes are stored as they are.
+        #[arg(long, value_name = "FILE", conflicts_with = "value")]
+        value_file: Option<PathBuf>,
         /// Time to live in whole seconds, such as 90s or 1h. Requires API V1TTL or V2.
         #[arg(long, value_name = "SPAN", value_parser = str::parse::<Span>)]
         ttl: Option<Span>,
@@ -114,6 +120,8 @@ pub enum Command {
     Del {
         key: String,
     },
+    DelRange(data::DelRangeArgs),
+    Cas(data::CasArgs),
     Scan(data::ScanArgs),
     Store(schedule::StoreArgs),
     #[command(subcommand)]
@@ -125,6 +133,7 @@ pub enum Command {
     Region(inspect::RegionArgs),
     Member(member::MemberArgs),
     Keyspace(keyspace::KeyspaceArgs),
+    Compact(compact::CompactArgs),
     UnsafeRecover(unsafe_recovery::RescueArgs),
     Offline(offline::OfflineArgs),
     Certificates(certificates::CertificatesArgs),
@@ -177,7 +186,21 @@ pub async fn run(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
     };
     let done = match args.command {
         Command::Get { key } => data::get(&client, &mut out, &key).await,
-        Command::Put { key, value, ttl } => data::put(&client, &out, &key, &value, ttl).await,
+        Command::Put {
+            key,
+            value,
+            value_file,
+            ttl,
+        } => {
+            let value = match value_file {
+                Some(path) => data::read_value(&path)?,
+                None => out.form.parse(&value.unwrap_or_default())?,
+            };
+            data::put(&client, &out, &key, value, ttl).await
+        }
+        Command::DelRange(range) => data::del_range(&client, &out, &range).await,
+        Command::Cas(swap) => data::cas(&client, &mut out, &swap).await,
+        Command::Compact(compact) => compact::run(&client, &mut out, &compact).await,
         Command::Del { key } => data::del(&client, &out, &key).await,
         Command::Scan(scan) => data::scan(&client, &mut out, &scan).await,
         Command::Store(schedule::StoreArgs { act: Some(act), .. }) => schedule::change(&client, act.change()?, time).await,

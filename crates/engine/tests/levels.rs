@@ -72,7 +72,11 @@ fn directory_bytes(dir: &Path) -> u64 {
 fn wait_until_smaller(dir: &Path, bytes: u64) {
     let deadline = MonoTime::now() + Duration::from_secs(120);
     while directory_bytes(dir) >= bytes {
-        assert!(MonoTime::now() < deadline, "{} bytes, expected under {bytes}", directory_bytes(dir));
+        assert!(
+            MonoTime::now() < deadline,
+            "{} bytes, expected under {bytes}",
+            directory_bytes(dir)
+        );
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -101,7 +105,12 @@ fn point_deletes_free_their_space_without_further_writes() {
         let dir = tempfile::tempdir().unwrap();
         let engine = FjallEngine::open(dir.path(), &config(memtable_kib)).unwrap();
         fill(&engine, 10_000);
-        delete(&engine, (0..10_000).map(|number| number * 4391 % 10_000).filter(|number| number % 100 != 0));
+        delete(
+            &engine,
+            (0..10_000)
+                .map(|number| number * 4391 % 10_000)
+                .filter(|number| number % 100 != 0),
+        );
         wait_until_smaller(dir.path(), MIB);
         assert_eq!(count(&*engine.snapshot()), 100);
     }

@@ -2,6 +2,7 @@
 
 pub mod addresses;
 pub mod data_dir;
+pub mod debug;
 pub mod disk_space;
 pub mod drain;
 pub mod forward;

@@ -15,6 +15,7 @@ use engine::{Batch, Cf, Engine, keys, kv};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use kv_server::data_dir::{self, free_bytes};
+use kv_server::debug::DebugService;
 use kv_server::heartbeat::Heart;
 use kv_server::leaders::LeaderStores;
 use kv_server::load::{self, Counted, Loads};
@@ -195,6 +196,7 @@ impl StoreNode {
             .add_service(receiver.clone().into_service())
             .add_service(DeadlockService(txn.clone()).into_server())
             .add_service(RescueService::new(raft.clone(), link.clone()).into_server())
+            .add_service(DebugService::server(raft.engine().clone()))
             .add_service(health)
             .into_axum_router()
             .route("/tikvpb.Tikv/{rpc}", forward::route(link.clone(), security.dialer.clone()))

@@ -86,6 +86,42 @@ fn ctl(cluster: &Cluster, line: &[&str]) -> (i32, String, String) {
 }
 
 #[test]
+fn ctl_swaps_deletes_ranges_and_compacts() {
+    let cluster = Cluster::one(&[]);
+    let run = |line: &str| {
+        let (code, out, _) = ctl(&cluster, &line.split(' ').collect::<Vec<_>>());
+        (code, out)
+    };
+    let done = (0, String::new());
+    assert_eq!(run("cas a 1 --expect-absent"), done);
+    assert_eq!(run("cas a 2 --expect 0"), (1, "1\n".into()));
+    assert_eq!(run("cas a 2 --expect 1"), done);
+    assert_eq!(run("cas b --delete --expect 1").0, 1);
+
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    std::fs::write(file.path(), b"\xff\\n\r\n").expect("write");
+    for key in ["b1", "b2", "c"] {
+        assert_eq!(run(&format!("put {key} --value-file {}", file.path().display())), done);
+    }
+    assert_eq!(run("get --hex 63"), (0, "ff5c6e0d0a\n".into()));
+    assert_eq!(run("put d --value-file /no/such/file").0, 2);
+    assert_eq!(run("del-range --prefix b").0, 2);
+    assert_eq!(run("del-range c b --yes").0, 2);
+    assert_eq!(run("scan --keys-only").1, "a\nb1\nb2\nc\n");
+    assert_eq!(run("del-range --prefix b --yes"), done);
+
+    assert_eq!(run("region --split-at b").0, 0);
+    assert_eq!(run("compact --store 99999").0, 2);
+    let tables = cluster.nodes[0].data_dir().join("store/engine/raw-default/tables");
+    let sst_count = || std::fs::read_dir(&tables).expect("the directory exists").count();
+    assert_eq!(sst_count(), 0);
+    assert_eq!(cluster.told(&["compact"])[0]["store"], cluster.nodes[0].store_id());
+    assert!(sst_count() > 0);
+    assert_eq!(run("scan --keys-only").1, "a\nc\n");
+    assert!(cluster.nodes[0].metric("ferrite_raftstore_region_events_total{kind=\"split\"}") >= 1.0);
+}
+
+#[test]
 fn ctl_reads_writes_and_looks() {
     let cluster = Cluster::one(&[]);
     let done = |line: &[&str]| {
