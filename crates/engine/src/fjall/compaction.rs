@@ -20,6 +20,8 @@ const STEP_FILES_READ: u64 = 32;
 /// The entries between two checks for shutdown.
 const STOP_CHECK_ENTRIES: u64 = 4096;
 
+type Pick<'a> = &'a dyn Fn(&Version) -> Option<Job>;
+
 pub(super) enum Progress {
     /// There was nothing to compact.
     Idle,
@@ -40,7 +42,7 @@ impl Core {
     /// Runs the most urgent compaction, if any is needed.
     pub(super) fn compact_once(&self) -> Result<()> {
         let (picker, free_bytes) = (self.picker, self.free_bytes()?);
-        let picks: [&dyn Fn(&Version) -> Option<Job>; 3] = [
+        let picks: [Pick<'_>; 3] = [
             &|version| picker.oversized_level(version, free_bytes),
             &|version| picker.narrowed_extent(version),
             &|version| picker.dense_tombstones(version),

@@ -6,15 +6,15 @@ mod merge;
 mod rejection;
 mod split;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::StoreId;
 use engine::kv::{Context, Modify, Reply, SnapshotRef};
-use raft::eraftpb::Entry;
 
 use super::*;
 use crate::apply::{Applied, ApplyTask};
-use crate::command::{AdminError, ConfOne};
+use crate::command::AdminError;
 use crate::log::Found;
 use crate::size::Measured;
 use crate::snapshot::Generated;
