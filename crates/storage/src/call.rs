@@ -8,6 +8,8 @@ use engine::kv::{self, Kv, SnapshotRef};
 use net::limits::{BUSY_PAUSE, BUSY_WAIT_MAX};
 use tokio::sync::oneshot;
 
+use crate::runtime;
+
 /// How long a request may keep a thread before it lets others go.
 const SLICE: Duration = Duration::from_micros(500);
 /// Rows between two looks at the clock.
@@ -82,7 +84,7 @@ pub async fn settle<T>(call: &Call, mut answered: oneshot::Receiver<T>) -> Resul
 
 /// The output of `work`, or `None` when the call's deadline comes first.
 pub async fn within<F: Future>(call: &Call, work: F) -> Option<F::Output> {
-    tokio::time::timeout(call.deadline.since(MonoTime::now()), work).await.ok()
+    runtime::timeout_at(call.deadline, work).await
 }
 
 /// Tries again, for a while, what a full queue below refused: nothing was proposed then, and clients could do no better.
@@ -106,11 +108,11 @@ impl Patience {
 
     /// Waits, ever longer; false, at once, when there is no time left.
     pub async fn pause(&mut self) -> bool {
-        if MonoTime::now() + self.pause > self.until {
+        if runtime::now() + self.pause > self.until {
             return false;
         }
         // Boxed: it is rare, and every request would carry its size.
-        Box::pin(tokio::time::sleep(self.pause)).await;
+        Box::pin(runtime::sleep(self.pause)).await;
         self.pause *= 2;
         true
     }
@@ -138,13 +140,13 @@ impl Turns<'_> {
         if !self.rows.is_multiple_of(ROWS) {
             return Ok(());
         }
-        let now = MonoTime::now();
+        let now = runtime::now();
         if now > self.call.deadline {
             return Err(kv::Error::Deadline);
         }
         if now.since(self.began) > SLICE {
             tokio::task::yield_now().await;
-            self.began = MonoTime::now();
+            self.began = runtime::now();
         }
         Ok(())
     }

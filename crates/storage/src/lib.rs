@@ -3,7 +3,9 @@
 mod api_version;
 pub mod call;
 pub mod error;
+pub mod planted;
 pub mod raw;
+pub mod runtime;
 pub mod txn;
 
 pub use api_version::ApiVersion;

@@ -1,6 +1,5 @@
 //! Raw writes: put, delete, delete range, compare and swap. Each is one replicated entry.
 
-use base::MonoTime;
 use bytes::Bytes;
 use engine::kv::{self, Modify, RegionSnapshot};
 use proto::kvrpcpb::KvPair;
@@ -10,6 +9,8 @@ use super::api::{self, Value};
 use super::latch::Held;
 use super::{Error, Raw, Result};
 use crate::call::{Act, Call, Patience, settle, within};
+use crate::planted::{self, Bug};
+use crate::runtime;
 
 /// A compare-and-swap as the client asked for it.
 #[derive(Clone, Debug)]
@@ -106,10 +107,11 @@ impl Raw {
             None => Modify::Delete { cf, key: key.clone() },
         };
         // Read after the latch is held, or a write that ends meanwhile would be missed. Nothing is proposed yet: a read's error.
+        let keys = (!planted::on(Bug::SwapWithoutLatch)).then_some(&key[..]).into_iter();
         let held = self
-            .latched(call, Act::Read, self.latches.swap(call.ctx.region, std::iter::once(&key[..])))
+            .latched(call, Act::Read, self.latches.swap(call.ctx.region, keys))
             .await?;
-        let snapshot = self.snapshot(call, MonoTime::now(), Act::Read).await?;
+        let snapshot = self.snapshot(call, runtime::now(), Act::Read).await?;
         let previous = self.read(call, &*snapshot, Act::Read, cf, &key)?.map(|value| value.user);
         let swapped = previous == swap.expected;
         if swapped {

@@ -16,7 +16,7 @@ use txn::mvcc::Locks;
 use super::keys::border;
 use super::read::gather;
 use super::{Error, Result, Txn};
-use crate::ApiVersion;
+use crate::{ApiVersion, runtime};
 
 impl Txn {
     /// Deletes everything in `[start, end)` from the data of this store alone, at once and for every reader. Regions are left as they are.
@@ -62,7 +62,7 @@ impl Txn {
     /// Runs work on the engine where it may block.
     async fn on_engine<T: Send + 'static>(&self, work: impl FnOnce(&dyn Engine) -> Result<T> + Send + 'static) -> Result<T> {
         let engine = self.engine.clone();
-        let done = tokio::task::spawn_blocking(move || work(&*engine)).await;
+        let done = runtime::unblock(move || work(&*engine)).await;
         // The runtime ends.
         done.unwrap_or(Err(Error::Txn(TxnError::Region {
             proposed: true,

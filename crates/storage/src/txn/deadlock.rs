@@ -24,6 +24,7 @@ use txn::scheduler::{Deadlock, Detect, Event};
 
 use super::shell::Shell;
 use super::wire::{wait_entry, wait_of_entry};
+use crate::runtime;
 
 /// Waits that were not sent yet; further ones are dropped.
 const QUEUE_MAX: usize = 4096;
@@ -40,6 +41,40 @@ pub trait Detectors: Send + Sync + 'static {
     /// How it is dialled.
     fn dialer(&self) -> Dialer {
         Dialer::plain()
+    }
+    /// Opens a link to the detector at `address`, by default a gRPC stream. Its responses go to `reporter`.
+    fn connect(&self, address: String, reporter: Reporter) -> Option<Box<dyn Link>> {
+        Some(Box::new(open_stream(self.dialer(), address, reporter)?))
+    }
+}
+
+/// A connection to the detector on another store.
+pub trait Link: Send + Sync {
+    /// Returns false once the detector has to be looked up again.
+    fn is_open(&self) -> bool;
+    /// Never blocks, and may lose the message.
+    fn send(&self, detect: Detect);
+}
+
+impl Link for mpsc::Sender<DeadlockRequest> {
+    fn is_open(&self) -> bool {
+        !self.is_closed()
+    }
+
+    fn send(&self, detect: Detect) {
+        let _lossy = self.try_send(request_of(detect));
+    }
+}
+
+/// Passes detected deadlocks to this store's scheduler.
+#[derive(Clone)]
+pub struct Reporter(pub(super) Weak<Shell>);
+
+impl Reporter {
+    pub fn report(&self, deadlock: Deadlock) {
+        if let Some(shell) = self.0.upgrade() {
+            shell.on(Event::Deadlock(deadlock));
+        }
     }
 }
 
@@ -74,7 +109,7 @@ impl Deadlocks {
     }
 
     /// Detects, if this store is the one to do so: `Err` gives the wait back otherwise.
-    fn detect(&self, detect: Detect) -> Result<Option<Deadlock>, Detect> {
+    pub fn detect(&self, detect: Detect) -> Result<Option<Deadlock>, Detect> {
         let reign = self.detectors.here();
         let mut detector = self.detector.lock();
         let (known, detector) = &mut *detector;
@@ -86,7 +121,7 @@ impl Deadlocks {
             return Err(detect);
         }
         match detect {
-            Detect::Wait(wait) => Ok(detector.detect(MonoTime::now(), &wait)),
+            Detect::Wait(wait) => Ok(detector.detect(runtime::now(), &wait)),
             Detect::Unwait(wait) => {
                 detector.unwait(&wait);
                 Ok(None)
@@ -96,37 +131,30 @@ impl Deadlocks {
 }
 
 /// Carries waits to where they are looked at, and circles back, until the shell is gone.
-pub async fn run(deadlocks: Arc<Deadlocks>, mut inbox: mpsc::Receiver<Detect>, shell: Weak<Shell>) {
-    let mut link: Option<mpsc::Sender<DeadlockRequest>> = None;
+pub async fn run(deadlocks: Arc<Deadlocks>, mut inbox: mpsc::Receiver<Detect>, reporter: Reporter) {
+    let mut link: Option<Box<dyn Link>> = None;
     let mut looked: Option<MonoTime> = None;
     while let Some(detect) = inbox.recv().await {
         match deadlocks.detect(detect) {
             Ok(None) => {}
-            Ok(Some(deadlock)) => tell(&shell, deadlock),
+            Ok(Some(deadlock)) => reporter.report(deadlock),
             Err(detect) => {
-                let is_open = link.as_ref().is_some_and(|link| !link.is_closed());
-                if !is_open && looked.is_none_or(|at| MonoTime::now().since(at) > LOOK) {
-                    link = connect(&*deadlocks.detectors, shell.clone()).await;
-                    looked = Some(MonoTime::now());
+                let is_open = link.as_ref().is_some_and(|link| link.is_open());
+                if !is_open && looked.is_none_or(|at| runtime::now().since(at) > LOOK) {
+                    let address = deadlocks.detectors.there().await;
+                    link = address.and_then(|address| deadlocks.detectors.connect(address, reporter.clone()));
+                    looked = Some(runtime::now());
                 }
                 if let Some(link) = &link {
-                    let _lossy = link.try_send(request_of(detect));
+                    link.send(detect);
                 }
             }
         }
     }
 }
 
-fn tell(shell: &Weak<Shell>, deadlock: Deadlock) {
-    if let Some(shell) = shell.upgrade() {
-        shell.on(Event::Deadlock(deadlock));
-    }
-}
-
 /// A stream to the store that detects. It closes when that store ends it.
-async fn connect(detectors: &dyn Detectors, shell: Weak<Shell>) -> Option<mpsc::Sender<DeadlockRequest>> {
-    let address = detectors.there().await?;
-    let dialer = detectors.dialer();
+fn open_stream(dialer: Dialer, address: String, reporter: Reporter) -> Option<mpsc::Sender<DeadlockRequest>> {
     let endpoint = dialer
         .endpoint(&address)
         .ok()?
@@ -147,7 +175,7 @@ async fn connect(detectors: &dyn Detectors, shell: Weak<Shell>) -> Option<mpsc::
                 .await?
                 .into_inner();
             while let Some(answer) = answers.message().await? {
-                tell(&shell, deadlock_of(answer));
+                reporter.report(deadlock_of(answer));
             }
             Ok::<_, Status>(())
         };

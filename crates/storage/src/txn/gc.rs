@@ -4,13 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::MonoTime;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tracing::info;
 use txn::gc::{Effects, Event, Led, SafePoints, Worker};
 
 use super::Txn;
+use crate::runtime;
 
 /// How often the placement driver is asked how far to go.
 const POLL: Duration = Duration::from_secs(3);
@@ -23,6 +23,10 @@ pub trait Source: Send + Sync + 'static {
     fn safe_point(&self) -> BoxFuture<'_, SafePoints>;
     /// Regions led here.
     fn regions(&self) -> Vec<Led>;
+    /// The least time between two calls of [`Source::safe_point`].
+    fn poll_interval(&self) -> Duration {
+        POLL
+    }
 }
 
 /// Collects until aborted.
@@ -44,16 +48,15 @@ pub async fn run(txn: Arc<Txn>, source: Arc<dyn Source>) {
 
 /// Asks for the safe point, also while a round runs.
 async fn follow(txn: &Txn, source: &dyn Source, told: watch::Sender<SafePoints>) {
-    let mut polls = tokio::time::interval(POLL);
-    polls.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        polls.tick().await;
+        let next_poll = runtime::now() + source.poll_interval();
         let safe_point = source.safe_point().await;
         if safe_point.exceeds(&told.borrow()) {
             txn.concurrency.collected().raise_each(&safe_point);
             txn::gc::filter(&*txn.engine, safe_point.clone());
             told.send_replace(safe_point);
         }
+        runtime::sleep(next_poll.since(runtime::now())).await;
     }
 }
 
@@ -62,11 +65,11 @@ async fn round(txn: &Txn, worker: &mut Worker, safe_point: SafePoints, regions: 
     let (before, lowest) = (worker.counts(), safe_point.lowest());
     let mut event = Event::SafePoint { safe_point, regions };
     loop {
-        let Effects { submit, wake_at } = worker.step(MonoTime::now(), event);
+        let Effects { submit, wake_at } = worker.step(runtime::now(), event);
         event = if let Some((ctx, command)) = submit {
-            Event::Answer(txn.submit(ctx, command, MonoTime::now() + SLICE_WAIT).await)
+            Event::Answer(txn.submit(ctx, command, runtime::now() + SLICE_WAIT).await)
         } else if let Some(at) = wake_at {
-            tokio::time::sleep(at.since(MonoTime::now())).await;
+            runtime::sleep(at.since(runtime::now())).await;
             Event::Tick
         } else {
             break;
@@ -74,13 +77,14 @@ async fn round(txn: &Txn, worker: &mut Worker, safe_point: SafePoints, regions: 
     }
     let deleted = worker.counts().deleted - before.deleted;
     if deleted > 0 {
+        runtime::reach("version_collected");
         info!(safe_point = lowest.0, deleted, "collected old versions");
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use base::Ts;
+    use base::{MonoTime, Ts};
     use bytes::Bytes;
     use engine::kv::{self, Kv, MemKv, Modify, memory};
     use engine::{Cf, keys};

@@ -12,12 +12,13 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use base::{MonoTime, Ts, WallTime};
+use base::{MonoTime, Ts};
 use engine::kv;
 use parking_lot::Mutex;
 use txn::concurrency::Concurrency;
 
 use super::Timestamps;
+use crate::runtime;
 
 /// How far a request's timestamp may be ahead of PD. TiKV's `storage.max-ts.max-drift` has the same default.
 const DRIFT_MAX: Duration = Duration::from_secs(60);
@@ -53,7 +54,7 @@ impl Horizon {
             sample: Mutex::default(),
             query: tokio::sync::Mutex::default(),
         });
-        tokio::spawn(keep_sampling(Arc::downgrade(&horizon)));
+        runtime::spawn(keep_sampling(Arc::downgrade(&horizon)));
         horizon
     }
 
@@ -62,7 +63,7 @@ impl Horizon {
         if ts <= self.concurrency.horizon() {
             return Ok(());
         }
-        let arrived = MonoTime::now();
+        let arrived = runtime::now();
         if self.estimate(arrived).is_some_and(|estimate| ts <= estimate) {
             self.concurrency.raise_horizon(ts);
             return Ok(());
@@ -77,7 +78,7 @@ impl Horizon {
             return (ts <= limit).then_some(()).ok_or(txn::Error::TsTooLarge { ts, limit });
         }
         // Without PD, a plausible timestamp must count as issued, or a valid read would not be repeatable.
-        let estimate = self.estimate(arrived).unwrap_or_else(|| Ts::compose(WallTime::now().0, 0));
+        let estimate = self.estimate(arrived).unwrap_or_else(|| Ts::compose(runtime::wall().0, 0));
         if ts <= later(estimate, DRIFT_MAX) {
             self.concurrency.raise_horizon(ts);
             return Ok(());
@@ -100,7 +101,7 @@ impl Horizon {
     async fn query(&self, since: MonoTime) -> Option<Ts> {
         let mut latest = self.query.lock().await;
         if latest.0 <= since {
-            let asked = MonoTime::now();
+            let asked = runtime::now();
             let issued = (self.timestamps)(asked + SAMPLE_TIMEOUT).await;
             if let Some(ts) = issued {
                 *self.sample.lock() = Some(Sample { ts, asked });
@@ -119,9 +120,9 @@ fn later(ts: Ts, by: Duration) -> Ts {
 
 async fn keep_sampling(horizon: Weak<Horizon>) {
     while let Some(horizon) = horizon.upgrade() {
-        horizon.query(MonoTime::now()).await;
+        horizon.query(runtime::now()).await;
         drop(horizon);
-        tokio::time::sleep(SAMPLE_EVERY).await;
+        runtime::sleep(SAMPLE_EVERY).await;
     }
 }
 

@@ -32,6 +32,8 @@ use txn::{Command, Error as TxnError, Output};
 
 use crate::ApiVersion;
 use crate::call::Call;
+use crate::planted::{self, Bug};
+use crate::runtime;
 use horizon::Horizon;
 use keys::Keys;
 use shell::Shell;
@@ -100,7 +102,8 @@ impl Txn {
             waits,
             parts.scheduler,
         );
-        tokio::spawn(deadlock::run(deadlocks.clone(), inbox, Arc::downgrade(&shell)));
+        let reporter = deadlock::Reporter(Arc::downgrade(&shell));
+        runtime::spawn(deadlock::run(deadlocks.clone(), inbox, reporter));
         Txn {
             kv: parts.kv,
             engine: parts.engine,
@@ -122,7 +125,7 @@ impl Txn {
 
     /// Notes a read at `ts`.
     async fn note_read(&self, ts: Ts) -> Result<()> {
-        if ts != Ts::MAX {
+        if ts != Ts::MAX && !planted::on(Bug::ReadNotRecorded) {
             self.horizon.admit(ts).await?;
             self.concurrency.raise_max_ts(ts);
         }
@@ -301,7 +304,7 @@ mod tests {
         }
     }
 
-    /// Snapshot isolation beside async commits stands on both, and the simulator has a way of its own to read.
+    /// Snapshot isolation with async commit depends on both.
     #[tokio::test]
     async fn every_read_pushes_later_commits_and_meets_locks_in_memory() {
         for way in 0..3 {

@@ -3,7 +3,7 @@
 //! The order is what makes them safe: note the timestamp, so that no async commit takes place below it; look for locks in memory, which
 //! no snapshot shows; then take the snapshot.
 
-use base::{MonoTime, Ts};
+use base::Ts;
 use bytes::{BufMut, Bytes, BytesMut};
 use engine::kv::{self, RegionSnapshot, SnapshotRef, view};
 use net::limits::{ANSWER_BYTES_MAX, Room, TooMuch};
@@ -16,6 +16,7 @@ use super::keys::border;
 use super::wire::key_error;
 use super::{Error, Result, Txn, wire};
 use crate::call::{self, Call, Patience, Turns};
+use crate::runtime;
 
 /// A scan as the client asked for it. In reverse it starts at its upper end, exclusive, and ends at its lower end, inclusive. An empty
 /// end is open.
@@ -158,13 +159,13 @@ impl Txn {
     }
 
     /// Waits for locks in memory that hide something from the read: they are being written, so in a moment they are gone or in the
-    /// snapshot. No new ones come in their place, as those commit above the read's timestamp.
-    pub(super) async fn await_memory(&self, call: &Call, start: &[u8], end: &[u8], options: &ReadOptions) -> Result<()> {
-        let mut patience = Patience::of(call);
+    /// snapshot. No new ones come in their place, as those commit above the read's timestamp. Returns true if it had to wait.
+    pub(super) async fn await_memory(&self, call: &Call, start: &[u8], end: &[u8], options: &ReadOptions) -> Result<bool> {
+        let (mut patience, mut waited) = (Patience::of(call), false);
         loop {
             match self.concurrency.check_range(start, end, options) {
-                Err(TxnError::Locked(_)) if patience.pause().await => {}
-                outcome => return Ok(outcome?),
+                Err(TxnError::Locked(_)) if patience.pause().await => waited = true,
+                outcome => return Ok(outcome.map(|()| waited)?),
             }
         }
     }
@@ -188,7 +189,7 @@ impl Txn {
         let mut memory = memory.under(&*snapshot);
         let deadline = call.deadline;
         off_network(move || {
-            let is_late = || MonoTime::now() >= deadline;
+            let is_late = || runtime::now() >= deadline;
             let found = mvcc::find_transaction(&*snapshot, &memory, start_ts, is_late)?;
             let Some(key) = found else {
                 return match is_late() {
@@ -203,7 +204,7 @@ impl Txn {
     }
 
     async fn snapshot(&self, call: &Call) -> Result<SnapshotRef> {
-        call::snapshot(&*self.kv, call, MonoTime::now()).await.map_err(region)
+        call::snapshot(&*self.kv, call, runtime::now()).await.map_err(region)
     }
 }
 
@@ -219,7 +220,7 @@ fn range_of(key: &Key) -> KeyRange {
 
 /// Runs a read that may take long where it keeps nobody waiting.
 pub(super) async fn off_network<T: Send + 'static>(read: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    let done = tokio::task::spawn_blocking(read).await;
+    let done = runtime::unblock(read).await;
     // The runtime ends.
     done.unwrap_or(Err(region(kv::Error::Shutdown)))
 }

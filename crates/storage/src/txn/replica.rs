@@ -28,6 +28,8 @@ use txn::safe::SafeTime;
 use super::read::{off_network, region};
 use super::{Error, Result, Txn};
 use crate::call::{self, Call, within};
+use crate::planted::{self, Bug};
+use crate::runtime;
 
 /// After a leader was asked how far time is over, it is not asked again for so long; and for longer if it did not say.
 const ASK_EVERY: Duration = Duration::from_millis(100);
@@ -112,7 +114,7 @@ impl Entry {
         let mut known = self.known.lock();
         let quiet_until = match said {
             Some(_) => asked + ASK_EVERY,
-            None => MonoTime::now() + ASK_AGAIN,
+            None => runtime::now() + ASK_AGAIN,
         };
         known.quiet = (version, quiet_until);
         if let Some(time) = said
@@ -178,6 +180,8 @@ impl Txn {
                 leader: Some(leader), ..
             }) if call.ctx.replica_read => {
                 let index = self.ask_read_index(call, &leader, options, ranges()).await?;
+                runtime::reach("replica_read");
+                let index = if planted::on(Bug::FollowerReadBeforeApply) { 0 } else { index };
                 call::snapshot_at(&*self.kv, call, index).await.map_err(region)
             }
             Err(kv::Error::NotLeader {
@@ -191,11 +195,11 @@ impl Txn {
     /// A view as the leader has it, if this store leads.
     async fn leader_view(&self, call: &Call) -> std::result::Result<SnapshotRef, kv::Error> {
         if !call.ctx.replica_read {
-            return call::snapshot(&*self.kv, call, MonoTime::now()).await;
+            return call::snapshot(&*self.kv, call, runtime::now()).await;
         }
         let mut call = call.clone();
         call.ctx.replica_read = false;
-        call::snapshot(&*self.kv, &call, MonoTime::now()).await
+        call::snapshot(&*self.kv, &call, runtime::now()).await
     }
 
     /// The same for a read of `ranges` that was noted, once no lock in memory hides anything from it.
@@ -278,7 +282,9 @@ impl Txn {
         let entry = self.safe_times.entry(call.ctx.region);
         let (version, ts) = (call.ctx.epoch.version, options.ts);
         let mut time = entry.known().time;
-        if !time.covers(version, ts) {
+        if time.covers(version, ts) {
+            runtime::reach("stale_read_of_a_known_time");
+        } else {
             let heeding_locks = ReadOptions {
                 isolation: Isolation::Snapshot,
                 ..options.clone()
@@ -296,6 +302,7 @@ impl Txn {
             }
         }
         if !time.covers(version, ts) {
+            runtime::reach("stale_read_held_back");
             return Err(region(kv::Error::DataIsNotReady {
                 region: call.ctx.region,
                 peer: call.ctx.peer,
@@ -304,7 +311,12 @@ impl Txn {
         }
         let mut call = call.clone();
         call.ctx.replica_read = true;
-        call::snapshot_at(&*self.kv, &call, time.index).await.map_err(region)
+        let index = if planted::on(Bug::StaleReadBeforeApply) {
+            0
+        } else {
+            time.index
+        };
+        call::snapshot_at(&*self.kv, &call, index).await.map_err(region)
     }
 
     /// How far time is over: by the leader, unless it was asked lately or `ts` turns out to be known by then.
@@ -312,7 +324,7 @@ impl Txn {
         // Whoever comes while the leader is asked waits for its answer too.
         let late = || region(kv::Error::Deadline);
         let _asking = within(call, entry.asking.lock()).await.ok_or_else(late)?;
-        let (version, now) = (call.ctx.epoch.version, MonoTime::now());
+        let (version, now) = (call.ctx.epoch.version, runtime::now());
         let Known { time, quiet, .. } = entry.known();
         let is_quiet = quiet.0 == version && now < quiet.1;
         let Some(leader) = leader.filter(|_| !is_quiet && !time.covers(version, ts)) else {
@@ -346,7 +358,9 @@ impl Txn {
         let now = (self.timestamps)(call.deadline).await.ok_or_else(busy)?;
         self.concurrency.raise_max_ts_by_tso(now);
         let at_now = ReadOptions::snapshot(now);
-        self.await_memory(call, &range.start_key, &range.end_key, &at_now).await?;
+        if self.await_memory(call, &range.start_key, &range.end_key, &at_now).await? {
+            runtime::reach("promise_met_lock_in_memory");
+        }
         let view = self.leader_view(call).await.map_err(region)?;
         off_network(move || Ok(SafeTime::of(&*view, now)?)).await
     }

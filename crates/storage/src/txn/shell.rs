@@ -13,13 +13,13 @@ use std::time::Duration;
 use base::MonoTime;
 use engine::kv::Kv;
 use parking_lot::Mutex;
-use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use txn::concurrency::Concurrency;
 use txn::scheduler::{Config, Effects, Event, Job, Scheduler, WriteTask};
 
 use super::Timestamps;
 use super::deadlock::Waits;
+use crate::runtime::{self, Spawner};
 
 /// How long the TSO may take. Commands that need it fail after that, and clients come again.
 const TIMESTAMP_WAIT: Duration = Duration::from_secs(5);
@@ -30,11 +30,28 @@ pub struct Shell {
     timestamps: Timestamps,
     waits: Waits,
     alarm: Arc<Alarm>,
-    runtime: Handle,
+    spawner: Spawner,
 }
 
 /// Events that a thread brought while it was at others.
 type Waiting = VecDeque<(Arc<Shell>, Event)>;
+
+thread_local! {
+    static IS_BUSY: Cell<bool> = const { Cell::new(false) };
+    static WAITING: RefCell<Waiting> = const { RefCell::new(VecDeque::new()) };
+}
+
+/// Resets the thread's state, also after a panic: the simulator runs its next seed on the same thread.
+struct Busy;
+
+impl Drop for Busy {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            drop(WAITING.take());
+        }
+        IS_BUSY.set(false);
+    }
+}
 
 impl Shell {
     pub fn start(
@@ -51,31 +68,27 @@ impl Shell {
             timestamps,
             waits,
             alarm: alarm.clone(),
-            runtime: Handle::current(),
+            spawner: Spawner::current(),
         });
-        tokio::spawn(tick(Arc::downgrade(&shell), alarm));
+        runtime::spawn(tick(Arc::downgrade(&shell), alarm));
         shell
     }
 
     /// Takes an event, on any thread. Events that come while this thread is at it already are taken after: answers that are given at
     /// once would nest as deep as commands wait for each other.
     pub fn on(self: &Arc<Self>, event: Event) {
-        thread_local! {
-            static IS_BUSY: Cell<bool> = const { Cell::new(false) };
-            static WAITING: RefCell<Waiting> = const { RefCell::new(VecDeque::new()) };
-        }
         if IS_BUSY.replace(true) {
             return WAITING.with_borrow_mut(|waiting| waiting.push_back((self.clone(), event)));
         }
+        let _busy = Busy;
         self.step(event);
         while let Some((shell, event)) = WAITING.with_borrow_mut(VecDeque::pop_front) {
             shell.step(event);
         }
-        IS_BUSY.set(false);
     }
 
     fn step(self: &Arc<Self>, event: Event) {
-        let effects = self.scheduler.lock().step(MonoTime::now(), event);
+        let effects = self.scheduler.lock().step(runtime::now(), event);
         self.carry_out(effects);
     }
 
@@ -100,7 +113,7 @@ impl Shell {
         for (task, ctx) in snapshots {
             let shell = self.clone();
             let reply = move |result| shell.on(Event::Snapshot { task, result });
-            self.kv.snapshot(&ctx, MonoTime::now(), Box::new(reply));
+            self.kv.snapshot(&ctx, runtime::now(), Box::new(reply));
         }
         for job in jobs {
             self.run(job);
@@ -110,9 +123,12 @@ impl Shell {
         }
         for task in timestamps {
             let shell = self.clone();
-            let asked = (self.timestamps)(MonoTime::now() + TIMESTAMP_WAIT);
-            self.runtime.spawn(async move {
+            let asked = (self.timestamps)(runtime::now() + TIMESTAMP_WAIT);
+            self.spawner.spawn(async move {
                 let ts = asked.await;
+                if ts.is_some() {
+                    runtime::reach("max_ts_synchronised");
+                }
                 shell.on(Event::Timestamp { task, ts });
             });
         }
@@ -135,12 +151,12 @@ impl Shell {
         if job.is_long() {
             let shell = self.clone();
             // Bounded: long commands are under way, and so count for the scheduler's room.
-            self.runtime.spawn_blocking(move || shell.on(Event::Ran(job.run())));
-        } else if Handle::try_current().is_ok() {
+            self.spawner.spawn_blocking(move || shell.on(Event::Ran(job.run())));
+        } else if self.spawner.may_run_inline() {
             self.on(Event::Ran(job.run()));
         } else {
             let shell = self.clone();
-            self.runtime.spawn(async move { shell.on(Event::Ran(job.run())) });
+            self.spawner.spawn(async move { shell.on(Event::Ran(job.run())) });
         }
     }
 }
@@ -178,7 +194,7 @@ impl Drop for Shell {
 async fn tick(shell: Weak<Shell>, alarm: Arc<Alarm>) {
     loop {
         let at = alarm.at.load(Ordering::SeqCst);
-        let wait = MonoTime(at).since(MonoTime::now());
+        let wait = MonoTime(at).since(runtime::now());
         if at == u64::MAX {
             alarm.moved.notified().await;
         } else if wait.is_zero() {
@@ -186,10 +202,7 @@ async fn tick(shell: Weak<Shell>, alarm: Arc<Alarm>) {
             let Some(shell) = shell.upgrade() else { return };
             shell.on(Event::Tick);
         } else {
-            tokio::select! {
-                () = tokio::time::sleep(wait) => {}
-                () = alarm.moved.notified() => {}
-            }
+            runtime::timeout_at(MonoTime(at), alarm.moved.notified()).await;
         }
     }
 }

@@ -1,0 +1,135 @@
+//! The clocks, timers and tasks that request handling uses.
+//!
+//! In the server these functions are tokio and the machine's clocks. The simulator installs a [`Simulator`] on its thread with
+//! [`enter`], and the same request code then runs under virtual time. Without the feature `simulation` the check for a simulator is a
+//! constant, so the server pays nothing for it.
+//!
+//! Code that the simulator runs must not read clocks, sleep or spawn in any other way, and `tokio::select!` must be `biased`. tokio's
+//! channels and locks need no runtime and may be used freely.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::{MonoTime, WallTime};
+use futures::FutureExt;
+use futures::future::{BoxFuture, Either, select};
+use tokio::runtime::Handle;
+
+/// A single-threaded executor with virtual time.
+pub trait Simulator: Send + Sync {
+    fn now(&self) -> MonoTime;
+    fn wall(&self) -> WallTime;
+    /// Completes when `span` has passed since this call.
+    fn sleep(&self, span: Duration) -> BoxFuture<'static, ()>;
+    /// Runs `task` later, never within this call.
+    fn spawn(&self, task: BoxFuture<'static, ()>);
+    /// Counts that a coverage site was reached.
+    fn reach(&self, site: &'static str);
+}
+
+thread_local!(static SIMULATOR: RefCell<Option<Arc<dyn Simulator>>> = const { RefCell::new(None) });
+
+/// Restores the thread's previous runtime when dropped.
+#[must_use]
+pub struct Entered(Option<Arc<dyn Simulator>>);
+
+impl Drop for Entered {
+    fn drop(&mut self) {
+        SIMULATOR.set(self.0.take());
+    }
+}
+
+/// Makes `simulator` the runtime of this thread. Has no effect without the feature `simulation`.
+pub fn enter(simulator: Arc<dyn Simulator>) -> Entered {
+    Entered(SIMULATOR.replace(Some(simulator)))
+}
+
+/// Starts tasks from any thread, including threads that do not belong to the runtime.
+pub(crate) enum Spawner {
+    Tokio(Handle),
+    Simulated(Arc<dyn Simulator>),
+}
+
+impl Spawner {
+    /// Panics outside a runtime.
+    pub fn current() -> Spawner {
+        simulator().map_or_else(|| Spawner::Tokio(Handle::current()), Spawner::Simulated)
+    }
+
+    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        match self {
+            Spawner::Tokio(handle) => drop(handle.spawn(task)),
+            Spawner::Simulated(simulator) => simulator.spawn(task.boxed()),
+        }
+    }
+
+    /// Runs `job` on a thread that may block.
+    pub fn spawn_blocking(&self, job: impl FnOnce() + Send + 'static) {
+        match self {
+            Spawner::Tokio(handle) => drop(handle.spawn_blocking(job)),
+            Spawner::Simulated(simulator) => simulator.spawn(async move { job() }.boxed()),
+        }
+    }
+
+    /// Returns true if a short job may run on the calling thread. The simulator always spawns it, so that other events can come first,
+    /// as they can on the server's other threads.
+    pub fn may_run_inline(&self) -> bool {
+        matches!(self, Spawner::Tokio(_)) && Handle::try_current().is_ok()
+    }
+}
+
+#[inline]
+pub fn now() -> MonoTime {
+    simulator().map_or_else(MonoTime::now, |simulator| simulator.now())
+}
+
+pub fn wall() -> WallTime {
+    simulator().map_or_else(WallTime::now, |simulator| simulator.wall())
+}
+
+pub fn sleep(span: Duration) -> impl Future<Output = ()> {
+    match simulator() {
+        None => Either::Left(tokio::time::sleep(span)),
+        Some(simulator) => Either::Right(simulator.sleep(span)),
+    }
+}
+
+/// Returns the output of `work`, or `None` if `deadline` comes first. `work` is polled at least once.
+pub fn timeout_at<F: Future>(deadline: MonoTime, work: F) -> impl Future<Output = Option<F::Output>> {
+    let span = deadline.since(now());
+    match simulator() {
+        None => Either::Left(tokio::time::timeout(span, work).map(Result::ok)),
+        Some(simulator) => Either::Right(select(Box::pin(work), simulator.sleep(span)).map(|first| match first {
+            Either::Left((output, _)) => Some(output),
+            Either::Right(_) => None,
+        })),
+    }
+}
+
+pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) {
+    Spawner::current().spawn(task);
+}
+
+/// Runs `job` on a thread that may block. Returns `None` if it panicked or the runtime is shutting down.
+pub(crate) async fn unblock<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    let (sender, receiver) = tokio::sync::oneshot::channel();
+    Spawner::current().spawn_blocking(move || drop(sender.send(job())));
+    receiver.await.ok()
+}
+
+/// Marks a coverage site: a dangerous moment that a simulator campaign must reach.
+#[inline]
+pub(crate) fn reach(site: &'static str) {
+    if let Some(simulator) = simulator() {
+        simulator.reach(site);
+    }
+}
+
+#[inline(always)]
+fn simulator() -> Option<Arc<dyn Simulator>> {
+    match cfg!(feature = "simulation") {
+        true => SIMULATOR.with_borrow(Clone::clone),
+        false => None,
+    }
+}
