@@ -1,6 +1,6 @@
 //! Whole clusters on one thread: stores, placement driver and clients under virtual time, with networks, disks and clocks that fail.
 //!
-//! [`world::World`] drives the very machines that production runs (`raftstore`'s peers and appliers, `txn`'s scheduler, `pd`'s machine)
+//! [`world::World`] drives the very machines that production runs (`raftstore`'s peers and appliers, `pd`'s machine) and the `storage` crate
 //! through one queue of events. [`run`] takes a seed through chaos, healing and judgement; [`campaign`] takes many. Histories of what clients did
 //! and saw go to [`history::check`], whose judges know nothing else.
 //!

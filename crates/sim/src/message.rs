@@ -6,13 +6,14 @@ use base::{PeerId, RegionId, Ts};
 use bytes::Bytes;
 use engine::kv::{Context, Error};
 use pd::Operator;
+use proto::ferrite_read::{SafeTsRequest, SafeTsResponse};
+use proto::kvrpcpb::{ReadIndexRequest, ReadIndexResponse};
 use proto::metapb::{Peer, Region, RegionEpoch};
 use proto::pdpb::StoreStats;
 use raftstore::RaftMessage;
 use raftstore::peer::Report;
 use txn::lock::Locked;
 use txn::mvcc::ReadOptions;
-use txn::safe::SafeTime;
 use txn::scheduler::{Deadlock, Detect};
 use txn::{Command, Key, Output};
 
@@ -40,11 +41,23 @@ pub enum Message {
     /// A client asks a store for a part of a transaction.
     TxnRequest(TxnRequest),
     TxnResponse(TxnResponse),
-    /// A store asks the one that leads a region, for a read of its own.
-    AskLeader(AskLeader),
-    LeaderSays {
+    /// A follower asks the leader which index a read must wait for.
+    AskReadIndex {
         id: u64,
-        answer: Option<LeaderAnswer>,
+        request: ReadIndexRequest,
+    },
+    ReadIndex {
+        id: u64,
+        response: ReadIndexResponse,
+    },
+    /// A follower asks the leader for the region's resolved timestamp.
+    AskSafeTs {
+        id: u64,
+        request: SafeTsRequest,
+    },
+    SafeTs {
+        id: u64,
+        response: SafeTsResponse,
     },
     /// A store tells the deadlock detector who waits for whom.
     Detect(Detect),
@@ -117,8 +130,10 @@ impl Message {
             Message::Response(_) => "response",
             Message::TxnRequest(_) => "txn-request",
             Message::TxnResponse(_) => "txn-response",
-            Message::AskLeader(_) => "ask-leader",
-            Message::LeaderSays { .. } => "leader-says",
+            Message::AskReadIndex { .. } => "ask-read-index",
+            Message::ReadIndex { .. } => "read-index",
+            Message::AskSafeTs { .. } => "ask-safe-ts",
+            Message::SafeTs { .. } => "safe-ts",
             Message::Detect(_) => "detect",
             Message::Deadlock(_) => "deadlock",
             Message::Placement(_) => "placement",
@@ -161,7 +176,7 @@ pub enum Act {
     Delete {
         key: Bytes,
     },
-    /// Adds an element to the list under `key`: the store reads, changes and writes it under a latch.
+    /// Adds an element to the list under `key`: the store runs a compare-and-swap loop.
     Append {
         key: Bytes,
         element: Bytes,
@@ -197,42 +212,24 @@ pub enum Way {
 }
 
 #[derive(Clone, Debug)]
-pub struct AskLeader {
-    /// Unique per store and life.
-    pub id: u64,
-    pub ctx: Context,
-    pub question: Question,
-}
-
-#[derive(Clone, Debug)]
-pub enum Question {
-    /// What must be applied for this read.
-    ReadIndex(TxnAct),
-    SafeTime,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub enum LeaderAnswer {
-    Index(u64),
-    SafeTime(SafeTime),
-}
-
-#[derive(Clone, Debug)]
 pub enum TxnAct {
     Command(Command),
     Get {
         key: Key,
         options: ReadOptions,
     },
-    /// All pairs of `[start, end)` (encoded), cut to the region.
-    Scan {
-        start: Bytes,
-        end: Bytes,
+    BatchGet {
+        keys: Vec<Key>,
         options: ReadOptions,
     },
-    /// Locks from an encoded key to the region's end, of transactions that began at or before this timestamp.
+    /// All pairs of `[start, end)` that the region holds.
+    Scan {
+        start: Key,
+        end: Key,
+        options: ReadOptions,
+    },
+    /// The region's locks whose transactions began at or before this timestamp.
     Locks {
-        start: Bytes,
         up_to: Ts,
     },
 }
@@ -250,8 +247,6 @@ pub type TxnResult = Result<TxnReply, Arc<txn::Error>>;
 pub enum TxnReply {
     Output(Output),
     Value(Option<Bytes>),
-    /// Up to this encoded key, where the range or the region ends.
-    Pairs(Vec<(Key, Bytes)>, Bytes),
-    /// With the region's end.
-    Locks(Vec<Locked>, Bytes),
+    Pairs(Vec<(Key, Bytes)>),
+    Locks(Vec<Locked>),
 }

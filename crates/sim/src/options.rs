@@ -138,6 +138,8 @@ impl TxnOptions {
 const COLLECTING: f64 = 0.15;
 /// One of so many seeds has the real engine. A prime, so that it meets every workload of `elastic`.
 const REAL_ENGINE_SEEDS: u64 = 23;
+/// One in this many seeds of raw operations stalls merges. Random faults rarely make a source give up.
+const STALLED_MERGE_SEEDS: u64 = 10;
 /// More than a run ever writes.
 const SPLIT_KEYS: u64 = 960_000;
 
@@ -194,6 +196,8 @@ pub struct Options {
     pub merges: Option<Recurring>,
     /// Share of steps of a merge right after which their store crashes.
     pub crash_at_merge: f64,
+    /// Whether a step of a merge pauses another store for longer than the source waits for its replicas.
+    pub stalls_merges: bool,
     /// Zero: regions never hibernate.
     pub hibernate_after: Duration,
     /// All clients rest.
@@ -258,6 +262,7 @@ impl Options {
             crash_at_split: 0.0,
             merges: None,
             crash_at_merge: 0.0,
+            stalls_merges: false,
             hibernate_after: Duration::ZERO,
             naps: None,
             lease: Duration::from_millis(800),
@@ -280,7 +285,22 @@ impl Options {
         match workload {
             Workload::Elastic => Options::swarm_elastic(seed),
             _ if workload.is_transactional() => Options::swarm_transactional(seed),
+            _ if seed % STALLED_MERGE_SEEDS == 4 => Options::swarm(seed).stalling_merges(),
             _ => Options::swarm(seed),
+        }
+    }
+
+    /// The same with frequent merges, during which a replica stops responding.
+    fn stalling_merges(self) -> Options {
+        let every = |millis| Recurring {
+            every: Duration::from_millis(millis),
+            lasts: Duration::from_millis(1),
+        };
+        Options {
+            stalls_merges: true,
+            merges: Some(every(500)),
+            splits: Some(every(2_000)),
+            ..self
         }
     }
 
@@ -407,6 +427,7 @@ impl Options {
             crash_at_split: *rng.pick(&[0.0, 0.05, 0.2]),
             merges: maybe(rng, 0.5, (500, 6_000), (1, 2)),
             crash_at_merge: *rng.pick(&[0.0, 0.05, 0.2]),
+            stalls_merges: false,
             hibernate_after: Duration::from_millis(*rng.pick(&[0, 200, 500, 1000])),
             naps: maybe(rng, 0.4, (1_000, 5_000), (1_000, 3_000)),
             members: *rng.pick(&[1, 3]),
@@ -509,8 +530,8 @@ impl fmt::Display for Options {
         )?;
         write!(
             f,
-            " crash_at_append={} crash_at_split={} crash_at_merge={}",
-            self.crash_at_append, self.crash_at_split, self.crash_at_merge
+            " crash_at_append={} crash_at_split={} crash_at_merge={} stalls_merges={}",
+            self.crash_at_append, self.crash_at_split, self.crash_at_merge, self.stalls_merges
         )?;
         write!(f, " swizzle={} hibernate_after={:?}", self.swizzle, self.hibernate_after)?;
         write!(

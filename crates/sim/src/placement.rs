@@ -34,6 +34,11 @@ use crate::rng::Rng;
 pub const BEGIN: MonoTime = MonoTime(1_000_000_000_000);
 /// Wall clocks begin here.
 const WALL_BEGIN_MS: u64 = 1_700_000_000_000;
+
+/// The time on a wall clock that never jumps.
+pub fn true_wall(now: MonoTime) -> WallTime {
+    WallTime(WALL_BEGIN_MS + now.since(BEGIN).as_millis() as u64)
+}
 /// Ids below are those of the first stores, regions and peers.
 const FIRST_ID: u64 = 1000;
 
@@ -277,8 +282,7 @@ impl Members {
     }
 
     fn wall(&self, now: MonoTime, member: u64) -> WallTime {
-        let elapsed = now.since(BEGIN).as_millis() as u64;
-        WallTime((WALL_BEGIN_MS + elapsed).saturating_add_signed(self.slots[&member].wall_off_ms))
+        WallTime(true_wall(now).0.saturating_add_signed(self.slots[&member].wall_off_ms))
     }
 
     /// Starts a member that is down.

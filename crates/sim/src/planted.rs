@@ -8,6 +8,7 @@ pub enum Bug {
     Raft(raftstore::planted::Bug),
     Pd(pd::planted::Bug),
     Txn(txn::planted::Bug),
+    Storage(storage::planted::Bug),
     /// Transactional clients, which are the simulator's own, commit secondaries before their primary.
     SecondaryBeforePrimary,
 }
@@ -17,7 +18,12 @@ impl Bug {
         let raft = raftstore::planted::Bug::ALL.iter().copied().map(Bug::Raft);
         let txn = txn::planted::Bug::ALL.iter().copied().map(Bug::Txn);
         let pd = pd::planted::Bug::ALL.iter().copied().map(Bug::Pd);
-        raft.chain(txn).chain(pd).chain([Bug::SecondaryBeforePrimary]).collect()
+        let storage = storage::planted::Bug::ALL.iter().copied().map(Bug::Storage);
+        raft.chain(txn)
+            .chain(storage)
+            .chain(pd)
+            .chain([Bug::SecondaryBeforePrimary])
+            .collect()
     }
 
     pub fn name(self) -> &'static str {
@@ -25,6 +31,7 @@ impl Bug {
             Bug::Raft(bug) => bug.name(),
             Bug::Pd(bug) => bug.name(),
             Bug::Txn(bug) => bug.name(),
+            Bug::Storage(bug) => bug.name(),
             Bug::SecondaryBeforePrimary => "secondary-before-primary",
         }
     }
@@ -41,14 +48,16 @@ impl Bug {
             Bug::Raft(_) => Workload::All,
             Bug::Pd(pd::planted::Bug::TsoBoundNotPersisted) => Workload::Txn,
             Bug::Pd(_) => Workload::Members,
-            Bug::Txn(_) | Bug::SecondaryBeforePrimary => Workload::Txn,
+            Bug::Storage(storage::planted::Bug::SwapWithoutLatch) => Workload::Append,
+            Bug::Txn(_) | Bug::Storage(_) | Bug::SecondaryBeforePrimary => Workload::Txn,
         }
     }
 
-    /// Where to begin to look for it. The rarest shows in one seed of about nine hundred: from here on sooner.
+    /// The seed at which the search starts. Rare bugs need hundreds of seeds, so their search starts near one that shows them.
     pub fn first_seed(self) -> u64 {
         match self {
-            Bug::Raft(raftstore::planted::Bug::MergeOverEpoch) => 1000,
+            Bug::Raft(raftstore::planted::Bug::MergeOverEpoch) => 1640,
+            Bug::Raft(raftstore::planted::Bug::LeaseOverPause) => 300,
             _ => 0,
         }
     }

@@ -10,6 +10,8 @@ use client::routing::{Cause, RegionCache, Retry};
 use engine::kv::{Context, Error};
 use proto::errorpb;
 use proto::metapb::{Peer, Region};
+use storage::call::Act;
+use storage::error::WireError;
 
 pub use client::routing::{Region as Route, Step};
 
@@ -76,30 +78,10 @@ pub fn wait(retry: &mut Retry, now: MonoTime, step: Step) -> Option<Duration> {
     }
 }
 
-/// As the server tells it, of what the cache looks at (`server/src/error.rs`).
+/// The error as the server sends it to a unary call.
 fn wire(error: Error) -> errorpb::Error {
-    let mut wire = errorpb::Error::default();
-    match error {
-        Error::NotLeader { region, leader } => {
-            let region_id = region.0;
-            wire.not_leader = Some(errorpb::NotLeader { region_id, leader });
-        }
-        Error::EpochNotMatch { current } => {
-            let current_regions = current;
-            wire.epoch_not_match = Some(errorpb::EpochNotMatch { current_regions });
-        }
-        Error::RegionNotFound { .. } => wire.region_not_found = Some(Default::default()),
-        Error::KeyNotInRegion { .. } => wire.key_not_in_region = Some(Default::default()),
-        Error::StoreNotMatch { .. } => wire.store_not_match = Some(Default::default()),
-        Error::MismatchPeer { .. } => wire.mismatch_peer_id = Some(Default::default()),
-        Error::StaleCommand | Error::Busy { .. } => wire.stale_command = Some(Default::default()),
-        Error::EntryTooLarge { .. } => wire.raft_entry_too_large = Some(Default::default()),
-        Error::NotInitialized { .. } => wire.region_not_initialized = Some(Default::default()),
-        Error::DataIsNotReady { .. } => wire.data_is_not_ready = Some(Default::default()),
-        Error::ReadIndexNotReady { .. } => wire.read_index_not_ready = Some(Default::default()),
-        Error::Merging { .. } => wire.proposal_in_merging_mode = Some(Default::default()),
-        Error::DiskFull { .. } => wire.disk_full = Some(Default::default()),
-        Error::Deadline | Error::Shutdown => wire.undetermined_result = Some(Default::default()),
+    match storage::error::of_region(error, Act::Write).for_unary() {
+        WireError::Region(error) => *error,
+        other => unreachable!("a plain write fails only with region errors, not with {other:?}"),
     }
-    wire
 }

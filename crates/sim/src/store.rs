@@ -2,15 +2,17 @@
 //!
 //! Mailboxes fill as messages come and are handled in batches; raft log writes of all regions share one sync at a time; applying
 //! takes its time; answers leave when they are due. All that a crash leaves is in [`Data`].
+//!
+//! Client requests run in the real `storage` crate: `service` starts them on an `executor`, and `host` connects them to the store.
 
-mod away;
-mod collect;
 mod data;
+mod executor;
 mod hibernate;
+mod host;
 mod orders;
 mod requests;
+mod service;
 mod tasks;
-mod txn;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -18,10 +20,10 @@ use std::time::Duration;
 
 use base::{ClusterId, MonoTime, PeerId, RegionId, StoreId};
 use bytes::Bytes;
+use engine::kv::RegionView;
 use proto::metapb::Region;
 use raftstore::apply::{Applier, ApplyTask, Change, MergeStep, Outcome};
 use raftstore::beats::Beats;
-use raftstore::delegate::Delegate;
 use raftstore::log::RaftLog;
 use raftstore::peer::{Effects, Event, Peer, RaftWrite};
 use raftstore::registry::Born;
@@ -31,13 +33,10 @@ use raftstore::storage::LogPosition;
 use raftstore::store::{Decision, Store as Control};
 use raftstore::{Config, RaftMessage};
 
-use ::txn::scheduler::Job;
-
-use self::away::Away;
 pub use self::data::Data;
+use self::host::{Host, LOCATE_ID};
 use self::orders::Orders;
-use self::requests::Requests;
-use self::txn::Txns;
+use self::service::Service;
 use crate::counts::Counts;
 use crate::disk::Disk;
 use crate::fail::{FailPoints, Failing};
@@ -72,12 +71,8 @@ pub enum Timer {
     Background(RegionId, PeerId, Box<dyn FnOnceEvent>),
     /// The stream of a raft snapshot had its time.
     SnapshotOverdue(RegionId, PeerId),
-    /// The scheduler of transactions wants to know the time.
-    TxnTick,
-    /// A thread takes up an action of the scheduler.
-    TxnJob(TxnJob),
-    /// The placement driver had its time to answer.
-    TimestampOverdue(u64),
+    /// A timer of the store's tasks is due.
+    Tasks,
 }
 
 impl Timer {
@@ -92,19 +87,8 @@ impl Timer {
             Timer::Flushed { .. } => "flushed",
             Timer::Background(..) => "background",
             Timer::SnapshotOverdue(..) => "snapshot-overdue",
-            Timer::TxnTick => "txn-tick",
-            Timer::TxnJob(_) => "txn-job",
-            Timer::TimestampOverdue(_) => "timestamp-overdue",
+            Timer::Tasks => "tasks",
         }
-    }
-}
-
-/// An action of the scheduler to be run.
-pub struct TxnJob(Job);
-
-impl std::fmt::Debug for TxnJob {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("job")
     }
 }
 
@@ -178,10 +162,7 @@ pub struct Store {
     data: Data,
     control: Control,
     cells: BTreeMap<RegionId, Cell>,
-    delegates: BTreeMap<RegionId, Delegate>,
-    requests: Requests,
-    txns: Txns,
-    away: Away,
+    service: Service,
     orders: Orders,
     poll_due: bool,
     ticks: u64,
@@ -213,19 +194,20 @@ impl Store {
         out.wake
             .push((now + rng.span(Duration::ZERO, pace.flush_interval), Timer::Flush));
         let beats = Beats::new(id, &config);
+        let registry = control.registry().clone();
+        let host = Host::new(id, data.engine.clone(), move || registry.ids(), rng.seed() >> 1);
+        let task_rng = Rng::stream(rng.seed(), "tasks");
+        let service = Service::start(host, data.engine.clone(), pace.pessimistic_in_memory, now, task_rng);
         Store {
             id,
             config,
-            txns: Txns::new(pace.pessimistic_in_memory, &mut rng),
-            away: Away::default(),
+            service,
             orders: Orders::default(),
             pace,
             rng,
             data,
             control,
             cells,
-            delegates: BTreeMap::new(),
-            requests: Requests::default(),
             poll_due: false,
             ticks: 0,
             beats,
@@ -263,6 +245,11 @@ impl Store {
     /// Whether a raft snapshot is on its way to another store.
     pub fn streams_snapshot(&self) -> bool {
         !self.streams.is_empty()
+    }
+
+    /// Returns true while a sync of the Raft log is in flight.
+    pub fn is_syncing(&self) -> bool {
+        !self.syncing.is_empty()
     }
 
     /// Whether all its peers have nothing left to do for now.
@@ -308,22 +295,24 @@ impl Store {
                 ));
             }
             Message::SnapshotDone { region, to_peer, ok } => self.end_stream(now, region, to_peer, ok, out),
-            Message::Request(request) => self.on_request(now, from, request, out),
-            Message::TxnRequest(request) => self.on_txn_request(now, from, request, out),
-            Message::Timestamp { id, ts } => self.on_timestamp(now, id, Some(ts), out),
-            Message::Located { leader, .. } => self.on_located_first(now, leader.store_id),
+            Message::Request(request) => self.service.on_raw_request(now, from, request),
+            Message::TxnRequest(request) => self.service.on_txn_request(now, from, request),
+            Message::Timestamp { id, .. } | Message::ReadIndex { id, .. } | Message::SafeTs { id, .. } => {
+                self.service.host.on_response(id, message)
+            }
+            Message::Located { .. } => self.service.host.on_response(LOCATE_ID, message),
             Message::WantReports => self.report_all(now, out),
             Message::Order { region, epoch, operator } => self.on_order(now, region, epoch, *operator, out),
-            Message::Ids { id, first } => self.on_ids(now, id, first, out),
+            Message::Ids { id, first } => self.on_ids(now, id, first),
             Message::Questions(questions) => questions.into_iter().for_each(|question| self.send_raft(question, out)),
-            Message::AskLeader(ask) => self.on_ask_leader(now, from, ask, out),
-            Message::LeaderSays { id, answer } => self.on_leader_says(now, id, answer, out),
-            Message::Detect(detect) => self.on_detect(now, from, detect, out),
-            Message::Deadlock(deadlock) => self.on_deadlock(now, deadlock, out),
+            Message::AskReadIndex { id, request } => self.service.on_read_index(now, from, id, request),
+            Message::AskSafeTs { id, request } => self.service.on_safe_ts(now, from, id, request),
+            Message::Detect(detect) => self.service.on_detect(from, detect),
+            Message::Deadlock(deadlock) => self.service.host.on_deadlock(deadlock),
             Message::SafePoint(safe_point) => self.on_safe_point(now, safe_point, out),
             other => panic!("{} is not for a store", other.name()),
         }
-        self.give_answers(now, out);
+        self.run_tasks(now, out);
     }
 
     /// Whether the message reached a peer.
@@ -433,12 +422,10 @@ impl Store {
             }
             Timer::Background(region, peer, work) => self.post_to(now, region, peer, work.call(), out),
             Timer::SnapshotOverdue(region, peer) => self.end_stream(now, region, peer, false, out),
-            Timer::TxnTick => self.on_txn_tick(now, out),
-            Timer::TxnJob(TxnJob(job)) => self.run_txn_job(now, job, out),
-            Timer::TimestampOverdue(id) => self.on_timestamp(now, id, None, out),
+            Timer::Tasks => {}
         }
         self.start_sync(now, disk, out);
-        self.give_answers(now, out);
+        self.run_tasks(now, out);
     }
 
     /// Gives every mailbox its turn.
@@ -507,11 +494,12 @@ impl Store {
         fx.answers.into_iter().for_each(|(reply, result)| reply(result));
         fx.read_errors.into_iter().for_each(|(reply, error)| reply(Err(error)));
         fx.admin_answers.into_iter().for_each(|(reply, result)| reply(result));
-        fx.serve.into_iter().for_each(|read| self.serve(read));
-        match fx.publish {
-            Some(Some(delegate)) => drop(self.delegates.insert(region, delegate)),
-            Some(None) => drop(self.delegates.remove(&region)),
-            None => {}
+        for read in fx.serve {
+            let view = RegionView::new(self.data.engine.snapshot(), read.region, read.term);
+            (read.reply)(Ok(Arc::new(view)));
+        }
+        if let Some(delegate) = fx.publish {
+            self.service.host.publish(region, delegate);
         }
         if let Some(changed) = fx.region_changed {
             self.control.on_region_changed(&changed);
@@ -578,7 +566,7 @@ impl Store {
             fx.read_errors.into_iter().for_each(|(reply, error)| reply(Err(error)));
             fx.admin_answers.into_iter().for_each(|(reply, result)| reply(result));
         }
-        self.delegates.remove(&region);
+        self.service.host.publish(region, None);
         self.writes.retain(|write| write.region != region);
         let done = self.control.end_merged(region);
         done.unwrap_or_else(|error| self.stop(&error));
@@ -591,7 +579,7 @@ impl Store {
 
     fn destroy(&mut self, region: RegionId) {
         let Some(cell) = self.cells.remove(&region) else { return };
-        self.delegates.remove(&region);
+        self.service.host.publish(region, None);
         // Written later, these would bring the log back.
         self.writes.retain(|write| write.region != region);
         let done = self.control.destroy(cell.peer.region(), cell.peer.peer_id());

@@ -422,6 +422,7 @@ impl World {
         let running = self.running_mut(store).expect("it ran a moment ago");
         if running.take_merged_recently() {
             self.maybe_crash_in_merge(store);
+            self.maybe_stall_merge(store);
         }
         self.carry_out_store(store, out)
     }

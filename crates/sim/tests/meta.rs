@@ -167,6 +167,26 @@ fn delete_collected_alone_is_caught() {
 }
 
 #[test]
+fn swap_without_latch_is_caught() {
+    must_catch("swap-without-latch");
+}
+
+#[test]
+fn read_not_recorded_is_caught() {
+    must_catch("read-not-recorded");
+}
+
+#[test]
+fn follower_read_before_apply_is_caught() {
+    must_catch("follower-read-before-apply");
+}
+
+#[test]
+fn stale_read_before_apply_is_caught() {
+    must_catch("stale-read-before-apply");
+}
+
+#[test]
 fn tso_bound_not_persisted_is_caught() {
     must_catch("tso-bound-not-persisted");
 }

@@ -2,13 +2,9 @@
 //! regions divided with ids from there.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
-
-use ::txn::Command;
 
 use base::{MonoTime, PeerId, RegionId};
 use bytes::Bytes;
-use engine::kv::Context;
 use pd::Operator;
 use proto::metapb::{Peer, Region, RegionEpoch};
 use proto::pdpb::StoreStats;
@@ -16,7 +12,7 @@ use raftstore::command::{ConfKind, ConfOne};
 use raftstore::peer::{AdminReply, Event};
 use raftstore::split;
 
-use super::requests::Answer;
+use super::host::Action;
 use super::{Out, Store};
 use crate::message::Message;
 use crate::network::Node;
@@ -25,7 +21,6 @@ use crate::network::Node;
 const BEAT_TICKS: u64 = 10;
 /// Splits that wait for ids; the oldest give way, whoever wants them asks again.
 const WAITING_MAX: usize = 16;
-const STORE_LOCKS_TIME: Duration = Duration::from_secs(1);
 const DISK_BYTES: u64 = 1 << 40;
 
 #[derive(Default)]
@@ -56,7 +51,7 @@ impl Store {
     }
 
     pub(super) fn report_all(&mut self, now: MonoTime, out: &mut Out) {
-        let led: Vec<_> = self.delegates.keys().copied().collect();
+        let led = self.service.host.led_regions();
         led.into_iter().for_each(|region| self.post(now, region, Event::Report, out));
     }
 
@@ -105,36 +100,21 @@ impl Store {
         self.counts.add(name);
         match event {
             Event::ConfChange { .. } => self.post(now, region, event, out),
-            event => self.store_locks_before(now, region, event, out),
+            event => self.store_locks_before(now, region, event),
         }
     }
 
     /// Has the pessimistic locks in memory of a region written before its leader or range changes.
-    fn store_locks_before(&mut self, now: MonoTime, region: RegionId, event: Event, out: &mut Out) {
-        let Some(peer) = self.peer(region) else { return };
-        let ctx = Context {
-            region,
-            epoch: raftstore::region::epoch(peer.region()),
-            ..Context::default()
-        };
-        let answers = self.requests.answers();
-        let then = move |_| answers.lock().push(Answer::LocksStored(region, event));
-        self.step_txns(
-            now,
-            ::txn::scheduler::Event::Submit {
-                ctx,
-                command: Command::StoreLocks { keys: Vec::new() },
-                deadline: now + STORE_LOCKS_TIME,
-                reply: Box::new(then),
-            },
-            out,
-        );
+    fn store_locks_before(&mut self, now: MonoTime, region: RegionId, event: Event) {
+        if let Some(region) = self.peer(region).map(|peer| peer.region().clone()) {
+            self.service.store_locks_before(now, region, event);
+        }
     }
 
     /// Notes how an order went. What was not done is told again as long as it is wanted.
     fn told(&self, region: RegionId) -> AdminReply {
-        let answers = self.requests.answers();
-        Box::new(move |outcome| answers.lock().push(Answer::Order(region, outcome.is_ok())))
+        let host = self.service.host.clone();
+        Box::new(move |outcome| host.act(Action::OperatorEnded(region, outcome.is_ok())))
     }
 
     pub(super) fn on_ordered(&mut self, region: RegionId, is_done: bool) {
@@ -148,7 +128,7 @@ impl Store {
         if borders.is_empty() {
             return;
         }
-        let (id, count) = (self.txns.number(), split::ids_wanted(&region, borders.len()));
+        let (id, count) = (self.service.host.next_id(), split::ids_wanted(&region, borders.len()));
         out.send.push((Node::Pd, Message::AskIds { id, count }));
         self.orders.waiting.insert(id, (region, borders));
         if self.orders.waiting.len() > WAITING_MAX {
@@ -156,7 +136,7 @@ impl Store {
         }
     }
 
-    pub(super) fn on_ids(&mut self, now: MonoTime, id: u64, first: u64, out: &mut Out) {
+    pub(super) fn on_ids(&mut self, now: MonoTime, id: u64, first: u64) {
         let Some((region, borders)) = self.orders.waiting.remove(&id) else {
             return;
         };
@@ -164,6 +144,6 @@ impl Store {
         let parts = split::ones(&region, borders, first);
         self.orders.dividing.insert(id);
         let reply = self.told(id);
-        self.store_locks_before(now, id, Event::Split { epoch, parts, reply }, out);
+        self.store_locks_before(now, id, Event::Split { epoch, parts, reply });
     }
 }

@@ -103,19 +103,13 @@ pub async fn round(session: Session, pins: Pins, stores: Vec<u64>) {
 async fn resolve_locks(session: &Session, up_to: Ts) -> Attempted<()> {
     let (mut from, mut failures) = (Key::from_encoded(Bytes::new()), 0);
     loop {
-        let act = || TxnAct::Locks {
-            start: from.encoded().clone(),
-            up_to,
-        };
-        let locks = match session.call(&from, act).await {
-            Ok(TxnReply::Locks(locks, end)) if locks.is_empty() => match end.is_empty() {
-                true => return Ok(()),
-                false => {
-                    from = Key::from_encoded(end);
-                    continue;
-                }
-            },
-            Ok(TxnReply::Locks(locks, _)) => locks,
+        let locks = match session.call_region(&from, || TxnAct::Locks { up_to }).await {
+            Ok((TxnReply::Locks(locks), next)) if locks.is_empty() => {
+                let Some(next) = next else { return Ok(()) };
+                from = next;
+                continue;
+            }
+            Ok((TxnReply::Locks(locks), _)) => locks,
             Ok(other) => panic!("a search for locks was answered with {other:?}"),
             // It is being written.
             Err(Trouble::Refused(_)) => Vec::new(),

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::{MonoTime, RegionId, Ts};
+use bytes::Bytes;
 use client::routing::Retry;
 use proto::metapb::Region;
 use txn::Key;
@@ -54,6 +55,8 @@ pub struct Session {
 /// Keys that went into one request, and what came of it.
 pub struct Answered {
     pub keys: Vec<Key>,
+    /// The region that responded.
+    pub route: Arc<Route>,
     pub result: TxnResult,
 }
 
@@ -134,9 +137,16 @@ impl Session {
 
     /// Asks the region of one key.
     pub async fn call(&self, key: &Key, act: impl Fn() -> TxnAct) -> Attempted<TxnReply> {
+        Ok(self.call_region(key, act).await?.0)
+    }
+
+    /// Like [`Session::call`], and also returns the first key of the next region, if there is one.
+    pub async fn call_region(&self, key: &Key, act: impl Fn() -> TxnAct) -> Attempted<(TxnReply, Option<Key>)> {
         let answers = self.call_all(vec![key.clone()], |_, _| act()).await?;
         let answer = answers.into_iter().next().expect("one key makes one request");
-        answer.result.map_err(Trouble::Refused)
+        let end = &answer.route.meta.end_key;
+        let next = (!end.is_empty()).then(|| first_key_from(end));
+        Ok((answer.result.map_err(Trouble::Refused)?, next))
     }
 
     /// Asks all regions of these keys, side by side, until each has answered for itself. `act` is given the keys of one region, and
@@ -148,12 +158,12 @@ impl Session {
             let groups = self.group(std::mem::take(&mut left)).await?;
             let attempts = groups.into_iter().map(|(route, keys)| {
                 let act = act(&keys, is_retry);
-                async move { (self.attempt(&route, act).await, keys) }
+                async move { (self.attempt(&route, act).await, keys, route) }
             });
             let mut again = None;
-            for (attempt, keys) in join_all(attempts).await {
+            for (attempt, keys, route) in join_all(attempts).await {
                 match attempt {
-                    Ok(result) => done.push(Answered { keys, result }),
+                    Ok(result) => done.push(Answered { keys, route, result }),
                     Err(reason) => {
                         left.extend(keys);
                         again = Some(reason);
@@ -215,7 +225,7 @@ impl Session {
 
     /// Asks once. An error tells what to do then, and why.
     async fn attempt(&self, route: &Route, act: TxnAct) -> Result<TxnResult, (Step, String)> {
-        let is_read = matches!(act, TxnAct::Get { .. } | TxnAct::Scan { .. });
+        let is_read = matches!(act, TxnAct::Get { .. } | TxnAct::BatchGet { .. } | TxnAct::Scan { .. });
         let way = match self.draw(|rng| rng.unit()) {
             draw if is_read && draw < AWAY => Way::Replica,
             draw if is_read && draw < 2.0 * AWAY => Way::Stale,
@@ -226,7 +236,7 @@ impl Session {
             Way::Replica | Way::Stale => self.draw(|rng| *rng.pick(&route.meta.peers)),
         };
         let node = Node::Store(peer.store_id);
-        let ctx = routes::context(route, &peer, way != Way::Leader);
+        let ctx = routes::context(route, &peer, way == Way::Replica);
         let ask = |id| Message::TxnRequest(TxnRequest { id, ctx, act, way });
         let Some(Message::TxnResponse(response)) = self.port.ask(node, self.inner.patience.attempt, ask).await else {
             if !self.inner.patience.stubborn && way == Way::Leader {
@@ -244,5 +254,13 @@ impl Session {
             },
             Ok(reply) => Ok(Ok(reply)),
         }
+    }
+}
+
+/// The first key at or after a region boundary. A boundary is an encoded key or one of the workload's letters.
+fn first_key_from(boundary: &Bytes) -> Key {
+    match boundary.len() {
+        1 => Key::from_user(boundary),
+        _ => Key::from_encoded(boundary.clone()),
     }
 }

@@ -61,6 +61,8 @@ pub enum Kind {
 
 /// Voters that a region keeps whatever the membership changes.
 const VOTERS_MIN: usize = 3;
+/// Longer than the source of a merge waits for its replicas.
+const MERGE_STALL: Duration = Duration::from_secs(5);
 
 impl World {
     /// Faults come by themselves from now on.
@@ -369,6 +371,20 @@ impl World {
             self.counts.add("crash_in_merge");
             let after = Duration::from_micros(self.rng_faults.between(0, 3_000));
             self.after(after, Fault::Crash(store));
+        }
+    }
+
+    /// Pauses another store, which may not have acknowledged the step of a merge that `store` just applied.
+    pub(super) fn maybe_stall_merge(&mut self, store: u64) {
+        if !self.chaos || !self.options.stalls_merges || self.stores.values().any(|slot| slot.inbox.is_some()) {
+            return;
+        }
+        // A store that is still syncing its log is the likeliest one.
+        let others = self.stores.keys().copied().filter(|&other| other != store);
+        let syncing = others.max_by_key(|&other| self.running(other).is_some_and(store::Store::is_syncing));
+        if let Some(other) = syncing {
+            self.pause(other);
+            self.after(MERGE_STALL, Fault::Resume(other));
         }
     }
 

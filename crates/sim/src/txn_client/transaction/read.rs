@@ -21,9 +21,11 @@ const SCAN_KEYS_MIN: usize = 4;
 impl Transaction {
     /// Reads the script's keys as of `start_ts`.
     pub(super) async fn read_snapshot(&self, script: &Script) -> Result<(), Stop> {
-        let scan = script.reads.len() >= SCAN_KEYS_MIN && self.session.draw(|rng| rng.chance(0.5));
-        let values = if scan {
+        let many = script.reads.len() >= SCAN_KEYS_MIN;
+        let values = if many && self.session.draw(|rng| rng.chance(0.5)) {
             self.scan(&script.reads).await?
+        } else if many && self.session.draw(|rng| rng.chance(0.3)) {
+            self.batch_get(&script.reads).await?
         } else if self.mode.pause.is_zero() {
             let gets = script
                 .reads
@@ -80,28 +82,51 @@ impl Transaction {
         let Some(last) = keys.iter().max() else {
             return Ok(Vec::new());
         };
-        let end = Key::from_user(&[last.as_bytes(), &[0]].concat()).encoded().clone();
+        let end = Key::from_user(&[last.as_bytes(), &[0]].concat());
         let keys: Vec<Key> = keys.iter().map(|key| Key::from_user(key.as_bytes())).collect();
         let first = keys.iter().min().expect("as many as above");
         let (mut found, mut from, mut failures) = (Vec::new(), first.clone(), 0);
-        while *from.encoded() < end {
+        while from < end {
             let options = self.options(self.start_ts);
             let act = || TxnAct::Scan {
-                start: from.encoded().clone(),
+                start: from.clone(),
                 end: end.clone(),
                 options: options.clone(),
             };
-            match self.session.call(&from, act).await {
-                Ok(TxnReply::Pairs(pairs, until)) => {
+            match self.session.call_region(&from, act).await {
+                Ok((TxnReply::Pairs(pairs), next)) => {
                     found.extend(pairs);
-                    from = Key::from_encoded(until);
+                    from = next.unwrap_or_else(|| end.clone());
                 }
                 Ok(other) => panic!("a scan was answered with {other:?}"),
                 Err(trouble) => failures = self.get_past(trouble, self.start_ts, failures).await?,
             }
         }
-        let value = |key: &Key| found.iter().find(|(at, _)| at == key).map(|(_, value)| value.clone());
-        Ok(keys.iter().map(value).collect())
+        Ok(values_of(&keys, &found))
+    }
+
+    /// Values of `keys`, with one request per region.
+    async fn batch_get(&self, keys: &[String]) -> Attempted<Vec<Option<Bytes>>> {
+        let keys: Vec<Key> = keys.iter().map(|key| Key::from_user(key.as_bytes())).collect();
+        let (mut found, mut left, mut failures) = (Vec::new(), keys.clone(), 0);
+        while !left.is_empty() {
+            let options = self.options(self.start_ts);
+            let act = |keys: &[Key], _| TxnAct::BatchGet {
+                keys: keys.to_vec(),
+                options: options.clone(),
+            };
+            for answered in self.session.call_all(std::mem::take(&mut left), act).await? {
+                match answered.result {
+                    Ok(TxnReply::Pairs(pairs)) => found.extend(pairs),
+                    Ok(other) => panic!("a batch get was answered with {other:?}"),
+                    Err(error) => {
+                        failures = self.get_past(Trouble::Refused(error), self.start_ts, failures).await?;
+                        left.extend(answered.keys);
+                    }
+                }
+            }
+        }
+        Ok(values_of(&keys, &found))
     }
 
     /// Does what a reader can do about a lock in its way; an error that is no lock comes back.
@@ -234,6 +259,11 @@ impl Transaction {
             resource_group_tag: Bytes::new(),
         })
     }
+}
+
+fn values_of(keys: &[Key], found: &[(Key, Bytes)]) -> Vec<Option<Bytes>> {
+    let value = |key: &Key| found.iter().find(|(at, _)| at == key).map(|(_, value)| value.clone());
+    keys.iter().map(value).collect()
 }
 
 fn note(read: &mut Read, value: Option<&Bytes>, ts: Option<Ts>) {

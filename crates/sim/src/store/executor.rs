@@ -1,0 +1,248 @@
+//! [`Executor`]: runs the futures of one store under virtual time, in an order that the seed determines.
+//!
+//! It takes the place of tokio for the `storage` crate ([`storage::runtime`]). Time does not advance while it runs.
+
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
+
+use base::{MonoTime, WallTime};
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use storage::runtime::{self, Entered, Simulator};
+
+use crate::counts::Counts;
+use crate::placement::true_wall;
+use crate::rng::Rng;
+
+/// Mean time until another thread would start a task that the `storage` crate spawns.
+const SPAWN_DELAY_MEAN: Duration = Duration::from_micros(100);
+
+type Task = BoxFuture<'static, ()>;
+
+/// The tasks that have been woken, each at most once.
+type Ready = Arc<Mutex<Vec<u64>>>;
+
+/// Dropping it drops all tasks, as a crash does.
+pub struct Executor {
+    handle: Arc<Handle>,
+    tasks: BTreeMap<u64, (Task, Waker)>,
+    ready: Ready,
+    next_task: u64,
+    rng: Rng,
+}
+
+/// The part of the executor that tasks can reach.
+struct Handle(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    now: MonoTime,
+    /// By due time and a unique number.
+    timers: BTreeMap<(MonoTime, u64), Waker>,
+    next_timer: u64,
+    spawned: Vec<Task>,
+    sites: Vec<&'static str>,
+}
+
+impl Executor {
+    pub fn new(now: MonoTime, rng: Rng) -> Executor {
+        let state = State { now, ..State::default() };
+        Executor {
+            handle: Arc::new(Handle(Arc::new(Mutex::new(state)))),
+            tasks: BTreeMap::new(),
+            ready: Ready::default(),
+            next_task: 0,
+            rng,
+        }
+    }
+
+    /// Advances the clock to `now` and makes this executor the thread's runtime. Hold the result while calling `storage` or
+    /// [`Executor::run`].
+    pub fn enter(&self, now: MonoTime) -> Entered {
+        let mut state = self.handle.0.lock();
+        state.now = now;
+        while let Some(due) = state.timers.first_entry().filter(|timer| timer.key().0 <= now) {
+            due.remove().wake();
+        }
+        runtime::enter(self.handle.clone())
+    }
+
+    /// Adds a task that starts in the next [`Executor::run`].
+    pub fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        let (id, ready) = (self.next_task, self.ready.clone());
+        self.next_task += 1;
+        let waker = Waker::from(Arc::new(TaskWaker { id, ready }));
+        waker.wake_by_ref();
+        self.tasks.insert(id, (Box::pin(task), waker));
+    }
+
+    /// Polls tasks in random order until all of them wait. Adds the coverage sites that they reached to `counts`.
+    pub fn run(&mut self, counts: &mut Counts) {
+        loop {
+            let spawned = std::mem::take(&mut self.handle.0.lock().spawned);
+            for task in spawned {
+                let delay = self.handle.sleep(self.rng.exponential(SPAWN_DELAY_MEAN));
+                self.spawn(async move {
+                    delay.await;
+                    task.await;
+                });
+            }
+            let Some(id) = self.take_ready() else { break };
+            if let Some((task, waker)) = self.tasks.get_mut(&id)
+                && task.as_mut().poll(&mut Context::from_waker(waker)).is_ready()
+            {
+                self.tasks.remove(&id);
+            }
+        }
+        self.handle.0.lock().sites.drain(..).for_each(|site| counts.add(site));
+    }
+
+    /// When the earliest timer is due.
+    pub fn next_timer(&self) -> Option<MonoTime> {
+        self.handle.0.lock().timers.first_key_value().map(|(&(at, _), _)| at)
+    }
+
+    fn take_ready(&mut self) -> Option<u64> {
+        let mut ready = self.ready.lock();
+        let index = (!ready.is_empty()).then(|| self.rng.below(ready.len()))?;
+        Some(ready.swap_remove(index))
+    }
+}
+
+impl Drop for Executor {
+    fn drop(&mut self) {
+        // These tasks may hold the handle that holds them. Their timers lock the state when dropped.
+        let spawned = std::mem::take(&mut self.handle.0.lock().spawned);
+        drop(spawned);
+    }
+}
+
+impl Simulator for Handle {
+    fn now(&self) -> MonoTime {
+        self.0.lock().now
+    }
+
+    fn wall(&self) -> WallTime {
+        true_wall(self.now())
+    }
+
+    fn sleep(&self, span: Duration) -> BoxFuture<'static, ()> {
+        let mut state = self.0.lock();
+        state.next_timer += 1;
+        Box::pin(Sleep {
+            state: self.0.clone(),
+            key: (state.now + span, state.next_timer),
+        })
+    }
+
+    fn spawn(&self, task: Task) {
+        self.0.lock().spawned.push(task);
+    }
+
+    fn reach(&self, site: &'static str) {
+        self.0.lock().sites.push(site);
+    }
+}
+
+struct TaskWaker {
+    id: u64,
+    ready: Ready,
+}
+
+impl Wake for TaskWaker {
+    fn wake(self: Arc<Self>) {
+        let mut ready = self.ready.lock();
+        if !ready.contains(&self.id) {
+            ready.push(self.id);
+        }
+    }
+}
+
+/// Dropping it cancels its timer, so the timeouts of finished requests cost no events.
+struct Sleep {
+    state: Arc<Mutex<State>>,
+    key: (MonoTime, u64),
+}
+
+impl Future for Sleep {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        let mut state = self.state.lock();
+        if state.now >= self.key.0 {
+            return Poll::Ready(());
+        }
+        state.timers.insert(self.key, context.waker().clone());
+        Poll::Pending
+    }
+}
+
+impl Drop for Sleep {
+    fn drop(&mut self) {
+        self.state.lock().timers.remove(&self.key);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use super::*;
+
+    const START: MonoTime = MonoTime(1_000);
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn executor(seed: u64) -> Executor {
+        Executor::new(START, Rng::stream(seed, "executor"))
+    }
+
+    fn run_at(executor: &mut Executor, now: MonoTime) {
+        let _entered = executor.enter(now);
+        executor.run(&mut Counts::default());
+    }
+
+    #[test]
+    fn a_timeout_expires_in_virtual_time() {
+        let (mut executor, ended) = (executor(1), Arc::new(Mutex::new(None)));
+        let result = ended.clone();
+        executor.spawn(async move {
+            let output = runtime::timeout_at(START + SECOND, pending::<()>()).await;
+            *result.lock() = Some((output, runtime::now()));
+        });
+        run_at(&mut executor, START);
+        assert_eq!((*ended.lock(), executor.next_timer()), (None, Some(START + SECOND)));
+        run_at(&mut executor, START + SECOND);
+        assert_eq!(*ended.lock(), Some((None, START + SECOND)));
+    }
+
+    #[test]
+    fn finished_work_cancels_its_timeout() {
+        let mut executor = executor(1);
+        executor.spawn(async {
+            let output = runtime::timeout_at(START + 5 * SECOND, runtime::sleep(SECOND)).await;
+            assert_eq!(output, Some(()));
+        });
+        run_at(&mut executor, START);
+        run_at(&mut executor, START + SECOND);
+        assert_eq!((executor.tasks.len(), executor.next_timer()), (0, None));
+    }
+
+    #[test]
+    fn the_seed_determines_the_order_of_tasks() {
+        let order = |seed| {
+            let (mut executor, order) = (executor(seed), Arc::new(Mutex::new(Vec::new())));
+            for task in 0..10 {
+                let order = order.clone();
+                executor.spawn(async move { order.lock().push(task) });
+            }
+            run_at(&mut executor, START);
+            order.lock().clone()
+        };
+        assert_eq!(order(1).len(), 10);
+        assert_eq!(order(1), order(1));
+        assert_ne!(order(1), order(2));
+    }
+}

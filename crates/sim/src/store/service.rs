@@ -1,0 +1,198 @@
+//! [`Service`]: runs the `storage` crate on a simulated store, with one task per request.
+
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use base::{MonoTime, RegionId, Ts};
+use engine::kv::{self, Context};
+use engine::{Cf, Engine};
+use futures::FutureExt;
+use raftstore::peer::Event;
+use storage::ApiVersion;
+use storage::call::Call;
+use storage::raw::Raw;
+use storage::txn::{Parts, Txn, gc};
+use txn::scheduler::{self, Detect};
+
+use super::executor::Executor;
+use super::host::{Action, Host};
+use super::{Out, Store, Timer, requests};
+use crate::message::{Message, Request, Response, TxnRequest, TxnResponse, Way};
+use crate::network::Node;
+use crate::placement::true_wall;
+use crate::rng::Rng;
+
+/// The deadline of every request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long an operator waits for in-memory pessimistic locks to be written.
+const STORE_LOCKS_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub struct Service {
+    pub host: Host,
+    actions: mpsc::Receiver<Action>,
+    executor: Executor,
+    /// The earliest [`Timer::Tasks`] that is scheduled.
+    wake_at: Option<MonoTime>,
+    /// Created on first use, because its latch table is large and stores restart often.
+    raw: Option<Arc<Raw>>,
+    txn: Arc<Txn>,
+}
+
+impl Service {
+    pub fn start(
+        (host, actions): (Host, mpsc::Receiver<Action>),
+        engine: Arc<dyn Engine>,
+        in_memory_pessimistic: bool,
+        now: MonoTime,
+        rng: Rng,
+    ) -> Service {
+        let mut executor = Executor::new(now, rng);
+        let _entered = executor.enter(now);
+        let (shared, tso) = (Arc::new(host.clone()), host.clone());
+        let txn = Arc::new(Txn::new(Parts {
+            kv: shared.clone(),
+            engine,
+            api: ApiVersion::V1,
+            timestamps: Arc::new(move |deadline| tso.clone().timestamp(deadline).boxed()),
+            detectors: shared.clone(),
+            leaders: shared.clone(),
+            scheduler: scheduler::Config {
+                in_memory_pessimistic,
+                ..scheduler::Config::default()
+            },
+            safe_point: Default::default(),
+        }));
+        executor.spawn(gc::run(txn.clone(), shared));
+        Service {
+            host,
+            actions,
+            executor,
+            wake_at: None,
+            raw: None,
+            txn,
+        }
+    }
+
+    pub fn on_raw_request(&mut self, now: MonoTime, from: Node, request: Request) {
+        let Request { id, ctx, act } = request;
+        let create = || Arc::new(Raw::new(Arc::new(self.host.clone()), ApiVersion::V1));
+        let (raw, call) = (self.raw.get_or_insert_with(create).clone(), call(now, ctx));
+        self.respond(from, async move {
+            let result = requests::raw(&raw, &call, act).await;
+            Message::Response(Response { id, result })
+        });
+    }
+
+    pub fn on_txn_request(&mut self, now: MonoTime, from: Node, request: TxnRequest) {
+        let TxnRequest { id, ctx, act, way } = request;
+        let (txn, mut call) = (self.txn.clone(), call(now, ctx));
+        call.stale = way == Way::Stale;
+        self.respond(from, async move {
+            let result = requests::transactional(&txn, &call, act).await;
+            Message::TxnResponse(TxnResponse { id, result })
+        });
+    }
+
+    pub fn on_read_index(&mut self, now: MonoTime, from: Node, id: u64, request: proto::kvrpcpb::ReadIndexRequest) {
+        let context = request.context.as_deref().expect("a follower names the region");
+        let ctx = Context {
+            region: RegionId(context.region_id),
+            epoch: context.region_epoch.unwrap_or_default(),
+            peer: base::PeerId(context.peer.unwrap_or_default().id),
+            ..Context::default()
+        };
+        let (txn, call) = (self.txn.clone(), call(now, ctx));
+        self.respond(from, async move {
+            let response = requests::read_index(&txn, &call, request).await;
+            Message::ReadIndex { id, response }
+        });
+    }
+
+    pub fn on_safe_ts(&mut self, now: MonoTime, from: Node, id: u64, request: proto::ferrite_read::SafeTsRequest) {
+        let ctx = Context {
+            region: RegionId(request.region_id),
+            epoch: request.epoch.unwrap_or_default(),
+            ..Context::default()
+        };
+        let (txn, call) = (self.txn.clone(), call(now, ctx));
+        self.respond(from, async move {
+            let response = requests::safe_ts(&txn, &call).await;
+            Message::SafeTs { id, response }
+        });
+    }
+
+    /// A store that is not the detector drops the message. The sender's scheduler repeats it.
+    pub fn on_detect(&mut self, from: Node, detect: Detect) {
+        let (txn, host) = (self.txn.clone(), self.host.clone());
+        self.executor.spawn(async move {
+            if let Ok(Some(deadlock)) = txn.deadlocks().detect(detect) {
+                host.send(from, Message::Deadlock(deadlock));
+            }
+        });
+    }
+
+    /// Writes a region's in-memory pessimistic locks, and then posts `event`, which changes its leader or range.
+    pub fn store_locks_before(&mut self, now: MonoTime, region: Arc<proto::metapb::Region>, event: Event) {
+        let (txn, host) = (self.txn.clone(), self.host.clone());
+        self.executor.spawn(async move {
+            txn.store_locks(&region, now + STORE_LOCKS_TIMEOUT).await;
+            host.act(Action::Post(RegionId(region.id), event));
+        });
+    }
+
+    fn respond(&mut self, to: Node, response: impl Future<Output = Message> + Send + 'static) {
+        let host = self.host.clone();
+        self.executor.spawn(response.map(move |response| host.send(to, response)));
+    }
+}
+
+impl Store {
+    /// Runs tasks and performs their actions until nothing more can happen at `now`.
+    pub(super) fn run_tasks(&mut self, now: MonoTime, out: &mut Out) {
+        let _entered = self.service.executor.enter(now);
+        loop {
+            self.service.executor.run(&mut self.counts);
+            let Ok(action) = self.service.actions.try_recv() else { break };
+            self.perform(now, action, out);
+        }
+        let scheduled = self.service.wake_at.filter(|&at| at > now);
+        let next = self.service.executor.next_timer();
+        let earlier = next.filter(|&next| scheduled.is_none_or(|at| next < at));
+        out.wake.extend(earlier.map(|at| (at, Timer::Tasks)));
+        self.service.wake_at = earlier.or(scheduled);
+    }
+
+    /// Passes a new safe point to GC. A compaction may then cover some of the keys, so replicas hold different garbage.
+    pub(super) fn on_safe_point(&mut self, now: MonoTime, safe_point: Ts, out: &mut Out) {
+        self.service.host.on_safe_point(safe_point);
+        // GC installs the compaction filter.
+        self.run_tasks(now, out);
+        let share = *self.rng.pick(&[0.0, 0.7, 1.0]);
+        let dropped = self.data.compact(Cf::Write, |_| self.rng.chance(share));
+        self.counts.add_many("version_compacted_away", dropped as u64);
+    }
+
+    fn perform(&mut self, now: MonoTime, action: Action, out: &mut Out) {
+        match action {
+            Action::Send(to, message) => out.send.push((to, message)),
+            Action::Post(region, event) if self.peer(region).is_some() => self.post(now, region, event, out),
+            Action::Post(region, Event::Read { reply, .. }) => reply(Err(kv::Error::RegionNotFound { region })),
+            Action::Post(region, Event::Write { reply, .. }) => reply(Err(kv::Error::RegionNotFound { region })),
+            Action::Post(..) => {}
+            Action::Call(callback) => callback(),
+            Action::Count(site) => self.counts.add(site),
+            Action::OperatorEnded(region, is_done) => self.on_ordered(region, is_done),
+        }
+    }
+}
+
+fn call(now: MonoTime, ctx: Context) -> Call {
+    Call {
+        ctx,
+        version: proto::kvrpcpb::ApiVersion::V1.into(),
+        stale: false,
+        now,
+        wall: true_wall(now),
+        deadline: now + REQUEST_TIMEOUT,
+    }
+}
