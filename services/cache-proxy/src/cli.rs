@@ -8,31 +8,31 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use chassis::cli::{ConfigFlags, print, stop_asked};
 use clap::{Args, Parser, Subcommand};
-use rand::TryRngCore as _;
 
 use crate::config::Config;
 use crate::control::Control;
 use crate::insight::Insight;
-use crate::users::{PASSWORD_MAX, Secret};
+use crate::users::Secret;
 use crate::worker;
 
 const EXAMPLES: &str = "\
 Examples:
   ferrite-cache-proxy serve --listen 127.0.0.1:6380 --server 127.0.0.1:6379
-      One Redis behind the proxy, without a file.
+      Proxy one Redis server, without a configuration file.
 
   ferrite-cache-proxy serve --config proxy.toml
-      Pools as the file has them; it is read again when it changes and on SIGHUP.
+      Serve the pools in a file. The file is reloaded when it changes and on SIGHUP.
 
   ferrite-cache-proxy serve --config proxy.toml --check-config
-      Tells every fault of a configuration and starts nothing. Exit code 1 if there is one.
+      Validate the configuration, print all errors, and exit.
 
   ferrite-cache-proxy convert nutcracker.yml > proxy.toml
-      Takes over the pools of twemproxy.
+      Convert a twemproxy configuration.
 
-docs/services/cache-proxy.md tells more. Exit codes: 0 done, 1 no, 2 error.";
+Exit codes: 0 for success, 1 if --check-config finds errors, 2 for any other error.
+Documentation: docs/services/cache-proxy.md";
 
-/// Redis and memcached behind one fast proxy.
+/// A sharding proxy for Redis and memcached.
 #[derive(Debug, Parser)]
 #[command(name = "ferrite-cache-proxy", version, after_help = EXAMPLES, arg_required_else_help = true, max_term_width = 110)]
 struct Cli {
@@ -44,21 +44,21 @@ struct Cli {
 enum Command {
     /// Run the proxy.
     Serve(ServeArgs),
-    /// Print the configuration that serves like a twemproxy with this one.
+    /// Convert a twemproxy configuration and print the result.
     Convert {
-        /// The file of twemproxy, nutcracker.yml as a rule.
+        /// The twemproxy configuration file, usually nutcracker.yml.
         file: PathBuf,
     },
-    /// Read a password from standard input and print what `password` in the configuration wants.
+    /// Read a password from standard input and print its hash, for `password` in the configuration.
     HashPassword,
 }
 
 #[derive(Debug, Args)]
 struct ServeArgs {
-    /// Address for clients of the one pool, where there is no file.
-    #[arg(long, value_name = "IP:PORT", requires = "server", conflicts_with = "config")]
+    /// Listen on HOST:PORT or on the absolute path of a Unix socket, instead of using a configuration file.
+    #[arg(long, value_name = "ADDRESS", requires = "server", conflicts_with = "config")]
     listen: Option<String>,
-    /// A Redis server of the one pool, HOST:PORT[:WEIGHT]; may be given several times.
+    /// A Redis server, as HOST:PORT[:WEIGHT] or /PATH[:WEIGHT]. Repeat it to shard over several servers.
     #[arg(long, value_name = "SERVER", requires = "listen", conflicts_with = "config")]
     server: Vec<String>,
     #[command(flatten)]
@@ -90,7 +90,11 @@ pub fn main() -> ExitCode {
         ),
         Command::Convert { file } => {
             let text = std::fs::read_to_string(file).with_context(|| format!("read {}", file.display()))?;
-            print(&crate::convert::convert(&text).map_err(anyhow::Error::msg)?)
+            let converted = crate::convert::convert(&text).map_err(|error| anyhow::anyhow!("{}: {error}", file.display()))?;
+            // Standard output usually goes to a file, where the notes are easy to miss.
+            let notes = converted.lines().map_while(|line| line.strip_prefix("# "));
+            notes.for_each(|note| eprintln!("note: {note}"));
+            print(&converted)
         }
         Command::HashPassword => hash_password(),
     })
@@ -103,15 +107,8 @@ fn hash_password() -> anyhow::Result<ExitCode> {
         .read_to_string(&mut password)
         .context("read the password")?;
     let password = password.trim_end_matches(['\r', '\n']);
-    anyhow::ensure!(!password.is_empty(), "wanted a password on standard input");
-    anyhow::ensure!(
-        password.len() <= PASSWORD_MAX,
-        "wanted a password of at most {PASSWORD_MAX} bytes"
-    );
-    let mut salt = [0u8; 16];
-    rand::rngs::OsRng.try_fill_bytes(&mut salt).context("draw a salt")?;
-    let salt: String = salt.iter().map(|byte| format!("{byte:02x}")).collect();
-    print(&format!("{}\n", Secret::new(password.as_bytes(), &salt)))
+    let secret = Secret::generate(password).map_err(|error| anyhow::anyhow!("standard input: {error}"))?;
+    print(&format!("{secret}\n"))
 }
 
 /// Runs the control plane on this thread and an event loop on each of the others, until asked to stop.
@@ -128,14 +125,18 @@ fn serve(config: Config, path: Option<PathBuf>) -> anyhow::Result<ExitCode> {
     let workers = runtime.block_on(async {
         let control = Control::start(config, path, Arc::clone(&insight))?;
         let (started, listening) = std::sync::mpsc::sync_channel(threads); // a word of each
-        let workers: Vec<_> = (0..threads)
-            .map(|number| {
+        let workers: Vec<_> = worker::Channels::for_threads(threads)
+            .into_iter()
+            .enumerate()
+            .map(|(number, channels)| {
                 let (plans, insight, started) = (control.plans(), Arc::clone(&insight), started.clone());
-                base::thread::spawn(&format!("proxy-{number}"), move || worker::run(plans, insight, started))
+                base::thread::spawn(&format!("proxy-{number}"), move || {
+                    worker::run(plans, insight, channels, started)
+                })
             })
             .collect();
         for _ in &workers {
-            listening.recv().context("a thread ended before it listened")?;
+            listening.recv().context("a worker thread failed to start")?;
         }
         // Scripts and tests read where it listens.
         for (name, addr) in control.listeners() {

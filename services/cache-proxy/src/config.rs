@@ -10,6 +10,7 @@ use base::{ByteSize, Span, section};
 use serde::{Deserialize, Serialize};
 
 use crate::hash::Hash;
+use crate::listener::PATH_MAX;
 use crate::ring::Distribution;
 
 /// What clients of a pool speak.
@@ -51,135 +52,153 @@ pub enum ReadPolicy {
 }
 
 section! { "server",
-    /// The process.
+    /// Settings of the whole process.
     pub struct ServerConfig {
-        /// Threads, each with a listener, an event loop and server connections of its own; 0: one per core. Bound 256. Fixed at start.
+        /// Worker threads. Each has its own event loop and server connections. 0 starts one per core. At most 256. Fixed at start.
         pub threads: usize = 0,
         /// Ignored: the proxy always uses epoll. The key is accepted so that existing files load. Changes on reload.
         pub io_uring: bool = true,
-        /// Address of metrics (`/metrics`), health (`/healthz`) and pools (`/pools`), over HTTP; empty: off. Fixed at start.
+        /// `IP:PORT` of the HTTP endpoints `/metrics`, `/healthz` and `/pools`. Empty disables them. Fixed at start.
         pub admin_addr: String = String::new(),
-        /// Whether pools may listen, without a password, on addresses that other machines reach. Changes on reload.
+        /// Allows a pool without authentication to listen on an address other than loopback. Changes on reload.
         pub allow_insecure: bool = false,
-        /// Whether `admin-addr` may be an address that other machines reach, as Prometheus wants it. Whoever reaches it sees metrics, names of
-        /// keys and clients. Fixed at start.
+        /// Allows `admin-addr` to be an address other than loopback. The endpoints have no authentication, and they show pool names and server
+        /// addresses. Fixed at start.
         pub admin_open: bool = false,
-        /// Requests slower than this go to `SLOWLOG`. 0s: none. Changes on reload.
+        /// Requests that take at least this long are recorded in `SLOWLOG`. 0s disables the log. Changes on reload.
         pub slow: Span = Span::millis(10),
-        /// Values and requests of at least this size are counted as big and named in `HOTKEYS BIG`. Changes on reload.
+        /// Requests and replies of at least this size are counted as big and listed by `HOTKEYS BIG`. Changes on reload.
         pub big: ByteSize = ByteSize::mib(1),
-        /// How long a stop waits for running requests. Bound 1m. Fixed at start.
+        /// How long a shutdown waits for requests in flight. At most 1m. Fixed at start.
         pub drain: Span = Span::secs(5),
     }
 }
 
 section! { "log",
-    /// What is told on standard error.
+    /// Logging to standard error.
     pub struct LogConfig {
-        /// Level `error`, `warn`, `info`, `debug` or `trace`, or a filter. Fixed at start.
+        /// `error`, `warn`, `info`, `debug`, `trace`, or a filter with a level for each module. Fixed at start.
         pub level: String = "info".into(),
-        /// `text` for people, `json` for programs. Fixed at start.
+        /// `text` or `json`. Fixed at start.
         pub format: LogFormat = LogFormat::Text,
     }
 }
 
 section! { "pools",
-    /// A listener and the servers behind it, as `[[pools]]`; any number of them.
+    /// A listener and its servers. Write one `[[pools]]` table for each pool.
     pub struct PoolConfig {
-        /// Its name in logs and metrics. Changes on reload.
+        /// The name of the pool in logs and metrics. Changes on reload.
         pub name: String = String::new(),
-        /// Address for clients, `IP:PORT`. Changes on reload.
+        /// The address for clients: `HOST:PORT`, or the absolute path of a Unix socket with an optional octal mode, as in `/run/cache.sock
+        /// 0660`. A host name is resolved when it is first bound, to one address, preferring IPv4. Changes on reload.
         pub listen: String = String::new(),
-        /// What clients speak: `redis` or `memcached`. Fixed at start; a pool of a new name may have another.
+        /// The protocol of the clients: `redis` or `memcached`. Fixed at start; to change it on reload, also rename the pool.
         pub protocol: Protocol = Protocol::Redis,
-        /// What stands behind: `servers`, `cluster` (Redis Cluster), `sentinel` or `ferrite`. Changes on reload.
+        /// What `servers` lists: `servers` (shards), `cluster` (seeds of a Redis Cluster), `sentinel` (Redis Sentinels) or `ferrite` (PD
+        /// members). Changes on reload.
         pub backend: Backend = Backend::Servers,
-        /// `HOST:PORT`, `HOST:PORT:WEIGHT` or `HOST:PORT:WEIGHT NAME`, as twemproxy writes them; the name stands for the server on the ring, so
-        /// that a replacement keeps its keys. Changes on reload.
+        /// Each entry is `HOST:PORT[:WEIGHT][ NAME]`, or `/PATH[:WEIGHT][ NAME]` for a Unix socket, as in twemproxy. The name determines the
+        /// position on the hash ring, so a replacement with the same name gets the same keys. Changes on reload.
         pub servers: Vec<String> = Vec::new(),
-        /// Name of the master that sentinels watch. Changes on reload.
+        /// The name of the master that the sentinels monitor. Changes on reload.
         pub sentinel_master: String = String::new(),
-        /// User for the sentinels; empty: the default one. Changes on reload.
+        /// The user name for the sentinels. Empty means the default user. Changes on reload.
         pub sentinel_user: String = String::new(),
-        /// Password for the sentinels, which have their own; empty: none. Changes on reload.
+        /// The password for the sentinels. Empty means none. Changes on reload.
         pub sentinel_password: String = String::new(),
-        /// `ketama`, `modula` or `random`. Changes on reload.
+        /// How keys are mapped to servers: `ketama`, `modula` or `random`. Changes on reload.
         pub distribution: Distribution = Distribution::Ketama,
         /// `fnv1a_64`, `fnv1_64`, `fnv1_32`, `fnv1a_32`, `one_at_a_time`, `md5`, `crc16`, `crc32`, `crc32a`, `murmur`, `hsieh` or
         /// `jenkins`. Each places keys as twemproxy does. Changes on reload.
         pub hash: Hash = Hash::Fnv1a64,
-        /// Two characters; what stands between them in a key is hashed in its place. Empty: the whole key. Changes on reload.
+        /// Two characters, such as `{}`. Only the part of a key between them is hashed. Empty hashes the whole key. Changes on reload.
         pub hash_tag: String = String::new(),
-        /// Databases that `SELECT` offers. A cluster has one. Bound 1 to 1024. Changes on reload.
+        /// The number of databases that `SELECT` accepts, 1 to 1024. A Redis Cluster or Ferrite pool has one. Changes on reload.
         pub databases: u32 = 16,
-        /// Connections to each server from each thread. Bound 1 to 64. Changes on reload.
+        /// The database that a client uses until it sends `SELECT`, like twemproxy's `redis_db`. Changes on reload, for new client connections.
+        pub database: u32 = 0,
+        /// Shared connections from each thread to each server, 1 to 64. Changes on reload.
         pub connections: usize = 1,
-        /// User for the servers; empty: the default one. Changes on reload.
+        /// The user name for the servers. Empty means the default user. Changes on reload.
         pub server_user: String = String::new(),
-        /// Password for the servers; empty: none. Changes on reload.
+        /// The password for the servers. Empty means none. Changes on reload.
         pub server_password: String = String::new(),
-        /// Whether servers are reached by TLS. Changes on reload.
+        /// Connects to the servers with TLS. Changes on reload.
         pub server_tls: bool = false,
-        /// PEM file with the authorities of the servers' certificates. Changes on reload; the file is looked at for each connection.
+        /// PEM file with the CA certificates that verify the servers. The file is checked for changes on each new connection. Changes on
+        /// reload.
         pub server_tls_ca: PathBuf = PathBuf::new(),
-        /// PEM file with a certificate that is shown to servers; empty: none. Changes on reload; the file is looked at for each connection.
+        /// PEM file with a client certificate for the servers. Empty means none. The file is checked for changes on each new connection.
+        /// Changes on reload.
         pub server_tls_certificate: PathBuf = PathBuf::new(),
-        /// PEM file with the key of it. Changes on reload; the file is looked at for each connection.
+        /// PEM file with the private key of `server-tls-certificate`. The file is checked for changes on each new connection. Changes on
+        /// reload.
         pub server_tls_key: PathBuf = PathBuf::new(),
-        /// Name in the servers' certificates; empty: the host as named. A Ferrite cluster's are by host. Changes on reload.
+        /// The name that the servers' certificates must contain. Empty means each server's host, which a Ferrite pool always uses. Changes on
+        /// reload.
         pub server_tls_name: String = String::new(),
-        /// PEM file with the certificate for clients; empty: no TLS. Changes on reload; the file is looked at for each connection.
+        /// PEM file with the certificate that is presented to clients. Empty disables TLS. The file is checked for changes on each new
+        /// connection. Changes on reload.
         pub tls_certificate: PathBuf = PathBuf::new(),
-        /// PEM file with the key of it. Changes on reload; the file is looked at for each connection.
+        /// PEM file with the private key of `tls-certificate`. The file is checked for changes on each new connection. Changes on reload.
         pub tls_key: PathBuf = PathBuf::new(),
-        /// PEM file with authorities of client certificates; clients must have one. Empty: not asked for. Changes on reload; the file
-        /// is looked at for each connection.
+        /// PEM file with CA certificates. If it is set, each client must present a certificate that they verify. The file is checked for
+        /// changes on each new connection. Changes on reload.
         pub tls_client_ca: PathBuf = PathBuf::new(),
-        /// Who may connect, as `[[pools.users]]`: `name`, `password` (`sha256:…` from `hash-password`), `commands`, `keys`, `rate`. None:
-        /// everybody may everything. Not for memcached. Changes on reload.
+        /// The users of a Redis pool, as `[[pools.users]]` with `name`, `password` (the output of `hash-password`), `commands`, `keys` and
+        /// `rate`. Without users, every client has full access. Changes on reload.
         pub users: Vec<UserConfig> = Vec::new(),
-        /// For connecting to a server with its handshake. Bound 10ms to 1m. Changes on reload.
+        /// The timeout for connecting to a server, including the handshake, and for a probe. 1ms to 1m. Changes on reload.
         pub timeout_connect: Span = Span::secs(1),
-        /// For writing a request to a server and reading its reply; the connection is closed then, since replies have no other name than their
-        /// order. Blocking commands are exempt. Bound 10ms to 10m. Changes on reload.
+        /// The timeout for a server's reply, 1ms to 24h. A timeout closes the connection and fails its other requests. Blocking commands are
+        /// exempt. 0s waits indefinitely, even for a server that is known to be down, and is not valid for a Ferrite pool. Changes on reload.
         pub timeout_request: Span = Span::secs(2),
-        /// How long a client may say nothing and take no replies; 0s: for ever. Who waits for a reply or is subscribed may. Changes on reload.
+        /// Disconnects a client that has been idle for this long, unless it is subscribed or waiting for a reply. 0s disables the timeout.
+        /// Changes on reload.
         pub timeout_client: Span = Span::secs(0),
-        /// Requests in flight on each shared connection to a server; more are refused at once. Bound 1 to 1000000. Changes on reload.
-        pub in_flight_max: usize = 20_000,
-        /// Requests of one client that wait for replies; more are left unread. Bound 1 to 100000. Changes on reload.
+        /// Requests in flight on each shared server connection, 1 to 1000000. Further requests get an error. Changes on reload.
+        pub in_flight_max: usize = 1_000_000,
+        /// Requests in flight for each client, 1 to 100000. The rest of a longer pipeline waits. Changes on reload.
         pub pipeline_max: usize = 1_024,
-        /// Largest request. Bound 1KiB to 1GiB. Changes on reload.
-        pub request_max: ByteSize = ByteSize::mib(64),
-        /// Largest reply of a server. Bound 1KiB to 2GiB. Changes on reload.
+        /// Bytes of requests that are buffered for a client that writes a pipeline without reading the replies, 64KiB to 16GiB. If the buffer
+        /// is full and the client reads nothing for 5s, the buffered requests are dropped, the client gets an error, and the connection is
+        /// closed. Changes on reload.
+        pub client_buffer_max: ByteSize = ByteSize::gib(1),
+        /// The largest request, 1KiB to 1GiB. A larger one gets an error, and the connection is closed. Changes on reload.
+        pub request_max: ByteSize = ByteSize::mib(512),
+        /// The largest reply of a server, 1KiB to 2GiB. Changes on reload.
         pub reply_max: ByteSize = ByteSize::mib(512),
-        /// Clients on each thread; more are told so and closed. Bound 1 to 1000000. Changes on reload.
+        /// Client connections on each thread, 1 to 1000000. Further clients get an error and are disconnected. Changes on reload.
         pub clients_max: usize = 10_000,
-        /// Connections of clients' own (transactions, blocking commands, subscriptions) on each thread. Bound 1 to 1000000. Changes on reload.
+        /// Dedicated server connections on each thread, for transactions, blocking commands and subscriptions. 1 to 1000000. Changes on reload.
         pub private_max: usize = 1_000,
-        /// Who answers reads, where replicas are known (cluster, sentinel): `primary`, `prefer-replica` or `nearest`. Changes on reload.
+        /// Where a `cluster` or `sentinel` pool sends reads: `primary`, `prefer-replica` or `nearest`. Changes on reload.
         pub reads: ReadPolicy = ReadPolicy::Primary,
-        /// How long a read may wait for one server before another of its primary and replicas is asked as well; the first answer counts.
-        /// Wants `reads` other than `primary`. Bound 1ms to `timeout-request`; 0s: never. Changes on reload.
+        /// Sends a read to a second server of the same shard if the first has not replied in this time. Requires `reads` other than `primary`.
+        /// 1ms to `timeout-request`; 0s disables hedging. Changes on reload.
         pub hedge_after: Span = Span::secs(0),
-        /// Whether a failing server leaves the ring, so that others get its keys, until probes succeed. Changes on reload.
+        /// Removes an unhealthy server from the hash ring until it is healthy again. Its keys go to the other servers meanwhile. Changes on
+        /// reload.
         pub eject: bool = false,
-        /// Failures in a row (requests or probes) that make a server failing. Bound 1 to 1000. Changes on reload.
+        /// Consecutive failures of requests or probes after which a server is unhealthy, 1 to 1000. Requests for an unhealthy server that
+        /// probes cannot reach fail at once. Changes on reload.
         pub eject_failures: u32 = 3,
-        /// How often each server is probed. Bound 10ms to 10m. Changes on reload.
+        /// The interval between health probes of each server, 10ms to 10m. Changes on reload.
         pub probe_interval: Span = Span::secs(1),
-        /// Probes in a row that must succeed before a failing server is used again. Bound 1 to 1000. Changes on reload.
+        /// Consecutive successful probes after which an unhealthy server is healthy again, 1 to 1000. Changes on reload.
         pub probe_successes: u32 = 2,
-        /// How often the slots of a cluster, or the master of sentinels, are asked for; redirections ask too. Bound 100ms to 1h. Changes on reload.
+        /// How often the proxy reads the servers' `INFO`, and a cluster's slots or the sentinels' master, 100ms to 1h. Redirections and
+        /// failures also refresh the topology. Changes on reload.
         pub refresh_interval: Span = Span::secs(5),
-        /// Whether commands that no table knows are looked for in the answer of a server to `COMMAND`. Changes on reload.
+        /// Reads a server's `COMMAND` table, so that the commands of modules are supported. Changes on reload.
         pub learn_commands: bool = false,
-        /// Whether commands over all servers are served: `FLUSHALL`, `KEYS`, `SCAN`, `DBSIZE`, `CONFIG`, `SCRIPT`, `flush_all`. Changes on reload.
+        /// Allows commands that run on all servers: `FLUSHALL`, `KEYS`, `SCAN`, `DBSIZE`, `CONFIG`, `SCRIPT` and `flush_all`. Changes on
+        /// reload.
         pub admin: bool = false,
-        /// Name of a pool that writes and reads are sent to as well; its answers are dropped. Left out are commands that wait for data, such as
-        /// `BLPOP`, and those of `admin`. Empty: none. Changes on reload.
+        /// The name of a pool that gets a copy of each request, except blocking and `admin` commands. Its replies are discarded. Empty disables
+        /// mirroring. Changes on reload.
         pub mirror: String = String::new(),
-        /// What every key starts with in a Ferrite cluster. Changes on reload.
+        /// The prefix of all keys that a Ferrite pool stores. Changes on reload.
         pub ferrite_prefix: String = String::new(),
     }
 }
@@ -212,7 +231,7 @@ pub struct Config {
 /// A server as a pool names it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerName {
-    /// `HOST:PORT`.
+    /// `HOST:PORT`, or the absolute path of a Unix socket.
     pub addr: String,
     pub weight: u32,
     /// What its points on the ring are made from.
@@ -220,16 +239,39 @@ pub struct ServerName {
 }
 
 /// The port whose servers libmemcached, and so twemproxy, puts on the ring without it.
-const PORT_UNNAMED: &str = "11211";
+pub(crate) const PORT_UNNAMED: &str = "11211";
+const WEIGHT_MAX: u32 = 100_000;
 
 impl ServerName {
-    /// Reads `HOST:PORT[:WEIGHT][ NAME]`; the error tells what was wanted.
+    /// Parses `HOST:PORT[:WEIGHT][ NAME]` or `/PATH[:WEIGHT][ NAME]`.
     pub fn parse(text: &str) -> Result<ServerName, String> {
-        let wanted = || format!("{text:?}: wanted HOST:PORT, HOST:PORT:WEIGHT or HOST:PORT:WEIGHT NAME");
+        let wanted = || {
+            format!("{text:?}: expected HOST:PORT[:WEIGHT][ NAME] or /PATH[:WEIGHT][ NAME], with a weight of 1 to {WEIGHT_MAX}")
+        };
+        let weight = |text: &str| {
+            text.parse()
+                .ok()
+                .filter(|weight| (1..=WEIGHT_MAX).contains(weight))
+                .ok_or_else(wanted)
+        };
         let (place, name) = match text.trim().split_once(char::is_whitespace) {
             Some((place, name)) => (place, Some(name.trim().to_owned())),
             None => (text.trim(), None),
         };
+        if place.starts_with('/') {
+            let (path, share) = place.rsplit_once(':').unwrap_or((place, "1"));
+            if path.len() > PATH_MAX {
+                return Err(format!(
+                    "{text:?}: the path of a Unix socket can have at most {PATH_MAX} bytes"
+                ));
+            }
+            return Ok(ServerName {
+                addr: path.into(),
+                weight: weight(share)?,
+                // twemproxy includes the colon.
+                ring_name: name.unwrap_or_else(|| format!("{path}:")),
+            });
+        }
         let bracket = place.find(']').map_or(0, |at| at + 1);
         let (host, rest) = place
             .get(bracket..)
@@ -239,11 +281,11 @@ impl ServerName {
             })
             .ok_or_else(wanted)?;
         let (port, weight) = match rest.split_once(':') {
-            Some((port, weight)) => (port, weight.parse().map_err(|_error| wanted())?),
+            Some((port, share)) => (port, weight(share)?),
             None => (rest, 1),
         };
         let is_port = port.parse::<u16>().is_ok_and(|port| port > 0);
-        if host.is_empty() || !is_port || weight == 0 || weight > 100_000 {
+        if host.is_empty() || !is_port {
             return Err(wanted());
         }
         let addr = format!("{host}:{port}");

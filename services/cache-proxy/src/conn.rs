@@ -18,6 +18,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use base::MonoTime;
+use tokio::sync::Notify;
 use tokio::time::{Instant, Sleep};
 
 use crate::ahead::{AHEAD, prefetch};
@@ -29,6 +30,7 @@ use crate::meter::is_error;
 use crate::net::{In, Round, Step, Stream};
 use crate::out::Out;
 use crate::pool::{Node, Pool};
+use crate::redis::retry;
 use crate::resp::reply::{self, Found, ReplyScanner};
 use crate::resp::write::Version;
 use crate::worker::scratch;
@@ -89,11 +91,15 @@ impl Pending {
         }
     }
 
-    /// Hands over an error in place of a reply.
+    /// Hands over an error in place of a reply, or a miss for one key of a memcached multi-get.
     #[cold]
     pub fn fail(self, text: &str) {
         if let Some(to) = self.to.as_ref().filter(|_| !self.is_hedge) {
-            to.deliver(self.number, self.part, &self.expected.error(text));
+            let reply = match self.expected.is_quiet_get() {
+                true => Vec::new(),
+                false => self.expected.error(text),
+            };
+            to.deliver(self.number, self.part, &reply);
         }
     }
 }
@@ -109,7 +115,7 @@ pub enum Fault {
     Timeout(Duration),
     #[error("malformed reply: {0}")]
     Malformed(#[from] crate::resp::Malformed),
-    #[error("a reply that nothing asked for")]
+    #[error("unexpected reply")]
     Unasked,
     #[error("{0}")]
     Refused(String),
@@ -140,6 +146,10 @@ pub struct Conn {
     /// What the listener is subscribed to.
     subscriptions: Cell<Subscriptions>,
     is_private: bool,
+    /// The server's epoch when the connection was opened.
+    epoch: u64,
+    /// Notifies the connection that replaces this one.
+    ended: Notify,
 }
 
 #[derive(Default)]
@@ -176,8 +186,8 @@ impl Inner {
 }
 
 impl Conn {
-    /// Starts to connect; requests may be sent at once.
-    pub fn open(pool: &Rc<Pool>, node: &Rc<Node>, purpose: Purpose, is_private: bool) -> Rc<Conn> {
+    /// Starts to connect; requests may be sent at once. They are written after `replaced` has ended, so that they do not overtake its requests.
+    pub fn open(pool: &Rc<Pool>, node: &Rc<Node>, purpose: Purpose, is_private: bool, replaced: Option<Rc<Conn>>) -> Rc<Conn> {
         let conn = Rc::new(Conn {
             node: Rc::clone(node),
             purpose,
@@ -189,19 +199,27 @@ impl Conn {
             listener: RefCell::default(),
             subscriptions: Cell::default(),
             is_private,
+            epoch: node.health.epoch(),
+            ended: Notify::new(),
         });
         node.sheet.connections.add(1);
         node.sheet.connects.add(1);
         if is_private {
             pool.meter.sheet.private.add(1);
         }
-        tokio::task::spawn_local(run(Rc::clone(&conn), Rc::clone(pool)));
+        tokio::task::spawn_local(run(Rc::clone(&conn), Rc::clone(pool), replaced));
         conn
     }
 
     /// Whether nothing can be sent any more.
     pub fn is_dead(&self) -> bool {
         self.state.get() == State::Dead || self.is_killed.get() || self.is_retired.get()
+    }
+
+    /// Returns true if it can take the requests of any client: it is alive, and the server's address has not failed over since it was opened.
+    #[inline]
+    pub fn is_current(&self) -> bool {
+        !self.is_dead() && self.epoch == self.node.health.epoch()
     }
 
     /// Whether nothing is in flight.
@@ -361,6 +379,8 @@ impl Conn {
             pending.deliver(reply);
         } else if pool.redirects(self, &pending, reply) {
             pool.redirect(self, pending, reply);
+        } else if retry::applies(&pending, reply) {
+            retry::start(pool, self.purpose, pending);
         } else {
             sheet.errors.add(1);
             if !pending.is_hedge {
@@ -373,6 +393,7 @@ impl Conn {
     /// Every request that waits gets the error, but for reads that another server may answer.
     fn fail(&self, pool: &Rc<Pool>, fault: &Fault) {
         self.state.set(State::Dead);
+        self.ended.notify_one();
         let Inner { pending, .. } = self.inner.take();
         let sheet = &self.node.sheet;
         sheet.in_flight.sub(pending.len() as u64);
@@ -390,11 +411,11 @@ impl Conn {
             if matches!(fault, Fault::Timeout(_)) {
                 sheet.timeouts.add(1);
             }
-            tracing::debug!(pool = pool.name(), server = %self.node.addr, error = %fault, "a connection to a server ended");
+            tracing::debug!(pool = pool.name(), server = %self.node.addr, error = %fault, "server connection closed");
         }
         let may_hedge = !pool.view().config.hedge_after.0.is_zero();
         let text = match fault {
-            Fault::Dropped => "UNBLOCKED these keys have another server now: ask again".to_owned(),
+            Fault::Dropped => "UNBLOCKED the keys moved to another server; retry the command".to_owned(),
             fault => format!("ERR server {} failed: {fault}", self.node.addr),
         };
         for pending in pending {
@@ -405,13 +426,13 @@ impl Conn {
         }
     }
 
-    /// When the reply to the request that waits longest, or what confirms a subscription, is overdue; `None` if nothing is awaited.
+    /// When the reply to the request that waits longest, or what confirms a subscription, is overdue; `None` if nothing is awaited or `timeout` is zero.
     fn deadline(&self, timeout: Duration) -> Option<MonoTime> {
         let since = match self.inner.borrow().pending.front() {
             Some(first) => (!first.is_patient).then_some(first.sent),
             None => self.subscriptions.get().silent_since(),
         };
-        since.map(|since| since + timeout)
+        since.filter(|_| !timeout.is_zero()).map(|since| since + timeout)
     }
 
     /// When the first read is due to be asked of another server as well.
@@ -438,9 +459,14 @@ impl Conn {
     }
 }
 
-async fn run(conn: Rc<Conn>, pool: Rc<Pool>) {
+async fn run(conn: Rc<Conn>, pool: Rc<Pool>, replaced: Option<Rc<Conn>>) {
     let mut hedge = Alarm::default();
-    let mut connecting = std::pin::pin!(connect::connect(&conn, &pool));
+    let mut connecting = std::pin::pin!(async {
+        if let Some(replaced) = replaced {
+            replaced.ended.notified().await;
+        }
+        connect::connect(&conn, &pool).await
+    });
     let connected = poll_fn(|cx| {
         conn.bell.answer(cx);
         let polled = connecting.as_mut().poll(cx);

@@ -1,164 +1,231 @@
-//! Takes over a configuration of twemproxy: the subset of YAML that its files are written in, read line by line.
+//! Converts a twemproxy configuration. The result routes keys, authenticates and times out as twemproxy does, or the file is rejected.
 
+mod yaml;
+
+use std::collections::BTreeSet;
+
+use base::Span;
 use chassis::Configuration as _;
 
-use crate::config::{Config, PoolConfig, Protocol};
-use crate::hash::Hash;
+use crate::config::{Config, PORT_UNNAMED, PoolConfig, Protocol, ServerName, UserConfig};
+use crate::listener::Listen;
 use crate::ring::Distribution;
+use crate::users::Secret;
+use yaml::{Setting, Value};
 
-/// The TOML that serves like `text`, with a comment for each option that has no counterpart. The error tells the line.
+/// The largest `timeout-connect`. In twemproxy, `timeout` also covers connecting.
+const CONNECT_MAX: Span = Span::secs(60);
+/// The largest `clients-max`. twemproxy accepts `client_connections` but never enforces it.
+const CLIENTS_MAX: usize = 1_000_000;
+/// twemproxy's default `server_failure_limit`.
+const FAILURE_LIMIT: u32 = 2;
+
+/// Returns the TOML for the twemproxy configuration `text`. It starts with a comment line for each thing that the operator must know or do.
+/// The error names the line or the pool.
 pub fn convert(text: &str) -> Result<String, String> {
-    let mut pools: Vec<PoolConfig> = Vec::new();
+    let mut config = Config::default();
     let mut notes = Vec::new();
-    let mut in_servers = false;
-    for (number, raw) in text.lines().enumerate() {
-        let fault = |what: &str| format!("line {}: {what}", number + 1);
-        let line = without_comment(raw).trim_end();
-        let word = line.trim_start();
-        if word.is_empty() || word == "---" {
-            continue;
-        }
-        if let Some(server) = word.strip_prefix("- ") {
-            let pool = pools.last_mut().filter(|_| in_servers);
-            let pool = pool.ok_or_else(|| fault("a list outside of servers"))?;
-            pool.servers.push(unquoted(server.trim()).into());
-            continue;
-        }
-        let (key, value) = word.split_once(':').ok_or_else(|| fault("wanted KEY: VALUE"))?;
-        let (key, value) = (unquoted(key.trim()), unquoted(value.trim()));
-        in_servers = false;
-        if line.len() == word.len() {
-            pools.push(PoolConfig {
-                name: key.into(),
-                protocol: Protocol::Memcached,
-                // What twemproxy has where nothing is said.
-                timeout_client: base::Span::secs(0),
-                ..PoolConfig::default()
-            });
-            continue;
-        }
-        let pool = pools.last_mut().ok_or_else(|| fault("an option before any pool"))?;
-        in_servers = key == "servers";
-        set(pool, key, value, &mut notes).map_err(|what| fault(&what))?;
+    for (name, settings) in yaml::parse(text)? {
+        config.pools.push(pool(name, &settings, &mut notes)?);
     }
-    render(pools, &notes)
+    // Exposing a pool without a password is the operator's decision, so it gets a note instead of an error or a silent permission.
+    config.server.allow_insecure = true;
+    let faults = config.validate();
+    if !faults.is_empty() {
+        return Err(faults.join("\n"));
+    }
+    for pool in config.pools.iter().filter(|pool| pool.users.is_empty()) {
+        if Listen::resolve(&pool.listen)?.address.is_public() {
+            notes.push(format!(
+                "pool {:?} listens on {}, which other machines can reach, and has no password. The proxy does not start until you listen on \
+                 loopback, add authentication, or add these two lines to the top of this file:",
+                pool.name, pool.listen
+            ));
+            notes.extend(["  [server]".into(), "  allow-insecure = true".into()]);
+        }
+    }
+    render(&config.pools, &notes)
 }
 
-fn set(pool: &mut PoolConfig, key: &str, value: &str, notes: &mut Vec<String>) -> Result<(), String> {
-    match key {
-        "servers" => {}
-        "listen" => pool.listen = value.into(),
-        "redis" if value == "true" => pool.protocol = Protocol::Redis,
-        "redis" => pool.protocol = Protocol::Memcached,
-        "hash" => pool.hash = word::<Hash>(value).ok_or_else(|| format!("hash {value} is not known here"))?,
-        "distribution" => {
-            pool.distribution = word::<Distribution>(value).ok_or_else(|| format!("distribution {value} is not known"))?;
+fn pool(name: String, settings: &[Setting], notes: &mut Vec<String>) -> Result<PoolConfig, String> {
+    // twemproxy's defaults, where they differ from ours.
+    let mut pool = PoolConfig {
+        name,
+        protocol: Protocol::Memcached,
+        timeout_request: Span::secs(0),
+        timeout_connect: CONNECT_MAX,
+        clients_max: CLIENTS_MAX,
+        eject_failures: FAILURE_LIMIT,
+        ..PoolConfig::default()
+    };
+    let mut note = |name: &str, text: &str| notes.push(format!("pool {name:?}: {text}"));
+    for Setting { line, key, value } in settings {
+        let remark = match (key.as_str(), value) {
+            ("servers", Value::List(servers)) => {
+                pool.servers.clone_from(servers);
+                Ok(None)
+            }
+            ("servers", Value::Scalar(_)) => Err("expected a list".into()),
+            (_, Value::List(_)) => Err("expected a single value".into()),
+            (key, Value::Scalar(value)) => set(&mut pool, key, value),
+        };
+        if let Some(remark) = remark.map_err(|error| format!("line {line}: {key}: {error}"))? {
+            note(&pool.name, remark);
         }
+    }
+    let fault = |error: String| format!("pool {:?}: {error}", pool.name);
+    if pool.protocol == Protocol::Memcached {
+        if !pool.users.is_empty() {
+            return Err(fault("redis_auth requires redis: true".into()));
+        }
+        pool.database = 0;
+    }
+    if pool.database > 0 && !pool.users.is_empty() {
+        return Err(fault(format!(
+            "twemproxy sends SELECT before AUTH, so with redis_auth it ignores redis_db on servers that require the password, and the keys \
+             are in database 0. Remove redis_db and convert again; if the keys are in database {0}, then set database = {0}",
+            pool.database
+        )));
+    }
+    pool.databases = pool.databases.max(pool.database.saturating_add(1));
+    pool.servers = servers(&pool.servers, pool.distribution).map_err(fault)?;
+    if pool.timeout_request.0.is_zero() {
+        let text = "requests have no timeout, as in twemproxy. Remove timeout-request and timeout-connect to use the recommended defaults.";
+        note(&pool.name, text);
+    }
+    if pool.eject {
+        let text = "an ejected server returns after probe-successes successful probes, not after server_retry_timeout.";
+        note(&pool.name, text);
+    }
+    Ok(pool)
+}
+
+/// Applies one setting. Returns a note if it works differently here.
+fn set(pool: &mut PoolConfig, key: &str, value: &str) -> Result<Option<&'static str>, String> {
+    let number = || {
+        value
+            .parse::<u32>()
+            .map_err(|_error| format!("expected a number, found {value:?}"))
+    };
+    let boolean = || {
+        let parsed = value.to_ascii_lowercase().parse::<bool>();
+        parsed.map_err(|_error| format!("expected true or false, found {value:?}"))
+    };
+    match key {
+        "listen" => pool.listen = listen(value),
+        "redis" => pool.protocol = if boolean()? { Protocol::Redis } else { Protocol::Memcached },
+        "hash" => pool.hash = word(value)?,
+        "distribution" => pool.distribution = word(value)?,
         "hash_tag" => pool.hash_tag = value.into(),
         "timeout" => {
-            let millis: u64 = value.parse().map_err(|_error| format!("timeout {value} is not a number"))?;
-            pool.timeout_request = base::Span::millis(millis.max(10));
-            pool.timeout_connect = base::Span::millis(millis.max(10));
+            pool.timeout_request = Span::millis(number()?.into());
+            if !pool.timeout_request.0.is_zero() {
+                pool.timeout_connect = pool.timeout_request.min(CONNECT_MAX);
+            }
         }
-        "server_connections" => pool.connections = value.parse().map_err(|_error| format!("{value} is not a number"))?,
-        "client_connections" => pool.clients_max = value.parse().map_err(|_error| format!("{value} is not a number"))?,
-        "auto_eject_hosts" => pool.eject = value == "true",
-        "server_failure_limit" => pool.eject_failures = value.parse().map_err(|_error| format!("{value} is not a number"))?,
-        "server_retry_timeout" => notes.push(format!(
-            "{}: server_retry_timeout = {value}: a failing server comes back after probe-successes probes instead",
-            pool.name
-        )),
-        "redis_auth" => notes.push(format!(
-            "{}: redis_auth: set server-password to it, and a user for clients (ferrite-cache-proxy hash-password)",
-            pool.name
-        )),
-        "redis_db" if value == "0" => {}
-        "backlog" | "preconnect" | "tcpkeepalive" | "reuseport" => {
-            notes.push(format!("{}: {key} = {value} has no counterpart and is not needed", pool.name));
+        "server_connections" => pool.connections = number()? as usize,
+        "auto_eject_hosts" => pool.eject = boolean()?,
+        "server_failure_limit" => pool.eject_failures = number()?.max(1),
+        "redis_db" => pool.database = number()?,
+        "redis_auth" if value.is_empty() => {}
+        // twemproxy requires this password from clients and sends it to servers.
+        "redis_auth" => {
+            pool.server_password = value.into();
+            pool.users = vec![UserConfig {
+                name: "default".into(),
+                password: Secret::generate(value)?.to_string(),
+                ..UserConfig::default()
+            }];
         }
-        _ => notes.push(format!("{}: {key} = {value} has no counterpart: look at it", pool.name)),
+        "client_connections" => {
+            return Ok(
+                (number()? > 0).then_some("client_connections is ignored, as in twemproxy. Set clients-max to enforce a limit.")
+            );
+        }
+        "reuseport" if boolean()? => {
+            return Err("two processes cannot share a port: remove this line and run one proxy, which uses all cores".into());
+        }
+        "backlog" | "server_retry_timeout" => _ = number()?,
+        "preconnect" | "tcpkeepalive" | "reuseport" => _ = boolean()?,
+        _ => return Err("not a setting of twemproxy 0.5".into()),
     }
-    Ok(())
+    Ok(None)
 }
 
-/// A value of a list of words, as the configuration writes it.
-fn word<T: serde::de::DeserializeOwned>(value: &str) -> Option<T> {
-    toml::Value::String(value.into()).try_into().ok()
+fn listen(value: &str) -> String {
+    match value.rsplit_once(':') {
+        Some((host, port)) if !value.starts_with('/') => format!("{}:{port}", bracketed(host)),
+        // To twemproxy, mode 0 means that no mode is given.
+        _ => match value.rsplit_once(' ') {
+            Some((path, mode)) if u32::from_str_radix(mode, 8) == Ok(0) => path.into(),
+            _ => value.into(),
+        },
+    }
 }
 
-fn unquoted(text: &str) -> &str {
-    let inner = text.strip_prefix('"').and_then(|text| text.strip_suffix('"'));
-    inner
-        .or_else(|| text.strip_prefix('\'').and_then(|text| text.strip_suffix('\'')))
-        .unwrap_or(text)
-}
-
-/// A `#` at the beginning or after a blank begins a comment.
-fn without_comment(line: &str) -> &str {
-    let at = line.char_indices().find(|(at, character)| {
-        *character == '#'
-            && line
-                .get(..*at)
-                .is_some_and(|before| before.is_empty() || before.ends_with([' ', '\t']))
-    });
-    at.and_then(|(at, _)| line.get(..at)).unwrap_or(line)
-}
-
-/// Only what differs from the defaults, so that people can read it.
-fn render(pools: Vec<PoolConfig>, notes: &[String]) -> Result<String, String> {
-    let config = Config {
-        pools,
-        ..Config::default()
+/// Rewrites the entries of `servers` where the proxy would read them differently from twemproxy.
+fn servers(entries: &[String], distribution: Distribution) -> Result<Vec<String>, String> {
+    let mut names = BTreeSet::new();
+    let convert = |entry: &String| {
+        let (place, mut name) = entry
+            .rsplit_once(' ')
+            .map_or((entry.as_str(), None), |(place, name)| (place, Some(name)));
+        let malformed =
+            || format!("server {entry:?}: expected HOST:PORT:WEIGHT or /PATH:WEIGHT, and optionally a name without spaces");
+        let (addr, weight) = place
+            .rsplit_once(':')
+            .filter(|_| !place.contains(' '))
+            .ok_or_else(malformed)?;
+        let mut new_addr = addr.to_owned();
+        if !addr.starts_with('/') {
+            let (host, port) = addr.rsplit_once(':').ok_or_else(malformed)?;
+            new_addr = format!("{}:{port}", bracketed(host));
+            // The position on the ring comes from the address as twemproxy spells it.
+            if new_addr != addr {
+                name = name.or(Some(if port == PORT_UNNAMED { host } else { addr }));
+            }
+        }
+        // twemproxy's random distribution ignores weights.
+        let weight = if distribution == Distribution::Random { "1" } else { weight };
+        let converted = format!("{new_addr}:{weight} {}", name.unwrap_or_default())
+            .trim_end()
+            .to_owned();
+        let name = ServerName::parse(&converted)?.ring_name;
+        match names.replace(name) {
+            Some(name) => Err(format!("two servers have the name {name:?}")),
+            None => Ok(converted),
+        }
     };
-    let plain = toml::Table::try_from(PoolConfig::default()).map_err(|error| error.to_string())?;
+    entries.iter().map(convert).collect()
+}
+
+/// twemproxy writes IPv6 addresses without brackets.
+fn bracketed(host: &str) -> String {
+    match host.contains(':') && !host.starts_with('[') {
+        true => format!("[{host}]"),
+        false => host.into(),
+    }
+}
+
+/// Parses the name of a hash or a distribution.
+fn word<T: serde::de::DeserializeOwned>(value: &str) -> Result<T, String> {
+    let parsed = toml::Value::String(value.into()).try_into();
+    parsed.map_err(|error: toml::de::Error| error.message().to_owned())
+}
+
+/// Writes the notes, and the values that differ from the defaults.
+fn render(pools: &[PoolConfig], notes: &[String]) -> Result<String, String> {
+    let defaults = toml::Table::try_from(PoolConfig::default()).map_err(|error| error.to_string())?;
     let mut list = Vec::new();
-    for pool in &config.pools {
+    for pool in pools {
         let mut table = toml::Table::try_from(pool).map_err(|error| error.to_string())?;
-        table.retain(|key, value| plain.get(key) != Some(value));
+        table.retain(|key, value| defaults.get(key) != Some(value));
         list.push(toml::Value::Table(table));
     }
-    let mut root = toml::Table::new();
-    root.insert("pools".into(), toml::Value::Array(list));
-    let mut text = String::new();
-    let faults = config.validate();
-    for note in notes.iter().chain(&faults) {
-        text += &format!("# {note}\n");
-    }
-    text += &toml::to_string(&root).map_err(|error| error.to_string())?;
-    Ok(text)
+    let root = toml::Table::from_iter([("pools".into(), toml::Value::Array(list))]);
+    let comments: String = notes.iter().map(|note| format!("# {note}\n")).collect();
+    Ok(comments + &toml::to_string(&root).map_err(|error| error.to_string())?)
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const FILE: &str = "alpha:\n  listen: 127.0.0.1:22121 # clients\n  hash: fnv1a_64\n  hash_tag: \"{}\"\n  distribution: ketama\n  auto_eject_hosts: true\n  \
-                        redis: true\n  server_retry_timeout: 2000\n  server_failure_limit: 1\n  timeout: 400\n  servers:\n   - 127.0.0.1:6379:1 one\n   - \
-                        127.0.0.1:6380:2\n\nbeta:\n  listen: 127.0.0.1:22122\n  hash: murmur\n  distribution: modula\n  servers:\n  - 127.0.0.1:11211:1\n";
-
-    #[test]
-    fn a_file_of_twemproxy_is_taken_over() {
-        let text = convert(FILE).expect("converts");
-        let config: Config = toml::from_str(&text).expect("reads");
-        assert_eq!(config.validate(), [""; 0], "{text}");
-        let [alpha, beta] = config.pools.as_slice() else {
-            panic!("{text}");
-        };
-        assert_eq!((alpha.protocol, alpha.tag()), (Protocol::Redis, Some((b'{', b'}'))));
-        assert_eq!(alpha.servers, ["127.0.0.1:6379:1 one", "127.0.0.1:6380:2"]);
-        assert_eq!((alpha.eject, alpha.eject_failures), (true, 1));
-        assert_eq!(alpha.timeout_request, base::Span::millis(400));
-        assert_eq!(
-            (beta.protocol, beta.hash, beta.distribution),
-            (Protocol::Memcached, Hash::Murmur, Distribution::Modula)
-        );
-        assert!(text.contains("# alpha: server_retry_timeout"), "{text}");
-    }
-
-    #[test]
-    fn what_cannot_be_read_is_told_by_line() {
-        assert!(convert("a:\n  hash: jenkins9\n").is_err_and(|error| error.starts_with("line 2")));
-        assert!(convert("  listen: x\n").is_err_and(|error| error.starts_with("line 1")));
-        assert!(convert("a:\n  - x\n").is_err_and(|error| error.starts_with("line 2")));
-    }
-}
+mod tests;

@@ -2,14 +2,24 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::time::Duration;
 
+use base::MonoTime;
 use parking_lot::Mutex;
+
+/// The shortest time between two reconnects after `READONLY`. An address that really is a replica must not cause a storm of them.
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Of one server, over all threads.
 #[derive(Debug, Default)]
 pub struct Health {
     failures: AtomicU32,
+    /// A request was answered since the last probe.
+    has_replied: AtomicBool,
+    is_down: AtomicBool,
+    /// When all connections were last declared stale, or 0.
+    epoch: AtomicU64,
 }
 
 impl Health {
@@ -23,6 +33,33 @@ impl Health {
         if self.failures.load(Ordering::Relaxed) > 0 {
             self.failures.store(0, Ordering::Relaxed);
         }
+        if !self.has_replied.load(Ordering::Relaxed) {
+            self.has_replied.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Records the outcome of a probe. A server that looks down to probes but still answers requests is not down.
+    pub fn probed(&self, looks_down: bool) {
+        let has_replied = self.has_replied.swap(false, Ordering::Relaxed);
+        self.is_down.store(looks_down && !has_replied, Ordering::Relaxed);
+    }
+
+    /// Returns true if requests for the server must fail at once.
+    #[inline]
+    pub fn is_down(&self) -> bool {
+        self.is_down.load(Ordering::Relaxed)
+    }
+
+    /// Makes all threads replace their connections to the server, unless that happened within the last second. Returns true if it does.
+    pub fn reconnect(&self, now: MonoTime) -> bool {
+        let next = |last| (last == 0 || now.since(MonoTime(last)) >= RECONNECT_INTERVAL).then_some(now.0);
+        self.epoch.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
+    }
+
+    /// Changes with each [`Health::reconnect`]. A connection from another epoch takes no new requests.
+    #[inline]
+    pub fn epoch(&self) -> u64 {
+        self.epoch.load(Ordering::Relaxed)
     }
 
     /// Failures since it last answered.
@@ -39,5 +76,38 @@ impl Board {
     /// Of the server at `addr`.
     pub fn of(&self, addr: &str) -> Arc<Health> {
         Arc::clone(self.0.lock().entry(addr.into()).or_default())
+    }
+
+    /// Forgets that a server is down unless it `is_probed`: only a probe can find that it is back.
+    pub fn forget_unprobed(&self, is_probed: impl Fn(&str) -> bool) {
+        let servers = self.0.lock();
+        let unprobed = servers.iter().filter(|(addr, health)| health.is_down() && !is_probed(addr));
+        unprobed.for_each(|(_, health)| health.probed(false));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_that_answers_requests_is_not_down() {
+        let health = Health::default();
+        health.succeeded();
+        health.probed(true);
+        assert!(!health.is_down());
+        health.probed(true);
+        assert!(health.is_down());
+        health.probed(false);
+        assert!(!health.is_down());
+    }
+
+    #[test]
+    fn reconnects_are_rate_limited() {
+        let (health, start) = (Health::default(), MonoTime(1));
+        assert!(health.reconnect(start));
+        let epoch = health.epoch();
+        assert!(!health.reconnect(start + RECONNECT_INTERVAL / 2) && health.epoch() == epoch);
+        assert!(health.reconnect(start + RECONNECT_INTERVAL) && health.epoch() != epoch);
     }
 }

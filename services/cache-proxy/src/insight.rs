@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use base::WallTime;
+use base::{MonoTime, WallTime};
 use parking_lot::Mutex;
+use rand::{Rng as _, SeedableRng as _};
 
 use crate::hot::Sketch;
 use crate::meter::{HOT_SAMPLE, NodeSheet, Sheet};
@@ -58,9 +59,27 @@ pub struct Told {
     pub resp: u8,
 }
 
+/// Identifies this run of the proxy in `INFO`.
+pub struct Process {
+    pub started: MonoTime,
+    /// 40 random hexadecimal digits.
+    pub run_id: String,
+}
+
+impl Default for Process {
+    fn default() -> Process {
+        let bytes: [u8; 20] = rand::rngs::SmallRng::from_os_rng().random();
+        Process {
+            started: MonoTime::now(),
+            run_id: bytes.iter().map(|byte| format!("{byte:02x}")).collect(),
+        }
+    }
+}
+
 /// What the threads share.
 #[derive(Default)]
 pub struct Insight {
+    pub process: Process,
     slow: Mutex<SlowLog>,
     clients: Mutex<BTreeMap<u64, Arc<Card>>>,
     pools: Mutex<Vec<(String, Arc<Sheet>)>>,

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::memcached::{binary, stats};
+use crate::memcached::{binary, scan, stats};
 use crate::out::Out;
 use crate::resp::reply::{aggregate, length};
 use crate::resp::{number, write};
@@ -22,7 +22,7 @@ pub enum JoinKind {
     First,
     /// The same, but of numbers in lists the least of each.
     Least,
-    /// Memcached: items of all parts, one `END`.
+    /// Memcached: items of all parts, one `END`. A part that fails with `SERVER_ERROR` counts as misses.
     Items,
     /// Memcached: the first part's line, unless another is an error.
     Line,
@@ -119,7 +119,13 @@ impl Join {
                 }
                 out.push(&text.join(&b'\n'));
             }
-            JoinKind::Items | JoinKind::StatsLists => {
+            JoinKind::Items => {
+                for part in &self.parts {
+                    out.push(items(part));
+                }
+                out.push(b"END\r\n");
+            }
+            JoinKind::StatsLists => {
                 for part in &self.parts {
                     out.push(part.strip_suffix(b"END\r\n").unwrap_or(part));
                 }
@@ -132,12 +138,25 @@ impl Join {
 
     fn is_error(&self, part: &[u8]) -> bool {
         match self.kind {
-            JoinKind::Items | JoinKind::Line | JoinKind::Stats(_) | JoinKind::StatsLists => crate::memcached::is_error(part),
+            JoinKind::Items => crate::memcached::is_error(part) && !part.starts_with(b"SERVER_ERROR"),
+            JoinKind::Line | JoinKind::Stats(_) | JoinKind::StatsLists => crate::memcached::is_error(part),
             JoinKind::First if part.first() == Some(&binary::REPLY) => part.get(6..8).unwrap_or_default() != [0, 0],
             JoinKind::List { .. } | JoinKind::Concat => part.first() == Some(&b'-') || aggregate(part).is_none(),
             _ => part.first() == Some(&b'-'),
         }
     }
+}
+
+/// The items of a reply to `get`, without the `END` or the error that follows them.
+fn items(reply: &[u8]) -> &[u8] {
+    if let Some(items) = reply.strip_suffix(b"END\r\n") {
+        return items;
+    }
+    let mut len = 0;
+    while let Some((_key, item)) = reply.get(len..).and_then(scan::item) {
+        len += item.len();
+    }
+    reply.get(..len).unwrap_or_default()
 }
 
 /// Values in the order of keys. A part that has too few (no server does that) gives nulls.
@@ -201,6 +220,23 @@ mod tests {
         assert_eq!(
             joined(kind, &[parts[0], b"*1\r\n$1\r\nb\r\n"]),
             b"*3\r\n$1\r\nb\r\n$1\r\na\r\n$-1\r\n"
+        );
+    }
+
+    #[test]
+    fn a_failed_part_of_a_multi_get_counts_as_misses() {
+        let parts: [&[u8]; 3] = [
+            b"SERVER_ERROR down\r\n",
+            b"VALUE a 0 1\r\nx\r\nSERVER_ERROR out of memory\r\n",
+            b"VALUE b 0 1\r\ny\r\nEND\r\n",
+        ];
+        assert_eq!(
+            joined(JoinKind::Items, &parts),
+            b"VALUE a 0 1\r\nx\r\nVALUE b 0 1\r\ny\r\nEND\r\n"
+        );
+        assert_eq!(
+            joined(JoinKind::Items, &[parts[2], b"CLIENT_ERROR x\r\n"]),
+            b"CLIENT_ERROR x\r\n"
         );
     }
 

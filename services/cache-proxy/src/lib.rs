@@ -1,6 +1,6 @@
 //! A proxy between many application clients and many Redis or memcached servers.
 //!
-//! Each thread ([`worker`]) has listeners, clients ([`session`]) and server connections ([`conn`]) of its own. A request is found by a parser
+//! Each thread ([`worker`]) has clients ([`session`]) and server connections ([`conn`]) of its own. A request is found by a parser
 //! ([`resp`], [`memcached`]), looked up in a table of commands ([`command`]), and put into the queue ([`out`]) of the server that its keys
 //! belong to ([`topology`], [`ring`], [`hash`]); its reply comes back to the client's [`mailbox`], which
 //! keeps the order. The control plane ([`control`]) probes servers, follows clusters and configuration files, and publishes immutable plans
@@ -10,6 +10,7 @@
 //! nothing is locked on the way of an ordinary request; bytes from outside give errors, never panics, and memory for them is bounded.
 
 pub mod ahead;
+pub mod backend_info;
 pub mod cli;
 pub mod clock;
 pub mod command;
@@ -26,6 +27,7 @@ pub mod hot;
 pub mod insight;
 pub mod join;
 pub mod link;
+pub mod listener;
 pub mod mailbox;
 pub mod memcached;
 pub mod meter;

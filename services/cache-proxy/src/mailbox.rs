@@ -12,6 +12,7 @@ use crate::ahead::{AHEAD, prefetch};
 use crate::join::Join;
 use crate::meter::{Meter, Tally, is_error};
 use crate::out::{APART_MIN, Out};
+use crate::redis::retry::Order;
 use crate::spare;
 
 /// Bytes of messages that a subscriber may leave unread before it is disconnected. Of others as much is held, or twice
@@ -29,6 +30,8 @@ pub struct Mailbox {
     is_last: Cell<bool>,
     /// Whether the last reply to `EXEC` had results.
     pub has_committed: Cell<bool>,
+    /// In a cluster pool, the slots that the requests in flight touch.
+    pub order: RefCell<Order>,
     silence: Cell<Silence>,
     meter: Rc<Meter>,
 }
@@ -164,6 +167,7 @@ impl Mailbox {
             is_aborted: Cell::new(false),
             is_last: Cell::new(false),
             has_committed: Cell::new(false),
+            order: RefCell::default(),
             silence: Cell::default(),
             meter,
         })
@@ -361,6 +365,17 @@ impl Mailbox {
     /// Requests whose replies have not left.
     pub fn waiting(&self) -> usize {
         self.inner.borrow().slots.len()
+    }
+
+    /// The numbers of the requests whose replies have not left. The next request gets the number at the end of the range.
+    pub fn numbers(&self) -> std::ops::Range<u64> {
+        let inner = self.inner.borrow();
+        inner.first..inner.first + inner.slots.len() as u64
+    }
+
+    /// Returns true if the client is gone.
+    pub fn is_closed(&self) -> bool {
+        self.is_closed.get()
     }
 
     /// Bytes that wait to be written.

@@ -73,11 +73,11 @@ fn escaped(text: &str) -> String {
 type PoolFigure = (&'static str, &'static str, &'static str, fn(&Sheet) -> u64);
 
 const POOL_FIGURES: &[PoolFigure] = &[
-    ("clients", "gauge", "Clients that are connected.", |sheet| sheet.clients.get()),
-    ("clients_total", "counter", "Clients that connected.", |sheet| {
+    ("clients", "gauge", "Open client connections.", |sheet| sheet.clients.get()),
+    ("clients_total", "counter", "Accepted client connections.", |sheet| {
         sheet.clients_total.get()
     }),
-    ("private_connections", "gauge", "Connections of clients' own.", |sheet| {
+    ("private_connections", "gauge", "Dedicated server connections.", |sheet| {
         sheet.private.get()
     }),
     ("received_bytes_total", "counter", "Bytes from clients.", |sheet| {
@@ -95,7 +95,7 @@ const POOL_FIGURES: &[PoolFigure] = &[
     (
         "rate_limited_total",
         "counter",
-        "Requests refused for their user's rate.",
+        "Requests rejected by a user's rate limit.",
         |sheet| sheet.rate_limited.get(),
     ),
     (
@@ -107,7 +107,7 @@ const POOL_FIGURES: &[PoolFigure] = &[
     (
         "redirects_total",
         "counter",
-        "Requests that a server sent on to another.",
+        "Requests redirected by MOVED or ASK.",
         |sheet| sheet.redirects.get(),
     ),
     ("mirrored_total", "counter", "Requests that were mirrored.", |sheet| {
@@ -122,7 +122,7 @@ const POOL_FIGURES: &[PoolFigure] = &[
     (
         "hedges_total",
         "counter",
-        "Reads that were asked of another server as well.",
+        "Reads that were also sent to a second server.",
         |sheet| sheet.hedges.get(),
     ),
 ];
@@ -156,13 +156,13 @@ const NODE_FIGURES: &[NodeFigure] = &[
     (
         "server_timeouts_total",
         "counter",
-        "Of them, those for want of a reply in time.",
+        "Connections to a server that timed out.",
         |sheet| sheet.timeouts.get(),
     ),
     (
         "server_refused_total",
         "counter",
-        "Requests refused since too many were in flight.",
+        "Requests rejected by in-flight-max.",
         |sheet| sheet.refused.get(),
     ),
     ("server_in_flight", "gauge", "Requests that wait for a server.", |sheet| {
@@ -174,7 +174,7 @@ const NODE_FIGURES: &[NodeFigure] = &[
     (
         "server_connects_total",
         "counter",
-        "Connections to a server that were begun.",
+        "Connection attempts to a server.",
         |sheet| sheet.connects.get(),
     ),
     ("server_errors_total", "counter", "Error replies of a server.", |sheet| {
@@ -209,7 +209,7 @@ fn nodes(page: &mut String, insight: &Insight, plans: &[Arc<PoolPlan>]) {
         page,
         "server_seconds",
         "histogram",
-        "Time from a request to a server's reply; those that come together count as the first of them.",
+        "Time from a request to a server's reply; replies that arrive together count with the latency of the first.",
     );
     for ((pool, addr), sum) in sums {
         let label = format!("pool=\"{}\",server=\"{}\"", escaped(pool), escaped(addr));

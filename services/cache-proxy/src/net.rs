@@ -1,13 +1,12 @@
 //! Bytes in and out: streams with and without TLS, buffers that hold nothing while a connection is quiet.
 
 use std::io::{self, IoSlice};
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::net::{TcpStream, UnixStream};
 
 use crate::out::Out;
 
@@ -17,6 +16,7 @@ const SLICES_MAX: usize = 64;
 /// A connection that any thread may hold.
 pub enum Stream {
     Tcp(TcpStream),
+    Unix(UnixStream),
     TlsServer(Box<tokio_rustls::server::TlsStream<TcpStream>>),
     TlsClient(Box<tokio_rustls::client::TlsStream<TcpStream>>),
 }
@@ -26,6 +26,7 @@ impl Stream {
     pub fn poll_read(&mut self, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match self {
             Stream::Tcp(stream) => Pin::new(stream).poll_read(cx, into),
+            Stream::Unix(stream) => Pin::new(stream).poll_read(cx, into),
             Stream::TlsServer(stream) => Pin::new(stream.as_mut()).poll_read(cx, into),
             Stream::TlsClient(stream) => Pin::new(stream.as_mut()).poll_read(cx, into),
         }
@@ -39,6 +40,7 @@ impl Stream {
                 [only] => Pin::new(stream).poll_write(cx, only),
                 _ => Pin::new(stream).poll_write_vectored(cx, parts),
             },
+            Stream::Unix(stream) => Pin::new(stream).poll_write_vectored(cx, parts),
             Stream::TlsServer(stream) => Pin::new(stream.as_mut()).poll_write_vectored(cx, parts),
             Stream::TlsClient(stream) => Pin::new(stream.as_mut()).poll_write_vectored(cx, parts),
         }
@@ -70,11 +72,31 @@ impl Stream {
         self.poll_flush(cx).map_ok(|()| total)
     }
 
+    /// Closes the sending side.
+    pub fn poll_shutdown(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self {
+            Stream::Tcp(stream) => Pin::new(stream).poll_shutdown(cx),
+            Stream::Unix(stream) => Pin::new(stream).poll_shutdown(cx),
+            Stream::TlsServer(stream) => Pin::new(stream.as_mut()).poll_shutdown(cx),
+            Stream::TlsClient(stream) => Pin::new(stream.as_mut()).poll_shutdown(cx),
+        }
+    }
+
+    /// Reads and drops all input. Ready at the end of the input, or if the connection fails.
+    pub fn poll_discard(&mut self, cx: &mut Context<'_>, scratch: &mut [u8]) -> Poll<()> {
+        loop {
+            let mut into = ReadBuf::new(scratch);
+            if ready!(self.poll_read(cx, &mut into)).is_err() || into.filled().is_empty() {
+                return Poll::Ready(());
+            }
+        }
+    }
+
     /// Hands on what it holds back.
     pub fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self {
             // A socket holds nothing back.
-            Stream::Tcp(_) => Poll::Ready(Ok(())),
+            Stream::Tcp(_) | Stream::Unix(_) => Poll::Ready(Ok(())),
             Stream::TlsServer(stream) => Pin::new(stream.as_mut()).poll_flush(cx),
             Stream::TlsClient(stream) => Pin::new(stream.as_mut()).poll_flush(cx),
         }
@@ -119,6 +141,11 @@ const MORE_MIN: usize = 128;
 const AHEAD_MAX: usize = 16 * 1024;
 
 impl In {
+    /// The input that is buffered but not processed yet.
+    pub fn buffered(&self) -> &[u8] {
+        &self.own
+    }
+
     /// Shows what is held from before to `step`, then, if that pauses nowhere, reads once and shows that. Returns the bytes that were read.
     pub fn poll_round<E: From<io::Error>>(
         &mut self,
@@ -210,27 +237,12 @@ impl In {
     }
 }
 
-/// A listener that shares its address with those of other threads; the system spreads connections over them.
-pub fn listen(addr: SocketAddr) -> io::Result<TcpListener> {
-    bind(addr)?.listen(4096)
-}
-
-/// Takes an address without listening: the threads' listeners then find it free, and port 0 becomes a port.
-pub fn bind(addr: SocketAddr) -> io::Result<TcpSocket> {
-    let socket = match addr {
-        SocketAddr::V4(_) => TcpSocket::new_v4()?,
-        SocketAddr::V6(_) => TcpSocket::new_v6()?,
-    };
-    socket.set_reuseaddr(true)?;
-    socket.set_reuseport(true)?;
-    socket.bind(addr)?;
-    Ok(socket)
-}
-
 #[cfg(test)]
 mod tests {
     use std::future::poll_fn;
     use std::sync::Arc;
+
+    use tokio::net::TcpListener;
 
     use super::*;
 

@@ -132,7 +132,6 @@ impl Out {
     }
 
     /// All that waits, in one place.
-    #[cfg(test)]
     pub fn to_vec(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.slices(usize::MAX, |slice| bytes.extend_from_slice(slice));

@@ -26,6 +26,9 @@ const IDLE_MAX: usize = 16;
 /// How often a request may be sent on.
 const HOPS_MAX: u8 = 5;
 
+/// A shared connection, which is opened on first use.
+type Place = Option<Rc<Conn>>;
+
 /// A server, as a thread sees it.
 pub struct Node {
     pub addr: String,
@@ -34,9 +37,11 @@ pub struct Node {
     pub sheet: Arc<NodeSheet>,
     pub health: Arc<Health>,
     pub in_flight_max: Cell<usize>,
-    /// Shared connections to database 0, by version of RESP: nearly all there is.
-    plain: [RefCell<Vec<Option<Rc<Conn>>>>; 2],
-    others: RefCell<BTreeMap<(u32, u8), Rc<Conn>>>,
+    /// The pool's default database.
+    db: u32,
+    /// Shared connections to that database, by version of RESP: nearly all there is.
+    plain: [RefCell<Vec<Place>>; 2],
+    others: RefCell<BTreeMap<(u32, u8), Place>>,
     idle: RefCell<Vec<Rc<Conn>>>,
     /// Connections of clients' own, lent or idle.
     lent: RefCell<Vec<Weak<Conn>>>,
@@ -65,13 +70,16 @@ impl Node {
         format!("ERR server {} cannot be reached", self.addr)
     }
 
-    /// A shared connection; `lane` is the same for all requests of a client, so that they stay in order. `None` while the server is left
-    /// alone after a failure.
+    /// A shared connection; `lane` is the same for all requests of a client, so that they stay in order. `None` while the server is down,
+    /// and during the backoff after a failed connection.
     #[inline]
     pub fn shared(self: &Rc<Node>, pool: &Rc<Pool>, purpose: Purpose, lane: u64) -> Option<Rc<Conn>> {
-        if purpose.db == 0
+        if self.health.is_down() {
+            return None;
+        }
+        if purpose.db == self.db
             && let [Some(only)] = self.plain[purpose.version as usize].borrow().as_slice()
-            && !only.is_dead()
+            && only.is_current()
         {
             return Some(Rc::clone(only));
         }
@@ -80,51 +88,54 @@ impl Node {
 
     /// The same where there are several, or none that lives.
     fn find_shared(self: &Rc<Node>, pool: &Rc<Pool>, purpose: Purpose, lane: u64) -> Option<Rc<Conn>> {
-        if purpose.db == 0 {
+        if purpose.db == self.db {
             let mut conns = self.plain[purpose.version as usize].borrow_mut();
             let place = (lane as usize).checked_rem(conns.len())?;
-            let place = conns.get_mut(place)?;
-            if let Some(conn) = place
-                && !conn.is_dead()
-            {
-                return Some(Rc::clone(conn));
-            }
-            let conn = self.open(pool, purpose, false)?;
-            *place = Some(Rc::clone(&conn));
-            return Some(conn);
+            return self.renew(pool, purpose, conns.get_mut(place)?);
         }
-        let key = (purpose.db, purpose.version as u8);
         let mut others = self.others.borrow_mut();
-        if let Some(conn) = others.get(&key)
-            && !conn.is_dead()
-        {
-            return Some(Rc::clone(conn));
-        }
-        let conn = self.open(pool, purpose, false)?;
-        others.insert(key, Rc::clone(&conn));
-        Some(conn)
+        self.renew(pool, purpose, others.entry((purpose.db, purpose.version as u8)).or_default())
     }
 
-    fn open(self: &Rc<Node>, pool: &Rc<Pool>, purpose: Purpose, is_private: bool) -> Option<Rc<Conn>> {
+    /// Returns the shared connection in `place`, or opens one there if it is missing, dead or stale.
+    fn renew(self: &Rc<Node>, pool: &Rc<Pool>, purpose: Purpose, place: &mut Place) -> Option<Rc<Conn>> {
+        if place.as_ref().is_none_or(|conn| !conn.is_current()) {
+            let stale = place.clone().filter(|conn| !conn.is_dead());
+            let conn = self.open(pool, purpose, false, stale)?;
+            place.replace(conn).inspect(|old| old.retire());
+        }
+        place.clone()
+    }
+
+    fn open(
+        self: &Rc<Node>,
+        pool: &Rc<Pool>,
+        purpose: Purpose,
+        is_private: bool,
+        replaced: Option<Rc<Conn>>,
+    ) -> Option<Rc<Conn>> {
         if clock::now() < self.retry_at.get() {
             return None;
         }
-        Some(Conn::open(pool, self, purpose, is_private))
+        Some(Conn::open(pool, self, purpose, is_private, replaced))
     }
 
     /// A connection of one's own; the error tells why there is none.
     pub fn private(self: &Rc<Node>, pool: &Rc<Pool>, purpose: Purpose) -> Result<Rc<Conn>, String> {
+        if self.health.is_down() {
+            return Err(self.down_text());
+        }
         let mut idle = self.idle.borrow_mut();
-        idle.retain(|conn| !conn.is_dead());
+        idle.extract_if(.., |conn| !conn.is_current()).for_each(|conn| conn.retire());
         // Replies that nobody waits for may be on their way still.
         if let Some(at) = idle.iter().position(|conn| conn.purpose == purpose && conn.is_quiet()) {
             return Ok(idle.swap_remove(at));
         }
         drop(idle);
         if pool.meter.sheet.private.get() >= pool.view().config.private_max as u64 && !pool.end_idle() {
-            return Err("ERR too many connections of clients' own (private-max)".into());
+            return Err("ERR too many dedicated server connections (private-max)".into());
         }
-        let conn = self.open(pool, purpose, true).ok_or_else(|| self.down_text())?;
+        let conn = self.open(pool, purpose, true, None).ok_or_else(|| self.down_text())?;
         let mut lent = self.lent.borrow_mut();
         lent.retain(|conn| conn.upgrade().is_some_and(|conn| !conn.is_dead()));
         lent.push(Rc::downgrade(&conn));
@@ -182,6 +193,7 @@ impl Node {
         }
         std::mem::take(&mut *self.others.borrow_mut())
             .values()
+            .flatten()
             .for_each(|conn| conn.retire());
         self.idle.borrow_mut().drain(..).for_each(|conn| conn.retire());
     }
@@ -334,6 +346,7 @@ impl Pool {
             let node = Node {
                 addr: addr.into(),
                 is_cluster_replica,
+                db: plan.config.database,
                 sheet,
                 health: plan.health.of(addr),
                 in_flight_max: Cell::new(0),
@@ -438,7 +451,7 @@ impl Pool {
         drop(view);
         let Some(node) = node else {
             self.suspect();
-            return pending.fail("ERR no server is known for this key now");
+            return pending.fail("ERR no server is available for this key");
         };
         if has_others && node.shared(self, purpose, lane).is_none() {
             return self.hedge(node, purpose, request, pending);
@@ -479,10 +492,18 @@ impl Pool {
     }
 
     /// Whether a reply sends the request elsewhere.
-    pub fn redirects(&self, _conn: &Conn, pending: &Pending, reply: &[u8]) -> bool {
+    pub fn redirects(&self, conn: &Conn, pending: &Pending, reply: &[u8]) -> bool {
         let is_moved = reply.starts_with(b"-MOVED ");
         if is_moved || reply.starts_with(b"-CLUSTERDOWN") || reply.starts_with(b"-READONLY") {
             self.suspect();
+        }
+        // The address may lead to a new master by now, as a DNS name does after a failover.
+        if reply.starts_with(b"-READONLY")
+            && self.view.borrow().config.backend == crate::config::Backend::Servers
+            && conn.is_current()
+            && conn.node.health.reconnect(clock::now())
+        {
+            tracing::warn!(pool = self.name(), server = %conn.node.addr, "server replied READONLY; reconnecting");
         }
         (is_moved || reply.starts_with(b"-ASK ")) && pending.again.is_some() && pending.hops < HOPS_MAX
     }
@@ -492,7 +513,7 @@ impl Pool {
         let is_elsewhere = reply.starts_with(b"-MOVED ") || reply.starts_with(b"-ASK ");
         if is_elsewhere && self.view.borrow().topology.is_cluster() {
             self.suspect();
-            return b"-TRYAGAIN the keys are moving to another server: ask again\r\n";
+            return b"-TRYAGAIN the keys are moving to another server; retry the command\r\n";
         }
         reply
     }
@@ -500,7 +521,7 @@ impl Pool {
     /// Sends a request on to where `reply` says.
     pub fn redirect(self: &Rc<Pool>, conn: &Conn, mut pending: Pending, reply: &[u8]) {
         let Some(addr) = redirect_addr(reply, &conn.node.addr) else {
-            return pending.fail("ERR the server sent a redirection that cannot be read");
+            return pending.fail("ERR the server sent a malformed redirection");
         };
         let Some(request) = pending.again.clone() else {
             return pending.fail("ERR the request cannot be sent again");
@@ -561,7 +582,7 @@ fn routes(config: &PoolConfig, topology: &Topology) -> impl PartialEq + use<> {
 fn speaks_alike(old: &PoolConfig, new: &PoolConfig) -> bool {
     let of = |config: &PoolConfig| {
         (
-            (config.server_user.clone(), config.server_password.clone()),
+            (config.server_user.clone(), config.server_password.clone(), config.database),
             (
                 config.server_tls,
                 config.server_tls_ca.clone(),
@@ -627,7 +648,7 @@ mod tests {
                 users: Arc::new([]),
                 acceptor: None,
                 connector: None,
-                addr: ([127, 0, 0, 1], 1).into(),
+                backend_info: Arc::default(),
                 stale: Arc::default(),
                 health: Arc::default(),
                 ferrite: Arc::default(),

@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::{Arc, Once};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use base::MonoTime;
@@ -18,7 +18,7 @@ use crate::pool::Pool;
 use crate::worker::scratch;
 use crate::{memcached, redis};
 
-/// Bytes of replies that a client may leave unread before no further request of it is read.
+/// Bytes of unread replies at which a client's further requests are buffered instead of processed.
 const BACKLOG_MAX: usize = 1024 * 1024;
 /// Bytes of requests that are read while a blocking one is in the way.
 const AHEAD_MAX: usize = 64 * 1024;
@@ -26,6 +26,11 @@ const AHEAD_MAX: usize = 64 * 1024;
 const REQUESTS_MAX: usize = 16 * 1024 * 1024;
 /// A partial batch of replies of this size is written without looking for the rest.
 const COALESCE_MAX: usize = 64 * 1024;
+/// How long a client whose request buffer is full may read nothing before it gets an error.
+const STALL_MAX: Duration = Duration::from_secs(5);
+/// How long the input of a rejected client is discarded after the error is written. Closing a socket that has unread input resets the
+/// connection, and the client would lose the error.
+const LINGER: Duration = Duration::from_secs(10);
 
 /// Why a session ends early.
 #[derive(Debug, thiserror::Error)]
@@ -35,12 +40,12 @@ pub enum End {
     /// The client was told why; it is closed once that is written.
     #[error("malformed request")]
     Malformed,
-    #[error("the client said so")]
+    #[error("the client quit")]
     Quit,
     /// Nobody is there to have what a blocking command would take.
-    #[error("the client left while it waited")]
+    #[error("the client disconnected during a blocking command")]
     Left,
-    #[error("too much was left unread")]
+    #[error("too many unread replies")]
     Unread,
 }
 
@@ -50,7 +55,7 @@ pub fn is_http(command: &[u8]) -> bool {
     static TOLD: Once = Once::new();
     let is_http = [&b"POST"[..], b"Host:"].iter().any(|word| command.eq_ignore_ascii_case(word));
     if is_http {
-        TOLD.call_once(|| tracing::warn!("a client speaks HTTP to a pool: disconnected, as are others that do"));
+        TOLD.call_once(|| tracing::warn!("disconnected a client that sent an HTTP request to a pool; this is logged only once"));
     }
     is_http
 }
@@ -92,6 +97,23 @@ impl Speaker {
         }
     }
 
+    /// The most bytes of unprocessed requests that the client may have in the proxy.
+    fn buffer_max(&self, configured: usize) -> usize {
+        match self {
+            Speaker::Redis(session) => session.buffer_max(configured),
+            Speaker::Memcached(_) => configured,
+        }
+    }
+
+    /// Answers the request at the front of `bytes` with an error.
+    fn reject(&self, bytes: &[u8], reason: &str) {
+        let text = format!("ERR {reason}");
+        match self {
+            Speaker::Redis(session) => _ = session.error(&text),
+            Speaker::Memcached(session) => session.reject(bytes, &text),
+        }
+    }
+
     /// At the beginning of each turn.
     fn turn(&mut self) {
         match self {
@@ -117,10 +139,11 @@ pub async fn run(stream: Stream, pool: &Rc<Pool>, card: &Arc<Card>, mailbox: &Rc
         is_active: false,
         last: MonoTime::now(),
         alarm: None,
+        deadline: None,
     };
     let ended = poll_fn(|cx| client.turn(pool, mailbox, cx)).await;
     if let Err(error) = ended {
-        tracing::debug!(client = card.id, %error, "a client's connection ended");
+        tracing::debug!(client = card.id, %error, "client connection closed");
     }
 }
 
@@ -133,6 +156,8 @@ enum Reading {
     Blocked,
     /// To the end. It is disconnected once all replies are written.
     Closing,
+    /// As `Closing`, after an error. The client may still be sending.
+    Rejected,
 }
 
 struct Client {
@@ -142,13 +167,15 @@ struct Client {
     /// The last write was postponed by one poll of the event loop.
     has_yielded: bool,
     reading: Reading,
-    /// Bytes that were read since nothing was awaited.
+    /// Bytes of requests that were processed since nothing was awaited.
     ahead: usize,
     /// It said something or took replies since that was last looked at.
     is_active: bool,
     /// When it last was.
     last: MonoTime,
     alarm: Option<Pin<Box<Sleep>>>,
+    /// The end of [`STALL_MAX`] or, once the client is rejected, of [`LINGER`].
+    deadline: Option<Pin<Box<Sleep>>>,
 }
 
 impl Client {
@@ -172,17 +199,28 @@ impl Client {
             self.read_all(pool, mailbox, pipeline_max, cx)?;
             self.write_out(pool, mailbox, cx)?;
             if self.leaves_much(mailbox, view.config.reply_max.as_usize()) {
+                tracing::warn!(
+                    client = mailbox.id,
+                    bytes = mailbox.held(),
+                    "disconnecting a client that does not read its replies"
+                );
                 return Poll::Ready(Err(End::Unread));
             }
+            if self.reading == Reading::Blocked && mailbox.backlog() >= BACKLOG_MAX {
+                self.buffer_requests(pool, mailbox, cx)?;
+            }
             match self.reading {
-                Reading::Closing if mailbox.waiting() == 0 && mailbox.backlog() == 0 => {
-                    return self.stream.poll_flush(cx).map_err(End::Io);
+                Reading::Closing | Reading::Rejected => {
+                    return match self.poll_close(mailbox, cx) {
+                        Poll::Pending => self.poll_idle(view.config.timeout_client.0, mailbox, cx),
+                        closed => closed,
+                    };
                 }
-                Reading::Closing => return Poll::Pending,
                 // What was in the way may be over now: a reply made at once, output that went out. Also where nothing lies here it reads on: who
                 // did not read must ask to be woken by what comes.
                 Reading::Blocked
-                    if self.may_read(mailbox, pipeline_max) && (mailbox.waiting() < waited || mailbox.waiting() == 0) => {}
+                    if may_process(mailbox, pipeline_max, self.ahead)
+                        && (mailbox.waiting() < waited || mailbox.waiting() == 0) => {}
                 Reading::Open | Reading::Blocked => return self.poll_idle(view.config.timeout_client.0, mailbox, cx),
             }
         }
@@ -197,14 +235,13 @@ impl Client {
             self.reading = Reading::Open;
         }
         while self.reading == Reading::Open {
-            if !self.may_read(mailbox, pipeline_max) {
+            if !may_process(mailbox, pipeline_max, self.ahead) {
                 self.reading = Reading::Blocked;
                 break;
             }
             match self.read(mailbox, pipeline_max, cx) {
                 Poll::Ready(Ok((round, bytes))) => {
                     pool.meter.sheet.bytes_in.add(bytes as u64);
-                    self.ahead += bytes;
                     self.is_active = true;
                     match round {
                         Round::Again => {}
@@ -216,7 +253,7 @@ impl Client {
                 }
                 Poll::Ready(Err(End::Malformed)) => {
                     pool.meter.sheet.malformed.add(1);
-                    self.reading = Reading::Closing;
+                    (self.reading, self.deadline) = (Reading::Rejected, None);
                 }
                 Poll::Ready(Err(End::Quit)) => self.reading = Reading::Closing,
                 Poll::Ready(Err(end)) => return Err(end),
@@ -245,6 +282,9 @@ impl Client {
             let written = written?;
             pool.meter.sheet.bytes_out.add(written as u64);
             self.is_active |= written > 0;
+            if written > 0 {
+                self.deadline = None;
+            }
         }
         Ok(())
     }
@@ -256,18 +296,66 @@ impl Client {
         held > MESSAGES_MAX && (self.speaker.is_listening() || (mailbox.waiting() > 1 && held / 2 > reply_max))
     }
 
-    fn may_read(&self, mailbox: &Mailbox, pipeline_max: usize) -> bool {
-        !mailbox.is_full(pipeline_max, BACKLOG_MAX) && (self.ahead < REQUESTS_MAX || mailbox.waiting() == 0)
+    /// Buffers the requests of a client that is not reading its replies. Most libraries write a whole pipeline before they read, so
+    /// backpressure alone would deadlock. A full buffer does apply backpressure, and becomes an error if the client stays stalled.
+    fn buffer_requests(&mut self, pool: &Pool, mailbox: &Mailbox, cx: &mut Context<'_>) -> Result<(), End> {
+        let limit = self.speaker.buffer_max(pool.view().config.client_buffer_max.as_usize());
+        let before = self.inbox.buffered().len();
+        // The end of the input is seen again when the buffered requests have been processed.
+        let _ended = scratch(|scratch| self.inbox.poll_end(cx, &mut self.stream, scratch, limit))?;
+        let buffered = self.inbox.buffered().len();
+        pool.meter.sheet.bytes_in.add((buffered - before) as u64);
+        self.is_active |= buffered > before;
+        if buffered >= limit && self.poll_deadline(STALL_MAX, cx).is_ready() {
+            tracing::warn!(
+                client = mailbox.id,
+                limit,
+                "rejecting a pipeline that exceeds client-buffer-max"
+            );
+            let reason = format!(
+                "pipeline exceeds client-buffer-max ({limit} bytes): this and all later requests were not run; read replies while sending"
+            );
+            self.speaker.reject(self.inbox.buffered(), &reason);
+            (self.reading, self.deadline) = (Reading::Rejected, None);
+        }
+        Ok(())
+    }
+
+    /// Ready when the connection can be closed. Input is discarded meanwhile, because a client may not read before it has finished writing.
+    fn poll_close(&mut self, mailbox: &Mailbox, cx: &mut Context<'_>) -> Poll<Result<(), End>> {
+        self.inbox = In::default();
+        let has_ended = scratch(|scratch| self.stream.poll_discard(cx, scratch)).is_ready();
+        if mailbox.waiting() > 0 || mailbox.backlog() > 0 {
+            return Poll::Pending;
+        }
+        ready!(self.stream.poll_flush(cx))?;
+        if has_ended || self.reading != Reading::Rejected {
+            return Poll::Ready(Ok(()));
+        }
+        if self.deadline.is_none() {
+            ready!(self.stream.poll_shutdown(cx))?;
+        }
+        self.poll_deadline(LINGER, cx).map(Ok)
+    }
+
+    /// Starts the deadline unless it is running. Ready when it has passed.
+    fn poll_deadline(&mut self, after: Duration, cx: &mut Context<'_>) -> Poll<()> {
+        let deadline = self.deadline.get_or_insert_with(|| Box::pin(tokio::time::sleep(after)));
+        deadline.as_mut().poll(cx)
     }
 
     fn read(&mut self, mailbox: &Mailbox, pipeline_max: usize, cx: &mut Context<'_>) -> Poll<Result<(Round, usize), End>> {
-        let speaker = &mut self.speaker;
+        let (speaker, ahead) = (&mut self.speaker, &mut self.ahead);
         scratch(|scratch| {
             self.inbox.poll_round(cx, &mut self.stream, scratch, |bytes| {
-                if mailbox.is_full(pipeline_max, BACKLOG_MAX) {
+                if !may_process(mailbox, pipeline_max, *ahead) {
                     return Ok(Step::Pause);
                 }
-                speaker.step(bytes, pipeline_max - mailbox.waiting())
+                let step = speaker.step(bytes, pipeline_max - mailbox.waiting())?;
+                if let Step::Took(bytes) = step {
+                    *ahead += bytes;
+                }
+                Ok(step)
             })
         })
     }
@@ -296,4 +384,9 @@ impl Client {
             alarm.as_mut().reset(Instant::now() + left);
         }
     }
+}
+
+/// Returns true if the client's next request can be processed. `ahead`: as in [`Client`].
+fn may_process(mailbox: &Mailbox, pipeline_max: usize, ahead: usize) -> bool {
+    !mailbox.is_full(pipeline_max, BACKLOG_MAX) && (ahead < REQUESTS_MAX || mailbox.waiting() == 0)
 }

@@ -181,20 +181,21 @@ pub struct PoolPlan {
     pub users: Arc<[Arc<User>]>,
     pub acceptor: Option<tls::Acceptor>,
     pub connector: Option<tls::Connector>,
-    /// Where it listens, with the port that was found for 0.
-    pub addr: std::net::SocketAddr,
     /// Asked when a redirection or a failure tells that the topology is old.
     pub stale: Arc<tokio::sync::Notify>,
     /// Failures in a row by server, written by the threads and read by the control plane.
     pub health: Arc<crate::health::Board>,
     /// Scan cursors and key locks of a Ferrite pool.
     pub ferrite: Arc<crate::ferrite::Shared>,
+    /// What the servers report about themselves, for `INFO` and `HELLO`.
+    pub backend_info: Arc<crate::backend_info::BackendInfo>,
 }
 
 /// All pools: what the control plane publishes.
 #[derive(Default)]
 pub struct Plan {
-    pub pools: Vec<Arc<PoolPlan>>,
+    /// Each pool with its listener. The listener is not part of the pool's plan, which connections keep after the pool is removed.
+    pub pools: Vec<(Arc<PoolPlan>, Arc<crate::listener::Listener>)>,
     pub slow: std::time::Duration,
     pub big: u64,
     pub drain: std::time::Duration,

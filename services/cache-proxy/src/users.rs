@@ -30,6 +30,19 @@ pub struct Secret {
 }
 
 impl Secret {
+    /// Hashes `password` with a random salt.
+    pub fn generate(password: &str) -> Result<Secret, String> {
+        if password.is_empty() || password.len() > PASSWORD_MAX {
+            return Err(format!("expected a password of 1 to {PASSWORD_MAX} bytes"));
+        }
+        let mut salt = [0u8; 16];
+        OsRng
+            .try_fill_bytes(&mut salt)
+            .map_err(|error| format!("cannot generate a salt: {error}"))?;
+        let salt: String = salt.iter().map(|byte| format!("{byte:02x}")).collect();
+        Ok(Secret::new(password.as_bytes(), &salt))
+    }
+
     /// Of `password` with `salt`, hexadecimal digits.
     pub fn new(password: &[u8], salt: &str) -> Secret {
         Secret {

@@ -1,23 +1,24 @@
-//! One thread: an event loop with listeners of its own and all state of its clients, so that nothing is locked.
+//! One thread: an event loop that owns all state of its clients, so that nothing is locked.
+//!
+//! The first thread accepts every connection and distributes them round-robin over all threads, itself included.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, spawn_local};
 
 use crate::clock;
 use crate::hot::Sketch;
 use crate::insight::{Card, Insight};
+use crate::listener::{Accepted, Acceptor, Listener};
 use crate::mailbox::Mailbox;
 use crate::meter::{Meter, Sheet};
-use crate::net::{self, SCRATCH, Stream};
+use crate::net::{SCRATCH, Stream};
 use crate::pool::Pool;
 use crate::topology::{Plan, PoolPlan};
 use crate::{session, spare};
@@ -31,8 +32,41 @@ pub fn scratch<T>(with: impl FnOnce(&mut [u8]) -> T) -> T {
     ROOM.with(|room| with(&mut room.borrow_mut()))
 }
 
+/// Connections that can wait for a thread. If its queue is full, the accepting thread serves the connection itself.
+const HANDOFFS_MAX: usize = 1024;
+
+/// A new connection and the name of its pool.
+type Handoff = (String, Accepted);
+
+/// A thread's ends of the queues that distribute new connections.
+pub struct Channels {
+    inbox: mpsc::Receiver<Handoff>,
+    /// The queues of all other threads, if this thread accepts.
+    peers: Option<Vec<mpsc::Sender<Handoff>>>,
+}
+
+impl Channels {
+    /// Returns one for each thread.
+    pub fn for_threads(count: usize) -> Vec<Channels> {
+        let (senders, inboxes): (Vec<_>, Vec<_>) = (0..count).map(|_| mpsc::channel(HANDOFFS_MAX)).unzip();
+        let mut peers = Some(senders.into_iter().skip(1).collect());
+        inboxes
+            .into_iter()
+            .map(|inbox| Channels {
+                inbox,
+                peers: peers.take(),
+            })
+            .collect()
+    }
+}
+
 /// Runs until the plans end, then waits for running requests. `started` is told once it listens.
-pub fn run(plans: watch::Receiver<Arc<Plan>>, insight: Arc<Insight>, started: std::sync::mpsc::SyncSender<()>) {
+pub fn run(
+    plans: watch::Receiver<Arc<Plan>>,
+    insight: Arc<Insight>,
+    channels: Channels,
+    started: std::sync::mpsc::SyncSender<()>,
+) {
     let built = tokio::runtime::Builder::new_current_thread()
         .on_thread_unpark(|| {
             clock::refresh();
@@ -42,22 +76,28 @@ pub fn run(plans: watch::Receiver<Arc<Plan>>, insight: Arc<Insight>, started: st
     let runtime = match built {
         Ok(runtime) => runtime,
         Err(error) => {
-            tracing::error!(%error, "start an event loop");
+            tracing::error!(%error, "failed to start an event loop");
             std::process::exit(2);
         }
     };
     let worker = Rc::new(Worker {
         insight,
+        peers: channels.peers,
+        next_thread: Cell::new(0),
         pools: RefCell::default(),
         sessions: RefCell::default(),
     });
-    runtime.block_on(worker.main(plans, started));
+    runtime.block_on(worker.main(plans, channels.inbox, started));
     // Requests of the stores' clients may still hold tasks; they end with the process.
     runtime.shutdown_timeout(Duration::from_millis(100));
 }
 
 struct Worker {
     insight: Arc<Insight>,
+    /// As in [`Channels`].
+    peers: Option<Vec<mpsc::Sender<Handoff>>>,
+    /// Counts accepted connections, to pick the thread of the next one.
+    next_thread: Cell<usize>,
     pools: RefCell<BTreeMap<String, Place>>,
     sessions: RefCell<BTreeMap<u64, Serving>>,
 }
@@ -68,32 +108,52 @@ type Serving = (Arc<Card>, Rc<Mailbox>);
 /// A pool with its listener.
 struct Place {
     pool: Rc<Pool>,
-    addr: SocketAddr,
-    listener: AbortHandle,
+    listener: Arc<Listener>,
+    /// The accept loop, if this thread runs it.
+    accepting: Option<AbortHandle>,
     clients: Rc<Cell<usize>>,
 }
 
+impl Drop for Place {
+    fn drop(&mut self) {
+        self.accepting.iter().for_each(AbortHandle::abort);
+    }
+}
+
 impl Worker {
-    async fn main(self: Rc<Worker>, mut plans: watch::Receiver<Arc<Plan>>, started: std::sync::mpsc::SyncSender<()>) {
+    async fn main(
+        self: Rc<Worker>,
+        mut plans: watch::Receiver<Arc<Plan>>,
+        mut inbox: mpsc::Receiver<Handoff>,
+        started: std::sync::mpsc::SyncSender<()>,
+    ) {
         spawn_local(Rc::clone(&self).watch_kills());
         spawn_local(free_spare());
-        let mut started = Some(started);
-        let mut drain = Duration::ZERO;
-        loop {
+        let apply = |plans: &mut watch::Receiver<Arc<Plan>>| {
             let plan = Arc::clone(&plans.borrow_and_update());
-            drain = plan.drain.max(drain);
             self.apply(&plan);
-            if let Some(started) = started.take() {
-                // Who waits for it may have given up.
-                let _told = started.send(());
-            }
-            if plans.changed().await.is_err() {
-                break;
+            plan.drain
+        };
+        let drain = apply(&mut plans);
+        // Who waits for it may have given up.
+        let _told = started.send(());
+        loop {
+            tokio::select! {
+                changed = plans.changed() => match changed {
+                    Ok(()) => _ = apply(&mut plans),
+                    Err(_stopped) => break,
+                },
+                Some((name, accepted)) = inbox.recv() => {
+                    // The accepting thread may have a newer plan, with a pool or a password that this thread does not know yet.
+                    if plans.has_changed().unwrap_or(false) {
+                        apply(&mut plans);
+                    }
+                    self.admit(&name, accepted);
+                }
             }
         }
-        // Who is at its handshake finds no pool then.
-        let pools = std::mem::take(&mut *self.pools.borrow_mut());
-        pools.values().for_each(|place| place.listener.abort());
+        // This closes the listeners. A client in its TLS handshake finds no pool afterwards.
+        drop((plans, inbox, self.pools.take()));
         self.sessions.borrow().values().for_each(|(_, mailbox)| mailbox.finish());
         let _drained = tokio::time::timeout(drain, self.drained()).await;
     }
@@ -112,9 +172,8 @@ impl Worker {
             let stays = plan
                 .pools
                 .iter()
-                .any(|pool| pool.config.name == *name && (pool.config.protocol == place.pool.view().config.protocol));
+                .any(|(pool, _)| pool.config.name == *name && (pool.config.protocol == place.pool.view().config.protocol));
             if !stays {
-                place.listener.abort();
                 place.pool.retire();
                 let sessions = self.sessions.borrow();
                 let served = sessions.values().filter(|(card, _)| card.pool == *name);
@@ -122,29 +181,23 @@ impl Worker {
             }
             stays
         });
-        for pool_plan in &plan.pools {
+        for (pool_plan, listener) in &plan.pools {
             let name = &pool_plan.config.name;
             if let Some(place) = pools.get_mut(name) {
                 place.pool.apply(Arc::clone(pool_plan));
-                if place.addr != pool_plan.addr {
-                    place.listener.abort();
-                    place.listener = self.listen(pool_plan, &place.pool, &place.clients);
-                    place.addr = pool_plan.addr;
+                if !Arc::ptr_eq(&place.listener, listener) {
+                    place.accepting.iter().for_each(AbortHandle::abort);
+                    place.accepting = self.listen(name, listener);
+                    place.listener = Arc::clone(listener);
                 }
             } else {
-                let pool = self.pool(pool_plan);
-                let clients = Rc::new(Cell::new(0));
-                let listener = self.listen(pool_plan, &pool, &clients);
-                let addr = pool_plan.addr;
-                pools.insert(
-                    name.clone(),
-                    Place {
-                        pool,
-                        addr,
-                        listener,
-                        clients,
-                    },
-                );
+                let place = Place {
+                    pool: self.pool(pool_plan),
+                    listener: Arc::clone(listener),
+                    accepting: self.listen(name, listener),
+                    clients: Rc::default(),
+                };
+                pools.insert(name.clone(), place);
             }
         }
         // Who listens says nothing, and may have lost the right to.
@@ -170,10 +223,35 @@ impl Worker {
         self.pools.borrow().values().any(|place| Rc::ptr_eq(&place.pool, pool))
     }
 
-    fn listen(self: &Rc<Worker>, plan: &PoolPlan, pool: &Rc<Pool>, clients: &Rc<Cell<usize>>) -> AbortHandle {
-        let listener = net::listen(plan.addr).map_err(|error| tracing::error!(addr = %plan.addr, %error, "listen"));
-        let accepting = accept(Rc::clone(self), listener.ok(), Rc::clone(pool), Rc::clone(clients));
-        spawn_local(accepting).abort_handle()
+    /// Starts the accept loop of a pool, if this thread accepts.
+    fn listen(self: &Rc<Worker>, pool: &str, listener: &Listener) -> Option<AbortHandle> {
+        self.peers.as_ref()?;
+        let acceptor = listener.acceptor();
+        let acceptor =
+            acceptor.inspect_err(|error| tracing::error!(pool, addr = %listener.address, %error, "cannot accept connections"));
+        Some(spawn_local(accept(Rc::clone(self), acceptor.ok()?, pool.into())).abort_handle())
+    }
+
+    /// Passes a new connection to the next thread in turn.
+    fn distribute(self: &Rc<Worker>, pool: &str, accepted: Accepted) {
+        let peers = self.peers.as_deref().unwrap_or_default();
+        let turn = self.next_thread.replace((self.next_thread.get() + 1) % (peers.len() + 1));
+        match peers.get(turn).and_then(|peer| peer.try_reserve().ok()) {
+            Some(permit) => permit.send((pool.into(), accepted)),
+            None => self.admit(pool, accepted),
+        }
+    }
+
+    /// Serves a new connection on this thread. It is closed if its pool no longer exists.
+    fn admit(self: &Rc<Worker>, pool: &str, accepted: Accepted) {
+        if let Some(place) = self.pools.borrow().get(pool) {
+            spawn_local(serve(
+                Rc::clone(self),
+                accepted,
+                Rc::clone(&place.pool),
+                Rc::clone(&place.clients),
+            ));
+        }
     }
 
     async fn watch_kills(self: Rc<Worker>) {
@@ -199,18 +277,12 @@ async fn free_spare() {
     }
 }
 
-async fn accept(worker: Rc<Worker>, listener: Option<TcpListener>, pool: Rc<Pool>, clients: Rc<Cell<usize>>) {
-    let Some(listener) = listener else {
-        return;
-    };
+async fn accept(worker: Rc<Worker>, acceptor: Acceptor, pool: String) {
     loop {
-        match listener.accept().await {
-            Ok((stream, peer)) => {
-                let serving = serve(Rc::clone(&worker), stream, peer, Rc::clone(&pool), Rc::clone(&clients));
-                spawn_local(serving);
-            }
+        match acceptor.accept().await {
+            Ok(accepted) => worker.distribute(&pool, accepted),
             Err(error) => {
-                tracing::warn!(pool = pool.name(), %error, "accept");
+                tracing::warn!(pool, %error, "failed to accept a connection");
                 // Too many open files, as a rule: give those who hold them time to end.
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
@@ -221,26 +293,26 @@ async fn accept(worker: Rc<Worker>, listener: Option<TcpListener>, pool: Rc<Pool
 /// How long a client may take for its TLS handshake.
 const HANDSHAKE: Duration = Duration::from_secs(10);
 
-async fn serve(worker: Rc<Worker>, tcp: TcpStream, peer: SocketAddr, pool: Rc<Pool>, clients: Rc<Cell<usize>>) {
+async fn serve(worker: Rc<Worker>, accepted: Accepted, pool: Rc<Pool>, clients: Rc<Cell<usize>>) {
     let view = pool.view();
     if clients.get() >= view.config.clients_max {
         let refusal: &[u8] = match pool.is_memcached() {
             true => b"SERVER_ERROR max number of clients reached\r\n",
             false => b"-ERR max number of clients reached\r\n",
         };
-        // The client may not even read it; nothing is owed.
-        let _written = tcp.try_write(refusal);
-        return;
+        return accepted.reject(refusal);
     }
+    let (stream, peer, local) = match accepted.register() {
+        Ok(registered) => registered,
+        Err(error) => return tracing::warn!(pool = pool.name(), %error, "failed to register a client connection"),
+    };
     clients.set(clients.get() + 1);
-    let _best_effort = chassis::door::set_up(&tcp);
-    let local = tcp.local_addr().map(|addr| addr.to_string()).unwrap_or_default();
     // The pool may go during the handshake.
-    if let Some(stream) = secure(tcp, &view.plan).await
+    if let Some(stream) = secure(stream, &view.plan).await
         && worker.has(&pool)
     {
         drop(view);
-        let card = worker.insight.enter(&pool.name(), peer.to_string(), local);
+        let card = worker.insight.enter(&pool.name(), peer, local);
         let mailbox = Mailbox::new(card.id, Rc::clone(&pool.meter));
         worker
             .sessions
@@ -257,10 +329,12 @@ async fn serve(worker: Rc<Worker>, tcp: TcpStream, peer: SocketAddr, pool: Rc<Po
     clients.set(clients.get() - 1);
 }
 
-async fn secure(tcp: TcpStream, plan: &PoolPlan) -> Option<Stream> {
+async fn secure(stream: Stream, plan: &PoolPlan) -> Option<Stream> {
     let Some(acceptor) = &plan.acceptor else {
-        return Some(Stream::Tcp(tcp));
+        return Some(stream);
     };
+    // The configuration allows TLS only on TCP listeners.
+    let Stream::Tcp(tcp) = stream else { return None };
     match tokio::time::timeout(HANDSHAKE, acceptor.accept(tcp)).await {
         Ok(Ok(stream)) => Some(Stream::TlsServer(Box::new(stream))),
         _ => None,

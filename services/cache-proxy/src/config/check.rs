@@ -10,6 +10,7 @@ use chassis::{Configuration, Faults};
 
 use super::{Backend, Config, LogConfig, PoolConfig, Protocol, ReadPolicy, ServerConfig, ServerName, UserConfig};
 use crate::command::Table;
+use crate::listener::{Address, Listen};
 use crate::users;
 
 impl Configuration for Config {
@@ -29,15 +30,18 @@ impl Configuration for Config {
 
     fn check(&self, faults: &mut Faults) {
         self.server.validate(faults);
-        faults.wanted(!self.pools.is_empty(), || "pools: wanted at least one [[pools]]".into());
+        faults.wanted(!self.pools.is_empty(), || "pools: expected at least one [[pools]]".into());
         let mut names = BTreeSet::new();
         let mut listeners = BTreeSet::new();
         for pool in &self.pools {
             faults.wanted(names.insert(&pool.name), || {
-                format!("pools.name = {:?}: wanted each name once", pool.name)
+                format!("pools.name = {:?}: duplicate pool name", pool.name)
             });
             faults.wanted(pool.listen.ends_with(":0") || listeners.insert(&pool.listen), || {
-                format!("pool {:?}: listen = {:?}: another pool listens there", pool.name, pool.listen)
+                format!(
+                    "pool {:?}: listen = {:?}: another pool has the same address",
+                    pool.name, pool.listen
+                )
             });
             pool.validate(faults, self.server.allow_insecure);
             self.validate_mirror(pool, faults);
@@ -60,7 +64,7 @@ impl Config {
         });
         faults.wanted(fits, || {
             format!(
-                "pool {:?}: mirror = {:?}: wanted another redis pool, of servers, that has no mirror itself",
+                "pool {:?}: mirror = {:?}: expected another pool that has no mirror itself; both must be Redis pools, and neither a Ferrite pool",
                 pool.name, pool.mirror
             )
         });
@@ -72,7 +76,12 @@ impl ServerConfig {
         faults.within("server.threads", self.threads, 0, 256);
         faults.wanted(
             self.admin_addr.is_empty() || self.admin_addr.parse::<SocketAddr>().is_ok(),
-            || format!("server.admin-addr = {:?}: wanted IP:PORT or nothing", self.admin_addr),
+            || {
+                format!(
+                    "server.admin-addr = {:?}: expected IP:PORT or an empty string",
+                    self.admin_addr
+                )
+            },
         );
         let is_open = self
             .admin_addr
@@ -80,7 +89,7 @@ impl ServerConfig {
             .is_ok_and(|addr| !addr.ip().is_loopback());
         faults.wanted(!is_open || self.admin_open || self.allow_insecure, || {
             format!(
-                "server.admin-addr = {}: other machines reach it: wanted a loopback address, or server.admin-open",
+                "server.admin-addr = {} is reachable from other machines: use a loopback address, or set server.admin-open = true",
                 self.admin_addr
             )
         });
@@ -92,18 +101,39 @@ impl PoolConfig {
     fn validate(&self, faults: &mut Faults, allow_insecure: bool) {
         let name = |option: &str| format!("pool {:?}: {option}", self.name);
         faults.wanted(!self.name.is_empty() && self.name.len() <= 64, || {
-            "pools.name: wanted 1 to 64 characters".into()
+            "pools.name: expected 1 to 64 characters".into()
         });
         self.validate_listen(faults, allow_insecure);
         self.validate_servers(faults);
         faults.wanted(self.hash_tag.is_empty() || self.tag().is_some(), || {
             format!(
-                "{} = {:?}: wanted two characters of ASCII, or nothing",
+                "{} = {:?}: expected two ASCII characters or an empty string",
                 name("hash-tag"),
                 self.hash_tag
             )
         });
         faults.within(&name("databases"), self.databases as usize, 1, 1024);
+        faults.wanted(self.database < self.databases.max(1), || {
+            format!(
+                "{} = {}: expected less than databases ({})",
+                name("database"),
+                self.database,
+                self.databases
+            )
+        });
+        let has_databases = self.protocol == Protocol::Redis && matches!(self.backend, Backend::Servers | Backend::Sentinel);
+        faults.wanted(self.database == 0 || has_databases, || {
+            format!(
+                "{} requires protocol = \"redis\" and backend = \"servers\" or \"sentinel\"",
+                name("database")
+            )
+        });
+        faults.within(
+            &name("client-buffer-max"),
+            self.client_buffer_max,
+            ByteSize::kib(64),
+            ByteSize::gib(16),
+        );
         faults.within(&name("connections"), self.connections, 1, 64);
         faults.within(&name("in-flight-max"), self.in_flight_max, 1, 1_000_000);
         faults.within(&name("pipeline-max"), self.pipeline_max, 1, 100_000);
@@ -114,39 +144,50 @@ impl PoolConfig {
         faults.within(&name("request-max"), self.request_max, ByteSize::kib(1), ByteSize::gib(1));
         faults.within(&name("reply-max"), self.reply_max, ByteSize::kib(1), ByteSize::gib(2));
         let (ms, minutes) = (Span::millis, |count: u64| Span::secs(60 * count));
-        faults.within(&name("timeout-connect"), self.timeout_connect, ms(10), minutes(1));
-        faults.within(&name("timeout-request"), self.timeout_request, ms(10), minutes(10));
+        faults.within(&name("timeout-connect"), self.timeout_connect, ms(1), minutes(1));
+        if !self.timeout_request.0.is_zero() || self.backend == Backend::Ferrite {
+            faults.within(&name("timeout-request"), self.timeout_request, ms(1), minutes(24 * 60));
+        }
         faults.within(&name("probe-interval"), self.probe_interval, ms(10), minutes(10));
         faults.within(&name("refresh-interval"), self.refresh_interval, ms(100), minutes(60));
         self.validate_tls(faults);
         faults.wanted(self.users.is_empty() || self.protocol == Protocol::Redis, || {
             format!(
-                "{}: wanted protocol = \"redis\": memcached's clients are not asked who they are",
+                "{} requires protocol = \"redis\": memcached clients cannot authenticate",
                 name("users")
             )
         });
         let mut names = BTreeSet::new();
         for user in &self.users {
             faults.wanted(names.insert(&user.name), || {
-                format!("{}: {:?} stands there twice", name("users"), user.name)
+                format!("{}: duplicate user {:?}", name("users"), user.name)
             });
             user.validate(self, faults);
         }
     }
 
     fn validate_listen(&self, faults: &mut Faults, allow_insecure: bool) {
-        let Ok(addr) = self.listen.parse::<SocketAddr>() else {
-            faults.push(format!("pool {:?}: listen = {:?}: wanted IP:PORT", self.name, self.listen));
-            return;
+        let address = match Listen::resolve(&self.listen) {
+            Ok(listen) => listen.address,
+            Err(reason) => return faults.push(format!("pool {:?}: listen = {:?}: {reason}", self.name, self.listen)),
         };
+        faults.wanted(
+            matches!(address, Address::Tcp(_)) || self.tls_certificate.as_os_str().is_empty(),
+            || {
+                format!(
+                    "pool {:?}: tls-certificate requires a TCP address in listen, not a Unix socket",
+                    self.name
+                )
+            },
+        );
         let has_users = self.protocol == Protocol::Redis && !self.users.is_empty();
         let is_guarded = has_users && self.users.iter().all(|user| !user.password.is_empty());
-        let is_open = !addr.ip().is_loopback() && !is_guarded && self.tls_client_ca.as_os_str().is_empty();
+        let is_open = address.is_public() && !is_guarded && self.tls_client_ca.as_os_str().is_empty();
         faults.wanted(!is_open || allow_insecure, || {
             format!(
-                "pool {:?}: listen = {addr}: other machines reach it and no password is asked for: wanted users (redis \
-                 alone), tls-client-ca, a loopback address, or server.allow-insecure",
-                self.name
+                "pool {:?}: listen = {:?} is reachable from other machines and requires no password: add users with passwords (Redis \
+                 only) or tls-client-ca, listen on loopback, or set allow-insecure = true under [server]",
+                self.name, self.listen
             )
         });
     }
@@ -154,39 +195,45 @@ impl PoolConfig {
     fn validate_servers(&self, faults: &mut Faults) {
         let name = &self.name;
         faults.wanted(!self.servers.is_empty(), || {
-            format!("pool {name:?}: servers: wanted at least one")
+            format!("pool {name:?}: servers: expected at least one")
         });
         faults.wanted(self.servers.len() <= 4096, || {
-            format!("pool {name:?}: servers: wanted at most 4096")
+            format!("pool {name:?}: servers: expected at most 4096")
         });
         for server in &self.servers {
-            if let Err(fault) = ServerName::parse(server) {
-                faults.push(format!("pool {name:?}: servers: {fault}"));
+            match ServerName::parse(server) {
+                Ok(parsed) if parsed.addr.starts_with('/') && (self.backend != Backend::Servers || self.server_tls) => faults
+                    .push(format!(
+                        "pool {name:?}: servers: {server:?}: a Unix socket requires backend = \"servers\" and server-tls = false"
+                    )),
+                Ok(_) => {}
+                Err(fault) => faults.push(format!("pool {name:?}: servers: {fault}")),
             }
         }
         let is_redis_only = matches!(self.backend, Backend::Cluster | Backend::Sentinel);
         faults.wanted(!is_redis_only || self.protocol == Protocol::Redis, || {
-            format!("pool {name:?}: backend: a cluster and sentinels want protocol = \"redis\"")
+            format!("pool {name:?}: backend = \"cluster\" and \"sentinel\" require protocol = \"redis\"")
         });
         faults.wanted(self.backend != Backend::Sentinel || !self.sentinel_master.is_empty(), || {
-            format!("pool {name:?}: sentinel-master: wanted the name of the master that the sentinels watch")
+            format!("pool {name:?}: sentinel-master: expected the name of the master that the sentinels monitor")
         });
         let has_replicas = matches!(self.backend, Backend::Cluster | Backend::Sentinel);
         faults.wanted(self.reads == ReadPolicy::Primary || has_replicas, || {
-            format!("pool {name:?}: reads: replicas are known of a cluster and of sentinels alone")
+            format!("pool {name:?}: reads from replicas require backend = \"cluster\" or \"sentinel\"")
         });
         let (hedge, most) = (self.hedge_after, self.timeout_request);
-        faults.wanted(hedge.0.is_zero() || (Span::millis(1)..=most).contains(&hedge), || {
-            format!("pool {name:?}: hedge-after = {hedge}: wanted 1ms to timeout-request ({most}), or 0s")
-        });
+        faults.wanted(
+            hedge.0.is_zero() || (hedge >= Span::millis(1) && (hedge <= most || most.0.is_zero())),
+            || format!("pool {name:?}: hedge-after = {hedge}: expected 1ms to timeout-request ({most}), or 0s"),
+        );
         faults.wanted(hedge.0.is_zero() || self.reads != ReadPolicy::Primary, || {
-            format!("pool {name:?}: hedge-after: wanted reads = \"prefer-replica\" or \"nearest\", since a replica may be asked")
+            format!("pool {name:?}: hedge-after requires reads = \"prefer-replica\" or \"nearest\"")
         });
         faults.wanted(!self.eject || self.backend == Backend::Servers, || {
-            format!("pool {name:?}: eject: only backend = \"servers\" has a ring to leave")
+            format!("pool {name:?}: eject requires backend = \"servers\"")
         });
         faults.wanted(self.ferrite_prefix.is_empty() || self.backend == Backend::Ferrite, || {
-            format!("pool {name:?}: ferrite-prefix: wanted backend = \"ferrite\"")
+            format!("pool {name:?}: ferrite-prefix requires backend = \"ferrite\"")
         });
     }
 
@@ -194,18 +241,18 @@ impl PoolConfig {
         let name = &self.name;
         let (certificate, key) = (&self.tls_certificate, &self.tls_key);
         faults.wanted(certificate.as_os_str().is_empty() == key.as_os_str().is_empty(), || {
-            format!("pool {name:?}: wanted both tls-certificate and tls-key, or neither")
+            format!("pool {name:?}: expected both tls-certificate and tls-key, or neither")
         });
         faults.wanted(
             self.tls_client_ca.as_os_str().is_empty() || !certificate.as_os_str().is_empty(),
-            || format!("pool {name:?}: tls-client-ca: wanted tls-certificate"),
+            || format!("pool {name:?}: tls-client-ca requires tls-certificate"),
         );
         let (certificate, key) = (&self.server_tls_certificate, &self.server_tls_key);
         faults.wanted(certificate.as_os_str().is_empty() == key.as_os_str().is_empty(), || {
-            format!("pool {name:?}: wanted both server-tls-certificate and server-tls-key, or neither")
+            format!("pool {name:?}: expected both server-tls-certificate and server-tls-key, or neither")
         });
         faults.wanted(!self.server_tls || !self.server_tls_ca.as_os_str().is_empty(), || {
-            format!("pool {name:?}: server-tls = true: wanted server-tls-ca")
+            format!("pool {name:?}: server-tls = true requires server-tls-ca")
         });
         if let Err(error) = crate::tls::acceptor(self) {
             faults.push(format!("pool {name:?}: {error}"));
@@ -220,17 +267,17 @@ impl UserConfig {
     fn validate(&self, pool: &PoolConfig, faults: &mut Faults) {
         let name = format!("pool {:?}: user {:?}", pool.name, self.name);
         faults.wanted(!self.name.is_empty(), || {
-            format!("{name}: wanted a name; \"default\" is who gives a password alone")
+            format!("{name}: expected a name; clients that send only a password use \"default\"")
         });
         faults.wanted(
             self.password.is_empty() || users::Secret::parse(&self.password).is_some(),
-            || format!("{name}: password: wanted what `ferrite-cache-proxy hash-password` prints"),
+            || format!("{name}: password: expected the output of `ferrite-cache-proxy hash-password`"),
         );
         let table = Table::redis();
         for word in &self.commands {
             // What is learnt later may have any name.
             faults.wanted(pool.learn_commands || users::is_known(&table, word), || {
-                format!("{name}: commands: {word:?}: wanted a command, a group with @, or learn-commands for those of modules")
+                format!("{name}: commands: {word:?}: expected a command or a group such as @read; commands of modules require learn-commands = true")
             });
         }
     }
@@ -243,7 +290,7 @@ mod tests {
     #[test]
     fn every_fault_is_told_at_once() {
         let text = "[server]\nthreads = 1000\n[[pools]]\nname = \"a\"\nlisten = \"0.0.0.0:1\"\nservers = [\"x\"]\nhash-tag = \"{\"\n\
-                    [[pools]]\nname = \"a\"\nlisten = \"127.0.0.1:7\"\nbackend = \"sentinel\"\ntimeout-request = \"1ms\"\n\
+                    [[pools]]\nname = \"a\"\nlisten = \"127.0.0.1:7\"\nbackend = \"sentinel\"\ntimeout-request = \"25h\"\n\
                     [[pools.users]]\nname = \"u\"\npassword = \"secret\"\ncommands = [\"nope\"]\n[log]\nlevel = \"inof\"\n";
         let config: Config = toml::from_str(text).expect("reads");
         let faults = config.validate().join("\n");
@@ -252,15 +299,32 @@ mod tests {
             "no password",
             "HOST:PORT",
             "hash-tag",
-            "each name once",
+            "duplicate pool name",
             "sentinel-master",
-            "wanted at least one",
+            "expected at least one",
             "timeout-request",
             "hash-password",
             "\"nope\"",
             "log.level",
         ] {
             assert!(faults.contains(part), "{part} not in:\n{faults}");
+        }
+    }
+
+    #[test]
+    fn unsupported_combinations_are_rejected() {
+        for (options, expected) in [
+            ("servers = ['/a.sock']\nbackend = 'cluster'", "a Unix socket requires"),
+            ("servers = ['/a.sock']\nserver-tls = true", "a Unix socket requires"),
+            ("tls-certificate = 'a.pem'", "requires a TCP address"),
+            ("database = 16", "expected less than databases"),
+            ("database = 1\nbackend = 'cluster'", "database requires"),
+            ("database = 1\nprotocol = 'memcached'", "database requires"),
+            ("timeout-request = '0s'\nbackend = 'ferrite'", "timeout-request"),
+        ] {
+            let text = format!("[[pools]]\nname = 'a'\nlisten = '/proxy.sock'\n{options}");
+            let faults = toml::from_str::<Config>(&text).expect("parses").validate().join("\n");
+            assert!(faults.contains(expected), "{options}: {faults}");
         }
     }
 
@@ -277,16 +341,16 @@ mod tests {
         assert_eq!(faults("redis"), Vec::<String>::new());
         let faults = faults("memcached").join("\n");
         assert!(
-            faults.contains("no password is asked for") && faults.contains("are not asked who they are"),
+            faults.contains("requires no password") && faults.contains("cannot authenticate"),
             "{faults}"
         );
     }
 
     #[test]
     fn the_reference_page_is_fresh() {
-        let about = "The file of `--config` is TOML. `--check-config` tells every fault, `--print-config` shows the outcome with all defaults, \
-                     secrets hidden. \
-                     What changes on reload does so on SIGHUP and when the file changes; a file with a fault is refused whole and the old one stays.";
+        let about = "The `--config` file is TOML. `--check-config` prints all errors, and `--print-config` prints the effective configuration \
+                     with secrets hidden. The proxy reloads the file when it changes and on SIGHUP. If the new file has an error, the proxy \
+                     rejects all of it and keeps the old configuration.";
         let page = Config::reference_page("Cache proxy", "services/cache-proxy/src/config.rs", about);
         chassis::config::must_be_documented::<Config>("services/cache-proxy-configuration.md", &page);
     }
@@ -304,7 +368,9 @@ mod tests {
         assert_eq!(parse("a:1:5 one"), Ok(("a:1".into(), 5, "one".into())));
         assert_eq!(parse("a:11211:2"), Ok(("a:11211".into(), 2, "a".into())));
         assert_eq!(parse("[::1]:7:2"), Ok(("[::1]:7".into(), 2, "[::1]:7".into())));
-        for bad in ["", "a", "a:0", "a:x", "a:1:0", "a:1:x", ":1"] {
+        assert_eq!(parse("/run/a.sock"), Ok(("/run/a.sock".into(), 1, "/run/a.sock:".into())));
+        assert_eq!(parse("/run/a.sock:3 one"), Ok(("/run/a.sock".into(), 3, "one".into())));
+        for bad in ["/run/a.sock:0", "", "a", "a:0", "a:x", "a:1:0", "a:1:x", ":1"] {
             assert!(parse(bad).is_err(), "{bad}");
         }
     }

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UnixStream};
 
 use super::{Conn, Fault};
 use crate::link::Link;
@@ -53,8 +53,11 @@ async fn open(conn: &Conn, plan: &PoolPlan) -> Result<Stream, Fault> {
     link.into_stream().ok_or(Fault::Unasked)
 }
 
-/// A bare connection to `addr`, with TLS if the pool wants it.
+/// Connects to `addr`, which is `HOST:PORT` or the path of a Unix socket, with TLS if the pool requires it.
 pub async fn dial(addr: &str, plan: &PoolPlan) -> Result<Stream, Fault> {
+    if addr.starts_with('/') {
+        return Ok(Stream::Unix(UnixStream::connect(addr).await?));
+    }
     let tcp = TcpStream::connect(addr).await?;
     chassis::door::set_up(&tcp)?;
     let Some(connector) = &plan.connector else {

@@ -45,13 +45,13 @@ async fn accept(control: Arc<Control>, listener: TcpListener) {
                         .header_read_timeout(Duration::from_secs(10))
                         .serve_connection(TokioIo::new(stream), service);
                     if let Err(error) = served.await {
-                        tracing::debug!(%error, "an admin connection ended");
+                        tracing::debug!(%error, "admin connection closed");
                     }
                     drop(permit);
                 });
             }
             Err(error) => {
-                tracing::warn!(%error, "accept an admin connection");
+                tracing::warn!(%error, "failed to accept an admin connection");
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
@@ -63,7 +63,7 @@ async fn answer(control: Arc<Control>, request: Request<Incoming>) -> Result<Res
         "/metrics" => (StatusCode::OK, control.metrics()),
         "/healthz" => (StatusCode::OK, "ok\n".into()),
         "/pools" => (StatusCode::OK, control.pools_text()),
-        _ => (StatusCode::NOT_FOUND, "wanted /metrics, /healthz or /pools\n".into()),
+        _ => (StatusCode::NOT_FOUND, "not found: use /metrics, /healthz or /pools\n".into()),
     };
     let mut response = Response::new(Full::new(Bytes::from(text)));
     *response.status_mut() = status;
@@ -85,7 +85,7 @@ impl Control {
         let mut text = String::new();
         for pool in state.pools.values() {
             let plan = &pool.plan;
-            text += &format!("pool {} listens on {}\n", plan.config.name, plan.addr);
+            text += &format!("pool {} listens on {}\n", plan.config.name, pool.listener.address);
             for node in &plan.topology.nodes {
                 let role = if node.replica_of.is_some() { "replica" } else { "primary" };
                 let standing = if node.is_healthy { "healthy" } else { "failing" };

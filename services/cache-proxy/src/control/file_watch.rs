@@ -80,7 +80,7 @@ impl Watch {
 }
 
 fn tell(path: &Path, error: &io::Error) {
-    tracing::warn!(path = %path.display(), %error, "no events of folders: the file is looked at every second");
+    tracing::warn!(path = %path.display(), %error, "cannot watch the configuration directory; polling the file every second");
 }
 
 impl Events {
@@ -96,7 +96,7 @@ impl Events {
                     Ok(_) => told.notify_one(),
                     Err(rustix::io::Errno::INTR) => {}
                     Err(error) => {
-                        tracing::warn!(%error, "read events of folders");
+                        tracing::warn!(%error, "failed to read inotify events");
                         return;
                     }
                 }

@@ -27,7 +27,7 @@ pub async fn cluster(control: Arc<Control>, plan: Arc<PoolPlan>) {
             Err(error) => tracing::warn!(
                 pool = plan.config.name,
                 error = format!("{error:#}"),
-                "ask the cluster for its slots"
+                "failed to read the cluster's slots"
             ),
         }
         rest(&plan).await;
@@ -72,7 +72,8 @@ async fn measure(topology: &mut Topology, plan: &PoolPlan) {
     }
     let probes = topology.nodes.iter().map(|node| probe(&node.addr, plan));
     let probes = futures::future::join_all(probes).await;
-    for (node, took) in topology.nodes.iter_mut().zip(probes) {
+    for (node, outcome) in topology.nodes.iter_mut().zip(probes) {
+        let took = outcome.took();
         node.is_healthy = took.is_some();
         node.probe_micros = took.map_or(u64::MAX, |took| took.as_micros() as u64);
     }
@@ -92,7 +93,7 @@ async fn ask_cluster(control: &Control, plan: &PoolPlan) -> anyhow::Result<Topol
     let mut last = anyhow::anyhow!("no server is known");
     for addr in addrs {
         let asked = tokio::time::timeout(plan.config.timeout_connect.0, ask_slots(&addr, plan)).await;
-        match asked.context("no answer in time").and_then(|asked| asked) {
+        match asked.context("timed out").and_then(|asked| asked) {
             Ok(topology) => return Ok(topology),
             Err(error) => last = error.context(addr),
         }
@@ -103,8 +104,8 @@ async fn ask_cluster(control: &Control, plan: &PoolPlan) -> anyhow::Result<Topol
 async fn ask_slots(addr: &str, plan: &PoolPlan) -> anyhow::Result<Topology> {
     let answer = connect(addr, plan).await?.value(&[b"CLUSTER", b"SLOTS"]).await?;
     let from = addr.rsplit_once(':').map_or(addr, |(host, _port)| host);
-    let topology = read_slots(&answer, from).context("its answer to CLUSTER SLOTS cannot be read")?;
-    anyhow::ensure!(!topology.nodes.is_empty(), "it knows no slots");
+    let topology = read_slots(&answer, from).context("malformed reply to CLUSTER SLOTS")?;
+    anyhow::ensure!(!topology.nodes.is_empty(), "no slots are assigned");
     Ok(topology)
 }
 
@@ -175,7 +176,7 @@ pub async fn sentinel(control: Arc<Control>, plan: Arc<PoolPlan>) {
             Err(error) => tracing::warn!(
                 pool = plan.config.name,
                 error = format!("{error:#}"),
-                "ask the sentinels for the master"
+                "failed to get the master from the sentinels"
             ),
         }
         rest(&plan).await;
@@ -196,7 +197,7 @@ async fn ask_sentinels(plan: &PoolPlan) -> anyhow::Result<Topology> {
     let mut last = anyhow::anyhow!("no sentinel is known");
     for name in plan.config.server_names() {
         let asked = tokio::time::timeout(plan.config.timeout_connect.0, ask_sentinel(&name.addr, plan)).await;
-        match asked.context("no answer in time").and_then(|asked| asked) {
+        match asked.context("timed out").and_then(|asked| asked) {
             Ok(topology) => return Ok(topology),
             Err(error) => last = error.context(name.addr),
         }
@@ -210,7 +211,7 @@ async fn ask_sentinel(addr: &str, plan: &PoolPlan) -> anyhow::Result<Topology> {
     let mut link = connect_as(&config.sentinel_user, &config.sentinel_password, addr, plan).await?;
     let master = link.value(&[b"SENTINEL", b"get-master-addr-by-name", name]).await?;
     let place = |host: Option<&Value>, port: Option<&Value>| Some(format!("{}:{}", host?.text()?, port?.text()?));
-    let primary = place(master.list().first(), master.list().get(1)).context("it does not know the master")?;
+    let primary = place(master.list().first(), master.list().get(1)).context("the sentinel does not monitor sentinel-master")?;
     // A sentinel may be late: the master must say itself that it is one.
     let role = connect(&primary, plan).await?.value(&[b"ROLE"]).await?;
     anyhow::ensure!(
@@ -253,7 +254,7 @@ pub async fn commands(control: Arc<Control>, plan: Arc<PoolPlan>) {
                     control.amend(&plan, |plan| {
                         let mut table = (*plan.table).clone();
                         let learnt = table.extend(&answer);
-                        tracing::info!(pool = plan.config.name, learnt, "commands were learnt");
+                        tracing::info!(pool = plan.config.name, learnt, "learned commands from a server");
                         (learnt > 0).then(|| with(plan, None, Some(Arc::new(table))))
                     });
                     return;
@@ -261,7 +262,7 @@ pub async fn commands(control: Arc<Control>, plan: Arc<PoolPlan>) {
                 Err(error) => tracing::warn!(
                     pool = plan.config.name,
                     error = format!("{error:#}"),
-                    "ask a server for its commands"
+                    "failed to read a server's command table"
                 ),
             }
         }
@@ -273,7 +274,7 @@ async fn ask_commands(addr: &str, plan: &PoolPlan) -> anyhow::Result<Value> {
     let asked = async { Ok(connect(addr, plan).await?.value(&[b"COMMAND"]).await?) };
     tokio::time::timeout(Duration::from_secs(5), asked)
         .await
-        .context("no answer in time")?
+        .context("timed out")?
 }
 
 #[cfg(test)]

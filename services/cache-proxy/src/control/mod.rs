@@ -4,25 +4,24 @@
 mod admin;
 mod file_watch;
 mod follow;
+mod info;
 mod probe;
 mod reload;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
-use tokio::net::TcpSocket;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
 use crate::command::Table;
-use crate::config::{Backend, Config, PoolConfig};
-
+use crate::config::{Backend, Config, PoolConfig, Protocol};
 use crate::insight::Insight;
+use crate::listener::{Address, Listen, Listener};
 use crate::topology::{Plan, PoolPlan, Topology};
 use crate::users::User;
 
@@ -42,8 +41,7 @@ struct State {
 /// What the control plane holds of a pool.
 struct PoolState {
     plan: Arc<PoolPlan>,
-    /// Keeps the address while threads come and go.
-    _reserved: Vec<TcpSocket>,
+    listener: Arc<Listener>,
     /// Probes servers and follows the topology.
     tasks: Vec<JoinHandle<()>>,
 }
@@ -76,40 +74,26 @@ impl Control {
     }
 
     /// Where each pool listens.
-    pub fn listeners(&self) -> Vec<(String, SocketAddr)> {
+    pub fn listeners(&self) -> Vec<(String, Address)> {
         let state = self.state.lock();
         let listeners = state.config.pools.iter().filter_map(|pool| state.pools.get(&pool.name));
         listeners
-            .map(|pool| (pool.plan.config.name.clone(), pool.plan.addr))
+            .map(|pool| (pool.plan.config.name.clone(), pool.listener.address.clone()))
             .collect()
     }
 
     /// Goes over to a configuration that was validated, whole or not at all.
     fn take_over(self: &Arc<Control>, config: Config) -> anyhow::Result<()> {
         let mut state = self.state.lock();
-        let mut fresh = BTreeMap::new();
-        for pool in &config.pools {
-            let old = state.pools.get(&pool.name);
-            fresh.insert(pool.name.clone(), make_plan(pool, old)?);
-        }
+        let plans = config.pools.iter().map(|pool| make_plan(pool, state.pools.get(&pool.name)));
+        let plans = plans.collect::<anyhow::Result<Vec<_>>>()?;
+        let listeners = make_listeners(&config.pools, &state.pools)?;
         state.config = config;
-        let mut old = std::mem::take(&mut state.pools);
-        for (name, (plan, reserved)) in fresh {
-            let reserved = match (reserved, old.get_mut(&name)) {
-                (Some(socket), _) => vec![socket],
-                (None, Some(old)) => std::mem::take(&mut old._reserved),
-                (None, None) => Vec::new(),
-            };
+        let pools = plans.into_iter().zip(listeners).map(|(plan, listener)| {
             let tasks = self.look_after(&plan);
-            state.pools.insert(
-                name,
-                PoolState {
-                    plan,
-                    _reserved: reserved,
-                    tasks,
-                },
-            );
-        }
+            (plan.config.name.clone(), PoolState { plan, listener, tasks })
+        });
+        state.pools = pools.collect();
         self.publish(&state);
         Ok(())
     }
@@ -122,6 +106,12 @@ impl Control {
             Backend::Cluster => tasks.push(tokio::spawn(follow::cluster(control, Arc::clone(plan)))),
             Backend::Sentinel => tasks.push(tokio::spawn(follow::sentinel(control, Arc::clone(plan)))),
             Backend::Ferrite => {}
+        }
+        if matches!(config.backend, Backend::Cluster | Backend::Sentinel) {
+            tasks.push(tokio::spawn(probe::watch_failing(Arc::clone(self), Arc::clone(plan))));
+        }
+        if config.protocol == Protocol::Redis && config.backend != Backend::Ferrite {
+            tasks.push(tokio::spawn(info::follow(Arc::clone(self), Arc::clone(plan))));
         }
         if config.learn_commands && config.backend != Backend::Ferrite {
             tasks.push(tokio::spawn(follow::commands(Arc::clone(self), Arc::clone(plan))));
@@ -162,7 +152,9 @@ impl Control {
         let server = &state.config.server;
         let pools = state.config.pools.iter().filter_map(|pool| state.pools.get(&pool.name));
         self.plans.send_replace(Arc::new(Plan {
-            pools: pools.map(|pool| Arc::clone(&pool.plan)).collect(),
+            pools: pools
+                .map(|pool| (Arc::clone(&pool.plan), Arc::clone(&pool.listener)))
+                .collect(),
             slow: server.slow.0,
             big: server.big.0,
             drain: server.drain.0,
@@ -201,27 +193,47 @@ fn with(plan: &PoolPlan, topology: Option<Topology>, table: Option<Arc<Table>>) 
         table: table.unwrap_or_else(|| Arc::clone(&plan.table)),
         acceptor: plan.acceptor.clone(),
         connector: plan.connector.clone(),
-        addr: plan.addr,
+        backend_info: Arc::clone(&plan.backend_info),
         stale: Arc::clone(&plan.stale),
         health: Arc::clone(&plan.health),
         ferrite: Arc::clone(&plan.ferrite),
     }
 }
 
-/// The plan of a pool, and the socket that holds its address if that is new.
-fn make_plan(pool: &PoolConfig, old: Option<&PoolState>) -> anyhow::Result<(Arc<PoolPlan>, Option<TcpSocket>)> {
-    let wanted: SocketAddr = pool.listen.parse().with_context(|| format!("pool {}: listen", pool.name))?;
-    let kept = old.filter(|old| old.plan.config.listen == pool.listen);
-    let (addr, reserved) = match kept {
-        Some(old) => (old.plan.addr, None),
-        None => {
-            let socket = crate::net::bind(wanted).with_context(|| format!("pool {}: listen on {wanted}", pool.name))?;
-            let bound = socket
-                .local_addr()
-                .with_context(|| format!("pool {}: listen on {wanted}", pool.name))?;
-            (bound, Some(socket))
+/// Returns a listener for each pool, in order. An address that stays in use keeps its socket, even if another pool takes it over.
+fn make_listeners(pools: &[PoolConfig], old: &BTreeMap<String, PoolState>) -> anyhow::Result<Vec<Arc<Listener>>> {
+    let context = |pool: &PoolConfig| format!("pool {:?}: cannot listen on {}", pool.name, pool.listen);
+    let mut unused: Vec<&PoolState> = old.values().collect();
+    let mut matched = Vec::new();
+    for pool in pools {
+        let listen = Listen::resolve(&pool.listen).map_err(anyhow::Error::msg);
+        let listen = listen.with_context(|| context(pool))?;
+        let is_same = |old: &&PoolState| {
+            let config = &old.plan.config;
+            old.listener.address == listen.address || (config.name == pool.name && config.listen == pool.listen)
+        };
+        let kept = unused.iter().position(is_same).map(|at| unused.swap_remove(at));
+        matched.push((pool, listen, kept));
+    }
+    let replaced: Vec<&Listener> = unused.iter().map(|old| &*old.listener).collect();
+    let mut listeners = Vec::new();
+    for (pool, listen, kept) in &matched {
+        listeners.push(match kept {
+            Some(old) => Arc::clone(&old.listener),
+            None => Arc::new(Listener::bind(listen, &replaced).with_context(|| context(pool))?),
+        });
+    }
+    // Last, so that a rejected configuration changes no permissions.
+    for (pool, listen, kept) in &matched {
+        if let Some(old) = kept.filter(|old| old.plan.config.listen != pool.listen) {
+            old.listener.set_mode(listen.mode).with_context(|| context(pool))?;
         }
-    };
+    }
+    Ok(listeners)
+}
+
+/// The plan of a pool.
+fn make_plan(pool: &PoolConfig, old: Option<&PoolState>) -> anyhow::Result<Arc<PoolPlan>> {
     let table = match old {
         Some(old) if pool.learn_commands => Arc::clone(&old.plan.table),
         _ => Arc::new(Table::redis()),
@@ -246,12 +258,14 @@ fn make_plan(pool: &PoolConfig, old: Option<&PoolState>) -> anyhow::Result<(Arc<
         topology: Arc::new(topology),
         users: users(pool, &table),
         table,
-        addr,
+        backend_info: old
+            .filter(|old| old.plan.config.backend == pool.backend)
+            .map_or_else(Arc::default, |old| Arc::clone(&old.plan.backend_info)),
         stale: Arc::new(Notify::new()),
         health: old.map_or_else(Arc::default, |old| Arc::clone(&old.plan.health)),
         ferrite: old.map_or_else(Arc::default, |old| Arc::clone(&old.plan.ferrite)),
     };
-    Ok((Arc::new(plan), reserved))
+    Ok(Arc::new(plan))
 }
 
 /// Whether both configurations ask their `servers` for the same: the slots of a cluster, or the master of one name.

@@ -9,8 +9,35 @@ use base::MonoTime;
 
 use super::Control;
 use crate::config::Protocol;
+use crate::conn::Fault;
 use crate::link::Link;
-use crate::topology::{PoolPlan, Topology};
+use crate::topology::{NodeInfo, PoolPlan, Topology};
+
+/// The outcome of a probe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Probe {
+    /// The server answered after this time.
+    Passed(Duration),
+    /// The server is running but returned an error, for example because it has too many clients.
+    Rejected,
+    /// The connection failed or timed out.
+    Unreachable,
+}
+
+impl Probe {
+    /// The duration of a probe that passed.
+    pub fn took(self) -> Option<Duration> {
+        match self {
+            Probe::Passed(took) => Some(took),
+            Probe::Rejected | Probe::Unreachable => None,
+        }
+    }
+
+    /// Returns true if this is a reason to fail requests at once. A pool without a request timeout waits instead.
+    fn is_down(self, plan: &PoolPlan) -> bool {
+        self == Probe::Unreachable && !plan.config.timeout_request.0.is_zero()
+    }
+}
 
 /// What is known of a server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -61,18 +88,21 @@ pub async fn watch_ring(control: Arc<Control>, plan: Arc<PoolPlan>) {
         let probes = names.iter().map(|name| probe(&name.addr, &plan));
         let probes = futures::future::join_all(probes).await;
         let mut is_changed = false;
-        for (name, took) in names.iter().zip(probes) {
+        for (name, outcome) in names.iter().zip(probes) {
             let standing = standings.entry(name.addr.clone()).or_default();
             let board = plan.health.of(&name.addr);
             let met = board.failures();
-            if standing.judge(took, met, config.eject_failures, config.probe_successes) {
+            if standing.judge(outcome.took(), met, config.eject_failures, config.probe_successes) {
                 is_changed = true;
                 let (pool, server, is_out) = (&config.name, &name.addr, standing.is_out);
-                tracing::info!(pool, server, is_out, "a server changed its standing");
-                if !is_out {
+                if is_out {
+                    tracing::warn!(pool, server, is_out, "server is unhealthy");
+                } else {
+                    tracing::info!(pool, server, is_out, "server is healthy again");
                     board.succeeded();
                 }
             }
+            board.probed(standing.is_out && outcome.is_down(&plan));
         }
         if is_changed {
             let is_out = |addr: &str| standings.get(addr).is_some_and(|standing| standing.is_out);
@@ -82,11 +112,32 @@ pub async fn watch_ring(control: Arc<Control>, plan: Arc<PoolPlan>) {
     }
 }
 
-/// How long a server takes to answer; `None` if it does not, or not in time.
-pub async fn probe(addr: &str, plan: &PoolPlan) -> Option<Duration> {
+/// Probes those servers of a cluster or of sentinels whose requests keep failing, so that further requests can fail at once.
+pub async fn watch_failing(control: Arc<Control>, plan: Arc<PoolPlan>) {
+    loop {
+        let topology = control.topology(&plan);
+        plan.health
+            .forget_unprobed(|addr| topology.nodes.iter().any(|node| node.addr == addr));
+        let probes = topology.nodes.iter().map(|node| probe_if_failing(node, &plan));
+        futures::future::join_all(probes).await;
+        tokio::time::sleep(plan.config.probe_interval.0).await;
+    }
+}
+
+async fn probe_if_failing(node: &NodeInfo, plan: &PoolPlan) {
+    let health = plan.health.of(&node.addr);
+    let is_failing = health.is_down() || !node.is_healthy || health.failures() >= plan.config.eject_failures;
+    health.probed(is_failing && probe(&node.addr, plan).await.is_down(plan));
+}
+
+/// Connects to a server and sends it a trivial request, within `timeout-connect`.
+pub async fn probe(addr: &str, plan: &PoolPlan) -> Probe {
     let began = MonoTime::now();
-    let asked = tokio::time::timeout(plan.config.timeout_connect.0, ask(addr, plan));
-    matches!(asked.await, Ok(Ok(()))).then(|| MonoTime::now().since(began))
+    match tokio::time::timeout(plan.config.timeout_connect.0, ask(addr, plan)).await {
+        Ok(Ok(())) => Probe::Passed(MonoTime::now().since(began)),
+        Ok(Err(error)) if !error.is::<Fault>() => Probe::Rejected,
+        _ => Probe::Unreachable,
+    }
 }
 
 async fn ask(addr: &str, plan: &PoolPlan) -> anyhow::Result<()> {

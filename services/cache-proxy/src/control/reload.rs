@@ -42,7 +42,7 @@ fn reload_and_tell(control: &Arc<Control>, path: &Path) {
         Ok(()) => tracing::info!(path = %path.display(), "configuration reloaded"),
         Err(faults) => {
             for fault in faults {
-                tracing::error!(path = %path.display(), fault, "configuration refused, the old one stays");
+                tracing::error!(path = %path.display(), fault, "configuration rejected; keeping the old one");
             }
         }
     }
@@ -73,7 +73,7 @@ impl Control {
         let mut faults = Vec::new();
         let mut keeps = |name: &str, is_same: bool| {
             if !is_same {
-                faults.push(format!("{name}: fixed at start; restart for it"));
+                faults.push(format!("{name}: fixed at start; restart the proxy to change it"));
             }
         };
         keeps("server.threads", old.server.threads == new.server.threads);

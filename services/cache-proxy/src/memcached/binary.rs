@@ -141,7 +141,7 @@ impl Session {
         pending.expected = expected;
         let index = self.pool.find(&self.view, key);
         let Some(node) = self.view.nodes.get(usize::from(index)) else {
-            return pending.fail("ERR no server is known for this key now");
+            return pending.fail("ERR no server is available for this key");
         };
         match node.shared(&self.pool, BINARY, self.mailbox.id) {
             Some(conn) => conn.send_with(
@@ -191,7 +191,7 @@ impl Session {
                 opcode,
                 STATUS_UNKNOWN,
                 opaque,
-                b"flush wants admin = true in the pool's configuration",
+                b"flush requires admin = true in the pool's configuration",
             ));
         }
         let mut request = request.to_vec();

@@ -87,11 +87,23 @@ pub fn lone_get(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     (len > 0 && end.starts_with(b"\r\n")).then_some((key, line))
 }
 
+/// The longest line of a multi-get.
+const GET_LINE_MAX: usize = 16 * 1024 * 1024;
+
+/// The longest that the line at the front of `bytes` may be. As in memcached, only the keys of `get` and `gets` make a long one.
+pub fn line_max(bytes: &[u8], bytes_max: usize) -> usize {
+    match bytes.starts_with(b"get ") || bytes.starts_with(b"gets ") {
+        true => bytes_max.clamp(LINE_MAX, GET_LINE_MAX),
+        false => LINE_MAX,
+    }
+}
+
 /// Reads a text or meta command of at most `bytes_max`.
 pub fn text(bytes: &[u8], bytes_max: usize) -> Text<'_> {
-    let window = bytes.get(..bytes.len().min(LINE_MAX)).unwrap_or_default();
+    let line_max = line_max(bytes, bytes_max);
+    let window = bytes.get(..line_max).unwrap_or(bytes);
     let Some(end) = memchr::memchr(b'\n', window) else {
-        return match bytes.len() >= LINE_MAX {
+        return match bytes.len() >= line_max {
             true => Text::Lost("CLIENT_ERROR line too long"),
             false => Text::More(bytes.len() + 1),
         };

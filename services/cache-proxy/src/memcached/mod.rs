@@ -10,15 +10,17 @@ mod text;
 use std::rc::Rc;
 
 use crate::mailbox::Mailbox;
+use crate::meter::Tally;
 use crate::net::Step;
 use crate::pool::{Pool, View};
 use crate::session::End;
+use scan::{Expected, Form, HEAD, Quiet};
 
 /// What a flush that is to wait is told before a Ferrite cluster.
 const NO_DELAY: &str = "a delayed flush is not supported on a Ferrite pool";
 
 /// Why a server is sent no `ms`.
-pub const NO_MS: &str = "it is too old for ms, which wants memcached 1.6.10";
+pub const NO_MS: &str = "it is too old for ms, which requires memcached 1.6.10";
 
 /// Longest key.
 const KEY_MAX: usize = 250;
@@ -35,6 +37,8 @@ pub struct Session {
     pool: Rc<Pool>,
     pub(crate) view: Rc<View>,
     pub(crate) mailbox: Rc<Mailbox>,
+    /// Bytes of an incomplete line that are known to contain no line end.
+    searched: usize,
     pub(crate) ferrite: crate::ferrite::Lane,
 }
 
@@ -45,6 +49,7 @@ impl Session {
             pool: Rc::clone(pool),
             view: pool.view(),
             mailbox: Rc::clone(mailbox),
+            searched: 0,
             ferrite: crate::ferrite::Lane::default(),
         }
     }
@@ -55,6 +60,23 @@ impl Session {
         if !Rc::ptr_eq(&view, &self.view) {
             self.view = view;
         }
+    }
+
+    /// Answers the request at the front of `bytes` with an error in that request's protocol.
+    pub fn reject(&self, bytes: &[u8], text: &str) {
+        let form = match bytes.first_chunk::<HEAD>() {
+            Some(&[binary::REQUEST, opcode, .., a, b, c, d, _, _, _, _, _, _, _, _]) => Form::Binary {
+                opcode,
+                opaque: u32::from_be_bytes([a, b, c, d]),
+            },
+            _ => Form::Line,
+        };
+        let error = Expected {
+            form,
+            quiet: Quiet::Nothing,
+        }
+        .error(text);
+        self.mailbox.say(Tally::new(u16::MAX), |out| out.extend_from_slice(&error));
     }
 
     /// What stands at the front of `bytes`.

@@ -103,6 +103,11 @@ impl Expected {
         out
     }
 
+    /// Returns true for a quiet get, binary or meta, which answers a miss with nothing. Clients build multi-gets from these.
+    pub fn is_quiet_get(&self) -> bool {
+        matches!(self.quiet, Quiet::Failure | Quiet::Lines([[b'E', b'N'], _]))
+    }
+
     /// Hands a server's reply over.
     #[inline]
     pub fn deliver(&self, to: &Mailbox, request: u64, part: u16, reply: &[u8]) {

@@ -9,7 +9,6 @@ use crate::meter::Tally;
 use crate::net::Step;
 use crate::pool::TEXT;
 use crate::session::{End, is_http};
-use crate::topology::NOBODY;
 
 /// The reply to `get` and its like.
 const ITEMS: Expected = Expected {
@@ -26,10 +25,18 @@ impl Session {
         if self.view.store.is_none()
             && let Some((key, line)) = frame::lone_get(bytes)
         {
+            self.searched = 0;
             self.get_one(key, line);
             return Ok(Step::Took(line.len()));
         }
-        match frame::text(bytes, self.view.config.request_max.as_usize()) {
+        let bytes_max = self.view.config.request_max.as_usize();
+        // A long line arrives in many reads. Searching it from the start each time would take quadratic time.
+        let unsearched = bytes.get(std::mem::take(&mut self.searched)..).unwrap_or_default();
+        if bytes.len() < frame::line_max(bytes, bytes_max) && memchr::memchr(b'\n', unsearched).is_none() {
+            self.searched = bytes.len();
+            return Ok(Step::More(bytes.len() + 1));
+        }
+        match frame::text(bytes, bytes_max) {
             Text::More(wanted) => Ok(Step::More(wanted)),
             Text::Command(command) => self.command(&command).map(|()| Step::Took(command.len)),
             Text::Wrong(_, len) if first_word(bytes.get(..len).unwrap_or_default()).is_some_and(is_http) => Err(End::Quit),
@@ -126,7 +133,7 @@ impl Session {
         }
     }
 
-    /// Keys are split by server; what is found is joined.
+    /// Keys are split by server, and the items are joined. The keys of a server that fails are misses.
     fn get(&mut self, words: &[&[u8]], first: usize) {
         let keys = words.get(first..).unwrap_or_default();
         if keys.is_empty() {
@@ -148,9 +155,6 @@ impl Session {
         let mut parts: Vec<(u16, Vec<&[u8]>)> = Vec::new();
         for key in keys {
             let index = self.pool.find(&self.view, key);
-            if index == NOBODY {
-                return self.line("SERVER_ERROR no server is known for a key now");
-            }
             match parts.iter_mut().find(|(known, _)| *known == index) {
                 Some((_, list)) => list.push(key),
                 None => parts.push((index, vec![key])),
@@ -208,7 +212,7 @@ impl Session {
             return;
         }
         if !self.view.config.admin {
-            return self.line("CLIENT_ERROR flush_all concerns all servers: it wants admin = true in the pool's configuration");
+            return self.line("CLIENT_ERROR flush_all runs on all servers: set admin = true in the pool's configuration");
         }
         let words = if is_silent {
             words.get(..words.len() - 1).unwrap_or_default()

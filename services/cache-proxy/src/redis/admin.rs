@@ -32,7 +32,7 @@ impl Session {
     pub(crate) fn wants_admin(&self, command: &Command) -> Flow {
         let name = &command.name;
         self.error(&format!(
-            "ERR command '{name}' concerns all servers: it wants admin = true in the pool's configuration"
+            "ERR command '{name}' runs on all servers: set admin = true in the pool's configuration"
         ))
     }
 

@@ -2,9 +2,10 @@
 
 use std::fmt::Write as _;
 use std::rc::Rc;
+use std::sync::Arc;
 
-use super::local::REDIS_VERSION;
 use super::{Flow, Request, Session};
+use crate::backend_info::Report;
 use crate::hash::{SLOTS, slot};
 use crate::insight::Card;
 use crate::meter::Tally;
@@ -26,7 +27,44 @@ pub(super) fn client_line(card: &Card) -> String {
 }
 
 impl Session {
-    pub(super) fn info(&self, view: &View, request: Request<'_>, tally: Tally) -> Flow {
+    /// Returns `None` if the servers have not been asked yet. The request must then wait; the next plan wakes the session.
+    pub(super) fn backend_report(&mut self, view: &View) -> Option<Arc<Report>> {
+        let report = match view.store {
+            Some(_) => Some(Arc::new(Report::ferrite())),
+            None => view.plan.backend_info.get(),
+        };
+        self.awaits_backend = report.is_none();
+        report
+    }
+
+    /// The `Server` section of `INFO`.
+    fn server_section(&self, view: &View, backend: &Report) -> String {
+        let process = &self.pool.meter.insight.process;
+        let uptime = crate::clock::now().since(process.started).as_secs();
+        let mode = if view.topology.is_cluster() { "cluster" } else { "standalone" };
+        let port = self.card.local.rsplit_once(':').map_or("0", |(_host, port)| port);
+        let fields: [(&str, &dyn std::fmt::Display); 12] = [
+            ("redis_version", &backend.version()),
+            ("redis_mode", &mode),
+            ("os", &format!("Linux {}", std::env::consts::ARCH)),
+            ("arch_bits", &usize::BITS),
+            ("process_id", &std::process::id()),
+            ("run_id", &process.run_id),
+            ("tcp_port", &port),
+            ("uptime_in_seconds", &uptime),
+            ("uptime_in_days", &(uptime / 86_400)),
+            ("proxy", &"ferrite-cache-proxy"),
+            ("proxy_version", &env!("CARGO_PKG_VERSION")),
+            ("pool", &view.config.name),
+        ];
+        let lines: String = fields.iter().map(|(name, value)| format!("{name}:{value}\r\n")).collect();
+        format!("# Server\r\n{lines}\r\n")
+    }
+
+    pub(super) fn info(&mut self, view: &View, request: Request<'_>, tally: Tally) -> Flow {
+        let Some(backend) = self.backend_report(view) else {
+            return Flow::Wait;
+        };
         let wanted: Vec<String> = (1..request.args.len())
             .map(|at| String::from_utf8_lossy(request.arg(at)).to_lowercase())
             .collect();
@@ -39,14 +77,7 @@ impl Session {
         let insight = &self.pool.meter.insight;
         let mut text = String::new();
         if is_wanted("server") {
-            let mode = if view.topology.is_cluster() { "cluster" } else { "standalone" };
-            let _ = write!(
-                text,
-                "# Server\r\nredis_version:{REDIS_VERSION}\r\nredis_mode:{mode}\r\nproxy:ferrite-cache-proxy\r\nproxy_version:{}\r\npool:{}\r\nprocess_id:{}\r\n\r\n",
-                env!("CARGO_PKG_VERSION"),
-                view.config.name,
-                std::process::id()
-            );
+            text += &self.server_section(view, &backend);
         }
         let sheets: Vec<_> = insight
             .pools()
@@ -63,19 +94,29 @@ impl Session {
                 sum(|sheet| sheet.private.get())
             );
         }
+        if is_wanted("memory") {
+            text += "# Memory\r\n";
+            backend.write_memory(&mut text);
+            text += "\r\n";
+        }
+        if is_wanted("persistence") {
+            text += "# Persistence\r\nloading:0\r\n\r\n";
+        }
         if is_wanted("stats") {
             let requests = sum(|sheet| sheet.commands.iter().map(|command| command.requests.get()).sum());
             let errors = sum(|sheet| sheet.commands.iter().map(|command| command.errors.get()).sum());
             let _ = write!(
                 text,
                 "# Stats\r\ntotal_connections_received:{}\r\ntotal_commands_processed:{requests}\r\ntotal_error_replies:{errors}\r\n\
-                 total_net_input_bytes:{}\r\ntotal_net_output_bytes:{}\r\nredirections:{}\r\nrate_limited:{}\r\n\r\n",
+                 total_net_input_bytes:{}\r\ntotal_net_output_bytes:{}\r\nredirections:{}\r\nrate_limited:{}\r\n",
                 sum(|sheet| sheet.clients_total.get()),
                 sum(|sheet| sheet.bytes_in.get()),
                 sum(|sheet| sheet.bytes_out.get()),
                 sum(|sheet| sheet.redirects.get()),
                 sum(|sheet| sheet.rate_limited.get())
             );
+            backend.write_stats(&mut text);
+            text += "\r\n";
         }
         if is_wanted("replication") {
             text += "# Replication\r\nrole:master\r\nconnected_slaves:0\r\n\r\n";
@@ -86,6 +127,11 @@ impl Session {
                 "# Cluster\r\ncluster_enabled:{}\r\n\r\n",
                 u8::from(view.topology.is_cluster())
             );
+        }
+        if is_wanted("keyspace") {
+            text += "# Keyspace\r\n";
+            backend.write_keyspace(&mut text);
+            text += "\r\n";
         }
         if is_wanted("servers") {
             text += "# Servers\r\n";
@@ -146,7 +192,7 @@ impl Session {
                     }
                 })
             }
-            _ => self.error("ERR unknown subcommand of SLOWLOG: wanted GET, LEN or RESET"),
+            _ => self.error("ERR unknown SLOWLOG subcommand: expected GET, LEN or RESET"),
         }
     }
 
@@ -164,7 +210,7 @@ impl Session {
             _ => Some(10),
         };
         let Some(limit) = limit else {
-            return self.error("ERR wanted HOTKEYS [BIG] [COUNT]");
+            return self.error("ERR syntax error: expected HOTKEYS [BIG] [COUNT]");
         };
         let (hot, big) = self.pool.meter.insight.hot(&self.view.config.name);
         let mut ranked = if is_big { big } else { hot };
@@ -218,7 +264,7 @@ impl Session {
                 self.say(tally, |out| write::bulk(out, text.as_bytes()))
             }
             "cluster|myid" => self.say(tally, |out| write::bulk(out, NODE_ID.as_bytes())),
-            _ => self.error(&format!("ERR '{}' is not served by the proxy", name.replace('|', " "))),
+            _ => self.error(&format!("ERR '{}' is not supported by the proxy", name.replace('|', " "))),
         }
     }
 

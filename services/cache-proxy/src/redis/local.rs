@@ -17,9 +17,6 @@ use crate::resp::number;
 use crate::resp::write::{self, Version};
 use crate::topology::NodeInfo;
 
-/// The version of Redis whose commands are known.
-pub(super) const REDIS_VERSION: &str = "7.2.0";
-
 /// Longest name of a client or library.
 const NAME_MAX: usize = 128;
 
@@ -29,6 +26,9 @@ const FILTERS_MAX: usize = 5;
 impl Session {
     pub(super) fn local(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command, tally: Tally) -> Flow {
         let name = command.name.as_str();
+        if self.txn.is_open() && matches!(name, "ping" | "echo" | "time") {
+            return self.queue_anywhere(view, request, tally);
+        }
         if self.txn.is_open() && !matches!(name, "quit" | "reset") {
             self.spoil_txn();
             return self.error(&format!(
@@ -55,7 +55,7 @@ impl Session {
             "info" => self.info(view, request, tally),
             "slowlog" => self.slowlog(view, request, name, tally),
             "hotkeys" => self.hotkeys(request, tally),
-            _ => self.error(&format!("ERR command '{name}' is not served by the proxy")),
+            _ => self.error(&format!("ERR command '{name}' is not supported by the proxy")),
         }
     }
 
@@ -87,7 +87,7 @@ impl Session {
         }
         self.leave_private();
         self.version = Version::Resp2;
-        self.db = 0;
+        self.db = self.view.config.database;
         self.user = self.default_user();
         self.card.told.lock().name.clear();
         self.tell_card();
@@ -156,22 +156,25 @@ impl Session {
                 return Poll::Ready(Ok(()));
             }
         }
-        tracing::info!(client = self.card.id, addr = %self.card.addr, "wrong user or password");
+        tracing::info!(client = self.card.id, addr = %self.card.addr, "authentication failed");
         Poll::Ready(Err("WRONGPASS invalid username-password pair or user is disabled."))
     }
 
-    /// Whether the next request waits for a look at a password, or for confirmations of subscriptions.
+    /// Whether the next request waits for a look at a password, for the servers' version, or for confirmations of subscriptions.
     pub(crate) fn is_held(&self) -> bool {
-        self.login.is_some() || self.is_unconfirmed()
+        self.login.is_some() || self.awaits_backend || self.is_unconfirmed()
     }
 
     fn hello(&mut self, view: &View, request: Request<'_>, tally: Tally) -> Flow {
+        let Some(backend) = self.backend_report(view) else {
+            return Flow::Wait;
+        };
         let mut version = self.version;
         let mut at = 1;
         if request.args.len() > 1 {
             version = match number(request.arg(1)) {
                 Some(2) => Version::Resp2,
-                Some(3) => Version::Resp3,
+                Some(3) if backend.has_resp3() => Version::Resp3,
                 Some(_) => return self.error("NOPROTO unsupported protocol version"),
                 None => return self.error("ERR Protocol version is not an integer or out of range"),
             };
@@ -221,7 +224,7 @@ impl Session {
         let id = self.card.id as i64;
         self.say(tally, |out| {
             write::map(out, version, 7);
-            for (key, value) in [("server", "redis"), ("version", REDIS_VERSION)] {
+            for (key, value) in [("server", "redis"), ("version", &backend.version())] {
                 write::bulk(out, key.as_bytes());
                 write::bulk(out, value.as_bytes());
             }
@@ -275,14 +278,14 @@ impl Session {
             "client|reply" => self.reply_mode(request, tally),
             "client|tracking" if request.is(2, "off") => self.say(tally, |out| write::simple(out, "OK")),
             "client|tracking" => self.error(
-                "ERR CLIENT TRACKING cannot work through the proxy: clients share its connections to servers, so nobody could be told what \
-                 is no longer valid for whom",
+                "ERR CLIENT TRACKING cannot work through the proxy: clients share server connections, so the proxy cannot route invalidation \
+                 messages",
             ),
             "client|caching" => {
                 self.error("ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled")
             }
             "client|trackinginfo" => self.tracking_info(tally),
-            _ => self.error(&format!("ERR '{}' is not served by the proxy", name.replace('|', " "))),
+            _ => self.error(&format!("ERR '{}' is not supported by the proxy", name.replace('|', " "))),
         }
     }
 
@@ -395,7 +398,7 @@ impl Session {
             "command|getkeys" => self.keys_of(table, request, tally),
             // Texts of Redis' manual, which the proxy does not have.
             "command|docs" => self.say(tally, |out| write::map(out, version, 0)),
-            _ => self.error(&format!("ERR '{}' is not served by the proxy", name.replace('|', " "))),
+            _ => self.error(&format!("ERR '{}' is not supported by the proxy", name.replace('|', " "))),
         }
     }
 
@@ -413,7 +416,7 @@ impl Session {
         let subcommands: usize = asked.iter().flatten().map(|command| table.subcommands(command).len()).sum();
         if asked.len() + subcommands > facts_max {
             return self.error(&format!(
-                "ERR COMMAND INFO tells of at most {facts_max} commands and subcommands at once"
+                "ERR COMMAND INFO returns at most {facts_max} commands and subcommands at once"
             ));
         }
         self.say(tally, |out| {
@@ -467,7 +470,7 @@ impl Session {
         let all = view.topology.nodes.iter().zip(&view.nodes);
         let nodes: Vec<_> = all.filter(|(info, _)| wanted(info)).map(|(_, node)| node).collect();
         if nodes.is_empty() {
-            return self.error("ERR no server is known now");
+            return self.error("ERR no server is available");
         }
         let join = crate::join::Join::new(kind, nodes.len() as u16);
         let number = self.mailbox.expect_join(join, tally);

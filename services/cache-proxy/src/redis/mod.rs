@@ -5,6 +5,7 @@ pub(crate) mod fast;
 mod info;
 mod local;
 mod private;
+pub mod retry;
 pub mod split;
 
 use std::rc::Rc;
@@ -37,8 +38,8 @@ const STRANGER: Limits = Limits {
     args: 10,
     bytes: 16 * 1024,
 };
-/// Arguments of a request.
-const ARGS_MAX: usize = 1024 * 1024;
+/// The size of an empty argument. The size limit of a request therefore also limits its number of arguments.
+const ARG_BYTES_MIN: usize = b"$0\r\n\r\n".len();
 
 /// What becomes of the bytes of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,8 +71,10 @@ pub struct Session {
     login: Option<JoinSet<bool>>,
     /// The request at the front was counted for its user's rate, and may have to come again.
     is_counted: bool,
+    /// The request at the front waits until the servers have been asked for their version.
+    awaits_backend: bool,
     txn: Txn,
-    /// A cluster's slots changed while requests were under way. Later ones wait, or they would overtake those that are sent on to a new server.
+    /// A cluster's slots changed, or a retry started, while requests were in flight. Later ones wait, or they would overtake those that are sent again.
     is_settling: bool,
     /// Connection of a blocking request in flight.
     blocking: Option<Rc<Conn>>,
@@ -109,6 +112,7 @@ impl Session {
         let mut session = Session {
             pool: Rc::clone(pool),
             user: None,
+            db: view.config.database,
             view,
             card: Arc::clone(card),
             mailbox: Rc::clone(mailbox),
@@ -116,9 +120,9 @@ impl Session {
             is_fast: false,
             keys: Vec::new(),
             version: Version::Resp2,
-            db: 0,
             login: None,
             is_counted: false,
+            awaits_backend: false,
             txn: Txn::None,
             is_settling: false,
             blocking: None,
@@ -141,6 +145,11 @@ impl Session {
     /// Whether it must say who it is first.
     fn is_stranger(&self) -> bool {
         self.user.is_none() && !self.view.plan.users.is_empty()
+    }
+
+    /// The size of the client's request buffer, which is small until it has authenticated.
+    pub fn buffer_max(&self, configured: usize) -> usize {
+        if self.is_stranger() { STRANGER.bytes } else { configured }
     }
 
     /// At the beginning of each turn: a new plan may have other users.
@@ -188,10 +197,7 @@ impl Session {
         }
         let limits = match self.is_stranger() {
             true => STRANGER,
-            false => Limits {
-                args: ARGS_MAX,
-                bytes: self.view.config.request_max.as_usize(),
-            },
+            false => limits(self.view.config.request_max.as_usize()),
         };
         let found = match self.parser.parse(bytes, limits) {
             Ok(found) => found,
@@ -231,6 +237,7 @@ impl Session {
         if flow != Flow::Wait {
             self.login = None;
             self.is_counted = false;
+            self.awaits_backend = false;
         }
         match flow {
             Flow::Done => Ok(Step::Took(len)),
@@ -258,6 +265,7 @@ impl Session {
     }
 
     fn request(&mut self, request: Request<'_>) -> Flow {
+        self.is_settling |= self.mailbox.order.borrow_mut().take_retried();
         self.is_settling = self.is_settling && self.mailbox.waiting() > 0;
         if self.is_settling || self.is_blocked() {
             return Flow::Wait;
@@ -303,7 +311,14 @@ impl Session {
         let key = self.first_key(request);
         let tally = Tally::new(index).with_key(key);
         self.pool.meter.weigh(key, request.bytes.len());
-        self.dispatch(&view, request, command, tally)
+        let earlier = self.mailbox.numbers();
+        let flow = self.dispatch(&view, request, command, tally);
+        if view.topology.is_cluster() && flow == Flow::Done && command.handling != Handling::Local {
+            let keys = self.keys.iter().map(|at| request.arg(*at as usize));
+            let mut order = self.mailbox.order.borrow_mut();
+            order.record(earlier.end, earlier.start, keys, command.is_readonly());
+        }
+        flow
     }
 
     fn dispatch(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command, tally: Tally) -> Flow {
@@ -398,7 +413,7 @@ impl Session {
             if command.reaches_further(request.bytes, request.args) {
                 let name = &command.name;
                 return Some(format!(
-                    "NOPERM '{name}' can touch keys that it does not name, and user {} only some",
+                    "NOPERM '{name}' can access keys that it does not name, and user {} is limited to key prefixes",
                     user.name
                 ));
             }
@@ -408,7 +423,7 @@ impl Session {
         if user.rate > 0 && !is_bracket && !self.is_counted && !self.pool.may_pass(&user.name, user.rate) {
             self.pool.meter.sheet.rate_limited.add(1);
             return Some(format!(
-                "ERR user {} exceeds its rate of {} requests a second",
+                "ERR user {} exceeds its rate of {} requests per second",
                 user.name, user.rate
             ));
         }
@@ -431,7 +446,7 @@ impl Session {
         for at in &self.keys {
             let node = self.pool.find(view, request.arg(*at as usize));
             if found.is_some_and(|known| known != node) {
-                return Err("CROSSSLOT Keys in request don't belong to one server; a hash tag keeps them together");
+                return Err("CROSSSLOT Keys in request don't belong to one server; use a hash tag to keep them together");
             }
             found = Some(node);
         }
@@ -457,15 +472,19 @@ impl Session {
         }
         self.pool.meter.sheet.mirrored.add(1);
         let view = shadow.view();
+        let mut purpose = self.purpose();
+        if purpose.db == self.view.config.database {
+            purpose.db = view.config.database;
+        }
         let send = |node| {
             let pending = Pending::new(None, 0, 0);
-            shadow.send(node, self.purpose(), self.mailbox.id, request.bytes, pending);
+            shadow.send(node, purpose, self.mailbox.id, request.bytes, pending);
         };
         if command.handling == Handling::Every {
             return view.nodes.iter().for_each(|node| send(Some(node)));
         }
         if command.splits(request.args.len())
-            && split::send(&shadow, &view, request, command, &self.keys, self.purpose(), None).is_none()
+            && split::send(&shadow, &view, request, command, &self.keys, purpose, None).is_none()
         {
             return;
         }
@@ -480,10 +499,7 @@ impl Session {
     fn mirror_all(&mut self, requests: &[u8]) {
         let table = Arc::clone(&self.view.plan.table);
         let mut parser = RequestParser::default();
-        let limits = Limits {
-            args: ARGS_MAX,
-            bytes: requests.len(),
-        };
+        let limits = limits(requests.len());
         let mut rest = requests;
         while let Ok(Found::Request(len)) = parser.parse(rest, limits) {
             let (bytes, after) = rest.split_at(len);
@@ -528,6 +544,14 @@ impl Session {
 impl Drop for Session {
     fn drop(&mut self) {
         self.leave_private();
+    }
+}
+
+/// The limits of a request of at most `bytes`.
+fn limits(bytes: usize) -> Limits {
+    Limits {
+        args: bytes / ARG_BYTES_MIN,
+        bytes,
     }
 }
 

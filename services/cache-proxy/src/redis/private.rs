@@ -29,6 +29,8 @@ pub(super) enum Txn {
 pub(super) struct Open {
     /// It comes with the first key, so that the right server gets it.
     conn: Option<Rc<Conn>>,
+    /// `PING`, `ECHO` and `TIME` requests that came before the first key, and their number. They are sent once the server is known.
+    deferred: (Vec<u8>, usize),
     /// A request was refused: `EXEC` will fail.
     is_spoilt: bool,
     /// The requests so far, if there is a shadow pool to have them too: all of them or, if they are too large, none.
@@ -50,7 +52,7 @@ impl Txn {
     }
 }
 
-const EXPIRED: &str = "ERR the connection of the transaction was lost; start over";
+const EXPIRED: &str = "ERR the connection of the transaction was lost; retry the transaction";
 
 impl Session {
     /// `MULTI`, `EXEC`, `DISCARD`, `WATCH`, `UNWATCH`.
@@ -62,7 +64,7 @@ impl Session {
         match command.name.as_str() {
             "multi" if self.txn.is_open() => self.error("ERR MULTI calls can not be nested"),
             "multi" => self.multi(tally),
-            "exec" => self.exec(request, tally),
+            "exec" => self.exec(view, request, tally),
             "discard" => self.discard(request, tally),
             "watch" => self.watch(view, request, tally),
             _ => self.unwatch(request, tally),
@@ -83,11 +85,20 @@ impl Session {
         Flow::Done
     }
 
-    fn exec(&mut self, request: Request<'_>, tally: Tally) -> Flow {
+    fn exec(&mut self, view: &View, request: Request<'_>, tally: Tally) -> Flow {
+        // A transaction without keys can run on any server.
+        if matches!(&self.txn, Txn::Open(open) if open.deferred.1 > 0 && !open.is_spoilt)
+            && let Err(text) = self.txn_conn(view, self.pool.any(view))
+        {
+            self.txn = Txn::None;
+            return self.error(&text);
+        }
         let Txn::Open(open) = &mut self.txn else {
             return self.error("ERR EXEC without MULTI");
         };
-        let Open { conn, is_spoilt, queued } = std::mem::take(open);
+        let Open {
+            conn, is_spoilt, queued, ..
+        } = std::mem::take(open);
         self.txn = Txn::None;
         let Some(conn) = conn else {
             if is_spoilt {
@@ -196,31 +207,61 @@ impl Session {
                 return self.error(text);
             }
         };
-        let is_new = self.txn.conn().is_none();
-        let conn = match self.conn_at(view, node) {
+        let conn = match self.txn_conn(view, node) {
             Ok(conn) => conn,
             Err(text) => {
                 self.spoil_txn();
                 return self.error(&text);
             }
         };
-        if is_new {
-            conn.send(b"*1\r\n$5\r\nMULTI\r\n", Pending::new(None, 0, 0));
-        }
-        if let Txn::Open(open) = &mut self.txn {
-            open.conn = Some(Rc::clone(&conn));
-            if let Some(queued) = &mut open.queued {
-                if queued.len() + request.bytes.len() <= view.config.request_max.as_usize() {
-                    queued.extend_from_slice(request.bytes);
-                } else {
-                    open.queued = None;
-                    self.pool.meter.sheet.unmirrored.add(1);
-                }
+        if let Txn::Open(open) = &mut self.txn
+            && let Some(queued) = &mut open.queued
+        {
+            if queued.len() + request.bytes.len() <= view.config.request_max.as_usize() {
+                queued.extend_from_slice(request.bytes);
+            } else {
+                open.queued = None;
+                self.pool.meter.sheet.unmirrored.add(1);
             }
         }
         let number = self.mailbox.expect(tally);
         conn.send(request.bytes, Pending::new(Some(&self.mailbox), number, 0));
         Flow::Done
+    }
+
+    /// Queues a command that any server can run, such as `PING`, without tying the transaction to a server.
+    pub(super) fn queue_anywhere(&mut self, view: &View, request: Request<'_>, tally: Tally) -> Flow {
+        let Txn::Open(open) = &mut self.txn else {
+            return self.error("ERR no transaction is open");
+        };
+        if let Some(conn) = &open.conn {
+            conn.send(
+                request.bytes,
+                Pending::new(Some(&self.mailbox), self.mailbox.expect(tally), 0),
+            );
+            return Flow::Done;
+        }
+        let (requests, count) = &mut open.deferred;
+        if requests.len() + request.bytes.len() > view.config.request_max.as_usize() {
+            open.is_spoilt = true;
+            return self.error("ERR the commands before the first key of a transaction exceed request-max");
+        }
+        requests.extend_from_slice(request.bytes);
+        *count += 1;
+        self.say(tally, |out| write::simple(out, "QUEUED"))
+    }
+
+    /// Returns the connection of the open transaction, which must lead to this server. The first call starts the transaction there.
+    fn txn_conn(&mut self, view: &View, node: u16) -> Result<Rc<Conn>, String> {
+        let conn = self.conn_at(view, node)?;
+        if let Txn::Open(open @ Open { conn: None, .. }) = &mut self.txn {
+            conn.send(b"*1\r\n$5\r\nMULTI\r\n", Pending::new(None, 0, 0));
+            // The client already has its `QUEUED` for these. Each needs a place for the server's, but the bytes are written once.
+            let (mut requests, count) = std::mem::take(&mut open.deferred);
+            (0..count).for_each(|_| conn.send(&std::mem::take(&mut requests), Pending::new(None, 0, 0)));
+            open.conn = Some(Rc::clone(&conn));
+        }
+        Ok(conn)
     }
 
     /// While keys are watched, requests go one after the other, and what concerns the keys' server goes over the same connection: reads are of it
@@ -268,11 +309,11 @@ impl Session {
         let node = view
             .nodes
             .get(usize::from(node))
-            .ok_or("ERR no server is known for this key now")?;
+            .ok_or("ERR no server is available for this key")?;
         match self.txn.conn() {
             Some(conn) if conn.is_dead() => Err(EXPIRED.into()),
             Some(conn) if !Rc::ptr_eq(&conn.node, node) => {
-                Err("CROSSSLOT the keys of a transaction don't belong to one server; a hash tag keeps them together".into())
+                Err("CROSSSLOT the keys of a transaction don't belong to one server; use a hash tag to keep them together".into())
             }
             Some(conn) => Ok(Rc::clone(conn)),
             None => node.private(&self.pool, self.purpose()),
@@ -356,7 +397,7 @@ impl Session {
             Err(text) => return self.error(text),
         };
         let Some(node) = view.nodes.get(usize::from(node)) else {
-            return self.error("ERR no server is known for subscriptions now");
+            return self.error("ERR no server is available for subscriptions");
         };
         if self.listening.as_ref().is_some_and(|conn| !Rc::ptr_eq(&conn.node, node)) {
             self.end_listening();
@@ -365,8 +406,9 @@ impl Session {
         let is_anywhere = self.keys.is_empty() && (view.topology.is_cluster() || command.name.ends_with("unsubscribe"));
         let is_elsewhere = |conn: &Rc<Conn>| !conn.is_dead() && !Rc::ptr_eq(&conn.node, node);
         if !is_anywhere && self.listening.as_ref().is_some_and(is_elsewhere) {
-            return self
-                .error("CROSSSLOT the channels of a client don't belong to one server; a hash tag keeps sharded ones together");
+            return self.error(
+                "CROSSSLOT the channels of a client don't belong to one server; use a hash tag to keep sharded channels together",
+            );
         }
         self.listen_to(node, request, command)
     }
@@ -397,8 +439,7 @@ impl Session {
     /// `MONITOR`: all requests of the one server.
     pub(super) fn monitor(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command) -> Flow {
         if !view.config.admin {
-            return self
-                .error("ERR MONITOR shows the requests of all clients: it wants admin = true in the pool's configuration");
+            return self.error("ERR MONITOR shows the requests of all clients: set admin = true in the pool's configuration");
         }
         if self.mailbox.waiting() > 0 {
             return Flow::Wait;

@@ -114,7 +114,7 @@ pub(super) fn send(
     if !splitter.group(pool, view, request, keys) {
         if let Some((mailbox, tally)) = to {
             mailbox.say(tally, |out| {
-                write::error(out, "ERR no server is known for a key of the request now")
+                write::error(out, "ERR no server is available for a key of the request")
             });
         }
         return None;
@@ -161,7 +161,7 @@ pub(super) fn send(
             match node.map(|node| (node, node.shared(pool, purpose, lane))) {
                 Some((_, Some(conn))) => conn.send_with(|| pending, |out| out.with(write_part)),
                 Some((node, None)) => pending.fail(&node.down_text()),
-                None => pending.fail("ERR no server is known for a key of the request now"),
+                None => pending.fail("ERR no server is available for a key of the request"),
             }
         }
     }

@@ -305,3 +305,22 @@ pub fn http(addr: &str, path: &str) -> String {
     io.read_to_string(&mut text).expect("reads");
     text
 }
+
+/// Sends inline commands to a Unix socket, and returns all replies as they came.
+pub fn ask_unix(path: &Path, commands: &str) -> String {
+    let mut io = std::os::unix::net::UnixStream::connect(path).expect("connects");
+    io.set_read_timeout(Some(Duration::from_secs(20))).expect("takes a timeout");
+    io.write_all(format!("{commands}\r\n").as_bytes()).expect("sends");
+    io.shutdown(std::net::Shutdown::Write).expect("is connected");
+    let mut text = String::new();
+    io.read_to_string(&mut text).expect("reads");
+    text
+}
+
+/// A Redis server that also listens on the Unix socket `path`.
+pub fn redis_on_socket(path: &Path) -> Server {
+    let server = redis_with(&["--unixsocket", path.to_str().expect("is text")]);
+    // It answers once it has all its listeners.
+    assert_eq!(Client::connect(&server.addr).ask("PING"), "PONG");
+    server
+}

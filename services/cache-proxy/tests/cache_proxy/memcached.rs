@@ -81,7 +81,7 @@ fn text_commands_over_several_servers() {
     client.says("set a 0 0 x", &["CLIENT_ERROR bad command line format"]);
     client.says(
         "flush_all",
-        &["CLIENT_ERROR flush_all concerns all servers: it wants admin = true in the pool's configuration"],
+        &["CLIENT_ERROR flush_all runs on all servers: set admin = true in the pool's configuration"],
     );
     // Values that look like protocol; keys over all servers; a pipeline.
     let mut batch = String::new();

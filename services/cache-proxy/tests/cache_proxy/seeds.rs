@@ -33,7 +33,9 @@ fn a_master_serves_until_new_sentinels_answer() {
     std::fs::write(&proxy.file, config.replace("master = \"main\"", "master = \"other\"")).expect("writes");
     proxy.process.signal(Signal::HUP);
     let mut client = proxy.client();
-    eventually("it is given up", || client.ask("GET where").contains("no server is known"));
+    eventually("it is given up", || {
+        client.ask("GET where").contains("no server is available")
+    });
 }
 
 /// From the first seed to the second, which is silent at first. Each leads to the server in its place.

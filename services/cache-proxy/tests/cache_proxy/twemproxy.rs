@@ -67,3 +67,42 @@ fn every_hash_and_distribution_finds_what_twemproxy_wrote() {
     }
     drop(peer);
 }
+
+/// Starts twemproxy with a Redis pool, and the proxy with the converted file.
+fn start_both(settings: &str) -> (Server, Proxy) {
+    let port = free_port();
+    let yaml = format!("a:\n  listen: 127.0.0.1:{port}\n  redis: true\n  client_connections: 0\n{settings}");
+    let peer = nutcracker(&yaml, port);
+    let converted = cache_proxy::convert::convert(&yaml.replace(&peer.addr, "localhost:0")).expect("converts");
+    (peer, Proxy::start(&converted))
+}
+
+#[test]
+fn a_converted_file_keeps_its_unix_sockets_and_database() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let sockets = ["a.sock", "b.sock", "c.sock"].map(|name| dir.path().join(name));
+    let _servers = sockets.each_ref().map(|path| redis_on_socket(path));
+    let mut settings = "  redis_db: 3\n  hash: md5\n  servers:\n".to_owned();
+    for (path, weight) in sockets.iter().zip(1..) {
+        settings += &format!("   - {}:{weight}\n", path.display());
+    }
+    let (peer, proxy) = start_both(&settings);
+    let (mut theirs, mut ours) = (Client::connect(&peer.addr), proxy.client());
+    for number in 0..100 {
+        assert_eq!(theirs.ask(&format!("SET k{number} {number}")), "OK");
+        assert_eq!(ours.ask(&format!("GET k{number}")), number.to_string());
+    }
+    let replies = ["MULTI", "GET k7", "EXEC", "SELECT 0", "GET k7", "RESET", "GET k7"].map(|command| ours.ask(command));
+    assert_eq!(replies, ["OK", "QUEUED", "[7]", "OK", "(nil)", "RESET", "7"]);
+}
+
+#[test]
+fn a_converted_file_keeps_its_password() {
+    let server = redis_with(&["--requirepass", "se#cret"]);
+    let (peer, proxy) = start_both(&format!("  redis_auth: \"se#cret\"\n  servers:\n   - {}:1\n", server.addr));
+    for (mut client, count) in [(Client::connect(&peer.addr), "1"), (proxy.client(), "2")] {
+        assert!(client.ask("INCR a").starts_with("!NOAUTH"));
+        assert!(client.ask("AUTH wrong").starts_with('!'));
+        assert_eq!([client.ask("AUTH se#cret"), client.ask("INCR a")], ["OK", count]);
+    }
+}
