@@ -80,10 +80,11 @@ fn pool(name: String, settings: &[Setting], notes: &mut Vec<String>) -> Result<P
         }
         pool.database = 0;
     }
-    if pool.database > 0 && !pool.users.is_empty() {
+    let has_unix_server = pool.servers.iter().any(|server| server.starts_with('/'));
+    if pool.database > 0 && (has_unix_server || !pool.users.is_empty()) {
         return Err(fault(format!(
-            "twemproxy sends SELECT before AUTH, so with redis_auth it ignores redis_db on servers that require the password, and the keys \
-             are in database 0. Remove redis_db and convert again; if the keys are in database {0}, then set database = {0}",
+            "twemproxy ignores redis_db for servers on Unix sockets and for servers that require a password, so the keys may be in \
+             database 0. Remove redis_db and convert again; if the keys are in database {0}, then set database = {0}",
             pool.database
         )));
     }

@@ -24,12 +24,12 @@ fn converted(settings: &str) -> PoolConfig {
 fn settings_are_converted() {
     let file = "alpha:\n  listen: 127.0.0.1:22121 # clients\n  hash: fnv1a_64\n  hash_tag: \"{}\"\n  auto_eject_hosts: True\n  redis: TRUE\n  \
                 server_retry_timeout: 2000\n  server_failure_limit: 1\n  timeout: 400\n  redis_db: 20\n  servers:\n   - 127.0.0.1:6379:1 one\n   \
-                - /run/redis.sock:2\n\nbeta:\n  listen: /run/beta.sock 0666\n  hash: murmur\n  distribution: modula\n  redis: False\n  \
+                - 127.0.0.1:6380:2\n\nbeta:\n  listen: /run/beta.sock 0666\n  hash: murmur\n  distribution: modula\n  redis: False\n  \
                 redis_db: 1\n  servers:\n  - 127.0.0.1:11211:1\n";
     let text = convert(file).expect("converts");
     let [alpha, beta] = valid_pools(&text).try_into().expect("has two pools");
     assert_eq!((alpha.protocol, alpha.tag()), (Protocol::Redis, Some((b'{', b'}'))));
-    assert_eq!(alpha.servers, ["127.0.0.1:6379:1 one", "/run/redis.sock:2"]);
+    assert_eq!(alpha.servers, ["127.0.0.1:6379:1 one", "127.0.0.1:6380:2"]);
     assert_eq!((alpha.eject, alpha.eject_failures), (true, 1));
     assert_eq!(
         (alpha.timeout_request, alpha.timeout_connect),
@@ -105,13 +105,14 @@ fn what_would_behave_differently_is_rejected_with_the_reason() {
         ("hash_tag: \"{}", "line 3: the closing quote"),
         ("- a:1:1", "line 3: a list item"),
         ("redis_auth: secret", "redis_auth requires redis: true"),
-        ("redis: true\nredis_auth: secret\nredis_db: 3", "SELECT before AUTH"),
+        ("redis: true\nredis_auth: secret\nredis_db: 3", "twemproxy ignores redis_db"),
         ("server_connections: 100", "connections = 100"),
     ] {
         let error = convert_pool(&format!("{setting}\n{SERVERS}")).expect_err(setting);
         assert!(error.contains(reason), "{setting}: {error}");
     }
     for (servers, reason) in [
+        ("[/a.sock:1]\nredis: true\nredis_db: 3", "twemproxy ignores redis_db"),
         ("[a:1]", "expected HOST:PORT:WEIGHT"),
         ("[a:1:1 x, b:1:1 x]", "two servers"),
         ("[a:1:1", "on one line"),

@@ -78,11 +78,11 @@ fn start_both(settings: &str) -> (Server, Proxy) {
 }
 
 #[test]
-fn a_converted_file_keeps_its_unix_sockets_and_database() {
+fn a_converted_file_keeps_its_unix_sockets() {
     let dir = tempfile::tempdir().expect("a directory");
     let sockets = ["a.sock", "b.sock", "c.sock"].map(|name| dir.path().join(name));
     let _servers = sockets.each_ref().map(|path| redis_on_socket(path));
-    let mut settings = "  redis_db: 3\n  hash: md5\n  servers:\n".to_owned();
+    let mut settings = "  hash: md5\n  servers:\n".to_owned();
     for (path, weight) in sockets.iter().zip(1..) {
         settings += &format!("   - {}:{weight}\n", path.display());
     }
@@ -92,6 +92,14 @@ fn a_converted_file_keeps_its_unix_sockets_and_database() {
         assert_eq!(theirs.ask(&format!("SET k{number} {number}")), "OK");
         assert_eq!(ours.ask(&format!("GET k{number}")), number.to_string());
     }
+}
+
+#[test]
+fn a_converted_file_keeps_its_database() {
+    let server = redis();
+    let (peer, proxy) = start_both(&format!("  redis_db: 3\n  servers:\n   - {}:1\n", server.addr));
+    assert_eq!(Client::connect(&peer.addr).ask("SET k7 7"), "OK");
+    let mut ours = proxy.client();
     let replies = ["MULTI", "GET k7", "EXEC", "SELECT 0", "GET k7", "RESET", "GET k7"].map(|command| ours.ask(command));
     assert_eq!(replies, ["OK", "QUEUED", "[7]", "OK", "(nil)", "RESET", "7"]);
 }
