@@ -74,7 +74,8 @@ impl Error {
         Error::new(code::WRONG_VALUE, format!("Incorrect datetime value: '{}'", excerpt(value)))
     }
 
-    pub(crate) fn limit(what: &str, limit: usize, unit: &str) -> Error {
+    /// An input or a result that exceeds a documented limit.
+    pub fn limit(what: &str, limit: usize, unit: &str) -> Error {
         Error::new(
             code::UNKNOWN,
             format!("{what} exceeds the coprocessor's limit of {limit} {unit}"),

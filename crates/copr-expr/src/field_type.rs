@@ -181,11 +181,11 @@ impl FieldType {
 
     /// Returns the bits of an integer of this type, or `None` if the number is out of range.
     #[inline]
-    pub(crate) fn narrow(&self, number: i128) -> Option<i64> {
+    pub fn narrow(&self, number: i128) -> Option<i64> {
         (self.widen(number as i64) == number).then_some(number as i64)
     }
 
-    pub(crate) fn integer_name(&self) -> &'static str {
+    pub fn integer_name(&self) -> &'static str {
         if self.is_unsigned() { "BIGINT UNSIGNED" } else { "BIGINT" }
     }
 

@@ -104,7 +104,7 @@ impl ValueRef<'_> {
     }
 
     #[inline]
-    pub(crate) fn heap_bytes(self) -> usize {
+    pub fn heap_bytes(self) -> usize {
         match self {
             ValueRef::Bytes(bytes) | ValueRef::Json(bytes) | ValueRef::Vector(bytes) => bytes.len(),
             _ => 0,

@@ -1,0 +1,7 @@
+//! Runs requests over pairs in memory, and checks the decoded responses.
+
+mod analyze;
+mod fixture;
+mod formats;
+mod malformed;
+mod plans;
