@@ -4,6 +4,7 @@
 //! record. A reader of a timestamp sees of each key the newest put or delete committed at or before it, unless a lock says that another
 //! commit at or before it may be under way: [`ReadOptions::check_lock`] is the one place of that rule.
 
+mod batch;
 mod get;
 mod inspect;
 mod reader;
@@ -14,6 +15,7 @@ use std::collections::BTreeSet;
 use base::Ts;
 use bytes::Bytes;
 
+pub use batch::{BatchScanner, Visit};
 pub use get::{get, get_flushed};
 pub use inspect::{History, Locks, find_transaction, history};
 pub(crate) use reader::{Fate, Reader, Versions};

@@ -1,0 +1,512 @@
+//! [`BatchScanner`]: the visible pairs of several key ranges, lent to a callback without an allocation per row.
+//!
+//! The scanner walks the write column family with [`Cursor::walk`]. It leaves the walk only to merge a lock, to skip a key with
+//! many versions, or to return. A forward scan meets the newest version of a key first and emits it at once. A reverse scan
+//! meets it last, so it keeps a candidate until the key changes.
+
+use base::{Ts, codec};
+use bytes::Bytes;
+use engine::kv::{RegionSnapshot, SnapshotRef};
+use engine::{Cf, Cursor};
+
+use super::reader::{self, Versions};
+use super::scan::NEAR;
+use super::{ReadOptions, Scan};
+use crate::error::{Error, Result};
+use crate::key::Key;
+use crate::lock::Lock;
+use crate::write::{Write, WriteKind};
+
+/// Records and locks that one call of [`BatchScanner::read`] examines at most, so that deleted keys cannot make it long.
+const STEPS_MAX: usize = 4096;
+/// The cost of opening a cursor or seeking, in steps.
+const SEEK_STEPS: usize = 16;
+
+/// Receives a user key, its value and its commit timestamp. Returns false to pause the scan.
+///
+/// The timestamp is zero for a value that was read from a lock of [`ReadOptions::access_locks`].
+pub type Visit<'a> = dyn FnMut(&[u8], &[u8], Ts) -> bool + 'a;
+
+/// Scans ranges at one timestamp. It owns its snapshot, so it can move between threads.
+pub struct BatchScanner {
+    /// The ranges that were not started, with the next one last.
+    ranges: Vec<(Bytes, Bytes)>,
+    range: Option<OpenRange>,
+    resolver: Resolver,
+}
+
+struct OpenRange {
+    records: Box<dyn Cursor>,
+    locks: Option<Box<dyn Cursor>>,
+    /// The next lock.
+    lock: Option<(Bytes, Bytes)>,
+    next_record: NextRecord,
+}
+
+enum NextRecord {
+    InCursor,
+    /// The cursor has returned it, but it was not processed.
+    Pending(Bytes, Bytes),
+    None,
+}
+
+/// Finds the visible version of each key in a sequence of records.
+struct Resolver {
+    snapshot: SnapshotRef,
+    options: ReadOptions,
+    scan: Scan,
+    /// The current key, encoded, and the number of its records so far.
+    key: Vec<u8>,
+    key_records: usize,
+    /// The remaining records of the current key do not matter.
+    is_resolved: bool,
+    /// In a reverse scan, the commit timestamp of the newest version so far. Its record is in `candidate_record`.
+    candidate: Option<Ts>,
+    candidate_record: Vec<u8>,
+    scratch: Vec<u8>,
+    records: u64,
+    /// What the current call of `read` may still do, and whether it has emitted a pair.
+    steps_left: usize,
+    has_emitted: bool,
+}
+
+impl BatchScanner {
+    /// `ranges` are encoded and half-open; an empty end is the region's. A reverse scan starts with the last range.
+    pub fn new(snapshot: SnapshotRef, mut ranges: Vec<(Bytes, Bytes)>, scan: Scan, options: ReadOptions) -> BatchScanner {
+        if !scan.reverse {
+            ranges.reverse();
+        }
+        let resolver = Resolver {
+            snapshot,
+            options,
+            scan,
+            key: Vec::new(),
+            key_records: 0,
+            is_resolved: false,
+            candidate: None,
+            candidate_record: Vec::new(),
+            scratch: Vec::new(),
+            records: 0,
+            steps_left: 0,
+            has_emitted: false,
+        };
+        BatchScanner {
+            ranges,
+            range: None,
+            resolver,
+        }
+    }
+
+    /// Returns the number of commit records examined so far.
+    pub fn records(&self) -> u64 {
+        self.resolver.records
+    }
+
+    /// Lends pairs to `visit` until it returns false or a bounded amount of work is done. Returns false when the scan has ended.
+    ///
+    /// A blocking lock is an error only in a call that has emitted nothing, so a caller that needs no more pairs never sees it.
+    /// The scanner must not be used after an error.
+    pub fn read(&mut self, visit: &mut Visit) -> Result<bool> {
+        let resolver = &mut self.resolver;
+        (resolver.steps_left, resolver.has_emitted) = (STEPS_MAX, false);
+        while resolver.steps_left > 0 {
+            let Some(range) = &mut self.range else {
+                let Some((start, end)) = self.ranges.pop() else {
+                    return Ok(false);
+                };
+                self.range = Some(OpenRange::new(&start, &end, resolver)?);
+                continue;
+            };
+            if !range.advance(resolver, visit)? {
+                self.range = None;
+            }
+        }
+        Ok(self.range.is_some() || !self.ranges.is_empty())
+    }
+}
+
+impl OpenRange {
+    fn new(start: &[u8], end: &[u8], resolver: &mut Resolver) -> Result<OpenRange> {
+        resolver.spend(SEEK_STEPS);
+        resolver.key.clear();
+        let open = |cf| resolver.snapshot.cursor(cf, start, end);
+        let mut range = OpenRange {
+            records: open(Cf::Write)?,
+            locks: resolver.options.looks_at_locks().then(|| open(Cf::Lock)).transpose()?,
+            lock: None,
+            next_record: NextRecord::InCursor,
+        };
+        range.step_lock(resolver.scan)?;
+        Ok(range)
+    }
+
+    /// Emits at most until the resolver pauses. Returns false when the range has ended.
+    fn advance(&mut self, resolver: &mut Resolver, visit: &mut Visit) -> Result<bool> {
+        let is_lock_next = self.lock.as_ref().is_some_and(|(lock, _)| match &self.next_record {
+            NextRecord::InCursor => false,
+            NextRecord::Pending(versioned, _) => reaches(versioned, lock, resolver.scan),
+            NextRecord::None => true,
+        });
+        match &self.next_record {
+            NextRecord::InCursor => self.walk(resolver, visit)?,
+            _ if is_lock_next && resolver.candidate.is_some() => resolver.emit_candidate(visit)?,
+            _ if is_lock_next => self.merge_lock(resolver, visit)?,
+            NextRecord::Pending(versioned, record) => {
+                let has_many_versions = resolver.on_record(versioned, record, visit)?;
+                self.next_record = NextRecord::InCursor;
+                if has_many_versions {
+                    self.skip_key(resolver, visit)?;
+                }
+            }
+            NextRecord::None => return resolver.emit_candidate(visit).map(|()| false),
+        }
+        Ok(true)
+    }
+
+    fn walk(&mut self, resolver: &mut Resolver, visit: &mut Visit) -> Result<()> {
+        let (lock, next_record) = (&self.lock, &mut self.next_record);
+        *next_record = NextRecord::None;
+        let mut has_many_versions = Ok(false);
+        self.records.walk(!resolver.scan.reverse, &mut |versioned, record| {
+            if lock.as_ref().is_some_and(|(lock, _)| reaches(versioned, lock, resolver.scan)) {
+                *next_record = NextRecord::Pending(Bytes::copy_from_slice(versioned), Bytes::copy_from_slice(record));
+                return false;
+            }
+            match resolver.on_record(versioned, record, visit) {
+                Ok(false) if resolver.steps_left > 0 => return true,
+                outcome => has_many_versions = outcome,
+            }
+            *next_record = NextRecord::InCursor;
+            false
+        })?;
+        if has_many_versions? {
+            self.skip_key(resolver, visit)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Resolves the current key with a point lookup, and seeks past its records.
+    fn skip_key(&mut self, resolver: &mut Resolver, visit: &mut Visit) -> Result<()> {
+        resolver.spend(SEEK_STEPS);
+        let key = resolver.current_key();
+        if !resolver.is_resolved {
+            (resolver.is_resolved, resolver.candidate) = (true, None);
+            let mut versions = Versions::open(&*resolver.snapshot, &key, resolver.options.newest_looked_at())?;
+            if let Some((commit_ts, write)) = versions.version(&key)? {
+                resolver.options.check_version(&key, commit_ts, &write)?;
+                resolver.emit_record(commit_ts, &write.encode(), visit)?;
+            }
+        }
+        let sought = match resolver.scan.reverse {
+            true => self.records.seek_for_prev(key.encoded())?,
+            false => self.records.seek(&key.versions_end())?,
+        };
+        self.next_record = sought.map_or(NextRecord::None, |(versioned, record)| NextRecord::Pending(versioned, record));
+        Ok(())
+    }
+
+    fn merge_lock(&mut self, resolver: &mut Resolver, visit: &mut Visit) -> Result<()> {
+        let (key, bytes) = self.lock.as_ref().expect("the caller found a lock");
+        let (key, lock) = (Key::from_encoded(key.clone()), Lock::decode(bytes)?);
+        resolver.spend(1);
+        match resolver.options.check_lock(&key, &lock) {
+            Ok(()) => {}
+            Err(_) if resolver.options.accesses(&lock) => {
+                resolver.start_key(key.encoded());
+                resolver.is_resolved = true;
+                if let Some(found) = reader::value_of_lock(&*resolver.snapshot, &key, &lock)? {
+                    resolver.emit(&found.value, found.commit_ts, visit)?;
+                }
+            }
+            Err(_) if resolver.has_emitted => {
+                resolver.steps_left = 0;
+                return Ok(());
+            }
+            Err(error) => return Err(error),
+        }
+        self.step_lock(resolver.scan)
+    }
+
+    fn step_lock(&mut self, scan: Scan) -> Result<()> {
+        if let Some(locks) = &mut self.locks {
+            self.lock = if scan.reverse { locks.prev()? } else { locks.next()? };
+        }
+        Ok(())
+    }
+}
+
+impl Resolver {
+    /// Processes the next record, and emits at most one pair. Returns true if seeking past the key is cheaper than walking on.
+    #[inline]
+    fn on_record(&mut self, versioned: &[u8], record: &[u8], visit: &mut Visit) -> Result<bool> {
+        let (key, commit_ts) = codec::decode_ts_desc(versioned).map_err(|_| Error::Damaged {
+            what: "version of a key",
+        })?;
+        self.spend(1);
+        self.records += 1;
+        if key != self.key {
+            self.emit_candidate(visit)?;
+            self.start_key(key);
+        }
+        self.key_records += 1;
+        if !self.is_resolved && commit_ts <= self.options.newest_looked_at() && is_version(record)? {
+            if commit_ts > self.options.ts {
+                self.options.check_version(&self.current_key(), commit_ts, &decode(record)?)?;
+            }
+            if self.scan.reverse {
+                self.candidate = Some(commit_ts);
+                record.clone_into(&mut self.candidate_record);
+            } else {
+                self.is_resolved = true;
+                self.emit_record(commit_ts, record, visit)?;
+            }
+        }
+        Ok(self.key_records > NEAR)
+    }
+
+    #[inline]
+    fn start_key(&mut self, key: &[u8]) {
+        key.clone_into(&mut self.key);
+        (self.key_records, self.is_resolved) = (0, false);
+    }
+
+    fn current_key(&self) -> Key {
+        Key::from_encoded(Bytes::copy_from_slice(&self.key))
+    }
+
+    #[inline]
+    fn spend(&mut self, steps: usize) {
+        self.steps_left = self.steps_left.saturating_sub(steps);
+    }
+
+    #[inline]
+    fn emit_candidate(&mut self, visit: &mut Visit) -> Result<()> {
+        let Some(commit_ts) = self.candidate.take() else {
+            return Ok(());
+        };
+        let record = std::mem::take(&mut self.candidate_record);
+        let outcome = self.emit_record(commit_ts, &record, visit);
+        self.candidate_record = record;
+        outcome
+    }
+
+    /// Emits the value of a put, and nothing for a delete.
+    #[inline]
+    fn emit_record(&mut self, commit_ts: Ts, record: &[u8], visit: &mut Visit) -> Result<()> {
+        let decoded;
+        let (kind, start_ts, short_value) = match peek(record) {
+            Some(parts) => parts,
+            None => {
+                decoded = decode(record)?;
+                (decoded.kind, decoded.start_ts, decoded.short_value.as_deref())
+            }
+        };
+        match short_value {
+            _ if kind != WriteKind::Put => Ok(()),
+            Some(value) => self.emit(value, commit_ts, visit),
+            None if self.scan.key_only => self.emit(&[], commit_ts, visit),
+            None => {
+                let value = long_value(&*self.snapshot, &self.key, start_ts, &mut self.scratch)?;
+                self.emit(&value, commit_ts, visit)
+            }
+        }
+    }
+
+    #[inline]
+    fn emit(&mut self, value: &[u8], commit_ts: Ts, visit: &mut Visit) -> Result<()> {
+        decode_key(&self.key, &mut self.scratch).ok_or(Error::Damaged { what: "key" })?;
+        self.has_emitted = true;
+        if !visit(&self.scratch, if self.scan.key_only { &[] } else { value }, commit_ts) {
+            self.steps_left = 0;
+        }
+        Ok(())
+    }
+}
+
+/// Returns true if the scan must process the lock on `lock_key` before the record at `versioned`.
+#[inline]
+fn reaches(versioned: &[u8], lock_key: &[u8], scan: Scan) -> bool {
+    let key = &versioned[..versioned.len().saturating_sub(size_of::<Ts>())];
+    if scan.reverse { key <= lock_key } else { key >= lock_key }
+}
+
+/// Reads a put or a delete that has no optional field but a short value, which nearly all are. The format is [`Write::encode`]'s.
+#[inline]
+fn peek(record: &[u8]) -> Option<(WriteKind, Ts, Option<&[u8]>)> {
+    let (kind, rest) = match record {
+        [b'P', rest @ ..] => (WriteKind::Put, rest),
+        [b'D', rest @ ..] => (WriteKind::Delete, rest),
+        _ => return None,
+    };
+    let (start_ts, fields) = rest.split_first_chunk()?;
+    let short_value = match fields {
+        [] => None,
+        [b'v', len @ 0..0x80, value @ ..] if value.len() == usize::from(*len) => Some(value),
+        [b'v', low @ 0x80..=0xFF, 1, value @ ..] if value.len() == usize::from(*low) => Some(value),
+        _ => return None,
+    };
+    Some((kind, Ts(u64::from_be_bytes(*start_ts)), short_value))
+}
+
+#[inline]
+fn is_version(record: &[u8]) -> Result<bool> {
+    Ok(peek(record).is_some() || decode(record)?.is_version())
+}
+
+fn decode(record: &[u8]) -> Result<Write> {
+    Write::decode(&Bytes::copy_from_slice(record))
+}
+
+fn long_value(snapshot: &dyn RegionSnapshot, key: &[u8], start_ts: Ts, scratch: &mut Vec<u8>) -> Result<Bytes> {
+    key.clone_into(scratch);
+    codec::encode_ts_desc(start_ts, scratch);
+    snapshot.get(Cf::Default, scratch)?.ok_or(Error::Damaged { what: "value" })
+}
+
+/// Does what [`Key::user`] does, into a reused buffer.
+#[inline]
+fn decode_key(encoded: &[u8], user: &mut Vec<u8>) -> Option<()> {
+    let ([full @ .., [last @ .., marker]], []) = encoded.as_chunks::<9>() else {
+        return None;
+    };
+    user.clear();
+    for [data @ .., marker] in full {
+        user.extend_from_slice(Some(data).filter(|_| *marker == u8::MAX)?);
+    }
+    user.extend_from_slice(&last[..7usize.checked_sub(usize::from(0xFEu8.checked_sub(*marker)?))?]);
+    Some(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use engine::kv::RegionView;
+    use engine::{Batch, Engine, MemEngine, keys};
+    use proptest::prelude::*;
+    use proto::metapb::Region;
+
+    use super::super::{Isolation, Scanner};
+    use super::*;
+    use crate::lock::LockKind;
+
+    type Row = (Vec<u8>, Vec<u8>, Ts);
+
+    /// Keys of 0 to 21 bytes, so that all paddings of the encoding occur.
+    fn key(number: usize) -> Key {
+        Key::from_user(&vec![b'k'; number])
+    }
+
+    fn snapshot(records: &[(usize, u64, u8, usize)], locks: &[(usize, u64, u8)]) -> SnapshotRef {
+        let mut batch = Batch::new();
+        let mut put = |cf, key: &[u8], value: Bytes| batch.put(cf, keys::data_key(key), value);
+        for &(number, ts, kind, len) in records {
+            let kind = [
+                WriteKind::Put,
+                WriteKind::Put,
+                WriteKind::Delete,
+                WriteKind::Lock,
+                WriteKind::Rollback,
+            ][kind as usize];
+            let value = Bytes::from(vec![ts as u8; len]);
+            let mut write = Write::new(kind, Ts(ts - 1), (kind == WriteKind::Put && len < 300).then(|| value.clone()));
+            write.overlapped_rollback = len % 7 == 0;
+            put(Cf::Default, &key(number).at(Ts(ts - 1)), value);
+            put(Cf::Write, &key(number).at(Ts(ts)), write.encode());
+        }
+        for &(number, ts, kind) in locks {
+            let kind = [LockKind::Put, LockKind::Delete, LockKind::Pessimistic][kind as usize];
+            let mut lock = Lock::new(kind, Bytes::from_static(b"primary"), Ts(ts), 1000);
+            lock.short_value = (kind == LockKind::Put).then(|| Bytes::from_static(b"locked"));
+            put(Cf::Lock, key(number).encoded(), lock.encode());
+        }
+        let engine = MemEngine::new();
+        engine.write(batch).expect("memory");
+        Arc::new(RegionView::new(engine.snapshot(), Arc::new(Region::default()), 0))
+    }
+
+    /// Returns the rows that [`Scanner`] finds before its first error, and that error.
+    fn expected(snapshot: &SnapshotRef, ranges: &[(Bytes, Bytes)], scan: Scan, options: &ReadOptions) -> (Vec<Row>, Result<()>) {
+        let (mut rows, mut ranges) = (Vec::new(), ranges.to_vec());
+        if scan.reverse {
+            ranges.reverse();
+        }
+        let outcome = ranges.iter().try_for_each(|(start, end)| {
+            let mut scanner = Scanner::new(&**snapshot, start, end, scan, options.clone())?;
+            while let Some((key, found)) = scanner.next()? {
+                if let Some(found) = found? {
+                    rows.push((key.user()?.to_vec(), found.value.to_vec(), found.commit_ts));
+                }
+            }
+            Ok(())
+        });
+        (rows, outcome)
+    }
+
+    proptest! {
+        #[test]
+        fn agrees_with_the_row_scanner(
+            records in prop::collection::vec((0..22usize, 2..30u64, 0..5u8, 0..400usize), 0..60),
+            locks in prop::collection::vec((0..22usize, 10..14u64, 0..3u8), 0..5),
+            ranges in prop::collection::vec((0..22usize, 1..22usize), 0..4),
+            (reverse, key_only, isolation, ts) in (any::<bool>(), any::<bool>(), 0..5usize, 1..34u64),
+            batch_rows in 1..6usize,
+        ) {
+            let snapshot = snapshot(&records, &locks);
+            let bounds = |&(start, len): &(usize, usize)| (key(start).encoded().clone(), key(start + len).encoded().clone());
+            let ranges: Vec<_> = ranges.iter().map(bounds).collect();
+            let options = ReadOptions {
+                ts: Ts(ts),
+                isolation: *[Isolation::ReadCommitted, Isolation::ReadCommittedCheckTs].get(isolation).unwrap_or(&Isolation::Snapshot),
+                bypass_locks: [Ts(10)].into(),
+                access_locks: [Ts(11), Ts(12)].into(),
+            };
+            let scan = Scan { reverse, key_only };
+            let (expected_rows, expected_outcome) = expected(&snapshot, &ranges, scan, &options);
+
+            let mut scanner = BatchScanner::new(snapshot, ranges, scan, options);
+            let mut rows = Vec::new();
+            let outcome = loop {
+                let end = rows.len() + batch_rows;
+                let outcome = scanner.read(&mut |key, value, commit_ts| {
+                    rows.push((key.to_vec(), value.to_vec(), commit_ts));
+                    rows.len() < end
+                });
+                prop_assert!(rows.len() <= end, "a pair was emitted after the pause");
+                prop_assert!(!matches!(outcome, Err(Error::Locked(_))) || rows.len() + batch_rows == end);
+                if !matches!(outcome, Ok(true)) {
+                    break outcome;
+                }
+            };
+            prop_assert_eq!(rows, expected_rows);
+            match (outcome, expected_outcome) {
+                (Ok(_), Ok(())) => {}
+                (Err(Error::Locked(found)), Err(Error::Locked(expected))) => prop_assert_eq!(found.key, expected.key),
+                (Err(Error::WriteConflict { key: found, .. }), Err(Error::WriteConflict { key, .. })) => prop_assert_eq!(found, key),
+                outcomes => prop_assert!(false, "{outcomes:?}"),
+            }
+        }
+    }
+
+    #[test]
+    fn ordinary_records_take_the_path_without_allocation() {
+        for len in 0..=255 {
+            let value = Bytes::from(vec![7; len]);
+            let record = Write::new(WriteKind::Put, Ts(5), Some(value.clone())).encode();
+            assert_eq!(peek(&record), Some((WriteKind::Put, Ts(5), Some(&value[..]))));
+        }
+        for kind in [WriteKind::Put, WriteKind::Delete] {
+            assert_eq!(peek(&Write::new(kind, Ts(5), None).encode()), Some((kind, Ts(5), None)));
+        }
+    }
+
+    #[test]
+    fn a_long_run_of_deleted_keys_returns_to_the_caller() {
+        let deleted: Vec<_> = (0..STEPS_MAX + 1).map(|number| (number, 5, 2, 1)).collect();
+        let whole = vec![(Bytes::new(), Bytes::new())];
+        let mut scanner = BatchScanner::new(snapshot(&deleted, &[]), whole, Scan::default(), ReadOptions::snapshot(Ts(9)));
+        let mut read = || scanner.read(&mut |_, _, _| panic!("all keys are deleted")).expect("no locks");
+        assert_eq!([read(), read()], [true, false]);
+    }
+}
