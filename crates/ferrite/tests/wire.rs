@@ -1,5 +1,7 @@
 //! The store's service over real connections: what only the wire can get wrong.
 
+#[path = "wire/coprocessor.rs"]
+mod coprocessor;
 #[path = "wire/plain.rs"]
 mod plain;
 
@@ -142,7 +144,7 @@ async fn send_plain(channel: &Channel, rpc: &str, message: Bytes) -> Result<Byte
     plain::send(channel, &format!("/tikvpb.Tikv/{rpc}"), message).await
 }
 
-const RPCS: [&str; 33] = [
+const RPCS: [&str; 34] = [
     "RawGet",
     "RawBatchGet",
     "RawPut",
@@ -158,6 +160,7 @@ const RPCS: [&str; 33] = [
     "KvGet",
     "KvBatchGet",
     "KvScan",
+    "Coprocessor",
     "KvPrewrite",
     "KvCommit",
     "KvCleanup",

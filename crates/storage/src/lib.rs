@@ -5,6 +5,7 @@ pub mod call;
 pub mod error;
 pub mod planted;
 pub mod raw;
+pub mod read_pool;
 pub mod runtime;
 pub mod txn;
 

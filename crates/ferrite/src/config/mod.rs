@@ -28,6 +28,7 @@ pub use kv_server::transport::TransportConfig;
 pub use net::addr::{NamedAddr, listen_addr, strip_scheme};
 pub use net::security::SecurityConfig;
 pub use storage::ApiVersion;
+pub use storage::read_pool::ReadPoolConfig;
 
 /// Which parts of Ferrite a process runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
@@ -154,18 +155,21 @@ pub struct Config {
     #[serde(rename = "raft-log")]
     pub raft_log: LogConfig,
     pub transport: TransportConfig,
+    #[serde(rename = "read-pool")]
+    pub read_pool: ReadPoolConfig,
     pub security: SecurityConfig,
     pub log: LoggingConfig,
 }
 
 /// Every section in the order of the reference page.
-pub const SECTIONS: [SectionDoc; 8] = [
+pub const SECTIONS: [SectionDoc; 9] = [
     ServerConfig::DOC,
     PdConfig::DOC,
     EngineConfig::DOC,
     raftstore::Config::DOC,
     LogConfig::DOC,
     TransportConfig::DOC,
+    ReadPoolConfig::DOC,
     SecurityConfig::DOC,
     LoggingConfig::DOC,
 ];
@@ -271,6 +275,7 @@ impl Config {
             self.engine.validate(),
             self.raft.validate(),
             self.raft_log.validate(),
+            self.read_pool.validate(),
         ]
         .concat()
     }

@@ -191,6 +191,7 @@ impl StoreNode {
         // What the placement driver wanted to know before could reach nobody.
         raft.report_all();
         let tikv = TikvService::new(kv, txn.clone(), Identity { cluster, store: id }, api).with_splits(Arc::new(splits.clone()));
+        let tikv = tikv.with_read_pool(config.read_pool.clone());
         let raw = tikv.raw();
         let routes = tonic::service::Routes::new(tikv.replica_reads())
             .add_service(receiver.clone().into_service())

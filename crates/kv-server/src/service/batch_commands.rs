@@ -361,7 +361,7 @@ fn run(handlers: Arc<Handlers>, command: Option<Request>, arrival: Arrival) -> W
         Some(Request::BroadcastTxnStatus(request)) => handle!(BroadcastTxnStatus, broadcast_txn_status, request),
         Some(Request::Empty(request)) => Box::pin(empty(request)),
         Some(Request::GetHealthFeedback(request)) => handle!(GetHealthFeedback, get_health_feedback, request),
-        Some(Request::Coprocessor(_)) => reject!(Coprocessor, other_error, unsupported("push-down")),
+        Some(Request::Coprocessor(request)) => handle!(Coprocessor, coprocessor, request),
         Some(Request::RawCoprocessor(_)) => reject!(RawCoprocessor, error, unsupported("RawCoprocessor")),
         Some(Request::Import(_)) => reject!(Import, error, unsupported("KvImport")),
         Some(Request::PrepareFlashbackToVersion(_)) => reject!(PrepareFlashbackToVersion, error, unsupported("flashback")),

@@ -11,6 +11,7 @@ use storage::ApiVersion;
 use storage::call::{Act, Call};
 use storage::error::{self, WireError};
 use storage::raw::{self, Get, Raw, Scan, Swap};
+use storage::read_pool::ReadPool;
 use storage::txn::Txn;
 use tonic::Status;
 
@@ -23,6 +24,7 @@ use super::{Arrival, Identity, Rpc, Splits};
 pub struct Handlers {
     pub(super) raw: Arc<Raw>,
     pub(super) txn: Arc<Txn>,
+    pub(super) read_pool: ReadPool,
     identity: Identity,
     admission: Admission,
     api: ApiVersion,
@@ -35,6 +37,7 @@ impl Handlers {
         Handlers {
             raw: Arc::new(Raw::new(kv, api)),
             txn,
+            read_pool: ReadPool::new(Default::default()),
             identity,
             admission,
             api,

@@ -8,6 +8,7 @@
 
 mod answer;
 mod batch_commands;
+mod coprocessor;
 mod envelope;
 mod handlers;
 mod metrics;
@@ -32,6 +33,7 @@ use proto::tikvpb::tikv_server::{Tikv, TikvServer};
 use proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use storage::ApiVersion;
 use storage::raw::Raw;
+use storage::read_pool::{ReadPool, ReadPoolConfig};
 use storage::txn::Txn;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming, async_trait};
@@ -103,6 +105,13 @@ impl TikvService {
     pub fn with_splits(mut self, splits: Arc<dyn Splits>) -> TikvService {
         let handlers = Arc::get_mut(&mut self.handlers).expect("not shared before it serves");
         handlers.splits = Some(splits);
+        self
+    }
+
+    /// Replaces the default settings of the pool that runs coprocessor requests.
+    pub fn with_read_pool(mut self, config: ReadPoolConfig) -> TikvService {
+        let handlers = Arc::get_mut(&mut self.handlers).expect("not shared before it serves");
+        handlers.read_pool = ReadPool::new(config);
         self
     }
 
@@ -207,6 +216,7 @@ serve! {
     get_lock_wait_info GetLockWaitInfo(GetLockWaitInfoRequest) -> GetLockWaitInfoResponse;
     mvcc_get_by_key MvccGetByKey(MvccGetByKeyRequest) -> MvccGetByKeyResponse;
     mvcc_get_by_start_ts MvccGetByStartTs(MvccGetByStartTsRequest) -> MvccGetByStartTsResponse;
+    coprocessor Coprocessor(proto::coprocessor::Request) -> proto::coprocessor::Response;
     split_region SplitRegion(SplitRegionRequest) -> SplitRegionResponse;
     read_index ReadIndex(ReadIndexRequest) -> ReadIndexResponse;
     get_health_feedback GetHealthFeedback(GetHealthFeedbackRequest) -> GetHealthFeedbackResponse;

@@ -10,6 +10,7 @@ pub mod deadlock;
 pub mod gc;
 mod horizon;
 pub mod keys;
+pub mod ranges;
 pub mod read;
 pub mod replica;
 mod shell;

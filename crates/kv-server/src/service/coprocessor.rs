@@ -1,0 +1,258 @@
+//! The `Coprocessor` RPC: takes a snapshot as `KvScan` does, and runs a [`copr::Job`] over it on the read pool.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use copr::{Failure, Job, Kind, Paging};
+use engine::kv;
+use futures::future::{join, join_all};
+use net::limits::Room;
+use proto::coprocessor::{KeyRange, Request, Response, StoreBatchTask, StoreBatchTaskResponse};
+use proto::kvrpcpb::{Context, ExecDetailsV2, ScanDetailV2, TimeDetail, TimeDetailV2};
+use storage::call::{Act, Call};
+use storage::error::{self, WireError};
+use storage::read_pool::{Interrupt, Step, Times};
+use storage::txn::ranges::RangeView;
+use storage::txn::{self as transaction, wire};
+use tonic::Status;
+use txn::mvcc::{self, BatchScanner};
+
+use super::answer::Answer;
+use super::handlers::Handlers;
+use super::{Arrival, Rpc};
+
+/// Tasks for other regions that one request may carry. TiDB sends the unanswered ones again by themselves.
+const BATCHED_TASKS_MAX: usize = 64;
+
+/// What the regions of one request have in common.
+#[derive(Clone)]
+struct Payload {
+    kind: Kind,
+    data: Bytes,
+    start_ts: u64,
+}
+
+impl Handlers {
+    pub async fn coprocessor(&self, mut request: Request, arrival: Arrival) -> Result<Response, Status> {
+        let Some(kind) = Kind::from_wire(request.tp) else {
+            return Ok(Response {
+                other_error: format!("coprocessor request type {} is not supported by Ferrite", request.tp),
+                ..Default::default()
+            });
+        };
+        let payload = Payload {
+            kind,
+            data: request.data,
+            start_ts: request.start_ts,
+        };
+        let paging = Paging {
+            rows: request.paging_size,
+            read_bytes: request.paging_size_bytes,
+            read_pairs: request.max_keys_read,
+        };
+        request.tasks.truncate(BATCHED_TASKS_MAX);
+        let tasks = request.tasks.into_iter();
+        let tasks = join_all(tasks.map(|task| self.batched_task(request.context.clone(), task, &payload, arrival)));
+        let (own, tasks) = join(
+            self.region_task(request.context, request.ranges, &payload, paging, arrival),
+            tasks,
+        )
+        .await;
+        Ok(Response {
+            batch_responses: tasks.into_iter().collect::<Result<_, _>>()?,
+            ..own?
+        })
+    }
+
+    async fn batched_task(
+        &self,
+        context: Option<Box<Context>>,
+        task: StoreBatchTask,
+        payload: &Payload,
+        arrival: Arrival,
+    ) -> Result<StoreBatchTaskResponse, Status> {
+        let mut context = context.unwrap_or_default();
+        (context.region_id, context.region_epoch, context.peer, context.term) = (task.region_id, task.region_epoch, task.peer, 0);
+        let response = self
+            .region_task(Some(context), task.ranges, payload, Paging::default(), arrival)
+            .await?;
+        Ok(StoreBatchTaskResponse {
+            task_id: task.task_id,
+            data: response.data,
+            region_error: response.region_error,
+            locked: response.locked,
+            other_error: response.other_error,
+            exec_details_v2: response.exec_details_v2,
+        })
+    }
+
+    async fn region_task(
+        &self,
+        mut context: Option<Box<Context>>,
+        ranges: Vec<KeyRange>,
+        payload: &Payload,
+        paging: Paging,
+        arrival: Arrival,
+    ) -> Result<Response, Status> {
+        let options = wire::read_options(context.as_deref_mut(), payload.start_ts);
+        let work = |call: Call| async move {
+            let bounds: Vec<_> = ranges.iter().map(|range| (&range.start, &range.end)).collect();
+            let mut task = Task {
+                payload: payload.clone(),
+                paging,
+                memory_max: self.read_pool.request_memory(),
+                seed: call.wall.0 ^ call.ctx.region.0.rotate_left(32),
+                view: Some(self.txn.view_ranges(&call, &bounds, options).await?),
+                running: None,
+            };
+            let done = self.read_pool.run(call.deadline, move |interrupt| task.step(interrupt)).await;
+            let (done, times) = done.map_err(|source: kv::Error| error::of_region(source, Act::Read))?;
+            let done = done?;
+            Room::of(usize::MAX)
+                .take(done.output.data.len())
+                .map_err(transaction::Error::from)?;
+            Ok::<_, WireError>(done.into_response(&ranges, times))
+        };
+        self.run(Rpc::Coprocessor, context, arrival, work, |answer, made| *answer = made)
+            .await
+    }
+}
+
+/// The work on one region. The first step builds the job, so that the network threads do not parse plans.
+struct Task {
+    payload: Payload,
+    paging: Paging,
+    memory_max: usize,
+    seed: u64,
+    view: Option<RangeView>,
+    running: Option<(Job, Source)>,
+}
+
+struct Source(BatchScanner);
+
+struct Done {
+    output: copr::Output,
+    is_reverse: bool,
+    /// Commit records that were examined.
+    versions: u64,
+}
+
+impl Task {
+    fn step(&mut self, interrupt: &Interrupt) -> Step<Result<Done, WireError>> {
+        self.try_step(interrupt).unwrap_or_else(|failure| {
+            Step::Done(Err(match failure {
+                Failure::Scan(error) => transaction::Error::from(error).into(),
+                Failure::Request(error) => WireError::Text(error.to_string()),
+            }))
+        })
+    }
+
+    fn try_step(&mut self, interrupt: &Interrupt) -> Result<Step<Result<Done, WireError>>, Failure<txn::Error>> {
+        if let Some(view) = self.view.take() {
+            let interrupt = interrupt.clone();
+            let options = copr::Options {
+                paging: self.paging,
+                memory_max: self.memory_max,
+                seed: self.seed,
+                should_stop: Some(Box::new(move || interrupt.is_set())),
+            };
+            let job = Job::new(self.payload.kind, &self.payload.data, options).map_err(Failure::Request)?;
+            let copr::Access {
+                reverse,
+                key_only,
+                commit_ts,
+            } = job.access();
+            self.running = Some((job, Source(view.into_scanner(mvcc::Scan { reverse, key_only }, commit_ts))));
+        }
+        let (job, source) = self.running.as_mut().expect("a task whose first step fails has no second");
+        Ok(match job.step(source)? {
+            None => Step::Pending {
+                memory_bytes: job.memory_bytes(),
+            },
+            Some(output) => Step::Done(Ok(Done {
+                output,
+                is_reverse: job.access().reverse,
+                versions: source.0.records(),
+            })),
+        })
+    }
+}
+
+impl copr::Scan for Source {
+    type Error = txn::Error;
+
+    fn read(&mut self, visit: &mut dyn FnMut(copr::Pair<'_>) -> bool) -> txn::Result<bool> {
+        self.0.read(&mut |key, value, commit_ts| {
+            visit(copr::Pair {
+                key,
+                value,
+                commit_ts: commit_ts.0,
+            })
+        })
+    }
+}
+
+impl Done {
+    fn into_response(self, ranges: &[KeyRange], times: Times) -> Response {
+        // A page reports the keys that it covers. TiDB then requests the rest.
+        let covered = |mut last_key: Vec<u8>| {
+            let (start, end) = if self.is_reverse {
+                (last_key.into(), ranges.last()?.end.clone())
+            } else {
+                last_key.push(0);
+                (ranges.first()?.start.clone(), last_key.into())
+            };
+            Some(KeyRange { start, end })
+        };
+        let (nanos, millis) = (
+            |time: Duration| time.as_nanos() as u64,
+            |time: Duration| time.as_millis() as u64,
+        );
+        let details = ExecDetailsV2 {
+            time_detail: Some(TimeDetail {
+                wait_wall_time_ms: millis(times.queued),
+                process_wall_time_ms: millis(times.running),
+                ..Default::default()
+            }),
+            time_detail_v2: Some(TimeDetailV2 {
+                wait_wall_time_ns: nanos(times.queued),
+                process_wall_time_ns: nanos(times.running),
+                process_suspend_wall_time_ns: nanos(times.suspended),
+                ..Default::default()
+            }),
+            scan_detail_v2: Some(ScanDetailV2 {
+                processed_versions: self.output.read_pairs,
+                processed_versions_size: self.output.read_bytes,
+                total_versions: self.versions,
+                read_pool_schedule_wait_nanos: nanos(times.queued),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        Response {
+            range: self.output.last_key.and_then(covered),
+            data: self.output.data.into(),
+            exec_details_v2: Some(details.into()),
+            ..Default::default()
+        }
+    }
+}
+
+impl Answer for Response {
+    fn fail(&mut self, error: WireError) {
+        match error {
+            WireError::Region(error) => self.region_error = Some(error),
+            WireError::Text(text) => self.other_error = text,
+            WireError::Key(error) => match (error.locked, error.conflict) {
+                (Some(lock), _) => self.locked = Some(lock),
+                // TiDB looks for the first two words, and then retries with a new timestamp.
+                (None, Some(conflict)) => {
+                    let (ts, other) = (conflict.start_ts, conflict.conflict_ts);
+                    self.other_error = format!("write conflict: the read at {ts} met a newer write of transaction {other}");
+                }
+                (None, None) if error.abort.is_empty() => self.other_error = format!("read failed: {}", error.retryable),
+                (None, None) => self.other_error = error.abort,
+            },
+        }
+    }
+}
