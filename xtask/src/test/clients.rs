@@ -46,6 +46,17 @@ pub fn go(report: &mut Report) {
     }
 }
 
+/// Runs the tests in `tests/tidb` that match `filter`, a pytest `-k` expression.
+pub fn tidb(report: &mut Report, filter: &str) -> Result<()> {
+    let path = std::env::var_os("TIDB_SERVER").context("set TIDB_SERVER to the path of a tidb-server binary")?;
+    let server = std::fs::canonicalize(&path).with_context(|| format!("find TIDB_SERVER at {}", path.display()))?;
+    build_server()?;
+    let mut pytest = python("tidb")?;
+    pytest.args(["-m", "pytest", "-v", "-p", "no:cacheprovider", "-k", filter]);
+    report.command("TiDB", pytest.env("TIDB_SERVER", server));
+    Ok(())
+}
+
 /// Runs real build tools against the build cache.
 pub fn build_tools(report: &mut Report) -> Result<()> {
     system::ensure_with(needs::BUILD_TOOLS)?;

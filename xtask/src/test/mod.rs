@@ -51,6 +51,9 @@ pub struct Args {
     /// Run TiKV's published clients against Ferrite [default: all languages].
     #[arg(long, group = "suite", num_args = 0.., value_name = "LANGUAGE", value_parser = ["go", "java", "python"])]
     ecosystem: Option<Vec<String>>,
+    /// Run SQL tests with TiDB on Ferrite. TIDB_SERVER must be the path of a tidb-server binary.
+    #[arg(long, group = "suite", num_args = 0..=1, value_name = "FILTER", default_missing_value = "")]
+    tidb: Option<String>,
     /// Test the optional rav1e AVIF encoder, with and without libaom.
     #[arg(long, group = "suite")]
     rav1e: bool,
@@ -68,6 +71,7 @@ pub fn run(args: &Args) -> Result<bool> {
         Args {
             ecosystem: Some(only), ..
         } => clients::ecosystem(&mut report, only)?,
+        Args { tidb: Some(filter), .. } => clients::tidb(&mut report, filter)?,
         Args { rav1e: true, .. } => rav1e(&mut report)?,
         _ if args.cargo.is_empty() => everything(&mut report)?,
         _ => selection(&mut report, &args.cargo)?,

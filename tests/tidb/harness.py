@@ -1,0 +1,87 @@
+"""Access to the cluster that conftest.py starts."""
+
+import json
+import time
+import urllib.request
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pymysql
+
+
+def wait_until(condition: Callable[[], Any], what: str, seconds: float = 120) -> None:
+    deadline = time.monotonic() + seconds
+    while not condition():
+        assert time.monotonic() < deadline, f"timed out waiting for {what}"
+        time.sleep(0.2)
+
+
+class Sql:
+    """A connection in autocommit mode. Calling it runs a statement and returns the rows."""
+
+    def __init__(self, port: int, database: str | None = None) -> None:
+        self.port, self.database = port, database
+        self.connection = pymysql.connect(
+            host="127.0.0.1", port=port, user="root", database=database, autocommit=True, read_timeout=300
+        )
+
+    def __call__(self, statement: str) -> list[tuple]:
+        with self.connection.cursor() as cursor:
+            cursor.execute(statement)
+            return list(cursor.fetchall())
+
+    def value(self, query: str) -> Any:
+        [(value,)] = self(query)
+        return value
+
+    def insert(self, table: str, rows: list[tuple]) -> None:
+        with self.connection.cursor() as cursor:
+            cursor.executemany(f"INSERT INTO {table} VALUES ({', '.join(['%s'] * len(rows[0]))})", rows)
+
+    def pushed_down(self, query: str) -> set[str]:
+        """Returns the names of the operators that the stores run for a query."""
+        plan = self(f"EXPLAIN FORMAT = 'brief' {query}")
+        return {row[0].lstrip("└├│─ ").split("(")[0] for row in plan if row[2] == "cop[tikv]"}
+
+    @contextmanager
+    def blacklist(self, functions: Iterable[str]) -> Iterator[None]:
+        """Makes TiDB evaluate these functions itself."""
+        self.insert("mysql.expr_pushdown_blacklist", [(name, "tikv", "test") for name in functions])
+        try:
+            self("ADMIN RELOAD expr_pushdown_blacklist")
+            yield
+        finally:
+            self("DELETE FROM mysql.expr_pushdown_blacklist WHERE reason = 'test'")
+            self("ADMIN RELOAD expr_pushdown_blacklist")
+
+    def another(self) -> "Sql":
+        return Sql(self.port, self.database)
+
+    def close(self) -> None:
+        self.connection.close()
+
+
+@dataclass
+class Cluster:
+    pd: str
+    port: int
+    tidb_log: Path
+
+    def pd_get(self, path: str) -> Any:
+        without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with without_proxy.open(f"http://{self.pd}/pd/api/v1/{path}", timeout=60) as response:
+            return json.load(response)
+
+    @contextmanager
+    def database(self, name: str) -> Iterator[Sql]:
+        sql = Sql(self.port)
+        sql(f"CREATE DATABASE {name}")
+        sql(f"USE {name}")
+        sql.database = name
+        try:
+            yield sql
+        finally:
+            sql.close()

@@ -1,0 +1,71 @@
+"""The statements that TiDB implements with PD's APIs."""
+
+import time
+
+from harness import Cluster, Sql, wait_until
+
+
+def test_resource_groups_are_created_altered_and_dropped(sql: Sql) -> None:
+    groups = "SELECT name, ru_per_sec, priority FROM information_schema.resource_groups ORDER BY name"
+    default = ("default", "UNLIMITED", "MEDIUM")
+    sql("CREATE RESOURCE GROUP batch RU_PER_SEC = 100")
+    sql("ALTER RESOURCE GROUP batch RU_PER_SEC = 200 PRIORITY = LOW")
+    assert sql(groups) == [("batch", "200", "LOW"), default]
+    sql("DROP RESOURCE GROUP batch")
+    assert sql(groups) == [default]
+
+
+def test_a_resource_group_limits_throughput(sql: Sql) -> None:
+    sql("CREATE TABLE t (id INT PRIMARY KEY, padding BLOB)")
+    sql("CREATE RESOURCE GROUP slow RU_PER_SEC = 200")
+    sql("SET RESOURCE GROUP slow")
+    start = time.monotonic()
+    # Writing 1 KiB costs 1 RU per replica, so these rows cost at least 2,400 RU.
+    for n in range(40):
+        sql(f"INSERT INTO t VALUES ({n}, REPEAT('x', 20 * 1024))")
+    assert time.monotonic() - start > 8
+    sql("SET RESOURCE GROUP `default`")
+    sql("DROP RESOURCE GROUP slow")
+
+
+def test_a_placement_policy_sets_the_replica_count(cluster: Cluster, sql: Sql) -> None:
+    sql("CREATE PLACEMENT POLICY pair FOLLOWERS = 1")
+    sql("CREATE TABLE t (id INT PRIMARY KEY) PLACEMENT POLICY = pair")
+    table = sql.value("SELECT tidb_table_id FROM information_schema.tables WHERE table_schema = DATABASE()")
+
+    def has_replicas(count: int) -> bool:
+        regions = [cluster.pd_get(f"region/id/{row[0]}") for row in sql("SHOW TABLE t REGIONS")]
+        return all(region and len(region["peers"]) == count for region in regions)
+
+    wait_until(lambda: has_replicas(2), "two replicas")
+    wait_until(lambda: sql("SHOW PLACEMENT FOR TABLE t")[0][2] == "SCHEDULED", "TiDB to report the placement")
+    sql("ALTER TABLE t PLACEMENT POLICY = DEFAULT")
+    assert cluster.pd_get(f"config/placement-rule/TiDB_DDL_{table}")["rules"] == []
+    wait_until(lambda: has_replicas(3), "three replicas")
+
+
+def test_table_attributes_follow_the_table(sql: Sql) -> None:
+    attributes = f"SELECT id, attributes FROM information_schema.attributes WHERE id LIKE 'schema/{sql.database}/%'"
+    sql("CREATE TABLE t (id INT)")
+    sql("ALTER TABLE t ATTRIBUTES 'merge_option=deny'")
+    sql("RENAME TABLE t TO u")
+    assert sql(attributes) == [(f"schema/{sql.database}/u", '"merge_option=deny"')]
+    sql("ALTER TABLE u ATTRIBUTES DEFAULT")
+    assert sql(attributes) == []
+
+
+def test_reads_at_the_external_timestamp(sql: Sql) -> None:
+    sql("CREATE TABLE t (id INT)")
+    sql("INSERT INTO t VALUES (1)")
+    sql("BEGIN")
+    sql("SET GLOBAL tidb_external_ts = @@tidb_current_ts")
+    sql("COMMIT")
+    sql("INSERT INTO t VALUES (2)")
+    sql("SET tidb_enable_external_ts_read = ON")
+    assert sql("SELECT * FROM t") == [(1,)]
+
+
+def test_system_tables_list_the_cluster(sql: Sql) -> None:
+    nodes = sql("SELECT type, COUNT(*) FROM information_schema.cluster_info GROUP BY type")
+    assert dict(nodes) == {"tidb": 1, "pd": 1, "tikv": 3}
+    assert sql("SELECT store_state_name FROM information_schema.tikv_store_status") == [("Up",)] * 3
