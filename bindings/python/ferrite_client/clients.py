@@ -17,11 +17,11 @@ if TYPE_CHECKING:
 
 Pair = tuple[bytes, bytes]
 
-#: For :meth:`TxnClient.snapshot`: reads the latest of each key, which over several keys is no snapshot.
+#: For :meth:`TxnClient.snapshot`: reads the latest version of each key, which is not consistent across keys.
 LATEST = 2**64 - 1
 
-#: Which copies serve the reads of a snapshot: those that lead; any, which are as fresh, at the price of a round trip to one that leads; or any,
-#: each by itself what it knows to be over, for snapshots a few seconds old.
+#: Selects the replicas that serve a snapshot's reads. ``replica`` (follower read) is as fresh as ``leader``, but adds a round
+#: trip to the leader. ``stale`` reads any replica up to its resolved timestamp, for snapshots a few seconds old.
 ReadFrom = Literal["leader", "replica", "stale"]
 
 
@@ -29,7 +29,7 @@ class Swap(NamedTuple):
     """Outcome of :meth:`RawClient.compare_and_swap`."""
 
     done: bool
-    #: What was there before, done or not.
+    #: The previous value, whether or not the swap succeeded.
     previous: bytes | None
 
 
@@ -68,11 +68,11 @@ class ClientOptions(TypedDict, total=False):
     connections: int | None
     retry_undetermined: bool | None
     answer_bytes_max: int | None
-    #: For TLS, the authority of the cluster's certificates: the path of a PEM file, read again when it changes, or PEM text.
+    #: The trusted CA for TLS: PEM text, or the path of a PEM file that is reloaded when it changes.
     ca: str | None
-    #: A certificate to show to the cluster, as ``ca``.
+    #: The client certificate, in the same form as ``ca``.
     cert: str | None
-    #: The key of it, as ``ca``.
+    #: The client's private key, in the same form as ``ca``.
     key: str | None
 
 

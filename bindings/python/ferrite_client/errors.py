@@ -11,9 +11,9 @@ class FerriteError(Exception):
     def __init__(self, message: str, hint: str, retryable: bool, key: bytes | None) -> None:
         super().__init__(message)
         self.hint = hint
-        #: Whether all of it, for a transaction from its begin, may be tried again.
+        #: Whether the call can be retried. A transaction must be retried from its beginning.
         self.retryable = retryable
-        #: The key it is about, if it is about one.
+        #: The key that caused the error, if any.
         self.key = key
 
     def __reduce__(self) -> tuple[type[FerriteError], tuple[str, str, bool, bytes | None]]:

@@ -34,12 +34,12 @@ macro_rules! ferrite_section {
                 pub api: $crate::cluster::Api = $crate::cluster::Api::V1,
                 /// Keyspace of API v2; empty: the default one. Fixed at start.
                 pub keyspace: String = String::new(),
-                /// PEM file with the authority of the cluster's certificates; empty: no TLS. Fixed at start; the file is looked
-                /// at for each connection.
+                /// PEM file with the cluster's CA certificates. Empty disables TLS. Fixed at start; a changed file applies to
+                /// new connections.
                 pub ca: std::path::PathBuf = std::path::PathBuf::new(),
-                /// PEM file with a certificate to show to the cluster. Fixed at start; the file is looked at for each connection.
+                /// PEM file with the client certificate. Fixed at start; a changed file applies to new connections.
                 pub cert: std::path::PathBuf = std::path::PathBuf::new(),
-                /// PEM file with the key of it. Fixed at start; the file is looked at for each connection.
+                /// PEM file with the private key of `cert`. Fixed at start; a changed file applies to new connections.
                 pub key: std::path::PathBuf = std::path::PathBuf::new(),
                 $($own)*
             }

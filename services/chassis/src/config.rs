@@ -10,11 +10,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 base::section! { "log",
-    /// What is told on standard error.
+    /// Logging to standard error.
     pub struct LogConfig {
         /// Level `error`, `warn`, `info`, `debug` or `trace`, or a filter. Fixed at start.
         pub level: String = "info".into(),
-        /// `text` for people, `json` for programs. Fixed at start.
+        /// `text`, or `json` for one object per line. Fixed at start.
         pub format: LogFormat = LogFormat::Text,
         /// Whether every request is logged. Fixed at start.
         pub access: bool = false,
