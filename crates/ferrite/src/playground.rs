@@ -148,10 +148,13 @@ impl Playground {
             config.security = security;
             files
         });
-        let (config, security) = (&config, Security::open(&config.security)?);
         let port = |usual: u16, flag| bind(usual, args.free_ports, flag);
+        let status_listener = port(20180, "--status-addr")?;
+        // Stores register this address with PD, and TiDB connects to it.
+        config.server.status_addr = status_listener.local_addr()?.to_string();
+        let (config, security) = (&config, Security::open(&config.security)?);
         let status = Status::new(config, [PD, STORE]);
-        let status_port = node::serve_status(port(20180, "--status-addr")?, config, &status, &security)?;
+        let status_port = node::serve_status(status_listener, config, &status, &security)?;
         let pds = start_pds(config, &security, args, &dir, &status).await?;
         let addresses: Vec<String> = pds.iter().map(|pd| pd.address.clone()).collect();
         let mut stores = Vec::new();
