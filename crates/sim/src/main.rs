@@ -10,20 +10,20 @@ use sim::options::{Options, Workload};
 use sim::planted::Bug;
 use sim::run::{Report, Task, run};
 
-/// Runs whole clusters on one thread under virtual time, each from a seed, and checks what their clients saw.
+/// Simulate clusters on one thread under virtual time, each from a seed, and check the clients' histories.
 #[derive(Debug, Parser)]
 #[command(name = "ferrite-sim", version)]
 struct Args {
-    /// What clients do: `all` single operations unless told, or with `--planted` what must show the bug.
+    /// The workload. Defaults to `all`, or with `--planted` to the one that exposes the bug.
     #[arg(value_enum)]
     workload: Option<Workload>,
-    /// How many seeds to run: 100 unless told, and 500 at most with `--planted`, which stops at the first that catches the bug.
+    /// Number of seeds; 100 by default. `--planted` runs up to 500, and stops at the first that catches the bug.
     #[arg(long)]
     seeds: Option<u64>,
     /// First seed, in hexadecimal.
     #[arg(long, default_value = "0", value_parser = parse_seed)]
     start: u64,
-    /// Runs this one seed alone, in hexadecimal, and tells its options.
+    /// Run only this hexadecimal seed, and print its options.
     #[arg(long, value_parser = parse_seed)]
     seed: Option<u64>,
     /// With `--seed`: writes every event to stderr.
@@ -32,13 +32,13 @@ struct Args {
     /// With `--seed`: writes the history to this file, as JSON lines.
     #[arg(long, requires = "seed")]
     history: Option<std::path::PathBuf>,
-    /// Switches a bug on, which must be caught. Without a name: all of them, one after the other.
+    /// Inject a bug, which must be caught. Without a name, inject each bug in turn.
     #[arg(long, num_args = 0..=1, default_missing_value = "all")]
     planted: Option<String>,
     /// Runs every seed twice and compares the two runs.
     #[arg(long)]
     twice: bool,
-    /// Threads to run on; the machine's cores unless told.
+    /// Number of threads; one per core by default.
     #[arg(long)]
     jobs: Option<u64>,
 }
@@ -52,7 +52,7 @@ fn main() -> ExitCode {
     match bugs(args.planted.as_deref()) {
         Err(name) => {
             let known: Vec<_> = Bug::all().into_iter().map(Bug::name).collect();
-            eprintln!("no bug is called {name}; known: all {}", known.join(" "));
+            eprintln!("unknown bug {name}; expected one of: all {}", known.join(" "));
             ExitCode::from(2)
         }
         Ok(bugs) => {

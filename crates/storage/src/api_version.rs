@@ -5,16 +5,16 @@ use serde::{Deserialize, Serialize};
 /// How keys and values of raw and transactional clients lie in a store. Belongs to the data: it is fixed at first start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 pub enum ApiVersion {
-    /// Raw keys as they are, without time to live.
+    /// Raw keys without a prefix or TTL.
     #[default]
     #[serde(rename = "v1")]
     #[value(name = "v1", alias = "1")]
     V1,
-    /// Raw keys as they are, values with time to live.
+    /// Raw keys without a prefix, with TTL.
     #[serde(rename = "v1ttl")]
     #[value(name = "v1ttl", alias = "1ttl")]
     V1Ttl,
-    /// Keyspaces: every key starts with a mode and a keyspace; values with time to live.
+    /// Keyspaces and TTL; every key starts with a mode and a keyspace ID.
     #[serde(rename = "v2")]
     #[value(name = "v2", alias = "2")]
     V2,
