@@ -76,7 +76,7 @@ impl Host {
         regions: impl Fn() -> Vec<RegionId> + Send + Sync + 'static,
         first_id: u64,
     ) -> (Host, mpsc::Receiver<Action>) {
-        // Bounded by the work of one poll: the store drains it after each.
+        // Bounded by the tasks in flight: the store drains it whenever they have run.
         let (actions, receiver) = mpsc::channel();
         let shared = Shared {
             id,
