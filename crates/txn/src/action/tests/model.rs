@@ -683,7 +683,8 @@ fn planted_bugs_are_found() {
     ] {
         plant(Some(bug.name()));
         let config = ProptestConfig {
-            cases: HISTORIES,
+            // The search is random and stops at the first failure. The usual number of cases sometimes misses a bug.
+            cases: 50 * HISTORIES,
             max_shrink_iters: 0,
             failure_persistence: None,
             ..ProptestConfig::default()
