@@ -690,6 +690,7 @@ answers!(
     pdpb::GetMembersResponse,
     pdpb::GetAllStoresResponse,
     pdpb::UpdateServiceGcSafePointResponse,
+    pdpb::UpdateServiceSafePointV2Response,
     pdpb::GetStoreResponse,
     pdpb::GetRegionResponse,
     pdpb::ScanRegionsResponse,

@@ -184,6 +184,34 @@ impl RawClient {
         self.batch_put_seconds(pairs, vec![whole_seconds(ttl)]).await
     }
 
+    /// Sets each key to its value with its own TTL, rounded up to whole seconds. If a key repeats, its last entry wins. A TTL
+    /// other than `None` requires API V1TTL or V2.
+    pub async fn batch_put_with_ttls(
+        &self,
+        entries: impl IntoIterator<Item = (Bytes, Bytes, Option<Duration>)>,
+    ) -> Result<(), Error> {
+        type Entry = (Bytes, (Bytes, u64));
+        let mut last = BTreeMap::new();
+        for (key, value, ttl) in entries {
+            last.insert(self.router.form.wire(key), (value, ttl.map_or(0, whole_seconds)));
+        }
+        let pair = |(key, (value, _)): &Entry| kvrpcpb::KvPair {
+            key: key.clone(),
+            value: value.clone(),
+            ..Default::default()
+        };
+        let make = |entries: &[Entry]| kvrpcpb::RawBatchPutRequest {
+            pairs: entries.iter().map(pair).collect(),
+            ttls: entries.iter().map(|(_, (_, ttl))| *ttl).collect(),
+            ..Default::default()
+        };
+        let (mut call, entries) = (self.begin(), Vec::from_iter(last));
+        self.router
+            .many(&mut call, entries, |(key, (value, _))| (key, key.len() + value.len()), make)
+            .await
+            .map(drop)
+    }
+
     async fn batch_put_seconds(
         &self,
         pairs: impl IntoIterator<Item = (impl Into<Bytes>, impl Into<Bytes>)>,

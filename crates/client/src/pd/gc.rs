@@ -1,5 +1,7 @@
 //! The calls of [`Pd`] that read and advance GC safe points.
 
+use std::time::Duration;
+
 use base::Ts;
 use bytes::Bytes;
 use proto::pdpb;
@@ -29,7 +31,7 @@ impl Pd {
     pub(crate) async fn update_gc_safe_point_within(&self, call: &mut Call, mut target: Ts) -> Result<Ts, Error> {
         // Only Ferrite has these, and looks at what services hold on to by itself.
         if !self.is_ferrite() {
-            target = target.min(self.held_by_services(call, target).await?);
+            target = target.min(self.update_global_service(call, "gc_worker", target, i64::MAX).await?);
         }
         let answer = self.shared.ask(call, |link, header| {
             let mut client = link.client.clone();
@@ -40,6 +42,35 @@ impl Pd {
             async move { client.update_gc_safe_point(request).await }
         });
         Ok(Ts(answer.await?.new_safe_point))
+    }
+
+    /// Keeps GC from passing `ts` for the next `ttl`, in one keyspace or, with `None`, outside keyspaces. A `ttl` below one
+    /// second removes the service's safe point.
+    ///
+    /// Returns the lowest service safe point. If that is above `ts`, the snapshot at `ts` may already be incomplete.
+    pub async fn update_service_safe_point(
+        &self,
+        service: &str,
+        keyspace_id: Option<u32>,
+        ts: Ts,
+        ttl: Duration,
+    ) -> Result<Ts, Error> {
+        let (mut call, ttl) = (self.begin(), i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX));
+        let Some(keyspace_id) = keyspace_id else {
+            return self.update_global_service(&mut call, service, ts, ttl).await;
+        };
+        let answer = self.shared.ask(&mut call, |link, header| {
+            let mut client = link.client.clone();
+            let request = pdpb::UpdateServiceSafePointV2Request {
+                header: Some(header),
+                keyspace_id,
+                service_id: Bytes::copy_from_slice(service.as_bytes()),
+                safe_point: ts.0,
+                ttl,
+            };
+            async move { client.update_service_safe_point_v2(request).await }
+        });
+        Ok(Ts(answer.await?.min_safe_point))
     }
 
     /// Advances the safe point of one keyspace and returns where it is.
@@ -73,14 +104,14 @@ impl Pd {
         self.shared.link().has_tso_frames
     }
 
-    /// Tells PD how far the collector wants to go, as one of its services; the least of theirs.
-    async fn held_by_services(&self, call: &mut Call, target: Ts) -> Result<Ts, Error> {
+    /// Sets a service safe point outside keyspaces for `ttl` seconds, and returns the lowest one.
+    async fn update_global_service(&self, call: &mut Call, service: &str, target: Ts, ttl: i64) -> Result<Ts, Error> {
         let answer = self.shared.ask(call, |link, header| {
             let mut client = link.client.clone();
             let request = pdpb::UpdateServiceGcSafePointRequest {
                 header: Some(header),
-                service_id: Bytes::from_static(b"gc_worker"),
-                ttl: i64::MAX,
+                service_id: Bytes::copy_from_slice(service.as_bytes()),
+                ttl,
                 safe_point: target.0,
             };
             async move { client.update_service_gc_safe_point(request).await }
