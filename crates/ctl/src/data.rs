@@ -78,7 +78,7 @@ pub async fn get(client: &RawClient, out: &mut Output<impl Write>, key: &str) ->
         eprintln!("not found");
         return Ok(false);
     };
-    out.row(vec![("value", out.form.print(&value).into())])?;
+    out.row(vec![("value", out.form.value(&value))])?;
     Ok(true)
 }
 
@@ -144,7 +144,7 @@ pub async fn cas(client: &RawClient, out: &mut Output<impl Write>, args: &CasArg
         None => eprintln!("not changed: the key does not exist"),
         Some(value) => {
             eprintln!("not changed: the key has another value");
-            out.row(vec![("value", out.form.print(&value).into())])?;
+            out.row(vec![("value", out.form.value(&value))])?;
         }
     }
     Ok(swap.done)
@@ -154,7 +154,7 @@ fn optional(form: Form, text: &Option<String>) -> anyhow::Result<Option<Bytes>> 
     text.as_deref().map(|text| form.parse(text)).transpose()
 }
 
-fn key_range(form: Form, start: &Option<String>, end: &Option<String>, prefix: &Option<String>) -> anyhow::Result<KeyRange> {
+pub fn key_range(form: Form, start: &Option<String>, end: &Option<String>, prefix: &Option<String>) -> anyhow::Result<KeyRange> {
     Ok(match optional(form, prefix)? {
         Some(prefix) => KeyRange::prefix(prefix),
         None => KeyRange {
@@ -177,9 +177,9 @@ pub async fn scan(client: &RawClient, out: &mut Output<impl Write>, args: &ScanA
     );
     let mut count = 0;
     while let Some((key, value)) = pairs.try_next().await? {
-        let mut row = vec![("key", out.form.print(&key).into())];
+        let mut row = vec![("key", out.form.value(&key))];
         if !args.keys_only {
-            row.push(("value", out.form.print(&value).into()));
+            row.push(("value", out.form.value(&value)));
         }
         out.row(row)?;
         count += 1;

@@ -4,17 +4,17 @@ use std::io::Write;
 
 use base::{RegionId, StoreId, WallTime};
 use bytes::Bytes;
-use client::{Error, PdError, RawClient};
+use client::{Error, Pd, PdError, RawClient};
 use pd::stores::DISCONNECTED_AFTER;
 use proto::{metapb, pdpb};
 use serde_json::{Value, json};
 
 use super::compare;
-use super::output::{Field, Output};
+use super::output::{Field, Output, size};
 use super::text::Form;
 
 /// Regions that the placement driver is asked for at a time.
-const PAGE: usize = 1000;
+pub const PAGE: usize = 1000;
 
 /// List, show or split regions, or compare their replicas.
 ///
@@ -42,8 +42,31 @@ pub struct RegionArgs {
 
 pub async fn stores(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::Result<bool> {
     let stores = client.pd().stores(false).await?;
-    out.table(stores.iter().map(store_fields).collect())?;
+    let mut rows = Vec::with_capacity(stores.len());
+    for store in &stores {
+        let mut row = store_fields(store);
+        // The objects of `--json` keep their released fields.
+        if !out.is_json() || out.is_plain_json() {
+            let stats = match store.state() {
+                metapb::StoreState::Tombstone => pdpb::StoreStats::default(),
+                _ => client.pd().store(StoreId(store.id)).await?.1,
+            };
+            row.extend(if out.is_json() {
+                usage_fields(&stats)
+            } else {
+                usage_columns(&stats)
+            });
+        }
+        rows.push(row);
+    }
+    out.table(rows)?;
     Ok(true)
+}
+
+/// Returns `v1`, `v1ttl` or `v2`, or `None` if the cluster has no Ferrite store.
+pub async fn api_version(pd: &Pd) -> anyhow::Result<Option<String>> {
+    let mut labels = pd.stores(true).await?.into_iter().flat_map(|store| store.labels);
+    Ok(labels.find(|label| label.key == proto::API_LABEL).map(|label| label.value))
 }
 
 pub async fn store(client: &RawClient, out: &mut Output<impl Write>, id: u64) -> anyhow::Result<bool> {
@@ -51,13 +74,8 @@ pub async fn store(client: &RawClient, out: &mut Output<impl Write>, id: u64) ->
         return Ok(false);
     };
     let mut fields = store_fields(&store);
-    fields.extend([
-        ("status_address", text_or_null(&store.status_address)),
-        ("regions", stats.region_count.into()),
-        ("capacity_bytes", stats.capacity.into()),
-        ("available_bytes", stats.available.into()),
-        ("used_bytes", stats.used_size.into()),
-    ]);
+    fields.push(("status_address", text_or_null(&store.status_address)));
+    fields.extend(usage_fields(&stats));
     out.card(fields)?;
     Ok(true)
 }
@@ -177,11 +195,31 @@ fn store_fields(store: &metapb::Store) -> Vec<Field> {
     ]
 }
 
+fn usage_fields(stats: &pdpb::StoreStats) -> [Field; 4] {
+    [
+        ("regions", stats.region_count.into()),
+        ("capacity_bytes", stats.capacity.into()),
+        ("available_bytes", stats.available.into()),
+        ("used_bytes", stats.used_size.into()),
+    ]
+}
+
+/// The columns are empty until PD has received a heartbeat from the store.
+fn usage_columns(stats: &pdpb::StoreStats) -> [Field; 4] {
+    let columns = [
+        ("regions", stats.region_count.to_string()),
+        ("used", size(stats.used_size)),
+        ("available", size(stats.available)),
+        ("capacity", size(stats.capacity)),
+    ];
+    columns.map(|(name, text)| (name, (stats.capacity > 0).then_some(text).into()))
+}
+
 fn region_fields(region: &pdpb::Region, form: Form) -> Vec<Field> {
     let meta = region.region.clone().unwrap_or_default();
     let epoch = meta.region_epoch.unwrap_or_default();
     let leader = region.leader.map(|leader| leader.store_id).filter(|id| *id != 0);
-    let border = |key: &[u8]| if key.is_empty() { Value::Null } else { form.print(key).into() };
+    let border = |key: &[u8]| if key.is_empty() { Value::Null } else { form.value(key) };
     let stores = |peers: Vec<&metapb::Peer>| json!(peers.iter().map(|peer| peer.store_id).collect::<Vec<_>>());
     let voter = |peer: &&metapb::Peer| peer.role() != metapb::PeerRole::Learner;
     let (voters, learners): (Vec<_>, Vec<_>) = meta.peers.iter().partition(voter);

@@ -48,6 +48,12 @@ pub async fn run(client: &RawClient, out: &mut Output<impl Write>, args: &Keyspa
             .await?
         }
         Some(Act::Create { name, id }) => {
+            if let Some(api) = super::inspect::api_version(client.pd()).await? {
+                anyhow::ensure!(
+                    api == "v2",
+                    "keyspaces require API V2, but this cluster uses {api}: create a cluster with `ferrite server --api-version v2`"
+                );
+            }
             let request = MakeKeyspaceRequest {
                 cluster_id,
                 name: name.clone(),

@@ -16,6 +16,7 @@ mod progress;
 mod rule;
 mod schedule;
 mod text;
+mod transfer;
 mod txn;
 mod unsafe_recovery;
 
@@ -28,6 +29,7 @@ use anyhow::Context;
 use base::Span;
 use bytes::Bytes;
 use client::{Api, ClientOptions, Hint, Identity, Keyspace, RawClient, TlsOptions, TxnClient};
+use futures::FutureExt;
 
 use output::Output;
 use text::Form;
@@ -38,6 +40,7 @@ const EXAMPLES: &str = r#"Examples:
   ferrite ctl put greeting 'hello\nworld'    escapes \n \r \t \\ \xNN stand for bytes, in and out
   ferrite ctl get greeting                   exit code 1 if not found
   ferrite ctl scan --prefix user: --limit 10 --json
+  ferrite ctl import users.csv               load CSV or JSON Lines; see also export and migrate
   ferrite ctl store                          all stores
   ferrite ctl region --key greeting          the region and leader of a key
   ferrite ctl member                         PD members
@@ -79,6 +82,10 @@ pub struct Args {
     /// Print JSON, one object per line.
     #[arg(long, global = true, help_heading = "Output")]
     pub json: bool,
+    /// Print JSON for jq and JavaScript: UTF-8 text is not escaped, other bytes are {"hex": "..."}, and IDs and timestamps
+    /// are strings.
+    #[arg(long, global = true, help_heading = "Output")]
+    pub plain_json: bool,
     /// CA certificate of the cluster (PEM). Enables TLS.
     #[arg(
         long,
@@ -123,6 +130,9 @@ pub enum Command {
     DelRange(data::DelRangeArgs),
     Cas(data::CasArgs),
     Scan(data::ScanArgs),
+    Import(transfer::import::ImportArgs),
+    Export(transfer::export::ExportArgs),
+    Migrate(transfer::migrate::MigrateArgs),
     Store(schedule::StoreArgs),
     #[command(subcommand)]
     Scheduler(schedule::SchedulerAct),
@@ -161,7 +171,13 @@ impl Command {
 /// Runs one command: data to standard output, talk to standard error. The exit code tells 0 done, 1 no; an error becomes 2.
 pub async fn run(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
     let mut out = Output::new(io::BufWriter::new(io::stdout()), args.json, Form::new(args.hex));
+    if args.plain_json {
+        out.use_plain_json();
+    }
     match &args.command {
+        Command::Import(import) => return finish(transfer::import::run(&args, &mut out, import).boxed_local().await, out),
+        Command::Export(export) => return finish(transfer::export::run(&args, &mut out, export).boxed_local().await, out),
+        Command::Migrate(migrate) => return finish(transfer::migrate::run(&args, &mut out, migrate).boxed_local().await, out),
         Command::Offline(offline) => return finish(offline::run(&mut out, offline, load), out),
         Command::Certificates(certificates) => return finish(certificates::run(&mut out, certificates), out),
         _ => {}
@@ -203,6 +219,7 @@ pub async fn run(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Compact(compact) => compact::run(&client, &mut out, &compact).await,
         Command::Del { key } => data::del(&client, &out, &key).await,
         Command::Scan(scan) => data::scan(&client, &mut out, &scan).await,
+        Command::Import(_) | Command::Export(_) | Command::Migrate(_) => unreachable!("transfers connect by themselves"),
         Command::Store(schedule::StoreArgs { act: Some(act), .. }) => schedule::change(&client, act.change()?, time).await,
         Command::Store(schedule::StoreArgs { id: None, .. }) => inspect::stores(&client, &mut out).await,
         Command::Store(schedule::StoreArgs { id: Some(id), .. }) => inspect::store(&client, &mut out, id).await,
@@ -240,29 +257,28 @@ fn endpoints(args: &Args) -> Vec<&str> {
     args.pd_addr.split(',').map(str::trim).collect()
 }
 
-fn options(args: &Args) -> ClientOptions {
-    let keyspace = |text: &String| {
-        text.parse()
-            .map(Keyspace::Id)
-            .unwrap_or_else(|_| Keyspace::Name(text.clone()))
-    };
-    let identity = args
-        .cert_path
-        .clone()
-        .zip(args.key_path.clone())
-        .map(|(certificate, key)| Identity {
-            certificate: certificate.into(),
-            key: key.into(),
-        });
-    let tls = args.ca_path.clone().map(|ca| TlsOptions {
-        authority: ca.into(),
-        identity,
+fn api(keyspace: Option<&str>) -> Api {
+    let parse = |text: &str| text.parse().map_or_else(|_| Keyspace::Name(text.to_owned()), Keyspace::Id);
+    keyspace.map(parse).map_or(Api::V1, Api::V2)
+}
+
+fn tls_options(ca: &Option<PathBuf>, certificate: &Option<PathBuf>, key: &Option<PathBuf>) -> Option<TlsOptions> {
+    let identity = certificate.clone().zip(key.clone()).map(|(certificate, key)| Identity {
+        certificate: certificate.into(),
+        key: key.into(),
     });
+    Some(TlsOptions {
+        authority: ca.clone()?.into(),
+        identity,
+    })
+}
+
+fn options(args: &Args) -> ClientOptions {
     // One request at a time gains nothing from a shared stream.
     ClientOptions {
-        api: args.keyspace.as_ref().map_or(Api::V1, |text| Api::V2(keyspace(text))),
+        api: api(args.keyspace.as_deref()),
         deadline: args.timeout.0,
-        tls,
+        tls: tls_options(&args.ca_path, &args.cert_path, &args.key_path),
         batch_commands: false,
         ..Default::default()
     }
@@ -286,15 +302,29 @@ fn advise(error: anyhow::Error) -> anyhow::Error {
         return error;
     };
     match (failed, failed.hint()) {
+        (client::Error::PdUnreachable { last: Some(last), .. }, _) if may_require_tls(last) => {
+            error.context("no valid response without TLS; if the cluster uses TLS, pass --ca-path, --cert-path and --key-path")
+        }
         (client::Error::PdUnreachable { .. } | client::Error::BadAddress { .. }, _) => error,
         (client::Error::Tls { .. } | client::Error::Certificates(_), _) => {
             error.context("check --ca-path, --cert-path and --key-path")
+        }
+        (client::Error::Refused { message }, _) if message.contains("holds data of API") => {
+            error.context("API V2 requires a keyspace, such as `--keyspace DEFAULT`, and API V1 has none")
         }
         (_, Hint::Retry) => error.context("the request timed out; check `ferrite ctl store`, or raise --timeout"),
         (_, Hint::Configuration) => error.context("check --pd-addr and --keyspace"),
         (_, Hint::RetryTransaction) => error.context("nothing was committed; retry the transaction"),
         (_, Hint::Undetermined | Hint::Refused) => error,
     }
+}
+
+/// Returns true if a plaintext connection failed for a reason other than a closed port or an unknown host.
+fn may_require_tls(error: &client::Error) -> bool {
+    let client::Error::Rpc { address, status } = error else {
+        return false;
+    };
+    address.starts_with("http://") && !anyhow::Chain::new(&**status).any(|cause| cause.is::<tonic::ConnectError>())
 }
 
 #[cfg(test)]

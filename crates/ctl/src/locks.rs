@@ -135,9 +135,7 @@ async fn waits(client: &TxnClient, out: &mut Output<impl Write>, prefix: &Bytes)
                 ("holder", entry.wait_for_txn.into()),
                 (
                     "key",
-                    out.form
-                        .print(entry.key.strip_prefix(&prefix[..]).unwrap_or(&entry.key))
-                        .into(),
+                    out.form.value(entry.key.strip_prefix(&prefix[..]).unwrap_or(&entry.key)),
                 ),
                 ("store", store.id.into()),
             ]
@@ -212,14 +210,7 @@ fn history_rows(info: &MvccInfo, form: Form) -> Vec<Vec<Field>> {
             ("type", kind),
             ("start_ts", start_ts.into()),
             ("commit_ts", commit_ts),
-            (
-                "value",
-                if value.is_empty() {
-                    Value::Null
-                } else {
-                    form.print(value).into()
-                },
-            ),
+            ("value", if value.is_empty() { Value::Null } else { form.value(value) }),
             ("note", if note.is_empty() { Value::Null } else { note.into() }),
         ]
     };
@@ -278,7 +269,7 @@ fn lock_note(lock: &MvccLock, form: Form) -> String {
 }
 
 fn lock_row(lock: &LockInfo, prefix: &Bytes, form: Form) -> Vec<Field> {
-    let user = |key: &Bytes| Value::from(form.print(key.strip_prefix(&prefix[..]).unwrap_or(key)));
+    let user = |key: &Bytes| form.value(key.strip_prefix(&prefix[..]).unwrap_or(key));
     let some = |ts: u64| if ts == 0 { Value::Null } else { ts.into() };
     vec![
         ("key", user(&lock.key)),

@@ -9,20 +9,65 @@ use super::text::Form;
 /// A named value of a row. The name is the column's head and the JSON key.
 pub type Field = (&'static str, Value);
 
+/// The largest integer that JavaScript and `jq` represent exactly.
+const SAFE_INTEGER_MAX: u64 = (1 << 53) - 1;
+/// The fields that hold IDs or timestamps, in addition to those that end in `_id` or `_ts`.
+#[rustfmt::skip]
+const ID_FIELDS: &[&str] = &[
+    "differ", "down", "equal", "gives_way", "holder", "id", "leader", "learners", "lost", "peer", "pending",
+    "region", "silent", "store", "stores", "ts", "vote", "voters", "waiter",
+];
+
 pub struct Output<W> {
     to: W,
     json: bool,
+    /// IDs and timestamps are JSON strings.
+    plain_json: bool,
     /// How keys and values are written.
     pub form: Form,
 }
 
 impl<W: Write> Output<W> {
     pub fn new(to: W, json: bool, form: Form) -> Output<W> {
-        Output { to, json, form }
+        Output {
+            to,
+            json,
+            plain_json: false,
+            form,
+        }
+    }
+
+    /// Switches to the format of `--plain-json`.
+    pub fn use_plain_json(&mut self) {
+        (self.json, self.plain_json) = (true, true);
+        if self.form == Form::Plain {
+            self.form = Form::Utf8;
+        }
+    }
+
+    pub fn is_json(&self) -> bool {
+        self.json
+    }
+
+    pub fn is_plain_json(&self) -> bool {
+        self.plain_json
+    }
+
+    /// Returns an output of the same format that writes to `to`.
+    pub fn redirect<T>(&self, to: T) -> Output<T> {
+        Output {
+            to,
+            json: self.json,
+            plain_json: self.plain_json,
+            form: self.form,
+        }
     }
 
     /// One row at once: fields parted by tabs, or an object.
-    pub fn row(&mut self, fields: Vec<Field>) -> io::Result<()> {
+    pub fn row(&mut self, mut fields: Vec<Field>) -> io::Result<()> {
+        if self.plain_json {
+            fields.iter_mut().for_each(|(name, value)| quote_ids(name, value));
+        }
         let line = match self.json {
             true => Value::Object(Map::from_iter(
                 fields.into_iter().map(|(name, value)| (name.to_owned(), value)),
@@ -69,6 +114,32 @@ impl<W: Write> Output<W> {
     /// Hands everything on.
     pub fn flush(&mut self) -> io::Result<()> {
         self.to.flush()
+    }
+}
+
+/// Formats a size, such as `1.5GiB`.
+pub fn size(bytes: u64) -> String {
+    match bytes.max(1).ilog(1024) {
+        0 => format!("{bytes}B"),
+        power => {
+            let unit = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"][power as usize - 1];
+            format!("{:.1}{unit}", bytes as f64 / 1024u64.pow(power) as f64)
+        }
+    }
+}
+
+/// Turns IDs and timestamps into strings, and also any other integer that a double would round.
+fn quote_ids(name: &str, value: &mut Value) {
+    match value {
+        Value::Array(values) => values.iter_mut().for_each(|value| quote_ids(name, value)),
+        Value::Object(fields) => fields.iter_mut().for_each(|(name, value)| quote_ids(name, value)),
+        Value::Number(number) => {
+            let is_id = ID_FIELDS.contains(&name) || name.ends_with("_id") || name.ends_with("_ts");
+            if is_id || number.as_u64() > Some(SAFE_INTEGER_MAX) {
+                *value = number.to_string().into();
+            }
+        }
+        Value::Null | Value::Bool(_) | Value::String(_) => {}
     }
 }
 

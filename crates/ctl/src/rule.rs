@@ -49,7 +49,13 @@ pub enum RuleAct {
         yes: bool,
     },
     /// List regions that violate a rule or have an unreachable or lagging replica; exit code 1 if there are any.
-    Check,
+    ///
+    /// A cluster that has only ever had one store passes without the default rule's other replicas.
+    Check {
+        /// Require all replicas even then. Use this to wait for a new cluster's stores.
+        #[arg(long)]
+        strict: bool,
+    },
 }
 
 /// Create or replace a rule.
@@ -169,7 +175,7 @@ pub async fn run(
             }
             change(client, Kind::DropRule(RuleName { group, id }), time).await
         }
-        RuleAct::Check => check(client, out).await,
+        RuleAct::Check { strict } => check(client, out, *strict).await,
     }
 }
 
@@ -215,7 +221,7 @@ fn rule(form: Form, args: &SetArgs, border: impl Fn(Bytes) -> Bytes) -> anyhow::
 async fn list(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::Result<bool> {
     let answer = settings(client).await?;
     let form = out.form;
-    let border = |key: &[u8]| if key.is_empty() { Value::Null } else { form.print(key).into() };
+    let border = |key: &[u8]| if key.is_empty() { Value::Null } else { form.value(key) };
     let rows = answer.rules.iter().map(|rule| {
         let constraints: Vec<String> = rule.constraints.iter().map(constraint_text).collect();
         vec![
@@ -235,7 +241,15 @@ async fn list(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::Resul
 }
 
 /// Looks at all regions, some thousands at a time, as the placement driver has others to serve.
-async fn check(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::Result<bool> {
+async fn check(client: &RawClient, out: &mut Output<impl Write>, strict: bool) -> anyhow::Result<bool> {
+    // Removed stores count, so that a cluster that has lost its other stores does not pass.
+    let is_standalone = !strict && client.pd().stores(false).await?.len() == 1;
+    let PlacementRule { group, id, .. } = default_rule(1);
+    let lacks_replica = pd::Fault::LacksPeer {
+        rule: format!("{group}/{id}"),
+    }
+    .to_string();
+    let mut unreplicated = 0;
     let (cluster_id, mut start_key, mut regions, mut faults) = (client.pd().cluster_id(), Default::default(), 0, Vec::new());
     loop {
         let request = CheckRulesRequest {
@@ -245,7 +259,12 @@ async fn check(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::Resu
         };
         let answer = asked(client, |mut link| async move { link.check_rules(request).await }).await?;
         regions += answer.regions;
-        faults.extend(answer.faults);
+        for fault in answer.faults {
+            match is_standalone && fault.fault == lacks_replica {
+                true => unreplicated += 1,
+                false => faults.push(fault),
+            }
+        }
         if answer.next_key.is_empty() || faults.len() > FAULTS_MAX {
             break;
         }
@@ -258,7 +277,9 @@ async fn check(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::Resu
         .iter()
         .map(|fault| vec![("region", fault.region_id.into()), ("fault", fault.fault.as_str().into())]);
     out.table(rows.collect())?;
-    if faults.is_empty() {
+    if unreplicated > 0 {
+        eprintln!("the cluster has one store, so its data is not replicated; add stores with `ferrite server --join`");
+    } else if faults.is_empty() {
         eprintln!("{regions} of {regions} regions satisfy the rules");
     }
     Ok(faults.is_empty())

@@ -57,6 +57,26 @@ fn tables_for_people_and_lines_for_programs() {
     assert_eq!(printed(false, |out| out.table(vec![])), "");
 }
 
+#[test]
+fn plain_json_keeps_text_and_quotes_ids() {
+    let line = printed(false, |out| {
+        out.use_plain_json();
+        out.row(vec![
+            ("key", out.form.value("é\\\n".as_bytes())),
+            ("value", out.form.value(b"\xff")),
+            ("voters", json!([1, 4])),
+            ("lock", json!({"start_ts": 5, "count": 3, "ttl_ms": u64::MAX})),
+        ])
+    });
+    let expected = json!({
+        "key": "é\\\n",
+        "value": {"hex": "ff"},
+        "voters": ["1", "4"],
+        "lock": {"start_ts": "5", "count": 3, "ttl_ms": "18446744073709551615"},
+    });
+    assert_eq!(line, format!("{expected}\n"));
+}
+
 #[derive(Debug, Parser)]
 struct Cli {
     #[command(flatten)]

@@ -4,6 +4,9 @@ use std::fmt::Write;
 
 use anyhow::{Context, bail};
 use bytes::Bytes;
+use serde_json::{Value, json};
+
+const EXCERPT_BYTES_MAX: usize = 60;
 
 /// How keys and values are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -12,11 +15,21 @@ pub enum Form {
     Plain,
     /// Two digits a byte.
     Hex,
+    /// Like `Plain`, except that [`Form::value`] does not escape.
+    Utf8,
 }
 
 impl Form {
     pub fn new(hex: bool) -> Form {
         if hex { Form::Hex } else { Form::Plain }
+    }
+
+    /// Returns a key or value as an output field.
+    pub fn value(self, bytes: &[u8]) -> Value {
+        match self {
+            Form::Plain | Form::Hex => self.print(bytes).into(),
+            Form::Utf8 => str::from_utf8(bytes).map_or_else(|_| json!({ "hex": Form::Hex.print(bytes) }), Value::from),
+        }
     }
 
     pub fn print(self, bytes: &[u8]) -> String {
@@ -39,16 +52,27 @@ impl Form {
     /// Reads what `print` writes. Other characters than ASCII stand for their UTF-8 bytes.
     pub fn parse(self, text: &str) -> anyhow::Result<Bytes> {
         let bytes = match self {
-            Form::Plain => unescape(text.as_bytes()),
+            Form::Plain | Form::Utf8 => unescape(text.as_bytes()),
             Form::Hex => unhex(text.as_bytes()),
         };
         let wanted = match self {
-            Form::Plain => r"escapes are \n \r \t \\ and \xNN",
+            Form::Plain | Form::Utf8 => r"escapes are \n \r \t \\ and \xNN",
             Form::Hex => "expected pairs of hexadecimal digits",
         };
         bytes
             .map(Bytes::from)
             .with_context(|| format!("`{text}` cannot be read: {wanted}"))
+    }
+}
+
+/// Quotes the start of a key or a line for a message.
+pub fn excerpt(bytes: impl AsRef<[u8]>) -> String {
+    let bytes = bytes.as_ref();
+    let (start, rest) = bytes.split_at(bytes.len().min(EXCERPT_BYTES_MAX));
+    let ellipsis = if rest.is_empty() { "" } else { "..." };
+    match str::from_utf8(start) {
+        Ok(text) if !text.contains(char::is_control) => format!("{text:?}{ellipsis}"),
+        _ => format!("\"{}\"{ellipsis}", Form::Plain.print(start)),
     }
 }
 

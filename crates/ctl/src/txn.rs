@@ -157,7 +157,7 @@ impl Session<'_> {
 async fn serve_within(txn: &mut Transaction, line: Line, out: &mut Output<impl Write>) -> anyhow::Result<()> {
     match line {
         Line::Get(key) => match txn.get(key).await? {
-            Some(value) => out.row(vec![("value", out.form.print(&value).into())])?,
+            Some(value) => out.row(vec![("value", out.form.value(&value))])?,
             None => eprintln!("not found"),
         },
         Line::Scan { range, limit, reverse } => {
@@ -185,8 +185,7 @@ async fn serve_within(txn: &mut Transaction, line: Line, out: &mut Output<impl W
 }
 
 fn print_pair(out: &mut Output<impl Write>, key: &[u8], value: &[u8]) -> io::Result<()> {
-    let (key, value) = (out.form.print(key), out.form.print(value));
-    out.row(vec![("key", key.into()), ("value", value.into())])
+    out.row(vec![("key", out.form.value(key)), ("value", out.form.value(value))])
 }
 
 fn parse(line: &str, out: &Output<impl Write>) -> anyhow::Result<Line> {

@@ -126,7 +126,7 @@ func (c *cluster) settle() {
 		if _, err := c.try("region", "--key", "k"); err != nil {
 			return err
 		}
-		_, err := c.try("rule", "check")
+		_, err := c.try("rule", "check", "--strict")
 		return err
 	})
 }

@@ -201,7 +201,7 @@ fn end_process(error: &raftstore::log::Error) {
 }
 
 fn border(form: Form, key: &[u8]) -> Value {
-    if key.is_empty() { Value::Null } else { form.print(key).into() }
+    if key.is_empty() { Value::Null } else { form.value(key) }
 }
 
 /// The stores of some peers.

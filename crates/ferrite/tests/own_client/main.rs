@@ -3,6 +3,8 @@
 mod api;
 #[path = "../common/mod.rs"]
 mod common;
+mod first_hour;
+mod transfer;
 
 use std::process::{Command, Output};
 

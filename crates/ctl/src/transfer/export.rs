@@ -1,0 +1,133 @@
+//! `export`: writes a key range to a file or a pipe.
+
+use std::fs::File;
+use std::io::{self, IsTerminal, Write};
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::anyhow;
+use base::MonoTime;
+use tempfile::TempPath;
+use tokio::io::AsyncWriteExt;
+
+use super::file::{self, Format};
+use super::safe_point::SafePoint;
+use super::source::Source;
+use super::{Cluster, Record, Selection};
+use crate::output::Output;
+
+/// How long a killed export delays GC.
+const SAFE_POINT_TTL: Duration = Duration::from_secs(600);
+
+const EXAMPLES: &str = "\
+Examples:
+  ferrite ctl export users.csv --prefix user:
+  ferrite ctl export --txn --format jsonl | gzip > data.jsonl.gz";
+
+/// Write key-value pairs as CSV or JSON Lines, in key order.
+///
+/// Binary data, and text that a spreadsheet would run as a formula, is encoded as the row's `encoding` field says. `import`
+/// restores the exact bytes.
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct ExportArgs {
+    /// The file to create, or `-` for standard output. The summary then goes to standard error.
+    #[arg(default_value = "-")]
+    file: PathBuf,
+    /// File format [default: from the extension; otherwise jsonl with --json, and csv without].
+    #[arg(long)]
+    format: Option<Format>,
+    #[command(flatten)]
+    selection: Selection,
+    /// Replace the file if it exists.
+    #[arg(long)]
+    yes: bool,
+}
+
+pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &ExportArgs) -> anyhow::Result<bool> {
+    let (started, range) = (MonoTime::now(), args.selection.range(out.form)?);
+    let fallback = if out.is_json() { Format::Jsonl } else { Format::Csv };
+    let format = args.format.or(Format::from_extension(&args.file)).unwrap_or(fallback);
+    let is_stdout = args.file == Path::new("-") || args.file == Path::new("/dev/stdout");
+    let failed = |error: io::Error| match is_stdout {
+        true => error.into(),
+        false => anyhow!("cannot write {}: {error}", args.file.display()),
+    };
+    let cluster = Cluster::from_args(global, args.selection.txn).await?;
+    let source = Source::new(&cluster, args.selection.ttl).await?;
+    let mut destination = match is_stdout {
+        true => Destination::stdout()?,
+        false => Destination::create(&args.file, args.yes).map_err(failed)?,
+    };
+    destination.write(file::header(format)).await.map_err(failed)?;
+
+    // A progress bar would mix with data that goes to the terminal.
+    let label = (!is_stdout || !io::stdout().is_terminal()).then_some("export");
+    let write = async |records: &[Record]| {
+        let text = file::print(records, format, global.hex);
+        destination.write(&text).await.map_err(failed)
+    };
+    let safe_point = SafePoint::new(&source, "export", SAFE_POINT_TTL);
+    let outcome = safe_point.hold(source.copy(label, range, write)).await;
+    safe_point.release().await;
+    let totals = outcome?;
+    destination.finish().await.map_err(failed)?;
+
+    if totals.pairs == 0 && !out.is_json() {
+        args.selection.report_empty();
+    }
+    let mut summary = totals.summary(started);
+    summary.extend(args.selection.txn.then(|| ("snapshot_ts", source.ts.0.into())));
+    match is_stdout {
+        true => out.redirect(io::stderr()).card(summary)?,
+        false => out.card(summary)?,
+    }
+    Ok(true)
+}
+
+/// Writes on another thread, so that a slow pipe does not block the renewal of the safe point.
+struct Destination {
+    file: tokio::fs::File,
+    /// A regular file gets its final name only when it is complete.
+    rename: Option<(TempPath, PathBuf)>,
+}
+
+impl Destination {
+    fn stdout() -> io::Result<Destination> {
+        let file = File::from(io::stdout().as_fd().try_clone_to_owned()?).into();
+        Ok(Destination { file, rename: None })
+    }
+
+    fn create(path: &Path, replace: bool) -> io::Result<Destination> {
+        let path = match path.metadata() {
+            Ok(metadata) if !metadata.is_file() => {
+                let file = File::options().write(true).open(path)?.into();
+                return Ok(Destination { file, rename: None });
+            }
+            Ok(metadata) if metadata.len() > 0 && !replace => {
+                return Err(io::Error::other("the file exists; pass --yes to replace it"));
+            }
+            Ok(_) => path.canonicalize()?,
+            Err(_) => path.to_owned(),
+        };
+        let (file, partial) = file::create_partial(&path)?.into_parts();
+        Ok(Destination {
+            file: file.into(),
+            rename: Some((partial, path)),
+        })
+    }
+
+    async fn write(&mut self, text: &str) -> io::Result<()> {
+        self.file.write_all(text.as_bytes()).await?;
+        self.file.flush().await
+    }
+
+    async fn finish(self) -> io::Result<()> {
+        if let Some((partial, path)) = self.rename {
+            self.file.sync_all().await?;
+            partial.persist(path)?;
+        }
+        Ok(())
+    }
+}

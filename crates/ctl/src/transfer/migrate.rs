@@ -1,0 +1,179 @@
+//! `migrate`: copies data from another cluster, using only TiKV's public protocol.
+
+use std::io::Write;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use base::{MonoTime, Ts};
+use client::{ClientOptions, KeyRange};
+use futures::TryStreamExt;
+
+use super::checkpoint::{Checkpoint, Job};
+use super::safe_point::SafePoint;
+use super::source::Source;
+use super::{Cluster, Record, Selection, Totals, TtlPolicy, target, verify};
+use crate::output::Output;
+use crate::text::{Form, excerpt};
+
+/// How long the source keeps the snapshot of an interrupted migration.
+const SAFE_POINT_TTL: Duration = Duration::from_secs(6 * 3600);
+
+const EXAMPLES: &str = "\
+Examples:
+  ferrite ctl migrate --from old-pd:2379 --txn
+  ferrite ctl migrate --from old-pd:2379 --ttl drop --prefix user:
+  ferrite ctl migrate --from old-pd:2379 --from-keyspace shop --keyspace shop";
+
+/// Copy data from a TiKV or Ferrite cluster into this one, then compare them; exit code 1 if they differ.
+///
+/// Stop the source's writers first, because later writes are not copied. Run the same command again to resume.
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct MigrateArgs {
+    #[command(flatten)]
+    selection: Selection,
+    /// The file that records progress. It is deleted at the end.
+    #[arg(long, value_name = "FILE", default_value = "ferrite-migrate.json")]
+    checkpoint: PathBuf,
+    /// Copy into a range that is not empty, overwriting keys that exist in both clusters.
+    #[arg(long)]
+    yes: bool,
+    /// PD addresses of the source, as comma-separated `host:port`.
+    #[arg(long, value_name = "ADDR", help_heading = "Source")]
+    from: String,
+    /// Read this keyspace of an API V2 source [default: API V1].
+    #[arg(long, value_name = "NAME|ID", help_heading = "Source")]
+    from_keyspace: Option<String>,
+    /// CA certificate of the source (PEM). Enables TLS.
+    #[arg(long, value_name = "FILE", help_heading = "Source")]
+    from_ca_path: Option<PathBuf>,
+    /// Client certificate for the source (PEM).
+    #[arg(long, value_name = "FILE", requires_all = ["from_ca_path", "from_key_path"], help_heading = "Source")]
+    from_cert_path: Option<PathBuf>,
+    /// Private key of that certificate (PEM).
+    #[arg(long, value_name = "FILE", requires = "from_cert_path", help_heading = "Source")]
+    from_key_path: Option<PathBuf>,
+}
+
+pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &MigrateArgs) -> anyhow::Result<bool> {
+    let (started, range) = (MonoTime::now(), args.selection.range(out.form)?);
+    let to = Cluster::from_args(global, args.selection.txn).await?;
+    let from = connect_source(args, global.timeout.0).await?;
+    let mut source = Source::new(&from, args.selection.ttl).await?;
+    let (mut checkpoint, resumed) = start_or_resume(args, &source, &to, &range).await?;
+    source.ts = Ts(checkpoint.snapshot_ts);
+
+    let safe_point = SafePoint::new(&source, "migrate", SAFE_POINT_TTL);
+    let work = safe_point.hold(async {
+        let totals = copy(args, &source, &to, &mut checkpoint).await?;
+        let reads_ttl = source.reads_ttl && to.supports_ttl().await? == Some(true);
+        let target = Source {
+            cluster: &to,
+            ts: to.pd().timestamp().await?,
+            reads_ttl,
+        };
+        Ok((totals, verify::compare(&source, &target, &range).await?))
+    });
+    let (outcome, path) = (work.await, args.checkpoint.display());
+    let has_checkpoint = args.checkpoint.exists();
+    if outcome.is_err() && has_checkpoint {
+        eprintln!("the migration is incomplete: run the same command to resume, or delete {path} to start over");
+    } else {
+        safe_point.release().await;
+    }
+    let (totals, comparison) = outcome?;
+    if has_checkpoint {
+        std::fs::remove_file(&args.checkpoint).map_err(|error| anyhow!("cannot delete {path}: {error}"))?;
+    }
+
+    if comparison.source.pairs == 0 {
+        args.selection.report_empty();
+    }
+    if let Some((key, difference)) = &comparison.first_difference {
+        eprintln!(
+            "the clusters differ: key {} {difference}; stop all writers and migrate into an empty range",
+            excerpt(key)
+        );
+    }
+    let mut summary = totals.summary(started);
+    summary.push(("resumed", resumed.into()));
+    summary.extend(args.selection.txn.then(|| ("snapshot_ts", source.ts.0.into())));
+    summary.extend(comparison.summary());
+    out.card(summary)?;
+    Ok(comparison.differences == 0)
+}
+
+async fn connect_source(args: &MigrateArgs, deadline: Duration) -> anyhow::Result<Cluster> {
+    let options = ClientOptions {
+        api: crate::api(args.from_keyspace.as_deref()),
+        tls: crate::tls_options(&args.from_ca_path, &args.from_cert_path, &args.from_key_path),
+        deadline,
+        ..ClientOptions::default()
+    };
+    let endpoints: Vec<&str> = args.from.split(',').map(str::trim).collect();
+    // The error becomes text, so that it gets no advice about the target's flags.
+    Cluster::connect(&endpoints, options, args.selection.txn)
+        .await
+        .map_err(|error| {
+            let cause = base::log::chain(&error);
+            anyhow!("cannot connect to the source; check --from, --from-keyspace and --from-ca-path: {cause}")
+        })
+}
+
+/// Returns the checkpoint, and whether an earlier run left it.
+async fn start_or_resume(
+    args: &MigrateArgs,
+    source: &Source<'_>,
+    to: &Cluster,
+    range: &KeyRange,
+) -> anyhow::Result<(Checkpoint, bool)> {
+    let job = Job {
+        source_cluster: source.cluster.pd().cluster_id(),
+        source_keyspace: source.cluster.keyspace_id,
+        target_cluster: to.pd().cluster_id(),
+        target_keyspace: to.keyspace_id,
+        txn: args.selection.txn,
+        keeps_ttl: source.reads_ttl,
+        start: Form::Hex.print(&range.start),
+        end: Form::Hex.print(&range.end),
+    };
+    ensure!(
+        (job.source_cluster, job.source_keyspace) != (job.target_cluster, job.target_keyspace),
+        "the source and the target are the same: --from names the source, and --pd-addr the target"
+    );
+    if let Some(checkpoint) = Checkpoint::load(&args.checkpoint, &job)? {
+        eprintln!("resuming from {}", args.checkpoint.display());
+        return Ok((checkpoint, true));
+    }
+    ensure!(
+        !job.keeps_ttl || to.supports_ttl().await? != Some(false),
+        "the source supports TTLs, but the target does not: create it with --api-version v1ttl or v2, or pass `--ttl drop`"
+    );
+    let mut existing = Source::new(to, Some(TtlPolicy::Drop)).await?.scan(range.clone());
+    if let Some((key, _)) = existing.try_next().await.context("read the target")?
+        && !args.yes
+    {
+        bail!(
+            "the target range already contains key {}: pass --yes to overwrite existing keys",
+            excerpt(&key)
+        );
+    }
+    let checkpoint = Checkpoint {
+        snapshot_ts: source.ts.0,
+        next_key: job.start.clone(),
+        job,
+    };
+    Ok((checkpoint, false))
+}
+
+async fn copy(args: &MigrateArgs, source: &Source<'_>, to: &Cluster, checkpoint: &mut Checkpoint) -> anyhow::Result<Totals> {
+    let remaining = Form::Hex.parse(&checkpoint.next_key)?..Form::Hex.parse(&checkpoint.job.end)?;
+    let write = async |records: &[Record]| {
+        // Saving before the write means that a checkpoint exists as soon as the target may have changed.
+        checkpoint.next_key = Form::Hex.print(&records[0].key);
+        checkpoint.save(&args.checkpoint)?;
+        target::write(to, records).await
+    };
+    source.copy(Some("copy"), remaining.into(), write).await
+}

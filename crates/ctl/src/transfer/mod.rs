@@ -1,0 +1,191 @@
+//! `import`, `export` and `migrate`: bulk transfers through the ordinary client.
+//!
+//! Records come from a file (`file`) or a cluster (`source`) and go to a file or a cluster (`target`). They move in chunks
+//! of bounded size, and the next chunk is read while the current one is written.
+
+mod checkpoint;
+pub mod export;
+mod file;
+pub mod import;
+pub mod migrate;
+mod safe_point;
+mod source;
+mod target;
+mod verify;
+
+use std::time::Duration;
+
+use base::MonoTime;
+use bytes::Bytes;
+use client::{Api, ClientOptions, KeyRange, Keyspace, Pd, RawClient, TxnClient};
+
+use crate::output::Field;
+use crate::text::Form;
+
+/// The lower limit of `--timeout` once connected. A long transfer must outlast elections and write stalls.
+const DEADLINE_MIN: Duration = Duration::from_secs(60);
+const CHUNK_BYTES_MAX: usize = 4 << 20;
+const CHUNK_RECORDS_MAX: usize = 16 << 10;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Record {
+    key: Bytes,
+    value: Bytes,
+    /// The remaining time to live, which is never zero.
+    ttl: Option<Duration>,
+}
+
+impl Record {
+    fn size(&self) -> usize {
+        self.key.len() + self.value.len()
+    }
+}
+
+#[derive(Default)]
+struct Chunk {
+    records: Vec<Record>,
+    bytes: usize,
+}
+
+impl Chunk {
+    fn push(&mut self, record: Record) {
+        self.bytes += record.size();
+        self.records.push(record);
+    }
+
+    fn is_full(&self) -> bool {
+        self.bytes >= CHUNK_BYTES_MAX || self.records.len() >= CHUNK_RECORDS_MAX
+    }
+}
+
+/// The number of pairs, and the size of their keys and values.
+#[derive(Clone, Copy, Default)]
+struct Totals {
+    pairs: u64,
+    bytes: u64,
+}
+
+impl Totals {
+    fn add(&mut self, chunk: &Chunk) {
+        self.pairs += chunk.records.len() as u64;
+        self.bytes += chunk.bytes as u64;
+    }
+
+    fn summary(self, started: MonoTime) -> Vec<Field> {
+        let seconds = MonoTime::now().since(started).as_millis() as f64 / 1000.0;
+        vec![
+            ("pairs", self.pairs.into()),
+            ("bytes", self.bytes.into()),
+            ("seconds", seconds.into()),
+        ]
+    }
+}
+
+// The flags that select what `export` and `migrate` read.
+#[derive(Debug, clap::Args)]
+struct Selection {
+    /// Read transactional data, from one snapshot [default: raw data].
+    #[arg(long)]
+    txn: bool,
+    /// First key [default: unbounded].
+    #[arg(long, value_name = "KEY")]
+    start: Option<String>,
+    /// Exclusive end key [default: unbounded].
+    #[arg(long, value_name = "KEY")]
+    end: Option<String>,
+    /// Only keys with this prefix.
+    #[arg(long, conflicts_with_all = ["start", "end"])]
+    prefix: Option<String>,
+    /// Whether to read the TTL of each raw key [default: keep, if the cluster supports TTLs].
+    ///
+    /// Required for TiKV on API V1. Use `keep` only if its `storage.enable-ttl` is true, because a TTL request can crash a
+    /// TiKV store without that setting.
+    #[arg(long, conflicts_with = "txn")]
+    ttl: Option<TtlPolicy>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum TtlPolicy {
+    Keep,
+    Drop,
+}
+
+impl Selection {
+    fn range(&self, form: Form) -> anyhow::Result<KeyRange> {
+        let range = crate::data::key_range(form, &self.start, &self.end, &self.prefix)?;
+        anyhow::ensure!(
+            range.end.is_empty() || range.start < range.end,
+            "--end must be greater than --start"
+        );
+        Ok(range)
+    }
+
+    fn report_empty(&self) {
+        match self.txn {
+            true => eprintln!("found no transactional keys; omit --txn for raw data"),
+            false => eprintln!("found no raw keys; pass --txn for transactional data"),
+        }
+    }
+}
+
+/// The raw or the transactional data of one keyspace.
+struct Cluster {
+    client: Client,
+    /// `None` on API V1.
+    keyspace_id: Option<u32>,
+}
+
+enum Client {
+    Raw(RawClient),
+    Txn(TxnClient),
+}
+
+impl Cluster {
+    async fn connect(endpoints: &[&str], mut options: ClientOptions, txn: bool) -> Result<Cluster, client::Error> {
+        options.batch_commands = true;
+        let (api, deadline) = (options.api.clone(), options.deadline.max(DEADLINE_MIN));
+        let client = match txn {
+            true => Client::Txn(TxnClient::connect(endpoints, options).await?.with_deadline(deadline)),
+            false => Client::Raw(RawClient::connect(endpoints, options).await?.with_deadline(deadline)),
+        };
+        let mut cluster = Cluster {
+            client,
+            keyspace_id: None,
+        };
+        cluster.keyspace_id = match api {
+            Api::V1 => None,
+            Api::V2(Keyspace::Id(id)) => Some(id),
+            Api::V2(Keyspace::Name(name)) => Some(cluster.pd().keyspace_id(&name).await?),
+        };
+        Ok(cluster)
+    }
+
+    /// Connects to the cluster that the global flags name.
+    async fn from_args(args: &crate::Args, txn: bool) -> anyhow::Result<Cluster> {
+        Ok(Cluster::connect(&crate::endpoints(args), crate::options(args), txn).await?)
+    }
+
+    fn pd(&self) -> &Pd {
+        match &self.client {
+            Client::Raw(client) => client.pd(),
+            Client::Txn(client) => client.pd(),
+        }
+    }
+
+    /// Encodes `key` as a region boundary.
+    fn boundary(&self, key: Bytes) -> Bytes {
+        match &self.client {
+            Client::Raw(client) => client.border(key),
+            Client::Txn(client) => client.border(key),
+        }
+    }
+
+    /// Returns whether keys can have a TTL, or `None` for TiKV on API V1, which does not publish that.
+    async fn supports_ttl(&self) -> anyhow::Result<Option<bool>> {
+        Ok(match (&self.client, self.keyspace_id) {
+            (Client::Txn(_), _) => Some(false),
+            (Client::Raw(_), Some(_)) => Some(true),
+            (Client::Raw(_), None) => crate::inspect::api_version(self.pd()).await?.map(|api| api != "v1"),
+        })
+    }
+}

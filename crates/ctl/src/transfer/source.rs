@@ -1,0 +1,185 @@
+//! Reads a key range of a cluster in chunks.
+
+use anyhow::bail;
+use base::Ts;
+use bytes::Bytes;
+use client::{KeyRange, Pair, ScanOptions, Ttl};
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt, TryStreamExt};
+
+use super::{Chunk, Client, Cluster, Record, Totals, TtlPolicy};
+use crate::progress::Progress;
+
+/// Scans do not return TTLs, so each key takes one more request.
+const TTL_REQUESTS_IN_FLIGHT: usize = 256;
+
+pub(super) struct Source<'a> {
+    pub cluster: &'a Cluster,
+    /// The snapshot of transactional data. Raw reads ignore it.
+    pub ts: Ts,
+    pub reads_ttl: bool,
+}
+
+impl Source<'_> {
+    /// Reads the cluster as of now.
+    pub async fn new(cluster: &Cluster, policy: Option<TtlPolicy>) -> anyhow::Result<Source<'_>> {
+        Ok(Source {
+            cluster,
+            reads_ttl: reads_ttl(cluster.supports_ttl().await?, policy)?,
+            ts: cluster.pd().timestamp().await?,
+        })
+    }
+
+    pub fn scan(&self, range: KeyRange) -> BoxStream<'static, Result<Pair, client::Error>> {
+        match &self.cluster.client {
+            Client::Raw(client) => client.scan(range, ScanOptions::default()),
+            Client::Txn(client) => client.snapshot(self.ts).scan(range, ScanOptions::default()),
+        }
+    }
+
+    /// Returns the TTL of a key that a scan returned, or `None` if the key has disappeared since.
+    pub async fn ttl(&self, key: &Bytes) -> Result<Option<Ttl>, client::Error> {
+        match &self.cluster.client {
+            Client::Raw(client) if self.reads_ttl => client.ttl(key.clone()).await,
+            _ => Ok(Some(Ttl::Forever)),
+        }
+    }
+
+    /// Passes the records of `range` to `write`, in key order and in chunks that are not empty. Shows progress if
+    /// there is a `label`.
+    pub async fn copy(
+        &self,
+        label: Option<&str>,
+        range: KeyRange,
+        mut write: impl AsyncFnMut(&[Record]) -> anyhow::Result<()>,
+    ) -> anyhow::Result<Totals> {
+        let mut progress = match label {
+            Some(label) => Some(RangeProgress::start(label, self.cluster, &range).await?),
+            None => None,
+        };
+        let (mut pairs, mut totals) = (self.scan(range).fuse(), Totals::default());
+        let mut chunk = self.read_chunk(&mut pairs).await?;
+        while let Some(last) = chunk.records.last() {
+            let (written, next) = futures::join!(write(&chunk.records), self.read_chunk(&mut pairs));
+            written?;
+            totals.add(&chunk);
+            if let Some(progress) = &mut progress {
+                progress.advance(&last.key, chunk.bytes);
+            }
+            chunk = next?;
+        }
+        if let Some(progress) = progress {
+            progress.finish();
+        }
+        Ok(totals)
+    }
+
+    /// Returns an empty chunk only at the end of the scan.
+    async fn read_chunk(&self, pairs: &mut (impl Stream<Item = Result<Pair, client::Error>> + Unpin)) -> anyhow::Result<Chunk> {
+        loop {
+            let mut chunk = Chunk::default();
+            while !chunk.is_full()
+                && let Some((key, value)) = pairs.try_next().await?
+            {
+                chunk.push(Record { key, value, ttl: None });
+            }
+            if !self.reads_ttl || chunk.records.is_empty() {
+                return Ok(chunk);
+            }
+            let live = self.add_ttls(chunk).await?;
+            if !live.records.is_empty() {
+                return Ok(live);
+            }
+        }
+    }
+
+    async fn add_ttls(&self, chunk: Chunk) -> anyhow::Result<Chunk> {
+        let requests = futures::stream::iter(chunk.records).map(|record| async { (self.ttl(&record.key).await, record) });
+        let (mut responses, mut live) = (requests.buffered(TTL_REQUESTS_IN_FLIGHT), Chunk::default());
+        while let Some((ttl, mut record)) = responses.next().await {
+            record.ttl = match ttl? {
+                None => continue,
+                Some(Ttl::Forever) => None,
+                Some(Ttl::Left(ttl)) => Some(ttl),
+            };
+            live.push(record);
+        }
+        Ok(live)
+    }
+}
+
+/// Decides whether to request TTLs. Probing is not an option: TiKV panics on a TTL request unless TTLs are enabled.
+fn reads_ttl(is_supported: Option<bool>, policy: Option<TtlPolicy>) -> anyhow::Result<bool> {
+    match (is_supported, policy) {
+        (Some(false), _) | (_, Some(TtlPolicy::Drop)) => Ok(false),
+        (Some(true), _) | (_, Some(TtlPolicy::Keep)) => Ok(true),
+        (None, None) => bail!(
+            "the cluster does not report whether it supports TTLs: pass `--ttl keep` only if its `storage.enable-ttl` is true, \
+             and `--ttl drop` otherwise"
+        ),
+    }
+}
+
+/// The progress of a scan, estimated from the number of regions that it has passed.
+pub(super) struct RangeProgress<'a> {
+    cluster: &'a Cluster,
+    boundaries: Vec<Bytes>,
+    bar: Progress,
+}
+
+impl<'a> RangeProgress<'a> {
+    pub async fn start(label: &str, cluster: &'a Cluster, range: &KeyRange) -> anyhow::Result<RangeProgress<'a>> {
+        // A very high key stands in for an unbounded end, which would include the regions of later keyspaces.
+        let end = if range.end.is_empty() {
+            Bytes::from_static(&[0xff; 16])
+        } else {
+            range.end.clone()
+        };
+        let (mut start, end) = (cluster.boundary(range.start.clone()), cluster.boundary(end));
+        let mut boundaries = Vec::new();
+        while start < end {
+            let page = cluster
+                .pd()
+                .scan_regions(start.clone(), end.clone(), crate::inspect::PAGE)
+                .await?;
+            let ends = page.into_iter().filter_map(|region| Some(region.region?.end_key));
+            boundaries.extend(ends.filter(|key| start < *key && *key < end));
+            match boundaries.last() {
+                Some(last) if *last > start => start = last.clone(),
+                _ => break,
+            }
+        }
+        // A single region gives no estimate, so only the size and the rate are shown.
+        let regions = if boundaries.is_empty() { 0 } else { boundaries.len() + 1 };
+        let bar = Progress::start(label.to_owned(), regions);
+        Ok(RangeProgress {
+            cluster,
+            boundaries,
+            bar,
+        })
+    }
+
+    pub fn advance(&mut self, key: &Bytes, bytes: usize) {
+        let position = self.cluster.boundary(key.clone());
+        self.bar.add_bytes(bytes as u64);
+        self.bar
+            .set(self.boundaries.partition_point(|boundary| *boundary <= position));
+    }
+
+    pub fn finish(mut self) {
+        self.bar.set(self.boundaries.len() + 1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_ttl_support_requires_a_choice() {
+        assert!(reads_ttl(None, None).is_err());
+        assert!(reads_ttl(None, Some(TtlPolicy::Keep)).unwrap());
+        assert!(!reads_ttl(None, Some(TtlPolicy::Drop)).unwrap());
+        assert!(!reads_ttl(Some(false), Some(TtlPolicy::Keep)).unwrap());
+    }
+}

@@ -1,0 +1,118 @@
+//! Compares a key range of two clusters.
+//!
+//! Both sides are scanned. The stores' own checksums cannot be used: they include the keyspace prefix, and they differ
+//! whenever a key expires.
+
+use std::cmp::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use client::{KeyRange, Pair, Ttl};
+use crc::{CRC_64_XZ, Crc, Table};
+use futures::TryStreamExt;
+
+use super::source::{RangeProgress, Source};
+use crate::output::Field;
+
+static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_XZ);
+/// How long a key may outlive its copy, because TTLs are rounded to seconds.
+const SOURCE_EXPIRY_SLACK: Duration = Duration::from_secs(2);
+/// How long a copy may outlive its key, because time passes between reading a TTL and writing it.
+const TARGET_EXPIRY_SLACK: Duration = Duration::from_secs(60);
+const PROGRESS_STEP_BYTES: usize = 1 << 20;
+
+#[derive(Default)]
+pub(super) struct Comparison {
+    pub source: Digest,
+    target: Digest,
+    /// Keys that have expired on one side and are about to on the other. The digests exclude them.
+    expired: u64,
+    pub differences: u64,
+    pub first_difference: Option<(Bytes, &'static str)>,
+}
+
+#[derive(Default)]
+pub(super) struct Digest {
+    pub pairs: u64,
+    /// The XOR of each pair's CRC-64, as in `RawChecksum`.
+    checksum: u64,
+}
+
+impl Digest {
+    fn add(&mut self, (key, value): &Pair) {
+        let mut crc = CRC.digest();
+        crc.update(key);
+        crc.update(value);
+        self.checksum ^= crc.finalize();
+        self.pairs += 1;
+    }
+}
+
+impl Comparison {
+    pub fn summary(&self) -> Vec<Field> {
+        vec![
+            ("source_pairs", self.source.pairs.into()),
+            ("target_pairs", self.target.pairs.into()),
+            ("source_checksum", format!("{:016x}", self.source.checksum).into()),
+            ("target_checksum", format!("{:016x}", self.target.checksum).into()),
+            ("expired", self.expired.into()),
+            ("differences", self.differences.into()),
+        ]
+    }
+
+    /// Records the pair of one key on each side.
+    fn add(&mut self, source: Option<&Pair>, target: Option<&Pair>) {
+        source.into_iter().for_each(|pair| self.source.add(pair));
+        target.into_iter().for_each(|pair| self.target.add(pair));
+        let (key, difference) = match (source, target) {
+            (Some((key, _)), None) => (key, "is missing in the target"),
+            (None, Some((key, _))) => (key, "exists only in the target"),
+            (Some((key, value)), Some((_, copy))) if value != copy => (key, "has another value in the target"),
+            _ => return,
+        };
+        self.differences += 1;
+        self.first_difference.get_or_insert_with(|| (key.clone(), difference));
+    }
+}
+
+pub(super) async fn compare(source: &Source<'_>, target: &Source<'_>, range: &KeyRange) -> anyhow::Result<Comparison> {
+    let mut progress = RangeProgress::start("verify", source.cluster, range).await?;
+    let (mut source_pairs, mut target_pairs) = (source.scan(range.clone()), target.scan(range.clone()));
+    let (mut source_head, mut target_head) = futures::try_join!(source_pairs.try_next(), target_pairs.try_next())?;
+    let (mut comparison, mut unreported_bytes) = (Comparison::default(), 0);
+    loop {
+        let (order, (key, value)) = match (&source_head, &target_head) {
+            (None, None) => break,
+            (Some(pair), None) => (Ordering::Less, pair),
+            (None, Some(copy)) => (Ordering::Greater, copy),
+            (Some(pair), Some(copy)) if copy.0 < pair.0 => (Ordering::Greater, copy),
+            (Some(pair), Some(copy)) => (pair.0.cmp(&copy.0), pair),
+        };
+        match order {
+            Ordering::Less if expires_within(source, key, SOURCE_EXPIRY_SLACK).await? => comparison.expired += 1,
+            Ordering::Greater if expires_within(target, key, TARGET_EXPIRY_SLACK).await? => comparison.expired += 1,
+            Ordering::Less => comparison.add(source_head.as_ref(), None),
+            Ordering::Greater => comparison.add(None, target_head.as_ref()),
+            Ordering::Equal => comparison.add(source_head.as_ref(), target_head.as_ref()),
+        }
+        unreported_bytes += key.len() + value.len();
+        if unreported_bytes >= PROGRESS_STEP_BYTES {
+            progress.advance(key, std::mem::take(&mut unreported_bytes));
+        }
+        match order {
+            Ordering::Less => source_head = source_pairs.try_next().await?,
+            Ordering::Greater => target_head = target_pairs.try_next().await?,
+            Ordering::Equal => (source_head, target_head) = futures::try_join!(source_pairs.try_next(), target_pairs.try_next())?,
+        }
+    }
+    progress.finish();
+    Ok(comparison)
+}
+
+async fn expires_within(side: &Source<'_>, key: &Bytes, slack: Duration) -> anyhow::Result<bool> {
+    Ok(match side.ttl(key).await? {
+        None => true,
+        Some(Ttl::Left(ttl)) => ttl <= slack,
+        Some(Ttl::Forever) => false,
+    })
+}
