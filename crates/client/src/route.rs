@@ -177,7 +177,7 @@ impl Router {
         let region = told.region.and_then(|meta| Region::new(meta, told.leader));
         let protocol = || Error::Protocol {
             address: self.pd.leader_url(),
-            what: "a region without peers".into(),
+            what: "a region has no peers".into(),
         };
         let region = Arc::new(region.ok_or_else(protocol)?);
         self.cache.lock().insert(region.clone());
@@ -202,7 +202,7 @@ impl Router {
             }),
             (None, None) => Err(Error::Protocol {
                 address: self.pd.leader_url(),
-                what: "a key of another keyspace".into(),
+                what: "a key belongs to another keyspace".into(),
             }),
         };
         pairs.into_iter().map(user).collect()

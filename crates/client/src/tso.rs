@@ -119,7 +119,7 @@ async fn ask(pd: &Shared, link: &Arc<Link>, stream: &mut Option<TsoStream>, coun
 /// Checks an answer to a request for `wanted` timestamps; it names the last of them.
 fn last_timestamp(wanted: u32, given: u32, timestamp: Option<pdpb::Timestamp>) -> Result<Ts, Status> {
     let bad = |what: String| Status::data_loss(format!("placement driver: {what}"));
-    let timestamp = timestamp.ok_or_else(|| bad("a response without a timestamp".into()))?;
+    let timestamp = timestamp.ok_or_else(|| bad("the response has no timestamp".into()))?;
     if given != wanted {
         return Err(bad(format!("received {given} timestamps, expected {wanted}")));
     }

@@ -100,7 +100,7 @@ pub async fn regions(
             let limit = args.limit.unwrap_or(all);
             let regions = list(client, limit).await?;
             if regions.len() == limit {
-                eprintln!("stopped after {limit} regions; --limit sets how many");
+                eprintln!("stopped after {limit} regions; raise --limit for more");
             }
             if args.compare {
                 return compare::run(client, out, regions).await;

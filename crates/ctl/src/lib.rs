@@ -37,7 +37,7 @@ use text::Form;
 pub use offline::{LoadSettings, Settings};
 
 const EXAMPLES: &str = r#"Examples:
-  ferrite ctl put greeting 'hello\nworld'    escapes \n \r \t \\ \xNN stand for bytes, in and out
+  ferrite ctl put greeting 'hello\nworld'    escapes \n \r \t \\ \xNN work in input and output
   ferrite ctl get greeting                   exit code 1 if not found
   ferrite ctl scan --prefix user: --limit 10 --json
   ferrite ctl import users.csv               load CSV or JSON Lines; see also export and migrate

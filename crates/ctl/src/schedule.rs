@@ -27,9 +27,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 const STORE_EXAMPLES: &str = "\
 Examples:
   ferrite ctl store                   all stores
-  ferrite ctl store 4                 one of them, with its disk
+  ferrite ctl store 4                 details of one store
   ferrite ctl store drain 4           move everything off it, then remove it
-  ferrite ctl store remove 4 --yes    its disk is lost: remove it at once
+  ferrite ctl store remove 4 --yes    its disk is lost: remove it immediately
   ferrite ctl store limit all 16      move more replicas at a time";
 
 const SCHEDULER_EXAMPLES: &str = "\
@@ -41,7 +41,7 @@ Examples:
 
 const OPERATOR_EXAMPLES: &str = "\
 Examples:
-  ferrite ctl operator                             what is being moved, and why
+  ferrite ctl operator                             list the running operators
   ferrite ctl operator add transfer-leader 7 3     make store 3 the leader of region 7
   ferrite ctl operator add transfer-peer 7 1 3     move the replica of region 7 on store 1 to store 3
   ferrite ctl operator remove 7                    cancel the operator of region 7";
@@ -77,6 +77,7 @@ pub enum StoreAct {
     Limit {
         /// Id, or `all` for stores without a limit of their own.
         store: String,
+        #[arg(value_name = "REPLICAS")]
         copies: u32,
     },
 }
@@ -391,7 +392,7 @@ async fn operators(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::
     })
     .await?;
     if answer.operators.is_empty() {
-        eprintln!("no region is being moved");
+        eprintln!("no operators are running");
     }
     let rows = answer.operators.into_iter().map(|order| {
         vec![

@@ -213,7 +213,7 @@ fn parse(line: &str, out: &Output<impl Write>) -> anyhow::Result<Line> {
         ("rollback", []) => Line::Rollback,
         ("help", _) => Line::Help,
         ("quit" | "exit", []) => Line::Quit,
-        _ => bail!("`{}` is not understood; `help` lists the commands", line.trim()),
+        _ => bail!("`{}` is not a valid command; `help` lists the commands", line.trim()),
     })
 }
 

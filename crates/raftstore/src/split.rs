@@ -95,7 +95,7 @@ pub fn split(region: &Region, epoch: RegionEpoch, ones: &[SplitOne]) -> Result<P
         .into());
     }
     if ones.is_empty() || ones.len() > SPLIT_MAX {
-        return refuse("it creates no new region, or too many at once");
+        return refuse("it creates no new region, or too many regions");
     }
     let ids: BTreeSet<u64> = ones.iter().flat_map(|one| &one.peer_ids).copied().collect();
     let regions: BTreeSet<u64> = ones.iter().map(|one| one.region_id).chain([region.id, 0]).collect();

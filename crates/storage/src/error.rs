@@ -74,13 +74,13 @@ pub fn of_raw(error: raw::Error) -> WireError {
             tracing::error!(error = %base::log::chain(source), "read storage engine");
             match source {
                 engine::Error::Corrupt { .. } => {
-                    WireError::Text(format!("{error}: its data is damaged; see the store's log for the location"))
+                    WireError::Text(format!("{error}: its data is corrupt; see the store's log for the location"))
                 }
                 _ => WireError::Text(error.to_string()),
             }
         }
         E::Damaged { what } => {
-            tracing::error!(what, "stored data is damaged or of another API version");
+            tracing::error!(what, "stored data is corrupt or of another API version");
             WireError::Text(error.to_string())
         }
         E::ApiVersion { .. }

@@ -71,7 +71,7 @@ pub static TIER_BYTES: LazyLock<IntCounterVec> = LazyLock::new(|| {
 pub static TIER_SECONDS: LazyLock<HistogramVec> = LazyLock::new(|| {
     base::metrics::latencies(
         "ferrite_build_cache_tier_seconds",
-        "Time to bring a blob from a tier (get) or to send it there (put).",
+        "Time to download a blob from a tier (get) or upload it (put).",
         &["tier", "op"],
     )
 });
@@ -84,7 +84,7 @@ pub static TIER_UP: LazyLock<IntGaugeVec> = LazyLock::new(|| {
 });
 /// Blobs that wait to be sent.
 pub static TIER_QUEUE: LazyLock<IntGaugeVec> =
-    LazyLock::new(|| gauges("ferrite_build_cache_tier_queue", "Blobs that wait to be sent to the tier."));
+    LazyLock::new(|| gauges("ferrite_build_cache_tier_queue", "Blobs queued for upload to the tier."));
 
 fn gauges(name: &str, help: &str) -> IntGaugeVec {
     prometheus::register_int_gauge_vec!(name, help, &["tier"]).expect("each metric is registered once, under a valid name")

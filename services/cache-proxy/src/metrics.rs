@@ -165,7 +165,7 @@ const NODE_FIGURES: &[NodeFigure] = &[
         "Requests rejected by in-flight-max.",
         |sheet| sheet.refused.get(),
     ),
-    ("server_in_flight", "gauge", "Requests that wait for a server.", |sheet| {
+    ("server_in_flight", "gauge", "Requests in flight to a server.", |sheet| {
         sheet.in_flight.get()
     }),
     ("server_connections", "gauge", "Connections to a server.", |sheet| {

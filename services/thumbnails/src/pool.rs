@@ -56,10 +56,10 @@ impl Cancel {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PoolError {
     /// The queue is full.
-    #[error("too much work is waiting")]
+    #[error("the job queue is full")]
     Busy,
     /// Nobody waits any more, or the pool ends.
-    #[error("the work was dropped before it started")]
+    #[error("the job was dropped before it started")]
     Dropped,
 }
 

@@ -27,13 +27,13 @@ use super::text::Form;
 
 const EXAMPLES: &str = "\
 Examples:
-  ferrite ctl offline regions store-1                     what the store in ./store-1 holds
-  ferrite ctl offline check store-1                       whether its records agree with each other
-  ferrite ctl offline digest store-1 > 1                  to be compared with those of other stores
+  ferrite ctl offline regions store-1                     list the regions in ./store-1
+  ferrite ctl offline check store-1                       check its consistency
+  ferrite ctl offline digest store-1 > 1                  save digests to compare with other stores
   ferrite ctl offline unsafe-recover --lost-stores 4,5 store-1 store-2        print the plan
-  ferrite ctl offline unsafe-recover --lost-stores 4,5 --yes store-1 store-2  do it
+  ferrite ctl offline unsafe-recover --lost-stores 4,5 --yes store-1 store-2  apply the plan
 
-A data directory is what --data-dir of `ferrite server` names. Its store must not run. docs/how-to/recover.md has the steps.";
+Pass the --data-dir of a stopped `ferrite server`. See docs/how-to/recover.md for the steps.";
 
 /// Inspect and repair the data directory of a stopped store.
 #[derive(Debug, clap::Args)]

@@ -257,7 +257,7 @@ pub(crate) fn tell(plan: &Plan, form: Form) {
     for (start, end) in &plan.holes {
         let text = |key: &[u8], without: &str| if key.is_empty() { without.to_owned() } else { form.print(key) };
         eprintln!(
-            "none of the given stores holds anything from {} to {}",
+            "none of the given stores has data from {} to {}",
             text(start, "the first key"),
             text(end, "the end of the key space")
         );

@@ -462,7 +462,7 @@ async fn an_empty_region_stands_in_where_no_copy_is_left() {
 
     let data = dir(&cluster, kept);
     let told = must(&cluster, &["offline", "unsafe-recover", "--lost-stores", &lost_id, &data]);
-    let hole = "none of the given stores holds anything from c to d";
+    let hole = "none of the given stores has data from c to d";
     assert!(text(&told.stderr).contains(hole), "{}", text(&told.stderr));
     let create = ["offline", "create-region", &data, "--end", "d", "--yes", "--start"];
     let taken = must_end(&cluster, 2, &[&create[..], &["b", &region]].concat());

@@ -9,7 +9,7 @@ use txn::error::ConflictReason;
 pub fn key_error(error: txn::Error) -> KeyError {
     let text = error.to_string();
     try_key_error(error, text).unwrap_or_else(|damaged| {
-        tracing::error!(error = %base::log::chain(&damaged), "stored data is damaged");
+        tracing::error!(error = %base::log::chain(&damaged), "stored data is corrupt");
         abort(damaged.to_string())
     })
 }
