@@ -55,7 +55,7 @@ async fn old_versions_go_by_themselves_without_keyspaces() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn old_versions_go_by_themselves() {
-    let setup = Setup::start_with(Api::V2(Keyspace::Id(0)), "gc-life-time = \"1s\"");
+    let setup = Setup::start_with(Api::V2(Keyspace::Id(0)), "gc-life-time = \"4s\"");
     let client = setup.own().await;
     // Beside the keyspaces live the keys of TiDB, whose locks must be ended as well.
     let options = ClientOptions {
@@ -89,25 +89,16 @@ async fn old_versions_go_by_themselves() {
         header: header(&client),
         service_id: "gc_worker".into(),
         ttl: i64::MAX,
-        safe_point: new.0,
+        // A takeover lasts for the client's retention, which must be longer than the rest of this test.
+        safe_point: Ts::compose(new.physical_ms() - 3_600_000, 0).0,
     };
     pd.update_service_gc_safe_point(gc_worker)
         .await
         .expect("the placement driver answers");
-    // What a round that was under way still did; then nothing any more, for as long as two rounds take.
-    let mut stands = client.pd().gc_safe_point().await.expect("the placement driver answers");
-    must_become("the safe point stands", async || {
-        tokio::time::sleep(Duration::from_secs(2)).await;
-        let before = std::mem::replace(
-            &mut stands,
-            client.pd().gc_safe_point().await.expect("the placement driver answers"),
-        );
-        before == stands
-    })
-    .await;
     let snapshot = put(&client, "newer").await;
     put(&client, "newest").await;
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    // Automatic GC would pass the snapshot within this time.
+    tokio::time::sleep(Duration::from_secs(8)).await;
     assert_eq!(client.snapshot(snapshot).get("k").await.expect("get"), Some("newer".into()));
 }
 
