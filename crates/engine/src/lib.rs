@@ -21,6 +21,7 @@ mod memory;
 mod metrics;
 #[cfg(feature = "rocksdb")]
 mod rocksdb;
+pub mod staging;
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,19 +1,23 @@
-//! The way to the stores that lead regions, for reads on this one: a connection to each store that was asked.
+//! Calls to other stores, for follower reads and ingestion, over one connection per store.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base::{MonoTime, RegionId, StoreId};
+use engine::kv;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use proto::errorpb;
+use proto::ferrite_raft::ingestion_client::IngestionClient;
+use proto::ferrite_raft::{Ingest, PinRequest};
 use proto::ferrite_read::replica_reads_client::ReplicaReadsClient;
 use proto::ferrite_read::{SafeTsRequest, SafeTsResponse};
 use proto::kvrpcpb::{ReadIndexRequest, ReadIndexResponse};
 use proto::tikvpb::tikv_client::TikvClient;
 use raftstore::shell::RaftStore;
+use storage::import::Replication;
 use storage::txn::replica::Leaders;
 use tls::Dialer;
 use tonic::transport::Channel;
@@ -72,7 +76,7 @@ impl LeaderStores {
     {
         let asked = async { ask(self.channel(store, deadline).await?).await };
         let answer = tokio::time::timeout(deadline.since(MonoTime::now()), asked).await;
-        let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("the leader did not respond in time")));
+        let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("the store did not respond in time")));
         let answer = answer.map(tonic::Response::into_inner);
         // One that is late is not lost, and others share its connection.
         let is_lost = match &answer {
@@ -91,6 +95,21 @@ fn with_timeout<T>(message: T, deadline: MonoTime) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(deadline.since(MonoTime::now()));
     request
+}
+
+impl Replication for LeaderStores {
+    fn pin(&self, mut request: PinRequest, deadline: MonoTime) -> BoxFuture<'_, Result<(), Status>> {
+        request.cluster_id = self.raft.cluster_id().0;
+        let (store, request) = (StoreId(request.store_id), with_timeout(request, deadline));
+        let ask = async |channel| IngestionClient::new(channel).pin(request).await;
+        self.ask(store, deadline, ask, |_| None)
+            .map(|result| result.map(drop))
+            .boxed()
+    }
+
+    fn propose(&self, ctx: &kv::Context, ingest: Ingest, reply: kv::Reply<()>) {
+        self.raft.ingest(ctx.clone(), ingest, reply);
+    }
 }
 
 impl Leaders for LeaderStores {

@@ -3,6 +3,7 @@
 //! Every engine batch holds the data together with the apply state, so that the two agree after any crash. Applying depends on
 //! nothing but the entries and what was applied before: an entry that is refused here is refused on every peer.
 
+mod ingest;
 mod merge;
 
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use std::sync::Arc;
 use base::{PeerId, RegionId, Ts};
 use bytes::Bytes;
 use engine::kv::{Error as KvError, Modify, Reply};
+use engine::staging::Staging;
 use engine::{Batch, Cf, Engine, keys};
 use prost::Message;
 use proto::ferrite_raft::{ApplyState, Command, RegionState, region_state};
@@ -63,8 +65,8 @@ pub enum ApplyTask {
 }
 
 impl ApplyTask {
-    /// Whether it deletes a range of keys, which may take seconds.
-    pub fn deletes_range(&self) -> bool {
+    /// Whether it deletes a range of keys or ingests files, which may take seconds.
+    pub fn is_bulk(&self) -> bool {
         matches!(self, ApplyTask::Entries(entries) if entries.iter().any(|entry| entry.context == command::RANGE_CONTEXT))
     }
 }
@@ -171,6 +173,7 @@ pub struct Applier {
     applied: LogPosition,
     engine: Arc<dyn Engine>,
     snapshots: Arc<dyn Snapshots>,
+    staging: Arc<dyn Staging>,
     registry: Arc<Registry>,
     batch: Batch,
     /// The epoch from which on this peer applied every change of the region itself.
@@ -196,6 +199,7 @@ impl Applier {
         applied: LogPosition,
         engine: Arc<dyn Engine>,
         snapshots: Arc<dyn Snapshots>,
+        staging: Arc<dyn Staging>,
         registry: Arc<Registry>,
     ) -> Applier {
         Applier {
@@ -205,6 +209,7 @@ impl Applier {
             applied,
             engine,
             snapshots,
+            staging,
             registry,
             batch: Batch::new(),
             since: RegionEpoch::default(),
@@ -330,6 +335,8 @@ impl Applier {
                 outcome
                     .digests
                     .push(self.digest(position, digest::Wanted { number, safe_point })?);
+            } else if let Some(ingest) = command.ingest {
+                result = self.apply_ingest(position, epoch, ingest)?;
             } else if is_merge(&command) {
                 admin_result = self.apply_merge(position, command, applied, outcome)?;
             } else {
@@ -381,9 +388,7 @@ impl Applier {
             return Ok(Err(KvError::Merging { region }));
         }
         if !is_current && !planted::on(Bug::WriteOverSplit) {
-            return Ok(Err(KvError::EpochNotMatch {
-                current: std::iter::once(&self.region).chain(&self.siblings).cloned().collect(),
-            }));
+            return Ok(Err(self.epoch_not_match()));
         }
         let changes = command::changes_of(command).ok_or_else(|| Error::Inconsistent {
             region: RegionId(self.region.id),
@@ -399,6 +404,11 @@ impl Applier {
             self.apply_change(change)?;
         }
         Ok(Ok(()))
+    }
+
+    fn epoch_not_match(&self) -> KvError {
+        let current = std::iter::once(&self.region).chain(&self.siblings).cloned().collect();
+        KvError::EpochNotMatch { current }
     }
 
     fn apply_change(&mut self, change: Modify) -> Result<()> {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use engine::Cf;
 use engine::kv::Modify;
 use prost::Message;
-use proto::ferrite_raft::{Change, Command, ConfChange, change, conf_change};
+use proto::ferrite_raft::{Change, Command, ConfChange, Ingest, change, conf_change};
 use proto::metapb::{Peer, PeerRole, Region, RegionEpoch};
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
 
@@ -89,7 +89,7 @@ pub(crate) fn changes_of(command: Command) -> Option<Vec<Modify>> {
     })
 }
 
-/// Context of an entry that does nothing but delete ranges, which may hold millions of keys: tells it from the others before they are read.
+/// The context of an entry that only deletes ranges or ingests files. It routes the entry to its own thread without decoding it.
 pub const RANGE_CONTEXT: &[u8] = b"range";
 
 /// Whether these changes do nothing but delete ranges.
@@ -112,6 +112,16 @@ pub fn encode_changes(epoch: RegionEpoch, changes: Vec<Modify>) -> Vec<u8> {
         epoch: Some(epoch),
         changes,
         marks_raw: true,
+        ..Command::default()
+    }
+    .encode_to_vec()
+}
+
+/// Encodes an ingest command. Goes with [`RANGE_CONTEXT`].
+pub fn encode_ingest(epoch: RegionEpoch, ingest: Ingest) -> Vec<u8> {
+    Command {
+        epoch: Some(epoch),
+        ingest: Some(ingest),
         ..Command::default()
     }
     .encode_to_vec()

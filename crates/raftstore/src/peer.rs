@@ -210,6 +210,7 @@ impl Peer {
                 deadline,
                 reply,
             } => self.on_write(now, ctx, changes, deadline, reply, fx),
+            Event::Ingest { ctx, ingest, reply } => self.on_ingest(now, &ctx, ingest, reply, fx),
             Event::Read { ctx, at, reply } => self.on_read(now, ctx, at, reply, fx),
             Event::ConfChange { epoch, changes, reply } => self.on_conf_change(now, epoch, changes, reply, fx),
             Event::Split { epoch, parts, reply } => self.on_split(now, epoch, parts, reply, fx),
@@ -375,7 +376,7 @@ impl Peer {
 fn refuse(event: Event, region: RegionId, fx: &mut Effects) {
     let error = Error::RegionNotFound { region };
     match event {
-        Event::Write { reply, .. } => fx.answers.push((reply, Err(error))),
+        Event::Write { reply, .. } | Event::Ingest { reply, .. } => fx.answers.push((reply, Err(error))),
         Event::Read { reply, .. } => fx.read_errors.push((reply, error)),
         Event::ConfChange { reply, .. }
         | Event::Split { reply, .. }

@@ -25,5 +25,9 @@ base::planted_bugs! {
         MergeWithoutAll = "merge-without-all",
         /// A target takes a region over whatever happened to it since that was prepared.
         MergeOverEpoch = "merge-over-epoch",
+        /// Files are ingested although the region's range or members changed after they were pinned.
+        IngestOverEpoch = "ingest-over-epoch",
+        /// An ingested file is deleted before its pairs and the applied index are durable.
+        IngestedFileRemovedBeforeSync = "ingested-file-removed-before-sync",
     }
 }

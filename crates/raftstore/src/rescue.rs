@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use base::{MonoTime, PeerId, RegionId, StoreId};
 use bytes::Bytes;
+use engine::staging::Staging;
 use engine::{Batch, Cf, Engine, keys};
 use prost::Message;
 use proto::ferrite_raft::{Command, RaftState, RegionState, region_state};
@@ -77,8 +78,22 @@ pub struct Rescue {
 
 impl Rescue {
     /// Opens the store `id` on its data.
-    pub fn open(id: StoreId, engine: Arc<dyn Engine>, log: Arc<dyn RaftLog>, snapshots: Arc<dyn Snapshots>) -> Result<Rescue> {
-        let mut store = Store::new(id, Arc::new(Config::default()), engine.clone(), log.clone(), snapshots, 0);
+    pub fn open(
+        id: StoreId,
+        engine: Arc<dyn Engine>,
+        log: Arc<dyn RaftLog>,
+        snapshots: Arc<dyn Snapshots>,
+        staging: Arc<dyn Staging>,
+    ) -> Result<Rescue> {
+        let mut store = Store::new(
+            id,
+            Arc::new(Config::default()),
+            engine.clone(),
+            log.clone(),
+            snapshots,
+            staging,
+            0,
+        );
         let found = store.recover(MonoTime::default())?;
         let mut rescue = Rescue {
             store,

@@ -26,7 +26,9 @@ use base::{ClusterId, MonoTime, PeerId, RegionId, StoreId};
 use crossbeam_channel::Sender;
 use engine::Engine;
 use engine::kv::{Context, Error as KvError, Kv, Modify, RegionView, Reply, SnapshotRef};
+use engine::staging::Staging;
 use parking_lot::{Mutex, RwLock};
+use proto::ferrite_raft::Ingest;
 use proto::metapb;
 
 use self::mailbox::{Refused, Router};
@@ -71,6 +73,7 @@ pub struct Parts {
     pub engine: Arc<dyn Engine>,
     pub log: Arc<dyn RaftLog>,
     pub snapshots: Arc<FileSnapshots>,
+    pub staging: Arc<dyn Staging>,
     pub transport: Arc<dyn Transport>,
     pub reporter: Arc<dyn Reporter>,
     pub answer: Answerer,
@@ -151,6 +154,7 @@ impl RaftStore {
             parts.engine.clone(),
             parts.log.clone(),
             parts.snapshots.clone(),
+            parts.staging,
             parts.seed,
         );
         let beats = Beats::new(parts.store, &config);
@@ -197,7 +201,7 @@ impl RaftStore {
         }
         // To put a raft snapshot in place or to delete a range takes seconds; other regions are not to wait for that.
         let (ready_appliers, installing) = ready_appliers.part(|task| matches!(task, ApplyTask::Install { .. }));
-        let (ready_appliers, deleting) = ready_appliers.part(ApplyTask::deletes_range);
+        let (ready_appliers, deleting) = ready_appliers.part(ApplyTask::is_bulk);
         threads.push(poll::start_apply("apply-snapshot", shared.clone(), installing));
         threads.push(poll::start_apply("apply-ranges", shared.clone(), deleting));
         for n in 0..shared.config.apply_threads {
@@ -322,6 +326,11 @@ impl RaftStore {
         }
         let key = crate::message::snapshot_key(RegionId(region.id), meta);
         self.shared.snapshots.receive(key, region)
+    }
+
+    /// Ingests files into a region that this store leads. Every replica of `ctx.epoch` must have pinned them.
+    pub fn ingest(&self, ctx: Context, ingest: Ingest, reply: Reply<()>) {
+        self.shared.send_request(ctx.region, Event::Ingest { ctx, ingest, reply });
     }
 
     /// Changes the membership of a region that this store leads.
@@ -539,7 +548,7 @@ impl Shared {
 /// Answers the request in an event that will not be handled.
 pub(crate) fn answer_error(event: Event, error: KvError) {
     match event {
-        Event::Write { reply, .. } => reply(Err(error)),
+        Event::Write { reply, .. } | Event::Ingest { reply, .. } => reply(Err(error)),
         Event::Read { reply, .. } => reply(Err(error)),
         Event::ConfChange { reply, .. }
         | Event::Split { reply, .. }

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use base::{ClusterId, MonoTime, PeerId, RegionId, StoreId};
+use engine::staging::Staging;
 use engine::{Batch, Cf, Engine, keys};
 use prost::Message;
 use proto::ferrite_raft::{ApplyState, RaftState, RegionState, StoreIdent, region_state};
@@ -66,6 +67,7 @@ pub struct Store {
     engine: Arc<dyn Engine>,
     log: Arc<dyn RaftLog>,
     snapshots: Arc<dyn Snapshots>,
+    staging: Arc<dyn Staging>,
     seed: u64,
     registry: Arc<Registry>,
 }
@@ -179,6 +181,7 @@ impl Store {
         engine: Arc<dyn Engine>,
         log: Arc<dyn RaftLog>,
         snapshots: Arc<dyn Snapshots>,
+        staging: Arc<dyn Staging>,
         seed: u64,
     ) -> Store {
         Store {
@@ -187,6 +190,7 @@ impl Store {
             engine,
             log,
             snapshots,
+            staging,
             seed,
             registry: Arc::default(),
         }
@@ -353,6 +357,7 @@ impl Store {
             applied,
             self.engine.clone(),
             self.snapshots.clone(),
+            self.staging.clone(),
             self.registry.clone(),
         )
     }

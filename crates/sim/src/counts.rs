@@ -103,7 +103,15 @@ const PLACEMENT: [&str; 21] = [
 ];
 
 /// Of regions that divide, merge and move all at once.
-const ELASTIC: [&str; 3] = ["crash_in_joint_state", "crash_during_snapshot", "refused_stale_command"];
+const ELASTIC: [&str; 7] = [
+    "ingested",
+    "ingest_unpinned",
+    "ingest_overtaken_by_epoch",
+    "ingest_file_swept",
+    "crash_in_joint_state",
+    "crash_during_snapshot",
+    "refused_stale_command",
+];
 
 /// Of the placement driver's members.
 const MEMBERS: [&str; 14] = [

@@ -59,6 +59,21 @@ pub enum Message {
         id: u64,
         response: SafeTsResponse,
     },
+    /// Stages a file for ingestion.
+    Stage {
+        id: u64,
+        file: Box<crate::store::ingest::File>,
+    },
+    /// A leader pins or unpins a replica's staged files.
+    Pin {
+        id: u64,
+        request: proto::ferrite_raft::PinRequest,
+    },
+    /// The response to `Stage` and `Pin`.
+    FileDone {
+        id: u64,
+        ok: bool,
+    },
     /// A store tells the deadlock detector who waits for whom.
     Detect(Detect),
     /// The detector answers the store of the waiter.
@@ -134,6 +149,9 @@ impl Message {
             Message::ReadIndex { .. } => "read-index",
             Message::AskSafeTs { .. } => "ask-safe-ts",
             Message::SafeTs { .. } => "safe-ts",
+            Message::Stage { .. } => "stage",
+            Message::Pin { .. } => "pin",
+            Message::FileDone { .. } => "file-done",
             Message::Detect(_) => "detect",
             Message::Deadlock(_) => "deadlock",
             Message::Placement(_) => "placement",

@@ -218,6 +218,8 @@ pub struct Options {
     pub member_faults: Option<Recurring>,
     /// Whether stores do what the placement driver wants of their regions.
     pub carries_out_orders: bool,
+    /// Whether some raw puts and deletes are ingested as files.
+    pub ingests: bool,
     /// People ask the placement driver for changes.
     pub wishes: Option<Recurring>,
     /// After which a small region becomes part of a neighbour; zero: never.
@@ -274,6 +276,7 @@ impl Options {
             members: 1,
             member_faults: None,
             carries_out_orders: false,
+            ingests: false,
             wishes: None,
             merge_after: Duration::ZERO,
             region_split_keys: SPLIT_KEYS,
@@ -326,6 +329,7 @@ impl Options {
             members: 3,
             member_faults: Some(recurring(rng, (500, 4_000), (1, 2))),
             carries_out_orders: rng.chance(0.7),
+            ingests: Workload::Elastic.of_seed(seed) == Workload::Register,
             merge_after,
             region_split_keys,
             ..usual
@@ -433,6 +437,7 @@ impl Options {
             members: *rng.pick(&[1, 3]),
             member_faults: maybe(rng, 0.7, (500, 5_000), (1, 2)),
             carries_out_orders: rng.chance(0.5),
+            ingests: false,
             wishes: maybe(rng, 0.7, (200, 3_000), (1, 2)),
             merge_after,
             region_split_keys,
@@ -546,6 +551,7 @@ impl fmt::Display for Options {
         write!(f, " linearizable={} in_memory={}", txn.linearizable, txn.in_memory)?;
         write!(f, " ttl={:?} pause={:?} deaths={}", txn.ttl, txn.pause, txn.deaths)?;
         write!(f, " members={} carries_out_orders={}", self.members, self.carries_out_orders)?;
+        write!(f, " ingests={}", self.ingests)?;
         write!(f, " merge_after={:?} split_keys={}", self.merge_after, self.region_split_keys)
     }
 }

@@ -45,6 +45,9 @@ impl Bug {
         match self {
             // Rare: lists show it soonest.
             Bug::Raft(raftstore::planted::Bug::MergeOverEpoch) => Workload::Append,
+            Bug::Raft(raftstore::planted::Bug::IngestOverEpoch | raftstore::planted::Bug::IngestedFileRemovedBeforeSync) => {
+                Workload::Elastic
+            }
             Bug::Raft(_) => Workload::All,
             Bug::Pd(pd::planted::Bug::TsoBoundNotPersisted) => Workload::Txn,
             Bug::Pd(_) => Workload::Members,

@@ -9,6 +9,7 @@ mod data;
 mod executor;
 mod hibernate;
 mod host;
+pub mod ingest;
 mod orders;
 mod requests;
 mod service;
@@ -126,6 +127,8 @@ pub struct Pace {
     pub pessimistic_in_memory: bool,
     /// Whether it does what the placement driver wants of its regions.
     pub carries_out_orders: bool,
+    /// Whether some raw writes are ingested as files.
+    pub ingests: bool,
     pub fail_points: Arc<FailPoints>,
 }
 
@@ -184,7 +187,15 @@ impl Store {
         let points = &pace.fail_points;
         let (engine, log) = (Failing::new(&data.engine, points), Failing::new(&data.log, points));
         let snapshots = Failing::new(&data.snapshots, points);
-        let mut control = Control::new(id, config.clone(), engine, log, snapshots, rng.seed());
+        let mut control = Control::new(
+            id,
+            config.clone(),
+            engine,
+            log,
+            snapshots,
+            Arc::new(data.staging.clone()),
+            rng.seed(),
+        );
         let recovered = control.recover(now).unwrap_or_else(|error| points.stop(&error));
         let cells = recovered
             .into_iter()
@@ -197,7 +208,7 @@ impl Store {
         let registry = control.registry().clone();
         let host = Host::new(id, data.engine.clone(), move || registry.ids(), rng.seed() >> 1);
         let task_rng = Rng::stream(rng.seed(), "tasks");
-        let service = Service::start(host, data.engine.clone(), pace.pessimistic_in_memory, now, task_rng);
+        let service = Service::start(host, &data, &pace, now, task_rng);
         Store {
             id,
             config,
@@ -297,9 +308,10 @@ impl Store {
             Message::SnapshotDone { region, to_peer, ok } => self.end_stream(now, region, to_peer, ok, out),
             Message::Request(request) => self.service.on_raw_request(now, from, request),
             Message::TxnRequest(request) => self.service.on_txn_request(now, from, request),
-            Message::Timestamp { id, .. } | Message::ReadIndex { id, .. } | Message::SafeTs { id, .. } => {
-                self.service.host.on_response(id, message)
-            }
+            Message::Timestamp { id, .. }
+            | Message::ReadIndex { id, .. }
+            | Message::SafeTs { id, .. }
+            | Message::FileDone { id, .. } => self.service.host.on_response(id, message),
             Message::Located { .. } => self.service.host.on_response(LOCATE_ID, message),
             Message::WantReports => self.report_all(now, out),
             Message::Order { region, epoch, operator } => self.on_order(now, region, epoch, *operator, out),
@@ -307,6 +319,8 @@ impl Store {
             Message::Questions(questions) => questions.into_iter().for_each(|question| self.send_raft(question, out)),
             Message::AskReadIndex { id, request } => self.service.on_read_index(now, from, id, request),
             Message::AskSafeTs { id, request } => self.service.on_safe_ts(now, from, id, request),
+            Message::Stage { id, file } => self.service.on_stage(from, id, *file),
+            Message::Pin { id, request } => self.service.on_pin(from, id, request),
             Message::Detect(detect) => self.service.on_detect(from, detect),
             Message::Deadlock(deadlock) => self.service.host.on_deadlock(deadlock),
             Message::SafePoint(safe_point) => self.on_safe_point(now, safe_point, out),

@@ -478,6 +478,7 @@ impl World {
         let pace = Pace {
             pessimistic_in_memory: in_memory,
             carries_out_orders: self.options.carries_out_orders,
+            ingests: self.options.ingests,
             apply_mean: self.options.apply_mean,
             batch_max: self.options.batch_max,
             flush_interval: self.options.flush_interval,

@@ -225,3 +225,13 @@ fn pd_removal_not_confirmed_is_caught() {
 fn pd_ids_not_reserved_is_caught() {
     must_catch("pd-ids-not-reserved");
 }
+
+#[test]
+fn ingest_over_epoch_is_caught() {
+    must_catch("ingest-over-epoch");
+}
+
+#[test]
+fn ingested_file_removed_before_sync_is_caught() {
+    must_catch("ingested-file-removed-before-sync");
+}

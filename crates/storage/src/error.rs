@@ -109,6 +109,27 @@ pub fn of_transaction(error: transaction::Error) -> WireError {
     }
 }
 
+/// The region error of an import request, or `None` if repeating the request cannot help.
+pub fn of_import(error: crate::import::Error) -> Option<Box<errorpb::Error>> {
+    use crate::import::Error as E;
+    let wire = match error {
+        E::Region { act, source } => of_region(source, act),
+        // Import tools respond to `StaleCommand` by writing the files again.
+        E::NotStaged | E::Replica { .. } => WireError::Region(Box::new(errorpb::Error {
+            message: error.to_string(),
+            stale_command: Some(errorpb::StaleCommand {}),
+            ..Default::default()
+        })),
+        E::Raw(error) => of_raw(error),
+        E::Txn(error) => of_transaction(error),
+        E::Invalid(_) | E::File(_) | E::Engine(_) => return None,
+    };
+    match wire {
+        WireError::Region(error) => Some(error),
+        WireError::Text(_) | WireError::Key(_) => None,
+    }
+}
+
 fn answers_wait() -> WireError {
     of_region(kv::Error::Busy { reason: ANSWERS_WAIT }, Act::Read)
 }

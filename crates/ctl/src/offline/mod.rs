@@ -15,6 +15,7 @@ use std::sync::Arc;
 use anyhow::{Context, bail};
 use base::{ByteSize, ClusterId, RegionId, StoreId};
 use engine::Engine;
+use engine::staging::DirStaging;
 use kv_server::data_dir::{self, DataDir};
 use raftstore::log::{EngineLog, RaftLog};
 use raftstore::offline::{self, Facts};
@@ -124,6 +125,7 @@ pub(super) struct Disk {
     engine: Arc<dyn Engine>,
     log: Arc<EngineLog>,
     snapshots: Arc<FileSnapshots>,
+    staging: Arc<DirStaging>,
     /// Given up last.
     _held: DataDir,
 }
@@ -146,6 +148,7 @@ impl Disk {
             Box::new(end_process),
         )?);
         let snapshots = FileSnapshots::open(&data.join("snapshots")).context("open raft snapshots")?;
+        let staging = DirStaging::open(&data, base::ByteSize(0)).context("open the ingestion directory")?;
         let ident = store::read_ident(&*engine)?;
         let ident = ident.with_context(|| format!("the store in {} never joined a cluster", dir.display()))?;
         Ok(Disk {
@@ -154,6 +157,7 @@ impl Disk {
             engine,
             log,
             snapshots: Arc::new(snapshots),
+            staging: Arc::new(staging),
             _held: held,
         })
     }

@@ -286,7 +286,13 @@ fn farewell(left: &Plan, form: Form) -> bool {
 
 impl Disk {
     fn rescue(&self) -> Result<Rescue, RescueError> {
-        Rescue::open(self.id, self.engine(), self.log(), self.snapshots.clone())
+        Rescue::open(
+            self.id,
+            self.engine(),
+            self.log(),
+            self.snapshots.clone(),
+            self.staging.clone(),
+        )
     }
 }
 

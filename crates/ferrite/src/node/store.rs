@@ -11,6 +11,7 @@ use ::txn::gc::{Led, SafePoint, SafePoints};
 use anyhow::Context;
 use base::{ClusterId, RegionId, StoreId, WallTime, codec};
 use bytes::Bytes;
+use engine::staging::DirStaging;
 use engine::{Batch, Cf, Engine, keys, kv};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -21,7 +22,7 @@ use kv_server::leaders::LeaderStores;
 use kv_server::load::{self, Counted, Loads};
 use kv_server::operators::{Running, Started, on_news};
 use kv_server::pd_client::{self, OnNews, PdLink, StorePd, deadline};
-use kv_server::service::{Identity, TikvService};
+use kv_server::service::{Identity, ImportService, TikvService};
 use kv_server::split::Splitter;
 use kv_server::stale_peers::StalePeers;
 use kv_server::transport::{Network, service};
@@ -40,6 +41,7 @@ use raftstore::peer::{Report, SplitWanted};
 use raftstore::shell::{Parts, RaftStore, Reporter};
 use raftstore::snapshot::FileSnapshots;
 use raftstore::{RaftMessage, Transport, store};
+use storage::import::{self, Importer};
 use storage::raw::expiry;
 use storage::txn::deadlock::{DeadlockService, Detectors};
 use storage::txn::gc::Source as _;
@@ -76,14 +78,8 @@ pub struct StoreNode {
     listener: Listener,
     heart: Heart,
     heartbeats: JoinHandle<()>,
-    /// On the disk.
-    room: JoinHandle<()>,
-    /// Of old versions.
-    collector: JoinHandle<()>,
-    /// Of expired values.
-    sweeper: JoinHandle<()>,
-    /// Of busy regions.
-    divider: JoinHandle<()>,
+    /// Background tasks that are aborted when the store stops.
+    tasks: Vec<JoinHandle<()>>,
 }
 
 impl StoreNode {
@@ -146,6 +142,7 @@ impl StoreNode {
             engine: disk.engine.clone(),
             log: disk.log.clone(),
             snapshots: disk.snapshots.clone(),
+            staging: disk.staging.clone(),
             transport: transport.clone(),
             reporter: Arc::new(ToPd {
                 link: link.clone(),
@@ -173,13 +170,14 @@ impl StoreNode {
             dialer: security.dialer.clone(),
         });
         let kv: Arc<dyn kv::Kv> = Arc::new(Counted::new(Arc::new(raft.clone()), loads.clone()));
+        let stores = Arc::new(LeaderStores::new(raft.clone(), link.clone(), security.dialer.clone()));
         let txn = Arc::new(Txn::new(txn::Parts {
             kv: kv.clone(),
             engine: disk.engine.clone(),
             api,
             timestamps: timestamps(link.clone()),
             detectors: asks.clone(),
-            leaders: Arc::new(LeaderStores::new(raft.clone(), link.clone(), security.dialer.clone())),
+            leaders: stores.clone(),
             scheduler: Default::default(),
             safe_point,
         }));
@@ -190,11 +188,25 @@ impl StoreNode {
         assert!(started.set(running.clone()).is_ok(), "a store is started once");
         // What the placement driver wanted to know before could reach nobody.
         raft.report_all();
-        let tikv = TikvService::new(kv, txn.clone(), Identity { cluster, store: id }, api).with_splits(Arc::new(splits.clone()));
+        let tikv =
+            TikvService::new(kv.clone(), txn.clone(), Identity { cluster, store: id }, api).with_splits(Arc::new(splits.clone()));
         let tikv = tikv.with_read_pool(config.read_pool.clone());
         let raw = tikv.raw();
+        let importer = Arc::new(Importer::new(import::Parts {
+            store: id,
+            api,
+            kv,
+            engine: disk.engine.clone(),
+            staging: disk.staging.clone(),
+            replication: stores,
+            raw: raw.clone(),
+            txn: txn.clone(),
+        }));
+        let imports = ImportService::new(importer, Identity { cluster, store: id });
         let routes = tonic::service::Routes::new(tikv.replica_reads())
             .add_service(receiver.clone().into_service())
+            .add_service(imports.server())
+            .add_service(imports.peer_server())
             .add_service(DeadlockService(txn.clone()).into_server())
             .add_service(RescueService::new(raft.clone(), link.clone()).into_server())
             .add_service(DebugService::server(raft.engine().clone()))
@@ -232,10 +244,7 @@ impl StoreNode {
             listener,
             heart,
             heartbeats,
-            room,
-            collector,
-            sweeper,
-            divider,
+            tasks: vec![room, collector, sweeper, divider, tokio::spawn(imports.sweep())],
         };
         node.tell(status, config.server.api_version, disk.dir);
         status.part_ready(STORE);
@@ -263,10 +272,7 @@ impl StoreNode {
     pub async fn stop(self, drain: Duration) -> anyhow::Result<()> {
         self.listener.stop(drain).await;
         self.heartbeats.abort();
-        self.room.abort();
-        self.collector.abort();
-        self.sweeper.abort();
-        self.divider.abort();
+        self.tasks.iter().for_each(JoinHandle::abort);
         self.network.stop();
         let raft = self.running.raft;
         info!(leaders = raft.counts().1, "store is stopping");
@@ -326,6 +332,7 @@ struct Disk {
     engine: Arc<dyn Engine>,
     log: Arc<dyn RaftLog>,
     snapshots: Arc<FileSnapshots>,
+    staging: Arc<DirStaging>,
 }
 
 impl Disk {
@@ -355,11 +362,13 @@ impl Disk {
                     source,
                 })
             })?;
+            let staging = DirStaging::open(&dir, config.server.disk_reserve).context("open the ingestion directory")?;
             Ok(Disk {
                 dir,
                 engine,
                 log,
                 snapshots: Arc::new(snapshots),
+                staging: Arc::new(staging),
             })
         })
         .await

@@ -6,6 +6,7 @@ mod collect;
 mod common;
 mod dead;
 mod forward;
+mod ingest;
 mod large;
 mod own;
 mod registry;

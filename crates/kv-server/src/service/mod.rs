@@ -11,6 +11,7 @@ mod batch_commands;
 mod coprocessor;
 mod envelope;
 mod handlers;
+mod import;
 mod metrics;
 #[cfg(test)]
 mod tests;
@@ -40,6 +41,7 @@ use tonic::{Request, Response, Status, Streaming, async_trait};
 
 use batch_commands::BatchCommands;
 use handlers::Handlers;
+pub use import::ImportService;
 
 /// Which store this is; requests meant for another one are refused.
 #[derive(Clone, Copy, Debug)]

@@ -23,6 +23,7 @@ const RPCS: &[(&str, Role, &[&str])] = &[
     ("tikvpb.Tikv", Peer, &["CheckLeader"]),
     ("deadlock.Deadlock", Client, &["GetWaitForEntries"]),
     ("deadlock.Deadlock", Peer, &["Detect"]),
+    ("ferrite_raft.Ingestion", Peer, &["Pin"]),
     ("ferrite_raft.StoreTransport", Peer, &["Snapshot", "HeldSnapshot"]),
     ("ferrite_read.ReplicaReads", Peer, &["SafeTs"]),
     ("ferrite_rescue.Rescue", Admin, &["Report", "GoOn", "Digest"]),

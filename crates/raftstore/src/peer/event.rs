@@ -34,6 +34,12 @@ pub enum Event {
         deadline: MonoTime,
         reply: Reply<()>,
     },
+    /// Ingest files that every replica has pinned under `ctx.epoch`.
+    Ingest {
+        ctx: Context,
+        ingest: proto::ferrite_raft::Ingest,
+        reply: Reply<()>,
+    },
     Read {
         ctx: Context,
         /// The read index, if the caller already has one from the leader.

@@ -68,6 +68,7 @@ impl Peer {
             Event::Read { at: Some(index), .. } => *index > self.applied.index,
             Event::Read { ctx, .. } => self.is_leader() || ctx.replica_read,
             Event::Write { .. }
+            | Event::Ingest { .. }
             | Event::ConfChange { .. }
             | Event::Split { .. }
             | Event::Merge { .. }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use base::{MonoTime, PeerId};
 use engine::kv::{Context, Error, Modify, Reply};
+use proto::ferrite_raft::Ingest;
 use proto::metapb::RegionEpoch;
 
 use super::{AdminReply, Effects, Peer, Transition};
@@ -93,6 +94,22 @@ impl Peer {
         self.proposals.batch.replies.push(reply);
         if is_alone {
             self.flush_writes(now, fx);
+        }
+    }
+
+    pub(super) fn on_ingest(&mut self, now: MonoTime, ctx: &Context, ingest: Ingest, reply: Reply<()>, fx: &mut Effects) {
+        self.flush_writes(now, fx);
+        let proposed = self.check_leader(ctx).and_then(|()| {
+            // Replicas delete the files of earlier terms.
+            if ingest.term != self.term() {
+                return Err(Error::StaleCommand);
+            }
+            let (context, data) = (command::RANGE_CONTEXT.to_vec(), command::encode_ingest(ctx.epoch, ingest));
+            self.node.propose(context, data).map_err(|_| self.why_dropped())
+        });
+        match proposed {
+            Ok(()) => self.note_proposal(now, vec![reply], None),
+            Err(error) => fx.answers.push((reply, Err(error))),
         }
     }
 

@@ -63,7 +63,14 @@ impl Disk {
 
     fn open(&self) -> Rescue {
         let snapshots = Arc::<MemSnapshots>::default();
-        Rescue::open(StoreId(1), self.engine.clone(), self.log.clone(), snapshots).expect("nothing is damaged")
+        Rescue::open(
+            StoreId(1),
+            self.engine.clone(),
+            self.log.clone(),
+            snapshots,
+            Arc::<engine::staging::MemStaging>::default(),
+        )
+        .expect("nothing is damaged")
     }
 
     fn facts(&self) -> Vec<Facts> {
@@ -184,6 +191,7 @@ fn the_only_voter_elects_itself_and_writes() {
         disk.engine.clone(),
         disk.log.clone(),
         snapshots,
+        Arc::<engine::staging::MemStaging>::default(),
         7,
     );
     let (mut peer, _applier) = store

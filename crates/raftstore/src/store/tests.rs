@@ -23,6 +23,7 @@ impl Disk {
             self.0.clone(),
             self.1.clone(),
             Arc::<MemSnapshots>::default(),
+            Arc::<engine::staging::MemStaging>::default(),
             7,
         )
     }
@@ -154,7 +155,15 @@ fn interrupted() -> (Store, Arc<MemSnapshots>, Key) {
         ..RaftWrite::default()
     };
     disk.1.write(&[write], true).expect("memory writes");
-    let store = Store::new(StoreId(1), Arc::default(), disk.0, disk.1, snapshots.clone(), 7);
+    let store = Store::new(
+        StoreId(1),
+        Arc::default(),
+        disk.0,
+        disk.1,
+        snapshots.clone(),
+        Arc::<engine::staging::MemStaging>::default(),
+        7,
+    );
     (store, snapshots, key)
 }
 

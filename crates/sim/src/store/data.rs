@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use base::{ByteSize, StoreId};
+use engine::staging::MemStaging;
 use engine::{Cf, Engine, EngineConfig, FjallEngine, MemEngine};
 use proto::metapb::Region;
 use raftstore::log::MemLog;
@@ -24,6 +25,7 @@ pub struct Data {
     pub engine: Arc<dyn Engine>,
     pub log: Arc<MemLog>,
     pub snapshots: Arc<MemSnapshots>,
+    pub staging: MemStaging,
     kind: Kind,
 }
 
@@ -54,7 +56,7 @@ impl Kind {
 }
 
 impl Data {
-    fn new(kind: Kind, log: MemLog, snapshots: Arc<MemSnapshots>) -> Data {
+    fn new(kind: Kind, log: MemLog, snapshots: Arc<MemSnapshots>, staging: MemStaging) -> Data {
         let engine: Arc<dyn Engine> = match &kind {
             Kind::Memory(engine) => Arc::new(engine.clone()),
             Kind::Real { engine, .. } => engine.clone(),
@@ -63,6 +65,7 @@ impl Data {
             engine,
             log: Arc::new(log),
             snapshots,
+            staging,
             kind,
         }
     }
@@ -73,7 +76,7 @@ impl Data {
             true => Kind::real(|_| {}),
             false => Kind::Memory(MemEngine::new()),
         };
-        let data = Data::new(kind, MemLog::new(), Arc::default());
+        let data = Data::new(kind, MemLog::new(), Arc::default(), MemStaging::default());
         let mine: Vec<_> = regions
             .iter()
             .filter(|region| raftstore::region::peer_on(region, store).is_some())
@@ -99,7 +102,7 @@ impl Data {
                 engine.copy_as_cut(dir.path(), keep).expect("there is room for a copy");
             }),
         };
-        Data::new(kind, log, self.snapshots.clone())
+        Data::new(kind, log, self.snapshots.clone(), self.staging.clone())
     }
 
     /// What [`Data::end_sync`] takes when a sync of the engine that begins now is done.

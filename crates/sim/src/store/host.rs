@@ -101,6 +101,10 @@ impl Host {
         self.act(Action::Send(to, message));
     }
 
+    pub fn id(&self) -> StoreId {
+        self.0.id
+    }
+
     pub fn next_id(&self) -> u64 {
         self.0.next_id.fetch_add(1, Ordering::Relaxed)
     }
@@ -149,7 +153,7 @@ impl Host {
         None
     }
 
-    async fn ask(&self, to: Node, id: u64, request: Message, deadline: MonoTime) -> Option<Message> {
+    pub async fn ask(&self, to: Node, id: u64, request: Message, deadline: MonoTime) -> Option<Message> {
         let (sender, receiver) = oneshot::channel();
         self.0.waiting.lock().insert(id, sender);
         self.send(to, request);
@@ -168,7 +172,7 @@ impl Host {
     }
 
     /// Wraps a callback so that it runs as an [`Action`].
-    fn defer<T: Send + 'static>(&self, reply: Reply<T>) -> Reply<T> {
+    pub fn defer<T: Send + 'static>(&self, reply: Reply<T>) -> Reply<T> {
         let mut deferred = Deferred {
             host: self.clone(),
             reply: Some(reply),

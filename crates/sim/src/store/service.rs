@@ -4,20 +4,21 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use base::{MonoTime, RegionId, Ts};
+use engine::Cf;
 use engine::kv::{self, Context};
-use engine::{Cf, Engine};
 use futures::FutureExt;
 use raftstore::peer::Event;
 use storage::ApiVersion;
 use storage::call::Call;
+use storage::import::{self, Importer};
 use storage::raw::Raw;
 use storage::txn::{Parts, Txn, gc};
 use txn::scheduler::{self, Detect};
 
 use super::executor::Executor;
 use super::host::{Action, Host};
-use super::{Out, Store, Timer, requests};
-use crate::message::{Message, Request, Response, TxnRequest, TxnResponse, Way};
+use super::{Data, Out, Pace, Store, Timer, ingest, requests};
+use crate::message::{Act, Message, Request, Response, TxnRequest, TxnResponse, Way};
 use crate::network::Node;
 use crate::placement::true_wall;
 use crate::rng::Rng;
@@ -36,39 +37,52 @@ pub struct Service {
     /// Created on first use, because its latch table is large and stores restart often.
     raw: Option<Arc<Raw>>,
     txn: Arc<Txn>,
+    /// Set in runs with ingestion.
+    importer: Option<Arc<Importer>>,
 }
 
 impl Service {
-    pub fn start(
-        (host, actions): (Host, mpsc::Receiver<Action>),
-        engine: Arc<dyn Engine>,
-        in_memory_pessimistic: bool,
-        now: MonoTime,
-        rng: Rng,
-    ) -> Service {
+    pub fn start((host, actions): (Host, mpsc::Receiver<Action>), data: &Data, pace: &Pace, now: MonoTime, rng: Rng) -> Service {
         let mut executor = Executor::new(now, rng);
         let _entered = executor.enter(now);
         let (shared, tso) = (Arc::new(host.clone()), host.clone());
         let txn = Arc::new(Txn::new(Parts {
             kv: shared.clone(),
-            engine,
+            engine: data.engine.clone(),
             api: ApiVersion::V1,
             timestamps: Arc::new(move |deadline| tso.clone().timestamp(deadline).boxed()),
             detectors: shared.clone(),
             leaders: shared.clone(),
             scheduler: scheduler::Config {
-                in_memory_pessimistic,
+                in_memory_pessimistic: pace.pessimistic_in_memory,
                 ..scheduler::Config::default()
             },
             safe_point: Default::default(),
         }));
-        executor.spawn(gc::run(txn.clone(), shared));
+        executor.spawn(gc::run(txn.clone(), shared.clone()));
+        let raw = pace.ingests.then(|| Arc::new(Raw::new(shared.clone(), ApiVersion::V1)));
+        let importer = raw.clone().map(|raw| {
+            Arc::new(Importer::new(import::Parts {
+                store: host.id(),
+                api: ApiVersion::V1,
+                kv: shared.clone(),
+                engine: data.engine.clone(),
+                staging: Arc::new(data.staging.clone()),
+                replication: shared,
+                raw,
+                txn: txn.clone(),
+            }))
+        });
+        if let Some(importer) = importer.clone() {
+            executor.spawn(ingest::sweep(importer));
+        }
         Service {
             host,
             actions,
             executor,
             wake_at: None,
-            raw: None,
+            raw,
+            importer,
             txn,
         }
     }
@@ -77,9 +91,32 @@ impl Service {
         let Request { id, ctx, act } = request;
         let create = || Arc::new(Raw::new(Arc::new(self.host.clone()), ApiVersion::V1));
         let (raw, call) = (self.raw.get_or_insert_with(create).clone(), call(now, ctx));
+        let (host, importer) = (self.host.clone(), self.importer.clone().filter(|_| id % 3 == 0));
         self.respond(from, async move {
-            let result = requests::raw(&raw, &call, act).await;
+            let result = match (importer, act) {
+                (Some(importer), Act::Put { key, value }) => {
+                    ingest::write(&host, &importer, &call, key, Some(value)).await.map(|()| None)
+                }
+                (Some(importer), Act::Delete { key }) => ingest::write(&host, &importer, &call, key, None).await.map(|()| None),
+                (_, act) => requests::raw(&raw, &call, act).await,
+            };
             Message::Response(Response { id, result })
+        });
+    }
+
+    pub fn on_stage(&mut self, from: Node, id: u64, file: ingest::File) {
+        let importer = self.importer.clone().expect("the run has ingestion");
+        self.respond(from, async move {
+            ingest::stage(&importer, file);
+            Message::FileDone { id, ok: true }
+        });
+    }
+
+    pub fn on_pin(&mut self, from: Node, id: u64, request: proto::ferrite_raft::PinRequest) {
+        let importer = self.importer.clone().expect("the run has ingestion");
+        self.respond(from, async move {
+            let ok = importer.pin(request).await.is_ok();
+            Message::FileDone { id, ok }
         });
     }
 
@@ -177,7 +214,9 @@ impl Store {
             Action::Send(to, message) => out.send.push((to, message)),
             Action::Post(region, event) if self.peer(region).is_some() => self.post(now, region, event, out),
             Action::Post(region, Event::Read { reply, .. }) => reply(Err(kv::Error::RegionNotFound { region })),
-            Action::Post(region, Event::Write { reply, .. }) => reply(Err(kv::Error::RegionNotFound { region })),
+            Action::Post(region, Event::Write { reply, .. } | Event::Ingest { reply, .. }) => {
+                reply(Err(kv::Error::RegionNotFound { region }))
+            }
             Action::Post(..) => {}
             Action::Call(callback) => callback(),
             Action::Count(site) => self.counts.add(site),

@@ -164,6 +164,11 @@ pub fn encode_value(api: ApiVersion, value: Value) -> Bytes {
     stored.freeze()
 }
 
+/// How many bytes before the end of a stored value its expiry starts, if it has one.
+pub(crate) fn expiry_from_end(api: ApiVersion) -> u8 {
+    8 + u8::from(api == ApiVersion::V2)
+}
+
 /// Reads a stored value; `None` when it has expired by `now` or is marked as deleted. Shares the bytes.
 pub fn decode_value(api: ApiVersion, mut stored: Bytes, now: WallTime) -> Result<Option<Value>, Error> {
     let damaged = Error::Damaged { what: "value" };

@@ -73,6 +73,11 @@ impl Raw {
         }
     }
 
+    /// Excludes read-modify-write operations from the call's region until the result is dropped. Returns `None` at the deadline.
+    pub(crate) async fn latch_region(&self, call: &Call) -> Option<impl Send + use<>> {
+        call::within(call, self.latches.range(call.ctx.region)).await
+    }
+
     /// A view of the call's region that holds every write acknowledged before `now`.
     async fn snapshot(&self, call: &Call, now: MonoTime, act: Act) -> Result<SnapshotRef> {
         let snapshot = call::snapshot(&*self.kv, call, now).await;

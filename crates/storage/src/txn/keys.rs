@@ -44,12 +44,22 @@ impl Keys {
         }
     }
 
-    /// One key.
+    /// The set that `key` would belong to, for requests that carry no API version.
+    pub(crate) fn containing(store: ApiVersion, key: &[u8]) -> Result<Keys> {
+        let is_in_keyspace = store == ApiVersion::V2 && key.first() == Some(&TXN_MODE);
+        Keys::of(store, if is_in_keyspace { WireVersion::V2 } else { WireVersion::V1 }.into())
+    }
+
+    /// Checks and encodes one key.
     pub fn key(self, key: &[u8]) -> Result<Key> {
+        self.check(key).map(|()| Key::from_user(key))
+    }
+
+    pub(crate) fn check(self, key: &[u8]) -> Result<()> {
         check_key(key)?;
         let long_enough = self != Keys::Keyspace || key.len() >= PREFIX_LEN;
         match self.are_of_mode(key.first()) && long_enough {
-            true => Ok(Key::from_user(key)),
+            true => Ok(()),
             false => Err(Error::KeyMode),
         }
     }

@@ -124,6 +124,11 @@ impl Txn {
         Keys::of(self.api, call.version)
     }
 
+    /// Rejects a timestamp that is far ahead of PD.
+    pub(crate) async fn check_issued(&self, ts: Ts) -> Result<()> {
+        Ok(self.horizon.admit(ts).await?)
+    }
+
     /// Notes a read at `ts`.
     async fn note_read(&self, ts: Ts) -> Result<()> {
         if ts != Ts::MAX && !planted::on(Bug::ReadNotRecorded) {

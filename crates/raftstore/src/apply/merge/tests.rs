@@ -60,7 +60,15 @@ impl Store {
         let applier = |region: Region| {
             let id = RegionId(region.id);
             registry.hold(id, PeerId(peer(id).id), Some(region.clone()));
-            Applier::new(peer(id), region, INITIAL, engine.clone(), snapshots.clone(), registry.clone())
+            Applier::new(
+                peer(id),
+                region,
+                INITIAL,
+                engine.clone(),
+                snapshots.clone(),
+                Arc::<engine::staging::MemStaging>::default(),
+                registry.clone(),
+            )
         };
         let (target, source) = (applier(region(TARGET, "", "m")), applier(region(SOURCE, "m", "")));
         Store {

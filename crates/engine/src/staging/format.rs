@@ -1,0 +1,260 @@
+//! The content of a staged file, as in `docs/reference/formats.md`.
+//!
+//! A *stream* holds either the puts or the deletes of one column family, in key order. The chunks of all streams are interleaved,
+//! so a writer buffers only one chunk per stream. The bytes depend only on the pairs, so replicas can compare checksums.
+
+use std::collections::BTreeMap;
+use std::io::{self, SeekFrom};
+
+use bytes::{Buf, BufMut, Bytes};
+
+use super::{Pin, Source, Staged, Staging, dir, file_error};
+use crate::{Batch, Cf, Engine, KEY_BYTES_MAX, Result, keys};
+
+const MAGIC: &[u8; 8] = b"FRINGS01";
+const CHUNK_BYTES: usize = 256 << 10;
+const VALUE_BYTES_MAX: usize = 64 << 20;
+const HEADER_BYTES: usize = 9;
+/// Added to the number of a column family for its stream of deletes.
+const DELETES: u8 = 0x80;
+/// The stream of the last chunk, which is empty.
+const END: u8 = 0xff;
+
+/// What a file does to a key.
+#[derive(Clone, Copy, Debug)]
+pub enum Value<'a> {
+    Put(&'a [u8]),
+    /// A put whose value has a TTL in seconds (8 bytes, big endian), `from_end` bytes before its end. Loading adds the time in the
+    /// Raft entry to it, so that all replicas store the same expiry.
+    PutWithTtl {
+        value: &'a [u8],
+        from_end: u8,
+    },
+    Delete,
+}
+
+/// Describes a finished file.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Summary {
+    /// The least and the greatest region key.
+    pub first: Bytes,
+    pub last: Bytes,
+    pub file_bytes: u64,
+    pub checksum: u32,
+}
+
+/// Writes a staged file.
+pub struct Encoder {
+    file: Box<dyn Staged>,
+    streams: BTreeMap<u8, Vec<u8>>,
+    /// The first and the latest key of each column family.
+    bounds: BTreeMap<Cf, (Vec<u8>, Vec<u8>)>,
+    file_bytes: u64,
+    checksum: crc32fast::Hasher,
+}
+
+impl Encoder {
+    pub fn new(mut file: Box<dyn Staged>) -> io::Result<Encoder> {
+        file.write_all(MAGIC)?;
+        Ok(Encoder {
+            file,
+            streams: BTreeMap::new(),
+            bounds: BTreeMap::new(),
+            file_bytes: MAGIC.len() as u64,
+            checksum: crc32fast::Hasher::new(),
+        })
+    }
+
+    /// Adds a region key. Everything that could make [`load`] fail is rejected here, with [`io::ErrorKind::InvalidInput`].
+    pub fn add(&mut self, cf: Cf, key: &[u8], value: Value) -> io::Result<()> {
+        let invalid = |reason| Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
+        let (stream, value, ttl_from_end) = match value {
+            Value::Put(value) => (cf as u8, value, 0),
+            Value::PutWithTtl { value, from_end } if (8..=value.len()).contains(&from_end.into()) => (cf as u8, value, from_end),
+            Value::PutWithTtl { .. } => return invalid("the TTL is outside its value"),
+            Value::Delete => (cf as u8 | DELETES, &[][..], 0),
+        };
+        if matches!(cf, Cf::Local | Cf::Lock) {
+            return invalid("locks and store metadata cannot be ingested");
+        }
+        if key.len() >= KEY_BYTES_MAX || value.len() > VALUE_BYTES_MAX {
+            return invalid("a key or value is too large");
+        }
+        match self.bounds.get_mut(&cf) {
+            Some((_, last)) if key <= &last[..] => return invalid("keys must be in strictly ascending order"),
+            Some((_, last)) => key.clone_into(last),
+            None => drop(self.bounds.insert(cf, (key.to_vec(), key.to_vec()))),
+        }
+        let chunk = self.streams.entry(stream).or_default();
+        chunk.put_u16(key.len() as u16 + 1);
+        chunk.put_u32(value.len() as u32);
+        chunk.put_u8(ttl_from_end);
+        keys::data_key_to(key, chunk);
+        chunk.put_slice(value);
+        if chunk.len() >= CHUNK_BYTES {
+            let mut chunk = std::mem::take(chunk);
+            self.write_chunk(stream, &chunk)?;
+            chunk.clear();
+            self.streams.insert(stream, chunk);
+        }
+        Ok(())
+    }
+
+    pub fn file_bytes(&self) -> u64 {
+        self.file_bytes
+    }
+
+    /// Returns the synced file, or `None` if it has no pairs.
+    pub fn finish(mut self) -> io::Result<Option<(Box<dyn Staged>, Summary)>> {
+        let first = self.bounds.values().map(|(first, _)| first).min().cloned();
+        let last = self.bounds.values().map(|(_, last)| last).max().cloned();
+        let Some((first, last)) = first.zip(last) else {
+            return Ok(None);
+        };
+        for (stream, chunk) in std::mem::take(&mut self.streams) {
+            self.write_chunk(stream, &chunk)?;
+        }
+        self.write_chunk(END, &[])?;
+        self.file.finish()?;
+        let summary = Summary {
+            first: first.into(),
+            last: last.into(),
+            file_bytes: self.file_bytes,
+            checksum: self.checksum.finalize(),
+        };
+        Ok(Some((self.file, summary)))
+    }
+
+    fn write_chunk(&mut self, stream: u8, body: &[u8]) -> io::Result<()> {
+        let mut header = vec![stream];
+        header.put_u32(body.len() as u32);
+        header.put_u32(checksum(stream, body));
+        self.checksum.update(&header);
+        self.file_bytes += (header.len() + body.len()) as u64;
+        self.file.write_all(&header)?;
+        self.file.write_all(body)
+    }
+}
+
+/// The puts of a loaded file.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Loaded {
+    pub keys: u64,
+    pub bytes: u64,
+}
+
+/// Loads a pinned file into the engine. TTLs count from `now_seconds`.
+///
+/// This is idempotent but not atomic. Column families are loaded in the order of their numbers, so a reader never finds a commit
+/// record without its value.
+pub fn load(staging: &dyn Staging, pin: Pin, now_seconds: u64, engine: &dyn Engine) -> Result<Loaded> {
+    let unreadable = |error: io::Error| {
+        file_error(
+            "read a file to ingest",
+            &io::Error::other(format!("{}: {error}", dir::name(pin))),
+        )
+    };
+    let mut source = staging.open(pin).map_err(unreadable)?;
+    let mut loaded = Loaded::default();
+    for (stream, chunks) in index(&mut *source).map_err(unreadable)? {
+        let cf = Cf::DATA.into_iter().find(|cf| *cf as u8 == stream & !DELETES);
+        let cf = cf.ok_or_else(|| unreadable(corrupt("unknown column family")))?;
+        let mut failure = None;
+        let chunks = chunks.iter().map_while(|chunk| {
+            let pairs = chunk.read(&mut *source, now_seconds);
+            pairs.map_err(|error| failure = Some(error)).ok()
+        });
+        if stream & DELETES == 0 {
+            let mut pairs = chunks.fuse().flatten().inspect(|(key, value)| {
+                loaded.keys += 1;
+                loaded.bytes += (key.len() + value.len()) as u64;
+            });
+            engine.ingest(cf, &mut pairs)?;
+        } else {
+            for pairs in chunks {
+                let mut batch = Batch::new();
+                pairs.into_iter().for_each(|(key, _)| batch.delete(cf, key));
+                engine.write(batch)?;
+            }
+        }
+        failure.map_or(Ok(()), |error| Err(unreadable(error)))?;
+    }
+    Ok(loaded)
+}
+
+/// The location of a chunk's body.
+struct Chunk {
+    stream: u8,
+    offset: u64,
+    len: u32,
+    checksum: u32,
+}
+
+impl Chunk {
+    fn read(&self, source: &mut dyn Source, now_seconds: u64) -> io::Result<Vec<(Bytes, Bytes)>> {
+        let mut body = vec![0; self.len as usize];
+        source.seek(SeekFrom::Start(self.offset))?;
+        source.read_exact(&mut body)?;
+        if checksum(self.stream, &body) != self.checksum {
+            return Err(corrupt("checksum mismatch"));
+        }
+        let (mut body, mut pairs) = (Bytes::from(body), Vec::new());
+        while !body.is_empty() {
+            pairs.push(take_pair(&mut body, now_seconds).ok_or_else(|| corrupt("malformed pair"))?);
+        }
+        Ok(pairs)
+    }
+}
+
+/// Lists the chunks of each stream. The end marker proves that all of them are within the file.
+fn index(source: &mut dyn Source) -> io::Result<BTreeMap<u8, Vec<Chunk>>> {
+    let mut magic = [0; MAGIC.len()];
+    source.read_exact(&mut magic)?;
+    if magic != *MAGIC {
+        return Err(corrupt("unsupported format"));
+    }
+    let mut streams: BTreeMap<u8, Vec<Chunk>> = BTreeMap::new();
+    loop {
+        let mut header = [0; HEADER_BYTES];
+        source.read_exact(&mut header)?;
+        let mut header = &header[..];
+        let chunk = Chunk {
+            stream: header.get_u8(),
+            len: header.get_u32(),
+            checksum: header.get_u32(),
+            offset: source.stream_position()?,
+        };
+        if (chunk.stream, chunk.len, chunk.checksum) == (END, 0, checksum(END, &[])) {
+            return Ok(streams);
+        }
+        source.seek(SeekFrom::Current(chunk.len.into()))?;
+        streams.entry(chunk.stream).or_default().push(chunk);
+    }
+}
+
+fn take_pair(body: &mut Bytes, now_seconds: u64) -> Option<(Bytes, Bytes)> {
+    let (key_len, value_len) = (usize::from(body.try_get_u16().ok()?), body.try_get_u32().ok()? as usize);
+    let ttl_from_end = usize::from(body.try_get_u8().ok()?);
+    if body.len() < key_len + value_len {
+        return None;
+    }
+    let (key, value) = (body.split_to(key_len), body.split_to(value_len));
+    if ttl_from_end == 0 {
+        return Some((key, value));
+    }
+    let mut value = value.to_vec();
+    let ttl = value[value_len.checked_sub(ttl_from_end)?..].first_chunk_mut::<8>()?;
+    *ttl = u64::from_be_bytes(*ttl).saturating_add(now_seconds).to_be_bytes();
+    Some((key, value.into()))
+}
+
+fn checksum(stream: u8, body: &[u8]) -> u32 {
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(&[stream]);
+    hasher.update(body);
+    hasher.finalize()
+}
+
+fn corrupt(what: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, what)
+}

@@ -1,0 +1,329 @@
+//! Ingestion: loads sorted pairs into a region without sending them through the Raft log.
+//!
+//! 1. **Stage.** The client sends the same pairs to every replica's store, where a [`Writer`] puts them into a temporary file.
+//! 2. **Pin.** The client calls [`Importer::ingest`] on the leader. The leader has every replica compare its file's checksum and
+//!    make the file durable, under a name that contains the region's epoch and the leader's term.
+//! 3. **Propose.** Only if all replicas succeed, the leader proposes an entry with those names, once and in that term.
+//! 4. **Apply.** A replica loads the files if the epoch is unchanged, syncs, and deletes them. An unchanged epoch means unchanged
+//!    members, so every replica that loads the files has pinned them.
+//!
+//! Whatever a client does, no committed entry names a missing file. An attempt consumes the staged files, so the client stages them
+//! again after a failure. [`Importer::sweep`] deletes what failed attempts leave behind.
+
+mod duplicates;
+mod writer;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use base::{MonoTime, RegionId, StoreId, Ts};
+use bytes::Bytes;
+use engine::kv::{self, Kv, Reply, view};
+use engine::staging::{self, Pin, Staged, Staging, Summary};
+use futures::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
+use proto::ferrite_raft::{Ingest, PinRequest, StagedFile};
+use proto::import_sstpb::SstMeta;
+use proto::metapb::Region;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tonic::{Code, Status};
+
+pub use self::duplicates::Duplicates;
+pub use self::writer::Writer;
+use crate::call::{self, Act, Call};
+use crate::raw::{self, Raw};
+use crate::txn::Txn;
+use crate::{ApiVersion, runtime};
+
+/// Files that are being written or are staged, per store.
+const STAGED_MAX: usize = 16_384;
+/// Files that are being written, per store. Each holds a descriptor and a few buffers.
+const WRITERS_MAX: usize = 512;
+/// A staged file that is not ingested within this time is deleted.
+const STAGED_LIFETIME: Duration = Duration::from_secs(3600);
+/// How long a replica waits to reach the leader's epoch, for example after a split.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+const CATCH_UP_POLL: Duration = Duration::from_millis(20);
+const UNPIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Why a file was not staged or ingested.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// With [`Act::Read`], nothing was proposed.
+    #[error("region is unavailable")]
+    Region { act: Act, source: kv::Error },
+    #[error("invalid import request: {0}")]
+    Invalid(&'static str),
+    #[error("the file is not staged, or differs from the leader's; write it to all replicas again")]
+    NotStaged,
+    #[error("store {store} cannot ingest the files: {reason}")]
+    Replica { store: StoreId, reason: String },
+    #[error("failed to stage the file")]
+    File(#[source] io::Error),
+    #[error(transparent)]
+    Engine(#[from] engine::Error),
+    #[error(transparent)]
+    Raw(#[from] raw::Error),
+    #[error(transparent)]
+    Txn(#[from] crate::txn::Error),
+}
+
+pub type Result<T> = std::result::Result<T, Error>;
+
+impl Error {
+    fn not_proposed(source: kv::Error) -> Error {
+        Error::Region { act: Act::Read, source }
+    }
+
+    fn of_file(store: StoreId, error: io::Error) -> Error {
+        match error.kind() {
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+                Error::not_proposed(kv::Error::DiskFull { store: store.0 })
+            }
+            _ => Error::File(error),
+        }
+    }
+}
+
+/// The status with which a replica rejects a [`PinRequest`].
+impl From<Error> for Status {
+    fn from(error: Error) -> Status {
+        let is_full = matches!(
+            &error,
+            Error::Region {
+                source: kv::Error::DiskFull { .. },
+                ..
+            }
+        );
+        let code = if is_full { Code::ResourceExhausted } else { Code::Aborted };
+        Status::new(code, base::log::chain(&error).to_string())
+    }
+}
+
+/// How ingestion reaches Raft and other stores.
+pub trait Replication: Send + Sync {
+    /// Calls [`Importer::pin`] on the store that the request names.
+    fn pin(&self, request: PinRequest, deadline: MonoTime) -> BoxFuture<'_, std::result::Result<(), Status>>;
+    /// Proposes the command, and replies once it is applied on this store.
+    fn propose(&self, ctx: &kv::Context, ingest: Ingest, reply: Reply<()>);
+}
+
+/// What ingestion runs on.
+pub struct Parts {
+    pub store: StoreId,
+    pub api: ApiVersion,
+    pub kv: Arc<dyn Kv>,
+    pub engine: Arc<dyn engine::Engine>,
+    pub staging: Arc<dyn Staging>,
+    pub replication: Arc<dyn Replication>,
+    pub raw: Arc<Raw>,
+    pub txn: Arc<Txn>,
+}
+
+/// Ingestion on one store.
+pub struct Importer {
+    parts: Parts,
+    staged: StagedFiles,
+    slots: Arc<Semaphore>,
+    writers: Arc<Semaphore>,
+    next_file: AtomicU64,
+}
+
+/// By region and UUID.
+type StagedFiles = Arc<Mutex<BTreeMap<(RegionId, Bytes), Entry>>>;
+
+struct Entry {
+    file: Box<dyn Staged>,
+    summary: Summary,
+    commit_ts_max: Ts,
+    expires: MonoTime,
+    _slot: OwnedSemaphorePermit,
+}
+
+impl Importer {
+    pub fn new(parts: Parts) -> Importer {
+        Importer {
+            parts,
+            staged: Arc::default(),
+            slots: Arc::new(Semaphore::new(STAGED_MAX)),
+            writers: Arc::new(Semaphore::new(WRITERS_MAX)),
+            next_file: AtomicU64::new(0),
+        }
+    }
+
+    /// Starts a staged file with the UUID and region of `meta`. May block.
+    pub fn writer(&self, meta: &SstMeta) -> Result<Writer> {
+        Writer::new(self, meta)
+    }
+
+    /// Ingests staged files into a region that this store leads. Later files overwrite earlier ones.
+    pub async fn ingest(&self, call: &Call, metas: &[SstMeta]) -> Result<()> {
+        let mut call = call.clone();
+        call.ctx.replica_read = false;
+        let snapshot = call::snapshot(&*self.parts.kv, &call, call.now).await;
+        let (region, term) =
+            (snapshot.map(|snapshot| (snapshot.region().clone(), snapshot.term()))).map_err(Error::not_proposed)?;
+        call.ctx.epoch = region.region_epoch.unwrap_or_default();
+
+        let (files, commit_ts_max) = self.check_files(&region, metas)?;
+        self.parts.txn.check_issued(commit_ts_max).await?;
+        let ingest = Ingest {
+            term,
+            first_file: self.next_file.fetch_add(files.len() as u64, Ordering::Relaxed),
+            files: files.len() as u32,
+            now_seconds: call.wall.seconds(),
+        };
+        let mut request = PinRequest {
+            region_id: region.id,
+            epoch: region.region_epoch,
+            ingest: Some(ingest),
+            files,
+            ..PinRequest::default()
+        };
+        let result = match self.pin_on_replicas(&region, &request, call.deadline).await {
+            Ok(()) => self.propose(&call, ingest).await,
+            Err(error) => Err(error),
+        };
+        if !matches!(result, Ok(()) | Err(Error::Region { act: Act::Write, .. })) {
+            runtime::reach("ingest_unpinned");
+            request.unpin = true;
+            // The sweep handles replicas that miss this.
+            drop(self.pin_on_replicas(&region, &request, runtime::now() + UNPIN_TIMEOUT).await);
+        }
+        result
+    }
+
+    /// Pins or unpins this store's copies of the files, at the request of the region's leader.
+    pub async fn pin(&self, request: PinRequest) -> Result<()> {
+        let (store, region) = (self.parts.store, RegionId(request.region_id));
+        let (epoch, ingest) = (request.epoch.unwrap_or_default(), request.ingest.unwrap_or_default());
+        if request.files.len() != ingest.files as usize {
+            return Err(Error::Invalid("the number of files is wrong"));
+        }
+        let pins = Pin::all(region, epoch, ingest);
+        if request.unpin {
+            let staging = self.parts.staging.clone();
+            return unblock(move || pins.for_each(|pin| staging.remove(pin))).await;
+        }
+        // The sweep deletes the files of regions without a replica here, so the replica must exist, durably.
+        let give_up = runtime::now() + CATCH_UP_TIMEOUT;
+        loop {
+            let engine = self.parts.engine.clone();
+            match unblock(move || staging::applied_epoch(&*engine.snapshot(), region)).await?? {
+                Some(applied) if applied.version >= epoch.version && applied.conf_ver >= epoch.conf_ver => break,
+                _ if runtime::now() >= give_up => return Err(Error::not_proposed(kv::Error::NotInitialized { region })),
+                _ => runtime::sleep(CATCH_UP_POLL).await,
+            }
+        }
+        let (engine, staged) = (self.parts.engine.clone(), self.staged.clone());
+        unblock(move || {
+            engine.sync()?;
+            for (file, pin) in request.files.into_iter().zip(pins) {
+                let entry = staged.lock().remove(&(region, file.uuid.clone()));
+                let entry = entry
+                    .filter(|entry| entry.describe(&file.uuid) == file)
+                    .ok_or(Error::NotStaged)?;
+                entry.file.pin(pin).map_err(|error| Error::of_file(store, error))?;
+            }
+            Ok(())
+        })
+        .await?
+    }
+
+    /// Deletes expired staged files and obsolete pinned ones. Call it periodically.
+    pub async fn sweep(&self) -> Result<()> {
+        let now = runtime::now();
+        let expired: Vec<_> = self.staged.lock().extract_if(.., |_, entry| entry.expires <= now).collect();
+        let (staging, engine) = (self.parts.staging.clone(), self.parts.engine.clone());
+        let sweep = move || {
+            drop(expired);
+            staging::remove_obsolete(&*staging, &*engine)
+        };
+        if unblock(sweep).await?? > 0 {
+            runtime::reach("ingest_file_swept");
+        }
+        Ok(())
+    }
+
+    /// Describes the leader's copies of the files, and returns their greatest commit timestamp.
+    fn check_files(&self, region: &Region, metas: &[SstMeta]) -> Result<(Vec<StagedFile>, Ts)> {
+        let staged = self.staged.lock();
+        let (mut files, mut commit_ts_max) = (Vec::<StagedFile>::new(), Ts(0));
+        let mut seen = std::collections::BTreeSet::new();
+        // Tools list a UUID once per column family, but one file holds all of them.
+        for meta in metas.iter().filter(|meta| seen.insert(&meta.uuid)) {
+            if meta.region_id != region.id {
+                return Err(Error::Invalid("a file was written for another region"));
+            }
+            if meta.region_epoch != region.region_epoch {
+                let current = vec![region.clone()];
+                return Err(Error::not_proposed(kv::Error::EpochNotMatch { current }));
+            }
+            let entry = staged
+                .get(&(RegionId(region.id), meta.uuid.clone()))
+                .ok_or(Error::NotStaged)?;
+            for key in [&entry.summary.first, &entry.summary.last] {
+                view::check_key(region, key).map_err(Error::not_proposed)?;
+            }
+            commit_ts_max = commit_ts_max.max(entry.commit_ts_max);
+            files.push(entry.describe(&meta.uuid));
+        }
+        Ok((files, commit_ts_max))
+    }
+
+    async fn pin_on_replicas(&self, region: &Region, request: &PinRequest, deadline: MonoTime) -> Result<()> {
+        let calls = region
+            .peers
+            .iter()
+            .map(|peer| self.pin_on(StoreId(peer.store_id), request.clone(), deadline));
+        join_all(calls).await.into_iter().collect()
+    }
+
+    async fn pin_on(&self, store: StoreId, mut request: PinRequest, deadline: MonoTime) -> Result<()> {
+        request.store_id = store.0;
+        if store == self.parts.store {
+            return self.pin(request).await;
+        }
+        let Err(status) = self.parts.replication.pin(request, deadline).await else {
+            return Ok(());
+        };
+        let reason = match status.code() {
+            Code::ResourceExhausted => return Err(Error::not_proposed(kv::Error::DiskFull { store: store.0 })),
+            Code::Unimplemented => "its version does not support ingestion; upgrade it".to_owned(),
+            _ => status.message().to_owned(),
+        };
+        Err(Error::Replica { store, reason })
+    }
+
+    async fn propose(&self, call: &Call, ingest: Ingest) -> Result<()> {
+        // A compare-and-swap or the TTL sweep must not act on a value that the files replace.
+        let latch = self.parts.raw.latch_region(call).await;
+        let latch = latch.ok_or(Error::not_proposed(kv::Error::StaleCommand))?;
+        let (sender, receiver) = oneshot::channel();
+        let reply = move |result| drop((sender.send(result), latch));
+        self.parts.replication.propose(&call.ctx, ingest, Box::new(reply));
+        match call::settle(call, receiver).await.unwrap_or_else(Err) {
+            Ok(()) => Ok(()),
+            Err(source @ kv::Error::Busy { .. }) => Err(Error::not_proposed(source)),
+            Err(source) => Err(Error::Region { act: Act::Write, source }),
+        }
+    }
+}
+
+impl Entry {
+    fn describe(&self, uuid: &Bytes) -> StagedFile {
+        StagedFile {
+            uuid: uuid.clone(),
+            bytes: self.summary.file_bytes,
+            checksum: self.summary.checksum,
+        }
+    }
+}
+
+/// Runs a job that may block, such as the methods of [`Writer`], off the network threads.
+pub async fn unblock<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> Result<T> {
+    runtime::unblock(job).await.ok_or(Error::not_proposed(kv::Error::Shutdown))
+}

@@ -1,0 +1,161 @@
+//! [`Writer`]: converts a client's pairs to their stored form, in a staged file.
+
+use std::sync::Arc;
+
+use base::{RegionId, StoreId, Ts, codec};
+use bytes::Bytes;
+use engine::staging::{Encoder, Value};
+use engine::{Cf, kv};
+use proto::import_sstpb::SstMeta;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use txn::{SHORT_VALUE_MAX, Write, WriteKind};
+
+use super::{Entry, Error, Importer, Result, STAGED_LIFETIME, StagedFiles};
+use crate::raw::{self, api};
+use crate::txn::keys::Keys;
+use crate::{ApiVersion, runtime};
+
+const FILE_BYTES_MAX: u64 = 4 << 30;
+const UUID_BYTES_MAX: usize = 64;
+
+/// Writes one staged file. Keys must ascend. Every method may block, and dropping the writer deletes the file.
+pub struct Writer {
+    store: StoreId,
+    api: ApiVersion,
+    meta: SstMeta,
+    encoder: Encoder,
+    commit_ts_max: Ts,
+    /// Reused for each versioned key.
+    key: Vec<u8>,
+    staged: StagedFiles,
+    slot: OwnedSemaphorePermit,
+    _open: OwnedSemaphorePermit,
+}
+
+impl Writer {
+    pub(super) fn new(importer: &Importer, meta: &SstMeta) -> Result<Writer> {
+        if !(1..=UUID_BYTES_MAX).contains(&meta.uuid.len()) || meta.region_id == 0 {
+            return Err(Error::Invalid("a file requires a UUID of 1 to 64 bytes and a region id"));
+        }
+        let acquire = |permits: &Arc<Semaphore>| {
+            let reason = "too many files are waiting to be ingested";
+            (permits.clone().try_acquire_owned()).map_err(|_| Error::not_proposed(kv::Error::Busy { reason }))
+        };
+        let (slot, _open) = (acquire(&importer.slots)?, acquire(&importer.writers)?);
+        let store = importer.parts.store;
+        let encoder = importer.parts.staging.create().and_then(Encoder::new);
+        Ok(Writer {
+            store,
+            api: importer.parts.api,
+            meta: SstMeta {
+                // The original would keep its whole request in memory.
+                uuid: Bytes::copy_from_slice(&meta.uuid),
+                total_kvs: 0,
+                total_bytes: 0,
+                ..meta.clone()
+            },
+            encoder: encoder.map_err(|error| Error::of_file(store, error))?,
+            commit_ts_max: Ts(0),
+            key: Vec::new(),
+            staged: importer.staged.clone(),
+            slot,
+            _open,
+        })
+    }
+
+    /// Adds a committed version of a transactional key. `None` is a delete. The versions of one key go from new to old.
+    pub fn put_txn(&mut self, key: &[u8], value: Option<&[u8]>, start_ts: Ts, commit_ts: Ts) -> Result<()> {
+        Keys::containing(self.api, key)?.check(key)?;
+        if start_ts == Ts(0) || commit_ts < start_ts {
+            return Err(Error::Invalid("a version requires 0 < start_ts <= commit_ts"));
+        }
+        self.commit_ts_max = self.commit_ts_max.max(commit_ts);
+        let record = match value {
+            None => Write::new(WriteKind::Delete, start_ts, None),
+            Some(value) if value.len() <= SHORT_VALUE_MAX => {
+                Write::new(WriteKind::Put, start_ts, Some(Bytes::copy_from_slice(value)))
+            }
+            Some(value) => {
+                self.add_version(Cf::Default, key, start_ts, value)?;
+                Write::new(WriteKind::Put, start_ts, None)
+            }
+        };
+        self.count(key, value);
+        self.add_version(Cf::Write, key, commit_ts, &record.encode())
+    }
+
+    /// Adds a raw pair as a client sends it. `None` is a delete. A `ttl` in seconds counts from the ingestion; zero means none.
+    pub fn put_raw(&mut self, key: Bytes, value: Option<Bytes>, ttl: u64) -> Result<()> {
+        if ttl != 0 && !api::has_ttl(self.api) {
+            return Err(raw::Error::TtlNotEnabled.into());
+        }
+        self.count(&key, value.as_deref());
+        let stored = value.map(|user| api::encode_value(self.api, api::Value { user, expiry: ttl }));
+        let from_end = api::expiry_from_end(self.api);
+        let value = match &stored {
+            None => Value::Delete,
+            Some(value) if ttl == 0 => Value::Put(value),
+            Some(value) => Value::PutWithTtl { value, from_end },
+        };
+        self.add(Cf::RawDefault, &api::region_key(self.api, key)?, value)
+    }
+
+    /// Adds a raw pair in its stored form, which includes its expiry.
+    pub fn put_stored(&mut self, cf: Cf, region_key: &[u8], stored: &[u8]) -> Result<()> {
+        if !cf.is_raw() {
+            return Err(Error::Invalid("only raw pairs can be written in their stored form"));
+        }
+        self.count(region_key, Some(stored));
+        self.add(cf, region_key, Value::Put(stored))
+    }
+
+    /// Stages the file, replacing any with the same UUID, and returns its description. Returns `None` if it has no pairs.
+    pub fn finish(self) -> Result<Option<SstMeta>> {
+        let Some((file, summary)) = self.encoder.finish().map_err(|error| Error::of_file(self.store, error))? else {
+            return Ok(None);
+        };
+        let cf = if self.commit_ts_max == Ts(0) { Cf::Default } else { Cf::Write };
+        let meta = SstMeta {
+            cf_name: cf.name().to_owned(),
+            crc32: summary.checksum,
+            length: summary.file_bytes,
+            ..self.meta
+        };
+        let entry = Entry {
+            file,
+            summary,
+            commit_ts_max: self.commit_ts_max,
+            expires: runtime::now() + STAGED_LIFETIME,
+            _slot: self.slot,
+        };
+        let _replaced = self
+            .staged
+            .lock()
+            .insert((RegionId(meta.region_id), meta.uuid.clone()), entry);
+        Ok(Some(meta))
+    }
+
+    fn count(&mut self, key: &[u8], value: Option<&[u8]>) {
+        self.meta.total_kvs += 1;
+        self.meta.total_bytes += (key.len() + value.map_or(0, <[u8]>::len)) as u64;
+    }
+
+    fn add_version(&mut self, cf: Cf, key: &[u8], ts: Ts, value: &[u8]) -> Result<()> {
+        let mut versioned = std::mem::take(&mut self.key);
+        versioned.clear();
+        codec::encode_bytes_to(key, &mut versioned);
+        codec::encode_ts_desc(ts, &mut versioned);
+        self.add(cf, &versioned, Value::Put(value))?;
+        self.key = versioned;
+        Ok(())
+    }
+
+    fn add(&mut self, cf: Cf, key: &[u8], value: Value) -> Result<()> {
+        if self.encoder.file_bytes() > FILE_BYTES_MAX {
+            return Err(Error::Invalid("a file exceeds 4 GiB; split the region first"));
+        }
+        self.encoder
+            .add(cf, key, value)
+            .map_err(|error| Error::of_file(self.store, error))
+    }
+}
