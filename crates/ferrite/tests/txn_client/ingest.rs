@@ -229,6 +229,9 @@ async fn raw_pairs_are_ingested_with_their_ttl() {
     assert_eq!(client.get("a").await.expect("get"), None);
     assert_eq!(client.get("b").await.expect("get"), Some("new".into()));
     let ttl = client.ttl("b").await.expect("ttl").expect("the key exists");
-    assert!((900..=1000).contains(&ttl.as_secs()), "{ttl:?}");
+    assert!(
+        matches!(ttl, client::Ttl::Left(left) if (900..=1000).contains(&left.as_secs())),
+        "{ttl:?}"
+    );
     must_be_equal_without_files(&setup).await;
 }

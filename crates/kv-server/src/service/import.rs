@@ -231,8 +231,9 @@ fn is_put(pair: &Pair) -> import::Result<bool> {
 }
 
 fn wire_error(error: import::Error) -> Error {
+    let message = base::log::chain(&error).to_string();
     Error {
-        message: base::log::chain(&error).to_string(),
+        message,
         store_error: of_import(error),
     }
 }
