@@ -11,6 +11,7 @@ pub mod options;
 pub mod planted;
 pub mod shutdown;
 pub mod size;
+pub mod stage;
 pub mod thread;
 pub mod time;
 

@@ -1,12 +1,21 @@
 //! Structured logs to standard error, and how errors and keys stand in them.
 
+mod throttle;
+
 use std::error::Error;
 use std::fmt;
 use std::io::IsTerminal;
+use std::sync::{Mutex, OnceLock, PoisonError};
 
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
+use tracing_subscriber::{Registry, reload};
+
+pub use self::throttle::Throttle;
+
+/// The filter of the process, and its source text.
+static FILTER: OnceLock<(reload::Handle<Targets, Registry>, Mutex<String>)> = OnceLock::new();
 
 /// These log only warnings and errors, unless the filter names them.
 const LIBRARIES: [&str; 3] = ["lsm_tree", "raft_engine", "pprof"];
@@ -25,7 +34,7 @@ pub enum LogFormat {
 /// Sends `tracing` events at `level` (`"info"`, or a filter such as `"info,raftstore=debug"`) to standard error.
 /// Errors when the filter cannot be read. A second call does nothing, so that tests may all call it.
 pub fn init(level: &str, format: LogFormat) -> Result<(), String> {
-    let subscriber = tracing_subscriber::registry().with(read_filter(level)?);
+    let subscriber = tracing_subscriber::registry().with(reloadable(level)?);
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal());
@@ -33,6 +42,29 @@ pub fn init(level: &str, format: LogFormat) -> Result<(), String> {
         LogFormat::Text => subscriber.with(lines).try_init(),
         LogFormat::Json => subscriber.with(lines.json()).try_init(),
     };
+    Ok(())
+}
+
+fn reloadable(filter: &str) -> Result<reload::Layer<Targets, Registry>, String> {
+    let (layer, handle) = reload::Layer::new(read_filter(filter)?);
+    FILTER.get_or_init(|| (handle, Mutex::new(filter.to_owned())));
+    Ok(layer)
+}
+
+/// The current filter. It is empty before [`init`].
+pub fn filter() -> String {
+    let text = FILTER
+        .get()
+        .map(|(_, text)| text.lock().unwrap_or_else(PoisonError::into_inner).clone());
+    text.unwrap_or_default()
+}
+
+/// Replaces the filter that [`init`] installed. An invalid one changes nothing.
+pub fn set_filter(filter: &str) -> Result<(), String> {
+    let (handle, text) = FILTER.get().ok_or("logging is not initialized")?;
+    let mut text = text.lock().unwrap_or_else(PoisonError::into_inner);
+    handle.reload(read_filter(filter)?).map_err(|error| error.to_string())?;
+    filter.clone_into(&mut text);
     Ok(())
 }
 

@@ -32,6 +32,16 @@ pub static STALL_SECONDS: LazyLock<Histogram> = LazyLock::new(|| {
     )
 });
 
+/// Logs the start of a write stall. Dropping the timer records its duration.
+pub fn begin_stall() -> prometheus::HistogramTimer {
+    static THROTTLE: base::log::Throttle = base::log::Throttle::new(3);
+    if THROTTLE.admit("write_stall") {
+        let total_seconds = STALL_SECONDS.get_sample_sum();
+        tracing::warn!(total_seconds, "write stall: waiting for a flush or compaction");
+    }
+    STALL_SECONDS.start_timer()
+}
+
 /// Memtables that became tables.
 pub static FLUSH_SECONDS: LazyLock<Histogram> =
     LazyLock::new(|| latency("ferrite_engine_flush_seconds", "Duration of memtable flushes"));

@@ -21,6 +21,13 @@ static FREE: LazyLock<IntGauge> = LazyLock::new(|| {
     )
 });
 
+static FULL: LazyLock<IntGauge> = LazyLock::new(|| {
+    base::metrics::gauge(
+        "ferrite_server_disk_full",
+        "1 while the store rejects new data because its free space fell below server.disk-reserve.",
+    )
+});
+
 /// Tells the store whether its disk is almost full, until aborted. A reserve of zero never is.
 pub async fn watch(raft: RaftStore, dir: PathBuf, reserve: ByteSize) {
     let mut ticks = tokio::time::interval(EVERY);
@@ -36,6 +43,7 @@ pub async fn watch(raft: RaftStore, dir: PathBuf, reserve: ByteSize) {
         };
         FREE.set(i64::try_from(free.0).unwrap_or(i64::MAX));
         let is_full = is_full(free, reserve, was_full);
+        FULL.set(is_full.into());
         if is_full != was_full {
             was_full = is_full;
             raft.set_disk_full(is_full);

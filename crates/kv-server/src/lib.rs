@@ -13,6 +13,7 @@ pub mod migrate;
 pub mod operators;
 pub mod pd_client;
 pub mod service;
+pub mod slow_log;
 pub mod split;
 pub mod stale_peers;
 pub mod transport;

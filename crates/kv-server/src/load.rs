@@ -4,6 +4,8 @@
 //! processor time spent until it is dropped; rates follow from that. A region whose rate stays above the limit for ten looks in a row is
 //! divided at the middle of the keys seen, if they lie on both sides of it: one busy key cannot be divided. Not here: what moves the parts to other stores, which is the placement driver's.
 
+mod samples;
+
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -18,6 +20,8 @@ use engine::{Cf, Cursor, Result as EngineResult};
 use parking_lot::Mutex;
 use proto::metapb::Region;
 use raftstore::split::safe_boundary;
+
+pub use self::samples::{Access, Samples};
 
 /// Accesses for one that is noted, on average.
 const GAP: u64 = 32;
@@ -101,7 +105,10 @@ impl Load {
 
 /// See the module. One per store, shared.
 #[derive(Default)]
-pub struct Loads(Mutex<BTreeMap<RegionId, Load>>);
+pub struct Loads {
+    regions: Mutex<BTreeMap<RegionId, Load>>,
+    pub samples: Samples,
+}
 
 /// Keys and bytes read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -135,7 +142,13 @@ impl Loads {
     fn note(&self, region: RegionId, key: &[u8], bytes: usize, is_read: bool) {
         let Some(chance) = drawn() else { return };
         let (key, bytes) = (safe_boundary(Bytes::copy_from_slice(key)), bytes as u64 * GAP);
-        let mut regions = self.0.lock();
+        self.samples.offer(chance, || Access {
+            region,
+            key: key.clone(),
+            bytes: bytes / GAP,
+            is_read,
+        });
+        let mut regions = self.regions.lock();
         let load = regions.entry(region).or_default();
         load.requests += GAP;
         load.bytes += bytes;
@@ -147,12 +160,12 @@ impl Loads {
     }
 
     fn note_time(&self, region: RegionId, spent: Duration) {
-        self.0.lock().entry(region).or_default().cpu += spent * GAP as u32;
+        self.regions.lock().entry(region).or_default().cpu += spent * GAP as u32;
     }
 
     /// What was read of a region since this was asked.
     pub fn take_reads(&self, region: RegionId) -> Reads {
-        let mut regions = self.0.lock();
+        let mut regions = self.regions.lock();
         let Some(load) = regions.get_mut(&region) else {
             return Reads::default();
         };
@@ -165,7 +178,7 @@ impl Loads {
     /// A look after `span`: regions to be divided, each at this key.
     pub fn look(&self, span: Duration, limits: &Limits) -> Vec<(RegionId, Bytes)> {
         let mut wanted = Vec::new();
-        self.0.lock().retain(|region, load| {
+        self.regions.lock().retain(|region, load| {
             let was_used = load.requests > 0 || load.read_keys > 0 || !load.cpu.is_zero();
             match limits.exceeds(load, span) {
                 true => load.looks += 1,
@@ -456,7 +469,7 @@ mod tests {
         let before = thread_time();
         work(&counted, 5_000, 5_000);
         let spent = thread_time() - before;
-        let noted = loads.0.lock()[&RegionId(1)].cpu;
+        let noted = loads.regions.lock()[&RegionId(1)].cpu;
         assert!(noted > spent / 2 && noted < spent * 2, "noted {noted:?} of {spent:?}");
     }
 
@@ -492,6 +505,6 @@ mod tests {
         assert_eq!(loads.take_reads(RegionId(1)), Reads::default());
         loads.look(LOOK, &LIMITS);
         loads.look(LOOK, &LIMITS);
-        assert!(loads.0.lock().is_empty(), "nobody uses it");
+        assert!(loads.regions.lock().is_empty(), "nobody uses it");
     }
 }

@@ -267,6 +267,10 @@ impl Group {
         self.node.raft.term
     }
 
+    pub(crate) fn role(&self) -> StateRole {
+        self.node.raft.state
+    }
+
     fn on_tick(&mut self, now: MonoTime) {
         self.ticks += 1;
         let was = (self.node.raft.state, self.node.raft.term);

@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use prometheus::{Histogram, HistogramOpts, IntCounter, IntGauge};
+use prometheus::{Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge};
 
 /// Requests that one step of the machine handled together.
 pub static BATCH_REQUESTS: LazyLock<Histogram> = LazyLock::new(|| {
@@ -48,5 +48,13 @@ pub static REGIONS_LACKING: LazyLock<IntGauge> = LazyLock::new(|| {
     base::metrics::gauge(
         "ferrite_pd_regions_lacking",
         "Available regions with a missing, unreachable or lagging replica; 0 on followers",
+    )
+});
+
+pub static EVENTS: LazyLock<IntCounterVec> = LazyLock::new(|| {
+    base::metrics::counters(
+        "ferrite_pd_events_total",
+        "Elections, leader changes, membership changes and snapshots of this member, and changes of store states",
+        &["kind"],
     )
 });

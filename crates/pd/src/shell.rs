@@ -7,6 +7,8 @@
 //! Messages of other members that wait are bounded by [`MESSAGES_MAX`]; beyond that they are dropped, which raft repairs. The queues
 //! between the two threads hold what those made, so they are bounded with them.
 
+pub mod events;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -326,13 +328,14 @@ impl Inbox {
 
     fn publish(&self, machine: &Machine<Callback>) {
         let status = Arc::new(machine.status());
-        {
+        let old = {
             let mut published = self.status.lock();
             if *published == status {
                 return;
             }
-            *published = status;
-        }
+            std::mem::replace(&mut *published, status.clone())
+        };
+        events::on_status(&old, &status, self.term.load(Ordering::Relaxed));
         self.status_changed.notify_all();
         self.status_listeners.lock().retain_mut(|listener| listener());
     }
@@ -376,6 +379,7 @@ impl Driver {
             self.give(Task::Snapshot { index, state });
         }
         if let Some(to) = transfer {
+            events::on_transfer(&self.machine.status(), to);
             self.give(Task::TransferLeader(to));
         }
         if status_changed {
@@ -428,7 +432,9 @@ impl<T: Transport> RaftThread<T> {
         let mut next_tick = MonoTime::now() + TICK;
         let (mut events, mut stops) = (Vec::new(), false);
         loop {
+            let old = (self.group.role(), self.group.term());
             let step = self.group.step(MonoTime::now(), std::mem::take(&mut events));
+            events::on_step(old, (self.group.role(), self.group.term()));
             self.inbox.term.store(self.group.term(), Ordering::Relaxed);
             events = match self.carry_out(step) {
                 Ok(events) => events,
@@ -486,6 +492,11 @@ impl<T: Transport> RaftThread<T> {
             events,
             failed,
         } = step;
+        for event in &events {
+            if let LogEvent::Restored { index, .. } = event {
+                events::on_snapshot(*index);
+            }
+        }
         if !events.is_empty() {
             self.inbox.push_log(events);
         }

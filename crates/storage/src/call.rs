@@ -1,6 +1,7 @@
 //! What raw and transactional requests have in common: what the service knows of each, snapshots with patience, deadlines, fair turns.
 
 use std::future::Future;
+use std::pin::pin;
 use std::time::Duration;
 
 use base::{MonoTime, WallTime};
@@ -9,6 +10,7 @@ use net::limits::{BUSY_PAUSE, BUSY_WAIT_MAX};
 use tokio::sync::oneshot;
 
 use crate::runtime;
+use crate::trace::{self, Stage};
 
 /// How long a request may keep a thread before it lets others go.
 const SLICE: Duration = Duration::from_micros(500);
@@ -48,7 +50,10 @@ pub async fn snapshot(kv: &dyn Kv, call: &Call, now: MonoTime) -> Result<Snapsho
     loop {
         let (answer, answered) = oneshot::channel();
         kv.snapshot(&call.ctx, now, Box::new(move |snapshot| drop(answer.send(snapshot))));
-        match settle(call, answered).await.unwrap_or_else(Err) {
+        match trace::wait(Stage::Snapshot, pin!(settle(call, answered)))
+            .await
+            .unwrap_or_else(Err)
+        {
             Err(error) if patience.again(&error).await => {}
             outcome => return outcome,
         }
@@ -61,7 +66,10 @@ pub async fn snapshot_at(kv: &dyn Kv, call: &Call, index: u64) -> Result<Snapsho
     loop {
         let (answer, answered) = oneshot::channel();
         kv.snapshot_at(&call.ctx, index, Box::new(move |snapshot| drop(answer.send(snapshot))));
-        match settle(call, answered).await.unwrap_or_else(Err) {
+        match trace::wait(Stage::Snapshot, pin!(settle(call, answered)))
+            .await
+            .unwrap_or_else(Err)
+        {
             Err(error) if patience.again(&error).await => {}
             outcome => return outcome,
         }
@@ -112,7 +120,7 @@ impl Patience {
             return false;
         }
         // Boxed: it is rare, and every request would carry its size.
-        Box::pin(runtime::sleep(self.pause)).await;
+        trace::wait(Stage::Queue, Box::pin(runtime::sleep(self.pause))).await;
         self.pause *= 2;
         true
     }

@@ -8,6 +8,7 @@ pub mod planted;
 pub mod raw;
 pub mod read_pool;
 pub mod runtime;
+pub mod trace;
 pub mod txn;
 
 pub use api_version::ApiVersion;

@@ -183,7 +183,9 @@ impl ReadPool {
                 .map(|sender| sender.send(outcome.map(|output| (output, *times))));
             false
         }));
-        receiver.await.unwrap_or(Err(kv::Error::Shutdown))
+        crate::trace::wait(base::stage::Stage::ReadPool, receiver)
+            .await
+            .unwrap_or(Err(kv::Error::Shutdown))
     }
 
     fn submit(&self, task: Task) {

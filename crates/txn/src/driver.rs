@@ -75,7 +75,7 @@ impl Driver {
         let call = Call(self.calls);
         self.calls += 1;
         let answers = self.answers.clone();
-        let reply = move |result| {
+        let reply = move |result, _times| {
             let before = answers.lock().insert(call.0, result);
             assert!(before.is_none(), "{call:?} was answered twice");
         };

@@ -26,6 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::stage::StageTimes;
 use base::{MonoTime, RegionId, Ts};
 use bytes::Bytes;
 use engine::kv::{self, Modify, SnapshotRef};
@@ -51,8 +52,8 @@ pub const WAIT_RETOLD: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TaskId(pub u64);
 
-/// Called exactly once with the outcome, on any thread; must not block.
-pub type Reply = Box<dyn FnOnce(Result<Output>) + Send>;
+/// Called exactly once with the outcome and the time spent waiting, on any thread; must not block.
+pub type Reply = Box<dyn FnOnce(Result<Output>, StageTimes) + Send>;
 
 /// What reaches the scheduler.
 pub enum Event {
@@ -116,11 +117,12 @@ pub struct WriteTask {
 pub struct Answer {
     reply: Reply,
     result: Result<Output>,
+    times: StageTimes,
 }
 
 impl Answer {
     pub fn give(self) {
-        (self.reply)(self.result);
+        (self.reply)(self.result, self.times);
     }
 }
 

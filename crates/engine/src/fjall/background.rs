@@ -111,7 +111,7 @@ impl Background {
         if !self.crowded.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let _timer = metrics::STALL_SECONDS.start_timer();
+        let _timer = metrics::begin_stall();
         let mut state = self.state.lock();
         while state.is_crowded() {
             core.alive()?;

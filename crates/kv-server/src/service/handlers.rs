@@ -1,5 +1,6 @@
 //! What each RPC does, unary or batched: its request's fields in, its answer's fields out.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,12 +13,13 @@ use storage::call::{Act, Call};
 use storage::error::{self, WireError};
 use storage::raw::{self, Get, Raw, Scan, Swap};
 use storage::read_pool::ReadPool;
+use storage::trace::{self, Stage};
 use storage::txn::Txn;
 use tonic::Status;
 
 use super::answer::Answer;
 use super::envelope::Envelope;
-use super::metrics::{REFUSED, Timed};
+use super::metrics::{REFUSED, Timed, count_error};
 use super::{Arrival, Identity, Rpc, Splits};
 
 /// Runs requests. Every method answers `Err` only for what ends the call or the stream; other failures are in the answer.
@@ -54,11 +56,11 @@ impl Handlers {
     /// Gets with one envelope that came together; each has its own answer, in their order.
     pub async fn raw_gets(&self, envelope: Envelope, gets: Vec<Get>, arrival: Arrival) -> Result<Vec<RawGetResponse>, Status> {
         let count = gets.len();
-        let _timed = Timed::several(Rpc::RawGet, arrival.now, count);
+        let mut timed = Timed::several(Rpc::RawGet, arrival.now, count);
         self.check_cluster(&envelope)?;
         let answer = |outcome: Result<_, WireError>| {
             let mut answer = RawGetResponse::default();
-            match outcome {
+            match outcome.inspect_err(count_error) {
                 Ok(found) => fill_get(&mut answer, found),
                 Err(failure) => answer.fail(failure),
             }
@@ -68,8 +70,10 @@ impl Handlers {
             let outcomes = self.raw.get_each(&call, gets).await;
             Ok::<_, WireError>(outcomes.map(|outcome| answer(outcome.map_err(Into::into))).collect())
         };
-        let answers = self.try_run(envelope, arrival, count, work).await;
-        Ok(answers.unwrap_or_else(|failure| vec![answer(Err(failure)); count]))
+        let answers = timed
+            .follow(envelope.ctx.region, pin!(self.try_run(envelope, arrival, count, work)))
+            .await;
+        Ok(answers.unwrap_or_else(|failure| (0..count).map(|_| answer(Err(failure.clone()))).collect()))
     }
 
     pub async fn raw_batch_get(&self, request: RawBatchGetRequest, arrival: Arrival) -> Result<RawBatchGetResponse, Status> {
@@ -346,13 +350,15 @@ impl Handlers {
         work: impl AsyncFnOnce(Call) -> Result<T, E>,
         fill: impl FnOnce(&mut A, T),
     ) -> Result<A, Status> {
-        let _timed = Timed::new(rpc, arrival.now);
+        let mut timed = Timed::new(rpc, arrival.now);
         let envelope = Envelope::of(context.as_deref());
         drop(context);
         self.check_cluster(&envelope)?;
-        let outcome = self.try_run(envelope, arrival, 1, work).await;
+        let outcome = timed
+            .follow(envelope.ctx.region, pin!(self.try_run(envelope, arrival, 1, work)))
+            .await;
         let mut answer = A::default();
-        match outcome {
+        match outcome.inspect_err(count_error) {
             Ok(found) => fill(&mut answer, found),
             Err(failure) if arrival.batched => answer.fail(failure),
             Err(failure) => answer.fail(failure.for_unary()),
@@ -373,7 +379,7 @@ impl Handlers {
         if wanted != 0 && wanted != actual {
             return refuse(kv::Error::StoreNotMatch { wanted, actual });
         }
-        let Some(_place) = self.admission.enter(places).await else {
+        let Some(_place) = trace::wait(Stage::Queue, pin!(self.admission.enter(places))).await else {
             REFUSED.with_label_values(&["queue"]).inc();
             return refuse(kv::Error::Busy {
                 reason: "too many requests in flight",

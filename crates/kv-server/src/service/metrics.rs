@@ -2,11 +2,14 @@
 
 use std::sync::LazyLock;
 
-use base::MonoTime;
 use base::metrics::{counter, counters, gauge, latencies};
+use base::{MonoTime, RegionId};
 use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge};
+use storage::error::WireError;
+use storage::trace::Trace;
 
 use super::Rpc;
+use crate::slow_log;
 
 static SECONDS: LazyLock<[Histogram; Rpc::NAMES.len()]> = LazyLock::new(|| {
     let family = latencies(
@@ -49,11 +52,30 @@ pub static BATCH_WAITING: LazyLock<IntCounter> = LazyLock::new(|| {
     )
 });
 
+static ERRORS: LazyLock<IntCounterVec> = LazyLock::new(|| {
+    counters(
+        "ferrite_server_request_errors_total",
+        "Failed requests. Clients retry region errors, key errors are locks and conflicts, and others reach the application.",
+        &["kind"],
+    )
+});
+
+pub fn count_error(error: &WireError) {
+    let kind = match error {
+        WireError::Region(_) => "region",
+        WireError::Key(_) => "key",
+        WireError::Text(_) => "other",
+    };
+    ERRORS.with_label_values(&[kind]).inc();
+}
+
 /// Counts requests as in flight until it is dropped, then records how long they took.
 pub struct Timed {
     rpc: Rpc,
     began: MonoTime,
     requests: usize,
+    region: RegionId,
+    trace: Trace,
 }
 
 impl Timed {
@@ -64,14 +86,30 @@ impl Timed {
     /// Requests that run together.
     pub fn several(rpc: Rpc, began: MonoTime, requests: usize) -> Timed {
         IN_FLIGHT.add(requests as i64);
-        Timed { rpc, began, requests }
+        Timed {
+            rpc,
+            began,
+            requests,
+            region: RegionId(0),
+            trace: Trace::default(),
+        }
+    }
+
+    /// Runs the requests, and records their stages for the slow-request log.
+    pub fn follow<F: Future + Unpin>(&mut self, region: RegionId, work: F) -> impl Future<Output = F::Output> {
+        self.region = region;
+        self.trace.follow(work)
     }
 }
 
 impl Drop for Timed {
     fn drop(&mut self) {
         IN_FLIGHT.sub(self.requests as i64);
-        let took = MonoTime::now().since(self.began).as_secs_f64();
+        let took = MonoTime::now().since(self.began);
+        if slow_log::is_slow(took) {
+            slow_log::record(Rpc::NAMES[self.rpc as usize], self.region, self.requests, took, &self.trace);
+        }
+        let took = took.as_secs_f64();
         for _ in 0..self.requests {
             SECONDS[self.rpc as usize].observe(took);
         }

@@ -1,36 +1,17 @@
 //! Logs and counts the [`Transition`]s of peers. A store can have many thousands of regions, so the log is rate-limited.
 
-use std::collections::BTreeMap;
-use std::time::Duration;
-
-use base::{MonoTime, RegionId};
-use parking_lot::Mutex;
+use base::RegionId;
+use base::log::Throttle;
 use tracing::info;
 
 use crate::metrics;
 use crate::peer::Transition;
 
-/// Each kind of transition logs at most this many lines per window.
-const LINES_PER_WINDOW: u64 = 50;
-const WINDOW: Duration = Duration::from_secs(10);
+pub(super) struct TransitionLog(Throttle);
 
-#[derive(Default)]
-pub(super) struct TransitionLog(Mutex<BTreeMap<&'static str, Window>>);
-
-#[derive(Default)]
-struct Window {
-    start: MonoTime,
-    count: u64,
-}
-
-impl Window {
-    /// Counts an event, and returns its number within the current window.
-    fn count(&mut self, now: MonoTime) -> u64 {
-        if self.count == 0 || now.since(self.start) >= WINDOW {
-            *self = Window { start: now, count: 0 };
-        }
-        self.count += 1;
-        self.count
+impl Default for TransitionLog {
+    fn default() -> TransitionLog {
+        TransitionLog(Throttle::new(50))
     }
 }
 
@@ -38,14 +19,8 @@ impl TransitionLog {
     pub fn record(&self, region: RegionId, transition: Transition) {
         let kind = kind(&transition);
         metrics::TRANSITIONS.with_label_values(&[kind]).inc();
-        let number = self.0.lock().entry(kind).or_default().count(MonoTime::now());
-        if number <= LINES_PER_WINDOW {
+        if self.0.admit(kind) {
             log(region.0, transition);
-        } else if number == LINES_PER_WINDOW + 1 {
-            info!(
-                kind,
-                "too many region events: omitting further lines of this kind for up to {WINDOW:?}"
-            );
         }
     }
 }
@@ -101,17 +76,5 @@ fn log(region_id: u64, transition: Transition) {
         Transition::SnapshotSent { to_store, ok: true } => info!(region_id, to_store, "sent a Raft snapshot"),
         Transition::SnapshotSent { to_store, ok: false } => info!(region_id, to_store, "failed to send a Raft snapshot"),
         Transition::SnapshotInstalled { index } => info!(region_id, index, "installed a Raft snapshot"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn count_restarts_with_each_window() {
-        let (mut window, start) = (Window::default(), MonoTime(5));
-        let counts = [Duration::ZERO, WINDOW / 2, WINDOW, WINDOW + WINDOW / 2].map(|time| window.count(start + time));
-        assert_eq!(counts, [1, 2, 1, 2]);
     }
 }

@@ -89,6 +89,7 @@ pub fn raw_range(api: ApiVersion) -> (Bytes, Bytes) {
 
 /// Region key of a key as the client sent it. The empty key is a key like others, but not in V2, where it lacks its prefix.
 pub fn region_key(api: ApiVersion, key: Bytes) -> Result<Bytes, Error> {
+    crate::trace::note_key(&key);
     limits::check_key(&key)?;
     match api {
         ApiVersion::V1 | ApiVersion::V1Ttl => Ok(key),

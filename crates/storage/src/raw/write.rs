@@ -1,5 +1,7 @@
 //! Raw writes: put, delete, delete range, compare and swap. Each is one replicated entry.
 
+use std::pin::pin;
+
 use bytes::Bytes;
 use engine::kv::{self, Modify, RegionSnapshot};
 use proto::kvrpcpb::KvPair;
@@ -11,6 +13,7 @@ use super::{Error, Raw, Result};
 use crate::call::{Act, Call, Patience, settle, within};
 use crate::planted::{self, Bug};
 use crate::runtime;
+use crate::trace::{self, Stage};
 
 /// A compare-and-swap as the client asked for it.
 #[derive(Clone, Debug)]
@@ -145,10 +148,12 @@ impl Raw {
     /// Waits for latches until the call's deadline.
     pub(super) async fn latched(&self, call: &Call, act: Act, latches: impl Future<Output = Held>) -> Result<Held> {
         // Nothing has been proposed: the request may be sent again.
-        within(call, latches).await.ok_or(Error::Region {
-            act,
-            source: kv::Error::StaleCommand,
-        })
+        trace::wait(Stage::Latch, pin!(within(call, latches)))
+            .await
+            .ok_or(Error::Region {
+                act,
+                source: kv::Error::StaleCommand,
+            })
     }
 
     /// Replicates what follows from `snapshot`, which was taken under the latches that are held. Another store that led since may have
@@ -179,7 +184,7 @@ impl Raw {
                 drop(answer.send((outcome, latches)));
             };
             self.kv.write(&call.ctx, changes.clone(), call.deadline, Box::new(reply));
-            let source = match settle(call, answered).await {
+            let source = match trace::wait(Stage::Replicate, pin!(settle(call, answered))).await {
                 Ok((Ok(()), _)) => return Ok(()),
                 Ok((Err(error), latches)) if patience.again(&error).await => {
                     held = latches;

@@ -4,10 +4,11 @@
 //! Stores speak `deadlock.proto` to each other, a stream from each to the one that detects; a store that does not lead that region ends
 //! the stream, and the other looks for the leader again.
 
+use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use base::{MonoTime, RegionId};
+use base::{MonoTime, RegionId, WallTime};
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
@@ -30,6 +31,8 @@ use crate::runtime;
 const QUEUE_MAX: usize = 4096;
 /// Between two looks for the store that detects.
 const LOOK: Duration = Duration::from_millis(300);
+/// Deadlocks that are kept for the dashboard.
+const RECENT_MAX: usize = 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Tells where deadlocks are detected.
@@ -98,6 +101,8 @@ pub struct Deadlocks {
     detectors: Arc<dyn Detectors>,
     /// With the leadership under which it learned what it knows.
     detector: Mutex<(Option<(RegionId, u64)>, Detector)>,
+    /// Locked after `detector`.
+    recent: Mutex<VecDeque<(WallTime, Deadlock)>>,
 }
 
 impl Deadlocks {
@@ -105,7 +110,19 @@ impl Deadlocks {
         Deadlocks {
             detectors,
             detector: Mutex::default(),
+            recent: Mutex::default(),
         }
+    }
+
+    /// The latest deadlocks that this store detected, newest first.
+    pub fn recent(&self) -> Vec<(WallTime, Deadlock)> {
+        self.recent.lock().iter().cloned().collect()
+    }
+
+    fn remember(&self, deadlock: &Deadlock) {
+        let mut recent = self.recent.lock();
+        recent.push_front((runtime::wall(), deadlock.clone()));
+        recent.truncate(RECENT_MAX);
     }
 
     /// Detects, if this store is the one to do so: `Err` gives the wait back otherwise.
@@ -121,7 +138,9 @@ impl Deadlocks {
             return Err(detect);
         }
         match detect {
-            Detect::Wait(wait) => Ok(detector.detect(runtime::now(), &wait)),
+            Detect::Wait(wait) => Ok(detector
+                .detect(runtime::now(), &wait)
+                .inspect(|deadlock| self.remember(deadlock))),
             Detect::Unwait(wait) => {
                 detector.unwait(&wait);
                 Ok(None)

@@ -69,7 +69,7 @@ impl Horizon {
             return Ok(());
         }
         // Boxed: it is rare, and every request would carry its size.
-        Box::pin(self.verify(ts, arrived)).await
+        crate::trace::wait(base::stage::Stage::Tso, Box::pin(self.verify(ts, arrived))).await
     }
 
     async fn verify(&self, ts: Ts, arrived: MonoTime) -> txn::Result<()> {

@@ -56,6 +56,7 @@ impl Keys {
     }
 
     pub(crate) fn check(self, key: &[u8]) -> Result<()> {
+        crate::trace::note_key(key);
         check_key(key)?;
         let long_enough = self != Keys::Keyspace || key.len() >= PREFIX_LEN;
         match self.are_of_mode(key.first()) && long_enough {

@@ -35,6 +35,7 @@ use crate::ApiVersion;
 use crate::call::Call;
 use crate::planted::{self, Bug};
 use crate::runtime;
+use crate::trace::{self, Stage};
 use horizon::Horizon;
 use keys::Keys;
 use shell::Shell;
@@ -151,13 +152,15 @@ impl Txn {
             ctx,
             command,
             deadline,
-            reply: Box::new(move |outcome| drop(answer.send(outcome))),
+            reply: Box::new(move |outcome, times| drop(answer.send((outcome, times)))),
         });
         let stopped = TxnError::Region {
             proposed: true,
             source: kv::Error::Shutdown,
         };
-        answered.await.unwrap_or(Err(stopped))
+        let (outcome, times) = trace::wait(Stage::Scheduler, answered).await.or(Err(stopped))?;
+        trace::note_scheduler_times(times);
+        outcome
     }
 
     /// Writes the pessimistic locks that are kept in memory of a region which is led here, and keeps no more for a while. Those that could not be

@@ -357,7 +357,8 @@ impl Scheduler {
                 wait.has_turn = false;
                 wait.key.clone()
             });
-            fx.answers.push(Answer { reply, result });
+            let times = task.times(now);
+            fx.answers.push(Answer { reply, result, times });
             self.arm(id);
             if let Some(key) = turn {
                 self.pass_turn(now, &key, conflict, fx);
@@ -386,8 +387,7 @@ impl Scheduler {
 
     pub(super) fn set_state(&mut self, now: MonoTime, id: TaskId, state: State) {
         let task = self.task(id);
-        task.state = state;
-        task.since = now;
+        task.enter(now, state);
         self.arm(id);
     }
 

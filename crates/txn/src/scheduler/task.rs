@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::stage::{Stage, StageTimes};
 use base::{MonoTime, Ts};
 use engine::kv::{self, SnapshotRef};
 
@@ -91,6 +92,9 @@ pub struct Task {
     pub submitted: MonoTime,
     /// When `state` began.
     pub since: MonoTime,
+    /// The stage that `state` counts as, and the time spent in earlier ones.
+    stage: Option<Stage>,
+    times: StageTimes,
 }
 
 impl Task {
@@ -108,9 +112,34 @@ impl Task {
             patience: None,
             lock_wait: None,
             alarm: None,
+            stage: Some(Stage::Latch),
+            times: StageTimes::default(),
             submitted: now,
             since: now,
         }
+    }
+
+    pub fn enter(&mut self, now: MonoTime, state: State) {
+        self.times = self.times(now);
+        self.stage = match state {
+            State::Queued { .. } | State::Paused { .. } => Some(Stage::Queue),
+            State::Latching => Some(Stage::Latch),
+            State::Snapshot => Some(Stage::Snapshot),
+            State::Syncing(_) => Some(Stage::Tso),
+            State::Running => None,
+            State::Writing(_) => Some(Stage::Replicate),
+            State::Waiting => Some(Stage::LockWait),
+        };
+        (self.state, self.since) = (state, now);
+    }
+
+    /// The time that the command has waited so far.
+    pub fn times(&self, now: MonoTime) -> StageTimes {
+        let mut times = self.times;
+        if let Some(stage) = self.stage {
+            times.add(stage, now.since(self.since));
+        }
+        times
     }
 
     /// When something is due by itself.

@@ -1,0 +1,85 @@
+//! The slow-request log of the process. It writes rate-limited warnings, and keeps the latest entries for the dashboard.
+
+use std::collections::VecDeque;
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use base::log::Throttle;
+use base::{MonoTime, RegionId, WallTime};
+use parking_lot::Mutex;
+use prometheus::IntCounter;
+use serde::{Deserialize, Serialize};
+use storage::trace::{self, Trace};
+
+const RECENT_MAX: usize = 100;
+
+static THRESHOLD_NANOS: AtomicU64 = AtomicU64::new(0);
+static RECENT: Mutex<VecDeque<SlowRequest>> = Mutex::new(VecDeque::new());
+static THROTTLE: Throttle = Throttle::new(10);
+static COUNT: LazyLock<IntCounter> = LazyLock::new(|| {
+    base::metrics::counter(
+        "ferrite_server_slow_requests_total",
+        "Requests that took longer than log.slow-threshold.",
+    )
+});
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SlowRequest {
+    /// When it ended, in milliseconds since the Unix epoch.
+    pub time_ms: u64,
+    pub rpc: String,
+    pub region: u64,
+    pub seconds: f64,
+    /// Seconds per stage. `execute` is the remainder.
+    pub stages: Vec<(String, f64)>,
+    /// The first key, escaped. `None` if keys are redacted or the request names none.
+    pub key: Option<String>,
+}
+
+/// Applies `log.slow-threshold` and `log.redact-keys`. A threshold of zero turns the log off.
+pub fn configure(threshold: Duration, redact_keys: bool) {
+    THRESHOLD_NANOS.store(u64::try_from(threshold.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
+    trace::record_keys(!redact_keys);
+}
+
+/// The latest entries, oldest first.
+pub fn recent() -> Vec<SlowRequest> {
+    RECENT.lock().iter().cloned().collect()
+}
+
+pub(crate) fn is_slow(took: Duration) -> bool {
+    let threshold = THRESHOLD_NANOS.load(Ordering::Relaxed);
+    threshold > 0 && took.as_nanos() >= threshold.into()
+}
+
+/// Records `requests` that ran together and have just ended.
+#[cold]
+pub(crate) fn record(rpc: &'static str, region: RegionId, requests: usize, took: Duration, trace: &Trace) {
+    COUNT.inc_by(requests as u64);
+    if !THROTTLE.admit(rpc) {
+        return;
+    }
+    let mut stages: Vec<_> = trace.times(MonoTime::now()).named().collect();
+    stages.push(("execute", took.saturating_sub(stages.iter().map(|(_, time)| *time).sum())));
+    let summary: Vec<_> = stages.iter().map(|(name, time)| format!("{name}={time:.1?}")).collect();
+    let key = trace.key.as_ref().map(|key| key.escape_ascii().to_string());
+    let (region_id, took_ms) = (region.0, took.as_millis() as u64);
+    tracing::warn!(rpc, region_id, took_ms, stages = summary.join(" "), key, "slow request");
+    let entry = SlowRequest {
+        time_ms: WallTime::now().0,
+        rpc: rpc.to_owned(),
+        region: region_id,
+        seconds: took.as_secs_f64(),
+        stages: stages
+            .into_iter()
+            .map(|(name, time)| (name.to_owned(), time.as_secs_f64()))
+            .collect(),
+        key,
+    };
+    let mut recent = RECENT.lock();
+    if recent.len() == RECENT_MAX {
+        recent.pop_front();
+    }
+    recent.push_back(entry);
+}

@@ -1,0 +1,140 @@
+//! Records where a request spends its time, for the slow-request log.
+//!
+//! Request code wraps its waits in [`wait`], which leaves the stage in a thread-local whenever the request suspends. The service polls
+//! the request through [`Trace::follow`], which charges the time until the next poll to that stage. A request that never suspends
+//! reads no clock, and one that is cancelled still shows what it was waiting for.
+
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use base::MonoTime;
+pub use base::stage::{Stage, StageTimes};
+
+/// Longer keys are truncated.
+const KEY_BYTES_MAX: usize = 128;
+
+static RECORDS_KEYS: AtomicBool = AtomicBool::new(false);
+
+thread_local! {
+    static WAITING: Cell<Option<Stage>> = const { Cell::new(None) };
+    static SCHEDULER_TIMES: Cell<Option<StageTimes>> = const { Cell::new(None) };
+    static KEY: Cell<Option<Box<[u8]>>> = const { Cell::new(None) };
+}
+
+/// What is known about one request.
+#[derive(Default)]
+pub struct Trace {
+    times: StageTimes,
+    waiting: Option<(Stage, MonoTime)>,
+    /// The request's first key, if [`record_keys`] is on.
+    pub key: Option<Box<[u8]>>,
+}
+
+impl Trace {
+    /// Runs `request` and records its waits.
+    pub fn follow<F: Future + Unpin>(&mut self, mut request: F) -> impl Future<Output = F::Output> {
+        poll_fn(move |cx| {
+            self.resume();
+            let poll = Pin::new(&mut request).poll(cx);
+            self.collect(poll.is_pending());
+            poll
+        })
+    }
+
+    /// The times so far, including the current wait.
+    pub fn times(&self, now: MonoTime) -> StageTimes {
+        let mut times = self.times;
+        if let Some((stage, since)) = self.waiting {
+            times.add(stage, now.since(since));
+        }
+        times
+    }
+
+    #[inline]
+    fn resume(&mut self) {
+        if let Some((stage, since)) = self.waiting.take() {
+            self.times.add(stage, MonoTime::now().since(since));
+        }
+        // Background tasks run the same code without a trace.
+        WAITING.set(None);
+        SCHEDULER_TIMES.set(None);
+        if RECORDS_KEYS.load(Ordering::Relaxed) {
+            KEY.set(self.key.take());
+        }
+    }
+
+    #[inline]
+    fn collect(&mut self, is_pending: bool) {
+        if is_pending {
+            self.waiting = WAITING.get().map(|stage| (stage, MonoTime::now()));
+        }
+        if let Some(parts) = SCHEDULER_TIMES.get() {
+            self.times.refine(Stage::Scheduler, parts);
+        }
+        if RECORDS_KEYS.load(Ordering::Relaxed) {
+            self.key = KEY.take();
+        }
+    }
+}
+
+/// Awaits `work`, and charges the time for which it suspends the request to `stage`.
+pub fn wait<F: Future + Unpin>(stage: Stage, mut work: F) -> impl Future<Output = F::Output> {
+    poll_fn(move |cx| {
+        let poll = Pin::new(&mut work).poll(cx);
+        if poll.is_pending() {
+            WAITING.set(Some(stage));
+        }
+        poll
+    })
+}
+
+/// Sets whether the traces of this process record keys.
+pub fn record_keys(is_on: bool) {
+    RECORDS_KEYS.store(is_on, Ordering::Relaxed);
+}
+
+/// Notes a key of the current request. The first one is kept.
+#[inline]
+pub(crate) fn note_key(key: &[u8]) {
+    if RECORDS_KEYS.load(Ordering::Relaxed) {
+        KEY.set(KEY.take().or_else(|| Some(key[..key.len().min(KEY_BYTES_MAX)].into())));
+    }
+}
+
+/// Notes how the current request's command spent its time in the transaction scheduler.
+pub(crate) fn note_scheduler_times(times: StageTimes) {
+    SCHEDULER_TIMES.set(Some(times));
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+    use std::pin::pin;
+    use std::time::Duration;
+
+    use futures::FutureExt;
+
+    use super::*;
+
+    fn stages_after_one_poll(request: impl Future<Output = ()>) -> Vec<&'static str> {
+        let mut trace = Trace::default();
+        trace.follow(pin!(request)).now_or_never();
+        let times = trace.times(MonoTime::now() + Duration::from_secs(1));
+        times.named().map(|(name, _)| name).collect()
+    }
+
+    #[test]
+    fn cancelled_request_shows_only_the_stage_that_suspended_it() {
+        let request = async {
+            wait(Stage::Latch, ready(())).await;
+            wait(Stage::Replicate, pending()).await
+        };
+        assert_eq!(stages_after_one_poll(request), ["replicate"]);
+        assert!(
+            stages_after_one_poll(pending()).is_empty(),
+            "the next request inherits nothing"
+        );
+    }
+}
