@@ -15,6 +15,7 @@ mod output;
 mod progress;
 mod rule;
 mod schedule;
+mod status;
 mod text;
 mod transfer;
 mod txn;
@@ -41,6 +42,7 @@ const EXAMPLES: &str = r#"Examples:
   ferrite ctl get greeting                   exit code 1 if not found
   ferrite ctl scan --prefix user: --limit 10 --json
   ferrite ctl import users.csv               load CSV or JSON Lines; see also export and migrate
+  ferrite ctl status                         the cluster's health
   ferrite ctl store                          all stores
   ferrite ctl region --key greeting          the region and leader of a key
   ferrite ctl member                         PD members
@@ -133,6 +135,8 @@ pub enum Command {
     Import(transfer::import::ImportArgs),
     Export(transfer::export::ExportArgs),
     Migrate(transfer::migrate::MigrateArgs),
+    /// Print the cluster's health and the reasons for it; exit code 1 unless it is healthy.
+    Status,
     Store(schedule::StoreArgs),
     #[command(subcommand)]
     Scheduler(schedule::SchedulerAct),
@@ -180,6 +184,7 @@ pub async fn run(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Migrate(migrate) => return finish(transfer::migrate::run(&args, &mut out, migrate).boxed_local().await, out),
         Command::Offline(offline) => return finish(offline::run(&mut out, offline, load), out),
         Command::Certificates(certificates) => return finish(certificates::run(&mut out, certificates), out),
+        Command::Status => return finish(status::run(&args, &mut out).await, out),
         _ => {}
     }
     if let Command::Txn(_) | Command::Mvcc { .. } | Command::Locks(_) = args.command {
@@ -231,6 +236,7 @@ pub async fn run(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Member(member) => member::run(&client, &mut out, &member, time).await,
         Command::Keyspace(keyspace) => keyspace::run(&client, &mut out, &keyspace).await,
         Command::UnsafeRecover(rescue) => unsafe_recovery::run(&client, &mut out, &rescue, time).await,
+        Command::Status => unreachable!("served above, without a client"),
         Command::Tso => inspect::tso(&client, &mut out).await,
         Command::Txn(_) | Command::Mvcc { .. } | Command::Locks(_) | Command::Offline(_) | Command::Certificates(_) => {
             unreachable!("served above, by a client of its own or by none")

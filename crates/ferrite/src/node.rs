@@ -40,6 +40,7 @@ pub fn run(config: Config) -> anyhow::Result<()> {
 /// Runs `work` as the whole of the process: with its logs, its limits and its threads `grpc`.
 pub fn run_process(config: &Config, work: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
     base::log::init(&config.log.level, config.log.format).map_err(Failure::LogLevel)?;
+    kv_server::slow_log::configure(config.log.slow_threshold.0, config.log.redact_keys);
     thread::abort_on_panic();
     raise_file_limit();
     if config.server.batch_scheduling {
@@ -65,7 +66,7 @@ async fn serve(config: &Config) -> anyhow::Result<()> {
     let data = DataDir::open(&config.server.data_dir, config.server.disk_reserve)?;
     info!(version = crate::VERSION, commit = crate::COMMIT, data_dir = %data.path().display(), grpc_threads = config.grpc_threads(), "start");
     config.warnings().iter().for_each(|warning| warn!("{warning}"));
-    let status = Status::new(config, awaited(config.server.role));
+    let status = Status::new(config, &security, awaited(config.server.role));
     tokio::spawn(security.clone().watch());
     let status_port = ports
         .status

@@ -153,7 +153,7 @@ impl Playground {
         // Stores register this address with PD, and TiDB connects to it.
         config.server.status_addr = status_listener.local_addr()?.to_string();
         let (config, security) = (&config, Security::open(&config.security)?);
-        let status = Status::new(config, [PD, STORE]);
+        let status = Status::new(config, &security, [PD, STORE]);
         let status_port = node::serve_status(status_listener, config, &status, &security)?;
         let pds = start_pds(config, &security, args, &dir, &status).await?;
         let addresses: Vec<String> = pds.iter().map(|pd| pd.address.clone()).collect();

@@ -1,71 +1,124 @@
-//! Tells metrics how the whole cluster is: on every member of the placement driver whether one leads, on that one what `ferrite ctl rule check`
-//! would find.
+//! Surveys the cluster's stores and regions on the PD leader, for the metrics, the log and the dashboard.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use base::RegionId;
 use bytes::Bytes;
+use parking_lot::Mutex;
+use pd::shell::events;
 use pd::{ClusterRequest, Fault, Handle, Liveness, Reply, StoreView, metrics};
 use proto::metapb::StoreState;
+use tracing::{info, warn};
 
 use crate::service::ask;
 
-/// Often enough for alerts that wait a minute, seldom enough to look at every region.
-const EVERY: Duration = Duration::from_secs(10);
-/// Regions that are looked at together: whoever wants a timestamp waits meanwhile.
-const LOOK: usize = 200;
+/// A survey visits every region, so the pause after it grows with their number.
+const PAUSE_PER_PAGE: Duration = Duration::from_secs(2);
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// Regions per request. Timestamp requests wait meanwhile.
+const PAGE: usize = 200;
+const EXAMPLES_MAX: usize = 50;
 
-/// How many there are of each; none on a member that does not lead.
-#[derive(Default)]
-struct Troubles {
-    silent_stores: i64,
-    regions_down: i64,
-    regions_lacking: i64,
+/// The state of all regions.
+#[derive(Clone, Default)]
+pub struct Survey {
+    /// Regions without a quorum, and key ranges that no leader reports.
+    pub down: Faults,
+    /// Available regions with a missing or lagging replica.
+    pub lacking: Faults,
+    /// Region keys that divide the regions into groups of equal number, ascending.
+    pub boundaries: Vec<Bytes>,
 }
 
-/// Looks around until aborted.
-pub async fn watch(handle: Handle) {
-    let mut rounds = tokio::time::interval(EVERY);
-    rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        rounds.tick().await;
-        let status = handle.status();
-        // One that was taken out hears of no leader.
-        metrics::LEADER_KNOWN.set(i64::from(status.leader.is_some() || status.removed));
-        let found = match status.leads() {
-            true => look(&handle).await.unwrap_or_default(),
-            false => Troubles::default(),
-        };
-        metrics::SILENT_STORES.set(found.silent_stores);
-        metrics::REGIONS_DOWN.set(found.regions_down);
-        metrics::REGIONS_LACKING.set(found.regions_lacking);
+#[derive(Clone, Default)]
+pub struct Faults {
+    pub count: usize,
+    /// The previous survey found some too. Splits and elections cause faults that last only a moment.
+    pub is_lasting: bool,
+    pub examples: Vec<(RegionId, Fault)>,
+}
+
+impl Faults {
+    fn add(&mut self, region: RegionId, fault: Fault) {
+        self.count += 1;
+        if self.examples.len() < EXAMPLES_MAX {
+            self.examples.push((region, fault));
+        }
     }
 }
 
-/// Errors while the cluster is not bootstrapped, or when another member comes to lead.
-async fn look(handle: &Handle) -> Result<Troubles, pd::Error> {
-    let is_silent = |view: &&StoreView| view.liveness != Liveness::Up && view.store.state() != StoreState::Tombstone;
-    let mut found = match ask(handle, ClusterRequest::AllStores).await? {
-        Reply::Stores(stores) => Troubles {
-            silent_stores: stores.iter().filter(is_silent).count() as i64,
-            ..Troubles::default()
-        },
+/// The latest survey, which is empty on a follower.
+pub type LatestSurvey = Arc<Mutex<Survey>>;
+
+/// Runs until aborted.
+pub async fn watch(handle: Handle, latest: LatestSurvey) {
+    let mut states = BTreeMap::new();
+    loop {
+        let status = handle.status();
+        // A removed member receives no messages from the leader.
+        metrics::LEADER_KNOWN.set(i64::from(status.leader.is_some() || status.removed));
+        let (stores, mut found) = survey(&handle).await.unwrap_or_default();
+        let is_silent = |view: &&StoreView| view.liveness != Liveness::Up && view.store.state() != StoreState::Tombstone;
+        metrics::SILENT_STORES.set(stores.iter().filter(is_silent).count() as i64);
+        metrics::REGIONS_DOWN.set(found.down.count as i64);
+        metrics::REGIONS_LACKING.set(found.lacking.count as i64);
+        states = stores.iter().map(|view| (view.store.id, log_change(view, &states))).collect();
+        let pause = PAUSE_MAX.min(PAUSE_PER_PAGE * (found.boundaries.len() as u32 + 1));
+        {
+            let mut latest = latest.lock();
+            found.down.is_lasting = latest.down.count > 0;
+            found.lacking.is_lasting = latest.lacking.count > 0;
+            *latest = found;
+        }
+        tokio::time::sleep(pause).await;
+    }
+}
+
+/// Returns the state of a store, and logs it if it differs from the previous survey.
+fn log_change(view: &StoreView, previous: &BTreeMap<u64, &str>) -> &'static str {
+    let (kind, is_fault, message) = match (view.store.state(), view.liveness) {
+        (StoreState::Tombstone, _) => ("store_removed", false, "store was removed"),
+        (_, Liveness::Disconnected) => ("store_disconnected", true, "store has stopped sending heartbeats"),
+        (_, Liveness::Down) => ("store_down", true, "store is down: its replicas will be recreated elsewhere"),
+        (StoreState::Offline, _) => ("store_offline", false, "store is being removed"),
+        (StoreState::Up, _) => ("store_up", false, "store is up"),
+    };
+    let (store_id, address) = (view.store.id, &view.store.address);
+    // A new leader assumes that every store is up, which is not an event.
+    if !previous.is_empty() && previous.get(&store_id) != Some(&kind) && events::count(kind) {
+        match is_fault {
+            true => warn!(store_id, address, "{message}"),
+            false => info!(store_id, address, "{message}"),
+        }
+    }
+    kind
+}
+
+/// Fails on a follower, and until the cluster is bootstrapped.
+async fn survey(handle: &Handle) -> Result<(Vec<StoreView>, Survey), pd::Error> {
+    let stores = match ask(handle, ClusterRequest::AllStores).await? {
+        Reply::Stores(stores) => stores,
         other => unreachable!("unexpected reply type: {other:?}"),
     };
+    let mut found = Survey::default();
     let mut next = Some(Bytes::new());
     while let Some(start) = next {
-        let report = match ask(handle, ClusterRequest::CheckRules { start, limit: LOOK }).await? {
+        let report = match ask(handle, ClusterRequest::CheckRules { start, limit: PAGE }).await? {
             Reply::RulesChecked(report) => report,
             other => unreachable!("unexpected reply type: {other:?}"),
         };
-        for (_, fault) in &report.faults {
+        for (region, fault) in report.faults {
             match fault {
-                Fault::NoMajority | Fault::Untold { .. } => found.regions_down += 1,
-                Fault::LacksPeer { .. } | Fault::Lags { .. } => found.regions_lacking += 1,
-                // Such regions serve, and have all their copies.
+                Fault::NoMajority | Fault::Untold { .. } => found.down.add(region, fault),
+                Fault::LacksPeer { .. } | Fault::Lags { .. } => found.lacking.add(region, fault),
+                // These regions are available and fully replicated.
                 Fault::Borders | Fault::SparePeer { .. } | Fault::Learner | Fault::Leader { .. } => {}
             }
         }
+        found.boundaries.extend(report.next.clone());
         next = report.next;
     }
-    Ok(found)
+    Ok((stores, found))
 }

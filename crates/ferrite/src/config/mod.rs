@@ -139,6 +139,10 @@ section! { "log",
     pub struct LoggingConfig {
         /// `error`, `warn`, `info`, `debug` or `trace`, or a filter such as `info,raftstore=debug`.
         pub level: String = "info".into(),
+        /// Requests that take at least this long are logged with the time of each stage. `"0s"` turns that off.
+        pub slow_threshold: Span = Span(std::time::Duration::from_millis(500)),
+        /// Omit keys from the slow-request log.
+        pub redact_keys: bool = true,
         /// `text`, or `json` for one object per line.
         pub format: LogFormat = LogFormat::Text,
     }

@@ -68,7 +68,11 @@ impl PdNode {
         };
         let handle = Handle::not_started(MemberId(me.id));
         let peers = Peers::new(handle.clone(), me.clone(), log.stored().identity.clone());
-        let listener = serve(config, security, port, &handle, &peers)?;
+        let survey = health::LatestSurvey::default();
+        let collector = dashboard::Collector::new(handle.clone(), dialer.clone(), survey.clone(), config.pd.gc_life_time.0);
+        let dashboard = collector.routes().merge(status.node_routes());
+        let listener = serve(config, security, port, &handle, &peers, dashboard)?;
+        status.gateway.add_pd(&address);
         let with = with_whom(config);
         let log = take_part(log, &with, &me, &peers, dialer).await?;
         let group = log.stored().identity.group;
@@ -86,7 +90,8 @@ impl PdNode {
         let started = base::WallTime::now();
         let pd = Pd::start(handle.clone(), log, options, links, random_id(), fatal);
         let enlist = begin::enlist(handle.clone(), group, me.clone(), with.urls(dialer), dialer.clone());
-        let mut tasks = vec![tokio::spawn(enlist), tokio::spawn(health::watch(handle.clone()))];
+        let mut tasks = vec![tokio::spawn(enlist), tokio::spawn(health::watch(handle.clone(), survey))];
+        tasks.push(tokio::spawn(collector.run()));
         wait_for_leader(&handle).await?;
         match handle.status().removed {
             false => info!(%address, name = me.name, cluster_id = handle.cluster().0, "placement driver started"),
@@ -143,11 +148,13 @@ fn serve(
     port: std::net::TcpListener,
     handle: &Handle,
     peers: &Peers,
+    dashboard: axum::Router,
 ) -> anyhow::Result<Listener> {
     let routes = etcd::add(service::services(handle.clone()), handle.clone())
         .add_service(peers.clone().into_server())
         .into_axum_router()
         .merge(http_api::routes(handle.clone(), crate::COMMIT))
+        .merge(dashboard)
         .fallback(listen::unknown_route);
     let served = Served {
         routes: service::forward::layer(routes, handle.clone(), security.dialer.clone()),

@@ -212,6 +212,7 @@ impl StoreNode {
             .add_service(DebugService::server(raft.engine().clone()))
             .add_service(health)
             .into_axum_router()
+            .merge(status.node_routes())
             .route("/tikvpb.Tikv/{rpc}", forward::route(link.clone(), security.dialer.clone()))
             .fallback(listen::unknown_route);
         let served = listen::Served {
@@ -222,6 +223,11 @@ impl StoreNode {
         };
         let listener = listen::serve(port, served, config.server.connections_max, security.acceptor.clone());
         let listener = listener.context("serve the store")?;
+        status.agent.add_store(dashboard::LocalStore {
+            raft: raft.clone(),
+            txn: txn.clone(),
+            loads: loads.clone(),
+        });
         let source = asks.clone();
         let led = move || source.regions().into_iter().map(|led| led.ctx).collect();
         let collector = tokio::spawn(txn::gc::run(txn, asks));

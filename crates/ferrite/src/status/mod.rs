@@ -1,29 +1,33 @@
 //! The status port: metrics, health, configuration, profiles and a dashboard, over HTTP, by TLS where `[security]` is set.
 //!
-//! It only reads: nothing here changes data or configuration. It listens on loopback unless told otherwise.
+//! The log level is the only thing that it can change. It listens on loopback by default.
 
+mod folded;
 mod profile;
 
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::sync::{Arc, LazyLock};
 
-use axum::extract::State;
+use axum::extract::{DefaultBodyLimit, State};
 use axum::http::{StatusCode, header};
-use axum::response::{Html, IntoResponse, Response};
+use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use base::MonoTime;
+use dashboard::{Agent, Audience, Gateway, Health};
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use net::security::Security;
 use parking_lot::Mutex;
 use prometheus::IntGauge;
 use serde::Serialize;
 
-use crate::config::{ApiVersion, Config};
+use crate::config::{ApiVersion, Config, listen_addr};
 
 /// Connections at once: a few people and scrapers.
 pub const CONNECTIONS_MAX: usize = 64;
+const LOG_FILTER_BYTES_MAX: usize = 4096;
 
 static READY: LazyLock<IntGauge> = LazyLock::new(|| {
     base::metrics::gauge(
@@ -40,6 +44,9 @@ pub struct Report {
     pub pid: u32,
     pub uptime_seconds: u64,
     pub ready: bool,
+    /// The verdict for the whole cluster, once PD has provided one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub health: Option<Health>,
     /// Empty until the process knows its cluster. Text: a browser's numbers end at 53 bits.
     pub cluster_id: String,
     /// Set when the process runs a placement driver.
@@ -82,6 +89,9 @@ type Part = Arc<dyn Fn(Report) -> BoxFuture<'static, Report> + Send + Sync>;
 
 /// What the status port knows of the process. Parts add themselves as they start.
 pub struct Status {
+    pub agent: Arc<Agent>,
+    pub gateway: Arc<Gateway>,
+    audience: Audience,
     started: MonoTime,
     config: serde_json::Value,
     parts: Mutex<Vec<Part>>,
@@ -90,14 +100,25 @@ pub struct Status {
 
 impl Status {
     /// A process with `config`, ready once every part of `awaited` has called [`part_ready`](Status::part_ready).
-    pub fn new(config: &Config, awaited: impl IntoIterator<Item = &'static str>) -> Arc<Status> {
+    pub fn new(config: &Config, security: &Security, awaited: impl IntoIterator<Item = &'static str>) -> Arc<Status> {
         READY.set(0);
+        let audience = audience(config);
+        let gateway = Gateway::start(security.dialer.clone(), audience);
+        config.pd.join.iter().for_each(|address| gateway.add_pd(address));
         Arc::new(Status {
+            agent: Agent::start(format!("{} ({})", crate::VERSION, crate::COMMIT)),
+            gateway,
+            audience,
             started: MonoTime::now(),
             config: config_json(config),
             parts: Mutex::default(),
             awaited: Mutex::new(awaited.into_iter().collect()),
         })
+    }
+
+    /// The routes through which the dashboard reaches this process on its store and PD ports.
+    pub fn node_routes(&self) -> Router {
+        self.agent.routes().merge(profile::routes())
     }
 
     /// Lets `part` add to every report from now on. It is called for each request, so it answers soon.
@@ -129,6 +150,7 @@ impl Status {
             pid: std::process::id(),
             uptime_seconds: MonoTime::now().since(self.started).as_secs(),
             ready: self.missing().is_empty(),
+            health: self.gateway.health(),
             ..Report::default()
         };
         let parts = self.parts.lock().clone();
@@ -136,6 +158,23 @@ impl Status {
             report = part(report).await;
         }
         report
+    }
+}
+
+/// The status port is anonymous if it is easier to reach than the data.
+fn audience(config: &Config) -> Audience {
+    let Config {
+        server, pd, security, ..
+    } = config;
+    let is_local = |address| listen_addr(address).is_ok_and(|address| address.ip().is_loopback());
+    let is_anonymous = match security.is_on() {
+        true => !security.status_client_cert,
+        false => !is_local(&server.status_addr) && is_local(&server.addr) && is_local(&pd.addr),
+    };
+    if is_anonymous {
+        Audience::Anonymous
+    } else {
+        Audience::Clients
     }
 }
 
@@ -147,6 +186,7 @@ fn config_json(config: &Config) -> serde_json::Value {
         "api-version": if api == ApiVersion::V2 { 2 } else { 1 },
         "enable-ttl": api != ApiVersion::V1,
     });
+    json["log-backup"] = serde_json::json!({ "enable": false, "max-flush-interval": "3m" });
     json["coprocessor"] = serde_json::json!({
         "region-split-size": config.raft.region_split_size,
         "region-split-keys": config.raft.region_split_keys,
@@ -157,20 +197,50 @@ fn config_json(config: &Config) -> serde_json::Value {
 /// The pages of the status port.
 pub fn router(status: Arc<Status>) -> Router {
     Router::new()
-        .route("/", get(|| async { Html(include_str!("dashboard.html")) }))
         .route(
             "/status",
             get(|State(status): State<Arc<Status>>| async move { Json(status.report().await) }),
         )
         .route("/ready", get(ready))
-        .route(
-            "/config",
-            get(|State(status): State<Arc<Status>>| async move { Json(status.config.clone()) }),
-        )
+        .route("/config", get(effective_config))
         .route("/metrics", get(metrics))
-        .route("/debug/pprof/profile", get(profile::cpu))
-        .route("/debug/pprof/heap", get(profile::heap))
-        .with_state(status)
+        .route(
+            "/log-level",
+            get(log_level)
+                .put(set_log_level)
+                .layer(DefaultBodyLimit::max(LOG_FILTER_BYTES_MAX)),
+        )
+        .with_state(status.clone())
+        .merge(profile::routes())
+        .merge(status.gateway.routes())
+}
+
+async fn log_level() -> String {
+    base::log::filter() + "\n"
+}
+
+/// The change lasts until the process restarts.
+async fn set_log_level(State(status): State<Arc<Status>>, body: String) -> Result<String, (StatusCode, String)> {
+    if status.audience == Audience::Anonymous {
+        let reason = "changing the log level requires a client certificate; see security.status-client-cert\n";
+        return Err((StatusCode::FORBIDDEN, reason.to_owned()));
+    }
+    let (old, new) = (base::log::filter(), body.trim());
+    let outcome = if new.is_empty() {
+        Err("the body is empty".to_owned())
+    } else {
+        base::log::set_filter(new)
+    };
+    let expected = "expected a level such as debug, or a filter such as info,raftstore=debug";
+    outcome.map_err(|error| (StatusCode::BAD_REQUEST, format!("{error}: {expected}\n")))?;
+    tracing::warn!(old, new, "changed the log level");
+    Ok(log_level().await)
+}
+
+async fn effective_config(State(status): State<Arc<Status>>) -> Json<serde_json::Value> {
+    let mut config = status.config.clone();
+    config["log"]["level"] = base::log::filter().into();
+    Json(config)
 }
 
 async fn ready(State(status): State<Arc<Status>>) -> Response {

@@ -5,11 +5,15 @@ use std::io::{self, Read};
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
+use axum::Router;
 use axum::extract::Query;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use axum::routing::get;
 use serde::Deserialize;
 use tokio::sync::{Semaphore, SemaphorePermit};
+
+use super::folded;
 
 /// Longest profile: a forgotten one must not slow the process for long.
 const SECONDS_MAX: u64 = 60;
@@ -26,12 +30,15 @@ const IDLE_SVG: &[u8] = br#"<svg xmlns="http://www.w3.org/2000/svg" width="480" 
 static RUNNING: Semaphore = Semaphore::const_new(1);
 
 #[derive(Deserialize)]
-pub struct Length {
-    #[serde(default = "Length::default_seconds")]
+struct Options {
+    #[serde(default = "Options::default_seconds")]
     seconds: u64,
+    /// `folded` selects folded stacks.
+    #[serde(default)]
+    format: String,
 }
 
-impl Length {
+impl Options {
     fn default_seconds() -> u64 {
         10
     }
@@ -49,9 +56,15 @@ impl Length {
     }
 }
 
+pub fn routes() -> Router {
+    Router::new()
+        .route("/debug/pprof/profile", get(cpu))
+        .route("/debug/pprof/heap", get(heap))
+}
+
 /// `/debug/pprof/profile?seconds=N`: where CPU time goes, as a flamegraph in SVG.
-pub async fn cpu(Query(length): Query<Length>) -> Response {
-    let (span, _running) = match length.admit() {
+async fn cpu(Query(options): Query<Options>) -> Response {
+    let (span, _running) = match options.admit() {
         Ok(admitted) => admitted,
         Err(refusal) => return refusal,
     };
@@ -68,22 +81,25 @@ pub async fn cpu(Query(length): Query<Length>) -> Response {
     let drawn = tokio::task::spawn_blocking(move || {
         let mut svg = Vec::new();
         let report = profiler.report().build()?;
+        if options.format == "folded" {
+            return Ok(folded::cpu(&report).into_response());
+        }
         match report.data.is_empty() {
             true => svg.extend_from_slice(IDLE_SVG),
             false => report.flamegraph(&mut svg)?,
         }
-        Ok::<_, pprof::Error>(svg)
+        Ok::<_, pprof::Error>(([(header::CONTENT_TYPE, "image/svg+xml")], svg).into_response())
     });
     match drawn.await {
-        Ok(Ok(svg)) => ([(header::CONTENT_TYPE, "image/svg+xml")], svg).into_response(),
+        Ok(Ok(response)) => response,
         Ok(Err(error)) => failed("render the profile", error),
         Err(error) => failed("render the profile", error),
     }
 }
 
 /// `/debug/pprof/heap?seconds=N`: memory taken during these seconds and still held, in jemalloc's form, for `jeprof`.
-pub async fn heap(Query(length): Query<Length>) -> Response {
-    let (span, _running) = match length.admit() {
+async fn heap(Query(options): Query<Options>) -> Response {
+    let (span, _running) = match options.admit() {
         Ok(admitted) => admitted,
         Err(refusal) => return refusal,
     };
@@ -92,8 +108,12 @@ pub async fn heap(Query(length): Query<Length>) -> Response {
         Err(error) => return failed("start heap sampling", error),
     };
     tokio::time::sleep(span).await;
-    match tokio::task::spawn_blocking(move || sampling.dump()).await {
-        Ok(Ok(dump)) => ([(header::CONTENT_TYPE, "application/octet-stream")], dump).into_response(),
+    let respond = move |dump: Vec<u8>| match options.format.as_str() {
+        "folded" => folded::heap(&String::from_utf8_lossy(&dump)).into_response(),
+        _ => dump.into_response(),
+    };
+    match tokio::task::spawn_blocking(move || sampling.dump().map(respond)).await {
+        Ok(Ok(response)) => response,
         Ok(Err(error)) => failed("write the heap profile", error),
         Err(error) => failed("write the heap profile", error),
     }

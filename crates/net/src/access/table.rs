@@ -84,6 +84,11 @@ const ROUTES: &[(&str, Role)] = &[
     ("/config", Client),
     ("/metrics", Client),
     ("/debug/pprof/*", Admin),
+    ("/log-level", Client),
+    ("/dashboard/assets/*", Client),
+    ("/dashboard/api/*", Client),
+    ("/dashboard/node/*", Peer),
+    ("/dashboard/profile", Admin),
     ("/pd/api/*", Client),
 ];
 

@@ -40,7 +40,7 @@ fn routes_in(path: &Path, routes: &mut Vec<String>) {
 #[test]
 fn every_route_has_a_role() {
     let mut routes = Vec::new();
-    for server in ["../ferrite/src", "../kv-server/src", "../pd-server/src"] {
+    for server in ["../dashboard/src", "../ferrite/src", "../kv-server/src", "../pd-server/src"] {
         routes_in(Path::new(server), &mut routes);
     }
     assert!(routes.len() > 40);

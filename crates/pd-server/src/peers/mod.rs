@@ -14,7 +14,7 @@ use proto::ferrite_pd::*;
 use tonic::{Request as Call, Response, Status, Streaming};
 
 pub mod begin;
-mod told;
+pub mod told;
 mod transport;
 
 pub(crate) use transport::endpoint;

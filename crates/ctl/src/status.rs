@@ -1,0 +1,67 @@
+//! `status`: the dashboard's health verdict in a terminal.
+
+use std::io::Write;
+use std::time::Duration;
+
+use anyhow::Context;
+use base::MonoTime;
+use dashboard::{Client, Summary, Verdict};
+use serde_json::json;
+use tls::Dialer;
+
+use super::Args;
+use super::output::Output;
+
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// Returns true if the cluster is healthy. It uses no database client, which would require a PD leader.
+pub async fn run(args: &Args, out: &mut Output<impl Write>) -> anyhow::Result<bool> {
+    let summary = fetch(args).await?;
+    let health = &summary.health;
+    let mut fields = vec![("verdict", json!(health.verdict))];
+    if args.json || args.plain_json {
+        fields.extend([
+            ("stores", json!(summary.stores.len())),
+            ("stores_up", json!(summary.stores_up)),
+            ("members", json!(summary.members.len())),
+            ("members_up", json!(summary.members_up)),
+            ("regions", json!(summary.regions)),
+            ("reasons", json!(health.reasons)),
+        ]);
+    } else {
+        fields.extend([
+            (
+                "stores",
+                json!(format!("{} of {} up", summary.stores_up, summary.stores.len())),
+            ),
+            (
+                "members",
+                json!(format!("{} of {} up", summary.members_up, summary.members.len())),
+            ),
+            ("regions", json!(summary.regions)),
+        ]);
+        for reason in &health.reasons {
+            let text = format!("{}. {}", reason.message, reason.action).replace(char::is_control, " ");
+            fields.push((reason.severity.name(), json!(text)));
+        }
+    }
+    out.card(fields)?;
+    Ok(health.verdict == Verdict::Healthy)
+}
+
+/// Waits until the timeout for a cluster that is still starting.
+async fn fetch(args: &Args) -> anyhow::Result<Summary> {
+    let dialer = Dialer::new(super::options(args).tls.as_ref()).context("check --ca-path, --cert-path and --key-path")?;
+    let addresses: Vec<String> = super::endpoints(args).into_iter().map(str::to_owned).collect();
+    let (client, deadline) = (Client::new(dialer), MonoTime::now() + args.timeout.0);
+    loop {
+        let outcome = client.summary(&addresses, args.timeout.0).await.map(|(_, summary)| summary);
+        let is_starting = outcome
+            .as_ref()
+            .map_or_else(|error| error.status() == 503, |summary| summary.stores.is_empty());
+        if !is_starting || MonoTime::now() >= deadline {
+            return outcome.context("no PD member reports the cluster's health; check --pd-addr, and --ca-path if it uses TLS");
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}

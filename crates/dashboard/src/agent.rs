@@ -1,0 +1,219 @@
+//! The part that runs in every process. It samples the process, and serves the results to the collectors.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{Path, State};
+use axum::routing::get;
+use axum::{Json, Router};
+use base::{MonoTime, RegionId, WallTime};
+use kv_server::load::Loads;
+use kv_server::slow_log::{self, SlowRequest};
+use parking_lot::Mutex;
+use raftstore::shell::RaftStore;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use storage::txn::Txn;
+
+use crate::heat::KeyLoad;
+use crate::sampler::{self, Counters, Gauges};
+use crate::{Error, INTERVAL, blocking, keys};
+
+pub const REPORT_PATH: &str = "/dashboard/node/report";
+pub const CLOCK_PATH: &str = "/dashboard/node/clock";
+pub const ACTIVITY_PATH: &str = "/dashboard/node/activity";
+/// Limits each list of an [`Activity`].
+pub const ACTIVITY_MAX: usize = 100;
+
+/// A process during the last interval. Fields may be missing during a rolling upgrade.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Report {
+    /// Random. It shows which stores and PD members share a process.
+    pub process: u64,
+    pub version: String,
+    pub uptime_seconds: u64,
+    pub rates: Counters,
+    pub gauges: Gauges,
+    pub keys: Vec<KeyLoad>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Activity {
+    pub slow_requests: Vec<SlowRequest>,
+    pub lock_waits: Vec<LockWait>,
+    pub deadlocks: Vec<Deadlock>,
+}
+
+/// Transactions are named by their start timestamps, as text because JavaScript's integers end at 53 bits.
+#[derive(Serialize, Deserialize)]
+pub struct LockWait {
+    waiter: String,
+    holder: String,
+    key: String,
+}
+
+impl LockWait {
+    fn new(waiter: u64, holder: u64, key: &[u8]) -> LockWait {
+        LockWait {
+            waiter: waiter.to_string(),
+            holder: holder.to_string(),
+            key: keys::user_key(&key[..key.len().min(keys::SAMPLE_BYTES_MAX)]),
+        }
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct Deadlock {
+    pub time_ms: u64,
+    /// The waiter of the last entry was aborted.
+    cycle: Vec<LockWait>,
+}
+
+/// What the agent reads of a store in its process.
+#[derive(Clone)]
+pub struct LocalStore {
+    pub raft: RaftStore,
+    pub txn: Arc<Txn>,
+    pub loads: Arc<Loads>,
+}
+
+pub struct Agent {
+    report: Mutex<Report>,
+    /// A playground has several.
+    stores: Mutex<Vec<LocalStore>>,
+}
+
+impl Agent {
+    /// Samples the process until the agent is dropped. Call it on the runtime.
+    pub fn start(version: String) -> Arc<Agent> {
+        let report = Report {
+            process: net::random_id(),
+            version,
+            ..Report::default()
+        };
+        let agent = Arc::new(Agent {
+            report: Mutex::new(report),
+            stores: Mutex::default(),
+        });
+        let (weak, started) = (Arc::downgrade(&agent), MonoTime::now());
+        tokio::spawn(async move {
+            let (mut sampled, mut totals) = (started, Counters::default());
+            loop {
+                tokio::time::sleep(INTERVAL).await;
+                let Some(agent) = weak.upgrade() else { return };
+                let now = MonoTime::now();
+                totals = blocking(move || agent.sample(&totals, now.since(sampled), now.since(started))).await;
+                sampled = now;
+            }
+        });
+        agent
+    }
+
+    pub fn add_store(&self, store: LocalStore) {
+        self.stores.lock().push(store);
+    }
+
+    /// The routes for the store and PD ports.
+    pub fn routes(self: &Arc<Self>) -> Router {
+        Router::new()
+            .route(CLOCK_PATH, get(async || Json(WallTime::now().0)))
+            .route(REPORT_PATH, get(report))
+            .route(ACTIVITY_PATH, get(activity))
+            .route("/dashboard/node/replica/{store}/{region}", get(replica))
+            .with_state(self.clone())
+    }
+
+    /// Renews the report, and returns the new totals.
+    fn sample(&self, earlier: &Counters, elapsed: Duration, uptime: Duration) -> Counters {
+        let (totals, gauges) = sampler::read(&prometheus::gather());
+        let keys = self
+            .stores()
+            .iter()
+            .flat_map(|store| key_loads(&store.loads, elapsed))
+            .collect();
+        let mut report = self.report.lock();
+        report.rates = totals.rates_since(earlier, elapsed);
+        (report.gauges, report.keys, report.uptime_seconds) = (gauges, keys, uptime.as_secs());
+        totals
+    }
+
+    fn stores(&self) -> Vec<LocalStore> {
+        self.stores.lock().clone()
+    }
+
+    fn activity(&self) -> Activity {
+        let mut activity = Activity {
+            slow_requests: slow_log::recent(),
+            ..Activity::default()
+        };
+        for store in self.stores() {
+            let waits = store.txn.waits().into_iter().take(ACTIVITY_MAX);
+            activity
+                .lock_waits
+                .extend(waits.map(|wait| LockWait::new(wait.txn, wait.wait_for_txn, &wait.key)));
+            for (time, deadlock) in store.txn.deadlocks().recent() {
+                let cycle = deadlock
+                    .chain
+                    .iter()
+                    .map(|wait| LockWait::new(wait.waiter.0, wait.holder.0, &wait.key));
+                activity.deadlocks.push(Deadlock {
+                    time_ms: time.0,
+                    cycle: cycle.collect(),
+                });
+            }
+        }
+        activity
+    }
+}
+
+fn key_loads(loads: &Loads, elapsed: Duration) -> Vec<KeyLoad> {
+    let (accesses, weight) = loads.samples.take();
+    let rate = (weight / elapsed.as_secs_f64()) as f32;
+    let mut by_key = BTreeMap::new();
+    for access in &accesses {
+        let entry = by_key.entry(&access.key).or_insert_with(|| KeyLoad {
+            hex: hex::encode(&access.key[..access.key.len().min(keys::SAMPLE_BYTES_MAX)]),
+            region: access.region.0,
+            ..KeyLoad::default()
+        });
+        entry.samples += 1;
+        entry.load.bytes += rate * access.bytes as f32;
+        match access.is_read {
+            true => entry.load.reads += rate,
+            false => entry.load.writes += rate,
+        }
+    }
+    by_key.into_values().collect()
+}
+
+async fn report(State(agent): State<Arc<Agent>>) -> Json<Report> {
+    Json(agent.report.lock().clone())
+}
+
+async fn activity(State(agent): State<Arc<Agent>>) -> Json<Activity> {
+    Json(blocking(move || agent.activity()).await)
+}
+
+/// The Raft state of one replica. It comes from the log, so that a hibernated region stays asleep.
+async fn replica(State(agent): State<Arc<Agent>>, Path((store, region)): Path<(u64, u64)>) -> Result<Json<Value>, Error> {
+    let missing = move || Error::unavailable(format!("store {store} has no replica of region {region}"));
+    let local = agent.stores().into_iter().find(|local| local.raft.store_id().0 == store);
+    let (raft, region) = (local.ok_or_else(missing)?.raft, RegionId(region));
+    let (log, applied) = (raft.raft_log().clone(), raft.applied(region));
+    let found = blocking(move || log.find(region))
+        .await
+        .map_err(Error::unavailable)?
+        .ok_or_else(missing)?;
+    Ok(Json(json!({
+        "is_leader": raft.led(region).is_some(),
+        "term": found.state.term,
+        "first_index": found.state.truncated_index + 1,
+        "last_index": found.last_index,
+        // The commit index is persisted lazily.
+        "committed": found.state.commit.max(applied),
+        "applied": applied,
+    })))
+}

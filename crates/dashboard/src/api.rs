@@ -1,0 +1,148 @@
+//! The JSON API that a collector serves on its PD port. `web/api.mjs` declares the same types for the page.
+//!
+//! A field that contains a key must have a name ending in `key` or `hex`, so that the gateway can hide it.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use axum::extract::{Query, State};
+use axum::routing::get;
+use axum::{Json, Router};
+use futures::future::join_all;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tower::limit::GlobalConcurrencyLimitLayer;
+
+use crate::agent::{ACTIVITY_MAX, ACTIVITY_PATH, Activity};
+use crate::client::{self, TIMEOUT};
+use crate::collector::{Cluster, TOPOLOGY_PATH};
+use crate::heat::HeatMap;
+use crate::history::Timeline;
+use crate::topology::Topology;
+use crate::{Collector, Error, Summary, blocking, regions};
+
+/// Requests that compute or contact other nodes. Further ones wait.
+const CONCURRENCY_MAX: usize = 8;
+
+type Shared = State<Arc<Collector>>;
+
+#[derive(Deserialize)]
+struct Period {
+    seconds: u64,
+}
+
+impl Collector {
+    /// The routes for the PD port.
+    pub fn routes(self: &Arc<Self>) -> Router {
+        Router::new()
+            .route("/dashboard/api/history", get(history))
+            .route("/dashboard/api/heat", get(heat))
+            .route("/dashboard/api/activity", get(activity))
+            .route("/dashboard/api/regions", get(regions::list))
+            .route_layer(GlobalConcurrencyLimitLayer::new(CONCURRENCY_MAX))
+            .route("/dashboard/api/overview", get(overview))
+            .route(Summary::PATH, get(summary))
+            .route(TOPOLOGY_PATH, get(topology))
+            .route(regions::LEADER_PATH, get(regions::list_on_leader))
+            .with_state(self.clone())
+    }
+}
+
+async fn topology(State(collector): Shared) -> Result<Json<Topology>, Error> {
+    Ok(Json(collector.reader.read(&collector.pd).await?))
+}
+
+async fn summary(State(collector): Shared) -> Result<Json<Summary>, Error> {
+    Ok(Json(collector.cluster()?.summary()))
+}
+
+async fn overview(State(collector): Shared) -> Result<Json<Value>, Error> {
+    let cluster = collector.cluster()?;
+    let topology = &cluster.topology;
+    let stores = topology
+        .stores
+        .iter()
+        .map(|store| node(&cluster, store, &store.address, cluster.is_up(store)));
+    let members = cluster
+        .members
+        .iter()
+        .map(|member| node(&cluster, member, &member.address, cluster.responds(&member.address)));
+    Ok(Json(json!({
+        "cluster_id": collector.pd.cluster().to_string(),
+        "time_ms": cluster.time_ms,
+        "health": crate::health::assess(&cluster),
+        "stores": stores.collect::<Value>(),
+        "members": members.collect::<Value>(),
+        "regions": topology.regions,
+        "regions_down": topology.regions_down,
+        "regions_lacking": topology.regions_lacking,
+        "faults": topology.faults,
+        "operator_count": topology.operator_count,
+        "operators": topology.operators,
+    })))
+}
+
+/// Adds what its process reports to a store or a member.
+fn node(cluster: &Cluster, record: &impl Serialize, address: &str, is_up: bool) -> Value {
+    let mut node = json!(record);
+    node["is_up"] = is_up.into();
+    if let Some(report) = cluster.report(address) {
+        node["process"] = json!({
+            "version": report.version,
+            "uptime_seconds": report.uptime_seconds,
+            "requests": report.rates.reads.count() + report.rates.writes.count(),
+            "log_p99": report.rates.log_writes.quantile(0.99),
+            "is_disk_full": report.gauges.is_disk_full,
+        });
+    }
+    node
+}
+
+async fn history(State(collector): Shared, Query(period): Query<Period>) -> Result<Json<Value>, Error> {
+    let timeline = Timeline::new(collector.cluster()?.time_ms, period.seconds);
+    let points = blocking(move || collector.history.lock().series(timeline)).await;
+    Ok(Json(json!({ "timeline": timeline, "points": points })))
+}
+
+async fn heat(State(collector): Shared, Query(period): Query<Period>) -> Result<Json<HeatMap>, Error> {
+    let cluster = collector.cluster()?;
+    let timeline = Timeline::new(cluster.time_ms, period.seconds);
+    Ok(Json(
+        blocking(move || collector.heat.lock().map(timeline, &cluster.topology.boundaries)).await,
+    ))
+}
+
+/// Fetched on demand, because lock waits are brief.
+async fn activity(State(collector): Shared) -> Result<Json<Value>, Error> {
+    let addresses: Vec<String> = collector
+        .cluster()?
+        .processes()
+        .map(|(address, ..)| address.clone())
+        .collect();
+    let bodies = join_all(
+        addresses
+            .iter()
+            .map(|address| collector.client.get(address, ACTIVITY_PATH, TIMEOUT)),
+    )
+    .await;
+    let merge = move || merge_activity(addresses.iter().zip(bodies.into_iter().map(|body| client::parse(&body?))));
+    Ok(Json(blocking(merge).await))
+}
+
+fn merge_activity<'a>(nodes: impl Iterator<Item = (&'a String, Result<Activity, Error>)>) -> Value {
+    let (mut slow, mut waits, mut deadlocks, mut errors) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    for (address, activity) in nodes {
+        let activity = activity
+            .inspect_err(|error| errors.push(error.to_string()))
+            .unwrap_or_default();
+        slow.extend(activity.slow_requests.into_iter().map(|request| (address, request)));
+        waits.extend(activity.lock_waits.into_iter().map(|wait| (address, wait)));
+        deadlocks.extend(activity.deadlocks);
+    }
+    slow.sort_by_key(|(_, request)| Reverse(request.time_ms));
+    deadlocks.sort_by_key(|deadlock| Reverse(deadlock.time_ms));
+    slow.truncate(ACTIVITY_MAX);
+    waits.truncate(ACTIVITY_MAX);
+    deadlocks.truncate(ACTIVITY_MAX);
+    json!({ "slow_requests": slow, "lock_waits": waits, "deadlocks": deadlocks, "errors": errors })
+}

@@ -1,0 +1,126 @@
+//! An HTTP client for the store and PD ports of other nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use axum::body::{Body, to_bytes};
+use axum::http::{Request, StatusCode};
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use tls::Dialer;
+use tonic::transport::Channel;
+use tower::ServiceExt;
+
+use crate::Summary;
+
+/// For requests that a node serves from memory.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(3);
+const RESPONSE_BYTES_MAX: usize = 32 << 20;
+
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum Error {
+    #[error("{address} does not respond: {reason}")]
+    Unreachable { address: String, reason: String },
+    #[error("{message}")]
+    Rejected { status: StatusCode, message: String },
+}
+
+impl Error {
+    pub(crate) fn new(status: StatusCode, message: impl ToString) -> Error {
+        let message = message.to_string();
+        Error::Rejected { status, message }
+    }
+
+    pub(crate) fn unavailable(message: impl ToString) -> Error {
+        Error::new(StatusCode::SERVICE_UNAVAILABLE, message)
+    }
+
+    pub fn status(&self) -> StatusCode {
+        match self {
+            Error::Unreachable { .. } => StatusCode::BAD_GATEWAY,
+            Error::Rejected { status, .. } => *status,
+        }
+    }
+}
+
+impl From<pd::Error> for Error {
+    fn from(error: pd::Error) -> Error {
+        Error::unavailable(error)
+    }
+}
+
+impl IntoResponse for Error {
+    fn into_response(self) -> Response {
+        (self.status(), format!("{self}\n")).into_response()
+    }
+}
+
+/// Keeps one HTTP/2 connection per node.
+pub struct Client {
+    dialer: Dialer,
+    channels: Mutex<BTreeMap<String, Channel>>,
+}
+
+impl Client {
+    pub fn new(dialer: Dialer) -> Client {
+        let channels = Mutex::default();
+        Client { dialer, channels }
+    }
+
+    /// Asks PD members in order, and prefers one that reaches the leader. Returns its address and its summary.
+    pub async fn summary(&self, members: &[String], timeout: Duration) -> Result<(String, Summary), Error> {
+        let (mut best, mut tried) = (Err(Error::unavailable("this process is starting")), BTreeSet::new());
+        for address in members {
+            if !tried.insert(address) {
+                continue;
+            }
+            match self.json::<Summary>(address, Summary::PATH, timeout).await {
+                Ok(summary) if summary.is_current => return Ok((address.clone(), summary)),
+                outcome => best = best.or(outcome.map(|summary| (address.clone(), summary))),
+            }
+        }
+        best
+    }
+
+    pub(crate) async fn json<T: DeserializeOwned>(&self, address: &str, path: &str, timeout: Duration) -> Result<T, Error> {
+        parse(&self.get(address, path, timeout).await?)
+    }
+
+    pub(crate) async fn get(&self, address: &str, path: &str, timeout: Duration) -> Result<Bytes, Error> {
+        let reason = match tokio::time::timeout(timeout, self.exchange(address, path)).await {
+            Ok(Ok((StatusCode::OK, body))) => return Ok(body),
+            Ok(Ok((status, body))) if body.is_empty() => return Err(Error::new(status, status)),
+            Ok(Ok((status, body))) => return Err(Error::new(status, String::from_utf8_lossy(&body).trim())),
+            Ok(Err(error)) => root_cause(&*error),
+            Err(_) => format!("timed out after {timeout:?}"),
+        };
+        // The connection may be half-open.
+        self.channels.lock().remove(address);
+        let address = address.to_owned();
+        Err(Error::Unreachable { address, reason })
+    }
+
+    /// Closes the connections to nodes that have left the cluster.
+    pub(crate) fn retain(&self, addresses: &[String]) {
+        self.channels.lock().retain(|address, _| addresses.contains(address));
+    }
+
+    async fn exchange(&self, address: &str, path: &str) -> Result<(StatusCode, Bytes), axum::BoxError> {
+        let endpoint = self.dialer.endpoint(address)?.connect_timeout(TIMEOUT);
+        let connect = || self.dialer.connect_lazy(endpoint);
+        let channel = self.channels.lock().entry(address.to_owned()).or_insert_with(connect).clone();
+        let request = Request::get(path).body(tonic::body::Body::empty())?;
+        let (head, body) = channel.oneshot(request).await?.into_parts();
+        Ok((head.status, to_bytes(Body::new(body), RESPONSE_BYTES_MAX).await?))
+    }
+}
+
+pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
+    serde_json::from_slice(body).map_err(|error| Error::new(StatusCode::BAD_GATEWAY, format!("invalid response: {error}")))
+}
+
+fn root_cause(error: &dyn std::error::Error) -> String {
+    error.source().map_or_else(|| error.to_string(), root_cause)
+}

@@ -1,0 +1,273 @@
+//! The part that runs in every PD member. It polls all agents, and keeps the cluster's state and history.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::WallTime;
+use bytes::Bytes;
+use futures::future::join_all;
+use net::addr::strip_scheme;
+use parking_lot::Mutex;
+use pd::Handle;
+use pd_server::health::LatestSurvey;
+use serde::{Deserialize, Serialize};
+use tls::Dialer;
+
+use crate::agent::{CLOCK_PATH, REPORT_PATH, Report};
+use crate::client::{self, TIMEOUT};
+use crate::heat::Heat;
+use crate::history::{History, Point};
+use crate::topology::{Reader, Store, Topology};
+use crate::{Client, Error, Health, INTERVAL, STARTUP_INTERVAL, blocking, health};
+
+/// Followers forward the paths below `/pd/` to the leader.
+pub const TOPOLOGY_PATH: &str = "/pd/api/dashboard/topology";
+/// One failed poll can be a restart or an election. This many in a row are a fault.
+pub const FAILURES_MAX: u32 = 2;
+
+/// The verdict and the size of the cluster, for gateways and `ferrite ctl status`.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Summary {
+    pub health: Health,
+    /// Addresses of the PD members.
+    pub members: Vec<String>,
+    pub members_up: usize,
+    /// Addresses of the stores.
+    pub stores: Vec<String>,
+    pub stores_up: usize,
+    pub regions: usize,
+    /// False for a member that is cut off from the PD leader. Another one may know more.
+    pub is_current: bool,
+}
+
+impl Summary {
+    /// Where PD members and status ports serve it.
+    pub const PATH: &str = "/dashboard/api/summary";
+}
+
+#[derive(Clone, Serialize)]
+pub struct Member {
+    pub name: String,
+    pub address: String,
+    pub is_leader: bool,
+}
+
+/// What polling has shown about one address.
+#[derive(Clone, Default)]
+pub struct Node {
+    /// Failed polls in a row.
+    pub failures: u32,
+    /// The latest one. Release 0.1.0 responds, but has none.
+    pub report: Option<Report>,
+    /// The node's clock is at least this far ahead of the collector's, or behind if negative.
+    pub clock_offset_ms: i64,
+}
+
+/// The cluster after one round of polling.
+#[derive(Clone, Default)]
+pub struct Cluster {
+    /// Zero before the first round.
+    pub time_ms: u64,
+    /// The last one that a PD leader provided.
+    pub topology: Topology,
+    /// Rounds in a row without a PD leader.
+    pub leader_failures: u32,
+    /// The PD leader runs release 0.1.0, which provides no topology.
+    pub is_leader_outdated: bool,
+    pub members: Vec<Member>,
+    pub nodes: BTreeMap<String, Node>,
+}
+
+impl Cluster {
+    pub fn responds(&self, address: &str) -> bool {
+        self.nodes.get(address).is_none_or(|node| node.failures < FAILURES_MAX)
+    }
+
+    pub fn is_up(&self, store: &Store) -> bool {
+        !store.is_silent && self.responds(&store.address)
+    }
+
+    /// The latest report of a node that responds.
+    pub fn report(&self, address: &str) -> Option<&Report> {
+        self.nodes.get(address)?.report.as_ref().filter(|_| self.responds(address))
+    }
+
+    /// Each process that responded in this round, once, under its store's address if it has one.
+    pub fn processes(&self) -> impl Iterator<Item = (&String, &Node, &Report)> {
+        let mut seen = BTreeSet::new();
+        self.addresses().filter_map(move |address| {
+            let node = self.nodes.get(address).filter(|node| node.failures == 0)?;
+            let report = node.report.as_ref()?;
+            seen.insert(report.process).then_some((address, node, report))
+        })
+    }
+
+    pub fn summary(&self) -> Summary {
+        let stores = &self.topology.stores;
+        Summary {
+            health: health::assess(self),
+            members: self.members.iter().map(|member| member.address.clone()).collect(),
+            members_up: self.members.iter().filter(|member| self.responds(&member.address)).count(),
+            stores: stores.iter().map(|store| store.address.clone()).collect(),
+            stores_up: stores.iter().filter(|store| self.is_up(store)).count(),
+            regions: self.topology.regions,
+            is_current: self.leader_failures == 0,
+        }
+    }
+
+    fn set_topology(&mut self, mut topology: Topology) {
+        // A new PD leader knows a store's disk only after its next heartbeat.
+        for store in topology
+            .stores
+            .iter_mut()
+            .filter(|store| store.disk_used == 0 && store.disk_free == 0)
+        {
+            if let Some(old) = self.topology.stores.iter().find(|old| old.id == store.id) {
+                (store.disk_used, store.disk_free) = (old.disk_used, old.disk_free);
+            }
+        }
+        (self.topology, self.leader_failures) = (topology, 0);
+    }
+
+    fn addresses(&self) -> impl Iterator<Item = &String> {
+        let stores = self.topology.stores.iter().map(|store| &store.address);
+        stores.chain(self.members.iter().map(|member| &member.address))
+    }
+}
+
+/// A node's unparsed report and its clock offset.
+type Poll = Result<(Bytes, i64), Error>;
+
+pub struct Collector {
+    pub(crate) pd: Handle,
+    pub(crate) client: Client,
+    pub(crate) reader: Reader,
+    pub(crate) history: Mutex<History>,
+    pub(crate) heat: Mutex<Heat>,
+    cluster: Mutex<Arc<Cluster>>,
+}
+
+impl Collector {
+    pub fn new(pd: Handle, dialer: Dialer, survey: LatestSurvey, gc_life_time: Duration) -> Arc<Collector> {
+        Arc::new(Collector {
+            pd,
+            client: Client::new(dialer),
+            reader: Reader::new(survey, !gc_life_time.is_zero()),
+            history: Mutex::default(),
+            heat: Mutex::default(),
+            cluster: Mutex::default(),
+        })
+    }
+
+    /// Polls until aborted, or until this member is removed.
+    pub async fn run(self: Arc<Self>) {
+        let mut pause = STARTUP_INTERVAL;
+        while !self.pd.status().removed {
+            tokio::time::sleep(pause).await;
+            self.round().await;
+            // Rounds start in the middle of the timeline's slots, so that each slot gets one.
+            let interval_ms = INTERVAL.as_millis() as u64;
+            pause = match self.cluster.lock().topology.stores.is_empty() {
+                true => STARTUP_INTERVAL,
+                false => Duration::from_millis(interval_ms - (WallTime::now().0 + interval_ms / 2) % interval_ms),
+            };
+        }
+    }
+
+    pub(crate) fn cluster(&self) -> Result<Arc<Cluster>, Error> {
+        match self.cluster.lock().clone() {
+            _ if self.pd.status().removed => Err(Error::new(axum::http::StatusCode::GONE, "this PD member was removed")),
+            cluster if cluster.time_ms == 0 => Err(Error::unavailable("this PD member is starting")),
+            cluster => Ok(cluster),
+        }
+    }
+
+    /// Sends a request to the PD leader, which may be this member.
+    pub(crate) async fn ask_leader(&self, path: &str) -> Result<Bytes, Error> {
+        let leader = self.members().into_iter().find(|member| member.is_leader);
+        let leader = leader.ok_or_else(|| Error::unavailable("PD has no leader"))?;
+        match self.client.get(&leader.address, path, TIMEOUT).await {
+            Err(error) if error.status() == 404 => Err(Error::new(
+                error.status(),
+                "the PD leader runs a release without the dashboard",
+            )),
+            outcome => outcome,
+        }
+    }
+
+    fn members(&self) -> Vec<Member> {
+        let status = self.pd.status();
+        let members = status.members.iter().filter_map(|member| {
+            Some(Member {
+                name: member.name.clone(),
+                address: strip_scheme(member.client_urls.first()?).to_owned(),
+                is_leader: status.leader == Some(pd::MemberId(member.id)),
+            })
+        });
+        members.collect()
+    }
+
+    async fn round(self: &Arc<Self>) {
+        let mut cluster = Cluster::clone(&self.cluster.lock());
+        (cluster.time_ms, cluster.members) = (WallTime::now().0, self.members());
+        let topology = self.ask_leader(TOPOLOGY_PATH).await.and_then(|body| client::parse(&body));
+        cluster.is_leader_outdated = topology.as_ref().is_err_and(|error| error.status() == 404);
+        match topology {
+            Ok(topology) => cluster.set_topology(topology),
+            Err(_) => cluster.leader_failures += 1,
+        }
+        let addresses: Vec<String> = cluster.addresses().cloned().collect();
+        self.client.retain(&addresses);
+        let polls = join_all(addresses.iter().map(|address| self.poll(address))).await;
+        let collector = self.clone();
+        blocking(move || collector.record(cluster, addresses.into_iter().zip(polls))).await;
+    }
+
+    async fn poll(&self, address: &str) -> Poll {
+        let report = self.client.get(address, REPORT_PATH, TIMEOUT).await?;
+        let sent = WallTime::now().0 as i64;
+        let clock: i64 = self.client.json(address, CLOCK_PATH, TIMEOUT).await?;
+        // The node read its clock during the round trip, so a slow response is never mistaken for skew.
+        let nearest = clock.max(sent).min(WallTime::now().0 as i64);
+        Ok((report, clock.saturating_sub(nearest)))
+    }
+
+    fn record(&self, mut cluster: Cluster, polls: impl Iterator<Item = (String, Poll)>) {
+        let mut previous = std::mem::take(&mut cluster.nodes);
+        let mut keys = BTreeMap::new();
+        for (address, poll) in polls {
+            let old = previous.remove(&address).unwrap_or_default();
+            let mut node = match poll {
+                Ok((body, clock_offset_ms)) => Node {
+                    failures: 0,
+                    report: client::parse(&body).ok(),
+                    clock_offset_ms,
+                },
+                Err(Error::Rejected { .. }) => Node::default(),
+                Err(Error::Unreachable { .. }) => Node {
+                    failures: old.failures + 1,
+                    ..old
+                },
+            };
+            if let Some(report) = node.report.as_mut().filter(|report| !report.keys.is_empty()) {
+                keys.insert(report.process, std::mem::take(&mut report.keys));
+            }
+            cluster.nodes.insert(address, node);
+        }
+        let disk_used = cluster.topology.stores.iter().map(|store| store.disk_used).sum();
+        let mut point = Point {
+            time_ms: cluster.time_ms,
+            disk_used,
+            ..Point::default()
+        };
+        cluster
+            .processes()
+            .for_each(|(_, _, report)| point.rates.add(&report.rates, 1.0));
+        self.history.lock().push(point);
+        self.heat
+            .lock()
+            .push(cluster.time_ms, &keys.into_values().flatten().collect::<Vec<_>>());
+        *self.cluster.lock() = Arc::new(cluster);
+    }
+}

@@ -1,0 +1,149 @@
+//! Reads the Prometheus metrics of this process, and turns its counters into rates.
+
+use std::time::Duration;
+
+use prometheus::proto::{Metric, MetricFamily};
+use serde::{Deserialize, Serialize};
+
+/// RPCs whose name contains one of these count as reads.
+const READ_WORDS: [&str; 5] = ["get", "scan", "checksum", "coprocessor", "read_index"];
+/// RPCs that access no data.
+const CONTROL_WORDS: [&str; 4] = ["safe_ts", "health", "lock_wait_info", "broadcast"];
+
+/// Events per bucket of [`base::metrics::latency_buckets`], followed by the slower ones.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Histogram(pub Vec<f64>);
+
+impl Histogram {
+    pub fn count(&self) -> f64 {
+        self.0.iter().fold(0.0, |sum, count| sum + count)
+    }
+
+    /// Interpolates within a bucket, as Prometheus does. Returns seconds, or `None` without events.
+    pub fn quantile(&self, quantile: f64) -> Option<f64> {
+        let (mut rank, mut lower) = (self.count() * quantile, 0.0);
+        if rank <= 0.0 {
+            return None;
+        }
+        for (count, upper) in self.0.iter().zip(base::metrics::latency_buckets()) {
+            if *count >= rank {
+                return Some(lower + (upper - lower) * rank / count);
+            }
+            (rank, lower) = (rank - count, upper);
+        }
+        Some(lower)
+    }
+
+    fn add(&mut self, other: &Histogram, factor: f64) {
+        self.0.resize(self.0.len().max(other.0.len()), 0.0);
+        self.0
+            .iter_mut()
+            .zip(&other.0)
+            .for_each(|(sum, count)| *sum += count * factor);
+    }
+
+    fn add_metric(&mut self, metric: &Metric) {
+        let histogram = metric.get_histogram();
+        let cumulative = histogram.get_bucket().iter().map(|bucket| bucket.get_cumulative_count());
+        let cumulative: Vec<u64> = [0]
+            .into_iter()
+            .chain(cumulative)
+            .chain([histogram.get_sample_count()])
+            .collect();
+        let counts = cumulative.windows(2).map(|pair| pair[1].saturating_sub(pair[0]) as f64);
+        self.add(&Histogram(counts.collect()), 1.0);
+    }
+}
+
+/// Counters, either as totals or per second.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Counters {
+    pub reads: Histogram,
+    pub writes: Histogram,
+    pub log_writes: Histogram,
+    pub region_errors: f64,
+    pub key_errors: f64,
+    pub other_errors: f64,
+    pub stall_seconds: f64,
+}
+
+impl Counters {
+    pub fn add(&mut self, other: &Counters, factor: f64) {
+        self.reads.add(&other.reads, factor);
+        self.writes.add(&other.writes, factor);
+        self.log_writes.add(&other.log_writes, factor);
+        self.region_errors += other.region_errors * factor;
+        self.key_errors += other.key_errors * factor;
+        self.other_errors += other.other_errors * factor;
+        self.stall_seconds += other.stall_seconds * factor;
+    }
+
+    pub fn rates_since(&self, earlier: &Counters, elapsed: Duration) -> Counters {
+        let (mut increase, mut rates) = (self.clone(), Counters::default());
+        increase.add(earlier, -1.0);
+        rates.add(&increase, 1.0 / elapsed.as_secs_f64());
+        rates
+    }
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Gauges {
+    pub is_disk_full: bool,
+    /// Seconds since the Unix epoch. `None` without TLS.
+    pub certificate_expiry: Option<u64>,
+    pub tso_ahead_seconds: u64,
+}
+
+/// Returns the totals since the process started, and the current gauges.
+pub fn read(families: &[MetricFamily]) -> (Counters, Gauges) {
+    let (mut counters, mut gauges) = (Counters::default(), Gauges::default());
+    for family in families {
+        for metric in family.get_metric() {
+            let label = metric.get_label().first().map_or("", |label| label.get_value());
+            let has_word = |words: &[&str]| words.iter().any(|word| label.contains(word));
+            let (count, level) = (metric.get_counter().get_value(), metric.get_gauge().get_value());
+            match family.get_name() {
+                "ferrite_server_request_seconds" if has_word(&CONTROL_WORDS) => {}
+                "ferrite_server_request_seconds" if has_word(&READ_WORDS) => counters.reads.add_metric(metric),
+                "ferrite_server_request_seconds" => counters.writes.add_metric(metric),
+                "ferrite_raftstore_log_write_seconds" => counters.log_writes.add_metric(metric),
+                "ferrite_server_request_errors_total" if label == "region" => counters.region_errors += count,
+                "ferrite_server_request_errors_total" if label == "key" => counters.key_errors += count,
+                "ferrite_server_request_errors_total" => counters.other_errors += count,
+                "ferrite_engine_stall_seconds" => counters.stall_seconds += metric.get_histogram().get_sample_sum(),
+                "ferrite_server_disk_full" => gauges.is_disk_full = level > 0.0,
+                "ferrite_server_certificate_end_timestamp_seconds" if level > 0.0 => {
+                    gauges.certificate_expiry = Some(level as u64)
+                }
+                "ferrite_pd_tso_ahead_seconds" => gauges.tso_ahead_seconds = level as u64,
+                _ => {}
+            }
+        }
+    }
+    (counters, gauges)
+}
+
+#[cfg(test)]
+mod tests {
+    use prometheus::core::Collector;
+
+    use super::*;
+
+    #[test]
+    fn rates_and_quantiles_cover_only_the_interval() {
+        let requests = base::metrics::latencies("ferrite_server_request_seconds", "test", &["rpc"]);
+        let observe = |rpc, seconds| (0..10).for_each(|_| requests.with_label_values(&[rpc]).observe(seconds));
+        observe("raw_get", 3.0);
+        observe("raw_put", 3.0);
+        let (before, _) = read(&requests.collect());
+        observe("raw_get", 0.001);
+        observe("kv_scan", 100.0);
+        observe("get_store_safe_ts", 0.001);
+        let rates = read(&requests.collect()).0.rates_since(&before, Duration::from_secs(2));
+        assert_eq!((rates.reads.count(), rates.writes.quantile(0.5)), (10.0, None));
+        assert!((0.0008..0.0016).contains(&rates.reads.quantile(0.25).unwrap()));
+        assert_eq!(rates.reads.quantile(0.99), base::metrics::latency_buckets().pop());
+    }
+}

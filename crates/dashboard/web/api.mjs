@@ -1,0 +1,56 @@
+// The types of the JSON API (see src/api.rs), and the functions that call it.
+
+/**
+ * @typedef {{severity: 'critical' | 'warning' | 'notice', code: string, message: string, action: string}} Reason
+ * @typedef {{verdict: 'healthy' | 'degraded' | 'critical', reasons: Reason[]}} Health
+ * @typedef {{version: string, uptime_seconds: number, requests: number, log_p99: number | null, is_disk_full: boolean}} Process
+ * @typedef {{address: string, is_up: boolean, process?: Process}} ClusterNode
+ * @typedef {ClusterNode & {name: string, is_leader: boolean}} Member
+ * @typedef {ClusterNode & {id: number, labels: Record<string, string>, is_being_removed: boolean, regions: number,
+ *   leaders: number, disk_used: number, disk_free: number}} Store
+ * @typedef {{region: number, step: string, store: number | null, reason: string, age_seconds: number}} Operator
+ * @typedef {{region: number, message: string, start_key: string | null}} Fault
+ * @typedef {{cluster_id: string, time_ms: number, health: Health, stores: Store[], members: Member[], regions: number,
+ *   regions_down: number, regions_lacking: number, faults: Fault[], operator_count: number, operators: Operator[]}} Overview
+ *
+ * @typedef {{start_ms: number, step_ms: number, slots: number}} Timeline
+ * @typedef {{timeline: Timeline, points: (Record<string, number | null> | null)[]}} History
+ * @typedef {{region: number, key: string | null, load: {reads: number, writes: number, bytes: number}, share: number}} HotSpot
+ * @typedef {[reads: number, writes: number, bytes: number]} Cell
+ * @typedef {{timeline: Timeline, rows: {start_key: string, start_hex: string}[], columns: Cell[][], hot_regions: HotSpot[],
+ *   hot_keys: HotSpot[]}} HeatMap
+ *
+ * @typedef {{is_leader: boolean, term: number, first_index: number, last_index: number, committed: number, applied: number}} Raft
+ * @typedef {{id: number, store: number, role: string, state: 'up' | 'lagging' | 'down', raft: Raft | null, error: string | null}} Replica
+ * @typedef {{id: number, start_key: string, end_key: string, version: number, conf_version: number, bytes: number,
+ *   key_count: number, replicas: Replica[]}} Region
+ * @typedef {{regions: Region[], next: number | null}} RegionPage
+ *
+ * @typedef {{time_ms: number, rpc: string, region: number, seconds: number, stages: [string, number][], key: string | null}} SlowRequest
+ * @typedef {{waiter: string, holder: string, key: string}} LockWait
+ * @typedef {{slow_requests: [node: string, SlowRequest][], lock_waits: [node: string, LockWait][],
+ *   deadlocks: {time_ms: number, cycle: LockWait[]}[], errors: string[]}} Activity
+ *
+ * @typedef {{overview: Overview, history: History, heat: HeatMap, regions: RegionPage, activity: Activity}} Endpoints
+ */
+
+const TIMEOUT_MS = 30_000;
+
+/**
+ * @template {keyof Endpoints} Name
+ * @param {Name} name
+ * @param {Record<string, string>} query
+ * @returns {Promise<Endpoints[Name]>}
+ */
+export async function get(name, query = {}) {
+  return (await request(`api/${name}`, query, AbortSignal.timeout(TIMEOUT_MS))).json();
+}
+
+/** @type {(path: string, query: Record<string, string>, signal: AbortSignal) => Promise<Response>} */
+export const request = async (path, query, signal) => {
+  const response = await fetch(`dashboard/${path}?${new URLSearchParams(query)}`, { signal }).catch(() => {
+    throw new Error('This node does not respond. Every other node serves the same dashboard.');
+  });
+  if (!response.ok) throw new Error((await response.text()) || `HTTP status ${response.status}`);
+  return response;
+};

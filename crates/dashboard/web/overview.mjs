@@ -1,0 +1,106 @@
+// The first page: the health verdict, totals and charts.
+
+/** @import { Health, History, Overview } from './api.mjs' */
+import { get } from './api.mjs';
+import { PERIODS, chart } from './chart.mjs';
+import { badge, el, icon, muted, stats, tabs } from './dom.mjs';
+import * as format from './format.mjs';
+import { heatMap } from './heat.mjs';
+
+export const TONES = /** @type {const} */ ({
+  healthy: 'good',
+  degraded: 'warn',
+  warning: 'warn',
+  critical: 'bad',
+  notice: 'info',
+});
+const HEADLINES = {
+  healthy: 'The cluster is healthy',
+  degraded: 'The cluster is degraded',
+  critical: 'The cluster needs attention now',
+};
+
+/** @type {(health: Health) => HTMLElement} */
+const banner = ({ verdict, reasons }) => {
+  const lines = reasons.map(({ severity, message, action }) => {
+    const advice = action.split('`').map((part, index) => (index % 2 ? el('code', '', part) : part));
+    return el('p', '', badge(TONES[severity], severity), ` ${message}. `, muted(...advice));
+  });
+  if (lines.length === 0) lines.push(el('p', 'muted', 'No problems with nodes, replicas, disks, clocks, GC or certificates.'));
+  const symbol = icon(verdict === 'healthy' ? 'M5 13l5 5 9-11' : 'M12 5v9M12 19v.1');
+  const section = el(
+    'section',
+    `card health ${TONES[verdict]}`,
+    symbol,
+    el('div', '', el('h2', '', HEADLINES[verdict]), ...lines),
+  );
+  return Object.assign(section, { ariaLabel: 'Health' });
+};
+
+/** @type {(overview: Overview) => [note: string, tone?: 'bad' | 'warn']} */
+const replication = ({ regions_down, regions_lacking, stores }) => {
+  if (regions_down > 0) return [`${format.integer(regions_down)} unavailable`, 'bad'];
+  if (regions_lacking > 0 && stores.length > 1) return [`${format.integer(regions_lacking)} under-replicated`, 'warn'];
+  return [`${format.integer(stores.reduce((sum, store) => sum + store.regions, 0))} replicas`];
+};
+
+/** @type {(overview: Overview, history: History) => HTMLElement} */
+const totals = (overview, history) => {
+  const { stores, members } = overview;
+  const now = history.points.at(-1) ?? {};
+  const [storesUp, membersUp] = [stores, members].map(nodes => nodes.filter(node => node.is_up).length);
+  const leader = members.find(member => member.is_leader);
+  const free = stores.reduce((sum, store) => sum + store.disk_free, 0);
+  return stats(
+    [
+      'Stores up',
+      `${storesUp} / ${stores.length}`,
+      `${stores.length - storesUp || 'none'} down`,
+      storesUp < stores.length ? 'bad' : undefined,
+    ],
+    [
+      'PD members up',
+      `${membersUp} / ${members.length}`,
+      leader ? `${leader.name} leads` : 'no leader',
+      membersUp < members.length ? 'bad' : undefined,
+    ],
+    ['Regions', format.integer(overview.regions), ...replication(overview)],
+    ['Reads per second', format.count(now.reads), `p99 ${format.latency(now.read_p99)}`],
+    ['Writes per second', format.count(now.writes), `p99 ${format.latency(now.write_p99)}`],
+    ['Disk used', format.bytes(now.disk_used), `${format.bytes(free)} free`],
+  );
+};
+
+/** @type {(history: History) => HTMLElement[]} */
+const charts = history => [
+  chart(history, 'Requests per second', format.count, ['reads', 'reads', 'blue'], ['writes', 'writes', 'orange']),
+  chart(history, 'Read latency', format.latency, ['read_p50', 'p50', 'teal'], ['read_p99', 'p99', 'purple']),
+  chart(history, 'Write latency', format.latency, ['write_p50', 'p50', 'teal'], ['write_p99', 'p99', 'purple']),
+  chart(
+    history,
+    'Errors per second',
+    format.count,
+    ['region_errors', 'region', 'blue'],
+    ['key_errors', 'key', 'orange'],
+    ['other_errors', 'other', 'bad'],
+  ),
+  chart(history, 'Disk used', format.bytes, ['disk_used', 'all stores', 'blue']),
+  chart(history, 'Raft log write and sync', format.latency, ['log_p50', 'p50', 'teal'], ['log_p99', 'p99', 'purple']),
+];
+
+/** @type {import('./dom.mjs').Page} */
+export const overviewPage = params => {
+  const [seconds, periods] = tabs('overview', params, 'seconds', PERIODS);
+  return {
+    controls: [periods],
+    async render(overview) {
+      const [history, heat] = await Promise.all([get('history', { seconds }), get('heat', { seconds })]);
+      return [
+        banner(overview.health),
+        totals(overview, history),
+        el('div', 'grid three', ...charts(history)),
+        heatMap(heat, 'all', 192),
+      ];
+    },
+  };
+};
