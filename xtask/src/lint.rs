@@ -11,7 +11,7 @@ use crate::stage::{self, Outcome, Report};
 use crate::tidy::{self, File};
 use crate::{system, tools, workspace};
 
-/// Lint Python, TypeScript, Go and shell files.
+/// Lint Python, TypeScript, Go and shell files, and ES modules with JSDoc types.
 ///
 /// Runs ruff, mypy, eslint, tsc, gofmt, go vet and shellcheck, and installs them on
 /// first use. Tests are linted but not type-checked. xtask/lint/exempt.txt lists the files that
@@ -76,7 +76,7 @@ fn language_of(file: &File) -> Option<Language> {
         .or_else(interpreter)?
     {
         "py" | "pyi" | "python3" => Some(Language::Python),
-        "ts" | "mts" | "cts" | "tsx" => Some(Language::TypeScript),
+        "ts" | "mts" | "cts" | "tsx" | "mjs" => Some(Language::TypeScript),
         "go" => Some(Language::Go),
         "sh" | "bash" => Some(Language::Shell),
         _ => None,
@@ -124,6 +124,7 @@ fn tsc(paths: &[&str]) -> Result<Outcome> {
     let modules = tools::npm("typescript", &TYPESCRIPT_TOOLS)?.join("node_modules");
     let mut tsc = in_root(modules.join(".bin/tsc"));
     tsc.args(["--noEmit", "--strict", "--target", "es2022", "--module", "nodenext"]);
+    tsc.args(["--allowJs", "--checkJs"]);
     stage::run(tsc.arg("--typeRoots").arg(modules.join("@types")).args(paths))
 }
 

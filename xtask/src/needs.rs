@@ -12,6 +12,7 @@ pub const HEIF_PLUGINS: &str = "?name(^libheif-plugin-libde265$)|?name(^libheif-
 /// Builds the thumbnail service's codecs.
 pub const CODECS: &[Need] = &[("cmake", "cmake"), ("nasm", "nasm"), ("perl", "perl")];
 pub const NETWORK: &[Need] = &[("ip", "iproute2"), ("nft", "nftables"), ("unshare", "util-linux")];
+pub const BROWSER: &[Need] = &[("chromium", "chromium")];
 pub const DISKS: &[Need] = &[("mkfs.ext4", "e2fsprogs"), ("mount", "mount")];
 
 const CURL: Need = ("curl", "curl");

@@ -31,12 +31,12 @@ fn registered(source: &str) -> Result<BTreeMap<String, String>> {
         let Some(call) = source[..at].trim_end().strip_suffix('(') else {
             continue;
         };
-        let ["", name, comma, help, rest] = source[at..].splitn(5, '"').collect::<Vec<_>>()[..] else {
+        let Some((name, rest)) = source[at + 1..].split_once('"') else {
             continue;
         };
-        if comma.trim() != "," {
+        let Some((help, rest)) = help_argument(&source[..at], rest) else {
             continue;
-        }
+        };
         let call = call.strip_suffix("::new").unwrap_or(call);
         let kind = match call.rsplit(|c: char| !c.is_alphanumeric()).next().unwrap_or_default() {
             "counter" | "counters" => "counter",
@@ -50,6 +50,15 @@ fn registered(source: &str) -> Result<BTreeMap<String, String>> {
         rows.insert(name.to_owned(), format!("| `{name}` | {kind} | {labels} | {help} |\n"));
     }
     Ok(rows)
+}
+
+/// Splits the text after a metric's name into its help and the rest. The help is a literal, or a variable `help` defined `before`.
+fn help_argument<'a>(before: &'a str, after: &'a str) -> Option<(&'a str, &'a str)> {
+    let argument = after.strip_prefix(',')?.trim_start();
+    match argument.strip_prefix("help") {
+        Some(rest) => Some((before.rsplit_once("let help =")?.1.split('"').nth(1)?, rest)),
+        None => argument.strip_prefix('"')?.split_once('"'),
+    }
 }
 
 #[cfg(test)]
@@ -67,6 +76,8 @@ mod tests {
                 "| `ferrite_b` | gauge |  | Bs. |\n"
             ]
         );
+        let indirect = registered("let help = \"Bs.\"; gauge(\"ferrite_b\", help)").unwrap();
+        assert_eq!(indirect["ferrite_b"], rows[1]);
         assert!(registered("summary(\"ferrite_c\", \"Cs.\")").is_err());
     }
 }

@@ -2,6 +2,7 @@
 
 mod cli;
 mod features;
+mod grafana;
 mod metrics;
 mod rpcs;
 
@@ -30,6 +31,8 @@ enum Generator {
     Rpcs,
     /// docs/reference/metrics.md, from the calls that register metrics.
     Metrics,
+    /// docs/grafana.json, from a list of panels.
+    Grafana,
     /// docs/reference/cli.md, from --help.
     Cli,
     /// The configuration references, the C header, and other files that tests write under BLESS=1.
@@ -47,6 +50,9 @@ pub fn run(args: &Args) -> Result<bool> {
     }
     if is_selected(Generator::Metrics) {
         report.stage("metrics reference", || write(metrics::PATH, &metrics::page()?));
+    }
+    if is_selected(Generator::Grafana) {
+        report.stage("Grafana dashboard", || write(grafana::PATH, &grafana::dashboard()));
     }
     if is_selected(Generator::Cli) || is_selected(Generator::Tests) {
         system::ensure_with(needs::CODECS)?;
@@ -67,6 +73,7 @@ pub fn check(report: &mut Report) {
     report.stage("dependency features", features::check);
     report.stage("RPC reference", || compare(rpcs::PATH, &rpcs::page()?));
     report.stage("metrics reference", || compare(metrics::PATH, &metrics::page()?));
+    report.stage("Grafana dashboard", || compare(grafana::PATH, &grafana::dashboard()));
 }
 
 /// Checks the command-line reference against the binaries that were built last.

@@ -1,6 +1,7 @@
 //! `test`: the whole test suite, or a part of it.
 
 mod clients;
+mod dashboard;
 mod docs;
 pub mod output;
 
@@ -26,7 +27,7 @@ const NEXTEST: &str = "cargo-nextest=0.9.132";
 /// Run the tests.
 ///
 /// Without arguments, runs what CI runs: all Rust tests, the simulator, the client bindings,
-/// TiKV's Go client, and the commands in the README and the tutorials.
+/// TiKV's Go client, the dashboard, and the commands in the README and the tutorials.
 ///
 ///   cargo xtask test --quick                  changed crates and a few simulator seeds
 ///   cargo xtask test -p ferrite-engine crash  passes the arguments to `cargo test`
@@ -45,6 +46,9 @@ pub struct Args {
     /// Run the commands in these pages [default: the README and the tutorials].
     #[arg(long, group = "suite", num_args = 0.., value_name = "PAGE")]
     docs: Option<Vec<String>>,
+    /// Test the dashboard in headless Chromium.
+    #[arg(long, group = "suite")]
+    dashboard: bool,
     /// Run real build tools against the build cache.
     #[arg(long, group = "suite")]
     clients: bool,
@@ -67,6 +71,7 @@ pub fn run(args: &Args) -> Result<bool> {
     match args {
         Args { quick: true, .. } => quick(&mut report, args.since.as_deref())?,
         Args { docs: Some(pages), .. } => docs::build_and_run(&mut report, pages)?,
+        Args { dashboard: true, .. } => dashboard::build_and_run(&mut report)?,
         Args { clients: true, .. } => clients::build_tools(&mut report)?,
         Args {
             ecosystem: Some(only), ..
@@ -95,6 +100,7 @@ fn everything(report: &mut Report) -> Result<()> {
     }
     bindings::short_test(report);
     clients::go(report);
+    dashboard::run(report);
     report.stage("command-line reference", codegen::check_cli);
     docs::run(report);
     Ok(())
