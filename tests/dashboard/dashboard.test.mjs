@@ -63,8 +63,7 @@ describe('three nodes', () => {
   });
 
   it('show a hot key, its Raft group and its load', async test => {
-    const load = cluster.repeat(`begin\nput hot${MARKUP} 1\ncommit\nbegin\n${'scan hot hou\n'.repeat(200)}rollback\n`);
-    test.after(() => load.kill());
+    test.after(cluster.repeat(`begin\nput hot${MARKUP} 1\ncommit\nbegin\n${'scan hot hou\n'.repeat(200)}rollback\n`));
     await tab.go('Heat map');
     const hot = await timed(test, 'hot_key', tab.find('Hot keys', `hot${MARKUP}`));
     await tab.page.getByRole('img', { name: 'Heat map' }).waitFor();
@@ -97,8 +96,7 @@ describe('three nodes', () => {
   });
 
   it('draw flame graphs of another node', async test => {
-    const load = cluster.repeat(`begin\nput large ${'x'.repeat(100_000)}\ncommit\n`);
-    test.after(() => load.kill());
+    test.after(cluster.repeat(`begin\nput large ${'x'.repeat(100_000)}\ncommit\n`));
     for (const name of ['CPU', 'Heap']) {
       // Sampling may miss the load.
       await until(`a ${name} profile`, async () => {
@@ -179,7 +177,7 @@ describe('three nodes', () => {
       return code === 1 && JSON.parse(stdout).reasons.some(reason => reason.code === 'store_down');
     });
     for (const message of [
-      'PD has lost its leader',
+      'no PD leader is reachable: requesting pre-votes',
       'started a PD election',
       'became the PD leader',
       'store has stopped sending heartbeats',
@@ -229,7 +227,6 @@ describe('a cluster with TLS', () => {
       admin-allowed-cn = ["admin"]`;
     await cluster.start('strict', { config });
     await cluster.start('open', { role: 'store', config: `${config}\nstatus-client-cert = false` });
-    assert.equal((await cluster.ctl('put', 'secret', '1')).code, 0);
     browser = await launchBrowser();
   });
   after(() => Promise.all([browser?.close(), cluster.stop()]));
@@ -243,12 +240,14 @@ describe('a cluster with TLS', () => {
 
   it('lets other certificates read, but not profile or change anything', async () => {
     const tab = await openAs('viewer', cluster.nodes[0], '#slow');
+    assert.equal((await cluster.ctl('put', 'secret', '1')).code, 0);
     await tab.find('Latest slow requests', 'raw_put', 'secret');
     assert.deepEqual(await adminStatuses(tab), [403, 403]);
   });
 
   it('hides keys from callers without a certificate', async () => {
     const tab = await openAs(null, cluster.nodes[1], '#slow');
+    assert.equal((await cluster.ctl('put', 'secret', '1')).code, 0);
     await tab.find('Latest slow requests', 'raw_put', '(hidden)');
     await tab.go('Regions');
     await tab.find('Regions in key order', '(hidden)');

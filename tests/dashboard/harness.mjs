@@ -7,7 +7,6 @@ import { createRequire } from 'node:module';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { createInterface } from 'node:readline';
-import { Readable } from 'node:stream';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 const { chromium } = createRequire(import.meta.url)('playwright-core');
@@ -109,15 +108,17 @@ export class Cluster {
     return child;
   }
 
-  /** Runs a transaction script repeatedly, until the returned process is killed. */
+  /** Runs a transaction script up to 20 times a second, until the returned function is called. */
   repeat(script) {
-    const child = this.session();
-    new Readable({
-      read() {
-        this.push(script);
-      },
-    }).pipe(child.stdin);
-    return child;
+    let child = this.session();
+    const timer = setInterval(() => {
+      if (child.exitCode !== null) child = this.session();
+      if (!child.stdin.writableNeedDrain) child.stdin.write(script);
+    }, 50);
+    return () => {
+      clearInterval(timer);
+      child.kill();
+    };
   }
 
   async stop() {

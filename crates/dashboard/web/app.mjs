@@ -58,7 +58,9 @@ const follow = async (view, closed) => {
     const isSelecting = getSelection()?.type === 'Range' && content.contains(getSelection()?.anchorNode ?? null);
     if (closed.aborted || overview.time_ms === shownTime || isSelecting) return;
     const nodes = await view.render(overview);
-    if (!closed.aborted) show(nodes);
+    // Replacing a link while it is pressed would swallow the click.
+    if (closed.aborted || content.querySelector('a:active, canvas:active')) return;
+    show(nodes);
     shownTime = overview.time_ms;
   };
   while (!closed.aborted) {

@@ -63,6 +63,7 @@ export const heatMap = (map, measure, height) => {
   const stride = Math.ceil((rows.length * LABEL_HEIGHT) / height);
   const labels = rows.map(({ start_key }, index) => styled(key(start_key), { top: `${(100 * (index + 0.5)) / rows.length}%` }));
   const keyAxis = el('div', 'key-axis', ...labels.filter((_, index) => index % stride === stride >> 1));
+  keyAxis.style.width = `${Math.max(...rows.map(({ start_key }) => start_key.length)) + 1}ch`;
   const scale = styled(el('i', 'scale'), { background: `linear-gradient(90deg, ${PALETTE.map(rgb => `rgb(${rgb})`)})` });
   const legend = row('0', scale, measure === 'bytes' ? `${format.bytes(peak)}/s` : `${format.count(peak)} keys/s`);
   return card(title, legend, el('div', 'plot', keyAxis, canvas, timeAxis(timeline)));

@@ -57,6 +57,7 @@ export const nodesPage = params => {
         ['Sync p99', store => format.latency(store.process?.log_p99), 'number'],
         ...PROCESS_COLUMNS,
       ]);
+      members.sort((a, b) => a.name.localeCompare(b.name));
       const memberTable = table(members, 'PD is starting.', [
         ['Name', member => el('b', '', member.name)],
         ['Address', member => member.address],

@@ -10,7 +10,7 @@ const KINDS = { cpu: 'CPU', heap: 'Heap' };
 /** Narrower frames appear only after zooming in. */
 const SHARE_MIN = 0.002;
 /** Frames of the standard library and the async runtime, which would bury Ferrite's own. */
-const PLUMBING = /^<*(std|core|alloc|tokio|futures_util)::|^<[A-Z]\w? as |^__rust/;
+const PLUMBING = /^<*(std|core|alloc|tokio|futures_util)::|^<[A-Z]\w? as |^__rust|^(clone3?|start_thread)$/;
 
 /** Only a click within the dashboard starts a profile. A link from another site just fills in the form. */
 let isRequested = false;
