@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ByteSize(pub u64);
 
-/// A span of time, written with its unit: `"100ms"`, `"1.5s"`, `"2m"`, `"1h"`.
+/// A span of time, written with its unit: `"100ms"`, `"1.5s"`, `"1h30m"`, `"7d"`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Span(pub Duration);
 
@@ -53,6 +53,8 @@ const SPAN_UNITS: [(&str, u64); 6] = [
     ("us", 1_000),
     ("ns", 1),
 ];
+/// Accepted but never printed, because Go and release 0.1.0 cannot parse days.
+const SPAN_INPUT_UNITS: [(&str, u64); 2] = [("d", 86_400_000_000_000), ("µs", 1_000)];
 
 /// Splits `"1.5GiB"` into its number and unit.
 fn split_unit(text: &str) -> (&str, &str) {
@@ -90,10 +92,26 @@ impl FromStr for ByteSize {
 impl FromStr for Span {
     type Err = String;
     fn from_str(text: &str) -> Result<Span, String> {
-        let (number, unit) = split_unit(text);
-        let factor = SPAN_UNITS.iter().find(|(name, _)| *name == unit);
-        let (_, factor) = factor.ok_or_else(|| format!("`{text}`: expected a duration such as 100ms, 1.5s, 2m or 1h"))?;
-        scale(text, number, *factor).map(|nanos| Span(Duration::from_nanos(nanos)))
+        let nanos = parse_nanos(text).ok_or_else(|| format!("`{text}`: expected a duration such as 100ms, 1.5s, 1h30m or 7d"))?;
+        Ok(Span(Duration::from_nanos(nanos)))
+    }
+}
+
+/// Sums one or more terms, such as those of `1h30m`. Only zero needs no unit.
+fn parse_nanos(text: &str) -> Option<u64> {
+    let (mut rest, mut total) = (text.trim(), 0);
+    if rest == "0" {
+        return Some(0);
+    }
+    loop {
+        let (number, tail) = split_unit(rest);
+        let (unit, tail) = tail.split_at(tail.find(|c: char| !c.is_alphabetic()).unwrap_or(tail.len()));
+        let (_, factor) = SPAN_UNITS.iter().chain(&SPAN_INPUT_UNITS).find(|(name, _)| *name == unit)?;
+        total = Some(total + scale(text, number, *factor).ok()?).filter(|total| *total < u64::MAX / 2)?;
+        if tail.is_empty() {
+            return Some(total);
+        }
+        rest = tail;
     }
 }
 
@@ -167,7 +185,17 @@ mod tests {
             assert_eq!(text.parse(), Ok(ByteSize(bytes)), "{text}");
         }
         assert_eq!(ByteSize::mib(64).to_string(), "64MiB");
-        for (text, millis) in [("100ms", 100), ("1.5s", 1500), ("2m", 120_000)] {
+        for (text, millis) in [
+            ("100ms", 100),
+            ("1.5s", 1500),
+            ("2m", 120_000),
+            ("10m0s", 600_000),
+            ("1h 30m", 5_400_000),
+            ("7d", 604_800_000),
+            ("2000µs", 2),
+            ("5 s", 5000),
+            ("0", 0),
+        ] {
             assert_eq!(text.parse(), Ok(Span::millis(millis)), "{text}");
         }
         assert_eq!(Span::millis(1500).to_string(), "1500ms");
@@ -176,7 +204,17 @@ mod tests {
 
     #[test]
     fn refuses_what_it_cannot_read() {
-        for text in ["", "x", "1.2.3s", "5 parsecs", "99999999999999999999TiB"] {
+        for text in [
+            "",
+            "x",
+            "1.2.3s",
+            "5 parsecs",
+            "1h30",
+            "-1s",
+            "h1m",
+            "100000d100000d",
+            "99999999999999999999TiB",
+        ] {
             assert!(text.parse::<ByteSize>().is_err(), "size {text}");
             assert!(text.parse::<Span>().is_err(), "span {text}");
         }

@@ -172,7 +172,7 @@ mod tests {
     fn a_value_of_the_wrong_kind_names_its_line() {
         assert_eq!(
             faults("[raft]\ntick = \"5 parsecs\"\n"),
-            "f.toml:2: `5 parsecs`: expected a duration such as 100ms, 1.5s, 2m or 1h"
+            "f.toml:2: `5 parsecs`: expected a duration such as 100ms, 1.5s, 1h30m or 7d"
         );
         assert!(
             faults("[raft]\n\nraft-threads = \"two\"").starts_with("f.toml:3: invalid type"),

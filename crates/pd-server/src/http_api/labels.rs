@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use base::WallTime;
+use base::{Span, WallTime};
 use bytes::Bytes;
 use pd::Handle;
 use pd::labels::LabelRules;
@@ -140,26 +140,13 @@ fn rule(body: RuleBody) -> Result<LabelRule, Response> {
     })
 }
 
-/// Parses a duration in Go's format. The empty text gives zero, which means permanent, so all others are rounded up to at least 1 s.
+/// Parses a duration. The empty text gives zero, which means permanent, so all others are rounded up to at least 1 s.
 fn ttl_seconds(text: &str) -> Option<u64> {
-    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
-    let (mut rest, mut seconds) = (text, 0.0);
-    while !rest.is_empty() {
-        let (number, tail) = rest.split_at(rest.find(|c| !is_numeric(c))?);
-        let (unit, tail) = tail.split_at(tail.find(is_numeric).unwrap_or(tail.len()));
-        let scale = match unit {
-            "h" => 3600.0,
-            "m" => 60.0,
-            "s" => 1.0,
-            "ms" => 1e-3,
-            "us" | "µs" => 1e-6,
-            "ns" => 1e-9,
-            _ => return None,
-        };
-        seconds += number.parse::<f64>().ok()? * scale;
-        rest = tail;
+    if text.is_empty() {
+        return Some(0);
     }
-    Some((seconds.ceil() as u64).max(u64::from(!text.is_empty())))
+    let Span(ttl) = text.parse().ok()?;
+    Some((ttl.as_secs_f64().ceil() as u64).max(1))
 }
 
 fn rule_json(rule: &LabelRule) -> Value {
@@ -186,7 +173,7 @@ mod tests {
         for (text, seconds) in [("", 0), ("0s", 1), ("1h5m0s", 3900), ("1.5s", 2), ("250µs", 1)] {
             assert_eq!(ttl_seconds(text), Some(seconds), "{text}");
         }
-        for text in ["5", "s", "-1s", "1d", "1..2s", "1s "] {
+        for text in ["5", "s", "-1s", "1..2s"] {
             assert_eq!(ttl_seconds(text), None, "{text}");
         }
     }
