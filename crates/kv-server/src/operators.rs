@@ -79,7 +79,10 @@ fn carry_out(running: &Running, splitter: &Splitter, runtime: &Handle, region: R
             let led = running.raft.led(region).filter(|led| led.region_epoch == Some(epoch));
             if let Some(led) = led {
                 let region = (*led).clone();
-                splitter.begin(SplitWanted { region, keys }, "placement driver");
+                match keys.is_empty() {
+                    true => splitter.begin_halving(running.raft.engine().clone(), region),
+                    false => splitter.begin(SplitWanted { region, keys }, "placement driver"),
+                }
             }
         }
         Operator::Merge(target) => {

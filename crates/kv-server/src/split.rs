@@ -13,7 +13,7 @@ use raftstore::peer::SplitWanted;
 use raftstore::split;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 use crate::operators::Started;
 use crate::pd_client::PdLink;
@@ -58,6 +58,17 @@ impl Splitter {
                 Err(error) => debug!(region_id = id, error = %base::log::chain(&error), why, "failed to split region"),
             }
         });
+    }
+
+    /// Finds the middle of a region and splits it there, in the background.
+    pub fn begin_halving(&self, engine: Arc<dyn engine::Engine>, region: Region) {
+        let splitter = self.clone();
+        self.runtime
+            .spawn_blocking(move || match raftstore::size::middle(&*engine, &region) {
+                Ok(Some(key)) => splitter.begin(SplitWanted { region, keys: vec![key] }, "placement driver"),
+                Ok(None) => info!(region_id = region.id, "region has too few keys to be split in half"),
+                Err(error) => warn!(region_id = region.id, %error, "failed to find the middle of a region"),
+            });
     }
 
     /// All parts, ascending. Keys that are borders already are no reason to refuse.

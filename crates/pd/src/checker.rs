@@ -22,6 +22,11 @@ pub enum Verdict {
 
 /// The next step towards what the rules want.
 pub fn check(fit: &Fit<'_>) -> Verdict {
+    check_limited(fit, |_| true)
+}
+
+/// Like [`check`], but postpones a repair or a move for which `admits` returns false.
+pub fn check_limited(fit: &Fit<'_>, admits: impl Fn(Why) -> bool) -> Verdict {
     let is_steady = |peer: &Peer| matches!(peer.role(), PeerRole::Voter | PeerRole::Learner);
     if !fit.peers().iter().all(is_steady) {
         return Verdict::Wait;
@@ -31,18 +36,19 @@ pub fn check(fit: &Fit<'_>) -> Verdict {
     for step in steps {
         match step(fit) {
             Verdict::Fine => {}
-            Verdict::Wait => {
+            Verdict::Do(plan, why) if admits(why) => return Verdict::Do(plan, why),
+            Verdict::Do(..) | Verdict::Wait => {
                 waits = true;
                 break;
             }
-            step => return step,
         }
     }
     // Leaders can be handed over whatever peers are lacking.
     match change_leader(fit) {
         Some((plan, why)) => Verdict::Do(plan, why),
         None if waits => Verdict::Wait,
-        None => spread(fit),
+        None if admits(Why::Spread) => spread(fit),
+        None => Verdict::Fine,
     }
 }
 

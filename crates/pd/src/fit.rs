@@ -13,7 +13,7 @@ use crate::fleet::{Candidate, Fleet, location_unit};
 use crate::operator::MOVE_MAX;
 use crate::regions::RegionInfo;
 use crate::rules::{PEERS_MAX, Rule};
-use crate::stores::{DOWN_AFTER, Liveness};
+use crate::stores::Liveness;
 
 /// A region among the stores, with its peers given to rules.
 pub struct Fit<'a> {
@@ -125,7 +125,7 @@ impl<'a> Fit<'a> {
     fn is_dead(&self, peer: &Peer, store: &Candidate) -> bool {
         match store.liveness {
             Liveness::Up => false,
-            Liveness::Disconnected => self.silence(peer) >= DOWN_AFTER,
+            Liveness::Disconnected => self.silence(peer) >= store.down_after,
             Liveness::Down => true,
         }
     }

@@ -10,8 +10,10 @@ use base::{MonoTime, StoreId};
 use proto::metapb::{Store, StoreLabel, StoreState};
 
 use crate::operator::Operators;
+use crate::pacing::Pacing;
 use crate::regions::Directory;
 use crate::scheduling::Scheduling;
+use crate::settings::Settings;
 use crate::stores::{Beat, Beats, Liveness};
 
 /// Peers on their way to one store at a time, unless people say otherwise: each is a raft snapshot.
@@ -65,6 +67,8 @@ impl Room {
 pub struct Candidate {
     pub store: StoreId,
     pub liveness: Liveness,
+    /// How long a peer there must be unreachable before it is replaced.
+    pub down_after: Duration,
     /// How many regions have a peer there, what these weigh, and how many are led there, with those on their way counted.
     pub regions: u64,
     pub weight: u64,
@@ -150,6 +154,8 @@ pub struct Sources<'a> {
     pub beats: &'a Beats,
     pub regions: &'a Directory,
     pub operators: &'a Operators,
+    pub settings: &'a Settings,
+    pub pacing: &'a Pacing,
 }
 
 /// See the module.
@@ -275,12 +281,16 @@ fn candidate(now: MonoTime, store: &Store, sources: Sources<'_>) -> Candidate {
     let beat = sources.beats.last(id);
     Candidate {
         store: id,
-        liveness: sources.beats.liveness(now, id),
+        liveness: sources.beats.liveness(now, id, sources.settings.down_after()),
+        down_after: sources.settings.down_after(),
         regions: 0,
         weight: 0,
         leaders: 0,
         arriving: 0,
-        arriving_max: sources.scheduling.arriving_max(id),
+        arriving_max: match sources.pacing.is_exhausted(now, id) {
+            true => 0,
+            false => sources.scheduling.arriving_max(id).unwrap_or(sources.settings.arriving_max),
+        },
         room: beat.map(Room::of),
         is_known: beat.is_some_and(Beat::is_known),
         leaves: store.state() == StoreState::Offline,

@@ -8,7 +8,7 @@ use proto::metapb::{Store, StoreLabel};
 use crate::Error;
 
 /// Tells of a store `TAKEN/ALLOWED`, in milliseconds: the lease of its leaders, and the longest that its peers wait out.
-const LABEL: &str = "raft-lease-ms";
+pub(crate) const LABEL: &str = "raft-lease-ms";
 
 /// What a store registers with.
 pub fn lease_label(taken: Duration, allowed: Duration) -> StoreLabel {

@@ -20,10 +20,12 @@ use crate::labels::LabelMap;
 use crate::log::{LogEvent, Proposal, ProposalId};
 use crate::merges::{self, Merges};
 use crate::operator::{Operator, Operators};
+use crate::pacing::Pacing;
 use crate::planted::{self, Bug};
 use crate::regions::{Directory, KeyRange, Lookup, RegionInfo};
 use crate::request::{ClusterRequest, Reply, Request};
 use crate::rules::RuleSet;
+use crate::settings::Settings;
 use crate::splits::Splits;
 use crate::state::{State, is_tombstone};
 use crate::stores::{Beats, Liveness, StoreView};
@@ -141,6 +143,8 @@ pub struct Options {
     pub cluster_id_if_new: u64,
     /// Peers that each region should have; used if no cluster is there yet.
     pub max_peer_count_if_new: u32,
+    /// The initial settings of a new cluster.
+    pub settings_if_new: Option<record::SettingsPatch>,
     /// How long a small region stays as it is before it goes into a neighbour; zero: for ever.
     pub merge_after: Duration,
 }
@@ -169,6 +173,9 @@ pub struct Machine<T> {
     splits: Splits,
     merges: Merges,
     merge_after: Duration,
+    /// The values in effect, as of the latest cluster request.
+    settings: Settings,
+    pacing: Pacing,
     /// Of the state, compiled.
     rules: RuleSet,
     labels: LabelMap,
@@ -221,6 +228,7 @@ impl<T> Machine<T> {
             init: record::Init {
                 cluster_id: options.cluster_id_if_new,
                 max_peer_count: options.max_peer_count_if_new,
+                settings: options.settings_if_new,
                 ..record::Init::default()
             },
             state,
@@ -237,6 +245,8 @@ impl<T> Machine<T> {
             splits: Splits::default(),
             merges: Merges::default(),
             merge_after: options.merge_after,
+            settings: Settings::defaults(options.merge_after),
+            pacing: Pacing::default(),
             rules,
             labels: LabelMap::default(),
             fleet: Fleet::default(),
@@ -599,7 +609,7 @@ impl<T> Machine<T> {
         if !self.state.cluster.is_some() {
             let init = record::Init {
                 created_at_seconds: wall.seconds(),
-                ..self.init
+                ..self.init.clone()
             };
             self.propose(Command::Init(init), None, effects);
         }

@@ -12,6 +12,7 @@ use proto::metapb::{Peer, Region};
 
 use crate::operator::{MOVE_MAX, Operator};
 use crate::regions::{Directory, Lookup, RegionInfo};
+use crate::settings::Settings;
 
 /// A region is small up to so many bytes and keys.
 pub const BYTES_MAX: u64 = 20 << 20;
@@ -22,7 +23,7 @@ pub const WHOLE_KEYS_MAX: u64 = 640_000;
 /// A merge that did not come about by then is thought over.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// Merges at once: each stops the writes of its region for some milliseconds.
-const AT_ONCE: usize = 8;
+pub const AT_ONCE: u64 = 8;
 /// Regions at once that go into a neighbour, or move to where it lies.
 const PAIRS_MAX: usize = 64;
 
@@ -91,8 +92,9 @@ impl Merges {
         info: &RegionInfo,
         regions: &Directory,
         fits: impl Fn(&RegionInfo) -> bool,
-        after: Duration,
+        settings: &Settings,
     ) -> Option<Step> {
+        let after = Duration::from_millis(settings.merge_after_ms);
         self.pairs.retain(|_, pair| pair.until > now);
         let own = self.pairs.get(&info.id()).copied();
         let is_old = |info: &RegionInfo| {
@@ -100,13 +102,13 @@ impl Merges {
                 .get(&info.id())
                 .is_some_and(|(_, since)| now.since(*since) >= after)
         };
-        if after.is_zero() || !is_small(info) || !is_steady(info) || !is_old(info) || !fits(info) {
+        if settings.merge_limit == 0 || !is_small(info, settings) || !is_steady(info) || !is_old(info) || !fits(info) {
             return None;
         }
-        let told = self.pairs.values().filter(|pair| pair.told > now).count();
+        let told = self.pairs.values().filter(|pair| pair.told > now).count() as u64;
         let must_wait = match own {
-            Some(own) => told >= AT_ONCE && own.told <= now,
-            None => told >= AT_ONCE || self.pairs.len() >= PAIRS_MAX,
+            Some(own) => told >= settings.merge_limit && own.told <= now,
+            None => told >= settings.merge_limit || self.pairs.len() >= PAIRS_MAX,
         };
         if must_wait {
             return None;
@@ -160,8 +162,10 @@ impl Merges {
 }
 
 /// Its size is known, and little.
-fn is_small(info: &RegionInfo) -> bool {
-    info.approximate_bytes > 0 && info.approximate_bytes <= BYTES_MAX && info.approximate_keys <= KEYS_MAX
+fn is_small(info: &RegionInfo, settings: &Settings) -> bool {
+    info.approximate_bytes > 0
+        && info.approximate_bytes <= settings.merge_mib_max << 20
+        && info.approximate_keys <= settings.merge_keys_max
 }
 
 fn is_steady(info: &RegionInfo) -> bool {
@@ -224,7 +228,8 @@ mod tests {
         /// Where region `id` is told to go, after so long.
         fn step(&mut self, after: Duration, id: u64) -> Option<Step> {
             let info = self.0.get(&Lookup::Id(RegionId(id))).expect("known").clone();
-            self.1.step(MonoTime(0) + after, &info, &self.0, |_| true, HOUR)
+            self.1
+                .step(MonoTime(0) + after, &info, &self.0, |_| true, &Settings::defaults(HOUR))
         }
 
         fn target(&mut self, after: Duration, id: u64) -> Option<u64> {

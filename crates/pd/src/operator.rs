@@ -14,6 +14,7 @@ use proto::metapb::{Peer, PeerRole};
 
 use crate::fleet::{Candidate, Fleet, REGION_WEIGHT};
 use crate::regions::RegionInfo;
+use crate::settings::Settings;
 
 /// An order that is not carried out for so long is forgotten, and thought over.
 pub const MOVE_MAX: Duration = Duration::from_secs(600);
@@ -31,7 +32,7 @@ pub enum Operator {
         instead_of: Option<Peer>,
     },
     Remove(Peer),
-    /// Divide the region at these region keys, ascending, all inside it.
+    /// Divide the region at these region keys, ascending, all inside it. Without keys, the leader splits it in half.
     Split(Vec<Bytes>),
     /// Become part of this neighbour.
     Merge(proto::metapb::Region),
@@ -56,7 +57,7 @@ pub enum Plan {
 }
 
 /// What made an order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Why {
     Repair,
     Promote,
@@ -132,6 +133,8 @@ pub struct Moving {
 pub struct Operators {
     issued: BTreeMap<RegionId, Issued>,
     moving: BTreeMap<StoreId, Moving>,
+    /// The number of entries in `issued`, by origin.
+    running: BTreeMap<Why, u64>,
     /// Regions of which a peer moves, from where, and what it weighs; until the old peer is gone.
     moves: BTreeMap<RegionId, (StoreId, u64)>,
     /// Stores of new peers that have no data yet: each is a raft snapshot on its way.
@@ -195,6 +198,21 @@ impl Operators {
     /// What is on its way to and from a store.
     pub fn moving(&self, store: StoreId) -> Moving {
         self.moving.get(&store).copied().unwrap_or_default()
+    }
+
+    /// Returns true if `settings` allow another operator of this origin. Manual operators and the later steps of a move have no limit.
+    pub fn admits(&self, why: Why, settings: &Settings) -> bool {
+        let running = |why| self.running.get(&why).copied().unwrap_or(0);
+        match why {
+            Why::Spread if settings.location_replacement == 0 => false,
+            Why::Repair | Why::Spread => {
+                running(Why::Repair) + running(Why::Spread) + (self.catching_up.len() as u64) < settings.replica_limit
+            }
+            Why::BalanceLeader => running(why) < settings.leader_limit,
+            Why::BalanceRegion => (self.moves.len() as u64) < settings.region_limit,
+            Why::HotLeader | Why::HotPeer => running(Why::HotLeader) + running(Why::HotPeer) < settings.hot_limit,
+            _ => true,
+        }
     }
 
     /// The store from which a peer of the region moves.
@@ -378,6 +396,8 @@ impl Operators {
     }
 
     fn count(&mut self, issued: &Issued, by: i64) {
+        let running = self.running.entry(issued.why).or_default();
+        *running = running.saturating_add_signed(by);
         if let Some(store) = issued.arrives_at() {
             let moving = self.moving.entry(store).or_default();
             moving.arriving = moving.arriving.saturating_add_signed(by);

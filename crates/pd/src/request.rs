@@ -1,5 +1,6 @@
 //! The requests that PD serves, and their replies.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -83,7 +84,7 @@ pub enum ClusterRequest {
         regions: Vec<RegionId>,
         group: String,
     },
-    /// Moves a region's leader or one of its peers.
+    /// Starts a manual operator.
     Want(RegionId, Want),
     /// Cancels a region's operator.
     GiveUp(RegionId),
@@ -125,6 +126,14 @@ pub enum Want {
     Leader(StoreId),
     /// The peer of the first store is to go to the second.
     Move(StoreId, StoreId),
+    /// Moves the peer on this store to the best other store.
+    Evict(StoreId),
+    /// Moves the peers to exactly these stores.
+    Stores(BTreeSet<StoreId>),
+    /// Moves the peers to the stores of this adjacent region, and merges into it.
+    Merge(RegionId),
+    /// Splits the region in half.
+    Halve,
 }
 
 /// An order that stands.

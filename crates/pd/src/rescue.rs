@@ -1,4 +1,4 @@
-//! A member that goes on alone, once the disks of most members are lost for good; and one that begins anew, once all are.
+//! Restarts PD from one member: after most members are lost, after all are lost, and after the cluster moved to new addresses.
 
 use base::{ClusterId, Ts, WallTime};
 use proto::ferrite_pd as record;
@@ -32,12 +32,31 @@ pub fn alone(stored: &Stored, now: WallTime) -> Result<Option<Stored>, Error> {
     let gap = skipped_time(state.tso_bound_ms, now);
     state.skip_time(gap);
     state.tso_bound_ms = gap.to_ms;
+    Ok(Some(restart_alone(stored, me, &state)))
+}
+
+/// The log with which `me` continues as the only member after the whole cluster moved to new addresses. `stored` must be the most
+/// recent log of all voters, and none of them may be running, so no committed entry is lost.
+///
+/// The data may be a copy of a running cluster. The result therefore has the new id `group`, names no other member, and withholds
+/// the addresses of all stores.
+pub fn moved(stored: &Stored, me: record::Member, group: u64) -> Result<Stored, Error> {
+    let mut state = state(stored)?;
+    state.members = [(stored.identity.member, me.clone())].into();
+    state.unconfirmed_stores = state.stores.keys().copied().collect();
+    let mut moved = restart_alone(stored, me, &state);
+    moved.identity.group = group;
+    Ok(moved)
+}
+
+fn restart_alone(stored: &Stored, me: record::Member, state: &State) -> Stored {
+    let id = stored.identity.member;
     let position = LogPosition {
         index: last(stored).index,
         // Above every term in which another could have written to this log.
         term: stored.hard_state.term + 1,
     };
-    Ok(Some(Stored::beginning(id, vec![me], vec![id.0], position, state.to_record())))
+    Stored::beginning(id, vec![me], vec![id.0], position, state.to_record())
 }
 
 /// The interval that recovery skips. It is recorded as a gap, so that GC does not count it.

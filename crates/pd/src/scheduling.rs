@@ -9,11 +9,12 @@ use proto::ferrite_pd::schedule::Kind;
 use proto::metapb::Store;
 
 use crate::Error;
-use crate::fleet::{ARRIVING_MAX, location_unit};
+use crate::fleet::location_unit;
 use crate::labels::LabelRules;
 use crate::regions::invalid_reason;
 use crate::request::Reply;
 use crate::rules::{RuleSet, StoredRules};
+use crate::settings::Overrides;
 
 /// All schedulers.
 pub const SCHEDULERS: [Scheduler; 6] = [
@@ -39,10 +40,13 @@ pub struct Scheduling {
     arriving_max: BTreeMap<StoreId, u32>,
     rules: StoredRules,
     label_rules: LabelRules,
+    settings: Overrides,
+    /// Store 0 holds the default rate.
+    stores: BTreeMap<StoreId, record::StoreSettings>,
 }
 
 /// Whether a scheduler runs unless it is switched.
-fn runs_by_default(scheduler: Scheduler) -> bool {
+pub fn runs_by_default(scheduler: Scheduler) -> bool {
     match scheduler {
         Scheduler::BalanceLeader | Scheduler::BalanceRegion | Scheduler::HotRegion | Scheduler::MergeRegion => true,
         Scheduler::ShuffleLeader | Scheduler::ShuffleRegion | Scheduler::NoScheduler => false,
@@ -77,10 +81,46 @@ impl Scheduling {
             .map_or(0, |until| until.saturating_sub(now_seconds))
     }
 
-    /// How many peers may be on their way to a store.
-    pub fn arriving_max(&self, store: StoreId) -> u64 {
+    /// How many peers may be on their way to a store, if it has a store limit.
+    pub fn arriving_max(&self, store: StoreId) -> Option<u64> {
         let own = self.arriving_max.get(&store).or_else(|| self.arriving_max.get(&StoreId(0)));
-        own.map_or(ARRIVING_MAX, |max| u64::from(*max))
+        own.map(|max| u64::from(*max))
+    }
+
+    /// How many peers per minute may be added to a store. Zero is unlimited.
+    pub fn add_peer_rate(&self, store: StoreId) -> u32 {
+        let rate = |store| Some(self.store(store)?.add_peer_rate).filter(|rate| *rate != 0);
+        rate(store).or_else(|| rate(StoreId(0))).unwrap_or(0)
+    }
+
+    pub fn settings(&self) -> &Overrides {
+        &self.settings
+    }
+
+    pub(crate) fn store(&self, store: StoreId) -> Option<&record::StoreSettings> {
+        self.stores.get(&store)
+    }
+
+    pub(crate) fn store_mut(&mut self, store: StoreId) -> &mut record::StoreSettings {
+        let settings = self.stores.entry(store).or_default();
+        settings.store = store.0;
+        settings
+    }
+
+    /// Applies the whole patch or nothing. The caller applies the replica count.
+    pub(crate) fn patch(&mut self, patch: &record::SettingsPatch) -> Result<(), Error> {
+        if let Some(labels) = &patch.location_labels {
+            crate::state::check_location_labels(&labels.keys)?;
+        }
+        self.settings.apply(patch)?;
+        if let Some(labels) = &patch.location_labels {
+            self.location_labels.clone_from(&labels.keys);
+        }
+        if let Some(rate) = patch.add_peer_rate {
+            self.stores.values_mut().for_each(|store| store.add_peer_rate = 0);
+            self.store_mut(StoreId(0)).add_peer_rate = rate;
+        }
+        Ok(())
     }
 
     /// Where a store stands: its values of the location labels, up to the first that it does not have.
@@ -123,7 +163,13 @@ impl Scheduling {
             Kind::DropRule(name) => self.rules.delete(name)?,
             Kind::RuleBatch(batch) => self.rules.apply(batch)?,
             Kind::LabelPatch(patch) => self.label_rules.apply(patch)?,
-            Kind::DrainStore(_) | Kind::KeepStore(_) | Kind::RemoveStore(_) | Kind::LoseStore(_) => {}
+            Kind::DrainStore(_)
+            | Kind::KeepStore(_)
+            | Kind::RemoveStore(_)
+            | Kind::LoseStore(_)
+            | Kind::Settings(_)
+            | Kind::StorePatch(_)
+            | Kind::HideTombstones(_) => {}
         }
         Ok(Reply::Done)
     }
@@ -174,6 +220,8 @@ impl Scheduling {
             rules: self.rules.rules().cloned().collect(),
             rule_groups: self.rules.groups().cloned().collect(),
             label_rules: self.label_rules.live(0).collect(),
+            settings: self.settings.to_record(),
+            store_settings: self.stores.values().cloned().collect(),
         }
     }
 
@@ -195,6 +243,12 @@ impl Scheduling {
                 .collect(),
             rules: StoredRules::new(record.rules, record.rule_groups),
             label_rules: LabelRules::new(record.label_rules),
+            settings: Overrides::new(record.settings),
+            stores: record
+                .store_settings
+                .into_iter()
+                .map(|settings| (StoreId(settings.store), settings))
+                .collect(),
         };
         if record.is_balance_off {
             scheduling
@@ -301,6 +355,9 @@ mod tests {
             let limit = record::StoreLimit { store, arriving_max };
             scheduling.apply(&Kind::StoreLimit(limit)).expect("any limit will do");
         }
-        assert_eq!([3, 4, 5].map(|store| scheduling.arriving_max(StoreId(store))), [9, 1, 9]);
+        assert_eq!(
+            [3, 4, 5].map(|store| scheduling.arriving_max(StoreId(store))),
+            [9, 1, 9].map(Some)
+        );
     }
 }

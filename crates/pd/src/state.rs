@@ -5,8 +5,9 @@
 //! within the bound) is not here.
 
 mod gc;
+mod stores;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base::{ClusterId, StoreId, Ts};
 use proto::ferrite_pd as record;
@@ -16,6 +17,7 @@ use proto::metapb::{NodeState, Region, Store, StoreState};
 
 use proto::ferrite_pd::schedule::Kind as Schedule;
 
+pub use self::stores::check_location_labels;
 use crate::etcd::Etcd;
 use crate::gc::Gc;
 use crate::gc::clock::Gaps;
@@ -26,6 +28,8 @@ use crate::request::Reply;
 use crate::scheduling::Scheduling;
 use crate::{Error, MemberId};
 
+const REPLICAS_MAX: u32 = 7;
+
 /// See the module.
 #[derive(Clone, Debug, PartialEq)]
 pub struct State {
@@ -33,6 +37,9 @@ pub struct State {
     pub created_at_seconds: u64,
     pub members: BTreeMap<MemberId, record::Member>,
     pub stores: BTreeMap<StoreId, Store>,
+    /// Stores that have not contacted PD since [it moved](crate::rescue::moved). PD withholds their addresses, which may belong to
+    /// the cluster that this one was copied from.
+    pub unconfirmed_stores: BTreeSet<StoreId>,
     /// As given at bootstrap: what the directory starts from until heartbeats tell better.
     pub first_regions: Vec<Region>,
     /// First id not yet reserved.
@@ -62,6 +69,7 @@ impl Default for State {
             created_at_seconds: 0,
             members: BTreeMap::new(),
             stores: BTreeMap::new(),
+            unconfirmed_stores: BTreeSet::new(),
             first_regions: Vec::new(),
             id_next: 1,
             tso_bound_ms: 0,
@@ -86,7 +94,7 @@ impl State {
     /// Applies one command of the log; the answer is for whoever proposed it.
     pub fn apply(&mut self, command: &Command) -> Result<Reply, Error> {
         match command {
-            Command::Init(c) => self.init(c),
+            Command::Init(c) => self.init(c)?,
             Command::PutMember(c) => self.put_member(c),
             Command::ChangeMember(c) => self.change_member(c),
             Command::Schedule(c) => return self.schedule(c),
@@ -112,12 +120,26 @@ impl State {
         Ok(Reply::Done)
     }
 
-    fn init(&mut self, init: &record::Init) {
+    fn init(&mut self, init: &record::Init) -> Result<(), Error> {
         if !self.cluster.is_some() {
             self.cluster = ClusterId(init.cluster_id);
             self.created_at_seconds = init.created_at_seconds;
             self.max_peer_count = init.max_peer_count;
+            if let Some(patch) = &init.settings {
+                self.patch_settings(patch)?;
+            }
         }
+        Ok(())
+    }
+
+    fn patch_settings(&mut self, patch: &record::SettingsPatch) -> Result<Reply, Error> {
+        if let Some(count) = patch.max_peer_count.filter(|count| !(1..=REPLICAS_MAX).contains(count)) {
+            let reason = format!("max-replicas = {count}: expected 1 to {REPLICAS_MAX}");
+            return Err(Error::Invalid { reason });
+        }
+        self.scheduling.patch(patch)?;
+        self.max_peer_count = patch.max_peer_count.unwrap_or(self.max_peer_count);
+        Ok(Reply::Done)
     }
 
     fn put_member(&mut self, command: &record::PutMember) {
@@ -155,11 +177,16 @@ impl State {
             Schedule::LoseStore(store) | Schedule::EvictLeaders(store) | Schedule::AdmitLeaders(store) => *store,
             Schedule::GrantLeaders(store) | Schedule::RevokeLeaders(store) => *store,
             Schedule::StoreLimit(limit) if limit.store != 0 => limit.store,
+            Schedule::Settings(patch) => return self.patch_settings(patch),
+            Schedule::StorePatch(patch) => return self.patch_store(patch),
+            Schedule::HideTombstones(_) => return Ok(self.hide_tombstones()),
             _ => return self.scheduling.apply(kind),
         };
         let store = StoreId(store);
         let known = self.stores.get_mut(&store).ok_or(Error::StoreNotFound { store })?;
-        if is_tombstone(known) {
+        // A removed store can be taken off the leader lists. Members of level 0 reject that.
+        let is_cleanup = self.feature_level >= 1 && matches!(kind, Schedule::AdmitLeaders(_) | Schedule::RevokeLeaders(_));
+        if is_tombstone(known) && !is_cleanup {
             return Err(Error::StoreTombstone { store });
         }
         let (state, node_state) = match kind {
@@ -211,7 +238,9 @@ impl State {
             .stores
             .values()
             .filter(|other| other.id != store.id && !is_tombstone(other));
-        if let Some(other) = others.clone().find(|other| other.address == store.address) {
+        let has_address =
+            |other: &&Store| other.address == store.address && !self.unconfirmed_stores.contains(&StoreId(other.id));
+        if let Some(other) = others.clone().find(has_address) {
             return Err(Error::AddressTaken {
                 address: store.address,
                 store: StoreId(other.id),
@@ -220,6 +249,8 @@ impl State {
         others.try_for_each(|other| leases::check(&store, other))?;
         store.state = known.map_or(StoreState::Up as i32, |known| known.state);
         store.node_state = known.map_or(NodeState::Serving as i32, |known| known.node_state);
+        self.restore_labels(&mut store);
+        self.unconfirmed_stores.remove(&id);
         self.stores.insert(id, store);
         Ok(Reply::Done)
     }
@@ -264,6 +295,7 @@ impl State {
             created_at_seconds: self.created_at_seconds,
             members: self.members.values().cloned().collect(),
             stores: self.stores.values().cloned().collect(),
+            unconfirmed_stores: self.unconfirmed_stores.iter().map(|store| store.0).collect(),
             first_regions: self.first_regions.clone(),
             id_next: self.id_next,
             tso_bound_ms: self.tso_bound_ms,
@@ -300,6 +332,7 @@ impl State {
                 .map(|member| (MemberId(member.id), member))
                 .collect(),
             stores: record.stores.into_iter().map(|store| (StoreId(store.id), store)).collect(),
+            unconfirmed_stores: record.unconfirmed_stores.into_iter().map(StoreId).collect(),
             first_regions: record.first_regions,
             id_next: record.id_next,
             tso_bound_ms: record.tso_bound_ms,

@@ -104,15 +104,15 @@ impl Beats {
         self.last.get(&store)
     }
 
-    pub fn liveness(&self, now: MonoTime, store: StoreId) -> Liveness {
+    pub fn liveness(&self, now: MonoTime, store: StoreId, down_after: Duration) -> Liveness {
         match now.since(self.last.get(&store).map_or(self.since.0, |beat| beat.at)) {
-            silence if silence >= DOWN_AFTER => Liveness::Down,
+            silence if silence >= down_after => Liveness::Down,
             silence if silence >= DISCONNECTED_AFTER => Liveness::Disconnected,
             _ => Liveness::Up,
         }
     }
 
-    pub fn view(&self, now: MonoTime, store: &Store, load: StoreLoad) -> StoreView {
+    pub fn view(&self, now: MonoTime, store: &Store, load: StoreLoad, down_after: Duration) -> StoreView {
         let id = StoreId(store.id);
         let beat = self.last.get(&id);
         let mut store = store.clone();
@@ -121,7 +121,7 @@ impl Beats {
         StoreView {
             store,
             stats: beat.map(|beat| beat.stats.clone()),
-            liveness: self.liveness(now, id),
+            liveness: self.liveness(now, id, down_after),
             load,
         }
     }

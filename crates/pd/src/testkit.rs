@@ -81,6 +81,7 @@ fn store(text: &str) -> Candidate {
         .map(label)
         .collect();
     Candidate {
+        down_after: crate::stores::DOWN_AFTER,
         store: StoreId(id.parse().expect("an id")),
         liveness: match flags {
             "d" => Liveness::Down,

@@ -8,7 +8,7 @@
 //! | Level | Adds |
 //! |---|---|
 //! | 0 | Release 0.1.0 |
-//! | 1 | GC per keyspace, expiring GC takeovers, TSO gaps, rule batches and groups, label rules, the external timestamp |
+//! | 1 | GC per keyspace, expiring GC takeovers, TSO gaps, rule batches and groups, label rules, settings, store patches, the external timestamp |
 
 use proto::ferrite_pd::command::Kind as Command;
 use proto::ferrite_pd::schedule::Kind as Schedule;
@@ -24,6 +24,14 @@ pub(crate) fn restrict(mut command: Command, level: u32) -> Option<Command> {
     match &mut command {
         Command::SetExternalTs(_) => return None,
         Command::Schedule(c) if matches!(c.kind, Some(Schedule::RuleBatch(_) | Schedule::LabelPatch(_))) => return None,
+        Command::Schedule(c)
+            if matches!(
+                c.kind,
+                Some(Schedule::Settings(_) | Schedule::StorePatch(_) | Schedule::HideTombstones(_))
+            ) =>
+        {
+            return None;
+        }
         Command::ReserveTso(c) => c.gap = None,
         Command::AdvanceGcSafePoint(c) => c.keyspace = None,
         Command::AdvanceTxnSafePoint(c) => (c.keyspace, c.lease_seconds) = (None, 0),

@@ -93,7 +93,11 @@ pub fn operator_to_wire(info: &RegionInfo, operator: Operator) -> RegionHeartbea
         }
         Operator::Remove(peer) => change(ConfChangeType::RemoveNode, peer),
         Operator::Split(keys) => {
-            let policy = pdpb::CheckPolicy::Usekey as i32;
+            let policy = i32::from(if keys.is_empty() {
+                pdpb::CheckPolicy::Scan
+            } else {
+                pdpb::CheckPolicy::Usekey
+            });
             return RegionHeartbeatResponse {
                 split_region: Some(pdpb::SplitRegion { policy, keys }),
                 ..order
@@ -124,7 +128,7 @@ pub fn operator_to_wire(info: &RegionInfo, operator: Operator) -> RegionHeartbea
 
 /// The operator in an answer to a heartbeat, if there is one that stores of this version carry out.
 pub fn operator_of_wire(response: &RegionHeartbeatResponse) -> Option<Operator> {
-    if let Some(split) = response.split_region.as_ref().filter(|split| !split.keys.is_empty()) {
+    if let Some(split) = &response.split_region {
         return Some(Operator::Split(split.keys.clone()));
     }
     if let Some(target) = response.merge.as_ref().and_then(|merge| merge.target.clone()) {

@@ -3,11 +3,11 @@
 //! A wish stands until the region is there, nothing can come of it, or it took too long; meanwhile nothing else moves the region but what
 //! its rules want. Volatile, as is what was scattered before: who asked can look, and ask again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use base::{MonoTime, RegionId, StoreId};
-use proto::metapb::{Peer, PeerRole};
+use proto::metapb::{Peer, PeerRole, Region};
 
 use crate::Error;
 use crate::fit::{Fit, levels_apart, serves};
@@ -35,6 +35,14 @@ struct Wish {
     moves: Moves,
     leader: Option<StoreId>,
     until: MonoTime,
+    last_step: Option<LastStep>,
+}
+
+/// What follows once the peers are in place.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum LastStep {
+    Halve,
+    MergeInto(RegionId),
 }
 
 /// What was scattered under one name.
@@ -51,6 +59,7 @@ struct Group {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Next {
     Do(Plan, Why),
+    Finish(LastStep),
     /// A store that is to take a peer, or to lead, cannot now.
     Wait,
     /// The wish stands no more.
@@ -112,18 +121,32 @@ impl Wishes {
 
     /// Has a peer go to another store.
     pub fn transfer(&mut self, now: MonoTime, fit: &Fit<'_>, from: StoreId, to: StoreId) -> Result<(), Error> {
-        let holds = |store: StoreId| fit.peers().iter().position(|peer| peer.store_id == store.0);
-        let id = fit.info.id();
-        let at = holds(from).ok_or_else(|| invalid_reason(format!("region {id} has no peer on store {from}")))?;
-        if holds(to).is_some() {
-            return Err(invalid_reason(format!("region {id} already has a peer on store {to}")));
-        }
-        let target = fit.fleet.get(to).ok_or(Error::StoreNotFound { store: to })?;
-        let allows = |rule: &Rule| rule.allows(&target.labels) && serves(target, rule);
-        if !target.is_open() || !fit.rule_at(at).is_some_and(allows) {
-            return Err(invalid_reason(format!("store {to} is not eligible for that peer")));
-        }
+        check_move(fit, from, to)?;
         self.put(now, fit, Why::Wish, vec![(from, to)], None)
+    }
+
+    /// Moves the peer on `from` to the best other store.
+    pub fn evict(&mut self, now: MonoTime, fit: &Fit<'_>, from: StoreId) -> Result<(), Error> {
+        let id = fit.info.id();
+        let found = fit.served().find(|(_, peer, _)| peer.store_id == from.0);
+        let (at, _, rule) = found.ok_or_else(|| invalid_reason(format!("region {id} has no peer on store {from}")))?;
+        let to = fit.best_target(rule, fit.others_of(rule, Some(at)));
+        let to = to.ok_or_else(|| invalid_reason(format!("region {id} needs that peer, and no other store can take it")))?;
+        self.transfer(now, fit, from, to.store)
+    }
+
+    /// Moves the peers to exactly these stores.
+    pub fn place(&mut self, now: MonoTime, fit: &Fit<'_>, stores: &BTreeSet<StoreId>) -> Result<(), Error> {
+        self.put(now, fit, Why::Wish, moves_to(fit, stores)?, None)
+    }
+
+    /// Moves the peers to the stores of `like`, and then takes `step`.
+    pub fn reshape(&mut self, now: MonoTime, fit: &Fit<'_>, like: &Region, step: LastStep) -> Result<(), Error> {
+        self.place(now, fit, &stores_of(like))?;
+        self.wishes
+            .entry(fit.info.id())
+            .and_modify(|wish| wish.last_step = Some(step));
+        Ok(())
     }
 
     /// Has peers and leader go to stores that hold few regions of the same group.
@@ -162,6 +185,7 @@ impl Wishes {
             moves,
             leader,
             until,
+            last_step: None,
         };
         self.wishes.insert(fit.info.id(), wish);
         Ok(())
@@ -171,7 +195,8 @@ impl Wishes {
     pub fn next(&mut self, now: MonoTime, fit: &Fit<'_>) -> Option<Next> {
         let wish = self.wishes.get(&fit.info.id())?;
         let next = wish.next(now, fit);
-        if let Next::End(..) = next {
+        // A merge is repeated until the region is gone. A repeated split would split again.
+        if let Next::End(..) | Next::Finish(LastStep::Halve) = next {
             self.wishes.remove(&fit.info.id());
         }
         Some(next)
@@ -196,7 +221,7 @@ impl Wish {
         }
         // The peers that were to go are gone once the rules have what they want.
         match self.leader.map(|leader| (leader, holds(leader))) {
-            None => Next::End(self.why, Progress::Done),
+            None => self.last_step.map_or(Next::End(self.why, Progress::Done), Next::Finish),
             Some((_, Some(peer))) if fit.is_leader(peer) => Next::End(self.why, Progress::Done),
             Some((leader, Some(peer))) => match fit.fleet.get(leader).is_some_and(Candidate::may_lead) {
                 true if fit.has_caught_up(peer) => Next::Do(Plan::TransferLeader(*peer), self.why),
@@ -285,6 +310,43 @@ impl Group {
         *self.leaders.entry(leader).or_default() += 1;
         self.placed.insert(region, (stores, leader));
     }
+}
+
+fn stores_of(region: &Region) -> BTreeSet<StoreId> {
+    region.peers.iter().map(|peer| StoreId(peer.store_id)).collect()
+}
+
+/// Pairs each store that the region must leave with an eligible one of `stores`.
+fn moves_to(fit: &Fit<'_>, stores: &BTreeSet<StoreId>) -> Result<Moves, Error> {
+    let current = stores_of(&fit.info.region);
+    if current.len() != stores.len() {
+        let (id, peers, count) = (fit.info.id(), current.len(), stores.len());
+        return Err(invalid_reason(format!(
+            "region {id} has {peers} peers, but the target has {count}; placement rules set that number"
+        )));
+    }
+    let mut targets: Vec<StoreId> = stores.difference(&current).copied().collect();
+    let pair = |&from: &StoreId| {
+        let eligible = targets.iter().position(|to| check_move(fit, from, *to).is_ok());
+        let to = targets.remove(eligible.unwrap_or(0));
+        check_move(fit, from, to).map(|()| (from, to))
+    };
+    current.difference(stores).map(pair).collect()
+}
+
+fn check_move(fit: &Fit<'_>, from: StoreId, to: StoreId) -> Result<(), Error> {
+    let holds = |store: StoreId| fit.peers().iter().position(|peer| peer.store_id == store.0);
+    let id = fit.info.id();
+    let at = holds(from).ok_or_else(|| invalid_reason(format!("region {id} has no peer on store {from}")))?;
+    if holds(to).is_some() {
+        return Err(invalid_reason(format!("region {id} already has a peer on store {to}")));
+    }
+    let target = fit.fleet.get(to).ok_or(Error::StoreNotFound { store: to })?;
+    let allows = |rule: &Rule| rule.allows(&target.labels) && serves(target, rule);
+    if !target.is_open() || !fit.rule_at(at).is_some_and(allows) {
+        return Err(invalid_reason(format!("store {to} is not eligible for that peer")));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

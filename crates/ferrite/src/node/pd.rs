@@ -83,6 +83,7 @@ impl PdNode {
             peer_urls: me.peer_urls.clone(),
             cluster_id_if_new: random_id(),
             max_peer_count_if_new: config.pd.replicas as u32,
+            settings_if_new: None,
             merge_after: config.pd.merge_after.0,
         };
         let links = Links::new(group, dialer.url(&address), dialer.clone());

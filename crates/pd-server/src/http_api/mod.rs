@@ -1,10 +1,9 @@
-//! PD's HTTP API, in the format of TiKV's PD. It can read everything, and can change keyspaces, placement rules and label rules.
+//! PD's HTTP API, in the format of TiKV's PD. `pd-ctl`, TiDB and its tools use it.
 //!
 //! Region lists are streamed page by page, so their size affects neither PD's latency nor its memory. Keys in a URL are
 //! percent-encoded bytes, and keys in JSON are hexadecimal. The listener requires the admin role for every method that writes.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
@@ -13,29 +12,27 @@ use axum::routing::get;
 use axum::{Json, Router};
 use base::WallTime;
 use bytes::Bytes;
-use futures::future::join_all;
-use net::addr::strip_scheme;
 use pd::{ClusterRequest, Handle, Reply, Request};
 use percent_encoding::percent_decode_str;
-use proto::ferrite_pd::Member;
 use serde::de::{Deserialize, DeserializeOwned, Deserializer};
 use serde_json::{Value, json};
-use tokio::net::TcpStream;
 
 use crate::service::{self, CLUSTER_VERSION};
 
+mod config;
 mod keyspaces;
 mod labels;
+mod members;
+mod operators;
 mod placement;
 mod regions;
 mod resolved_ts;
+mod schedulers;
 mod scheduling;
+mod store_admin;
 mod stores;
 #[cfg(test)]
 mod tests;
-
-/// A member that takes no connection for so long is told to be ill.
-const HEALTH_PATIENCE: Duration = Duration::from_secs(1);
 
 type Page = Result<Json<Value>, Response>;
 
@@ -46,18 +43,20 @@ pub fn routes(handle: Handle, commit: &'static str) -> Router {
     Router::new()
         .route("/pd/api/v1/cluster", get(cluster))
         .route("/pd/api/v1/cluster/status", get(cluster_status))
-        .route("/pd/api/v1/health", get(health))
-        .route("/pd/api/v1/leader", get(leader))
-        .route("/pd/api/v1/members", get(members))
         .route("/pd/api/v1/min-resolved-ts", get(resolved_ts::min_resolved_ts))
         .route("/pd/api/v1/ping", get(|| async {}))
         .route("/pd/api/v1/status", get(move || async move { Json(status(started, commit)) }))
         .route("/pd/api/v1/version", get(version))
         .merge(keyspaces::routes())
         .merge(labels::routes())
+        .merge(config::routes())
+        .merge(members::routes())
+        .merge(operators::routes())
         .merge(placement::routes())
         .merge(regions::routes())
+        .merge(schedulers::routes())
         .merge(scheduling::routes())
+        .merge(store_admin::routes())
         .merge(stores::routes())
         .with_state(handle)
 }
@@ -68,8 +67,9 @@ async fn ask(handle: &Handle, request: impl Into<Request>) -> Result<Reply, Resp
 
 fn refused(error: pd::Error) -> Response {
     let code = match error {
-        pd::Error::StoreNotFound { .. } => StatusCode::NOT_FOUND,
-        pd::Error::Invalid { .. } => StatusCode::BAD_REQUEST,
+        pd::Error::StoreNotFound { .. } | pd::Error::MemberNotFound { .. } => StatusCode::NOT_FOUND,
+        pd::Error::StoreTombstone { .. } => StatusCode::GONE,
+        pd::Error::Invalid { .. } | pd::Error::MembersStay { .. } => StatusCode::BAD_REQUEST,
         _ => StatusCode::SERVICE_UNAVAILABLE,
     };
     (code, Json(error.to_string())).into_response()
@@ -77,6 +77,15 @@ fn refused(error: pd::Error) -> Response {
 
 fn bad_request(reason: &str) -> Response {
     (StatusCode::BAD_REQUEST, Json(reason)).into_response()
+}
+
+fn not_found(reason: &str) -> Response {
+    (StatusCode::NOT_FOUND, Json(reason)).into_response()
+}
+
+/// The response to a successful write.
+fn done(message: &str) -> Page {
+    Ok(Json(message.into()))
 }
 
 /// Each request has its kind of reply.
@@ -146,51 +155,4 @@ async fn cluster_status(State(handle): State<Handle>) -> Page {
         Reply::Bootstrapped(is_there) => Ok(Json(json!({ "is_initialized": is_there, "replication_status": "" }))),
         other => mismatch(other),
     }
-}
-
-async fn all_members(handle: &Handle) -> Result<(Vec<Member>, Option<Value>), Response> {
-    match ask(handle, Request::Members).await? {
-        Reply::Members { all, leader } => {
-            let leads = leader
-                .and_then(|leader| all.iter().find(|one| one.id == leader.0))
-                .map(member);
-            Ok((all, leads))
-        }
-        other => mismatch(other),
-    }
-}
-
-async fn members(State(handle): State<Handle>) -> Page {
-    let (all, leader) = all_members(&handle).await?;
-    Ok(Json(json!({
-        "header": { "cluster_id": handle.cluster().0 },
-        "members": all.iter().map(member).collect::<Vec<_>>(),
-        "leader": leader,
-        "etcd_leader": leader,
-    })))
-}
-
-async fn leader(State(handle): State<Handle>) -> Page {
-    let (_, leader) = all_members(&handle).await?;
-    leader.map(Json).ok_or_else(|| refused(pd::Error::NotLeader))
-}
-
-fn member(member: &Member) -> Value {
-    json!({ "name": member.name, "member_id": member.id, "peer_urls": member.peer_urls, "client_urls": member.client_urls })
-}
-
-async fn health(State(handle): State<Handle>) -> Page {
-    let (all, _) = all_members(&handle).await?;
-    let told = all.iter().map(async |one| {
-        let is_healthy = answers(one).await;
-        json!({ "name": one.name, "member_id": one.id, "client_urls": one.client_urls, "health": is_healthy })
-    });
-    Ok(Json(join_all(told).await.into()))
-}
-
-/// Whether the member takes connections where clients dial it.
-async fn answers(member: &Member) -> bool {
-    let Some(url) = member.client_urls.first() else { return false };
-    let connected = tokio::time::timeout(HEALTH_PATIENCE, TcpStream::connect(strip_scheme(url)));
-    connected.await.is_ok_and(|connected| connected.is_ok())
 }

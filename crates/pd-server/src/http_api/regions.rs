@@ -35,6 +35,7 @@ pub fn routes() -> Router<Handle> {
         .route("/pd/api/v1/regions", get(all))
         .route("/pd/api/v1/regions/{order}", get(first_by))
         .route("/pd/api/v1/regions/check/{what}", get(check))
+        .route("/pd/api/v1/regions/count", get(count))
         .route("/pd/api/v1/regions/key", get(of_range))
         .route("/pd/api/v1/regions/replicated", get(replicated))
         .route("/pd/api/v1/regions/sibling/{id}", get(siblings))
@@ -151,7 +152,7 @@ fn told(found: &[Arc<RegionInfo>]) -> Json<Value> {
 }
 
 /// Those of the regions that there are.
-async fn look_up(handle: &Handle, lookups: Vec<Lookup>) -> Result<Vec<Arc<RegionInfo>>, Response> {
+pub(super) async fn look_up(handle: &Handle, lookups: Vec<Lookup>) -> Result<Vec<Arc<RegionInfo>>, Response> {
     match ask(handle, ClusterRequest::Regions(lookups)).await? {
         Reply::Regions(found) => Ok(found.into_iter().flatten().collect()),
         other => mismatch(other),
@@ -170,7 +171,24 @@ async fn by_id(State(handle): State<Handle>, Path(id): Path<u64>) -> Page {
 
 async fn by_key(State(handle): State<Handle>, uri: Uri) -> Page {
     let key = uri.path().rsplit('/').next().unwrap_or_default();
-    one(&handle, Lookup::Key(unescape(key))).await
+    one(&handle, Lookup::Key(in_format(&uri, unescape(key))?)).await
+}
+
+/// Decodes a key if the request has `format=hex`.
+fn in_format(uri: &Uri, key: Bytes) -> Result<Bytes, Response> {
+    match parameters(uri).get("format") {
+        Some(format) if format.eq_ignore_ascii_case(b"hex") => of_hex(&key),
+        _ => Ok(key),
+    }
+}
+
+async fn count(State(handle): State<Handle>) -> Page {
+    let count: u64 = super::stores::all_stores(&handle)
+        .await?
+        .iter()
+        .map(|view| view.load.leaders)
+        .sum();
+    Ok(Json(json!({ "count": count, "regions": [] })))
 }
 
 async fn siblings(State(handle): State<Handle>, Path(id): Path<u64>) -> Page {
@@ -196,7 +214,7 @@ async fn of_range(State(handle): State<Handle>, uri: Uri) -> Result<Response, Re
         Some(limit) => usize::try_from(limit).map_or(usize::MAX, |limit| limit.min(LIMIT_MAX)),
     };
     let mut key = |name: &str| parameters.remove(name).unwrap_or_default();
-    let walk = Walk::new(handle, key("key"), key("end_key"));
+    let walk = Walk::new(handle, in_format(&uri, key("key"))?, in_format(&uri, key("end_key"))?);
     list(walk, limit, |_| true).await
 }
 

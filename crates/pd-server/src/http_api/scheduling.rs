@@ -1,4 +1,4 @@
-//! Endpoints for the scheduling configuration, operators, hot regions and GC safe points.
+//! Endpoints for hot regions and GC safe points, and access to the scheduling configuration.
 
 use std::collections::BTreeMap;
 
@@ -9,30 +9,24 @@ use axum::{Json, Router};
 use pd::hot::Rates;
 use pd::{ClusterRequest, Handle, Lookup, Reply};
 use proto::ferrite_pd::schedule::Kind;
-use proto::ferrite_pd::{Schedule, Scheduler, SchedulingAnswer};
+use proto::ferrite_pd::{Schedule, SchedulingAnswer};
 use serde_json::{Value, json};
 
 use super::{Page, ask, mismatch};
-use crate::service::CLUSTER_VERSION;
 
 /// Busy regions told.
 const HOT_MAX: usize = 1000;
 
 pub fn routes() -> Router<Handle> {
     Router::new()
-        .route("/pd/api/v1/config", get(config))
-        .route("/pd/api/v1/config/cluster-version", get(|| async { Json(CLUSTER_VERSION) }))
-        .route("/pd/api/v1/config/replicate", get(replication))
         .route("/pd/api/v1/gc/safepoint", get(safe_points))
         .route("/pd/api/v1/hotspot/regions/read", get(read_most))
         .route("/pd/api/v1/hotspot/regions/write", get(written_most))
-        .route("/pd/api/v1/operators", get(operators))
-        .route("/pd/api/v1/schedulers", get(schedulers))
 }
 
 pub(super) async fn change_schedule(handle: &Handle, change: Kind) -> Page {
     ask(handle, ClusterRequest::Schedule(Schedule { kind: Some(change) })).await?;
-    Ok(Json("The rules were updated.".into()))
+    Ok(Json("The change was applied.".into()))
 }
 
 pub(super) async fn scheduling(handle: &Handle) -> Result<SchedulingAnswer, Response> {
@@ -40,61 +34,6 @@ pub(super) async fn scheduling(handle: &Handle) -> Result<SchedulingAnswer, Resp
         Reply::Scheduling(answer) => Ok(*answer),
         other => mismatch(other),
     }
-}
-
-async fn replication_of(handle: &Handle) -> Result<Value, Response> {
-    let Reply::MaxPeerCount(peers) = ask(handle, ClusterRequest::MaxPeerCount).await? else {
-        unreachable!("unexpected reply type")
-    };
-    let labels = scheduling(handle).await?.scheduling.unwrap_or_default().location_labels;
-    Ok(json!({
-        "max-replicas": peers,
-        "location-labels": labels.join(","),
-        "enable-placement-rules": "true",
-    }))
-}
-
-async fn replication(State(handle): State<Handle>) -> Page {
-    replication_of(&handle).await.map(Json)
-}
-
-async fn config(State(handle): State<Handle>) -> Page {
-    let replication = replication_of(&handle).await?;
-    Ok(Json(
-        json!({ "cluster-version": CLUSTER_VERSION, "replication": replication }),
-    ))
-}
-
-/// Those that run, under PD's names.
-async fn schedulers(State(handle): State<Handle>) -> Page {
-    let answer = scheduling(&handle).await?;
-    let running = answer.schedulers.iter().filter(|state| state.on && state.paused_seconds == 0);
-    let by_name = running.filter_map(|state| match state.scheduler() {
-        Scheduler::BalanceLeader => Some("balance-leader-scheduler"),
-        Scheduler::BalanceRegion => Some("balance-region-scheduler"),
-        Scheduler::HotRegion => Some("balance-hot-region-scheduler"),
-        Scheduler::ShuffleLeader => Some("shuffle-leader-scheduler"),
-        Scheduler::ShuffleRegion => Some("shuffle-region-scheduler"),
-        // No scheduler of PD's, which merges besides.
-        Scheduler::MergeRegion | Scheduler::NoScheduler => None,
-    });
-    let of_stores = answer.scheduling.iter().flat_map(|scheduling| {
-        let evicts = (!scheduling.evict_leaders.is_empty()).then_some("evict-leader-scheduler");
-        let grants = (!scheduling.grant_leaders.is_empty()).then_some("grant-leader-scheduler");
-        evicts.into_iter().chain(grants)
-    });
-    Ok(Json(by_name.chain(of_stores).collect()))
-}
-
-async fn operators(State(handle): State<Handle>) -> Page {
-    let Reply::Operators(standing) = ask(&handle, ClusterRequest::Operators).await? else {
-        unreachable!("unexpected reply type")
-    };
-    let text = |order: &pd::request::Standing| {
-        let (why, region, age) = (order.why.name(), order.region, order.age.as_secs());
-        format!("{why} (region:{region}, since {age}s): {:?}", order.operator)
-    };
-    Ok(Json(standing.iter().map(text).collect()))
 }
 
 async fn read_most(State(handle): State<Handle>) -> Page {

@@ -1,7 +1,10 @@
-//! Pages about stores.
+//! Endpoints that list stores and their labels.
+
+use std::collections::BTreeSet;
 
 use axum::extract::{Path, State};
 use axum::http::Uri;
+use axum::response::Response;
 use axum::routing::get;
 use axum::{Json, Router};
 use base::{ByteSize, StoreId, WallTime};
@@ -15,6 +18,9 @@ pub fn routes() -> Router<Handle> {
     Router::new()
         .route("/pd/api/v1/store/{id}", get(one))
         .route("/pd/api/v1/stores", get(all))
+        .route("/pd/api/v1/stores/check", get(all))
+        .route("/pd/api/v1/labels", get(labels))
+        .route("/pd/api/v1/labels/stores", get(with_label))
 }
 
 async fn one(State(handle): State<Handle>, Path(id): Path<u64>) -> Page {
@@ -24,30 +30,78 @@ async fn one(State(handle): State<Handle>, Path(id): Path<u64>) -> Page {
     }
 }
 
-/// Those that were not taken out, unless a state is asked for by its number.
-async fn all(State(handle): State<Handle>, uri: Uri) -> Page {
-    let wanted = parameters(&uri).remove("state");
-    let is_wanted = |view: &&StoreView| match &wanted {
-        None => view.store.state() != StoreState::Tombstone,
-        Some(state) => view.store.state.to_string().as_bytes() == &state[..],
-    };
-    match ask(&handle, ClusterRequest::AllStores).await? {
-        Reply::Stores(stores) => {
-            let stores: Vec<Value> = stores.iter().filter(is_wanted).map(store).collect();
-            Ok(Json(json!({ "count": stores.len(), "stores": stores })))
-        }
+pub(super) async fn all_stores(handle: &Handle) -> Result<Vec<StoreView>, Response> {
+    match ask(handle, ClusterRequest::AllStores).await? {
+        Reply::Stores(stores) => Ok(stores),
         other => mismatch(other),
     }
 }
 
-fn store(view: &StoreView) -> Value {
-    let state = match (view.store.state(), view.liveness) {
+async fn list(handle: &Handle, keep: impl Fn(&StoreView) -> bool) -> Page {
+    let stores: Vec<Value> = all_stores(handle)
+        .await?
+        .iter()
+        .filter(|view| keep(view))
+        .map(store)
+        .collect();
+    Ok(Json(json!({ "count": stores.len(), "stores": stores })))
+}
+
+/// Each `state` parameter is a state's number or name. The default is all states except Tombstone.
+async fn all(State(handle): State<Handle>, uri: Uri) -> Page {
+    let states: Vec<&str> = uri
+        .query()
+        .unwrap_or_default()
+        .split('&')
+        .filter_map(|pair| pair.strip_prefix("state="))
+        .collect();
+    let is_in =
+        |view: &StoreView, state: &str| state.parse() == Ok(view.store.state) || state.eq_ignore_ascii_case(state_name(view));
+    let keep = |view: &StoreView| match states.is_empty() {
+        true => view.store.state() != StoreState::Tombstone,
+        false => states.iter().any(|state| is_in(view, state)),
+    };
+    list(&handle, keep).await
+}
+
+async fn labels(State(handle): State<Handle>) -> Page {
+    let labels = all_stores(&handle).await?.into_iter().flat_map(|view| view.store.labels);
+    let labels: BTreeSet<_> = labels.map(|label| (label.key, label.value)).collect();
+    Ok(Json(
+        labels
+            .iter()
+            .map(|(key, value)| json!({ "key": key, "value": value }))
+            .collect(),
+    ))
+}
+
+async fn with_label(State(handle): State<Handle>, uri: Uri) -> Page {
+    let parameters = parameters(&uri);
+    let matches = |name: &str, text: &str| {
+        parameters
+            .get(name)
+            .is_none_or(|given| given.is_empty() || given.eq_ignore_ascii_case(text.as_bytes()))
+    };
+    let has_label = |view: &StoreView| {
+        view.store
+            .labels
+            .iter()
+            .any(|label| matches("name", &label.key) && matches("value", &label.value))
+    };
+    list(&handle, has_label).await
+}
+
+fn state_name(view: &StoreView) -> &'static str {
+    match (view.store.state(), view.liveness) {
         (StoreState::Tombstone, _) => "Tombstone",
         (StoreState::Offline, _) => "Offline",
         (StoreState::Up, Liveness::Up) => "Up",
         (StoreState::Up, Liveness::Disconnected) => "Disconnected",
         (StoreState::Up, Liveness::Down) => "Down",
-    };
+    }
+}
+
+fn store(view: &StoreView) -> Value {
     let labels = view
         .store
         .labels
@@ -67,7 +121,8 @@ fn store(view: &StoreView) -> Value {
             "start_timestamp": view.store.start_timestamp,
             "last_heartbeat": view.store.last_heartbeat,
             "state": view.store.state,
-            "state_name": state,
+            "node_state": view.store.node_state,
+            "state_name": state_name(view),
         },
         "status": {
             "capacity": ByteSize(stats.capacity).to_string(),

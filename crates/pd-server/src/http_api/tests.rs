@@ -10,6 +10,7 @@ use tower::ServiceExt;
 
 use super::*;
 
+mod admin;
 mod rules;
 
 async fn get(routes: &Router, path: &str) -> (u16, Value) {

@@ -171,7 +171,7 @@ mod tests {
             me: Some(member),
             group,
             founders: founders.iter().map(|&id| super::tests::member(id)).collect(),
-            cluster_id: 0,
+            ..HelloAnswer::default()
         };
         (String::new(), Some(answer))
     }

@@ -100,6 +100,7 @@ impl PdPeers for Peers {
             group,
             founders,
             cluster_id: self.handle.cluster().0,
+            moving: None,
         }))
     }
 

@@ -25,7 +25,7 @@ mod gc;
 mod global_config;
 pub(crate) mod keyspace;
 mod meta_storage;
-mod orders;
+pub(crate) mod orders;
 mod resource_groups;
 mod rpc;
 pub mod tso;

@@ -52,7 +52,7 @@ pub(super) fn percentage(done: usize, all: usize) -> u64 {
     (100 * done as u64).checked_div(all as u64).unwrap_or(100)
 }
 
-pub(super) fn operator_status(progress: Progress) -> OperatorStatus {
+pub(crate) fn operator_status(progress: Progress) -> OperatorStatus {
     match progress {
         Progress::Runs => OperatorStatus::Running,
         Progress::Done => OperatorStatus::Success,
@@ -63,7 +63,7 @@ pub(super) fn operator_status(progress: Progress) -> OperatorStatus {
 }
 
 /// As PD classes what orders do.
-pub(super) fn operator_kind(why: Why) -> &'static str {
+pub(crate) fn operator_kind(why: Why) -> &'static str {
     match why {
         Why::LeaderRule | Why::EvictLeader | Why::GrantLeader | Why::BalanceLeader | Why::ShuffleLeader => "leader",
         Why::HotLeader => "hot-region,leader",

@@ -117,6 +117,7 @@ impl World {
             peer_urls: urls,
             cluster_id_if_new: 7,
             max_peer_count_if_new: PEERS as u32,
+            settings_if_new: None,
             // As by default.
             merge_after: Duration::from_secs(3600),
         };

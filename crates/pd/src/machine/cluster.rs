@@ -14,9 +14,14 @@ impl<T> Machine<T> {
         if !self.state.is_bootstrapped() {
             return Err(Error::NotBootstrapped);
         }
+        self.settings = self
+            .state
+            .scheduling
+            .settings()
+            .resolve(Settings::defaults(self.merge_after), wall.seconds());
         let reply = match request {
             ClusterRequest::Store(id) => Reply::Store(Box::new(self.view(now, self.store(id)?))),
-            ClusterRequest::AllStores => Reply::Stores(self.state.stores.values().map(|store| self.view(now, store)).collect()),
+            ClusterRequest::AllStores => Reply::Stores(self.listed_stores().map(|store| self.view(now, store)).collect()),
             ClusterRequest::StoreHeartbeat(stats) => {
                 let store = StoreId(stats.store_id);
                 let outcome = self.on_store_heartbeat(now, wall, stats);
@@ -74,14 +79,30 @@ impl<T> Machine<T> {
     }
 
     fn view(&self, now: MonoTime, store: &Store) -> StoreView {
-        self.beats.view(now, store, self.regions.load(StoreId(store.id)))
+        let id = StoreId(store.id);
+        let mut view = self.beats.view(now, store, self.regions.load(id), self.settings.down_after());
+        if self.state.unconfirmed_stores.contains(&id) {
+            view.store.address.clear();
+            view.store.peer_address.clear();
+            view.store.status_address.clear();
+        }
+        view
+    }
+
+    fn listed_stores(&self) -> impl Iterator<Item = &Store> {
+        let is_hidden = |id| self.state.scheduling.store(StoreId(id)).is_some_and(|store| store.is_hidden);
+        self.state.stores.values().filter(move |store| !is_hidden(store.id))
+    }
+
+    pub(super) fn is_up(&self, now: MonoTime, store: StoreId) -> bool {
+        self.beats.liveness(now, store, self.settings.down_after()) == Liveness::Up
     }
 
     fn on_store_heartbeat(&mut self, now: MonoTime, wall: WallTime, stats: StoreStats) -> Result<Reply, Error> {
         let store = StoreId(stats.store_id);
         self.living_store(store)?;
-        // Regions may be waiting for a store that is new or was disconnected.
-        self.reports_due |= self.beats.liveness(now, store) != Liveness::Up;
+        // Regions may be waiting for a store that is new, was disconnected, or had reached its rate limit.
+        self.reports_due |= !self.is_up(now, store) || self.pacing.was_busy(now, store);
         let left = self.regions.take_left(store);
         self.beats.put(now, wall, stats, self.regions.load(store), left);
         self.fleet.outdate();

@@ -9,13 +9,12 @@ use proto::metapb::StoreLabel;
 
 use super::*;
 use crate::balance::{balance_leader, balance_region, shuffle_leader, shuffle_region};
-use crate::checker::{Verdict, check};
+use crate::checker::{Verdict, check_limited};
 use crate::fit::Fit;
 use crate::fleet::Sources;
 use crate::operator::{Plan, Progress, Why};
 use crate::regions::invalid_reason;
-use crate::stores::Liveness;
-use crate::wishes::Next;
+use crate::wishes::{LastStep, Next};
 
 /// Between two moves without need: more would be a load rather than a test.
 const SHUFFLE_PAUSE: Duration = Duration::from_millis(200);
@@ -55,6 +54,7 @@ pub(super) fn at(mut change: record::Schedule, now_seconds: u64) -> record::Sche
     match &mut change.kind {
         Some(Kind::Pause(pause)) => pause.until_seconds = now_seconds.saturating_add(pause.for_seconds),
         Some(Kind::LabelPatch(patch)) => patch.now_seconds = now_seconds,
+        Some(Kind::Settings(patch)) => patch.now_seconds = now_seconds,
         _ => {}
     }
     change
@@ -94,11 +94,9 @@ impl<T> Machine<T> {
     /// nobody can read later. And rules whose borders regions must not have.
     pub(super) fn check_change(&self, now: MonoTime, change: &record::Schedule) -> Result<(), Error> {
         match &change.kind {
-            Some(Kind::LoseStore(store)) if self.beats.liveness(now, StoreId(*store)) == Liveness::Up => {
-                Err(invalid_reason(format!(
-                    "store {store} sent a heartbeat in the last 20 s, so it cannot be removed as lost; use `ferrite ctl store drain`"
-                )))
-            }
+            Some(Kind::LoseStore(store)) if self.is_up(now, StoreId(*store)) => Err(invalid_reason(format!(
+                "store {store} sent a heartbeat in the last 20 s, so it cannot be removed as lost; use `ferrite ctl store drain`"
+            ))),
             Some(Kind::PutRule(rule)) => self.check_borders([&rule.start_key, &rule.end_key]),
             Some(Kind::RuleBatch(batch)) => batch.changes.iter().try_for_each(|change| match &change.kind {
                 Some(record::rule_change::Kind::Put(rule)) => self.check_borders([&rule.start_key, &rule.end_key]),
@@ -132,6 +130,8 @@ impl<T> Machine<T> {
             beats: &self.beats,
             regions: &self.regions,
             operators: &self.operators,
+            settings: &self.settings,
+            pacing: &self.pacing,
         };
         self.fleet.recount(touched.into_iter(), sources);
         let living = self.state.stores.values().filter(|store| !is_tombstone(store));
@@ -161,7 +161,12 @@ impl<T> Machine<T> {
         }
         self.labels.refresh(self.state.scheduling.label_rules(), wall.seconds());
         match self.due(now, wall, &info) {
-            Due::Plan(plan, why) => self.operators.issue(now, &info, (plan, why), || self.ids.next().map(PeerId)),
+            Due::Plan(plan, why) => {
+                if let Plan::AddLearner { to, .. } = plan {
+                    self.pace(now, to);
+                }
+                self.operators.issue(now, &info, (plan, why), || self.ids.next().map(PeerId))
+            }
             due => {
                 self.operators.settle(id, Progress::GivenUp);
                 match due {
@@ -172,6 +177,27 @@ impl<T> Machine<T> {
         }
     }
 
+    /// Counts a new peer against the rate limit of its store.
+    fn pace(&mut self, now: MonoTime, store: StoreId) {
+        self.pacing.charge(now, store, self.state.scheduling.add_peer_rate(store));
+        if self.pacing.is_exhausted(now, store) {
+            self.fleet.outdate();
+        }
+    }
+
+    /// The last step of a manual split or merge.
+    fn finish_wish(&mut self, id: RegionId, step: LastStep) -> Due {
+        let LastStep::MergeInto(target) = step else {
+            return Due::Operator(Operator::Split(Vec::new()));
+        };
+        let Ok(target) = self.merge_target(id, target) else {
+            self.wishes.give_up(id);
+            self.operators.remember(id, Why::Wish, Progress::GivenUp);
+            return Due::Nothing;
+        };
+        Due::Operator(Operator::Merge(target))
+    }
+
     fn due(&mut self, now: MonoTime, wall: WallTime, info: &Arc<RegionInfo>) -> Due {
         let id = info.id();
         let rules = self.rules.at(&info.region.start_key).clone();
@@ -179,7 +205,7 @@ impl<T> Machine<T> {
         if fit.is_exact() {
             self.operators.end_move(id);
         }
-        let verdict = check(&fit);
+        let verdict = check_limited(&fit, |why| self.operators.admits(why, &self.settings));
         if let Verdict::Do(plan, why) = verdict {
             // What was wished for goes against the rules: it would be done and undone by turns.
             if self.wishes.is_undone_by(info, &plan)
@@ -205,6 +231,7 @@ impl<T> Machine<T> {
         }
         match self.wishes.next(now, &fit) {
             Some(Next::Do(plan, why)) => return Due::Plan(plan, why),
+            Some(Next::Finish(step)) => return self.finish_wish(id, step),
             Some(Next::Wait) => return Due::Nothing,
             Some(Next::End(why, end)) => self.operators.remember(id, why, end),
             None => {}
@@ -214,8 +241,10 @@ impl<T> Machine<T> {
         }
         let (scheduling, now_seconds) = (&self.state.scheduling, wall.seconds());
         let runs = |scheduler| scheduling.runs(scheduler, now_seconds);
+        let admits = |why| self.operators.admits(why, &self.settings);
         let is_to_merge = self.merges.holds(now, id);
         if runs(Scheduler::HotRegion)
+            && admits(Why::HotPeer)
             && !is_to_merge
             && let Some((plan, why)) = self.hot.plan(now, &fit)
         {
@@ -223,12 +252,14 @@ impl<T> Machine<T> {
         }
         let rests = is_to_merge || self.hot.rests(now, id);
         if runs(Scheduler::BalanceLeader)
+            && admits(Why::BalanceLeader)
             && !rests
             && let Some(plan) = balance_leader(&fit)
         {
             return Due::Plan(plan, Why::BalanceLeader);
         }
         if runs(Scheduler::BalanceRegion)
+            && admits(Why::BalanceRegion)
             && !rests
             && let Some(plan) = balance_region(&fit)
         {
@@ -258,7 +289,7 @@ impl<T> Machine<T> {
                 && !hot.is_busy(info.id())
                 && Fit::new(info, fleet, rules, None).is_exact()
         };
-        match self.merges.step(now, info, &self.regions, fits, self.merge_after) {
+        match self.merges.step(now, info, &self.regions, fits, &self.settings) {
             Some(merges::Step::Move { target, from, to }) => {
                 let fit = Fit::new(info, fleet, rules, None);
                 let Some(plan) = move_towards(&fit, &from, &to) else {
@@ -304,6 +335,11 @@ impl<T> Machine<T> {
         self.wishes.tidy(now, is_there);
         self.hot.tidy(now);
         let Some(store) = self.state.stores.get(&id) else { return };
+        if self.state.unconfirmed_stores.contains(&id) && !is_tombstone(store) {
+            // The store kept running while PD moved, so its address is still valid.
+            let store = Some(store.clone());
+            return self.propose(Command::PutStore(record::PutStore { store }), None, effects);
+        }
         let is_empty = self.regions.load(id).regions == 0 && self.operators.moving(id).arriving == 0;
         // Its own account counts: a member that has come to lead does not know all regions yet.
         let says_so = self.beats.last(id).is_some_and(|beat| beat.stats.region_count == 0);

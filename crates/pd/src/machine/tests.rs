@@ -15,6 +15,7 @@ mod gc;
 mod keyspaces;
 mod labels;
 mod placement;
+mod settings;
 mod unique;
 
 /// A machine over a log in memory, with clocks that tests turn.

@@ -1,14 +1,16 @@
 //! What people and clients ask of the spread of regions, and what they are told of it.
 
 use bytes::Bytes;
-use proto::metapb::{Peer, PeerRole};
+use proto::metapb::{Peer, PeerRole, Region};
 
 use super::*;
 use crate::fit::Fit;
 use crate::operator::{Progress, Why};
 use crate::request::{Fault, HotReport, RuleReport, Standing, Want};
 use crate::scheduling::SCHEDULERS;
+use crate::settings::{SETTINGS, Setting};
 use crate::stores::Liveness;
+use crate::wishes::LastStep;
 
 /// Regions that one look at rules takes at most: everybody else waits meanwhile.
 const LOOK_MAX: usize = 10_000;
@@ -57,8 +59,7 @@ impl<T> Machine<T> {
     /// Does something for a region that needs to know how it fits its rules.
     fn with_fit<R>(&mut self, now: MonoTime, id: RegionId, act: impl FnOnce(&mut Wishes, &Fit<'_>) -> R) -> Result<R, Error> {
         self.renew_fleet(now);
-        let info = self.regions.get(&Lookup::Id(id)).cloned();
-        let info = info.ok_or_else(|| crate::regions::invalid_reason(format!("region {id} does not exist")))?;
+        let info = self.existing_region(id)?.clone();
         let fit = Fit::new(
             &info,
             &self.fleet,
@@ -69,11 +70,44 @@ impl<T> Machine<T> {
     }
 
     pub(super) fn on_want(&mut self, now: MonoTime, region: RegionId, want: &Want) -> Result<Reply, Error> {
-        let wanted = self.with_fit(now, region, |wishes, fit| match want {
-            Want::Leader(to) => wishes.lead(now, fit, *to),
-            Want::Move(from, to) => wishes.transfer(now, fit, *from, *to),
-        });
+        let wanted = match want {
+            Want::Leader(to) => self.with_fit(now, region, |wishes, fit| wishes.lead(now, fit, *to)),
+            Want::Move(from, to) => self.with_fit(now, region, |wishes, fit| wishes.transfer(now, fit, *from, *to)),
+            Want::Evict(from) => self.with_fit(now, region, |wishes, fit| wishes.evict(now, fit, *from)),
+            Want::Stores(stores) => self.with_fit(now, region, |wishes, fit| wishes.place(now, fit, stores)),
+            Want::Halve => self.with_fit(now, region, |wishes, fit| {
+                wishes.reshape(now, fit, &fit.info.region, LastStep::Halve)
+            }),
+            Want::Merge(target) => {
+                let (step, target) = (LastStep::MergeInto(*target), self.merge_target(region, *target)?);
+                self.with_fit(now, region, |wishes, fit| wishes.reshape(now, fit, &target, step))
+            }
+        };
         wanted?.map(|()| Reply::Done)
+    }
+
+    fn existing_region(&self, id: RegionId) -> Result<&Arc<RegionInfo>, Error> {
+        self.regions
+            .get(&Lookup::Id(id))
+            .ok_or_else(|| crate::regions::invalid_reason(format!("region {id} does not exist")))
+    }
+
+    /// Returns the target of a manual merge, if the merge is possible.
+    pub(super) fn merge_target(&self, source: RegionId, target: RegionId) -> Result<Region, Error> {
+        let (from, into) = (&self.existing_region(source)?.region, &self.existing_region(target)?.region);
+        let precedes = |left: &Region, right: &Region| !left.end_key.is_empty() && left.end_key == right.start_key;
+        let problem = if !precedes(from, into) && !precedes(into, from) {
+            "they are not adjacent"
+        } else if !Arc::ptr_eq(self.rules.at(&from.start_key), self.rules.at(&into.start_key)) {
+            "they have different placement rules"
+        } else if self.wishes.why(target).is_some() {
+            "the target has an operator"
+        } else {
+            return Ok(into.clone());
+        };
+        Err(crate::regions::invalid_reason(format!(
+            "region {source} cannot merge into region {target}: {problem}"
+        )))
     }
 
     pub(super) fn on_scatter(&mut self, now: MonoTime, regions: &[RegionId], group: &str) -> Reply {
@@ -94,10 +128,18 @@ impl<T> Machine<T> {
             on: scheduling.is_on(scheduler),
             paused_seconds: scheduling.paused_seconds(scheduler, wall.seconds()),
         };
+        // Tools save these values and write them back later, so temporary ones are left out.
+        let permanent = scheduling.settings().resolve(Settings::defaults(self.merge_after), u64::MAX);
+        let value = |setting: &Setting| record::SettingValue {
+            name: setting.name.to_owned(),
+            value: setting.get(permanent),
+            until_seconds: 0,
+        };
         Reply::Scheduling(Box::new(record::SchedulingAnswer {
             scheduling: Some(scheduling.to_record()),
             schedulers: SCHEDULERS.map(state).into(),
             rules: scheduling.rule_records(self.state.max_peer_count),
+            settings: SETTINGS.iter().map(value).collect(),
         }))
     }
 

@@ -59,6 +59,7 @@ impl Member {
             peer_urls: me.peer_urls,
             cluster_id_if_new: crate::store::CLUSTER.0,
             max_peer_count_if_new: 3,
+            settings_if_new: None,
             merge_after,
         };
         let state = State::from_record(stored.snapshot.state.clone());

@@ -21,7 +21,7 @@ async fn must_reject(routes: &Router, path: &str, body: Value, text: &str) {
     assert!(code == 400 && page.to_string().contains(text), "{text}: {code} {page}");
 }
 
-async fn upgraded() -> (TestPd, Router) {
+pub(super) async fn upgraded() -> (TestPd, Router) {
     let (pd, routes) = three_regions().await;
     crate::service::tests::wait_for_feature_level(&pd).await;
     (pd, routes)

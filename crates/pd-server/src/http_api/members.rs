@@ -1,0 +1,141 @@
+//! Endpoints for PD's members, their health and their leader.
+
+use std::time::Duration;
+
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{delete, get, post};
+use axum::{Json, Router};
+use futures::future::join_all;
+use net::addr::strip_scheme;
+use pd::{Handle, MemberId, Reply, Request};
+use proto::ferrite_pd::Member;
+use serde_json::{Value, json};
+use tokio::net::TcpStream;
+
+use super::{Page, ask, bad_request, done, mismatch, not_found, refused};
+
+/// A member that accepts no connection within this time is unhealthy.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
+const TRANSFER_POLL: Duration = Duration::from_millis(10);
+
+pub fn routes() -> Router<Handle> {
+    Router::new()
+        .route("/pd/api/v1/health", get(health))
+        .route("/pd/api/v1/leader", get(leader))
+        .route("/pd/api/v1/leader/resign", post(resign))
+        .route("/pd/api/v1/leader/transfer/{name}", post(transfer))
+        .route("/pd/api/v1/members", get(members))
+        .route("/pd/api/v1/members/id/{id}", delete(remove_by_id))
+        .route(
+            "/pd/api/v1/members/name/{name}",
+            delete(remove_by_name).post(async || bad_request("leader priorities are not supported")),
+        )
+}
+
+async fn all_members(handle: &Handle) -> Result<(Vec<Member>, Option<Value>), Response> {
+    match ask(handle, Request::Members).await? {
+        Reply::Members { all, leader } => {
+            let leads = leader
+                .and_then(|leader| all.iter().find(|one| one.id == leader.0))
+                .map(member);
+            Ok((all, leads))
+        }
+        other => mismatch(other),
+    }
+}
+
+async fn members(State(handle): State<Handle>) -> Page {
+    let (all, leader) = all_members(&handle).await?;
+    Ok(Json(json!({
+        "header": { "cluster_id": handle.cluster().0 },
+        "members": all.iter().map(member).collect::<Vec<_>>(),
+        "leader": leader,
+        "etcd_leader": leader,
+    })))
+}
+
+async fn leader(State(handle): State<Handle>) -> Page {
+    let (_, leader) = all_members(&handle).await?;
+    leader.map(Json).ok_or_else(|| refused(pd::Error::NotLeader))
+}
+
+fn member(member: &Member) -> Value {
+    json!({ "name": member.name, "member_id": member.id, "peer_urls": member.peer_urls, "client_urls": member.client_urls })
+}
+
+async fn health(State(handle): State<Handle>) -> Page {
+    let (all, _) = all_members(&handle).await?;
+    let told = all.iter().map(async |one| {
+        let is_healthy = answers(one).await;
+        json!({ "name": one.name, "member_id": one.id, "client_urls": one.client_urls, "health": is_healthy })
+    });
+    Ok(Json(join_all(told).await.into()))
+}
+
+/// Whether the member takes connections where clients dial it.
+async fn answers(member: &Member) -> bool {
+    let Some(url) = member.client_urls.first() else { return false };
+    let connected = tokio::time::timeout(HEALTH_TIMEOUT, TcpStream::connect(strip_scheme(url)));
+    connected.await.is_ok_and(|connected| connected.is_ok())
+}
+
+async fn by_name(handle: &Handle, name: &str) -> Result<Member, Response> {
+    let found = all_members(handle).await?.0.into_iter().find(|member| member.name == name);
+    found.ok_or_else(|| not_found(&format!("PD member {name:?} does not exist")))
+}
+
+async fn remove_by_name(State(handle): State<Handle>, Path(name): Path<String>) -> Page {
+    let id = by_name(&handle, &name).await?.id;
+    remove_by_id(State(handle), Path(id)).await
+}
+
+async fn remove_by_id(State(handle): State<Handle>, Path(id): Path<u64>) -> Page {
+    let member = MemberId(id);
+    if handle.status().member(member).is_none() {
+        return Err(refused(pd::Error::MemberNotFound { member }));
+    }
+    ask(&handle, Request::RemoveMember(member)).await?;
+    done("The member was removed.")
+}
+
+async fn resign(State(handle): State<Handle>) -> Page {
+    let status = handle.status();
+    for other in status
+        .members
+        .iter()
+        .filter(|member| member.id != status.me.0 && !member.is_learner)
+    {
+        if answers(other).await {
+            return transfer_to(&handle, other).await;
+        }
+    }
+    Err(bad_request("no other PD member is available to lead"))
+}
+
+async fn transfer(State(handle): State<Handle>, Path(name): Path<String>) -> Page {
+    let target = by_name(&handle, &name).await?;
+    // A failed transfer stops timestamps until the next election.
+    if !answers(&target).await {
+        return Err(bad_request(&format!("PD member {name:?} is unreachable")));
+    }
+    transfer_to(&handle, &target).await
+}
+
+/// Responds once `target` leads.
+async fn transfer_to(handle: &Handle, target: &Member) -> Page {
+    let id = MemberId(target.id);
+    ask(handle, Request::TransferLeader(id)).await?;
+    let elected = async {
+        while handle.status().leader != Some(id) {
+            tokio::time::sleep(TRANSFER_POLL).await;
+        }
+    };
+    if tokio::time::timeout(TRANSFER_TIMEOUT, elected).await.is_err() {
+        let reason = format!("PD member {:?} did not become the leader; retry", target.name);
+        return Err((StatusCode::SERVICE_UNAVAILABLE, Json(reason)).into_response());
+    }
+    done("Leadership was transferred.")
+}

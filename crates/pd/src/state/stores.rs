@@ -1,0 +1,86 @@
+//! Applies an administrator's changes to store records: labels, rate limits and the removal of tombstones.
+
+use proto::API_LABEL;
+use proto::metapb::StoreLabel;
+
+use super::*;
+use crate::regions::invalid_reason;
+
+const LABELS_MAX: usize = 64;
+const LABEL_BYTES_MAX: usize = 256;
+
+impl State {
+    /// Applies the whole patch or nothing.
+    pub(super) fn patch_store(&mut self, patch: &record::StorePatch) -> Result<Reply, Error> {
+        let id = StoreId(patch.store);
+        let store = self.stores.get_mut(&id).ok_or(Error::StoreNotFound { store: id })?;
+        if is_tombstone(store) {
+            return Err(Error::StoreTombstone { store: id });
+        }
+        let keys = || patch.set_labels.iter().map(|label| &label.key).chain(&patch.delete_labels);
+        if let Some(key) = keys().find(|key| is_reserved(key)) {
+            return Err(invalid_reason(format!("label {key:?} is reserved")));
+        }
+        check_label_texts(patch.set_labels.iter().flat_map(|label| [&label.key, &label.value]))?;
+        let patched = |labels: &[StoreLabel]| -> Vec<StoreLabel> {
+            let stays =
+                |label: &&StoreLabel| is_reserved(&label.key) || !(patch.replace_labels || keys().any(|key| *key == label.key));
+            labels.iter().filter(stays).chain(&patch.set_labels).cloned().collect()
+        };
+        let labels = patched(&store.labels);
+        check_label_count(labels.len())?;
+        store.labels = labels;
+        let settings = self.scheduling.store_mut(id);
+        settings.labels = patched(&settings.labels);
+        settings.add_peer_rate = patch.add_peer_rate.unwrap_or(settings.add_peer_rate);
+        Ok(Reply::Done)
+    }
+
+    /// Hides all tombstones from store lists. Their records stay, so that a removed store can never register again.
+    pub(super) fn hide_tombstones(&mut self) -> Reply {
+        for (id, _) in self.stores.iter().filter(|(_, store)| is_tombstone(store)) {
+            self.scheduling.store_mut(*id).is_hidden = true;
+        }
+        Reply::Done
+    }
+
+    /// Adds the administrator's labels to those that a store registers with. The store's own value of a key wins.
+    pub(super) fn restore_labels(&self, store: &mut Store) {
+        for label in self
+            .scheduling
+            .store(StoreId(store.id))
+            .iter()
+            .flat_map(|settings| &settings.labels)
+        {
+            if store.labels.iter().all(|own| own.key != label.key) {
+                store.labels.push(label.clone());
+            }
+        }
+    }
+}
+
+/// Validates the keys of the labels across which replicas are spread.
+pub fn check_location_labels(keys: &[String]) -> Result<(), Error> {
+    check_label_count(keys.len()).and_then(|()| check_label_texts(keys.iter()))
+}
+
+fn check_label_count(count: usize) -> Result<(), Error> {
+    if count > LABELS_MAX {
+        return Err(invalid_reason(format!("{count} labels exceed the limit of {LABELS_MAX}")));
+    }
+    Ok(())
+}
+
+fn check_label_texts<'a>(mut texts: impl Iterator<Item = &'a String>) -> Result<(), Error> {
+    if texts.any(|text| text.is_empty() || text.len() > LABEL_BYTES_MAX) {
+        return Err(invalid_reason(format!(
+            "label keys and values must have 1 to {LABEL_BYTES_MAX} bytes"
+        )));
+    }
+    Ok(())
+}
+
+/// Safety checks depend on the first two labels, and clients choose their protocol by `engine`.
+fn is_reserved(key: &str) -> bool {
+    [API_LABEL, leases::LABEL, "engine"].contains(&key)
+}
