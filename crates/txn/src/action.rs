@@ -8,6 +8,7 @@ mod commit;
 mod lock;
 mod prewrite;
 mod rollback;
+mod shared;
 mod status;
 mod sweep;
 
@@ -26,7 +27,7 @@ use crate::command::{Command, Output, ResolveLock};
 use crate::concurrency::{Concurrency, Guard};
 use crate::error::Result;
 use crate::key::Key;
-use crate::lock::Lock;
+use crate::lock::{Lock, Locked};
 use crate::mvcc::Reader;
 use crate::write::{Write, WriteKind};
 
@@ -64,6 +65,8 @@ pub struct Outcome {
     pub guard: Option<Guard>,
     pub output: Output,
     pub released: Vec<Released>,
+    /// The shared locks that the command joins, as they were before.
+    pub joined: Vec<Locked>,
     /// What is left of the command, to be run like a command of its own, latches and snapshot anew; the answer is the last one's.
     pub next: Option<Command>,
 }
@@ -72,12 +75,14 @@ pub struct Outcome {
 pub fn run(command: &Command, input: &Input) -> Result<Outcome> {
     let mut action = Action::new(input);
     let output = action.run(command)?;
+    action.write_shared_locks();
     Ok(Outcome {
         changes: action.changes,
         memory: action.memory,
         guard: action.guard,
         output,
         released: action.released,
+        joined: action.joined,
         next: action.next,
     })
 }
@@ -92,6 +97,9 @@ struct Action<'a> {
     seen: BTreeMap<Key, Ts>,
     guard: Option<Guard>,
     released: Vec<Released>,
+    /// The shared locks that this action has read or created.
+    shared: BTreeMap<Key, shared::Holders>,
+    joined: Vec<Locked>,
     next: Option<Command>,
 }
 
@@ -109,6 +117,8 @@ impl<'a> Action<'a> {
             seen: BTreeMap::new(),
             guard: None,
             released: Vec::new(),
+            shared: BTreeMap::new(),
+            joined: Vec::new(),
             next: None,
         }
     }
@@ -156,12 +166,15 @@ impl<'a> Action<'a> {
     }
 
     /// The lock on `key`, if it is the transaction's.
-    fn own_lock(&self, key: &Key, start_ts: Ts) -> Result<Option<Lock>> {
-        Ok(self.reader.lock(key)?.filter(|lock| lock.start_ts == start_ts))
+    fn own_lock(&mut self, key: &Key, start_ts: Ts) -> Result<Option<Lock>> {
+        Ok(self.lock_for(key, start_ts)?.filter(|lock| lock.start_ts == start_ts))
     }
 
     /// Puts a lock in place of the one that stands there. A pessimistic one may go to memory, or stays there.
     fn put_lock(&mut self, key: &Key, lock: Lock) {
+        if lock.is_shared {
+            return self.shared.entry(key.clone()).or_default().put(lock);
+        }
         let in_memory = self.input.memory.contains_key(key);
         if lock.is_pessimistic() && in_memory {
             self.memory.push((key.clone(), Some(lock)));
@@ -181,7 +194,11 @@ impl<'a> Action<'a> {
 
     /// Takes the lock off `key`; `commit_ts` if its transaction commits by that.
     fn unlock(&mut self, key: &Key, start_ts: Ts, commit_ts: Option<Ts>) {
-        if self.input.memory.contains_key(key) {
+        if let Some(holders) = self.shared.get_mut(key) {
+            if !holders.remove(start_ts) {
+                return;
+            }
+        } else if self.input.memory.contains_key(key) {
             self.memory.push((key.clone(), None));
         } else {
             let key = key.encoded().clone();

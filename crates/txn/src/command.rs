@@ -299,6 +299,8 @@ pub struct LockKey {
     pub key: Key,
     /// Must not exist: for an insert to come.
     pub should_not_exist: bool,
+    /// Requests a shared lock, which excludes writers but not other shared locks.
+    pub is_shared: bool,
 }
 
 /// What a pessimistic lock does about others' locks.

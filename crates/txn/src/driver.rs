@@ -308,6 +308,7 @@ pub fn lock(start_ts: u64, users: &[&str]) -> PessimisticLock {
     let lock_key = |user: &&str| LockKey {
         key: key(user),
         should_not_exist: false,
+        is_shared: false,
     };
     PessimisticLock {
         keys: users.iter().map(lock_key).collect(),

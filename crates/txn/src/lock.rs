@@ -44,6 +44,10 @@ pub struct Lock {
     pub locked_with_conflict: bool,
     /// Of a pipelined transaction, the flush that last wrote the key, from 1. Else zero.
     pub generation: u64,
+    /// Other transactions may hold the key too. Such a lock has no data.
+    pub is_shared: bool,
+    /// The other holders of a shared lock, in ascending order of `start_ts`. Their own lists are empty.
+    pub co_holders: Vec<Lock>,
 }
 
 impl Lock {
@@ -62,7 +66,29 @@ impl Lock {
             secondaries: Vec::new(),
             locked_with_conflict: false,
             generation: 0,
+            is_shared: false,
+            co_holders: Vec::new(),
         }
+    }
+
+    /// Combines the holders of a shared lock.
+    pub(crate) fn of_holders(holders: Vec<Lock>) -> Option<Lock> {
+        let mut holders = holders.into_iter();
+        let mut first = holders.next()?;
+        first.co_holders = holders.collect();
+        Some(first)
+    }
+
+    /// One lock for each transaction that holds the key.
+    pub fn into_holders(mut self) -> Vec<Lock> {
+        let mut holders = std::mem::take(&mut self.co_holders);
+        holders.insert(0, self);
+        holders
+    }
+
+    /// The `start_ts` of each transaction that holds the key.
+    pub fn holders(&self) -> impl Iterator<Item = Ts> {
+        std::iter::once(self).chain(&self.co_holders).map(|lock| lock.start_ts)
     }
 
     pub fn is_pessimistic(&self) -> bool {
@@ -111,11 +137,24 @@ impl Lock {
         if self.locked_with_conflict {
             out.push(WITH_CONFLICT);
         }
+        if self.is_shared {
+            out.push(SHARED);
+            fields::put_number(&mut out, self.co_holders.len() as u64);
+            self.co_holders
+                .iter()
+                .for_each(|lock| fields::put_bytes(&mut out, &lock.encode()));
+        }
         out.into()
     }
 
     /// Reads the stored form; shares its bytes.
     pub fn decode(bytes: &Bytes) -> Result<Lock> {
+        Lock::decode_with(bytes, |fields| {
+            Lock::decode_with(&fields.bytes()?, |nested| Err(nested.damaged()))
+        })
+    }
+
+    fn decode_with(bytes: &Bytes, co_holder: fn(&mut Fields) -> Result<Lock>) -> Result<Lock> {
         let mut fields = Fields::new(bytes, "lock");
         let kind = LockKind::from_byte(fields.byte()?).ok_or_else(|| fields.damaged())?;
         let (start_ts, ttl_ms, primary) = (fields.ts()?, fields.number()?, fields.bytes()?);
@@ -132,6 +171,7 @@ impl Lock {
                 TXN_SIZE => lock.txn_size = fields.number()?,
                 SHORT_VALUE => lock.short_value = Some(fields.bytes()?),
                 WITH_CONFLICT => lock.locked_with_conflict = true,
+                SHARED => (lock.is_shared, lock.co_holders) = (true, fields.list(co_holder)?),
                 _ => return Err(fields.damaged()),
             }
         }
@@ -146,6 +186,7 @@ const MIN_COMMIT_TS: u8 = b'm';
 const TXN_SIZE: u8 = b's';
 const SHORT_VALUE: u8 = b'v';
 const WITH_CONFLICT: u8 = b'w';
+const SHARED: u8 = b'x';
 
 impl LockKind {
     fn byte(self) -> u8 {
@@ -191,6 +232,13 @@ mod tests {
         }
     }
 
+    fn shared(kind: LockKind, start_ts: u64) -> Lock {
+        Lock {
+            is_shared: true,
+            ..Lock::new(kind, "pk".into(), Ts(start_ts), 3000)
+        }
+    }
+
     fn full() -> Lock {
         Lock {
             for_update_ts: Ts(6),
@@ -220,6 +268,7 @@ mod tests {
                 min_commit_ts: Ts(6),
                 ..put()
             },
+            Lock::of_holders(vec![shared(LockKind::Lock, 5), shared(LockKind::Pessimistic, 6)]).unwrap(),
         ];
         let golden = crate::golden::lines(include_str!("../golden/locks.hex"));
         assert_eq!(golden, locks.each_ref().map(Lock::encode));

@@ -270,6 +270,6 @@ impl Scheduler {
 
     /// Who waits for whom on this store, in order of keys.
     pub fn waits(&self) -> Vec<WaitFor> {
-        self.waits.all().filter_map(|task| self.tasks[&task].wait_for()).collect()
+        self.waits.all().flat_map(|task| self.tasks[&task].wait_edges()).collect()
     }
 }

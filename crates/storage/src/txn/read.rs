@@ -260,7 +260,7 @@ pub(super) fn gather(
     wanted: impl Fn(&Locked) -> bool,
 ) -> Result<Vec<LockInfo>> {
     let mut found = Vec::new();
-    while (limit == 0 || found.len() < limit)
+    while (limit == 0 || found.len() < limit || locks.is_within_key())
         && let Some(locked) = locks.next()?
     {
         if !wanted(&locked) {

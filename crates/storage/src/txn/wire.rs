@@ -22,8 +22,6 @@ pub use self::key_error::key_error;
 use super::keys::Keys;
 use super::{Error, Result};
 
-const NO_SHARED_LOCKS: &str = "shared locks are not supported: use an exclusive lock";
-
 fn invalid(reason: &'static str) -> Error {
     Error::Txn(txn::Error::Invalid { reason })
 }
@@ -147,11 +145,11 @@ fn mutation_of(mutation: wire::Mutation, keys: Keys, check: PessimisticCheck) ->
     let op = match wire::Op::try_from(mutation.op) {
         Ok(wire::Op::Put) => Op::Put(mutation.value),
         Ok(wire::Op::Del) => Op::Delete,
-        Ok(wire::Op::Lock) => Op::Lock,
+        // The lock stays shared if the transaction's pessimistic lock is.
+        Ok(wire::Op::Lock | wire::Op::SharedLock) => Op::Lock,
         Ok(wire::Op::Insert) => Op::Insert(mutation.value),
         Ok(wire::Op::CheckNotExists) => Op::CheckNotExists,
-        Ok(wire::Op::SharedLock | wire::Op::SharedPessimisticLock) => return Err(invalid(NO_SHARED_LOCKS)),
-        Ok(wire::Op::Rollback | wire::Op::PessimisticLock) | Err(_) => {
+        Ok(wire::Op::Rollback | wire::Op::PessimisticLock | wire::Op::SharedPessimisticLock) | Err(_) => {
             return Err(invalid("unsupported mutation type in a prewrite"));
         }
     };
@@ -176,17 +174,20 @@ pub fn pessimistic_lock(request: wire::PessimisticLockRequest, keys: Keys, resou
     check_given(&[request.start_version, request.for_update_ts])?;
     keys.key(&request.primary_lock)?;
     let lock_key = |mutation: &wire::Mutation| match wire::Op::try_from(mutation.op) {
-        Ok(wire::Op::PessimisticLock) => Ok(LockKey {
+        Ok(op @ (wire::Op::PessimisticLock | wire::Op::SharedPessimisticLock)) => Ok(LockKey {
             key: keys.key(&mutation.key)?,
             should_not_exist: mutation.assertion() == wire::Assertion::NotExist,
+            is_shared: op == wire::Op::SharedPessimisticLock,
         }),
-        Ok(wire::Op::SharedPessimisticLock) => Err(invalid(NO_SHARED_LOCKS)),
         Ok(_) | Err(_) => Err(invalid("unsupported mutation type in a pessimistic lock")),
     };
     let wait = match request.wait_timeout {
         0 => Wait::Default,
         millis => u64::try_from(millis).map_or(Wait::No, Wait::Millis),
     };
+    if request.mutations.windows(2).any(|pair| pair[0].op != pair[1].op) {
+        return Err(invalid("all mutations of a pessimistic lock request must have the same type"));
+    }
     Ok(Command::PessimisticLock(PessimisticLock {
         keys: request.mutations.iter().map(lock_key).collect::<Result<_>>()?,
         allow_conflict: request.wake_up_mode() == wire::PessimisticLockWakeUpMode::WakeUpModeForceLock,
@@ -392,6 +393,22 @@ fn mismatch(output: Output) -> ! {
 /// A lock as clients are told of it.
 pub fn lock_info(locked: &Locked) -> txn::Result<LockInfo> {
     let lock = &locked.lock;
+    if !lock.co_holders.is_empty() {
+        let info = |holder| lock_info(&Locked::new(locked.key.clone(), holder));
+        let holders: Vec<LockInfo> = lock
+            .clone()
+            .into_holders()
+            .into_iter()
+            .map(info)
+            .collect::<txn::Result<_>>()?;
+        // A client that does not know shared locks sees the first holder, and resolves one after another.
+        let first = holders[0].clone();
+        return Ok(LockInfo {
+            lock_type: wire::Op::SharedLock.into(),
+            shared_lock_infos: holders,
+            ..first
+        });
+    }
     Ok(LockInfo {
         primary_lock: lock.primary.clone(),
         lock_version: lock.start_ts.0,

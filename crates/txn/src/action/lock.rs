@@ -5,6 +5,7 @@ use bytes::Bytes;
 use engine::Cf;
 use engine::kv::Modify;
 
+use super::shared::{HOLDERS_MAX, NO_UPGRADE};
 use super::{Action, exists};
 use crate::command::{Command, LockKey, LockResult, Output, PessimisticLock};
 use crate::error::{ConflictReason, Error, Result};
@@ -20,15 +21,21 @@ impl Action<'_> {
         Ok(Output::PessimisticLocked(results.collect::<Result<_>>()?))
     }
 
-    fn lock_key(&mut self, request: &PessimisticLock, LockKey { key, should_not_exist }: &LockKey) -> Result<LockResult> {
+    fn lock_key(&mut self, request: &PessimisticLock, target: &LockKey) -> Result<LockResult> {
+        let LockKey {
+            key,
+            should_not_exist,
+            is_shared,
+        } = target;
         self.input.concurrency.check_collected(key, request.start_ts)?;
-        let held = self.held_lock(request, key)?;
+        let held = self.held_lock(request, key, *is_shared)?;
         let asks = request.return_values || request.check_existence || request.lock_only_if_exists || *should_not_exist;
         let newest = self.reader.record(key, Ts::MAX)?;
         let conflict_ts = match &held {
             // Granted over a newer record before, and asked for again.
             Some(lock) if lock.locked_with_conflict && lock.for_update_ts > request.for_update_ts => lock.for_update_ts,
             Some(_) => Ts::default(),
+            None if *is_shared => self.check_shareable(request, key, newest.as_ref())?,
             None => self.check_lockable(request, key, newest.as_ref())?,
         };
         let wants_value = request.return_values || conflict_ts.is_some();
@@ -42,7 +49,7 @@ impl Action<'_> {
             return Err(already_exists(key));
         }
         if held.is_some() || exists || !request.lock_only_if_exists {
-            self.grant(request, key, held, conflict_ts);
+            self.grant(request, target, held, conflict_ts);
         }
         let value = match version {
             Some((commit_ts, write)) if wants_value => self.reader.value(key, commit_ts, write)?,
@@ -56,12 +63,18 @@ impl Action<'_> {
     }
 
     /// The pessimistic lock that the transaction holds on `key` already. `Error::Locked` if another holds it.
-    fn held_lock(&self, request: &PessimisticLock, key: &Key) -> Result<Option<Lock>> {
-        match self.reader.lock(key)? {
+    fn held_lock(&mut self, request: &PessimisticLock, key: &Key, is_shared: bool) -> Result<Option<Lock>> {
+        match self.lock_for(key, request.start_ts)? {
             Some(lock) if lock.start_ts != request.start_ts => {
-                let key = key.clone();
-                Err(Error::Locked(Box::new(Locked::new(key, lock))))
+                let can_join = is_shared && lock.is_shared && lock.holders().count() < HOLDERS_MAX;
+                let locked = Locked::new(key.clone(), lock);
+                if !can_join {
+                    return Err(Error::Locked(Box::new(locked)));
+                }
+                self.joined.push(locked);
+                Ok(None)
             }
+            Some(lock) if lock.is_shared && !is_shared => Err(NO_UPGRADE),
             Some(lock) if !lock.is_pessimistic() => Err(Error::LockKindMismatch {
                 start_ts: request.start_ts,
                 key: key.clone(),
@@ -77,7 +90,7 @@ impl Action<'_> {
         };
         let start_ts = request.start_ts;
         if *commit_ts >= start_ts {
-            self.check_undecided(request, key)?;
+            self.check_undecided(request, key, request.allow_conflict)?;
         }
         if *commit_ts <= request.for_update_ts {
             return Ok(Ts::default());
@@ -95,8 +108,14 @@ impl Action<'_> {
         })
     }
 
+    /// The same for a shared lock, which does not conflict with the records that other holders leave.
+    fn check_shareable(&self, request: &PessimisticLock, key: &Key, newest: Option<&(Ts, Write)>) -> Result<Ts> {
+        self.check_undecided(request, key, true)?;
+        self.check_lockable(request, key, self.newest_version(key, newest)?.as_ref())
+    }
+
     /// A request that comes late must not lock for a transaction that is done: its prewrite, late too, would find the lock and commit again.
-    fn check_undecided(&self, request: &PessimisticLock, key: &Key) -> Result<()> {
+    fn check_undecided(&self, request: &PessimisticLock, key: &Key, allows_newer_records: bool) -> Result<()> {
         let start_ts = request.start_ts;
         if self.reader.is_rolled_back(key, start_ts)? {
             let key = key.clone();
@@ -104,7 +123,7 @@ impl Action<'_> {
         }
         // Nobody asks for a lock at a timestamp after his commit, so the records since the transaction began need no look. One of his own among the
         // later ones is a conflict like any other, where conflicts are refused.
-        if !request.allow_conflict {
+        if !allows_newer_records {
             return Ok(());
         }
         match self.reader.commit_after(key, start_ts, request.for_update_ts)? {
@@ -118,7 +137,13 @@ impl Action<'_> {
     }
 
     /// Writes the lock, unless one stands there that says as much.
-    fn grant(&mut self, request: &PessimisticLock, key: &Key, held: Option<Lock>, conflict_ts: Ts) {
+    fn grant(
+        &mut self,
+        request: &PessimisticLock,
+        LockKey { key, is_shared, .. }: &LockKey,
+        held: Option<Lock>,
+        conflict_ts: Ts,
+    ) {
         let for_update_ts = request.for_update_ts.max(conflict_ts);
         let fresh = held.is_none();
         if held.as_ref().is_some_and(|held| held.for_update_ts >= for_update_ts) {
@@ -134,7 +159,8 @@ impl Action<'_> {
         lock.min_commit_ts = lock.min_commit_ts.max(request.min_commit_ts);
         lock.for_update_ts = for_update_ts;
         lock.locked_with_conflict = conflict_ts.is_some();
-        if fresh && self.input.in_memory_pessimistic {
+        lock.is_shared |= fresh && *is_shared;
+        if fresh && !lock.is_shared && self.input.in_memory_pessimistic {
             // The request's own bytes would keep its whole message.
             lock.primary = Bytes::copy_from_slice(&lock.primary);
             self.memory.push((key.clone(), Some(lock)));

@@ -4,6 +4,7 @@ use base::Ts;
 
 use super::commit::record_kind;
 use super::lock::already_exists;
+use super::shared::NO_UPGRADE;
 use super::{Action, exists};
 use crate::command::{Assertion, AssertionLevel, Mutation, Op, Output, PessimisticCheck, Prewrite, Prewritten};
 use crate::error::{ConflictReason, Error, Result};
@@ -55,6 +56,7 @@ impl<'a> Planned<'a> {
         lock.min_commit_ts = prewrite.min_commit_ts;
         lock.generation = prewrite.generation;
         if let Some(held) = &held {
+            lock.is_shared = held.is_shared;
             lock.ttl_ms = lock.ttl_ms.max(held.ttl_ms);
             lock.for_update_ts = lock.for_update_ts.max(held.for_update_ts);
             lock.min_commit_ts = lock.min_commit_ts.max(held.min_commit_ts);
@@ -100,6 +102,9 @@ fn check_held(prewrite: &Prewrite, mutation: &Mutation, lock: &Lock) -> Result<(
     let (start_ts, key) = (prewrite.start_ts, mutation.key.clone());
     if !prewrite.is_pessimistic() {
         return Err(Error::LockKindMismatch { start_ts, key });
+    }
+    if lock.is_shared && mutation.op != Op::Lock {
+        return Err(NO_UPGRADE);
     }
     match mutation.expected_for_update_ts {
         Some(expected) if expected != lock.for_update_ts => Err(Error::PessimisticLockNotFound { start_ts, key }),
@@ -181,7 +186,7 @@ impl Action<'_> {
             self.input.concurrency.raise_max_ts(start_ts);
         }
         let must_be_held = prewrite.is_pessimistic() && mutation.check == PessimisticCheck::Locked;
-        let held = match self.reader.lock(key)? {
+        let held = match self.lock_for(key, start_ts)? {
             Some(lock) if lock.start_ts != start_ts => {
                 self.check_stranger(prewrite, key, lock, must_be_held)?;
                 None
@@ -343,7 +348,9 @@ impl Action<'_> {
         // Keys prewritten before as in an ordinary transaction make it one.
         let async_commit = prewrite.secondaries.is_some() && plan.done.iter().all(|lock| lock.use_async_commit);
         let mut answer = Prewritten::default();
+        // Two holders of a shared lock could compute the same `commit_ts`, so they fall back to 2PC.
         if (one_phase || async_commit)
+            && !plan.locks.iter().any(|planned| planned.lock.is_shared)
             && let Some(commit_ts) = self.compute_commit_ts(prewrite, &mut plan, async_commit)
         {
             if one_phase {

@@ -105,6 +105,7 @@ fn pessimistic_lock(users: &[&str], start_ts: u64, for_update_ts: u64) -> Pessim
             .map(|user| LockKey {
                 key: key(user),
                 should_not_exist: false,
+                is_shared: false,
             })
             .collect(),
         primary: Bytes::copy_from_slice(users[0].as_bytes()),

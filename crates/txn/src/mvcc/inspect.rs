@@ -16,12 +16,14 @@ use crate::key::Key;
 use crate::lock::{Lock, Locked};
 use crate::write::Write;
 
-/// The locks of a range in the order of keys: those of the family and those kept in memory.
+/// The locks of a range in the order of keys: those of the family and those kept in memory. A shared lock appears once per holder.
 pub struct Locks<'a> {
     cursor: Box<dyn Cursor>,
     stored: Option<(Key, Bytes)>,
     memory: Peekable<btree_map::Range<'a, Key, Lock>>,
     end: Bytes,
+    /// The remaining holders of the current key, the next one last.
+    co_holders: Vec<Locked>,
 }
 
 impl<'a> Locks<'a> {
@@ -31,6 +33,7 @@ impl<'a> Locks<'a> {
         let mut locks = Locks {
             cursor: snapshot.cursor(Cf::Lock, start, end)?,
             stored: None,
+            co_holders: Vec::new(),
             memory: memory.range((Bound::Included(from), Bound::Unbounded)).peekable(),
             end: Bytes::copy_from_slice(if end.is_empty() { &snapshot.region().end_key } else { end }),
         };
@@ -45,6 +48,9 @@ impl<'a> Locks<'a> {
 
     #[allow(clippy::should_implement_trait)] // As for `Scanner::next`, errors are the caller's to look at.
     pub fn next(&mut self) -> Result<Option<Locked>> {
+        if let Some(holder) = self.co_holders.pop() {
+            return Ok(Some(holder));
+        }
         let end = &self.end;
         let inside = |(key, _): &(&Key, &Lock)| end.is_empty() || *key.encoded() < *end;
         let memory = self.memory.peek().filter(|entry| inside(entry)).map(|(key, _)| *key);
@@ -52,12 +58,19 @@ impl<'a> Locks<'a> {
             (Some((stored, _)), Some(memory)) if memory <= stored => Ok(self.next_in_memory()),
             (None, Some(_)) => Ok(self.next_in_memory()),
             (Some((key, bytes)), _) => {
-                let (key, lock) = (key.clone(), Lock::decode(bytes)?);
+                let (key, mut lock) = (key.clone(), Lock::decode(bytes)?);
+                let co_holders = lock.co_holders.drain(..).rev();
+                self.co_holders.extend(co_holders.map(|lock| Locked::new(key.clone(), lock)));
                 self.step()?;
                 Ok(Some(Locked::new(key, lock)))
             }
             (None, None) => Ok(None),
         }
+    }
+
+    /// Returns true if the last key has more holders. A page must not end here, because clients continue after its last key.
+    pub fn is_within_key(&self) -> bool {
+        !self.co_holders.is_empty()
     }
 
     fn next_in_memory(&mut self) -> Option<Locked> {

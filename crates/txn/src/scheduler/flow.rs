@@ -184,8 +184,12 @@ impl Scheduler {
             guard,
             output,
             released,
+            joined,
             next,
         } = outcome;
+        if let Some(locked) = joined.into_iter().find(|locked| self.has_older_writer(id, &locked.key)) {
+            return self.on_locked(now, id, Box::new(locked), fx);
+        }
         let reign = self.task(id).reign;
         let writing = Box::new(Writing {
             output,

@@ -62,7 +62,7 @@ pub struct LockWait {
     /// When it is looked at again.
     pub again: MonoTime,
     /// What the deadlock detector was told last.
-    pub told: Option<WaitFor>,
+    pub told: Vec<WaitFor>,
     /// Whether it is in its key's queue.
     pub queued: bool,
     /// The lock is free as far as known, and it is this one's to take. If it does not, the next one must be woken.
@@ -184,21 +184,27 @@ impl Task {
         }
     }
 
-    /// The edge of its wait, unless the transaction holds no lock that another could wait for.
-    pub fn wait_for(&self) -> Option<WaitFor> {
+    /// One edge for each holder of the lock that it waits for.
+    pub fn wait_edges(&self) -> Vec<WaitFor> {
         let (Command::PessimisticLock(lock), Some(wait)) = (&*self.command, &self.lock_wait) else {
-            return None;
+            return Vec::new();
         };
         // Keys were encoded by us; a malformed one has met no lock.
-        let key = wait.key.user().ok()?;
-        Some(WaitFor {
+        let Ok(key) = wait.key.user() else { return Vec::new() };
+        let edge = |holder| WaitFor {
             waiter: lock.start_ts,
-            holder: wait.locked.lock.start_ts,
+            holder,
             // By this hash clients find out whether the deadlock is their statement's own, and can be tried again.
             key_hash: farmhash::fingerprint64(&key),
-            key,
+            key: key.clone(),
             resource_group_tag: lock.resource_group_tag.clone(),
-        })
+        };
+        wait.locked.lock.holders().map(edge).collect()
+    }
+
+    /// Returns true if it requests only shared locks.
+    pub fn is_shared_lock(&self) -> bool {
+        matches!(&*self.command, Command::PessimisticLock(lock) if lock.keys.iter().all(|key| key.is_shared))
     }
 
     /// Whether its wait could close a circle.

@@ -3,6 +3,8 @@
 //! When a lock is released, the oldest waiter has the turn. A waiter with fair locking (`allow_conflict`) runs again, ahead of newcomers
 //! at the latch. Any other waiter gets `WriteConflict`, as in TiKV: its client must retry with a new `for_update_ts`, and the next waiter
 //! pauses briefly to let it. So either the key is locked, or a waiter is about to be woken.
+//!
+//! Requests for a shared lock always run again, and all of them do so once one has the lock.
 
 use std::collections::BTreeMap;
 
@@ -50,7 +52,7 @@ impl Scheduler {
             taken,
             until,
             again: now + WAIT_RETOLD,
-            told: before.and_then(|before| before.told),
+            told: before.map(|before| before.told).unwrap_or_default(),
             queued: true,
             has_turn: false,
         });
@@ -66,11 +68,20 @@ impl Scheduler {
         self.give_back(now, id, room, fx);
     }
 
+    /// Returns true if an older transaction waits for an exclusive lock on `key`. New holders of a shared lock would starve it.
+    pub(super) fn has_older_writer(&self, id: TaskId, key: &Key) -> bool {
+        let start_ts = self.tasks[&id].start_ts();
+        let waiters = self.waits.of(key).map(|waiter| &self.tasks[&waiter]);
+        waiters
+            .take_while(|waiter| waiter.start_ts() < start_ts)
+            .any(|waiter| !waiter.is_shared_lock())
+    }
+
     /// The lock on `key` was released, by a commit if `commit_ts` is set: the first waiter has the turn.
     pub(super) fn on_released(&mut self, now: MonoTime, key: &Key, commit_ts: Option<Ts>, fx: &mut Effects) {
         if let Some(first) = self.waits.first(key) {
             self.leave_queue(first);
-            set_told(self.task(first), None, fx);
+            set_told(self.task(first), Vec::new(), fx);
             self.give_turn(now, first, commit_ts, fx);
         }
     }
@@ -78,9 +89,10 @@ impl Scheduler {
     /// Wakes a waiter whose key is free. It has left its queue.
     fn give_turn(&mut self, now: MonoTime, id: TaskId, commit_ts: Option<Ts>, fx: &mut Effects) {
         let task = self.task(id);
+        let is_shared = task.is_shared_lock();
         let wait = task.lock_wait.as_mut().expect("it waited");
         match &*task.command {
-            Command::PessimisticLock(request) if !request.allow_conflict => {
+            Command::PessimisticLock(request) if !request.allow_conflict && !is_shared => {
                 metrics::LOCK_WAIT.observe(now.since(task.since).as_secs_f64());
                 wait.has_turn = true;
                 let conflict = Error::WriteConflict {
@@ -117,20 +129,21 @@ impl Scheduler {
         }
         let waiting: Vec<TaskId> = self.waits.of(key).collect();
         for id in waiting {
+            let can_join = lock.is_shared && self.tasks[&id].is_shared_lock() && !self.has_older_writer(id, key);
             let task = self.task(id);
-            let own = task.start_ts() == lock.start_ts;
+            let own = lock.holders().any(|holder| holder == task.start_ts());
             let Some(wait) = &mut task.lock_wait else { continue };
             let known = std::mem::replace(&mut wait.locked.lock, lock.clone());
             if known.start_ts != lock.start_ts {
                 wait.taken = Some(now);
             }
             // It only changed, as by its holder's prewrite.
-            if !wait.has_turn && (known.start_ts, &known.primary) == (lock.start_ts, &lock.primary) {
+            if !wait.has_turn && known.primary == lock.primary && known.holders().eq(lock.holders()) {
                 continue;
             }
             wait.has_turn = false;
             // Another request of the same transaction has it: no reason to wait.
-            wait.again = if own { now } else { now + WAIT_RETOLD };
+            wait.again = if own || can_join { now } else { now + WAIT_RETOLD };
             self.arm(id);
             self.tell(id, fx);
         }
@@ -145,8 +158,8 @@ impl Scheduler {
         } = deadlock;
         let key = Key::from_user(&wait.key);
         let meant = |told: &WaitFor| (told.waiter, told.holder) == (wait.waiter, wait.holder);
-        let told = |id: &TaskId| self.tasks[id].lock_wait.as_ref().and_then(|wait| wait.told.as_ref());
-        let victims: Vec<TaskId> = self.waits.of(&key).filter(|id| told(id).is_some_and(meant)).collect();
+        let told = |id: &TaskId| self.tasks[id].lock_wait.iter().flat_map(|wait| &wait.told);
+        let victims: Vec<TaskId> = self.waits.of(&key).filter(|id| told(id).any(meant)).collect();
         // All at once: one that fails gives its turn on, which must not wake another of them.
         victims.iter().for_each(|id| self.leave_queue(*id));
         for id in victims {
@@ -230,25 +243,21 @@ impl Scheduler {
     /// Tells the deadlock detector of the wait, again if it knows.
     fn tell(&mut self, id: TaskId, fx: &mut Effects) {
         let task = self.task(id);
-        let edge = task
-            .wait_for()
-            .filter(|edge| task.may_deadlock() && edge.waiter != edge.holder);
-        set_told(task, edge, fx);
+        let mut edges = task.wait_edges();
+        edges.retain(|edge| task.may_deadlock() && edge.waiter != edge.holder);
+        set_told(task, edges, fx);
     }
 
     /// Tells the deadlock detector that nothing is waited for any more.
     pub(super) fn untell(&mut self, id: TaskId, fx: &mut Effects) {
-        set_told(self.task(id), None, fx);
+        set_told(self.task(id), Vec::new(), fx);
     }
 }
 
-fn set_told(task: &mut Task, edge: Option<WaitFor>, fx: &mut Effects) {
+fn set_told(task: &mut Task, edges: Vec<WaitFor>, fx: &mut Effects) {
     let Some(wait) = &mut task.lock_wait else { return };
-    if let Some(old) = wait.told.take().filter(|old| Some(old) != edge.as_ref()) {
-        fx.detect.push(Detect::Unwait(old));
-    }
-    if let Some(edge) = &edge {
-        fx.detect.push(Detect::Wait(edge.clone()));
-    }
-    wait.told = edge;
+    let ended = wait.told.drain(..).filter(|old| !edges.contains(old));
+    fx.detect.extend(ended.map(Detect::Unwait));
+    fx.detect.extend(edges.iter().cloned().map(Detect::Wait));
+    wait.told = edges;
 }

@@ -244,6 +244,7 @@ impl Transaction {
             keys: vec![LockKey {
                 key: key.clone(),
                 should_not_exist: false,
+                is_shared: false,
             }],
             primary,
             start_ts: self.start_ts,
