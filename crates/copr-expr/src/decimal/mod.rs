@@ -120,10 +120,12 @@ impl Decimal {
         Decimal { display_scale, ..self }
     }
 
+    #[inline]
     pub fn is_zero(&self) -> bool {
         self.coefficient() == Some(0)
     }
 
+    #[inline]
     pub fn is_negative(&self) -> bool {
         (if self.is_wide { self.high[20] } else { self.low[15] }) >= 0x80
     }
@@ -186,6 +188,10 @@ impl Decimal {
     pub fn checked_mul(&self, other: &Decimal) -> Option<Decimal> {
         let scale = self.scale + other.scale;
         let display_scale = (self.display_scale + other.display_scale).min(MAX_SCALE);
+        // TiDB replaces a negative zero with one that has only the displayed digits.
+        if (self.is_zero() || other.is_zero()) && self.is_negative() != other.is_negative() {
+            return Some(Decimal::from_scaled(0, display_scale));
+        }
         match self.coefficient().zip(other.coefficient()).and_then(|(a, b)| multiply(a, b)) {
             Some(product) if scale <= MAX_SCALE => Some(Decimal::from_scaled(product, scale).displayed_at(display_scale)),
             _ => Some(self.multiply_wide(other)?.displayed_at(display_scale)),

@@ -123,10 +123,22 @@ fn json_to_int(ctx: &mut Context, json: Json, unsigned: bool) -> Result<i64> {
         Json::Uint(value) => saturate_and_report(ctx, value.into(), unsigned, &json),
         Json::Double(value) => real_to_int(ctx, value, unsigned),
         Json::String(bytes) => {
-            let (number, _) = Decimal::parse_prefix(real_prefix(ctx, &text::lossy(bytes))?);
+            let text = text::lossy(bytes);
+            let prefix = real_prefix(ctx, &text).map_err(|truncated| json_truncation_error(&text, truncated))?;
+            let (number, _) = Decimal::parse_prefix(prefix);
             saturate_and_report(ctx, number.round(0).to_scaled(0), !bytes.starts_with(b"-"), &json)
         }
         _ => ctx.report(Error::truncated("INTEGER", &json)).map(|()| 0),
+    }
+}
+
+/// When truncation is an error, TiDB parses the prefix as an integer without rounding it, and reports a failure as an overflow.
+fn json_truncation_error(text: &str, truncated: Error) -> Error {
+    let trimmed = text.trim();
+    let prefix = NumberPrefix::scan(trimmed).map_or("0", |number| &trimmed[..trimmed.len() - number.rest.len()]);
+    match prefix.parse() {
+        Ok(number) if !saturate(number, !text.starts_with('-')).1 => truncated,
+        _ => Error::overflow("BIGINT", prefix),
     }
 }
 

@@ -142,3 +142,25 @@ fn binary_forms() {
     let document = json::parse(&mut Context::default(), r#"{"a": true}"#).unwrap();
     assert_eq!(document, [1, 1, 0, 0, 0, 20, 0, 0, 0, 19, 0, 0, 0, 1, 0, 4, 1, 0, 0, 0, b'a']);
 }
+
+#[test]
+fn a_negative_zero_product_keeps_only_its_displayed_digits() {
+    for (dividend, product) in [(-1, "0.0000"), (1, "0.000000000")] {
+        let quotient = Decimal::from(dividend).checked_div(&3.into(), 4).unwrap();
+        assert_eq!(quotient.checked_mul(&Decimal::ZERO).unwrap().to_string(), product);
+    }
+}
+
+#[test]
+fn a_truncated_json_string_overflows_unless_its_prefix_is_an_integer() {
+    for (text, code) in [
+        ("12.5x", 1690),
+        ("-1e2x", 1690),
+        ("99999999999999999999x", 1690),
+        ("-12x", 1292),
+        ("x", 1292),
+    ] {
+        let cast = call("CastJsonAsInt", [call("CastStringAsJson", [string(format!("{text:?}"))])]);
+        assert_eq!(eval(&mut Context::default(), &cast).unwrap_err().code(), code, "{text}");
+    }
+}
