@@ -24,7 +24,7 @@ const BOXED: [&str; 8] = [
 ];
 
 /// Packages whose service is only called from here. Nobody would use the code of a server, and compiling it takes its time.
-const NOT_SERVED: [&str; 3] = ["diagnosticspb", "routerpb", "tsopb"];
+const NOT_SERVED: [&str; 2] = ["routerpb", "tsopb"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");

@@ -6,6 +6,7 @@
 pub mod codec;
 pub mod ids;
 pub mod log;
+pub mod log_buffer;
 pub mod metrics;
 pub mod options;
 pub mod planted;

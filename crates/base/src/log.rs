@@ -35,6 +35,7 @@ pub enum LogFormat {
 /// Errors when the filter cannot be read. A second call does nothing, so that tests may all call it.
 pub fn init(level: &str, format: LogFormat) -> Result<(), String> {
     let subscriber = tracing_subscriber::registry().with(reloadable(level)?);
+    let subscriber = subscriber.with(crate::log_buffer::Recorder);
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal());

@@ -4,6 +4,7 @@
 
 pub mod cli;
 pub mod config;
+mod diagnostics;
 pub mod failure;
 pub mod node;
 pub mod playground;

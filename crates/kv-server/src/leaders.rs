@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{MonoTime, RegionId, StoreId};
+use base::{MonoTime, StoreId};
 use engine::kv;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -13,7 +13,7 @@ use proto::errorpb;
 use proto::ferrite_raft::ingestion_client::IngestionClient;
 use proto::ferrite_raft::{Ingest, PinRequest};
 use proto::ferrite_read::replica_reads_client::ReplicaReadsClient;
-use proto::ferrite_read::{SafeTsRequest, SafeTsResponse};
+use proto::ferrite_read::{ProgressRequest, ReplicaProgress, SafeTsRequest, SafeTsResponse};
 use proto::kvrpcpb::{ReadIndexRequest, ReadIndexResponse};
 use proto::tikvpb::tikv_client::TikvClient;
 use raftstore::shell::RaftStore;
@@ -43,6 +43,14 @@ impl LeaderStores {
             dialer,
             channels: Mutex::default(),
         }
+    }
+
+    /// See [`crate::resolved_ts`].
+    pub async fn progress(&self, request: ProgressRequest, deadline: MonoTime) -> Result<Vec<ReplicaProgress>, Status> {
+        let store = StoreId(request.store_id);
+        let request = with_timeout(request, deadline);
+        let ask = async |channel| ReplicaReadsClient::new(channel).progress(request).await;
+        Ok(self.ask(store, deadline, ask, |_| None).await?.replicas)
     }
 
     async fn channel(&self, store: StoreId, deadline: MonoTime) -> Result<Channel, Status> {
@@ -135,9 +143,5 @@ impl Leaders for LeaderStores {
         let ask = async |channel| ReplicaReadsClient::new(channel).safe_ts(request).await;
         self.ask(store, deadline, ask, |answer| answer.region_error.as_deref())
             .boxed()
-    }
-
-    fn regions(&self) -> Vec<RegionId> {
-        self.raft.regions()
     }
 }

@@ -8,3 +8,4 @@ pub mod health;
 pub mod http_api;
 pub mod peers;
 pub mod service;
+pub mod tidb;

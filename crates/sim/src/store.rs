@@ -205,8 +205,7 @@ impl Store {
         out.wake
             .push((now + rng.span(Duration::ZERO, pace.flush_interval), Timer::Flush));
         let beats = Beats::new(id, &config);
-        let registry = control.registry().clone();
-        let host = Host::new(id, data.engine.clone(), move || registry.ids(), rng.seed() >> 1);
+        let host = Host::new(id, data.engine.clone(), rng.seed() >> 1);
         let task_rng = Rng::stream(rng.seed(), "tasks");
         let service = Service::start(host, &data, &pace, now, task_rng);
         Store {

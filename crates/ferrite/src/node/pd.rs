@@ -153,12 +153,14 @@ fn serve(
 ) -> anyhow::Result<Listener> {
     let routes = etcd::add(service::services(handle.clone()), handle.clone())
         .add_service(peers.clone().into_server())
+        .add_service(crate::diagnostics::server())
         .into_axum_router()
         .merge(http_api::routes(handle.clone(), crate::COMMIT))
         .merge(dashboard)
         .fallback(listen::unknown_route);
+    let routes = service::forward::layer(routes, handle.clone(), security.dialer.clone());
     let served = Served {
-        routes: service::forward::layer(routes, handle.clone(), security.dialer.clone()),
+        routes: pd_server::tidb::extend(routes, handle.clone(), security.dialer.clone()),
         beside: Some(service::tso::frames(handle.clone())),
         policy: config.access_policy(),
         ..Served::default()

@@ -22,6 +22,7 @@ use kv_server::leaders::LeaderStores;
 use kv_server::load::{self, Counted, Loads};
 use kv_server::operators::{Running, Started, on_news};
 use kv_server::pd_client::{self, OnNews, PdLink, StorePd, deadline};
+use kv_server::resolved_ts::ResolvedTs;
 use kv_server::service::{Identity, ImportService, TikvService};
 use kv_server::split::Splitter;
 use kv_server::stale_peers::StalePeers;
@@ -191,6 +192,7 @@ impl StoreNode {
         let tikv =
             TikvService::new(kv.clone(), txn.clone(), Identity { cluster, store: id }, api).with_splits(Arc::new(splits.clone()));
         let tikv = tikv.with_read_pool(config.read_pool.clone());
+        let tikv = tikv.with_resolved_ts(ResolvedTs::new(raft.clone(), txn.clone(), link.clone(), stores.clone()));
         let raw = tikv.raw();
         let importer = Arc::new(Importer::new(import::Parts {
             store: id,
@@ -207,6 +209,7 @@ impl StoreNode {
             .add_service(receiver.clone().into_service())
             .add_service(imports.server())
             .add_service(imports.peer_server())
+            .add_service(crate::diagnostics::server())
             .add_service(DeadlockService(txn.clone()).into_server())
             .add_service(RescueService::new(raft.clone(), link.clone()).into_server())
             .add_service(DebugService::server(raft.engine().clone()))

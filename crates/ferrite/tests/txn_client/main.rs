@@ -12,6 +12,7 @@ mod own;
 mod registry;
 mod replica;
 mod secure;
+mod tidb;
 
 use std::io::Write;
 
@@ -45,6 +46,11 @@ impl Setup {
 
     /// `more`: of the configuration, from within the section of the placement driver on.
     fn start_with(api: Api, more: &str) -> Setup {
+        Setup::start_with_raft(api, "", more)
+    }
+
+    /// `raft`: further options of that section.
+    fn start_with_raft(api: Api, raft: &str, more: &str) -> Setup {
         let (version, prefix) = match api {
             Api::V1 => ("v1", ""),
             Api::V2(_) => ("v2", r"x\u0000\u0000\u0000"),
@@ -52,7 +58,7 @@ impl Setup {
         let mut config = tempfile::NamedTempFile::new().expect("a temporary file");
         let borders = BORDERS.map(|key| format!("\"{prefix}{key}\"")).join(", ");
         // Many tests ask a leader without a second try: a process that stalls for a second must not bring an election.
-        writeln!(config, "[raft]\nelection-ticks = 40").expect("write");
+        writeln!(config, "[raft]\nelection-ticks = 40\n{raft}").expect("write");
         writeln!(config, "[pd]\nsplit-txn-keys = [{borders}]\n{more}").expect("write");
         let path = config.path().display().to_string();
         let cluster = Cluster::three(&["--api-version", version, "--config", &path]);

@@ -264,12 +264,11 @@ async fn stale_reads_outlive_the_leader_and_wait_for_locks() {
     for copy in [1, 2] {
         assert_eq!(copies.must_get(copy, Way::Stale, "a", later).await, "old");
     }
-    let answer = copies.peers[1].1.get_store_safe_ts(StoreSafeTsRequest::default()).await;
-    assert_eq!(
-        answer.expect("answers").into_inner().safe_ts,
-        0,
-        "its other regions are not known"
-    );
+    must_become("the store's safe timestamp passes the lock", async || {
+        let answer = copies.peers[1].1.get_store_safe_ts(StoreSafeTsRequest::default()).await;
+        answer.expect("answers").into_inner().safe_ts >= later.0
+    })
+    .await;
 
     // All stores are killed but one that follows.
     let stores: Vec<usize> = setup.cluster.stores();

@@ -32,6 +32,8 @@ pub struct Handlers {
     api: ApiVersion,
     /// Not there where regions cannot be divided.
     pub(super) splits: Option<Arc<dyn Splits>>,
+    /// Absent without Raft.
+    pub(super) resolved_ts: Option<Arc<crate::resolved_ts::ResolvedTs>>,
 }
 
 impl Handlers {
@@ -44,6 +46,7 @@ impl Handlers {
             admission,
             api,
             splits: None,
+            resolved_ts: None,
         }
     }
 

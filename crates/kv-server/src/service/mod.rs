@@ -27,7 +27,7 @@ use futures::future::BoxFuture;
 use net::limits::{self, Admission};
 use net::listen;
 use proto::ferrite_read::replica_reads_server::{ReplicaReads, ReplicaReadsServer};
-use proto::ferrite_read::{SafeTsRequest, SafeTsResponse};
+use proto::ferrite_read::{ProgressRequest, ProgressResponse, SafeTsRequest, SafeTsResponse};
 use proto::kvrpcpb::*;
 use proto::metapb::Region;
 use proto::tikvpb::tikv_server::{Tikv, TikvServer};
@@ -103,6 +103,13 @@ impl TikvService {
         self.handlers.raw.clone()
     }
 
+    /// Serves the store's resolved timestamp.
+    pub fn with_resolved_ts(mut self, resolved_ts: Arc<crate::resolved_ts::ResolvedTs>) -> TikvService {
+        let handlers = Arc::get_mut(&mut self.handlers).expect("not shared before it serves");
+        handlers.resolved_ts = Some(resolved_ts);
+        self
+    }
+
     /// Lets clients divide regions.
     pub fn with_splits(mut self, splits: Arc<dyn Splits>) -> TikvService {
         let handlers = Arc::get_mut(&mut self.handlers).expect("not shared before it serves");
@@ -176,6 +183,12 @@ const JOINED_MAX: usize = 32 * listen::MESSAGE_MAX;
 /// What stores ask each other for reads away from the leader.
 #[async_trait]
 impl ReplicaReads for TikvService {
+    async fn progress(&self, request: Request<ProgressRequest>) -> Result<Response<ProgressResponse>, Status> {
+        let replicas = self.handlers.resolved_ts()?.progress(request.into_inner()).await;
+        let replicas = replicas.map_err(|error| Status::unavailable(format!("{error:#}")))?;
+        Ok(Response::new(ProgressResponse { replicas }))
+    }
+
     async fn safe_ts(&self, request: Request<SafeTsRequest>) -> Result<Response<SafeTsResponse>, Status> {
         let arrival = Arrival::read(limits::grpc_timeout(request.metadata()));
         self.handlers.safe_ts(request.into_inner(), arrival).await.map(Response::new)

@@ -389,8 +389,14 @@ impl Handlers {
     pub async fn get_store_safe_ts(&self, _request: StoreSafeTsRequest, arrival: Arrival) -> Result<StoreSafeTsResponse, Status> {
         let _timed = Timed::new(Rpc::GetStoreSafeTs, arrival.now);
         Ok(StoreSafeTsResponse {
-            safe_ts: self.txn.store_safe_ts().0,
+            safe_ts: self.resolved_ts()?.get().await.0,
         })
+    }
+
+    pub(super) fn resolved_ts(&self) -> Result<&std::sync::Arc<crate::resolved_ts::ResolvedTs>, Status> {
+        self.resolved_ts
+            .as_ref()
+            .ok_or_else(|| Status::unimplemented("this store has no resolved timestamp"))
     }
 
     pub async fn get_lock_wait_info(

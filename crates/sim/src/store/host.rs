@@ -59,8 +59,6 @@ struct Shared {
     actions: mpsc::Sender<Action>,
     /// Of the regions that this store leads.
     delegates: Mutex<BTreeMap<RegionId, Delegate>>,
-    /// Lists the regions that have a peer on this store.
-    regions: Box<dyn Fn() -> Vec<RegionId> + Send + Sync>,
     next_id: AtomicU64,
     /// Tasks that wait for a message, by request ID.
     waiting: Mutex<BTreeMap<u64, oneshot::Sender<Message>>>,
@@ -70,12 +68,7 @@ struct Shared {
 
 impl Host {
     /// `first_id` must differ at each start of the store, or a response to the previous process could be taken for a current one.
-    pub fn new(
-        id: StoreId,
-        engine: Arc<dyn Engine>,
-        regions: impl Fn() -> Vec<RegionId> + Send + Sync + 'static,
-        first_id: u64,
-    ) -> (Host, mpsc::Receiver<Action>) {
+    pub fn new(id: StoreId, engine: Arc<dyn Engine>, first_id: u64) -> (Host, mpsc::Receiver<Action>) {
         // Bounded by the tasks in flight: the store drains it whenever they have run.
         let (actions, receiver) = mpsc::channel();
         let shared = Shared {
@@ -83,7 +76,6 @@ impl Host {
             engine,
             actions,
             delegates: Mutex::default(),
-            regions: Box::new(regions),
             next_id: AtomicU64::new(first_id.max(LOCATE_ID + 1)),
             waiting: Mutex::default(),
             reporter: Mutex::default(),
@@ -257,10 +249,6 @@ impl Leaders for Host {
             Some(Message::SafeTs { response, .. }) => Ok(response),
             _ => Err(no_response()),
         }))
-    }
-
-    fn regions(&self) -> Vec<RegionId> {
-        (self.0.regions)()
     }
 }
 

@@ -365,7 +365,6 @@ mod tests {
         call.stale = true;
         let get = async |ts| txn.get(&call, Bytes::from_static(b"k"), stale(ts)).await;
         assert!(get(5).await.expect("is served").is_none());
-        assert_eq!(txn.store_safe_ts(), Ts(5));
 
         let leader = Some(proto::metapb::Peer::default());
         let region = base::RegionId(1);

@@ -54,9 +54,6 @@ pub trait Leaders: Send + Sync + 'static {
         request: SafeTsRequest,
         deadline: MonoTime,
     ) -> BoxFuture<'_, std::result::Result<SafeTsResponse, Status>>;
-
-    /// Those with a peer on this store, in ascending order.
-    fn regions(&self) -> Vec<RegionId>;
 }
 
 /// For a store without others: nobody answers.
@@ -80,10 +77,6 @@ impl Leaders for NoLeaders {
     ) -> BoxFuture<'_, std::result::Result<SafeTsResponse, Status>> {
         Box::pin(std::future::ready(Err(Status::unavailable("there is no other store"))))
     }
-
-    fn regions(&self) -> Vec<RegionId> {
-        vec![RegionId(1)]
-    }
 }
 
 /// What a leader said of a region.
@@ -92,8 +85,6 @@ struct Known {
     time: SafeTime,
     /// Of this version of the region the leader is not asked until then.
     quiet: (u64, MonoTime),
-    /// The greatest timestamp of a stale read that this store served as leader.
-    served: Ts,
 }
 
 #[derive(Default)]
@@ -137,18 +128,6 @@ impl SafeTimes {
             regions.clear();
         }
         regions.entry(region).or_default().clone()
-    }
-
-    /// The least of these regions, which are all that this store has; zero if one is not known.
-    fn least(&self, held: &[RegionId]) -> Ts {
-        let mut regions = self.0.lock();
-        // One that went away would hold the others back for ever.
-        regions.retain(|region, _| held.binary_search(region).is_ok());
-        let reach = |known: Known| known.time.safe_ts.max(known.served);
-        let times = held
-            .iter()
-            .map(|region| regions.get(region).map(|entry| reach(entry.known())));
-        times.min().flatten().unwrap_or_default()
     }
 }
 
@@ -294,9 +273,6 @@ impl Txn {
                 outcome => {
                     let view = outcome.map_err(region)?;
                     *options = heeding_locks;
-                    // The greatest timestamp is no time.
-                    let mut known = entry.known.lock();
-                    known.served = known.served.max(ts.min(self.concurrency.max_ts()));
                     return Ok(view);
                 }
             }
@@ -365,8 +341,9 @@ impl Txn {
         off_network(move || Ok(SafeTime::of(&*view, now)?)).await
     }
 
-    /// The least timestamp up to which this store serves stale reads of all its regions by itself.
-    pub fn store_safe_ts(&self) -> Ts {
-        self.safe_times.least(&self.leaders.regions())
+    /// Makes this store's future async commits and 1PCs commit above `ts`, and waits for those in flight that do not.
+    pub async fn fence_async_commits(&self, call: &Call, ts: Ts) -> Result<()> {
+        self.note_read(ts).await?;
+        self.await_memory(call, b"", b"", &ReadOptions::snapshot(ts)).await.map(drop)
     }
 }
