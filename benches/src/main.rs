@@ -4,6 +4,7 @@
 
 mod cache_proxy;
 mod clients;
+mod copr;
 mod demo;
 mod engine;
 mod idle;
@@ -25,6 +26,8 @@ enum Bench {
     Kv(kv::Args),
     /// Measure transactions of one and two keys with 1PC, async commit and 2PC, compared with etcd.
     Txn(txn::Args),
+    /// Measure the CPU time per row of pushed-down queries, compared with a bare scan, unistore and DuckDB.
+    Copr(copr::Args),
     /// Measure timestamp throughput with one and three PD members.
     Tso(tso::Args),
     /// Measure the CPU, memory and restart time of thousands of idle regions.
@@ -47,6 +50,7 @@ fn main() -> ExitCode {
         Bench::Engine(args) => engine::run(&args),
         Bench::Kv(args) => kv::run(&args),
         Bench::Txn(args) => txn::run(&args),
+        Bench::Copr(args) => copr::run(&args).map(|()| true),
         Bench::Tso(args) => tso::run(&args),
         Bench::Idle(args) => idle::run(&args),
         Bench::Clients(args) => clients::run(&args),

@@ -15,6 +15,7 @@ use crate::{needs, system};
 ///   kv           puts, gets, startup and failover, compared with etcd and a gRPC echo server
 ///   txn          1PC, async commit and 2PC, compared with etcd
 ///   engine       the storage engines; --rocksdb includes RocksDB
+///   copr         pushed-down queries, compared with DuckDB, and with unistore if TIDB_SERVER is set
 ///   tso          timestamp throughput
 ///   idle         the cost of hibernated regions
 ///   placement    PD scheduling for 100 simulated stores and 1,000,000 regions
@@ -29,7 +30,7 @@ use crate::{needs, system};
 #[derive(clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Args {
-    /// Write the results of `kv`, `txn` or `cache-proxy` to docs/reference/benchmarks.md.
+    /// Write the results of `kv`, `txn`, `copr` or `cache-proxy` to docs/reference/benchmarks.md.
     #[arg(long)]
     record: bool,
     /// Name of the benchmark and its arguments.
@@ -43,8 +44,8 @@ const PACKAGES: &[&str] = &["ferrite-server", "ferrite-cache-proxy", "ferrite-be
 pub fn run(args: &Args) -> Result<bool> {
     let mut report = Report::new("bench");
     ensure!(
-        !args.record || ["kv", "txn", "cache-proxy"].contains(&args.bench[0].as_str()),
-        "--record supports only kv, txn and cache-proxy"
+        !args.record || ["kv", "txn", "copr", "cache-proxy"].contains(&args.bench[0].as_str()),
+        "--record supports only kv, txn, copr and cache-proxy"
     );
     if let Some(service) = SERVICES.iter().find(|service| **service == args.bench[0]) {
         system::ensure_with(&needs::of_bench(service))?;
@@ -146,6 +147,10 @@ fn placement(arguments: &[String]) -> Result<Outcome> {
 fn bench(arguments: &[String]) -> Result<Outcome> {
     let mut command = Command::new(workspace::binary(Profile::Release, "ferrite-bench"));
     command.args(arguments).current_dir(workspace::root());
+    if arguments[0] == "copr" {
+        let bin = crate::tools::python("bench-copr", "duckdb==2.0.1\nPyMySQL==1.2.4")?;
+        command.arg("--python").arg(bin.join("python"));
+    }
     command.env("FERRITE_BIN", workspace::binary(Profile::Release, "ferrite"));
     stage::run(&mut without_pacing(command)?)
 }

@@ -81,7 +81,7 @@ impl Drop for Server {
 }
 
 /// Fields 14 and 15 of `/proc/PID/stat`, `utime` and `stime`, in ticks of 10 ms (the kernel's USER_HZ is 100 everywhere).
-fn cpu(pid: u32) -> Option<Duration> {
+pub fn cpu(pid: u32) -> Option<Duration> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     cpu_of_stat(&stat)
 }
