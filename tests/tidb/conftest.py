@@ -1,6 +1,5 @@
-"""Starts three Ferrite stores and one TiDB server with default settings. FERRITE and TIDB_SERVER name the binaries."""
+"""Starts three Ferrite nodes and one TiDB server with default settings. FERRITE and TIDB_SERVER name the binaries."""
 
-import json
 import os
 import re
 import socket
@@ -11,7 +10,7 @@ from pathlib import Path
 
 import pymysql
 import pytest
-from harness import Cluster, Sql, wait_until
+from harness import Cluster, Node, Sql, wait_until
 
 BOOT_SECONDS = 600
 
@@ -48,16 +47,28 @@ def tidb_command(directory: Path, pd: str, port: int, status_port: int) -> list[
     return [os.environ["TIDB_SERVER"], *(f"-{name}={value}" for name, value in flags.items())]
 
 
+def three_nodes(directory: Path) -> list[Node]:
+    addresses = [f"127.0.0.1:{port}" for port in free_ports(9)]
+    members = ",".join(f"pd-{n}={address}" for n, address in enumerate(addresses[:3]))
+    nodes = []
+    for n in range(3):
+        pd, store, status = addresses[n::3]
+        flags = [f"--pd-addr={pd}", f"--addr={store}", f"--status-addr={status}", f"--initial-cluster={members}"]
+        nodes.append(Node([os.environ["FERRITE"], "server", *flags], directory / f"node-{n}", pd, status))
+    return nodes
+
+
 @pytest.fixture(scope="session")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("cluster")
-    ferrite_log, tidb_log = directory / "ferrite.log", directory / "tidb.log"
+    tidb_log = directory / "tidb.log"
     with ExitStack() as stack:
-        command = [os.environ["FERRITE"], "playground", "--free-ports", "--json"]
-        ferrite = stack.enter_context(running(command, stdout=subprocess.PIPE, stderr=stack.enter_context(ferrite_log.open("w"))))
-        addresses = ferrite.stdout.readline()
-        assert addresses, f"Ferrite exited; see {ferrite_log}"
-        pd = json.loads(addresses)["pd"]
+        nodes = three_nodes(directory)
+        for node in nodes:
+            node.start()
+            stack.callback(node.kill)
+        wait_until(lambda: all(node.is_ready() for node in nodes), "Ferrite to start")
+        pd = ",".join(node.pd for node in nodes)
 
         port, status_port = free_ports(2)
         log = stack.enter_context(tidb_log.open("w"))
@@ -72,7 +83,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
             return True
 
         wait_until(accepts_sql, f"TiDB to start; see {tidb_log}", BOOT_SECONDS)
-        yield Cluster(pd, port, tidb_log)
+        yield Cluster(nodes, port, tidb_log)
 
 
 @pytest.fixture

@@ -1,10 +1,11 @@
 """Access to the cluster that conftest.py starts."""
 
 import json
+import subprocess
 import time
 import urllib.request
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -64,16 +65,59 @@ class Sql:
         self.connection.close()
 
 
+def http_get(address: str, path: str) -> Any:
+    without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with without_proxy.open(f"http://{address}/{path}", timeout=60) as response:
+        return json.load(response)
+
+
+@dataclass
+class Node:
+    """A process with a store and a PD member."""
+
+    command: list[str]
+    data: Path
+    pd: str
+    status: str
+
+    def start(self) -> None:
+        with self.data.with_suffix(".log").open("a") as log:
+            self.process = subprocess.Popen([*self.command, f"--data-dir={self.data}"], stdout=log, stderr=log)
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.wait()
+
+    def is_ready(self) -> bool:
+        assert self.process.poll() is None, f"Ferrite exited; see {self.data}.log"
+        try:
+            return http_get(self.status, "status")["ready"]
+        except OSError:
+            return False
+
+    def engine_bytes(self) -> int:
+        total = 0
+        for path in (self.data / "store/engine").rglob("*"):
+            with suppress(FileNotFoundError):
+                total += path.stat().st_blocks * 512
+        return total
+
+
 @dataclass
 class Cluster:
-    pd: str
+    nodes: list[Node]
     port: int
     tidb_log: Path
 
     def pd_get(self, path: str) -> Any:
-        without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with without_proxy.open(f"http://{self.pd}/pd/api/v1/{path}", timeout=60) as response:
-            return json.load(response)
+        return http_get(self.nodes[0].pd, f"pd/api/v1/{path}")
+
+    def is_replicated(self) -> bool:
+        checks = ["miss-peer", "pending-peer", "down-peer", "learner-peer"]
+        try:
+            return all(self.pd_get(f"regions/check/{check}")["count"] == 0 for check in checks)
+        except OSError:
+            return False
 
     @contextmanager
     def database(self, name: str) -> Iterator[Sql]:

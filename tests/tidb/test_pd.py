@@ -2,6 +2,8 @@
 
 import time
 
+import pymysql
+import pytest
 from harness import Cluster, Sql, wait_until
 
 
@@ -67,5 +69,28 @@ def test_reads_at_the_external_timestamp(sql: Sql) -> None:
 
 def test_system_tables_list_the_cluster(sql: Sql) -> None:
     nodes = sql("SELECT type, COUNT(*) FROM information_schema.cluster_info GROUP BY type")
-    assert dict(nodes) == {"tidb": 1, "pd": 1, "tikv": 3}
+    assert dict(nodes) == {"tidb": 1, "pd": 3, "tikv": 3}
     assert sql("SELECT store_state_name FROM information_schema.tikv_store_status") == [("Up",)] * 3
+
+
+def resolved_time(sql: Sql) -> str:
+    """Returns the current time, once TiDB knows that the resolved timestamp has passed it."""
+    sql("DO SLEEP(0.1)")
+    now = sql.value("SELECT NOW(3)")
+    wait_until(lambda: sql.value("SELECT TIDB_BOUNDED_STALENESS(NOW() - INTERVAL 1 HOUR, NOW(3))") > now, "the resolved timestamp")
+    return str(now)
+
+
+def test_bounded_staleness_reads_recent_rows(sql: Sql) -> None:
+    sql("CREATE TABLE t (id INT)")
+    sql("INSERT INTO t VALUES (1)")
+    resolved_time(sql)
+    assert sql("SELECT * FROM t AS OF TIMESTAMP TIDB_BOUNDED_STALENESS(NOW() - INTERVAL 5 MINUTE, NOW(3))") == [(1,)]
+
+
+def test_flashback_cluster_fails_and_changes_nothing(sql: Sql) -> None:
+    wait_until(lambda: sql("SELECT 1 FROM mysql.tidb WHERE variable_name = 'tikv_gc_safe_point'"), "TiDB's first GC round")
+    with pytest.raises(pymysql.DatabaseError, match="Ferrite does not support FLASHBACK CLUSTER"):
+        sql(f"FLASHBACK CLUSTER TO TIMESTAMP '{resolved_time(sql)}'")
+    assert sql("SELECT @@global.tidb_gc_enable, @@global.tidb_super_read_only") == [(1, 0)]
+    sql("CREATE TABLE t (id INT)")

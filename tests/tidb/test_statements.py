@@ -64,6 +64,26 @@ def test_transactions_are_isolated(sql: Sql) -> None:
     other.close()
 
 
+def test_foreign_key_checks_share_their_lock(sql: Sql) -> None:
+    sql("CREATE TABLE parent (id INT PRIMARY KEY)")
+    sql("CREATE TABLE child (id INT PRIMARY KEY, parent INT, FOREIGN KEY (parent) REFERENCES parent (id))")
+    sql("INSERT INTO parent VALUES (1)")
+    children = [sql.another() for _ in range(3)]
+    for n, child in enumerate(children):
+        child("SET tidb_pessimistic_txn_fair_locking = OFF")
+        child("SET tidb_foreign_key_check_in_shared_lock = ON, innodb_lock_wait_timeout = 5")
+        child("BEGIN PESSIMISTIC")
+        child(f"INSERT INTO child VALUES ({n}, 1)")
+    sql("BEGIN PESSIMISTIC")
+    for child, end in zip(children, ["COMMIT", "ROLLBACK", "COMMIT"], strict=True):
+        assert error_code(sql, "SELECT * FROM parent WHERE id = 1 FOR UPDATE NOWAIT") == LOCK_NOT_AVAILABLE
+        child(end)
+        child.close()
+    assert sql("SELECT * FROM parent WHERE id = 1 FOR UPDATE") == [(1,)]
+    sql("COMMIT")
+    assert sql("SELECT id FROM child ORDER BY id") == [(0,), (2,)]
+
+
 def test_follower_and_stale_reads(sql: Sql) -> None:
     fill(sql)
     sql("DO SLEEP(0.01)")
