@@ -1,6 +1,6 @@
 //! [`FjallEngine`], the default engine: an LSM tree for each column family, with one WAL and one manifest for all.
 //!
-//! The SST format and the block cache come from the fjall project's `lsm-tree` crate. The WAL, the memtables and the levels
+//! The SST format comes from the fjall project's `lsm-tree` crate. The WAL, the memtables and the levels
 //! are our own; `docs/design/engine.md` explains why.
 //!
 //! # The path of a batch
@@ -31,7 +31,9 @@
 //! withdrawn only after its SSTs are published.
 
 mod background;
+mod burst;
 mod compaction;
+mod cursor;
 mod format;
 mod inline;
 mod levels;
@@ -62,6 +64,7 @@ use parking_lot::Mutex;
 use crate::filter::Filters;
 use crate::{Batch, Cf, Engine, EngineConfig, Error, Filter, Result, Snapshot, metrics};
 use background::Background;
+use burst::Bursts;
 use levels::Levels;
 use log::{Log, Writer};
 use memtable::Memory;
@@ -100,6 +103,7 @@ struct Core {
     /// Taken before the locks of `readers` and `background`, and never together with `front`.
     levels: Levels,
     skips: Skips,
+    bursts: Bursts,
     readers: Readers,
     rows: Rows,
     filters: Filters,
@@ -171,6 +175,7 @@ impl Core {
             compacting: Mutex::default(),
             levels: Levels::default(),
             skips: Skips::default(),
+            bursts: Bursts::default(),
             readers,
             rows: Rows::new(row_cache_bytes),
             filters: Filters::default(),
@@ -204,14 +209,6 @@ impl std::fmt::Debug for FjallEngine {
         f.debug_struct("FjallEngine")
             .field("dir", &self.core.dir)
             .finish_non_exhaustive()
-    }
-}
-
-fn to_bytes(slice: &lsm_tree::Slice) -> Bytes {
-    if slice.len() < SHARE_FROM {
-        Bytes::copy_from_slice(slice)
-    } else {
-        Bytes::from_owner(slice.clone())
     }
 }
 

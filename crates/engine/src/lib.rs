@@ -19,6 +19,7 @@ pub mod keys;
 pub mod kv;
 mod memory;
 mod metrics;
+pub mod nowait;
 #[cfg(feature = "rocksdb")]
 mod rocksdb;
 pub mod staging;
@@ -149,6 +150,9 @@ pub enum Error {
     /// A write or sync failed before; the engine takes no more of them, the process must restart and recover.
     #[error("the engine stopped after a failed write or sync")]
     Poisoned,
+    /// A read inside [`nowait::attempt`] needs the disk.
+    #[error("the read would block")]
+    WouldBlock,
     #[error("{act} in {dir}")]
     Io {
         act: &'static str,

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use base::{ByteSize, MonoTime};
 use bytes::Bytes;
-use engine::{Batch, Cf, Engine, EngineConfig, FjallEngine, Snapshot};
+use engine::{Batch, Cf, Engine, EngineConfig, FjallEngine, Snapshot, nowait};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 
@@ -164,6 +164,50 @@ fn start_deletes_partial_files() {
     let engine = FjallEngine::open(dir.path(), &config(64)).unwrap();
     assert!(!partial.exists());
     assert_eq!(count(&*engine.snapshot()), 500);
+}
+
+#[test]
+fn a_write_burst_loses_nothing_and_is_compacted_when_it_ends() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = FjallEngine::open(dir.path(), &config(64)).unwrap();
+    let (mut model, rng) = (Model::new(), &mut SmallRng::seed_from_u64(1));
+    for step in 1..=20_000 {
+        let (first, mut batch) = (rng.random_range(0..KEYS / 2), Batch::new());
+        let value = value(rng, 1000);
+        batch.put(CF, key(first), value.clone());
+        model.insert(key(first), value);
+        if step % 20 == 0 {
+            batch.delete(CF, key(first / 2));
+            model.remove(&key(first / 2));
+        }
+        engine.write(batch).unwrap();
+        if step % 1_500 == 0 {
+            let (start, end) = (key(first), key(first + 50));
+            engine.delete_range(CF, &start, &end).unwrap();
+            model.retain(|key, _| !(&start..&end).contains(&key));
+        }
+    }
+    assert_same(&*engine.snapshot(), &model, rng, "during the burst");
+    wait_until_smaller(dir.path(), model.len() as u64 * 1_010 * 3 / 2);
+    assert_same(&*engine.snapshot(), &model, rng, "after the burst");
+}
+
+#[test]
+fn an_attempt_reads_only_cached_blocks() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = FjallEngine::open_inline(dir.path(), &EngineConfig::default()).unwrap();
+    fill(&engine, 1_000);
+    engine.compact_range(CF, b"", b"").unwrap();
+    let read = |number| engine.snapshot().cursor(CF, &key(number), b"")?.next();
+    let cached = read(0).unwrap();
+    // Truncation is the only certain way to empty the page cache.
+    for sst in std::fs::read_dir(dir.path().join(CF.name()).join("tables")).unwrap() {
+        std::fs::File::create(sst.unwrap().path()).unwrap();
+    }
+    assert_eq!(nowait::attempt(|| read(0).unwrap()), Some(cached));
+    assert!(nowait::attempt(|| read(500)).is_none());
+    assert!(nowait::attempt(|| engine.get(CF, &key(500))).is_none());
+    assert!(matches!(read(500), Err(engine::Error::Corrupt { .. })));
 }
 
 const KEYS: u32 = 12_000;

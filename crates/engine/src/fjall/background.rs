@@ -12,7 +12,7 @@ use parking_lot::{Condvar, Mutex};
 use super::memtable::Memtable;
 use super::reclaim::Reclaimer;
 use super::span::Span;
-use super::sst::{self, Sst, sst_error};
+use super::sst::Sst;
 use super::{Core, Front, log};
 use crate::{Cf, Error, Result, metrics};
 
@@ -21,7 +21,7 @@ const MEMTABLES_MAX: u64 = 3;
 
 /// Writers wait while a family has this many runs of tables that no compaction has touched: each slows every read. They do not wait
 /// for a compaction that the disk has no room for.
-const RUNS_MAX: usize = 24;
+const RUNS_MAX: usize = 36;
 
 /// With this many runs and no space for a compaction, writes fail.
 const RUNS_END: usize = 200;
@@ -267,6 +267,7 @@ impl Core {
 
     fn run_flushes(&self) {
         while let Some(sealed) = self.background.next(|state| state.sealed) {
+            self.bursts.on_flush();
             match self.flush(sealed) {
                 Ok(()) => self.after_flush(sealed),
                 Err(Error::DiskFull { dir }) => {
@@ -325,13 +326,12 @@ impl Core {
     /// Writes the last state of each key. Readers that need an earlier one still hold the memtable.
     fn write_ssts(&self, cf: Cf, memtable: &Arc<Memtable>) -> Result<Vec<Arc<Sst>>> {
         let (version, mut output) = (self.readers.version(), self.output(cf, false));
-        let is_stored = |key: &[u8]| version[cf].get(key).map_err(|e| sst_error("flush", &self.dir, e));
         for entry in memtable.walk([Bound::Unbounded; 2], u64::MAX, true) {
             // A key that was put and deleted again, as locks are, needs a tombstone only if an SST has an older value.
-            if entry.value.is_none() && entry.began_by_put && is_stored(&entry.key)?.is_none() {
+            if entry.value.is_none() && entry.began_by_put && version[cf].get(&entry.key)?.is_none() {
                 continue;
             }
-            output.add(sst::entry(&entry.key, entry.value.as_deref()))?;
+            output.add(&entry.key, entry.value.as_deref())?;
         }
         output.take()
     }
@@ -352,15 +352,16 @@ impl Core {
     fn run_compactions(&self) {
         let (mut reclaimer, mut last_tick) = (Reclaimer::default(), MonoTime::now());
         let mut was_stuck = false;
-        while let Some(has_new_version) = self.background.next_version() {
+        while let Some(mut may_have_work) = self.background.next_version() {
             let mut outcome = Ok(());
             if MonoTime::now().since(last_tick) >= TICK {
                 last_tick = MonoTime::now();
+                may_have_work |= self.bursts.on_tick();
                 outcome = reclaimer.tick(self);
             }
             let mut is_stuck = false;
             // A compaction that changes the version wakes this thread again.
-            if (has_new_version || was_stuck) && matches!(outcome, Ok(()) | Err(Error::DiskFull { .. })) {
+            if (may_have_work || was_stuck) && matches!(outcome, Ok(()) | Err(Error::DiskFull { .. })) {
                 outcome = self.compact_once();
                 is_stuck = matches!(outcome, Err(Error::DiskFull { .. }));
             }

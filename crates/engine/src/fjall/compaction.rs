@@ -2,15 +2,16 @@
 //!
 //! A job merges its inputs in key order and commits after every few output files. Each commit replaces the inputs up to the
 //! current key, so finished input files are deleted while the job runs. A job of any size therefore needs little temporary
-//! space, and can stop at any commit without losing work.
+//! space, and can stop at any commit without losing work. Between two steps, a long job merges the runs that were
+//! flushed meanwhile, so that they do not stall writes.
 
 use bytes::Bytes;
 
 use super::Core;
-use super::merge::SstMerge;
-use super::picker::{Job, Kind, LEVEL0_RUNS};
+use super::merge::Merge;
+use super::picker::{Job, Kind, LEVEL0_RUNS_MAX};
 use super::span::Span;
-use super::sst::{self, Output, sst_error};
+use super::sst::{Access, Output};
 use super::version::{Family, Version};
 use crate::{Cf, Error, Result, metrics};
 
@@ -43,7 +44,7 @@ impl Core {
     pub(super) fn compact_once(&self) -> Result<()> {
         let (picker, free_bytes) = (self.picker, self.free_bytes()?);
         let picks: [Pick<'_>; 3] = [
-            &|version| picker.oversized_level(version, free_bytes),
+            &|version| picker.oversized_level(version, free_bytes, self.bursts.active()),
             &|version| picker.narrowed_extent(version),
             &|version| picker.dense_tombstones(version),
         ];
@@ -75,6 +76,10 @@ impl Core {
 
     fn run_job(&self, pick: impl FnOnce(&Version) -> Option<Job>) -> Result<Progress> {
         let _compacting = self.compacting.lock();
+        self.run_locked(pick)
+    }
+
+    fn run_locked(&self, pick: impl FnOnce(&Version) -> Option<Job>) -> Result<Progress> {
         self.alive()?;
         let Some((job, version)) = self.begin_job(pick) else {
             return Ok(Progress::Idle);
@@ -83,7 +88,7 @@ impl Core {
         drop(version);
         let progress = match job.kind {
             Kind::Move => self.commit_move(&job).map(|()| Progress::Finished),
-            Kind::Merge | Kind::Reclaim => self.merge(&job, family),
+            Kind::Merge | Kind::Interim | Kind::Reclaim => self.merge(&job, family),
         };
         self.end_job();
         self.files.delete_unused();
@@ -96,15 +101,16 @@ impl Core {
     fn merge(&self, job: &Job, family: Family) -> Result<Progress> {
         let (span, table_bytes) = (job.span(), self.picker.table_bytes(&family));
         let older = OlderData::new(&family, job);
-        let sources = (job.inputs.iter()).filter_map(|(position, span)| Some(family.run(*position)?.scan(span)));
-        let read_error = |e| sst_error("compact", &self.dir, e);
-        let mut entries = SstMerge::new(sources, true).map_err(read_error)?;
+        let mut entries = Merge::new(span.clone(), Access::Compaction);
+        for (position, span) in &job.inputs {
+            entries.add_input(family.run(*position).expect("the job was picked from this version"), span)?;
+        }
         // Only the sources may keep the inputs from being deleted.
         drop(family);
         // Leave space for the WAL and a flush, unless the job's purpose is to free space.
         let required_bytes = match job.kind {
             Kind::Reclaim => table_bytes,
-            Kind::Merge | Kind::Move => table_bytes + 2 * self.config.memtable_size.0,
+            Kind::Merge | Kind::Interim | Kind::Move => table_bytes + 2 * self.config.memtable_size.0,
         };
         let mut filter = self.filters.begin(job.cf);
         let mut step = Step {
@@ -114,8 +120,7 @@ impl Core {
             filtered: false,
         };
         let mut count = 0u64;
-        while let Some(mut entry) = entries.next().map_err(read_error)? {
-            let key = &*entry.key.user_key;
+        while let Some(key) = entries.key() {
             count += 1;
             if count.is_multiple_of(STOP_CHECK_ENTRIES) && self.background.is_stopping() {
                 return Ok(Progress::Paused(step.start));
@@ -124,27 +129,40 @@ impl Core {
                 step.output.is_between_files() && step.output.finished_bytes() >= STEP_FILES_WRITTEN * table_bytes;
             if has_written_step || step.read_bytes >= STEP_FILES_READ * table_bytes {
                 self.finish_step(job, &mut step, key)?;
-                if job.kind == Kind::Reclaim && self.readers.version().level0_runs_max() >= 2 * LEVEL0_RUNS {
+                if job.kind == Kind::Reclaim && self.readers.version().level0_runs_max() >= LEVEL0_RUNS_MAX {
                     return Ok(Progress::Paused(step.start));
                 }
+                if job.kind != Kind::Interim {
+                    self.merge_new_runs(job)?;
+                }
             }
-            step.read_bytes += (key.len() + entry.value.len()) as u64;
-            let is_filtered = !entry.is_tombstone() && filter(key, &entry.value);
+            let mut value = entries.value().map(|(value, _)| value);
+            step.read_bytes += (key.len() + value.map_or(0, <[u8]>::len)) as u64;
+            let is_filtered = value.take_if(|value| filter(key, value)).is_some();
+            if value.is_some() || older.may_contain(key) {
+                if step.output.is_between_files() && self.check_space(required_bytes).is_err() {
+                    self.finish_step(job, &mut step, key)?;
+                    self.check_space(required_bytes)?;
+                }
+                step.output.add(key, value)?;
+            }
             step.filtered |= is_filtered;
-            if (is_filtered || entry.is_tombstone()) && !older.may_contain(key) {
-                continue;
-            }
-            if step.output.is_between_files() && self.check_space(required_bytes).is_err() {
-                self.finish_step(job, &mut step, key)?;
-                self.check_space(required_bytes)?;
-            }
-            if is_filtered {
-                entry = sst::entry(key, None);
-            }
-            step.output.add(entry)?;
+            entries.advance()?;
         }
         self.finish_step(job, &mut step, &span.end)?;
         Ok(Progress::Finished)
+    }
+
+    fn merge_new_runs(&self, suspended: &Job) -> Result<()> {
+        for cf in Cf::ALL {
+            let free_bytes = self.free_bytes()?;
+            match self.run_locked(|version| self.picker.interim(cf, &version[cf], suspended, free_bytes)) {
+                // The suspended job may need less space, or free some.
+                Ok(_) | Err(Error::DiskFull { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 
     /// Commits the step up to `end`, and starts the next one there.

@@ -19,8 +19,8 @@ use crate::{Cf, Result, metrics};
 /// 3 % of the data. In larger families they are partitioned, and compete for the block cache.
 pub const PINNED_CACHES: u64 = 4;
 
-/// The lock for changes, and the compaction that they must take into account.
-pub type Levels = Mutex<Option<Running>>;
+/// The lock for changes, and the compactions that they must take into account. Only the last one makes progress.
+pub type Levels = Mutex<Vec<Running>>;
 
 pub struct Running {
     cf: Cf,
@@ -45,8 +45,9 @@ impl Core {
         let running = self.levels.lock();
         let mut version = Version::clone(&self.readers.version());
         for (cf, ssts) in new {
-            let compacting = running.as_ref().filter(|running| running.cf == *cf);
-            self.place(&mut version[*cf], ssts, compacting.map(|running| &running.span));
+            let compacting = running.iter().filter(|running| running.cf == *cf);
+            let compacting = compacting.map(|running| running.span.clone()).reduce(|a, b| a.hull(&b));
+            self.place(&mut version[*cf], ssts, compacting.as_ref());
         }
         for cf in Cf::ALL {
             version[cf].flushed = version[cf].flushed.max(flushed.unwrap_or(0));
@@ -77,7 +78,7 @@ impl Core {
         version[cf].remove_everywhere(span);
         version[cf].generation += 1;
         self.commit(version, &[], "")?;
-        if let Some(running) = running.as_mut().filter(|running| running.cf == cf) {
+        for running in running.iter_mut().filter(|running| running.cf == cf) {
             running.deleted.push(span.clone());
         }
         Ok(())
@@ -88,7 +89,7 @@ impl Core {
         let mut running = self.levels.lock();
         let version = self.readers.version();
         let job = pick(&version)?;
-        *running = Some(Running {
+        running.push(Running {
             cf: job.cf,
             span: job.span(),
             deleted: Vec::new(),
@@ -97,7 +98,7 @@ impl Core {
     }
 
     pub(super) fn end_job(&self) {
-        *self.levels.lock() = None;
+        self.levels.lock().pop();
     }
 
     /// Replaces the job's inputs within `done` by `ssts`. `filtered` means that the compaction filter dropped a value.
@@ -109,7 +110,7 @@ impl Core {
             family.remove(*position, &span.intersection(done));
         }
         family.insert(job.target, ssts.iter().cloned().map(Extent::whole));
-        for deleted in running.iter().flat_map(|running| &running.deleted) {
+        for deleted in &running.last().expect("the job is running").deleted {
             family.remove(job.target, &deleted.intersection(done));
         }
         family.generation += u64::from(filtered);

@@ -1,192 +1,181 @@
-//! Merges sorted sources into one sequence: [`SstMerge`] for the runs, and [`Merged`] for the memtables above them.
+//! Merges memtables and runs into one sorted sequence. Entries are lent where they are stored, and never copied.
+
+use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::Bytes;
-use lsm_tree::Slice;
 
-use super::memtable::{Walk, hand_out};
-use super::reclaim::Skipped;
+use super::memtable::{Entry, Walk};
 use super::span::Span;
-use super::sst::Entry;
-use super::to_bytes;
+use super::sst::{Access, SstCursor};
+use super::version::{Extent, Run};
+use crate::Result;
 
-/// A cursor reports a sequence of at least this many tombstones. The first few are not recorded, which saves a copy.
-const SKIPS_REPORTED: u64 = 256;
-const SKIPS_IGNORED: u64 = 4;
-
-/// The entries of one run, in the direction of the merge.
-pub type Source = Box<dyn Iterator<Item = lsm_tree::Result<Entry>> + Send>;
-
-/// Yields the newest entry of each key, including tombstones.
-pub struct SstMerge {
-    forward: bool,
-    /// Sorted so that the next entry is last. There are few runs, and mostly the same one stays last, so this beats a heap.
-    heads: Vec<Head>,
+/// A cursor over the newest entry of each key, including tombstones. It must not be used after an error.
+pub struct Merge {
+    access: Access,
+    span: Span,
+    /// From the newest to the oldest. A source that has ended is dropped, which releases its files.
+    sources: Vec<Option<Source>>,
+    /// Indexes into `sources`, with the current entry last. There are few sources, and mostly the same one stays last, so
+    /// this beats a heap.
+    order: Vec<usize>,
 }
 
-struct Head {
-    entry: Entry,
-    /// Zero for the newest run.
-    age: usize,
-    rest: Source,
+/// The current entry of a source, and what follows it.
+enum Source {
+    Memtable(Entry, Walk),
+    Run(SstCursor, Extents),
 }
 
-impl SstMerge {
-    /// `sources` are ordered from the newest run to the oldest.
-    pub fn new(sources: impl Iterator<Item = Source>, forward: bool) -> lsm_tree::Result<SstMerge> {
-        let heads = Vec::new();
-        let mut merge = SstMerge { forward, heads };
-        for (age, mut rest) in sources.enumerate() {
-            if let Some(entry) = rest.next().transpose()? {
-                merge.heads.push(Head { entry, age, rest });
-                merge.sort_last();
-            }
-        }
-        Ok(merge)
-    }
-
-    /// Must not be called again after an error.
-    pub fn next(&mut self) -> lsm_tree::Result<Option<Entry>> {
-        let Some((mut newest, newest_age)) = self.pop()? else {
-            return Ok(None);
-        };
-        while self.peek() == Some(&newest.key.user_key) {
-            let (entry, age) = self.pop()?.expect("an entry was peeked");
-            // An SST from format 1 can have several versions of a key, and a reverse scan meets the oldest first.
-            if age == newest_age && entry.key.seqno > newest.key.seqno {
-                newest = entry;
-            }
-        }
-        Ok(Some(newest))
-    }
-
-    fn peek(&self) -> Option<&[u8]> {
-        self.heads.last().map(|head| &*head.entry.key.user_key)
-    }
-
-    fn pop(&mut self) -> lsm_tree::Result<Option<(Entry, usize)>> {
-        let Some(head) = self.heads.last_mut() else { return Ok(None) };
-        let Some(next) = head.rest.next().transpose()? else {
-            return Ok(self.heads.pop().map(|head| (head.entry, head.age)));
-        };
-        let popped = (std::mem::replace(&mut head.entry, next), head.age);
-        self.sort_last();
-        Ok(Some(popped))
-    }
-
-    /// Moves the last head to its place.
-    fn sort_last(&mut self) {
-        for index in (1..self.heads.len()).rev() {
-            let (moved, other) = (&self.heads[index], &self.heads[index - 1]);
-            let order = (*moved.entry.key.user_key).cmp(&other.entry.key.user_key);
-            let order = if self.forward { order } else { order.reverse() };
-            if order.then(moved.age.cmp(&other.age)).is_lt() {
-                break;
-            }
-            self.heads.swap(index, index - 1);
-        }
-    }
+/// The extents of a run that were not opened yet.
+enum Extents {
+    Shared(Arc<[Extent]>, Range<usize>),
+    /// A compaction releases each SST that it has passed, so that the file can be deleted.
+    Owned(std::vec::IntoIter<Extent>),
 }
 
-/// A key and its value, where they lie.
-pub enum Found {
-    InMemory(Bytes, Bytes),
-    Stored(Slice, Slice),
-}
-
-impl Found {
-    pub fn key(&self) -> &[u8] {
-        match self {
-            Found::InMemory(key, _) => key,
-            Found::Stored(key, _) => key,
+impl Merge {
+    /// Starts without sources. Add them from the newest to the oldest.
+    pub fn new(span: Span, access: Access) -> Merge {
+        Merge {
+            access,
+            span,
+            sources: Vec::new(),
+            order: Vec::new(),
         }
     }
 
-    pub fn value(&self) -> &[u8] {
-        match self {
-            Found::InMemory(_, value) => value,
-            Found::Stored(_, value) => value,
+    /// `walk` must have the merge's range and direction.
+    pub fn add_memtable(&mut self, mut walk: Walk) {
+        if let Some(entry) = walk.next() {
+            self.add(Source::Memtable(entry, walk));
         }
     }
 
-    /// For somebody who may keep them.
-    pub fn hand_out(&self) -> (Bytes, Bytes) {
-        match self {
-            Found::InMemory(key, value) => (hand_out(key), hand_out(value)),
-            Found::Stored(key, value) => (to_bytes(key), to_bytes(value)),
-        }
+    pub fn add_run(&mut self, run: &Run) -> Result<()> {
+        self.add_extents(Extents::Shared(run.extents.clone(), run.locate(&self.span)))
     }
-}
 
-/// Yields the live pairs of a column family in one direction.
-pub struct Merged {
-    /// Newest first.
-    walks: Vec<Walk>,
-    ssts: SstMerge,
-    /// The tombstones that the last call of `next` skipped, with the first and last recorded key.
-    skipped: u64,
-    skipped_keys: [Vec<u8>; 2],
-}
+    /// Adds `span` of a run as the input of a compaction.
+    pub fn add_input(&mut self, run: &Run, span: &Span) -> Result<()> {
+        let extents: Vec<_> = run.overlapping(span).iter().map(|extent| extent.narrow(span)).collect();
+        self.add_extents(Extents::Owned(extents.into_iter()))
+    }
 
-impl Merged {
-    /// All parts must cover the same range in the same direction.
-    pub fn new(walks: Vec<Walk>, ssts: SstMerge) -> Merged {
-        Merged {
-            walks,
-            ssts,
-            skipped: 0,
-            skipped_keys: Default::default(),
-        }
+    pub fn span(&self) -> &Span {
+        &self.span
     }
 
     pub fn is_forward(&self) -> bool {
-        self.ssts.forward
+        self.access != Access::Reverse
     }
 
-    /// Must not be called again after an error.
-    pub fn next(&mut self) -> lsm_tree::Result<Option<Found>> {
-        let forward = self.is_forward();
-        let is_before = |a: &[u8], b: &[u8]| if forward { a < b } else { a > b };
-        self.skipped = 0;
-        loop {
-            let heads = (self.walks.iter_mut().enumerate()).filter_map(|(at, walk)| Some((at, walk.peek()?)));
-            let first = heads.reduce(|first, other| if is_before(other.1, first.1) { other } else { first });
-            let first = first.filter(|(_, key)| self.ssts.peek().is_none_or(|stored| !is_before(stored, key)));
-            let Some((at, _)) = first else {
-                match self.ssts.next()? {
-                    Some(entry) if entry.is_tombstone() => self.skip(&entry.key.user_key),
-                    entry => return Ok(entry.map(|entry| Found::Stored(entry.key.user_key, entry.value))),
-                }
-                continue;
-            };
-            let entry = self.walks[at].next().expect("its key was peeked");
-            for older in &mut self.walks[at + 1..] {
-                if older.peek() == Some(&entry.key) {
-                    older.next();
-                }
-            }
-            if self.ssts.peek() == Some(&entry.key) {
-                self.ssts.next()?;
-            }
-            match entry.value {
-                Some(value) => return Ok(Some(Found::InMemory(entry.key, value))),
-                None => self.skip(&entry.key),
-            }
+    /// Returns the current key, or `None` at the end.
+    #[inline]
+    pub fn key(&self) -> Option<&[u8]> {
+        Some(self.source(*self.order.last()?).key())
+    }
+
+    /// Returns the current value and the buffer that contains it, or `None` at a tombstone and at the end.
+    #[inline]
+    pub fn value(&self) -> Option<(&[u8], &Bytes)> {
+        match self.source(*self.order.last()?) {
+            Source::Memtable(entry, _) => entry.value.as_ref().map(|value| (&**value, value)),
+            Source::Run(cursor, _) => cursor.entry.value(),
         }
     }
 
-    /// Returns the tombstones that the last call of `next` skipped, if there were many.
-    pub fn skipped(&self) -> Option<Skipped> {
-        let [first, last] = &self.skipped_keys;
-        (self.skipped >= SKIPS_REPORTED).then(|| Skipped {
-            span: Span::inclusive(first.min(last), first.max(last)),
-            count: self.skipped,
-        })
+    /// Moves to the following key.
+    #[inline]
+    pub fn advance(&mut self) -> Result<()> {
+        while let [.., older, newest] = self.order[..]
+            && self.source(older).key() == self.source(newest).key()
+        {
+            self.advance_source(self.order.len() - 2)?;
+        }
+        self.order
+            .len()
+            .checked_sub(1)
+            .map_or(Ok(()), |last| self.advance_source(last))
     }
 
-    fn skip(&mut self, key: &[u8]) {
-        self.skipped += 1;
-        if self.skipped >= SKIPS_IGNORED {
-            key.clone_into(&mut self.skipped_keys[usize::from(self.skipped > SKIPS_IGNORED)]);
+    fn add_extents(&mut self, mut extents: Extents) -> Result<()> {
+        if let Some(cursor) = extents.open_next(&self.span, self.access)? {
+            self.add(Source::Run(cursor, extents));
         }
+        Ok(())
+    }
+
+    fn add(&mut self, source: Source) {
+        self.order.push(self.sources.len());
+        self.sources.push(Some(source));
+        self.reorder(self.order.len() - 1);
+    }
+
+    #[inline]
+    fn source(&self, index: usize) -> &Source {
+        self.sources[index].as_ref().expect("sources in the order have an entry")
+    }
+
+    fn advance_source(&mut self, rank: usize) -> Result<()> {
+        let source = &mut self.sources[self.order[rank]];
+        let has_more = match source.as_mut().expect("sources in the order have an entry") {
+            Source::Memtable(entry, walk) => walk.next().map(|next| *entry = next).is_some(),
+            Source::Run(cursor, extents) => {
+                cursor.advance()?
+                    || extents
+                        .open_next(&self.span, self.access)?
+                        .map(|next| *cursor = next)
+                        .is_some()
+            }
+        };
+        if has_more {
+            self.reorder(rank);
+        } else {
+            *source = None;
+            self.order.remove(rank);
+        }
+        Ok(())
+    }
+
+    /// Moves the source at `rank` towards the front of the order, until it is in place.
+    #[inline]
+    fn reorder(&mut self, rank: usize) {
+        for rank in (0..rank).rev() {
+            let (other, moved) = (self.order[rank], self.order[rank + 1]);
+            let by_key = self.source(moved).key().cmp(self.source(other).key());
+            let by_key = if self.is_forward() { by_key } else { by_key.reverse() };
+            if by_key.then(moved.cmp(&other)).is_lt() {
+                break;
+            }
+            self.order.swap(rank, rank + 1);
+        }
+    }
+}
+
+impl Source {
+    #[inline]
+    fn key(&self) -> &[u8] {
+        match self {
+            Source::Memtable(entry, _) => &entry.key,
+            Source::Run(cursor, _) => cursor.entry.key(),
+        }
+    }
+}
+
+impl Extents {
+    /// Opens the following extent that has an entry in `span`.
+    fn open_next(&mut self, span: &Span, access: Access) -> Result<Option<SstCursor>> {
+        let open = |extent: &Extent| {
+            let (start, end) = ((&extent.span.start).max(&span.start), (&extent.span.end).min(&span.end));
+            SstCursor::open(extent.sst.clone(), start, end, access).transpose()
+        };
+        let opened = match self {
+            Extents::Shared(all, indexes) if access == Access::Reverse => indexes.rev().find_map(|index| open(&all[index])),
+            Extents::Shared(all, indexes) => indexes.find_map(|index| open(&all[index])),
+            Extents::Owned(extents) => extents.find_map(|extent| open(&extent)),
+        };
+        opened.transpose()
     }
 }

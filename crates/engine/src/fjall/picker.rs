@@ -3,13 +3,23 @@
 //! The levels are sized from the bottom up: each may hold a tenth of the next one. Level 0 is merged into the *base
 //! level*, the highest one whose target is worth a merge. About nine tenths of the data are therefore in the bottom level,
 //! which limits the space that overwritten values take.
+//!
+//! That shape rewrites each byte about ten times. During a write burst, level 0 therefore grows instead: its runs are merged
+//! with others of their size (tiering), and go to a deep level in one pass when they are large or the burst ends.
 
 use super::span::Span;
 use super::version::{BOTTOM, Extent, Family, Position, Run, Version};
 use crate::Cf;
 
 /// The number of level 0 runs at which they are compacted.
-pub const LEVEL0_RUNS: usize = 4;
+const LEVEL0_RUNS: usize = 4;
+/// The same during a write burst.
+pub const LEVEL0_RUNS_MAX: usize = 20;
+/// Tiering merges this many adjacent runs, if none is more than `TIER_SPREAD` times as large as the newest.
+const TIER_RUNS: usize = 8;
+const TIER_SPREAD: u64 = 4;
+/// During a write burst level 0 may hold this many memtables, or a third of the deeper levels if that is more.
+const BURST_MEMTABLES: u64 = 64;
 /// The ratio between the sizes of adjacent levels.
 const LEVEL_RATIO: u64 = 10;
 /// A range is compacted to the bottom when one in this many of its entries is a tombstone.
@@ -36,6 +46,8 @@ pub enum Kind {
     Merge,
     /// A level is too large, and the input overlaps nothing in the next one. Only the manifest changes.
     Move,
+    /// Merges new level 0 runs between two steps of another job.
+    Interim,
     /// Frees the space of deleted data. It yields when level 0 needs a compaction.
     Reclaim,
 }
@@ -74,10 +86,15 @@ impl Picker {
     }
 
     /// Compacts the level that exceeds its target most, in any column family. `free_bytes` is the free disk space.
-    pub fn oversized_level(self, version: &Version, free_bytes: u64) -> Option<Job> {
+    /// `bursts` marks the column families that are in a write burst.
+    pub fn oversized_level(self, version: &Version, free_bytes: u64, bursts: [bool; Cf::ALL.len()]) -> Option<Job> {
+        let is_tiered = |cf: &Cf| bursts[*cf as usize] && self.may_grow_level0(&version[*cf], free_bytes);
+        if let Some(job) = Cf::ALL.into_iter().filter(is_tiered).find_map(|cf| tier(cf, &version[cf])) {
+            return Some(job);
+        }
         let scores = Cf::ALL
             .into_iter()
-            .flat_map(|cf| (0..BOTTOM).map(move |level| (self.score(&version[cf], level), cf, level)));
+            .flat_map(|cf| (u8::from(is_tiered(&cf))..BOTTOM).map(move |level| (self.score(&version[cf], level), cf, level)));
         let (_, cf, level) = scores
             .filter(|(score, ..)| *score >= 1.0)
             .max_by(|a, b| a.0.total_cmp(&b.0))?;
@@ -87,15 +104,31 @@ impl Picker {
         }
     }
 
+    /// Merges recently flushed runs with each other, if there are many. They are newer than all inputs of `suspended`.
+    pub fn interim(self, cf: Cf, family: &Family, suspended: &Job, free_bytes: u64) -> Option<Job> {
+        let is_new = |(position, run): &(Position, &Run)| {
+            (cf != suspended.cf || *position < suspended.inputs[0].0) && run.bytes <= TIER_SPREAD * self.memtable_bytes
+        };
+        let runs: Vec<_> = family.level0().take_while(is_new).collect();
+        let bytes: u64 = runs.iter().map(|(_, run)| run.bytes).sum();
+        (runs.len() >= TIER_RUNS && bytes <= free_bytes / 4).then(|| within_level0(cf, Kind::Interim, &runs))
+    }
+
+    fn may_grow_level0(self, family: &Family, free_bytes: u64) -> bool {
+        let (bytes, deeper) = (family.level0_bytes(), family.bytes() - family.level0_bytes());
+        let bytes_max = (BURST_MEMTABLES * self.memtable_bytes).clamp(deeper / 3, 4 * deeper);
+        family.level0().count() < LEVEL0_RUNS_MAX && bytes < bytes_max.min(free_bytes / 8)
+    }
+
     /// Compacts the range of an SST whose tombstones delete a large share of the data under it.
     pub fn dense_tombstones(self, version: &Version) -> Option<Job> {
         // Deeper tombstones first: removing them shrinks the data that the upper ones are compared with.
         let (cf, position, extent) = extents(version).find(|(cf, position, extent)| {
-            let tombstones = extent.scale(extent.sst.tombstones());
+            let tombstones = extent.scale(extent.sst.tombstones);
             let affected = version[*cf]
                 .runs_from(*position)
                 .flat_map(|(_, run)| run.overlapping(&extent.span));
-            let entries = affected.map(|extent| extent.scale(extent.sst.entries()));
+            let entries = affected.map(|extent| extent.scale(extent.sst.entries));
             tombstones > 0 && tombstones * TOMBSTONE_RATIO >= entries.sum()
         })?;
         self.to_bottom(cf, &version[cf], position, &extent.span)
@@ -134,11 +167,11 @@ impl Picker {
     }
 
     fn level0(self, cf: Cf, family: &Family, free_bytes: u64) -> Option<Job> {
-        // Level 0 inputs are deleted only at the end, so the job needs their size in free space. Take the oldest that fit.
-        let budget = (2 * LEVEL0_RUNS as u64 * self.memtable_bytes).min(free_bytes / 2);
-        let (mut inputs, mut bytes) = (Vec::new(), 0);
+        // An input file is deleted only when the job has passed it, so each run needs free space. Take the oldest that fit.
+        let (mut inputs, mut bytes, mut required_bytes) = (Vec::new(), 0, 0);
         for (position, run) in family.level0().rev() {
-            if !inputs.is_empty() && bytes + run.bytes > budget {
+            required_bytes += run.bytes.min(2 * self.table_bytes(family));
+            if !inputs.is_empty() && required_bytes > free_bytes / 2 {
                 break;
             }
             bytes += run.bytes;
@@ -154,10 +187,17 @@ impl Picker {
         };
         // Small runs are merged with each other first, instead of rewriting the base level for little data.
         let is_tiny = bytes < 2 * self.memtable_bytes && bytes * LEVEL_RATIO < overlap_bytes(family.run(base), &job.span());
-        if !is_tiny || job.inputs.len() == 1 {
-            let span = self.target_input(family, base, &job.span());
-            job.inputs.extend(span.map(|span| (base, span)));
-            job.target = base;
+        if is_tiny && job.inputs.len() > 1 {
+            return Some(job);
+        }
+        // Pass through the levels that the new data alone would overfill.
+        for level in base.level..=BOTTOM {
+            job.target = Position::of_level(level);
+            let span = self.target_input(family, job.target, &job.span());
+            job.inputs.extend(span.map(|span| (job.target, span)));
+            if bytes < target_bytes(family, level) {
+                break;
+            }
         }
         Some(job)
     }
@@ -199,7 +239,9 @@ impl Picker {
     /// A level needs a compaction if its score is at least 1.
     fn score(self, family: &Family, level: u8) -> f64 {
         if level == 0 {
-            return family.level0().count() as f64 / LEVEL0_RUNS as f64;
+            // A burst can leave a few large runs. A single flush holds at most three memtables.
+            let by_size = (family.level0_bytes() / self.memtable_bytes) as usize;
+            return family.level0().count().max(by_size.min(LEVEL0_RUNS)) as f64 / LEVEL0_RUNS as f64;
         }
         match family.run(Position::of_level(level)) {
             None => 0.0,
@@ -216,6 +258,26 @@ impl Picker {
 
     fn base_bytes_min(self) -> u64 {
         2 * self.memtable_bytes
+    }
+}
+
+/// Merges the newest level 0 runs of similar size.
+fn tier(cf: Cf, family: &Family) -> Option<Job> {
+    let runs: Vec<_> = family.level0().collect();
+    let mut tiers = (0..runs.len()).map(|first| {
+        let is_similar = |(_, run): &&(Position, &Run)| run.bytes <= TIER_SPREAD * runs[first].1.bytes;
+        &runs[first..][..runs[first..].iter().take_while(is_similar).count()]
+    });
+    Some(within_level0(cf, Kind::Merge, tiers.find(|tier| tier.len() >= TIER_RUNS)?))
+}
+
+/// Merges adjacent runs into the oldest of them.
+fn within_level0(cf: Cf, kind: Kind, runs: &[(Position, &Run)]) -> Job {
+    Job {
+        cf,
+        kind,
+        inputs: runs.iter().map(|(position, run)| (*position, run.span())).collect(),
+        target: runs[runs.len() - 1].0,
     }
 }
 

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use super::Core;
 use super::snapshot::View;
 use super::span::Span;
-use super::sst;
 use crate::{Ascending, Batch, Cf, Op, Result, Snapshot};
 
 /// A range with more keys is deleted in the manifest.
@@ -78,7 +77,7 @@ pub fn ingest(core: &Arc<Core>, cf: Cf, pairs: &mut dyn Iterator<Item = (Bytes, 
     let mut output = core.output(cf, true);
     for (key, value) in first.chain(pairs) {
         crate::check_key(&key)?;
-        output.add(sst::entry(&key, Some(&value))).map_err(|e| core.fail(e))?;
+        output.add(&key, Some(&value)).map_err(|e| core.fail(e))?;
     }
     let ssts = output.take().map_err(|e| core.fail(e))?;
     let span = ssts.iter().map(|sst| sst.span.clone()).reduce(|a, b| a.hull(&b));

@@ -76,7 +76,7 @@ impl Reclaimer {
             let count = memory.active[cf as usize].deletes();
             if count > 0 {
                 let extents = version[cf].runs().flat_map(|(_, run)| run.extents.iter());
-                let entries: u64 = extents.map(|extent| extent.scale(extent.sst.entries())).sum();
+                let entries: u64 = extents.map(|extent| extent.scale(extent.sst.entries)).sum();
                 deletes += count;
                 deleted_bytes += count.min(entries) * (version[cf].bytes() / entries.max(1));
             }

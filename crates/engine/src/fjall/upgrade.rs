@@ -44,7 +44,7 @@ fn convert_family(dir: &Path, cf: Cf, files: &Files) -> Result<FamilyRecord> {
     for (level, runs) in levels.into_iter().enumerate() {
         for run in runs {
             for listed in &run {
-                let seqno = files.open(cf, listed.id, false)?.highest_seqno() + listed.seqno_offset;
+                let seqno = files.open(cf, listed.id, false)?.highest_seqno + listed.seqno_offset;
                 family.flushed = family.flushed.max(seqno);
             }
             let extent = |listed: &Listed| ExtentRecord {

@@ -9,12 +9,11 @@ use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut, Range};
 use std::sync::Arc;
 
-use lsm_tree::Slice;
+use bytes::Bytes;
 
-use super::merge::Source;
 use super::span::Span;
 use super::sst::{self, Sst};
-use crate::Cf;
+use crate::{Cf, Result};
 
 /// The deepest level. It holds most of the data.
 pub const BOTTOM: u8 = 6;
@@ -128,23 +127,6 @@ impl Run {
         &self.extents[self.locate(span)]
     }
 
-    /// Reads `span` for a cursor. Each SST is opened when the cursor reaches it.
-    pub fn read(&self, span: &Span, forward: bool) -> Option<Source> {
-        let mut indexes = Some(self.locate(span)).filter(|indexes| !indexes.is_empty())?;
-        let (extents, span) = (self.extents.clone(), span.clone());
-        let indexes = std::iter::from_fn(move || if forward { indexes.next() } else { indexes.next_back() });
-        Some(Box::new(indexes.flat_map(move |index| {
-            let extent = &extents[index];
-            extent.sst.read(extent.span.intersection(&span), forward)
-        })))
-    }
-
-    /// Reads `span` for a compaction. It releases each SST when it reaches it, so that finished inputs can be deleted.
-    pub fn scan(&self, span: &Span) -> Source {
-        let extents: Vec<_> = self.overlapping(span).iter().map(|extent| extent.narrow(span)).collect();
-        Box::new(extents.into_iter().flat_map(|extent| extent.sst.scan(extent.span)))
-    }
-
     fn find(&self, key: &[u8]) -> Option<&Extent> {
         let index = self.extents.partition_point(|extent| *extent.span.end <= *key);
         self.extents.get(index).filter(|extent| *extent.span.start <= *key)
@@ -189,12 +171,16 @@ impl Family {
         self.runs.values().map(|run| run.bytes).sum()
     }
 
+    pub fn level0_bytes(&self) -> u64 {
+        self.level0().map(|(_, run)| run.bytes).sum()
+    }
+
     /// Returns the newest value of `key`, unless a newer tombstone hides it.
-    pub fn get(&self, key: &[u8]) -> lsm_tree::Result<Option<Slice>> {
+    pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
         let hash = sst::key_hash(key);
         for extent in self.runs.values().filter_map(|run| run.find(key)) {
             if let Some(entry) = extent.sst.get(key, hash)? {
-                return Ok((!entry.is_tombstone()).then_some(entry.value));
+                return Ok(entry);
             }
         }
         Ok(None)

@@ -1,0 +1,181 @@
+//! The cursor of a snapshot: a [`Merge`] that skips tombstones, and starts again for a seek or a change of direction.
+
+use std::ops::Bound;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+
+use super::SHARE_FROM;
+use super::merge::Merge;
+use super::reclaim::Skipped;
+use super::snapshot::Place;
+use super::span::{Span, successor};
+use crate::{Cf, Cursor, Result, nowait};
+
+/// A new merge costs as much as dozens of steps, so a seek first tries this many.
+const SEEK_STEPS: usize = 8;
+/// A cursor reports a sequence of at least this many tombstones. The first few are not recorded, which saves a copy.
+const SKIPS_REPORTED: u64 = 256;
+const SKIPS_IGNORED: u64 = 4;
+/// Skipping this many tombstones takes as long as a read from the disk.
+const SKIPS_BLOCKING: u64 = 4096;
+/// Returned keys and short values share allocations of up to this size.
+const CHUNK_BYTES_MAX: usize = 4096;
+
+type Pair = (Bytes, Bytes);
+
+pub struct TreeCursor {
+    place: Arc<Place>,
+    cf: Cf,
+    span: Span,
+    at: At,
+    chunk: BytesMut,
+    chunk_bytes: usize,
+}
+
+enum At {
+    Fresh,
+    Pair(Merge),
+    /// After either end, or an error.
+    Past,
+}
+
+impl TreeCursor {
+    pub fn new(place: Arc<Place>, cf: Cf, span: Span) -> TreeCursor {
+        TreeCursor {
+            place,
+            cf,
+            span,
+            at: At::Fresh,
+            chunk: BytesMut::new(),
+            chunk_bytes: 0,
+        }
+    }
+
+    /// Moves to the first pair from `from` on, in a direction.
+    fn enter(&mut self, from: Bound<&[u8]>, forward: bool) -> Result<()> {
+        self.at = At::Past;
+        let mut span = self.span.clone();
+        match (from, forward) {
+            (Bound::Unbounded, _) => {}
+            (Bound::Included(key), true) => span.start = span.start.max(Bytes::copy_from_slice(key)),
+            (Bound::Excluded(key), true) => span.start = span.start.max(successor(key)),
+            (Bound::Included(key), false) => span.end = span.end.min(successor(key)),
+            (Bound::Excluded(key), false) => span.end = span.end.min(Bytes::copy_from_slice(key)),
+        }
+        if !span.is_empty() {
+            let mut merge = self.place.merge(self.cf, span, forward)?;
+            if skip_tombstones(&mut merge, &self.place, self.cf)? {
+                self.at = At::Pair(merge);
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves to the following pair in a direction.
+    #[inline]
+    fn step(&mut self, forward: bool) -> Result<()> {
+        match &mut self.at {
+            At::Pair(merge) if merge.is_forward() == forward => {
+                let found =
+                    (merge.advance()).and_then(|()| Ok(merge.value().is_some() || skip_tombstones(merge, &self.place, self.cf)?));
+                if !matches!(found, Ok(true)) {
+                    self.at = At::Past;
+                }
+                found.map(drop)
+            }
+            At::Pair(merge) => {
+                let key = merge.key().expect("the cursor is at a pair").to_vec();
+                self.enter(Bound::Excluded(&key), forward)
+            }
+            At::Fresh => self.enter(Bound::Unbounded, forward),
+            At::Past => Ok(()),
+        }
+    }
+
+    /// Moves to `key`, or to the first pair beyond it in a direction.
+    fn move_to(&mut self, key: &[u8], forward: bool) -> Result<()> {
+        let is_before = |at: &[u8]| if forward { at < key } else { at > key };
+        if let At::Pair(merge) = &self.at
+            && merge.is_forward() == forward
+            && merge.key().is_some_and(|at| is_before(at) || at == key)
+        {
+            for _ in 0..SEEK_STEPS {
+                match &self.at {
+                    At::Pair(merge) if merge.key().is_some_and(is_before) => self.step(forward)?,
+                    _ => return Ok(()),
+                }
+            }
+        }
+        self.enter(Bound::Included(key), forward)
+    }
+
+    fn pair(&mut self) -> Option<Pair> {
+        let At::Pair(merge) = &self.at else { return None };
+        let (key, (value, buffer)) = (merge.key()?, merge.value()?);
+        let is_shared = value.len() >= SHARE_FROM;
+        let copied = key.len() + if is_shared { 0 } else { value.len() };
+        if self.chunk.capacity() < copied {
+            // Most cursors return one pair, so the chunks start small.
+            self.chunk_bytes = (8 * self.chunk_bytes).min(CHUNK_BYTES_MAX).max(copied);
+            self.chunk = BytesMut::with_capacity(self.chunk_bytes);
+        }
+        let mut copy = |bytes| {
+            self.chunk.extend_from_slice(bytes);
+            self.chunk.split().freeze()
+        };
+        Some((copy(key), if is_shared { buffer.slice_ref(value) } else { copy(value) }))
+    }
+}
+
+impl Cursor for TreeCursor {
+    fn seek(&mut self, key: &[u8]) -> Result<Option<Pair>> {
+        self.move_to(key, true).map(|()| self.pair())
+    }
+
+    fn seek_for_prev(&mut self, key: &[u8]) -> Result<Option<Pair>> {
+        self.move_to(key, false).map(|()| self.pair())
+    }
+
+    fn next(&mut self) -> Result<Option<Pair>> {
+        self.step(true).map(|()| self.pair())
+    }
+
+    fn prev(&mut self) -> Result<Option<Pair>> {
+        self.step(false).map(|()| self.pair())
+    }
+
+    fn walk(&mut self, forward: bool, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> Result<()> {
+        loop {
+            self.step(forward)?;
+            let At::Pair(merge) = &self.at else { return Ok(()) };
+            if !merge
+                .key()
+                .zip(merge.value())
+                .is_some_and(|(key, (value, _))| visit(key, value))
+            {
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// Advances to the next value, unless the merge is at one. Returns false at the end.
+fn skip_tombstones(merge: &mut Merge, place: &Place, cf: Cf) -> Result<bool> {
+    let (mut count, mut first, mut last) = (0, Vec::new(), Vec::new());
+    while let (Some(key), None) = (merge.key(), merge.value()) {
+        count += 1;
+        match count {
+            SKIPS_IGNORED => key.clone_into(&mut first),
+            SKIPS_BLOCKING => nowait::check_may_block()?,
+            SKIPS_REPORTED.. => key.clone_into(&mut last),
+            _ => {}
+        }
+        merge.advance()?;
+    }
+    if count >= SKIPS_REPORTED {
+        let span = Span::inclusive((&first).min(&last), (&first).max(&last));
+        place.core.skips.record(cf, Skipped { span, count });
+    }
+    Ok(merge.key().is_some())
+}

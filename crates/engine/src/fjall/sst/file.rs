@@ -1,0 +1,183 @@
+//! Reads and verifies the blocks of an SST, through the block cache and the cache of open files.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use bytes::Bytes;
+use lsm_tree::CompressionType;
+use quick_cache::sync::{Cache, DefaultLifecycle};
+use quick_cache::{OptionsBuilder, Weighter};
+use rustix::process::{Resource, getrlimit};
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::block::{Handle, u32_at};
+use super::{corrupt, read_error};
+use crate::{Result, nowait};
+
+/// Magic (4), block type (1), checksum of the body (16), stored size (4), uncompressed size (4), checksum of the header (4).
+pub const HEADER_BYTES: usize = 33;
+/// The memory that a cached block takes in addition to its contents.
+const CACHE_ENTRY_BYTES: u64 = 128;
+/// SSTs take a quarter of the process's file descriptors, up to this many.
+const OPEN_FILES_MAX: u64 = 16_384;
+
+/// What the SSTs of an engine share.
+pub struct Caches {
+    /// By file number and offset.
+    blocks: Cache<(u64, u64), Bytes, ByBytes, foldhash::fast::RandomState>,
+    descriptors: Cache<u64, Arc<File>>,
+    next_number: AtomicU64,
+}
+
+#[derive(Clone)]
+struct ByBytes;
+
+impl Weighter<(u64, u64), Bytes> for ByBytes {
+    fn weight(&self, _: &(u64, u64), block: &Bytes) -> u64 {
+        block.len() as u64 + CACHE_ENTRY_BYTES
+    }
+}
+
+impl Caches {
+    pub fn new(block_bytes: u64) -> Caches {
+        let options = OptionsBuilder::new()
+            .weight_capacity(block_bytes)
+            .hot_allocation(0.8)
+            .estimated_items_capacity((block_bytes >> 13) as usize)
+            .build()
+            .expect("all options are set");
+        let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        Caches {
+            blocks: Cache::with_options(options, ByBytes, Default::default(), DefaultLifecycle::default()),
+            descriptors: Cache::new((descriptors / 4).min(OPEN_FILES_MAX) as usize),
+            next_number: AtomicU64::new(0),
+        }
+    }
+}
+
+/// The part of a file that was read last.
+#[derive(Default)]
+pub struct Window {
+    /// The least that a read takes from the file. Sequential readers raise it.
+    pub read_ahead: usize,
+    offset: u64,
+    bytes: Vec<u8>,
+}
+
+impl Window {
+    fn get(&self, handle: Handle) -> Option<&[u8]> {
+        let start = handle.offset.checked_sub(self.offset)? as usize;
+        self.bytes.get(start..start + handle.bytes)
+    }
+}
+
+pub struct BlockFile {
+    pub path: PathBuf,
+    bytes: u64,
+    /// Identifies the file in the caches. The IDs of format 1 are unique only within a column family.
+    number: u64,
+    caches: Arc<Caches>,
+    deletes_on_drop: AtomicBool,
+}
+
+impl BlockFile {
+    pub fn new(path: PathBuf, file: File, bytes: u64, caches: Arc<Caches>) -> BlockFile {
+        let number = caches.next_number.fetch_add(1, Ordering::Relaxed);
+        caches.descriptors.insert(number, Arc::new(file));
+        BlockFile {
+            path,
+            bytes,
+            number,
+            caches,
+            deletes_on_drop: AtomicBool::new(false),
+        }
+    }
+
+    pub fn set_delete_on_drop(&self, delete: bool) {
+        self.deletes_on_drop.store(delete, Ordering::Release);
+    }
+
+    /// Returns a block from the cache, or reads and caches it.
+    pub fn load(&self, handle: Handle, compression: CompressionType, window: &mut Window) -> Result<Bytes> {
+        let key = (self.number, handle.offset);
+        if let Some(block) = self.caches.blocks.get(&key) {
+            return Ok(block);
+        }
+        let block = self.read(handle, compression, window)?;
+        self.caches.blocks.insert(key, block.clone());
+        Ok(block)
+    }
+
+    /// Reads a block and bypasses the cache. `window` must not be used again after an error.
+    pub fn read(&self, handle: Handle, compression: CompressionType, window: &mut Window) -> Result<Bytes> {
+        if window.get(handle).is_none() {
+            let ahead = window.read_ahead.min(self.bytes.saturating_sub(handle.offset) as usize);
+            window.offset = handle.offset;
+            window.bytes.resize(handle.bytes.max(ahead), 0);
+            self.read_at(&mut window.bytes, handle.offset)?;
+        }
+        let block = window.get(handle).and_then(|stored| unpack(stored, compression));
+        block.ok_or_else(|| {
+            corrupt(
+                &self.path,
+                &format!("checksum mismatch in the block at byte {}", handle.offset),
+            )
+        })
+    }
+
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<()> {
+        let io = |e| read_error(&self.path, e);
+        let file = match self.caches.descriptors.get(&self.number) {
+            Some(file) => file,
+            None => {
+                nowait::check_may_block()?;
+                let file = Arc::new(File::open(&self.path).map_err(io)?);
+                self.caches.descriptors.insert(self.number, file.clone());
+                file
+            }
+        };
+        if !nowait::may_block() && read_from_page_cache(&file, buffer, offset) {
+            return Ok(());
+        }
+        nowait::check_may_block()?;
+        file.read_exact_at(buffer, offset).map_err(io)
+    }
+}
+
+impl Drop for BlockFile {
+    fn drop(&mut self) {
+        self.caches.descriptors.remove(&self.number);
+        if *self.deletes_on_drop.get_mut()
+            && let Err(error) = fs::remove_file(&self.path)
+        {
+            tracing::warn!(path = %self.path.display(), %error, "cannot delete an obsolete SST before the next start");
+        }
+    }
+}
+
+/// Returns false if a part is not cached, or if the file system cannot tell.
+#[cfg(target_os = "linux")]
+fn read_from_page_cache(file: &File, buffer: &mut [u8], offset: u64) -> bool {
+    use rustix::io::{ReadWriteFlags, preadv2};
+    Ok(buffer.len()) == preadv2(file, &mut [std::io::IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn read_from_page_cache(_: &File, _: &mut [u8], _: u64) -> bool {
+    false
+}
+
+/// Verifies and decompresses a block.
+fn unpack(stored: &[u8], compression: CompressionType) -> Option<Bytes> {
+    let (header, body) = stored.split_first_chunk::<HEADER_BYTES>()?;
+    if xxh3_128(&header[..29]).to_le_bytes()[..4] != header[29..] || xxh3_128(body).to_le_bytes() != header[5..21] {
+        return None;
+    }
+    match compression {
+        CompressionType::None => Some(Bytes::copy_from_slice(body)),
+        CompressionType::Lz4 => lz4_flex::decompress(body, u32_at(header, 25)).ok().map(Bytes::from),
+    }
+}

@@ -1,0 +1,145 @@
+//! Writes a sorted sequence of entries to new SSTs of a target size.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::writer::Writer;
+use super::{Files, Sst, tables_dir};
+use crate::fjall::log::sync_dir;
+use crate::{Cf, Error, Result};
+
+/// An SST holds at most this many times its target size of uncompressed data, which limits the size of its Bloom filter.
+const COMPRESSION_RATIO_MAX: u64 = 8;
+/// A paced writer syncs whenever it has written this much.
+const PACE_BYTES: u64 = 1 << 20;
+
+/// How an [`Output`] writes its files.
+#[derive(Clone, Copy)]
+pub struct Layout {
+    /// The size at which the next file starts.
+    pub table_bytes: u64,
+    /// Split the index and the Bloom filter into blocks that the cache loads on demand.
+    pub partitioned: bool,
+    /// Sync while writing. One large sync at the end would delay the WAL and the Raft log on the same disk.
+    pub paced: bool,
+}
+
+/// Writes ascending entries to new SSTs. The files are deleted when dropped, unless they are passed to [`Files::keep`].
+pub struct Output<'a> {
+    files: &'a Files,
+    cf: Cf,
+    layout: Layout,
+    open: Option<OpenFile>,
+    finished: Vec<Arc<Sst>>,
+}
+
+struct OpenFile {
+    writer: Writer,
+    id: u64,
+    path: DeleteOnDrop,
+    /// The uncompressed size so far, and the stored size at the last sync.
+    bytes: u64,
+    synced: u64,
+}
+
+struct DeleteOnDrop(PathBuf);
+
+impl Drop for DeleteOnDrop {
+    fn drop(&mut self) {
+        if !self.0.as_os_str().is_empty() {
+            // If this fails, the next start deletes the file.
+            drop(fs::remove_file(&self.0));
+        }
+    }
+}
+
+impl<'a> Output<'a> {
+    pub fn new(files: &'a Files, cf: Cf, layout: Layout) -> Output<'a> {
+        Output {
+            files,
+            cf,
+            layout,
+            open: None,
+            finished: Vec::new(),
+        }
+    }
+
+    /// Returns true if the next entry starts a new file.
+    pub fn is_between_files(&self) -> bool {
+        self.open.is_none()
+    }
+
+    pub fn finished_bytes(&self) -> u64 {
+        self.finished.iter().map(|sst| sst.bytes).sum()
+    }
+
+    /// Adds a value or a tombstone.
+    pub fn add(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<()> {
+        let open = match &mut self.open {
+            Some(open) => open,
+            none => none.insert(OpenFile::create(self.files, self.cf, self.layout)?),
+        };
+        let is_full = open.add(key, value, self.layout);
+        if is_full.map_err(|e| Error::from_io("write SST", &open.path.0, e))? {
+            self.finish_file()?;
+        }
+        Ok(())
+    }
+
+    /// Syncs and returns the files written since the last call, in key order.
+    pub fn take(&mut self) -> Result<Vec<Arc<Sst>>> {
+        self.finish_file()?;
+        if !self.finished.is_empty() {
+            sync_dir(&tables_dir(&self.files.dir, self.cf))?;
+        }
+        Ok(std::mem::take(&mut self.finished))
+    }
+
+    fn finish_file(&mut self) -> Result<()> {
+        let Some(OpenFile {
+            writer, id, mut path, ..
+        }) = self.open.take()
+        else {
+            return Ok(());
+        };
+        writer.finish().map_err(|e| Error::from_io("write SST", &path.0, e))?;
+        let sst = self.files.load(self.cf, id, true)?;
+        sst.file.set_delete_on_drop(true);
+        path.0.clear();
+        self.finished.push(sst);
+        Ok(())
+    }
+}
+
+impl OpenFile {
+    fn create(files: &Files, cf: Cf, layout: Layout) -> Result<OpenFile> {
+        let id = files.next_id.fetch_add(1, Ordering::Relaxed);
+        let path = files.path(cf, id);
+        let file = File::create_new(&path).map_err(|e| Error::from_io("create SST", &path, e))?;
+        let path = DeleteOnDrop(path);
+        let writer =
+            Writer::new(file, id, files.compression, layout.partitioned).map_err(|e| Error::from_io("create SST", &path.0, e))?;
+        Ok(OpenFile {
+            writer,
+            id,
+            path,
+            bytes: 0,
+            synced: 0,
+        })
+    }
+
+    /// Returns true if the file has reached its target size.
+    fn add(&mut self, key: &[u8], value: Option<&[u8]>, layout: Layout) -> io::Result<bool> {
+        self.writer.add(key, value)?;
+        self.bytes += (key.len() + value.map_or(0, <[u8]>::len)) as u64;
+        let stored = self.writer.bytes();
+        if layout.paced && stored >= self.synced + PACE_BYTES {
+            self.synced = stored;
+            self.writer.sync()?;
+        }
+        Ok(stored >= layout.table_bytes || self.bytes >= COMPRESSION_RATIO_MAX * layout.table_bytes)
+    }
+}

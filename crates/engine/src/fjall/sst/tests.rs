@@ -1,0 +1,121 @@
+//! Checks the reader and the writer against those of the `lsm-tree` crate.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use lsm_tree::table::Writer;
+use lsm_tree::{InternalValue, ValueType};
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+use super::*;
+
+const CF: Cf = Cf::Default;
+const KEYS: usize = 1500;
+
+type Model = BTreeMap<Bytes, Option<Bytes>>;
+
+fn key(number: usize) -> Bytes {
+    format!("key-{number:06}{}", "x".repeat(number % 150)).into()
+}
+
+/// Odd keys, with tombstones, empty values and blocks above 64 KiB.
+fn model() -> Model {
+    let value = |number: usize| vec![number as u8; if number % 500 == 1 { 70_000 } else { number % 301 }].into();
+    let entry = |number: usize| (key(number), (!number.is_multiple_of(5)).then(|| value(number)));
+    (1..KEYS).step_by(2).map(entry).collect()
+}
+
+fn files(dir: &Path, compression: Compression) -> Files {
+    fs::create_dir_all(tables_dir(dir, CF)).unwrap();
+    Files::new(dir, compression, 1 << 20)
+}
+
+fn check_reads(sst: &Arc<Sst>, model: &Model) {
+    for key in (0..=KEYS).map(key) {
+        assert_eq!(sst.get(&key, key_hash(&key)).unwrap().as_ref(), model.get(&key));
+    }
+    for (start, end) in (0..=KEYS).map(|start| (start, start + start % 7)).chain([(0, KEYS)]) {
+        let (start, end) = (key(start), key(end));
+        for access in [Access::Forward, Access::Reverse, Access::Compaction] {
+            let mut found = Vec::new();
+            let mut open = SstCursor::open(sst.clone(), &start, &end, access).unwrap();
+            while let Some(mut cursor) = open {
+                let value = cursor.entry.value().map(|(value, block)| block.slice_ref(value));
+                found.push((Bytes::copy_from_slice(cursor.entry.key()), value));
+                open = cursor.advance().unwrap().then_some(cursor);
+            }
+            if access == Access::Reverse {
+                found.reverse();
+            }
+            let expected = model.range(start.clone()..end.clone());
+            assert!(
+                found.iter().map(|(key, value)| (key, value)).eq(expected),
+                "{start:?}..{end:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn reads_the_newest_entries_of_every_layout() {
+    for (versions, partitioned, pin) in [(1, false, true), (1, true, false), (4, false, false), (4, true, true)] {
+        let (dir, model) = (tempfile::tempdir().unwrap(), model());
+        let files = files(dir.path(), Compression::Lz4);
+        let mut writer = Writer::new(files.path(CF, 7), 7, 0).unwrap();
+        if partitioned {
+            writer = (writer.use_partitioned_index().use_partitioned_filter())
+                .use_meta_partition_size(512)
+                .use_data_block_compression(CompressionType::Lz4)
+                .use_index_block_compression(CompressionType::Lz4);
+        }
+        for (key, newest) in &model {
+            for age in 0..versions {
+                let seqno = (versions - 1 - age) << 20;
+                let entry = match if age == 0 { newest.as_deref() } else { Some(&[9; 200][..]) } {
+                    Some(value) => InternalValue::from_components(&**key, value, seqno, ValueType::Value),
+                    None => InternalValue::new_tombstone(&**key, seqno),
+                };
+                writer.write(entry).unwrap();
+            }
+        }
+        writer.finish().unwrap();
+        check_reads(&files.open(CF, 7, pin).unwrap(), &model);
+    }
+}
+
+#[test]
+fn both_readers_accept_written_files() {
+    let (mut model, mut rng) = (model(), SmallRng::seed_from_u64(1));
+    // Enough keys for several partitions, with values that do not compress.
+    for number in 2 * KEYS..8 * KEYS {
+        let value: Vec<u8> = (0..number % 300).map(|_| rng.random()).collect();
+        model.insert(format!("later-{number}").into(), Some(value.into()));
+    }
+    for (compression, partitioned) in [(Compression::Lz4, true), (Compression::None, false)] {
+        let dir = tempfile::tempdir().unwrap();
+        let files = files(dir.path(), compression);
+        let mut output = Output::new(
+            &files,
+            CF,
+            Layout {
+                table_bytes: 1 << 30,
+                partitioned,
+                paced: false,
+            },
+        );
+        for (key, value) in &model {
+            output.add(key, value.as_deref()).unwrap();
+        }
+        let sst = output.take().unwrap().remove(0);
+        check_reads(&sst, &model);
+        let cache = Arc::new(Cache::with_capacity_bytes(1 << 20));
+        let table = Table::recover(sst.file.path.clone(), Checksum::from_raw(0), 0, 0, cache, None, true, true).unwrap();
+        assert_eq!(table.iter().flatten().count(), model.len());
+        for (key, value) in &model {
+            let entry = table.get(key, u64::MAX, key_hash(key)).unwrap().unwrap();
+            assert_eq!((!entry.is_tombstone()).then_some(&*entry.value), value.as_deref());
+            assert_eq!(sst.get(key, key_hash(key)).unwrap().as_ref(), Some(value));
+        }
+    }
+}

@@ -1,0 +1,260 @@
+//! Encodes one SST: its data blocks, and then the sections for the index, the Bloom filter and the metadata.
+
+use std::fs::File;
+use std::io::{self, Write};
+
+use lsm_tree::CompressionType;
+use lsm_tree::coding::Encode;
+use lsm_tree::file::MAGIC_BYTES;
+use lsm_tree::table::block::BlockType;
+use lsm_tree::table::filter::standard_bloom;
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::block::{BlockBuilder, Handle};
+use super::file::HEADER_BYTES;
+use super::key_hash;
+
+/// The keys of a block between two that are stored without prefix compression. A lookup decodes half of them on average.
+const RESTART_INTERVAL: u8 = 8;
+/// A block ends at this size, so that it usually fits an allocation of 4 KiB.
+const BLOCK_BYTES: usize = 3840;
+/// A block with few entries continues to this size, because scans pay for each block.
+const LARGE_BLOCK_BYTES: usize = 7 << 10;
+const BLOCK_ENTRIES_MIN: usize = 8;
+const FILTER_BITS_PER_KEY: f32 = 10.0;
+/// The keys in one partition of a Bloom filter.
+const FILTER_KEYS: usize = 3000;
+/// After a block that does not compress, up to this many are stored without an attempt.
+const UNCOMPRESSED_BLOCKS_MAX: u32 = 16;
+const BUFFER_BYTES: usize = 256 << 10;
+
+pub struct Writer {
+    file: sfa::Writer<File>,
+    /// What follows the `written` bytes of the file.
+    buffer: Vec<u8>,
+    written: u64,
+    id: u64,
+    compression: CompressionType,
+    compressor: Compressor,
+    is_partitioned: bool,
+    data: BlockBuilder,
+    index: BlockBuilder,
+    hashes: Vec<u64>,
+    indexes: Vec<Partition>,
+    filters: Vec<Partition>,
+    first_key: Vec<u8>,
+    last_key: Vec<u8>,
+    blocks: u64,
+    entries: u64,
+    tombstones: u64,
+}
+
+/// A finished block of the index or the filter.
+struct Partition {
+    last_key: Vec<u8>,
+    block: Vec<u8>,
+}
+
+/// Writes LZ4 blocks, and backs off while the data does not compress.
+#[derive(Default)]
+struct Compressor {
+    backoff: u32,
+    skips_left: u32,
+}
+
+impl Writer {
+    pub fn new(file: File, id: u64, compression: CompressionType, is_partitioned: bool) -> io::Result<Writer> {
+        let mut file = sfa::Writer::from_writer(file);
+        file.start("data")?;
+        Ok(Writer {
+            file,
+            buffer: Vec::new(),
+            written: 0,
+            id,
+            compression,
+            compressor: Compressor::default(),
+            is_partitioned,
+            data: BlockBuilder::new(RESTART_INTERVAL),
+            index: BlockBuilder::new(1),
+            hashes: Vec::new(),
+            indexes: Vec::new(),
+            filters: Vec::new(),
+            first_key: Vec::new(),
+            last_key: Vec::new(),
+            blocks: 0,
+            entries: 0,
+            tombstones: 0,
+        })
+    }
+
+    /// The stored size of the finished blocks.
+    pub fn bytes(&self) -> u64 {
+        self.written + self.buffer.len() as u64
+    }
+
+    /// Keys must ascend strictly. `None` is a tombstone.
+    pub fn add(&mut self, key: &[u8], value: Option<&[u8]>) -> io::Result<()> {
+        if self.data.bytes()
+            >= if self.data.entries() < BLOCK_ENTRIES_MIN {
+                LARGE_BLOCK_BYTES
+            } else {
+                BLOCK_BYTES
+            }
+        {
+            self.finish_block(false)?;
+        }
+        if self.entries == 0 {
+            self.first_key = key.to_vec();
+        }
+        key.clone_into(&mut self.last_key);
+        self.entries += 1;
+        self.tombstones += u64::from(value.is_none());
+        self.hashes.push(key_hash(key));
+        self.data.add(key, value);
+        Ok(())
+    }
+
+    pub fn sync(&mut self) -> io::Result<()> {
+        self.file.get_mut().sync_data()
+    }
+
+    /// Completes and syncs the file, which must have an entry.
+    pub fn finish(mut self) -> io::Result<()> {
+        self.finish_block(true)?;
+        let metadata = self.metadata();
+        let (indexes, filters) = (std::mem::take(&mut self.indexes), std::mem::take(&mut self.filters));
+        if self.is_partitioned {
+            self.partitioned_section("index", "tli", BlockType::Index, &indexes)?;
+            self.partitioned_section("filter", "filter_tli", BlockType::Filter, &filters)?;
+        } else {
+            self.section("tli", BlockType::Index, &indexes[0].block)?;
+            self.section("filter", BlockType::Filter, &filters[0].block)?;
+        }
+        self.section("meta", BlockType::Meta, &metadata)?;
+        match self.file.into_inner() {
+            Ok(file) => file.sync_all(),
+            Err(sfa::Error::Io(error)) => Err(error),
+            Err(other) => Err(io::Error::other(other)),
+        }
+    }
+
+    fn finish_block(&mut self, is_last: bool) -> io::Result<()> {
+        let block = self.data.finish();
+        let handle = self.append(BlockType::Data, &block);
+        self.index.add_handle(&self.last_key, handle);
+        self.blocks += 1;
+        let partition = |block| Partition {
+            last_key: self.last_key.clone(),
+            block,
+        };
+        if is_last || (self.is_partitioned && self.index.bytes() >= BLOCK_BYTES) {
+            self.indexes.push(partition(self.index.finish()));
+        }
+        if is_last || (self.is_partitioned && self.hashes.len() >= FILTER_KEYS) {
+            let mut filter = standard_bloom::Builder::with_bpk(self.hashes.len(), FILTER_BITS_PER_KEY);
+            self.hashes.drain(..).for_each(|hash| filter.set_with_hash(hash));
+            self.filters.push(partition(filter.build()));
+        }
+        // Aligned writes let the page cache use large folios.
+        self.write_out(if is_last { 1 } else { BUFFER_BYTES })
+    }
+
+    /// Adds a block with its header to the buffer.
+    fn append(&mut self, kind: BlockType, block: &[u8]) -> Handle {
+        let (offset, start) = (self.bytes(), self.buffer.len());
+        self.buffer.extend([0; HEADER_BYTES]);
+        match (kind, self.compression) {
+            (BlockType::Data, CompressionType::Lz4) => self.compressor.append(block, &mut self.buffer),
+            _ => self.buffer.extend_from_slice(block),
+        }
+        let (header, body) = self.buffer[start..].split_at_mut(HEADER_BYTES);
+        header[..4].copy_from_slice(&MAGIC_BYTES);
+        header[4] = kind.into();
+        header[5..21].copy_from_slice(&xxh3_128(body).to_le_bytes());
+        header[21..25].copy_from_slice(&(body.len() as u32).to_le_bytes());
+        header[25..29].copy_from_slice(&(block.len() as u32).to_le_bytes());
+        let checksum = xxh3_128(&header[..29]) as u32;
+        header[29..].copy_from_slice(&checksum.to_le_bytes());
+        Handle {
+            offset,
+            bytes: HEADER_BYTES + body.len(),
+        }
+    }
+
+    /// Writes the largest part of the buffer that is a multiple of `unit`.
+    fn write_out(&mut self, unit: usize) -> io::Result<()> {
+        let bytes = self.buffer.len() / unit * unit;
+        self.file.write_all(&self.buffer[..bytes])?;
+        self.buffer.drain(..bytes);
+        self.written += bytes as u64;
+        Ok(())
+    }
+
+    fn section(&mut self, name: &str, kind: BlockType, block: &[u8]) -> io::Result<()> {
+        self.file.start(name)?;
+        self.append(kind, block);
+        self.write_out(1)
+    }
+
+    fn partitioned_section(&mut self, name: &str, top_name: &str, kind: BlockType, partitions: &[Partition]) -> io::Result<()> {
+        self.file.start(name)?;
+        let mut top = BlockBuilder::new(1);
+        for partition in partitions {
+            top.add_handle(&partition.last_key, self.append(kind, &partition.block));
+        }
+        self.write_out(1)?;
+        self.section(top_name, BlockType::Index, &top.finish())
+    }
+
+    /// The properties that `lsm-tree` requires to open a file, sorted by name.
+    fn metadata(&self) -> Vec<u8> {
+        let properties: [(&str, &[u8]); _] = [
+            ("block_count#data", &self.blocks.to_le_bytes()),
+            ("block_count#filter", &(self.filters.len() as u64).to_le_bytes()),
+            ("block_count#index", &(self.indexes.len() as u64).to_le_bytes()),
+            ("checksum_type", &[0]),
+            ("compression#data", &self.compression.encode_into_vec()),
+            ("compression#index", &CompressionType::None.encode_into_vec()),
+            ("created_at", &[0; 16]),
+            ("file_size", &self.bytes().to_le_bytes()),
+            ("filter_hash_type", &[0]),
+            ("item_count", &self.entries.to_le_bytes()),
+            ("key#max", &self.last_key),
+            ("key#min", &self.first_key),
+            ("restart_interval#index", &[1]),
+            ("seqno#max", &[0; 8]),
+            ("seqno#min", &[0; 8]),
+            ("table_id", &self.id.to_le_bytes()),
+            ("table_version", &[3]),
+            ("tombstone_count", &self.tombstones.to_le_bytes()),
+            ("weak_tombstone_count", &[0; 8]),
+            ("weak_tombstone_reclaimable", &[0; 8]),
+        ];
+        let mut block = BlockBuilder::new(1);
+        for (name, value) in properties {
+            block.add(name.as_bytes(), Some(value));
+        }
+        block.finish()
+    }
+}
+
+impl Compressor {
+    fn append(&mut self, block: &[u8], out: &mut Vec<u8>) {
+        if self.skips_left > 0 {
+            self.skips_left -= 1;
+        } else {
+            let compressed = lz4_flex::compress(block);
+            if compressed.len() < block.len() - block.len() / 16 {
+                self.backoff = 0;
+                return out.extend_from_slice(&compressed);
+            }
+            self.skips_left = self.backoff;
+            self.backoff = UNCOMPRESSED_BLOCKS_MAX.min(self.backoff + 1);
+        }
+        // One LZ4 sequence of literals. Its length is 15 in the token plus the following bytes; a block's trailer is longer.
+        let extra = block.len() - 15;
+        out.push(0xf0);
+        out.extend(std::iter::repeat_n(255, extra / 255).chain([(extra % 255) as u8]));
+        out.extend_from_slice(block);
+    }
+}
