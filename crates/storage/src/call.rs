@@ -1,4 +1,4 @@
-//! What raw and transactional requests have in common: what the service knows of each, snapshots with patience, deadlines, fair turns.
+//! What raw and transactional requests have in common: what the service knows of each, snapshots with patience, deadlines.
 
 use std::future::Future;
 use std::pin::pin;
@@ -11,11 +11,6 @@ use tokio::sync::oneshot;
 
 use crate::runtime;
 use crate::trace::{self, Stage};
-
-/// How long a request may keep a thread before it lets others go.
-const SLICE: Duration = Duration::from_micros(500);
-/// Rows between two looks at the clock.
-const ROWS: u32 = 64;
 
 /// What was under way when a region did not serve: decides whether clients may simply try again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,39 +118,5 @@ impl Patience {
         trace::wait(Stage::Queue, Box::pin(runtime::sleep(self.pause))).await;
         self.pause *= 2;
         true
-    }
-}
-
-/// Lets others go now and then, and gives up at the deadline.
-pub struct Turns<'a> {
-    call: &'a Call,
-    rows: u32,
-    began: MonoTime,
-}
-
-impl Turns<'_> {
-    pub fn new(call: &Call) -> Turns<'_> {
-        Turns {
-            call,
-            rows: 0,
-            began: call.now,
-        }
-    }
-
-    /// To be called once a row.
-    pub async fn row(&mut self) -> Result<(), kv::Error> {
-        self.rows += 1;
-        if !self.rows.is_multiple_of(ROWS) {
-            return Ok(());
-        }
-        let now = runtime::now();
-        if now > self.call.deadline {
-            return Err(kv::Error::Deadline);
-        }
-        if now.since(self.began) > SLICE {
-            tokio::task::yield_now().await;
-            self.began = runtime::now();
-        }
-        Ok(())
     }
 }

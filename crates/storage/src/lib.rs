@@ -4,6 +4,7 @@ mod api_version;
 pub mod call;
 pub mod error;
 pub mod import;
+pub mod offload;
 pub mod planted;
 pub mod raw;
 pub mod read_pool;

@@ -31,7 +31,7 @@ static MEMORY: LazyLock<IntGauge> =
     LazyLock::new(|| base::metrics::gauge("ferrite_read_pool_memory_bytes", "Memory held by the tasks of the read pool."));
 
 section! { "read-pool",
-    /// The threads that run coprocessor requests.
+    /// The threads that run coprocessor requests and long scans.
     pub struct ReadPoolConfig {
         /// Threads, up to 256. 0 means one per core.
         pub threads: usize = 0,

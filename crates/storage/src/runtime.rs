@@ -118,6 +118,11 @@ pub(crate) async fn unblock<T: Send + 'static>(job: impl FnOnce() -> T + Send + 
     receiver.await.ok()
 }
 
+#[inline]
+pub(crate) fn is_simulated() -> bool {
+    simulator().is_some()
+}
+
 /// Marks a coverage site: a dangerous moment that a simulator campaign must reach.
 #[inline]
 pub(crate) fn reach(site: &'static str) {

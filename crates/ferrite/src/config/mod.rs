@@ -73,7 +73,8 @@ section! { "server",
         /// full, or no healthy majority has space. Deletes, commits and lock resolution continue. A process does not start with
         /// less than a quarter of this. 0 disables the check.
         pub disk_reserve: ByteSize = ByteSize::mib(256),
-        /// How often expired raw values are deleted. They are invisible as soon as they expire. At least 1s, or 0 for never.
+        /// The longest time between two sweeps of a region for expired raw values. A region is also swept once a quarter of it
+        /// has expired. At least 1s, or 0 for never.
         pub expired_sweep: Span = Span::secs(3_600),
         /// Keys read or written per second above which a region is hot. A region that is hot for 10 s is split where that halves
         /// its load. 0 disables this criterion.

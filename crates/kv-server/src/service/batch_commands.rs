@@ -26,7 +26,7 @@ use proto::tikvpb::batch_commands_request::request::Cmd as Request;
 use proto::tikvpb::batch_commands_response::Response as Answer;
 use proto::tikvpb::batch_commands_response::response::Cmd as Response;
 use proto::tikvpb::{BatchCommandsEmptyRequest, BatchCommandsEmptyResponse, BatchCommandsRequest, BatchCommandsResponse};
-use storage::raw::Get;
+use storage::raw::{Fetch, Get};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Status, Streaming};
@@ -181,13 +181,14 @@ where
         let (ids, gets) = self.gets_from(&envelope, id, first);
         let mut work = Box::pin(async move { handlers.raw_gets(envelope, gets, arrival).await });
         if let Poll::Ready(done) = work.as_mut().poll(cx) {
-            for outcome in each(ids, done?) {
-                if self.is_full() {
-                    // Of large values: they leave with later messages.
-                    self.wait_for(1);
-                    tell(&self.answer, outcome);
-                } else {
-                    self.collect(outcome)?;
+            for fetch in each(ids, done?) {
+                match fetch {
+                    Fetch::Ready(outcome) if !self.is_full() => self.collect(outcome)?,
+                    // Large values, and those that need the disk, leave with later messages.
+                    later => {
+                        self.wait_for(1);
+                        send_when_ready(&self.answer, later);
+                    }
                 }
             }
             return Ok(());
@@ -196,7 +197,7 @@ where
         let answer = self.answer.clone();
         tokio::spawn(async move {
             match work.await {
-                Ok(answers) => each(ids, answers).for_each(|outcome| tell(&answer, outcome)),
+                Ok(answers) => each(ids, answers).for_each(|fetch| send_when_ready(&answer, fetch)),
                 Err(status) => tell(&answer, (id, Err(status))),
             }
         });
@@ -285,6 +286,16 @@ fn tell(answer: &mpsc::Sender<Waiting>, outcome: Outcome) {
     let _sent = answer.try_send((outcome, share));
 }
 
+fn send_when_ready(answer: &mpsc::Sender<Waiting>, fetch: Fetch<Outcome>) {
+    match fetch {
+        Fetch::Ready(outcome) => tell(answer, outcome),
+        Fetch::Pending(outcome) => {
+            let answer = answer.clone();
+            tokio::spawn(async move { tell(&answer, outcome.await) });
+        }
+    }
+}
+
 /// Whether all that is left to do for it, once it was polled, is as a rule to wait for a raft entry.
 fn is_plain_write(command: &Request) -> bool {
     use Request::*;
@@ -301,12 +312,12 @@ fn await_writes(begun: mpsc::UnboundedReceiver<(u64, Work)>, answer: mpsc::Sende
 }
 
 /// The answers of gets that ran together, each with its id.
-fn each(ids: Vec<u64>, answers: Vec<RawGetResponse>) -> impl Iterator<Item = Outcome> {
+fn each(ids: Vec<u64>, answers: Vec<Fetch<RawGetResponse>>) -> impl Iterator<Item = Fetch<Outcome>> {
     let answer = |response| {
         let cmd = Some(Response::RawGet(response));
         Ok(Answer { cmd })
     };
-    ids.into_iter().zip(answers.into_iter().map(answer))
+    std::iter::zip(ids, answers).map(move |(id, fetch)| fetch.map(move |response| (id, answer(response))))
 }
 
 /// Runs one command. A future for each kind: one for all would be as large as the largest, and copied as such.

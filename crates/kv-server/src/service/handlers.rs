@@ -11,7 +11,7 @@ use proto::metapb::Region;
 use storage::ApiVersion;
 use storage::call::{Act, Call};
 use storage::error::{self, WireError};
-use storage::raw::{self, Get, Raw, Scan, Swap};
+use storage::raw::{self, Fetch, Get, Raw, Scan, Swap};
 use storage::read_pool::ReadPool;
 use storage::trace::{self, Stage};
 use storage::txn::Txn;
@@ -26,7 +26,7 @@ use super::{Arrival, Identity, Rpc, Splits};
 pub struct Handlers {
     pub(super) raw: Arc<Raw>,
     pub(super) txn: Arc<Txn>,
-    pub(super) read_pool: ReadPool,
+    pub(super) read_pool: Arc<ReadPool>,
     identity: Identity,
     admission: Admission,
     api: ApiVersion,
@@ -41,7 +41,7 @@ impl Handlers {
         Handlers {
             raw: Arc::new(Raw::new(kv, api)),
             txn,
-            read_pool: ReadPool::new(Default::default()),
+            read_pool: Arc::new(ReadPool::new(Default::default())),
             identity,
             admission,
             api,
@@ -57,7 +57,12 @@ impl Handlers {
     }
 
     /// Gets with one envelope that came together; each has its own answer, in their order.
-    pub async fn raw_gets(&self, envelope: Envelope, gets: Vec<Get>, arrival: Arrival) -> Result<Vec<RawGetResponse>, Status> {
+    pub async fn raw_gets(
+        &self,
+        envelope: Envelope,
+        gets: Vec<Get>,
+        arrival: Arrival,
+    ) -> Result<Vec<Fetch<RawGetResponse>>, Status> {
         let count = gets.len();
         let mut timed = Timed::several(Rpc::RawGet, arrival.now, count);
         self.check_cluster(&envelope)?;
@@ -71,12 +76,16 @@ impl Handlers {
         };
         let work = |call| async move {
             let outcomes = self.raw.get_each(&call, gets).await;
-            Ok::<_, WireError>(outcomes.map(|outcome| answer(outcome.map_err(Into::into))).collect())
+            Ok::<_, WireError>(
+                outcomes
+                    .map(|fetch| fetch.map(move |outcome| answer(outcome.map_err(Into::into))))
+                    .collect(),
+            )
         };
         let answers = timed
             .follow(envelope.ctx.region, pin!(self.try_run(envelope, arrival, count, work)))
             .await;
-        Ok(answers.unwrap_or_else(|failure| (0..count).map(|_| answer(Err(failure.clone()))).collect()))
+        Ok(answers.unwrap_or_else(|failure| (0..count).map(|_| Fetch::Ready(answer(Err(failure.clone())))).collect()))
     }
 
     pub async fn raw_batch_get(&self, request: RawBatchGetRequest, arrival: Arrival) -> Result<RawBatchGetResponse, Status> {

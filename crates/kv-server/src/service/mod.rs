@@ -117,10 +117,12 @@ impl TikvService {
         self
     }
 
-    /// Replaces the default settings of the pool that runs coprocessor requests.
+    /// Replaces the default settings of the pool that runs coprocessor requests and long scans.
     pub fn with_read_pool(mut self, config: ReadPoolConfig) -> TikvService {
         let handlers = Arc::get_mut(&mut self.handlers).expect("not shared before it serves");
-        handlers.read_pool = ReadPool::new(config);
+        handlers.read_pool = Arc::new(ReadPool::new(config));
+        handlers.raw.scans.set_pool(handlers.read_pool.clone());
+        handlers.txn.scans.set_pool(handlers.read_pool.clone());
         self
     }
 

@@ -1,22 +1,26 @@
-//! Removes values that have expired, in the regions that this store leads. No reader sees them any more; here they give up their room.
+//! Deletes expired values in the regions that this store leads. Readers already ignore them; this frees their space.
 //!
-//! A round goes over each region a slice at a time, with a rest after each. What a slice found is read again under the latches of its keys
-//! before it is deleted, as in a compare-and-swap: a value that was put meanwhile stays. What expired less than a minute ago is left to
-//! the next round, as the clock of the store that leads next may be behind.
+//! A region is swept when the store starts to lead it, when its forecast says that much of it has expired, and otherwise at
+//! a long interval. A sweep reads one slice at a time. It reads the expired keys again under their latches before it deletes
+//! them, as a compare-and-swap does, so a value that was put meanwhile stays.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use base::{MonoTime, WallTime};
+use base::{MonoTime, RegionId, WallTime};
 use bytes::{BufMut, Bytes, BytesMut};
+use engine::Cf;
 use engine::kv::{self, Modify, RegionSnapshot};
-use engine::{Cf, Cursor};
+use parking_lot::Mutex;
 use tracing::{debug, info};
 
 use super::api;
+use super::forecast::Forecast;
+use super::read::read_failed;
 use super::{Raw, Result};
-use crate::ApiVersion;
 use crate::call::{Act, Call};
+use crate::{ApiVersion, offload};
 
 static EXPIRED_REMOVED: LazyLock<prometheus::IntCounter> = LazyLock::new(|| {
     base::metrics::counter(
@@ -25,65 +29,113 @@ static EXPIRED_REMOVED: LazyLock<prometheus::IntCounter> = LazyLock::new(|| {
     )
 });
 
-/// Differences between clocks of stores that matter to nobody.
-const GRACE: Duration = Duration::from_secs(60);
+/// A value stays this long after it has expired, because the next leader's clock may be behind.
+const GRACE: Duration = Duration::from_secs(30);
+/// How often the forecasts are checked.
+const POLL: Duration = Duration::from_secs(5);
 /// Pairs and bytes that a slice looks at.
 const SLICE_ROWS: usize = 1_000;
 const SLICE_BYTES: usize = 1 << 20;
-/// Rest after a slice, in times that it took: at most a tenth of the time goes into removing.
+/// The pause after a slice of a routine sweep, as a multiple of the time spent reading it. Urgent sweeps do not pause.
 const REST: u32 = 9;
 /// For one slice, with all its tries.
 const SLICE_WAIT: Duration = Duration::from_secs(10);
 
-/// How far a slice came.
-#[derive(Debug, PartialEq, Eq)]
-pub struct Swept {
-    pub removed: usize,
-    /// Where the next slice begins; none: the region is done.
-    pub next: Option<Bytes>,
+/// What is known about each region that was swept since this store leads it.
+#[derive(Default)]
+pub(super) struct Schedule(Mutex<BTreeMap<RegionId, LastSweep>>);
+
+struct LastSweep {
+    /// The version of the region's range.
+    version: u64,
+    started: MonoTime,
+    forecast: Forecast,
 }
 
-/// Sweeps the regions that `led` lists, one round every `interval`, until aborted; zero: never.
+/// Why a region is swept, most urgent first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Reason {
+    Expired,
+    Unknown,
+    Interval,
+}
+
+/// What a slice contains.
+#[derive(Default)]
+struct Slice {
+    expired: Vec<Bytes>,
+    live: Forecast,
+    /// Where the next slice begins, unless the region ends here.
+    next: Option<Bytes>,
+}
+
+impl Schedule {
+    /// Returns the regions of `led` that need a sweep, and forgets all regions that are not in `led`.
+    fn due(&self, led: Vec<kv::Context>, interval: Duration, wall: WallTime) -> Vec<(Reason, kv::Context)> {
+        let mut regions = self.0.lock();
+        let (mut known, mut due, now) = (std::mem::take(&mut *regions), Vec::new(), MonoTime::now());
+        for ctx in led {
+            let last = known.remove(&ctx.region).filter(|last| last.version == ctx.epoch.version);
+            let reason = match &last {
+                None => Some(Reason::Unknown),
+                Some(last) if last.forecast.is_due(wall.seconds()) => Some(Reason::Expired),
+                Some(last) => (now.since(last.started) >= interval).then_some(Reason::Interval),
+            };
+            due.extend(reason.map(|reason| (reason, last.as_ref().map(|last| last.started), ctx.clone())));
+            regions.extend(last.map(|last| (ctx.region, last)));
+        }
+        due.sort_by_key(|(reason, started, _)| (*reason, *started));
+        due.into_iter().map(|(reason, _, ctx)| (reason, ctx)).collect()
+    }
+
+    fn add(&self, region: RegionId, forecast: Forecast) {
+        if let Some(last) = self.0.lock().get_mut(&region) {
+            last.forecast.merge(forecast);
+        }
+    }
+}
+
+/// Sweeps the regions that `led` lists, each at least once per `interval`, until aborted. An `interval` of zero disables it.
 pub async fn run(raw: Arc<Raw>, led: impl Fn() -> Vec<kv::Context>, interval: Duration) {
     if !api::has_ttl(raw.api) || interval.is_zero() {
         return;
     }
-    let mut rounds = tokio::time::interval_at(tokio::time::Instant::now() + interval, interval);
+    let mut rounds = tokio::time::interval(POLL.min(interval));
     rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         rounds.tick().await;
-        let removed = round(&raw, led(), GRACE).await;
+        let removed = round(&raw, led(), interval, GRACE).await;
         if removed > 0 {
             info!(removed, "removed expired values");
         }
     }
 }
 
-/// Goes once over `regions`; how many values were removed. A region that moves or splits meanwhile is left to the next round.
-async fn round(raw: &Raw, regions: Vec<kv::Context>, grace: Duration) -> usize {
-    let mut removed = 0;
-    for region in regions {
-        for &cf in families(raw.api) {
-            let mut from = Some(Bytes::new());
-            while let Some(start) = from {
-                let began = MonoTime::now();
-                let call = call(raw.api, region.clone(), began, grace);
-                match raw.sweep(&call, cf, start).await {
-                    Ok(swept) => {
-                        EXPIRED_REMOVED.inc_by(swept.removed as u64);
-                        removed += swept.removed;
-                        from = swept.next;
-                    }
-                    Err(error) => {
-                        debug!(region = region.region.0, error = %base::log::chain(&error), "deferring the removal of expired values to the next round");
-                        from = None;
-                    }
+/// Sweeps the regions that are due, and returns the number of removed values.
+async fn round(raw: &Raw, led: Vec<kv::Context>, interval: Duration, grace: Duration) -> usize {
+    let (mut removed, mut routine_start) = (0, None);
+    for (reason, ctx) in raw.sweeps.due(led, interval, wall_behind(grace)) {
+        // Routine sweeps of a large store take long, and other regions may have become urgent.
+        let now = MonoTime::now();
+        if reason != Reason::Expired && now.since(*routine_start.get_or_insert(now)) > POLL {
+            break;
+        }
+        match raw.sweep(&ctx, reason, grace).await {
+            Ok(count) => removed += count,
+            Err(error) => {
+                debug!(region_id = ctx.region.0, error = %base::log::chain(&error), "sweep of expired values failed");
+                // Other errors would only recur, so they wait for the interval.
+                if matches!(error, super::Error::Region { .. }) {
+                    raw.sweeps.0.lock().remove(&ctx.region);
                 }
-                tokio::time::sleep(MonoTime::now().since(began) * REST).await;
             }
         }
     }
     removed
+}
+
+fn wall_behind(grace: Duration) -> WallTime {
+    WallTime(WallTime::now().0.saturating_sub(grace.as_millis() as u64))
 }
 
 /// Where values that may expire lie.
@@ -102,41 +154,59 @@ fn call(api: ApiVersion, ctx: kv::Context, now: MonoTime, grace: Duration) -> Ca
         version: api::wire_version(api) as i32,
         stale: false,
         now,
-        wall: WallTime(WallTime::now().0.saturating_sub(grace.as_millis() as u64)),
+        wall: wall_behind(grace),
         deadline: now + SLICE_WAIT,
     }
 }
 
 impl Raw {
-    /// Removes what has expired among the next pairs of the call's region, from the region key `from` on.
-    async fn sweep(&self, call: &Call, cf: Cf, from: Bytes) -> Result<Swept> {
-        let snapshot = self.snapshot(call, call.now, Act::Read).await?;
-        let (expired, next) = self.expired(call, &*snapshot, cf, &from)?;
-        drop(snapshot);
-        let removed = match expired.is_empty() {
-            true => 0,
-            false => self.remove_expired(call, cf, expired).await?,
-        };
-        Ok(Swept { removed, next })
-    }
-
-    /// Keys of values that have expired, and where to go on.
-    fn expired(&self, call: &Call, snapshot: &dyn RegionSnapshot, cf: Cf, from: &[u8]) -> Result<(Vec<Bytes>, Option<Bytes>)> {
-        let (lower, upper) = api::raw_range(self.api);
-        let mut cursor: Box<dyn Cursor> = snapshot.cursor(cf, from.max(&lower), &upper)?;
-        let (mut expired, mut rows, mut bytes) = (Vec::new(), 0, 0);
-        while let Some((key, stored)) = cursor.next()? {
-            rows += 1;
-            bytes += key.len() + stored.len();
-            let next = (rows == SLICE_ROWS || bytes >= SLICE_BYTES).then(|| behind(&key));
-            if api::decode_value(self.api, stored, call.wall)?.is_none() {
-                expired.push(key);
-            }
-            if next.is_some() {
-                return Ok((expired, next));
+    /// Adds applied writes to their region's forecast.
+    pub(super) fn forecast_expiry(&self, call: &Call, changes: &[Modify]) {
+        if !api::has_ttl(self.api) {
+            return;
+        }
+        let mut written: Option<Forecast> = None;
+        for change in changes {
+            if let Modify::Put { key, value, .. } = change
+                && let Ok(Some(decoded)) = api::decode_value(self.api, value.clone(), call.wall)
+                && decoded.expiry > 0
+            {
+                written.get_or_insert_default().add(decoded.expiry, key.len() + value.len());
             }
         }
-        Ok((expired, None))
+        if let Some(written) = written {
+            self.sweeps.add(call.ctx.region, written);
+        }
+    }
+
+    /// Removes the expired values of a region, and rebuilds its forecast.
+    async fn sweep(&self, ctx: &kv::Context, reason: Reason, grace: Duration) -> Result<usize> {
+        let sweep = LastSweep {
+            version: ctx.epoch.version,
+            started: MonoTime::now(),
+            forecast: Forecast::default(),
+        };
+        self.sweeps.0.lock().insert(ctx.region, sweep);
+        let mut removed = 0;
+        for &cf in families(self.api) {
+            let mut next = Some(Bytes::new());
+            while let Some(from) = next {
+                let call = call(self.api, ctx.clone(), MonoTime::now(), grace);
+                let snapshot = self.snapshot(&call, call.now, Act::Read).await?;
+                let (api, wall) = (self.api, call.wall);
+                let read = move || read_slice(api, wall, &*snapshot, cf, &from);
+                let slice = offload::blocking(call.deadline, read).await.map_err(read_failed)??;
+                if reason != Reason::Expired && slice.next.is_some() {
+                    tokio::time::sleep((MonoTime::now().since(call.now) * REST).min(SLICE_WAIT / 10)).await;
+                }
+                self.sweeps.add(ctx.region, slice.live);
+                if !slice.expired.is_empty() {
+                    removed += self.remove_expired(&call, cf, slice.expired).await?;
+                }
+                next = slice.next;
+            }
+        }
+        Ok(removed)
     }
 
     /// Deletes those of `keys` whose values have expired, still.
@@ -144,21 +214,44 @@ impl Raw {
         let latches = self.latches.swap(call.ctx.region, keys.iter().map(|key| &key[..]));
         let held = self.latched(call, Act::Read, latches).await?;
         let snapshot = self.snapshot(call, MonoTime::now(), Act::Read).await?;
-        let mut changes = Vec::with_capacity(keys.len());
-        for key in keys {
-            let stored = snapshot.get(cf, &key)?;
-            if let Some(stored) = stored
-                && api::decode_value(self.api, stored, call.wall)?.is_none()
-            {
-                changes.push(Modify::Delete { cf, key });
+        let (api, wall, view) = (self.api, call.wall, snapshot.clone());
+        let read = move || -> Result<Vec<Modify>> {
+            let mut changes = Vec::with_capacity(keys.len());
+            for key in keys {
+                if let Some(stored) = view.get(cf, &key)?
+                    && api::decode_value(api, stored, wall)?.is_none()
+                {
+                    changes.push(Modify::Delete { cf, key });
+                }
             }
-        }
+            Ok(changes)
+        };
+        let changes = offload::blocking(call.deadline, read).await.map_err(read_failed)??;
         let removed = changes.len();
         if removed > 0 {
             self.write_after(call, &*snapshot, Act::Swap, changes, held).await?;
+            EXPIRED_REMOVED.inc_by(removed as u64);
         }
         Ok(removed)
     }
+}
+
+fn read_slice(api: ApiVersion, now: WallTime, snapshot: &dyn RegionSnapshot, cf: Cf, from: &[u8]) -> Result<Slice> {
+    let (lower, upper) = api::raw_range(api);
+    let mut cursor = snapshot.cursor(cf, from.max(&lower), &upper)?;
+    let (mut slice, mut rows, mut bytes) = (Slice::default(), 0, 0);
+    while slice.next.is_none()
+        && let Some((key, stored)) = cursor.next()?
+    {
+        let pair_bytes = key.len() + stored.len();
+        (rows, bytes) = (rows + 1, bytes + pair_bytes);
+        slice.next = (rows == SLICE_ROWS || bytes >= SLICE_BYTES).then(|| behind(&key));
+        match api::decode_value(api, stored, now)? {
+            Some(value) => slice.live.add(value.expiry, pair_bytes),
+            None => slice.expired.push(key),
+        }
+    }
+    Ok(slice)
 }
 
 /// The first key behind `key`.
@@ -214,12 +307,42 @@ mod tests {
                 store(&memory, Cf::RawDefault, b"x-transaction", value(V1Ttl, 1));
             }
             let raw = Raw::new(memory.clone(), api);
-            let removed = round(&raw, vec![memory::context(1)], GRACE).await;
+            let removed = round(&raw, vec![memory::context(1)], Duration::ZERO, 10 * GRACE).await;
             assert_eq!(removed, 1_400, "{api:?}");
             assert_eq!(left(&memory, Cf::RawDefault), 2_100 + usize::from(api == V2), "{api:?}");
-            assert_eq!(round(&raw, vec![memory::context(1)], Duration::ZERO).await, 700, "{api:?}");
-            assert_eq!(round(&raw, vec![memory::context(1)], Duration::ZERO).await, 0, "{api:?}");
+            assert_eq!(
+                round(&raw, vec![memory::context(1)], Duration::ZERO, Duration::ZERO).await,
+                700,
+                "{api:?}"
+            );
+            assert_eq!(
+                round(&raw, vec![memory::context(1)], Duration::ZERO, Duration::ZERO).await,
+                0,
+                "{api:?}"
+            );
         }
+    }
+
+    #[tokio::test]
+    async fn a_region_is_swept_again_only_when_its_values_have_expired() {
+        let hour = Duration::from_secs(3600);
+        let (raw, ctx) = (Raw::new(Arc::new(MemKv::whole()), V1Ttl), memory::context(1));
+        let call = call(V1Ttl, ctx.clone(), MonoTime::now(), Duration::ZERO);
+        let reason_after = |seconds: u64| {
+            let due = raw
+                .sweeps
+                .due(vec![ctx.clone()], hour, WallTime(call.wall.0 + seconds * 1000));
+            due.first().map(|(reason, _)| *reason)
+        };
+        raw.put(&call, "", "old".into(), "value".into(), 900).await.expect("serves");
+        assert_eq!(reason_after(0), Some(Reason::Unknown));
+        assert_eq!(round(&raw, vec![ctx.clone()], hour, GRACE).await, 0);
+        assert_eq!([890, 910].map(reason_after), [None, Some(Reason::Expired)]);
+        raw.put(&call, "", "new".into(), "value".into(), 100).await.expect("serves");
+        assert_eq!([90, 110].map(reason_after), [None, Some(Reason::Expired)]);
+        // Another store leads the region for a while.
+        raw.sweeps.due(Vec::new(), hour, call.wall);
+        assert_eq!(reason_after(0), Some(Reason::Unknown));
     }
 
     /// A slice is long past reading when a client puts the key anew.
@@ -232,7 +355,7 @@ mod tests {
         let raw = Raw::new(memory.clone(), V1Ttl);
         let call = call(V1Ttl, memory::context(1), MonoTime::now(), Duration::ZERO);
         let snapshot = raw.snapshot(&call, call.now, Act::Read).await.expect("serves");
-        let (expired, next) = raw.expired(&call, &*snapshot, Cf::RawDefault, b"").expect("memory");
+        let Slice { expired, next, .. } = read_slice(V1Ttl, call.wall, &*snapshot, Cf::RawDefault, b"").expect("memory");
         assert_eq!((expired.len(), next), (2, None));
         store(&memory, Cf::RawDefault, b"a", value(V1Ttl, 0));
         assert_eq!(raw.remove_expired(&call, Cf::RawDefault, expired).await.expect("serves"), 1);
@@ -245,7 +368,7 @@ mod tests {
         store(&memory, Cf::RawDefault, b"a", value(V1Ttl, 1));
         memory.fail_next([kv::Error::StaleCommand]);
         let raw = Raw::new(memory.clone(), V1Ttl);
-        assert_eq!(round(&raw, vec![memory::context(1)], Duration::ZERO).await, 0);
-        assert_eq!(round(&raw, vec![memory::context(1)], Duration::ZERO).await, 1);
+        assert_eq!(round(&raw, vec![memory::context(1)], Duration::ZERO, Duration::ZERO).await, 0);
+        assert_eq!(round(&raw, vec![memory::context(1)], Duration::ZERO, Duration::ZERO).await, 1);
     }
 }

@@ -7,6 +7,7 @@
 
 pub mod api;
 pub mod expiry;
+mod forecast;
 mod latch;
 mod read;
 mod write;
@@ -19,9 +20,10 @@ use net::limits::TooMuch;
 
 use crate::ApiVersion;
 use crate::call::{self, Act, Call};
+use crate::offload::Scans;
 use latch::Latches;
 
-pub use read::{Checksum, Get, Scan};
+pub use read::{Checksum, Fetch, Get, Scan};
 pub use write::{Swap, Swapped};
 
 /// Why a raw request was not served.
@@ -61,6 +63,8 @@ pub struct Raw {
     kv: Arc<dyn Kv>,
     api: ApiVersion,
     latches: Latches,
+    sweeps: expiry::Schedule,
+    pub scans: Scans,
 }
 
 impl Raw {
@@ -70,6 +74,8 @@ impl Raw {
             kv,
             api,
             latches: Latches::default(),
+            sweeps: expiry::Schedule::default(),
+            scans: Scans::default(),
         }
     }
 

@@ -1,23 +1,46 @@
 //! Raw reads: get, batch get, time to live, scans, checksum. Each takes one snapshot.
 //!
-//! What takes long (scans, batches, checksums) yields to other requests now and then and gives up at the deadline ([`Turns`]).
+//! Reads that need the disk or take long leave the network thread ([`offload`]).
 
+use base::WallTime;
 use bytes::Bytes;
 use crc::{CRC_64_XZ, Crc};
-use engine::kv::{self, RegionSnapshot};
+use engine::kv::{self, RegionSnapshot, SnapshotRef};
 use engine::{Cf, Cursor};
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use net::limits::Room;
 use proto::kvrpcpb::{ChecksumAlgorithm, KeyRange, KvPair};
 
 use super::api::{self, Value};
 use super::{Error, Raw, Result, check_key};
-use crate::call::{self, Act, Call, Turns};
+use crate::ApiVersion;
+use crate::call::{self, Act, Call};
+use crate::offload::{self, Turns};
+
+/// A scan allocates space for at most this many pairs before it has found them.
+const PAIRS_RESERVED: usize = 128;
 
 /// A get as the client asked for it.
 #[derive(Clone, Debug)]
 pub struct Get {
     pub key: Bytes,
     pub cf: String,
+}
+
+/// The result of one get of a group. A get that needs the disk must not delay the others.
+pub enum Fetch<T> {
+    Ready(T),
+    Pending(BoxFuture<'static, T>),
+}
+
+impl<T: 'static> Fetch<T> {
+    pub fn map<U>(self, convert: impl FnOnce(T) -> U + Send + 'static) -> Fetch<U> {
+        match self {
+            Fetch::Ready(result) => Fetch::Ready(convert(result)),
+            Fetch::Pending(result) => Fetch::Pending(result.map(convert).boxed()),
+        }
+    }
 }
 
 /// A scan as the client asked for it. A range of a reverse scan is turned: it starts at its upper end, exclusive, and ends at
@@ -47,16 +70,28 @@ impl Raw {
     }
 
     /// As [`Raw::get`] for each by itself, out of one snapshot.
-    pub async fn get_each(&self, call: &Call, gets: Vec<Get>) -> impl Iterator<Item = Result<Option<Bytes>>> {
+    pub async fn get_each(&self, call: &Call, gets: Vec<Get>) -> impl Iterator<Item = Fetch<Result<Option<Bytes>>>> {
         let snapshot = call::snapshot(&*self.kv, call, call.now).await;
         let mut room = Room::of_gets();
+        let (api, wall, deadline) = (self.api, call.wall, call.deadline);
         let get = move |Get { key, cf }| {
             let cf = self.check(call, &cf)?;
             let key = api::region_key(self.api, key)?;
             let snapshot = snapshot.as_ref().map_err(|source| read_failed(source.clone()))?;
-            admit(self.read(call, &**snapshot, Act::Read, cf, &key)?, &mut room)
+            if let Some(value) = offload::attempt(|| read_value(api, wall, &**snapshot, cf, &key)) {
+                return Ok(Fetch::Ready(admit(value?, &mut room)));
+            }
+            let snapshot = snapshot.clone();
+            let read = move || admit(read_value(api, wall, &*snapshot, cf, &key)?, &mut Room::default());
+            Ok(Fetch::Pending(
+                offload::blocking(deadline, read)
+                    .map(|done| done.map_err(read_failed)?)
+                    .boxed(),
+            ))
         };
-        gets.into_iter().map(get)
+        gets.into_iter()
+            .map(get)
+            .map(|fetch| fetch.unwrap_or_else(|error| Fetch::Ready(Err(error))))
     }
 
     /// Seconds that `key` has left to live, zero if it lives for ever; `None` if it is not there.
@@ -74,7 +109,7 @@ impl Raw {
         let cf = self.check(call, cf)?;
         let key = api::region_key(self.api, key)?;
         let snapshot = self.snapshot(call, call.now, Act::Read).await?;
-        self.read(call, &*snapshot, Act::Read, cf, &key)
+        self.read(call, snapshot, cf, key).await
     }
 
     /// Pairs of those `keys` that are there, in the order asked.
@@ -85,15 +120,19 @@ impl Raw {
             .map(|key| api::region_key(self.api, key.clone()))
             .collect::<Result<Vec<_>>>()?;
         let snapshot = self.snapshot(call, call.now, Act::Read).await?;
-        let mut turns = Turns::new(call);
-        let mut answer = Answer::default();
-        for (key, region_key) in keys.into_iter().zip(region_keys) {
-            turns.row().await.map_err(read_failed)?;
-            if let Some(value) = self.read(call, &*snapshot, Act::Read, cf, &region_key)? {
-                answer.push(key, value.user)?;
+        let (api, wall) = (self.api, call.wall);
+        let read = move || async move {
+            let mut turns = Turns::default();
+            let mut answer = Answer::default();
+            for (key, region_key) in keys.into_iter().zip(region_keys) {
+                turns.row().await;
+                if let Some(value) = read_value(api, wall, &*snapshot, cf, &region_key)? {
+                    answer.push(key, value.user)?;
+                }
             }
-        }
-        Ok(answer.pairs)
+            Ok(answer.pairs)
+        };
+        self.scans.run(call.deadline, read).await.map_err(read_failed)?
     }
 
     /// At most `scan.limit` pairs of the range that lie in the call's region. Fewer mean that the region has no more: clients
@@ -115,31 +154,36 @@ impl Raw {
             .map(|range| self.bounds(range, scan.reverse))
             .collect::<Result<Vec<_>>>()?;
         let snapshot = self.snapshot(call, call.now, Act::Read).await?;
-        let mut turns = Turns::new(call);
-        let mut answer = Answer::default();
-        for (lower, upper) in bounds {
-            // An empty range costs as much as a row, and there may be many.
-            turns.row().await.map_err(read_failed)?;
-            // It lies in no region. Of a range that begins at a border the Rust client sends such a one to the region before.
-            if lower == upper && !upper.is_empty() {
-                continue;
-            }
-            let mut rows = Rows::new(&*snapshot, cf, lower, upper, scan.reverse)?;
-            let mut left = scan.limit;
-            while left > 0 {
-                let Some((key, stored)) = rows.next()? else { break };
-                turns.row().await.map_err(read_failed)?;
-                let Some(value) = api::decode_value(self.api, stored, call.wall)? else {
+        let (api, wall) = (self.api, call.wall);
+        let read = move || async move {
+            let mut turns = Turns::default();
+            let mut answer = Answer::default();
+            for (lower, upper) in bounds {
+                // An empty range costs as much as a row, and there may be many.
+                turns.row().await;
+                // It lies in no region. Of a range that begins at a border the Rust client sends such a one to the region before.
+                if lower == upper && !upper.is_empty() {
                     continue;
-                };
-                answer.push(
-                    api::user_key(self.api, key)?,
-                    if scan.key_only { Bytes::new() } else { value.user },
-                )?;
-                left -= 1;
+                }
+                let mut rows = Rows::new(&*snapshot, cf, lower, upper, scan.reverse)?;
+                let mut left = scan.limit;
+                answer.pairs.reserve(left.min(PAIRS_RESERVED));
+                while left > 0 {
+                    let Some((key, stored)) = rows.next()? else { break };
+                    turns.row().await;
+                    let Some(value) = api::decode_value(api, stored, wall)? else {
+                        continue;
+                    };
+                    answer.push(
+                        api::user_key(api, key)?,
+                        if scan.key_only { Bytes::new() } else { value.user },
+                    )?;
+                    left -= 1;
+                }
             }
-        }
-        Ok(answer.pairs)
+            Ok(answer.pairs)
+        };
+        self.scans.run(call.deadline, read).await.map_err(read_failed)?
     }
 
     /// Checksum of the parts of `ranges` that lie in the call's region.
@@ -154,26 +198,30 @@ impl Raw {
             .map(|range| self.bounds(range, false))
             .collect::<Result<Vec<_>>>()?;
         let snapshot = self.snapshot(call, call.now, Act::Read).await?;
-        let mut turns = Turns::new(call);
-        let mut sum = Checksum::default();
-        for (lower, upper) in bounds {
-            turns.row().await.map_err(read_failed)?;
-            let mut rows = Rows::new(&*snapshot, cf, lower, upper, false)?;
-            while let Some((key, stored)) = rows.next()? {
-                turns.row().await.map_err(read_failed)?;
-                let Some(value) = api::decode_value(self.api, stored, call.wall)? else {
-                    continue;
-                };
-                let key = api::user_key(self.api, key)?;
-                let mut digest = CRC.digest();
-                digest.update(&key);
-                digest.update(&value.user);
-                sum.crc64_xor ^= digest.finalize();
-                sum.pairs += 1;
-                sum.bytes += (key.len() + value.user.len()) as u64;
+        let (api, wall) = (self.api, call.wall);
+        let read = move || async move {
+            let mut turns = Turns::default();
+            let mut sum = Checksum::default();
+            for (lower, upper) in bounds {
+                turns.row().await;
+                let mut rows = Rows::new(&*snapshot, cf, lower, upper, false)?;
+                while let Some((key, stored)) = rows.next()? {
+                    turns.row().await;
+                    let Some(value) = api::decode_value(api, stored, wall)? else {
+                        continue;
+                    };
+                    let key = api::user_key(api, key)?;
+                    let mut digest = CRC.digest();
+                    digest.update(&key);
+                    digest.update(&value.user);
+                    sum.crc64_xor ^= digest.finalize();
+                    sum.pairs += 1;
+                    sum.bytes += (key.len() + value.user.len()) as u64;
+                }
             }
-        }
-        Ok(sum)
+            Ok(sum)
+        };
+        self.scans.run(call.deadline, read).await.map_err(read_failed)?
     }
 
     /// Version and column family of a request.
@@ -183,19 +231,10 @@ impl Raw {
     }
 
     /// One value out of a snapshot.
-    pub(super) fn read(
-        &self,
-        call: &Call,
-        snapshot: &dyn RegionSnapshot,
-        act: Act,
-        cf: Cf,
-        key: &Bytes,
-    ) -> Result<Option<Value>> {
-        check_key(snapshot, act, key)?;
-        match snapshot.get(cf, key)? {
-            Some(stored) => api::decode_value(self.api, stored, call.wall),
-            None => Ok(None),
-        }
+    pub(super) async fn read(&self, call: &Call, snapshot: SnapshotRef, cf: Cf, key: Bytes) -> Result<Option<Value>> {
+        let (api, wall) = (self.api, call.wall);
+        let read = move || read_value(api, wall, &*snapshot, cf, &key);
+        offload::point(call.deadline, read).await.map_err(read_failed)?
     }
 
     /// Region keys `[lower, upper)` of a range as clients give it.
@@ -209,6 +248,14 @@ impl Raw {
     }
 }
 
+fn read_value(api: ApiVersion, now: WallTime, snapshot: &dyn RegionSnapshot, cf: Cf, key: &[u8]) -> Result<Option<Value>> {
+    check_key(snapshot, Act::Read, key)?;
+    match snapshot.get(cf, key)? {
+        Some(stored) => api::decode_value(api, stored, now),
+        None => Ok(None),
+    }
+}
+
 /// What a get answers, if there is room for it.
 fn admit(value: Option<Value>, room: &mut Room) -> Result<Option<Bytes>> {
     let Some(Value { user, .. }) = value else { return Ok(None) };
@@ -216,7 +263,7 @@ fn admit(value: Option<Value>, room: &mut Room) -> Result<Option<Bytes>> {
     Ok(Some(user))
 }
 
-fn read_failed(source: kv::Error) -> Error {
+pub(super) fn read_failed(source: kv::Error) -> Error {
     Error::Region { act: Act::Read, source }
 }
 

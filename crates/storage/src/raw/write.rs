@@ -115,7 +115,7 @@ impl Raw {
             .latched(call, Act::Read, self.latches.swap(call.ctx.region, keys))
             .await?;
         let snapshot = self.snapshot(call, runtime::now(), Act::Read).await?;
-        let previous = self.read(call, &*snapshot, Act::Read, cf, &key)?.map(|value| value.user);
+        let previous = self.read(call, snapshot.clone(), cf, key).await?.map(|value| value.user);
         let swapped = previous == swap.expected;
         if swapped {
             self.write_after(call, &*snapshot, Act::Swap, vec![change], held).await?;
@@ -185,7 +185,10 @@ impl Raw {
             };
             self.kv.write(&call.ctx, changes.clone(), call.deadline, Box::new(reply));
             let source = match trace::wait(Stage::Replicate, pin!(settle(call, answered))).await {
-                Ok((Ok(()), _)) => return Ok(()),
+                Ok((Ok(()), _)) => {
+                    self.forecast_expiry(call, &changes);
+                    return Ok(());
+                }
                 Ok((Err(error), latches)) if patience.again(&error).await => {
                     held = latches;
                     continue;

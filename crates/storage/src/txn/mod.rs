@@ -33,6 +33,7 @@ use txn::{Command, Error as TxnError, Output};
 
 use crate::ApiVersion;
 use crate::call::Call;
+use crate::offload::Scans;
 use crate::planted::{self, Bug};
 use crate::runtime;
 use crate::trace::{self, Stage};
@@ -78,6 +79,7 @@ pub struct Parts {
 
 /// Transactions of one store.
 pub struct Txn {
+    pub scans: Scans,
     kv: Arc<dyn Kv>,
     engine: Arc<dyn Engine>,
     api: ApiVersion,
@@ -107,6 +109,7 @@ impl Txn {
         let reporter = deadlock::Reporter(Arc::downgrade(&shell));
         runtime::spawn(deadlock::run(deadlocks.clone(), inbox, reporter));
         Txn {
+            scans: Scans::default(),
             kv: parts.kv,
             engine: parts.engine,
             api: parts.api,

@@ -15,7 +15,8 @@ use txn::{Error as TxnError, Key, Lock};
 use super::keys::border;
 use super::wire::key_error;
 use super::{Error, Result, Txn, wire};
-use crate::call::{self, Call, Patience, Turns};
+use crate::call::{self, Call, Patience};
+use crate::offload::{self, Turns};
 use crate::runtime;
 
 /// A scan as the client asked for it. In reverse it starts at its upper end, exclusive, and ends at its lower end, inclusive. An empty
@@ -46,7 +47,8 @@ impl Txn {
         self.concurrency.check_key(&key, &options)?;
         let snapshot = self.read_view(call, &mut options, || vec![range_of(&key)]).await?;
         check_key(&*snapshot, key.encoded())?;
-        let found = mvcc::get(&*snapshot, &key, &options)?;
+        let read = move || mvcc::get(&*snapshot, &key, &options);
+        let found = offload::point(call.deadline, read).await.map_err(region)??;
         Room::default().take(found.as_ref().map_or(0, |found| found.value.len()))?;
         Ok(found)
     }
@@ -55,44 +57,60 @@ impl Txn {
     pub async fn batch_get(&self, call: &Call, keys: Vec<Bytes>, mut options: ReadOptions, with_ts: bool) -> Result<Vec<KvPair>> {
         let region_keys = self.keys(call)?.keys(&keys)?;
         self.note_read(options.ts).await?;
-        let in_memory: Vec<_> = region_keys
-            .iter()
-            .map(|key| self.concurrency.check_key(key, &options))
-            .collect();
+        let check = |key| {
+            self.concurrency
+                .check_key(key, &options)
+                .map_err(|error| Box::new(key_error(error)))
+        };
+        let in_memory: Vec<_> = region_keys.iter().map(check).collect();
         let ranges = || region_keys.iter().map(range_of).collect();
         let snapshot = self.read_view(call, &mut options, ranges).await?;
-        let mut turns = Turns::new(call);
-        let mut answer = Answer::new(with_ts);
-        for ((key, region_key), in_memory) in keys.into_iter().zip(region_keys).zip(in_memory) {
-            turns.row().await.map_err(region)?;
-            check_key(&*snapshot, region_key.encoded())?;
-            match in_memory.and_then(|()| mvcc::get(&*snapshot, &region_key, &options)) {
-                Ok(None) => {}
-                Ok(Some(found)) => answer.push(key, found)?,
-                Err(error) => answer.fail(key, error)?,
+        let read = move || async move {
+            let mut turns = Turns::default();
+            let mut answer = Answer::new(with_ts);
+            for ((key, region_key), in_memory) in keys.into_iter().zip(region_keys).zip(in_memory) {
+                turns.row().await;
+                check_key(&*snapshot, region_key.encoded())?;
+                if in_memory.is_err() {
+                    answer.add(KvPair {
+                        key,
+                        error: in_memory.err(),
+                        ..KvPair::default()
+                    })?;
+                    continue;
+                }
+                match mvcc::get(&*snapshot, &region_key, &options) {
+                    Ok(None) => {}
+                    Ok(Some(found)) => answer.push(key, found)?,
+                    Err(error) => answer.fail(key, error)?,
+                }
             }
-        }
-        Ok(answer.pairs)
+            Ok(answer.pairs)
+        };
+        self.scans.run(call.deadline, read).await.map_err(region)?
     }
 
     /// Pairs of those `keys` that the pipelined transaction `start_ts` has flushed; a deleted key has an empty value.
     pub async fn batch_get_flushed(&self, call: &Call, keys: Vec<Bytes>, start_ts: Ts) -> Result<Vec<KvPair>> {
         let region_keys = self.keys(call)?.keys(&keys)?;
         let snapshot = self.snapshot(call).await?;
-        let mut turns = Turns::new(call);
-        let mut answer = Answer::new(false);
-        for (key, region_key) in keys.into_iter().zip(region_keys) {
-            turns.row().await.map_err(region)?;
-            check_key(&*snapshot, region_key.encoded())?;
-            if let Some(value) = mvcc::get_flushed(&*snapshot, &region_key, start_ts)? {
-                answer.add(KvPair {
-                    key,
-                    value,
-                    ..KvPair::default()
-                })?;
+        let read = move || async move {
+            let mut turns = Turns::default();
+            let mut answer = Answer::new(false);
+            for (key, region_key) in keys.into_iter().zip(region_keys) {
+                turns.row().await;
+                check_key(&*snapshot, region_key.encoded())?;
+                if let Some(value) = mvcc::get_flushed(&*snapshot, &region_key, start_ts)? {
+                    answer.add(KvPair {
+                        key,
+                        value,
+                        ..KvPair::default()
+                    })?;
+                }
             }
-        }
-        Ok(answer.pairs)
+            Ok(answer.pairs)
+        };
+        self.scans.run(call.deadline, read).await.map_err(region)?
     }
 
     /// At most `scan.limit` pairs of the range that lie in the call's region, locked ones among them. Fewer mean that the region has no
@@ -112,27 +130,30 @@ impl Txn {
         };
         let snapshot = self.read_view(call, &mut options, || vec![range()]).await?;
         check_meets(&*snapshot, &lower, &upper, scan.reverse)?;
-        let mut turns = Turns::new(call);
-        let mut answer = Answer::new(true);
-        let way = mvcc::Scan {
-            reverse: scan.reverse,
-            key_only: scan.key_only,
-        };
-        let mut scanner = Scanner::new(&*snapshot, &lower, &upper, way, options)?;
-        let mut rows = 0;
-        while answer.pairs.len() < scan.limit {
-            let Some((key, found)) = scanner.next()? else { break };
-            turns.row().await.map_err(region)?;
-            let Some(found) = found.transpose() else { continue };
-            let is_sample = rows % scan.sample_step.max(1) == 0;
-            rows += 1;
-            match found {
-                Ok(found) if is_sample => answer.push(key.user()?, found)?,
-                Ok(_) => {}
-                Err(error) => answer.fail(key.user()?, error)?,
+        let read = move || async move {
+            let mut turns = Turns::default();
+            let mut answer = Answer::new(true);
+            let way = mvcc::Scan {
+                reverse: scan.reverse,
+                key_only: scan.key_only,
+            };
+            let mut scanner = Scanner::new(&*snapshot, &lower, &upper, way, options)?;
+            let mut rows = 0;
+            while answer.pairs.len() < scan.limit {
+                let Some((key, found)) = scanner.next()? else { break };
+                turns.row().await;
+                let Some(found) = found.transpose() else { continue };
+                let is_sample = rows % scan.sample_step.max(1) == 0;
+                rows += 1;
+                match found {
+                    Ok(found) if is_sample => answer.push(key.user()?, found)?,
+                    Ok(_) => {}
+                    Err(error) => answer.fail(key.user()?, error)?,
+                }
             }
-        }
-        Ok(answer.pairs)
+            Ok(answer.pairs)
+        };
+        self.scans.run(call.deadline, read).await.map_err(region)?
     }
 
     /// Locks of `[start, end)` in the call's region whose transactions began at or before `max_ts`, at most `limit`; zero for all. Those on

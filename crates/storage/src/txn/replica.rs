@@ -248,7 +248,8 @@ impl Txn {
         if options.ts.is_some() {
             self.concurrency.check_ranges_collected(|| ranges, options.ts)?;
         }
-        Ok(view.applied().map_err(TxnError::from)?)
+        let applied = crate::offload::point(call.deadline, move || view.applied()).await;
+        Ok(applied.map_err(region)?.map_err(TxnError::from)?)
     }
 
     /// A view that holds all that committed at or before the read's timestamp, if that time is known to be over or this store leads.

@@ -2,7 +2,7 @@
 //!
 //! The scheduler is stepped under a mutex, by whichever thread brings the event; what it wants done is done outside. A region that is
 //! led here answers for a snapshot at once, so a command runs from its arrival to its proposal on one thread. Short jobs run on the
-//! threads of the network, long ones on threads that may block.
+//! threads of the network, and long ones or those that need the disk on threads that may block.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -19,6 +19,7 @@ use txn::scheduler::{Config, Effects, Event, Job, Scheduler, WriteTask};
 
 use super::Timestamps;
 use super::deadlock::Waits;
+use crate::offload;
 use crate::runtime::{self, Spawner};
 
 /// How long the TSO may take. Commands that need it fail after that, and clients come again.
@@ -149,15 +150,26 @@ impl Shell {
     /// Here, if it is short and this is a thread of the network, whose the caller's time is; a thread of the store has others to serve.
     fn run(self: &Arc<Self>, job: Job) {
         if job.is_long() {
-            let shell = self.clone();
-            // Bounded: long commands are under way, and so count for the scheduler's room.
-            self.spawner.spawn_blocking(move || shell.on(Event::Ran(job.run())));
+            self.run_blocking(job);
         } else if self.spawner.may_run_inline() {
-            self.on(Event::Ran(job.run()));
+            self.run_short(job);
         } else {
             let shell = self.clone();
-            self.spawner.spawn(async move { shell.on(Event::Ran(job.run())) });
+            self.spawner.spawn(async move { shell.run_short(job) });
         }
+    }
+
+    fn run_short(self: &Arc<Self>, job: Job) {
+        match offload::attempt(|| job.run()) {
+            Some(ran) => self.on(Event::Ran(ran)),
+            None => self.run_blocking(job),
+        }
+    }
+
+    /// The scheduler's limit on running commands bounds these jobs.
+    fn run_blocking(self: &Arc<Self>, job: Job) {
+        let shell = self.clone();
+        self.spawner.spawn_blocking(move || shell.on(Event::Ran(job.run())));
     }
 }
 

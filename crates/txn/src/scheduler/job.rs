@@ -34,8 +34,9 @@ impl Job {
         keys.next().is_none() || keys.nth(KEYS_MAX - 1).is_some() || self.command.bytes() > BYTES_MAX
     }
 
-    /// Pure but for the table of locks in memory, which a prewrite of an async commit enters.
-    pub fn run(self) -> Ran {
+    /// Pure but for the table of locks in memory, which a prewrite of an async commit enters. Dropping the result undoes
+    /// that, and the job can then run again.
+    pub fn run(&self) -> Ran {
         Ran {
             task: self.task,
             result: Box::new(self.act()),

@@ -1,0 +1,166 @@
+//! Chooses the thread for a read.
+//!
+//! A read starts on the network thread that received it, and usually ends there. If it needs the disk, it starts again on a
+//! thread that may block; there are many of those, so that the disk gets concurrent requests. If it needs more than one time
+//! slice, it continues in the [`ReadPool`], which limits the CPU that long reads take.
+
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use base::MonoTime;
+use engine::{kv, nowait};
+use futures::FutureExt;
+
+use crate::read_pool::{ReadPool, Step};
+use crate::runtime;
+use crate::trace::{self, Stage};
+
+/// How long a read may keep a network thread.
+const SLICE: Duration = Duration::from_micros(500);
+/// Rows between two readings of the clock.
+const ROWS: u32 = 64;
+
+/// Runs `read` here, unless it needs the disk. The simulator always waits, because the page cache is not deterministic.
+#[inline]
+pub(crate) fn attempt<T>(read: impl FnOnce() -> T) -> Option<T> {
+    if runtime::is_simulated() {
+        Some(read())
+    } else {
+        nowait::attempt(read)
+    }
+}
+
+/// Runs a read on a thread that may block.
+pub(crate) async fn blocking<T: Send + 'static>(
+    deadline: MonoTime,
+    read: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, kv::Error> {
+    let read = move || (runtime::now() < deadline).then(read).ok_or(kv::Error::Deadline);
+    trace::wait(Stage::ReadPool, pin!(runtime::unblock(read)))
+        .await
+        .unwrap_or(Err(kv::Error::Shutdown))
+}
+
+/// Runs a read of a few keys.
+pub(crate) async fn point<T: Send + 'static>(deadline: MonoTime, read: impl Fn() -> T + Send + 'static) -> Result<T, kv::Error> {
+    match attempt(&read) {
+        Some(output) => Ok(output),
+        // Boxed: it is rare, and every request would carry its size.
+        None => Box::pin(blocking(deadline, read)).await,
+    }
+}
+
+/// Runs reads of many keys. They use a pool with default settings unless one is set before the first long read.
+#[derive(Default)]
+pub struct Scans(OnceLock<Arc<ReadPool>>);
+
+impl Scans {
+    pub fn set_pool(&self, pool: Arc<ReadPool>) {
+        assert!(self.0.set(pool).is_ok(), "the read pool is already in use");
+    }
+
+    /// Runs the future of `read`, which may await only [`Turns::row`].
+    pub(crate) async fn run<F>(&self, deadline: MonoTime, read: impl FnOnce() -> F + Clone) -> Result<F::Output, kv::Error>
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        let mut scan = Box::pin(read.clone()());
+        let first_slice;
+        (first_slice, scan) = match attempt(|| run_slice(&mut scan)) {
+            Some(progress) => (progress, scan),
+            None => {
+                scan.set(read());
+                blocking(deadline, move || (run_slice(&mut scan), scan)).await?
+            }
+        };
+        if let Step::Done(output) = first_slice {
+            return Ok(output);
+        }
+        let pool = self.0.get_or_init(|| Arc::new(ReadPool::new(Default::default())));
+        Ok(pool.run(deadline, move |_| run_slice(&mut scan)).await?.0)
+    }
+}
+
+fn run_slice<F: Future + Unpin>(scan: &mut F) -> Step<F::Output> {
+    match scan.poll_unpin(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(output) => Step::Done(output),
+        // `net::limits::Room` accounts for the response.
+        Poll::Pending => Step::Pending { memory_bytes: 0 },
+    }
+}
+
+/// Divides a read into time slices.
+#[derive(Default)]
+pub(crate) struct Turns {
+    rows: u32,
+    slice_start: Option<MonoTime>,
+}
+
+impl Turns {
+    /// Call this once per row. It suspends the read at the end of a slice.
+    #[inline]
+    pub fn row(&mut self) -> impl Future<Output = ()> + use<> {
+        let mut suspends = self.rows.is_multiple_of(ROWS) && self.has_slice_ended();
+        self.rows = if suspends { 0 } else { self.rows + 1 };
+        std::future::poll_fn(move |_| {
+            if std::mem::take(&mut suspends) {
+                Poll::Pending
+            } else {
+                Poll::Ready(())
+            }
+        })
+    }
+
+    fn has_slice_ended(&mut self) -> bool {
+        let now = runtime::now();
+        self.slice_start.get_or_insert(now);
+        self.slice_start.take_if(|start| now.since(*start) > SLICE).is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Barrier;
+    use std::thread;
+
+    use super::*;
+
+    fn deadline() -> MonoTime {
+        MonoTime::now() + Duration::from_secs(60)
+    }
+
+    /// The runtime has one thread, and the "disk" responds only after the cached read has completed on it.
+    #[tokio::test]
+    async fn reads_that_wait_for_the_disk_do_not_delay_a_cached_one() {
+        let disk = Arc::new(Barrier::new(3));
+        let shared = disk.clone();
+        let slow = move || nowait::check_may_block().map(|()| shared.wait()).is_ok();
+        let scans = Scans::default();
+        let (get, scan, cached) = futures::future::join3(
+            point(deadline(), slow.clone()),
+            scans.run(deadline(), move || async move { slow() }),
+            point(deadline(), || thread::current().id()).inspect(|_| {
+                disk.wait();
+            }),
+        )
+        .await;
+        assert!(get.unwrap() && scan.unwrap());
+        assert_eq!(cached.unwrap(), thread::current().id());
+    }
+
+    #[tokio::test]
+    async fn a_long_scan_continues_in_the_pool() {
+        let scan = || async {
+            let (mut turns, first) = (Turns::default(), thread::current().id());
+            while thread::current().id() == first {
+                turns.row().await;
+            }
+            (first, thread::current())
+        };
+        let (first, last) = Scans::default().run(deadline(), scan).await.unwrap();
+        assert_eq!(first, thread::current().id());
+        assert!(last.name().unwrap().starts_with("read-"));
+    }
+}
