@@ -1,4 +1,8 @@
 //! Locks of pessimistic transactions, taken while they run.
+//!
+//! Keys are normally locked in parallel. Under contention that causes deadlocks, and each waiter is woken with a conflict
+//! and must ask again. Recently contended keys are therefore locked one at a time in key order, with *fair locking*: the
+//! store passes the lock directly to the oldest waiter, and returns the latest value.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,6 +25,9 @@ const WAIT_AT_ONCE: Duration = Duration::from_secs(1);
 /// And so much before the call's end, so that its answer is in time. Else it would pass for one that does not answer.
 const ANSWER_MAX: Duration = Duration::from_millis(50);
 
+/// A call with more keys locks them in parallel even under contention.
+const FAIR_KEYS_MAX: usize = 8;
+
 /// The locks that a transaction holds. Keys are in wire form.
 #[derive(Default)]
 pub(crate) struct Locks {
@@ -30,6 +37,9 @@ pub(crate) struct Locks {
     pub keys: BTreeSet<Bytes>,
     /// Keys that are being locked, or were when the caller stopped waiting: they may be locked or not, and are released with the others.
     pub asked: BTreeSet<Bytes>,
+    /// The `for_update_ts` of each fair lock. Prewrite checks it, because a delayed duplicate of the request could replace a
+    /// lost lock after another transaction's commit.
+    pub fair: BTreeMap<Bytes, Ts>,
     pub heart: Option<Heart>,
 }
 
@@ -45,13 +55,16 @@ pub(crate) struct Want {
 pub(crate) type Values = BTreeMap<Bytes, Option<Bytes>>;
 
 /// One attempt to lock keys, and who makes it.
+#[derive(Clone, Copy)]
 pub(crate) struct Attempt<'a> {
     pub core: &'a Arc<Core>,
     pub start_ts: Ts,
     pub life: Life,
     /// Whether the timestamp for updates was taken in this call.
     pub is_fresh: bool,
-    /// One key, and no lock is held yet, nor may be: it cannot close a circle.
+    /// Uses fair locking, which takes one key per request.
+    pub is_fair: bool,
+    /// No lock is held yet, nor may be. A request for one key then cannot deadlock.
     pub is_first: bool,
     pub want: Want,
 }
@@ -66,7 +79,7 @@ impl Locks {
         // Beats while others are waited for: those that are locked by then would end before.
         let start = || Heart::start(attempt.core.clone(), primary.clone(), attempt.start_ts, attempt.life);
         let heart = self.heart.is_none().then(start);
-        let outcome = attempt.run(&mut call, &primary, self, keys.clone()).await;
+        let outcome = attempt.run(&mut call, &primary, self, &keys).await;
         self.asked.retain(|key| !new.contains(key));
         match outcome {
             Ok(values) => {
@@ -78,6 +91,7 @@ impl Locks {
                 Ok(values)
             }
             Err(error) => {
+                self.fair.retain(|key, _| !new.contains(key));
                 attempt
                     .core
                     .release_later(new.into_iter().collect(), attempt.start_ts, self.for_update_ts, call.left())
@@ -89,26 +103,51 @@ impl Locks {
 }
 
 impl Attempt<'_> {
-    async fn run(&self, call: &mut Call, primary: &Bytes, locks: &mut Locks, keys: BTreeSet<Bytes>) -> Result<Values, Error> {
+    async fn run(mut self, call: &mut Call, primary: &Bytes, locks: &mut Locks, keys: &BTreeSet<Bytes>) -> Result<Values, Error> {
         let patience = match self.want.wait {
             LockWait::Deadline => call.left(),
             LockWait::No => Duration::ZERO,
             LockWait::For(time) => time.min(call.left()),
         };
-        let give_up = MonoTime::now() + patience;
+        let now = MonoTime::now();
+        // A fair lock that meets a newer commit skips the check for existence.
+        self.is_fair = keys.len() <= FAIR_KEYS_MAX
+            && !self.want.must_not_exist
+            && keys.iter().any(|key| self.core.contention.contains(key, now));
+        if !self.is_fair {
+            self.is_first &= keys.len() == 1;
+            return self
+                .lock(call, primary, locks, keys.iter().cloned().collect(), now + patience)
+                .await;
+        }
         let mut values = Values::new();
-        let all: Vec<Bytes> = keys.into_iter().collect();
+        for key in keys {
+            values.extend(self.lock(call, primary, locks, vec![key.clone()], now + patience).await?);
+            (self.is_fresh, self.is_first) = (true, false);
+        }
+        Ok(values)
+    }
+
+    async fn lock(
+        &self,
+        call: &mut Call,
+        primary: &Bytes,
+        locks: &mut Locks,
+        all: Vec<Bytes>,
+        give_up: MonoTime,
+    ) -> Result<Values, Error> {
+        let mut values = Values::new();
         let (mut unlocked, begun) = (all.clone(), MonoTime::now());
         let (mut stale, mut primary_waits) = (!self.is_fresh, false);
         loop {
             if stale {
-                locks.for_update_ts = self.core.router.pd.timestamp_within(call).await?;
+                locks.for_update_ts = locks.for_update_ts.max(self.core.router.pd.timestamp_within(call).await?);
             }
             let wait_until = give_up.min(MonoTime::now() + call.left().saturating_sub(ANSWER_MAX));
             let make = |keys: &[Bytes]| self.request(primary, locks, keys, wait_until);
             let parts = self.core.router.many(call, unlocked, |key| (key, key.len()), make).await?;
             let faults;
-            (unlocked, faults) = self.sort_out(parts, &mut values)?;
+            (unlocked, faults) = self.sort_out(parts, locks, &mut values)?;
             if unlocked.is_empty() {
                 let is_late = MonoTime::now().since(begun) > TTL / 2;
                 if !(is_late && primary_waits) {
@@ -141,19 +180,32 @@ impl Attempt<'_> {
     fn sort_out(
         &self,
         parts: Vec<(Vec<Bytes>, kvrpcpb::PessimisticLockResponse)>,
+        locks: &mut Locks,
         values: &mut Values,
     ) -> Result<(Vec<Bytes>, Vec<Fault>), Error> {
         let (mut unlocked, mut faults) = (Vec::new(), Vec::new());
         for (keys, answer) in parts {
             if !answer.errors.is_empty() {
                 faults.extend(answer.errors.into_iter().map(Fault::of));
+                if keys.len() <= FAIR_KEYS_MAX {
+                    keys.iter().for_each(|key| self.core.contention.record(key, MonoTime::now()));
+                }
                 unlocked.extend(keys);
+            } else if let ([key], [result]) = (&keys[..], &answer.results[..]) {
+                if result.r#type() == kvrpcpb::PessimisticLockKeyResultType::LockResultFailed {
+                    return Err(self.protocol_error("a lock request failed without an error"));
+                }
+                if result.locked_with_conflict_ts > 0 {
+                    self.core.contention.record(key, MonoTime::now());
+                }
+                locks.for_update_ts = locks.for_update_ts.max(Ts(result.locked_with_conflict_ts));
+                locks.fair.insert(key.clone(), locks.for_update_ts);
+                if self.want.values {
+                    values.insert(key.clone(), result.existence.then(|| result.value.clone()));
+                }
             } else if self.want.values {
                 if answer.values.len() != keys.len() || answer.not_founds.len() != keys.len() {
-                    return Err(Error::Protocol {
-                        address: self.core.router.pd.leader_url(),
-                        what: "a lock response does not have one value per key".into(),
-                    });
+                    return Err(self.protocol_error("a lock response does not have one value per key"));
                 }
                 let found = answer.values.into_iter().zip(answer.not_founds);
                 let found = found.map(|(value, not_found)| (!not_found).then_some(value));
@@ -161,6 +213,13 @@ impl Attempt<'_> {
             }
         }
         Ok((unlocked, faults))
+    }
+
+    fn protocol_error(&self, what: &str) -> Error {
+        Error::Protocol {
+            address: self.core.router.pd.leader_url(),
+            what: what.into(),
+        }
     }
 
     async fn wait_for(&self, call: &mut Call, blocking: Vec<LockInfo>, give_up: MonoTime) -> Result<(), Error> {
@@ -195,6 +254,10 @@ impl Attempt<'_> {
             is_first_lock: self.is_first,
             // Zero would be the store's own time, less than that is none.
             wait_timeout: if wait.is_zero() { -1 } else { wait.as_millis().max(1) as i64 },
+            wake_up_mode: match self.is_fair {
+                true => kvrpcpb::PessimisticLockWakeUpMode::WakeUpModeForceLock.into(),
+                false => kvrpcpb::PessimisticLockWakeUpMode::WakeUpModeNormal.into(),
+            },
             return_values: self.want.values,
             min_commit_ts: locks.for_update_ts.0 + 1,
             ..Default::default()
@@ -224,11 +287,12 @@ impl Core {
         }
     }
 
-    /// The same, for callers that cannot wait.
-    pub fn try_release(self: &Arc<Self>, keys: Vec<Bytes>, start_ts: Ts, for_update_ts: Ts) {
+    /// Releases locks of a transaction that has ended, without waiting. A fair lock whose response was not read can have any
+    /// `for_update_ts`.
+    pub fn try_release(self: &Arc<Self>, keys: Vec<Bytes>, start_ts: Ts) {
         // Without room for it the locks stay until their time is over.
         let _released = self
             .background
-            .try_run(Box::pin(self.clone().release(keys, start_ts, for_update_ts)));
+            .try_run(Box::pin(self.clone().release(keys, start_ts, Ts::MAX)));
     }
 }

@@ -9,6 +9,7 @@
 mod background;
 mod buffer;
 mod commit;
+mod contention;
 mod fault;
 mod gc;
 mod heart;
@@ -58,6 +59,7 @@ pub(crate) struct Core {
     fates: resolve::Fates,
     background: background::Background,
     outbox: outbox::Outbox,
+    contention: contention::Contention,
 }
 
 impl TxnClient {
@@ -70,6 +72,7 @@ impl TxnClient {
                 fates: Default::default(),
                 background: Default::default(),
                 outbox: Default::default(),
+                contention: Default::default(),
             }),
         })
     }

@@ -3,7 +3,7 @@
 //! Ordinary: lock all keys, take a timestamp, commit the primary, which decides, then the others. Async commit: decided once all keys
 //! are locked, at the greatest of the timestamps that the stores named. One phase: one store commits all keys at once.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use base::Ts;
@@ -34,6 +34,8 @@ pub(crate) struct Plan {
     pub commit_ts_max: Ts,
     /// The least commit timestamp.
     pub commit_ts_min: Ts,
+    /// The `for_update_ts` that each fair lock must still have.
+    pub fair_locks: BTreeMap<Bytes, Ts>,
 }
 
 /// One key of a plan.
@@ -102,6 +104,7 @@ impl Plan {
             one_phase: false,
             commit_ts_max: Ts(0),
             commit_ts_min: Ts(start_ts.max(for_update_ts).0 + 1),
+            fair_locks: BTreeMap::new(),
         })
     }
 
@@ -159,6 +162,12 @@ impl Plan {
             true => steps.iter().map(|step| step.check.into()).collect(),
             false => Vec::new(),
         };
+        let constraint = |(step, index): (&Step, u32)| {
+            Some(kvrpcpb::prewrite_request::ForUpdateTsConstraint {
+                index,
+                expected_for_update_ts: self.fair_locks.get(&step.mutation.key)?.0,
+            })
+        };
         kvrpcpb::PrewriteRequest {
             mutations: steps.iter().map(|step| step.mutation.clone()).collect(),
             primary_lock: self.primary.clone(),
@@ -167,6 +176,7 @@ impl Plan {
             pessimistic_actions,
             txn_size: steps.len() as u64,
             for_update_ts: self.for_update_ts.0,
+            for_update_ts_constraints: steps.iter().zip(0..).filter_map(constraint).collect(),
             min_commit_ts: self.commit_ts_min.0,
             max_commit_ts: self.commit_ts_max.0,
             use_async_commit: self.async_commit,

@@ -299,11 +299,12 @@ impl Transaction {
         if !locks.asked.is_empty() {
             // The caller gave up waiting for these.
             let asked = std::mem::take(&mut locks.asked).into_iter().collect();
-            self.core.try_release(asked, start_ts, locks.for_update_ts);
+            self.core.try_release(asked, start_ts);
         }
         let mutations = std::mem::take(&mut self.buffer).mutations().collect();
         let plan = Plan::new(start_ts, locks.for_update_ts, locks.primary.clone(), mutations, &locks.keys);
         let Some(mut plan) = plan else { return Ok(None) };
+        plan.fair_locks = std::mem::take(&mut locks.fair);
         plan.async_commit = self.options.async_commit && plan.may_commit_async();
         plan.one_phase = self.options.one_phase;
         if (plan.async_commit || plan.one_phase) && !is_fresh && !self.options.causal {
@@ -342,10 +343,7 @@ impl Transaction {
         let (core, mut call) = (self.core.clone(), self.begin());
         let locks = std::mem::take(&mut self.locks);
         let keys = locks.keys.into_iter().chain(locks.asked).collect();
-        let release = async move {
-            core.pessimistic_rollback(&mut call, keys, start_ts, locks.for_update_ts)
-                .await
-        };
+        let release = async move { core.pessimistic_rollback(&mut call, keys, start_ts, Ts::MAX).await };
         Unstoppable::new(release).await
     }
 
@@ -370,7 +368,8 @@ impl Transaction {
             start_ts,
             life: Life::new(begun.at, 0),
             is_fresh,
-            is_first: keys.len() == 1 && self.locks.primary.is_none() && self.locks.asked.is_empty(),
+            is_fair: false,
+            is_first: self.locks.primary.is_none() && self.locks.asked.is_empty(),
             want: Want {
                 values,
                 must_not_exist,
@@ -403,7 +402,7 @@ impl Drop for Transaction {
         if let Some(begun) = self.start.begun()
             && !keys.is_empty()
         {
-            self.core.try_release(keys, begun.snapshot.ts(), self.locks.for_update_ts);
+            self.core.try_release(keys, begun.snapshot.ts());
         }
     }
 }

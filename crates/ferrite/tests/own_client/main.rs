@@ -4,6 +4,7 @@ mod api;
 #[path = "../common/mod.rs"]
 mod common;
 mod first_hour;
+mod hot_keys;
 mod transfer;
 
 use std::process::{Command, Output};
