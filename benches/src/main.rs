@@ -12,6 +12,7 @@ mod kv;
 mod report;
 mod tso;
 mod txn;
+mod ycsb;
 
 use std::process::ExitCode;
 
@@ -20,6 +21,8 @@ use clap::Parser;
 #[derive(Parser)]
 #[command(name = "ferrite-bench", version, about = "Whole-system benchmarks of Ferrite")]
 enum Bench {
+    /// Measure the YCSB workloads and the cost of stored data, compared with an older build, RocksDB or another cluster.
+    Ycsb(ycsb::Args),
     /// Measure the storage engines: loads, synced batches, gets, seeks, scans, memory and disk use.
     Engine(engine::Args),
     /// Measure puts, gets, startup and failover, compared with etcd, a gRPC echo server and the disk's fsync rate.
@@ -47,6 +50,7 @@ enum Bench {
 
 fn main() -> ExitCode {
     let done = match Bench::parse() {
+        Bench::Ycsb(args) => ycsb::run(&args).map(|()| true),
         Bench::Engine(args) => engine::run(&args),
         Bench::Kv(args) => kv::run(&args),
         Bench::Txn(args) => txn::run(&args),

@@ -12,6 +12,7 @@ use crate::{needs, system};
 
 /// Build in release mode and run a benchmark.
 ///
+///   ycsb         YCSB at several data sizes, compared with an older build, RocksDB or another cluster
 ///   kv           puts, gets, startup and failover, compared with etcd and a gRPC echo server
 ///   txn          1PC, async commit and 2PC, compared with etcd
 ///   engine       the storage engines; --rocksdb includes RocksDB
@@ -152,6 +153,10 @@ fn bench(arguments: &[String]) -> Result<Outcome> {
         command.arg("--python").arg(bin.join("python"));
     }
     command.env("FERRITE_BIN", workspace::binary(Profile::Release, "ferrite"));
+    // A running cluster cannot be reached from another network namespace.
+    if arguments.iter().any(|word| word == "--pd" || word.starts_with("--pd=")) {
+        return stage::run(&mut command);
+    }
     stage::run(&mut without_pacing(command)?)
 }
 
