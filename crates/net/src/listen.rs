@@ -6,6 +6,7 @@
 //! three steps: the listener accepts no more, running requests end (endless streams are told that the client has said all), and after a
 //! bound the rest is cut off.
 
+mod coalesce;
 mod connection;
 mod http;
 mod metrics;

@@ -22,6 +22,7 @@ use tonic::body::Body;
 use tower::Service as _;
 use tracing::debug;
 
+use super::coalesce::Coalesced;
 use super::{Connection, FORWARDED_HOST};
 use crate::access::Permissions;
 use crate::{again, limits};
@@ -92,13 +93,17 @@ impl Http {
         let answer = hyper::service::service_fn(move |request: Request<Incoming>| {
             self.answer(request, &stop).map_ok(|answer| answer.map(Counted))
         });
+        let (connection, output) = Coalesced::pair(connection);
         let mut served = Box::pin(builder.serve_connection(TokioIo::new(connection), answer).into_owned());
         // Of an async block that held hyper's connection the compiler could not prove that it may be sent.
         Box::pin(std::future::poll_fn(move |cx| {
             if stopped.take_if(|stopped| stopped.as_mut().poll(cx).is_ready()).is_some() {
                 served.as_mut().graceful_shutdown();
             }
-            if let Err(error) = ready!(served.as_mut().poll(cx)) {
+            let progress = served.as_mut().poll(cx);
+            if let Poll::Ready(Err(error)) = output.poll_drain(cx) {
+                debug!(%error, "connection failed");
+            } else if let Err(error) = ready!(progress) {
                 debug!(%error, "connection failed");
             }
             Poll::Ready(())
