@@ -36,7 +36,7 @@ pub enum Error {
     #[error("storage engine failed")]
     Engine(#[from] engine::Error),
     /// A stored key or value is not what this version writes: damage, or data of another API version.
-    #[error("stored {what} is damaged or of another API version")]
+    #[error("stored {what} is corrupt or of another API version")]
     Damaged { what: &'static str },
     #[error("store holds data of API {store}, but the request uses API version {request}")]
     ApiVersion { store: &'static str, request: i32 },
