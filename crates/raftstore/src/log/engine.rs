@@ -25,12 +25,21 @@ section! { "raft-log",
         /// Size at which a log file is rotated. From "1MiB" to "1GiB". Fixed at start.
         pub file_size: ByteSize = ByteSize::mib(32),
         /// Total size of log files above which old ones are deleted or recycled. At least four times `file-size`.
-        /// Fixed at start.
+        /// Both are lowered on a disk of less than 64 times this size. Fixed at start.
         pub purge_threshold: ByteSize = ByteSize::mib(256),
     }
 }
 
 impl LogConfig {
+    /// Obsolete and recycled files take up to 2.5 times the purge threshold, which must not crowd out a small disk's data.
+    fn for_disk(&self, capacity: u64) -> LogConfig {
+        let threshold_max = (capacity / 64).max(4 << 20);
+        LogConfig {
+            file_size: self.file_size.min(ByteSize(threshold_max / 4)),
+            purge_threshold: self.purge_threshold.min(ByteSize(threshold_max)),
+        }
+    }
+
     /// Every fault of the options.
     pub fn validate(&self) -> Vec<String> {
         let mut faults = Vec::new();
@@ -90,6 +99,9 @@ impl EngineLog {
         on_failed_sync: OnFailedSync,
         sync: fn(&Fd) -> io::Result<()>,
     ) -> Result<EngineLog> {
+        std::fs::create_dir_all(dir).map_err(|e| describe(raft_engine::Error::Io(e), "make", dir))?;
+        let disk = rustix::fs::statvfs(dir).map_err(|e| describe(raft_engine::Error::Io(e.into()), "open", dir))?;
+        let config = config.for_disk(disk.f_blocks.saturating_mul(disk.f_frsize));
         let options = raft_engine::Config {
             dir: dir.display().to_string(),
             recovery_mode: RecoveryMode::TolerateTailCorruption,
@@ -101,7 +113,6 @@ impl EngineLog {
             enable_log_recycle: true,
             ..raft_engine::Config::default()
         };
-        std::fs::create_dir_all(dir).map_err(|e| describe(raft_engine::Error::Io(e), "make", dir))?;
         let witness = Witness::open(dir).map_err(|e| describe(raft_engine::Error::Io(e), "open", dir))?;
         let told = dir.to_owned();
         let failed = move |error: io::Error| {

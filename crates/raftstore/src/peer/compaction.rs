@@ -11,12 +11,20 @@ const UNAPPLIED_MAX: u64 = 64 << 20;
 const RESTORE_LOG_TIMES: u64 = 4;
 /// A region at rest keeps fewer entries in its log.
 const REST_ENTRIES: u64 = 64;
+/// A log of this size drops the entries that no replica needs. Otherwise the logs of many regions, each below its limits, can
+/// be as large as the data.
+const TRIM_BYTES: u64 = 1 << 20;
+/// A follower does not know what the others need. It keeps entries for this many ticks, in case it becomes the leader.
+const FOLLOWER_TRIM_TICKS: u64 = 300;
+
 #[derive(Default)]
 pub(super) struct Compaction {
     /// The engine has synced everything up to this index. Later entries are needed to recover from a power cut.
     durable_index: u64,
     /// The approximate size of the log.
     pub log_bytes: u64,
+    /// The tick from which a follower may trim its log, and the index up to which.
+    next_trim: (u64, u64),
 }
 
 impl Peer {
@@ -24,6 +32,20 @@ impl Peer {
         self.compaction.durable_index = self.compaction.durable_index.max(applied);
         if self.is_hibernating() {
             self.compact_at_rest(fx);
+        } else if self.compaction.log_bytes >= TRIM_BYTES {
+            self.trim(fx);
+        }
+    }
+
+    fn trim(&mut self, fx: &mut Effects) {
+        let (tick, index) = self.compaction.next_trim;
+        if self.is_leader() {
+            // Unreachable followers count too, so that a restart does not cost them a snapshot.
+            let matched = self.node.raft.prs().iter().map(|(_, progress)| progress.matched).min();
+            self.compact(matched.unwrap_or(0), fx);
+        } else if self.ticks >= tick {
+            self.compaction.next_trim = (self.ticks + FOLLOWER_TRIM_TICKS, self.applied.index);
+            self.compact(index, fx);
         }
     }
 
@@ -82,7 +104,7 @@ impl Peer {
 
     /// At rest all have the whole log, and nobody may look at it again for long: what is left of it costs memory for each entry.
     pub(super) fn compact_at_rest(&mut self, fx: &mut Effects) {
-        if self.log_entries() >= REST_ENTRIES {
+        if self.log_entries() >= REST_ENTRIES || self.compaction.log_bytes >= TRIM_BYTES {
             self.compact(self.applied.index, fx);
         }
     }

@@ -5,6 +5,7 @@ mod hibernate;
 mod merge;
 mod rejection;
 mod split;
+mod trim;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

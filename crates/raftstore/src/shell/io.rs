@@ -11,7 +11,7 @@ use std::time::Duration;
 use base::{MonoTime, RegionId};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 
-use super::Shared;
+use super::{Shared, background};
 use crate::peer::{Event, RaftWrite};
 use crate::storage::Fetch;
 use crate::{Error, metrics};
@@ -39,6 +39,8 @@ pub(super) struct Pace {
     done: AtomicU64,
     /// What a synced write took of late, in nanoseconds.
     sync_time: AtomicU64,
+    /// Bytes of entries since the last request for a flush.
+    unflushed_bytes: AtomicU64,
 }
 
 /// Raft threads leave writes to the log's thread while they take longer than this: on a slow disk, or one that begins to fail, peers go on
@@ -79,6 +81,8 @@ pub(super) fn hand_over(shared: &Shared, thread: &Sender<Io>, io: Io, alone: boo
     }
 }
 
+/// The engine is synced and the log purged after this many bytes of entries, even if `flush-interval` has not passed.
+const FLUSH_BYTES: u64 = 32 << 20;
 /// Bytes of entries after which a group is closed.
 const GROUP_BYTES: usize = 4 << 20;
 
@@ -88,10 +92,10 @@ pub(super) fn start(shared: Arc<Shared>, inbox: Receiver<Io>) -> JoinHandle<()> 
             let Ok(mut group) = inbox.recv_timeout(Duration::from_millis(50)) else {
                 continue;
             };
-            let (mut bytes, mut parts) = (weight(&group), 1);
+            let (mut bytes, mut parts) = (weight(&group.writes), 1);
             while bytes < GROUP_BYTES {
                 let Ok(more) = inbox.try_recv() else { break };
-                bytes += weight(&more);
+                bytes += weight(&more.writes);
                 parts += 1;
                 group.writes.extend(more.writes);
                 group.fetches.extend(more.fetches);
@@ -128,8 +132,8 @@ pub(super) fn wait_written(shared: &Shared, thread: &Sender<Io>) -> bool {
     false
 }
 
-fn weight(io: &Io) -> usize {
-    io.writes
+fn weight(writes: &[RaftWrite]) -> usize {
+    writes
         .iter()
         .flat_map(|write| &write.entries)
         .map(|entry| entry.data.len())
@@ -147,6 +151,11 @@ fn write(shared: &Shared, writes: Vec<RaftWrite>) -> Result<(), Error> {
     timer.observe_duration();
     if sync {
         shared.pace.on_sync(MonoTime::now().since(begun));
+    }
+    let unflushed = &shared.pace.unflushed_bytes;
+    if unflushed.fetch_add(weight(&writes) as u64, Ordering::Relaxed) >= FLUSH_BYTES {
+        unflushed.store(0, Ordering::Relaxed);
+        let _busy = shared.background.try_send(background::Job::Flush);
     }
     metrics::LOG_GROUP.observe(writes.len() as f64);
     // First, so that no answer to a message finds a peer that has yet to hear that what it promised there is durable.

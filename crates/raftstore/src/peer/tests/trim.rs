@@ -1,0 +1,28 @@
+//! Trimming a log that is below its limits.
+
+use super::*;
+
+#[test]
+fn a_large_log_is_trimmed_once_every_replica_has_it() {
+    let mut peer = lead_three_of_seed(1);
+    let (cf, key, value) = (engine::Cf::Default, "k".into(), vec![0; 2 << 20].into());
+    let write = Event::Write {
+        ctx: ctx(),
+        changes: vec![Modify::Put { cf, key, value }],
+        deadline: START + Duration::from_secs(1),
+        reply: Box::new(|_| ()),
+    };
+    let (first, applied) = (peer.first_index(), peer.last_index() + 1);
+    let mut step = |event| {
+        let fx = peer.step(START, [event]);
+        let _sent = settle(&mut peer, START, fx);
+        peer.first_index()
+    };
+    step(write);
+    step(acknowledged(applied, 6));
+    assert_eq!(step(Event::Durable { applied }), first, "peer 3 still needs the entries");
+    step(from_peer(3, raft::eraftpb::MessageType::MsgAppendResponse, 6, |message| {
+        message.index = applied
+    }));
+    assert_eq!(step(Event::Durable { applied }), applied + 1);
+}
