@@ -1,19 +1,22 @@
 //! The command line: what users type, and how it becomes configuration and work.
 
+use std::ffi::OsString;
 use std::io::{self, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context;
 use base::log::LogFormat;
+use clap::error::{ContextKind, ContextValue};
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use futures::FutureExt;
 
+use crate::compat::{self, PdArgs, TikvArgs};
 use crate::config::{ApiVersion, Config, Role};
 use crate::failure::Failure;
-use crate::node;
 use crate::playground::{self, PlaygroundArgs};
+use crate::{log_file, node};
 
 /// What `--version` prints behind the name.
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("FERRITE_COMMIT"), ")");
@@ -63,6 +66,10 @@ enum Command {
     Server(Box<ServerArgs>),
     Playground(PlaygroundArgs),
     Ctl(ctl::Args),
+    #[command(version = VERSION)]
+    TikvServer(Box<TikvArgs>),
+    #[command(version = VERSION)]
+    PdServer(Box<PdArgs>),
     /// Print completions for a shell.
     ///
     /// For example: `ferrite completions bash > /etc/bash_completion.d/ferrite`.
@@ -217,7 +224,7 @@ fn set<T>(option: &mut T, flag: Option<T>) {
 
 /// Runs the command line of this process; the outcome is its exit code.
 pub fn main() -> ExitCode {
-    let cli = match Cli::try_parse() {
+    let cli = match parse(std::env::args_os().collect()) {
         Ok(cli) => cli,
         Err(error) => {
             // Help and version go to standard output and are no error; a full pipe there is nobody's business.
@@ -234,9 +241,29 @@ pub fn main() -> ExitCode {
     }
 }
 
+/// Parses a command line. A link named `tikv-server` or `pd-server` runs that subcommand.
+fn parse(mut args: Vec<OsString>) -> Result<Cli, clap::Error> {
+    let program = Path::new(args.first().map(OsString::as_os_str).unwrap_or_default());
+    if let Some(command) = compat::COMMANDS.into_iter().find(|command| program.ends_with(command)) {
+        args.splice(..1, ["ferrite".into(), command.into()]);
+    }
+    let is_server = args.get(1).is_some_and(|command| command == "server");
+    Cli::try_parse_from(args).map_err(|mut error| {
+        // The most similar flag is --pd-addr, which would create a new cluster instead of joining one.
+        let flag = error.get(ContextKind::InvalidArg).map(ContextValue::to_string);
+        if is_server && matches!(flag.as_deref(), Some("--pd" | "--pd-endpoint" | "--pd-endpoints")) {
+            error.insert(ContextKind::SuggestedArg, ContextValue::String("--join".into()));
+            error.remove(ContextKind::Usage);
+        }
+        error
+    })
+}
+
 fn run(command: Command) -> anyhow::Result<ExitCode> {
     match command {
-        Command::Server(args) => server(*args),
+        Command::Server(args) => server(args.check_config, args.print_config, args.into_config()),
+        Command::TikvServer(args) => server(args.common.config_check, args.common.print_config, args.into_config()),
+        Command::PdServer(args) => server(args.common.config_check, args.common.print_config, args.into_config()),
         Command::Playground(args) => playground::run(args).map(|()| ExitCode::SUCCESS),
         // Boxed: tokio polls it at several places, and each would be compiled with all of `ctl` in it.
         Command::Ctl(args) => ctl_runtime()?.block_on(ctl::run(args, offline_settings).boxed_local()),
@@ -248,7 +275,7 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
     }
 }
 
-fn offline_settings(path: Option<&std::path::Path>) -> anyhow::Result<ctl::Settings> {
+fn offline_settings(path: Option<&Path>) -> anyhow::Result<ctl::Settings> {
     let config = path
         .map(|path| Config::load(path, Some(Role::Store)))
         .transpose()?
@@ -260,21 +287,20 @@ fn offline_settings(path: Option<&std::path::Path>) -> anyhow::Result<ctl::Setti
     })
 }
 
-fn server(args: ServerArgs) -> anyhow::Result<ExitCode> {
-    let (check, print_config) = (args.check_config, args.print_config);
-    let config = args.into_config();
+fn server(check: bool, print_config: bool, config: Result<Config, Failure>) -> anyhow::Result<ExitCode> {
     if check {
         return Ok(check_config(config));
     }
     let config = config?;
     if print_config {
+        config.warnings().iter().for_each(|warning| eprintln!("{warning}"));
         return print(config.to_toml().as_bytes());
     }
     let faults = config.validate();
     if !faults.is_empty() {
         return Err(Failure::Config { faults }.into());
     }
-    node::run(config)?;
+    log_file::redirect(&config.log.file.clone(), || node::run(config))?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -32,6 +32,10 @@ pub enum Failure {
     },
     #[error("the cluster holds data of API version {found}, not {wanted}; start with --api-version {found}")]
     ClusterApiVersion { found: String, wanted: &'static str },
+    #[error("{} is a copy of a node that is still running at {address}; stop that node, or start the copied cluster with only new addresses in --initial-cluster and --join", .dir.display())]
+    OriginalRunning { dir: PathBuf, address: String },
+    #[error("{} holds data of TiKV or its PD, which Ferrite cannot open; use an empty --data-dir, and copy the data with `ferrite ctl migrate`", .dir.display())]
+    UpstreamData { dir: PathBuf },
     #[error("open the placement driver's data in {}", .dir.display())]
     PdData { dir: PathBuf, source: pd::log::Error },
 }

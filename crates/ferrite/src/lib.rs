@@ -3,9 +3,11 @@
 //! A process serves nothing before it knows which cluster its data belongs to.
 
 pub mod cli;
+mod compat;
 pub mod config;
 mod diagnostics;
 pub mod failure;
+mod log_file;
 pub mod node;
 pub mod playground;
 pub mod status;

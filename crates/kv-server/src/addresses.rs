@@ -25,6 +25,9 @@ pub fn resolve(link: Arc<dyn PdLink>) -> Resolve {
             // Asked only to connect, and what was known may be why the last connection failed.
             link.forget_store(store);
             match (link.store(store, MonoTime::now() + patience).await, last) {
+                (Ok(told), last) if told.address == pd::stores::UNKNOWN_ADDRESS => {
+                    last.ok_or_else(|| "the store has not started since the cluster moved".to_owned())
+                }
                 (Ok(told), _) => {
                     known.lock().insert(store, told.address.clone());
                     Ok(told.address)

@@ -1,6 +1,6 @@
 //! Watches how much room the disk has left, so that a store stops to take data before it cannot write its log: that would end it.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -28,14 +28,31 @@ static FULL: LazyLock<IntGauge> = LazyLock::new(|| {
     )
 });
 
+/// A store's disk space.
+#[derive(Default)]
+pub struct Usage {
+    pub used: ByteSize,
+    pub free: ByteSize,
+}
+
+/// Measures the store in `dir`. A nonzero `capacity` limits the sum of used and free space.
+pub fn usage(raft: &RaftStore, dir: &Path, capacity: ByteSize) -> std::io::Result<Usage> {
+    let used = ByteSize(raft.engine().disk_bytes() + raft.raft_log().disk_bytes());
+    let mut free = free_bytes(dir)?;
+    if capacity.0 > 0 {
+        free = free.min(ByteSize(capacity.0.saturating_sub(used.0)));
+    }
+    Ok(Usage { used, free })
+}
+
 /// Tells the store whether its disk is almost full, until aborted. A reserve of zero never is.
-pub async fn watch(raft: RaftStore, dir: PathBuf, reserve: ByteSize) {
+pub async fn watch(raft: RaftStore, dir: PathBuf, reserve: ByteSize, capacity: ByteSize) {
     let mut ticks = tokio::time::interval(EVERY);
     let mut was_full = false;
     loop {
         ticks.tick().await;
-        let free = match free_bytes(&dir) {
-            Ok(free) => free,
+        let free = match usage(&raft, &dir, capacity) {
+            Ok(Usage { free, .. }) => free,
             Err(error) => {
                 warn!(dir = %dir.display(), %error, "failed to read the free disk space");
                 continue;

@@ -4,13 +4,13 @@ use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use base::{MonoTime, WallTime};
+use base::{ByteSize, MonoTime, WallTime};
 use prometheus::IntGauge;
 use proto::pdpb::StoreStats;
 use raftstore::shell::RaftStore;
 use tracing::warn;
 
-use crate::data_dir::free_bytes;
+use crate::disk_space::usage;
 use crate::pd_client::PdLink;
 use crate::pd_client::deadline;
 
@@ -33,6 +33,8 @@ pub struct Heart {
     pub raft: RaftStore,
     /// Where the store's data is.
     pub dir: PathBuf,
+    /// `server.capacity`.
+    pub capacity: ByteSize,
     pub started: WallTime,
 }
 
@@ -53,8 +55,8 @@ impl Heart {
 
     async fn beat(&self, is_busy: bool, deadline: MonoTime) {
         let (regions, _) = self.raft.counts();
-        let used = self.raft.engine().disk_bytes() + self.raft.raft_log().disk_bytes();
-        let available = free_bytes(&self.dir).map_or(0, |free| free.0);
+        let usage = usage(&self.raft, &self.dir, self.capacity).unwrap_or_default();
+        let (used, available) = (usage.used.0, usage.free.0);
         let capacity = used + available;
         CAPACITY.set(i64::try_from(capacity).unwrap_or(i64::MAX));
         let stats = StoreStats {

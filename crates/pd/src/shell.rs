@@ -423,7 +423,7 @@ struct RaftThread<T> {
     transport: T,
     fatal: Fatal,
     inbox: Arc<Inbox>,
-    /// Where members said that they are dialled: for those whom the state does not name yet.
+    /// The address in each member's latest message. It overrides the state, which cannot record a move without a quorum.
     heard_from: BTreeMap<u64, String>,
 }
 
@@ -543,7 +543,7 @@ impl<T: Transport> RaftThread<T> {
         let status = self.inbox.status.lock().clone();
         for (to, messages) in by_receiver {
             let told = status.member(MemberId(to)).and_then(|member| member.peer_urls.first());
-            if let Some(url) = told.or_else(|| self.heard_from.get(&to)) {
+            if let Some(url) = self.heard_from.get(&to).or(told) {
                 self.transport.send(MemberId(to), url, messages);
             }
         }

@@ -14,6 +14,10 @@ pub const DISCONNECTED_AFTER: Duration = Duration::from_secs(20);
 /// Long enough for a machine to reboot, short enough that another failure meanwhile is unlikely.
 pub const DOWN_AFTER: Duration = Duration::from_secs(30 * 60);
 
+/// Replaces the address of an [unconfirmed](crate::State::unconfirmed_stores) store. Nothing can listen on port 0, so clients treat
+/// the store as down and retry. They would reject an empty address.
+pub const UNKNOWN_ADDRESS: &str = "0.0.0.0:0";
+
 /// Whether a store answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Liveness {

@@ -22,21 +22,12 @@ pub enum LoadError {
 impl Config {
     /// Reads the file at `path`; what it does not name keeps its default. Values are not validated. `role` holds where the file names none.
     pub fn load(path: &Path, role: Option<Role>) -> Result<Config, LoadError> {
-        let name = path.display().to_string();
-        let text = std::fs::read_to_string(path).map_err(|source| LoadError::Read {
-            path: name.clone(),
-            source,
-        })?;
-        Config::parse(&name, &text, role)
+        Config::parse(&path.display().to_string(), &read(path)?, role)
     }
 
     /// Reads TOML `text`; `name` stands for the file in errors.
     pub fn parse(name: &str, text: &str, role: Option<Role>) -> Result<Config, LoadError> {
-        let form_error = |error: toml::de::Error| LoadError::Form {
-            path: name.to_owned(),
-            line: line_of(text, error.span().map_or(0, |span| span.start)),
-            message: error.message().replace('\n', "; "),
-        };
+        let form_error = |error| form_error(name, text, &error);
         let table = DeTable::parse(text).map_err(form_error)?;
         let faults = unknown_keys(name, text, table.get_ref());
         if !faults.is_empty() {
@@ -58,6 +49,30 @@ impl Config {
             config.server.role = role;
         }
         Ok(config)
+    }
+}
+
+/// Reads a TOML file with any keys.
+pub(crate) fn load_table(path: &Path) -> Result<toml::Table, LoadError> {
+    let text = read(path)?;
+    toml::from_str(&text).map_err(|error| form_error(&path.display().to_string(), &text, &error))
+}
+
+fn read(path: &Path) -> Result<String, LoadError> {
+    let name = || path.display().to_string();
+    let bytes = std::fs::read(path).map_err(|source| LoadError::Read { path: name(), source })?;
+    String::from_utf8(bytes).map_err(|error| LoadError::Form {
+        path: name(),
+        line: line_of(&String::from_utf8_lossy(error.as_bytes()), error.utf8_error().valid_up_to()),
+        message: "TOML requires UTF-8; save the file in that encoding".to_owned(),
+    })
+}
+
+fn form_error(name: &str, text: &str, error: &toml::de::Error) -> LoadError {
+    LoadError::Form {
+        path: name.to_owned(),
+        line: line_of(text, error.span().map_or(0, |span| span.start)),
+        message: error.message().replace('\n', "; "),
     }
 }
 

@@ -19,10 +19,12 @@ use engine::EngineConfig;
 use net::access::Policy;
 use net::security::Security;
 use pd::merges;
+use proto::ferrite_pd::{LocationLabels, SettingsPatch};
 use raftstore::log::LogConfig;
 use serde::{Deserialize, Serialize};
 
 pub use load::LoadError;
+pub(crate) use load::load_table;
 
 pub use kv_server::transport::TransportConfig;
 pub use net::addr::{NamedAddr, listen_addr, strip_scheme};
@@ -66,9 +68,13 @@ section! { "server",
         pub advertise_addr: String = String::new(),
         /// Listen address for status, metrics and profiles. Uses TLS if `[security]` is set. Empty disables it.
         pub status_addr: String = "127.0.0.1:20180".into(),
+        /// The status port's `host:port` as others reach it. Defaults to `status-addr`.
+        pub advertise_status_addr: String = String::new(),
         /// Location labels of the store, such as `["zone=z1", "host=h1"]`. `ferrite ctl scheduler location-labels` selects the
         /// ones across which replicas are spread.
         pub labels: Vec<String> = Vec::new(),
+        /// Disk space that the store may use, including `disk-reserve`. 0 means the whole disk.
+        pub capacity: ByteSize = ByteSize(0),
         /// Free space below which a store is almost full. A region rejects new data with `DiskFull` while its leader is almost
         /// full, or no healthy majority has space. Deletes, commits and lock resolution continue. A process does not start with
         /// less than a quarter of this. 0 disables the check.
@@ -110,17 +116,25 @@ section! { "pd",
         pub addr: String = "127.0.0.1:2379".into(),
         /// PD's `host:port` as others reach it. Defaults to `addr`; required if that is 0.0.0.0.
         pub advertise_addr: String = String::new(),
+        /// Separate listen address for other PD members. `initial-cluster` then lists these addresses. Empty uses `addr`.
+        pub peer_addr: String = String::new(),
+        /// The `host:port` of `peer-addr` as other members reach it. Required if that is 0.0.0.0.
+        pub advertise_peer_addr: String = String::new(),
         /// Name of this member. Defaults to its name in `initial-cluster`, to `pd-1` for a single member, or to a name derived
         /// from its address.
         pub name: String = String::new(),
         /// All initial PD members, including this one: `["pd-1=host:port", ...]`. Usually three, at most seven, and the same on
-        /// each. Empty starts a single member. Used only at the first start.
+        /// each. Empty starts a single member. Used at the first start, and when the whole cluster starts at new addresses.
         pub initial_cluster: Vec<String> = Vec::new(),
         /// PD addresses of the cluster to join: `["host:port"]`. Requires `server.role`, because a process with PD joins as a new
         /// member. Empty starts a new cluster.
         pub join: Vec<String> = Vec::new(),
         /// Replicas per region: 1, 3, 5 or 7. Used only when the cluster is created.
         pub replicas: usize = 3,
+        /// Store labels across which replicas are spread, such as `["zone", "host"]`. Used only when the cluster is created.
+        pub location_labels: Vec<String> = Vec::new(),
+        /// Scheduling settings of PD's HTTP API, such as `["max-store-down-time=1h"]`. Used only when the cluster is created.
+        pub schedule: Vec<String> = Vec::new(),
         /// Raw keys at which the initial regions are split. Used only when the cluster is created.
         pub split_keys: Vec<String> = Vec::new(),
         /// Transactional keys at which the initial regions are split. Used only when the cluster is created.
@@ -136,8 +150,10 @@ section! { "pd",
 }
 
 section! { "log",
-    /// Logging to standard error.
+    /// Logging.
     pub struct LoggingConfig {
+        /// File to append the log to. Rotate it with logrotate's `copytruncate`. Empty logs to standard error.
+        pub file: PathBuf = PathBuf::new(),
         /// `error`, `warn`, `info`, `debug` or `trace`, or a filter such as `info,raftstore=debug`.
         pub level: String = "info".into(),
         /// Requests that take at least this long are logged with the time of each stage. `"0s"` turns that off.
@@ -164,6 +180,9 @@ pub struct Config {
     pub read_pool: ReadPoolConfig,
     pub security: SecurityConfig,
     pub log: LoggingConfig,
+    /// The keys of a TiKV or PD configuration file that have no equivalent.
+    #[serde(skip)]
+    pub ignored: Vec<String>,
 }
 
 /// Every section in the order of the reference page.
@@ -237,19 +256,45 @@ impl Faults {
     }
 }
 
+impl ServerConfig {
+    /// Where others reach the status port. Empty if it is disabled.
+    pub fn advertised_status_addr(&self) -> &str {
+        match self.advertise_status_addr.is_empty() || self.status_addr.is_empty() {
+            true => &self.status_addr,
+            false => &self.advertise_status_addr,
+        }
+    }
+}
+
 impl PdConfig {
     /// The placement drivers that begin together; those that cannot be read are left out.
     pub fn founders(&self) -> Vec<NamedAddr> {
         self.initial_cluster.iter().filter_map(|one| NamedAddr::parse(one)).collect()
     }
 
-    /// Where others dial this placement driver, unless its port is not known before it listens.
+    /// Where other members reach this one, unless its port is not known before it listens.
     fn dialled(&self) -> &str {
-        if self.advertise_addr.is_empty() {
-            &self.addr
-        } else {
-            &self.advertise_addr
+        let by_priority = [&self.advertise_peer_addr, &self.peer_addr, &self.advertise_addr];
+        by_priority.into_iter().find(|addr| !addr.is_empty()).unwrap_or(&self.addr)
+    }
+
+    /// The scheduling settings of a new cluster, if any are configured.
+    pub fn initial_settings(&self) -> Result<Option<SettingsPatch>, pd::Error> {
+        if self.schedule.is_empty() && self.location_labels.is_empty() {
+            return Ok(None);
         }
+        pd::state::check_location_labels(&self.location_labels)?;
+        let parse = |text: &String| {
+            let (name, value) = text.split_once('=').unwrap_or((text, ""));
+            pd::settings::parse(name.trim(), value.trim())
+        };
+        Ok(Some(SettingsPatch {
+            values: self.schedule.iter().map(parse).collect::<Result<_, _>>()?,
+            location_labels: Some(LocationLabels {
+                keys: self.location_labels.clone(),
+            }),
+            ..SettingsPatch::default()
+        }))
     }
 
     /// The name of this placement driver, which others dial at `address`.
@@ -295,6 +340,23 @@ impl Config {
         if server.role.has_pd() {
             faults.listener("pd.addr", &pd.addr, is_safe);
             faults.advertised("pd.advertise-addr", &pd.addr, &pd.advertise_addr);
+            if !pd.peer_addr.is_empty() || !pd.advertise_peer_addr.is_empty() {
+                faults.listener("pd.peer-addr", &pd.peer_addr, is_safe);
+                faults.advertised("pd.advertise-peer-addr", &pd.peer_addr, &pd.advertise_peer_addr);
+            }
+            faults
+                .0
+                .extend(pd.initial_settings().err().map(|error| format!("pd: {error}")));
+        }
+        if !server.advertise_status_addr.is_empty() {
+            faults.dialled("server.advertise-status-addr", &server.advertise_status_addr);
+        }
+        if server.capacity.0 > 0 && server.capacity <= server.disk_reserve {
+            faults.add(
+                "server.capacity",
+                server.capacity,
+                format_args!("0, or more than server.disk-reserve ({})", server.disk_reserve),
+            );
         }
         if !server.status_addr.is_empty() {
             let is_safe = server.allow_insecure || (self.security.is_on() && self.security.status_client_cert);
@@ -352,7 +414,7 @@ impl Config {
         }
         let shown = format!("{:?}", pd.initial_cluster);
         let mut wanted = |wanted| faults.add("pd.initial-cluster", &shown, wanted);
-        // Once it is a member the list is not looked at any more, and its address may be another.
+        // An existing member may have moved to an address that is not in the list.
         let begins = !server.data_dir.join("pd/log").exists();
         let founders = pd.founders();
         let names: BTreeSet<&str> = founders.iter().map(|one| &*one.name).collect();
@@ -366,6 +428,9 @@ impl Config {
             }
             count if count > MEMBERS_MAX => wanted("at most 7 PD members"),
             count if names.len() < count || addrs.len() < count => wanted("unique names and addresses"),
+            _ if begins && !addrs.contains(pd.dialled()) && !pd.peer_addr.is_empty() => {
+                wanted("an entry with this member's advertised peer address")
+            }
             _ if begins && !addrs.contains(pd.dialled()) => {
                 wanted("an entry for this member that matches pd.advertise-addr or pd.addr")
             }
@@ -380,6 +445,12 @@ impl Config {
     pub fn warnings(&self) -> Vec<String> {
         let Config { pd, raft, security, .. } = self;
         let mut warnings = Vec::new();
+        if !self.ignored.is_empty() {
+            warnings.push(format!(
+                "ignoring settings that have no equivalent: {}",
+                self.ignored.join(", ")
+            ));
+        }
         let is_small = raft.region_max_size.0 < merges::WHOLE_BYTES_MAX || raft.region_max_keys < merges::WHOLE_KEYS_MAX;
         if is_small && !pd.merge_after.0.is_zero() {
             warnings.push(format!(
@@ -402,7 +473,12 @@ impl Config {
             peers: self.security.peer_allowed_cn.clone(),
             admins: self.security.admin_allowed_cn.clone(),
             allowed_hosts: self.server.allowed_hosts.clone(),
-            own_hosts: vec![self.server.advertise_addr.clone(), self.pd.advertise_addr.clone()],
+            own_hosts: vec![
+                self.server.advertise_addr.clone(),
+                self.server.advertise_status_addr.clone(),
+                self.pd.advertise_addr.clone(),
+                self.pd.advertise_peer_addr.clone(),
+            ],
         }
     }
 

@@ -1,5 +1,7 @@
 //! The placement driver of a process: its state on disk, its threads, its listener.
 
+mod relocate;
+
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
@@ -22,7 +24,7 @@ use tls::Dialer;
 use tokio::task::JoinHandle;
 use tracing::{info, warn};
 
-use super::{PD, blocking, end_process, random_id, with_address};
+use super::{PD, blocking, checked, end_process, random_id, with_address};
 use crate::config::{Config, strip_scheme};
 use crate::failure::Failure;
 use crate::status::{PdReport, Status};
@@ -36,6 +38,7 @@ pub struct PdNode {
     pub address: String,
     pd: Pd,
     listener: Listener,
+    peer_listener: Option<Listener>,
     /// Work beside it, which ends with it: moves safe points; tells the others who this is.
     tasks: Vec<JoinHandle<()>>,
 }
@@ -51,21 +54,27 @@ impl PdNode {
     ) -> anyhow::Result<PdNode> {
         let address = with_address(&config.pd.advertise_addr, port.local_addr()?);
         let dialer = &security.dialer;
-        let log = open(dir).await?;
-        let id = log.stored().identity.member;
-        let known = pd::rescue::state(log.stored())
-            .ok()
-            .and_then(|mut state| state.members.remove(&id));
-        let me = Member {
-            id: id.0,
-            name: match known {
-                Some(known) if config.pd.name.is_empty() => known.name,
-                _ => config.pd.member_name(&address),
-            },
-            peer_urls: vec![dialer.url(&address)],
-            client_urls: vec![dialer.url(&address)],
-            is_learner: false,
+        let peer_port = Some(&config.pd.peer_addr).filter(|addr| !addr.is_empty());
+        let peer_port = peer_port
+            .map(|addr| listen::bind(checked(addr), "--peer-urls or pd.peer-addr"))
+            .transpose()?;
+        let peer_address = match &peer_port {
+            Some(port) => with_address(&config.pd.advertise_peer_addr, port.local_addr()?),
+            None => address.clone(),
         };
+        let mut me = Member {
+            name: config.pd.member_name(&peer_address),
+            peer_urls: vec![dialer.url(&peer_address)],
+            client_urls: vec![dialer.url(&address)],
+            ..Member::default()
+        };
+        let log = relocate::open_at(config, security, dir, peer_port.as_ref().unwrap_or(&port), &me).await?;
+        me.id = log.stored().identity.member.0;
+        if config.pd.name.is_empty()
+            && let Some(known) = pd::rescue::state(log.stored())?.members.remove(&MemberId(me.id))
+        {
+            me.name = known.name;
+        }
         let handle = Handle::not_started(MemberId(me.id));
         let peers = Peers::new(handle.clone(), me.clone(), log.stored().identity.clone());
         let survey = health::LatestSurvey::default();
@@ -73,6 +82,9 @@ impl PdNode {
         let dashboard = collector.routes().merge(status.node_routes());
         let listener = serve(config, security, port, &handle, &peers, dashboard)?;
         status.gateway.add_pd(&address);
+        let peer_listener = peer_port
+            .map(|port| serve_peers(config, security, port, &handle, &peers))
+            .transpose()?;
         let with = with_whom(config);
         let log = take_part(log, &with, &me, &peers, dialer).await?;
         let group = log.stored().identity.group;
@@ -83,10 +95,10 @@ impl PdNode {
             peer_urls: me.peer_urls.clone(),
             cluster_id_if_new: random_id(),
             max_peer_count_if_new: config.pd.replicas as u32,
-            settings_if_new: None,
+            settings_if_new: config.pd.initial_settings()?,
             merge_after: config.pd.merge_after.0,
         };
-        let links = Links::new(group, dialer.url(&address), dialer.clone());
+        let links = Links::new(group, dialer.url(&peer_address), dialer.clone());
         let fatal = Box::new(|error: &pd::log::Error| end_process(PD, error));
         let started = base::WallTime::now();
         let pd = Pd::start(handle.clone(), log, options, links, random_id(), fatal);
@@ -110,6 +122,7 @@ impl PdNode {
             address,
             pd,
             listener,
+            peer_listener,
             tasks,
         })
     }
@@ -124,7 +137,8 @@ impl PdNode {
 
     pub async fn stop(self, drain: Duration) {
         self.tasks.iter().for_each(JoinHandle::abort);
-        self.listener.stop(drain).await;
+        let listeners = self.peer_listener.into_iter().chain([self.listener]);
+        futures::future::join_all(listeners.map(|listener| listener.stop(drain))).await;
         // Its threads write what is under way.
         let pd = self.pd;
         let _joined = tokio::task::spawn_blocking(move || drop(pd)).await;
@@ -166,6 +180,25 @@ fn serve(
         ..Served::default()
     };
     listen::serve(port, served, config.server.connections_max, security.acceptor.clone()).context("serve the placement driver")
+}
+
+/// Serves only the service that members call on each other.
+fn serve_peers(
+    config: &Config,
+    security: &Security,
+    port: std::net::TcpListener,
+    handle: &Handle,
+    peers: &Peers,
+) -> anyhow::Result<Listener> {
+    let routes = tonic::service::Routes::new(peers.clone().into_server())
+        .into_axum_router()
+        .fallback(listen::unknown_route);
+    let served = Served {
+        routes: service::forward::layer(routes, handle.clone(), security.dialer.clone()),
+        policy: config.access_policy(),
+        ..Served::default()
+    };
+    listen::serve(port, served, config.server.connections_max, security.acceptor.clone()).context("serve PD's peer port")
 }
 
 fn with_whom(config: &Config) -> With {

@@ -105,7 +105,7 @@ impl StoreNode {
             id: id.0,
             address: address.clone(),
             peer_address: address.clone(),
-            status_address: config.server.status_addr.clone(),
+            status_address: config.server.advertised_status_addr().to_owned(),
             version: CLUSTER_VERSION.to_owned(),
             git_hash: crate::COMMIT.to_owned(),
             start_timestamp: WallTime::now().seconds() as i64,
@@ -113,6 +113,7 @@ impl StoreNode {
             deploy_path: std::env::current_exe().map_or_else(|_| String::new(), |path| path.display().to_string()),
             ..Store::default()
         };
+        super::copy_guard::check(&*link, &security.dialer, &meta, dir).await?;
         check_cluster_api(&*link, id, config.server.api_version).await?;
         note_api_version(&disk.dir, config.server.api_version)?;
         disk.maybe_bootstrap(config, &*link, &meta).await?;
@@ -240,10 +241,16 @@ impl StoreNode {
             link,
             raft: raft.clone(),
             dir: disk.dir.clone(),
+            capacity: config.server.capacity,
             started: WallTime::now(),
         };
         let heartbeats = tokio::spawn(heart.clone().run());
-        let room = tokio::spawn(disk_space::watch(raft.clone(), disk.dir.clone(), config.server.disk_reserve));
+        let room = tokio::spawn(disk_space::watch(
+            raft.clone(),
+            disk.dir.clone(),
+            config.server.disk_reserve,
+            config.server.capacity,
+        ));
         info!(store_id = id.0, %address, cluster_id = cluster.0, regions = raft.counts().0, "store started");
         let node = StoreNode {
             id,

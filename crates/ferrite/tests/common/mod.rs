@@ -271,6 +271,12 @@ impl Node {
         self.line[verb - 1] = path.to_owned();
     }
 
+    /// Replaces the command for later starts. `args` is split at spaces, and `--data-dir` is appended.
+    pub fn set_command(&mut self, program: &str, args: &str) {
+        self.line = [program].into_iter().chain(args.split(' ')).map(str::to_owned).collect();
+        self.line.extend(["--data-dir".into(), self.data_dir.display().to_string()]);
+    }
+
     /// Starts the process; it is ready when [`Node::must_be_ready`] returns.
     pub fn start(&mut self) {
         assert!(self.child.is_none(), "the process runs already");

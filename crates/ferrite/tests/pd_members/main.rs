@@ -5,7 +5,9 @@ mod common;
 mod load;
 mod loss;
 mod placement;
+mod relocate;
 mod rescue;
+mod tikv_commands;
 
 use std::time::Duration;
 

@@ -32,6 +32,15 @@ fn help_teaches_by_examples() {
 }
 
 #[test]
+fn the_hint_for_tikvs_pd_flag_is_join() {
+    for flag in ["--pd", "--pd=127.0.0.1:1", "--pd-endpoints"] {
+        let output = run(&["server", flag]);
+        let error = stderr(&output);
+        assert!(error.contains("'--join'") && !error.contains("--pd-addr"), "{error}");
+    }
+}
+
+#[test]
 fn completions_know_the_flags() {
     for shell in ["bash", "zsh", "fish"] {
         let output = run(&["completions", shell]);

@@ -19,11 +19,11 @@ use super::transport::connect;
 use crate::service::forward::WANTED;
 
 /// Between rounds of asking.
-const PAUSE: Duration = Duration::from_millis(200);
+pub(super) const PAUSE: Duration = Duration::from_millis(200);
 /// For one answer. A change of the members takes a few writes to disk.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
 /// Rounds between two lines in the log about those who are missing.
-const TELL_EVERY: u32 = 25;
+pub(super) const TELL_EVERY: u32 = 25;
 
 /// Whom a member begins with.
 #[derive(Clone, Debug)]
@@ -71,7 +71,7 @@ pub async fn begin(with: &With, me: &Member, dialer: &Dialer) -> Stored {
 }
 
 /// Asks everybody but itself.
-async fn hello(urls: &[String], me: &Member, dialer: &Dialer) -> Vec<(String, Option<HelloAnswer>)> {
+pub(super) async fn hello(urls: &[String], me: &Member, dialer: &Dialer) -> Vec<(String, Option<HelloAnswer>)> {
     let asked = urls.iter().filter(|url| !me.peer_urls.contains(url)).map(|url| async move {
         let ask = async {
             let mut client = connect(url, dialer).await.ok()?;
@@ -87,7 +87,11 @@ async fn hello(urls: &[String], me: &Member, dialer: &Dialer) -> Vec<(String, Op
 /// What to begin with, if the answers tell.
 fn decide(with: &With, me: &Member, answers: &[(String, Option<HelloAnswer>)]) -> Option<Stored> {
     let id = MemberId(me.id);
-    let there = answers.iter().filter_map(|(_, answer)| answer.as_ref());
+    // The group of a member that is moving may be about to be replaced.
+    let there = answers
+        .iter()
+        .filter_map(|(_, answer)| answer.as_ref())
+        .filter(|answer| answer.moving.is_none());
     if let Some(found) = there.clone().find(|answer| answer.group != 0) {
         let founders = found.founders.clone();
         return Some(match founders.iter().any(|founder| founder.id == me.id) {

@@ -14,6 +14,7 @@ use proto::ferrite_pd::*;
 use tonic::{Request as Call, Response, Status, Streaming};
 
 pub mod begin;
+pub mod relocate;
 pub mod told;
 mod transport;
 
@@ -31,6 +32,7 @@ pub struct Peers {
     handle: Handle,
     me: Member,
     identity: Arc<Mutex<Identity>>,
+    moving: Option<LogEnd>,
 }
 
 impl Peers {
@@ -40,7 +42,14 @@ impl Peers {
             handle,
             me,
             identity: Arc::new(Mutex::new(identity)),
+            moving: None,
         }
+    }
+
+    /// Reports that this member waits for the others at a new address. See [`relocate`].
+    pub fn moving(mut self, log_end: LogEnd) -> Peers {
+        self.moving = Some(log_end);
+        self
     }
 
     /// The member takes part from here on.
@@ -100,7 +109,7 @@ impl PdPeers for Peers {
             group,
             founders,
             cluster_id: self.handle.cluster().0,
-            moving: None,
+            moving: self.moving,
         }))
     }
 

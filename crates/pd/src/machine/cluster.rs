@@ -82,7 +82,7 @@ impl<T> Machine<T> {
         let id = StoreId(store.id);
         let mut view = self.beats.view(now, store, self.regions.load(id), self.settings.down_after());
         if self.state.unconfirmed_stores.contains(&id) {
-            view.store.address.clear();
+            view.store.address = crate::stores::UNKNOWN_ADDRESS.to_owned();
             view.store.peer_address.clear();
             view.store.status_address.clear();
         }

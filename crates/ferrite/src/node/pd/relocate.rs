@@ -1,0 +1,110 @@
+//! Prepares the data of a PD member that starts at a new address. [`pd_server::peers::relocate`] explains the protocol.
+
+use std::net::TcpListener;
+use std::path::Path;
+
+use anyhow::Context;
+use net::security::Security;
+use pd::log::file::FileLog;
+use pd::{Handle, rescue};
+use pd_server::peers::Peers;
+use pd_server::peers::begin::With;
+use pd_server::peers::relocate::{Mover, Plan};
+use proto::ferrite_pd::{LogEnd, Member};
+use tracing::info;
+
+use super::{blocking, open, random_id, serve_peers, with_whom, write};
+use crate::config::{Config, strip_scheme};
+use crate::failure::Failure;
+
+/// Opens the log in `dir` for a member with the configured name and addresses of `me`. Other members reach it on `port`.
+pub(super) async fn open_at(
+    config: &Config,
+    security: &Security,
+    dir: &Path,
+    port: &TcpListener,
+    me: &Member,
+) -> anyhow::Result<FileLog> {
+    let log = open(dir).await?;
+    let (state, identity) = (rescue::state(log.stored())?, log.stored().identity.clone());
+    let Some(old) = state
+        .members
+        .get(&identity.member)
+        .filter(|old| !addresses(old).eq(addresses(me)))
+    else {
+        return Ok(log);
+    };
+    let mut me = Member {
+        id: old.id,
+        ..me.clone()
+    };
+    let (last, dialer) = (rescue::last(log.stored()), &security.dialer);
+    let mover = Mover {
+        me: &me,
+        group: identity.group,
+        log_end: LogEnd {
+            term: last.term,
+            index: last.index,
+        },
+        state: &state,
+    };
+    let listed = match with_whom(config) {
+        with @ With::Founders(_) => with.urls(dialer),
+        With::Nobody | With::Group(_) => Vec::new(),
+    };
+    let plan = if me.peer_urls.iter().any(|url| listed.contains(url)) {
+        let handle = Handle::not_started(identity.member);
+        let peers = Peers::new(handle.clone(), me.clone(), identity).moving(mover.log_end);
+        let listener = serve_peers(config, security, port.try_clone()?, &handle, &peers)?;
+        let plan = mover.negotiate(&listed, dialer).await;
+        listener.stop(config.server.drain.0).await;
+        plan
+    } else if state.members.len() == 1 {
+        Plan::Found
+    } else {
+        Plan::Stay
+    };
+    info!(old = ?old.peer_urls, new = ?me.peer_urls, ?plan, "PD member has a new address");
+    match plan {
+        Plan::Stay if mover.is_copy_of_running(&old.peer_urls, dialer).await => Err(Failure::OriginalRunning {
+            dir: dir.to_owned(),
+            address: old.peer_urls.join(","),
+        }
+        .into()),
+        Plan::Stay => Ok(log),
+        Plan::Found => {
+            if listed.is_empty() && config.pd.name.is_empty() {
+                me.name.clone_from(&old.name);
+            }
+            let moved = rescue::moved(log.stored(), me, random_id())?;
+            write(log, moved).await
+        }
+        Plan::Rejoin => {
+            drop(log);
+            let old_dir = dir.to_owned();
+            blocking(move || set_aside(&old_dir).with_context(|| format!("set {} aside", old_dir.display()))).await?;
+            open(dir).await
+        }
+    }
+}
+
+/// Without schemes, because enabling TLS is not a move.
+fn addresses(member: &Member) -> impl Iterator<Item = &str> {
+    member
+        .peer_urls
+        .iter()
+        .chain(&member.client_urls)
+        .map(|url| strip_scheme(url))
+}
+
+/// Renames `dir` to `dir.before-move` and leaves an empty directory, with which the member joins even after a crash.
+fn set_aside(dir: &Path) -> std::io::Result<()> {
+    let dir = dir.canonicalize()?;
+    let aside = dir.with_extension("before-move");
+    if aside.exists() {
+        std::fs::remove_dir_all(&aside)?;
+    }
+    std::fs::rename(&dir, aside)?;
+    std::fs::create_dir(&dir)?;
+    std::fs::File::open(dir.join(".."))?.sync_all()
+}

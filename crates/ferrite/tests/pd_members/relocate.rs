@@ -1,0 +1,107 @@
+//! Clusters and members that start at new addresses.
+
+use std::process::Command;
+
+use crate::common::{Cluster, Host, Node, Part};
+use crate::tikv_commands::{eventually, must_ctl};
+
+/// A stopped cluster on new ports, with a copy of the data of the stopped `original`.
+fn copy_of(original: &Cluster, parts: &[Part]) -> Cluster {
+    let copy = Cluster::stopped(Host::on_loopback(parts.len()), parts, &[]);
+    for (from, to) in original.nodes.iter().zip(&copy.nodes) {
+        assert!(
+            Command::new("cp")
+                .arg("-R")
+                .args([from.data_dir(), to.data_dir()])
+                .status()
+                .unwrap()
+                .success()
+        );
+    }
+    copy
+}
+
+fn stopped_with_data(parts: &[Part]) -> Cluster {
+    let mut cluster = Cluster::start(parts, &[]);
+    cluster.must_be_replicated();
+    must_ctl(&cluster, "put k before");
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    cluster
+}
+
+fn store_addresses(cluster: &Cluster) -> Vec<String> {
+    let rows = must_ctl(cluster, "store --json");
+    rows.lines()
+        .map(|row| {
+            serde_json::from_str::<serde_json::Value>(row).unwrap()["address"]
+                .as_str()
+                .unwrap()
+                .to_owned()
+        })
+        .collect()
+}
+
+/// The last store of the copy stays down, so the others would reach its original if they knew the old address.
+fn check_copy_is_independent(parts: &[Part]) -> Cluster {
+    let mut original = stopped_with_data(parts);
+    let mut copy = copy_of(&original, parts);
+    original.start_all();
+    let addresses = store_addresses(&original);
+    let started = &mut copy.nodes[..parts.len() - 1];
+    started.iter_mut().for_each(Node::start);
+    started.iter_mut().for_each(Node::must_be_ready);
+    assert!(store_addresses(&copy).iter().all(|address| !addresses.contains(address)));
+    assert_eq!(must_ctl(&copy, "get k"), "before\n");
+    must_ctl(&copy, "put k copy");
+    assert_eq!(must_ctl(&original, "get k"), "before\n");
+    must_ctl(&original, "put k original");
+    assert_eq!(must_ctl(&copy, "get k"), "copy\n");
+    assert_eq!(store_addresses(&original), addresses);
+    copy
+}
+
+#[test]
+fn a_copy_with_one_pd_member_runs_beside_its_original() {
+    check_copy_is_independent(&[Part::Both, Part::Store, Part::Store]);
+}
+
+#[test]
+fn a_copy_with_three_pd_members_runs_beside_its_original() {
+    let mut copy = check_copy_is_independent(&[Part::Both, Part::Both, Part::Pd, Part::Store]);
+    eventually(&copy, "all members vote", || {
+        let members = must_ctl(&copy, "member --json");
+        (members.lines().count() == 3 && members.contains("leader") && !members.contains("learner")).then_some(())
+    });
+    copy.nodes[..3].iter_mut().for_each(Node::kill);
+    copy.start_all();
+    must_ctl(&copy, "scheduler location-labels zone");
+    copy.nodes[0].kill();
+    assert_eq!(must_ctl(&copy, "get k"), "copy\n");
+}
+
+#[test]
+fn a_copied_node_replaces_its_original_only_once_that_has_stopped() {
+    let parts = [Part::Pd, Part::Pd, Part::Pd, Part::Store];
+    let mut original = stopped_with_data(&parts);
+    let mut copy = copy_of(&original, &parts);
+    original.start_all();
+    let join = original.endpoints().join(",");
+    for (index, role) in [(0, "pd"), (3, "store")] {
+        let node = &mut copy.nodes[index];
+        let flags = format!(
+            "--role {role} --join {join} --addr 127.0.0.1:0 --pd-addr {} --status-addr {}",
+            node.pd_addr, node.status
+        );
+        node.set_command(env!("CARGO_BIN_EXE_ferrite"), &format!("server {flags}"));
+        node.start();
+        assert_eq!(node.must_end().code(), Some(2));
+        assert!(node.log().contains("is still running at"), "{}", node.log());
+
+        original.nodes[index].kill();
+        std::fs::remove_dir_all(node.data_dir()).unwrap();
+        std::fs::rename(original.nodes[index].data_dir(), node.data_dir()).unwrap();
+        node.start();
+        node.must_be_ready();
+        assert_eq!(must_ctl(&original, "get k"), "before\n");
+    }
+}
