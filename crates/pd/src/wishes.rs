@@ -84,6 +84,14 @@ impl Wishes {
         self.wishes.remove(&region).map(|wish| wish.why)
     }
 
+    /// Returns true if the region's request moves no peer, and all its peers are healthy voters. Such a request must not wait for
+    /// missing replicas, because a cluster with too few stores never gets them.
+    pub fn can_precede_repair(&self, fit: &Fit<'_>) -> bool {
+        self.wishes.get(&fit.info.id()).is_some_and(|wish| wish.moves.is_empty())
+            && fit.all_caught_up()
+            && fit.peers().iter().all(|peer| peer.role() == PeerRole::Voter)
+    }
+
     /// Whether a plan takes back what was wished for and is there.
     pub fn is_undone_by(&self, info: &RegionInfo, plan: &Plan) -> bool {
         let Some(wish) = self.wishes.get(&info.id()) else {

@@ -226,7 +226,7 @@ impl<T> Machine<T> {
         if !cuts.is_empty() {
             return Due::Operator(Operator::Split(cuts));
         }
-        if verdict == Verdict::Wait {
+        if verdict == Verdict::Wait && !self.wishes.can_precede_repair(&fit) {
             return Due::Nothing;
         }
         match self.wishes.next(now, &fit) {
@@ -236,7 +236,11 @@ impl<T> Machine<T> {
             Some(Next::End(why, end)) => self.operators.remember(id, why, end),
             None => {}
         }
-        if !fit.all_caught_up() || !self.fleet.knows_regions() || !self.labels.allows_scheduling(&info.region) {
+        if verdict == Verdict::Wait
+            || !fit.all_caught_up()
+            || !self.fleet.knows_regions()
+            || !self.labels.allows_scheduling(&info.region)
+        {
             return Due::Nothing;
         }
         let (scheduling, now_seconds) = (&self.state.scheduling, wall.seconds());

@@ -5,7 +5,7 @@ use proto::ferrite_pd::{SettingsPatch, StorePatch};
 
 use super::placement::{beat_of_store, four_stores, schedule};
 use super::*;
-use crate::Want;
+use crate::{Progress, Want, Why};
 
 fn set(bench: &mut Bench, name: &str, text: &str, ttl_seconds: Option<u64>) {
     let values = vec![crate::settings::parse(name, text).unwrap()];
@@ -120,7 +120,7 @@ fn manual_operators_move_merge_and_halve_regions() {
         bench.must_ask(ClusterRequest::Want(RegionId(10), want));
         assert_eq!(new_peer_store(&mut bench, &info), Some(4));
     }
-    let (mut bench, [source, target]) = small_regions(1);
+    let (mut bench, [source, target]) = small_regions(3);
     bench.must_ask(ClusterRequest::Want(RegionId(10), Want::Halve));
     assert_eq!(bench.beat(source.clone()), Ok(Some(Operator::Split(Vec::new()))));
     assert_eq!(bench.beat(source.clone()), Ok(None));
@@ -148,4 +148,18 @@ fn addresses_are_withheld_after_a_move_until_stores_confirm_them() {
             "stores can swap addresses"
         );
     }
+}
+
+#[test]
+fn a_scatter_finishes_with_fewer_stores_than_replicas() {
+    let (mut bench, [info, _]) = small_regions(3);
+    bench.must_ask(ClusterRequest::Scatter {
+        regions: vec![info.id()],
+        group: String::new(),
+    });
+    assert_eq!(bench.beat(info.clone()), Ok(None));
+    assert_eq!(
+        bench.must_ask(ClusterRequest::OperatorOf(info.id())),
+        Reply::OperatorOf(Some((Why::Scatter, Progress::Done)))
+    );
 }
