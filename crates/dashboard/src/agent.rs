@@ -202,18 +202,15 @@ async fn replica(State(agent): State<Arc<Agent>>, Path((store, region)): Path<(u
     let missing = move || Error::unavailable(format!("store {store} has no replica of region {region}"));
     let local = agent.stores().into_iter().find(|local| local.raft.store_id().0 == store);
     let (raft, region) = (local.ok_or_else(missing)?.raft, RegionId(region));
-    let (log, applied) = (raft.raft_log().clone(), raft.applied(region));
-    let found = blocking(move || log.find(region))
-        .await
-        .map_err(Error::unavailable)?
-        .ok_or_else(missing)?;
+    let applied = raft.applied(region);
+    let (state, last_index) = raft.raft_log().peek(region).ok_or_else(missing)?;
     Ok(Json(json!({
         "is_leader": raft.led(region).is_some(),
-        "term": found.state.term,
-        "first_index": found.state.truncated_index + 1,
-        "last_index": found.last_index,
+        "term": state.term,
+        "first_index": state.truncated_index + 1,
+        "last_index": last_index,
         // The commit index is persisted lazily.
-        "committed": found.state.commit.max(applied),
+        "committed": state.commit.max(applied),
         "applied": applied,
     })))
 }

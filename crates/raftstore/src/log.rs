@@ -69,6 +69,11 @@ pub trait RaftLog: Send + Sync {
     /// State and extent of a region's log; `None` if it has none.
     fn find(&self, region: RegionId) -> Result<Option<Found>>;
 
+    /// A region's state and last index, for reports. Unlike [`find`](RaftLog::find), it tolerates concurrent writes and repairs nothing.
+    fn peek(&self, region: RegionId) -> Option<(RaftState, u64)> {
+        self.find(region).ok()?.map(|found| (found.state, found.last_index))
+    }
+
     /// Entries `[low, high)`, about `bytes_max` of them, at least one. Empty if they were compacted away.
     fn entries(&self, region: RegionId, low: u64, high: u64, bytes_max: u64) -> Result<Vec<Entry>>;
 

@@ -338,6 +338,11 @@ impl RaftLog for EngineLog {
         }))
     }
 
+    fn peek(&self, region: RegionId) -> Option<(RaftState, u64)> {
+        let state = RaftState::decode(&self.engine.get(region.0, STATE)?[..]).ok()?;
+        Some((state, self.engine.last_index(region.0).unwrap_or(state.truncated_index)))
+    }
+
     fn entries(&self, region: RegionId, low: u64, high: u64, bytes_max: u64) -> Result<Vec<Entry>> {
         self.fetch::<Entries>(region, low, high, bytes_max)
     }
