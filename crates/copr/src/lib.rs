@@ -17,6 +17,8 @@ mod analyze;
 mod checksum;
 mod codec;
 mod dag;
+#[doc(hidden)]
+pub mod fuzz;
 mod job;
 mod scan;
 pub mod tipb;

@@ -277,3 +277,17 @@ fn corrupt_requests_do_not_panic() {
         succeeds(kind, &request, pairs)
     });
 }
+
+#[test]
+fn fuzz_seeds_are_valid_inputs() {
+    let targets = [
+        ("request", copr::fuzz::request as fn(&[u8]) -> _),
+        ("function", copr::fuzz::function),
+    ];
+    for (name, target) in targets {
+        for seed in std::fs::read_dir(format!("{}/../../fuzz/seeds/copr_{name}", env!("CARGO_MANIFEST_DIR"))).unwrap() {
+            let path = seed.unwrap().path();
+            assert!(target(&std::fs::read(&path).unwrap()).is_some(), "{}", path.display());
+        }
+    }
+}
