@@ -94,7 +94,7 @@ macro_rules! for_any_type {
 
 macro_rules! typed_push {
     ($name:ident, $type:ty, $($variant:ident)|+) => {
-        #[inline]
+        #[inline(always)]
         pub fn $name(&mut self, value: $type) {
             match &mut self.data {
                 $(Data::$variant(values))|+ => values.push(value),
@@ -171,7 +171,7 @@ impl Column {
         self.nulls[row]
     }
 
-    #[inline]
+    #[inline(always)]
     pub fn get(&self, row: usize) -> ValueRef<'_> {
         match &self.data {
             _ if self.nulls[row] => ValueRef::Null,

@@ -112,7 +112,7 @@ impl ValueRef<'_> {
     }
 
     /// Compares two values of `field_type` as `ORDER BY` does. The order is total, and NULL is first.
-    #[inline]
+    #[inline(always)]
     pub fn compare(self, other: ValueRef, field_type: &FieldType) -> Ordering {
         match (self, other) {
             (ValueRef::Int(a), ValueRef::Int(b)) => field_type.widen(a).cmp(&field_type.widen(b)),

@@ -34,7 +34,7 @@ impl Layout {
     }
 
     /// Reads the header, and returns it with the bytes of the digits.
-    #[inline]
+    #[inline(always)]
     fn read(input: &[u8]) -> Result<(Layout, &[u8])> {
         let truncated = || Error::malformed("decimal: the value is truncated");
         let (&[precision, scale], rest) = input.split_first_chunk().ok_or_else(truncated)?;
@@ -57,6 +57,29 @@ impl Layout {
             remaining -= digits;
             (digits > 0).then_some(digits)
         })
+    }
+
+    /// Reads the coefficient from a single word, which suffices for most columns. Returns `None` if it is too long or malformed.
+    #[inline(always)]
+    fn read_short(self, bytes: &[u8]) -> Option<i64> {
+        if bytes.len() > 8 || self.fraction > WORD_DIGITS {
+            return None;
+        }
+        let invert = if bytes[0] < 0x80 { 0xFF } else { 0 };
+        let first = u64::from(bytes[0] ^ invert ^ 0x80);
+        let word = bytes[1..]
+            .iter()
+            .fold(first, |word, byte| word << 8 | u64::from(byte ^ invert));
+        let split = |word: u64, bits: usize| (word >> bits, word & ((1 << bits) - 1));
+        let power = |digits: usize| POWERS_OF_TEN[digits] as u64;
+        let (groups, fraction) = split(word, 8 * GROUP_BYTES[self.fraction]);
+        let (high, low) = split(groups, 32);
+        let integer = high * power(WORD_DIGITS) + low;
+        if low >= power(WORD_DIGITS) || integer >= power(self.integer) || fraction >= power(self.fraction) {
+            return None;
+        }
+        let magnitude = (integer * power(self.fraction) + fraction) as i64;
+        Some(if invert == 0 { magnitude } else { -magnitude })
     }
 
     /// Calls `append(base, value)` for each group of the magnitude.
@@ -88,10 +111,17 @@ impl Decimal {
     }
 
     /// Takes an encoded decimal off the start of `input`.
-    #[inline]
+    #[inline(always)]
     pub fn decode(input: &mut &[u8]) -> Result<Decimal> {
         let (layout, bytes) = Layout::read(input)?;
         *input = &input[2 + bytes.len()..];
+        match layout.read_short(bytes) {
+            Some(coefficient) => Ok(Decimal::from_scaled(coefficient.into(), layout.fraction as u8)),
+            None => Decimal::decode_groups(layout, bytes),
+        }
+    }
+
+    fn decode_groups(layout: Layout, bytes: &[u8]) -> Result<Decimal> {
         if layout.integer + layout.fraction >= POWERS_OF_TEN.len() {
             return Decimal::decode_wide(layout, bytes);
         }

@@ -164,3 +164,17 @@ fn a_truncated_json_string_overflows_unless_its_prefix_is_an_integer() {
         assert_eq!(eval(&mut Context::default(), &cast).unwrap_err().code(), code, "{text}");
     }
 }
+
+#[test]
+fn short_decimals_round_trip_in_every_layout() {
+    for (precision, scale) in (1..=20).flat_map(|precision| (0..=precision).map(move |scale| (precision, scale))) {
+        let max = 10i128.pow(precision.into()) - 1;
+        for coefficient in [0, 1, -1, max / 7, -max / 7, max, -max] {
+            let (value, mut bytes) = (Decimal::from_scaled(coefficient, scale), Vec::new());
+            value.encode_as(precision, scale, &mut bytes).unwrap();
+            assert_eq!(Decimal::decode(&mut bytes.as_slice()), Ok(value));
+            bytes[2] = 0xFF;
+            assert!(Decimal::decode(&mut bytes.as_slice()).is_err(), "{bytes:?}");
+        }
+    }
+}

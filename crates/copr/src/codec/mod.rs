@@ -177,7 +177,8 @@ struct Target<'a> {
 }
 
 impl Target<'_> {
-    #[inline]
+    // Inlined together with `Row::get`, the datum stays in registers and its type is matched only once.
+    #[inline(always)]
     fn push(&mut self, index: usize, datum: Datum) -> Result<()> {
         let (field, column) = (&self.schema[index], &mut self.columns[index]);
         match (datum, field.eval_type()) {

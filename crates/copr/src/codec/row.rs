@@ -55,7 +55,7 @@ impl<'a> Row<'a> {
     }
 
     /// Returns the value of a column, or `None` if the row does not mention the column.
-    #[inline]
+    #[inline(always)]
     pub fn get(&self, id: i64, field: &FieldType) -> Result<Option<Datum<'a>>> {
         let Some(index) = self.find(self.ids, id) else {
             return Ok(self.find(self.null_ids, id).map(|_| Datum::Null));
@@ -74,13 +74,20 @@ impl<'a> Row<'a> {
         }))
     }
 
-    #[inline]
+    #[inline(always)]
     fn find(&self, ids: &[u8], id: i64) -> Option<usize> {
         if self.is_large {
             let ids = ids.as_chunks().0;
             ids.binary_search_by_key(&id, |bytes| u32::from_le_bytes(*bytes).into()).ok()
         } else {
-            ids.binary_search(&u8::try_from(id).ok()?).ok()
+            // IDs are consecutive unless a column is NULL or was dropped.
+            let id = u8::try_from(id).ok()?;
+            let guess = usize::from(id.wrapping_sub(*ids.first()?));
+            if ids.get(guess) == Some(&id) {
+                Some(guess)
+            } else {
+                ids.binary_search(&id).ok()
+            }
         }
     }
 
@@ -95,7 +102,7 @@ impl<'a> Row<'a> {
 }
 
 /// Reads a little-endian integer of 1, 2, 4 or 8 bytes.
-#[inline]
+#[inline(always)]
 fn integer(bytes: &[u8], is_unsigned: bool) -> Result<Datum<'static>> {
     let signed = match *bytes {
         [a] => (a as i8).into(),

@@ -178,6 +178,7 @@ impl Accumulator {
                 bits.resize(group_count, *identity);
                 present.for_each(|(position, group)| bits[group] = combine(bits[group], values[position]));
             }
+            (States::Pick(picks, None), _) if picks.len() == group_count => {}
             (States::Pick(picks, None), _) => {
                 picks.resize(group_count, None);
                 for (position, &group) in groups.iter().enumerate() {
