@@ -361,6 +361,10 @@ impl<T> Machine<T> {
         let step = match request {
             // These keep the token, because they may have to wait for something other than one proposal.
             Request::Tso { count } => return self.on_tso(now, wall, token, count, effects),
+            Request::RaiseTso { above } => match self.tso.raise(above) {
+                Ok(()) => return self.on_tso(now, wall, token, 1, effects),
+                Err(error) => Err(error),
+            },
             Request::AllocIds { count } => return self.on_alloc_ids(token, count, effects),
             Request::Etcd(ask) => return self.on_etcd(now, token, ask, effects),
             Request::Members => Ok(Step::Reply(self.members())),

@@ -26,6 +26,10 @@ pub enum Request {
     Tso {
         count: u32,
     },
+    /// Issues one timestamp greater than `above`. All later ones are then greater too.
+    RaiseTso {
+        above: Ts,
+    },
     /// Issues `count` ids, up to [`ID_COUNT_MAX`](crate::machine::ID_COUNT_MAX), for regions, peers and stores.
     AllocIds {
         count: u64,

@@ -9,12 +9,16 @@ use std::time::Duration;
 
 use base::{MonoTime, Ts, WallTime};
 
+use crate::Error;
+
 /// How far ahead of the last timestamp the bound is reserved. Also the largest gap that a restart leaves.
 pub const BOUND_AHEAD_MS: u64 = 3_000;
 /// The bound is renewed when less than this is left, so that a slow disk is not waited for.
 const BOUND_LEFT_MIN_MS: u64 = BOUND_AHEAD_MS / 2;
 /// Timestamps of one millisecond, and so of one batch.
 pub const BATCH_MAX: u32 = 1 << Ts::LOGICAL_BITS;
+/// The TSO cannot be raised beyond the year 2527, so that timestamps always fit the signed integers of clients.
+const RAISE_MAX_MS: u64 = 1 << 44;
 
 /// Hands out timestamps. A plain value: the clock is an argument, and making the bound durable is the caller's.
 #[derive(Debug)]
@@ -57,6 +61,19 @@ impl Tso {
         }
         self.logical += u64::from(count);
         Some(Ts::compose(self.physical_ms, self.logical - 1))
+    }
+
+    /// Skips all timestamps up to `above`. This is durable once the next one has been granted.
+    pub fn raise(&mut self, above: Ts) -> Result<(), Error> {
+        let above_ms = above.0 >> Ts::LOGICAL_BITS;
+        if above_ms >= RAISE_MAX_MS {
+            let reason = format!("timestamp {above} is too far in the future");
+            return Err(Error::Invalid { reason });
+        }
+        if above_ms >= self.physical_ms {
+            (self.physical_ms, self.logical) = (above_ms + 1, 0);
+        }
+        Ok(())
     }
 
     /// The bound to make durable next, if it is time and none is on its way. The caller hands it to [`Tso::on_bound`] when done.

@@ -26,6 +26,7 @@ mod members;
 mod operators;
 mod placement;
 mod regions;
+mod reset_ts;
 mod resolved_ts;
 mod schedulers;
 mod scheduling;
@@ -55,6 +56,7 @@ pub fn routes(handle: Handle, commit: &'static str) -> Router {
         .merge(placement::routes())
         .merge(regions::routes())
         .merge(schedulers::routes())
+        .merge(reset_ts::routes())
         .merge(scheduling::routes())
         .merge(store_admin::routes())
         .merge(stores::routes())
