@@ -2,6 +2,7 @@
 //!
 //! Data goes to standard output, a line each, for people or (`--json`) for programs; talk goes to standard error.
 
+mod backups;
 mod certificates;
 mod compact;
 mod compare;
@@ -43,6 +44,7 @@ const EXAMPLES: &str = r#"Examples:
   ferrite ctl scan --prefix user: --limit 10 --json
   ferrite ctl import users.csv               load CSV or JSON Lines; see also export and migrate
   ferrite ctl status                         the cluster's health
+  ferrite ctl backup create --to DIR         an online backup; see also restore
   ferrite ctl store                          all stores
   ferrite ctl region --key greeting          the region and leader of a key
   ferrite ctl member                         PD members
@@ -137,6 +139,8 @@ pub enum Command {
     Migrate(transfer::migrate::MigrateArgs),
     /// Print the cluster's health and the reasons for it; exit code 1 unless it is healthy.
     Status,
+    Backup(backups::BackupArgs),
+    Restore(backups::RestoreArgs),
     Store(schedule::StoreArgs),
     #[command(subcommand)]
     Scheduler(schedule::SchedulerAct),
@@ -182,6 +186,8 @@ pub async fn run(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Import(import) => return finish(transfer::import::run(&args, &mut out, import).boxed_local().await, out),
         Command::Export(export) => return finish(transfer::export::run(&args, &mut out, export).boxed_local().await, out),
         Command::Migrate(migrate) => return finish(transfer::migrate::run(&args, &mut out, migrate).boxed_local().await, out),
+        Command::Backup(backup) => return finish(backups::backup(&args, &mut out, backup).boxed_local().await, out),
+        Command::Restore(restore) => return finish(backups::restore(&args, &mut out, restore).boxed_local().await, out),
         Command::Offline(offline) => return finish(offline::run(&mut out, offline, load), out),
         Command::Certificates(certificates) => return finish(certificates::run(&mut out, certificates), out),
         Command::Status => return finish(status::run(&args, &mut out).await, out),
@@ -224,7 +230,9 @@ pub async fn run(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Compact(compact) => compact::run(&client, &mut out, &compact).await,
         Command::Del { key } => data::del(&client, &out, &key).await,
         Command::Scan(scan) => data::scan(&client, &mut out, &scan).await,
-        Command::Import(_) | Command::Export(_) | Command::Migrate(_) => unreachable!("transfers connect by themselves"),
+        Command::Import(_) | Command::Export(_) | Command::Migrate(_) | Command::Backup(_) | Command::Restore(_) => {
+            unreachable!("transfers connect by themselves")
+        }
         Command::Store(schedule::StoreArgs { act: Some(act), .. }) => schedule::change(&client, act.change()?, time).await,
         Command::Store(schedule::StoreArgs { id: None, .. }) => inspect::stores(&client, &mut out).await,
         Command::Store(schedule::StoreArgs { id: Some(id), .. }) => inspect::store(&client, &mut out, id).await,

@@ -7,5 +7,6 @@ pub mod gc_driver;
 pub mod health;
 pub mod http_api;
 pub mod peers;
+pub mod restore;
 pub mod service;
 pub mod tidb;

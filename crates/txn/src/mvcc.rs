@@ -5,6 +5,7 @@
 //! commit at or before it may be under way: [`ReadOptions::check_lock`] is the one place of that rule.
 
 mod batch;
+mod changes;
 mod get;
 mod inspect;
 mod reader;
@@ -16,6 +17,7 @@ use base::Ts;
 use bytes::Bytes;
 
 pub use batch::{BatchScanner, Visit};
+pub use changes::{ChangeSink, Version, scan_changes};
 pub use get::{get, get_flushed};
 pub use inspect::{History, Locks, find_transaction, history};
 pub(crate) use reader::{Fate, Reader, Versions};

@@ -23,6 +23,8 @@ const SIMULATIONS: [(&str, &[&str], &str); 3] = [
 ];
 const QUICK_SEEDS: &str = "4";
 const NEXTEST: &str = "cargo-nextest=0.9.132";
+/// The S3 server for the backup tests. Debian's version is too old to have one.
+const RCLONE: &str = "rclone=1.73.3";
 
 /// Run the tests.
 ///
@@ -150,6 +152,9 @@ fn selection(report: &mut Report, arguments: &[String]) -> Result<()> {
 }
 
 fn install_prerequisites(packages: &[Package]) -> Result<()> {
+    if packages.iter().any(|package| package.name == "ferrite-server") && system::has("micromamba") {
+        tools::conda("rclone", RCLONE)?;
+    }
     let needs: Vec<_> = packages.iter().flat_map(|package| needs::of_tests(&package.name)).collect();
     system::ensure_with(&needs)
 }

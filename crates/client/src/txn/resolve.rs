@@ -9,9 +9,9 @@ use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use proto::kvrpcpb::{self, LockInfo};
 
-use super::Core;
 use super::fault::{Fault, check, locked};
 use super::verdict::{Fate, Verdict, is_outlived, of_secondaries, of_status};
+use super::{Core, TxnClient};
 use crate::Error;
 use crate::call::Call;
 
@@ -57,6 +57,14 @@ impl Fates {
         if fates.len() > FATES_MAX {
             fates.pop_first();
         }
+    }
+}
+
+impl TxnClient {
+    /// Resolves locks that a store reported for a read at `ts`, without aborting live transactions. Returns the transactions that
+    /// can now commit only after `ts`, whose locks the read may bypass. This is for tools that send their own requests to stores.
+    pub async fn resolve_locks_for_read(&self, locks: Vec<LockInfo>, ts: Ts) -> Result<Vec<Ts>, Error> {
+        Ok(self.core.resolve(&mut self.call(), locks, Purpose::Read(ts)).await?.pushed)
     }
 }
 

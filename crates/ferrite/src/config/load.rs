@@ -179,7 +179,7 @@ mod tests {
         );
         assert_eq!(
             faults("zzzzzzzzz = 9"),
-            "f.toml:1: unknown key zzzzzzzzz; expected one of server, pd, engine, raft, raft-log, transport, read-pool, security, log"
+            "f.toml:1: unknown key zzzzzzzzz; expected one of server, pd, engine, raft, raft-log, transport, read-pool, backup, security, log"
         );
     }
 

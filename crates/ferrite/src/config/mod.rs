@@ -178,6 +178,7 @@ pub struct Config {
     pub transport: TransportConfig,
     #[serde(rename = "read-pool")]
     pub read_pool: ReadPoolConfig,
+    pub backup: backup::BackupConfig,
     pub security: SecurityConfig,
     pub log: LoggingConfig,
     /// The keys of a TiKV or PD configuration file that have no equivalent.
@@ -186,7 +187,7 @@ pub struct Config {
 }
 
 /// Every section in the order of the reference page.
-pub const SECTIONS: [SectionDoc; 9] = [
+pub const SECTIONS: [SectionDoc; 10] = [
     ServerConfig::DOC,
     PdConfig::DOC,
     EngineConfig::DOC,
@@ -194,6 +195,7 @@ pub const SECTIONS: [SectionDoc; 9] = [
     LogConfig::DOC,
     TransportConfig::DOC,
     ReadPoolConfig::DOC,
+    backup::BackupConfig::DOC,
     SecurityConfig::DOC,
     LoggingConfig::DOC,
 ];
@@ -326,6 +328,7 @@ impl Config {
             self.raft.validate(),
             self.raft_log.validate(),
             self.read_pool.validate(),
+            self.backup.validate(),
         ]
         .concat()
     }

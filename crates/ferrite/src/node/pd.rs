@@ -168,6 +168,7 @@ fn serve(
     let routes = etcd::add(service::services(handle.clone()), handle.clone())
         .add_service(peers.clone().into_server())
         .add_service(crate::diagnostics::server())
+        .add_service(pd_server::restore::server(handle.clone()))
         .into_axum_router()
         .merge(http_api::routes(handle.clone(), crate::COMMIT))
         .merge(dashboard)

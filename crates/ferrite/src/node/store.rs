@@ -205,12 +205,27 @@ impl StoreNode {
             raw: raw.clone(),
             txn: txn.clone(),
         }));
-        let imports = ImportService::new(importer, Identity { cluster, store: id });
+        let leader = raft.clone();
+        let backups = backup::store::BackupService::new(backup::store::Parts {
+            config: config.backup.clone(),
+            // Another advertised address implies a proxy in front of the listener.
+            is_loopback: port.local_addr()?.ip().is_loopback()
+                && net::addr::listen_addr(&address).is_ok_and(|addr| addr.ip().is_loopback()),
+            cluster,
+            api,
+            kv: Arc::new(raft.clone()),
+            txn: txn.clone(),
+            importer: importer.clone(),
+            led_regions: Box::new(move || leader.led_regions()),
+        });
+        let imports = ImportService::new(importer, backups.clone(), Identity { cluster, store: id });
         let routes = tonic::service::Routes::new(tikv.replica_reads())
             .add_service(receiver.clone().into_service())
             .add_service(imports.server())
             .add_service(imports.peer_server())
             .add_service(crate::diagnostics::server())
+            .add_service(backups.server())
+            .add_service(backups.br_server())
             .add_service(DeadlockService(txn.clone()).into_server())
             .add_service(RescueService::new(raft.clone(), link.clone()).into_server())
             .add_service(DebugService::server(raft.engine().clone()))

@@ -187,6 +187,8 @@ fn config_json(config: &Config) -> serde_json::Value {
         "enable-ttl": api != ApiVersion::V1,
     });
     json["log-backup"] = serde_json::json!({ "enable": false, "max-flush-interval": "3m" });
+    // BR derives its concurrency from this, and fails without it.
+    json["import"] = serde_json::json!({ "num-threads": config.backup.threads });
     json["coprocessor"] = serde_json::json!({
         "region-split-size": config.raft.region_split_size,
         "region-split-keys": config.raft.region_split_keys,

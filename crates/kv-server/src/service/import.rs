@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use backup::store::BackupService;
 use base::Ts;
 use engine::kv;
 use futures::{Stream, StreamExt, TryStreamExt};
@@ -29,6 +30,7 @@ const INGEST_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Clone)]
 pub struct ImportService {
     importer: Arc<Importer>,
+    backups: BackupService,
     identity: Identity,
 }
 
@@ -39,8 +41,12 @@ enum Chunk<B> {
 }
 
 impl ImportService {
-    pub fn new(importer: Arc<Importer>, identity: Identity) -> ImportService {
-        ImportService { importer, identity }
+    pub fn new(importer: Arc<Importer>, backups: BackupService, identity: Identity) -> ImportService {
+        ImportService {
+            importer,
+            backups,
+            identity,
+        }
     }
 
     pub fn server(&self) -> ImportSstServer {
@@ -118,6 +124,10 @@ impl ImportSst for ImportService {
         });
         let (error, metas) = self.receive(chunks, add_raw_batch).await?;
         Ok(Response::new(RawWriteResponse { error, metas }))
+    }
+
+    async fn download(&self, request: Request<DownloadRequest>) -> Result<Response<DownloadResponse>, Status> {
+        Ok(Response::new(self.backups.download(request.into_inner()).await))
     }
 
     async fn ingest(&self, request: Request<IngestRequest>) -> Result<Response<IngestResponse>, Status> {

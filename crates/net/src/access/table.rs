@@ -29,8 +29,11 @@ const RPCS: &[(&str, Role, &[&str])] = &[
     ("ferrite_rescue.Rescue", Admin, &["Report", "GoOn", "Digest"]),
     ("import_sstpb.ImportSST", Admin, &[
         "SwitchMode", "GetMode", "Upload", "Ingest", "Compact", "SetDownloadSpeedLimit", "Write", "RawWrite", "MultiIngest",
-        "DuplicateDetect", "SuspendImportRPC", "AddForcePartitionRange", "RemoveForcePartitionRange",
+        "DuplicateDetect", "SuspendImportRPC", "AddForcePartitionRange", "RemoveForcePartitionRange", "Download",
     ]),
+    ("backup.Backup", Admin, &["backup"]),
+    ("ferrite_backup.BackupStore", Admin, &["CheckFile", "Export", "Probe", "Clear", "Stage"]),
+    ("ferrite_backup.RestorePd", Admin, &["RaiseTso", "RestoreKeyspace"]),
     ("debugpb.Debug", Admin, &[
         "Get", "RegionSize", "ScanMvcc", "Compact", "InjectFailPoint", "RecoverFailPoint", "ListFailPoints", "GetMetrics",
         "CheckRegionConsistency", "ModifyTikvConfig", "GetRegionProperties", "GetStoreInfo", "GetClusterInfo", "GetAllRegionsInStore",

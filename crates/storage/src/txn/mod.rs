@@ -6,6 +6,7 @@
 //! Not here: what commands do, which is `txn`'s, and wire errors, which are [`crate::error`]'s.
 
 mod admin;
+mod backup;
 pub mod deadlock;
 pub mod gc;
 mod horizon;

@@ -333,7 +333,7 @@ fn reaches(versioned: &[u8], lock_key: &[u8], scan: Scan) -> bool {
 
 /// Reads a put or a delete that has no optional field but a short value, which nearly all are. The format is [`Write::encode`]'s.
 #[inline]
-fn peek(record: &[u8]) -> Option<(WriteKind, Ts, Option<&[u8]>)> {
+pub(super) fn peek(record: &[u8]) -> Option<(WriteKind, Ts, Option<&[u8]>)> {
     let (kind, rest) = match record {
         [b'P', rest @ ..] => (WriteKind::Put, rest),
         [b'D', rest @ ..] => (WriteKind::Delete, rest),

@@ -1,0 +1,272 @@
+//! Data files: the ascending pairs of one family, in zstd blocks. Raw pairs have no timestamps.
+
+use base::Ts;
+use bytes::Bytes;
+use proto::ferrite_backup::{DataFile, Family};
+use txn::mvcc::Version;
+use zstd::bulk::{Compressor, Decompressor};
+
+use crate::envelope;
+use crate::error::Defect;
+
+/// A block ends with the record that reaches this size. It then still fits the CPU's cache.
+const BLOCK_BYTES: usize = 248 << 10;
+/// Above the size of any value that a store accepts.
+const BLOCK_BYTES_MAX: usize = 128 << 20;
+const ZSTD_LEVEL: i32 = 1;
+
+/// Builds a file in memory.
+pub struct Encoder {
+    family: Family,
+    file: Vec<u8>,
+    block: Vec<u8>,
+    compressed: Vec<u8>,
+    compressor: Compressor<'static>,
+    last_key: Vec<u8>,
+    last_commit_ts: Ts,
+    pairs: u64,
+    bytes: u64,
+}
+
+impl Encoder {
+    pub fn new(family: Family) -> Encoder {
+        let mut file = envelope::begin();
+        file.push(family as u8);
+        Encoder {
+            family,
+            file,
+            block: Vec::new(),
+            compressed: Vec::new(),
+            compressor: Compressor::new(ZSTD_LEVEL).expect("the level is valid"),
+            last_key: Vec::new(),
+            last_commit_ts: Ts(0),
+            pairs: 0,
+            bytes: 0,
+        }
+    }
+
+    /// The size of the keys and values so far.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    #[inline]
+    pub fn push(
+        &mut self,
+        Version {
+            key,
+            value,
+            start_ts,
+            commit_ts,
+        }: Version,
+    ) {
+        let shared = key.iter().zip(&self.last_key).take_while(|(a, b)| a == b).count();
+        let block = &mut self.block;
+        put_varint(block, shared as u64);
+        put_varint(block, (key.len() - shared) as u64);
+        put_varint(block, value.map_or(0, |value| value.len() as u64 + 1));
+        if self.family == Family::Txn {
+            put_varint(block, commit_ts.0 ^ self.last_commit_ts.0);
+            put_varint(block, commit_ts.0 ^ start_ts.0);
+        }
+        let value = value.unwrap_or_default();
+        block.extend_from_slice(&key[shared..]);
+        block.extend_from_slice(value);
+        key.clone_into(&mut self.last_key);
+        self.last_commit_ts = commit_ts;
+        self.pairs += 1;
+        self.bytes += (key.len() + value.len()) as u64;
+        if block.len() >= BLOCK_BYTES {
+            self.end_block();
+        }
+    }
+
+    /// Returns the file's description and content, or `None` if it has no pairs.
+    pub fn finish(mut self, name: String) -> Option<(DataFile, Bytes)> {
+        if !self.block.is_empty() {
+            self.end_block();
+        }
+        let checksum = envelope::seal(&mut self.file);
+        let file = DataFile {
+            name,
+            size: self.file.len() as u64,
+            checksum,
+            pairs: self.pairs,
+            bytes: self.bytes,
+        };
+        (self.pairs > 0).then(|| (file, self.file.into()))
+    }
+
+    fn end_block(&mut self) {
+        self.compressed.clear();
+        self.compressed.reserve(zstd::zstd_safe::compress_bound(self.block.len()));
+        let size = self.compressor.compress_to_buffer(&self.block, &mut self.compressed);
+        put_varint(&mut self.file, self.block.len() as u64);
+        put_varint(&mut self.file, size.expect("the buffer has the worst-case size") as u64);
+        self.file.extend_from_slice(&self.compressed);
+        self.block.clear();
+    }
+}
+
+/// Reads the body of a file, one block at a time.
+pub struct Decoder<'a> {
+    family: Family,
+    blocks: &'a [u8],
+    block: Vec<u8>,
+    position: usize,
+    decompressor: Decompressor<'static>,
+    key: Vec<u8>,
+    commit_ts: Ts,
+    is_first: bool,
+}
+
+impl Decoder<'_> {
+    pub fn new(body: &[u8], family: Family) -> Result<Decoder<'_>, Defect> {
+        Ok(Decoder {
+            family,
+            blocks: body
+                .strip_prefix(&[family as u8])
+                .ok_or(Defect::Corrupt("it holds another kind of data"))?,
+            block: Vec::new(),
+            position: 0,
+            decompressor: Decompressor::default(),
+            key: Vec::new(),
+            commit_ts: Ts(0),
+            is_first: true,
+        })
+    }
+
+    /// Returns the next pair. Keys ascend strictly, and raw pairs always have a value.
+    #[inline]
+    pub fn read(&mut self) -> Result<Option<Version<'_>>, Defect> {
+        if self.position == self.block.len() {
+            if self.blocks.is_empty() {
+                return Ok(None);
+            }
+            self.read_block().ok_or(Defect::Corrupt("invalid block"))?;
+        }
+        self.read_record().map(Some).ok_or(Defect::Corrupt("invalid record"))
+    }
+
+    fn read_block(&mut self) -> Option<()> {
+        let size = take_len(&mut self.blocks).filter(|size| *size <= BLOCK_BYTES_MAX)?;
+        let compressed_size = take_len(&mut self.blocks)?;
+        let compressed = self.blocks.split_off(..compressed_size)?;
+        self.position = 0;
+        self.block.clear();
+        self.block.reserve(size);
+        (self.decompressor.decompress_to_buffer(compressed, &mut self.block).ok()? == size).then_some(())
+    }
+
+    #[inline]
+    fn read_record(&mut self) -> Option<Version<'_>> {
+        let rest = &mut &self.block[self.position..];
+        let (shared, suffix_len, value_len) = (take_len(rest)?, take_len(rest)?, take_len(rest)?.checked_sub(1));
+        let mut start_ts = Ts(0);
+        if self.family == Family::Txn {
+            self.commit_ts.0 ^= take_varint(rest)?;
+            start_ts = Ts(self.commit_ts.0 ^ take_varint(rest)?);
+        }
+        let suffix = rest.split_off(..suffix_len)?;
+        let value = match value_len {
+            None if self.family == Family::Txn => None,
+            len => Some(rest.split_off(..len?)?),
+        };
+        if suffix <= self.key.get(shared..)? && !self.is_first {
+            return None;
+        }
+        self.key.truncate(shared);
+        self.key.extend_from_slice(suffix);
+        (self.position, self.is_first) = (self.block.len() - rest.len(), false);
+        Some(Version {
+            key: &self.key,
+            value,
+            start_ts,
+            commit_ts: self.commit_ts,
+        })
+    }
+}
+
+#[inline]
+fn put_varint(out: &mut Vec<u8>, mut number: u64) {
+    while number >= 0x80 {
+        out.push(number as u8 | 0x80);
+        number >>= 7;
+    }
+    out.push(number as u8);
+}
+
+#[inline]
+fn take_varint(input: &mut &[u8]) -> Option<u64> {
+    let mut number = 0;
+    for index in 0..10 {
+        let byte = *input.split_off_first()?;
+        number |= u64::from(byte & 0x7F) << (7 * index);
+        if byte < 0x80 {
+            return Some(number);
+        }
+    }
+    None
+}
+
+#[inline]
+fn take_len(input: &mut &[u8]) -> Option<usize> {
+    take_varint(input)?.try_into().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn version<'a>(key: &'a [u8], value: Option<&'a [u8]>, ts: u64) -> Version<'a> {
+        Version {
+            key,
+            value,
+            start_ts: Ts(ts / 2),
+            commit_ts: Ts(ts),
+        }
+    }
+
+    fn encode(versions: &[Version]) -> Vec<u8> {
+        let mut encoder = Encoder::new(Family::Txn);
+        versions.iter().for_each(|version| encoder.push(*version));
+        let (_, content) = encoder.finish(String::new()).unwrap();
+        envelope::open(&content).unwrap().0.to_vec()
+    }
+
+    fn keys(body: &[u8]) -> Result<Vec<Vec<u8>>, Defect> {
+        let (mut decoder, mut keys) = (Decoder::new(body, Family::Txn)?, Vec::new());
+        while let Some(version) = decoder.read()? {
+            keys.push(version.key.to_vec());
+        }
+        Ok(keys)
+    }
+
+    #[test]
+    fn versions_survive_a_round_trip_across_blocks() {
+        let large = vec![7; 2 * BLOCK_BYTES];
+        let versions = [
+            version(b"", Some(b""), 1),
+            version(b"a", Some(&large), u64::MAX),
+            version(b"ab", None, 300),
+            version(b"b", Some(&large), 300),
+        ];
+        let body = encode(&versions);
+        let mut decoder = Decoder::new(&body, Family::Txn).unwrap();
+        for version in versions {
+            assert_eq!(decoder.read(), Ok(Some(version)));
+        }
+        assert_eq!(decoder.read(), Ok(None));
+    }
+
+    #[test]
+    fn malformed_bodies_never_yield_unordered_keys() {
+        assert!(keys(&encode(&[version(b"a", None, 1), version(b"a", None, 2)])).is_err());
+        let body = encode(&[version(b"ka", Some(b"1"), 9), version(b"kb", None, 700)]);
+        for (index, byte) in (0..body.len()).flat_map(|index| (0..=u8::MAX).map(move |byte| (index, byte))) {
+            let mut changed = body.clone();
+            changed[index] = byte;
+            assert!(keys(&changed).unwrap_or_default().is_sorted_by(|a, b| a < b));
+        }
+    }
+}

@@ -1,0 +1,169 @@
+//! [`Directory`]: reads and writes the files at a location. A write is atomic and durable, and a read verifies the checksum.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::TryFutureExt;
+use object_store::path::Path;
+use object_store::{ObjectStore, ObjectStoreExt, PutMode};
+use prost::Message;
+use proto::ferrite_backup::DataFile;
+
+use crate::error::Defect;
+use crate::{Error, Location, Result, envelope};
+
+/// Files are read into memory. The manifest of a million regions is smaller than this.
+const FILE_BYTES_MAX: u64 = 1 << 30;
+
+#[derive(Clone)]
+pub struct Directory {
+    pub location: Location,
+    store: Arc<dyn ObjectStore>,
+    prefix: Path,
+}
+
+pub struct Listing {
+    /// Sizes by name.
+    pub files: BTreeMap<String, u64>,
+    pub directories: Vec<String>,
+}
+
+impl Directory {
+    pub fn open(location: Location) -> Result<Directory> {
+        let (store, prefix) = location.connect()?;
+        Ok(Directory { location, store, prefix })
+    }
+
+    pub async fn list(&self) -> Result<Listing> {
+        let list = || self.store.list_with_delimiter(Some(&self.prefix));
+        // The client retries everything but a listing whose response breaks off.
+        let listed = list().or_else(|_| list()).or_else(|_| list()).await;
+        let listed = listed.map_err(|error| self.failed("", error))?;
+        let name = |path: &Path| path.filename().unwrap_or_default().to_owned();
+        Ok(Listing {
+            files: listed
+                .objects
+                .iter()
+                .map(|object| (name(&object.location), object.size))
+                .collect(),
+            directories: listed.common_prefixes.iter().map(name).collect(),
+        })
+    }
+
+    pub async fn exists(&self, name: &str) -> Result<bool> {
+        match self.store.head(&self.path(name)?).await {
+            Ok(_) => Ok(true),
+            Err(object_store::Error::NotFound { .. }) => Ok(false),
+            Err(error) => Err(self.failed(name, error)),
+        }
+    }
+
+    /// Returns the body of a file, and its name, size and checksum.
+    pub async fn read(&self, name: &str) -> Result<(Bytes, DataFile)> {
+        let found = self.store.get(&self.path(name)?).await.map_err(|error| match error {
+            object_store::Error::NotFound { .. } => Error::Missing { path: self.show(name) },
+            error => self.failed(name, error),
+        })?;
+        let size = found.meta.size;
+        if size > FILE_BYTES_MAX {
+            return Err(self.defective(name, Defect::Corrupt("it is too large")));
+        }
+        let content = found.bytes().await.map_err(|error| self.failed(name, error))?;
+        let opened = unblock(move || envelope::open(&content).map(|(body, checksum)| (content.slice_ref(body), checksum)));
+        let (body, checksum) = opened.await.map_err(|defect| self.defective(name, defect))?;
+        Ok((
+            body,
+            DataFile {
+                name: name.to_owned(),
+                size,
+                checksum,
+                ..DataFile::default()
+            },
+        ))
+    }
+
+    /// Returns the body of a file that must match its description.
+    pub async fn read_expected(&self, expected: &DataFile) -> Result<Bytes> {
+        let (body, found) = self.read(&expected.name).await?;
+        if (found.size, found.checksum) != (expected.size, expected.checksum) {
+            return Err(self.defective(&expected.name, Defect::Corrupt("it is not the file that the manifest lists")));
+        }
+        Ok(body)
+    }
+
+    pub async fn read_message<M: Message + Default>(&self, name: &str) -> Result<(M, DataFile)> {
+        let (body, file) = self.read(name).await?;
+        let message = M::decode(body).map_err(|_| self.defective(name, Defect::Corrupt("invalid message")))?;
+        Ok((message, file))
+    }
+
+    pub async fn write(&self, name: &str, content: Bytes) -> Result<()> {
+        let written = self.store.put(&self.path(name)?, content.into()).await;
+        written.map(drop).map_err(|error| self.failed(name, error))
+    }
+
+    /// Writes a file unless a different one has that name.
+    pub async fn create_message(&self, name: &str, message: &impl Message) -> Result<()> {
+        let mut content = envelope::begin();
+        message.encode(&mut content).expect("a vector grows");
+        let checksum = envelope::seal(&mut content);
+        let content = Bytes::from(content);
+        if self
+            .store
+            .put_opts(&self.path(name)?, content.clone().into(), PutMode::Create.into())
+            .await
+            .is_ok()
+        {
+            return Ok(());
+        }
+        match self.read(name).await {
+            // Only the response was lost.
+            Ok((_, found)) if found.checksum == checksum => Ok(()),
+            Ok(_) => Err(Error::Exists {
+                location: self.location.to_string(),
+            }),
+            // Some services and file systems have no conditional writes.
+            Err(Error::Missing { .. }) => self.write(name, content).await,
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Deletes a file that is no longer needed. A failure is ignored, because buckets for backups often forbid deletes.
+    pub async fn discard(&self, name: &str) {
+        if let Ok(path) = self.path(name) {
+            let _left_behind = self.store.delete(&path).await;
+        }
+    }
+
+    /// The full name of a file, for messages.
+    pub fn show(&self, name: &str) -> String {
+        format!("{}/{}", self.location, name.escape_debug())
+    }
+
+    pub fn defective(&self, name: &str, defect: Defect) -> Error {
+        Error::File {
+            path: self.show(name),
+            defect,
+        }
+    }
+
+    /// Parsing rejects `..`, so a name cannot leave the directory.
+    fn path(&self, name: &str) -> Result<Path> {
+        Path::parse(format!("{}/{name}", self.prefix)).map_err(|error| self.failed(name, error.into()))
+    }
+
+    fn failed(&self, name: &str, error: object_store::Error) -> Error {
+        Error::Storage {
+            path: self.show(name),
+            reason: self.location.redact(error.to_string()),
+        }
+    }
+}
+
+/// Runs `work` on a thread of its own. Callers limit how many run at once.
+pub async fn unblock<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    let (sender, receiver) = tokio::sync::oneshot::channel();
+    base::thread::spawn("backup", move || drop(sender.send(work())));
+    receiver.await.expect("a panic in a thread ends the process")
+}

@@ -1,0 +1,91 @@
+//! The errors of backups and restores. None of them contains a credential.
+
+use tonic::Code;
+
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("invalid backup location: {0}")]
+    Location(String),
+    #[error("cannot access {path}: {reason}")]
+    Storage { path: String, reason: String },
+    #[error("permission denied for {path}: {reason}")]
+    Confined { path: String, reason: &'static str },
+    #[error(
+        "{path} is not visible to this store; a local path must be one shared directory, such as an NFS mount, on every store \
+         and on the machine that runs the command; otherwise use object storage"
+    )]
+    NotShared { path: String },
+    #[error("{path} is missing")]
+    Missing { path: String },
+    #[error("{path} {defect}")]
+    File { path: String, defect: Defect },
+    #[error("{location}/MANIFEST is missing: the backup is incomplete; repeat `ferrite ctl backup create` to finish it")]
+    Incomplete { location: String },
+    #[error(
+        "{location} was written by BR; Ferrite cannot read TiKV's backups, so copy the data from a running TiKV cluster with \
+         `ferrite ctl migrate`; if TiDB on Ferrite wrote it, use TiDB's RESTORE statement"
+    )]
+    WrittenByBr { location: String },
+    #[error("{location} already contains a backup; choose a new location")]
+    Exists { location: String },
+    #[error("cannot resume the unfinished backup in {location}: {reason}; delete it or choose a new location")]
+    CannotResume { location: String, reason: String },
+    #[error("cannot use {location} as the base: {reason}")]
+    Base { location: String, reason: String },
+    #[error("its snapshot cannot be protected from GC ({0})")]
+    Collected(String),
+    #[error("invalid key selection: {0}")]
+    Selection(String),
+    #[error("the backup does not fit this cluster: {0}")]
+    Incompatible(String),
+    #[error("the target range is not empty; pass --yes to delete everything in it and restore the backup in its place")]
+    NotEmpty,
+    #[error("the restore is incomplete; repeat the command to resume it")]
+    PartialRestore(#[source] Box<Error>),
+    #[error("{0} is not supported")]
+    Unsupported(&'static str),
+    #[error("{peer}: {message}")]
+    Rpc { peer: String, code: Code, message: String },
+    #[error("region {region} is unavailable: {reason}")]
+    Region { region: u64, reason: String },
+    #[error(transparent)]
+    Client(#[from] client::Error),
+}
+
+/// Why a file cannot be read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Defect {
+    #[error("is corrupt or truncated: {0}")]
+    Corrupt(&'static str),
+    #[error("has format version {0}, which requires a newer version of Ferrite")]
+    Version(u32),
+    #[error(
+        "was written by TiKV, whose backups Ferrite cannot read; copy the data from a running TiKV with `ferrite ctl migrate`"
+    )]
+    Tikv,
+}
+
+impl Error {
+    /// Returns true if the backup itself is unusable, as opposed to unreachable.
+    pub fn is_bad_backup(&self) -> bool {
+        matches!(
+            self,
+            Error::Missing { .. } | Error::File { .. } | Error::Incomplete { .. } | Error::Base { .. }
+        )
+    }
+
+    pub(crate) fn is_transient(&self) -> bool {
+        match self {
+            Error::Region { .. } => true,
+            // A broken connection can surface as any of these.
+            Error::Rpc { code, .. } => matches!(
+                code,
+                Code::Unavailable | Code::Unknown | Code::Cancelled | Code::DeadlineExceeded | Code::Internal
+            ),
+            Error::Client(error) => !matches!(error.hint(), client::Hint::Configuration | client::Hint::Refused),
+            _ => false,
+        }
+    }
+}

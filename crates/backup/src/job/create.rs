@@ -1,0 +1,336 @@
+//! Takes a backup.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use base::Ts;
+use futures::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
+use proto::ferrite_backup::backup_store_client::BackupStoreClient;
+use proto::ferrite_backup::{BackupCheckpoint, Base, ExportRequest, Manifest, Piece, Span};
+use tokio::sync::Notify;
+
+use super::barrier::Barrier;
+use super::cluster::Route;
+use super::metadata::Metadata;
+use super::{Cluster, Outcome, Selection};
+use crate::catalog::{BR_INDEX, Backup, MANIFEST, STARTED};
+use crate::directory::Directory;
+use crate::{Error, Location, Progress, Report, Result, random_id, span};
+
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
+const CHECKPOINT_SUFFIX: &str = ".checkpoint";
+const REQUESTS_AT_ONCE: usize = 16;
+
+pub struct CreateOptions {
+    pub to: Location,
+    /// Makes the backup incremental.
+    pub base: Option<Location>,
+    /// An incremental backup inherits its base's selection.
+    pub selection: Selection,
+    /// Bytes per second and store; 0 is unlimited. The default is each store's setting.
+    pub rate_limit: Option<u64>,
+    /// Protects the snapshot from GC for this long afterwards, so that it can be the base of an incremental backup.
+    pub keep_history: Option<Duration>,
+}
+
+struct Job<'a> {
+    cluster: &'a Cluster,
+    options: &'a CreateOptions,
+    directory: Directory,
+    base: Option<Backup>,
+    /// Without pieces.
+    header: Manifest,
+    pieces: Mutex<Vec<Piece>>,
+}
+
+/// Takes a backup, or finishes the one that was interrupted at the same location.
+pub async fn create(cluster: &Cluster, options: &CreateOptions, report: Report<'_>) -> Result<Outcome> {
+    let directory = Directory::open(options.to.clone())?;
+    let files = directory.list().await?.files;
+    if files.contains_key(MANIFEST) || files.contains_key(BR_INDEX) {
+        return Err(Error::Exists {
+            location: options.to.to_string(),
+        });
+    }
+    let mut job = Job::plan(cluster, options, directory).await?;
+    let resumed_files = match files.contains_key(STARTED) {
+        true => Some(job.resume(&files).await?),
+        false => None,
+    };
+    let snapshot_ts = Ts(job.header.snapshot_ts);
+    let barrier = Barrier::set(cluster, &job.header.id, job.base_ts().unwrap_or(snapshot_ts)).await;
+    let barrier = barrier.map_err(|error| match (&error, &job.base) {
+        (Error::Collected(_), _) if resumed_files.is_some() => job.cannot_resume(error.to_string()),
+        (Error::Collected(_), Some(base)) => bad_base(base, format!("{error}; take a full backup with --keep-history")),
+        _ => error,
+    })?;
+    let written = tokio::select! {
+        written = job.write(resumed_files.is_none(), report) => written,
+        error = barrier.keep_alive() => Err(error),
+    };
+    if let Err(error) = written {
+        // There is nothing to resume in these cases.
+        if matches!(error, Error::Base { .. }) || (resumed_files.is_none() && job.files_written() == 0) {
+            job.abandon().await;
+            barrier.release().await;
+        }
+        return Err(error);
+    }
+    match options.keep_history {
+        Some(time) => barrier.hold(snapshot_ts, time).await?,
+        None => barrier.release().await,
+    }
+    Ok(Outcome {
+        summary: Backup::open(&options.to).await?.summary(),
+        resumed_files,
+    })
+}
+
+impl<'a> Job<'a> {
+    async fn plan(cluster: &'a Cluster, options: &'a CreateOptions, directory: Directory) -> Result<Job<'a>> {
+        let snapshot_ts = cluster.pd().timestamp().await?.0;
+        let mut metadata = Metadata::of_cluster(cluster).await?;
+        let mut spans = options.selection.spans(cluster.api, &metadata.keyspaces)?;
+        let (mut base, mut link) = (None, None);
+        if let Some(location) = &options.base {
+            let base = base.insert(Backup::open_chain(location).await?.swap_remove(0));
+            if base.manifest.cluster_id != cluster.id() || base.manifest.snapshot_ts >= snapshot_ts {
+                return Err(bad_base(base, "it is a backup of another cluster"));
+            }
+            if !options.selection.is_everything() && spans != base.manifest.spans {
+                return Err(bad_base(base, "it covers other keys"));
+            }
+            let path = options
+                .to
+                .path_to(location)
+                .ok_or_else(|| bad_base(base, "it must be in the same bucket as the new backup"))?;
+            link = Some(Base {
+                id: base.manifest.id.clone(),
+                path,
+            });
+            spans = base.manifest.spans.clone();
+        }
+        metadata.narrow(cluster.api, &spans);
+        let header = Manifest {
+            id: random_id(),
+            cluster_id: cluster.id(),
+            api_version: cluster.api.name().to_owned(),
+            snapshot_ts,
+            base: link,
+            spans,
+            pieces: Vec::new(),
+            keyspaces: metadata.keyspaces,
+            rules: metadata.rules,
+            rule_groups: metadata.rule_groups,
+        };
+        Ok(Job {
+            cluster,
+            options,
+            directory,
+            base,
+            header,
+            pieces: Mutex::default(),
+        })
+    }
+
+    /// Adopts the snapshot and the pieces of an interrupted run. Returns the number of files that it had finished.
+    async fn resume(&mut self, files: &BTreeMap<String, u64>) -> Result<u64> {
+        let (started, _) = self.directory.read_message::<Manifest>(STARTED).await?;
+        if started.cluster_id != self.header.cluster_id || started.spans != self.header.spans || started.base != self.header.base
+        {
+            return Err(self.cannot_resume("it has another cluster, key range or base".to_owned()));
+        }
+        self.header = started;
+        let names = files
+            .keys()
+            .filter(|name| self.owns(name) && name.ends_with(CHECKPOINT_SUFFIX));
+        let reads = stream::iter(names).map(|name| self.directory.read_message::<BackupCheckpoint>(name));
+        let mut reads = reads.buffer_unordered(REQUESTS_AT_ONCE);
+        while let Some(read) = reads.next().await {
+            let pieces = match read {
+                // Its ranges are exported again.
+                Err(error) if error.is_bad_backup() => continue,
+                read => read?.0.pieces,
+            };
+            self.pieces
+                .lock()
+                .extend(pieces.into_iter().filter(|piece| missing_file(piece, files).is_none()));
+        }
+        Ok(self.files_written())
+    }
+
+    async fn write(&self, is_new: bool, report: Report<'_>) -> Result<()> {
+        if is_new {
+            self.directory.create_message(STARTED, &self.header).await?;
+        }
+        let (_, marker) = self.directory.read(STARTED).await?;
+        self.cluster.check_access(&self.options.to, &marker).await?;
+        let gaps = span::arrange(&self.header.spans, &mut self.pieces.lock());
+        let saved = self.pieces.lock().len();
+        let finished = Notify::new();
+        let export = async { self.export_all(&gaps, report).await.map(|()| finished.notify_one()) };
+        tokio::try_join!(export, self.save_checkpoints(saved, &finished))?;
+        self.commit().await
+    }
+
+    async fn export_all(&self, gaps: &[Span], report: Report<'_>) -> Result<()> {
+        let parts = self.cluster.partition(gaps).await?;
+        let progress = Mutex::new(Progress::start("backup", parts.len() as u64, report));
+        // The families of a region count as done together, since most of them are empty.
+        let exports = stream::iter(parts.chunk_by(|a, b| a.start == b.start)).map(async |families| {
+            let mut bypass_locks = Vec::new();
+            let mut step = async |route| {
+                let piece = self.export(&route, &mut bypass_locks).await?;
+                progress
+                    .lock()
+                    .advance(0, piece.file.as_ref().map_or(0, |file| file.bytes), report);
+                let end = span::of(&piece).end;
+                self.pieces.lock().push(piece);
+                Ok(end)
+            };
+            for part in families {
+                self.cluster.walk(part.clone(), &mut step).await?;
+            }
+            progress.lock().advance(families.len() as u64, 0, report);
+            Ok(())
+        });
+        exports.buffer_unordered(self.cluster.concurrency()).try_collect().await
+    }
+
+    async fn export(&self, route: &Route, bypass_locks: &mut Vec<u64>) -> Result<Piece> {
+        let mut previous_locks = Vec::new();
+        loop {
+            let request = ExportRequest {
+                source: Some(self.cluster.region_span(route)),
+                storage: self.options.to.to_wire(),
+                backup_id: self.header.id.clone(),
+                snapshot_ts: self.header.snapshot_ts,
+                base_ts: self.base_ts().unwrap_or_default().0,
+                bypass_locks: bypass_locks.clone(),
+                rate_limit: self.options.rate_limit,
+            };
+            let call = async |channel| BackupStoreClient::new(channel).export(request).await;
+            let response = self.cluster.call_store(route.leader.store_id, call).await?;
+            if let Some(piece) = response.piece {
+                return Ok(piece);
+            }
+            if response.locks == previous_locks {
+                return Err(Error::Region {
+                    region: route.region.id,
+                    reason: "an unfinished transaction holds locks".into(),
+                });
+            }
+            previous_locks = response.locks.clone();
+            let pushed = self
+                .cluster
+                .resolve_locks(response.locks, Ts(self.header.snapshot_ts))
+                .await?;
+            bypass_locks.extend(pushed.iter().map(|ts| ts.0));
+        }
+    }
+
+    /// Periodically records the pieces after the first `saved`.
+    async fn save_checkpoints(&self, mut saved: usize, finished: &Notify) -> Result<()> {
+        while tokio::time::timeout(CHECKPOINT_INTERVAL, finished.notified()).await.is_err() {
+            let pieces = self.pieces.lock()[saved..].to_vec();
+            if pieces.iter().all(|piece| piece.file.is_none()) {
+                continue;
+            }
+            saved += pieces.len();
+            let name = format!("{}_{}{CHECKPOINT_SUFFIX}", self.header.id, random_id());
+            self.directory.create_message(&name, &BackupCheckpoint { pieces }).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes the manifest if the backup is whole.
+    async fn commit(&self) -> Result<()> {
+        let mut pieces = self.pieces.lock().clone();
+        let gaps = span::arrange(&self.header.spans, &mut pieces);
+        assert!(gaps.is_empty(), "every gap was exported");
+        // Range deletions and ingested files leave no newer versions, but they change what the base's snapshot reads.
+        if let Some(base) = &self.base {
+            let then = base.manifest.pieces.iter().fold(0, |sum, piece| sum ^ piece.digest);
+            if then != pieces.iter().fold(0, |sum, piece| sum ^ piece.base_digest) {
+                return Err(bad_base(
+                    base,
+                    "a range deletion, restore or bulk import has changed its snapshot; take a full backup",
+                ));
+            }
+        }
+        let files = self.directory.list().await?.files;
+        if let Some(name) = pieces.iter().find_map(|piece| missing_file(piece, &files)) {
+            return Err(Error::Missing {
+                path: self.directory.show(name),
+            });
+        }
+        if files.contains_key(MANIFEST) {
+            return Err(Error::Exists {
+                location: self.options.to.to_string(),
+            });
+        }
+        let manifest = Manifest {
+            pieces,
+            ..self.header.clone()
+        };
+        self.directory.create_message(MANIFEST, &manifest).await?;
+        let used: BTreeSet<_> = manifest
+            .pieces
+            .iter()
+            .filter_map(|piece| Some(&piece.file.as_ref()?.name))
+            .collect();
+        self.clean_up(files.keys().filter(|name| !used.contains(name))).await;
+        Ok(())
+    }
+
+    /// Deletes this backup's files, unless another run has finished it or owns the location.
+    async fn abandon(&self) {
+        if let Ok((started, _)) = self.directory.read_message::<Manifest>(STARTED).await
+            && started.id == self.header.id
+            && let Ok(listing) = self.directory.list().await
+            && !listing.files.contains_key(MANIFEST)
+        {
+            self.clean_up(listing.files.keys()).await;
+        }
+    }
+
+    async fn clean_up(&self, unused: impl Iterator<Item = &String>) {
+        let own = unused.filter(|name| self.owns(name) || *name == STARTED);
+        stream::iter(own)
+            .for_each_concurrent(REQUESTS_AT_ONCE, |name| self.directory.discard(name))
+            .await;
+    }
+
+    fn owns(&self, name: &str) -> bool {
+        name.split_once('_').is_some_and(|(id, _)| id == self.header.id)
+    }
+
+    fn files_written(&self) -> u64 {
+        self.pieces.lock().iter().filter(|piece| piece.file.is_some()).count() as u64
+    }
+
+    fn base_ts(&self) -> Option<Ts> {
+        self.base.as_ref().map(|base| Ts(base.manifest.snapshot_ts))
+    }
+
+    fn cannot_resume(&self, reason: String) -> Error {
+        Error::CannotResume {
+            location: self.options.to.to_string(),
+            reason,
+        }
+    }
+}
+
+/// The name of the piece's file, if `files` does not list it with its full size.
+fn missing_file<'a>(piece: &'a Piece, files: &BTreeMap<String, u64>) -> Option<&'a str> {
+    let file = piece.file.as_ref()?;
+    (files.get(&file.name) != Some(&file.size)).then_some(&file.name)
+}
+
+fn bad_base(base: &Backup, reason: impl Into<String>) -> Error {
+    Error::Base {
+        location: base.directory.location.to_string(),
+        reason: reason.into(),
+    }
+}

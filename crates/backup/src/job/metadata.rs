@@ -1,0 +1,126 @@
+//! PD's part of a backup: keyspaces, placement rules and the TSO.
+
+use client::KeyRange;
+use proto::ferrite_backup::restore_pd_client::RestorePdClient;
+use proto::ferrite_backup::{Manifest, RaiseTsoRequest, RestoreKeyspaceRequest, Span};
+use proto::ferrite_pd::pd_peers_client::PdPeersClient;
+use proto::ferrite_pd::rule_change::Kind;
+use proto::ferrite_pd::{
+    KeyspacesRequest, PlacementRule, RuleBatch, RuleChange, RuleGroup, Schedule, ScheduleRequest, SchedulingRequest, schedule,
+};
+use proto::keyspacepb::KeyspaceMeta;
+use storage::ApiVersion;
+
+use super::Cluster;
+use super::selection::keyspace_spans;
+use crate::{Error, Result, span};
+
+pub struct Metadata {
+    pub keyspaces: Vec<KeyspaceMeta>,
+    pub rules: Vec<PlacementRule>,
+    pub rule_groups: Vec<RuleGroup>,
+}
+
+impl Metadata {
+    pub async fn of_cluster(cluster: &Cluster) -> Result<Metadata> {
+        let cluster_id = cluster.id();
+        let client = |channel| PdPeersClient::new(channel).max_decoding_message_size(usize::MAX);
+        let keyspaces = async |channel| client(channel).list_keyspaces(KeyspacesRequest { cluster_id }).await;
+        let scheduling = async |channel| client(channel).get_scheduling(SchedulingRequest { cluster_id }).await;
+        let scheduling = cluster.call_pd(scheduling).await?.scheduling.unwrap_or_default();
+        Ok(Metadata {
+            keyspaces: cluster.call_pd(keyspaces).await?.keyspaces,
+            rules: scheduling.rules,
+            rule_groups: scheduling.rule_groups,
+        })
+    }
+
+    pub fn of_backup(manifest: &Manifest) -> Metadata {
+        Metadata {
+            keyspaces: manifest.keyspaces.clone(),
+            rules: manifest.rules.clone(),
+            rule_groups: manifest.rule_groups.clone(),
+        }
+    }
+
+    /// Keeps the keyspaces that overlap `spans`, and the rules that affect no other keys.
+    pub fn narrow(&mut self, api: ApiVersion, spans: &[Span]) {
+        self.keyspaces.retain(|keyspace| {
+            let own = keyspace_spans(keyspace.id, &KeyRange::default());
+            api == ApiVersion::V2 && own.iter().any(|own| span::select(own, spans).is_some())
+        });
+        self.rules.retain(|rule| {
+            let mut parts = spans
+                .iter()
+                .filter_map(|span| span::clip(span, &rule.start_key, &rule.end_key));
+            parts.any(|part| part.start == rule.start_key && part.end == rule.end_key)
+        });
+        self.rule_groups
+            .retain(|group| self.rules.iter().any(|rule| rule.group == group.id));
+    }
+
+    /// Drops the keyspaces that `target` already has. Keys contain their keyspace's id, so names and ids must agree.
+    pub fn reconcile(&mut self, target: &Metadata) -> Result<()> {
+        for existing in &target.keyspaces {
+            self.keyspaces
+                .retain(|own| own.id != existing.id || own.name != existing.name);
+            if let Some(own) = self
+                .keyspaces
+                .iter()
+                .find(|own| own.id == existing.id || own.name == existing.name)
+            {
+                return Err(Error::Incompatible(format!(
+                    "its keyspace {:?} (id {}) conflicts with the cluster's keyspace {:?} (id {})",
+                    own.name, own.id, existing.name, existing.id
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the keyspaces and rules to the cluster. A rule replaces one of the same name.
+    pub async fn apply(self, cluster: &Cluster) -> Result<()> {
+        let cluster_id = cluster.id();
+        let changes = self
+            .rule_groups
+            .into_iter()
+            .map(Kind::PutGroup)
+            .chain(self.rules.into_iter().map(Kind::Put));
+        let changes: Vec<_> = changes.map(|kind| RuleChange { kind: Some(kind) }).collect();
+        if !changes.is_empty() {
+            let kind = Some(schedule::Kind::RuleBatch(RuleBatch {
+                changes,
+                replace_all: false,
+            }));
+            let request = ScheduleRequest {
+                cluster_id,
+                change: Some(Schedule { kind }),
+            };
+            let changed = cluster
+                .call_pd(async |channel| PdPeersClient::new(channel).change_schedule(request.clone()).await)
+                .await;
+            changed.map_err(|error| Error::Incompatible(format!("{error}; pass --skip-rules to omit its placement rules")))?;
+        }
+        for keyspace in self.keyspaces {
+            let request = RestoreKeyspaceRequest {
+                cluster_id,
+                keyspace: Some(keyspace),
+            };
+            cluster
+                .call_pd(async |channel| RestorePdClient::new(channel).restore_keyspace(request.clone()).await)
+                .await?;
+        }
+        Ok(())
+    }
+}
+
+pub async fn raise_tso(cluster: &Cluster, above: u64) -> Result<()> {
+    let request = RaiseTsoRequest {
+        cluster_id: cluster.id(),
+        above,
+    };
+    cluster
+        .call_pd(async |channel| RestorePdClient::new(channel).raise_tso(request).await)
+        .await
+        .map(drop)
+}

@@ -1,0 +1,75 @@
+//! [`Selection`]: the keys that a job covers, and their spans in each API version.
+
+use bytes::Bytes;
+use client::{KeyRange, Keyspace};
+use proto::ferrite_backup::{Family, Span};
+use proto::keyspacepb::KeyspaceMeta;
+use storage::ApiVersion;
+use storage::txn::keys::border;
+
+use crate::{Error, Result, span};
+
+const KEYSPACE_ID_MAX: u32 = 0xFF_FFFF;
+
+/// The raw and transactional keys in a range. The default is the whole cluster.
+#[derive(Clone, Debug, Default)]
+pub struct Selection {
+    pub keyspace: Option<Keyspace>,
+    /// User keys, without a keyspace prefix.
+    pub range: KeyRange,
+}
+
+impl Selection {
+    pub(super) fn is_everything(&self) -> bool {
+        self.keyspace.is_none() && self.range.start.is_empty() && self.range.end.is_empty()
+    }
+
+    pub(super) fn spans(&self, api: ApiVersion, keyspaces: &[KeyspaceMeta]) -> Result<Vec<Span>> {
+        let KeyRange { start, end } = &self.range;
+        if !span::is_before(start, end) {
+            return Err(Error::Selection("the start key must be less than the end key".into()));
+        }
+        let raw =
+            [Family::RawDefault, Family::RawLock, Family::RawWrite].map(|family| new_span(family, start.clone(), end.clone()));
+        let txn = new_span(Family::Txn, border(start), border(end));
+        match (api, &self.keyspace) {
+            (ApiVersion::V1, None) => Ok([txn].into_iter().chain(raw).collect()),
+            (ApiVersion::V1Ttl, None) => Ok(raw.into()),
+            (ApiVersion::V2, None) if self.is_everything() => Ok(vec![txn, raw[0].clone()]),
+            (ApiVersion::V2, None) => Err(Error::Selection("a key range requires --keyspace in API v2".into())),
+            (ApiVersion::V2, Some(keyspace)) => Ok(keyspace_spans(find(keyspace, keyspaces)?, &self.range).into()),
+            (_, Some(_)) => Err(Error::Selection(format!("API {} has no keyspaces", api.name()))),
+        }
+    }
+}
+
+pub(super) fn keyspace_spans(id: u32, range: &KeyRange) -> [Span; 2] {
+    [(Family::Txn, b'x'), (Family::RawDefault, b'r')].map(|(family, mode)| {
+        let prefix = u32::from(mode) << 24 | id & KEYSPACE_ID_MAX;
+        let key = |prefix: u32, key: &[u8]| border(&[&prefix.to_be_bytes(), key].concat());
+        new_span(
+            family,
+            key(prefix, &range.start),
+            key(prefix + u32::from(range.end.is_empty()), &range.end),
+        )
+    })
+}
+
+fn find(keyspace: &Keyspace, known: &[KeyspaceMeta]) -> Result<u32> {
+    match keyspace {
+        Keyspace::Id(id @ ..=KEYSPACE_ID_MAX) => Ok(*id),
+        Keyspace::Id(id) => Err(Error::Selection(format!("keyspace id {id} exceeds {KEYSPACE_ID_MAX}"))),
+        Keyspace::Name(name) => {
+            let found = known.iter().find(|known| known.name == *name).map(|known| known.id);
+            found.ok_or_else(|| Error::Selection(format!("there is no keyspace {name:?}")))
+        }
+    }
+}
+
+fn new_span(family: Family, start: Bytes, end: Bytes) -> Span {
+    Span {
+        family: family.into(),
+        start,
+        end,
+    }
+}

@@ -1,0 +1,66 @@
+//! Online backup and restore, to a shared directory or an object store.
+//!
+//! A [`job`] runs in `ferrite ctl` and only coordinates. The data moves directly between each [`store`] and the [`Location`].
+//!
+//! - **Backup.** The job takes a timestamp, protects it from GC, and asks each region's leader to export its range. One call
+//!   writes one file of bounded size and returns a *piece*: the range that it covered. Pieces do not depend on region boundaries,
+//!   so a split, a crash or an interruption only leaves gaps to export again. The manifest is written when no gap is left.
+//! - **Restore.** The job has every file verified before it changes anything. It then clears, splits and scatters the target
+//!   range. For each file and region, all replicas stage the pairs, and one Raft entry ingests them.
+//!
+//! TiDB's BR is another coordinator for the same code in the stores. `docs/reference/formats.md` describes the files.
+
+pub mod catalog;
+mod config;
+mod data_file;
+mod directory;
+mod envelope;
+mod error;
+pub mod job;
+mod location;
+mod span;
+pub mod store;
+
+pub use config::BackupConfig;
+pub use error::{Error, Result};
+pub use location::Location;
+
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+/// How far a phase of a long operation has come. `done` and `total` share a unit, which depends on the phase.
+#[derive(Clone, Copy, Debug)]
+pub struct Progress {
+    pub phase: &'static str,
+    pub done: u64,
+    pub total: u64,
+    /// Keys and values processed so far, before compression.
+    pub bytes: u64,
+}
+
+/// Receives [`Progress`] updates.
+pub type Report<'a> = &'a dyn Fn(Progress);
+
+impl Progress {
+    fn start(phase: &'static str, total: u64, report: Report) -> Progress {
+        let progress = Progress {
+            phase,
+            done: 0,
+            total,
+            bytes: 0,
+        };
+        report(progress);
+        progress
+    }
+
+    fn advance(&mut self, done: u64, bytes: u64, report: Report) {
+        self.done += done;
+        self.bytes += bytes;
+        report(*self);
+    }
+}
+
+/// Returns 16 random hexadecimal digits.
+fn random_id() -> String {
+    format!("{:016x}", StdRng::from_os_rng().random::<u64>())
+}

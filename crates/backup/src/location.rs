@@ -1,0 +1,128 @@
+//! [`Location`]: where a backup is stored, and the credentials for it.
+
+mod connect;
+mod parse;
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+use std::path::Path;
+
+use proto::backup::StorageBackend;
+use proto::backup::storage_backend::Backend;
+
+use crate::{Error, Result};
+
+/// A local directory, or a prefix in a bucket. It is displayed without credentials, and has no `Debug` for that reason.
+#[derive(Clone)]
+pub struct Location(Backend);
+
+impl Location {
+    pub(crate) fn from_wire(storage: Option<StorageBackend>) -> Result<Location> {
+        let backend = storage.and_then(|storage| storage.backend);
+        backend
+            .map(Location)
+            .ok_or(Error::Unsupported("storage other than a local path, S3, GCS or Azure"))
+    }
+
+    pub(crate) fn to_wire(&self) -> Option<StorageBackend> {
+        Some(StorageBackend {
+            backend: Some(self.0.clone()),
+        })
+    }
+
+    pub(crate) fn local_path(&self) -> Option<&Path> {
+        matches!(self.0, Backend::Local(_)).then(|| Path::new(self.path()))
+    }
+
+    /// Follows a relative path within the same bucket or file system.
+    pub(crate) fn join(&self, relative: &str) -> Location {
+        let path = segments(&format!("{}/{relative}", self.path())).join("/");
+        let mut backend = self.0.clone();
+        match &mut backend {
+            Backend::Local(local) => local.path = format!("/{path}"),
+            Backend::S3(s3) => s3.prefix = path,
+            Backend::Gcs(gcs) => gcs.prefix = path,
+            Backend::AzureBlobStorage(azure) => azure.prefix = path,
+        }
+        Location(backend)
+    }
+
+    /// The relative path to `other`, unless that is in another bucket.
+    pub(crate) fn path_to(&self, other: &Location) -> Option<String> {
+        let (from, to) = (segments(self.path()), segments(other.path()));
+        let shared = from.iter().zip(&to).take_while(|(a, b)| a == b).count();
+        (self.root() == other.root()).then(|| "../".repeat(from.len() - shared) + &to[shared..].join("/"))
+    }
+
+    /// Removes credentials from a message of the storage service or its client, which may quote a request.
+    pub(crate) fn redact(&self, mut message: String) -> String {
+        const MASK: &str = "[redacted]";
+        let secrets: &[&String] = match &self.0 {
+            Backend::Local(_) => &[],
+            Backend::S3(s3) => &[&s3.session_token, &s3.secret_access_key, &s3.access_key],
+            Backend::Gcs(gcs) => &[&gcs.credentials_blob],
+            Backend::AzureBlobStorage(azure) => &[&azure.shared_key, &azure.access_sig],
+        };
+        for secret in secrets.iter().filter(|secret| !secret.is_empty()) {
+            message = message.replace(*secret, MASK);
+        }
+        // These also cover credentials that were re-encoded, or that came from the machine's own identity.
+        for marker in [
+            "sig=",
+            "x-amz-security-token:",
+            "<AWSAccessKeyId>",
+            "<Token-0>",
+            "<CanonicalRequestBytes>",
+        ] {
+            let ends: &[char] = if marker.starts_with('<') {
+                &['<']
+            } else {
+                &['&', ' ', '\n', '<', ')']
+            };
+            let mut parts = message.split(marker);
+            let first = parts.next().unwrap_or_default().to_owned();
+            message = parts.fold(first, |text, part| {
+                text + marker + MASK + part.trim_start_matches(|c| !ends.contains(&c))
+            });
+        }
+        message
+    }
+
+    fn root(&self) -> String {
+        match &self.0 {
+            Backend::Local(_) => String::new(),
+            Backend::S3(s3) => format!("s3://{}", s3.bucket),
+            Backend::Gcs(gcs) => format!("gs://{}", gcs.bucket),
+            Backend::AzureBlobStorage(azure) => format!("azure://{}", azure.bucket),
+        }
+    }
+
+    fn path(&self) -> &str {
+        match &self.0 {
+            Backend::Local(local) => &local.path,
+            Backend::S3(s3) => &s3.prefix,
+            Backend::Gcs(gcs) => &gcs.prefix,
+            Backend::AzureBlobStorage(azure) => &azure.prefix,
+        }
+    }
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.root(), self.path().trim_matches('/'))
+    }
+}
+
+/// Splits a path, and resolves `.` and `..`.
+fn segments(path: &str) -> Vec<&str> {
+    let mut segments = Vec::new();
+    for segment in path.split('/') {
+        match segment {
+            "" | "." => {}
+            ".." => _ = segments.pop(),
+            name => segments.push(name),
+        }
+    }
+    segments
+}

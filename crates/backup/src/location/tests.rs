@@ -1,0 +1,60 @@
+//! Tests of URLs and credentials. None of them sends a request.
+
+use super::*;
+
+const S3: &str = "s3://bucket/a/b/?endpoint=http://127.0.0.1:1&access-key=SECRET1&secret-access-key=SECRET+2%2F";
+
+fn parse(text: &str) -> Result<Location> {
+    Location::parse_with(text, &|_| None)
+}
+
+#[test]
+fn every_cloud_is_configured_and_displayed_without_credentials() {
+    let key = tempfile::NamedTempFile::new().unwrap();
+    let json = r#"{"private_key": "", "private_key_id": "", "client_email": "", "disable_oauth": true}"#;
+    std::fs::write(&key, json).unwrap();
+    let gcs = format!(
+        "gcs://bucket/a?endpoint=http://127.0.0.1:1&credentials-file={}",
+        key.path().display()
+    );
+    for (url, shown) in [
+        (S3, "s3://bucket/a/b"),
+        (&gcs, "gs://bucket/a"),
+        (
+            "azblob://box/a?endpoint=http://127.0.0.1:1&account-name=me&account-key=c2VjcmV0",
+            "azure://box/a",
+        ),
+        ("file:///no%20such/./path/", "/no such/path"),
+    ] {
+        let location = parse(url).unwrap();
+        assert_eq!(location.to_string(), shown);
+        location.connect().unwrap();
+    }
+}
+
+#[test]
+fn errors_do_not_quote_credentials() {
+    for url in [
+        "s3://id:SECRET@bucket/a",
+        "s3:/bucket?secret-access-key=SECRET",
+        "ftp://SECRET",
+        &format!("{S3}&SECRET"),
+        &format!("{S3}&endpoint=http://me:SECRET@127.0.0.1:1"),
+        &format!("{S3}&endpoint=http://127.0.0.1:99999"),
+        &format!("{S3}&session-token=SECRET%0A"),
+        &format!("{S3}&region=a/b"),
+    ] {
+        let error = parse(url).and_then(|location| location.connect()).expect_err(url);
+        assert!(!error.to_string().contains("SECRET"), "{error}");
+    }
+    let message = parse(S3).unwrap().redact("SECRET1 SECRET+2/ ?sig=a%2B&b".into());
+    assert_eq!(message, "[redacted] [redacted] ?sig=[redacted]&b");
+}
+
+#[test]
+fn a_base_is_found_by_its_relative_path() {
+    let (increment, base) = (parse("s3://b/week/tue/noon").unwrap(), parse("s3://b/week/mon").unwrap());
+    assert_eq!(increment.path_to(&base).unwrap(), "../../mon");
+    assert_eq!(increment.join("../../mon").to_string(), base.to_string());
+    assert_eq!(increment.path_to(&parse("s3://other/week/mon").unwrap()), None);
+}

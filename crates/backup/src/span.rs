@@ -1,0 +1,99 @@
+//! Arithmetic on [`Span`]s: half-open ranges of region keys, in which an empty end is unbounded.
+
+use bytes::Bytes;
+use proto::ferrite_backup::{Piece, Span};
+
+/// Returns true if `key` is below the end of a range.
+#[inline]
+pub fn is_before(key: &[u8], end: &[u8]) -> bool {
+    end.is_empty() || key < end
+}
+
+pub fn of(piece: &Piece) -> Span {
+    piece.span.clone().unwrap_or_default()
+}
+
+/// The part of `span` within `[start, end)`, if there is one.
+pub fn clip(span: &Span, start: &Bytes, end: &Bytes) -> Option<Span> {
+    let start = start.max(&span.start).clone();
+    let end = if !end.is_empty() && is_before(end, &span.end) {
+        end
+    } else {
+        &span.end
+    }
+    .clone();
+    is_before(&start, &end).then_some(Span {
+        family: span.family,
+        start,
+        end,
+    })
+}
+
+/// The part of `span` within `selection`, which has at most one span per family.
+pub fn select(span: &Span, selection: &[Span]) -> Option<Span> {
+    let selected = selection.iter().find(|selected| selected.family == span.family)?;
+    clip(span, &selected.start, &selected.end)
+}
+
+/// What is left of `span` after a part that ends at `end`.
+pub fn after(span: &Span, end: &Bytes) -> Option<Span> {
+    clip(span, end, &span.end).filter(|_| !end.is_empty())
+}
+
+/// Sorts `pieces`, drops those that overlap an earlier one or exceed `spans`, and returns the gaps that the others leave.
+pub fn arrange(spans: &[Span], pieces: &mut Vec<Piece>) -> Vec<Span> {
+    let mut candidates = std::mem::take(pieces);
+    candidates.sort_by_cached_key(|piece| of(piece).start);
+    let mut gaps = Vec::new();
+    for span in spans {
+        let mut uncovered = Some(span.clone());
+        for piece in candidates.extract_if(.., |piece| of(piece).family == span.family) {
+            let part = of(&piece);
+            let Some(rest) = uncovered.take_if(|rest| clip(rest, &part.start, &part.end).as_ref() == Some(&part)) else {
+                continue;
+            };
+            uncovered = after(&rest, &part.end);
+            if rest.start < part.start {
+                gaps.push(Span { end: part.start, ..rest });
+            }
+            pieces.push(piece);
+        }
+        gaps.extend(uncovered);
+    }
+    gaps
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn spans(text: &'static str) -> Vec<Span> {
+        let ranges = text.split_whitespace().map(|range| range.split_once('-').unwrap());
+        ranges
+            .map(|(start, end)| Span {
+                family: 0,
+                start: start.into(),
+                end: end.into(),
+            })
+            .collect()
+    }
+
+    #[test]
+    fn kept_pieces_and_gaps_cover_the_span_exactly_once() {
+        for (whole, written, kept, gaps) in [
+            ("-", "", "", "-"),
+            ("-", "c- -c", "-c c-", ""),
+            ("-", "b-d c-f g-h", "b-d g-h", "-b d-g h-"),
+            ("-", "- - a-b", "-", ""),
+            ("b-f", "a-c c-d e- e-e", "c-d", "b-c d-f"),
+        ] {
+            let piece = |span| Piece {
+                span: Some(span),
+                ..Piece::default()
+            };
+            let mut pieces = spans(written).into_iter().map(piece).collect();
+            assert_eq!(arrange(&spans(whole), &mut pieces), spans(gaps), "{written}");
+            assert_eq!(pieces.iter().map(of).collect::<Vec<_>>(), spans(kept), "{written}");
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! A store's part in backups and restores: it writes the regions that it leads to files, and stages files for ingestion.
+
+mod br;
+mod export;
+mod pace;
+mod paths;
+mod restore;
+mod service;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::{ClusterId, MonoTime, RegionId, WallTime};
+use engine::Cf;
+use engine::kv::{self, Kv, RegionSnapshot, view};
+use proto::backup::StorageBackend;
+use proto::ferrite_backup::{Family, RegionSpan, Span};
+use proto::metapb::Region;
+use storage::ApiVersion;
+use storage::call::{Act, Call};
+use storage::error::{WireError, of_region};
+use storage::import::{self, Importer};
+use storage::txn::Txn;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::directory::{Directory, unblock};
+use crate::{BackupConfig, Error, Location, span};
+
+/// Requests that run or wait for a thread. More are rejected as busy.
+const REQUESTS_MAX: usize = 4096;
+/// For taking a snapshot or deleting a range.
+const REGION_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// What the service runs on.
+pub struct Parts {
+    pub config: BackupConfig,
+    /// Only this machine can connect to the store.
+    pub is_loopback: bool,
+    pub cluster: ClusterId,
+    pub api: ApiVersion,
+    pub kv: Arc<dyn Kv>,
+    pub txn: Arc<Txn>,
+    pub importer: Arc<Importer>,
+    pub led_regions: Box<dyn Fn() -> Vec<Arc<Region>> + Send + Sync>,
+}
+
+/// Serves `ferrite ctl` and BR. Cheap to clone.
+#[derive(Clone)]
+pub struct BackupService {
+    parts: Arc<Parts>,
+    requests: Arc<Semaphore>,
+    threads: Arc<Semaphore>,
+    pacer: Arc<pace::Pacer>,
+}
+
+/// The right to use one thread and to hold one file in memory.
+struct Slot(Arc<[OwnedSemaphorePermit; 2]>);
+
+/// Region errors and locks can be retried.
+type Served<T> = Result<T, WireError>;
+
+impl BackupService {
+    pub fn new(parts: Parts) -> BackupService {
+        BackupService {
+            requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            threads: Arc::new(Semaphore::new(parts.config.threads)),
+            pacer: Arc::default(),
+            parts: Arc::new(parts),
+        }
+    }
+
+    async fn slot(&self) -> Served<Slot> {
+        let busy = |_| {
+            region_error(kv::Error::Busy {
+                reason: "too many backup requests are waiting",
+            })
+        };
+        let request = self.requests.clone().try_acquire_owned().map_err(busy)?;
+        let thread = self
+            .threads
+            .clone()
+            .acquire_owned()
+            .await
+            .expect("the semaphore is never closed");
+        Ok(Slot(Arc::new([request, thread])))
+    }
+
+    /// Opens a location to access the file `name`. All access to storage starts here.
+    async fn open(&self, slot: &Slot, storage: Option<StorageBackend>, name: &str) -> Result<Directory, Error> {
+        let (location, name, parts) = (Location::from_wire(storage)?, name.to_owned(), self.parts.clone());
+        slot.run(move || {
+            if let Some(directory) = location.local_path() {
+                paths::check(&parts.config.local_dir, parts.is_loopback, directory, &name)?;
+            }
+            Directory::open(location)
+        })
+        .await
+    }
+
+    fn begin(&self, target: RegionSpan) -> Served<(Call, Span)> {
+        if target.cluster_id != self.parts.cluster.0 {
+            return Err(WireError::Text(format!("this store is not in cluster {}", target.cluster_id)));
+        }
+        let is_valid = |span: &Span| Family::try_from(span.family).is_ok() && span::is_before(&span.start, &span.end);
+        let span = target
+            .span
+            .filter(is_valid)
+            .ok_or_else(|| WireError::Text("the request has no valid key range".into()))?;
+        let now = MonoTime::now();
+        let call = Call {
+            ctx: kv::Context {
+                region: RegionId(target.region_id),
+                epoch: target.epoch.unwrap_or_default(),
+                ..kv::Context::default()
+            },
+            version: storage::raw::api::wire_version(self.parts.api).into(),
+            stale: false,
+            now,
+            wall: WallTime::now(),
+            deadline: now + REGION_TIMEOUT,
+        };
+        Ok((call, span))
+    }
+}
+
+impl Slot {
+    /// The slot stays taken until `work` returns, even if the request is cancelled.
+    async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        let permits = self.0.clone();
+        unblock(move || (work(), permits)).await.0
+    }
+}
+
+impl From<Error> for WireError {
+    fn from(error: Error) -> WireError {
+        tracing::warn!(%error, "backup or restore request failed");
+        WireError::Text(error.to_string())
+    }
+}
+
+/// A snapshot reads keys outside its region as absent, which would silently drop them.
+fn check_within(snapshot: &dyn RegionSnapshot, span: &Span) -> Served<()> {
+    let region = snapshot.region();
+    view::check_key(region, &span.start).map_err(region_error)?;
+    match span::after(span, &region.end_key) {
+        Some(outside) => view::check_key(region, &outside.start).map_err(region_error),
+        None => Ok(()),
+    }
+}
+
+fn raw_cf(family: Family) -> Option<Cf> {
+    match family {
+        Family::Txn => None,
+        Family::RawDefault => Some(Cf::RawDefault),
+        Family::RawLock => Some(Cf::RawLock),
+        Family::RawWrite => Some(Cf::RawWrite),
+    }
+}
+
+/// Every request here can be repeated, like a read.
+fn region_error(error: kv::Error) -> WireError {
+    of_region(error, Act::Read)
+}
+
+fn read_error(error: impl Into<txn::Error>) -> WireError {
+    storage::txn::Error::Txn(error.into()).into()
+}
+
+fn import_error(error: import::Error) -> WireError {
+    match error {
+        import::Error::Region { source, .. } => region_error(source),
+        error => WireError::Text(base::log::chain(&error).to_string()),
+    }
+}
+
+fn describe(error: &WireError) -> String {
+    match error {
+        WireError::Region(error) => error.message.clone(),
+        WireError::Key(error) if error.locked.is_some() => "a key is locked".to_owned(),
+        WireError::Key(error) => error.abort.clone(),
+        WireError::Text(text) => text.clone(),
+    }
+}

@@ -1,0 +1,212 @@
+//! Writes the beginning of a span to one data file.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use base::{MonoTime, Ts};
+use bytes::Bytes;
+use engine::Cf;
+use engine::kv::{RegionSnapshot, SnapshotRef};
+use prometheus::IntCounter;
+use proto::ferrite_backup::{ExportRequest, Family, Piece, Span};
+use proto::kvrpcpb::{KeyRange, LockInfo};
+use storage::call::{self, Call};
+use storage::error::WireError;
+use storage::txn::wire::lock_info;
+use txn::mvcc::{self, ChangeSink, Locks, ReadOptions, Version};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::pace::Pacer;
+use super::{BackupService, Served, Slot, check_within, raw_cf, read_error, region_error};
+use crate::data_file::Encoder;
+
+/// A file ends at this size before compression, or after this time. That bounds memory, and the work that a failure loses.
+const FILE_BYTES: u64 = 32 << 20;
+const FILE_TIME: Duration = Duration::from_secs(10);
+/// The work between two checks of the rate limit.
+const STEP_BYTES: u64 = 64 << 10;
+/// With the longest keys, this many locks still fit a gRPC message.
+const LOCKS_MAX: usize = 128;
+/// The scan yields the CPU to the threads that serve clients.
+const NICENESS: i32 = 10;
+
+static WRITTEN: LazyLock<IntCounter> =
+    LazyLock::new(|| base::metrics::counter("ferrite_backup_written_bytes_total", "Compressed bytes written to backups."));
+
+pub enum Exported {
+    /// With the content of the piece's file, if it has one.
+    Piece(Piece, Option<Bytes>),
+    Locked(Vec<LockInfo>),
+}
+
+struct FileSink {
+    encoder: Encoder,
+    piece: Piece,
+    pacer: Arc<Pacer>,
+    rate: u64,
+    scanned_bytes: u64,
+    paid_bytes: u64,
+    deadline: MonoTime,
+}
+
+impl BackupService {
+    pub(super) async fn export_file(&self, slot: &Slot, request: ExportRequest, name: String) -> Served<Exported> {
+        let (base_ts, ts) = (Ts(request.base_ts), Ts(request.snapshot_ts));
+        if base_ts >= ts || ts == Ts::MAX {
+            return Err(WireError::Text(format!(
+                "invalid backup timestamp {ts}: expected one from PD, after {base_ts}"
+            )));
+        }
+        let (call, span) = self.begin(request.source.unwrap_or_default())?;
+        let mut options = ReadOptions::snapshot(ts);
+        options.bypass_locks.extend(request.bypass_locks.into_iter().map(Ts));
+        let snapshot = self.view(&call, &span, &mut options, base_ts).await?;
+        let sink = FileSink {
+            encoder: Encoder::new(span.family()),
+            piece: Piece {
+                starts_region: span.start == snapshot.region().start_key,
+                ..Piece::default()
+            },
+            pacer: self.pacer.clone(),
+            rate: request.rate_limit.unwrap_or(self.parts.config.rate_limit.0),
+            scanned_bytes: 0,
+            paid_bytes: 0,
+            deadline: MonoTime::now() + FILE_TIME,
+        };
+        let file_name = name.clone();
+        let scan = slot.run(move || {
+            // On Linux, this affects only the calling thread.
+            let _best_effort = rustix::process::nice(NICENESS);
+            sink.fill(&*snapshot, span, &options, base_ts, file_name)
+        });
+        let exported = scan.await.map_err(read_error)?;
+        if let Exported::Piece(_, Some(content)) = &exported {
+            self.open(slot, request.storage, &name)
+                .await?
+                .write(&name, content.clone())
+                .await?;
+            WRITTEN.inc_by(content.len() as u64);
+        }
+        Ok(exported)
+    }
+
+    async fn view(&self, call: &Call, span: &Span, options: &mut ReadOptions, base_ts: Ts) -> Served<SnapshotRef> {
+        let range = KeyRange {
+            start_key: span.start.clone(),
+            end_key: span.end.clone(),
+        };
+        let snapshot = match span.family() {
+            Family::Txn => self.parts.txn.view_for_backup(call, range, options, base_ts).await?,
+            _ => call::snapshot(&*self.parts.kv, call, call.now).await.map_err(region_error)?,
+        };
+        check_within(&*snapshot, span)?;
+        Ok(snapshot)
+    }
+}
+
+impl FileSink {
+    fn fill(
+        mut self,
+        snapshot: &dyn RegionSnapshot,
+        span: Span,
+        options: &ReadOptions,
+        base_ts: Ts,
+        name: String,
+    ) -> txn::Result<Exported> {
+        let stopped_at = if let Some(cf) = raw_cf(span.family()) {
+            self.scan_raw(snapshot, cf, &span)?
+        } else {
+            let locks = blocking_locks(snapshot, &span, options)?;
+            if !locks.is_empty() {
+                return Ok(Exported::Locked(locks));
+            }
+            mvcc::scan_changes(snapshot, (&span.start, &span.end), (base_ts, options.ts), &mut self)?
+        };
+        self.pay();
+        let (file, content) = self.encoder.finish(name).unzip();
+        let span = Some(Span {
+            end: stopped_at.unwrap_or(span.end),
+            ..span
+        });
+        Ok(Exported::Piece(
+            Piece {
+                span,
+                file,
+                ..self.piece
+            },
+            content,
+        ))
+    }
+
+    /// Values are copied in their stored form, which includes the expiry.
+    fn scan_raw(&mut self, snapshot: &dyn RegionSnapshot, cf: Cf, span: &Span) -> engine::Result<Option<Bytes>> {
+        let mut stopped_at = None;
+        snapshot.cursor(cf, &span.start, &span.end)?.walk(true, &mut |key, value| {
+            if !self.proceed(0) {
+                stopped_at = Some(Bytes::copy_from_slice(key));
+                return false;
+            }
+            self.on_change(Version {
+                key,
+                value: Some(value),
+                start_ts: Ts(0),
+                commit_ts: Ts(0),
+            });
+            true
+        })?;
+        Ok(stopped_at)
+    }
+
+    /// An incremental backup scans more than it writes, and long values are written without being in a commit record.
+    fn unpaid_bytes(&self) -> u64 {
+        self.scanned_bytes.max(self.encoder.bytes()) - self.paid_bytes
+    }
+
+    fn pay(&mut self) {
+        self.pacer.pay(self.unpaid_bytes(), self.rate);
+        self.paid_bytes += self.unpaid_bytes();
+    }
+}
+
+impl ChangeSink for FileSink {
+    #[inline]
+    fn proceed(&mut self, scanned_bytes: usize) -> bool {
+        self.scanned_bytes += scanned_bytes as u64;
+        if self.unpaid_bytes() < STEP_BYTES {
+            return true;
+        }
+        self.pay();
+        self.encoder.bytes() < FILE_BYTES && MonoTime::now() < self.deadline
+    }
+
+    #[inline]
+    fn on_change(&mut self, version: Version) {
+        self.encoder.push(version);
+    }
+
+    #[inline]
+    fn on_visible(&mut self, versioned_key: &[u8], in_snapshot: bool, in_base: bool) {
+        let hash = xxh3_64(versioned_key);
+        self.piece.digest ^= if in_snapshot { hash } else { 0 };
+        self.piece.base_digest ^= if in_base { hash } else { 0 };
+    }
+}
+
+fn blocking_locks(snapshot: &dyn RegionSnapshot, span: &Span, options: &ReadOptions) -> txn::Result<Vec<LockInfo>> {
+    // The locks that stay in memory are pessimistic, and those never block a read.
+    let (in_memory, mut blocking) = (BTreeMap::new(), Vec::new());
+    let mut locks = Locks::open(snapshot, &in_memory, &span.start, &span.end)?;
+    while blocking.len() < LOCKS_MAX
+        && let Some(locked) = locks.next()?
+    {
+        if options.check_lock(&locked.key, &locked.lock).is_err() {
+            // A client reads the secondaries from the primary when it needs them.
+            blocking.push(LockInfo {
+                secondaries: Vec::new(),
+                ..lock_info(&locked)?
+            });
+        }
+    }
+    Ok(blocking)
+}

@@ -1,0 +1,254 @@
+//! `backup` and `restore`.
+
+use std::cell::RefCell;
+use std::io::Write;
+
+use anyhow::{Result, ensure};
+use backup::catalog::{self, Summary};
+use backup::job::{self, Cluster, CreateOptions, Outcome, RestoreOptions, Selection};
+use backup::{BackupConfig, Error, Location, Report};
+use base::{ByteSize, MonoTime, Span};
+use client::Api;
+use serde_json::Value;
+
+use super::output::{Field, Output, size};
+use super::progress::Progress;
+use super::{Args, data, endpoints, options};
+
+const EXAMPLES: &str = "\
+Examples:
+  ferrite ctl backup create --to /mnt/backups/mon
+  ferrite ctl backup create --to /mnt/backups/tue --base /mnt/backups/mon
+  ferrite ctl backup create --to s3://bucket/shop --keyspace shop
+  ferrite ctl backup list /mnt/backups
+  ferrite ctl backup verify /mnt/backups/tue
+  ferrite ctl restore --from /mnt/backups/tue
+
+A URL is a directory that all stores share, or starts with s3://, gs:// or azure://.
+Repeat an interrupted command to resume it. See docs/how-to/back-up.md.";
+
+/// Create, list and verify backups.
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct BackupArgs {
+    #[command(subcommand)]
+    act: Act,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Act {
+    Create(CreateArgs),
+    /// Describe a backup, or the backups in a directory; exit code 1 if there are none. Needs no cluster.
+    List {
+        url: String,
+    },
+    /// Check every file of a backup and of its bases; exit code 1 if one is bad. Needs no cluster.
+    Verify {
+        url: String,
+    },
+}
+
+/// Back up a running cluster, a keyspace or a key range.
+#[derive(Debug, clap::Args)]
+struct CreateArgs {
+    /// Where to write the backup: a shared directory, or s3://, gs:// or azure://BUCKET/PATH.
+    #[arg(long, value_name = "URL")]
+    to: String,
+    /// Write only the transactional changes since this backup. Raw data is always copied in full.
+    #[arg(long, value_name = "URL")]
+    base: Option<String>,
+    #[command(flatten)]
+    keys: SelectionArgs,
+    /// Bytes per second and store, such as 200MiB; 0 is unlimited [default: each store's backup.rate-limit].
+    #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
+    rate_limit: Option<u64>,
+    /// Hold back GC for this long, such as 26h, so that the backup can be the base of the next one.
+    #[arg(long, value_name = "SPAN", value_parser = str::parse::<Span>)]
+    keep_history: Option<Span>,
+}
+
+/// Restore a backup, or a keyspace or key range of it.
+#[derive(Debug, clap::Args)]
+pub struct RestoreArgs {
+    /// The backup. An incremental one is restored together with its bases.
+    #[arg(long, value_name = "URL")]
+    from: String,
+    #[command(flatten)]
+    keys: SelectionArgs,
+    /// Delete the existing data in the restored range. For a backup of a whole cluster, that is all data.
+    #[arg(long)]
+    yes: bool,
+    /// Start from the beginning instead of resuming an interrupted restore.
+    #[arg(long)]
+    restart: bool,
+    /// Do not restore placement rules.
+    #[arg(long)]
+    skip_rules: bool,
+}
+
+#[derive(Debug, clap::Args)]
+struct SelectionArgs {
+    /// First key [default: unbounded].
+    #[arg(long, value_name = "KEY")]
+    start: Option<String>,
+    /// Exclusive end key [default: unbounded].
+    #[arg(long, value_name = "KEY")]
+    end: Option<String>,
+    /// Only keys with this prefix.
+    #[arg(long, conflicts_with_all = ["start", "end"])]
+    prefix: Option<String>,
+}
+
+pub async fn backup(global: &Args, out: &mut Output<impl Write>, args: &BackupArgs) -> Result<bool> {
+    match &args.act {
+        Act::Create(args) => create(global, out, args).await,
+        Act::List { url } => list(out, &Location::parse(url)?).await,
+        Act::Verify { url } => verify(out, &Location::parse(url)?).await,
+    }
+}
+
+pub async fn restore(global: &Args, out: &mut Output<impl Write>, args: &RestoreArgs) -> Result<bool> {
+    let options = RestoreOptions {
+        from: Location::parse(&args.from)?,
+        selection: args.keys.parse(global, out)?,
+        replace: args.yes,
+        restart: args.restart,
+        skip_rules: args.skip_rules,
+    };
+    run_job(global, out, async |cluster, report| {
+        job::restore(cluster, &options, report).await
+    })
+    .await
+}
+
+async fn create(global: &Args, out: &mut Output<impl Write>, args: &CreateArgs) -> Result<bool> {
+    let options = CreateOptions {
+        to: Location::parse(&args.to)?,
+        base: args.base.as_deref().map(Location::parse).transpose()?,
+        selection: args.keys.parse(global, out)?,
+        rate_limit: args.rate_limit,
+        keep_history: args.keep_history.map(|span| span.0),
+    };
+    run_job(global, out, async |cluster, report| {
+        job::create(cluster, &options, report).await
+    })
+    .await
+}
+
+async fn run_job(
+    global: &Args,
+    out: &mut Output<impl Write>,
+    job: impl AsyncFnOnce(&Cluster, Report) -> backup::Result<Outcome>,
+) -> Result<bool> {
+    let started = MonoTime::now();
+    let cluster = Cluster::connect(&endpoints(global), options(global)).await?;
+    let outcome = job(&cluster, &progress_bars()).await?;
+    let mut fields = fields(out, &outcome.summary);
+    fields.push(("resumed_files", outcome.resumed_files.into()));
+    fields.push(("seconds", (MonoTime::now().since(started).as_millis() as f64 / 1000.0).into()));
+    out.card(fields)?;
+    Ok(true)
+}
+
+async fn list(out: &mut Output<impl Write>, location: &Location) -> Result<bool> {
+    let found = catalog::list(location).await?;
+    if found.is_empty() {
+        eprintln!("no backups in {location}");
+        return Ok(false);
+    }
+    let mut rows = Vec::new();
+    for (location, summary) in found {
+        let state = match &summary {
+            Ok(_) => "complete",
+            Err(Error::Incomplete { .. }) => "incomplete",
+            Err(error) => {
+                eprintln!("{error}");
+                "unreadable"
+            }
+        };
+        let mut row = fields(out, summary.as_ref().unwrap_or(&Summary::default()));
+        if summary.is_err() {
+            row.iter_mut().for_each(|(_, value)| *value = Value::Null);
+        }
+        row.splice(..1, [("location", location.to_string().into()), ("state", state.into())]);
+        rows.push(row);
+    }
+    out.table(rows)?;
+    Ok(true)
+}
+
+async fn verify(out: &mut Output<impl Write>, location: &Location) -> Result<bool> {
+    let verified = catalog::verify(location, &progress_bars()).await;
+    let (mut fields, errors) = match verified {
+        Ok((summary, errors)) => (fields(out, &summary), errors),
+        Err(error) if error.is_bad_backup() => (vec![("location", location.to_string().into())], vec![error]),
+        Err(error) => return Err(error.into()),
+    };
+    errors.iter().for_each(|error| eprintln!("{error}"));
+    fields.push(("valid", errors.is_empty().into()));
+    out.card(fields)?;
+    Ok(errors.is_empty())
+}
+
+impl SelectionArgs {
+    fn parse(&self, global: &Args, out: &Output<impl Write>) -> Result<Selection> {
+        Ok(Selection {
+            keyspace: match options(global).api {
+                Api::V1 => None,
+                Api::V2(keyspace) => Some(keyspace),
+            },
+            range: data::key_range(out.form, &self.start, &self.end, &self.prefix)?,
+        })
+    }
+}
+
+fn parse_rate(text: &str) -> Result<u64> {
+    let rate = if text == "0" {
+        ByteSize(0)
+    } else {
+        text.parse().map_err(anyhow::Error::msg)?
+    };
+    ensure!(
+        rate.0 == 0 || rate >= BackupConfig::RATE_MIN,
+        "expected 0 or at least {}",
+        BackupConfig::RATE_MIN
+    );
+    Ok(rate.0)
+}
+
+fn fields(out: &Output<impl Write>, summary: &Summary) -> Vec<Field> {
+    let bytes = |bytes: u64| {
+        if out.is_json() {
+            Value::from(bytes)
+        } else {
+            size(bytes).into()
+        }
+    };
+    let time = jiff::Timestamp::from_second((summary.snapshot_ts.physical_ms() / 1000) as i64);
+    vec![
+        ("location", summary.location.clone().into()),
+        ("time", time.ok().map(|time| time.to_string()).into()),
+        ("snapshot_ts", summary.snapshot_ts.0.into()),
+        ("api_version", summary.api_version.clone().into()),
+        ("base", summary.base.clone().into()),
+        ("files", summary.totals.files.into()),
+        ("pairs", summary.totals.pairs.into()),
+        ("bytes", bytes(summary.totals.bytes)),
+        ("stored_bytes", bytes(summary.totals.stored_bytes)),
+    ]
+}
+
+/// Shows one bar for each phase that has work to do.
+fn progress_bars() -> impl Fn(backup::Progress) {
+    let shown = RefCell::new(None::<(backup::Progress, Progress)>);
+    move |now| {
+        let mut shown = shown.borrow_mut();
+        shown.take_if(|(last, _)| last.phase != now.phase);
+        if now.total > 0 {
+            let (last, bar) = shown.get_or_insert_with(|| (now, Progress::start(now.phase.to_owned(), now.total as usize)));
+            bar.add_bytes(now.bytes - last.bytes);
+            bar.set(now.done as usize);
+            *last = now;
+        }
+    }
+}

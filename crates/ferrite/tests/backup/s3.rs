@@ -1,0 +1,210 @@
+//! Backups on `rclone serve s3`, behind a proxy that fails, delays and holds requests.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+
+use super::*;
+
+const ACCESS_KEY: &str = "test-access-key";
+const SECRET: &str = "test-secret-key";
+const REGIONS: usize = 6;
+
+struct S3 {
+    _server: Background,
+    root: Backups,
+    proxy: SocketAddr,
+    policy: Arc<Mutex<Policy>>,
+}
+
+/// Chooses the fault for a request line.
+type Policy = Box<dyn FnMut(&str) -> Option<Fault> + Send>;
+
+#[derive(Clone, Copy, PartialEq)]
+enum Fault {
+    Unavailable,
+    Slow,
+    /// The server handles the request, and the connection breaks shortly before the end of the response.
+    Cut,
+    /// No response until the client gives up.
+    Hold,
+    Forbidden,
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failed_and_slow_requests_are_retried_and_credentials_stay_secret() {
+    let Some(s3) = S3::start().await else { return };
+    let (source, target, url) = (loaded_cluster().await, Cluster::three(&[]), s3.url(SECRET));
+    let message = must_fail(
+        &source,
+        &["backup", "create", "--to", &s3.url(&format!("{SECRET}-wrong"))],
+        2,
+        "s3://bucket/one",
+    );
+
+    let mut attempts = HashMap::<String, usize>::new();
+    s3.set_policy(move |request| {
+        let attempt = attempts.entry(request.to_owned()).or_default();
+        *attempt += 1;
+        [Fault::Unavailable, Fault::Cut, Fault::Slow].get(*attempt - 1).copied()
+    });
+    let summary = must_succeed(&source, &["backup", "create", "--to", &url]);
+    target.must_be_replicated();
+    must_succeed(&target, &["restore", "--from", &url]);
+    must_succeed(&target, &["backup", "verify", &url]);
+    must_be_equal(&source, &target).await;
+    let regions = async || common::rows(&run(&target, &["region"], 0)).len();
+    wait_until("the source's regions", async || regions().await >= REGIONS).await;
+
+    let manifest = String::from_utf8_lossy(&std::fs::read(s3.root.at("bucket/one/MANIFEST")).unwrap()).into_owned();
+    for text in [message, summary.to_string(), manifest, source.logs(), target.logs()] {
+        assert!(!text.contains(SECRET) && !text.contains(ACCESS_KEY), "{text}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn interrupted_backups_and_restores_resume() {
+    let Some(s3) = S3::start().await else { return };
+    let (source, target, url) = (loaded_cluster().await, Cluster::one(&[]), s3.url(SECRET));
+    let (create, restore) = (["backup", "create", "--to", &url], ["restore", "--from", &url]);
+    let directory = s3.root.at("bucket/one");
+
+    s3.fail_data_requests_after(4, Fault::Hold);
+    let backup = Background::ctl(&source, &create);
+    let is_written = |path: &PathBuf| path.metadata().is_ok_and(|file| file.len() > 0);
+    wait_until("a checkpoint", async || {
+        files(&directory, ".checkpoint").iter().any(is_written)
+    })
+    .await;
+    drop(backup);
+    s3.set_policy(|_| None);
+    must_fail(&target, &restore, 2, "incomplete");
+    assert_eq!(must_succeed(&target, &["backup", "list", &url])["state"], "incomplete");
+    must_fail(&target, &create, 2, "cannot resume");
+
+    // The barrier outlives the command, and the resumed backup keeps its snapshot.
+    let clients = Clients::of(&source).await;
+    clients.commit(&[("later", Some("1"))]).await;
+    let safe_point = clients.txn.gc(clients.txn.timestamp().await.unwrap()).await.unwrap();
+    let summary = must_succeed(&source, &create);
+    assert!(summary["resumed_files"].as_u64() > Some(0), "{summary}");
+    assert_eq!(snapshot_ts(&summary), safe_point);
+    assert_eq!(files(&directory, "").len(), 2 * REGIONS + 1);
+    clients.commit(&[("later", None)]).await;
+
+    // Each file is read once to verify it, and once more to stage it.
+    s3.fail_data_requests_after(4 * REGIONS - 1, Fault::Forbidden);
+    must_fail(&target, &restore, 2, "the restore is incomplete");
+    s3.set_policy(|_| None);
+    assert!(must_succeed(&target, &restore)["resumed_files"].is_u64());
+    must_be_equal(&source, &target).await;
+    must_fail(&target, &restore, 2, "--yes");
+}
+
+async fn loaded_cluster() -> Cluster {
+    let cluster = Cluster::one(&[]);
+    let clients = Clients::of(&cluster).await;
+    for n in 0..REGIONS {
+        clients.split(&n.to_string()).await;
+        clients.put_both(&format!("{n}key"), &"value".repeat(1 + 30 * n)).await;
+    }
+    cluster
+}
+
+async fn must_be_equal(source: &Cluster, target: &Cluster) {
+    let (source, target) = (Clients::of(source).await, Clients::of(target).await);
+    assert_eq!(source.raw_pairs().await, target.raw_pairs().await);
+    assert_eq!(source.txn_pairs().await, target.txn_pairs().await);
+}
+
+impl S3 {
+    async fn start() -> Option<S3> {
+        let rclone = std::env::var_os("FERRITE_TEST_RCLONE")
+            .filter(|path| Path::new(path).exists())
+            .unwrap_or("rclone".into());
+        let help = Command::new(&rclone).args(["serve", "s3", "--help"]).output();
+        if !help.is_ok_and(|help| String::from_utf8_lossy(&help.stdout).contains("--auth-key")) {
+            testkit::skip_missing("rclone with `serve s3`");
+            return None;
+        }
+        let (root, address) = (Backups::new(), SocketAddr::from(([127, 0, 0, 1], testkit::free_port())));
+        std::fs::create_dir(root.at("bucket")).unwrap();
+        let mut command = Command::new(rclone);
+        command.args([
+            "serve",
+            "s3",
+            &root.at(""),
+            "--quiet",
+            "--config",
+            "",
+            "--addr",
+            &address.to_string(),
+        ]);
+        let _server = Background(command.arg(format!("--auth-key={ACCESS_KEY},{SECRET}")).spawn().unwrap());
+        wait_until("rclone", async || TcpStream::connect(address).await.is_ok()).await;
+
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let s3 = S3 {
+            _server,
+            root,
+            proxy: listener.local_addr().unwrap(),
+            policy: Arc::new(Mutex::new(Box::new(|_| None))),
+        };
+        let policy = s3.policy.clone();
+        tokio::spawn(async move {
+            while let Ok((client, _)) = listener.accept().await {
+                tokio::spawn(relay(BufReader::new(client), address, policy.clone()));
+            }
+        });
+        Some(s3)
+    }
+
+    fn url(&self, secret: &str) -> String {
+        format!(
+            "s3://bucket/one?endpoint=http://{}&access-key={ACCESS_KEY}&secret-access-key={secret}",
+            self.proxy
+        )
+    }
+
+    fn set_policy(&self, policy: impl FnMut(&str) -> Option<Fault> + Send + 'static) {
+        *self.policy.lock().unwrap() = Box::new(policy);
+    }
+
+    fn fail_data_requests_after(&self, allowed: usize, fault: Fault) {
+        let mut count = 0..;
+        self.set_policy(move |request| (request.contains(".data") && count.next() >= Some(allowed)).then_some(fault));
+    }
+}
+
+/// Serves one request.
+async fn relay(mut client: BufReader<TcpStream>, server: SocketAddr, policy: Arc<Mutex<Policy>>) -> std::io::Result<()> {
+    let mut head = String::new();
+    while client.read_line(&mut head).await? > "\r\n".len() {}
+    let Some((request, headers)) = head.split_once("\r\n") else {
+        return Ok(());
+    };
+    let length = headers
+        .lines()
+        .find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    let mut body = vec![0; length.unwrap_or(0)];
+    client.read_exact(&mut body).await?;
+    let status = |code| format!("HTTP/1.1 {code} Injected\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
+    let fault = policy.lock().unwrap()(request);
+    match fault {
+        Some(Fault::Unavailable) => return client.write_all(status(503).as_bytes()).await,
+        Some(Fault::Forbidden) => return client.write_all(status(403).as_bytes()).await,
+        Some(Fault::Hold) => return client.read_u8().await.map(drop),
+        Some(Fault::Slow) => tokio::time::sleep(Duration::from_millis(300)).await,
+        Some(Fault::Cut) | None => {}
+    }
+    let (mut server, mut response) = (TcpStream::connect(server).await?, Vec::new());
+    server
+        .write_all(&[format!("{request}\r\nconnection: close\r\n{headers}").into_bytes(), body].concat())
+        .await?;
+    server.read_to_end(&mut response).await?;
+    let lost = if fault == Some(Fault::Cut) { 5 } else { 0 };
+    client.write_all(&response[..response.len() - lost]).await
+}

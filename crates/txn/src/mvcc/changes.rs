@@ -1,0 +1,147 @@
+//! [`scan_changes`]: the difference between two snapshots of a range, with timestamps and deletes. Backups are made of it.
+
+use base::{Ts, codec};
+use bytes::Bytes;
+use engine::kv::RegionSnapshot;
+use engine::{Cf, Cursor};
+
+use super::batch::peek;
+use super::scan::NEAR;
+use crate::error::{Error, Result};
+use crate::write::{Write, WriteKind};
+
+/// A committed put or delete.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Version<'a> {
+    /// A region key.
+    pub key: &'a [u8],
+    /// `None` for a delete.
+    pub value: Option<&'a [u8]>,
+    pub start_ts: Ts,
+    pub commit_ts: Ts,
+}
+
+/// Receives the results of [`scan_changes`].
+pub trait ChangeSink {
+    /// Called before each key, with the size of the commit records read since the last call. Returns false to end the scan.
+    fn proceed(&mut self, scanned_bytes: usize) -> bool;
+
+    /// The newest version of a key that has changed.
+    fn on_change(&mut self, version: Version);
+
+    /// A put that is visible in the later snapshot, the base snapshot or both, whether its key has changed or not.
+    fn on_visible(&mut self, _versioned_key: &[u8], _in_snapshot: bool, _in_base: bool) {}
+}
+
+/// Scans the region keys `[start, end)` for changes in `(base_ts, ts]`. If `base_ts` is zero, deletes are omitted. Ignores locks.
+///
+/// Returns the first key that was not scanned, if the sink ended the scan.
+pub fn scan_changes(
+    snapshot: &dyn RegionSnapshot,
+    (start, end): (&[u8], &[u8]),
+    (base_ts, ts): (Ts, Ts),
+    sink: &mut impl ChangeSink,
+) -> Result<Option<Bytes>> {
+    let mut scan = ChangeScan {
+        base_ts,
+        ts,
+        values: snapshot.cursor(Cf::Default, start, end)?,
+        value_key: Vec::new(),
+        key: Vec::new(),
+        visible_up_to: None,
+        scanned_bytes: 0,
+    };
+    let mut proceeds = Ok(true);
+    snapshot.cursor(Cf::Write, start, end)?.walk(true, &mut |versioned, record| {
+        match scan.on_record(versioned, record, sink) {
+            Ok(true) => return true,
+            other => proceeds = other,
+        }
+        false
+    })?;
+    Ok((!proceeds?).then(|| scan.key.into()))
+}
+
+struct ChangeScan {
+    base_ts: Ts,
+    ts: Ts,
+    /// Long values are needed in key order, so one cursor serves them all.
+    values: Box<dyn Cursor>,
+    value_key: Vec<u8>,
+    key: Vec<u8>,
+    /// The snapshot whose version of `key` comes next: `ts`, then `base_ts`, then none.
+    visible_up_to: Option<Ts>,
+    scanned_bytes: usize,
+}
+
+impl ChangeScan {
+    #[inline]
+    fn on_record(&mut self, versioned: &[u8], record: &[u8], sink: &mut impl ChangeSink) -> Result<bool> {
+        let (key, commit_ts) = codec::decode_ts_desc(versioned).map_err(|_| Error::Damaged {
+            what: "version of a key",
+        })?;
+        if key != self.key {
+            key.clone_into(&mut self.key);
+            self.visible_up_to = Some(self.ts);
+            if !sink.proceed(std::mem::take(&mut self.scanned_bytes)) {
+                return Ok(false);
+            }
+        }
+        self.scanned_bytes += versioned.len() + record.len();
+        if self.visible_up_to.is_none_or(|limit| commit_ts > limit) {
+            return Ok(true);
+        }
+        let decoded;
+        let (kind, start_ts, value) = match peek(record) {
+            Some(parts) => parts,
+            None => {
+                decoded = Write::decode(&Bytes::copy_from_slice(record))?;
+                if !decoded.is_version() {
+                    return Ok(true);
+                }
+                (decoded.kind, decoded.start_ts, decoded.short_value.as_deref())
+            }
+        };
+        let (is_put, is_change, has_base) = (kind == WriteKind::Put, commit_ts > self.base_ts, self.base_ts != Ts(0));
+        if is_put {
+            sink.on_visible(versioned, self.visible_up_to == Some(self.ts), !is_change);
+        }
+        self.visible_up_to = (is_change && has_base).then_some(self.base_ts);
+        let version = Version {
+            key,
+            value,
+            start_ts,
+            commit_ts,
+        };
+        if is_change && is_put && value.is_none() {
+            self.emit_long_value(version, sink)?;
+        } else if is_change && (is_put || has_base) {
+            sink.on_change(version);
+        }
+        Ok(true)
+    }
+
+    fn emit_long_value(&mut self, version: Version, sink: &mut impl ChangeSink) -> Result<()> {
+        version.key.clone_into(&mut self.value_key);
+        codec::encode_ts_desc(version.start_ts, &mut self.value_key);
+        let mut emit = |value: &[u8]| {
+            sink.on_change(Version {
+                value: Some(value),
+                ..version
+            })
+        };
+        let (mut steps, mut is_found) = (0, false);
+        self.values.walk(true, &mut |key, value| {
+            (steps, is_found) = (steps + 1, key == self.value_key);
+            if is_found {
+                emit(value);
+            }
+            !is_found && steps < NEAR
+        })?;
+        if !is_found {
+            let found = self.values.seek(&self.value_key)?.filter(|(key, _)| *key == self.value_key);
+            emit(&found.ok_or(Error::Damaged { what: "value" })?.1);
+        }
+        Ok(())
+    }
+}
