@@ -2,6 +2,7 @@
 //!
 //! Each ends with one line per goal. The exit code is 1 if a required goal is missed, and 2 if the measurement failed.
 
+mod backup;
 mod cache_proxy;
 mod clients;
 mod copr;
@@ -39,6 +40,8 @@ enum Bench {
     Clients(clients::Args),
     /// Measure the cache proxy's latency and throughput, compared with nutcracker.
     CacheProxy(cache_proxy::Args),
+    /// Measure backup and restore, compared with zstd and batch puts.
+    Backup(backup::Args),
     Demo(demo::Args),
     /// The bare echo server that `kv` measures against: answers raw gets and puts at once.
     #[command(hide = true)]
@@ -59,6 +62,7 @@ fn main() -> ExitCode {
         Bench::Idle(args) => idle::run(&args),
         Bench::Clients(args) => clients::run(&args),
         Bench::CacheProxy(args) => cache_proxy::run(&args).map(|()| true),
+        Bench::Backup(args) => backup::run(&args).map(|()| true),
         Bench::Demo(args) => demo::run(&args).map(|()| true),
         Bench::TikvClientLoad(args) => clients::tikv_client_load(&args).map(|()| true),
         Bench::Echo(args) => kv::echo::serve(&args).map(|()| true),

@@ -77,6 +77,7 @@ pub fn of_bench(name: &str) -> Vec<Need> {
             CURL,
             PYTHON,
         ],
+        "backup" => vec![("zstd", "zstd")],
         "cache-proxy" => CACHE_SERVERS.to_vec(),
         "thumbnails" => [
             CODECS,
