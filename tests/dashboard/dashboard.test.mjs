@@ -52,7 +52,7 @@ describe('three nodes', () => {
   after(() => Promise.all([browser?.close(), cluster.stop()]));
 
   it('are healthy once the regions are replicated', async () => {
-    await until('three replicas', async () => (await cluster.ctl('rule', 'check')).code === 0);
+    await until('three replicas', async () => (await cluster.ctl('rule', 'check', '--strict')).code === 0);
     await until('a healthy status', async () => {
       const { code, stdout } = await cluster.ctl('status');
       return code === 0 && /healthy\nstores +3 of 3 up\nmembers +3 of 3 up/.test(stdout);
