@@ -54,8 +54,8 @@ mod version;
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
@@ -111,6 +111,8 @@ struct Core {
     /// It has no threads: writers do their work (`inline`).
     is_inline: bool,
     poisoned: AtomicBool,
+    /// The corruption that poisoned the engine. Later writes report it, because a compaction has no caller to return it to.
+    corruption: OnceLock<String>,
     _lock: File,
 }
 
@@ -182,6 +184,7 @@ impl Core {
             background,
             is_inline,
             poisoned: AtomicBool::new(false),
+            corruption: OnceLock::new(),
             _lock: lock,
         };
         tracing::info!(dir = %dir.display(), last = found.last, flushed = found.flushed, replayed_bytes = bytes, "open engine");
@@ -215,7 +218,8 @@ impl std::fmt::Debug for FjallEngine {
 impl Core {
     fn alive(&self) -> Result<()> {
         if self.poisoned.load(Ordering::Acquire) {
-            Err(Error::Poisoned)
+            let corruption = self.corruption.get().cloned();
+            Err(corruption.map_or(Error::Poisoned, |what| Error::Corrupt { what }))
         } else {
             Ok(())
         }
@@ -223,6 +227,9 @@ impl Core {
 
     /// After this error the engine takes no more writes, unless it is a full disk, which changed nothing.
     fn fail(&self, error: Error) -> Error {
+        if let Error::Corrupt { what } = &error {
+            self.corruption.get_or_init(|| what.clone());
+        }
         if !matches!(error, Error::DiskFull { .. } | Error::Poisoned) && !self.poisoned.swap(true, Ordering::AcqRel) {
             metrics::POISONED.set(1);
             tracing::error!(dir = %self.dir.display(), error = %base::log::chain(&error), "engine stopped accepting writes");

@@ -81,6 +81,12 @@ fn wait_until_smaller(dir: &Path, bytes: u64) {
     }
 }
 
+fn truncate_ssts(dir: &Path) {
+    for sst in std::fs::read_dir(dir.join(CF.name()).join("tables")).unwrap() {
+        std::fs::File::create(sst.unwrap().path()).unwrap();
+    }
+}
+
 fn count(snapshot: &dyn Snapshot) -> usize {
     common::contents(snapshot, CF).len()
 }
@@ -201,13 +207,21 @@ fn an_attempt_reads_only_cached_blocks() {
     let read = |number| engine.snapshot().cursor(CF, &key(number), b"")?.next();
     let cached = read(0).unwrap();
     // Truncation is the only certain way to empty the page cache.
-    for sst in std::fs::read_dir(dir.path().join(CF.name()).join("tables")).unwrap() {
-        std::fs::File::create(sst.unwrap().path()).unwrap();
-    }
+    truncate_ssts(dir.path());
     assert_eq!(nowait::attempt(|| read(0).unwrap()), Some(cached));
     assert!(nowait::attempt(|| read(500)).is_none());
     assert!(nowait::attempt(|| engine.get(CF, &key(500))).is_none());
     assert!(matches!(read(500), Err(engine::Error::Corrupt { .. })));
+}
+
+#[test]
+fn writes_report_the_corruption_that_a_compaction_found() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = FjallEngine::open_inline(dir.path(), &config(64)).unwrap();
+    fill(&engine, 100);
+    truncate_ssts(dir.path());
+    engine.compact_range(CF, b"", b"").unwrap_err();
+    assert!(matches!(engine.write(Batch::new()), Err(engine::Error::Corrupt { .. })));
 }
 
 const KEYS: u32 = 12_000;
