@@ -31,6 +31,7 @@ suite! {
     ingest_refuses_disorder
     sizes_are_about_right
     compactions_drop_what_the_filter_tells
+    compact_range_applies_the_filter_and_keeps_live_pairs
     a_filter_spares_snapshots_that_are_older
     empty_and_long_keys_are_refused
     what_is_put_and_deleted_again_hides_older_values
@@ -703,6 +704,16 @@ fn compactions_drop_what_the_filter_tells(kind: Kind) {
     let snapshot = home.engine().snapshot();
     let counts = |cf| ['0', '1'].map(|digit| count_ending_in(&*snapshot, cf, digit));
     assert_eq!((counts(Cf::Write), counts(Cf::Default)), ([0, 200], [200, 200]));
+}
+
+fn compact_range_applies_the_filter_and_keeps_live_pairs(kind: Kind) {
+    let home = Home::new(kind);
+    write_garbage(home.engine());
+    home.engine().set_filter(Cf::Write, garbage_filter(Arc::default()));
+    home.engine().compact_range(Cf::Write, b"", b"").unwrap();
+    let snapshot = home.engine().snapshot();
+    let count = |digit| count_ending_in(&*snapshot, Cf::Write, digit);
+    assert_eq!((count('0'), count('1')), (0, 200));
 }
 
 /// As locks are. Such changes need not reach the tables, unless these have the key.

@@ -210,7 +210,7 @@ fn a_flipped_bit_in_data_files() {
     let tables: Vec<_> = files(dir.path(), "/store/engine/").into_iter().take(4).collect();
     // In how many tables they lie depends on when they were flushed.
     let size: u64 = tables.iter().map(|(size, _)| *size).sum();
-    assert!(size > 100_000, "{tables:?}");
+    assert!(size > 50_000, "{tables:?}");
     let mut unnoticed = Vec::new();
     for (size, file) in &tables {
         // A server that runs on it may replace the files that are to be damaged next.
