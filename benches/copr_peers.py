@@ -24,8 +24,8 @@ COLUMNS = "id BIGINT, customer INT, quantity INT, price DECIMAL(12, 2), city VAR
 # The same rows and queries as in src/copr/orders.rs.
 INSERT = """
     INSERT INTO orders
-    SELECT id, h % 100003, h % 50, h % 999983 * 0.01, CONCAT('city ', h % 97), DATE '2024-01-01' + INTERVAL (h % 31) DAY,
-        CONCAT('comment on order ', h)
+    SELECT id, h % 100003, h % 50, h % 999983 * 0.01, CONCAT('city ', h % 97),
+        CAST(CONCAT('2024-01-', 1 + h % 31) AS DATE), CONCAT('comment on order ', h)
     FROM (SELECT id, id * 2654435761 % 4294967291 AS h FROM ({ids}) ids) hashed
 """
 QUERIES = {
