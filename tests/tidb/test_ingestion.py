@@ -89,7 +89,7 @@ def test_gc_releases_the_space_of_a_dropped_table(cluster: Cluster, sql: Sql, tm
         sql(f"UPDATE mysql.gc_delete_range SET ts = 1 WHERE job_id = {job}")
         sql("DELETE FROM mysql.tidb WHERE variable_name = 'tikv_gc_last_run_time'")
         sql("DO SLEEP(2)")
-        return bool(sql(f"SELECT 1 FROM mysql.gc_delete_range_done WHERE job_id = {job}"))
+        return not sql(f"SELECT 1 FROM mysql.gc_delete_range WHERE job_id = {job}")
 
     def released() -> int:
         return min(used - node.engine_bytes() for used, node in zip(before, cluster.nodes, strict=True))
