@@ -26,7 +26,7 @@ class Sql:
     def __init__(self, port: int, database: str | None = None) -> None:
         self.port, self.database = port, database
         self.connection = pymysql.connect(
-            host="127.0.0.1", port=port, user="root", database=database, autocommit=True, read_timeout=300
+            host="127.0.0.1", port=port, user="root", database=database, autocommit=True, read_timeout=1800
         )
 
     def __call__(self, statement: str) -> list[tuple]:
