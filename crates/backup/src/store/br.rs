@@ -11,7 +11,7 @@ use proto::backup::backup_server::{Backup, BackupServer};
 use proto::backup::error::Detail;
 use proto::backup::{self as brpb, BackupRequest, BackupResponse, CipherInfo, ClusterIdError, File};
 use proto::ferrite_backup::{ExportRequest, Family, RegionSpan, Span};
-use proto::import_sstpb::{self, DownloadRequest, DownloadRequestType, DownloadResponse, Range};
+use proto::import_sstpb::{DownloadRequest, DownloadRequestType, DownloadResponse, Range};
 use proto::kvrpcpb::KeyError;
 use storage::error::WireError;
 use storage::txn::keys::border;
@@ -23,6 +23,7 @@ use txn::Key;
 
 use super::export::Exported;
 use super::restore::Source;
+use super::service::reply;
 use super::{BackupService, Served, describe, import_error};
 use crate::data_file::Decoder;
 use crate::error::Defect;
@@ -55,15 +56,9 @@ impl BackupService {
         BackupServer::new(self.clone()).max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 
-    /// Serves `ImportSST.Download`.
-    pub async fn download(&self, request: DownloadRequest) -> DownloadResponse {
-        self.stage_rewritten(request).await.unwrap_or_else(|error| DownloadResponse {
-            error: Some(import_sstpb::Error {
-                message: describe(&error),
-                store_error: None,
-            }),
-            ..DownloadResponse::default()
-        })
+    /// Serves `ImportSST.Download`. Failures are statuses, because BR retries an error in the response for eight minutes.
+    pub async fn download(&self, request: DownloadRequest) -> Result<Response<DownloadResponse>, Status> {
+        reply(self.stage_rewritten(request).await)
     }
 
     async fn back_up_ranges(&self, request: &BackupRequest, sender: &mpsc::Sender<BackupResponse>) {

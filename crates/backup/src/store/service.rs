@@ -76,7 +76,7 @@ impl BackupStore for BackupService {
     }
 }
 
-fn reply<T>(served: Served<T>) -> Reply<T> {
+pub(super) fn reply<T>(served: Served<T>) -> Reply<T> {
     served.map(Response::new).map_err(|error| match &error {
         WireError::Region(_) => Status::unavailable(describe(&error)),
         WireError::Key(key) if key.locked.is_some() => Status::unavailable(describe(&error)),

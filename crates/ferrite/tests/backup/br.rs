@@ -100,8 +100,8 @@ async fn a_range_is_backed_up_and_restored_under_another_prefix() {
     let mut import = ImportSstClient::new(channel);
     std::fs::write(backups.at("tikv.sst"), b"blocks\xf7\xcf\xf4\x85\xb7\x41\xe2\x88").unwrap();
     for (name, expected) in [("tikv.sst", "ferrite ctl migrate"), ("own/../tikv.sst", "permission denied")] {
-        let error = import.download(download(name)).await.unwrap().into_inner().error.unwrap();
-        assert!(error.message.contains(expected), "{error:?}");
+        let error = import.download(download(name)).await.unwrap_err();
+        assert!(error.message().contains(expected), "{error:?}");
     }
     assert_eq!(import.download(download(&file.name)).await.unwrap().into_inner().error, None);
     let ingested = import

@@ -127,7 +127,7 @@ impl ImportSst for ImportService {
     }
 
     async fn download(&self, request: Request<DownloadRequest>) -> Result<Response<DownloadResponse>, Status> {
-        Ok(Response::new(self.backups.download(request.into_inner()).await))
+        self.backups.download(request.into_inner()).await
     }
 
     async fn ingest(&self, request: Request<IngestRequest>) -> Result<Response<IngestResponse>, Status> {
