@@ -303,7 +303,11 @@ impl Importer {
         let latch = self.parts.raw.latch_region(call).await;
         let latch = latch.ok_or(Error::not_proposed(kv::Error::StaleCommand))?;
         let (sender, receiver) = oneshot::channel();
-        let reply = move |result| drop((sender.send(result), latch));
+        let (raw, region) = (self.parts.raw.clone(), call.ctx.region);
+        let reply = move |result| {
+            raw.forget_forecast(region);
+            drop((sender.send(result), latch));
+        };
         self.parts.replication.propose(&call.ctx, ingest, Box::new(reply));
         match call::settle(call, receiver).await.unwrap_or_else(Err) {
             Ok(()) => Ok(()),

@@ -126,7 +126,7 @@ async fn round(raw: &Raw, led: Vec<kv::Context>, interval: Duration, grace: Dura
                 debug!(region_id = ctx.region.0, error = %base::log::chain(&error), "sweep of expired values failed");
                 // Other errors would only recur, so they wait for the interval.
                 if matches!(error, super::Error::Region { .. }) {
-                    raw.sweeps.0.lock().remove(&ctx.region);
+                    raw.forget_forecast(ctx.region);
                 }
             }
         }
@@ -160,6 +160,11 @@ fn call(api: ApiVersion, ctx: kv::Context, now: MonoTime, grace: Duration) -> Ca
 }
 
 impl Raw {
+    /// Schedules a sweep of a region whose forecast has missed some writes.
+    pub(crate) fn forget_forecast(&self, region: RegionId) {
+        self.sweeps.0.lock().remove(&region);
+    }
+
     /// Adds applied writes to their region's forecast.
     pub(super) fn forecast_expiry(&self, call: &Call, changes: &[Modify]) {
         if !api::has_ttl(self.api) {
