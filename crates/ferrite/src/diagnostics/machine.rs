@@ -62,6 +62,7 @@ fn hardware() -> Vec<ServerInfoItem> {
 fn load() -> Vec<ServerInfoItem> {
     let (mut system, mut networks) = (System::new(), Networks::new_with_refreshed_list());
     system.refresh_cpu_usage();
+    #[allow(clippy::disallowed_methods)] // CPU usage is the difference between two samples
     std::thread::sleep(MINIMUM_CPU_UPDATE_INTERVAL);
     system.refresh_cpu_usage();
     system.refresh_memory();

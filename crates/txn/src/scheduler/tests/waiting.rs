@@ -330,7 +330,7 @@ fn a_lock_that_moves_from_memory_to_the_family_is_not_missed() {
             scan: None,
         }),
         deadline: driver.now + DEADLINE,
-        reply: Box::new(|result| assert_eq!(result.expect("sweeps"), Output::Done)),
+        reply: Box::new(|result, _| assert_eq!(result.expect("sweeps"), Output::Done)),
     };
     let (task, _) = driver.scheduler.step(driver.now, sweep).snapshots.remove(0);
     let result = Ok(driver.view());
