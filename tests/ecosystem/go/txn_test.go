@@ -275,12 +275,22 @@ func fairLocking(d db) {
 	d.holds("mine", key)
 }
 
-// They are not served. The client is to learn that at once.
+// Several transactions can share a lock. It excludes writers until the last of them ends.
 func sharedLocks(d db) {
-	txn, how := d.locking(b("exclusive")), d.waiting(kv.LockNoWait)
-	defer txn.Rollback()
-	how.InShareMode = true
-	require.ErrorContains(d, txn.LockKeys(ctx, how, b("shared")), "shared locks are not supported")
+	key := b("shared")
+	holders := []*transaction.KVTxn{d.locking(b("primary 1")), d.locking(b("primary 2"))}
+	for _, holder := range holders {
+		how := d.waiting(kv.LockNoWait)
+		how.InShareMode = true
+		require.NoError(d, holder.LockKeys(ctx, how, key))
+	}
+	for _, holder := range holders {
+		writer := d.pessimistic()
+		require.ErrorIs(d, writer.LockKeys(ctx, d.waiting(kv.LockNoWait), key), tikverr.ErrLockAcquireFailAndNoWaitSet)
+		require.NoError(d, writer.Rollback())
+		require.NoError(d, holder.Rollback())
+	}
+	require.NoError(d, d.locking(key).Rollback())
 }
 
 func pipelined(d db) {
