@@ -32,7 +32,7 @@ use crate::{needs, system};
 #[derive(clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Args {
-    /// Write the results of `ycsb`, `kv`, `txn`, `copr`, `backup` or `cache-proxy` to docs/reference/benchmarks.md.
+    /// Write the results of `ycsb`, `copr`, `backup` or `cache-proxy` to docs/reference/benchmarks.md.
     #[arg(long)]
     record: bool,
     /// Name of the benchmark and its arguments.
@@ -46,8 +46,8 @@ const PACKAGES: &[&str] = &["ferrite-server", "ferrite-cache-proxy", "ferrite-be
 pub fn run(args: &Args) -> Result<bool> {
     let mut report = Report::new("bench");
     ensure!(
-        !args.record || ["ycsb", "kv", "txn", "copr", "backup", "cache-proxy"].contains(&args.bench[0].as_str()),
-        "--record supports only ycsb, kv, txn, copr, backup and cache-proxy"
+        !args.record || ["ycsb", "copr", "backup", "cache-proxy"].contains(&args.bench[0].as_str()),
+        "--record supports only ycsb, copr, backup and cache-proxy"
     );
     if let Some(service) = SERVICES.iter().find(|service| **service == args.bench[0]) {
         system::ensure_with(&needs::of_bench(service))?;
