@@ -186,7 +186,7 @@ fn rust_tests(report: &mut Report, selection: &[&str], profile: &str) {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         test.arg(format!("--test-threads={}", 2 * cores));
     }
-    report.command(name, &mut test);
+    output::stage(report, name, &mut test);
 }
 
 fn rav1e(report: &mut Report) -> Result<()> {

@@ -1,4 +1,4 @@
-//! Reads the output of `cargo test` and `go test -v`, which both exit with 0 if no test ran.
+//! Reads the output of nextest, `cargo test` and `go test -v`. The last two exit with 0 if no test ran.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
@@ -23,8 +23,15 @@ struct Tally {
 impl Tally {
     fn run(&mut self, command: &mut Command, out: &mut impl Write) -> Result<Outcome> {
         eprintln!("$ {}", stage::line_of(command));
-        let mut child = command.stdout(Stdio::piped()).spawn().context("start the tests")?;
-        for line in BufReader::new(child.stdout.take().context("stdout is not a pipe")?).split(b'\n') {
+        let (reader, writer) = std::io::pipe()?;
+        let mut child = command
+            .stdout(writer.try_clone()?)
+            .stderr(writer)
+            .spawn()
+            .context("start the tests")?;
+        // The command would keep the pipe open.
+        command.stdout(Stdio::null()).stderr(Stdio::null());
+        for line in BufReader::new(reader).split(b'\n') {
             let line = line?;
             let line = String::from_utf8_lossy(&line);
             writeln!(out, "{line}")?;
@@ -36,12 +43,22 @@ impl Tally {
     }
 
     fn read(&mut self, line: &str) {
-        match line.split(' ').collect::<Vec<_>>()[..] {
+        match line.split_whitespace().collect::<Vec<_>>()[..] {
             ["test", "result:", _, count, "passed;", ..] => self.passed += count.parse().unwrap_or(0),
-            ["---", "PASS:", ..] => self.passed += 1,
-            ["---", "SKIP:", test, ..] => self.notes.push(format!("skipped {test}")),
-            ["---", "FAIL:", test, ..] | ["test", test, .., "FAILED"] => self.notes.push(format!("FAILED {test}")),
+            // nextest itself fails if no test ran.
+            ["---", "PASS:", ..] | ["Summary", ..] => self.passed += 1,
+            ["---", "SKIP:", test, ..] => self.note(format!("skipped {test}")),
+            ["---", "FAIL:", test, ..]
+            | ["test", test, .., "FAILED"]
+            | ["TIMEOUT" | "SIGABRT" | "SIGSEGV" | "SIGKILL", .., test] => self.note(format!("FAILED {test}")),
+            ["warning:", count, "tests", "were", "not", "run", ..] => self.note(format!("{count} tests were not run")),
             _ => {}
+        }
+    }
+
+    fn note(&mut self, note: String) {
+        if !self.notes.contains(&note) {
+            self.notes.push(note);
         }
     }
 }
@@ -71,5 +88,14 @@ mod tests {
         let (outcome, notes) = run("echo 'test a::b ... FAILED'; echo '    --- SKIP: TestRaw/v2 (0.00s)'; exit 1");
         assert_eq!(outcome.unwrap(), Outcome::Failed);
         assert_eq!(notes, ["FAILED a::b", "skipped TestRaw/v2"]);
+    }
+
+    #[test]
+    fn timeouts_and_abandoned_tests_of_nextest_are_listed() {
+        let timeout = "echo '  TIMEOUT [ 900.1s] (  3/9) crate::suite a::b' >&2";
+        let (_, notes) = run(&format!(
+            "{timeout}; {timeout}; echo 'warning: 6/9 tests were not run' >&2; exit 1"
+        ));
+        assert_eq!(notes, ["FAILED a::b", "6/9 tests were not run"]);
     }
 }
