@@ -1,7 +1,7 @@
 //! gRPC for our services and their clients: all that is the same for every RPC, and therefore compiled once, here.
 //!
-//! `build.rs` writes a [`server::service!`] and a [`client::client!`] for each service of `proto/*.proto`. Streams and connections
-//! are tonic's. On the wire each message stands behind five bytes (whether it is compressed, and its length), and the outcome
+//! `build.rs` writes a [`server::service!`] and a [`client::client!`] for each service of `proto/*.proto`. Connections and stream
+//! decoding are tonic's. On the wire each message stands behind five bytes (whether it is compressed, and its length), and the outcome
 //! comes last, in the trailers. Messages may come compressed by gzip, with which clients save traffic between zones; ours go as they
 //! are. Invariant: but for the words of errors, both sides hear what tonic's own code would say
 //! (`tests/rpc.rs` has it beside ours).
@@ -9,6 +9,7 @@
 pub mod client;
 mod fields;
 pub mod server;
+mod stream;
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -77,20 +78,27 @@ impl Body for Whole {
 
 /// `message` behind its prefix, in a buffer of exactly their length.
 fn encode(message: &impl Message, bytes_max: usize) -> Result<Bytes, Status> {
-    let mut framed = begin(message.encoded_len(), bytes_max)?;
-    message.encode_raw(&mut framed);
+    let mut framed = Vec::new();
+    encode_to(message, bytes_max, &mut framed)?;
     Ok(framed.into())
 }
 
-/// The buffer for a message of `length` bytes, with the prefix in it.
-fn begin(length: usize, bytes_max: usize) -> Result<Vec<u8>, Status> {
+/// Appends `message` and its prefix. After an error, `framed` is unchanged.
+fn encode_to(message: &impl Message, bytes_max: usize, framed: &mut Vec<u8>) -> Result<(), Status> {
+    begin(message.encoded_len(), bytes_max, framed)?;
+    message.encode_raw(framed);
+    Ok(())
+}
+
+/// Reserves space for a message of `length` bytes, and appends its prefix.
+fn begin(length: usize, bytes_max: usize, framed: &mut Vec<u8>) -> Result<(), Status> {
     check_length(length, bytes_max)?;
     let too_long = |_| Status::resource_exhausted(format!("a message of {length} bytes is too long: at most 4 GiB can be sent"));
     let announced = u32::try_from(length).map_err(too_long)?;
-    let mut framed = Vec::with_capacity(PREFIX + length);
+    framed.reserve(PREFIX + length);
     framed.put_u8(0);
     framed.put_u32(announced);
-    Ok(framed)
+    Ok(())
 }
 
 fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {

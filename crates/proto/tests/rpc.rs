@@ -1,4 +1,4 @@
-//! Our way of answering a unary call beside tonic's: whatever a client sends, and wherever the network cuts it, both say the same.
+//! Our way of answering a call beside tonic's: whatever a client sends, and wherever the network cuts it, both say the same.
 
 use std::collections::BTreeMap;
 use std::future::{Ready, ready};
@@ -10,15 +10,16 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request as HttpRequest, Response 
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use prost::Message;
+use proto::coprocessor;
 use proto::kvrpcpb::{RawGetRequest, RawGetResponse};
 use proto::tikvpb::tikv_server::{Tikv, TikvServer};
 use tonic::body::Body;
-use tonic::codec::CompressionEncoding;
-use tonic::codegen::Service;
+use tonic::codec::{CompressionEncoding, EncodeBody};
+use tonic::codegen::{BoxStream, Service};
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::server::{Grpc, UnaryService};
 use tonic::{Code, Request, Response, Status};
-use tonic_prost::ProstCodec;
+use tonic_prost::{ProstCodec, ProstEncoder};
 
 const REQUEST_BYTES_MAX: usize = 100;
 const ANSWER_BYTES_MAX: usize = 200;
@@ -55,6 +56,13 @@ struct Ours;
 
 #[tonic::async_trait]
 impl Tikv for Ours {
+    async fn coprocessor_stream(
+        &self,
+        request: Request<coprocessor::Request>,
+    ) -> Result<Response<BoxStream<coprocessor::Response>>, Status> {
+        Ok(Response::new(responses(request.into_inner().data)))
+    }
+
     async fn raw_get(&self, request: Request<RawGetRequest>) -> Result<Response<RawGetResponse>, Status> {
         answer(request)
     }
@@ -219,6 +227,54 @@ fn answers_are_those_of_tonic() {
         assert_eq!(ours(&sent), theirs(&sent), "{case}");
     }
     assert_eq!(ours(&compressed("gzip", GREETING)), heard);
+}
+
+/// Each byte stands for 500 messages of that size, and zero for an error.
+fn responses(sizes: Bytes) -> BoxStream<coprocessor::Response> {
+    let response = |size: u8| match size {
+        0 => Err(Status::aborted("an error")),
+        _ => Ok(coprocessor::Response {
+            data: vec![size; size.into()].into(),
+            ..Default::default()
+        }),
+    };
+    Box::pin(stream::iter(
+        sizes
+            .into_iter()
+            .flat_map(move |size| vec![response(size); if size == 0 { 1 } else { 500 }]),
+    ))
+}
+
+#[test]
+fn streaming_responses_match_tonic() {
+    let ours = |sizes: &'static [u8]| {
+        let message = coprocessor::Request {
+            data: sizes.into(),
+            ..Default::default()
+        };
+        let mut request = Sent::frames([framed(0, message.encoded_len(), &message.encode_to_vec())]).request();
+        *request.uri_mut() = "/tikvpb.Tikv/CoprocessorStream".parse().unwrap();
+        let Ok(response) = block_on(
+            TikvServer::new(Ours)
+                .max_encoding_message_size(ANSWER_BYTES_MAX)
+                .call(request),
+        );
+        block_on(Heard::all(response))
+    };
+    for sizes in [&[][..], &[0], &[1, 0], &[1, 150, 2]] {
+        let body = EncodeBody::new_server(
+            ProstEncoder::default(),
+            responses(sizes.into()),
+            None,
+            Default::default(),
+            None,
+        );
+        let (ours, theirs) = (ours(sizes), block_on(Heard::all(HttpResponse::new(Body::new(body)))));
+        assert_eq!((ours.data, ours.trailers), (theirs.data, theirs.trailers));
+    }
+    let too_long = ours(&[1, 255, 1]);
+    assert_eq!(too_long.data, ours(&[1]).data);
+    assert_eq!(too_long.outcome()["grpc-status"], format!(r#""{}""#, Code::OutOfRange as i32));
 }
 
 #[test]

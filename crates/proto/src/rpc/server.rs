@@ -9,12 +9,13 @@ use http_body::Frame;
 use http_body_util::BodyExt;
 use prost::Message;
 use tonic::body::Body;
-use tonic::codec::{CompressionEncoding, DecodeBuf, Decoder, EncodeBody, Streaming};
+use tonic::codec::{CompressionEncoding, DecodeBuf, Decoder, Streaming};
 use tonic::codegen::BoxStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
-use tonic_prost::{ProstDecoder, ProstEncoder};
+use tonic_prost::ProstDecoder;
 
+use super::stream::StreamBody;
 use super::{Limits, PREFIX, Undecoded, Whole, check_length, decode, encode, encoding, fields, headers};
 
 /// Longest message that joins requests once it is inflated: what was sent may have been a thousand times shorter.
@@ -168,17 +169,8 @@ pub fn answer_message<A: Message>(answer: Result<Response<A>, Status>, limits: L
 
 /// An answer of many messages.
 pub fn answer_stream<A: Message + 'static>(answer: Result<Response<BoxStream<A>>, Status>, limits: Limits) -> HttpResponse<Body> {
-    respond(answer.map(|answer| {
-        let (metadata, messages, extensions) = answer.into_parts();
-        let body = EncodeBody::new_server(
-            ProstEncoder::default(),
-            messages,
-            None,
-            Default::default(),
-            Some(limits.sent_bytes),
-        );
-        Response::from_parts(metadata, Body::new(body), extensions)
-    }))
+    let bytes_max = limits.sent_bytes;
+    respond(answer.map(|answer| answer.map(|stream| Body::new(StreamBody::Messages { stream, bytes_max }))))
 }
 
 /// The answer to an RPC that the service does not have.
