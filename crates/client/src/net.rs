@@ -25,6 +25,8 @@ const PD_PROBES: u32 = 2;
 /// Bytes under way per stream and per connection; loopback and data-centre links fill these.
 const STREAM_WINDOW: u32 = 4 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
+/// With the default of 16 KiB, a store must copy a large response again to send it in few system calls.
+const FRAME_BYTES_MAX: u32 = 256 << 10;
 
 /// `host:port` or a URL, as a URL.
 pub(crate) fn url(dialer: &Dialer, address: &str) -> String {
@@ -53,6 +55,7 @@ fn endpoint(dialer: &Dialer, address: &str) -> Result<Endpoint, Error> {
         .tcp_nodelay(true)
         .connect_timeout(CONNECT_MAX)
         .keep_alive_timeout(PING_ANSWER_MAX)
+        .max_frame_size(FRAME_BYTES_MAX)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW))
 }

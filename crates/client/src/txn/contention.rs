@@ -1,4 +1,4 @@
-//! Remembers the keys on which this client's pessimistic locks recently met other transactions.
+//! Remembers the keys on which this client's pessimistic locks or blind writes recently met other transactions.
 
 use std::hash::{DefaultHasher, Hasher};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -26,7 +26,7 @@ const WAIT_AT_ONCE: Duration = Duration::from_secs(1);
 const ANSWER_MAX: Duration = Duration::from_millis(50);
 
 /// A call with more keys locks them in parallel even under contention.
-const FAIR_KEYS_MAX: usize = 8;
+pub(super) const FAIR_KEYS_MAX: usize = 8;
 
 /// The locks that a transaction holds. Keys are in wire form.
 #[derive(Default)]

@@ -121,6 +121,8 @@ impl TxnClient {
     ///
     /// Conflicts are retried, and no attempt starts after the deadline. Within an attempt, the commit and each lock get a
     /// full deadline, so that the last attempt does not become undetermined for lack of time.
+    ///
+    /// A small write to keys that recently had a conflict queues for their locks, like a pessimistic transaction.
     pub async fn write(&self, changes: Vec<(Bytes, Option<Bytes>)>, options: TxnOptions) -> Result<Option<Ts>, Error> {
         let mut call = Call::begin(options.deadline.unwrap_or(self.deadline), &self.core.router.jitter);
         loop {

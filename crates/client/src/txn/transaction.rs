@@ -14,11 +14,11 @@ use super::background::Unstoppable;
 use super::buffer::Buffer;
 use super::commit::commit;
 use super::heart::Life;
-use super::locks::{Attempt, Locks, Values, Want};
+use super::locks::{Attempt, FAIR_KEYS_MAX, Locks, Values, Want};
 use super::merge::{Merge, Own};
 use super::plan::Plan;
 use super::start::Start;
-use super::{Core, Snapshot, TxnOptions};
+use super::{Core, LockWait, Snapshot, TxnOptions};
 use crate::Error;
 use crate::call::Call;
 use crate::keys::{KeyForm, KeyRange};
@@ -326,13 +326,29 @@ impl Transaction {
 
     /// Commits these changes. Whatever fails, nothing is left of it.
     pub(super) async fn write(mut self, changes: &[(Bytes, Option<Bytes>)]) -> Result<Option<Ts>, Error> {
+        let is_small = changes.len() <= FAIR_KEYS_MAX;
+        let keys: BTreeSet<Bytes> = changes
+            .iter()
+            .take_while(|_| is_small)
+            .map(|(key, _)| self.wire(key.clone()))
+            .collect();
+        let (core, now) = (self.core.clone(), MonoTime::now());
+        // Of several optimistic writers one wins each round, and the others write a rollback and back off.
+        if !self.options.pessimistic && keys.iter().any(|key| core.contention.contains(key, now)) {
+            (self.options.pessimistic, self.options.lock_wait) = (true, LockWait::Deadline);
+            self.lock_to_write(keys.clone(), false).await?;
+        }
         for (key, value) in changes {
             match value {
                 Some(value) => self.put(key.clone(), value.clone()).await?,
                 None => self.delete(key.clone()).await?,
             }
         }
-        self.commit().await
+        let outcome = self.commit().await;
+        if matches!(outcome, Err(Error::WriteConflict { .. })) {
+            keys.iter().for_each(|key| core.contention.record(key, MonoTime::now()));
+        }
+        outcome
     }
 
     /// Discards the writes and releases the locks. The rollback continues if the future is dropped.

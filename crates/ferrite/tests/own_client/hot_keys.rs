@@ -1,4 +1,4 @@
-//! Pessimistic transactions under contention, where the client switches to fair locking.
+//! Transactions under contention, where the client switches to fair locking.
 
 use client::{ClientOptions, Error, Hint, TxnClient, TxnOptions};
 
@@ -43,4 +43,31 @@ async fn contended_increments_in_two_regions_are_not_lost() {
     for key in ["a0", "a1", "b0", "b1"] {
         assert_eq!(read(key).await.map(|value| value.len()), Some(32), "{key}");
     }
+}
+
+#[tokio::test]
+async fn contended_blind_writes_queue_for_locks_and_stay_atomic() {
+    let cluster = Cluster::one(&[]);
+    let options = ClientOptions {
+        deadline: common::PATIENCE,
+        ..Default::default()
+    };
+    let client = &TxnClient::connect(&cluster.endpoints(), options).await.unwrap();
+    let write = async |number: u8| {
+        let value = (!number.is_multiple_of(5)).then(|| vec![number].into());
+        let mut changes = vec![("a".into(), value.clone()), ("b".into(), value.clone())];
+        changes.rotate_left(usize::from(number % 2));
+        let commit_ts = client.write(changes, TxnOptions::default()).await.unwrap().unwrap();
+        (commit_ts, value)
+    };
+    for (commit_ts, value) in futures::future::join_all((0..40).map(write)).await {
+        for key in ["a", "b"] {
+            assert_eq!(client.snapshot(commit_ts).get(key).await.unwrap(), value);
+        }
+    }
+    let metrics = client.metrics();
+    assert!(
+        metrics.command("kv_pessimistic_lock").is_some_and(|locks| locks.total() > 0),
+        "{metrics:?}"
+    );
 }
