@@ -42,6 +42,7 @@ mod manifest;
 mod memtable;
 mod merge;
 mod picker;
+mod prefix;
 mod ranges;
 mod reclaim;
 mod record;

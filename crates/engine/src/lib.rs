@@ -23,6 +23,7 @@ pub mod nowait;
 #[cfg(feature = "rocksdb")]
 mod rocksdb;
 pub mod staging;
+mod writeback;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -331,6 +332,9 @@ pub trait Cursor: Send {
     fn next(&mut self) -> Result<Option<(Bytes, Bytes)>>;
     /// To the preceding key; to the range's last key on a fresh cursor.
     fn prev(&mut self) -> Result<Option<(Bytes, Bytes)>>;
+
+    /// A hint before the first move: the range is read once, forward, and should not displace other data from the block cache.
+    fn bypass_cache(&mut self) {}
 
     /// Repeats `next` or `prev` and lends each pair to `visit`, until it returns false or the range ends. An engine can do this
     /// without copying the pairs.

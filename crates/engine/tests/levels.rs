@@ -215,6 +215,34 @@ fn an_attempt_reads_only_cached_blocks() {
 }
 
 #[test]
+fn a_cursor_can_bypass_the_block_cache() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = FjallEngine::open_inline(dir.path(), &EngineConfig::default()).unwrap();
+    fill(&engine, 1_000);
+    engine.compact_range(CF, b"", b"").unwrap();
+    let mut cursor = engine.snapshot().cursor(CF, b"", b"").unwrap();
+    cursor.bypass_cache();
+    assert_eq!(std::iter::from_fn(|| cursor.next().unwrap()).count(), 1_000);
+    truncate_ssts(dir.path());
+    assert!(matches!(engine.get(CF, &key(500)), Err(engine::Error::Corrupt { .. })));
+}
+
+#[test]
+fn disjoint_ingestions_are_not_rewritten() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = FjallEngine::open_inline(dir.path(), &config(256)).unwrap();
+    let rng = &mut SmallRng::seed_from_u64(1);
+    // Each one is a full SST and a short one.
+    for first in (0..1_500).step_by(150) {
+        let mut pairs = (first..first + 150).map(|number| (key(number), value(rng, 1000)));
+        engine.ingest(CF, &mut pairs).unwrap();
+    }
+    // A write runs the pending compactions.
+    fill(&engine, 1);
+    assert!((0..20).all(|id| dir.path().join(format!("{}/tables/{id}", CF.name())).exists()));
+}
+
+#[test]
 fn writes_report_the_corruption_that_a_compaction_found() {
     let dir = tempfile::tempdir().unwrap();
     let engine = FjallEngine::open_inline(dir.path(), &config(64)).unwrap();

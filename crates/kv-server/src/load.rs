@@ -366,6 +366,10 @@ impl Cursor for Walk {
         Ok(self.noted(pair))
     }
 
+    fn bypass_cache(&mut self) {
+        self.inner.bypass_cache();
+    }
+
     fn walk(&mut self, forward: bool, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> EngineResult<()> {
         self.inner.walk(forward, &mut |key, value| {
             self.loads.note(self.region, key, key.len() + value.len(), true);

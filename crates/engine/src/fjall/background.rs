@@ -1,6 +1,5 @@
 //! The flush thread and the compaction thread, and the backpressure on writers when they fall behind.
 
-use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -324,15 +323,15 @@ impl Core {
     }
 
     /// Writes the last state of each key. Readers that need an earlier one still hold the memtable.
-    fn write_ssts(&self, cf: Cf, memtable: &Arc<Memtable>) -> Result<Vec<Arc<Sst>>> {
-        let (version, mut output) = (self.readers.version(), self.output(cf, false));
-        for entry in memtable.walk([Bound::Unbounded; 2], u64::MAX, true) {
+    fn write_ssts(&self, cf: Cf, memtable: &Memtable) -> Result<Vec<Arc<Sst>>> {
+        let (version, mut output) = (self.readers.version(), self.output(cf));
+        memtable.for_each_newest(|entry| {
             // A key that was put and deleted again, as locks are, needs a tombstone only if an SST has an older value.
-            if entry.value.is_none() && entry.began_by_put && version[cf].get(&entry.key)?.is_none() {
-                continue;
+            if entry.value.is_none() && entry.began_by_put && version[cf].get(entry.key)?.is_none() {
+                return Ok(());
             }
-            output.add(&entry.key, entry.value.as_deref())?;
-        }
+            output.add(entry.key, entry.value)
+        })?;
         output.take()
     }
 

@@ -101,7 +101,7 @@ impl Core {
     fn merge(&self, job: &Job, family: Family) -> Result<Progress> {
         let (span, table_bytes) = (job.span(), self.picker.table_bytes(&family));
         let older = OlderData::new(&family, job);
-        let mut entries = Merge::new(span.clone(), Access::Compaction);
+        let mut entries = Merge::new(span.clone(), Access::Uncached);
         for (position, span) in &job.inputs {
             entries.add_input(family.run(*position).expect("the job was picked from this version"), span)?;
         }
@@ -114,7 +114,7 @@ impl Core {
         };
         let mut filter = self.filters.begin(job.cf);
         let mut step = Step {
-            output: self.output(job.cf, false),
+            output: self.output(job.cf),
             start: span.start,
             read_bytes: 0,
             filtered: false,

@@ -10,6 +10,7 @@ use super::merge::Merge;
 use super::reclaim::Skipped;
 use super::snapshot::Place;
 use super::span::{Span, successor};
+use super::sst::Access;
 use crate::{Cf, Cursor, Result, nowait};
 
 /// A new merge costs as much as dozens of steps, so a seek first tries this many.
@@ -28,6 +29,7 @@ pub struct TreeCursor {
     place: Arc<Place>,
     cf: Cf,
     span: Span,
+    forward_access: Access,
     at: At,
     chunk: BytesMut,
     chunk_bytes: usize,
@@ -46,6 +48,7 @@ impl TreeCursor {
             place,
             cf,
             span,
+            forward_access: Access::Forward,
             at: At::Fresh,
             chunk: BytesMut::new(),
             chunk_bytes: 0,
@@ -64,7 +67,8 @@ impl TreeCursor {
             (Bound::Excluded(key), false) => span.end = span.end.min(Bytes::copy_from_slice(key)),
         }
         if !span.is_empty() {
-            let mut merge = self.place.merge(self.cf, span, forward)?;
+            let access = if forward { self.forward_access } else { Access::Reverse };
+            let mut merge = self.place.merge(self.cf, &span, access)?;
             if skip_tombstones(&mut merge, &self.place, self.cf)? {
                 self.at = At::Pair(merge);
             }
@@ -143,6 +147,10 @@ impl Cursor for TreeCursor {
 
     fn prev(&mut self) -> Result<Option<Pair>> {
         self.step(false).map(|()| self.pair())
+    }
+
+    fn bypass_cache(&mut self) {
+        self.forward_access = Access::Uncached;
     }
 
     fn walk(&mut self, forward: bool, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> Result<()> {

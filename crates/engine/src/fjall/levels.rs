@@ -30,12 +30,11 @@ pub struct Running {
 }
 
 impl Core {
-    pub(super) fn output(&self, cf: Cf, paced: bool) -> Output<'_> {
+    pub(super) fn output(&self, cf: Cf) -> Output<'_> {
         let version = self.readers.version();
         let layout = Layout {
             table_bytes: self.picker.table_bytes(&version[cf]),
             partitioned: version[cf].bytes() > PINNED_CACHES * self.config.cache_size.0,
-            paced,
         };
         Output::new(&self.files, cf, layout)
     }
@@ -58,11 +57,12 @@ impl Core {
 
     fn place(&self, family: &mut Family, ssts: &[Arc<Sst>], compacting: Option<&Span>) {
         let level0 = family.new_level0_position();
+        let run_bytes = ssts.iter().map(|sst| sst.bytes).sum();
         for sst in ssts {
             let extent = Extent::whole(sst.clone());
             // The compaction's output could overlap the new SST.
             let is_free = compacting.is_none_or(|span| !span.overlaps(&extent.span));
-            let level = self.picker.direct_level(family, &extent).filter(|_| is_free);
+            let level = self.picker.direct_level(family, &extent, run_bytes).filter(|_| is_free);
             family.insert(level.map_or(level0, Position::of_level), [extent]);
             family.generation += 1;
         }

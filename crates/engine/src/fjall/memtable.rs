@@ -14,9 +14,9 @@ use hashbrown::HashTable;
 use parking_lot::RwLock;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::SHARE_FROM;
 use super::span::Span;
-use crate::{Cf, Op};
+use super::{SHARE_FROM, prefix};
+use crate::{Cf, Op, Result};
 
 /// What a change counts for beside its key and value.
 const CHANGE_BYTES: u64 = 64;
@@ -69,6 +69,8 @@ struct Entries {
     deletes: u64,
     /// Hash of a key and its slot.
     by_hash: HashTable<(u32, u32)>,
+    /// The hashes of the [prefixes](prefix) of the keys.
+    prefixes: HashTable<u32>,
     /// Apart from the values, so that sorting touches little memory.
     key_piece: BytesMut,
     value_piece: BytesMut,
@@ -92,6 +94,13 @@ pub struct Entry {
     pub key: Bytes,
     /// `None` if it is deleted.
     pub value: Option<Bytes>,
+}
+
+/// The last state of a key.
+pub struct Newest<'a> {
+    pub key: &'a [u8],
+    /// `None` if it is deleted.
+    pub value: Option<&'a [u8]>,
     /// The first change that this memtable has of the key is a put.
     pub began_by_put: bool,
 }
@@ -116,7 +125,18 @@ impl Memtable {
             return 0;
         }
         let mut entries = self.entries.write();
-        let bytes = ops.map(|op| entries.insert(self.hash(op.key()), seqno, op)).sum();
+        let mut bytes = 0;
+        for op in ops {
+            bytes += entries.insert(self.hash(op.key()), seqno, op);
+            if op.cf() == prefix::CF
+                && let Some(hash) = prefix::of_key(op.key()).map(|prefix| self.hash(prefix))
+            {
+                let entry = entries
+                    .prefixes
+                    .entry(spread(hash), |other| *other == hash, |other| spread(*other));
+                entry.or_insert(hash);
+            }
+        }
         drop(entries);
         if self.walks.load(Ordering::Relaxed) >= WALKS_LAZY {
             self.sort();
@@ -149,6 +169,29 @@ impl Memtable {
         };
         walk.take_from(borders);
         walk
+    }
+
+    /// Returns false only if no key has `prefix`. For [`prefix::CF`] only.
+    pub fn may_have_prefix(&self, prefix: &[u8]) -> bool {
+        let hash = self.hash(prefix);
+        self.entries
+            .read()
+            .prefixes
+            .find(spread(hash), |other| *other == hash)
+            .is_some()
+    }
+
+    /// Lends the last state of each key to `visit`, in key order. This blocks writers, so the memtable must be sealed.
+    pub fn for_each_newest(&self, visit: impl FnMut(Newest<'_>) -> Result<()>) -> Result<()> {
+        let entries = self.entries.read();
+        let newest = entries.slots.iter().map(|slot| Newest {
+            key: &slot.key,
+            value: entries.versions[slot.newest as usize].value.as_deref(),
+            began_by_put: slot.began_by_put,
+        });
+        let mut newest: Vec<_> = newest.collect();
+        newest.sort_unstable_by_key(|entry| entry.key);
+        newest.into_iter().try_for_each(visit)
     }
 
     /// The number of deletes that it has taken.
@@ -293,7 +336,6 @@ impl Walk {
             entries.version(slot, self.seqno).map(|version| Entry {
                 key: slot.key.clone(),
                 value: version.value.clone(),
-                began_by_put: slot.began_by_put,
             })
         };
         let seen = order.range::<[u8], _>((low, high)).filter_map(entry);

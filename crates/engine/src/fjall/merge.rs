@@ -63,10 +63,6 @@ impl Merge {
         self.add_extents(Extents::Owned(extents.into_iter()))
     }
 
-    pub fn span(&self) -> &Span {
-        &self.span
-    }
-
     pub fn is_forward(&self) -> bool {
         self.access != Access::Reverse
     }

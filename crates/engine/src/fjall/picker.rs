@@ -75,8 +75,11 @@ impl Picker {
 
     /// Returns the deepest level below level 0 that can take a new SST without a merge. Sequential loads and Raft
     /// snapshots are therefore written only once.
-    pub fn direct_level(self, family: &Family, extent: &Extent) -> Option<u8> {
-        if self.is_small(family, extent) {
+    ///
+    /// `run_bytes` includes the SSTs that were written with it. In level 0, the short last files of several runs would cause a
+    /// merge of everything between them.
+    pub fn direct_level(self, family: &Family, extent: &Extent, run_bytes: u64) -> Option<u8> {
+        if self.is_small(family, run_bytes) {
             return None;
         }
         match family.runs().find(|(_, run)| !run.overlapping(&extent.span).is_empty()) {
@@ -171,7 +174,7 @@ impl Picker {
         let (mut inputs, mut bytes, mut required_bytes) = (Vec::new(), 0, 0);
         for (position, run) in family.level0().rev() {
             required_bytes += run.bytes.min(2 * self.table_bytes(family));
-            if !inputs.is_empty() && required_bytes > free_bytes / 2 {
+            if !inputs.is_empty() && required_bytes > free_bytes / 8 {
                 break;
             }
             bytes += run.bytes;
@@ -222,7 +225,11 @@ impl Picker {
     fn target_input(self, family: &Family, target: Position, span: &Span) -> Option<Span> {
         let run = family.run(target)?;
         let mut indexes = run.locate(span);
-        let is_small = |index: usize| run.extents.get(index).is_some_and(|extent| self.is_small(family, extent));
+        let is_small = |index: usize| {
+            run.extents
+                .get(index)
+                .is_some_and(|extent| self.is_small(family, extent.bytes))
+        };
         if indexes.start > 0 && is_small(indexes.start - 1) {
             indexes.start -= 1;
         }
@@ -232,8 +239,8 @@ impl Picker {
         run.span_of(indexes)
     }
 
-    fn is_small(self, family: &Family, extent: &Extent) -> bool {
-        extent.bytes < self.table_bytes(family).min(self.memtable_bytes) / 4
+    fn is_small(self, family: &Family, bytes: u64) -> bool {
+        bytes < self.table_bytes(family).min(self.memtable_bytes) / 4
     }
 
     /// A level needs a compaction if its score is at least 1.

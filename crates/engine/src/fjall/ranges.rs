@@ -74,7 +74,7 @@ pub fn ingest(core: &Arc<Core>, cf: Cf, pairs: &mut dyn Iterator<Item = (Bytes, 
         Op::Put { key, value, .. } => Some((key, value)),
         Op::Delete { .. } => None,
     });
-    let mut output = core.output(cf, true);
+    let mut output = core.output(cf);
     for (key, value) in first.chain(pairs) {
         crate::check_key(&key)?;
         output.add(&key, Some(&value)).map_err(|e| core.fail(e))?;

@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::Core;
 use super::cursor::TreeCursor;
 use super::memtable::{Memory, hand_out};
 use super::merge::Merge;
 use super::span::Span;
-use super::sst::Access;
+use super::sst::{Access, key_hash};
 use super::version::Version;
+use super::{Core, prefix};
 use crate::{Cf, Cursor, Result, Snapshot};
 
 /// What a new reader gets. The lock is never held during I/O.
@@ -101,14 +101,20 @@ impl Place {
     }
 
     /// Starts reading `span`, which must not be empty.
-    pub fn merge(&self, cf: Cf, span: Span, forward: bool) -> Result<Merge> {
+    pub fn merge(&self, cf: Cf, span: &Span, access: Access) -> Result<Merge> {
         self.core.bursts.on_seek(cf);
-        let mut merge = Merge::new(span, if forward { Access::Forward } else { Access::Reverse });
+        let prefix = (cf == prefix::CF).then(|| prefix::of_span(span)).flatten();
+        let mut merge = Merge::new(span.clone(), access);
         for memtable in self.data.memory.of(cf) {
-            merge.add_memtable(memtable.walk(merge.span().bounds(), self.seqno, forward));
+            if prefix.is_none_or(|prefix| memtable.may_have_prefix(prefix)) {
+                merge.add_memtable(memtable.walk(span.bounds(), self.seqno, merge.is_forward()));
+            }
         }
+        let hash = prefix.map(key_hash);
         for (_, run) in self.data.version[cf].runs() {
-            merge.add_run(run)?;
+            if hash.map_or(Ok(true), |hash| run.may_have_prefix(span, hash))? {
+                merge.add_run(run)?;
+            }
         }
         Ok(merge)
     }

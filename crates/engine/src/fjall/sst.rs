@@ -35,6 +35,9 @@ pub use reader::{Access, Sst, SstCursor};
 /// Magic, version, checksum type, checksum, and the position and length of the section directory.
 const TRAILER_BYTES: u64 = 4 + 1 + 1 + 16 + 8 + 8;
 
+/// This metadata property is 1 if the Bloom filter includes [prefixes](super::prefix).
+const PREFIX_PROPERTY: &str = "filter_prefixes";
+
 /// The hash that [`Sst::get`] expects.
 pub fn key_hash(key: &[u8]) -> u64 {
     standard_bloom::Builder::get_hash(key)
@@ -133,7 +136,7 @@ impl Files {
             return Err(corrupt(&path, "contains another SST"));
         }
         let file = BlockFile::new(path, file, bytes, self.caches.clone());
-        Ok(Arc::new(Sst::new(&table, file, bytes, pin)))
+        Sst::new(&table, file, bytes, pin).map(Arc::new)
     }
 }
 

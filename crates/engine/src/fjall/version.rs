@@ -127,6 +127,15 @@ impl Run {
         &self.extents[self.locate(span)]
     }
 
+    /// Returns false only if the run has no key in `span`, all of whose keys have a prefix with this hash.
+    pub fn may_have_prefix(&self, span: &Span, hash: u64) -> Result<bool> {
+        match self.overlapping(span) {
+            [] => Ok(false),
+            [extent] => extent.sst.may_have_prefix(&span.start, hash),
+            _ => Ok(true),
+        }
+    }
+
     fn find(&self, key: &[u8]) -> Option<&Extent> {
         let index = self.extents.partition_point(|extent| *extent.span.end <= *key);
         self.extents.get(index).filter(|extent| *extent.span.start <= *key)

@@ -158,6 +158,10 @@ impl Cursor for RegionCursor {
         self.inner.prev().map(stripped)
     }
 
+    fn bypass_cache(&mut self) {
+        self.inner.bypass_cache();
+    }
+
     fn walk(&mut self, forward: bool, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> EngineResult<()> {
         self.inner.walk(forward, &mut |key, value| visit(&key[1..], value))
     }

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use base::{ByteSize, RegionId};
 
 use super::{Pin, Source, Staged, Staging};
+use crate::writeback;
 
 const STAGED: &str = "tmp";
 const PINNED: &str = ".ingest";
@@ -90,7 +91,9 @@ impl DirFile {
 impl Write for DirFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.check_space()?;
-        let written = self.file.as_mut().expect("a finished file is not written").write(bytes)?;
+        let file = self.file.as_mut().expect("a finished file is not written");
+        let written = file.write(bytes)?;
+        writeback::after_append(file, self.bytes..self.bytes + written as u64);
         self.bytes += written as u64;
         Ok(written)
     }

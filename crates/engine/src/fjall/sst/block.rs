@@ -176,6 +176,11 @@ impl BlockCursor {
         false
     }
 
+    /// Seeks `key`, and returns true if the block has it.
+    pub fn find(&mut self, key: &[u8]) -> bool {
+        self.seek(key) && self.key() == key
+    }
+
     fn move_to(&mut self, number: usize) {
         self.move_before_restart(number / self.trailer.interval);
         while self.next <= number && self.next() {}

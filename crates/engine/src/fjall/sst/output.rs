@@ -9,12 +9,11 @@ use std::sync::atomic::Ordering;
 use super::writer::Writer;
 use super::{Files, Sst, tables_dir};
 use crate::fjall::log::sync_dir;
+use crate::fjall::prefix;
 use crate::{Cf, Error, Result};
 
 /// An SST holds at most this many times its target size of uncompressed data, which limits the size of its Bloom filter.
 const COMPRESSION_RATIO_MAX: u64 = 8;
-/// A paced writer syncs whenever it has written this much.
-const PACE_BYTES: u64 = 1 << 20;
 
 /// How an [`Output`] writes its files.
 #[derive(Clone, Copy)]
@@ -23,8 +22,6 @@ pub struct Layout {
     pub table_bytes: u64,
     /// Split the index and the Bloom filter into blocks that the cache loads on demand.
     pub partitioned: bool,
-    /// Sync while writing. One large sync at the end would delay the WAL and the Raft log on the same disk.
-    pub paced: bool,
 }
 
 /// Writes ascending entries to new SSTs. The files are deleted when dropped, unless they are passed to [`Files::keep`].
@@ -40,9 +37,8 @@ struct OpenFile {
     writer: Writer,
     id: u64,
     path: DeleteOnDrop,
-    /// The uncompressed size so far, and the stored size at the last sync.
+    /// The uncompressed size so far.
     bytes: u64,
-    synced: u64,
 }
 
 struct DeleteOnDrop(PathBuf);
@@ -120,14 +116,13 @@ impl OpenFile {
         let path = files.path(cf, id);
         let file = File::create_new(&path).map_err(|e| Error::from_io("create SST", &path, e))?;
         let path = DeleteOnDrop(path);
-        let writer =
-            Writer::new(file, id, files.compression, layout.partitioned).map_err(|e| Error::from_io("create SST", &path.0, e))?;
+        let writer = Writer::new(file, id, files.compression, layout.partitioned, cf == prefix::CF)
+            .map_err(|e| Error::from_io("create SST", &path.0, e))?;
         Ok(OpenFile {
             writer,
             id,
             path,
             bytes: 0,
-            synced: 0,
         })
     }
 
@@ -135,11 +130,6 @@ impl OpenFile {
     fn add(&mut self, key: &[u8], value: Option<&[u8]>, layout: Layout) -> io::Result<bool> {
         self.writer.add(key, value)?;
         self.bytes += (key.len() + value.map_or(0, <[u8]>::len)) as u64;
-        let stored = self.writer.bytes();
-        if layout.paced && stored >= self.synced + PACE_BYTES {
-            self.synced = stored;
-            self.writer.sync()?;
-        }
-        Ok(stored >= layout.table_bytes || self.bytes >= COMPRESSION_RATIO_MAX * layout.table_bytes)
+        Ok(self.writer.bytes() >= layout.table_bytes || self.bytes >= COMPRESSION_RATIO_MAX * layout.table_bytes)
     }
 }

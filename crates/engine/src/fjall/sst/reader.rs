@@ -13,7 +13,7 @@ use lsm_tree::{CompressionType, Table};
 
 use super::block::{BlockCursor, Handle, Index};
 use super::file::{BlockFile, Window};
-use super::sst_error;
+use super::{PREFIX_PROPERTY, sst_error};
 use crate::Result;
 use crate::fjall::span::Span;
 
@@ -34,6 +34,7 @@ pub struct Sst {
     pub(super) file: BlockFile,
     index: Root,
     filter: Option<Root>,
+    has_prefixes: bool,
     data_compression: CompressionType,
     index_compression: CompressionType,
 }
@@ -62,19 +63,23 @@ impl Root {
 }
 
 impl Sst {
-    pub(super) fn new(table: &Table, file: BlockFile, bytes: u64, pin: bool) -> Sst {
+    pub(super) fn new(table: &Table, file: BlockFile, bytes: u64, pin: bool) -> Result<Sst> {
         let (metadata, sections) = (&table.metadata, &table.regions);
-        let root = |handle: BlockHandle, compression, is_partitioned| Root {
-            handle: Handle {
-                offset: *handle.offset(),
-                bytes: handle.size() as usize,
-            },
+        let handle = |section: BlockHandle| Handle {
+            offset: *section.offset(),
+            bytes: section.size() as usize,
+        };
+        let mut properties = BlockCursor::default();
+        properties.open(file.read(handle(sections.metadata), CompressionType::None, &mut Window::default())?);
+        let has_prefixes = properties.find(PREFIX_PROPERTY.as_bytes()) && matches!(properties.value(), Some(([1], _)));
+        let root = |section, compression, is_partitioned| Root {
+            handle: handle(section),
             compression,
             is_partitioned,
             pinned: (pin || is_partitioned).then(OnceLock::new),
         };
         let index_compression = metadata.index_block_compression;
-        Sst {
+        Ok(Sst {
             id: table.id(),
             bytes,
             span: Span::inclusive(metadata.key_range.min(), metadata.key_range.max()),
@@ -87,25 +92,35 @@ impl Sst {
                 Some(top) => Some(root(top, index_compression, true)),
                 None => sections.filter.map(|filter| root(filter, CompressionType::None, false)),
             },
+            has_prefixes,
             data_compression: metadata.data_block_compression,
             index_compression,
-        }
+        })
     }
 
     /// Returns the newest entry for `key`: `Some(None)` is a tombstone. The value shares the memory of its block.
     pub fn get(&self, key: &[u8], hash: u64) -> Result<Option<Option<Bytes>>> {
-        if let Some(filter) = &self.filter {
-            let block = self.partition(filter, key, CompressionType::None)?;
-            let filter = StandardBloomFilterReader::new(&block).map_err(|e| sst_error("read", &self.file.path, e))?;
-            if !filter.contains_hash(hash) {
-                return Ok(None);
-            }
+        if !self.passes_filter(key, hash)? {
+            return Ok(None);
         }
         let index = self.partition(&self.index, key, self.index_compression)?;
         let mut cursor = BlockCursor::default();
         cursor.open(self.child(&index, key, self.data_compression)?);
-        let is_found = cursor.seek(key) && cursor.key() == key;
+        let is_found = cursor.find(key);
         Ok(is_found.then(|| cursor.value().map(|(value, block)| block.slice_ref(value))))
+    }
+
+    /// Returns false only if no key at or after `start` has the prefix of `start`, whose hash is `hash`.
+    pub fn may_have_prefix(&self, start: &[u8], hash: u64) -> Result<bool> {
+        Ok(!self.has_prefixes || self.passes_filter(start, hash)?)
+    }
+
+    /// Probes the partition of the Bloom filter that has the first entry at or after `key`.
+    fn passes_filter(&self, key: &[u8], hash: u64) -> Result<bool> {
+        let Some(filter) = &self.filter else { return Ok(true) };
+        let block = self.partition(filter, key, CompressionType::None)?;
+        let filter = StandardBloomFilterReader::new(&block).map_err(|e| sst_error("read", &self.file.path, e))?;
+        Ok(filter.contains_hash(hash))
     }
 
     fn partition<'a>(&self, root: &'a Root, key: &[u8], compression: CompressionType) -> Result<Cow<'a, Bytes>> {
@@ -129,7 +144,7 @@ pub enum Access {
     Forward,
     Reverse,
     /// Forward, and without the block cache.
-    Compaction,
+    Uncached,
 }
 
 /// Visits the newest entry of each key in a range. It must not be used after an error or its end.
@@ -153,7 +168,7 @@ impl SstCursor {
     pub fn open(sst: Arc<Sst>, start: &Bytes, end: &Bytes, access: Access) -> Result<Option<SstCursor>> {
         let limit = match access {
             Access::Reverse => (*start > sst.span.start).then(|| start.clone()),
-            Access::Forward | Access::Compaction => (*end < sst.span.end).then(|| end.clone()),
+            Access::Forward | Access::Uncached => (*end < sst.span.end).then(|| end.clone()),
         };
         let mut cursor = SstCursor {
             sst,
@@ -168,7 +183,7 @@ impl SstCursor {
         };
         let is_valid = match access {
             Access::Reverse => (!cursor.seek(end)? || cursor.prev()?) && cursor.rewind_to_newest()?,
-            Access::Forward | Access::Compaction => cursor.seek(start)?,
+            Access::Forward | Access::Uncached => cursor.seek(start)?,
         };
         Ok((is_valid && cursor.is_within_limit()).then_some(cursor))
     }
@@ -275,7 +290,7 @@ impl SstCursor {
 
     fn fetch(&self) -> fn(&BlockFile, Handle, CompressionType, &mut Window) -> Result<Bytes> {
         match self.access {
-            Access::Compaction => BlockFile::read,
+            Access::Uncached => BlockFile::read,
             Access::Forward | Access::Reverse => BlockFile::load,
         }
     }

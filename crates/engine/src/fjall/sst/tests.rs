@@ -37,7 +37,7 @@ fn check_reads(sst: &Arc<Sst>, model: &Model) {
     }
     for (start, end) in (0..=KEYS).map(|start| (start, start + start % 7)).chain([(0, KEYS)]) {
         let (start, end) = (key(start), key(end));
-        for access in [Access::Forward, Access::Reverse, Access::Compaction] {
+        for access in [Access::Forward, Access::Reverse, Access::Uncached] {
             let mut found = Vec::new();
             let mut open = SstCursor::open(sst.clone(), &start, &end, access).unwrap();
             while let Some(mut cursor) = open {
@@ -101,7 +101,6 @@ fn both_readers_accept_written_files() {
             Layout {
                 table_bytes: 1 << 30,
                 partitioned,
-                paced: false,
             },
         );
         for (key, value) in &model {

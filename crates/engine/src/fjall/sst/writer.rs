@@ -12,7 +12,9 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::block::{BlockBuilder, Handle};
 use super::file::HEADER_BYTES;
-use super::key_hash;
+use super::{PREFIX_PROPERTY, key_hash};
+use crate::fjall::prefix;
+use crate::writeback;
 
 /// The keys of a block between two that are stored without prefix compression. A lookup decodes half of them on average.
 const RESTART_INTERVAL: u8 = 8;
@@ -37,6 +39,7 @@ pub struct Writer {
     compression: CompressionType,
     compressor: Compressor,
     is_partitioned: bool,
+    has_prefixes: bool,
     data: BlockBuilder,
     index: BlockBuilder,
     hashes: Vec<u64>,
@@ -63,7 +66,13 @@ struct Compressor {
 }
 
 impl Writer {
-    pub fn new(file: File, id: u64, compression: CompressionType, is_partitioned: bool) -> io::Result<Writer> {
+    pub fn new(
+        file: File,
+        id: u64,
+        compression: CompressionType,
+        is_partitioned: bool,
+        has_prefixes: bool,
+    ) -> io::Result<Writer> {
         let mut file = sfa::Writer::from_writer(file);
         file.start("data")?;
         Ok(Writer {
@@ -74,6 +83,7 @@ impl Writer {
             compression,
             compressor: Compressor::default(),
             is_partitioned,
+            has_prefixes,
             data: BlockBuilder::new(RESTART_INTERVAL),
             index: BlockBuilder::new(1),
             hashes: Vec::new(),
@@ -106,16 +116,19 @@ impl Writer {
         if self.entries == 0 {
             self.first_key = key.to_vec();
         }
+        // Each partition of the filter has the prefixes of all its keys.
+        if self.has_prefixes
+            && let Some(prefix) = prefix::of_key(key)
+            && (self.hashes.is_empty() || !self.last_key.starts_with(prefix))
+        {
+            self.hashes.push(key_hash(prefix));
+        }
         key.clone_into(&mut self.last_key);
         self.entries += 1;
         self.tombstones += u64::from(value.is_none());
         self.hashes.push(key_hash(key));
         self.data.add(key, value);
         Ok(())
-    }
-
-    pub fn sync(&mut self) -> io::Result<()> {
-        self.file.get_mut().sync_data()
     }
 
     /// Completes and syncs the file, which must have an entry.
@@ -186,6 +199,7 @@ impl Writer {
         let bytes = self.buffer.len() / unit * unit;
         self.file.write_all(&self.buffer[..bytes])?;
         self.buffer.drain(..bytes);
+        writeback::after_append(self.file.get_mut(), self.written..self.written + bytes as u64);
         self.written += bytes as u64;
         Ok(())
     }
@@ -206,7 +220,7 @@ impl Writer {
         self.section(top_name, BlockType::Index, &top.finish())
     }
 
-    /// The properties that `lsm-tree` requires to open a file, sorted by name.
+    /// The properties that `lsm-tree` requires to open a file, and our own, sorted by name.
     fn metadata(&self) -> Vec<u8> {
         let properties: [(&str, &[u8]); _] = [
             ("block_count#data", &self.blocks.to_le_bytes()),
@@ -218,6 +232,7 @@ impl Writer {
             ("created_at", &[0; 16]),
             ("file_size", &self.bytes().to_le_bytes()),
             ("filter_hash_type", &[0]),
+            (PREFIX_PROPERTY, &[self.has_prefixes.into()]),
             ("item_count", &self.entries.to_le_bytes()),
             ("key#max", &self.last_key),
             ("key#min", &self.first_key),

@@ -1,0 +1,22 @@
+//! Key prefixes for Bloom filters.
+//!
+//! Every transactional read and write seeks the versions of one key in the write column family. Its memtables and SSTs
+//! therefore also record each key without its timestamp, and such a seek skips those that lack the key.
+
+use base::codec;
+
+use super::span::Span;
+use crate::Cf;
+
+/// The only column family whose prefixes are recorded.
+pub const CF: Cf = Cf::Write;
+
+/// Returns the first byte and the memcomparable key after it. Every key that starts with the result has the same result.
+pub fn of_key(key: &[u8]) -> Option<&[u8]> {
+    Some(&key[..=codec::encoded_prefix_len(key.get(1..)?)?])
+}
+
+/// Returns the prefix of all keys in `span`, if they must share one.
+pub fn of_span(span: &Span) -> Option<&[u8]> {
+    of_key(&span.start).filter(|prefix| span.end.starts_with(prefix))
+}

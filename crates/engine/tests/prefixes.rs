@@ -1,0 +1,77 @@
+//! Cursors over the versions of one key, which skip memtables and SSTs by their prefix filters.
+
+use std::collections::BTreeSet;
+
+use base::{ByteSize, Ts, codec};
+use bytes::Bytes;
+use engine::{Batch, Cf, Engine, EngineConfig, FjallEngine, Result, keys};
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+const KEYS: u64 = 8000;
+
+fn version(number: u64, ts: u64) -> Bytes {
+    let mut key = codec::encode_bytes(format!("{number:05}{}", "x".repeat(number as usize % 20)).as_bytes());
+    codec::encode_ts_desc(Ts(ts), &mut key);
+    keys::data_key(&key)
+}
+
+fn scan(engine: &FjallEngine, start: &[u8], end: &[u8], forward: bool) -> Result<BTreeSet<Bytes>> {
+    let mut found = BTreeSet::new();
+    let mut cursor = engine.snapshot().cursor(Cf::Write, start, end)?;
+    cursor.walk(forward, &mut |key, _| found.insert(Bytes::copy_from_slice(key)))?;
+    Ok(found)
+}
+
+#[test]
+fn every_version_is_found_across_partitions_files_and_levels() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = EngineConfig {
+        memtable_size: ByteSize::kib(256),
+        // Small enough for partitioned filters.
+        cache_size: ByteSize::kib(32),
+        ..EngineConfig::default()
+    };
+    let open = || FjallEngine::open_inline(dir.path(), &config).unwrap();
+    let (mut engine, mut model, rng) = (open(), BTreeSet::new(), &mut SmallRng::seed_from_u64(1));
+    for ts in 1..=30_000 {
+        // The versions of the middle key fill several partitions and files.
+        let mut batch = Batch::new();
+        for key in [version(rng.random_range(0..KEYS), ts), version(KEYS / 2, ts)] {
+            batch.put(Cf::Write, key.clone(), "value");
+            model.insert(key);
+        }
+        if let Some(key) = model.range(version(rng.random_range(0..4 * KEYS), ts)..).next().cloned() {
+            model.remove(&key);
+            batch.delete(Cf::Write, key);
+        }
+        engine.write(batch).unwrap();
+        if ts == 25_000 {
+            drop(engine);
+            engine = open();
+        }
+    }
+    let all_versions = (0..KEYS).map(|number| version(number, u64::MAX)..version(number + number % 5 / 4, 0));
+    let some_versions = (0..300).map(|step| version(KEYS / 2, 100 * step + 100)..version(KEYS / 2, 100 * step));
+    for range in all_versions.chain(some_versions) {
+        let found = scan(&engine, &range.start, &range.end, rng.random()).unwrap();
+        assert!(found.iter().eq(model.range(range.clone())), "{range:?}");
+    }
+}
+
+#[test]
+fn an_absent_key_needs_no_data_block() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = FjallEngine::open_inline(dir.path(), &EngineConfig::default()).unwrap();
+    let mut pairs = (0..KEYS).step_by(2).map(|number| (version(number, 1), vec![0; 500].into()));
+    engine.ingest(Cf::Write, &mut pairs).unwrap();
+    let read = |number| scan(&engine, &version(number, u64::MAX), &version(number, 0), true);
+    // This loads the filter. Every later read of the file fails.
+    assert_eq!(read(0).unwrap().len(), 1);
+    for sst in std::fs::read_dir(dir.path().join("write/tables")).unwrap() {
+        std::fs::File::create(sst.unwrap().path()).unwrap();
+    }
+    assert!(read(KEYS / 2).is_err());
+    let false_positives = (1..KEYS).step_by(2).filter(|number| read(*number).is_err()).count();
+    assert!(false_positives < 100, "{false_positives}");
+}
