@@ -10,6 +10,7 @@ mod get;
 mod inspect;
 mod reader;
 mod scan;
+mod values;
 
 use std::collections::BTreeSet;
 

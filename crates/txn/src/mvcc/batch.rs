@@ -6,11 +6,12 @@
 
 use base::{Ts, codec};
 use bytes::Bytes;
-use engine::kv::{RegionSnapshot, SnapshotRef};
+use engine::kv::SnapshotRef;
 use engine::{Cf, Cursor};
 
 use super::reader::{self, Versions};
 use super::scan::NEAR;
+use super::values::LongValues;
 use super::{ReadOptions, Scan};
 use crate::error::{Error, Result};
 use crate::key::Key;
@@ -64,6 +65,7 @@ struct Resolver {
     candidate: Option<Ts>,
     candidate_record: Vec<u8>,
     scratch: Vec<u8>,
+    values: LongValues,
     records: u64,
     /// What the current call of `read` may still do, and whether it has emitted a pair.
     steps_left: usize,
@@ -86,6 +88,7 @@ impl BatchScanner {
             candidate: None,
             candidate_record: Vec::new(),
             scratch: Vec::new(),
+            values: LongValues::new(scan.reverse),
             records: 0,
             steps_left: 0,
             has_emitted: false,
@@ -129,6 +132,7 @@ impl OpenRange {
     fn new(start: &[u8], end: &[u8], resolver: &mut Resolver) -> Result<OpenRange> {
         resolver.spend(SEEK_STEPS);
         resolver.key.clear();
+        resolver.values = LongValues::new(resolver.scan.reverse);
         let open = |cf| resolver.snapshot.cursor(cf, start, end);
         let mut range = OpenRange {
             records: open(Cf::Write)?,
@@ -307,7 +311,7 @@ impl Resolver {
             Some(value) => self.emit(value, commit_ts, visit),
             None if self.scan.key_only => self.emit(&[], commit_ts, visit),
             None => {
-                let value = long_value(&*self.snapshot, &self.key, start_ts, &mut self.scratch)?;
+                let value = self.values.get(&*self.snapshot, &self.key, start_ts)?;
                 self.emit(&value, commit_ts, visit)
             }
         }
@@ -356,12 +360,6 @@ fn is_version(record: &[u8]) -> Result<bool> {
 
 fn decode(record: &[u8]) -> Result<Write> {
     Write::decode(&Bytes::copy_from_slice(record))
-}
-
-fn long_value(snapshot: &dyn RegionSnapshot, key: &[u8], start_ts: Ts, scratch: &mut Vec<u8>) -> Result<Bytes> {
-    key.clone_into(scratch);
-    codec::encode_ts_desc(start_ts, scratch);
-    snapshot.get(Cf::Default, scratch)?.ok_or(Error::Damaged { what: "value" })
 }
 
 /// Does what [`Key::user`] does, into a reused buffer.

@@ -42,17 +42,26 @@ pub fn scan_changes(
     (base_ts, ts): (Ts, Ts),
     sink: &mut impl ChangeSink,
 ) -> Result<Option<Bytes>> {
+    let (mut records, mut values) = (
+        snapshot.cursor(Cf::Write, start, end)?,
+        snapshot.cursor(Cf::Default, start, end)?,
+    );
+    records.bypass_cache();
+    // An incremental scan seeks its values, which needs cached indexes.
+    if base_ts == Ts(0) {
+        values.bypass_cache();
+    }
     let mut scan = ChangeScan {
         base_ts,
         ts,
-        values: snapshot.cursor(Cf::Default, start, end)?,
+        values,
         value_key: Vec::new(),
         key: Vec::new(),
         visible_up_to: None,
         scanned_bytes: 0,
     };
     let mut proceeds = Ok(true);
-    snapshot.cursor(Cf::Write, start, end)?.walk(true, &mut |versioned, record| {
+    records.walk(true, &mut |versioned, record| {
         match scan.on_record(versioned, record, sink) {
             Ok(true) => return true,
             other => proceeds = other,

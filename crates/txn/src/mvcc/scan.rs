@@ -6,11 +6,12 @@ use engine::kv::RegionSnapshot;
 use engine::{Cf, Cursor};
 
 use super::reader::{self, Versions};
+use super::values::LongValues;
 use super::{Found, Isolation, ReadOptions};
 use crate::error::{Error, Result};
 use crate::key::Key;
 use crate::lock::Lock;
-use crate::write::Write;
+use crate::write::{Write, WriteKind};
 
 /// How to walk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -36,6 +37,7 @@ pub struct Scanner<'a> {
     locks: Option<Box<dyn Cursor>>,
     /// Where `locks` stands.
     lock: Option<(Key, Bytes)>,
+    values: LongValues,
 }
 
 struct Record {
@@ -65,6 +67,7 @@ impl<'a> Scanner<'a> {
             record: None,
             locks,
             lock: None,
+            values: LongValues::new(scan.reverse),
         };
         scanner.step_record()?;
         scanner.step_lock()?;
@@ -116,15 +119,15 @@ impl<'a> Scanner<'a> {
         } else {
             self.version_from_above(key)?
         };
-        match version {
-            Some((commit_ts, mut write)) => {
-                if self.scan.key_only {
-                    write.short_value = Some(Bytes::new());
-                }
-                reader::value_of_write(self.snapshot, key, commit_ts, write)
-            }
-            None => Ok(None),
-        }
+        let Some((commit_ts, write)) = version.filter(|(_, write)| write.kind == WriteKind::Put) else {
+            return Ok(None);
+        };
+        let value = match write.short_value {
+            _ if self.scan.key_only => Bytes::new(),
+            Some(value) => value,
+            None => self.values.get(self.snapshot, key.encoded(), write.start_ts)?,
+        };
+        Ok(Some(Found { value, commit_ts }))
     }
 
     /// The newest version that counts, where the records come newest first.
