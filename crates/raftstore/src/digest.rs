@@ -49,6 +49,7 @@ pub fn digest(data: &dyn Snapshot, region: &Region, garbage: Garbage, safe_point
     let mut families = Vec::with_capacity(Cf::DATA.len());
     for cf in Cf::DATA {
         let mut cursor = data.cursor(cf, &start, &end).map_err(failed)?;
+        cursor.bypass_cache();
         let (mut hasher, mut keys, mut bytes) = (CRC.digest(), 0, 0);
         let mut is_garbage = garbage(cf, safe_point);
         while let Some((key, value)) = cursor.next().map_err(failed)? {

@@ -132,6 +132,9 @@ impl Shared {
     }
 }
 
+/// Threads that apply ingestions and range deletions.
+const BULK_THREADS_MAX: usize = 4;
+
 /// A running store. Clones share it.
 #[derive(Clone)]
 pub struct RaftStore {
@@ -201,9 +204,13 @@ impl RaftStore {
         }
         // To put a raft snapshot in place or to delete a range takes seconds; other regions are not to wait for that.
         let (ready_appliers, installing) = ready_appliers.part(|task| matches!(task, ApplyTask::Install { .. }));
-        let (ready_appliers, deleting) = ready_appliers.part(ApplyTask::is_bulk);
+        let (ready_appliers, bulk) = ready_appliers.part(ApplyTask::is_bulk);
         threads.push(poll::start_apply("apply-snapshot", shared.clone(), installing));
-        threads.push(poll::start_apply("apply-ranges", shared.clone(), deleting));
+        // An ingestion compresses its data, so it can use a whole core.
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        for _ in 0..cores.min(BULK_THREADS_MAX) {
+            threads.push(poll::start_apply("apply-ranges", shared.clone(), bulk.clone()));
+        }
         for n in 0..shared.config.apply_threads {
             let name = format!("apply-{n}");
             threads.push(poll::start_apply(&name, shared.clone(), ready_appliers.clone()));

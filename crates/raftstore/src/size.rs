@@ -78,9 +78,14 @@ pub fn measure(engine: &dyn Engine, region: &Region, limits: &Limits) -> engine:
     let mut total = Weight::default();
     for cf in Cf::DATA {
         let mut cursor = snapshot.cursor(cf, &start, &end)?;
+        cursor.bypass_cache();
         let mut since = Weight::default();
-        let mut last = None;
-        while let Some((key, value)) = cursor.next()? {
+        let mut last = Vec::new();
+        let mut sample = |key: &[u8], weight| {
+            let key = keys::region_key(&Bytes::copy_from_slice(key));
+            samples.entry(safe_boundary(key)).or_default().add(weight);
+        };
+        cursor.walk(true, &mut |key, value| {
             let entry = Weight {
                 bytes: (key.len() + value.len()) as u64,
                 // A value of a transaction that is too long for its commit record is no key of its own; a raw one is.
@@ -89,15 +94,13 @@ pub fn measure(engine: &dyn Engine, region: &Region, limits: &Limits) -> engine:
             total.add(entry);
             since.add(entry);
             if since.reaches(limits.bytes / SAMPLES, limits.keys / SAMPLES) {
-                let sample = samples.entry(safe_boundary(keys::region_key(&key))).or_default();
-                sample.add(std::mem::take(&mut since));
-                last = None;
-            } else {
-                last = Some(key);
+                sample(key, std::mem::take(&mut since));
             }
-        }
-        if let Some(key) = last {
-            samples.entry(safe_boundary(keys::region_key(&key))).or_default().add(since);
+            key.clone_into(&mut last);
+            true
+        })?;
+        if since.bytes > 0 {
+            sample(&last, since);
         }
     }
     let wanted = limits.exceeds(total.bytes, total.keys);

@@ -128,6 +128,7 @@ pub fn write_parts(data: &dyn Snapshot, region: &Region, out: &mut dyn FnMut(Par
     for cf in Cf::DATA {
         let mut pairs = BytesMut::new();
         let mut cursor = data.cursor(cf, &start, &end).map_err(io::Error::other)?;
+        cursor.bypass_cache();
         while let Some((key, value)) = cursor.next().map_err(io::Error::other)? {
             for part in [&keys::region_key(&key), &value] {
                 pairs.put_u32(part.len() as u32);

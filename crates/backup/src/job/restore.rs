@@ -25,6 +25,8 @@ use crate::{Error, Location, Progress, Report, Result, random_id, span};
 
 /// There is one key, so that a later restore invalidates the checkpoint of an earlier one, whose data it may replace.
 const CHECKPOINT_KEY: &str = "/ferrite/restore";
+/// A region usually has at least this many files, and ingests them one at a time.
+const FILES_PER_REGION: usize = 2;
 
 pub struct RestoreOptions {
     pub from: Location,
@@ -188,7 +190,7 @@ async fn ingest_all(cluster: &Cluster, tasks: &[Task<'_>], mut checkpoint: Resto
             let step = async |route| ingest(cluster, task, &route).await.map(|()| route.span.end);
             cluster.walk(task.span.clone(), step).await.map(|()| task.file.bytes)
         });
-        let mut ingests = ingests.buffered(cluster.concurrency());
+        let mut ingests = ingests.buffered(FILES_PER_REGION * cluster.concurrency());
         while let Some(bytes) = ingests.try_next().await? {
             checkpoint.files_done += 1;
             save_checkpoint(cluster, &checkpoint).await?;

@@ -142,7 +142,9 @@ impl FileSink {
     /// Values are copied in their stored form, which includes the expiry.
     fn scan_raw(&mut self, snapshot: &dyn RegionSnapshot, cf: Cf, span: &Span) -> engine::Result<Option<Bytes>> {
         let mut stopped_at = None;
-        snapshot.cursor(cf, &span.start, &span.end)?.walk(true, &mut |key, value| {
+        let mut cursor = snapshot.cursor(cf, &span.start, &span.end)?;
+        cursor.bypass_cache();
+        cursor.walk(true, &mut |key, value| {
             if !self.proceed(0) {
                 stopped_at = Some(Bytes::copy_from_slice(key));
                 return false;

@@ -6,6 +6,7 @@ mod br;
 mod common;
 mod contents;
 mod fixture;
+mod kills;
 mod rejections;
 mod s3;
 

@@ -203,6 +203,20 @@ async fn an_application_certificate_cannot_act_as_a_store_or_an_operator() {
     assert!(denied.contains("security.admin-allowed-cn"), "{denied}");
     assert!(ctl(&operator, &schedule).status.success());
 
+    let (backup, rejected) = (secure.dir.path().join("backup"), secure.dir.path().join("rejected"));
+    let create = |files, to: &Path| ctl(files, &["backup", "create", "--to", to.to_str().unwrap()]);
+    let restore = |files| ctl(files, &["restore", "--yes", "--from", backup.to_str().unwrap()]);
+    assert!(create(&operator, &backup).status.success());
+    assert!(ctl(&secure.client, &["put", "k", "later"]).status.success());
+    for output in [create(&secure.client, &rejected), restore(&secure.client)] {
+        assert!(
+            String::from_utf8_lossy(&output.stderr).contains("security.admin-allowed-cn"),
+            "{output:?}"
+        );
+    }
+    assert!(restore(&operator).status.success());
+    assert_eq!(ctl(&secure.client, &["get", "k"]).stdout, b"v\n");
+
     let store = &secure.cluster.nodes[1];
     let address = store.report()["stores"][0]["address"].as_str().unwrap().to_owned();
     let dialer = tls::Dialer::new(Some(&operator.client_options())).unwrap();

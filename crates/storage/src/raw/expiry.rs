@@ -244,6 +244,7 @@ impl Raw {
 fn read_slice(api: ApiVersion, now: WallTime, snapshot: &dyn RegionSnapshot, cf: Cf, from: &[u8]) -> Result<Slice> {
     let (lower, upper) = api::raw_range(api);
     let mut cursor = snapshot.cursor(cf, from.max(&lower), &upper)?;
+    cursor.bypass_cache();
     let (mut slice, mut rows, mut bytes) = (Slice::default(), 0, 0);
     while slice.next.is_none()
         && let Some((key, stored)) = cursor.next()?

@@ -1,0 +1,27 @@
+//! A restore while a store is killed.
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_continues_when_a_killed_store_returns() {
+    let (source, backups) = (Cluster::one(&[]), Backups::new());
+    let (original, backup) = (Clients::of(&source).await, backups.at("full"));
+    for region in 10..30 {
+        original.split(&region.to_string()).await;
+        original.put_both(&format!("{region}key"), &"value".repeat(250_000)).await;
+    }
+    must_succeed(&source, &["backup", "create", "--to", &backup]);
+
+    let mut target = Cluster::three(&[]);
+    target.must_be_replicated();
+    let restored = Clients::of(&target).await;
+    let restore = Background::ctl(&target, &["restore", "--from", &backup]);
+    wait_until("the first ingestion", async || !restored.txn_pairs().await.is_empty()).await;
+    let victim = target.stores()[0];
+    target.nodes[victim].kill();
+    target.nodes[victim].start();
+    target.nodes[victim].must_be_ready();
+    restore.must_succeed();
+    assert!(restored.raw_pairs().await == original.raw_pairs().await);
+    assert!(restored.txn_pairs().await == original.txn_pairs().await);
+}
