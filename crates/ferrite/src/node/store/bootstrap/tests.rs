@@ -1,5 +1,9 @@
-use super::*;
+use std::sync::Arc;
+
+use kv_server::pd_client::StorePd;
 use test_pd::TestPd;
+
+use super::*;
 
 /// The placement driver could still take what was sent, while the next start erased it and made other regions.
 #[tokio::test]

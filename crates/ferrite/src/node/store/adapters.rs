@@ -1,0 +1,147 @@
+//! Connects transactions, load-based splitting and Raft to PD.
+
+use std::sync::Arc;
+
+use ::txn::gc::{Led, SafePoints};
+use base::RegionId;
+use bytes::Bytes;
+use engine::kv;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use kv_server::load::{self, Loads};
+use kv_server::pd_client::{PdLink, deadline};
+use kv_server::split::Splitter;
+use kv_server::stale_peers::StalePeers;
+use pd::{Flow, RegionInfo};
+use proto::metapb::Region;
+use raftstore::RaftMessage;
+use raftstore::peer::{Report, SplitWanted};
+use raftstore::shell::{RaftStore, Reporter};
+use storage::txn::deadlock::Detectors;
+use storage::txn::{self};
+use tls::Dialer;
+use tracing::warn;
+
+use crate::config::Config;
+
+/// Timestamps for whoever must know that time has passed a point.
+pub fn timestamps(link: Arc<dyn PdLink>) -> txn::Timestamps {
+    Arc::new(move |deadline| {
+        let link = link.clone();
+        async move {
+            let asked = link.timestamp(deadline).await;
+            asked
+                .inspect_err(|error| warn!(error = %base::log::chain(error), "get a timestamp"))
+                .ok()
+        }
+        .boxed()
+    })
+}
+
+/// What transactions ask about the cluster: where deadlocks are detected, which is where the region with the first key is led, and
+/// what may be collected.
+pub struct Cluster {
+    pub raft: RaftStore,
+    pub link: Arc<dyn PdLink>,
+    pub dialer: Dialer,
+}
+
+impl Detectors for Cluster {
+    fn here(&self) -> Option<(RegionId, u64)> {
+        self.raft.led_first()
+    }
+
+    fn dialer(&self) -> Dialer {
+        self.dialer.clone()
+    }
+
+    fn there(&self) -> BoxFuture<'static, Option<String>> {
+        let (link, own) = (self.link.clone(), self.raft.store_id());
+        async move {
+            let leader = link.leader_of(Bytes::new(), deadline()).await.ok()??;
+            let store = link.store(leader, deadline()).await.ok()?;
+            // The placement driver may not know yet that this store leads no longer.
+            (leader != own).then_some(store.address)
+        }
+        .boxed()
+    }
+}
+
+impl txn::gc::Source for Cluster {
+    fn safe_point(&self) -> BoxFuture<'_, SafePoints> {
+        // Asked again soon.
+        async { self.link.gc_safe_point(deadline()).await.unwrap_or_default() }.boxed()
+    }
+
+    fn regions(&self) -> Vec<Led> {
+        let led = |region: Arc<Region>| Led {
+            applied: self.raft.applied(RegionId(region.id)),
+            ctx: kv::Context {
+                region: RegionId(region.id),
+                epoch: region.region_epoch.unwrap_or_default(),
+                ..kv::Context::default()
+            },
+        };
+        self.raft.led_regions().into_iter().map(led).collect()
+    }
+}
+
+/// When a region is busy.
+pub fn busy_limits(config: &Config) -> load::Limits {
+    load::Limits {
+        requests: config.server.split_qps,
+        bytes: config.server.split_byte_rate.0,
+        cpu: config.server.split_cpu,
+    }
+}
+
+/// Divides a busy region, if it is led here.
+pub fn divide_busy(raft: RaftStore, splits: Splitter) -> impl Fn(RegionId, Bytes) {
+    move |region, key| {
+        if let Some(led) = raft.led(region) {
+            let (region, keys) = ((*led).clone(), vec![key]);
+            splits.begin(SplitWanted { region, keys }, "load");
+        }
+    }
+}
+
+pub struct ToPd {
+    pub link: Arc<dyn PdLink>,
+    pub splits: Splitter,
+    pub stale: StalePeers,
+    pub loads: Arc<Loads>,
+}
+
+impl Reporter for ToPd {
+    fn report(&self, report: Report) {
+        let read = self.loads.take_reads(RegionId(report.region.id));
+        let down = |(peer, down_seconds)| pd::DownPeer { peer, down_seconds };
+        self.link.region_heartbeat(RegionInfo {
+            region: report.region,
+            leader: report.leader,
+            term: report.term,
+            down_peers: report.down.into_iter().map(down).collect(),
+            pending_peers: report.pending,
+            approximate_bytes: report.bytes,
+            approximate_keys: report.keys,
+            flow: Flow {
+                written_bytes: report.put_bytes,
+                written_keys: report.put_keys,
+                read_bytes: read.bytes,
+                read_keys: read.keys,
+                millis: u32::try_from(report.since.as_millis()).unwrap_or(u32::MAX),
+            },
+        });
+    }
+
+    fn split_wanted(&self, wanted: SplitWanted) {
+        self.splits.begin(wanted, "size");
+    }
+
+    // The directory learns from whoever leads the region next.
+    fn forget(&self, _region: RegionId) {}
+
+    fn ask_membership(&self, question: RaftMessage) {
+        self.stale.ask(question);
+    }
+}

@@ -1,0 +1,166 @@
+//! Creates the first regions of a cluster.
+//!
+//! They are written before PD learns of them. A marker file exists until PD has accepted or rejected them, so that the next
+//! start can finish an interrupted bootstrap.
+
+use anyhow::Context;
+use base::{RegionId, StoreId, codec};
+use bytes::Bytes;
+use engine::{Batch, Cf, Engine, keys};
+use kv_server::pd_client::{self, PdLink, deadline};
+use prost::Message;
+use proto::ferrite_raft::RegionState;
+use proto::metapb::{Peer, Region, RegionEpoch, Store};
+use raftstore::log::RaftLog;
+use raftstore::store;
+use tracing::info;
+
+use super::disk::{Disk, sync_dir};
+use crate::config::{ApiVersion, Config};
+use crate::node::blocking;
+
+/// Stands while it is open whether the cluster took this store's first regions.
+const BOOTSTRAPPING: &str = "bootstrapping";
+
+impl Disk {
+    /// Makes the cluster's first regions if there are none yet.
+    pub async fn maybe_bootstrap(&self, config: &Config, link: &dyn PdLink, meta: &Store) -> anyhow::Result<()> {
+        let bootstrapped = link
+            .is_bootstrapped(deadline())
+            .await
+            .context("check whether the cluster is bootstrapped")?;
+        let (id, was_begun) = (StoreId(meta.id), self.dir.join(BOOTSTRAPPING).exists());
+        if bootstrapped {
+            return if was_begun { self.settle(link, id).await } else { Ok(()) };
+        }
+        // What an interrupted start sent may still be on its way, and be taken any time: it is sent again as it was.
+        let mut regions = if was_begun { self.written().await? } else { Vec::new() };
+        if regions.is_empty() {
+            regions = first_regions(config, link, id).await?;
+            self.write(id, regions.clone()).await?;
+        }
+        match link.bootstrap(meta.clone(), regions, deadline()).await {
+            Ok(()) => self.close_bootstrap()?,
+            // Another store was first, or the answer to an earlier try was lost.
+            Err(pd_client::Error::AlreadyBootstrapped) => self.settle(link, id).await?,
+            Err(error) => {
+                if matches!(error, pd_client::Error::Refused { .. }) {
+                    // So they would be again.
+                    self.erase(self.log.regions()).await?;
+                }
+                return Err(error).context("bootstrap the cluster");
+            }
+        }
+        info!("cluster is bootstrapped");
+        Ok(())
+    }
+
+    /// Writes the first regions of a cluster, and before them that it is open whether it takes them.
+    async fn write(&self, id: StoreId, regions: Vec<Region>) -> anyhow::Result<()> {
+        std::fs::File::create(self.dir.join(BOOTSTRAPPING))
+            .and_then(|file| file.sync_all())
+            .and_then(|()| sync_dir(&self.dir))
+            .context("create the bootstrap marker")?;
+        let (engine, log) = (self.engine.clone(), self.log.clone());
+        blocking(move || Ok(store::write_regions(&*engine, &*log, id, &regions)?)).await
+    }
+
+    /// The first regions as an interrupted start wrote them; none if it did not get that far, and what it left is erased.
+    async fn written(&self) -> anyhow::Result<Vec<Region>> {
+        let (ids, mut regions) = (self.log.regions(), Vec::new());
+        for id in &ids {
+            if let Some(state) = self.engine.get(Cf::Local, &keys::region_state(*id))? {
+                regions.extend(RegionState::decode(state)?.region);
+            }
+        }
+        if regions.len() < ids.len() {
+            self.erase(ids).await?;
+            regions.clear();
+        }
+        Ok(regions)
+    }
+
+    /// Keeps the first regions that this store wrote if the cluster took them, erases them otherwise.
+    async fn settle(&self, link: &dyn PdLink, id: StoreId) -> anyhow::Result<()> {
+        for region in self.log.regions() {
+            let known = link.region(region, deadline()).await.context("look up a region")?;
+            if !known.is_some_and(|known| known.peers.iter().any(|peer| peer.store_id == id.0)) {
+                self.erase(vec![region]).await?;
+            }
+        }
+        self.close_bootstrap()
+    }
+
+    async fn erase(&self, regions: Vec<RegionId>) -> anyhow::Result<()> {
+        let (engine, log) = (self.engine.clone(), self.log.clone());
+        blocking(move || {
+            regions
+                .into_iter()
+                .try_for_each(|region| erase_region(&*engine, &*log, region))
+        })
+        .await
+    }
+
+    /// Durably: a note that came back would have regions looked at that serve by then.
+    fn close_bootstrap(&self) -> anyhow::Result<()> {
+        std::fs::remove_file(self.dir.join(BOOTSTRAPPING))
+            .and_then(|()| sync_dir(&self.dir))
+            .context("remove the bootstrap marker")
+    }
+}
+
+/// Takes back a region that nobody but this store knows: state first, so that no state is left without its log.
+fn erase_region(engine: &dyn Engine, log: &dyn RaftLog, region: RegionId) -> anyhow::Result<()> {
+    let mut batch = Batch::new();
+    batch.delete(Cf::Local, keys::region_state(region));
+    batch.delete(Cf::Local, keys::apply_state(region));
+    engine.write(batch)?;
+    engine.sync()?;
+    Ok(log.remove(region)?)
+}
+
+/// The regions of a new cluster, all on `store`: one over all keys, or split at `pd.split-keys` and `pd.split-txn-keys`.
+async fn first_regions(config: &Config, link: &dyn PdLink, store: StoreId) -> anyhow::Result<Vec<Region>> {
+    let raw = config.pd.split_keys.iter().map(|key| border(key, config.server.api_version));
+    let txn = config.pd.split_txn_keys.iter().map(|key| encoded(key));
+    let mut borders: Vec<Bytes> = raw.chain(txn).collect();
+    borders.sort();
+    borders.dedup();
+    let starts: Vec<Bytes> = std::iter::once(Bytes::new()).chain(borders.iter().cloned()).collect();
+    let ends = borders.into_iter().chain([Bytes::new()]);
+    let first = link
+        .alloc_ids(2 * starts.len() as u32, deadline())
+        .await
+        .context("allocate region ids")?;
+    let region = |(at, (start_key, end_key)): (usize, (Bytes, Bytes))| {
+        let id = first + 2 * at as u64;
+        Region {
+            id,
+            start_key,
+            end_key,
+            region_epoch: Some(RegionEpoch { conf_ver: 1, version: 1 }),
+            peers: vec![Peer {
+                id: id + 1,
+                store_id: store.0,
+                ..Peer::default()
+            }],
+            ..Region::default()
+        }
+    };
+    Ok(starts.into_iter().zip(ends).enumerate().map(region).collect())
+}
+
+/// A border as regions have it: raw keys of V1 lie as they are, those of V2 encoded.
+fn border(key: &str, api: ApiVersion) -> Bytes {
+    match api {
+        ApiVersion::V1 | ApiVersion::V1Ttl => Bytes::copy_from_slice(key.as_bytes()),
+        ApiVersion::V2 => encoded(key),
+    }
+}
+
+fn encoded(key: &str) -> Bytes {
+    codec::encode_bytes(key.as_bytes()).into()
+}
+
+#[cfg(test)]
+mod tests;

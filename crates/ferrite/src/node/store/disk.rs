@@ -1,0 +1,138 @@
+//! Opens a store's directory, and records the store's identity and API version before it has any data.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::Context;
+use base::{ClusterId, StoreId};
+use engine::Engine;
+use engine::staging::DirStaging;
+use kv_server::data_dir::{self};
+use kv_server::pd_client::{PdLink, deadline};
+use raftstore::log::{EngineLog, RaftLog};
+use raftstore::snapshot::FileSnapshots;
+use raftstore::store;
+use tracing::info;
+
+use crate::config::{ApiVersion, Config};
+use crate::failure::Failure;
+use crate::node::{STORE, blocking, end_process};
+
+/// Holds the name of the API version that the data lies in.
+const API_VERSION: &str = "api-version";
+
+/// What a store keeps on disk.
+pub struct Disk {
+    pub dir: PathBuf,
+    pub engine: Arc<dyn Engine>,
+    pub log: Arc<dyn RaftLog>,
+    pub snapshots: Arc<FileSnapshots>,
+    pub staging: Arc<DirStaging>,
+}
+
+impl Disk {
+    pub async fn open(config: &Config, dir: &Path) -> anyhow::Result<Disk> {
+        let (dir, config) = (dir.to_owned(), config.clone());
+        blocking(move || {
+            std::fs::create_dir_all(&dir).map_err(|source| {
+                Failure::DataDir(data_dir::Error::Dir {
+                    act: "create directory",
+                    path: dir.clone(),
+                    source,
+                })
+            })?;
+            check_api_version(&dir, config.server.api_version)?;
+            let engine = engine::open(&dir.join("engine"), &config.engine)?;
+            kv_server::migrate::run(&*engine, &dir)?;
+            let log = Arc::new(EngineLog::open(
+                &dir.join("raft-log"),
+                &config.raft_log,
+                Box::new(|error| end_process(STORE, error)),
+            )?);
+            let snapshots = FileSnapshots::open(&dir.join("snapshots"));
+            let snapshots = snapshots.map_err(|source| {
+                Failure::DataDir(data_dir::Error::Dir {
+                    act: "open raft snapshots in",
+                    path: dir.clone(),
+                    source,
+                })
+            })?;
+            let staging = DirStaging::open(&dir, config.server.disk_reserve).context("open the ingestion directory")?;
+            Ok(Disk {
+                dir,
+                engine,
+                log,
+                snapshots: Arc::new(snapshots),
+                staging: Arc::new(staging),
+            })
+        })
+        .await
+    }
+
+    /// Who the store is: as written at its first start, else a new member of the cluster, written before anything else.
+    pub async fn identify(&self, link: &dyn PdLink) -> anyhow::Result<StoreId> {
+        let cluster = link.cluster();
+        if let Some(ident) = store::read_ident(&*self.engine)? {
+            let found = ClusterId(ident.cluster_id);
+            if found != cluster {
+                return Err(Failure::WrongCluster {
+                    dir: self.dir.clone(),
+                    found,
+                    wanted: cluster,
+                }
+                .into());
+            }
+            return Ok(StoreId(ident.store_id));
+        }
+        let id = StoreId(link.alloc_ids(1, deadline()).await.context("allocate a store id")?);
+        let engine = self.engine.clone();
+        blocking(move || Ok(store::write_ident(&*engine, cluster, id)?)).await?;
+        info!(store_id = id.0, cluster_id = cluster.0, "new store");
+        Ok(id)
+    }
+}
+
+pub fn sync_dir(dir: &Path) -> std::io::Result<()> {
+    std::fs::File::open(dir)?.sync_all()
+}
+
+/// Data of one API version must not be read as another's.
+fn check_api_version(dir: &Path, wanted: ApiVersion) -> Result<(), Failure> {
+    let path = dir.join(API_VERSION);
+    match std::fs::read_to_string(&path) {
+        Ok(found) if found.trim() == wanted.name() => Ok(()),
+        Ok(found) => Err(Failure::ApiVersion {
+            dir: dir.to_owned(),
+            found: found.trim().to_owned(),
+            wanted: wanted.name(),
+        }),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        Err(source) => Err(Failure::DataDir(data_dir::Error::Dir {
+            act: "read",
+            path,
+            source,
+        })),
+    }
+}
+
+/// The first start notes which it is, before there is data.
+pub fn note_api_version(dir: &Path, version: ApiVersion) -> Result<(), Failure> {
+    let path = dir.join(API_VERSION);
+    if path.exists() {
+        return Ok(());
+    }
+    let temporary = path.with_extension("tmp");
+    let write = || {
+        std::fs::write(&temporary, format!("{}\n", version.name()))?;
+        std::fs::File::open(&temporary)?.sync_all()?;
+        std::fs::rename(&temporary, &path)?;
+        sync_dir(dir)
+    };
+    write().map_err(|source| {
+        Failure::DataDir(data_dir::Error::Dir {
+            act: "write",
+            path: path.clone(),
+            source,
+        })
+    })
+}
