@@ -40,6 +40,7 @@ pub struct Args {
     ///   size     the size of all keys and values (100MiB)
     ///   stores   1 (default) or 3
     ///   compare  false runs only this build
+    ///   rounds   repeats the case, and reports the median of each workload's figures (1)
     ///   run      the steps after the load (c+b+a+f+d+e+put):
     ///     a to f     the YCSB core workloads
     ///     put        inserts of single keys
@@ -120,8 +121,12 @@ pub fn run(args: &Args) -> Result<()> {
     };
     let (mut results, mut markdown) = (Vec::new(), String::new());
     for (number, case) in cases.iter().enumerate() {
-        let mut outcomes = Vec::new();
-        for (name, system) in systems.iter().filter(|(name, _)| case.compare || *name == THIS) {
+        let count = if case.compare { systems.len() } else { 1 };
+        let mut rounds: Vec<Vec<Outcome>> = std::iter::repeat_with(Vec::new).take(count).collect();
+        for turn in 0..case.rounds * count {
+            // Each round starts with another system.
+            let index = (turn + turn / count) % count;
+            let (name, system) = &systems[index];
             eprintln!("{case}: {name}");
             let mut outcome = Outcome {
                 system: name,
@@ -129,9 +134,9 @@ pub fn run(args: &Args) -> Result<()> {
             };
             let measured = load::runtime()?.block_on(measure(args, case, number, system, &mut outcome));
             measured.with_context(|| format!("{case}: {name}"))?;
-            outcomes.push(outcome);
+            rounds[index].push(outcome);
         }
-        results.push((case, outcomes));
+        results.push((case, rounds.into_iter().map(Outcome::median).collect::<Vec<_>>()));
         // Save after each case, so that a failure does not lose the earlier ones.
         markdown = format!("{}\n\n{}", origin.line(), results::markdown(&results));
         std::fs::write(args.out.join("ycsb.md"), &markdown)?;

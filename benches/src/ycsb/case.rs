@@ -18,6 +18,7 @@ pub struct Case {
     pub size: ByteSize,
     pub stores: u64,
     pub compare: bool,
+    pub rounds: usize,
     pub steps: Vec<Step>,
 }
 
@@ -69,7 +70,7 @@ pub fn defaults() -> Vec<Case> {
         "api=txn,value=1KiB",
         "api=txn,value=100B",
     ] {
-        cases.push(format!("{data},stores=3"));
+        cases.push(format!("{data},stores=3,rounds=3"));
         cases.push(format!("{data},size=2560MiB,run={CORE_STEPS}+cost+uncached+{CORE_STEPS}"));
     }
     let others = [
@@ -91,6 +92,7 @@ impl FromStr for Case {
             size: ByteSize::mib(100),
             stores: 1,
             compare: true,
+            rounds: 1,
             steps: steps(CORE_STEPS)?,
         };
         for setting in text.split(',') {
@@ -101,6 +103,7 @@ impl FromStr for Case {
                 Some(("size", value)) => case.size = size(value)?,
                 Some(("stores", stores @ ("1" | "3"))) => case.stores = stores.parse()?,
                 Some(("compare", compare)) => case.compare = compare.parse()?,
+                Some(("rounds", rounds)) => case.rounds = rounds.parse()?,
                 Some(("run", list)) => case.steps = steps(list)?,
                 _ => bail!("invalid setting {setting:?}"),
             }
@@ -110,6 +113,7 @@ impl FromStr for Case {
             "value={}: expected 1B to 64KiB",
             case.value
         );
+        ensure!(case.rounds % 2 == 1, "rounds={}: expected an odd number", case.rounds);
         ensure!(case.records() >= 100, "size={}: expected at least 100 records", case.size);
         ensure!(
             case.is_txn || !case.steps.contains(&Step::Run(Workload::Hot)),
@@ -148,7 +152,16 @@ mod tests {
         assert_eq!(case.to_string(), "txn, 1GiB of 100B values, 1 store");
         assert_eq!(case.steps, [Step::Run(Workload::E), Step::Cost]);
         assert_eq!(defaults().len(), 11);
-        for invalid in ["api=sql", "size=1KiB", "value=0B", "run=g", "run=hot", "stores=2", "size"] {
+        for invalid in [
+            "api=sql",
+            "size=1KiB",
+            "value=0B",
+            "run=g",
+            "run=hot",
+            "stores=2",
+            "rounds=0",
+            "size",
+        ] {
             assert!(invalid.parse::<Case>().is_err(), "{invalid}");
         }
     }

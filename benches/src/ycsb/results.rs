@@ -42,6 +42,33 @@ pub struct Cost {
     pub start_ms: u64,
 }
 
+impl Outcome {
+    /// Combines an odd number of rounds. Costs and timelines are those of the last one.
+    pub fn median(mut rounds: Vec<Outcome>) -> Outcome {
+        let mut last = rounds.pop().expect("a case has a round");
+        for (index, cell) in last.cells.iter_mut().enumerate() {
+            let all: Vec<&Cell> = rounds.iter().map(|round| &round.cells[index]).chain([&*cell]).collect();
+            *cell = Cell {
+                per_second: median(&all, |cell| cell.per_second),
+                p50_us: median(&all, |cell| cell.p50_us),
+                p99_us: median(&all, |cell| cell.p99_us),
+                cpu_us: median(&all, |cell| cell.cpu_us),
+                memory_mib: median(&all, |cell| cell.memory_mib),
+                disk_mib: median(&all, |cell| cell.disk_mib),
+                timeline: std::mem::take(&mut cell.timeline),
+                ..*cell
+            };
+        }
+        last
+    }
+}
+
+fn median<T: PartialOrd + Copy>(cells: &[&Cell], figure: fn(&Cell) -> T) -> T {
+    let mut figures: Vec<T> = cells.iter().copied().map(figure).collect();
+    figures.sort_by(|a, b| a.partial_cmp(b).expect("every workload has run an operation"));
+    figures[figures.len() / 2]
+}
+
 impl Cell {
     pub fn name(&self) -> String {
         self.workload.name() + if self.uncached { ", uncached" } else { "" }
@@ -52,7 +79,11 @@ impl Cell {
 pub fn markdown(results: &[(&Case, Vec<Outcome>)]) -> String {
     let mut parts = Vec::new();
     for (case, outcomes) in results {
-        parts.extend([format!("**{case}**\n"), workloads(outcomes).markdown()]);
+        let method = match case.rounds {
+            1 => "one round".to_owned(),
+            rounds => format!("medians of {rounds} rounds"),
+        };
+        parts.extend([format!("**{case}** ({method})\n"), workloads(outcomes).markdown()]);
         for outcome in outcomes {
             let sustained = outcome.cells.iter().filter(|cell| cell.workload == Workload::Sustained);
             parts.extend(sustained.filter_map(|cell| stalls(outcome.system, &cell.timeline)));
