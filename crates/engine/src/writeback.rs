@@ -17,7 +17,7 @@ pub fn after_append(file: &File, appended: Range<u64>) {
 
 /// Without the flags for waiting, the call does not consume write errors. The final sync reports them.
 #[cfg(target_os = "linux")]
-#[allow(unsafe_code)]
+#[allow(unsafe_code)] // rustix has no wrapper for this call
 fn start(file: &File, offset: u64, bytes: u64) {
     use std::os::fd::AsRawFd;
     // SAFETY: the call takes no pointers, and the descriptor is open while `file` is borrowed.
