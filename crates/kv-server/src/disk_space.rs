@@ -11,8 +11,11 @@ use tracing::{info, warn};
 
 use crate::data_dir::free_bytes;
 
-/// How often the disk is asked.
-const EVERY: Duration = Duration::from_secs(1);
+/// The bounds of the time between two checks.
+const INTERVAL_MIN: Duration = Duration::from_millis(10);
+const INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// The fastest expected growth of a store per second, including its logs and compactions.
+const GROWTH_MAX: ByteSize = ByteSize::gib(2);
 
 static FREE: LazyLock<IntGauge> = LazyLock::new(|| {
     base::metrics::gauge(
@@ -47,14 +50,13 @@ pub fn usage(raft: &RaftStore, dir: &Path, capacity: ByteSize) -> std::io::Resul
 
 /// Tells the store whether its disk is almost full, until aborted. A reserve of zero never is.
 pub async fn watch(raft: RaftStore, dir: PathBuf, reserve: ByteSize, capacity: ByteSize) {
-    let mut ticks = tokio::time::interval(EVERY);
     let mut was_full = false;
     loop {
-        ticks.tick().await;
         let free = match usage(&raft, &dir, capacity) {
             Ok(Usage { free, .. }) => free,
             Err(error) => {
                 warn!(dir = %dir.display(), %error, "failed to read the free disk space");
+                tokio::time::sleep(INTERVAL_MAX).await;
                 continue;
             }
         };
@@ -71,7 +73,14 @@ pub async fn watch(raft: RaftStore, dir: PathBuf, reserve: ByteSize, capacity: B
                 false => info!(%free, "disk has free space again: accepting all writes"),
             }
         }
+        tokio::time::sleep(if is_full { INTERVAL_MAX } else { interval(free, reserve) }).await;
     }
+}
+
+/// The time until the next check, in which writers cannot use more than a quarter of the reserve.
+fn interval(free: ByteSize, reserve: ByteSize) -> Duration {
+    let headroom = free.0.saturating_sub(reserve.0 - reserve.0 / 4);
+    Duration::from_secs_f64(headroom as f64 / GROWTH_MAX.0 as f64).clamp(INTERVAL_MIN, INTERVAL_MAX)
 }
 
 /// A disk that was full must have a quarter more than the reserve, so that it does not change its mind with each file.
@@ -87,6 +96,18 @@ fn is_full(free: ByteSize, reserve: ByteSize, was_full: bool) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_fast_writer_is_stopped_with_most_of_the_reserve_left() {
+        for (mut free, reserve) in [(170, 64), (1000, 256), (100_000, 256)].map(|(a, b)| (ByteSize::mib(a), ByteSize::mib(b))) {
+            while !is_full(free, reserve, false) {
+                let written = interval(free, reserve).as_secs_f64() * GROWTH_MAX.0 as f64;
+                free.0 = free.0.saturating_sub(written as u64);
+            }
+            assert!(free.0 > reserve.0 / 2, "{free} of {reserve}");
+        }
+        assert_eq!(interval(ByteSize::gib(10), ByteSize::mib(256)), INTERVAL_MAX);
+    }
 
     #[test]
     fn a_disk_that_was_full_needs_more_room_than_the_reserve() {
