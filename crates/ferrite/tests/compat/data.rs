@@ -114,6 +114,10 @@ async fn check_fixture(version: &str) {
         let snapshot = txn.snapshot(txn.timestamp().await.unwrap());
         if version != "v1ttl" {
             let pairs: Vec<_> = snapshot.scan("k".."l", all()).try_collect().await.unwrap();
+            // Point reads consult prefix filters, which the released SSTs do not have.
+            for (key, value) in &pairs {
+                assert_eq!(snapshot.get(key.clone()).await.unwrap().as_ref(), Some(value), "{key:?}");
+            }
             assert!(pairs == expected("txn"), "{} transactional pairs differ", pairs.len());
         }
         if version == "v1" {
