@@ -15,6 +15,8 @@ section! { "engine",
         pub memtable_size: ByteSize = ByteSize::mib(16),
         /// Compression of new SSTs: `lz4`, or `none` for data that is already compressed.
         pub compression: Compression = Compression::Lz4,
+        /// Bytes of SSTs per second that are read in the background to detect corruption. `0` disables the scrub. At most 1GiB.
+        pub scrub_rate: ByteSize = ByteSize::mib(4),
     }
 }
 
@@ -58,6 +60,9 @@ impl EngineConfig {
                 "engine.memtable-size = {}: expected 1MiB to 1GiB",
                 self.memtable_size
             ));
+        }
+        if self.scrub_rate > ByteSize::gib(1) {
+            faults.push(format!("engine.scrub-rate = {}: expected at most 1GiB", self.scrub_rate));
         }
         faults
     }

@@ -11,7 +11,9 @@ use crate::{Cf, metrics};
 
 /// Goes over the pairs of one compaction and tells of each whether it is dropped.
 ///
-/// Keys ascend strictly, but any may be missing, as they lie in other tables, and a pair may have been deleted or overwritten since.
+/// Keys ascend strictly, but any may be missing, because they are in other SSTs. Each pair was the current value of its key
+/// when the compaction began, so a pass may drop one pair because it has seen another. RocksDB does not guarantee this: its
+/// passes can also see pairs that were deleted or overwritten.
 pub type Pass = Box<dyn FnMut(&[u8], &[u8]) -> bool + Send>;
 
 /// Makes a [`Pass`] for each compaction.
@@ -51,13 +53,16 @@ impl Filters {
 
     /// A pass for a compaction of `cf` that begins now.
     pub fn begin(&self, cf: Cf) -> Pass {
+        self.maybe_begin(cf).unwrap_or_else(|| Box::new(|_, _| false))
+    }
+
+    /// As [`Filters::begin`], but returns `None` if no filter is in force.
+    pub fn maybe_begin(&self, cf: Cf) -> Option<Pass> {
         let generations = self.generations.lock();
         let in_force = generations.iter().find(|generation| is_held(generation));
-        let Some(filter) = &in_force.or(generations.back()).expect("never empty")[cf as usize] else {
-            return Box::new(|_, _| false);
-        };
+        let filter = in_force.or(generations.back()).expect("never empty")[cf as usize].as_ref()?;
         let (mut pass, mut last) = (filter(), Vec::new());
-        Box::new(move |key, value| {
+        Some(Box::new(move |key, value| {
             // Tables hold older values of a key for snapshots; they follow the newest.
             if key == last {
                 return false;
@@ -68,7 +73,7 @@ impl Filters {
                 metrics::FILTERED.inc();
             }
             drops
-        })
+        }))
     }
 }
 

@@ -34,9 +34,11 @@ mod background;
 mod burst;
 mod compaction;
 mod cursor;
+mod dir;
 mod format;
 mod inline;
 mod levels;
+mod live_filter;
 mod log;
 mod manifest;
 mod memtable;
@@ -47,6 +49,7 @@ mod ranges;
 mod reclaim;
 mod record;
 mod rows;
+mod scrub;
 mod snapshot;
 mod span;
 mod sst;
@@ -55,16 +58,17 @@ mod version;
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::disk::Disk;
 use crate::filter::Filters;
-use crate::{Batch, Cf, Engine, EngineConfig, Error, Filter, Result, Snapshot, metrics};
-use background::Background;
+use crate::{Batch, Cf, Corruption, Engine, EngineConfig, Error, Filter, Result, Scrubbed, Snapshot, metrics};
+use background::{Background, Ticks};
 use burst::Bursts;
 use levels::Levels;
 use log::{Log, Writer};
@@ -72,6 +76,7 @@ use memtable::Memory;
 use picker::Picker;
 use reclaim::Skips;
 use rows::Rows;
+use scrub::Scrub;
 use snapshot::{Place, Readers, View};
 use span::Span;
 use sst::Files;
@@ -109,11 +114,12 @@ struct Core {
     rows: Rows,
     filters: Filters,
     background: Background,
+    /// Taken before all other locks.
+    ticks: Mutex<Ticks>,
+    scrub: Mutex<Scrub>,
     /// It has no threads: writers do their work (`inline`).
     is_inline: bool,
     poisoned: AtomicBool,
-    /// The corruption that poisoned the engine. Later writes report it, because a compaction has no caller to return it to.
-    corruption: OnceLock<String>,
     _lock: File,
 }
 
@@ -135,19 +141,24 @@ impl AsMut<Writer> for Front {
 impl FjallEngine {
     /// Opens the engine in `dir`, creating both when there are none. Returns once everything durable can be read.
     pub fn open(dir: &Path, config: &EngineConfig) -> Result<FjallEngine> {
-        let core = Arc::new(Core::open(dir, config, false)?);
+        FjallEngine::open_on(&Disk::new(dir), dir, config)
+    }
+
+    /// As [`FjallEngine::open`], on a disk that is shared with other writers.
+    pub fn open_on(disk: &Disk, dir: &Path, config: &EngineConfig) -> Result<FjallEngine> {
+        let core = Arc::new(Core::open(disk, dir, config, false)?);
         let threads = background::start(&core);
         Ok(FjallEngine { core, threads })
     }
 }
 
 impl Core {
-    fn open(dir: &Path, config: &EngineConfig, is_inline: bool) -> Result<Core> {
+    fn open(disk: &Disk, dir: &Path, config: &EngineConfig, is_inline: bool) -> Result<Core> {
         fs::create_dir_all(dir).map_err(|e| Error::from_io("create directory", dir, e))?;
         let lock = format::lock(dir)?;
-        let key = format::prepare(dir)?;
+        let key = format::prepare(disk, dir)?;
         let row_cache_bytes = config.cache_size.0 / ROWS_PART;
-        let files = Files::new(dir, config.compression, config.cache_size.0 - row_cache_bytes);
+        let files = Files::new(disk, dir, config.compression, config.cache_size.0 - row_cache_bytes);
         let version = manifest::load(dir, &files, levels::PINNED_CACHES * config.cache_size.0)?;
         let memory = Memory::default();
         let mut bytes = 0;
@@ -157,11 +168,9 @@ impl Core {
             }
         })?;
         let next_seqno = Cf::ALL.into_iter().map(|cf| version[cf].flushed).fold(found.last, u64::max) + 1;
-        let background = Background::default();
-        background.on_new_version(version.level0_runs_max());
         let readers = Readers::new(next_seqno, memory.clone(), version);
         let front = Front {
-            log: Writer::create(&dir.join("log"), key, &found)?,
+            log: Writer::create(disk, &dir.join("log"), key, &found)?,
             next_seqno,
             memory,
             bytes,
@@ -182,13 +191,15 @@ impl Core {
             readers,
             rows: Rows::new(row_cache_bytes),
             filters: Filters::default(),
-            background,
+            background: Background::default(),
+            ticks: Mutex::default(),
+            scrub: Mutex::default(),
             is_inline,
             poisoned: AtomicBool::new(false),
-            corruption: OnceLock::new(),
             _lock: lock,
         };
         tracing::info!(dir = %dir.display(), last = found.last, flushed = found.flushed, replayed_bytes = bytes, "open engine");
+        core.request_compaction();
         core.tidy(found)?;
         Ok(core)
     }
@@ -219,19 +230,15 @@ impl std::fmt::Debug for FjallEngine {
 impl Core {
     fn alive(&self) -> Result<()> {
         if self.poisoned.load(Ordering::Acquire) {
-            let corruption = self.corruption.get().cloned();
-            Err(corruption.map_or(Error::Poisoned, |what| Error::Corrupt { what }))
+            Err(Error::Poisoned)
         } else {
             Ok(())
         }
     }
 
-    /// After this error the engine takes no more writes, unless it is a full disk, which changed nothing.
+    /// After this error the engine takes no more writes, unless the error is transient.
     fn fail(&self, error: Error) -> Error {
-        if let Error::Corrupt { what } = &error {
-            self.corruption.get_or_init(|| what.clone());
-        }
-        if !matches!(error, Error::DiskFull { .. } | Error::Poisoned) && !self.poisoned.swap(true, Ordering::AcqRel) {
+        if !error.is_transient() && !matches!(error, Error::Poisoned) && !self.poisoned.swap(true, Ordering::AcqRel) {
             metrics::POISONED.set(1);
             tracing::error!(dir = %self.dir.display(), error = %base::log::chain(&error), "engine stopped accepting writes");
             self.background.wake_writers();
@@ -269,6 +276,11 @@ impl Core {
     }
 }
 
+/// For a step that is repeated later if it fails.
+fn ignore_transient(outcome: Result<()>) -> Result<()> {
+    outcome.or_else(|error| if error.is_transient() { Ok(()) } else { Err(error) })
+}
+
 impl Engine for FjallEngine {
     fn write(&self, batch: Batch) -> Result<()> {
         crate::check_keys(&batch)?;
@@ -277,6 +289,11 @@ impl Engine for FjallEngine {
         } else {
             self.core.write(&batch)
         }
+    }
+
+    fn check_writable(&self) -> Result<()> {
+        self.core.alive()?;
+        self.core.background.wait_for_room(&self.core)
     }
 
     fn sync(&self) -> Result<()> {
@@ -300,9 +317,24 @@ impl Engine for FjallEngine {
     }
 
     fn compact_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<()> {
-        self.core
-            .compact_span(cf, Span::new(start, end))
-            .map_err(|e| self.core.fail(e))
+        let span = Span::new(start, end);
+        self.core.compact_span(cf, span.clone()).map_err(|e| self.core.fail(e))?;
+        match self.core.corruptions(cf, &span).first() {
+            Some(corruption) => Err(sst::corrupt(
+                &corruption.file,
+                "has a corrupt block, whose key range was not compacted",
+            )),
+            None => Ok(()),
+        }
+    }
+
+    fn corruptions(&self) -> Vec<Corruption> {
+        let all = Span::new(b"", b"");
+        Cf::ALL.into_iter().flat_map(|cf| self.core.corruptions(cf, &all)).collect()
+    }
+
+    fn scrub(&self, bytes: u64) -> Result<Scrubbed> {
+        self.core.scrub(bytes)
     }
 
     fn set_filter(&self, cf: Cf, filter: Filter) {

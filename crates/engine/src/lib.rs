@@ -20,12 +20,13 @@ pub mod kv;
 mod memory;
 mod metrics;
 pub mod nowait;
+pub mod planted;
 #[cfg(feature = "rocksdb")]
 mod rocksdb;
 pub mod staging;
 mod writeback;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};
 
@@ -34,12 +35,18 @@ use bytes::Bytes;
 #[cfg(feature = "rocksdb")]
 pub use self::rocksdb::RocksEngine;
 pub use config::{Compression, EngineConfig, Kind};
+use disk::Disk;
 pub use filter::{Filter, Pass};
 pub use fjall::FjallEngine;
 pub use memory::{Fault, MemEngine};
 
 /// Opens the engine that keeps the data in `dir`, or makes one of the kind that `config` names.
 pub fn open(dir: &Path, config: &EngineConfig) -> Result<Arc<dyn Engine>> {
+    open_on(&Disk::new(dir), dir, config)
+}
+
+/// As [`open`], on a disk that is shared with other writers. RocksDB does not use `disk`.
+pub fn open_on(disk: &Disk, dir: &Path, config: &EngineConfig) -> Result<Arc<dyn Engine>> {
     // The file in which RocksDB names its list of tables.
     let kind = match (dir.join("CURRENT").exists(), dir.join(fjall::FORMAT_FILE).exists()) {
         (true, false) => Kind::RocksDb,
@@ -47,7 +54,7 @@ pub fn open(dir: &Path, config: &EngineConfig) -> Result<Arc<dyn Engine>> {
         _ => config.kind,
     };
     match kind {
-        Kind::Fjall => Ok(Arc::new(FjallEngine::open(dir, config)?)),
+        Kind::Fjall => Ok(Arc::new(FjallEngine::open_on(disk, dir, config)?)),
         #[cfg(feature = "rocksdb")]
         Kind::RocksDb => Ok(Arc::new(RocksEngine::open(dir, config)?)),
         #[cfg(not(feature = "rocksdb"))]
@@ -145,6 +152,9 @@ pub enum Error {
     /// The disk has no room left.
     #[error("no space left on the disk of {dir}")]
     DiskFull { dir: String },
+    /// The process cannot open another file.
+    #[error("too many open files to access {dir}; raise the limit with `ulimit -n`")]
+    OutOfDescriptors { dir: String },
     /// The data was written by a format this version does not read.
     #[error("data directory {dir} has format {found}, this version reads {wanted}")]
     Format { dir: String, found: String, wanted: String },
@@ -167,14 +177,40 @@ pub enum Error {
 pub type Result<T> = std::result::Result<T, Error>;
 
 impl Error {
-    /// Tells a full disk from other failures of the system.
+    /// Returns true if the engine is intact, and the call can be repeated once there is free space or a free descriptor.
+    pub fn is_transient(&self) -> bool {
+        matches!(self, Error::DiskFull { .. } | Error::OutOfDescriptors { .. })
+    }
+
+    /// Distinguishes the transient errors from other failures of the system.
     fn from_io(act: &'static str, dir: &Path, source: io::Error) -> Error {
         let dir = dir.display().to_string();
-        match disk::is_full(&source) {
-            true => Error::DiskFull { dir },
-            false => Error::Io { act, dir, source },
+        if disk::is_full(&source) {
+            Error::DiskFull { dir }
+        } else if disk::is_out_of_descriptors(&source) {
+            Error::OutOfDescriptors { dir }
+        } else {
+            Error::Io { act, dir, source }
         }
     }
+}
+
+/// A key range in which reads can fail with [`Error::Corrupt`]. Deleting the range ends the corruption.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Corruption {
+    pub cf: Cf,
+    pub start: Bytes,
+    /// Exclusive, and never empty.
+    pub end: Bytes,
+    pub file: PathBuf,
+}
+
+/// The result of one step of [`Engine::scrub`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Scrubbed {
+    pub bytes: u64,
+    /// The step has reached the end of the last file. The next one starts with the first file again.
+    pub is_pass_complete: bool,
 }
 
 /// Longest key that an engine takes, in bytes. The empty key is not taken either: ours all begin with a prefix.
@@ -269,12 +305,19 @@ impl Batch {
 /// The door. Shared by threads; every method takes `&self`. Ranges are half-open, and an empty end means "no end".
 ///
 /// After a failed write or sync the engine is poisoned: what lies on disk is not known until the next opening reads it, so
-/// every later write and sync answers [`Error::Poisoned`]. Two failures change nothing, and the engine goes on:
-/// [`Error::DiskFull`], until there is room again, and a key that is empty or over [`KEY_BYTES_MAX`].
+/// every later write and sync answers [`Error::Poisoned`]. The engine is not poisoned by a [transient](Error::is_transient)
+/// error, by a [`Corruption`], or by a key that is empty or over [`KEY_BYTES_MAX`]. A `write` that fails in one of these ways
+/// has changed nothing.
 pub trait Engine: Send + Sync + fmt::Debug + 'static {
     /// Makes `batch` visible, whole. Not durable until a later [`sync`](Engine::sync) returns. May wait until gathered writes
     /// have room.
     fn write(&self, batch: Batch) -> Result<()>;
+
+    /// Waits as [`write`](Engine::write) would, and returns the error that it would return. This lets a caller keep its batch
+    /// while the disk is full. A concurrent writer can still use up the remaining memory.
+    fn check_writable(&self) -> Result<()> {
+        Ok(())
+    }
 
     /// Returns once every batch whose `write` returned before this call is durable. Callers at the same time share one sync.
     fn sync(&self) -> Result<()>;
@@ -300,6 +343,24 @@ pub trait Engine: Send + Sync + fmt::Debug + 'static {
     /// Lets compactions of `cf` drop what `filter` tells, in place of the one before, until the engine is closed. A dropped pair is
     /// gone as if it had been deleted. Snapshots that were taken before this call keep it; later ones may lose it at any time.
     fn set_filter(&self, cf: Cf, filter: Filter);
+
+    /// The corrupt ranges that reads, compactions and the scrub have found since the engine was opened, except for those
+    /// that were deleted. Cheap while there are none.
+    ///
+    /// [`delete_range`](Engine::delete_range) removes a corrupt range together with all older values of its keys. The engine
+    /// never discards corrupt data by itself, because it may be the last replica.
+    fn corruptions(&self) -> Vec<Corruption> {
+        Vec::new()
+    }
+
+    /// Verifies about `bytes` of stored data, starting where the previous call ended. Corruption is not an error here: it is
+    /// added to [`corruptions`](Engine::corruptions). An engine with background threads calls this by itself.
+    fn scrub(&self, _bytes: u64) -> Result<Scrubbed> {
+        Ok(Scrubbed {
+            bytes: 0,
+            is_pass_complete: true,
+        })
+    }
 
     /// About how many bytes on disk and in memory the keys in `[start, end)` take. Reads no data.
     fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<u64>;

@@ -60,6 +60,12 @@ pub static SST_WRITTEN_BYTES: LazyLock<IntCounterVec> = LazyLock::new(|| {
 pub static FILTERED: LazyLock<IntCounter> =
     LazyLock::new(|| counter("ferrite_engine_filtered_pairs_total", "Old versions dropped by compactions"));
 
+pub static CORRUPT_BLOCKS: LazyLock<IntCounter> =
+    LazyLock::new(|| counter("ferrite_engine_corrupt_blocks_total", "Corrupt blocks found in SSTs"));
+
+pub static SCRUBBED_BYTES: LazyLock<IntCounter> =
+    LazyLock::new(|| counter("ferrite_engine_scrubbed_bytes_total", "Bytes of SSTs verified by the scrub"));
+
 /// 1 once the engine takes no more writes.
 pub static POISONED: LazyLock<IntGauge> = LazyLock::new(|| {
     gauge(

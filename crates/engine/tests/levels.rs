@@ -123,6 +123,32 @@ fn point_deletes_free_their_space_without_further_writes() {
 }
 
 #[test]
+fn a_few_deleted_large_values_free_their_space_among_many_small_ones() {
+    for is_compacted in [true, false] {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = FjallEngine::open_inline(dir.path(), &config(4 << 10)).unwrap();
+        let (mut batch, rng) = (Batch::new(), &mut SmallRng::seed_from_u64(1));
+        (0..20_000).for_each(|number| batch.put(CF, key(number), value(rng, 16)));
+        engine.write(batch).unwrap();
+        engine.compact_range(CF, b"", b"").unwrap();
+        let (large, mut batch) = ((0..20_000).step_by(2_500), Batch::new());
+        large
+            .clone()
+            .for_each(|number| batch.put(CF, key(number), value(rng, 400_000)));
+        engine.write(batch).unwrap();
+        // Otherwise the values are only in the WAL.
+        if is_compacted {
+            engine.compact_range(CF, b"", b"").unwrap();
+        }
+        assert!(directory_bytes(dir.path()) > 3 * MIB);
+        delete(&engine, large);
+        (0..5).for_each(|_| engine.tick().unwrap());
+        assert!(directory_bytes(dir.path()) < MIB, "{}", directory_bytes(dir.path()));
+        assert_eq!(count(&*engine.snapshot()), 20_000 - 8);
+    }
+}
+
+#[test]
 fn snapshot_keeps_deleted_files_and_they_count_as_used() {
     let dir = tempfile::tempdir().unwrap();
     let engine = FjallEngine::open(dir.path(), &config(256)).unwrap();
@@ -240,16 +266,6 @@ fn disjoint_ingestions_are_not_rewritten() {
     // A write runs the pending compactions.
     fill(&engine, 1);
     assert!((0..20).all(|id| dir.path().join(format!("{}/tables/{id}", CF.name())).exists()));
-}
-
-#[test]
-fn writes_report_the_corruption_that_a_compaction_found() {
-    let dir = tempfile::tempdir().unwrap();
-    let engine = FjallEngine::open_inline(dir.path(), &config(64)).unwrap();
-    fill(&engine, 100);
-    truncate_ssts(dir.path());
-    engine.compact_range(CF, b"", b"").unwrap_err();
-    assert!(matches!(engine.write(Batch::new()), Err(engine::Error::Corrupt { .. })));
 }
 
 const KEYS: u32 = 12_000;

@@ -194,6 +194,18 @@ impl Engine for Failing<dyn Engine> {
         self.door.set_filter(cf, filter);
     }
 
+    fn check_writable(&self) -> engine::Result<()> {
+        self.door.check_writable()
+    }
+
+    fn corruptions(&self) -> Vec<engine::Corruption> {
+        self.door.corruptions()
+    }
+
+    fn scrub(&self, bytes: u64) -> engine::Result<engine::Scrubbed> {
+        self.door.scrub(bytes)
+    }
+
     fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> engine::Result<u64> {
         self.door.approximate_size(cf, start, end)
     }

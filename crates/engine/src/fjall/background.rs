@@ -1,4 +1,7 @@
 //! The flush thread and the compaction thread, and the backpressure on writers when they fall behind.
+//!
+//! Both pause when they lack disk space or file descriptors, and retry until they succeed. Writers that would have to wait
+//! for a paused thread get a transient error instead.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,10 +12,10 @@ use base::MonoTime;
 use parking_lot::{Condvar, Mutex};
 
 use super::memtable::Memtable;
-use super::reclaim::Reclaimer;
+use super::reclaim::{self, Reclaimer};
 use super::span::Span;
 use super::sst::Sst;
-use super::{Core, Front, log};
+use super::{Core, Front, ignore_transient, log};
 use crate::{Cf, Error, Result, metrics};
 
 /// Writers wait once the memtables hold this many times their size while the ones before are still being written to disk.
@@ -41,6 +44,7 @@ pub struct Background {
     work: Condvar,
     /// Wakes writers that wait for room.
     room: Condvar,
+    stopped: Condvar,
     /// Writers look at this alone as long as all is well.
     crowded: AtomicBool,
 }
@@ -57,21 +61,63 @@ struct State {
     memtables_full: bool,
     /// Most runs that a family has.
     runs: usize,
-    /// The disk has no room for a compaction. It may still have plenty for writes.
-    compaction_stuck: bool,
-    disk_full: bool,
+    /// Why the last compaction failed. The disk may still have plenty of space for writes.
+    compaction_shortage: Option<Shortage>,
+    /// Why the last attempt to seal or flush the memtables failed.
+    flush_shortage: Option<Shortage>,
     stop: bool,
 }
 
 impl State {
     fn is_crowded(&self) -> bool {
-        self.memtables_full || (self.runs >= RUNS_MAX && !self.compaction_stuck) || self.runs >= RUNS_END
+        self.memtables_full || (self.runs >= RUNS_MAX && self.compaction_shortage.is_none()) || self.runs >= RUNS_END
     }
 
-    /// Whether whoever waits for room does so in vain until somebody frees some.
-    fn is_full(&self) -> bool {
-        self.disk_full || (self.compaction_stuck && self.runs >= RUNS_END)
+    /// The shortage that makes waiting pointless for writers.
+    fn blocking_shortage(&self) -> Option<Shortage> {
+        self.flush_shortage
+            .or(self.compaction_shortage.filter(|_| self.runs >= RUNS_END))
     }
+
+    fn needs_flush(&self) -> bool {
+        self.sealed.is_some() || self.flush_shortage.is_some()
+    }
+}
+
+/// The cause of a transient error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Shortage {
+    Space,
+    Descriptors,
+}
+
+impl Shortage {
+    /// Returns the shortage that caused `outcome`, or any other error.
+    fn of(outcome: Result<()>) -> Result<Option<Shortage>> {
+        match outcome {
+            Ok(()) => Ok(None),
+            Err(Error::DiskFull { .. }) => Ok(Some(Shortage::Space)),
+            Err(Error::OutOfDescriptors { .. }) => Ok(Some(Shortage::Descriptors)),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Replaces `current`, and logs if that pauses or resumes `task`.
+    fn set(current: &mut Option<Shortage>, new: Option<Shortage>, task: &str) {
+        match (std::mem::replace(current, new), new) {
+            (None, Some(Shortage::Space)) => tracing::warn!("disk is full: {task} is paused"),
+            (None, Some(Shortage::Descriptors)) => tracing::warn!("too many open files: {task} is paused"),
+            (Some(_), None) => tracing::info!("{task} has resumed"),
+            _ => {}
+        }
+    }
+}
+
+/// What the compaction thread keeps from one tick to the next.
+#[derive(Default)]
+pub struct Ticks {
+    reclaimer: Reclaimer,
+    corruption_finds: u64,
 }
 
 /// The memtables up to a moment.
@@ -90,6 +136,7 @@ impl Background {
         self.state.lock().stop = true;
         self.work.notify_all();
         self.room.notify_all();
+        self.stopped.notify_all();
     }
 
     pub fn is_stopping(&self) -> bool {
@@ -110,12 +157,16 @@ impl Background {
         if !self.crowded.load(Ordering::Relaxed) {
             return Ok(());
         }
+        if core.is_inline {
+            core.catch_up()?;
+        }
         let _timer = metrics::begin_stall();
         let mut state = self.state.lock();
         while state.is_crowded() {
             core.alive()?;
-            if state.is_full() {
-                return Err(core.disk_full());
+            // An inline engine has no thread to wait for.
+            if let Some(shortage) = state.blocking_shortage().or(core.is_inline.then_some(Shortage::Space)) {
+                return Err(core.shortage_error(shortage));
             }
             self.room.wait_for(&mut state, RETRY);
         }
@@ -130,18 +181,11 @@ impl Background {
         self.room.notify_all();
     }
 
-    /// Waits until `ready` gives something to do; `None` to stop.
-    fn next<T>(&self, ready: impl Fn(&mut State) -> Option<T>) -> Option<T> {
+    /// Waits until a flush is needed. Returns false to stop.
+    fn wait_for_flush(&self) -> bool {
         let mut state = self.state.lock();
-        loop {
-            if state.stop {
-                return None;
-            }
-            if let Some(task) = ready(&mut state) {
-                return Some(task);
-            }
-            self.work.wait(&mut state);
-        }
+        self.work.wait_while(&mut state, |state| !state.stop && !state.needs_flush());
+        !state.stop
     }
 
     /// Waits at most a tick for a new version. Returns whether there is one, or `None` to stop.
@@ -153,22 +197,25 @@ impl Background {
         (!state.stop).then(|| std::mem::take(&mut state.uncompacted))
     }
 
-    /// Waits a moment, or for the stop.
-    fn pause(&self) {
+    /// Waits for `duration`. Returns false to stop.
+    pub fn sleep(&self, duration: Duration) -> bool {
         let mut state = self.state.lock();
-        if !state.stop {
-            self.work.wait_for(&mut state, RETRY);
-        }
+        self.stopped.wait_while_for(&mut state, |state| !state.stop, duration);
+        !state.stop
     }
 }
 
 /// Starts the threads. They hold the core, so the engine stops them when it is dropped.
 pub fn start(core: &Arc<Core>) -> Vec<JoinHandle<()>> {
-    let (flush, compact) = (core.clone(), core.clone());
-    vec![
+    let (flush, compact, scrub) = (core.clone(), core.clone(), core.clone());
+    let mut threads = vec![
         base::thread::spawn("engine-flush", move || flush.run_flushes()),
         base::thread::spawn("engine-compact", move || compact.run_compactions()),
-    ]
+    ];
+    if core.config.scrub_rate.0 > 0 {
+        threads.push(base::thread::spawn("engine-scrub", move || scrub.run_scrub()));
+    }
+    threads
 }
 
 impl Core {
@@ -180,23 +227,19 @@ impl Core {
             return self.maybe_seal(&mut front);
         }
         front.log.set_flushed(found.last);
-        front.log.sync_locked()?;
-        log::remove_until(&self.dir.join("log"), found.segment)
+        // On a full disk the segments stay until the next flush.
+        ignore_transient((front.log.sync_locked()).and_then(|()| log::remove_until(&self.dir.join("log"), found.segment)))
     }
 
-    /// Seals the memtables, or notes that they are full when an earlier set still waits.
+    /// Seals the memtables, unless an earlier set still waits. After a transient error the flush thread tries again.
     pub(super) fn maybe_seal(&self, front: &mut Front) -> Result<()> {
         let mut outcome = Ok(());
         self.background.update(|state| {
-            if state.sealed.is_some() {
-                state.memtables_full = front.bytes >= MEMTABLES_MAX * self.config.memtable_size.0;
-            } else {
-                match self.seal(front) {
-                    Ok(sealed) => state.sealed = Some(sealed),
-                    Err(Error::DiskFull { .. }) => {} // the batch is in; the next one tries again
-                    Err(error) => outcome = Err(error),
-                }
+            if state.sealed.is_none() {
+                let sealed = self.seal(front).map(|sealed| state.sealed = Some(sealed));
+                outcome = Shortage::of(sealed).map(|shortage| Shortage::set(&mut state.flush_shortage, shortage, "flush"));
             }
+            state.memtables_full |= front.bytes >= MEMTABLES_MAX * self.config.memtable_size.0;
         });
         metrics::MEMTABLE_BYTES.set(front.bytes as i64);
         outcome.map_err(|e| self.fail(e))
@@ -228,18 +271,15 @@ impl Core {
             }
             if !is_flushing {
                 self.maybe_seal(&mut front)?;
-                if front.bytes > 0 {
-                    return Err(self.disk_full());
-                }
             }
             drop(front);
             if self.is_inline {
                 self.catch_up()?;
             }
             let mut state = self.background.state.lock();
-            match (state.stop, state.disk_full) {
+            match (state.stop, state.flush_shortage) {
                 (true, _) => return Err(Error::Poisoned),
-                (_, true) => return Err(self.disk_full()),
+                (_, Some(shortage)) => return Err(self.shortage_error(shortage)),
                 _ if state.flushed == flushed => drop(self.background.room.wait_for(&mut state, RETRY)),
                 _ => {}
             }
@@ -251,60 +291,83 @@ impl Core {
         if overlaps { self.flush_now() } else { Ok(()) }
     }
 
-    /// Does the work of both threads on the calling one.
+    /// Does the work of both threads on the calling one, as far as space and descriptors allow.
     pub(super) fn catch_up(&self) -> Result<()> {
-        let sealed = self.background.state.lock().sealed;
-        if let Some(sealed) = sealed {
-            self.flush(sealed)?;
-            self.after_flush(sealed);
-        }
-        while std::mem::take(&mut self.background.state.lock().uncompacted) {
-            self.compact_once()?;
+        while self.background.state.lock().needs_flush() && self.try_flush()? {}
+        let mut is_retry = self.background.state.lock().compaction_shortage.is_some();
+        while std::mem::take(&mut self.background.state.lock().uncompacted) | std::mem::take(&mut is_retry) {
+            self.try_compact()?;
         }
         Ok(())
     }
 
     fn run_flushes(&self) {
-        while let Some(sealed) = self.background.next(|state| state.sealed) {
+        while self.background.wait_for_flush() {
             self.bursts.on_flush();
-            match self.flush(sealed) {
-                Ok(()) => self.after_flush(sealed),
-                Err(Error::DiskFull { dir }) => {
-                    tracing::warn!(%dir, "disk is full: flush is paused");
-                    self.background.update(|state| state.disk_full = true);
-                    self.background.pause();
-                }
-                Err(error) => {
-                    self.fail(error);
-                    return;
-                }
+            match self.try_flush() {
+                Ok(true) => {}
+                Ok(false) if self.background.sleep(RETRY) => {}
+                Ok(false) | Err(_) => return,
             }
         }
     }
 
-    pub(super) fn free_bytes(&self) -> Result<u64> {
-        let space = rustix::fs::statvfs(&self.dir).map_err(|e| Error::from_io("read free disk space", &self.dir, e.into()))?;
-        Ok(space.f_bavail.saturating_mul(space.f_frsize))
+    /// Flushes the sealed memtables, after sealing them if that failed before. Returns false after a transient error.
+    fn try_flush(&self) -> Result<bool> {
+        let mut front = self.front.lock();
+        if self.background.state.lock().sealed.is_none() {
+            self.maybe_seal(&mut front)?;
+        }
+        drop(front);
+        let Some(sealed) = self.background.state.lock().sealed else {
+            return Ok(false);
+        };
+        let shortage = Shortage::of(self.flush(sealed)).map_err(|e| self.fail(e))?;
+        match shortage {
+            None => self.after_flush(sealed),
+            Some(_) => (self.background).update(|state| Shortage::set(&mut state.flush_shortage, shortage, "flush")),
+        }
+        Ok(shortage.is_none())
     }
 
-    /// Fails unless SSTs of `bytes` fit on the disk and leave space for the logs.
-    pub(super) fn check_space(&self, bytes: u64) -> Result<()> {
-        match self.free_bytes()? >= bytes + SPARE_BYTES {
+    /// Runs the most urgent compaction. After a transient error, the next tick tries again.
+    fn try_compact(&self) -> Result<()> {
+        let shortage = Shortage::of(self.compact_once()).map_err(|e| self.fail(e))?;
+        if self.background.state.lock().compaction_shortage != shortage {
+            (self.background).update(|state| Shortage::set(&mut state.compaction_shortage, shortage, "compaction"));
+        }
+        Ok(())
+    }
+
+    pub(super) fn free_bytes(&self) -> Result<u64> {
+        (self.files.disk.free_bytes()).map_err(|e| Error::from_io("read free disk space", &self.dir, e))
+    }
+
+    pub(super) fn unreserved_bytes(&self) -> Result<u64> {
+        (self.files.disk.unreserved_bytes()).map_err(|e| Error::from_io("read free disk space", &self.dir, e))
+    }
+
+    /// Fails unless SSTs of `bytes` fit into `available_bytes` and leave space for the logs.
+    pub(super) fn check_space(&self, available_bytes: u64, bytes: u64) -> Result<()> {
+        match available_bytes >= bytes + SPARE_BYTES {
             true => Ok(()),
-            false => Err(self.disk_full()),
+            false => Err(self.shortage_error(Shortage::Space)),
         }
     }
 
-    fn disk_full(&self) -> Error {
-        Error::DiskFull {
-            dir: self.dir.display().to_string(),
+    fn shortage_error(&self, shortage: Shortage) -> Error {
+        let dir = self.dir.display().to_string();
+        match shortage {
+            Shortage::Space => Error::DiskFull { dir },
+            Shortage::Descriptors => Error::OutOfDescriptors { dir },
         }
     }
 
     /// Writes the sealed memtables to SSTs. The crash-safety argument in the parent module depends on the order of the steps.
     fn flush(&self, sealed: Sealed) -> Result<()> {
         let _timer = metrics::FLUSH_SECONDS.start_timer();
-        self.check_space(sealed.bytes)?;
+        // A flush may use reserved space, because the ingestion that holds the reservation may be waiting for it.
+        self.check_space(self.free_bytes()?, sealed.bytes)?;
         self.log.sync(sealed.last, &self.front)?;
         let (memory, mut ssts) = (self.readers.memory(), Vec::new());
         for cf in Cf::ALL {
@@ -327,7 +390,7 @@ impl Core {
         let (version, mut output) = (self.readers.version(), self.output(cf));
         memtable.for_each_newest(|entry| {
             // A key that was put and deleted again, as locks are, needs a tombstone only if an SST has an older value.
-            if entry.value.is_none() && entry.began_by_put && version[cf].get(entry.key)?.is_none() {
+            if entry.value.is_none() && entry.began_by_put && matches!(version[cf].get(entry.key), Ok(None)) {
                 return Ok(());
             }
             output.add(entry.key, entry.value)
@@ -340,7 +403,7 @@ impl Core {
             state.sealed = None;
             state.flushed = sealed.last;
             state.memtables_full = false;
-            state.disk_full = false;
+            Shortage::set(&mut state.flush_shortage, None, "flush");
         });
         let mut front = self.front.lock();
         if front.bytes >= self.config.memtable_size.0 {
@@ -349,34 +412,34 @@ impl Core {
     }
 
     fn run_compactions(&self) {
-        let (mut reclaimer, mut last_tick) = (Reclaimer::default(), MonoTime::now());
-        let mut was_stuck = false;
-        while let Some(mut may_have_work) = self.background.next_version() {
-            let mut outcome = Ok(());
+        let mut last_tick = MonoTime::now();
+        while let Some(has_new_version) = self.background.next_version() {
             if MonoTime::now().since(last_tick) >= TICK {
                 last_tick = MonoTime::now();
-                may_have_work |= self.bursts.on_tick();
-                outcome = reclaimer.tick(self);
-            }
-            let mut is_stuck = false;
-            // A compaction that changes the version wakes this thread again.
-            if (may_have_work || was_stuck) && matches!(outcome, Ok(()) | Err(Error::DiskFull { .. })) {
-                outcome = self.compact_once();
-                is_stuck = matches!(outcome, Err(Error::DiskFull { .. }));
-            }
-            if let Err(error) = outcome
-                && !matches!(self.fail(error), Error::DiskFull { .. })
-            {
-                return;
-            }
-            if is_stuck != std::mem::replace(&mut was_stuck, is_stuck) {
-                self.background.update(|state| state.compaction_stuck = is_stuck);
-                match is_stuck {
-                    true => tracing::warn!(dir = %self.dir.display(), "disk is full: compaction is paused"),
-                    false => tracing::info!(dir = %self.dir.display(), "compaction has resumed"),
+                if self.tick(!has_new_version).is_err() {
+                    return;
                 }
             }
+            // A compaction that changes the version wakes this thread again.
+            if has_new_version && self.try_compact().is_err() {
+                return;
+            }
         }
+    }
+
+    /// Looks for work that no new version announces. `is_idle` permits a search that only frees space.
+    pub(super) fn tick(&self, is_idle: bool) -> Result<()> {
+        let (ticks, finds) = (&mut *self.ticks.lock(), self.files.damage.finds());
+        let mut has_work = self.bursts.on_tick();
+        has_work |= std::mem::replace(&mut ticks.corruption_finds, finds) != finds;
+        has_work |= self.background.state.lock().compaction_shortage.is_some();
+        ignore_transient(ticks.reclaimer.tick(self)).map_err(|e| self.fail(e))?;
+        has_work |= is_idle && reclaim::count_deleted_bytes(self);
+        if has_work {
+            let _levels = self.levels.lock();
+            self.request_compaction();
+        }
+        Ok(())
     }
 }
 
@@ -391,13 +454,13 @@ mod tests {
         let is_crowded = || background.crowded.load(Ordering::Relaxed);
         background.update(|state| state.runs = RUNS_MAX);
         assert!(is_crowded());
-        background.update(|state| state.compaction_stuck = true);
+        background.update(|state| state.compaction_shortage = Some(Shortage::Space));
         assert!(!is_crowded());
         background.update(|state| state.memtables_full = true);
         assert!(is_crowded(), "memory stays bounded");
         background.update(|state| (state.memtables_full, state.runs) = (false, RUNS_END));
         assert!(
-            is_crowded() && background.state.lock().is_full(),
+            is_crowded() && background.state.lock().blocking_shortage().is_some(),
             "the number of runs stays bounded"
         );
     }

@@ -4,14 +4,19 @@
 //! current key, so finished input files are deleted while the job runs. A job of any size therefore needs little temporary
 //! space, and can stop at any commit without losing work. Between two steps, a long job merges the runs that were
 //! flushed meanwhile, so that they do not stall writes.
+//!
+//! A job that meets a corrupt block is abandoned. Later jobs are picked from a version without the block's key range, and
+//! leave that range unchanged in every run until it is deleted.
 
 use bytes::Bytes;
 
 use super::Core;
+use super::levels::{Scope, Start};
+use super::live_filter::LiveFilter;
 use super::merge::Merge;
-use super::picker::{Job, Kind, LEVEL0_RUNS_MAX};
+use super::picker::{self, Job, Kind, LEVEL0_RUNS_MAX};
 use super::span::Span;
-use super::sst::{Access, Output};
+use super::sst::{Access, BlockPosition, Output};
 use super::version::{Family, Version};
 use crate::{Cf, Error, Result, metrics};
 
@@ -21,13 +26,13 @@ const STEP_FILES_READ: u64 = 32;
 /// The entries between two checks for shutdown.
 const STOP_CHECK_ENTRIES: u64 = 4096;
 
-type Pick<'a> = &'a dyn Fn(&Version) -> Option<Job>;
+type Pick<'a> = (Scope, &'a dyn Fn(&Version) -> Option<Job>);
 
 pub(super) enum Progress {
     /// There was nothing to compact.
     Idle,
     Finished,
-    /// The job has yielded to a level 0 compaction or to shutdown. Everything before this key is done.
+    /// The job has yielded to a level 0 compaction or to shutdown, or has met corruption. Everything before this key is done.
     Paused(Bytes),
 }
 
@@ -42,15 +47,22 @@ struct Step<'a> {
 impl Core {
     /// Runs the most urgent compaction, if any is needed.
     pub(super) fn compact_once(&self) -> Result<()> {
-        let (picker, free_bytes) = (self.picker, self.free_bytes()?);
-        let picks: [Pick<'_>; 3] = [
-            &|version| picker.oversized_level(version, free_bytes, self.bursts.active()),
-            &|version| picker.narrowed_extent(version),
-            &|version| picker.dense_tombstones(version),
+        let (picker, free_bytes) = (self.picker, self.unreserved_bytes()?);
+        let has_losses = self.files.damage.has_losses();
+        let picks: [Pick<'_>; 5] = [
+            (Scope::All, &|version| {
+                has_losses.then(|| picker::above_corruption(version))?
+            }),
+            (Scope::Intact, &|version| {
+                picker.oversized_level(version, free_bytes, self.bursts.active())
+            }),
+            (Scope::Intact, &|version| picker.narrowed_extent(version)),
+            (Scope::Intact, &|version| picker.dense_tombstones(version)),
+            (Scope::Intact, &|version| picker.deleted_bytes(version)),
         ];
         let mut outcome = Ok(());
-        for pick in picks {
-            match self.run_job(pick) {
+        for (scope, pick) in picks {
+            match self.run_job(scope, pick) {
                 Ok(Progress::Idle) => {}
                 Ok(Progress::Finished | Progress::Paused(_)) => return Ok(()),
                 // The other kinds free space, and need less.
@@ -64,7 +76,7 @@ impl Core {
     /// Flushes the memtables if they overlap `span`, and compacts it into the bottom level on the calling thread.
     pub(super) fn compact_span(&self, cf: Cf, mut span: Span) -> Result<()> {
         self.flush_if_overlapping(cf, &span)?;
-        while let Progress::Paused(key) = self.run_job(|version| self.picker.range(version, cf, &span))? {
+        while let Progress::Paused(key) = self.run_job(Scope::Intact, |version| self.picker.range(version, cf, &span))? {
             if self.background.is_stopping() {
                 break;
             }
@@ -74,45 +86,62 @@ impl Core {
         Ok(())
     }
 
-    fn run_job(&self, pick: impl FnOnce(&Version) -> Option<Job>) -> Result<Progress> {
+    fn run_job(&self, scope: Scope, pick: impl FnOnce(&Version) -> Option<Job>) -> Result<Progress> {
         let _compacting = self.compacting.lock();
-        self.run_locked(pick)
+        self.run_locked(scope, pick)
     }
 
-    fn run_locked(&self, pick: impl FnOnce(&Version) -> Option<Job>) -> Result<Progress> {
+    fn run_locked(&self, scope: Scope, pick: impl FnOnce(&Version) -> Option<Job>) -> Result<Progress> {
         self.alive()?;
-        let Some((job, version)) = self.begin_job(pick) else {
+        let finds = self.files.damage.finds();
+        let Some((job, start)) = self.begin_job(scope, pick) else {
             return Ok(Progress::Idle);
         };
-        let family = version[job.cf].clone();
-        drop(version);
         let progress = match job.kind {
             Kind::Move => self.commit_move(&job).map(|()| Progress::Finished),
-            Kind::Merge | Kind::Interim | Kind::Reclaim => self.merge(&job, family),
+            Kind::Merge | Kind::Interim | Kind::Reclaim => self.merge(&job, start),
         };
         self.end_job();
         self.files.delete_unused();
-        if progress.is_ok() {
-            metrics::COMPACTIONS.with_label_values(&[job.cf.name()]).inc();
+        match progress {
+            Ok(_) => metrics::COMPACTIONS.with_label_values(&[job.cf.name()]).inc(),
+            // Without a new find the next job would fail in the same way: then the new files are corrupt, not the inputs.
+            Err(Error::Corrupt { .. }) if self.files.damage.finds() > finds => return self.on_corrupt_input(&job),
+            Err(_) => {}
         }
         progress
     }
 
-    fn merge(&self, job: &Job, family: Family) -> Result<Progress> {
+    /// Verifies the rest of the corrupt files, so that each further corrupt block does not cost another job.
+    fn on_corrupt_input(&self, job: &Job) -> Result<Progress> {
+        let (version, span) = (self.readers.version(), job.span());
+        for extent in version[job.cf].overlapping(&span) {
+            if extent.corrupt_spans().next().is_some() {
+                extent.sst.verify(BlockPosition::default(), u64::MAX)?;
+            }
+        }
+        let _levels = self.levels.lock();
+        self.request_compaction();
+        Ok(Progress::Paused(span.start))
+    }
+
+    fn merge(&self, job: &Job, start: Start) -> Result<Progress> {
+        let Start {
+            family,
+            skipped,
+            filter,
+            memory,
+        } = start;
         let (span, table_bytes) = (job.span(), self.picker.table_bytes(&family));
         let older = OlderData::new(&family, job);
         let mut entries = Merge::new(span.clone(), Access::Uncached);
         for (position, span) in &job.inputs {
             entries.add_input(family.run(*position).expect("the job was picked from this version"), span)?;
         }
+        let mut filter = filter.map(|pass| LiveFilter::new(pass, job, &memory, &family)).transpose()?;
         // Only the sources may keep the inputs from being deleted.
-        drop(family);
-        // Leave space for the WAL and a flush, unless the job's purpose is to free space.
-        let required_bytes = match job.kind {
-            Kind::Reclaim => table_bytes,
-            Kind::Merge | Kind::Interim | Kind::Move => table_bytes + 2 * self.config.memtable_size.0,
-        };
-        let mut filter = self.filters.begin(job.cf);
+        drop((family, memory));
+        let mut skipped = skipped.into_iter().peekable();
         let mut step = Step {
             output: self.output(job.cf),
             start: span.start,
@@ -138,25 +167,45 @@ impl Core {
             }
             let mut value = entries.value().map(|(value, _)| value);
             step.read_bytes += (key.len() + value.map_or(0, <[u8]>::len)) as u64;
-            let is_filtered = value.take_if(|value| filter(key, value)).is_some();
+            if let Some((filter, stored)) = filter.as_mut().zip(value)
+                && filter.drops(key, stored)?
+            {
+                (value, step.filtered) = (None, true);
+            }
+            // No output file may span a skipped range, in which the target run keeps its extents.
+            while skipped.next_if(|skipped| *skipped.end <= *key).is_some() {
+                step.output.finish_file()?;
+            }
             if value.is_some() || older.may_contain(key) {
-                if step.output.is_between_files() && self.check_space(required_bytes).is_err() {
+                if step.output.is_between_files() && self.check_job_space(job, table_bytes).is_err() {
                     self.finish_step(job, &mut step, key)?;
-                    self.check_space(required_bytes)?;
+                    self.check_job_space(job, table_bytes)?;
                 }
                 step.output.add(key, value)?;
             }
-            step.filtered |= is_filtered;
             entries.advance()?;
         }
         self.finish_step(job, &mut step, &span.end)?;
         Ok(Progress::Finished)
     }
 
+    /// Fails unless the job's next file fits. Only a job whose purpose is to free space may use the space that reservations,
+    /// the WAL and the next flush need.
+    fn check_job_space(&self, job: &Job, table_bytes: u64) -> Result<()> {
+        match job.kind {
+            Kind::Reclaim => self.check_space(self.free_bytes()?, table_bytes),
+            Kind::Merge | Kind::Interim | Kind::Move => {
+                self.check_space(self.unreserved_bytes()?, table_bytes + 2 * self.config.memtable_size.0)
+            }
+        }
+    }
+
     fn merge_new_runs(&self, suspended: &Job) -> Result<()> {
         for cf in Cf::ALL {
-            let free_bytes = self.free_bytes()?;
-            match self.run_locked(|version| self.picker.interim(cf, &version[cf], suspended, free_bytes)) {
+            let free_bytes = self.unreserved_bytes()?;
+            match self.run_locked(Scope::Intact, |version| {
+                self.picker.interim(cf, &version[cf], suspended, free_bytes)
+            }) {
                 // The suspended job may need less space, or free some.
                 Ok(_) | Err(Error::DiskFull { .. }) => {}
                 Err(error) => return Err(error),

@@ -5,11 +5,13 @@ use std::hash::{BuildHasher, Hasher};
 use std::io::{ErrorKind, Write};
 use std::path::Path;
 
+use super::dir::sync_dir;
 use super::log::{self, Writer};
 use super::manifest::Manifest;
 use super::sst::tables_dir;
 use super::upgrade;
 use super::version::Version;
+use crate::disk::Disk;
 use crate::{Cf, Error, Result};
 
 /// Contains the format, the directory's random key and a checksum. It is written last when a directory is created.
@@ -35,15 +37,14 @@ pub fn lock(dir: &Path) -> Result<File> {
 }
 
 /// Creates or upgrades the directory if necessary, and returns its key.
-pub fn prepare(dir: &Path) -> Result<u32> {
+pub fn prepare(disk: &Disk, dir: &Path) -> Result<u32> {
     let (manifest, key) = match read_format(dir)? {
-        Some((FORMAT_1, key)) => (Some(upgrade::convert(dir)?), key),
+        Some((FORMAT_1, key)) => (Some(upgrade::convert(disk, dir)?), key),
         Some((_, key)) => (None, key),
-        None => (Some(Manifest::of(&Version::default())), create_wal(dir)?),
+        None => (Some(Manifest::of(&Version::default())), create_wal(disk, dir)?),
     };
     if let Some(manifest) = manifest {
-        manifest.prepare(dir)?;
-        Manifest::install(dir)?;
+        Manifest::install(&manifest.prepare(disk, dir)?)?;
         write_format(dir, FORMAT, key)?;
     }
     upgrade::remove_old_lists(dir)?;
@@ -83,7 +84,7 @@ fn format_line(format: &str, key: u32) -> String {
 }
 
 /// Creates an empty WAL with a new key, and makes the directory itself durable.
-pub(super) fn create_wal(dir: &Path) -> Result<u32> {
+pub(super) fn create_wal(disk: &Disk, dir: &Path) -> Result<u32> {
     let io = |e| Error::from_io("create engine", dir, e);
     // The standard library seeds its hashers from the system's random source.
     let key = std::hash::RandomState::new().build_hasher().finish() as u32;
@@ -92,9 +93,9 @@ pub(super) fn create_wal(dir: &Path) -> Result<u32> {
         Err(e) if e.kind() != ErrorKind::NotFound => return Err(io(e)),
         _ => fs::create_dir(&log).map_err(io)?,
     }
-    Writer::create(&log, key, &log::Found::default())?.sync_locked()?;
+    Writer::create(disk, &log, key, &log::Found::default())?.sync_locked()?;
     if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-        log::sync_dir(parent)?;
+        sync_dir(parent)?;
     }
     Ok(key)
 }
@@ -107,5 +108,5 @@ pub(super) fn write_format(dir: &Path, format: &str, key: u32) -> Result<()> {
         .and_then(|()| file.sync_all())
         .map_err(io)?;
     fs::rename(dir.join("FORMAT.new"), dir.join(FORMAT_FILE)).map_err(io)?;
-    log::sync_dir(dir)
+    sync_dir(dir)
 }

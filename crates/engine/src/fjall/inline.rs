@@ -2,31 +2,91 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::path::Path;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::version::BOTTOM;
 use super::{Core, FjallEngine};
-use crate::{EngineConfig, Error, Result};
+use crate::disk::Disk;
+use crate::{Cf, EngineConfig, Error, Result};
 
 impl FjallEngine {
     /// As [`FjallEngine::open`], but the write that fills the memtables makes tables of them, and compacts.
     pub fn open_inline(dir: &Path, config: &EngineConfig) -> Result<FjallEngine> {
-        let core = Arc::new(Core::open(dir, config, true)?);
+        FjallEngine::open_inline_on(&Disk::new(dir), dir, config)
+    }
+
+    /// As [`FjallEngine::open_inline`], on a disk into which the caller can inject faults.
+    pub fn open_inline_on(disk: &Disk, dir: &Path, config: &EngineConfig) -> Result<FjallEngine> {
+        let core = Arc::new(Core::open(disk, dir, config, true)?);
         core.catch_up()?;
         let threads = Vec::new();
         Ok(FjallEngine { core, threads })
     }
 
+    /// Does what the background threads do in a second, except for the scrub: resumes after a shortage, reclaims deleted
+    /// data and compacts. Never returns a transient error.
+    pub fn tick(&self) -> Result<()> {
+        assert!(self.core.is_inline, "an engine with threads ticks by itself");
+        self.core.tick(true)?;
+        self.core.catch_up()
+    }
+
+    /// The size of each level, starting with level 0.
+    pub fn level_bytes(&self, cf: Cf) -> [u64; BOTTOM as usize + 1] {
+        let mut bytes = [0; _];
+        for (position, run) in self.core.readers.version()[cf].runs() {
+            bytes[usize::from(position.level)] += run.bytes;
+        }
+        bytes
+    }
+
+    /// The SSTs that are in use, in a deterministic order.
+    pub fn sst_paths(&self, cf: Cf) -> Vec<PathBuf> {
+        let version = self.core.readers.version();
+        let mut paths: Vec<_> = version[cf].extents().map(|extent| extent.sst.path().to_owned()).collect();
+        paths.sort();
+        paths.dedup();
+        paths
+    }
+
+    /// Flips one bit in an SST of `cfs`. Returns false if there is none. `choice` selects the file and the bit.
+    ///
+    /// This also empties the caches. Their evictions are not deterministic, and would decide which reads see the corruption.
+    pub fn flip_bit(&self, cfs: &[Cf], choice: u64) -> Result<bool> {
+        let paths: Vec<_> = cfs.iter().flat_map(|cf| self.sst_paths(*cf)).collect();
+        let Some(number) = choice.checked_rem(paths.len() as u64) else {
+            return Ok(false);
+        };
+        let path = &paths[number as usize];
+        flip_bit(path, choice / paths.len() as u64).map_err(|e| Error::from_io("flip a bit", path, e))?;
+        self.core.files.clear_block_cache();
+        self.core.rows.clear();
+        Ok(true)
+    }
+
     /// Puts into `dir` what a power cut would leave of one that was [opened inline](FjallEngine::open_inline). `keep` is told how many bytes of
     /// the log are not synced, and says how many of them reached the disk.
     pub fn copy_as_cut(&self, dir: &Path, keep: impl FnOnce(u64) -> u64) -> Result<()> {
-        let (segment, unsynced) = self.core.front.lock().log.unsynced_end()?;
+        let unsynced_end = self.core.front.lock().log.unsynced_end()?;
+        let io = |e| Error::from_io("copy the engine", dir, e);
+        copy(&self.core.dir, dir).map_err(io)?;
+        let Some((segment, unsynced)) = unsynced_end else {
+            return Ok(());
+        };
         let name = segment.strip_prefix(&self.core.dir).expect("the log is in the directory");
         let length = unsynced.start + keep(unsynced.end - unsynced.start);
-        copy(&self.core.dir, dir)
-            .and_then(|()| File::options().write(true).open(dir.join(name))?.set_len(length))
-            .map_err(|e| Error::from_io("copy the engine", dir, e))
+        let file = File::options().write(true).open(dir.join(name));
+        file.and_then(|file| file.set_len(length)).map_err(io)
     }
+}
+
+fn flip_bit(path: &Path, choice: u64) -> io::Result<()> {
+    let file = File::options().read(true).write(true).open(path)?;
+    let (offset, mut byte) = (choice / 8 % file.metadata()?.len(), [0]);
+    file.read_exact_at(&mut byte, offset)?;
+    file.write_all_at(&[byte[0] ^ (1 << (choice % 8))], offset)
 }
 
 fn copy(from: &Path, to: &Path) -> io::Result<()> {

@@ -9,11 +9,12 @@ use parking_lot::Mutex;
 
 use super::Core;
 use super::manifest::Manifest;
+use super::memtable::Memory;
 use super::picker::Job;
 use super::span::Span;
 use super::sst::{Layout, Output, Sst};
 use super::version::{Extent, Family, Position, Version};
-use crate::{Cf, Result, metrics};
+use crate::{Cf, Pass, Result, metrics};
 
 /// Indexes and Bloom filters stay in memory for a column family of up to this many times the cache size. They take 1 to
 /// 3 % of the data. In larger families they are partitioned, and compete for the block cache.
@@ -27,6 +28,26 @@ pub struct Running {
     span: Span,
     /// Ranges that were deleted since the job started. Its inputs still contain them.
     deleted: Vec<Span>,
+    /// See [`Start::skipped`].
+    skipped: Vec<Span>,
+}
+
+/// The part of the current version from which a job is picked.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// Everything outside the corrupt ranges.
+    Intact,
+    All,
+}
+
+/// The state of a job's column family at the moment when the job was picked.
+pub struct Start {
+    /// Without the `skipped` ranges.
+    pub family: Family,
+    /// The corrupt ranges that the job leaves unchanged in every run. Sorted and disjoint.
+    pub skipped: Vec<Span>,
+    pub filter: Option<Pass>,
+    pub memory: Arc<Memory>,
 }
 
 impl Core {
@@ -84,17 +105,45 @@ impl Core {
         Ok(())
     }
 
-    /// Starts the job that `pick` chooses, and returns the version that it must read. The caller holds `compacting`.
-    pub(super) fn begin_job(&self, pick: impl FnOnce(&Version) -> Option<Job>) -> Option<(Job, Arc<Version>)> {
+    /// Starts the job that `pick` chooses. The caller holds `compacting`.
+    pub(super) fn begin_job(&self, scope: Scope, pick: impl FnOnce(&Version) -> Option<Job>) -> Option<(Job, Start)> {
         let mut running = self.levels.lock();
-        let version = self.readers.version();
+        let (version, mut skipped) = match scope {
+            Scope::Intact => self.intact_version(),
+            Scope::All => (self.readers.version(), Default::default()),
+        };
         let job = pick(&version)?;
+        let skipped = std::mem::take(&mut skipped[job.cf as usize]);
         running.push(Running {
             cf: job.cf,
             span: job.span(),
             deleted: Vec::new(),
+            skipped: skipped.clone(),
         });
-        Some((job, version))
+        let start = Start {
+            family: version[job.cf].clone(),
+            skipped,
+            filter: self.filters.maybe_begin(job.cf),
+            // The lock keeps a flush from moving entries out of the memtables into a newer version.
+            memory: self.readers.memory(),
+        };
+        Some((job, start))
+    }
+
+    /// Returns the current version without its corrupt ranges, and those ranges.
+    fn intact_version(&self) -> (Arc<Version>, [Vec<Span>; Cf::ALL.len()]) {
+        let mut version = self.readers.version();
+        let corrupt = match self.files.damage.has_losses() {
+            true => Arc::make_mut(&mut version).remove_corrupt_spans(),
+            false => Default::default(),
+        };
+        (version, corrupt)
+    }
+
+    /// Wakes the compaction thread after a change that affects the picker. The caller holds `levels`.
+    pub(super) fn request_compaction(&self) {
+        // Writers must not wait for runs that no compaction can remove.
+        self.background.on_new_version(self.intact_version().0.level0_runs_max());
     }
 
     pub(super) fn end_job(&self) {
@@ -103,14 +152,17 @@ impl Core {
 
     /// Replaces the job's inputs within `done` by `ssts`. `filtered` means that the compaction filter dropped a value.
     pub(super) fn commit_step(&self, job: &Job, done: &Span, ssts: &[Arc<Sst>], filtered: bool) -> Result<()> {
-        let running = self.levels.lock();
+        let levels = self.levels.lock();
+        let running = levels.last().expect("the job is running");
         let mut version = Version::clone(&self.readers.version());
         let family = &mut version[job.cf];
         for (position, span) in &job.inputs {
-            family.remove(*position, &span.intersection(done));
+            for part in span.intersection(done).without_all(&running.skipped) {
+                family.remove(*position, &part);
+            }
         }
         family.insert(job.target, ssts.iter().cloned().map(Extent::whole));
-        for deleted in &running.last().expect("the job is running").deleted {
+        for deleted in &running.deleted {
             family.remove(job.target, &deleted.intersection(done));
         }
         family.generation += u64::from(filtered);
@@ -131,16 +183,19 @@ impl Core {
     /// Makes `version` durable and current. The caller holds `levels`. `source` labels the metric of the new SSTs.
     fn commit(&self, version: Version, new: &[Arc<Sst>], source: &str) -> Result<()> {
         self.alive()?;
-        Manifest::of(&version).prepare(&self.dir).map_err(|e| self.fail(e))?;
+        let dir = Manifest::of(&version)
+            .prepare(&self.files.disk, &self.dir)
+            .map_err(|e| self.fail(e))?;
         self.files.keep(new);
-        if let Err(error) = Manifest::install(&self.dir) {
-            // Either manifest may be on disk now, so the files of both versions must stay.
-            std::mem::forget(version);
+        if let Err(error) = Manifest::install(&dir) {
+            if !error.is_transient() {
+                // Either manifest may be on disk now, so the files of both versions must stay.
+                std::mem::forget(version);
+            }
             return Err(self.fail(error));
         }
-        let runs = version.level0_runs_max();
         self.readers.publish_version(version);
-        self.background.on_new_version(runs);
+        self.request_compaction();
         for sst in new {
             metrics::SST_WRITTEN_BYTES.with_label_values(&[source]).inc_by(sst.bytes);
         }

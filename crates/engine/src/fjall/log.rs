@@ -2,24 +2,30 @@
 //!
 //! [`Writer`] stands under the engine's writer lock and only copies into memory and hands full buffers to the system.
 //! [`Log::sync`] is a group commit: of the callers at a time one syncs, without the writer lock, for all of them.
+//!
+//! On a full disk, appended records stay in the buffer and syncs fail with a transient error. The limit on the memtables also
+//! limits the buffer.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Seek, SeekFrom, Write};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::{Condvar, Mutex};
 
+use super::dir::{Dir, fatal};
+use super::ignore_transient;
 use super::record::{self, Head};
-use crate::{Error, Op, Result, disk, metrics};
+use crate::disk::{self, Disk};
+use crate::{Error, Op, Result, metrics};
 
 /// The buffer goes to the system when it holds this much. Nothing is durable before a sync anyway.
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// The end of the log, where records are appended. Lives inside the engine's writer lock.
 pub struct Writer {
-    dir: PathBuf,
+    disk: Disk,
+    dir: Arc<Dir>,
     /// Of the directory, see [`record`].
     key: u32,
     segment: Segment,
@@ -37,41 +43,49 @@ pub struct Writer {
 
 struct Segment {
     number: u64,
-    file: Arc<File>,
-    /// Bytes that were written whole; what a failed write left behind them is cut off.
+    /// Missing if the engine was opened on a disk that was too full to create it.
+    file: Option<Arc<File>>,
     len: u64,
-    /// Of those, the ones that are durable.
+    /// The durable part of `len`.
     synced_len: u64,
 }
 
 impl Segment {
-    fn path(dir: &Path, number: u64) -> PathBuf {
-        dir.join(format!("{number:016x}.log"))
-    }
-
-    fn create(dir: &Path, number: u64) -> Result<Segment> {
-        let file = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .open(Segment::path(dir, number));
-        let file = file.map_err(|e| Error::from_io("create WAL", dir, e))?;
-        Ok(Segment {
+    fn new(number: u64) -> Segment {
+        Segment {
             number,
-            file: Arc::new(file),
+            file: None,
             len: 0,
             synced_len: 0,
-        })
+        }
+    }
+
+    fn path(&self, dir: &Path) -> PathBuf {
+        dir.join(format!("{:016x}.log", self.number))
+    }
+
+    /// Returns the file, after creating it if necessary.
+    fn file(&mut self, disk: &Disk, dir: &Path) -> Result<Arc<File>> {
+        if let Some(file) = &self.file {
+            return Ok(file.clone());
+        }
+        let file = disk
+            .create_new(&self.path(dir))
+            .map_err(|e| Error::from_io("create WAL", dir, e))?;
+        Ok(self.file.insert(Arc::new(file)).clone())
     }
 }
 
 impl Writer {
     /// Continues behind what was found, in a new segment.
-    pub fn create(dir: &Path, key: u32, found: &Found) -> Result<Writer> {
-        let segment = Segment::create(dir, found.segment + 1)?;
+    pub fn create(disk: &Disk, dir: &Path, key: u32, found: &Found) -> Result<Writer> {
+        let mut segment = Segment::new(found.segment + 1);
+        ignore_transient(segment.file(disk, dir).map(drop))?;
         let buffer = Vec::with_capacity(BUFFER_BYTES * 2);
         let (last, synced, flushed) = (found.last, found.last, found.flushed);
         Ok(Writer {
-            dir: dir.to_owned(),
+            disk: disk.clone(),
+            dir: Arc::new(Dir::open(disk, dir)?),
             key,
             segment,
             buffer,
@@ -88,22 +102,14 @@ impl Writer {
         self.last
     }
 
-    /// Appends a batch. On an error nothing of it stays.
+    /// Appends a batch. An error is never transient.
     pub fn append(&mut self, seqno: u64, ops: &[Op]) -> Result<()> {
-        let before = self.buffer.len();
-        record::encode(
-            self.key,
-            Head::new(seqno, self.last, self.synced, self.flushed),
-            ops,
-            &mut self.buffer,
-        );
-        if self.buffer.len() >= BUFFER_BYTES
-            && let Err(error) = self.write_out()
-        {
-            self.buffer.truncate(before);
-            return Err(error);
-        }
+        let head = Head::new(seqno, self.last, self.synced, self.flushed);
+        record::encode(self.key, head, ops, &mut self.buffer);
         self.last = seqno;
+        if self.buffer.len() >= BUFFER_BYTES {
+            ignore_transient(self.write_out().map(drop))?;
+        }
         Ok(())
     }
 
@@ -113,29 +119,26 @@ impl Writer {
         record::encode(self.key, head, &[], &mut self.buffer);
     }
 
-    fn write_out(&mut self) -> Result<()> {
-        let mut file = &*self.segment.file;
-        if let Err(error) = file.write_all(&self.buffer) {
-            // A part may stand there, which would break the chain for what comes later.
-            let len = self.segment.len;
-            file.set_len(len)
-                .and_then(|()| file.seek(SeekFrom::Start(len)))
-                .map_err(|e| fatal("repair WAL", &self.dir, e))?;
-            return Err(Error::from_io("write WAL", &self.dir, error));
-        }
-        self.segment.len += self.buffer.len() as u64;
-        self.buffer.clear();
-        Ok(())
+    /// Writes the buffer to the current segment, and returns its file. After a partial write, the next call continues the
+    /// interrupted record.
+    fn write_out(&mut self) -> Result<Arc<File>> {
+        let file = self.segment.file(&self.disk, &self.dir.path)?;
+        let (written, outcome) = self.disk.write_counted(&file, &self.buffer);
+        self.segment.len += written as u64;
+        self.buffer.drain(..written);
+        outcome.map_err(|e| Error::from_io("write WAL", &self.dir.path, e))?;
+        Ok(file)
     }
 
     /// Ends the current segment, whose number it returns, and begins the next.
     pub fn seal(&mut self) -> Result<u64> {
-        self.write_out()?;
-        let next = Segment::create(&self.dir, self.segment.number + 1)?;
-        let old = std::mem::replace(&mut self.segment, next);
-        self.unsynced.push(old.file);
+        let file = self.write_out()?;
+        let mut next = Segment::new(self.segment.number + 1);
+        next.file(&self.disk, &self.dir.path)?;
+        self.buffer.shrink_to(BUFFER_BYTES * 2);
+        self.unsynced.push(file);
         self.dir_unsynced = true;
-        Ok(old.number)
+        Ok(std::mem::replace(&mut self.segment, next).number)
     }
 
     /// Tells, once this is synced, that everything up to record `flushed` is in tables and its segments may go. They are synced all the same:
@@ -148,21 +151,20 @@ impl Writer {
     /// Leaves what is known at a clean end to the next start.
     pub fn close(&mut self) -> Result<()> {
         self.mark();
-        self.write_out()
+        self.write_out().map(drop)
     }
 
-    /// Hands all to the system. Returns the newest segment, and its bytes that are not durable.
-    pub fn unsynced_end(&mut self) -> Result<(PathBuf, Range<u64>)> {
-        self.write_out()?;
+    /// Writes as much of the buffer as fits. Returns the newest segment, if it exists, and its bytes that are not durable.
+    pub fn unsynced_end(&mut self) -> Result<Option<(PathBuf, Range<u64>)>> {
+        ignore_transient(self.write_out().map(drop))?;
         let segment = &self.segment;
-        Ok((Segment::path(&self.dir, segment.number), segment.synced_len..segment.len))
+        Ok((segment.file.as_ref()).map(|_| (segment.path(&self.dir.path), segment.synced_len..segment.len)))
     }
 
     /// What a sync has to cover.
     fn unsynced(&mut self) -> Result<Unsynced> {
-        self.write_out()?;
         let mut files = self.unsynced.clone();
-        files.push(self.segment.file.clone());
+        files.push(self.write_out()?);
         let new_name = self.dir_unsynced.then_some(self.segment.number);
         Ok(Unsynced {
             last: self.last,
@@ -208,17 +210,17 @@ struct Unsynced {
     files: Vec<Arc<File>>,
     /// Segment whose name is not durable yet.
     new_name: Option<u64>,
-    dir: PathBuf,
+    dir: Arc<Dir>,
 }
 
 impl Unsynced {
     fn sync(&self) -> Result<()> {
         let timer = metrics::SYNC_SECONDS.start_timer();
         for file in &self.files {
-            file.sync_data().map_err(|e| fatal("sync WAL", &self.dir, e))?;
+            file.sync_data().map_err(|e| fatal("sync WAL", &self.dir.path, e))?;
         }
         if self.new_name.is_some() {
-            sync_dir(&self.dir)?;
+            self.dir.sync()?;
         }
         timer.observe_duration();
         Ok(())
@@ -282,7 +284,7 @@ impl Log {
         state.syncing = false;
         match &outcome {
             Ok(synced) => state.synced = state.synced.max(*synced),
-            Err(error) => state.failed |= !matches!(error, Error::DiskFull { .. }),
+            Err(error) => state.failed |= !error.is_transient(),
         }
         self.done.notify_all();
         outcome.map(|_| ())
@@ -295,22 +297,6 @@ fn lead<W: AsMut<Writer>>(writer: &Mutex<W>) -> Result<u64> {
     unsynced.sync()?;
     writer.lock().as_mut().set_synced(&unsynced);
     Ok(unsynced.last)
-}
-
-/// An error after which the files' content is unknown, even if the reason is a full disk.
-fn fatal(act: &'static str, dir: &Path, source: io::Error) -> Error {
-    Error::Io {
-        act,
-        dir: dir.display().to_string(),
-        source,
-    }
-}
-
-/// Makes the names in a directory durable.
-pub fn sync_dir(dir: &Path) -> Result<()> {
-    File::open(dir)
-        .and_then(|dir| dir.sync_all())
-        .map_err(|e| fatal("sync directory", dir, e))
 }
 
 /// Removes the segments up to `number`.
@@ -454,7 +440,7 @@ mod tests {
     #[test]
     fn a_segment_that_is_sealed_during_a_sync_is_synced_again() {
         let dir = tempfile::tempdir().expect("a folder");
-        let mut writer = Writer::create(dir.path(), 7, &Found::default()).expect("creates");
+        let mut writer = Writer::create(&Disk::new(dir.path()), dir.path(), 7, &Found::default()).expect("creates");
         writer.append(1, &[]).expect("appends");
         let first = writer.unsynced().expect("writes");
         writer.append(2, &[]).expect("appends");
@@ -475,7 +461,7 @@ mod tests {
     #[test]
     fn the_last_mark_of_a_flushed_segment_is_synced_before_later_ones_count() {
         let dir = tempfile::tempdir().expect("a folder");
-        let mut writer = Writer::create(dir.path(), 7, &Found::default()).expect("creates");
+        let mut writer = Writer::create(&Disk::new(dir.path()), dir.path(), 7, &Found::default()).expect("creates");
         writer.append(1, &[]).expect("appends");
         writer.sync_locked().expect("syncs, and leaves a mark");
         writer.seal().expect("seals");
@@ -488,7 +474,7 @@ mod tests {
     fn segments_that_a_start_reads_are_written_anew() {
         use std::os::unix::fs::MetadataExt;
         let dir = tempfile::tempdir().expect("a folder");
-        let mut writer = Writer::create(dir.path(), 7, &Found::default()).expect("creates");
+        let mut writer = Writer::create(&Disk::new(dir.path()), dir.path(), 7, &Found::default()).expect("creates");
         let delete = Op::Delete {
             cf: crate::Cf::Default,
             key: "k".into(),

@@ -4,20 +4,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io::Write;
 use std::path::Path;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
 
-use super::log::sync_dir;
+use super::dir::{Dir, sync_dir};
 use super::span::Span;
-use super::sst::{Files, corrupt, read_error};
+use super::sst::{Files, Sst, corrupt, read_error};
 use super::version::{BOTTOM, Extent, Position, Version};
+use crate::disk::Disk;
 use crate::{Cf, Error, Result};
 
 const FILE: &str = "MANIFEST";
 const NEW_FILE: &str = "MANIFEST.new";
+/// The bounds of a whole SST are recorded only up to this length, which keeps the manifest small.
+const OPTIONAL_BOUNDS_BYTES_MAX: usize = 512;
 
 #[derive(Message)]
 pub struct Manifest {
@@ -43,7 +46,7 @@ pub struct RunRecord {
     pub extents: Vec<ExtentRecord>,
 }
 
-/// The bounds are empty if the extent is the whole SST.
+/// The bounds may be empty if the extent is the whole SST. With them, an SST whose metadata is corrupt has a known range.
 #[derive(Message)]
 pub struct ExtentRecord {
     #[prost(uint64, tag = "1")]
@@ -57,7 +60,10 @@ pub struct ExtentRecord {
 impl Manifest {
     pub fn of(version: &Version) -> Manifest {
         let extent = |extent: &Extent| {
-            let bound = |key: &Bytes| if extent.is_whole() { Bytes::new() } else { key.clone() };
+            let is_omitted = extent.is_whole()
+                && extent.span.start.len() + extent.span.end.len() > OPTIONAL_BOUNDS_BYTES_MAX
+                && extent.sst.is_readable();
+            let bound = |key: &Bytes| if is_omitted { Bytes::new() } else { key.clone() };
             ExtentRecord {
                 sst: extent.sst.id,
                 start: bound(&extent.span.start),
@@ -78,25 +84,24 @@ impl Manifest {
         }
     }
 
-    /// Writes and syncs the new manifest under a temporary name. A failure changes nothing.
-    pub fn prepare(&self, dir: &Path) -> Result<()> {
+    /// Writes and syncs the new manifest under a temporary name, and returns its directory. A failure changes nothing.
+    pub fn prepare(&self, disk: &Disk, dir: &Path) -> Result<Dir> {
         let mut bytes = self.encode_to_vec();
         bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
-        let written = File::create(dir.join(NEW_FILE)).and_then(|mut file| {
-            file.write_all(&bytes)?;
+        let written = disk.retry_open(|| File::create(dir.join(NEW_FILE))).and_then(|file| {
+            disk.write_all(&file, &bytes)?;
             file.sync_all()
         });
-        written.map_err(|e| Error::from_io("write the manifest", dir, e))
+        written.map_err(|e| Error::from_io("write the manifest", dir, e))?;
+        Dir::open(disk, dir)
     }
 
-    /// Makes the prepared manifest the current one. After a failure either of the two can be on disk, so the engine must stop.
-    pub fn install(dir: &Path) -> Result<()> {
-        fs::rename(dir.join(NEW_FILE), dir.join(FILE)).map_err(|source| Error::Io {
-            act: "replace the manifest",
-            dir: dir.display().to_string(),
-            source,
-        })?;
-        sync_dir(dir)
+    /// Makes the prepared manifest the current one. A transient error changes nothing. After any other, either of the two
+    /// manifests can be on disk, so the engine must stop.
+    pub fn install(dir: &Dir) -> Result<()> {
+        let path = &dir.path;
+        fs::rename(path.join(NEW_FILE), path.join(FILE)).map_err(|e| Error::from_io("replace the manifest", path, e))?;
+        dir.sync()
     }
 
     fn read(dir: &Path) -> Result<Manifest> {
@@ -125,7 +130,7 @@ pub fn load(dir: &Path, files: &Files, pinned_bytes: u64) -> Result<Version> {
         let (mut ssts, mut bytes) = (BTreeMap::new(), 0);
         for extent in record.runs.iter().flat_map(|run| &run.extents) {
             if listed[cf as usize].insert(extent.sst) {
-                let sst = files.open(cf, extent.sst, bytes < pinned_bytes)?;
+                let sst = open_sst(files, cf, &record, extent.sst, bytes < pinned_bytes)?;
                 bytes += sst.bytes;
                 ssts.insert(extent.sst, Extent::whole(sst));
             }
@@ -151,4 +156,22 @@ pub fn load(dir: &Path, files: &Files, pinned_bytes: u64) -> Result<Version> {
         sync_dir(dir)?;
     }
     Ok(version)
+}
+
+/// An SST with corrupt metadata does not fail the start if the manifest has its bounds. Its whole range is then corrupt.
+fn open_sst(files: &Files, cf: Cf, family: &FamilyRecord, id: u64, pin: bool) -> Result<Arc<Sst>> {
+    files.open(cf, id, pin).or_else(|error| {
+        let extents = family
+            .runs
+            .iter()
+            .flat_map(|run| &run.extents)
+            .filter(|extent| extent.sst == id);
+        let spans = extents
+            .filter(|extent| !extent.end.is_empty())
+            .map(|extent| Span::new(&extent.start, &extent.end));
+        match spans.reduce(|a, b| a.hull(&b)) {
+            Some(span) if matches!(error, Error::Corrupt { .. }) => files.open_unreadable(cf, id, span, &error),
+            _ => Err(error),
+        }
+    })
 }

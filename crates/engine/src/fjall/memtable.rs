@@ -29,6 +29,8 @@ const STEP_MIN: usize = 2;
 const STEP_MAX: usize = 64;
 /// Keys that an estimate of size looks at.
 const SAMPLE: usize = 4096;
+/// A memtable lists the keys of its first deletes, up to this many.
+pub const DELETES_LISTED: usize = 4096;
 
 /// The memtables of all families at one moment.
 #[derive(Clone, Default)]
@@ -67,6 +69,10 @@ struct Entries {
     slots: Vec<Slot>,
     versions: Vec<Version>,
     deletes: u64,
+    /// The slots of the first [`DELETES_LISTED`] deletes.
+    deleted_slots: Vec<u32>,
+    /// The size of the values in this memtable that were deleted again.
+    deleted_bytes: u64,
     /// Hash of a key and its slot.
     by_hash: HashTable<(u32, u32)>,
     /// The hashes of the [prefixes](prefix) of the keys.
@@ -199,6 +205,16 @@ impl Memtable {
         self.entries.read().deletes
     }
 
+    /// The keys of the first [`DELETES_LISTED`] deletes, and the size of this memtable's values that were deleted again.
+    pub fn deleted(&self) -> (Vec<Bytes>, u64) {
+        let entries = self.entries.read();
+        let keys = entries
+            .deleted_slots
+            .iter()
+            .map(|slot| entries.slots[*slot as usize].key.clone());
+        (keys.collect(), entries.deleted_bytes)
+    }
+
     /// Returns true if it has a value or a tombstone in `span`.
     pub fn overlaps(&self, span: &Span) -> bool {
         self.entries.read().slots.iter().any(|slot| span.contains(&slot.key))
@@ -276,10 +292,13 @@ impl Entries {
             Op::Put { value, .. } => Some(keep(&mut self.value_piece, value)),
             Op::Delete { .. } => None,
         };
-        self.deletes += u64::from(value.is_none());
         let bytes = op.key().len() + value.as_ref().map_or(0, Bytes::len);
         let newest = u32::try_from(self.versions.len()).expect("a memtable holds some GiB at most");
-        let older = match self.find(hash, op.key()) {
+        let slot = self.find(hash, op.key());
+        if value.is_none() {
+            self.count_delete(slot);
+        }
+        let older = match slot {
             Some(slot) => Some(std::mem::replace(&mut self.slots[slot].newest, newest)),
             None => {
                 let place = (hash, self.slots.len() as u32);
@@ -294,6 +313,16 @@ impl Entries {
         };
         self.versions.push(Version { seqno, value, older });
         bytes as u64 + CHANGE_BYTES
+    }
+
+    /// `slot` is that of the key, unless it is new.
+    fn count_delete(&mut self, slot: Option<usize>) {
+        let deleted = slot.and_then(|slot| self.versions[self.slots[slot].newest as usize].value.as_ref());
+        self.deleted_bytes += deleted.map_or(0, Bytes::len) as u64;
+        if self.deleted_slots.len() < DELETES_LISTED {
+            self.deleted_slots.push(slot.unwrap_or(self.slots.len()) as u32);
+        }
+        self.deletes += 1;
     }
 
     /// The newest below `seqno`.

@@ -7,6 +7,8 @@
 //! That shape rewrites each byte about ten times. During a write burst, level 0 therefore grows instead: its runs are merged
 //! with others of their size (tiering), and go to a deep level in one pass when they are large or the burst ends.
 
+use std::sync::atomic::Ordering;
+
 use super::span::Span;
 use super::version::{BOTTOM, Extent, Family, Position, Run, Version};
 use crate::Cf;
@@ -22,7 +24,7 @@ const TIER_SPREAD: u64 = 4;
 const BURST_MEMTABLES: u64 = 64;
 /// The ratio between the sizes of adjacent levels.
 const LEVEL_RATIO: u64 = 10;
-/// A range is compacted to the bottom when one in this many of its entries is a tombstone.
+/// A range is compacted to the bottom when one in this many of its entries is a tombstone, or of its bytes is deleted.
 const TOMBSTONE_RATIO: u64 = 10;
 /// The largest SST for small column families, and for any.
 const TABLE_BYTES_SMALL: u64 = 32 << 20;
@@ -137,9 +139,21 @@ impl Picker {
         self.to_bottom(cf, &version[cf], position, &extent.span)
     }
 
-    /// Rewrites an SST of which only a part is in use.
+    /// Compacts the range of an SST in which a few tombstones have deleted many bytes.
+    pub fn deleted_bytes(self, version: &Version) -> Option<Job> {
+        let (cf, _, extent) = extents(version).find(|(cf, _, extent)| {
+            let deleted = extent.scale(extent.sst.deleted_bytes.load(Ordering::Relaxed));
+            let affected = version[*cf]
+                .overlapping(&extent.span)
+                .map(|other| other.narrow(&extent.span).bytes);
+            deleted > 0 && deleted * TOMBSTONE_RATIO >= affected.sum()
+        })?;
+        self.range(version, cf, &extent.span)
+    }
+
+    /// Rewrites an SST of which only a part is in use, or whose metadata is corrupt.
     pub fn narrowed_extent(self, version: &Version) -> Option<Job> {
-        let (cf, target, extent) = extents(version).find(|(.., extent)| !extent.is_whole())?;
+        let (cf, target, extent) = extents(version).find(|(.., extent)| !extent.is_whole() || extent.sst.needs_rewrite())?;
         let span = self.target_input(&version[cf], target, &extent.span)?;
         Some(Job {
             cf,
@@ -266,6 +280,33 @@ impl Picker {
     fn base_bytes_min(self) -> u64 {
         2 * self.memtable_bytes
     }
+}
+
+/// Merges the level 0 runs that were written to a corrupt range after the corrupt SST.
+///
+/// All other jobs skip such a range, because moving data past the corrupt SST would reorder writes. Without this job, each
+/// flush would leave a remainder there that keeps its whole file on disk.
+pub fn above_corruption(version: &Version) -> Option<Job> {
+    let mut spans = Cf::ALL
+        .into_iter()
+        .flat_map(|cf| version[cf].corrupt_spans().into_iter().map(move |span| (cf, span)));
+    spans.find_map(|(cf, span)| {
+        let is_intact = |extent: &Extent| extent.corrupt_spans().all(|corrupt| !corrupt.overlaps(&span));
+        let runs = version[cf].level0().map(|(position, run)| (position, run.overlapping(&span)));
+        let mut runs: Vec<_> = runs
+            .filter(|(_, extents)| !extents.is_empty())
+            .take_while(|(_, extents)| extents.iter().all(is_intact))
+            .collect();
+        if runs.len() < LEVEL0_RUNS {
+            runs = vec![runs.into_iter().find(|(_, extents)| !extents.iter().all(Extent::is_whole))?];
+        }
+        Some(Job {
+            cf,
+            kind: Kind::Reclaim,
+            inputs: runs.iter().map(|(position, _)| (*position, span.clone())).collect(),
+            target: runs.last()?.0,
+        })
+    })
 }
 
 /// Merges the newest level 0 runs of similar size.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::Core;
 use super::snapshot::View;
 use super::span::Span;
-use crate::{Ascending, Batch, Cf, Op, Result, Snapshot};
+use crate::{Ascending, Batch, Cf, Error, Op, Result, Snapshot};
 
 /// A range with more keys is deleted in the manifest.
 const BATCH_KEYS_MAX: usize = 1024;
@@ -26,7 +26,9 @@ pub fn delete(core: &Arc<Core>, cf: Cf, start: &[u8], end: &[u8]) -> Result<()> 
         let covered = version[cf].overlapping(&span).filter(|extent| span.covers(&extent.span));
         covered.map(|extent| extent.bytes).sum()
     };
-    if covered_bytes < batch_bytes_max(core) && delete_if_small(core, cf, start, end)? {
+    // Tombstones would leave a corrupt block in the way of cursors.
+    let is_intact = core.corruptions(cf, &span).is_empty();
+    if is_intact && covered_bytes < batch_bytes_max(core) && delete_if_small(core, cf, start, end)? {
         return Ok(());
     }
     // Earlier batches must be durable before the deletion is. The SSTs come first, because a flush needs free space.
@@ -41,15 +43,19 @@ pub fn delete(core: &Arc<Core>, cf: Cf, start: &[u8], end: &[u8]) -> Result<()> 
     Ok(())
 }
 
-/// Writes a tombstone for each key of the range and returns true, unless the range is too large for one batch.
+/// Writes a tombstone for each key of the range and returns true, unless the range is too large for one batch, or corrupt.
 fn delete_if_small(core: &Arc<Core>, cf: Cf, start: &[u8], end: &[u8]) -> Result<bool> {
     let (mut batch, mut bytes, mut is_small) = (Batch::new(), 0, true);
-    View::new(core).cursor(cf, start, end)?.walk(true, &mut |key, value| {
+    let walked = View::new(core).cursor(cf, start, end)?.walk(true, &mut |key, value| {
         batch.delete(cf, Bytes::copy_from_slice(key));
         bytes += (key.len() + value.len()) as u64;
         is_small = batch.len() <= BATCH_KEYS_MAX && bytes < batch_bytes_max(core);
         is_small
-    })?;
+    });
+    match walked {
+        Err(Error::Corrupt { .. }) => return Ok(false),
+        other => other?,
+    }
     if is_small && !batch.is_empty() {
         core.write(&batch)?;
     }
@@ -74,9 +80,12 @@ pub fn ingest(core: &Arc<Core>, cf: Cf, pairs: &mut dyn Iterator<Item = (Bytes, 
         Op::Put { key, value, .. } => Some((key, value)),
         Op::Delete { .. } => None,
     });
-    let mut output = core.output(cf);
+    let (mut output, table_bytes) = (core.output(cf), core.picker.table_bytes(&core.readers.version()[cf]));
     for (key, value) in first.chain(pairs) {
         crate::check_key(&key)?;
+        if output.is_between_files() {
+            core.check_space(core.free_bytes()?, table_bytes)?;
+        }
         output.add(&key, Some(&value)).map_err(|e| core.fail(e))?;
     }
     let ssts = output.take().map_err(|e| core.fail(e))?;

@@ -2,18 +2,25 @@
 //!
 //! Tombstones in the memtables are flushed when the deletes pause, so that the picker sees them without further writes.
 //! Cursors report the tombstones that they skip, and the range is compacted once the skipping has cost about as much as the
-//! compaction will.
+//! compaction will. A few tombstones can delete many bytes, so those in new SSTs are also looked up in the indexes of older ones.
+
+use std::sync::atomic::Ordering::Relaxed;
 
 use parking_lot::Mutex;
 
 use super::Core;
+use super::memtable::DELETES_LISTED;
 use super::span::Span;
+use super::sst::{Access, SstCursor};
+use super::version::{Extent, Family, Position};
 use crate::{Cf, Result};
 
 /// Deletes are worth a flush if there are this many, or if they cover an estimated sixteenth of the memtable size.
-const FLUSH_DELETES: u64 = 4096;
+const FLUSH_DELETES: u64 = DELETES_LISTED as u64;
 /// The ticks after which they are flushed even if more keep arriving.
 const FLUSH_TICKS: u32 = 30;
+/// A tick stops searching SSTs for tombstones once it has read this many entries.
+const COUNTED_ENTRIES_PER_TICK: u64 = 100_000;
 /// The skipped tombstones that trigger a compaction.
 const SKIPS_PER_COMPACTION: u64 = 500_000;
 
@@ -70,20 +77,56 @@ impl Reclaimer {
     }
 
     fn is_flush_due(&mut self, core: &Core) -> bool {
-        let (memory, version) = (core.readers.memory(), core.readers.version());
-        let (mut deletes, mut deleted_bytes) = (0, 0);
-        for cf in Cf::ALL {
-            let count = memory.active[cf as usize].deletes();
-            if count > 0 {
-                let extents = version[cf].runs().flat_map(|(_, run)| run.extents.iter());
-                let entries: u64 = extents.map(|extent| extent.scale(extent.sst.entries)).sum();
-                deletes += count;
-                deleted_bytes += count.min(entries) * (version[cf].bytes() / entries.max(1));
-            }
-        }
+        let deletes = core.readers.memory().active.iter().map(|memtable| memtable.deletes()).sum();
         let has_paused = std::mem::replace(&mut self.deletes, deletes) == deletes;
-        let is_worthwhile = deletes >= FLUSH_DELETES || deleted_bytes >= core.config.memtable_size.0 / 16;
+        let is_worthwhile = deletes >= FLUSH_DELETES || deleted_by_memtables(core) > core.config.memtable_size.0 / 16;
         self.ticks = if is_worthwhile { self.ticks + 1 } else { 0 };
         is_worthwhile && (has_paused || self.ticks >= FLUSH_TICKS)
+    }
+}
+
+/// Estimates the bytes in the WAL and in SSTs that the active memtables have deleted.
+fn deleted_by_memtables(core: &Core) -> u64 {
+    let (memory, version) = (core.readers.memory(), core.readers.version());
+    let of_family = |cf: Cf| {
+        let (keys, wal_bytes) = memory.active[cf as usize].deleted();
+        // An index that cannot be read only lowers the estimate.
+        let in_ssts = keys.iter().flat_map(|key| version[cf].deleted_by(key, None)).flatten();
+        wal_bytes + in_ssts.map(|(_, bytes)| bytes).sum::<u64>()
+    };
+    Cf::ALL.into_iter().map(of_family).sum()
+}
+
+/// Adds the bytes that the tombstones of some new SSTs delete to the older SSTs that hold them. Returns true if there were any.
+pub(super) fn count_deleted_bytes(core: &Core) -> bool {
+    let (version, mut entries) = (core.readers.version(), 0);
+    for cf in Cf::ALL {
+        for (position, run) in version[cf].runs() {
+            for extent in run.extents.iter().filter(|extent| extent.sst.tombstones > 0) {
+                if entries < COUNTED_ENTRIES_PER_TICK && !extent.sst.has_counted_deletes.swap(true, Relaxed) {
+                    entries += extent.sst.entries;
+                    if count_extent(&version[cf], position, extent).is_err_and(|error| error.is_transient()) {
+                        extent.sst.has_counted_deletes.store(false, Relaxed);
+                    }
+                }
+            }
+        }
+    }
+    entries > 0
+}
+
+fn count_extent(family: &Family, position: Position, extent: &Extent) -> Result<()> {
+    let Some(mut cursor) = SstCursor::open(extent.sst.clone(), &extent.span.start, &extent.span.end, Access::Uncached)? else {
+        return Ok(());
+    };
+    loop {
+        if cursor.entry.value().is_none() {
+            for (sst, bytes) in family.deleted_by(cursor.entry.key(), Some(position)).flatten() {
+                sst.deleted_bytes.fetch_add(bytes, Relaxed);
+            }
+        }
+        if !cursor.advance()? {
+            return Ok(());
+        }
     }
 }

@@ -75,6 +75,10 @@ impl Rows {
         }
     }
 
+    pub fn clear(&self) {
+        self.by_hash.clear();
+    }
+
     fn hash(&self, cf: Cf, key: &[u8]) -> u64 {
         xxh3_64_with_seed(key, self.seed ^ cf as u64)
     }

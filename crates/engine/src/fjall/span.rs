@@ -21,6 +21,18 @@ pub fn successor(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }
 
+/// Sorts the spans, and joins those that overlap or touch.
+pub fn coalesce(spans: &mut Vec<Span>) {
+    spans.sort_by(|a, b| a.start.cmp(&b.start));
+    spans.dedup_by(|next, previous| {
+        let touches = next.start <= previous.end;
+        if touches {
+            *previous = previous.hull(next);
+        }
+        touches
+    });
+}
+
 impl Span {
     /// Converts a range of the [`Engine`](crate::Engine) trait, in which an empty `end` means no upper bound.
     pub fn new(start: &[u8], end: &[u8]) -> Span {
@@ -93,6 +105,12 @@ impl Span {
             end: self.end.clone(),
         };
         [before, after].into_iter().filter(|part| !part.is_empty())
+    }
+
+    /// The non-empty parts outside all of `others`.
+    pub fn without_all(&self, others: &[Span]) -> Vec<Span> {
+        let cut = |parts: Vec<Span>, other| parts.iter().flat_map(|part| part.without(other)).collect();
+        others.iter().fold(vec![self.clone()], cut)
     }
 
     /// Estimates the share of this span's keys that are in `part`, assuming that they are evenly distributed.

@@ -6,11 +6,13 @@
 //! whether a read would wait for the disk.
 
 mod block;
+mod damage;
 mod file;
 mod output;
 mod reader;
 #[cfg(test)]
 mod tests;
+mod verify;
 mod writer;
 
 use std::collections::BTreeSet;
@@ -24,13 +26,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use lsm_tree::table::filter::standard_bloom;
 use lsm_tree::{Cache, Checksum, CompressionType, Table};
 use parking_lot::Mutex;
+use rustix::io::Errno;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::log::sync_dir;
+use super::dir::sync_dir;
+use super::span::Span;
+use crate::disk::Disk;
 use crate::{Cf, Compression, Error, Result};
+pub use damage::DamageCounts;
 use file::{BlockFile, Caches};
 pub use output::{Layout, Output};
 pub use reader::{Access, Sst, SstCursor};
+pub use verify::BlockPosition;
 
 /// Magic, version, checksum type, checksum, and the position and length of the section directory.
 const TRAILER_BYTES: u64 = 4 + 1 + 1 + 16 + 8 + 8;
@@ -45,6 +52,8 @@ pub fn key_hash(key: &[u8]) -> u64 {
 
 /// The SSTs of an engine's directory.
 pub struct Files {
+    pub disk: Disk,
+    pub damage: Arc<DamageCounts>,
     dir: PathBuf,
     compression: CompressionType,
     caches: Arc<Caches>,
@@ -56,8 +65,10 @@ pub struct Files {
 }
 
 impl Files {
-    pub fn new(dir: &Path, compression: Compression, cache_bytes: u64) -> Files {
+    pub fn new(disk: &Disk, dir: &Path, compression: Compression, cache_bytes: u64) -> Files {
         Files {
+            disk: disk.clone(),
+            damage: Arc::default(),
             dir: dir.to_owned(),
             compression: match compression {
                 Compression::None => CompressionType::None,
@@ -72,11 +83,26 @@ impl Files {
 
     /// Opens a file that the manifest lists. `pin` keeps its index and Bloom filter in memory, unless they are partitioned.
     pub fn open(&self, cf: Cf, id: u64, pin: bool) -> Result<Arc<Sst>> {
-        verify_section_directory(&self.path(cf, id))?;
+        let path = self.path(cf, id);
+        verify_section_directory(&self.open_file(&path)?.0, &path)?;
         self.next_id.fetch_max(id + 1, Ordering::Relaxed);
         let sst = self.load(cf, id, pin)?;
         self.keep([&sst]);
         Ok(sst)
+    }
+
+    /// Opens a listed file whose metadata is corrupt. Every read in `span` fails. A missing file is an error, because the
+    /// operator may be able to restore it.
+    pub fn open_unreadable(&self, cf: Cf, id: u64, span: Span, cause: &Error) -> Result<Arc<Sst>> {
+        self.next_id.fetch_max(id + 1, Ordering::Relaxed);
+        let sst = Arc::new(Sst::unreadable(id, self.block_file(self.path(cf, id))?, span));
+        sst.file.damage.record_lost(sst.span.clone(), cause);
+        self.keep([&sst]);
+        Ok(sst)
+    }
+
+    pub fn clear_block_cache(&self) {
+        self.caches.clear();
     }
 
     /// Protects new files from deletion. Call this before a manifest that lists them can become durable.
@@ -124,19 +150,41 @@ impl Files {
         tables_dir(&self.dir, cf).join(id.to_string())
     }
 
+    /// Returns the file and its length.
+    fn open_file(&self, path: &Path) -> Result<(File, u64)> {
+        let file = self.disk.retry_open(|| File::open(path)).map_err(|e| read_error(path, e))?;
+        let bytes = file.metadata().map_err(|e| read_error(path, e))?.len();
+        Ok((file, bytes))
+    }
+
+    fn block_file(&self, path: PathBuf) -> Result<BlockFile> {
+        let (file, bytes) = self.open_file(&path)?;
+        Ok(BlockFile::new(
+            path,
+            self.disk.cache(file),
+            bytes,
+            self.caches.clone(),
+            self.damage.clone(),
+        ))
+    }
+
     fn load(&self, cf: Cf, id: u64, pin: bool) -> Result<Arc<Sst>> {
         let path = self.path(cf, id);
-        let file = File::open(&path).map_err(|e| read_error(&path, e))?;
-        let bytes = file.metadata().map_err(|e| read_error(&path, e))?.len();
-        // The crate does not verify the checksum of the whole file. Each block has its own.
-        let (checksum, cache) = (Checksum::from_raw(0), self.unused_cache.clone());
-        let table = Table::recover(path.clone(), checksum, 0, cf as u64, cache, None, false, false);
-        let table = table.map_err(|e| sst_error("open SST", &path, e))?;
+        let table = self.disk.retry_open(|| {
+            // The crate does not verify the checksum of the whole file. Each block has its own.
+            let (checksum, cache) = (Checksum::from_raw(0), self.unused_cache.clone());
+            match Table::recover(path.clone(), checksum, 0, cf as u64, cache, None, false, false) {
+                Err(lsm_tree::Error::Io(error)) => Err(error),
+                other => Ok(other),
+            }
+        });
+        let table = table
+            .map_err(|e| read_error(&path, e))?
+            .map_err(|e| sst_error("open SST", &path, e))?;
         if table.id() != id {
             return Err(corrupt(&path, "contains another SST"));
         }
-        let file = BlockFile::new(path, file, bytes, self.caches.clone());
-        Sst::new(&table, file, bytes, pin).map(Arc::new)
+        Sst::new(&table, self.block_file(path)?, pin).map(Arc::new)
     }
 }
 
@@ -162,19 +210,19 @@ pub fn corrupt(path: &Path, what: &str) -> Error {
     }
 }
 
-/// Converts the error from reading a file that must exist.
+/// Converts the error from reading a file that must exist. A bad sector counts as corruption.
 pub fn read_error(path: &Path, error: io::Error) -> Error {
     match error.kind() {
         ErrorKind::NotFound => corrupt(path, "is missing"),
         ErrorKind::UnexpectedEof => corrupt(path, "is too short"),
+        _ if Errno::from_io_error(&error) == Some(Errno::IO) => corrupt(path, &format!("is unreadable: {error}")),
         _ => Error::from_io("read", path, error),
     }
 }
 
 /// The crate allocates memory for the section directory before it verifies it, so a flipped bit could abort the process.
-fn verify_section_directory(path: &Path) -> Result<()> {
+fn verify_section_directory(file: &File, path: &Path) -> Result<()> {
     let io = |e| read_error(path, e);
-    let file = File::open(path).map_err(io)?;
     let len = file.metadata().map_err(io)?.len();
     let trailer_at = len.checked_sub(TRAILER_BYTES).ok_or_else(|| corrupt(path, "is too short"))?;
     let mut trailer = [0; TRAILER_BYTES as usize];

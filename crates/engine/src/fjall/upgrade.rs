@@ -8,9 +8,10 @@ use std::path::Path;
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::log::sync_dir;
+use super::dir::sync_dir;
 use super::manifest::{ExtentRecord, FamilyRecord, Manifest, RunRecord};
 use super::sst::{Files, corrupt, read_error};
+use crate::disk::Disk;
 use crate::{Cf, Compression, Error, Result};
 
 /// Names the current list (`v<number>`) and holds its checksum.
@@ -24,8 +25,8 @@ struct Listed {
 }
 
 /// Returns the manifest that is equivalent to the directory's lists. Changes nothing.
-pub fn convert(dir: &Path) -> Result<Manifest> {
-    let files = Files::new(dir, Compression::None, 0);
+pub fn convert(disk: &Disk, dir: &Path) -> Result<Manifest> {
+    let files = Files::new(disk, dir, Compression::None, 0);
     let family = |cf: Cf| match cf.is_raw() {
         true => Ok(FamilyRecord::default()),
         false => convert_family(dir, cf, &files),
@@ -169,9 +170,10 @@ mod tests {
         }
         assert!(tree.current_version().iter_levels().filter(|level| !level.is_empty()).count() >= 2);
 
-        let wal_key = format::create_wal(dir).unwrap();
+        let disk = Disk::new(dir);
+        let wal_key = format::create_wal(&disk, dir).unwrap();
         let found = log::replay(&dir.join("log"), wal_key, |_, _| {}).unwrap();
-        let mut wal = log::Writer::create(&dir.join("log"), wal_key, &found).unwrap();
+        let mut wal = log::Writer::create(&disk, &dir.join("log"), wal_key, &found).unwrap();
         let mut append = |number: u32, value: &'static str| {
             let mut batch = Batch::new();
             batch.put(Cf::Default, key(number), value);

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::span::Span;
+use super::span::{Span, coalesce};
 use super::sst::{self, Sst};
 use crate::{Cf, Result};
 
@@ -40,6 +40,15 @@ impl Version {
     /// The largest number of level 0 runs in any column family.
     pub fn level0_runs_max(&self) -> usize {
         self.0.iter().map(|family| family.level0().count()).max().unwrap_or(0)
+    }
+
+    /// Removes the [corrupt spans](Family::corrupt_spans) from all runs, and returns them for each column family.
+    pub fn remove_corrupt_spans(&mut self) -> [Vec<Span>; Cf::ALL.len()] {
+        self.0.each_mut().map(|family| {
+            let spans = family.corrupt_spans();
+            spans.iter().for_each(|span| family.remove_everywhere(span));
+            spans
+        })
     }
 }
 
@@ -90,6 +99,12 @@ impl Extent {
 
     pub fn is_whole(&self) -> bool {
         self.span == self.sst.span
+    }
+
+    /// The parts of the extent in which corruption was found.
+    pub fn corrupt_spans(&self) -> impl Iterator<Item = Span> {
+        let spans = self.sst.corrupt_spans().into_iter().map(|span| span.intersection(&self.span));
+        spans.filter(|span| !span.is_empty())
     }
 
     /// Scales a count over the whole file to this extent.
@@ -176,6 +191,18 @@ impl Family {
         self.runs.values().flat_map(move |run| run.overlapping(span))
     }
 
+    /// From the newest run to the oldest.
+    pub fn extents(&self) -> impl Iterator<Item = &Extent> {
+        self.runs.values().flat_map(|run| run.extents.iter())
+    }
+
+    /// The key ranges in which any run has known corruption. Sorted and disjoint.
+    pub fn corrupt_spans(&self) -> Vec<Span> {
+        let mut spans = self.extents().flat_map(Extent::corrupt_spans).collect();
+        coalesce(&mut spans);
+        spans
+    }
+
     pub fn bytes(&self) -> u64 {
         self.runs.values().map(|run| run.bytes).sum()
     }
@@ -193,6 +220,13 @@ impl Family {
             }
         }
         Ok(None)
+    }
+
+    /// Estimates the bytes that a tombstone for `key` deletes in each run after `newer`, or in every run. Reads no data.
+    pub fn deleted_by(&self, key: &[u8], newer: Option<Position>) -> impl Iterator<Item = Result<(&Sst, u64)>> {
+        let older = self.runs().filter(move |(position, _)| Some(*position) > newer);
+        let extents = older.filter_map(move |(_, run)| run.find(key));
+        extents.map(move |extent| Ok((&*extent.sst, extent.sst.bytes_ending_with(key)?)))
     }
 
     /// Reserves the position above all current runs.

@@ -17,7 +17,7 @@ const TOMBSTONE_TAG: u8 = 1;
 const END_TAG: u8 = 255;
 
 /// The location of a block in its file, including the header.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub struct Handle {
     pub offset: u64,
     pub bytes: usize,
@@ -77,6 +77,10 @@ impl<'a> Index<'a> {
 
     pub fn handle(&self, number: usize) -> Handle {
         self.entry(number).0
+    }
+
+    pub fn last_key(&self, number: usize) -> &'a [u8] {
+        self.entry(number).1
     }
 
     #[inline]

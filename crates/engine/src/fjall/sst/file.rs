@@ -4,32 +4,29 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use lsm_tree::CompressionType;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
-use rustix::process::{Resource, getrlimit};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::block::{Handle, u32_at};
+use super::damage::{Damage, DamageCounts};
 use super::{corrupt, read_error};
+use crate::disk::CachedFile;
 use crate::{Result, nowait};
 
 /// Magic (4), block type (1), checksum of the body (16), stored size (4), uncompressed size (4), checksum of the header (4).
 pub const HEADER_BYTES: usize = 33;
 /// The memory that a cached block takes in addition to its contents.
 const CACHE_ENTRY_BYTES: u64 = 128;
-/// SSTs take a quarter of the process's file descriptors, up to this many.
-const OPEN_FILES_MAX: u64 = 16_384;
 
 /// What the SSTs of an engine share.
 pub struct Caches {
     /// By file number and offset.
     blocks: Cache<(u64, u64), Bytes, ByBytes, foldhash::fast::RandomState>,
-    descriptors: Cache<u64, Arc<File>>,
-    next_number: AtomicU64,
 }
 
 #[derive(Clone)]
@@ -49,12 +46,13 @@ impl Caches {
             .estimated_items_capacity((block_bytes >> 13) as usize)
             .build()
             .expect("all options are set");
-        let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         Caches {
             blocks: Cache::with_options(options, ByBytes, Default::default(), DefaultLifecycle::default()),
-            descriptors: Cache::new((descriptors / 4).min(OPEN_FILES_MAX) as usize),
-            next_number: AtomicU64::new(0),
         }
+    }
+
+    pub fn clear(&self) {
+        self.blocks.clear();
     }
 }
 
@@ -68,6 +66,13 @@ pub struct Window {
 }
 
 impl Window {
+    pub fn reading_ahead(read_ahead: usize) -> Window {
+        Window {
+            read_ahead,
+            ..Window::default()
+        }
+    }
+
     fn get(&self, handle: Handle) -> Option<&[u8]> {
         let start = handle.offset.checked_sub(self.offset)? as usize;
         self.bytes.get(start..start + handle.bytes)
@@ -76,21 +81,21 @@ impl Window {
 
 pub struct BlockFile {
     pub path: PathBuf,
-    bytes: u64,
-    /// Identifies the file in the caches. The IDs of format 1 are unique only within a column family.
-    number: u64,
+    pub bytes: u64,
+    pub damage: Damage,
+    /// Its number identifies the file in the block cache. The IDs of format 1 are unique only within a column family.
+    descriptor: CachedFile,
     caches: Arc<Caches>,
     deletes_on_drop: AtomicBool,
 }
 
 impl BlockFile {
-    pub fn new(path: PathBuf, file: File, bytes: u64, caches: Arc<Caches>) -> BlockFile {
-        let number = caches.next_number.fetch_add(1, Ordering::Relaxed);
-        caches.descriptors.insert(number, Arc::new(file));
+    pub fn new(path: PathBuf, descriptor: CachedFile, bytes: u64, caches: Arc<Caches>, damage: Arc<DamageCounts>) -> BlockFile {
         BlockFile {
             path,
             bytes,
-            number,
+            damage: Damage::new(damage),
+            descriptor,
             caches,
             deletes_on_drop: AtomicBool::new(false),
         }
@@ -102,7 +107,7 @@ impl BlockFile {
 
     /// Returns a block from the cache, or reads and caches it.
     pub fn load(&self, handle: Handle, compression: CompressionType, window: &mut Window) -> Result<Bytes> {
-        let key = (self.number, handle.offset);
+        let key = (self.descriptor.number, handle.offset);
         if let Some(block) = self.caches.blocks.get(&key) {
             return Ok(block);
         }
@@ -128,28 +133,28 @@ impl BlockFile {
         })
     }
 
+    /// Returns the open file. Opens it again if the cache has closed it.
+    pub fn open(&self) -> Result<Arc<File>> {
+        if let Some(file) = self.descriptor.get() {
+            return Ok(file);
+        }
+        nowait::check_may_block()?;
+        self.descriptor.reopen(&self.path).map_err(|e| read_error(&self.path, e))
+    }
+
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<()> {
-        let io = |e| read_error(&self.path, e);
-        let file = match self.caches.descriptors.get(&self.number) {
-            Some(file) => file,
-            None => {
-                nowait::check_may_block()?;
-                let file = Arc::new(File::open(&self.path).map_err(io)?);
-                self.caches.descriptors.insert(self.number, file.clone());
-                file
-            }
-        };
+        let file = self.open()?;
         if !nowait::may_block() && read_from_page_cache(&file, buffer, offset) {
             return Ok(());
         }
         nowait::check_may_block()?;
-        file.read_exact_at(buffer, offset).map_err(io)
+        file.read_exact_at(buffer, offset).map_err(|e| read_error(&self.path, e))
     }
 }
 
 impl Drop for BlockFile {
     fn drop(&mut self) {
-        self.caches.descriptors.remove(&self.number);
+        self.descriptor.close();
         if *self.deletes_on_drop.get_mut()
             && let Err(error) = fs::remove_file(&self.path)
         {

@@ -1,6 +1,6 @@
 //! Writes a sorted sequence of entries to new SSTs of a target size.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 
 use super::writer::Writer;
 use super::{Files, Sst, tables_dir};
-use crate::fjall::log::sync_dir;
+use crate::fjall::dir::Dir;
 use crate::fjall::prefix;
 use crate::{Cf, Error, Result};
 
@@ -89,12 +89,13 @@ impl<'a> Output<'a> {
     pub fn take(&mut self) -> Result<Vec<Arc<Sst>>> {
         self.finish_file()?;
         if !self.finished.is_empty() {
-            sync_dir(&tables_dir(&self.files.dir, self.cf))?;
+            Dir::open(&self.files.disk, &tables_dir(&self.files.dir, self.cf))?.sync()?;
         }
         Ok(std::mem::take(&mut self.finished))
     }
 
-    fn finish_file(&mut self) -> Result<()> {
+    /// Makes the next entry start a new file.
+    pub fn finish_file(&mut self) -> Result<()> {
         let Some(OpenFile {
             writer, id, mut path, ..
         }) = self.open.take()
@@ -114,9 +115,12 @@ impl OpenFile {
     fn create(files: &Files, cf: Cf, layout: Layout) -> Result<OpenFile> {
         let id = files.next_id.fetch_add(1, Ordering::Relaxed);
         let path = files.path(cf, id);
-        let file = File::create_new(&path).map_err(|e| Error::from_io("create SST", &path, e))?;
+        let file = files
+            .disk
+            .create_new(&path)
+            .map_err(|e| Error::from_io("create SST", &path, e))?;
         let path = DeleteOnDrop(path);
-        let writer = Writer::new(file, id, files.compression, layout.partitioned, cf == prefix::CF)
+        let writer = Writer::new(&files.disk, file, id, files.compression, layout.partitioned, cf == prefix::CF)
             .map_err(|e| Error::from_io("create SST", &path.0, e))?;
         Ok(OpenFile {
             writer,

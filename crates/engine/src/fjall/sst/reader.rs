@@ -2,8 +2,12 @@
 //!
 //! An index leads to the data blocks. The index and the Bloom filter are each either one block, or *partitioned* into small
 //! blocks under a top-level index.
+//!
+//! A read that meets a corrupt block records the keys that the block may contain before it fails.
 
 use std::borrow::Cow;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -14,8 +18,8 @@ use lsm_tree::{CompressionType, Table};
 use super::block::{BlockCursor, Handle, Index};
 use super::file::{BlockFile, Window};
 use super::{PREFIX_PROPERTY, sst_error};
-use crate::Result;
 use crate::fjall::span::Span;
+use crate::{Error, Result};
 
 /// A cursor reads ahead once it has passed this many blocks.
 const SEQUENTIAL_BLOCKS: usize = 32;
@@ -31,19 +35,24 @@ pub struct Sst {
     pub tombstones: u64,
     /// Zero, except in files from format 1. Those can have several entries for a key, newest first.
     pub highest_seqno: u64,
+    /// An estimate of the stored bytes that tombstones in newer SSTs have deleted.
+    pub deleted_bytes: AtomicU64,
+    /// This file's tombstones were added to the `deleted_bytes` of older files.
+    pub has_counted_deletes: AtomicBool,
     pub(super) file: BlockFile,
-    index: Root,
-    filter: Option<Root>,
+    pub(super) metadata: Handle,
+    pub(super) index: Root,
+    pub(super) filter: Option<Root>,
     has_prefixes: bool,
     data_compression: CompressionType,
-    index_compression: CompressionType,
+    pub(super) index_compression: CompressionType,
 }
 
 /// The only block of an index or a filter, or its top-level index.
-struct Root {
-    handle: Handle,
-    compression: CompressionType,
-    is_partitioned: bool,
+pub(super) struct Root {
+    pub handle: Handle,
+    pub compression: CompressionType,
+    pub is_partitioned: bool,
     /// Keeps the block from its first use. Without it, the block competes for the cache.
     pinned: Option<OnceLock<Bytes>>,
 }
@@ -63,7 +72,7 @@ impl Root {
 }
 
 impl Sst {
-    pub(super) fn new(table: &Table, file: BlockFile, bytes: u64, pin: bool) -> Result<Sst> {
+    pub(super) fn new(table: &Table, file: BlockFile, pin: bool) -> Result<Sst> {
         let (metadata, sections) = (&table.metadata, &table.regions);
         let handle = |section: BlockHandle| Handle {
             offset: *section.offset(),
@@ -81,12 +90,15 @@ impl Sst {
         let index_compression = metadata.index_block_compression;
         Ok(Sst {
             id: table.id(),
-            bytes,
+            bytes: file.bytes,
             span: Span::inclusive(metadata.key_range.min(), metadata.key_range.max()),
             entries: metadata.item_count,
             tombstones: metadata.tombstone_count,
             highest_seqno: table.get_highest_seqno(),
+            deleted_bytes: AtomicU64::new(0),
+            has_counted_deletes: AtomicBool::new(false),
             file,
+            metadata: handle(sections.metadata),
             index: root(sections.tli, index_compression, sections.index.is_some()),
             filter: match sections.filter_tli {
                 Some(top) => Some(root(top, index_compression, true)),
@@ -98,16 +110,74 @@ impl Sst {
         })
     }
 
+    /// Stands for a file whose metadata is corrupt. Its index is an empty block, so every read fails.
+    pub(super) fn unreadable(id: u64, file: BlockFile, span: Span) -> Sst {
+        Sst {
+            id,
+            bytes: file.bytes.max(1),
+            span,
+            entries: 0,
+            tombstones: 0,
+            highest_seqno: 0,
+            deleted_bytes: AtomicU64::new(0),
+            has_counted_deletes: AtomicBool::new(false),
+            file,
+            metadata: Handle::default(),
+            index: Root {
+                handle: Handle::default(),
+                compression: CompressionType::None,
+                is_partitioned: false,
+                pinned: None,
+            },
+            filter: None,
+            has_prefixes: false,
+            data_compression: CompressionType::None,
+            index_compression: CompressionType::None,
+        }
+    }
+
+    /// Returns false if the metadata was corrupt when the file was opened.
+    pub fn is_readable(&self) -> bool {
+        self.metadata.bytes > 0
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.file.path
+    }
+
+    /// The key ranges in which corruption was found.
+    pub fn corrupt_spans(&self) -> Vec<Span> {
+        self.file.damage.lost()
+    }
+
+    /// Returns true if the file has corruption that a compaction can repair.
+    pub fn needs_rewrite(&self) -> bool {
+        self.file.damage.needs_rewrite()
+    }
+
     /// Returns the newest entry for `key`: `Some(None)` is a tombstone. The value shares the memory of its block.
     pub fn get(&self, key: &[u8], hash: u64) -> Result<Option<Option<Bytes>>> {
         if !self.passes_filter(key, hash)? {
             return Ok(None);
         }
-        let index = self.partition(&self.index, key, self.index_compression)?;
         let mut cursor = BlockCursor::default();
-        cursor.open(self.child(&index, key, self.data_compression)?);
+        cursor.open(self.child(&self.index_for(key)?, key, self.data_compression)?);
         let is_found = cursor.find(key);
         Ok(is_found.then(|| cursor.value().map(|(value, block)| block.slice_ref(value))))
+    }
+
+    /// Returns the stored size of the block whose last key is `key`, or zero. Reads no data.
+    ///
+    /// Summed over many keys, this estimates their stored size. It is accurate for large values, because each ends its block.
+    pub fn bytes_ending_with(&self, key: &[u8]) -> Result<u64> {
+        let index = self.index_for(key)?;
+        let index = Index::new(&index);
+        let number = index.find(key);
+        Ok(if index.last_key(number) == key {
+            index.handle(number).bytes as u64
+        } else {
+            0
+        })
     }
 
     /// Returns false only if no key at or after `start` has the prefix of `start`, whose hash is `hash`.
@@ -115,26 +185,89 @@ impl Sst {
         Ok(!self.has_prefixes || self.passes_filter(start, hash)?)
     }
 
-    /// Probes the partition of the Bloom filter that has the first entry at or after `key`.
+    /// A corrupt Bloom filter passes every key.
     fn passes_filter(&self, key: &[u8], hash: u64) -> Result<bool> {
-        let Some(filter) = &self.filter else { return Ok(true) };
-        let block = self.partition(filter, key, CompressionType::None)?;
+        let Some(filter) = self.filter.as_ref().filter(|_| !self.needs_rewrite()) else {
+            return Ok(true);
+        };
+        match self.probe(filter, key, hash) {
+            Err(error @ Error::Corrupt { .. }) => {
+                self.file.damage.record_recoverable(&error);
+                Ok(true)
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// Probes the partition of the Bloom filter that has the first entry at or after `key`.
+    fn probe(&self, filter: &Root, key: &[u8], hash: u64) -> Result<bool> {
+        let mut block = filter.load(&self.file)?;
+        if filter.is_partitioned {
+            let top = Index::new(&block);
+            block = Cow::Owned(
+                self.file
+                    .load(top.handle(top.find(key)), CompressionType::None, &mut Window::default())?,
+            );
+        }
         let filter = StandardBloomFilterReader::new(&block).map_err(|e| sst_error("read", &self.file.path, e))?;
         Ok(filter.contains_hash(hash))
     }
 
-    fn partition<'a>(&self, root: &'a Root, key: &[u8], compression: CompressionType) -> Result<Cow<'a, Bytes>> {
-        let block = root.load(&self.file)?;
-        match root.is_partitioned {
-            true => self.child(&block, key, compression).map(Cow::Owned),
-            false => Ok(block),
+    pub(super) fn root_index(&self) -> Result<Cow<'_, Bytes>> {
+        self.index
+            .load(&self.file)
+            .map_err(|e| self.on_error(e, || self.span.clone()))
+    }
+
+    /// Returns the index block that lists the data block for `key`.
+    fn index_for(&self, key: &[u8]) -> Result<Cow<'_, Bytes>> {
+        let root = self.root_index()?;
+        match self.index.is_partitioned {
+            true => self.child(&root, key, self.index_compression).map(Cow::Owned),
+            false => Ok(root),
         }
     }
 
     fn child(&self, index: &[u8], key: &[u8], compression: CompressionType) -> Result<Bytes> {
         let index = Index::new(index);
-        self.file
-            .load(index.handle(index.find(key)), compression, &mut Window::default())
+        let number = index.find(key);
+        let block = self.file.load(index.handle(number), compression, &mut Window::default());
+        block.map_err(|e| self.on_child_error(e, &index, number))
+    }
+
+    /// Handles an error from reading the block that `index` lists at `number`.
+    ///
+    /// The corrupt range includes the last key of the previous block. A cursor whose limit is before the range therefore ends
+    /// in that block.
+    #[cold]
+    pub(super) fn on_child_error(&self, error: Error, index: &Index<'_>, number: usize) -> Error {
+        self.on_error(error, || {
+            let last = index.last_key(number);
+            let previous = number.checked_sub(1).map(|previous| index.last_key(previous));
+            Span::inclusive(previous.unwrap_or_else(|| self.key_before_partition(last)), last)
+        })
+    }
+
+    /// Returns the last key of the index partition before that of `key`, or else the first key of the file.
+    fn key_before_partition(&self, key: &[u8]) -> &[u8] {
+        let top = self
+            .index
+            .pinned
+            .as_ref()
+            .and_then(OnceLock::get)
+            .filter(|_| self.index.is_partitioned);
+        let previous = top
+            .map(|top| Index::new(top))
+            .and_then(|top| Some(top.last_key(top.find(key).checked_sub(1)?)));
+        previous.unwrap_or(&self.span.start)
+    }
+
+    #[cold]
+    fn on_error(&self, error: Error, span: impl FnOnce() -> Span) -> Error {
+        if matches!(error, Error::Corrupt { .. }) {
+            self.file.damage.record_lost(span(), &error);
+        }
+        error
     }
 }
 
@@ -225,7 +358,7 @@ impl SstCursor {
     /// Moves to the first entry at or after `key`. If there is none, moves to the last entry and returns false.
     fn seek(&mut self, key: &[u8]) -> Result<bool> {
         if !self.open_partition(|top| Some(top.find(key)))? {
-            self.index = self.sst.index.load(&self.sst.file)?.into_owned();
+            self.index = self.sst.root_index()?.into_owned();
         }
         self.open_block(Index::new(&self.index).find(key))?;
         Ok(self.entry.seek(key))
@@ -254,10 +387,14 @@ impl SstCursor {
         if self.entry.prev() {
             return Ok(true);
         }
-        let previous_index = self.index_number.checked_sub(1);
-        if self.block_number > 0 {
-            self.open_block(self.block_number - 1)?;
-        } else if self.open_partition(|_| previous_index)? {
+        // A block before the limit is not read, because it may be corrupt.
+        let limit = self.limit.clone().unwrap_or_default();
+        let previous =
+            |index: &Index<'_>, number: usize| number.checked_sub(1).filter(|previous| *index.last_key(*previous) >= *limit);
+        let index_number = self.index_number;
+        if let Some(number) = previous(&Index::new(&self.index), self.block_number) {
+            self.open_block(number)?;
+        } else if self.block_number == 0 && self.open_partition(|top| previous(top, index_number))? {
             self.open_block(Index::new(&self.index).last())?;
         } else {
             return Ok(false);
@@ -272,18 +409,25 @@ impl SstCursor {
         if !sst.index.is_partitioned {
             return Ok(false);
         }
-        let top = sst.index.load(&sst.file)?;
+        let top = sst.root_index()?;
         let top = Index::new(&top);
         let Some(number) = choose(&top) else { return Ok(false) };
-        self.index = self.fetch()(&sst.file, top.handle(number), sst.index_compression, &mut Window::default())?;
+        let index = self.fetch()(&sst.file, top.handle(number), sst.index_compression, &mut Window::default());
+        self.index = index.map_err(|e| sst.on_child_error(e, &top, number))?;
         self.index_number = number;
         Ok(true)
     }
 
     fn open_block(&mut self, number: usize) -> Result<()> {
-        let handle = Index::new(&self.index).handle(number);
-        let block = self.fetch()(&self.sst.file, handle, self.sst.data_compression, &mut self.window)?;
-        self.entry.open(block);
+        let index = Index::new(&self.index);
+        let block = self.fetch()(
+            &self.sst.file,
+            index.handle(number),
+            self.sst.data_compression,
+            &mut self.window,
+        );
+        self.entry
+            .open(block.map_err(|e| self.sst.on_child_error(e, &index, number))?);
         self.block_number = number;
         Ok(())
     }

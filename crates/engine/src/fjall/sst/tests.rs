@@ -28,7 +28,7 @@ fn model() -> Model {
 
 fn files(dir: &Path, compression: Compression) -> Files {
     fs::create_dir_all(tables_dir(dir, CF)).unwrap();
-    Files::new(dir, compression, 1 << 20)
+    Files::new(&Disk::new(dir), dir, compression, 1 << 20)
 }
 
 fn check_reads(sst: &Arc<Sst>, model: &Model) {

@@ -13,6 +13,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::block::{BlockBuilder, Handle};
 use super::file::HEADER_BYTES;
 use super::{PREFIX_PROPERTY, key_hash};
+use crate::disk::Disk;
 use crate::fjall::prefix;
 use crate::writeback;
 
@@ -31,6 +32,7 @@ const UNCOMPRESSED_BLOCKS_MAX: u32 = 16;
 const BUFFER_BYTES: usize = 256 << 10;
 
 pub struct Writer {
+    disk: Disk,
     file: sfa::Writer<File>,
     /// What follows the `written` bytes of the file.
     buffer: Vec<u8>,
@@ -67,6 +69,7 @@ struct Compressor {
 
 impl Writer {
     pub fn new(
+        disk: &Disk,
         file: File,
         id: u64,
         compression: CompressionType,
@@ -76,6 +79,7 @@ impl Writer {
         let mut file = sfa::Writer::from_writer(file);
         file.start("data")?;
         Ok(Writer {
+            disk: disk.clone(),
             file,
             buffer: Vec::new(),
             written: 0,
@@ -197,6 +201,7 @@ impl Writer {
     /// Writes the largest part of the buffer that is a multiple of `unit`.
     fn write_out(&mut self, unit: usize) -> io::Result<()> {
         let bytes = self.buffer.len() / unit * unit;
+        self.disk.charge(bytes as u64)?;
         self.file.write_all(&self.buffer[..bytes])?;
         self.buffer.drain(..bytes);
         writeback::after_append(self.file.get_mut(), self.written..self.written + bytes as u64);

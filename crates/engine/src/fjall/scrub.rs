@@ -1,0 +1,92 @@
+//! Finds and reports corruption in the SSTs.
+//!
+//! The scrub verifies one file after another, so that corruption in cold data is found while other replicas can still
+//! repair it.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use base::MonoTime;
+
+use super::Core;
+use super::span::Span;
+use super::sst::{BlockPosition, Sst};
+use crate::{Cf, Corruption, Result, Scrubbed, metrics};
+
+/// The scrub thread verifies `scrub-rate` bytes, and then pauses for this long.
+const STEP_PAUSE: Duration = Duration::from_secs(1);
+/// The shortest time between the starts of two passes. It keeps a small store from reading its files continuously.
+const PASS_INTERVAL_MIN: Duration = Duration::from_secs(30);
+
+/// The state of the current pass.
+#[derive(Default)]
+pub struct Scrub {
+    /// The files that remain, with the next one last. Files that are written during a pass wait for the next one.
+    remaining: Vec<Weak<Sst>>,
+    position: BlockPosition,
+}
+
+impl Core {
+    pub(super) fn scrub(&self, bytes_max: u64) -> Result<Scrubbed> {
+        let scrub = &mut *self.scrub.lock();
+        if scrub.remaining.is_empty() {
+            let version = self.readers.version();
+            let extents = Cf::ALL.into_iter().flat_map(|cf| version[cf].extents());
+            scrub.remaining = extents.map(|extent| Arc::downgrade(&extent.sst)).collect();
+        }
+        let mut bytes = 0;
+        while let Some(sst) = scrub.remaining.last().filter(|_| bytes < bytes_max) {
+            let (verified, next) = match sst.upgrade() {
+                Some(sst) => sst.verify(scrub.position, bytes_max - bytes)?,
+                None => (0, None),
+            };
+            bytes += verified;
+            metrics::SCRUBBED_BYTES.inc_by(verified);
+            scrub.position = next.unwrap_or_default();
+            if next.is_none() {
+                scrub.remaining.pop();
+            }
+        }
+        Ok(Scrubbed {
+            bytes,
+            is_pass_complete: scrub.remaining.is_empty(),
+        })
+    }
+
+    pub(super) fn run_scrub(&self) {
+        let (mut pause, mut pass_start) = (STEP_PAUSE, None);
+        while self.background.sleep(pause) {
+            let started = *pass_start.get_or_insert_with(MonoTime::now);
+            pause = STEP_PAUSE;
+            match self.scrub(self.config.scrub_rate.0) {
+                Ok(step) if step.is_pass_complete => {
+                    pass_start = None;
+                    pause = pause.max(PASS_INTERVAL_MIN.saturating_sub(MonoTime::now().since(started)));
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    tracing::warn!(error = %base::log::chain(&error), "scrub failed: retrying later");
+                    pause = PASS_INTERVAL_MIN;
+                }
+            }
+        }
+    }
+
+    /// The known corruption that overlaps `span`.
+    pub(super) fn corruptions(&self, cf: Cf, span: &Span) -> Vec<Corruption> {
+        if !self.files.damage.has_losses() {
+            return Vec::new();
+        }
+        let (version, mut found) = (self.readers.version(), Vec::new());
+        for extent in version[cf].overlapping(span) {
+            let overlapping = extent.corrupt_spans().filter(|corrupt| corrupt.overlaps(span));
+            found.extend(overlapping.map(|Span { start, end }| Corruption {
+                cf,
+                start,
+                end,
+                file: extent.sst.path().to_owned(),
+            }));
+        }
+        found
+    }
+}

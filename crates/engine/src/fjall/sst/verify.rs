@@ -1,0 +1,102 @@
+//! Verifies the checksums of an SST in steps, without the block cache.
+
+use bytes::Bytes;
+use lsm_tree::CompressionType;
+
+use super::block::{Handle, Index};
+use super::file::Window;
+use super::{Sst, verify_section_directory};
+use crate::{Error, Result};
+
+const READ_AHEAD_BYTES: usize = 256 << 10;
+
+/// The data block at which a verification continues. The default is the start of the file.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub struct BlockPosition {
+    partition: usize,
+    block: usize,
+}
+
+impl Sst {
+    /// Verifies at least one block and about `bytes_max`, and records any corruption. Returns the bytes that it has read, and
+    /// the next position unless the file has ended.
+    pub fn verify(&self, from: BlockPosition, bytes_max: u64) -> Result<(u64, Option<BlockPosition>)> {
+        let mut bytes = 0;
+        if from == BlockPosition::default() && self.is_readable() {
+            match self.verify_metadata(&mut bytes) {
+                Err(error @ Error::Corrupt { .. }) => self.file.damage.record_recoverable(&error),
+                outcome => outcome?,
+            }
+        }
+        let Some(root) = unless_corrupt(self.root_index())? else {
+            return Ok((bytes, None));
+        };
+        let last_partition = if self.index.is_partitioned {
+            Index::new(&root).last()
+        } else {
+            0
+        };
+        for partition in from.partition..=last_partition {
+            let Some(index) = unless_corrupt(self.read_partition(&root, partition))? else {
+                continue;
+            };
+            let (index, mut window) = (Index::new(&index), Window::reading_ahead(READ_AHEAD_BYTES));
+            let first_block = if partition == from.partition { from.block } else { 0 };
+            for block in first_block..=index.last() {
+                let position = BlockPosition { partition, block };
+                if bytes >= bytes_max && position != from {
+                    return Ok((bytes, Some(position)));
+                }
+                // The checksum covers the compressed bytes.
+                let mut read = self.file.read(index.handle(block), CompressionType::None, &mut window);
+                if read.is_err() {
+                    // A bad sector in a later block can fail a read ahead.
+                    window = Window::default();
+                    read = self.file.read(index.handle(block), CompressionType::None, &mut window);
+                }
+                unless_corrupt(read.map_err(|e| self.on_child_error(e, &index, block)))?;
+                bytes += index.handle(block).bytes as u64;
+            }
+        }
+        Ok((bytes, None))
+    }
+
+    fn read_partition(&self, root: &Bytes, number: usize) -> Result<Bytes> {
+        if !self.index.is_partitioned {
+            return Ok(root.clone());
+        }
+        let top = Index::new(root);
+        let read = self
+            .file
+            .read(top.handle(number), self.index_compression, &mut Window::default());
+        read.map_err(|e| self.on_child_error(e, &top, number))
+    }
+
+    /// Verifies everything but the data blocks and the partitions of the index.
+    fn verify_metadata(&self, bytes: &mut u64) -> Result<()> {
+        verify_section_directory(&*self.file.open()?, &self.file.path)?;
+        let mut read = |handle: Handle, compression| {
+            *bytes += handle.bytes as u64;
+            self.file.read(handle, compression, &mut Window::default())
+        };
+        read(self.metadata, CompressionType::None)?;
+        read(self.index.handle, self.index.compression)?;
+        let Some(filter) = &self.filter else { return Ok(()) };
+        let root = read(filter.handle, filter.compression)?;
+        if filter.is_partitioned {
+            let top = Index::new(&root);
+            for number in 0..=top.last() {
+                read(top.handle(number), CompressionType::None)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// For reads that have recorded their corruption already.
+fn unless_corrupt<T>(outcome: Result<T>) -> Result<Option<T>> {
+    match outcome {
+        Err(Error::Corrupt { .. }) => Ok(None),
+        outcome => outcome.map(Some),
+    }
+}

@@ -1,0 +1,9 @@
+//! Injected bugs ([`base::planted`]).
+
+base::planted_bugs! {
+    /// A bug that the simulator must detect.
+    pub enum Bug {
+        /// A compaction filter also sees pairs that were deleted outside the compaction's inputs.
+        FilterSeesDeletedPairs = "filter-sees-deleted-pairs",
+    }
+}
