@@ -71,3 +71,13 @@ groups:
         for: 5m
         annotations:
           summary: "transactions wait for each other on {{ $labels.instance }}: see `ferrite ctl locks`"
+      - alert: FerriteBackupOld
+        expr: time() - max by (job) (ferrite_pd_last_backup_timestamp_seconds > 0) > 26 * 3600
+        for: 5m
+        annotations:
+          summary: "the last successful backup is {{ $value | humanizeDuration }} old: see `ferrite ctl job` and PD's log"
+      - alert: FerriteJobUnfinished
+        expr: max by (job) (ferrite_pd_unfinished_jobs) > 0
+        for: 5m
+        annotations:
+          summary: "a restore or migration has left its keys partly written: see `ferrite ctl job`"

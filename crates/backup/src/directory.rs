@@ -59,17 +59,26 @@ impl Directory {
         }
     }
 
-    /// Returns the body of a file, and its name, size and checksum.
-    pub async fn read(&self, name: &str) -> Result<(Bytes, DataFile)> {
+    /// Returns the content of a file of any format, without verifying it.
+    pub async fn download(&self, name: &str) -> Result<Bytes> {
         let found = self.store.get(&self.path(name)?).await.map_err(|error| match error {
             object_store::Error::NotFound { .. } => Error::Missing { path: self.show(name) },
             error => self.failed(name, error),
         })?;
-        let size = found.meta.size;
-        if size > FILE_BYTES_MAX {
+        if found.meta.size > FILE_BYTES_MAX {
             return Err(self.defective(name, Defect::Corrupt("it is too large")));
         }
-        let content = found.bytes().await.map_err(|error| self.failed(name, error))?;
+        found.bytes().await.map_err(|error| self.failed(name, error))
+    }
+
+    /// Returns the body of a file, and its name, size and checksum.
+    pub async fn read(&self, name: &str) -> Result<(Bytes, DataFile)> {
+        self.unseal(name, self.download(name).await?).await
+    }
+
+    /// Like [`Directory::read`], for a downloaded file.
+    pub async fn unseal(&self, name: &str, content: Bytes) -> Result<(Bytes, DataFile)> {
+        let size = content.len() as u64;
         let opened = unblock(move || envelope::open(&content).map(|(body, checksum)| (content.slice_ref(body), checksum)));
         let (body, checksum) = opened.await.map_err(|defect| self.defective(name, defect))?;
         Ok((
@@ -85,7 +94,12 @@ impl Directory {
 
     /// Returns the body of a file that must match its description.
     pub async fn read_expected(&self, expected: &DataFile) -> Result<Bytes> {
-        let (body, found) = self.read(&expected.name).await?;
+        self.unseal_expected(expected, self.download(&expected.name).await?).await
+    }
+
+    /// Like [`Directory::read_expected`], for a downloaded file.
+    pub async fn unseal_expected(&self, expected: &DataFile, content: Bytes) -> Result<Bytes> {
+        let (body, found) = self.unseal(&expected.name, content).await?;
         if (found.size, found.checksum) != (expected.size, expected.checksum) {
             return Err(self.defective(&expected.name, Defect::Corrupt("it is not the file that the manifest lists")));
         }

@@ -2,6 +2,8 @@
 
 use tonic::Code;
 
+use crate::Coverage;
+
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 #[derive(Debug, thiserror::Error)]
@@ -40,8 +42,21 @@ pub enum Error {
     Selection(String),
     #[error("the backup does not fit this cluster: {0}")]
     Incompatible(String),
-    #[error("the target range is not empty; pass --yes to delete everything in it and restore the backup in its place")]
-    NotEmpty,
+    #[error("the target range ({0}) is not empty; pass --yes to delete everything in it and restore the backup in its place")]
+    NotEmpty(Coverage),
+    #[error("found no data in {0}; check --keyspace and the key range, or pass --allow-empty")]
+    NoData(Coverage),
+    #[error("the restore cannot finish, so nothing was changed: {0}")]
+    Infeasible(String),
+    #[error(
+        "the restored data differs from the backup in {keys}: found {found} pairs, expected {expected}, with another checksum; \
+         stop all writers, and repeat the command with --yes"
+    )]
+    Mismatch { keys: Coverage, found: u64, expected: u64 },
+    #[error("a {kind} job ({subject}) is running on the same keys; wait for it to end, and see `ferrite ctl job`")]
+    Busy { kind: String, subject: String },
+    #[error("this command lost its lease on the key range, and another job has taken it over; see `ferrite ctl job`")]
+    LeaseLost,
     #[error("the restore is incomplete; repeat the command to resume it")]
     PartialRestore(#[source] Box<Error>),
     #[error("{0} is not supported")]

@@ -2,15 +2,19 @@
 
 mod barrier;
 mod cluster;
+mod connections;
 mod create;
 mod layout;
+pub mod lease;
 mod metadata;
 mod restore;
+mod rules;
 mod selection;
 
 pub use cluster::Cluster;
+pub use connections::Connections;
 pub use create::{CreateOptions, create};
-pub use restore::{RestoreOptions, restore};
+pub use restore::{Destination, Plan, RestoreOptions, plan_restore, restore};
 pub use selection::Selection;
 
 use crate::catalog::Summary;
@@ -21,4 +25,7 @@ pub struct Outcome {
     pub summary: Summary,
     /// If the job resumed an interrupted run, the number of files that it did not have to repeat.
     pub resumed_files: Option<u64>,
+    /// For a restore, the number of pairs that were found to match the backup.
+    pub verified_pairs: Option<u64>,
+    pub warnings: Vec<String>,
 }

@@ -5,23 +5,28 @@
 //! - **Backup.** The job takes a timestamp, protects it from GC, and asks each region's leader to export its range. One call
 //!   writes one file of bounded size and returns a *piece*: the range that it covered. Pieces do not depend on region boundaries,
 //!   so a split, a crash or an interruption only leaves gaps to export again. The manifest is written when no gap is left.
-//! - **Restore.** The job has every file verified before it changes anything. It then clears, splits and scatters the target
-//!   range. For each file and region, all replicas stage the pairs, and one Raft entry ingests them.
+//! - **Restore.** The job checks the cluster and every file before it changes anything. It then clears, splits and scatters the
+//!   target range. For each file and region, the replicas stage the pairs, and one Raft entry ingests them. Finally, the stores
+//!   compare the range with the backup.
 //!
 //! TiDB's BR is another coordinator for the same code in the stores. `docs/reference/formats.md` describes the files.
 
 pub mod catalog;
+mod checksum;
 mod config;
+mod coverage;
 mod data_file;
 mod directory;
 mod envelope;
 mod error;
 pub mod job;
 mod location;
+mod rewrite;
 mod span;
 pub mod store;
 
 pub use config::BackupConfig;
+pub use coverage::Coverage;
 pub use error::{Error, Result};
 pub use location::Location;
 

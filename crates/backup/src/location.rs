@@ -14,7 +14,7 @@ use proto::backup::storage_backend::Backend;
 use crate::{Error, Result};
 
 /// A local directory, or a prefix in a bucket. It is displayed without credentials, and has no `Debug` for that reason.
-#[derive(Clone)]
+#[derive(Clone, PartialEq)]
 pub struct Location(Backend);
 
 impl Location {

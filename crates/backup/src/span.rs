@@ -1,7 +1,9 @@
 //! Arithmetic on [`Span`]s: half-open ranges of region keys, in which an empty end is unbounded.
 
+use base::codec;
 use bytes::Bytes;
-use proto::ferrite_backup::{Piece, Span};
+use proto::ferrite_backup::{Family, Piece, Span};
+use storage::ApiVersion;
 
 /// Returns true if `key` is below the end of a range.
 #[inline]
@@ -33,6 +35,24 @@ pub fn clip(span: &Span, start: &Bytes, end: &Bytes) -> Option<Span> {
 pub fn select(span: &Span, selection: &[Span]) -> Option<Span> {
     let selected = selection.iter().find(|selected| selected.family == span.family)?;
     clip(span, &selected.start, &selected.end)
+}
+
+/// Returns true if some key is in both lists of spans.
+pub fn overlap(spans: &[Span], others: &[Span]) -> bool {
+    spans.iter().any(|span| select(span, others).is_some())
+}
+
+/// Returns true if the region keys of `family` are the memcomparable encoding of user keys.
+pub fn is_encoded(api: ApiVersion, family: Family) -> bool {
+    family == Family::Txn || api == ApiVersion::V2
+}
+
+/// The start and end of `span` as user keys, with their keyspace prefix.
+pub fn user_bounds(api: ApiVersion, span: &Span) -> [Bytes; 2] {
+    [&span.start, &span.end].map(|bound| match is_encoded(api, span.family()) {
+        true => codec::first_key_from(bound).into(),
+        false => bound.clone(),
+    })
 }
 
 /// What is left of `span` after a part that ends at `end`.

@@ -1,16 +1,19 @@
 //! A store's part in backups and restores: it writes the regions that it leads to files, and stages files for ingestion.
 
 mod br;
+mod checksum;
+mod downloads;
 mod export;
 mod pace;
 mod paths;
 mod restore;
 mod service;
+mod source;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{ClusterId, MonoTime, RegionId, WallTime};
+use base::{ByteSize, ClusterId, MonoTime, RegionId, WallTime};
 use engine::Cf;
 use engine::kv::{self, Kv, RegionSnapshot, view};
 use proto::backup::StorageBackend;
@@ -42,6 +45,10 @@ pub struct Parts {
     pub txn: Arc<Txn>,
     pub importer: Arc<Importer>,
     pub led_regions: Box<dyn Fn() -> Vec<Arc<Region>> + Send + Sync>,
+    /// Measures the free disk space, including the reserve. May block.
+    pub free_space: Box<dyn Fn() -> std::io::Result<ByteSize> + Send + Sync>,
+    pub disk_reserve: ByteSize,
+    pub entry_max: ByteSize,
 }
 
 /// Serves `ferrite ctl` and BR. Cheap to clone.
@@ -51,6 +58,7 @@ pub struct BackupService {
     requests: Arc<Semaphore>,
     threads: Arc<Semaphore>,
     pacer: Arc<pace::Pacer>,
+    downloads: Arc<downloads::Downloads>,
 }
 
 /// The right to use one thread and to hold one file in memory.
@@ -65,6 +73,7 @@ impl BackupService {
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
             threads: Arc::new(Semaphore::new(parts.config.threads)),
             pacer: Arc::default(),
+            downloads: Arc::default(),
             parts: Arc::new(parts),
         }
     }
@@ -101,11 +110,7 @@ impl BackupService {
         if target.cluster_id != self.parts.cluster.0 {
             return Err(WireError::Text(format!("this store is not in cluster {}", target.cluster_id)));
         }
-        let is_valid = |span: &Span| Family::try_from(span.family).is_ok() && span::is_before(&span.start, &span.end);
-        let span = target
-            .span
-            .filter(is_valid)
-            .ok_or_else(|| WireError::Text("the request has no valid key range".into()))?;
+        let span = valid_span(target.span)?;
         let now = MonoTime::now();
         let call = Call {
             ctx: kv::Context {
@@ -136,6 +141,11 @@ impl From<Error> for WireError {
         tracing::warn!(%error, "backup or restore request failed");
         WireError::Text(error.to_string())
     }
+}
+
+fn valid_span(span: Option<Span>) -> Served<Span> {
+    span.filter(|span| Family::try_from(span.family).is_ok() && span::is_before(&span.start, &span.end))
+        .ok_or_else(|| WireError::Text("the request has no valid key range".into()))
 }
 
 /// A snapshot reads keys outside its region as absent, which would silently drop them.

@@ -5,13 +5,13 @@ use std::io::Write;
 
 use anyhow::{Result, ensure};
 use backup::catalog::{self, Summary};
-use backup::job::{self, Cluster, CreateOptions, Outcome, RestoreOptions, Selection};
+use backup::job::{self, Cluster, CreateOptions, Destination, Outcome, Plan, RestoreOptions, Selection};
 use backup::{BackupConfig, Error, Location, Report};
 use base::{ByteSize, MonoTime, Span};
-use client::Api;
+use client::{Api, Keyspace};
 use serde_json::Value;
 
-use super::output::{Field, Output, size};
+use super::output::{Field, Output, size, time};
 use super::progress::Progress;
 use super::{Args, data, endpoints, options};
 
@@ -65,9 +65,14 @@ struct CreateArgs {
     /// Hold back GC for this long, such as 26h, so that the backup can be the base of the next one.
     #[arg(long, value_name = "SPAN", value_parser = str::parse::<Span>)]
     keep_history: Option<Span>,
+    /// Succeed even if the selected keys have no data.
+    #[arg(long)]
+    allow_empty: bool,
 }
 
 /// Restore a backup, or a keyspace or key range of it.
+///
+/// The command first checks that it can finish, and ends by comparing the restored keys with the backup.
 #[derive(Debug, clap::Args)]
 pub struct RestoreArgs {
     /// The backup. An incremental one is restored together with its bases.
@@ -75,6 +80,15 @@ pub struct RestoreArgs {
     from: String,
     #[command(flatten)]
     keys: SelectionArgs,
+    /// Restore into this existing keyspace, next to the live data. --keyspace selects the backup's keyspace.
+    #[arg(long, value_name = "NAME|ID")]
+    into_keyspace: Option<String>,
+    /// Restore under this prefix, next to the live data. It replaces --prefix, or else is put before every key.
+    #[arg(long, value_name = "PREFIX")]
+    into_prefix: Option<String>,
+    /// Run all checks and print the plan, without changing anything.
+    #[arg(long)]
+    dry_run: bool,
     /// Delete the existing data in the restored range. For a backup of a whole cluster, that is all data.
     #[arg(long)]
     yes: bool,
@@ -84,6 +98,15 @@ pub struct RestoreArgs {
     /// Do not restore placement rules.
     #[arg(long)]
     skip_rules: bool,
+    /// Restore placement rules even if they lower the number of replicas or cannot be met.
+    #[arg(long, conflicts_with = "skip_rules")]
+    force_rules: bool,
+    /// Proceed even if the data does not seem to fit on the stores' disks.
+    #[arg(long)]
+    skip_space_check: bool,
+    /// Proceed even if the backup has no data for the selected keys.
+    #[arg(long)]
+    allow_empty: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -111,12 +134,33 @@ pub async fn restore(global: &Args, out: &mut Output<impl Write>, args: &Restore
     let options = RestoreOptions {
         from: Location::parse(&args.from)?,
         selection: args.keys.parse(global, out)?,
+        destination: args.destination(out)?,
         replace: args.yes,
         restart: args.restart,
         skip_rules: args.skip_rules,
+        force_rules: args.force_rules,
+        skip_space_check: args.skip_space_check,
+        allow_empty: args.allow_empty,
     };
+    if args.dry_run {
+        let cluster = Cluster::connect(&endpoints(global), super::options(global)).await?;
+        let plan = job::plan_restore(&cluster, &options, &progress_bars()).await?;
+        let mut fields = fields(out, &plan.summary);
+        fields.extend([
+            ("target", plan.target.to_string().into()),
+            ("regions_to_clear", plan.regions_with_data.into()),
+            ("resumed_files", plan.resumed_files.into()),
+            ("new_keyspaces", plan.new_keyspaces.clone().into()),
+            ("changed_rules", plan.changed_rules.clone().into()),
+            ("down", plan.down_stores.clone().into()),
+            ("bytes_per_store", bytes(out, plan.bytes_per_store)),
+        ]);
+        print_plan(&plan);
+        out.card(fields)?;
+        return Ok(true);
+    }
     run_job(global, out, async |cluster, report| {
-        job::restore(cluster, &options, report).await
+        job::restore(cluster, &options, report, &print_plan).await
     })
     .await
 }
@@ -128,6 +172,7 @@ async fn create(global: &Args, out: &mut Output<impl Write>, args: &CreateArgs) 
         selection: args.keys.parse(global, out)?,
         rate_limit: args.rate_limit,
         keep_history: args.keep_history.map(|span| span.0),
+        allow_empty: args.allow_empty,
     };
     run_job(global, out, async |cluster, report| {
         job::create(cluster, &options, report).await
@@ -145,6 +190,8 @@ async fn run_job(
     let outcome = job(&cluster, &progress_bars()).await?;
     let mut fields = fields(out, &outcome.summary);
     fields.push(("resumed_files", outcome.resumed_files.into()));
+    fields.extend(outcome.verified_pairs.map(|pairs| ("verified_pairs", pairs.into())));
+    outcome.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     fields.push(("seconds", (MonoTime::now().since(started).as_millis() as f64 / 1000.0).into()));
     out.card(fields)?;
     Ok(true)
@@ -190,15 +237,59 @@ async fn verify(out: &mut Output<impl Write>, location: &Location) -> Result<boo
     Ok(errors.is_empty())
 }
 
+fn print_plan(plan: &Plan) {
+    let (target, totals) = (&plan.target, plan.summary.totals);
+    eprintln!(
+        "plan for {}, taken at {}:",
+        plan.summary.location,
+        time(plan.summary.snapshot_ts)
+    );
+    if plan.regions_with_data > 0 {
+        eprintln!("  DELETE {target}; regions with data: {}", plan.regions_with_data);
+    }
+    for keyspace in &plan.new_keyspaces {
+        eprintln!("  create keyspace {keyspace}");
+    }
+    for rule in &plan.changed_rules {
+        eprintln!("  set placement rule {rule}");
+    }
+    if let Some(files) = plan.resumed_files {
+        eprintln!("  resume an interrupted restore after {files} of {} files", totals.files);
+    }
+    let (bytes, per_store) = (size(totals.bytes), size(plan.bytes_per_store));
+    eprintln!("  restore {target} from {bytes} of data, which takes about {per_store} on each store");
+    for store in &plan.down_stores {
+        eprintln!("  skip store {store}, which is down and catches up when it returns");
+    }
+}
+
+impl RestoreArgs {
+    fn destination(&self, out: &Output<impl Write>) -> Result<Option<Destination>> {
+        let keyspace = keyspace(super::api(self.into_keyspace.as_deref()));
+        let parse = |prefix: Option<&str>| out.form.parse(prefix.unwrap_or_default());
+        let old_prefix = self.keys.prefix.as_deref().filter(|_| self.into_prefix.is_some());
+        let destination = Destination {
+            keyspace,
+            old_prefix: parse(old_prefix)?,
+            new_prefix: parse(self.into_prefix.as_deref())?,
+        };
+        Ok((self.into_keyspace.is_some() || self.into_prefix.is_some()).then_some(destination))
+    }
+}
+
 impl SelectionArgs {
     fn parse(&self, global: &Args, out: &Output<impl Write>) -> Result<Selection> {
         Ok(Selection {
-            keyspace: match options(global).api {
-                Api::V1 => None,
-                Api::V2(keyspace) => Some(keyspace),
-            },
+            keyspace: keyspace(options(global).api),
             range: data::key_range(out.form, &self.start, &self.end, &self.prefix)?,
         })
+    }
+}
+
+fn keyspace(api: Api) -> Option<Keyspace> {
+    match api {
+        Api::V1 => None,
+        Api::V2(keyspace) => Some(keyspace),
     }
 }
 
@@ -216,25 +307,21 @@ fn parse_rate(text: &str) -> Result<u64> {
     Ok(rate.0)
 }
 
+fn bytes(out: &Output<impl Write>, bytes: u64) -> Value {
+    if out.is_json() { bytes.into() } else { size(bytes).into() }
+}
+
 fn fields(out: &Output<impl Write>, summary: &Summary) -> Vec<Field> {
-    let bytes = |bytes: u64| {
-        if out.is_json() {
-            Value::from(bytes)
-        } else {
-            size(bytes).into()
-        }
-    };
-    let time = jiff::Timestamp::from_second((summary.snapshot_ts.physical_ms() / 1000) as i64);
     vec![
         ("location", summary.location.clone().into()),
-        ("time", time.ok().map(|time| time.to_string()).into()),
+        ("time", time(summary.snapshot_ts).into()),
         ("snapshot_ts", summary.snapshot_ts.0.into()),
         ("api_version", summary.api_version.clone().into()),
         ("base", summary.base.clone().into()),
         ("files", summary.totals.files.into()),
         ("pairs", summary.totals.pairs.into()),
-        ("bytes", bytes(summary.totals.bytes)),
-        ("stored_bytes", bytes(summary.totals.stored_bytes)),
+        ("bytes", bytes(out, summary.totals.bytes)),
+        ("stored_bytes", bytes(out, summary.totals.stored_bytes)),
     ]
 }
 

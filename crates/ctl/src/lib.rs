@@ -8,6 +8,7 @@ mod compact;
 mod compare;
 mod data;
 mod inspect;
+mod jobs;
 mod keyspace;
 mod locks;
 mod member;
@@ -141,6 +142,7 @@ pub enum Command {
     Status,
     Backup(backups::BackupArgs),
     Restore(backups::RestoreArgs),
+    Job(jobs::JobArgs),
     Store(schedule::StoreArgs),
     #[command(subcommand)]
     Scheduler(schedule::SchedulerAct),
@@ -188,6 +190,7 @@ pub async fn run(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Migrate(migrate) => return finish(transfer::migrate::run(&args, &mut out, migrate).boxed_local().await, out),
         Command::Backup(backup) => return finish(backups::backup(&args, &mut out, backup).boxed_local().await, out),
         Command::Restore(restore) => return finish(backups::restore(&args, &mut out, restore).boxed_local().await, out),
+        Command::Job(job) => return finish(jobs::run(&args, &mut out, job).boxed_local().await, out),
         Command::Offline(offline) => return finish(offline::run(&mut out, offline, load), out),
         Command::Certificates(certificates) => return finish(certificates::run(&mut out, certificates), out),
         Command::Status => return finish(status::run(&args, &mut out).await, out),
@@ -230,7 +233,12 @@ pub async fn run(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Compact(compact) => compact::run(&client, &mut out, &compact).await,
         Command::Del { key } => data::del(&client, &out, &key).await,
         Command::Scan(scan) => data::scan(&client, &mut out, &scan).await,
-        Command::Import(_) | Command::Export(_) | Command::Migrate(_) | Command::Backup(_) | Command::Restore(_) => {
+        Command::Import(_)
+        | Command::Export(_)
+        | Command::Migrate(_)
+        | Command::Backup(_)
+        | Command::Restore(_)
+        | Command::Job(_) => {
             unreachable!("transfers connect by themselves")
         }
         Command::Store(schedule::StoreArgs { act: Some(act), .. }) => schedule::change(&client, act.change()?, time).await,

@@ -128,6 +128,13 @@ pub fn size(bytes: u64) -> String {
     }
 }
 
+/// Formats the physical part of a timestamp, such as `2026-03-01T12:00:00Z`.
+pub fn time(ts: base::Ts) -> String {
+    let time = jiff::Timestamp::from_second((ts.physical_ms() / 1000) as i64);
+    time.expect("the physical part of a timestamp ends before the year 9999")
+        .to_string()
+}
+
 /// Turns IDs and timestamps into strings, and also any other integer that a double would round.
 fn quote_ids(name: &str, value: &mut Value) {
     match value {

@@ -79,6 +79,7 @@ async fn overview(State(collector): Shared) -> Result<Json<Value>, Error> {
         "faults": topology.faults,
         "operator_count": topology.operator_count,
         "operators": topology.operators,
+        "last_backup_ms": topology.jobs.last_backup_ms,
     })))
 }
 

@@ -133,6 +133,7 @@ pub fn assess(cluster: &Cluster) -> Health {
     for check in [check_pd, check_stores, check_regions, check_clocks_and_certificates] {
         check(cluster, &mut reasons);
     }
+    reasons.0.extend(cluster.topology.jobs.reasons());
     reasons.conclude()
 }
 

@@ -20,6 +20,7 @@ mod gateway;
 mod health;
 mod heat;
 mod history;
+mod jobs;
 mod keys;
 mod regions;
 mod sampler;

@@ -14,6 +14,7 @@ use proto::metapb::StoreState;
 use serde::{Deserialize, Serialize};
 
 use crate::heat::evenly;
+use crate::jobs::JobsView;
 use crate::keys;
 
 const OPERATORS_MAX: usize = 100;
@@ -37,6 +38,7 @@ pub struct Topology {
     pub operators: Vec<Operator>,
     /// Describes a GC safe point that does not advance.
     pub gc_stall: Option<String>,
+    pub jobs: JobsView,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -130,6 +132,7 @@ impl Reader {
             operator_count,
             operators: operators.collect(),
             gc_stall,
+            jobs: JobsView::of(&pd_server::jobs::read(pd).await?),
         })
     }
 

@@ -11,7 +11,8 @@
  * @typedef {{region: number, step: string, store: number | null, reason: string, age_seconds: number}} Operator
  * @typedef {{region: number, message: string, start_key: string | null}} Fault
  * @typedef {{cluster_id: string, time_ms: number, health: Health, stores: Store[], members: Member[], regions: number,
- *   regions_down: number, regions_lacking: number, faults: Fault[], operator_count: number, operators: Operator[]}} Overview
+ *   regions_down: number, regions_lacking: number, faults: Fault[], operator_count: number, operators: Operator[],
+ *   last_backup_ms: number | null}} Overview
  *
  * @typedef {{start_ms: number, step_ms: number, slots: number}} Timeline
  * @typedef {{timeline: Timeline, points: (Record<string, number | null> | null)[]}} History

@@ -44,6 +44,16 @@ const replication = ({ regions_down, regions_lacking, stores }) => {
   return [`${format.integer(stores.reduce((sum, store) => sum + store.regions, 0))} replicas`];
 };
 
+/** Matches the alert FerriteBackupOld. */
+const BACKUP_AGE_SECONDS_MAX = 26 * 3600;
+
+/** @type {(overview: Overview) => [value: string, note: string, tone?: 'warn']} */
+const lastBackup = ({ last_backup_ms, time_ms }) => {
+  if (typeof last_backup_ms !== 'number') return ['–', 'none yet'];
+  const seconds = Math.max(0, Math.round((time_ms - last_backup_ms) / 1000));
+  return [`${format.age(seconds)} ago`, format.dateTime(last_backup_ms), seconds > BACKUP_AGE_SECONDS_MAX ? 'warn' : undefined];
+};
+
 /** @type {(overview: Overview, history: History) => HTMLElement} */
 const totals = (overview, history) => {
   const { stores, members } = overview;
@@ -68,6 +78,7 @@ const totals = (overview, history) => {
     ['Reads per second', format.count(now.reads), `p99 ${format.latency(now.read_p99)}`],
     ['Writes per second', format.count(now.writes), `p99 ${format.latency(now.write_p99)}`],
     ['Disk used', format.bytes(now.disk_used), `${format.bytes(free)} free`],
+    ['Last backup', ...lastBackup(overview)],
   );
 };
 

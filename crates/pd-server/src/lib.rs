@@ -6,6 +6,7 @@ pub mod etcd;
 pub mod gc_driver;
 pub mod health;
 pub mod http_api;
+pub mod jobs;
 pub mod peers;
 pub mod restore;
 pub mod service;

@@ -5,6 +5,7 @@
 //! Invariants: names and numbers are those of the wire and are never changed or reused; an RPC that a server does not
 //! implement answers UNIMPLEMENTED; a server's streaming answers are `tonic::codegen::BoxStream`.
 
+pub mod jobs;
 mod rpc;
 
 include!(concat!(env!("OUT_DIR"), "/modules.rs"));

@@ -20,7 +20,7 @@ const EDGES: &[(&str, &str)] = &[
     ("storage", "base proto tls engine raftstore txn pd client net"),
     ("copr-expr", ""),
     ("copr", "base copr-expr"),
-    ("backup", "base proto engine txn client storage"),
+    ("backup", "base proto engine txn pd client storage"),
     ("kv-server", "base proto tls http-guard engine raftstore txn pd client net storage copr backup"),
     ("pd-server", "base proto tls http-guard engine raftstore txn pd client net storage"),
     ("dashboard", "base proto tls raftstore pd net storage kv-server pd-server"),

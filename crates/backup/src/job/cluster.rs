@@ -1,31 +1,27 @@
-//! [`Cluster`]: a job's connections, and its retries while regions split, move and change leaders.
+//! [`Cluster`]: routes a job's calls while regions split, move and change leaders, and while stores fail.
 
 use std::collections::HashMap;
+use std::ops::Deref;
 use std::time::Duration;
 
-use base::{MonoTime, StoreId, Ts};
+use base::{MonoTime, Ts};
 use bytes::Bytes;
-use client::{Api, ClientOptions, Keyspace, Pd, TxnClient};
+use client::{Api, ClientOptions, Keyspace, TxnClient};
 use futures::future::join_all;
+use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
 use proto::ferrite_backup::{CheckFileRequest, DataFile, RegionSpan, Span};
 use proto::kvrpcpb::LockInfo;
 use proto::{metapb, pdpb};
 use storage::ApiVersion;
-use tonic::transport::Channel;
-use tonic::{Code, Response, Status};
 
+use super::connections::{Connections, retry};
 use crate::{Error, Location, Result, span};
 
-/// A step is retried for this long after its first failure, which outlasts an election or a restart.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
-const BACKOFF_MIN: Duration = Duration::from_millis(10);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// A call may wait for a thread and for slow storage. Pings detect a dead peer much sooner.
-const CALL_TIMEOUT: Duration = Duration::from_secs(900);
-const PING_INTERVAL: Duration = Duration::from_secs(10);
+/// A store that has failed a call is tested at most this often, with this timeout.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+const RECHECK_TIMEOUT: Duration = Duration::from_secs(1);
 const CALLS_PER_STORE: usize = 4;
 const REGIONS_PER_PAGE: usize = 1024;
 
@@ -37,7 +33,9 @@ pub struct Cluster {
     pub(super) api: ApiVersion,
     /// The stores when the job started. Never empty.
     pub(super) stores: Vec<u64>,
-    channels: Mutex<HashMap<String, Channel>>,
+    connections: Connections,
+    /// The stores that have failed a call, and when they last did.
+    suspects: Mutex<HashMap<u64, MonoTime>>,
 }
 
 /// The part of a span that is in one region.
@@ -45,6 +43,14 @@ pub(super) struct Route {
     pub region: metapb::Region,
     pub leader: metapb::Peer,
     pub span: Span,
+}
+
+impl Deref for Cluster {
+    type Target = Connections;
+
+    fn deref(&self) -> &Connections {
+        &self.connections
+    }
 }
 
 impl Cluster {
@@ -62,25 +68,19 @@ impl Cluster {
         Ok(Cluster {
             api: api.ok_or(Error::Unsupported("a cluster without Ferrite stores"))?,
             keyspace_client: connect(Api::V2(Keyspace::Id(0))).await?,
+            connections: Connections::new(client.pd()),
             client,
             stores: stores.iter().map(|store| store.id).collect(),
-            channels: Mutex::default(),
+            suspects: Mutex::default(),
         })
     }
 
-    pub(super) fn pd(&self) -> &Pd {
-        self.client.pd()
+    pub fn api(&self) -> ApiVersion {
+        self.api
     }
 
     pub(super) fn id(&self) -> u64 {
         self.pd().cluster_id()
-    }
-
-    pub(super) fn header(&self) -> Option<pdpb::RequestHeader> {
-        Some(pdpb::RequestHeader {
-            cluster_id: self.id(),
-            ..Default::default()
-        })
     }
 
     /// The number of calls in flight that keeps all stores busy.
@@ -97,27 +97,49 @@ impl Cluster {
         }
     }
 
-    /// Calls PD's leader, with retries.
-    pub(super) async fn call_pd<T>(&self, call: impl AsyncFn(Channel) -> Result<Response<T>, Status>) -> Result<T> {
+    /// Records that a store is down or overloaded, so that calls which do not need it stop waiting for it.
+    pub(super) fn suspect(&self, store: u64) {
+        self.suspects.lock().insert(store, MonoTime::now());
+    }
+
+    /// Returns true for a store that has failed a call, until it responds again.
+    pub(super) async fn is_suspect(&self, store: u64) -> bool {
+        let Some(since) = self.suspects.lock().get(&store).copied() else {
+            return false;
+        };
+        if MonoTime::now().since(since) < RECHECK_INTERVAL {
+            return true;
+        }
+        self.suspect(store);
+        let responds = self.limits(store, RECHECK_TIMEOUT).await.is_ok();
+        if responds {
+            self.suspects.lock().remove(&store);
+        }
+        !responds
+    }
+
+    /// Makes a call that any store can serve, with retries. Callers spread the load by passing consecutive values for `turn`.
+    pub(super) async fn call_any_store<T>(&self, mut turn: usize, call: impl AsyncFn(u64) -> Result<T>) -> Result<T> {
         retry(async || {
-            // Only the leader issues timestamps, so this makes the client find it.
-            self.pd().timestamp().await?;
-            unpack("PD".to_owned(), call(self.channel(&self.pd().leader_url())?).await)
+            let mut stores = self.responsive(&self.stores).await;
+            turn += 1;
+            let store = stores.swap_remove(turn % stores.len());
+            let outcome = call(store).await;
+            if outcome.as_ref().is_err_and(Error::is_transient) {
+                self.suspect(store);
+            }
+            outcome
         })
         .await
     }
 
-    /// Calls a store once.
-    pub(super) async fn call_store<T>(
-        &self,
-        id: u64,
-        call: impl AsyncFnOnce(Channel) -> Result<Response<T>, Status>,
-    ) -> Result<T> {
-        let (store, _) = self.pd().store(StoreId(id)).await?;
-        unpack(
-            format!("store {id} at {}", store.address),
-            call(self.channel(&store.address)?).await,
-        )
+    /// Returns those of `stores` that are not suspect, or all of them if there are none.
+    async fn responsive(&self, stores: &[u64]) -> Vec<u64> {
+        let checks = stores
+            .iter()
+            .map(async |store| (!self.is_suspect(*store).await).then_some(*store));
+        let responsive: Vec<u64> = join_all(checks).await.into_iter().flatten().collect();
+        if responsive.is_empty() { stores.to_vec() } else { responsive }
     }
 
     pub(super) async fn check_file(&self, store: u64, location: &Location, file: &DataFile) -> Result<()> {
@@ -125,21 +147,15 @@ impl Cluster {
             storage: location.to_wire(),
             file: Some(file.clone()),
         };
-        self.call_store(store, async |channel| {
-            BackupStoreClient::new(channel).check_file(request).await
-        })
-        .await
-        .map(drop)
+        let call = async |channel| BackupStoreClient::new(channel).check_file(request).await;
+        self.call_store(store, call).await.map(drop)
     }
 
-    /// Checks that every reachable store can read `file`, and returns those stores.
-    pub(super) async fn check_access(&self, location: &Location, file: &DataFile) -> Result<Vec<u64>> {
+    /// Checks that every reachable store can read `file`.
+    pub(super) async fn check_access(&self, location: &Location, file: &DataFile) -> Result<()> {
         retry(async || {
-            let checks = self
-                .stores
-                .iter()
-                .map(async |store| self.check_file(*store, location, file).await.map(|()| *store));
-            let mut outcomes = join_all(checks).await;
+            let stores = self.responsive(&self.stores).await;
+            let mut outcomes = join_all(stores.iter().map(|store| self.check_file(*store, location, file))).await;
             if outcomes.iter().any(Result::is_ok) {
                 outcomes.retain(|outcome| !outcome.as_ref().is_err_and(Error::is_transient));
             }
@@ -148,31 +164,42 @@ impl Cluster {
         .await
     }
 
+    /// Passes the regions that overlap `span` to `visit`, in key order.
+    pub(super) async fn scan_regions(&self, span: &Span, mut visit: impl FnMut(pdpb::Region) -> Result<()>) -> Result<()> {
+        let mut start = span.start.clone();
+        loop {
+            let scan = async || {
+                Ok(self
+                    .pd()
+                    .scan_regions(start.clone(), span.end.clone(), REGIONS_PER_PAGE)
+                    .await?)
+            };
+            let page = retry(scan).await?;
+            let last = page.get(REGIONS_PER_PAGE - 1).and_then(|found| found.region.as_ref());
+            let rest = last.and_then(|region| span::after(span, &region.end_key));
+            page.into_iter().try_for_each(&mut visit)?;
+            let Some(rest) = rest else { return Ok(()) };
+            start = rest.start;
+        }
+    }
+
     /// Cuts `spans` at the current region boundaries, so that the parts can run in parallel. Returns them in key order.
     pub(super) async fn partition(&self, spans: &[Span]) -> Result<Vec<Span>> {
         let mut parts = Vec::new();
-        for mut rest in spans.iter().cloned() {
-            loop {
-                let scan = async || {
-                    Ok(self
-                        .pd()
-                        .scan_regions(rest.start.clone(), rest.end.clone(), REGIONS_PER_PAGE)
-                        .await?)
-                };
-                let page = retry(scan).await?;
-                for region in page.iter().filter_map(|found| found.region.as_ref()) {
-                    if region.start_key > rest.start && span::is_before(&region.start_key, &rest.end) {
-                        parts.push(Span {
-                            end: region.start_key.clone(),
-                            ..rest.clone()
-                        });
-                        rest.start = region.start_key.clone();
-                    }
+        for span in spans {
+            let mut rest = span.clone();
+            let cut = |found: pdpb::Region| {
+                let start = found.region.unwrap_or_default().start_key;
+                if start > rest.start && span::is_before(&start, &rest.end) {
+                    parts.push(Span {
+                        end: start.clone(),
+                        ..rest.clone()
+                    });
+                    rest.start = start;
                 }
-                if page.len() < REGIONS_PER_PAGE {
-                    break;
-                }
-            }
+                Ok(())
+            };
+            self.scan_regions(span, cut).await?;
             parts.push(rest);
         }
         parts.sort_by(|a, b| a.start.cmp(&b.start));
@@ -187,6 +214,13 @@ impl Cluster {
             remaining = span::after(&rest, &reached);
         }
         Ok(())
+    }
+
+    /// Runs `visit` for each region's part of `spans`, in parallel and with retries.
+    pub(super) async fn for_each_region(&self, spans: &[Span], visit: impl AsyncFn(&Route) -> Result<()>) -> Result<()> {
+        let step = async |route| visit(&route).await.map(|()| route.span.end);
+        let walks = stream::iter(self.partition(spans).await?).map(|part| self.walk(part, &step));
+        walks.buffer_unordered(self.concurrency()).try_collect().await
     }
 
     /// Returns the transactions whose locks a read at `ts` may bypass.
@@ -212,48 +246,4 @@ impl Cluster {
             }),
         }
     }
-
-    fn channel(&self, address: &str) -> Result<Channel> {
-        let mut channels = self.channels.lock();
-        if let Some(channel) = channels.get(address) {
-            return Ok(channel.clone());
-        }
-        let dialer = self.pd().dialer();
-        let endpoint = dialer.endpoint(address).map_err(|_| client::Error::BadAddress {
-            address: address.to_owned(),
-        })?;
-        let endpoint = endpoint
-            .connect_timeout(CONNECT_TIMEOUT)
-            .timeout(CALL_TIMEOUT)
-            .http2_keep_alive_interval(PING_INTERVAL);
-        Ok(channels
-            .entry(address.to_owned())
-            .or_insert(dialer.connect_lazy(endpoint))
-            .clone())
-    }
-}
-
-/// Repeats `attempt` while it fails with a transient error.
-pub(super) async fn retry<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
-    let (mut first_failure, mut backoff) = (None, BACKOFF_MIN);
-    loop {
-        let outcome = Box::pin(attempt()).await;
-        let now = MonoTime::now();
-        if !outcome.as_ref().is_err_and(Error::is_transient) || now.since(*first_failure.get_or_insert(now)) > RETRY_TIMEOUT {
-            return outcome;
-        }
-        tokio::time::sleep(backoff).await;
-        backoff = BACKOFF_MAX.min(2 * backoff);
-    }
-}
-
-fn unpack<T>(peer: String, response: Result<Response<T>, Status>) -> Result<T> {
-    response.map(Response::into_inner).map_err(|status| Error::Rpc {
-        peer,
-        code: status.code(),
-        message: match status.code() {
-            Code::Unimplemented => "its version does not support backups; upgrade all nodes first".to_owned(),
-            _ => status.message().to_owned(),
-        },
-    })
 }

@@ -12,11 +12,12 @@ use tokio::sync::Notify;
 
 use super::barrier::Barrier;
 use super::cluster::Route;
+use super::lease::Lease;
 use super::metadata::Metadata;
 use super::{Cluster, Outcome, Selection};
-use crate::catalog::{BR_INDEX, Backup, MANIFEST, STARTED};
+use crate::catalog::{BR_INDEX, Backup, MANIFEST, STARTED, Summary};
 use crate::directory::Directory;
-use crate::{Error, Location, Progress, Report, Result, random_id, span};
+use crate::{Coverage, Error, Location, Progress, Report, Result, random_id, span};
 
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 const CHECKPOINT_SUFFIX: &str = ".checkpoint";
@@ -32,6 +33,8 @@ pub struct CreateOptions {
     pub rate_limit: Option<u64>,
     /// Protects the snapshot from GC for this long afterwards, so that it can be the base of an incremental backup.
     pub keep_history: Option<Duration>,
+    /// Succeeds even if the selected keys have no data.
+    pub allow_empty: bool,
 }
 
 struct Job<'a> {
@@ -58,20 +61,49 @@ pub async fn create(cluster: &Cluster, options: &CreateOptions, report: Report<'
         true => Some(job.resume(&files).await?),
         false => None,
     };
-    let snapshot_ts = Ts(job.header.snapshot_ts);
+    let (subject, spans) = (options.to.to_string(), job.header.spans.clone());
+    Lease::hold(cluster, proto::jobs::BACKUP, subject, spans, async |lease| {
+        // The wait for the lease may have outlasted a restore, which the earlier snapshot would read in part.
+        if resumed_files.is_none() {
+            job.header.snapshot_ts = cluster.pd().timestamp().await?.0;
+        }
+        lease.set_snapshot_ts(Ts(job.header.snapshot_ts));
+        let warn = |other: proto::ferrite_backup::Job| {
+            format!(
+                "the backup includes keys that an unfinished {} job has written in part; see `ferrite ctl job`",
+                other.kind
+            )
+        };
+        let warnings = lease.predecessors().await?.into_iter().map(warn).collect();
+        let report = |progress| {
+            lease.set_progress(progress);
+            report(progress);
+        };
+        Ok(Outcome {
+            summary: run(&job, resumed_files.is_some(), &report).await?,
+            resumed_files,
+            verified_pairs: None,
+            warnings,
+        })
+    })
+    .await
+}
+
+async fn run(job: &Job<'_>, is_resumed: bool, report: Report<'_>) -> Result<Summary> {
+    let (cluster, options, snapshot_ts) = (job.cluster, job.options, Ts(job.header.snapshot_ts));
     let barrier = Barrier::set(cluster, &job.header.id, job.base_ts().unwrap_or(snapshot_ts)).await;
     let barrier = barrier.map_err(|error| match (&error, &job.base) {
-        (Error::Collected(_), _) if resumed_files.is_some() => job.cannot_resume(error.to_string()),
+        (Error::Collected(_), _) if is_resumed => job.cannot_resume(error.to_string()),
         (Error::Collected(_), Some(base)) => bad_base(base, format!("{error}; take a full backup with --keep-history")),
         _ => error,
     })?;
     let written = tokio::select! {
-        written = job.write(resumed_files.is_none(), report) => written,
+        written = job.write(!is_resumed, report) => written,
         error = barrier.keep_alive() => Err(error),
     };
     if let Err(error) = written {
         // There is nothing to resume in these cases.
-        if matches!(error, Error::Base { .. }) || (resumed_files.is_none() && job.files_written() == 0) {
+        if matches!(error, Error::Base { .. } | Error::NoData(_)) || (!is_resumed && job.files_written() == 0) {
             job.abandon().await;
             barrier.release().await;
         }
@@ -81,10 +113,7 @@ pub async fn create(cluster: &Cluster, options: &CreateOptions, report: Report<'
         Some(time) => barrier.hold(snapshot_ts, time).await?,
         None => barrier.release().await,
     }
-    Ok(Outcome {
-        summary: Backup::open(&options.to).await?.summary(),
-        resumed_files,
-    })
+    Ok(Backup::open(&options.to).await?.summary())
 }
 
 impl<'a> Job<'a> {
@@ -249,6 +278,10 @@ impl<'a> Job<'a> {
         let mut pieces = self.pieces.lock().clone();
         let gaps = span::arrange(&self.header.spans, &mut pieces);
         assert!(gaps.is_empty(), "every gap was exported");
+        // An increment without changes has no files either, but its snapshot has a digest.
+        if !self.options.allow_empty && pieces.iter().all(|piece| piece.file.is_none() && piece.digest == 0) {
+            return Err(Error::NoData(Coverage::of(self.cluster.api, &self.header.spans)));
+        }
         // Range deletions and ingested files leave no newer versions, but they change what the base's snapshot reads.
         if let Some(base) = &self.base {
             let then = base.manifest.pieces.iter().fold(0, |sum, piece| sum ^ piece.digest);

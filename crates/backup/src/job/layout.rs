@@ -10,7 +10,7 @@ use proto::pdpb::pd_client::PdClient;
 use proto::pdpb::{GetOperatorRequest, OperatorStatus, ScatterRegionRequest};
 
 use super::Cluster;
-use super::cluster::retry;
+use super::connections::retry;
 use crate::{Progress, Report, Result};
 
 /// The default of `raft.region-split-size`.

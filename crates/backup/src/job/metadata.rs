@@ -15,10 +15,13 @@ use super::Cluster;
 use super::selection::keyspace_spans;
 use crate::{Error, Result, span};
 
+#[derive(Clone, Default)]
 pub struct Metadata {
     pub keyspaces: Vec<KeyspaceMeta>,
     pub rules: Vec<PlacementRule>,
     pub rule_groups: Vec<RuleGroup>,
+    /// The number of replicas where no rule applies. Zero in a backup, which does not restore it.
+    pub default_replicas: u32,
 }
 
 impl Metadata {
@@ -27,11 +30,16 @@ impl Metadata {
         let client = |channel| PdPeersClient::new(channel).max_decoding_message_size(usize::MAX);
         let keyspaces = async |channel| client(channel).list_keyspaces(KeyspacesRequest { cluster_id }).await;
         let scheduling = async |channel| client(channel).get_scheduling(SchedulingRequest { cluster_id }).await;
-        let scheduling = cluster.call_pd(scheduling).await?.scheduling.unwrap_or_default();
+        let answer = cluster.call_pd(scheduling).await?;
+        let built_in = pd::rules::default_rule(1);
+        let mut rules = answer.rules.iter();
+        let default = rules.find(|rule| rule.group == built_in.group && rule.id == built_in.id);
+        let scheduling = answer.scheduling.unwrap_or_default();
         Ok(Metadata {
             keyspaces: cluster.call_pd(keyspaces).await?.keyspaces,
             rules: scheduling.rules,
             rule_groups: scheduling.rule_groups,
+            default_replicas: default.map_or(1, |rule| rule.count),
         })
     }
 
@@ -40,6 +48,7 @@ impl Metadata {
             keyspaces: manifest.keyspaces.clone(),
             rules: manifest.rules.clone(),
             rule_groups: manifest.rule_groups.clone(),
+            default_replicas: 0,
         }
     }
 
@@ -78,20 +87,21 @@ impl Metadata {
         Ok(())
     }
 
+    /// The changes that install the rules and their groups.
+    pub fn rule_batch(&self) -> RuleBatch {
+        let groups = self.rule_groups.iter().cloned().map(Kind::PutGroup);
+        let changes = groups.chain(self.rules.iter().cloned().map(Kind::Put));
+        RuleBatch {
+            changes: changes.map(|kind| RuleChange { kind: Some(kind) }).collect(),
+            replace_all: false,
+        }
+    }
+
     /// Adds the keyspaces and rules to the cluster. A rule replaces one of the same name.
     pub async fn apply(self, cluster: &Cluster) -> Result<()> {
         let cluster_id = cluster.id();
-        let changes = self
-            .rule_groups
-            .into_iter()
-            .map(Kind::PutGroup)
-            .chain(self.rules.into_iter().map(Kind::Put));
-        let changes: Vec<_> = changes.map(|kind| RuleChange { kind: Some(kind) }).collect();
-        if !changes.is_empty() {
-            let kind = Some(schedule::Kind::RuleBatch(RuleBatch {
-                changes,
-                replace_all: false,
-            }));
+        if !self.rules.is_empty() {
+            let kind = Some(schedule::Kind::RuleBatch(self.rule_batch()));
             let request = ScheduleRequest {
                 cluster_id,
                 change: Some(Schedule { kind }),

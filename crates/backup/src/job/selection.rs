@@ -24,7 +24,19 @@ impl Selection {
         self.keyspace.is_none() && self.range.start.is_empty() && self.range.end.is_empty()
     }
 
-    pub(super) fn spans(&self, api: ApiVersion, keyspaces: &[KeyspaceMeta]) -> Result<Vec<Span>> {
+    /// The transactional or the raw keys that an ordinary client with a numeric keyspace, or with none, reaches in `range`.
+    pub fn client_span(keyspace_id: Option<u32>, range: &KeyRange, is_txn: bool) -> Span {
+        let [txn, raw] = match keyspace_id {
+            Some(id) => keyspace_spans(id, range),
+            None => [
+                new_span(Family::Txn, border(&range.start), border(&range.end)),
+                new_span(Family::RawDefault, range.start.clone(), range.end.clone()),
+            ],
+        };
+        if is_txn { txn } else { raw }
+    }
+
+    pub(crate) fn spans(&self, api: ApiVersion, keyspaces: &[KeyspaceMeta]) -> Result<Vec<Span>> {
         let KeyRange { start, end } = &self.range;
         if !span::is_before(start, end) {
             return Err(Error::Selection("the start key must be less than the end key".into()));
@@ -37,7 +49,7 @@ impl Selection {
             (ApiVersion::V1Ttl, None) => Ok(raw.into()),
             (ApiVersion::V2, None) if self.is_everything() => Ok(vec![txn, raw[0].clone()]),
             (ApiVersion::V2, None) => Err(Error::Selection("a key range requires --keyspace in API v2".into())),
-            (ApiVersion::V2, Some(keyspace)) => Ok(keyspace_spans(find(keyspace, keyspaces)?, &self.range).into()),
+            (ApiVersion::V2, Some(keyspace)) => Ok(keyspace_spans(find_keyspace(keyspace, keyspaces)?, &self.range).into()),
             (_, Some(_)) => Err(Error::Selection(format!("API {} has no keyspaces", api.name()))),
         }
     }
@@ -55,7 +67,7 @@ pub(super) fn keyspace_spans(id: u32, range: &KeyRange) -> [Span; 2] {
     })
 }
 
-fn find(keyspace: &Keyspace, known: &[KeyspaceMeta]) -> Result<u32> {
+pub(super) fn find_keyspace(keyspace: &Keyspace, known: &[KeyspaceMeta]) -> Result<u32> {
     match keyspace {
         Keyspace::Id(id @ ..=KEYSPACE_ID_MAX) => Ok(*id),
         Keyspace::Id(id) => Err(Error::Selection(format!("keyspace id {id} exceeds {KEYSPACE_ID_MAX}"))),

@@ -22,8 +22,8 @@ use tonic::{Request, Response, Status};
 use txn::Key;
 
 use super::export::Exported;
-use super::restore::Source;
 use super::service::reply;
+use super::source::Source;
 use super::{BackupService, Served, describe, import_error};
 use crate::data_file::Decoder;
 use crate::error::Defect;
@@ -208,8 +208,9 @@ impl BackupService {
         let (meta, rule) = (request.sst.unwrap_or_default(), request.rewrite_rule.unwrap_or_default());
         let (slot, importer) = (self.slot().await?, self.parts.importer.clone());
         let directory = self.open(&slot, request.storage_backend, &request.name).await?;
+        let content = self.downloads.get(&directory, &request.name, true).await?;
         let source = Source {
-            body: directory.read(&request.name).await?.0,
+            body: directory.unseal(&request.name, content).await?.0,
             directory,
             name: request.name,
         };

@@ -1,35 +1,18 @@
 //! Probes and clears the target of a restore, and stages data files for ingestion.
 
-use std::sync::LazyLock;
-
-use base::{Ts, WallTime, codec};
-use bytes::Bytes;
+use base::{Ts, WallTime};
 use engine::Cf;
 use engine::kv::{Modify, RegionSnapshot, SnapshotRef};
-use prometheus::IntCounter;
-use proto::ferrite_backup::{Family, RegionSpan, Span, StageRequest};
+use proto::ferrite_backup::{Checksum, RegionSpan, Span, StageRequest, StageResponse, StoredFile};
 use proto::import_sstpb::SstMeta;
 use storage::ApiVersion;
 use storage::call::{self, Call};
-use storage::import::Writer;
 use tokio::sync::oneshot;
 use txn::mvcc::{self, ChangeSink, Version};
 
+use super::source::Filter;
 use super::{BackupService, Served, check_within, import_error, raw_cf, read_error, region_error};
-use crate::data_file::Decoder;
-use crate::directory::Directory;
-use crate::error::Defect;
-use crate::{Error, span};
-
-static READ: LazyLock<IntCounter> =
-    LazyLock::new(|| base::metrics::counter("ferrite_backup_restored_bytes_total", "Compressed bytes staged from backups."));
-
-/// A data file whose checksum has been verified.
-pub struct Source {
-    pub directory: Directory,
-    pub name: String,
-    pub body: Bytes,
-}
+use crate::checksum;
 
 impl BackupService {
     pub(super) async fn has_data(&self, target: RegionSpan) -> Served<bool> {
@@ -72,7 +55,7 @@ impl BackupService {
         call::settle(&call, receiver).await.flatten().map_err(region_error)
     }
 
-    pub(super) async fn stage_span(&self, request: StageRequest) -> Served<Option<SstMeta>> {
+    pub(super) async fn stage_span(&self, request: StageRequest) -> Served<StageResponse> {
         let (call, span) = self.begin(request.target.unwrap_or_default())?;
         let meta = SstMeta {
             uuid: request.uuid,
@@ -80,69 +63,44 @@ impl BackupService {
             region_epoch: Some(call.ctx.epoch),
             ..SstMeta::default()
         };
-        let (slot, file) = (self.slot().await?, request.file.unwrap_or_default());
-        let directory = self.open(&slot, request.storage, &file.name).await?;
-        let source = Source {
-            body: directory.read_expected(&file).await?,
-            directory,
-            name: file.name,
+        let stored = StoredFile {
+            storage: request.storage,
+            file: request.file,
         };
+        let slot = self.slot().await?;
+        let source = self.load(&slot, stored, request.keep_file).await?;
         let (importer, cf) = (self.parts.importer.clone(), raw_cf(span.family()));
+        let filter = Filter {
+            api: self.parts.api,
+            span,
+            rewrite: request.rewrite,
+        };
         slot.run(move || {
-            source.stage(
-                importer.writer(&meta).map_err(import_error)?,
-                span.family(),
-                |writer,
-                 Version {
-                     key,
-                     value,
-                     start_ts,
-                     commit_ts,
-                 }| {
-                    match cf {
-                        _ if key < span.start || !span::is_before(key, &span.end) => {}
-                        Some(cf) => writer.put_stored(cf, key, value.unwrap_or_default()).map_err(import_error)?,
-                        None => writer
-                            .put_txn(&source.user_key(key)?, value, start_ts, commit_ts)
-                            .map_err(import_error)?,
-                    }
-                    Ok(())
-                },
-            )
+            let (mut writer, mut sum) = (importer.writer(&meta).map_err(import_error)?, Checksum::default());
+            filter.for_each(&source, |version| {
+                let Version { key, value, .. } = version;
+                if let Some(value) = value {
+                    checksum::add_pair(&mut sum, key, value);
+                }
+                let written = match cf {
+                    Some(cf) => writer.put_stored(cf, key, value.unwrap_or_default()),
+                    None => writer.put_txn(&source.user_key(key)?, value, version.start_ts, version.commit_ts),
+                };
+                written.map_err(import_error)
+            })?;
+            Ok(StageResponse {
+                staged: source.finish(writer)?,
+                checksum: Some(sum),
+            })
         })
         .await
     }
 
-    async fn snapshot(&self, target: RegionSpan) -> Served<(Call, Span, SnapshotRef)> {
+    pub(super) async fn snapshot(&self, target: RegionSpan) -> Served<(Call, Span, SnapshotRef)> {
         let (call, span) = self.begin(target)?;
         let snapshot = call::snapshot(&*self.parts.kv, &call, call.now).await.map_err(region_error)?;
         check_within(&*snapshot, &span)?;
         Ok((call, span, snapshot))
-    }
-}
-
-impl Source {
-    /// Passes each pair to `put`, and stages what that has written. Blocks.
-    pub fn stage(
-        &self,
-        mut writer: Writer,
-        family: Family,
-        mut put: impl FnMut(&mut Writer, Version) -> Served<()>,
-    ) -> Served<Option<SstMeta>> {
-        let defective = |defect| self.directory.defective(&self.name, defect);
-        let mut decoder = Decoder::new(&self.body, family).map_err(defective)?;
-        while let Some(version) = decoder.read().map_err(defective)? {
-            put(&mut writer, version)?;
-        }
-        READ.inc_by(self.body.len() as u64);
-        writer.finish().map_err(import_error)
-    }
-
-    pub fn user_key(&self, region_key: &[u8]) -> Result<Vec<u8>, Error> {
-        match codec::decode_bytes(region_key) {
-            Ok((key, len)) if len == region_key.len() => Ok(key),
-            _ => Err(self.directory.defective(&self.name, Defect::Corrupt("invalid key"))),
-        }
     }
 }
 

@@ -2,15 +2,16 @@
 
 use proto::ferrite_backup::backup_store_server::{BackupStore, BackupStoreServer};
 use proto::ferrite_backup::{
-    CheckFileRequest, Done, ExportRequest, ExportResponse, ProbeResponse, RegionSpan, StageRequest, StageResponse,
+    CheckFileRequest, Checksum, ChecksumFilesRequest, ChecksumRegionRequest, Done, ExportRequest, ExportResponse, Limits,
+    LimitsRequest, ProbeResponse, RegionSpan, StageRequest, StageResponse, StoredFile,
 };
 use storage::error::WireError;
 use tonic::{Request, Response, Status};
 
 use super::export::Exported;
-use super::{BackupService, Served, describe};
+use super::{BackupService, Served, describe, import_error};
 use crate::catalog::{MANIFEST, STARTED};
-use crate::{Error, random_id};
+use crate::{Error, Location, random_id};
 
 type Reply<T> = Result<Response<T>, Status>;
 
@@ -21,14 +22,30 @@ impl BackupService {
 
     async fn check(&self, request: CheckFileRequest) -> Served<Done> {
         let (slot, file) = (self.slot().await?, request.file.unwrap_or_default());
-        let directory = self.open(&slot, request.storage, &file.name).await?;
         // The caller has just read these itself.
-        let must_exist = directory.location.local_path().is_some() && [STARTED, MANIFEST].contains(&file.name.as_str());
-        match directory.read_expected(&file).await {
+        let must_exist = [STARTED, MANIFEST].contains(&file.name.as_str());
+        let is_local = Location::from_wire(request.storage.clone())?.local_path().is_some();
+        let stored = StoredFile {
+            storage: request.storage,
+            file: Some(file),
+        };
+        match self.load(&slot, stored, false).await {
             Ok(_) => Ok(Done {}),
-            Err(Error::Missing { path }) if must_exist => Err(Error::NotShared { path }.into()),
+            Err(Error::Missing { path }) if must_exist && is_local => Err(Error::NotShared { path }.into()),
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Takes no slot, so that a busy store still responds at once.
+    async fn limits(&self) -> Served<Limits> {
+        let parts = self.parts.clone();
+        let free = storage::import::unblock(move || (parts.free_space)()).await;
+        let free = free.map_err(import_error)?;
+        let free = free.map_err(|error| WireError::Text(format!("cannot read the free disk space: {error}")))?;
+        Ok(Limits {
+            usable_bytes: free.0.saturating_sub(self.parts.disk_reserve.0),
+            entry_bytes_max: self.parts.entry_max.0,
+        })
     }
 
     async fn export_piece(&self, request: ExportRequest) -> Served<ExportResponse> {
@@ -68,11 +85,19 @@ impl BackupStore for BackupService {
     }
 
     async fn stage(&self, request: Request<StageRequest>) -> Reply<StageResponse> {
-        reply(
-            self.stage_span(request.into_inner())
-                .await
-                .map(|staged| StageResponse { staged }),
-        )
+        reply(self.stage_span(request.into_inner()).await)
+    }
+
+    async fn get_limits(&self, _: Request<LimitsRequest>) -> Reply<Limits> {
+        reply(self.limits().await)
+    }
+
+    async fn checksum_region(&self, request: Request<ChecksumRegionRequest>) -> Reply<Checksum> {
+        reply(self.sum_region(request.into_inner()).await)
+    }
+
+    async fn checksum_files(&self, request: Request<ChecksumFilesRequest>) -> Reply<Checksum> {
+        reply(self.sum_files(request.into_inner()).await)
     }
 }
 

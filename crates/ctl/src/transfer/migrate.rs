@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
+use backup::job::Connections;
+use backup::job::lease::{Describe, Lease};
 use base::{MonoTime, Ts};
 use client::{ClientOptions, KeyRange};
 use futures::TryStreamExt;
@@ -12,6 +14,7 @@ use futures::TryStreamExt;
 use super::checkpoint::{Checkpoint, Job};
 use super::safe_point::SafePoint;
 use super::source::Source;
+use super::verify::Comparison;
 use super::{Cluster, Record, Selection, Totals, TtlPolicy, target, verify};
 use crate::output::Output;
 use crate::text::{Form, excerpt};
@@ -27,7 +30,7 @@ Examples:
 
 /// Copy data from a TiKV or Ferrite cluster into this one, then compare them; exit code 1 if they differ.
 ///
-/// Stop the source's writers first, because later writes are not copied. Run the same command again to resume.
+/// Stop the source's writers first, because later writes count as differences. Run the same command again to resume.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct MigrateArgs {
@@ -39,6 +42,9 @@ pub struct MigrateArgs {
     /// Copy into a range that is not empty, overwriting keys that exist in both clusters.
     #[arg(long)]
     yes: bool,
+    /// Succeed even if the source has no data in the range.
+    #[arg(long)]
+    allow_empty: bool,
     /// PD addresses of the source, as comma-separated `host:port`.
     #[arg(long, value_name = "ADDR", help_heading = "Source")]
     from: String,
@@ -56,24 +62,105 @@ pub struct MigrateArgs {
     from_key_path: Option<PathBuf>,
 }
 
+/// What a migration has copied, and how the clusters compare.
+struct Migrated {
+    totals: Totals,
+    comparison: Comparison,
+    snapshot_ts: Ts,
+    resumed: bool,
+}
+
+/// Why the job did not succeed.
+enum Failure {
+    Differences(Box<Migrated>),
+    Error(anyhow::Error),
+}
+
+impl From<backup::Error> for Failure {
+    fn from(error: backup::Error) -> Failure {
+        Failure::Error(error.into())
+    }
+}
+
+impl Describe for Failure {
+    fn describe(&self) -> String {
+        match self {
+            Failure::Differences(_) => "the target differs from the source".to_owned(),
+            // The errors of a migration quote keys.
+            Failure::Error(_) => "see the command's output".to_owned(),
+        }
+    }
+}
+
 pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &MigrateArgs) -> anyhow::Result<bool> {
     let (started, range) = (MonoTime::now(), args.selection.range(out.form)?);
     let to = Cluster::from_args(global, args.selection.txn).await?;
     let from = connect_source(args, global.timeout.0).await?;
-    let mut source = Source::new(&from, args.selection.ttl).await?;
-    let (mut checkpoint, resumed) = start_or_resume(args, &source, &to, &range).await?;
+    let span = backup::job::Selection::client_span(to.keyspace_id, &range, args.selection.txn);
+    let (connections, subject) = (Connections::new(to.pd()), format!("cluster {}", from.pd().cluster_id()));
+    let job = Lease::hold(
+        &connections,
+        proto::jobs::MIGRATE,
+        subject,
+        vec![span],
+        async |lease| match migrate(args, lease, &from, &to, &range).await.map_err(Failure::Error)? {
+            migrated if migrated.comparison.differences == 0 => Ok(migrated),
+            migrated => Err(Failure::Differences(Box::new(migrated))),
+        },
+    );
+    let migrated = match job.await {
+        Ok(migrated) => migrated,
+        Err(Failure::Differences(migrated)) => *migrated,
+        Err(Failure::Error(error)) => return Err(error),
+    };
+
+    if let Some((key, difference)) = &migrated.comparison.first_difference {
+        let cause = match migrated.resumed {
+            true => "one of them may have changed since the interrupted run; ",
+            false => "",
+        };
+        eprintln!(
+            "the clusters differ: key {} {difference}; {cause}stop all writers and migrate into an empty range",
+            excerpt(key)
+        );
+    }
+    let mut summary = migrated.totals.summary(started);
+    summary.push(("resumed", migrated.resumed.into()));
+    summary.extend(args.selection.txn.then(|| ("snapshot_ts", migrated.snapshot_ts.0.into())));
+    summary.extend(migrated.comparison.summary());
+    out.card(summary)?;
+    Ok(migrated.comparison.differences == 0)
+}
+
+async fn migrate(
+    args: &MigrateArgs,
+    lease: &Lease<'_>,
+    from: &Cluster,
+    to: &Cluster,
+    range: &KeyRange,
+) -> anyhow::Result<Migrated> {
+    let mut source = Source::new(from, args.selection.ttl).await?;
+    let (mut checkpoint, resumed) = start_or_resume(args, &source, to, range).await?;
     source.ts = Ts(checkpoint.snapshot_ts);
+    lease.set_snapshot_ts(source.ts);
 
     let safe_point = SafePoint::new(&source, "migrate", SAFE_POINT_TTL);
     let work = safe_point.hold(async {
-        let totals = copy(args, &source, &to, &mut checkpoint).await?;
-        let reads_ttl = source.reads_ttl && to.supports_ttl().await? == Some(true);
-        let target = Source {
-            cluster: &to,
-            ts: to.pd().timestamp().await?,
-            reads_ttl,
+        set_phase(lease, "copy");
+        lease.begin().await?;
+        let totals = copy(args, lease, &source, to, &mut checkpoint).await?;
+        set_phase(lease, "verify");
+        // The copied snapshot may be hours old, so the comparison reads both clusters as they are now.
+        let current = Source {
+            ts: from.pd().timestamp().await?,
+            ..source
         };
-        Ok((totals, verify::compare(&source, &target, &range).await?))
+        let target = Source {
+            cluster: to,
+            ts: to.pd().timestamp().await?,
+            reads_ttl: source.reads_ttl && to.supports_ttl().await? == Some(true),
+        };
+        Ok((totals, verify::compare(&current, &target, range).await?))
     });
     let (outcome, path) = (work.await, args.checkpoint.display());
     let has_checkpoint = args.checkpoint.exists();
@@ -86,22 +173,21 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Migr
     if has_checkpoint {
         std::fs::remove_file(&args.checkpoint).map_err(|error| anyhow!("cannot delete {path}: {error}"))?;
     }
+    Ok(Migrated {
+        totals,
+        comparison,
+        snapshot_ts: source.ts,
+        resumed,
+    })
+}
 
-    if comparison.source.pairs == 0 {
-        args.selection.report_empty();
-    }
-    if let Some((key, difference)) = &comparison.first_difference {
-        eprintln!(
-            "the clusters differ: key {} {difference}; stop all writers and migrate into an empty range",
-            excerpt(key)
-        );
-    }
-    let mut summary = totals.summary(started);
-    summary.push(("resumed", resumed.into()));
-    summary.extend(args.selection.txn.then(|| ("snapshot_ts", source.ts.0.into())));
-    summary.extend(comparison.summary());
-    out.card(summary)?;
-    Ok(comparison.differences == 0)
+fn set_phase(lease: &Lease, phase: &'static str) {
+    lease.set_progress(backup::Progress {
+        phase,
+        done: 0,
+        total: 0,
+        bytes: 0,
+    });
 }
 
 async fn connect_source(args: &MigrateArgs, deadline: Duration) -> anyhow::Result<Cluster> {
@@ -150,6 +236,17 @@ async fn start_or_resume(
         !job.keeps_ttl || to.supports_ttl().await? != Some(false),
         "the source supports TTLs, but the target does not: create it with --api-version v1ttl or v2, or pass `--ttl drop`"
     );
+    if source
+        .scan(range.clone())
+        .try_next()
+        .await
+        .context("read the source")?
+        .is_none()
+        && !args.allow_empty
+    {
+        args.selection.report_empty();
+        bail!("the source has no data in this range: check --txn, --from-keyspace and the key range, or pass --allow-empty");
+    }
     let mut existing = Source::new(to, Some(TtlPolicy::Drop)).await?.scan(range.clone());
     if let Some((key, _)) = existing.try_next().await.context("read the target")?
         && !args.yes
@@ -167,12 +264,19 @@ async fn start_or_resume(
     Ok((checkpoint, false))
 }
 
-async fn copy(args: &MigrateArgs, source: &Source<'_>, to: &Cluster, checkpoint: &mut Checkpoint) -> anyhow::Result<Totals> {
+async fn copy(
+    args: &MigrateArgs,
+    lease: &Lease<'_>,
+    source: &Source<'_>,
+    to: &Cluster,
+    checkpoint: &mut Checkpoint,
+) -> anyhow::Result<Totals> {
     let remaining = Form::Hex.parse(&checkpoint.next_key)?..Form::Hex.parse(&checkpoint.job.end)?;
     let write = async |records: &[Record]| {
         // Saving before the write means that a checkpoint exists as soon as the target may have changed.
         checkpoint.next_key = Form::Hex.print(&records[0].key);
         checkpoint.save(&args.checkpoint)?;
+        lease.check().await?;
         target::write(to, records).await
     };
     source.copy(Some("copy"), remaining.into(), write).await

@@ -105,6 +105,7 @@ impl PdNode {
         let enlist = begin::enlist(handle.clone(), group, me.clone(), with.urls(dialer), dialer.clone());
         let mut tasks = vec![tokio::spawn(enlist), tokio::spawn(health::watch(handle.clone(), survey))];
         tasks.push(tokio::spawn(collector.run()));
+        tasks.push(tokio::spawn(pd_server::jobs::watch(handle.clone())));
         wait_for_leader(&handle).await?;
         match handle.status().removed {
             false => info!(%address, name = me.name, cluster_id = handle.cluster().0, "placement driver started"),

@@ -195,6 +195,7 @@ impl StoreNode {
             txn: txn.clone(),
         }));
         let leader = raft.clone();
+        let (measured, dir, capacity) = (raft.clone(), disk.dir.clone(), config.server.capacity);
         let backups = backup::store::BackupService::new(backup::store::Parts {
             config: config.backup.clone(),
             // Another advertised address implies a proxy in front of the listener.
@@ -206,6 +207,9 @@ impl StoreNode {
             txn: txn.clone(),
             importer: importer.clone(),
             led_regions: Box::new(move || leader.led_regions()),
+            free_space: Box::new(move || Ok(disk_space::usage(&measured, &dir, capacity)?.free)),
+            disk_reserve: config.server.disk_reserve,
+            entry_max: config.raft.entry_max,
         });
         let imports = ImportService::new(importer, backups.clone(), Identity { cluster, store: id });
         let routes = tonic::service::Routes::new(tikv.replica_reads())

@@ -32,7 +32,8 @@ const RPCS: &[(&str, Role, &[&str])] = &[
         "DuplicateDetect", "SuspendImportRPC", "AddForcePartitionRange", "RemoveForcePartitionRange", "Download",
     ]),
     ("backup.Backup", Admin, &["backup"]),
-    ("ferrite_backup.BackupStore", Admin, &["CheckFile", "Export", "Probe", "Clear", "Stage"]),
+    ("ferrite_backup.BackupStore", Admin, &["CheckFile", "Export", "Probe", "Clear", "Stage", "ChecksumRegion", "ChecksumFiles"]),
+    ("ferrite_backup.BackupStore", Client, &["GetLimits"]),
     ("ferrite_backup.RestorePd", Admin, &["RaiseTso", "RestoreKeyspace"]),
     ("debugpb.Debug", Admin, &[
         "Get", "RegionSize", "ScanMvcc", "Compact", "InjectFailPoint", "RecoverFailPoint", "ListFailPoints", "GetMetrics",

@@ -1,0 +1,40 @@
+//! Arithmetic on [`Checksum`]s, with which a restore compares its target with the backup.
+
+use proto::ferrite_backup::Checksum;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// Adds a region key and its stored value.
+#[inline]
+pub fn add_pair(sum: &mut Checksum, key: &[u8], value: &[u8]) {
+    // Hashing both hashes binds the value to its key, so that swapped values change the sum.
+    let hashes = u128::from(xxh3_64(key)) << 64 | u128::from(xxh3_64(value));
+    let hash = xxh3_64(&hashes.to_le_bytes());
+    add(sum, Checksum { pairs: 1, hash });
+}
+
+#[inline]
+pub fn add(sum: &mut Checksum, other: Checksum) {
+    sum.pairs += other.pairs;
+    sum.hash = sum.hash.wrapping_add(other.hash);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(pairs: &[(&str, &str)]) -> Checksum {
+        let mut sum = Checksum::default();
+        for (key, value) in pairs {
+            add_pair(&mut sum, key.as_bytes(), value.as_bytes());
+        }
+        sum
+    }
+
+    #[test]
+    fn only_the_order_of_pairs_is_ignored() {
+        let sum = of(&[("a", "1"), ("b", "2")]);
+        assert_eq!(sum, of(&[("b", "2"), ("a", "1")]));
+        assert_ne!(sum, of(&[("a", "2"), ("b", "1")]));
+        assert_ne!(sum, of(&[("a1", ""), ("b", "2")]));
+    }
+}

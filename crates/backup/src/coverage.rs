@@ -1,0 +1,88 @@
+//! [`Coverage`]: the keys of a backup or a job, as a user names them.
+
+use std::fmt;
+
+use bytes::Bytes;
+use client::KeyRange;
+use proto::ferrite_backup::Span;
+use storage::ApiVersion;
+
+use crate::span;
+
+/// The mode byte and the keyspace id, which start every key in API v2.
+const V2_PREFIX_BYTES: usize = 4;
+
+/// The default is the whole cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Coverage {
+    pub keyspace_id: Option<u32>,
+    /// User keys, without a keyspace prefix.
+    pub range: KeyRange,
+}
+
+impl Coverage {
+    /// Describes spans that differ only in their family.
+    pub fn of(api: ApiVersion, spans: &[Span]) -> Coverage {
+        let Some(span) = spans.first() else {
+            return Coverage::default();
+        };
+        let [start, end] = span::user_bounds(api, span);
+        let Some(&prefix @ [_, a, b, c]) = start.first_chunk::<V2_PREFIX_BYTES>().filter(|_| api == ApiVersion::V2) else {
+            return Coverage {
+                keyspace_id: None,
+                range: KeyRange { start, end },
+            };
+        };
+        let strip = |key: &Bytes| Bytes::copy_from_slice(key.strip_prefix(&prefix).unwrap_or_default());
+        Coverage {
+            keyspace_id: Some(u32::from_be_bytes([0, a, b, c])),
+            range: KeyRange {
+                start: strip(&start),
+                end: strip(&end),
+            },
+        }
+    }
+}
+
+impl fmt::Display for Coverage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let KeyRange { start, end } = &self.range;
+        let (from, to) = (start.escape_ascii(), end.escape_ascii());
+        match (start.is_empty(), end.is_empty()) {
+            (true, true) => write!(f, "all keys")?,
+            _ if self.range == KeyRange::prefix(start.clone()) => write!(f, "keys with prefix \"{from}\"")?,
+            (false, true) => write!(f, "keys from \"{from}\"")?,
+            (true, false) => write!(f, "keys below \"{to}\"")?,
+            (false, false) => write!(f, "keys from \"{from}\" to \"{to}\"")?,
+        }
+        self.keyspace_id.map_or(Ok(()), |id| write!(f, " of keyspace {id}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use client::Keyspace;
+
+    use super::*;
+    use crate::job::Selection;
+
+    #[test]
+    fn spans_are_described_as_they_were_selected() {
+        for (range, text) in [
+            (KeyRange::default(), "all keys"),
+            (KeyRange::prefix("a:"), "keys with prefix \"a:\""),
+            (("a".."c").into(), "keys from \"a\" to \"c\""),
+            (("a"..).into(), "keys from \"a\""),
+        ] {
+            for (api, keyspace, suffix) in [
+                (ApiVersion::V1, None, ""),
+                (ApiVersion::V1Ttl, None, ""),
+                (ApiVersion::V2, Some(Keyspace::Id(255)), " of keyspace 255"),
+            ] {
+                let range = range.clone();
+                let spans = Selection { keyspace, range }.spans(api, &[]).unwrap();
+                assert_eq!(Coverage::of(api, &spans).to_string(), format!("{text}{suffix}"));
+            }
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! [`Connections`]: a job's channels to PD and to the stores, and its retries.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use base::{MonoTime, StoreId};
+use client::Pd;
+use parking_lot::Mutex;
+use proto::ferrite_backup::backup_store_client::BackupStoreClient;
+use proto::ferrite_backup::{Limits, LimitsRequest};
+use proto::pdpb;
+use tonic::transport::Channel;
+use tonic::{Code, Response, Status};
+
+use crate::{Error, Result};
+
+/// A step is retried for this long after its first failure, which outlasts an election or a restart.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
+const BACKOFF_MIN: Duration = Duration::from_millis(10);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// A call may wait for a thread and for slow storage. Pings detect a dead peer much sooner.
+const CALL_TIMEOUT: Duration = Duration::from_secs(900);
+const PING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Connects on demand, with the addresses and certificates of a PD client.
+pub struct Connections {
+    pd: Pd,
+    channels: Mutex<HashMap<String, Channel>>,
+}
+
+impl Connections {
+    pub fn new(pd: &Pd) -> Connections {
+        Connections {
+            pd: pd.clone(),
+            channels: Mutex::default(),
+        }
+    }
+
+    pub fn pd(&self) -> &Pd {
+        &self.pd
+    }
+
+    pub fn header(&self) -> Option<pdpb::RequestHeader> {
+        Some(pdpb::RequestHeader {
+            cluster_id: self.pd.cluster_id(),
+            ..Default::default()
+        })
+    }
+
+    /// Calls PD's leader, with retries.
+    pub async fn call_pd<T>(&self, call: impl AsyncFn(Channel) -> Result<Response<T>, Status>) -> Result<T> {
+        retry(async || {
+            // Only the leader issues timestamps, so this makes the client find it.
+            self.pd().timestamp().await?;
+            unpack("PD".to_owned(), call(self.channel(&self.pd().leader_url())?).await)
+        })
+        .await
+    }
+
+    /// Calls a store once.
+    pub(super) async fn call_store<T>(
+        &self,
+        id: u64,
+        call: impl AsyncFnOnce(Channel) -> Result<Response<T>, Status>,
+    ) -> Result<T> {
+        let (store, _) = self.pd().store(StoreId(id)).await?;
+        unpack(
+            format!("store {id} at {}", store.address),
+            call(self.channel(&store.address)?).await,
+        )
+    }
+
+    /// Asks a store for its limits, once. This also tests whether the store is reachable.
+    pub async fn limits(&self, store: u64, timeout: Duration) -> Result<Limits> {
+        let call = async |channel| {
+            let response = tokio::time::timeout(timeout, BackupStoreClient::new(channel).get_limits(LimitsRequest {})).await;
+            response.unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no response within {timeout:?}"))))
+        };
+        self.call_store(store, call).await
+    }
+
+    fn channel(&self, address: &str) -> Result<Channel> {
+        let mut channels = self.channels.lock();
+        if let Some(channel) = channels.get(address) {
+            return Ok(channel.clone());
+        }
+        let dialer = self.pd().dialer();
+        let endpoint = dialer.endpoint(address).map_err(|_| client::Error::BadAddress {
+            address: address.to_owned(),
+        })?;
+        let endpoint = endpoint
+            .connect_timeout(CONNECT_TIMEOUT)
+            .timeout(CALL_TIMEOUT)
+            .http2_keep_alive_interval(PING_INTERVAL);
+        Ok(channels
+            .entry(address.to_owned())
+            .or_insert(dialer.connect_lazy(endpoint))
+            .clone())
+    }
+}
+
+/// Repeats `attempt` while it fails with a transient error.
+pub(super) async fn retry<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+    let (mut first_failure, mut backoff) = (None, BACKOFF_MIN);
+    loop {
+        let outcome = Box::pin(attempt()).await;
+        let now = MonoTime::now();
+        if !outcome.as_ref().is_err_and(Error::is_transient) || now.since(*first_failure.get_or_insert(now)) > RETRY_TIMEOUT {
+            return outcome;
+        }
+        tokio::time::sleep(backoff).await;
+        backoff = BACKOFF_MAX.min(2 * backoff);
+    }
+}
+
+fn unpack<T>(peer: String, response: Result<Response<T>, Status>) -> Result<T> {
+    response.map(Response::into_inner).map_err(|status| Error::Rpc {
+        peer,
+        code: status.code(),
+        message: match status.code() {
+            Code::Unimplemented => {
+                "its version is too old for this command; finish the upgrade, or use the `ferrite ctl` of its version".to_owned()
+            }
+            _ => status.message().to_owned(),
+        },
+    })
+}

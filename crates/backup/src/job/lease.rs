@@ -1,0 +1,366 @@
+//! [`Lease`]: a job's exclusive right to key ranges, and its record in PD's etcd store. [`proto::jobs`] lists the keys.
+//!
+//! A job goes through these steps:
+//!
+//! 1. **Acquire.** One etcd transaction adds the job to the running ones, unless another job was added since they were listed.
+//! 2. **Begin.** Before its first change to the data, the job records itself as unfinished. It also invalidates the checkpoints of
+//!    earlier jobs on the same keys.
+//! 3. **End.** Success deletes the unfinished record. After a failure or a crash, `ferrite ctl status` reports it.
+//!
+//! The lease does not block clients, and stores do not check it. A job calls [`Lease::check`] before each change, so that it stops
+//! after a long pause, and it ends by verifying its result.
+
+use std::time::Duration;
+
+use base::{MonoTime, Ts};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use prost::Message;
+use proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use proto::etcdserverpb::kv_client::KvClient;
+use proto::etcdserverpb::lease_client::LeaseClient;
+use proto::etcdserverpb::request_op::Request as Op;
+use proto::etcdserverpb::{
+    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest,
+};
+use proto::ferrite_backup::{Job, Span};
+use proto::jobs::{BACKUP, Jobs, MIGRATE, RUNNING, SUCCEEDED, UNFINISHED};
+use tokio::sync::Semaphore;
+use tonic::{Code, Response};
+
+use super::Connections;
+use crate::{Error, Progress, Result, random_id, span};
+
+/// A killed command blocks its range for this long.
+const TTL: Duration = Duration::from_secs(10);
+const RENEW_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a job waits for a conflicting lease to expire. A new PD leader restarts every lease, and revokes it a little late.
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const ERROR_CHARS_MAX: usize = 500;
+
+pub struct Lease<'a> {
+    connections: &'a Connections,
+    state: Mutex<State>,
+    /// One permit, which keeps writes in order.
+    writer: Semaphore,
+}
+
+struct State {
+    job: Job,
+    /// The job differs from its stored records.
+    is_dirty: bool,
+    /// The job has an unfinished record.
+    has_begun: bool,
+    etcd_lease: i64,
+    /// The etcd lease cannot expire before this time.
+    valid_until: MonoTime,
+}
+
+impl<'a> Lease<'a> {
+    /// Runs `work` as a job on `spans`, and records its result. Fails with [`Error::Busy`] if a conflicting job keeps running.
+    pub async fn hold<T, E>(
+        connections: &'a Connections,
+        kind: &str,
+        subject: String,
+        spans: Vec<Span>,
+        work: impl AsyncFnOnce(&Lease<'a>) -> Result<T, E>,
+    ) -> Result<T, E>
+    where
+        E: From<Error> + Describe,
+    {
+        let job = Job {
+            id: random_id(),
+            kind: kind.to_owned(),
+            subject,
+            spans,
+            started_ms: now_ms(connections).await?,
+            ..Job::default()
+        };
+        let lease = Lease {
+            connections,
+            state: Mutex::new(State {
+                job,
+                is_dirty: false,
+                has_begun: false,
+                etcd_lease: 0,
+                valid_until: MonoTime::default(),
+            }),
+            writer: Semaphore::new(1),
+        };
+        lease.acquire(ACQUIRE_TIMEOUT).await?;
+        let outcome = tokio::select! {
+            outcome = Box::pin(work(&lease)) => outcome,
+            error = Box::pin(lease.keep_alive()) => Err(error.into()),
+        };
+        let recorded = lease.end(outcome.as_ref().err().map(E::describe)).await;
+        outcome.and_then(|value| Ok(recorded.map(|()| value)?))
+    }
+
+    /// Returns the jobs that have left some of this job's keys partly written.
+    pub async fn predecessors(&self) -> Result<Vec<Job>> {
+        let spans = self.state.lock().job.spans.clone();
+        unfinished(self.connections, &spans).await
+    }
+
+    /// Records the job as unfinished. Call this before the first change to the data.
+    pub async fn begin(&self) -> Result<()> {
+        let predecessors = self.predecessors().await?;
+        let job = self.state.lock().job.clone();
+        self.write(|job| vec![put(UNFINISHED, &job.id, job, 0)]).await?;
+        self.state.lock().has_begun = true;
+        for earlier in predecessors {
+            let mut ops = vec![delete(UNFINISHED, &earlier.id)];
+            let is_covered = |span: &Span| span::select(span, &job.spans).as_ref() == Some(span);
+            if !earlier.spans.iter().all(is_covered) {
+                // The rest of its keys stays partly written. The new id stops the earlier command, in case it is only paused.
+                let rest = Job {
+                    id: random_id(),
+                    checkpoint: Bytes::new(),
+                    ..earlier
+                };
+                ops.push(put(UNFINISHED, &rest.id, &rest, 0));
+            }
+            self.write(|_| ops.clone()).await?;
+        }
+        Ok(())
+    }
+
+    /// Fails if another job may have taken the keys over. Sends no request while the lease is renewed on time.
+    pub async fn check(&self) -> Result<()> {
+        let is_valid = MonoTime::now() + RENEW_INTERVAL < self.state.lock().valid_until;
+        if is_valid { Ok(()) } else { self.renew().await }
+    }
+
+    /// Like the other setters, this takes effect in PD within seconds, or at [`Lease::save`].
+    pub fn set_progress(&self, progress: Progress) {
+        self.update(|job| (job.phase, job.done, job.total) = (progress.phase.to_owned(), progress.done, progress.total));
+    }
+
+    pub fn set_snapshot_ts(&self, ts: Ts) {
+        self.update(|job| job.snapshot_ts = ts.0);
+    }
+
+    pub fn set_checkpoint(&self, checkpoint: Bytes) {
+        self.update(|job| job.checkpoint = checkpoint);
+    }
+
+    /// Stores the job's current state in PD.
+    pub async fn save(&self) -> Result<()> {
+        self.state.lock().is_dirty = false;
+        self.write(|job| self.unfinished_record(job)).await
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Job)) {
+        let mut state = self.state.lock();
+        change(&mut state.job);
+        state.is_dirty = true;
+    }
+
+    fn unfinished_record(&self, job: &Job) -> Vec<Op> {
+        Vec::from_iter(self.state.lock().has_begun.then(|| put(UNFINISHED, &job.id, job, 0)))
+    }
+
+    /// Also takes an expired lease again, unless another job has taken the keys over.
+    async fn acquire(&self, timeout: Duration) -> Result<()> {
+        let deadline = MonoTime::now() + timeout;
+        loop {
+            let (job, has_begun) = {
+                let state = self.state.lock();
+                (state.job.clone(), state.has_begun)
+            };
+            let (jobs, revision) = read(self.connections).await?;
+            if has_begun && jobs.running.iter().chain(&jobs.unfinished).all(|other| other.id != job.id) {
+                return Err(Error::LeaseLost);
+            }
+            match jobs.running.into_iter().find(|other| conflict(&job, other)) {
+                Some(_) if has_begun => return Err(Error::LeaseLost),
+                Some(Job { kind, subject, .. }) if MonoTime::now() >= deadline => return Err(Error::Busy { kind, subject }),
+                Some(_) => {}
+                None if self.try_register(&job, revision).await? => return Ok(()),
+                None => {}
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Adds the job to the running ones, unless a record was created after `revision`.
+    async fn try_register(&self, job: &Job, revision: i64) -> Result<bool> {
+        let (sent, ttl) = (MonoTime::now(), TTL.as_secs() as i64);
+        let grant = async |channel| LeaseClient::new(channel).lease_grant(LeaseGrantRequest { ttl, id: 0 }).await;
+        let etcd_lease = self.connections.call_pd(grant).await?.id;
+        let all = Jobs::request();
+        let none_is_new = Compare {
+            result: CompareResult::Less.into(),
+            target: CompareTarget::Create.into(),
+            key: all.key,
+            range_end: all.range_end,
+            target_union: Some(TargetUnion::CreateRevision(revision + 1)),
+        };
+        let is_registered = transact(self.connections, none_is_new, vec![put(RUNNING, &job.id, job, etcd_lease)]).await?;
+        if is_registered {
+            let mut state = self.state.lock();
+            (state.etcd_lease, state.valid_until) = (etcd_lease, sent + TTL);
+        }
+        Ok(is_registered)
+    }
+
+    async fn keep_alive(&self) -> Error {
+        loop {
+            tokio::time::sleep(RENEW_INTERVAL).await;
+            let is_dirty = self.state.lock().is_dirty;
+            let kept = match self.renew().await {
+                Ok(()) if is_dirty => self.save().await,
+                renewed => renewed,
+            };
+            if let Err(error) = kept {
+                return error;
+            }
+        }
+    }
+
+    async fn renew(&self) -> Result<()> {
+        let _turn = self.writer.acquire().await;
+        let (sent, id) = (MonoTime::now(), self.state.lock().etcd_lease);
+        let keep_alive = async |channel| {
+            let requests = futures::stream::iter([LeaseKeepAliveRequest { id }]);
+            let mut responses = LeaseClient::new(channel).lease_keep_alive(requests).await?.into_inner();
+            responses.message().await.map(Response::new)
+        };
+        if self
+            .connections
+            .call_pd(keep_alive)
+            .await?
+            .is_none_or(|renewed| renewed.ttl <= 0)
+        {
+            return self.acquire(Duration::ZERO).await;
+        }
+        self.state.lock().valid_until = sent + TTL;
+        Ok(())
+    }
+
+    /// Updates the running record and applies `ops` atomically, while this job holds the lease.
+    async fn write(&self, ops: impl Fn(&Job) -> Vec<Op>) -> Result<()> {
+        let _turn = self.writer.acquire().await;
+        loop {
+            let (job, etcd_lease) = {
+                let state = self.state.lock();
+                (state.job.clone(), state.etcd_lease)
+            };
+            let mut all = ops(&job);
+            all.push(put(RUNNING, &job.id, &job, etcd_lease));
+            if transact(self.connections, has_version(RUNNING, &job.id, CompareResult::Greater), all).await? {
+                return Ok(());
+            }
+            self.acquire(Duration::ZERO).await?;
+        }
+    }
+
+    async fn end(&self, error: Option<String>) -> Result<()> {
+        let (ended_ms, has_failed) = (now_ms(self.connections).await?, error.is_some());
+        let error = error.unwrap_or_default().chars().take(ERROR_CHARS_MAX).collect();
+        self.update(|job| (job.ended_ms, job.error) = (ended_ms, error));
+        let ops = |job: &Job| match has_failed {
+            true => self.unfinished_record(job),
+            false => vec![delete(UNFINISHED, &job.id), put(SUCCEEDED, &job.kind, job, 0)],
+        };
+        self.write(ops).await?;
+        let id = self.state.lock().etcd_lease;
+        let revoke = async |channel| LeaseClient::new(channel).lease_revoke(LeaseRevokeRequest { id }).await;
+        match self.connections.call_pd(revoke).await {
+            Ok(_)
+            | Err(Error::Rpc {
+                code: Code::NotFound, ..
+            }) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// An error that can be stored in a job's record. PD logs the text, so it must contain no keys, values or credentials.
+pub trait Describe {
+    fn describe(&self) -> String;
+}
+
+impl Describe for Error {
+    fn describe(&self) -> String {
+        match self {
+            Error::NotEmpty(_) => "the target range is not empty".to_owned(),
+            Error::NoData(_) => "the selected range has no data".to_owned(),
+            Error::Mismatch { .. } => "the restored data differs from the backup".to_owned(),
+            other => base::log::chain(other).to_string(),
+        }
+    }
+}
+
+pub async fn list(connections: &Connections) -> Result<Jobs> {
+    Ok(read(connections).await?.0)
+}
+
+/// Returns the jobs that have left some keys of `spans` partly written.
+pub async fn unfinished(connections: &Connections, spans: &[Span]) -> Result<Vec<Job>> {
+    let mut jobs = list(connections).await?.unfinished;
+    jobs.retain(|job| span::overlap(&job.spans, spans));
+    Ok(jobs)
+}
+
+/// Deletes the record of an unfinished job. Returns false if the job is running.
+pub async fn forget(connections: &Connections, id: &str) -> Result<bool> {
+    let is_stopped = has_version(RUNNING, id, CompareResult::Equal);
+    transact(connections, is_stopped, vec![delete(UNFINISHED, id)]).await
+}
+
+/// A backup only reads, and a migration writes like any client, which a backup tolerates.
+fn conflict(job: &Job, other: &Job) -> bool {
+    let kinds = [job.kind.as_str(), other.kind.as_str()];
+    let are_compatible = matches!(kinds, [BACKUP, BACKUP | MIGRATE] | [MIGRATE, BACKUP]);
+    job.id != other.id && !are_compatible && span::overlap(&job.spans, &other.spans)
+}
+
+async fn now_ms(connections: &Connections) -> Result<u64> {
+    super::connections::retry(async || Ok(connections.pd().timestamp().await?.physical_ms())).await
+}
+
+/// Returns the jobs and their revision.
+async fn read(connections: &Connections) -> Result<(Jobs, i64)> {
+    let range = async |channel| KvClient::new(channel).range(Jobs::request()).await;
+    let found = connections.call_pd(range).await?;
+    Ok((Jobs::decode(&found.kvs), found.header.map_or(0, |header| header.revision)))
+}
+
+async fn transact(connections: &Connections, condition: Compare, ops: Vec<Op>) -> Result<bool> {
+    let request = TxnRequest {
+        compare: vec![condition],
+        success: ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect(),
+        failure: Vec::new(),
+    };
+    let txn = async |channel| KvClient::new(channel).txn(request.clone()).await;
+    Ok(connections.call_pd(txn).await?.succeeded)
+}
+
+/// Compares a key's version with zero, which is the version of a key that does not exist.
+fn has_version(prefix: &str, name: &str, result: CompareResult) -> Compare {
+    Compare {
+        result: result.into(),
+        target: CompareTarget::Version.into(),
+        key: format!("{prefix}{name}").into(),
+        range_end: Bytes::new(),
+        target_union: Some(TargetUnion::Version(0)),
+    }
+}
+
+fn put(prefix: &str, name: &str, job: &Job, lease: i64) -> Op {
+    Op::RequestPut(PutRequest {
+        key: format!("{prefix}{name}").into(),
+        value: job.encode_to_vec().into(),
+        lease,
+        ..PutRequest::default()
+    })
+}
+
+fn delete(prefix: &str, name: &str) -> Op {
+    Op::RequestDeleteRange(DeleteRangeRequest {
+        key: format!("{prefix}{name}").into(),
+        ..DeleteRangeRequest::default()
+    })
+}

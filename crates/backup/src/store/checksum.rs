@@ -1,0 +1,113 @@
+//! Computes the checksums that end a restore: that of a region, and that of the files which the region must match.
+
+use std::collections::HashSet;
+
+use base::{Ts, WallTime};
+use bytes::Bytes;
+use engine::Cf;
+use engine::kv::RegionSnapshot;
+use proto::ferrite_backup::{Checksum, ChecksumFilesRequest, ChecksumRegionRequest, Family, Span};
+use storage::ApiVersion;
+use storage::raw::api;
+use txn::mvcc::{self, ChangeSink, Version};
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::source::Filter;
+use super::{BackupService, Served, raw_cf, read_error, valid_span};
+use crate::checksum;
+
+/// A stored raw value ends with at most this many bytes of expiry and flags.
+const RAW_TRAILER_BYTES_MAX: usize = 9;
+
+struct Sum {
+    checksum: Checksum,
+    api: ApiVersion,
+    /// Pairs that expire by this time are left out.
+    cutoff: Option<WallTime>,
+}
+
+impl BackupService {
+    pub(super) async fn sum_region(&self, request: ChecksumRegionRequest) -> Served<Checksum> {
+        let slot = self.slot().await?;
+        let (_, span, snapshot) = self.snapshot(request.target.unwrap_or_default()).await?;
+        let mut sum = Sum::new(self.parts.api, &span, request.expiry_cutoff_seconds);
+        let scan = move || sum.add_region(&*snapshot, &span).map(|()| sum.checksum);
+        slot.run(scan).await.map_err(read_error)
+    }
+
+    /// Holds one file at a time, and the hashes of the keys of the earlier ones.
+    pub(super) async fn sum_files(&self, request: ChecksumFilesRequest) -> Served<Checksum> {
+        let filter = Filter {
+            api: self.parts.api,
+            span: valid_span(request.span)?,
+            rewrite: request.rewrite,
+        };
+        let mut sum = Sum::new(filter.api, &filter.span, request.expiry_cutoff_seconds);
+        let (slot, mut seen, count) = (self.slot().await?, HashSet::new(), request.files.len());
+        for (index, stored) in request.files.into_iter().enumerate() {
+            let (source, filter, is_last) = (self.load(&slot, stored, false).await?, filter.clone(), index + 1 == count);
+            let read = move || {
+                let added = filter.for_each(&source, |version| {
+                    let hash = xxh3_128(version.key);
+                    let is_newest = if is_last { !seen.contains(&hash) } else { seen.insert(hash) };
+                    if is_newest {
+                        sum.on_change(version);
+                    }
+                    Ok(())
+                });
+                added.map(|()| (sum, seen))
+            };
+            (sum, seen) = slot.run(read).await?;
+        }
+        Ok(sum.checksum)
+    }
+}
+
+impl Sum {
+    fn new(api: ApiVersion, span: &Span, cutoff_seconds: u64) -> Sum {
+        let applies = cutoff_seconds > 0 && span.family() != Family::Txn;
+        Sum {
+            checksum: Checksum::default(),
+            api,
+            cutoff: applies.then_some(WallTime(cutoff_seconds.saturating_mul(1000))),
+        }
+    }
+
+    #[inline]
+    fn add(&mut self, key: &[u8], value: &[u8]) {
+        let expires_by = |cutoff| {
+            let trailer = &value[value.len().saturating_sub(RAW_TRAILER_BYTES_MAX)..];
+            matches!(api::decode_value(self.api, Bytes::copy_from_slice(trailer), cutoff), Ok(None))
+        };
+        if !self.cutoff.is_some_and(expires_by) {
+            checksum::add_pair(&mut self.checksum, key, value);
+        }
+    }
+
+    /// A backup has no locks, and a lock may be a committed write. Each therefore counts as an additional pair.
+    fn add_region(&mut self, snapshot: &dyn RegionSnapshot, span: &Span) -> txn::Result<()> {
+        let mut cursor = snapshot.cursor(raw_cf(span.family()).unwrap_or(Cf::Lock), &span.start, &span.end)?;
+        cursor.bypass_cache();
+        cursor.walk(true, &mut |key, value| {
+            self.add(key, value);
+            true
+        })?;
+        if span.family() == Family::Txn {
+            mvcc::scan_changes(snapshot, (&span.start, &span.end), (Ts(0), Ts::MAX), self)?;
+        }
+        Ok(())
+    }
+}
+
+impl ChangeSink for Sum {
+    fn proceed(&mut self, _: usize) -> bool {
+        true
+    }
+
+    #[inline]
+    fn on_change(&mut self, version: Version) {
+        if let Some(value) = version.value {
+            self.add(version.key, value);
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Reports the backups, restores and migrations that `ferrite ctl` records in the etcd store, in PD's log and metrics.
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use base::Ts;
+use futures::StreamExt;
+use pd::Handle;
+use prometheus::IntGauge;
+use prost::Message;
+use proto::etcdserverpb::RangeRequest;
+use proto::ferrite_backup::Job;
+use proto::jobs::{Jobs, RUNNING};
+use proto::mvccpb::Event;
+use proto::mvccpb::event::EventType;
+use tracing::{info, warn};
+
+use crate::etcd::local;
+
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+static LAST_BACKUP: LazyLock<IntGauge> = LazyLock::new(|| {
+    base::metrics::gauge(
+        "ferrite_pd_last_backup_timestamp_seconds",
+        "Unix time of the snapshot of the latest successful `ferrite ctl backup create`, or 0 if there was none.",
+    )
+});
+
+static UNFINISHED: LazyLock<IntGauge> = LazyLock::new(|| {
+    base::metrics::gauge(
+        "ferrite_pd_unfinished_jobs",
+        "Restores and migrations that were interrupted or have failed, and have left keys partly written.",
+    )
+});
+
+/// Returns the jobs as this member knows them.
+pub async fn read(handle: &Handle) -> Result<Jobs, pd::Error> {
+    Ok(read_with_revision(handle).await?.0)
+}
+
+/// Runs on every member until aborted.
+pub async fn watch(handle: Handle) {
+    loop {
+        // A watch ends when its history is compacted or the member installs a snapshot. The next one reads the current state.
+        let _ended = follow(&handle).await;
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+async fn follow(handle: &Handle) -> Result<(), pd::Error> {
+    let (revision, all) = (update_metrics(handle).await?, Jobs::request());
+    let mut batches = std::pin::pin!(local::watch(handle, (&all.key, &all.range_end), revision + 1, true).await?);
+    while let Some(changes) = batches.next().await {
+        let (events, status) = (changes?.events, handle.status());
+        if status.leader == Some(status.me) {
+            events.iter().for_each(log);
+        }
+        update_metrics(handle).await?;
+    }
+    Ok(())
+}
+
+async fn read_with_revision(handle: &Handle) -> Result<(Jobs, i64), pd::Error> {
+    let request = RangeRequest {
+        serializable: true,
+        ..Jobs::request()
+    };
+    let found = local::range(handle, request).await?;
+    Ok((Jobs::decode(&found.kvs), local::revision(found.header)))
+}
+
+/// Returns the revision that the metrics reflect.
+async fn update_metrics(handle: &Handle) -> Result<i64, pd::Error> {
+    let (jobs, revision) = read_with_revision(handle).await?;
+    LAST_BACKUP.set(jobs.last_backup().map_or(0, |job| Ts(job.snapshot_ts).physical_ms() / 1000) as i64);
+    UNFINISHED.set(jobs.unfinished.len() as i64);
+    Ok(revision)
+}
+
+/// Logs the creation and the deletion of a running record. Its last value holds the job's result.
+fn log(event: &Event) {
+    let is_deleted = event.r#type() == EventType::Delete;
+    let pair = if is_deleted { &event.prev_kv } else { &event.kv };
+    let pair = pair.as_ref().filter(|pair| pair.key.starts_with(RUNNING.as_bytes()));
+    let pair = pair.filter(|pair| is_deleted || pair.version == 1);
+    let Some(job) = pair.and_then(|pair| Job::decode(pair.value.clone()).ok()) else {
+        return;
+    };
+    let seconds = job.ended_ms.saturating_sub(job.started_ms) / 1000;
+    let Job { id, kind, subject, .. } = &job;
+    match (is_deleted, job.ended_ms, job.error.as_str()) {
+        (false, ..) => info!(id, kind, subject, "job started"),
+        (true, 0, _) => warn!(id, kind, subject, phase = job.phase, "job was interrupted"),
+        (true, _, "") => info!(id, kind, subject, seconds, snapshot_ts = job.snapshot_ts, "job succeeded"),
+        (true, _, error) => warn!(id, kind, subject, seconds, error, "job failed"),
+    }
+}

@@ -1,0 +1,58 @@
+//! The keys under which [`Job`]s are stored in PD's etcd store. `ferrite ctl` writes them, and PD and the dashboard read them.
+
+use prost::Message;
+
+use crate::etcdserverpb::RangeRequest;
+use crate::ferrite_backup::Job;
+use crate::mvccpb::KeyValue;
+
+/// Followed by the job's id. The key is attached to an etcd lease, so it disappears when the command ends or dies.
+pub const RUNNING: &str = "/ferrite/jobs/running/";
+/// Followed by the job's id. The key exists from the job's first change to the data until its success.
+pub const UNFINISHED: &str = "/ferrite/jobs/unfinished/";
+/// Followed by a kind. The key holds the latest job of that kind that succeeded.
+pub const SUCCEEDED: &str = "/ferrite/jobs/succeeded/";
+
+/// The values of [`Job::kind`].
+pub const BACKUP: &str = "backup";
+pub const RESTORE: &str = "restore";
+pub const MIGRATE: &str = "migrate";
+
+/// All stored jobs, each in one list.
+#[derive(Clone, Debug, Default)]
+pub struct Jobs {
+    pub running: Vec<Job>,
+    /// Jobs that were interrupted or have failed, and may have left their spans partly written.
+    pub unfinished: Vec<Job>,
+    pub succeeded: Vec<Job>,
+}
+
+impl Jobs {
+    /// The request for all keys.
+    pub fn request() -> RangeRequest {
+        RangeRequest {
+            key: "/ferrite/jobs/".into(),
+            range_end: "/ferrite/jobs0".into(),
+            ..RangeRequest::default()
+        }
+    }
+
+    /// Parses the response to [`Jobs::request`]. Any client can write to etcd, so invalid values are skipped.
+    pub fn decode(pairs: &[KeyValue]) -> Jobs {
+        let below = |prefix: &str| -> Vec<Job> {
+            let pairs = pairs.iter().filter(|pair| pair.key.starts_with(prefix.as_bytes()));
+            pairs.filter_map(|pair| Job::decode(pair.value.clone()).ok()).collect()
+        };
+        let (running, mut unfinished) = (below(RUNNING), below(UNFINISHED));
+        unfinished.retain(|job| running.iter().all(|other| other.id != job.id));
+        Jobs {
+            running,
+            unfinished,
+            succeeded: below(SUCCEEDED),
+        }
+    }
+
+    pub fn last_backup(&self) -> Option<&Job> {
+        self.succeeded.iter().find(|job| job.kind == BACKUP)
+    }
+}
