@@ -1,13 +1,16 @@
 //! Reads finished backups without a cluster: [`list`], [`verify`], and the chain of an incremental backup.
 
+use std::collections::BTreeMap;
+
 use base::Ts;
 use futures::{StreamExt, stream};
 use proto::ferrite_backup::{DataFile, Family, Manifest, Span};
+use storage::ApiVersion;
 
 use crate::data_file::Decoder;
 use crate::directory::{Directory, unblock};
 use crate::error::Defect;
-use crate::{Error, Location, Progress, Report, Result, span};
+use crate::{Coverage, Error, Location, Progress, Report, Result, span};
 
 /// Written last. A backup without it is incomplete.
 pub(crate) const MANIFEST: &str = "MANIFEST";
@@ -26,6 +29,21 @@ pub struct Summary {
     /// The location of the base, for an incremental backup.
     pub base: Option<String>,
     pub totals: Totals,
+    /// The cluster that was backed up.
+    pub cluster_id: u64,
+    pub coverage: Coverage,
+    pub keyspaces: Vec<String>,
+}
+
+/// A backup that [`list`] has found.
+pub struct Entry {
+    pub location: Location,
+    pub summary: Result<Summary>,
+    /// Why the backup cannot be restored, although its manifest is valid: it or one of its bases lacks a file.
+    pub broken: Option<Error>,
+    pub(crate) directory: Directory,
+    /// The manifest without its pieces. An incomplete backup has one too.
+    pub(crate) header: Option<Manifest>,
 }
 
 /// Sums over data files.
@@ -45,20 +63,34 @@ pub(crate) struct Backup {
     pub manifest_file: DataFile,
 }
 
-/// Describes the backup at `location`, or else those directly below it, oldest first.
-pub async fn list(location: &Location) -> Result<Vec<(Location, Result<Summary>)>> {
-    let describe = async |location: Location| match Backup::open(&location).await {
-        Err(Error::Missing { .. }) => None,
-        opened => Some((location, opened.map(|backup| backup.summary()))),
-    };
-    let children = Directory::open(location.clone())?.list().await?.directories;
-    if let Some(only) = describe(location.clone()).await {
-        return Ok(vec![only]);
+/// Describes the backup at `location`, or else those directly below it, oldest first. Reads no data file.
+pub async fn list(location: &Location) -> Result<Vec<Entry>> {
+    let parent = Directory::open(location.clone())?;
+    let children = parent.list().await?.directories;
+    let mut entries = Vec::from_iter(Entry::read(parent.clone()).await);
+    if entries.is_empty() {
+        let children = children.iter().map(|name| parent.join(name)).collect::<Result<Vec<_>>>()?;
+        let read = stream::iter(children).map(Entry::read).buffered(FILES_AT_ONCE);
+        entries = read.flat_map(stream::iter).collect().await;
     }
-    let described = stream::iter(&children).map(|name| describe(location.join(name)));
-    let mut found: Vec<_> = described.buffered(FILES_AT_ONCE).flat_map(stream::iter).collect().await;
-    found.sort_by_key(|(_, summary)| summary.as_ref().map_or(Ts::MAX, |summary| summary.snapshot_ts));
-    Ok(found)
+    entries.sort_by_key(|entry| entry.summary.as_ref().map_or(Ts::MAX, |summary| summary.snapshot_ts));
+    // Bases come before their increments, so a chain is read again only if it is broken or leaves the directory.
+    let mut restorable = BTreeMap::new();
+    for entry in entries
+        .iter_mut()
+        .filter(|entry| entry.summary.is_ok() && entry.broken.is_none())
+    {
+        let Some(header) = &entry.header else { continue };
+        if let Some(link) = &header.base
+            && restorable.get(&entry.location.join(&link.path).to_string()) != Some(&link.id)
+        {
+            entry.broken = Backup::open_whole_chain(entry.directory.clone()).await.err();
+        }
+        if entry.broken.is_none() {
+            restorable.insert(entry.location.to_string(), header.id.clone());
+        }
+    }
+    Ok(entries)
 }
 
 /// Reads every pair of a backup and of its bases. Returns a summary with the totals of all of them, and the bad files.
@@ -91,6 +123,38 @@ pub async fn verify(location: &Location, report: Report<'_>) -> Result<(Summary,
     ))
 }
 
+impl Entry {
+    /// Returns `None` if the directory has no backup.
+    async fn read(directory: Directory) -> Option<Entry> {
+        let (summary, broken, header) = match Backup::read(directory.clone()).await {
+            Err(Error::Missing { .. }) => return None,
+            Err(error @ Error::Incomplete { .. }) => {
+                let started = directory.read_message(STARTED).await;
+                (Err(error), None, started.ok().map(|(header, _)| header))
+            }
+            Err(error) => (Err(error), None, None),
+            Ok(backup) => {
+                let (summary, broken, pieces) = (backup.summary(), backup.check_files_exist().await.err(), Vec::new());
+                (
+                    Ok(summary),
+                    broken,
+                    Some(Manifest {
+                        pieces,
+                        ..backup.manifest
+                    }),
+                )
+            }
+        };
+        Some(Entry {
+            location: directory.location.clone(),
+            summary,
+            broken,
+            directory,
+            header,
+        })
+    }
+}
+
 impl Totals {
     pub(crate) fn of<'a>(files: impl Iterator<Item = &'a DataFile>) -> Totals {
         files.fold(Totals::default(), |sum, file| Totals {
@@ -104,8 +168,11 @@ impl Totals {
 
 impl Backup {
     pub async fn open(location: &Location) -> Result<Backup> {
-        let directory = Directory::open(location.clone())?;
-        let location = location.to_string();
+        Backup::read(Directory::open(location.clone())?).await
+    }
+
+    async fn read(directory: Directory) -> Result<Backup> {
+        let location = directory.location.to_string();
         let (mut manifest, manifest_file) = match directory.read_message::<Manifest>(MANIFEST).await {
             Err(Error::Missing { .. }) if directory.exists(STARTED).await? => return Err(Error::Incomplete { location }),
             Err(Error::Missing { .. }) if directory.exists(BR_INDEX).await? => return Err(Error::WrittenByBr { location }),
@@ -126,7 +193,20 @@ impl Backup {
 
     /// Opens a backup and its bases, newest first.
     pub async fn open_chain(location: &Location) -> Result<Vec<Backup>> {
-        let mut chain = vec![Backup::open(location).await?];
+        Backup::read_chain(Directory::open(location.clone())?).await
+    }
+
+    /// Like [`Backup::open_chain`], but also checks that every data file exists and has its size.
+    pub async fn open_whole_chain(directory: Directory) -> Result<Vec<Backup>> {
+        let chain = Backup::read_chain(directory).await?;
+        for backup in &chain {
+            backup.check_files_exist().await?;
+        }
+        Ok(chain)
+    }
+
+    async fn read_chain(directory: Directory) -> Result<Vec<Backup>> {
+        let mut chain = vec![Backup::read(directory).await?];
         while let Some(increment) = chain.last()
             && let Some(link) = &increment.manifest.base
         {
@@ -135,7 +215,7 @@ impl Backup {
                 location: location.to_string(),
                 reason,
             };
-            let base = match Backup::open(&location).await {
+            let base = match Backup::read(increment.directory.join(&link.path)?).await {
                 Err(error) if error.is_bad_backup() => return Err(unusable(error.to_string())),
                 opened => opened?,
             };
@@ -159,13 +239,28 @@ impl Backup {
 
     pub fn summary(&self) -> Summary {
         let location = &self.directory.location;
+        let is_v2 = self.manifest.api_version == ApiVersion::V2.name();
         Summary {
             location: location.to_string(),
             snapshot_ts: Ts(self.manifest.snapshot_ts),
             api_version: self.manifest.api_version.clone(),
             base: self.manifest.base.as_ref().map(|base| location.join(&base.path).to_string()),
             totals: Totals::of(self.files().map(|(_, file)| file)),
+            cluster_id: self.manifest.cluster_id,
+            coverage: Coverage::of(if is_v2 { ApiVersion::V2 } else { ApiVersion::V1 }, &self.manifest.spans),
+            keyspaces: self.manifest.keyspaces.iter().map(|keyspace| keyspace.name.clone()).collect(),
         }
+    }
+
+    async fn check_files_exist(&self) -> Result<()> {
+        let sizes = self.directory.list().await?.files;
+        self.files().try_for_each(|(_, file)| match sizes.get(&file.name) {
+            Some(size) if *size == file.size => Ok(()),
+            Some(_) => Err(self.directory.defective(&file.name, Defect::Corrupt("it has the wrong size"))),
+            None => Err(Error::Missing {
+                path: self.directory.show(&file.name),
+            }),
+        })
     }
 
     async fn verify_file(&self, span: Span, file: &DataFile) -> Result<()> {

@@ -1,20 +1,26 @@
 //! [`Directory`]: reads and writes the files at a location. A write is atomic and durable, and a read verifies the checksum.
 
 use std::collections::BTreeMap;
+use std::error::Error as _;
 use std::sync::Arc;
+use std::time::Duration;
 
+use base::MonoTime;
 use bytes::Bytes;
-use futures::TryFutureExt;
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt, PutMode};
+use object_store::{Attribute, ObjectStore, ObjectStoreExt, PutMode, PutOptions};
 use prost::Message;
 use proto::ferrite_backup::DataFile;
 
 use crate::error::Defect;
-use crate::{Error, Location, Result, envelope};
+use crate::location::Clients;
+use crate::{Error, Location, Result, envelope, local};
 
 /// Files are read into memory. The manifest of a million regions is smaller than this.
 const FILE_BYTES_MAX: u64 = 1 << 30;
+const LIST_ATTEMPTS: usize = 3;
+/// A listing that has failed after this long has had the client's own retries.
+const LIST_RETRY_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Clone)]
 pub struct Directory {
@@ -31,14 +37,34 @@ pub struct Listing {
 
 impl Directory {
     pub fn open(location: Location) -> Result<Directory> {
-        let (store, prefix) = location.connect()?;
+        Directory::new(location.connect()?, location)
+    }
+
+    /// Like [`Directory::open`], but shares connections with other directories.
+    pub fn open_with(location: Location, clients: &Clients) -> Result<Directory> {
+        Directory::new(clients.connect(&location)?, location)
+    }
+
+    /// Follows a relative path, with the same connections.
+    pub fn join(&self, relative: &str) -> Result<Directory> {
+        Directory::new(self.store.clone(), self.location.join(relative))
+    }
+
+    fn new(store: Arc<dyn ObjectStore>, location: Location) -> Result<Directory> {
+        let prefix = location.prefix()?;
         Ok(Directory { location, store, prefix })
     }
 
     pub async fn list(&self) -> Result<Listing> {
-        let list = || self.store.list_with_delimiter(Some(&self.prefix));
+        let mut attempts = 1..;
         // The client retries everything but a listing whose response breaks off.
-        let listed = list().or_else(|_| list()).or_else(|_| list()).await;
+        let listed = loop {
+            let started = MonoTime::now();
+            let listed = self.store.list_with_delimiter(Some(&self.prefix)).await;
+            if listed.is_ok() || attempts.next() >= Some(LIST_ATTEMPTS) || MonoTime::now().since(started) > LIST_RETRY_TIMEOUT {
+                break listed;
+            }
+        };
         let listed = listed.map_err(|error| self.failed("", error))?;
         let name = |path: &Path| path.filename().unwrap_or_default().to_owned();
         Ok(Listing {
@@ -112,9 +138,27 @@ impl Directory {
         Ok((message, file))
     }
 
+    /// Writes a data file, in the location's storage class.
     pub async fn write(&self, name: &str, content: Bytes) -> Result<()> {
-        let written = self.store.put(&self.path(name)?, content.into()).await;
-        written.map(drop).map_err(|error| self.failed(name, error))
+        let (mut options, class) = (PutOptions::default(), self.location.storage_class());
+        if !class.is_empty() {
+            options.attributes.insert(Attribute::StorageClass, class.to_owned().into());
+        }
+        self.put(name, content, options).await
+    }
+
+    async fn put(&self, name: &str, content: Bytes, options: PutOptions) -> Result<()> {
+        let path = self.path(name)?;
+        let Some(directory) = self.location.local_path() else {
+            let written = self.store.put_opts(&path, content.into(), options).await;
+            return written.map(drop).map_err(|error| self.failed(name, error));
+        };
+        let (path, replace) = (directory.join(name), options.mode != PutMode::Create);
+        let written = unblock(move || local::write(&path, &content, replace)).await;
+        written.map_err(|error| Error::Storage {
+            path: self.show(name),
+            reason: error.to_string(),
+        })
     }
 
     /// Writes a file unless a different one has that name.
@@ -123,12 +167,7 @@ impl Directory {
         message.encode(&mut content).expect("a vector grows");
         let checksum = envelope::seal(&mut content);
         let content = Bytes::from(content);
-        if self
-            .store
-            .put_opts(&self.path(name)?, content.clone().into(), PutMode::Create.into())
-            .await
-            .is_ok()
-        {
+        if self.put(name, content.clone(), PutMode::Create.into()).await.is_ok() {
             return Ok(());
         }
         match self.read(name).await {
@@ -138,15 +177,21 @@ impl Directory {
                 location: self.location.to_string(),
             }),
             // Some services and file systems have no conditional writes.
-            Err(Error::Missing { .. }) => self.write(name, content).await,
+            Err(Error::Missing { .. }) => self.put(name, content, PutOptions::default()).await,
             Err(error) => Err(error),
         }
     }
 
     /// Deletes a file that is no longer needed. A failure is ignored, because buckets for backups often forbid deletes.
     pub async fn discard(&self, name: &str) {
-        if let Ok(path) = self.path(name) {
-            let _left_behind = self.store.delete(&path).await;
+        let _left_behind = self.delete(name).await;
+    }
+
+    /// Deletes a file if it exists.
+    pub async fn delete(&self, name: &str) -> Result<()> {
+        match self.store.delete(&self.path(name)?).await {
+            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+            Err(error) => Err(self.failed(name, error)),
         }
     }
 
@@ -168,9 +213,19 @@ impl Directory {
     }
 
     fn failed(&self, name: &str, error: object_store::Error) -> Error {
+        // The client's message ends at "error sending request". A refused connection or a bad certificate is further down.
+        let mut reason = error.to_string();
+        for cause in std::iter::successors(error.source(), |cause| (*cause).source()).map(ToString::to_string) {
+            if !reason.contains(&cause) {
+                reason = format!("{reason}: {cause}");
+            }
+        }
+        if self.location.local_path().is_some() && reason.contains("Permission denied") {
+            reason += "; only its owner can read a local backup, so run the command and the stores as the same user";
+        }
         Error::Storage {
             path: self.show(name),
-            reason: self.location.redact(error.to_string()),
+            reason: self.location.redact(reason),
         }
     }
 }

@@ -20,7 +20,9 @@ mod directory;
 mod envelope;
 mod error;
 pub mod job;
+mod local;
 mod location;
+pub mod prune;
 mod rewrite;
 mod span;
 pub mod store;
@@ -28,7 +30,7 @@ pub mod store;
 pub use config::BackupConfig;
 pub use coverage::Coverage;
 pub use error::{Error, Result};
-pub use location::Location;
+pub use location::{Location, redact_urls};
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

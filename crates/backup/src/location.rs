@@ -1,7 +1,9 @@
 //! [`Location`]: where a backup is stored, and the credentials for it.
 
 mod connect;
+mod http;
 mod parse;
+mod role;
 #[cfg(test)]
 mod tests;
 
@@ -11,7 +13,11 @@ use std::path::Path;
 use proto::backup::StorageBackend;
 use proto::backup::storage_backend::Backend;
 
+pub(crate) use self::connect::Clients;
+pub use self::parse::redact_urls;
 use crate::{Error, Result};
+
+const MASK: &str = "[redacted]";
 
 /// A local directory, or a prefix in a bucket. It is displayed without credentials, and has no `Debug` for that reason.
 #[derive(Clone, PartialEq)]
@@ -25,6 +31,13 @@ impl Location {
             .ok_or(Error::Unsupported("storage other than a local path, S3, GCS or Azure"))
     }
 
+    /// Makes explicit what BR means by omitting `force_path_style`.
+    pub(crate) fn adapt_from_br(storage: &mut Option<StorageBackend>) {
+        if let Some(Backend::S3(s3)) = storage.as_mut().and_then(|storage| storage.backend.as_mut()) {
+            s3.force_path_style.get_or_insert(false);
+        }
+    }
+
     pub(crate) fn to_wire(&self) -> Option<StorageBackend> {
         Some(StorageBackend {
             backend: Some(self.0.clone()),
@@ -35,9 +48,22 @@ impl Location {
         matches!(self.0, Backend::Local(_)).then(|| Path::new(self.path()))
     }
 
+    /// The storage class of new data files, or an empty string for the bucket's default.
+    pub(crate) fn storage_class(&self) -> &str {
+        match &self.0 {
+            Backend::Local(_) => "",
+            Backend::S3(s3) => &s3.storage_class,
+            Backend::Gcs(gcs) => &gcs.storage_class,
+            Backend::AzureBlobStorage(azure) => &azure.storage_class,
+        }
+    }
+
     /// Follows a relative path within the same bucket or file system.
     pub(crate) fn join(&self, relative: &str) -> Location {
-        let path = segments(&format!("{}/{relative}", self.path())).join("/");
+        self.with_path(segments(&format!("{}/{relative}", self.path())).join("/"))
+    }
+
+    fn with_path(&self, path: String) -> Location {
         let mut backend = self.0.clone();
         match &mut backend {
             Backend::Local(local) => local.path = format!("/{path}"),
@@ -57,10 +83,9 @@ impl Location {
 
     /// Removes credentials from a message of the storage service or its client, which may quote a request.
     pub(crate) fn redact(&self, mut message: String) -> String {
-        const MASK: &str = "[redacted]";
         let secrets: &[&String] = match &self.0 {
             Backend::Local(_) => &[],
-            Backend::S3(s3) => &[&s3.session_token, &s3.secret_access_key, &s3.access_key],
+            Backend::S3(s3) => &[&s3.session_token, &s3.secret_access_key, &s3.access_key, &s3.external_id],
             Backend::Gcs(gcs) => &[&gcs.credentials_blob],
             Backend::AzureBlobStorage(azure) => &[&azure.shared_key, &azure.access_sig],
         };

@@ -27,6 +27,7 @@ use storage::txn::Txn;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::directory::{Directory, unblock};
+use crate::location::Clients;
 use crate::{BackupConfig, Error, Location, span};
 
 /// Requests that run or wait for a thread. More are rejected as busy.
@@ -59,6 +60,7 @@ pub struct BackupService {
     threads: Arc<Semaphore>,
     pacer: Arc<pace::Pacer>,
     downloads: Arc<downloads::Downloads>,
+    clients: Arc<Clients>,
 }
 
 /// The right to use one thread and to hold one file in memory.
@@ -74,6 +76,7 @@ impl BackupService {
             threads: Arc::new(Semaphore::new(parts.config.threads)),
             pacer: Arc::default(),
             downloads: Arc::default(),
+            clients: Arc::default(),
             parts: Arc::new(parts),
         }
     }
@@ -97,11 +100,12 @@ impl BackupService {
     /// Opens a location to access the file `name`. All access to storage starts here.
     async fn open(&self, slot: &Slot, storage: Option<StorageBackend>, name: &str) -> Result<Directory, Error> {
         let (location, name, parts) = (Location::from_wire(storage)?, name.to_owned(), self.parts.clone());
+        let clients = self.clients.clone();
         slot.run(move || {
             if let Some(directory) = location.local_path() {
                 paths::check(&parts.config.local_dir, parts.is_loopback, directory, &name)?;
             }
-            Directory::open(location)
+            Directory::open_with(location, &clients)
         })
         .await
     }

@@ -6,8 +6,9 @@ use std::io::Write;
 use anyhow::{Result, ensure};
 use backup::catalog::{self, Summary};
 use backup::job::{self, Cluster, CreateOptions, Destination, Outcome, Plan, RestoreOptions, Selection};
+use backup::prune::{self, Verdict};
 use backup::{BackupConfig, Error, Location, Report};
-use base::{ByteSize, MonoTime, Span};
+use base::{ByteSize, MonoTime, Span, WallTime};
 use client::{Api, Keyspace};
 use serde_json::Value;
 
@@ -22,12 +23,14 @@ Examples:
   ferrite ctl backup create --to s3://bucket/shop --keyspace shop
   ferrite ctl backup list /mnt/backups
   ferrite ctl backup verify /mnt/backups/tue
+  ferrite ctl backup prune /mnt/backups --keep 14d --yes
+  ferrite ctl restore --from /mnt/backups/tue --dry-run
   ferrite ctl restore --from /mnt/backups/tue
 
 A URL is a directory that all stores share, or starts with s3://, gs:// or azure://.
 Repeat an interrupted command to resume it. See docs/how-to/back-up.md.";
 
-/// Create, list and verify backups.
+/// Create, list, verify and prune backups.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct BackupArgs {
@@ -46,6 +49,26 @@ enum Act {
     Verify {
         url: String,
     },
+    Prune(PruneArgs),
+}
+
+/// Delete the old backups in a directory; exit code 1 if it has no backups. Needs no cluster.
+///
+/// The newest restorable backup of each cluster and key range is always kept, and so are the bases of all kept backups.
+/// Increments in other directories are not seen.
+#[derive(Debug, clap::Args)]
+struct PruneArgs {
+    /// The directory or prefix that contains the backups.
+    url: String,
+    /// Keep the backups that are younger than this, such as 14d.
+    #[arg(long, value_name = "SPAN", value_parser = str::parse::<Span>)]
+    keep: Span,
+    /// Only print what would be deleted.
+    #[arg(long)]
+    dry_run: bool,
+    /// Confirm the deletion.
+    #[arg(long)]
+    yes: bool,
 }
 
 /// Back up a running cluster, a keyspace or a key range.
@@ -127,6 +150,7 @@ pub async fn backup(global: &Args, out: &mut Output<impl Write>, args: &BackupAr
         Act::Create(args) => create(global, out, args).await,
         Act::List { url } => list(out, &Location::parse(url)?).await,
         Act::Verify { url } => verify(out, &Location::parse(url)?).await,
+        Act::Prune(args) => prune(out, args).await,
     }
 }
 
@@ -204,11 +228,16 @@ async fn list(out: &mut Output<impl Write>, location: &Location) -> Result<bool>
         return Ok(false);
     }
     let mut rows = Vec::new();
-    for (location, summary) in found {
-        let state = match &summary {
-            Ok(_) => "complete",
-            Err(Error::Incomplete { .. }) => "incomplete",
-            Err(error) => {
+    for entry in found {
+        let (location, summary) = (entry.location, entry.summary);
+        let state = match (&summary, entry.broken) {
+            (Ok(_), None) => "complete",
+            (Ok(_), Some(error)) => {
+                eprintln!("{location} cannot be restored: {error}");
+                "broken"
+            }
+            (Err(Error::Incomplete { .. }), _) => "incomplete",
+            (Err(error), _) => {
                 eprintln!("{error}");
                 "unreadable"
             }
@@ -221,6 +250,45 @@ async fn list(out: &mut Output<impl Write>, location: &Location) -> Result<bool>
         rows.push(row);
     }
     out.table(rows)?;
+    Ok(true)
+}
+
+async fn prune(out: &mut Output<impl Write>, args: &PruneArgs) -> Result<bool> {
+    let location = Location::parse(&args.url)?;
+    let decisions = prune::plan(&location, args.keep.0, WallTime::now()).await?;
+    if decisions.is_empty() {
+        eprintln!("no backups in {location}");
+        return Ok(false);
+    }
+    let rows = decisions.iter().map(|decision| {
+        let (action, reason) = match decision.verdict {
+            Verdict::Delete => ("delete", "old"),
+            Verdict::KeepRecent => ("keep", "recent"),
+            Verdict::KeepLatest => ("keep", "latest"),
+            Verdict::KeepBase => ("keep", "base"),
+            Verdict::KeepUnreadable => ("keep", "unreadable"),
+        };
+        vec![
+            ("location", decision.entry.location.to_string().into()),
+            ("time", decision.snapshot_ts.map(time).into()),
+            ("action", action.into()),
+            ("reason", reason.into()),
+        ]
+    });
+    let count = decisions
+        .iter()
+        .filter(|decision| decision.verdict == Verdict::Delete)
+        .count();
+    // Deleting comes first, because a closed pipe ends the command without an error.
+    if args.yes && !args.dry_run {
+        prune::apply(&decisions).await?;
+    }
+    out.table(rows.collect())?;
+    out.flush()?;
+    ensure!(
+        count == 0 || args.yes || args.dry_run,
+        "nothing was deleted: pass --yes to delete {count} of these backups"
+    );
     Ok(true)
 }
 
@@ -322,6 +390,9 @@ fn fields(out: &Output<impl Write>, summary: &Summary) -> Vec<Field> {
         ("pairs", summary.totals.pairs.into()),
         ("bytes", bytes(out, summary.totals.bytes)),
         ("stored_bytes", bytes(out, summary.totals.stored_bytes)),
+        ("cluster_id", summary.cluster_id.into()),
+        ("range", summary.coverage.to_string().into()),
+        ("keyspaces", summary.keyspaces.clone().into()),
     ]
 }
 

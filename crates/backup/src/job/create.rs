@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 
 use super::barrier::Barrier;
 use super::cluster::Route;
-use super::lease::Lease;
+use super::lease::{self, Lease};
 use super::metadata::Metadata;
 use super::{Cluster, Outcome, Selection};
 use crate::catalog::{BR_INDEX, Backup, MANIFEST, STARTED, Summary};
@@ -64,8 +64,9 @@ pub async fn create(cluster: &Cluster, options: &CreateOptions, report: Report<'
     let (subject, spans) = (options.to.to_string(), job.header.spans.clone());
     Lease::hold(cluster, proto::jobs::BACKUP, subject, spans, async |lease| {
         // The wait for the lease may have outlasted a restore, which the earlier snapshot would read in part.
-        if resumed_files.is_none() {
-            job.header.snapshot_ts = cluster.pd().timestamp().await?.0;
+        match resumed_files {
+            None => job.header.snapshot_ts = cluster.pd().timestamp().await?.0,
+            Some(_) => job.check_not_restored().await?,
         }
         lease.set_snapshot_ts(Ts(job.header.snapshot_ts));
         let warn = |other: proto::ferrite_backup::Job| {
@@ -123,7 +124,7 @@ impl<'a> Job<'a> {
         let mut spans = options.selection.spans(cluster.api, &metadata.keyspaces)?;
         let (mut base, mut link) = (None, None);
         if let Some(location) = &options.base {
-            let base = base.insert(Backup::open_chain(location).await?.swap_remove(0));
+            let base = base.insert(Backup::open(location).await?);
             if base.manifest.cluster_id != cluster.id() || base.manifest.snapshot_ts >= snapshot_ts {
                 return Err(bad_base(base, "it is a backup of another cluster"));
             }
@@ -134,6 +135,7 @@ impl<'a> Job<'a> {
                 .to
                 .path_to(location)
                 .ok_or_else(|| bad_base(base, "it must be in the same bucket as the new backup"))?;
+            check_base(base, directory.join(&path)?).await?;
             link = Some(Base {
                 id: base.manifest.id.clone(),
                 path,
@@ -187,6 +189,20 @@ impl<'a> Job<'a> {
                 .extend(pieces.into_iter().filter(|piece| missing_file(piece, files).is_none()));
         }
         Ok(self.files_written())
+    }
+
+    /// A restore changes what the snapshot reads, so the remaining pieces would not match the earlier ones.
+    async fn check_not_restored(&self) -> Result<()> {
+        let (jobs, snapshot_ms) = (lease::list(self.cluster).await?, Ts(self.header.snapshot_ts).physical_ms());
+        let mut restores = jobs
+            .succeeded
+            .iter()
+            .chain(&jobs.unfinished)
+            .filter(|job| job.kind == proto::jobs::RESTORE);
+        match restores.any(|job| job.started_ms > snapshot_ms && span::overlap(&job.spans, &self.header.spans)) {
+            true => Err(self.cannot_resume("a restore has changed its keys since it started".to_owned())),
+            false => Ok(()),
+        }
     }
 
     async fn write(&self, is_new: bool, report: Report<'_>) -> Result<()> {
@@ -352,6 +368,17 @@ impl<'a> Job<'a> {
             location: self.options.to.to_string(),
             reason,
         }
+    }
+}
+
+/// Opens `base` as a restore of the new backup would: through `linked`, which has that backup's service and credentials.
+async fn check_base(base: &Backup, linked: Directory) -> Result<()> {
+    const ADVICE: &str = "it must be complete, and in the same bucket of the same service as the new backup";
+    match Backup::open_whole_chain(linked).await {
+        Ok(chain) if chain[0].manifest.id == base.manifest.id => Ok(()),
+        Ok(_) => Err(bad_base(base, ADVICE)),
+        Err(error) if error.is_bad_backup() => Err(bad_base(base, format!("{error}; {ADVICE}"))),
+        Err(error) => Err(error),
     }
 }
 

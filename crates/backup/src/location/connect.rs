@@ -3,29 +3,40 @@
 //! A location without credentials uses the identity of the process. It cannot name an endpoint then, because a caller could
 //! otherwise direct the store's own tokens to any server.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use object_store::aws::AmazonS3Builder;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{ObjectStore, RetryConfig};
+use object_store::{BackoffConfig, ObjectStore, RetryConfig};
+use parking_lot::Mutex;
 use proto::backup::storage_backend::Backend;
 use proto::backup::{AzureBlobStorage, Gcs, S3};
 use tonic::transport::Uri;
 
 use super::Location;
+use super::http::Connector;
 use super::parse::{invalid, is_plain_name};
+use super::role::AssumedRole;
 use crate::{Error, Result};
 
 /// One request carries a whole file.
 const REQUEST_TIMEOUT: &str = "120s";
-const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
+/// A request is repeated for this long while it fails with a transient error.
+pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
+pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(5);
+const CLIENTS_MAX: usize = 8;
 
-/// Builds a client from the settings that are not empty. The builders have the same methods, but no common trait.
-macro_rules! build {
+/// The clients of the latest buckets, with their open connections and temporary credentials.
+#[derive(Default)]
+pub struct Clients(Mutex<VecDeque<(Location, Arc<dyn ObjectStore>)>>);
+
+/// Configures a builder with the settings that are not empty. The builders have the same methods, but no common trait.
+macro_rules! builder {
     ($builder:ty, $has_credentials:expr, $endpoint:expr, $settings:expr) => {{
         check_endpoint($endpoint, $has_credentials)?;
         let mut builder = if $has_credentials {
@@ -45,41 +56,55 @@ macro_rules! build {
         }
         let retry = RetryConfig {
             retry_timeout: RETRY_TIMEOUT,
-            ..RetryConfig::default()
+            max_retries: usize::MAX,
+            backoff: BackoffConfig {
+                max_backoff: BACKOFF_MAX,
+                ..BackoffConfig::default()
+            },
         };
-        Ok(Arc::new(
-            builder
-                .with_retry(retry)
-                .build()
-                .map_err(|error| invalid(error.to_string()))?,
-        ))
+        builder.with_retry(retry).with_http_connector(Connector)
     }};
 }
 
+impl Clients {
+    /// Like [`Location::connect`], but reuses the client of the same bucket and credentials.
+    pub fn connect(&self, location: &Location) -> Result<Arc<dyn ObjectStore>> {
+        let bucket = location.with_path(String::new());
+        if let Some((_, client)) = self.0.lock().iter().find(|(known, _)| *known == bucket) {
+            return Ok(client.clone());
+        }
+        let (client, mut clients) = (location.connect()?, self.0.lock());
+        clients.push_front((bucket, client.clone()));
+        clients.truncate(CLIENTS_MAX);
+        Ok(client)
+    }
+}
+
 impl Location {
-    /// Returns the client, and the location's path in it.
-    pub(crate) fn connect(&self) -> Result<(Arc<dyn ObjectStore>, Path)> {
+    /// Returns a client for the whole bucket or file system.
+    pub(crate) fn connect(&self) -> Result<Arc<dyn ObjectStore>> {
         // The HTTP client uses the process's default TLS provider.
         let _already_installed = rustls::crypto::ring::default_provider().install_default();
         let store = match &self.0 {
-            Backend::Local(_) => Ok(Arc::new(LocalFileSystem::new().with_fsync(true)) as _),
+            Backend::Local(_) => Ok(Arc::new(LocalFileSystem::new()) as _),
             Backend::S3(settings) => s3(settings),
             Backend::Gcs(settings) => gcs(settings),
             Backend::AzureBlobStorage(settings) => azure(settings),
         };
-        let store = store.map_err(|error| match error {
+        store.map_err(|error| match error {
             Error::Location(reason) => Error::Location(self.redact(reason)),
             other => other,
-        })?;
-        Ok((store, Path::parse(self.path()).map_err(|error| invalid(error.to_string()))?))
+        })
+    }
+
+    /// The location's path in its client.
+    pub(crate) fn prefix(&self) -> Result<Path> {
+        Path::parse(self.path()).map_err(|error| invalid(error.to_string()))
     }
 }
 
 fn s3(s3: &S3) -> Result<Arc<dyn ObjectStore>> {
-    if !s3.role_arn.is_empty() {
-        return Err(Error::Unsupported("the S3 parameter role-arn"));
-    }
-    check_names([&s3.bucket, &s3.region])?;
+    check_names([&s3.bucket, &s3.region, &s3.storage_class])?;
     // The client panics on a value that cannot be part of an HTTP header.
     if !s3
         .access_key
@@ -91,9 +116,11 @@ fn s3(s3: &S3) -> Result<Arc<dyn ObjectStore>> {
             "the access key or session token contains whitespace or non-ASCII characters",
         ));
     }
+    let virtual_endpoint = virtual_hosted_endpoint(s3);
+    let endpoint = virtual_endpoint.as_ref().unwrap_or(&s3.endpoint);
     let settings = [
         ("bucket", &s3.bucket),
-        ("endpoint", &s3.endpoint),
+        ("endpoint", endpoint),
         ("region", &s3.region),
         ("access_key_id", &s3.access_key),
         ("secret_access_key", &s3.secret_access_key),
@@ -101,29 +128,60 @@ fn s3(s3: &S3) -> Result<Arc<dyn ObjectStore>> {
         ("server_side_encryption", &s3.sse),
         ("sse_kms_key_id", &s3.sse_kms_key_id),
     ];
-    build!(AmazonS3Builder, !s3.access_key.is_empty(), &s3.endpoint, settings)
+    let builder = builder!(AmazonS3Builder, !s3.access_key.is_empty(), endpoint, settings);
+    // A bucket with Object Lock rejects an upload without a checksum. Signing computes this one anyway.
+    let mut builder = builder.with_checksum_algorithm(Checksum::SHA256);
+    // An endpoint from the environment does not name the bucket.
+    let has_other_endpoint = [AmazonS3ConfigKey::Endpoint, AmazonS3ConfigKey::S3Endpoint]
+        .iter()
+        .any(|key| builder.get_config_value(key).is_some_and(|value| value != *endpoint));
+    if virtual_endpoint.is_some() && !has_other_endpoint {
+        builder = builder.with_virtual_hosted_style_request(true);
+    }
+    let client = builder.clone().build().map_err(|error| invalid(error.to_string()))?;
+    if s3.role_arn.is_empty() {
+        return Ok(Arc::new(client));
+    }
+    let role = AssumedRole::new(s3, client.credentials().clone())?;
+    shared(builder.with_credentials(Arc::new(role)).build())
+}
+
+/// The endpoint with the bucket in its host name, which is empty for AWS itself. Returns `None` for path-style requests.
+pub(super) fn virtual_hosted_endpoint(s3: &S3) -> Option<String> {
+    // A wildcard certificate does not cover a bucket name with dots.
+    if s3.force_path_style != Some(false) || s3.bucket.contains('.') {
+        return None;
+    }
+    if s3.endpoint.is_empty() {
+        return Some(String::new());
+    }
+    // An IP address has no subdomains.
+    let mut url = url::Url::parse(&s3.endpoint).ok()?;
+    let host = format!("{}.{}", s3.bucket, url.domain()?);
+    url.set_host(Some(&host)).ok()?;
+    Some(url.as_str().trim_end_matches('/').to_owned())
+}
+
+fn shared(built: object_store::Result<impl ObjectStore>) -> Result<Arc<dyn ObjectStore>> {
+    Ok(Arc::new(built.map_err(|error| invalid(error.to_string()))?))
 }
 
 fn gcs(gcs: &Gcs) -> Result<Arc<dyn ObjectStore>> {
-    check_names([&gcs.bucket])?;
+    check_names([&gcs.bucket, &gcs.storage_class])?;
     let settings = [
         ("bucket", &gcs.bucket),
         ("base_url", &gcs.endpoint),
         ("service_account_key", &gcs.credentials_blob),
     ];
-    build!(
-        GoogleCloudStorageBuilder,
-        !gcs.credentials_blob.is_empty(),
-        &gcs.endpoint,
-        settings
-    )
+    let has_credentials = !gcs.credentials_blob.is_empty();
+    shared(builder!(GoogleCloudStorageBuilder, has_credentials, &gcs.endpoint, settings).build())
 }
 
 fn azure(azure: &AzureBlobStorage) -> Result<Arc<dyn ObjectStore>> {
     if !azure.encryption_scope.is_empty() || azure.encryption_key.is_some() {
         return Err(Error::Unsupported("an Azure encryption scope or key"));
     }
-    check_names([&azure.bucket, &azure.account_name])?;
+    check_names([&azure.bucket, &azure.account_name, &azure.storage_class])?;
     let settings = [
         ("container_name", &azure.bucket),
         ("endpoint", &azure.endpoint),
@@ -132,14 +190,14 @@ fn azure(azure: &AzureBlobStorage) -> Result<Arc<dyn ObjectStore>> {
         ("sas_token", &azure.access_sig),
     ];
     let has_credentials = !azure.shared_key.is_empty() || !azure.access_sig.is_empty();
-    build!(MicrosoftAzureBuilder, has_credentials, &azure.endpoint, settings)
+    shared(builder!(MicrosoftAzureBuilder, has_credentials, &azure.endpoint, settings).build())
 }
 
 fn check_names<const N: usize>(names: [&str; N]) -> Result<()> {
     match names.into_iter().all(is_plain_name) {
         true => Ok(()),
         false => Err(invalid(
-            "bucket, region and account names may contain only letters, digits, `-`, `_` and `.`",
+            "bucket, region, account and storage class names may contain only letters, digits, `-`, `_` and `.`",
         )),
     }
 }

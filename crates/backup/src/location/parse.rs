@@ -7,7 +7,7 @@ use percent_encoding::percent_decode_str;
 use proto::backup::storage_backend::Backend;
 use proto::backup::{AzureBlobStorage, Gcs, Local, S3};
 
-use super::Location;
+use super::{Location, MASK};
 use crate::{Error, Result};
 
 type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
@@ -42,7 +42,7 @@ impl Location {
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
         let backend = match scheme.to_ascii_lowercase().as_str() {
             "file" | "local" if query.is_empty() => return local(&decode(rest)),
-            "s3" => s3(bucket_name(bucket)?, &mut parameters),
+            "s3" => s3(bucket_name(bucket)?, &mut parameters)?,
             "gs" | "gcs" => gcs(bucket_name(bucket)?, &mut parameters)?,
             "azure" | "azblob" | "az" => azure(bucket_name(bucket)?, &mut parameters),
             _ => return Err(invalid("expected a path, or a URL that starts with s3://, gs:// or azure://")),
@@ -82,7 +82,7 @@ fn local(path: &str) -> Result<Location> {
     Ok(Location(Backend::Local(Local::default())).join(path))
 }
 
-fn s3(bucket: String, parameters: &mut Parameters) -> Backend {
+fn s3(bucket: String, parameters: &mut Parameters) -> Result<Backend> {
     // A session token belongs to the key that it was issued with.
     let token_variables: &[&str] = if parameters.given.contains_key("access-key") {
         &[]
@@ -90,7 +90,15 @@ fn s3(bucket: String, parameters: &mut Parameters) -> Backend {
         &["AWS_SESSION_TOKEN"]
     };
     let access_key = parameters.take("access-key", &["AWS_ACCESS_KEY_ID"]);
-    Backend::S3(S3 {
+    // These providers reject path-style requests.
+    let needs_virtual_host = matches!(parameters.take("provider", &[]).as_str(), "alibaba" | "netease" | "tencent");
+    let force_path_style = match parameters.take("force-path-style", &[]).to_ascii_lowercase().as_str() {
+        "" => !needs_virtual_host,
+        "true" | "1" => true,
+        "false" | "0" => false,
+        _ => return Err(invalid("force-path-style must be true or false")),
+    };
+    Ok(Backend::S3(S3 {
         bucket,
         secret_access_key: parameters.take("secret-access-key", &["AWS_SECRET_ACCESS_KEY"]),
         session_token: parameters.take("session-token", token_variables),
@@ -101,9 +109,13 @@ fn s3(bucket: String, parameters: &mut Parameters) -> Backend {
         region: parameters.take("region", &["AWS_REGION", "AWS_DEFAULT_REGION"]),
         sse: parameters.take("sse", &[]),
         sse_kms_key_id: parameters.take("sse-kms-key-id", &[]),
+        storage_class: parameters.take("storage-class", &[]),
+        role_arn: parameters.take("role-arn", &[]),
+        external_id: parameters.take("external-id", &[]),
+        force_path_style: Some(force_path_style),
         access_key,
         ..S3::default()
-    })
+    }))
 }
 
 fn gcs(bucket: String, parameters: &mut Parameters) -> Result<Backend> {
@@ -117,6 +129,7 @@ fn gcs(bucket: String, parameters: &mut Parameters) -> Result<Backend> {
     Ok(Backend::Gcs(Gcs {
         bucket,
         endpoint: parameters.take("endpoint", &[]),
+        storage_class: parameters.take("storage-class", &[]),
         credentials_blob,
         ..Gcs::default()
     }))
@@ -129,6 +142,7 @@ fn azure(bucket: String, parameters: &mut Parameters) -> Backend {
         bucket,
         account_name: parameters.take("account-name", &["AZURE_STORAGE_ACCOUNT", "AZURE_STORAGE_ACCOUNT_NAME"]),
         endpoint: parameters.take_endpoint(!shared_key.is_empty() || !access_sig.is_empty(), &["AZURE_STORAGE_ENDPOINT"]),
+        storage_class: parameters.take("access-tier", &[]),
         shared_key,
         access_sig,
         ..AzureBlobStorage::default()
@@ -148,6 +162,31 @@ fn bucket_name(name: &str) -> Result<String> {
 pub(super) fn is_plain_name(name: &str) -> bool {
     name.bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+}
+
+/// Masks the credentials of all URLs in `text`, which may be any message that quotes a command line.
+pub fn redact_urls(text: &str) -> String {
+    let redact_word = |word: &str| {
+        let Some((scheme, rest)) = word.split_once(":/") else {
+            return word.to_owned();
+        };
+        // A secret key may contain a slash, so the user information is taken to end at the last `@`.
+        let (address, query) = rest.split_at(rest.find('?').unwrap_or(rest.len()));
+        let address = match address.rsplit_once('@') {
+            Some((user, host)) if user.contains(':') => format!("/{MASK}@{host}"),
+            _ => address.to_owned(),
+        };
+        let closing = &query[query
+            .trim_end_matches(|c: char| c.is_whitespace() || "'\"`:,)".contains(c))
+            .len()..];
+        let query = if query.contains('=') {
+            format!("?{MASK}{closing}")
+        } else {
+            query.to_owned()
+        };
+        format!("{scheme}:/{address}{query}")
+    };
+    text.split_inclusive(char::is_whitespace).map(redact_word).collect()
 }
 
 /// A plus sign stays, because secret keys contain it.

@@ -44,7 +44,7 @@ fn errors_do_not_quote_credentials() {
         &format!("{S3}&session-token=SECRET%0A"),
         &format!("{S3}&region=a/b"),
     ] {
-        let error = parse(url).and_then(|location| location.connect()).expect_err(url);
+        let error = parse(url).and_then(|location| location.connect().map(drop)).expect_err(url);
         assert!(!error.to_string().contains("SECRET"), "{error}");
     }
     let message = parse(S3).unwrap().redact("SECRET1 SECRET+2/ ?sig=a%2B&b".into());
@@ -57,4 +57,48 @@ fn a_base_is_found_by_its_relative_path() {
     assert_eq!(increment.path_to(&base).unwrap(), "../../mon");
     assert_eq!(increment.join("../../mon").to_string(), base.to_string());
     assert_eq!(increment.path_to(&parse("s3://other/week/mon").unwrap()), None);
+}
+
+#[test]
+fn quoted_command_lines_lose_their_credentials() {
+    for (text, expected) in [
+        (
+            "unexpected argument 's3://b/a?access-key=K&x=S' found",
+            "unexpected argument 's3://b/a?[redacted]' found",
+        ),
+        (
+            "cannot read s3:/b?secret-access-key=S: no such file",
+            "cannot read s3:/b?[redacted]: no such file",
+        ),
+        ("s3://id:S/S@b/a\nnext", "s3://[redacted]@b/a\nnext"),
+        (
+            "see s3://b/me@host or http://127.0.0.1:1?",
+            "see s3://b/me@host or http://127.0.0.1:1?",
+        ),
+    ] {
+        assert_eq!(redact_urls(text), expected);
+    }
+}
+
+#[test]
+fn virtual_hosting_puts_the_bucket_into_the_host_name() {
+    for (url, expected) in [
+        ("s3://b?endpoint=http://s3.test:9000", None),
+        (
+            "s3://b?endpoint=http://s3.test:9000&force-path-style=false",
+            Some("http://b.s3.test:9000"),
+        ),
+        (
+            "s3://b?endpoint=https://oss.test/&provider=alibaba",
+            Some("https://b.oss.test"),
+        ),
+        ("s3://b?force-path-style=false", Some("")),
+        ("s3://b?endpoint=http://127.0.0.1:1&force-path-style=false", None),
+        ("s3://b.c?force-path-style=false", None),
+    ] {
+        let Backend::S3(s3) = parse(url).unwrap().0 else {
+            panic!("{url}")
+        };
+        assert_eq!(connect::virtual_hosted_endpoint(&s3).as_deref(), expected, "{url}");
+    }
 }

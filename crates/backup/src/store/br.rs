@@ -27,7 +27,7 @@ use super::source::Source;
 use super::{BackupService, Served, describe, import_error};
 use crate::data_file::Decoder;
 use crate::error::Defect;
-use crate::{Error, envelope, random_id, span};
+use crate::{Error, Location, envelope, random_id, span};
 
 /// BR creates this file before it calls any store.
 const LOCK_FILE: &str = "backup.lock";
@@ -40,10 +40,11 @@ const PLAINTEXT: i32 = 1;
 impl Backup for BackupService {
     async fn backup(&self, request: Request<BackupRequest>) -> Result<Response<BoxStream<BackupResponse>>, Status> {
         let (sender, receiver) = mpsc::channel(RESPONSES_QUEUED);
-        let service = self.clone();
+        let (service, mut request) = (self.clone(), request.into_inner());
+        Location::adapt_from_br(&mut request.storage_backend);
         tokio::spawn(async move {
             tokio::select! {
-                () = service.back_up_ranges(request.get_ref(), &sender) => {}
+                () = service.back_up_ranges(&request, &sender) => {}
                 () = sender.closed() => {}
             }
         });
@@ -57,7 +58,8 @@ impl BackupService {
     }
 
     /// Serves `ImportSST.Download`. Failures are statuses, because BR retries an error in the response for eight minutes.
-    pub async fn download(&self, request: DownloadRequest) -> Result<Response<DownloadResponse>, Status> {
+    pub async fn download(&self, mut request: DownloadRequest) -> Result<Response<DownloadResponse>, Status> {
+        Location::adapt_from_br(&mut request.storage_backend);
         reply(self.stage_rewritten(request).await)
     }
 

@@ -111,3 +111,27 @@ impl ChangeSink for Sum {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cutoff_leaves_out_the_pairs_that_a_sweep_may_have_removed() {
+        let span = Span {
+            family: Family::RawDefault.into(),
+            ..Span::default()
+        };
+        for (api, cutoff, expected) in [ApiVersion::V1Ttl, ApiVersion::V2]
+            .into_iter()
+            .flat_map(|api| [(api, 0, 3), (api, 100, 2)])
+        {
+            let mut sum = Sum::new(api, &span, cutoff);
+            for expiry in [0, 100, 101] {
+                let user = "a value that is longer than the trailer".into();
+                sum.add(b"key", &api::encode_value(api, api::Value { user, expiry }));
+            }
+            assert_eq!(sum.checksum.pairs, expected, "{api:?}");
+        }
+    }
+}

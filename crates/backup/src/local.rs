@@ -1,0 +1,30 @@
+//! Writes the files of a local backup. They hold the whole database without encryption, so only their owner may read them.
+
+use std::fs::{DirBuilder, File};
+use std::io::{self, Write};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+
+use tempfile::NamedTempFile;
+
+/// Writes a file atomically and durably, and creates its directory. Without `replace`, fails if the file exists. Blocks.
+pub fn write(path: &Path, content: &[u8], replace: bool) -> io::Result<()> {
+    let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
+        return Err(io::ErrorKind::InvalidInput.into());
+    };
+    let missing = directory.ancestors().take_while(|path| !path.exists()).count();
+    DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    // The name starts with the backup's id, so that a file left by a crash is deleted with the backup's other unused files.
+    let mut prefix = name.to_owned();
+    prefix.push(".partial-");
+    let mut file = NamedTempFile::with_prefix_in(prefix, directory)?;
+    file.write_all(content)?;
+    file.as_file().sync_all()?;
+    if replace {
+        file.persist(path)
+    } else {
+        file.persist_noclobber(path)
+    }?;
+    let mut changed = directory.ancestors().take(missing + 1);
+    changed.try_for_each(|directory| File::open(directory)?.sync_all())
+}

@@ -1,0 +1,122 @@
+//! Deletes old backups without breaking a chain that is kept.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use base::{Ts, WallTime};
+use futures::{StreamExt, TryStreamExt, stream};
+use proto::ferrite_backup::Manifest;
+
+use crate::catalog::{self, Entry, MANIFEST, STARTED};
+use crate::directory::unblock;
+use crate::error::Defect;
+use crate::{Error, Location, Result};
+
+/// An incomplete backup may still be running, so it is kept for at least this long.
+const INCOMPLETE_AGE_MIN: Duration = Duration::from_secs(24 * 3600);
+const DELETES_AT_ONCE: usize = 16;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Delete,
+    KeepRecent,
+    /// The newest restorable backup of a cluster and key range is kept, however old it is.
+    KeepLatest,
+    /// A kept backup depends on it.
+    KeepBase,
+    KeepUnreadable,
+}
+
+/// A backup, and what [`plan`] has decided about it.
+pub struct Decision {
+    pub entry: Entry,
+    pub snapshot_ts: Option<Ts>,
+    pub verdict: Verdict,
+}
+
+/// Decides about each backup directly below `location`. Returns them oldest first.
+pub async fn plan(location: &Location, keep: Duration, now: WallTime) -> Result<Vec<Decision>> {
+    let mut decisions = Vec::new();
+    for entry in catalog::list(location).await? {
+        let snapshot_ts = entry.header.as_ref().map(|header| Ts(header.snapshot_ts));
+        let age = |ts: Ts| Duration::from_millis(now.0.saturating_sub(ts.physical_ms()));
+        let keep = if entry.summary.is_ok() {
+            keep
+        } else {
+            keep.max(INCOMPLETE_AGE_MIN)
+        };
+        let verdict = match snapshot_ts {
+            None => Verdict::KeepUnreadable,
+            Some(ts) if age(ts) < keep => Verdict::KeepRecent,
+            Some(_) => Verdict::Delete,
+        };
+        match (entry.summary, entry.broken) {
+            // Such a backup may be valid, and may depend on any other one.
+            (Err(error), _) | (_, Some(error)) if is_inconclusive(&error) => return Err(error),
+            (summary, broken) => decisions.push(Decision {
+                entry: Entry {
+                    summary,
+                    broken,
+                    ..entry
+                },
+                snapshot_ts,
+                verdict,
+            }),
+        }
+    }
+    decisions.sort_by_key(|decision| decision.snapshot_ts.unwrap_or(Ts::MAX));
+
+    // Increments are newer than their bases, so one pass from the newest follows every chain.
+    let (mut series, mut bases) = (Vec::new(), BTreeSet::new());
+    for Decision { entry, verdict, .. } in decisions.iter_mut().rev() {
+        let Some(header) = &entry.header else { continue };
+        let key = (header.cluster_id, header.spans.clone());
+        let is_latest = entry.summary.is_ok() && entry.broken.is_none() && !series.contains(&key);
+        series.extend(is_latest.then_some(key));
+        *verdict = match *verdict {
+            Verdict::Delete if bases.contains(&header.id) => Verdict::KeepBase,
+            Verdict::Delete if is_latest => Verdict::KeepLatest,
+            other => other,
+        };
+        if *verdict != Verdict::Delete {
+            bases.extend(header.base.as_ref().map(|base| base.id.clone()));
+        }
+    }
+    Ok(decisions)
+}
+
+/// Deletes the backups with [`Verdict::Delete`], increments before their bases. It is safe to interrupt and to repeat.
+pub async fn apply(decisions: &[Decision]) -> Result<()> {
+    for Decision { entry, verdict, .. } in decisions.iter().rev() {
+        if let (Verdict::Delete, Some(header)) = (verdict, &entry.header) {
+            delete(entry, header).await?;
+        }
+    }
+    Ok(())
+}
+
+/// The manifest goes last, so that a later run still finds the rest. Files of other programs stay.
+async fn delete(entry: &Entry, header: &Manifest) -> Result<()> {
+    let (directory, prefix) = (&entry.directory, format!("{}_", header.id));
+    let files = directory.list().await?.files;
+    let deletes = stream::iter(files.keys().filter(|name| name.starts_with(&prefix))).map(|name| directory.delete(name));
+    deletes.buffer_unordered(DELETES_AT_ONCE).try_collect::<()>().await?;
+    for name in [STARTED, MANIFEST].into_iter().filter(|name| files.contains_key(*name)) {
+        directory.delete(name).await?;
+    }
+    if let Some(path) = entry.location.local_path().map(ToOwned::to_owned) {
+        let _not_empty = unblock(move || std::fs::remove_dir(path)).await;
+    }
+    Ok(())
+}
+
+fn is_inconclusive(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::Storage { .. }
+            | Error::File {
+                defect: Defect::Version(_),
+                ..
+            }
+    )
+}
