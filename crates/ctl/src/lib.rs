@@ -7,6 +7,7 @@ mod certificates;
 mod compact;
 mod compare;
 mod data;
+mod gc;
 mod inspect;
 mod jobs;
 mod keyspace;
@@ -37,6 +38,7 @@ use futures::FutureExt;
 use output::Output;
 use text::Form;
 
+pub use backup::redact_urls;
 pub use offline::{LoadSettings, Settings};
 
 const EXAMPLES: &str = r#"Examples:
@@ -153,6 +155,7 @@ pub enum Command {
     Region(inspect::RegionArgs),
     Member(member::MemberArgs),
     Keyspace(keyspace::KeyspaceArgs),
+    Gc(gc::GcArgs),
     Compact(compact::CompactArgs),
     UnsafeRecover(unsafe_recovery::RescueArgs),
     Offline(offline::OfflineArgs),
@@ -251,6 +254,7 @@ pub async fn run(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Region(region) => inspect::regions(&client, &mut out, &region, border).await,
         Command::Member(member) => member::run(&client, &mut out, &member, time).await,
         Command::Keyspace(keyspace) => keyspace::run(&client, &mut out, &keyspace).await,
+        Command::Gc(gc) => gc::run(&client, &mut out, &gc).boxed_local().await,
         Command::UnsafeRecover(rescue) => unsafe_recovery::run(&client, &mut out, &rescue, time).await,
         Command::Status => unreachable!("served above, without a client"),
         Command::Tso => inspect::tso(&client, &mut out).await,
