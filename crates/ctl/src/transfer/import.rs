@@ -4,15 +4,26 @@ use std::fs::File;
 use std::io::{self, Seek, SeekFrom, Write};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail};
-use base::MonoTime;
+use anyhow::{Context, anyhow, bail, ensure};
+use backup::job::Connections;
+use base::{ByteSize, MonoTime, codec};
+use futures::future::join_all;
 use tokio::sync::mpsc;
 
 use super::file::{Encoding, Format, ReadOptions, Reader};
-use super::{Chunk, Cluster, Totals, target};
+use super::{Chunk, Cluster, Record, Totals, target};
 use crate::output::Output;
 use crate::progress::Progress;
+
+/// A store that takes longer to report its limit is left out.
+const LIMIT_TIMEOUT: Duration = Duration::from_secs(3);
+/// What a Raft entry adds to any pair.
+const PAIR_OVERHEAD_BYTES: usize = 24;
+/// At most what an expiry and a keyspace prefix add, and what a transaction's lock adds.
+const EXPIRY_OVERHEAD_BYTES: usize = 24;
+const LOCK_OVERHEAD_BYTES: usize = 160;
 
 const EXAMPLES: &str = r#"Examples:
   ferrite ctl import users.csv
@@ -34,6 +45,9 @@ pub struct ImportArgs {
     /// Validate and count the records without connecting to a cluster.
     #[arg(long)]
     dry_run: bool,
+    /// Reject pairs that exceed this size [default: the stores' raft.entry-max, or its default with --dry-run].
+    #[arg(long, value_name = "SIZE", value_parser = str::parse::<ByteSize>)]
+    entry_max: Option<ByteSize>,
     #[command(flatten)]
     read: ReadOptions,
 }
@@ -44,16 +58,25 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Impo
     options.format = options.format.or(Format::from_extension(&args.file));
     options.encoding = options.encoding.or(global.hex.then_some(Encoding::Hex));
     let mut input = Input::open(&args.file, options).map_err(|error| anyhow!("cannot read {}: {error}", args.file.display()))?;
-    input.ttl_error = args
+    input.checks.is_txn = args.txn;
+    input.checks.ttl_error = args
         .txn
         .then_some("transactional keys cannot have a TTL: remove it, or omit --txn");
     let mut totals = Totals::default();
     if args.dry_run {
+        input.checks.entry_max = args.entry_max.or(Some(raftstore::Config::default().entry_max));
         input.read(None, &mut totals).await?;
     } else {
         let cluster = Cluster::from_args(global, args.txn).await?;
-        if cluster.supports_ttl().await? == Some(false) {
+        input.checks.entry_max = match args.entry_max {
+            None => entry_max(&cluster).await?,
+            given => given,
+        };
+        input.checks.is_encoded = cluster.keyspace_id.is_some();
+        input.checks.has_expiry = cluster.supports_ttl().await? != Some(false);
+        if !input.checks.has_expiry {
             input
+                .checks
                 .ttl_error
                 .get_or_insert("API V1 does not support TTL: remove it, or create the cluster with --api-version v1ttl or v2");
         }
@@ -70,14 +93,58 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Impo
     Ok(true)
 }
 
+/// The lowest limit of the stores that report one. TiKV and release 0.2.0 do not.
+async fn entry_max(cluster: &Cluster) -> anyhow::Result<Option<ByteSize>> {
+    let (connections, stores) = (Connections::new(cluster.pd()), cluster.pd().stores(true).await?);
+    let limits = join_all(stores.iter().map(|store| connections.limits(store.id, LIMIT_TIMEOUT))).await;
+    Ok(limits.iter().flatten().map(|limits| ByteSize(limits.entry_bytes_max)).min())
+}
+
+/// What the target requires of a record.
+#[derive(Clone, Copy, Default)]
+struct Checks {
+    /// Why records must not have a TTL.
+    ttl_error: Option<&'static str>,
+    entry_max: Option<ByteSize>,
+    is_txn: bool,
+    /// Raw keys are stored in their memcomparable form.
+    is_encoded: bool,
+    /// Raw values are stored with an expiry.
+    has_expiry: bool,
+}
+
+impl Checks {
+    fn check(&self, record: &Record) -> anyhow::Result<()> {
+        if let (Some(_), Some(error)) = (record.ttl, self.ttl_error) {
+            bail!("{error}");
+        }
+        let Some(limit) = self.entry_max else { return Ok(()) };
+        let key = record.key.len();
+        let key_and_metadata = match self {
+            // The key is stored with the value and with the lock, which also names it as the primary.
+            Checks { is_txn: true, .. } => 3 * codec::encoded_len(key) + LOCK_OVERHEAD_BYTES,
+            Checks { is_encoded: true, .. } => codec::encoded_len(key) + EXPIRY_OVERHEAD_BYTES,
+            Checks { has_expiry: true, .. } => key + EXPIRY_OVERHEAD_BYTES,
+            _ => key,
+        };
+        let overhead = key_and_metadata + PAIR_OVERHEAD_BYTES;
+        let (size, available) = (record.value.len(), limit.0.saturating_sub(overhead as u64));
+        ensure!(
+            size as u64 <= available,
+            "the value has {size} bytes, but only {available} fit into one write of {limit}: split the value, or see \
+             raft.entry-max and --entry-max"
+        );
+        Ok(())
+    }
+}
+
 struct Input {
     file: File,
     name: String,
     /// The offset and length of the data in a regular file. Other inputs can be read only once.
     extent: Option<(u64, u64)>,
     options: ReadOptions,
-    /// Why records must not have a TTL.
-    ttl_error: Option<&'static str>,
+    checks: Checks,
     has_warned: bool,
 }
 
@@ -98,7 +165,7 @@ impl Input {
             name,
             extent,
             options,
-            ttl_error: None,
+            checks: Checks::default(),
             has_warned: false,
         })
     }
@@ -106,9 +173,9 @@ impl Input {
     /// Reads all records, and writes them if there is a `cluster`. `totals` is updated even after a failure.
     async fn read(&mut self, cluster: Option<&Cluster>, totals: &mut Totals) -> anyhow::Result<()> {
         let file = self.rewind().map_err(|error| anyhow!("cannot read {}: {error}", self.name))?;
-        let (options, ttl_error) = (self.options.clone(), self.ttl_error);
+        let (options, checks) = (self.options.clone(), self.checks);
         let (sender, mut chunks) = mpsc::channel(1);
-        let parser = base::thread::spawn("ctl-import", move || parse(Reader::new(file, options)?, ttl_error, &sender));
+        let parser = base::thread::spawn("ctl-import", move || parse(Reader::new(file, options)?, checks, &sender));
 
         let label = if cluster.is_some() { "import" } else { "validate" };
         let mut progress = Progress::start(label.to_owned(), self.extent.map_or(0, |(_, length)| length as usize));
@@ -137,12 +204,10 @@ impl Input {
 }
 
 /// Sends all records, waiting while the queue is full, and returns the reader's warnings.
-fn parse(mut reader: Reader<File>, ttl_error: Option<&str>, sender: &mpsc::Sender<Parsed>) -> anyhow::Result<Vec<String>> {
+fn parse(mut reader: Reader<File>, checks: Checks, sender: &mpsc::Sender<Parsed>) -> anyhow::Result<Vec<String>> {
     let mut chunk = Chunk::default();
     while let Some((line, record)) = reader.next_record()? {
-        if let (Some(_), Some(error)) = (record.ttl, ttl_error) {
-            bail!("line {line}: {error}");
-        }
+        checks.check(&record).with_context(|| format!("line {line}"))?;
         chunk.push(record);
         if chunk.is_full() {
             sender.blocking_send((std::mem::take(&mut chunk), reader.position()))?;

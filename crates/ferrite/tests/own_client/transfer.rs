@@ -103,12 +103,18 @@ fn files_round_trip_with_binary_data_and_ttls() {
 
 #[test]
 fn import_validates_first_and_the_last_value_wins() {
-    let site = Site::start("v1", "");
+    let site = Site::start("v1", "raft.entry-max = \"1MiB\"");
+    site.write("large.csv", &format!("{}z,{}\n", large_csv(), "x".repeat(1 << 20)));
     site.write("bad.csv", &(large_csv() + "z,1,5\n"));
     site.write("ttl.csv", "key,value,ttl\na,1\nb,2,60\n");
     site.write("good.csv", &(large_csv() + "k000,last\nk599,last\n"));
     for mode in ["", "--txn"] {
         site.must_fail(&format!("import bad.csv {mode}"), 2, "bad.csv: line 602");
+        site.must_fail(
+            &format!("import large.csv {mode}"),
+            2,
+            "line 602: the value has 1048576 bytes",
+        );
         site.must_fail(&format!("import ttl.csv {mode}"), 2, "ttl.csv: line 3");
         assert!(site.must(&format!("export {mode}")).is_empty());
         site.must(&format!("import good.csv {mode}"));
@@ -123,6 +129,9 @@ fn migrate_keeps_ttls_and_reports_differences() {
     let (source, target) = (Site::start("v1ttl", "pd.split-keys = [\"b\"]"), Site::start("v2", ""));
     source.run("import -", "key,value,ttl\na,1,1h\nb,2\nc,3\n", 0);
     source.must_fail(&format!("migrate --from {}", source.address()), 2, "are the same");
+    let nothing = format!("migrate --from {} --keyspace 5 --prefix x", source.address());
+    target.must_fail(&nothing, 2, "the source has no data");
+    target.must(&format!("{nothing} --allow-empty"));
     let migrate = format!("migrate --from {} --keyspace 5 --end c", source.address());
     let summary = &target.must(&migrate)[0];
     assert_eq!([&summary["source_pairs"], &summary["target_pairs"]], [2, 2]);
@@ -146,7 +155,7 @@ fn migrate_keeps_ttls_and_reports_differences() {
 }
 
 #[tokio::test]
-async fn migrate_resumes_at_its_snapshot_and_holds_gc_back() {
+async fn migrate_resumes_at_its_snapshot_and_compares_with_the_current_source() {
     // The target rejects the last value, which interrupts the migration in its second chunk.
     let (source, mut target) = (Site::start("v1", ""), Site::start("v1", "raft.entry-max = \"1MiB\""));
     source.run(
@@ -165,7 +174,9 @@ async fn migrate_resumes_at_its_snapshot_and_holds_gc_back() {
     target.write("config.toml", "");
     target.cluster.nodes[0].kill();
     target.cluster.start_all();
-    let summary = &target.must(&migrate)[0];
+    assert_eq!(target.must("job")[0]["state"], "unfinished");
+    let summary: Value = serde_json::from_slice(&target.run(&migrate, "", 1).stdout).unwrap();
+    assert_eq!(summary["differences"], 1);
     assert_eq!(summary["snapshot_ts"], held.0);
     assert!(
         summary["resumed"] == true && summary["pairs"].as_u64().unwrap() < 100,
@@ -174,6 +185,8 @@ async fn migrate_resumes_at_its_snapshot_and_holds_gc_back() {
     assert_eq!(summary["target_pairs"], 602);
     assert_eq!(target.must("export --txn --prefix y")[0]["value"], "old");
     assert!(!path.exists());
+    target.must(&format!("{migrate} --yes"));
+    assert_eq!(target.must("job")[0]["state"], "succeeded");
 
     assert!(source.advance_gc().await > held, "the safe point is released");
     std::fs::write(&path, checkpoint).unwrap();

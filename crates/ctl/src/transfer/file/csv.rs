@@ -33,6 +33,8 @@ pub(super) struct Layout {
     header: String,
     /// The header has spaces around its names, so spaces in rows may or may not be data.
     is_padded: bool,
+    /// The fewest cells in a row so far.
+    cells_min: Option<usize>,
 }
 
 impl Layout {
@@ -91,6 +93,7 @@ impl Layout {
             width,
             header: line.trim_end_matches(LINE_ENDS).to_owned(),
             is_padded: cells(trim) != cells(true),
+            cells_min: None,
         }))
     }
 
@@ -114,11 +117,12 @@ impl Layout {
             width: cells.map_or(COLUMNS.len(), |cells| cells.len().min(COLUMNS.len())),
             header: String::new(),
             is_padded: false,
+            cells_min: None,
         })
     }
 
     /// Parses the row that starts with `line` and may continue in `lines`. Returns `None` if all its cells are blank.
-    pub fn parse(&self, line: &str, lines: &mut Lines<impl Read>) -> anyhow::Result<Option<Fields>> {
+    pub fn parse(&mut self, line: &str, lines: &mut Lines<impl Read>) -> anyhow::Result<Option<Fields>> {
         let Layout { separator, width, .. } = *self;
         ensure!(
             line.trim_start_matches('\u{feff}').trim_end_matches(LINE_ENDS) != self.header,
@@ -133,6 +137,8 @@ impl Layout {
             "expected {width} fields, found {}: put quotes around a field that contains {separator:?}",
             last + 1
         );
+        let (count, expected) = (cells.len(), self.cells_min.unwrap_or(width).min(width));
+        self.cells_min = Some(self.cells_min.map_or(count, |fewest| fewest.min(count)));
         let [key, value, ttl, encoding] = self.positions.map(|position| cells.get_mut(position?).map(std::mem::take));
         let (Some(key), Some(value)) = (key, value) else {
             bail!(
@@ -140,6 +146,12 @@ impl Layout {
                 excerpt(line.trim())
             );
         };
+        // A row that is cut off just before its encoding has all its cells, but would be stored without being decoded.
+        let lacks_encoding = self.positions[3] == Some(count - 1) && encoding.as_deref() == Some("");
+        ensure!(
+            !lines.is_unterminated() || (count >= expected && !(lacks_encoding && looks_encoded([&key, &value]))),
+            "the file ends in the middle of this row, so it may be cut off: if it is complete, add a line break at its end"
+        );
         ensure!(
             !self.is_padded || (key.trim() == key && value.trim() == value),
             "the header and this row have spaces around their fields: pass --trim to remove them, or remove the header's \
@@ -160,6 +172,11 @@ pub fn parse_separator(text: &str) -> Result<char, &'static str> {
         Ok('"' | '\r' | '\n') | Err(_) => Err("expected `tab` or one character other than a quote"),
         Ok(separator) => Ok(separator),
     }
+}
+
+/// Returns true if [`print`] could have written these cells with an encoding.
+fn looks_encoded(cells: [&str; 2]) -> bool {
+    cells.iter().any(|cell| cell.contains('\\')) || cells.iter().all(|cell| Form::Hex.parse(cell).is_ok())
 }
 
 /// Splits a row into cells. Calls `next_line` when a quoted cell contains a line break.

@@ -19,6 +19,7 @@ pub struct Lines<R> {
     consumed: usize,
     number: u64,
     position: usize,
+    is_unterminated: bool,
 }
 
 /// What follows the decoded text.
@@ -49,6 +50,7 @@ impl<R: Read> Lines<R> {
             consumed: 0,
             number: 0,
             position: 0,
+            is_unterminated: false,
         };
         lines.decode(&block);
         Ok(lines)
@@ -63,6 +65,11 @@ impl<R: Read> Lines<R> {
         self.position
     }
 
+    /// Returns true if the input has ended within the line that was read last.
+    pub fn is_unterminated(&self) -> bool {
+        self.is_unterminated
+    }
+
     /// Returns the next line with its terminator: LF, CRLF or CR.
     pub fn next_line(&mut self) -> anyhow::Result<Option<String>> {
         let line = self.peek()?.to_owned();
@@ -71,6 +78,7 @@ impl<R: Read> Lines<R> {
         }
         self.consumed += line.len();
         self.number += 1;
+        self.is_unterminated = !line.ends_with(['\r', '\n']);
         Ok(Some(line))
     }
 

@@ -120,13 +120,17 @@ impl<R: Read> Reader<R> {
     pub fn next_record(&mut self) -> anyhow::Result<Option<(u64, Record)>> {
         while let Some(line) = self.lines.next_nonblank()? {
             let number = self.lines.number();
-            let fields = match &self.csv {
+            let fields = match &mut self.csv {
                 Some(layout) => layout.parse(&line, &mut self.lines),
                 None => jsonl::parse(&line).map(Some),
             };
             let record = fields.and_then(|fields| fields.map(|fields| fields.decode(self.encoding)).transpose());
             if let Some(record) = record.with_context(|| format!("line {number}"))? {
                 self.total_row = (self.csv.is_some() && record.key.eq_ignore_ascii_case(b"total")).then_some(number);
+                if self.csv.is_some() && self.lines.is_unterminated() && !line.ends_with('"') {
+                    let warning = format!("line {number} has no line break at its end: check that the file is not cut off");
+                    self.warnings.push(warning);
+                }
                 return Ok(Some((number, record)));
             }
         }

@@ -103,6 +103,7 @@ fn errors_name_the_line_and_the_cause() {
         (b"key,value,ttl\na,1,1.000\n", "", "line 2: invalid ttl \"1.000\""),
         (b"key,value,ttl\na,1,-1\n", "", "line 2: invalid ttl"),
         (b"key,value,encoding\n61,6,hex\n", "", "line 2: invalid value"),
+        (b"key,value,ttl\na,1,\nb,2", "", "line 3: the file ends in the middle"),
         (b"a;1,5\n", "--no-header", "line 1: the separator could be"),
         (b"a,1\nb,1,5\n", "--no-header", "line 2: expected 2 fields"),
         (br#"{"key":"a","value":null}"#, "", "line 1: `value` is missing"),
@@ -123,6 +124,20 @@ fn characters_and_line_ends_can_span_blocks() {
         let text = format!("key,value\r\na,{value}\r\n");
         assert!(read(&text, "").unwrap() == [record("a", value, 0)]);
         assert_eq!(read(text + "b", "").unwrap_err().to_string(), "line 3");
+    }
+}
+
+#[test]
+fn a_cut_export_never_yields_a_wrong_record() {
+    for last in [record("key", "1500", 3600), record(&b"k\xff"[..], "a,\"b\"\nc", 0)] {
+        let records = [record("a", "1", 0), last];
+        for (format, hex) in [(Format::Csv, false), (Format::Csv, true), (Format::Jsonl, false)] {
+            let text = header(format).to_owned() + &print(&records, format, hex);
+            for length in 0..text.len() {
+                let found = read(&text.as_bytes()[..length], "").unwrap_or_default();
+                assert!(records.starts_with(&found), "{:?} gives {found:?}", &text[..length]);
+            }
+        }
     }
 }
 
