@@ -228,14 +228,18 @@ pub fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => {
             // Help and version go to standard output and are no error; a full pipe there is nobody's business.
-            let _ = error.print();
+            let text = error.to_string();
+            match ctl::redact_urls(&text) {
+                redacted if redacted != text && error.use_stderr() => eprint!("{redacted}"),
+                _ => drop(error.print()),
+            }
             return ExitCode::from(error.exit_code() as u8);
         }
     };
     match run(cli.command) {
         Ok(code) => code,
         Err(error) => {
-            eprintln!("ferrite: {}", base::log::chain(error.as_ref()));
+            eprintln!("ferrite: {}", ctl::redact_urls(&base::log::chain(error.as_ref()).to_string()));
             ExitCode::from(2)
         }
     }

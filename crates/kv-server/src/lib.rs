@@ -12,6 +12,7 @@ pub mod load;
 pub mod migrate;
 pub mod operators;
 pub mod pd_client;
+pub mod private_dir;
 pub mod resolved_ts;
 pub mod service;
 pub mod slow_log;

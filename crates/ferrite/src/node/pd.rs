@@ -68,6 +68,7 @@ impl PdNode {
             client_urls: vec![dialer.url(&address)],
             ..Member::default()
         };
+        kv_server::private_dir::enforce(dir);
         let log = relocate::open_at(config, security, dir, peer_port.as_ref().unwrap_or(&port), &me).await?;
         me.id = log.stored().identity.member.0;
         if config.pd.name.is_empty()

@@ -83,6 +83,7 @@ impl StoreNode {
         status: &Status,
     ) -> anyhow::Result<StoreNode> {
         let address = with_address(&config.server.advertise_addr, port.local_addr()?);
+        kv_server::private_dir::enforce(dir);
         let disk = Disk::open(config, dir).await?;
         let started = Started::default();
         let splitter: Arc<OnceLock<Splitter>> = Arc::default();

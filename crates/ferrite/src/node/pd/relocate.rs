@@ -105,6 +105,6 @@ fn set_aside(dir: &Path) -> std::io::Result<()> {
         std::fs::remove_dir_all(&aside)?;
     }
     std::fs::rename(&dir, aside)?;
-    std::fs::create_dir(&dir)?;
+    kv_server::private_dir::create(&dir)?;
     std::fs::File::open(dir.join(".."))?.sync_all()
 }
