@@ -5,8 +5,11 @@ mod br;
 #[path = "../common/mod.rs"]
 mod common;
 mod contents;
+mod daily;
 mod fixture;
 mod kills;
+mod leases;
+mod plan;
 mod rejections;
 mod s3;
 
@@ -165,6 +168,20 @@ fn must_fail(cluster: &Cluster, args: &[&str], code: i32, expected: &str) -> Str
     let message = String::from_utf8(run(cluster, args, code).stderr).unwrap();
     assert!(message.contains(expected), "{args:?}: expected {expected:?} in {message:?}");
     message
+}
+
+/// Starts one node with these lines of configuration.
+fn one_node_with(config: &str, args: &[&str], directory: &Backups) -> Cluster {
+    let path = directory.at("ferrite.toml");
+    std::fs::write(&path, config).unwrap();
+    Cluster::one(&[&["--config", &path], args].concat())
+}
+
+/// Returns one field of every row of the output.
+#[track_caller]
+fn column(cluster: &Cluster, args: &[&str], field: &str) -> Vec<Value> {
+    let rows = common::rows(&run(cluster, args, 0));
+    rows.iter().map(|row| row[field].clone()).collect()
 }
 
 async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {

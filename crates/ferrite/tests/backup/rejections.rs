@@ -90,6 +90,7 @@ fn local_paths_are_confined() {
     let (inside, outside, config) = (allowed.at("one"), other.at("one"), other.at("ferrite.toml"));
     fs::write(&config, format!("[backup]\nlocal-dir = {:?}", allowed.at(""))).unwrap();
     let cluster = Cluster::one(&["--config", &config]);
+    must_succeed(&cluster, &["put", "key", "1"]);
     must_fail(&cluster, &["backup", "create", "--to", &outside], 2, "backup.local-dir");
     must_succeed(&cluster, &["backup", "create", "--to", &inside]);
     fs::rename(&inside, &outside).unwrap();

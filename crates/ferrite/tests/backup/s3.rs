@@ -10,21 +10,21 @@ use tokio::net::{TcpListener, TcpStream};
 use super::*;
 
 const ACCESS_KEY: &str = "test-access-key";
-const SECRET: &str = "test-secret-key";
-const REGIONS: usize = 6;
+pub const SECRET: &str = "test-secret-key";
+pub const REGIONS: usize = 6;
 
-struct S3 {
+pub struct S3 {
     _server: Background,
     root: Backups,
     proxy: SocketAddr,
     policy: Arc<Mutex<Policy>>,
 }
 
-/// Chooses the fault for a request line.
+/// Chooses the fault for a request line and its headers.
 type Policy = Box<dyn FnMut(&str) -> Option<Fault> + Send>;
 
 #[derive(Clone, Copy, PartialEq)]
-enum Fault {
+pub enum Fault {
     Unavailable,
     Slow,
     /// The server handles the request, and the connection breaks shortly before the end of the response.
@@ -32,6 +32,8 @@ enum Fault {
     /// No response until the client gives up.
     Hold,
     Forbidden,
+    /// The response of STS, with credentials that the server accepts.
+    AssumedRole,
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -47,7 +49,7 @@ async fn failed_and_slow_requests_are_retried_and_credentials_stay_secret() {
 
     let mut attempts = HashMap::<String, usize>::new();
     s3.set_policy(move |request| {
-        let attempt = attempts.entry(request.to_owned()).or_default();
+        let attempt = attempts.entry(request.lines().next().unwrap().to_owned()).or_default();
         *attempt += 1;
         [Fault::Unavailable, Fault::Cut, Fault::Slow].get(*attempt - 1).copied()
     });
@@ -104,7 +106,94 @@ async fn interrupted_backups_and_restores_resume() {
     must_fail(&target, &restore, 2, "--yes");
 }
 
-async fn loaded_cluster() -> Cluster {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn uploads_use_the_role_and_storage_class_and_outlast_an_outage() {
+    let Some(s3) = S3::start().await else { return };
+    let cluster = Cluster::one(&[]);
+    Clients::of(&cluster).await.commit(&[("key", Some("1"))]).await;
+    let (uploads, roles) = (Arc::new(Mutex::new(Vec::new())), Arc::new(Mutex::new(0)));
+    let (seen, assumed) = (uploads.clone(), roles.clone());
+    s3.set_policy(move |request| {
+        if request.starts_with("POST / ") {
+            *assumed.lock().unwrap() += 1;
+            return Some(Fault::AssumedRole);
+        }
+        let mut uploads = seen.lock().unwrap();
+        let is_upload = request.starts_with("PUT") && request.contains(".data");
+        uploads.extend(is_upload.then(|| request.to_owned()));
+        // The client's default is ten retries.
+        (is_upload && uploads.len() <= 11).then_some(Fault::Unavailable)
+    });
+    let url = s3.url("only-for-sts") + "&role-arn=arn:aws:iam::1:role/backup&storage-class=STANDARD_IA&force-path-style=true";
+    must_succeed(&cluster, &["backup", "create", "--to", &url]);
+    let upload = uploads.lock().unwrap().pop().unwrap();
+    for header in [
+        "x-amz-checksum-sha256: ",
+        "x-amz-storage-class: STANDARD_IA",
+        "x-amz-security-token: token",
+    ] {
+        assert!(upload.contains(header), "{upload}");
+    }
+    assert_eq!(*roles.lock().unwrap(), 2, "the command and the store each keep their client");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_file_that_spans_regions_is_downloaded_once_for_staging() {
+    let Some(s3) = S3::start().await else { return };
+    let (cluster, url) = (Cluster::one(&[]), s3.url(SECRET));
+    let clients = Clients::of(&cluster).await;
+    clients.commit(&["a", "b", "c", "d"].map(|key| (key, Some("1")))).await;
+    must_succeed(&cluster, &["backup", "create", "--to", &url]);
+    for key in ["b", "c", "d"] {
+        clients.split(key).await;
+    }
+    // The other download is the check before the restore changes anything.
+    s3.fail_data_requests_after(2, Fault::Forbidden);
+    assert_eq!(
+        must_succeed(&cluster, &["restore", "--from", &url, "--yes"])["verified_pairs"],
+        4
+    );
+}
+
+#[test]
+fn errors_name_their_cause_and_no_credentials() {
+    let closed = format!("127.0.0.1:{}", testkit::free_port());
+    let url = format!("s3://bucket/one?endpoint=http://{closed}&access-key={ACCESS_KEY}&secret-access-key={SECRET}");
+    for (args, expected) in [
+        (&["backup", "list", &url][..], "refused"),
+        (&["backup", "create", &url], "unexpected argument"),
+        (&["import", &url], "cannot read"),
+    ] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_ferrite"));
+        let output = command
+            .env_clear()
+            .args(["ctl", "--pd-addr", &closed])
+            .args(args)
+            .output()
+            .unwrap();
+        let message = String::from_utf8(output.stderr).unwrap();
+        assert!(message.contains(expected) && !message.contains(SECRET), "{message}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_base_at_another_service_is_rejected() {
+    let (Some(old), Some(new)) = (S3::start().await, S3::start().await) else {
+        return;
+    };
+    let (cluster, base) = (Cluster::one(&[]), old.url(SECRET));
+    Clients::of(&cluster).await.put_both("key", "1").await;
+    must_succeed(&cluster, &["backup", "create", "--to", &base]);
+    let increment = new.url(SECRET).replace("/one?", "/two?");
+    must_fail(
+        &cluster,
+        &["backup", "create", "--to", &increment, "--base", &base],
+        2,
+        "same service",
+    );
+}
+
+pub async fn loaded_cluster() -> Cluster {
     let cluster = Cluster::one(&[]);
     let clients = Clients::of(&cluster).await;
     for n in 0..REGIONS {
@@ -114,14 +203,14 @@ async fn loaded_cluster() -> Cluster {
     cluster
 }
 
-async fn must_be_equal(source: &Cluster, target: &Cluster) {
+pub async fn must_be_equal(source: &Cluster, target: &Cluster) {
     let (source, target) = (Clients::of(source).await, Clients::of(target).await);
     assert_eq!(source.raw_pairs().await, target.raw_pairs().await);
     assert_eq!(source.txn_pairs().await, target.txn_pairs().await);
 }
 
 impl S3 {
-    async fn start() -> Option<S3> {
+    pub async fn start() -> Option<S3> {
         let rclone = std::env::var_os("FERRITE_TEST_RCLONE")
             .filter(|path| Path::new(path).exists())
             .unwrap_or("rclone".into());
@@ -162,18 +251,18 @@ impl S3 {
         Some(s3)
     }
 
-    fn url(&self, secret: &str) -> String {
+    pub fn url(&self, secret: &str) -> String {
         format!(
             "s3://bucket/one?endpoint=http://{}&access-key={ACCESS_KEY}&secret-access-key={secret}",
             self.proxy
         )
     }
 
-    fn set_policy(&self, policy: impl FnMut(&str) -> Option<Fault> + Send + 'static) {
+    pub fn set_policy(&self, policy: impl FnMut(&str) -> Option<Fault> + Send + 'static) {
         *self.policy.lock().unwrap() = Box::new(policy);
     }
 
-    fn fail_data_requests_after(&self, allowed: usize, fault: Fault) {
+    pub fn fail_data_requests_after(&self, allowed: usize, fault: Fault) {
         let mut count = 0..;
         self.set_policy(move |request| (request.contains(".data") && count.next() >= Some(allowed)).then_some(fault));
     }
@@ -192,10 +281,19 @@ async fn relay(mut client: BufReader<TcpStream>, server: SocketAddr, policy: Arc
     let mut body = vec![0; length.unwrap_or(0)];
     client.read_exact(&mut body).await?;
     let status = |code| format!("HTTP/1.1 {code} Injected\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
-    let fault = policy.lock().unwrap()(request);
+    let fault = policy.lock().unwrap()(&head);
     match fault {
         Some(Fault::Unavailable) => return client.write_all(status(503).as_bytes()).await,
         Some(Fault::Forbidden) => return client.write_all(status(403).as_bytes()).await,
+        Some(Fault::AssumedRole) => {
+            let keys = format!("<AccessKeyId>{ACCESS_KEY}</AccessKeyId><SecretAccessKey>{SECRET}</SecretAccessKey>");
+            let xml = format!("<Credentials>{keys}<SessionToken>token</SessionToken></Credentials>");
+            let response = format!(
+                "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{xml}",
+                xml.len()
+            );
+            return client.write_all(response.as_bytes()).await;
+        }
         Some(Fault::Hold) => return client.read_u8().await.map(drop),
         Some(Fault::Slow) => tokio::time::sleep(Duration::from_millis(300)).await,
         Some(Fault::Cut) | None => {}

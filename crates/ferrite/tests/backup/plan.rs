@@ -1,0 +1,67 @@
+//! A restore that cannot finish changes nothing, and one that can does not need every store.
+
+use rand::rngs::SmallRng;
+use rand::{RngCore, SeedableRng};
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_restore_needs_a_majority_of_the_replicas() {
+    let (mut cluster, backups) = (Cluster::three(&[]), Backups::new());
+    cluster.must_be_replicated();
+    let (clients, url, stores) = (Clients::of(&cluster).await, backups.at("full"), cluster.stores());
+    let restore = ["restore", "--from", &url, "--yes"];
+    clients.put_both("key", "old").await;
+    must_succeed(&cluster, &["backup", "create", "--to", &url]);
+    clients.put_both("key", "new").await;
+
+    stores[..2].iter().for_each(|store| cluster.nodes[*store].kill());
+    must_fail(&cluster, &restore, 2, "has no quorum");
+    cluster.nodes[stores[1]].start();
+    cluster.nodes[stores[1]].must_be_ready();
+    clients.must_both_be(&[("key", "new")]).await;
+
+    assert_eq!(must_succeed(&cluster, &restore)["verified_pairs"], 2);
+    clients.must_both_be(&[("key", "old")]).await;
+    cluster.nodes[stores[0]].start();
+    let are_equal = async || cluster.ctl(&["region", "--compare"]).status.success();
+    wait_until("the returned store to catch up", are_equal).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn space_and_rules_are_checked_before_anything_is_deleted() {
+    let (source, backups) = (Cluster::one(&[]), Backups::new());
+    let (original, url) = (Clients::of(&source).await, backups.at("full"));
+    let mut random = SmallRng::seed_from_u64(1);
+    for key in ["a", "b", "c"] {
+        let mut noise = vec![0; 1 << 20];
+        random.fill_bytes(&mut noise);
+        original.raw.put(key, noise).await.unwrap();
+    }
+    must_succeed(&source, &["rule", "set", "app/one", "--count", "1", "--start", "b", "--yes"]);
+    must_succeed(&source, &["backup", "create", "--to", &url]);
+
+    let mut target = Cluster::one(&[]);
+    let clients = Clients::of(&target).await;
+    clients.put_both("live", "1").await;
+    must_fail(&target, &["restore", "--from", &url, "--yes"], 2, "from 3 to 1");
+    let plan = must_succeed(&target, &["restore", "--from", &url, "--yes", "--force-rules", "--dry-run"]);
+    assert_eq!(
+        (&plan["target"], &plan["changed_rules"][0]),
+        (&"all keys".into(), &"app/one".into())
+    );
+    assert_eq!(plan["regions_to_clear"], 1);
+
+    let config = backups.at("small.toml");
+    std::fs::write(&config, "[server]\ncapacity = \"258MiB\"\ndisk-reserve = \"256MiB\"").unwrap();
+    target.restart_with(0, &["--config", &config]);
+    must_fail(
+        &target,
+        &["restore", "--from", &url, "--yes", "--skip-rules"],
+        2,
+        "free disk space",
+    );
+    clients.must_both_be(&[("live", "1")]).await;
+    assert_eq!(column(&target, &["rule", "list"], "rule"), ["pd/default"]);
+    assert!(column(&target, &["job"], "state").is_empty());
+}
