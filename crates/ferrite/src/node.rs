@@ -13,7 +13,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use base::thread;
 use futures::FutureExt;
 use kv_server::data_dir::DataDir;
 use kv_server::pd_client;
@@ -42,7 +41,7 @@ pub fn run(config: Config) -> anyhow::Result<()> {
 pub fn run_process(config: &Config, work: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
     base::log::init(&config.log.level, config.log.format).map_err(Failure::LogLevel)?;
     kv_server::slow_log::configure(config.log.slow_threshold.0, config.log.redact_keys);
-    thread::abort_on_panic();
+    storage::panic::install_hook();
     raise_file_limit();
     if config.server.batch_scheduling {
         schedule_in_batches();

@@ -5,6 +5,7 @@ pub mod call;
 pub mod error;
 pub mod import;
 pub mod offload;
+pub mod panic;
 pub mod planted;
 pub mod raw;
 pub mod read_pool;

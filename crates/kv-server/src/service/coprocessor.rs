@@ -139,12 +139,12 @@ struct Done {
 
 impl Task {
     fn step(&mut self, interrupt: &Interrupt) -> Step<Result<Done, WireError>> {
-        self.try_step(interrupt).unwrap_or_else(|failure| {
-            Step::Done(Err(match failure {
-                Failure::Scan(error) => transaction::Error::from(error).into(),
-                Failure::Request(error) => WireError::Text(error.to_string()),
-            }))
-        })
+        Step::Done(Err(match storage::panic::contain(|| self.try_step(interrupt)) {
+            Ok(Ok(step)) => return step,
+            Ok(Err(Failure::Scan(error))) => transaction::Error::from(error).into(),
+            Ok(Err(Failure::Request(error))) => WireError::Text(error.to_string()),
+            Err(panicked) => WireError::Text(panicked.to_string()),
+        }))
     }
 
     fn try_step(&mut self, interrupt: &Interrupt) -> Result<Step<Result<Done, WireError>>, Failure<txn::Error>> {
