@@ -17,6 +17,22 @@ const CLIENTS_MAX: usize = 1024;
 /// The bucket's debt is limited to the tokens of this many periods, however many clients come and go.
 const DEBT_PERIODS_MAX: f64 = 2.0;
 
+/// The burst limit that disables the limit: TiDB's `BURSTABLE = UNLIMITED`.
+const UNLIMITED: i64 = -1;
+/// A group with another negative burst limit (`BURSTABLE = MODERATED`, -2) may exceed its fill rate by this many tokens per
+/// second.
+const MODERATED_EXTRA_RATE: u64 = 10_000;
+
+/// Returns the limit to enforce for a group's settings. Its burst limit is negative only if the group is unlimited, because
+/// clients stop limiting on any negative value.
+pub fn effective_limit(mut settings: TokenLimitSettings) -> TokenLimitSettings {
+    if settings.burst_limit < UNLIMITED {
+        settings.fill_rate = settings.fill_rate.saturating_add(MODERATED_EXTRA_RATE);
+        settings.burst_limit = i64::try_from(settings.fill_rate).unwrap_or(i64::MAX);
+    }
+    settings
+}
+
 /// The tokens that a client receives.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Grant {
@@ -38,15 +54,16 @@ pub struct TokenBucket {
 impl TokenBucket {
     /// Grants up to `requested` tokens to `client`. `period` must not be zero.
     ///
-    /// The burst limit is the bucket's capacity. Zero means that unused tokens accumulate indefinitely, and a negative value
-    /// disables the limit.
+    /// The burst limit is the bucket's capacity. Zero means that unused tokens accumulate indefinitely, and -1 disables the
+    /// limit. [`effective_limit`] explains other negative values.
     pub fn acquire(&mut self, now: MonoTime, limit: &TokenLimitSettings, client: u64, requested: f64, period: Duration) -> Grant {
         let requested = if requested.is_finite() { requested.max(0.0) } else { 0.0 };
         let at_once = Grant {
             tokens: requested,
             trickle: Duration::ZERO,
         };
-        if limit.burst_limit < 0 {
+        let limit = effective_limit(*limit);
+        if limit.burst_limit == UNLIMITED {
             *self = TokenBucket::default();
             return at_once;
         }
@@ -145,6 +162,15 @@ mod tests {
             "burst, 9 s of refill and the debt limit: {total}"
         );
         assert!(bucket.borrowers.len() <= CLIENTS_MAX);
+    }
+
+    #[test]
+    fn a_moderated_group_exceeds_its_rate_by_a_fixed_amount() {
+        let (mut bucket, moderated) = (TokenBucket::default(), limit(100, -2));
+        assert_eq!(effective_limit(moderated), limit(10_100, 10_100));
+        assert_eq!(bucket.acquire(at(0), &moderated, 1, 1e9, PERIOD).tokens, 6.0 * 10_100.0);
+        assert_eq!(bucket.acquire(at(2), &moderated, 1, 1e9, PERIOD).tokens, 2.0 * 10_100.0);
+        assert_eq!(effective_limit(limit(u64::MAX, -2)).burst_limit, i64::MAX);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use base::MonoTime;
 use futures::StreamExt;
 use parking_lot::Mutex;
 use pd::Handle;
-use pd::tokens::TokenBucket as Bucket;
+use pd::tokens::{TokenBucket as Bucket, effective_limit};
 use prost::Message;
 use proto::NULL_KEYSPACE;
 use proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -215,7 +215,7 @@ impl ResourceGroups {
         let grant = usage.bucket.acquire(MonoTime::now(), limit, client, requested, period);
         // The client adds the fill rate of a grant to the trickle, so it must be zero.
         let settings = TokenLimitSettings {
-            burst_limit: limit.burst_limit,
+            burst_limit: effective_limit(*limit).burst_limit,
             ..TokenLimitSettings::default()
         };
         Some(TokenBucketResponse {
