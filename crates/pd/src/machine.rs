@@ -203,6 +203,8 @@ pub struct Machine<T> {
     proposals: u64,
     /// Who waits for which proposal.
     waiting: BTreeMap<ProposalId, T>,
+    /// Replies to GC requests, by the proposal that publishes their txn safe point.
+    held_replies: BTreeMap<ProposalId, Reply>,
 }
 
 impl<T> Machine<T> {
@@ -266,6 +268,7 @@ impl<T> Machine<T> {
             reserve_refused: false,
             proposals: 0,
             waiting: BTreeMap::new(),
+            held_replies: BTreeMap::new(),
         }
     }
 
@@ -324,7 +327,10 @@ impl<T> Machine<T> {
             LogEvent::Follows { leader } => self.on_follows(leader, effects),
             LogEvent::Lease { until } => self.on_lease(now, wall, until, effects),
             LogEvent::Refused { proposal, error } => match self.waiting.remove(&proposal) {
-                Some(token) => effects.reply.push((token, Err(error))),
+                Some(token) => {
+                    self.reserve_refused |= self.held_replies.remove(&proposal).is_some();
+                    effects.reply.push((token, Err(error)));
+                }
                 None => self.reserve_refused = true,
             },
             LogEvent::SnapshotWanted => self.give_snapshot(effects),
@@ -342,6 +348,7 @@ impl<T> Machine<T> {
 
     /// Gives up everybody who waits; nobody else will answer them.
     pub fn take_waiting(&mut self) -> Vec<T> {
+        self.held_replies.clear();
         let proposed = std::mem::take(&mut self.waiting).into_values();
         let tso = self.tso_waiting.drain(..).map(|(token, _)| token);
         let ids = self.ids_waiting.drain(..).map(|(token, _)| token);
@@ -582,8 +589,11 @@ impl<T> Machine<T> {
             (Command::ReserveIds(_), Ok(Reply::Ids { first, count })) => self.on_ids(*first, *count, effects),
             _ => {}
         }
-        if let Some(token) = self.waiting.remove(&id) {
-            effects.reply.push((token, outcome));
+        let Some(token) = self.waiting.remove(&id) else { return };
+        match (self.held_replies.remove(&id), outcome) {
+            (Some(held), published) => effects.reply.push((token, published.map(|_| held))),
+            (None, Ok(reply)) => self.reply_once_published(command, token, reply, effects),
+            (None, Err(error)) => effects.reply.push((token, Err(error))),
         }
     }
 

@@ -203,13 +203,20 @@ impl<T> Machine<T> {
 
     /// Notes the scope whose txn safe point `command` may have advanced.
     pub(super) fn after_gc(&mut self, command: &Command) {
-        match command {
-            Command::AdvanceTxnSafePoint(record::AdvanceTxnSafePoint { keyspace, .. })
-            | Command::PutServiceSafePoint(record::PutServiceSafePoint { keyspace, .. }) => {
-                _ = self.unpublished.insert(*keyspace)
-            }
-            _ => {}
-        }
+        self.unpublished.extend(advanced_scope(command));
+    }
+
+    /// Sends the reply to `command`, but only after etcd holds the txn safe point that the command may have advanced. The caller
+    /// goes on to destroy data, so Go clients must already be able to see that their older snapshots are invalid.
+    pub(super) fn reply_once_published(&mut self, command: &Command, token: T, reply: Reply, effects: &mut Effects<T>) {
+        let unpublished = advanced_scope(command).and_then(|scope| Some((scope, self.state.safe_point_to_publish(scope)?)));
+        let Some((scope, put)) = unpublished else {
+            return effects.reply.push((token, Ok(reply)));
+        };
+        self.unpublished.remove(&scope);
+        let kind = Some(Kind::Put(put));
+        self.propose(Command::Etcd(EtcdCommand { kind }), Some(token), effects);
+        self.held_replies.insert(ProposalId(self.proposals), reply);
     }
 
     /// Makes the next step check the published txn safe point of every scope.
@@ -228,6 +235,15 @@ impl<T> Machine<T> {
                 self.propose(Command::Etcd(EtcdCommand { kind }), None, effects);
             }
         }
+    }
+}
+
+/// Returns the scope whose txn safe point `command` may advance.
+fn advanced_scope(command: &Command) -> Option<Scope> {
+    match command {
+        Command::AdvanceTxnSafePoint(record::AdvanceTxnSafePoint { keyspace, .. })
+        | Command::PutServiceSafePoint(record::PutServiceSafePoint { keyspace, .. }) => Some(*keyspace),
+        _ => None,
     }
 }
 

@@ -211,3 +211,19 @@ fn the_txn_safe_point_is_written_for_clients() {
         "a leader whose state lacks it makes up for that"
     );
 }
+
+#[test]
+fn an_advance_is_answered_only_after_etcd_holds_the_safe_point() {
+    let mut bench = Bench::bootstrapped();
+    let token = bench.send(gc::advance(None, Ts(80)));
+    let reply = loop {
+        let events = bench.log.poll();
+        assert!(!events.is_empty(), "the request was not answered");
+        bench.step(events.into_iter().map(Event::Log).collect());
+        if let Some(reply) = bench.take_reply(token) {
+            break reply;
+        }
+    };
+    assert!(matches!(reply, Ok(Reply::Advanced(moved)) if moved.new == Ts(80)));
+    assert_eq!(bench.machine.state().safe_point_to_publish(None), None);
+}
