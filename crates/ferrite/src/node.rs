@@ -63,6 +63,7 @@ async fn serve(config: &Config) -> anyhow::Result<()> {
     let mut stop_signal = StopSignal::new()?;
     let security = Security::open(&config.security)?;
     let ports = Ports::bind(config)?;
+    ports.register_advertised(config)?;
     let data = DataDir::open(&config.server.data_dir, config.server.disk_reserve)?;
     info!(version = crate::VERSION, commit = crate::COMMIT, data_dir = %data.path().display(), grpc_threads = config.grpc_threads(), "start");
     config.warnings().iter().for_each(|warning| warn!("{warning}"));
@@ -185,6 +186,20 @@ impl Ports {
             store: bind(server.role.has_store(), &server.addr, "--addr")?,
             status: bind(!server.status_addr.is_empty(), &server.status_addr, "--status-addr")?,
         })
+    }
+
+    /// Lets the parts of this process reach each other without a detour through the advertised addresses.
+    fn register_advertised(&self, config: &Config) -> std::io::Result<()> {
+        for (port, advertised) in [
+            (&self.pd, config.pd.advertise_addr.as_str()),
+            (&self.store, config.server.advertise_addr.as_str()),
+            (&self.status, config.server.advertised_status_addr()),
+        ] {
+            if let Some(port) = port.as_ref().filter(|_| !advertised.is_empty()) {
+                tls::register_own_listener(advertised, port.local_addr()?);
+            }
+        }
+        Ok(())
     }
 }
 

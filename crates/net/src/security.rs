@@ -71,7 +71,10 @@ impl Security {
     /// Reads the files. Errors tell which cannot be used, and why.
     pub fn open(config: &SecurityConfig) -> Result<Security, tls::Error> {
         if !config.is_on() {
-            return Ok(Security::default());
+            return Ok(Security {
+                dialer: Dialer::plain().for_peer(),
+                ..Security::default()
+            });
         }
         let authority = Pem::from(config.ca_path.clone());
         let identity = Identity {
@@ -97,7 +100,7 @@ impl Security {
         Ok(Security {
             acceptor: Some(Acceptor::new(&server(required()))?),
             status_acceptor: Some(Acceptor::new(&server(of_status))?),
-            dialer: Dialer::new(Some(&client))?,
+            dialer: Dialer::new(Some(&client))?.for_peer(),
             client: Some(client),
         })
     }

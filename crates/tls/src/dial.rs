@@ -1,13 +1,16 @@
 //! Connections of gRPC, in the clear or by TLS: whoever dials need not know which.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::task::{Context, Poll};
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::Uri;
 use hyper_util::rt::TokioIo;
+use parking_lot::RwLock;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -16,29 +19,62 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::{ClientOptions, Connector, Error};
 
+/// The user agent by which a listener recognizes the connections of stores and PD members.
+pub const PEER_USER_AGENT: &str = "ferrite-peer";
+
+/// The bound address of each of this process's listeners, by its advertised address.
+static OWN_LISTENERS: RwLock<BTreeMap<String, SocketAddr>> = RwLock::new(BTreeMap::new());
+
+/// Makes every dialer of this process connect to `bound` instead of `advertised`, which may be reachable only from outside, as
+/// the published port of a container is. Certificates are still verified against the advertised name.
+pub fn register_own_listener(advertised: &str, mut bound: SocketAddr) {
+    match bound {
+        _ if !bound.ip().is_unspecified() => {}
+        SocketAddr::V4(_) => bound.set_ip(Ipv4Addr::LOCALHOST.into()),
+        SocketAddr::V6(_) => bound.set_ip(Ipv6Addr::LOCALHOST.into()),
+    }
+    OWN_LISTENERS.write().insert(without_scheme(advertised).to_owned(), bound);
+}
+
+fn own_listener(address: &str) -> Option<SocketAddr> {
+    OWN_LISTENERS.read().get(address).copied()
+}
+
 /// Dials by TLS if it was made with options, else in the clear. Clones are one.
 #[derive(Clone, Default)]
-pub struct Dialer(Option<Connector>);
+pub struct Dialer {
+    connector: Option<Connector>,
+    is_peer: bool,
+}
 
 impl Dialer {
     /// Without encryption.
     pub fn plain() -> Dialer {
-        Dialer(None)
+        Dialer::default()
     }
 
     /// By TLS with these options, if there are any. Errors tell which of the files cannot be used, and why.
     pub fn new(options: Option<&ClientOptions>) -> Result<Dialer, Error> {
         let connector = options.map(|options| Connector::new(options, &["h2"])).transpose()?;
-        Ok(Dialer(connector))
+        Ok(Dialer {
+            connector,
+            is_peer: false,
+        })
+    }
+
+    /// Makes gRPC calls with [`PEER_USER_AGENT`].
+    #[must_use]
+    pub fn for_peer(self) -> Dialer {
+        Dialer { is_peer: true, ..self }
     }
 
     pub fn is_secure(&self) -> bool {
-        self.0.is_some()
+        self.connector.is_some()
     }
 
     /// What URLs begin with that are dialled so.
     pub fn scheme(&self) -> &'static str {
-        match self.0 {
+        match self.connector {
             Some(_) => "https",
             None => "http",
         }
@@ -52,22 +88,24 @@ impl Dialer {
     /// Where to connect, for options to be set; `address` as in [`Dialer::url`]. Errors if it is none.
     pub fn endpoint(&self, address: &str) -> Result<Endpoint, tonic::transport::Error> {
         // The scheme of the connection is tonic's business, which shall not bring TLS of its own; that of the requests is the server's.
-        let endpoint = Endpoint::from_shared(format!("http://{}", without_scheme(address)))?;
-        match self.0 {
-            None => Ok(endpoint),
-            Some(_) => {
-                let authority = endpoint.uri().authority().map(|authority| authority.as_str());
-                let origin = Uri::builder().scheme("https").authority(authority.unwrap_or_default());
-                let origin = origin.path_and_query("/").build();
-                Ok(endpoint.origin(origin.expect("the parts are those of a URL")))
-            }
+        let mut endpoint = Endpoint::from_shared(format!("http://{}", without_scheme(address)))?;
+        let authority = endpoint.uri().authority().map(|authority| authority.as_str());
+        let origin = Uri::builder().scheme(self.scheme()).authority(authority.unwrap_or_default());
+        let origin = origin.path_and_query("/").build().expect("the parts are those of a URL");
+        // With TLS, `dial` replaces the address instead, because the handshake needs the advertised name.
+        if let Some(bound) = own_listener(without_scheme(address)).filter(|_| !self.is_secure()) {
+            endpoint = Endpoint::from_shared(format!("http://{bound}"))?;
         }
+        if self.is_peer {
+            endpoint = endpoint.user_agent(PEER_USER_AGENT)?;
+        }
+        Ok(endpoint.origin(origin))
     }
 
     /// Connects now. Boxed: each crate that awaited it would else compile a client of HTTP/2 of its own.
     pub fn connect(&self, endpoint: Endpoint) -> BoxFuture<'_, Result<Channel, tonic::transport::Error>> {
         Box::pin(async move {
-            match &self.0 {
+            match &self.connector {
                 None => endpoint.connect().await,
                 Some(connector) => endpoint.connect_with_connector(Secure(connector.clone())).await,
             }
@@ -79,7 +117,7 @@ impl Dialer {
         let uri = Uri::try_from(self.url(address)).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
         let tcp = dial(&uri).await?;
         prepare(&tcp)?;
-        Ok(match &self.0 {
+        Ok(match &self.connector {
             None => Box::new(tcp),
             Some(connector) => Box::new(secure(connector, &uri, tcp).await?),
         })
@@ -87,7 +125,7 @@ impl Dialer {
 
     /// Connects when first used, and again when the connection broke.
     pub fn connect_lazy(&self, endpoint: Endpoint) -> Channel {
-        match &self.0 {
+        match &self.connector {
             None => endpoint.connect_lazy(),
             Some(connector) => endpoint.connect_with_connector_lazy(Secure(connector.clone())),
         }
@@ -123,7 +161,10 @@ fn host(uri: &Uri) -> io::Result<&str> {
 
 async fn dial(uri: &Uri) -> io::Result<TcpStream> {
     let port = uri.port_u16().ok_or_else(bad_address)?;
-    let tcp = TcpStream::connect((host(uri)?, port)).await?;
+    let tcp = match uri.authority().and_then(|authority| own_listener(authority.as_str())) {
+        Some(bound) => TcpStream::connect(bound).await?,
+        None => TcpStream::connect((host(uri)?, port)).await?,
+    };
     tcp.set_nodelay(true)?;
     Ok(tcp)
 }

@@ -20,7 +20,7 @@ mod pem;
 
 pub use accept::{Acceptor, Clients, ServerOptions};
 pub use connect::{ClientOptions, Connector, Identity};
-pub use dial::{Dialer, Stream};
+pub use dial::{Dialer, PEER_USER_AGENT, Stream, register_own_listener};
 pub use error::Error;
 pub use fault::fault;
 pub use names::common_names;

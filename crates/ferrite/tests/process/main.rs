@@ -1,5 +1,6 @@
 //! The real binary: what it tells and how it ends, as users and supervisors meet it.
 
+mod addresses;
 mod command_line;
 mod damage;
 mod refusals;
