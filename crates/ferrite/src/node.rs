@@ -16,6 +16,7 @@ use anyhow::Context;
 use futures::FutureExt;
 use kv_server::data_dir::DataDir;
 use kv_server::pd_client;
+use net::descriptors::{self, Pools};
 use net::listen::{self, Listener};
 use net::random_id;
 use net::security::Security;
@@ -42,7 +43,7 @@ pub fn run_process(config: &Config, work: impl Future<Output = anyhow::Result<()
     base::log::init(&config.log.level, config.log.format).map_err(Failure::LogLevel)?;
     kv_server::slow_log::configure(config.log.slow_threshold.0, config.log.redact_keys);
     storage::panic::install_hook();
-    raise_file_limit();
+    descriptors::raise_limit(config.server.connections_max);
     if config.server.batch_scheduling {
         schedule_in_batches();
     }
@@ -165,7 +166,8 @@ pub fn serve_status(
         policy.admins.clear();
     }
     let served = listen::Served { policy, ..routes.into() };
-    let listener = listen::serve(port, served, status::CONNECTIONS_MAX, tls).context("serve the status port")?;
+    let listener = listen::serve_within(Pools::status(), port, served, status::CONNECTIONS_MAX, tls);
+    let listener = listener.context("serve the status port")?;
     info!(url = %format_args!("{}://{}/", security.dialer.scheme(), listener.address), "status port");
     Ok(listener)
 }
@@ -226,16 +228,6 @@ fn end_process(part: &str, error: &dyn std::error::Error) {
     error!(error, "{part} cannot continue");
     eprintln!("ferrite: {error}");
     std::process::exit(2);
-}
-
-/// Every connection and every table of the engine is an open file; the usual soft limit of 1024 is for programs that use `select`.
-fn raise_file_limit() {
-    use rustix::process::{Resource, getrlimit, setrlimit};
-    let mut limit = getrlimit(Resource::Nofile);
-    limit.current = limit.maximum;
-    if let Err(error) = setrlimit(Resource::Nofile, limit) {
-        warn!(%error, "raise the open file limit");
-    }
 }
 
 /// For this thread and all that it starts. A request goes through several threads, and one that is woken would else take the core of the one

@@ -3,6 +3,7 @@
 pub mod access;
 pub mod addr;
 pub mod again;
+pub mod descriptors;
 pub mod drain;
 mod id;
 pub mod limits;

@@ -1,20 +1,21 @@
 //! Listening sockets, and how connections on them are served: HTTP/2 for gRPC, HTTP/1.1 beside it on the same port, all by TLS where it
 //! is configured.
 //!
-//! A listener serves a bounded number of connections; more wait in the system's queue. Those that have not said yet what they speak are
-//! counted by themselves, and have seconds to do so: whoever is silent, or has no right certificate, keeps nobody out for long. A stop has
-//! three steps: the listener accepts no more, running requests end (endless streams are told that the client has said all), and after a
-//! bound the rest is cut off.
+//! A listener serves a bounded number of connections, within the process's [`descriptors`](crate::descriptors). More wait, and
+//! neither silent connections nor idle clients keep other stores out (`slots`). A stop has three steps: the listener stops
+//! accepting, running requests finish (endless streams see the end of their input), and after a timeout the rest is cut off.
 
 mod coalesce;
 mod connection;
 mod http;
 mod metrics;
+mod slots;
 #[cfg(test)]
 mod tests;
 
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,16 +25,17 @@ use futures::future::BoxFuture;
 use proto::tikvpb::tikv_server::TikvServer;
 use rustix::net::sockopt;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
 pub use self::connection::Connection;
-use self::http::Http;
-pub use self::http::unknown_route;
+pub use self::http::{ConnectionState, unknown_route};
+use self::http::{Gate, Http};
+use self::slots::{Slot, Slots};
 use crate::access::{Policy, Role};
 use crate::again;
+use crate::descriptors::Pools;
 
 /// Largest gRPC message in either direction: twice the largest raft entry of a default configuration. Services set it themselves.
 pub const MESSAGE_MAX: usize = 16 << 20;
@@ -41,8 +43,6 @@ pub const MESSAGE_MAX: usize = 16 << 20;
 /// By this header a client names the store that a request is for, when it sends it to another.
 pub const FORWARDED_HOST: HeaderName = HeaderName::from_static("tikv-forwarded-host");
 
-/// Connections of one listener that have not said what they speak, over their handshakes; more wait in the system's queue.
-const BEGINNING_MAX: usize = 1024;
 /// What is cut off has ended within microseconds; a stop that waited longer would wait for a fault.
 const CUT_MAX: Duration = Duration::from_secs(1);
 /// Wait after the system refused a connection for want of something (file descriptors), so as not to spin.
@@ -109,6 +109,17 @@ pub fn serve(
     connections_max: usize,
     tls: Option<tls::Acceptor>,
 ) -> io::Result<Listener> {
+    serve_within(Pools::services(), listener, served, connections_max, tls)
+}
+
+/// Like [`serve`], but takes its descriptors from `pools`.
+pub fn serve_within(
+    pools: Arc<Pools>,
+    listener: std::net::TcpListener,
+    served: impl Into<Served>,
+    connections_max: usize,
+    tls: Option<tls::Acceptor>,
+) -> io::Result<Listener> {
     let (address, mut served) = (listener.local_addr()?, served.into());
     // Makes its services now, not with each request.
     served.routes = served.routes.with_state(());
@@ -116,8 +127,7 @@ pub fn serve(
     let port = Port {
         address,
         served,
-        places: Arc::new(Semaphore::new(connections_max)),
-        places_beside: Arc::new(Semaphore::new(connections_max)),
+        slots: Slots::new(pools, connections_max),
         tls,
         stop: stop.clone(),
         cut: cut.clone(),
@@ -160,10 +170,7 @@ impl Listener {
 struct Port {
     address: SocketAddr,
     served: Served,
-    /// Each connection holds one from its first words until it closes.
-    places: Arc<Semaphore>,
-    /// The same for the protocol beside HTTP: clients must not keep other stores out.
-    places_beside: Arc<Semaphore>,
+    slots: Slots,
     tls: Option<tls::Acceptor>,
     /// Ends them: those of HTTP once their requests have ended, the others at once.
     stop: CancellationToken,
@@ -174,65 +181,87 @@ struct Port {
 impl Port {
     /// Ends after the last connection.
     async fn run(self: Arc<Self>, listener: TcpListener) {
-        // Each connection holds one until it has said what it speaks.
-        let beginning = Arc::new(Semaphore::new(BEGINNING_MAX));
         let mut connections = JoinSet::new();
         loop {
-            tokio::select! {
-                () = self.stop.cancelled() => break,
-                Some(_ended) = connections.join_next() => {}
-                (io, beginning) = accept(&listener, &beginning) => {
-                    connections.spawn(self.clone().serve(io, beginning));
-                }
-            }
+            // Not in a `select!` with the ends of connections, which would drop a connection that waits for its slot.
+            let next = async { (accept(&listener).await, self.slots.pending().await) };
+            let Some((io, pending)) = self.stop.run_until_cancelled(next).await else {
+                break;
+            };
+            connections.spawn(self.clone().serve(io, pending));
+            while connections.try_join_next().is_some() {}
         }
         // Who calls now is refused, and tries elsewhere.
         drop(listener);
         while connections.join_next().await.is_some() {}
     }
 
-    async fn serve(self: Arc<Self>, io: TcpStream, beginning: OwnedSemaphorePermit) {
+    async fn serve(self: Arc<Self>, io: TcpStream, pending: Slot) {
         // A token of its own: all that wait for one share a mutex.
         let stop = self.stop.child_token();
-        let beside = |first_byte| {
-            self.served
-                .beside
-                .as_ref()
-                .filter(|beside| first_byte == Some(beside.first_byte))
+        // Boxed, so that it can be dropped once the connection has its slot. It would otherwise absorb an eviction.
+        let mut closed = Box::pin(stop.run_until_cancelled(self.slots.evicted()));
+        let connection = tokio::select! {
+            begun = Connection::begin(io, self.tls.as_ref(), &self.cut) => begun,
+            _ = &mut closed => return,
         };
-        let places = |first_byte| beside(first_byte).map_or(&self.places, |_| &self.places_beside).clone();
-        let begin = Connection::begin(io, self.tls.as_ref(), places, &self.cut);
-        // What fails here has told why.
-        let Some(Ok(connection)) = stop.run_until_cancelled(begin).await else {
-            return;
-        };
-        drop(beginning);
+        // `begin` has logged the reason.
+        let Ok(connection) = connection else { return };
         let permissions = self.served.policy.permissions(self.address.ip(), connection.names.as_deref());
-        match beside(connection.first_byte()) {
-            Some(beside) if !permissions.has(beside.role) => {
-                warn!(names = ?connection.names, "connection rejected: {}", beside.role.denial("this protocol"));
-            }
-            Some(beside) => {
+        match self.served.beside.as_ref() {
+            Some(beside) if connection.first_byte() == Some(beside.first_byte) => {
+                if !permissions.has(beside.role) {
+                    return warn!(names = ?connection.names, "connection rejected: {}", beside.role.denial("this protocol"));
+                }
+                let _slot = tokio::select! {
+                    slot = self.slots.peer(), if beside.role == Role::Peer => slot,
+                    slot = self.slots.beside_client(), if beside.role != Role::Peer => slot,
+                    _ = closed => return,
+                };
+                drop(pending);
                 stop.run_until_cancelled((beside.serve)(connection)).await;
             }
-            None => {
-                let (routes, tikv) = (self.served.routes.clone(), self.served.tikv.clone());
-                again::at_once(
-                    Http {
-                        routes,
-                        tikv,
-                        permissions,
+            _ => {
+                let slot = self.slots.try_http_client();
+                let gate = slot.is_none().then(Gate::default);
+                let http = Http {
+                    routes: self.served.routes.clone(),
+                    tikv: self.served.tikv.clone(),
+                    permissions,
+                    gate: gate.clone(),
+                    state: ConnectionState::default(),
+                };
+                let mut served = pin!(again::at_once(http.serve(connection, stop.clone())));
+                let _slot = match gate {
+                    // Only its requests show whether it is a peer, so HTTP runs while it waits.
+                    Some(gate) => tokio::select! {
+                        slot = self.wait_at(&gate) => Some(slot),
+                        () = &mut served => return,
+                        _ = closed => return,
+                    },
+                    None => {
+                        drop(closed);
+                        slot
                     }
-                    .serve(connection, stop),
-                )
-                .await;
+                };
+                drop(pending);
+                served.await;
             }
         }
     }
+
+    /// Waits for a client's slot, or for a peer's once the connection turns out to be one. Then opens the gate.
+    async fn wait_at(&self, gate: &Gate) -> Slot {
+        let slot = tokio::select! {
+            slot = self.slots.http_client() => slot,
+            () = gate.is_peer.cancelled() => self.slots.peer().await,
+        };
+        gate.open.cancel();
+        slot
+    }
 }
 
-async fn accept(listener: &TcpListener, places: &Arc<Semaphore>) -> (TcpStream, OwnedSemaphorePermit) {
-    let place = places.clone().acquire_owned().await.expect("the semaphore is never closed");
+async fn accept(listener: &TcpListener) -> TcpStream {
     loop {
         match listener.accept().await {
             Ok((io, peer)) => {
@@ -244,7 +273,7 @@ async fn accept(listener: &TcpListener, places: &Arc<Semaphore>) -> (TcpStream, 
                 if let Err(error) = keep_alive(&io) {
                     debug!(%peer, %error, "set SO_KEEPALIVE");
                 }
-                return (io, place);
+                return io;
             }
             Err(error) if is_of_one_connection(&error) => debug!(%error, "connection closed before it was accepted"),
             Err(error) => {

@@ -3,7 +3,6 @@
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -14,7 +13,6 @@ use futures::Future;
 use tls::Acceptor;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tracing::{debug, warn};
@@ -42,7 +40,6 @@ pub struct Connection {
     seen: Bytes,
     /// Nothing is read after it.
     cut: Pin<Box<WaitForCancellationFutureOwned>>,
-    _place: OwnedSemaphorePermit,
 }
 
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -50,14 +47,9 @@ trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 impl Connection {
-    /// Awaits the handshake, if there is to be one, and that the peer says what it speaks; then takes one of the `places` for that. `cut` breaks the
-    /// connection, and so ends whatever runs for it. What fails is told here.
-    pub async fn begin(
-        io: TcpStream,
-        tls: Option<&Acceptor>,
-        places: impl FnOnce(Option<u8>) -> Arc<Semaphore>,
-        cut: &CancellationToken,
-    ) -> io::Result<Connection> {
+    /// Waits for the TLS handshake, if any, and for the bytes that identify the protocol. Logs failures. `cut` breaks the
+    /// connection, which ends all work for it.
+    pub async fn begin(io: TcpStream, tls: Option<&Acceptor>, cut: &CancellationToken) -> io::Result<Connection> {
         let peer = io.peer_addr().ok();
         let (mut io, names): (Box<dyn Stream>, _) = match tls {
             None => (Box::new(io), None),
@@ -75,14 +67,12 @@ impl Connection {
         let seen = look(&mut io, SILENCE_MAX).await.inspect_err(|error| {
             debug!(?peer, %error, "connection closed before its protocol was detected");
         })?;
-        let places = places(seen.first().copied());
         Ok(Connection {
             io,
             names,
             seen,
             // A token of its own: all that wait for one share a mutex.
             cut: Box::pin(cut.child_token().cancelled_owned()),
-            _place: places.acquire_owned().await.expect("the semaphore is never closed"),
         })
     }
 

@@ -4,11 +4,12 @@
 
 use std::convert::Infallible;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::Router;
-use axum::http::{Request, Response, header};
+use axum::http::{Extensions, Request, Response, header};
 use axum::response::IntoResponse;
 use bytes::Bytes;
 use futures::TryFutureExt as _;
@@ -16,6 +17,7 @@ use futures::future::BoxFuture;
 use hyper::body::{Frame, Incoming, SizeHint};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
+use parking_lot::Mutex;
 use proto::tikvpb::tikv_server::TikvServer;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::body::Body;
@@ -24,7 +26,7 @@ use tracing::debug;
 
 use super::coalesce::Coalesced;
 use super::{Connection, FORWARDED_HOST};
-use crate::access::Permissions;
+use crate::access::{Permissions, Role, rpc_role};
 use crate::{again, limits};
 
 /// Requests at once on one connection, as other servers of this wire allow; clients open several connections.
@@ -60,6 +62,27 @@ pub(super) struct Http {
     pub routes: Router,
     pub tikv: Option<TikvServer>,
     pub permissions: Permissions,
+    /// Set if the connection had no slot when it began.
+    pub gate: Option<Gate>,
+    pub state: ConnectionState,
+}
+
+/// Holds back the requests of a connection until it has a slot. Each token serves as a flag that can be awaited.
+#[derive(Clone, Default)]
+pub(super) struct Gate {
+    pub is_peer: CancellationToken,
+    pub open: CancellationToken,
+}
+
+/// Values that live as long as a connection. Requests to a listener's routes carry it as an extension.
+#[derive(Clone, Default)]
+pub struct ConnectionState(Arc<Mutex<Extensions>>);
+
+impl ConnectionState {
+    /// Returns the connection's value of type `T`, which is created on first use.
+    pub fn get<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
+        self.0.lock().get_or_insert_default::<Arc<T>>().clone()
+    }
 }
 
 /// Runs each request in its own task.
@@ -118,7 +141,33 @@ impl Http {
         if let Err(rejection) = self.permissions.check(&request) {
             return Box::pin(std::future::ready(Ok(rejection.map(Body::new))));
         }
-        let request = match ENDLESS.contains(&request.uri().path()) {
+        let Some(gate) = self.gate.as_ref().filter(|gate| !gate.open.is_cancelled()) else {
+            return self.route(request, stop);
+        };
+        if self.is_from_peer(&request) {
+            gate.is_peer.cancel();
+        }
+        let (opened, response) = (gate.open.clone().cancelled_owned(), self.route(request, stop));
+        Box::pin(async {
+            opened.await;
+            response.await
+        })
+    }
+
+    /// Stores and PD members also make calls that any client may make. Their user agent identifies them then.
+    fn is_from_peer(&self, request: &Request<Incoming>) -> bool {
+        let agent = request.headers().get(header::USER_AGENT);
+        let has_peer_agent = agent.is_some_and(|agent| agent.as_bytes().starts_with(tls::PEER_USER_AGENT.as_bytes()));
+        self.permissions.has(Role::Peer) && (has_peer_agent || rpc_role(request.uri().path()) == Some(Role::Peer))
+    }
+
+    /// The handler starts only when the result is polled.
+    fn route(
+        &self,
+        request: Request<Incoming>,
+        stop: &CancellationToken,
+    ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
+        let mut request = match ENDLESS.contains(&request.uri().path()) {
             true => {
                 let stop = Box::pin(stop.clone().cancelled_owned());
                 request.map(|body| Body::new(EndOnStop { body, stop }))
@@ -129,6 +178,7 @@ impl Http {
         match &self.tikv {
             Some(tikv) if is_for_store => tikv.clone().call(request),
             _ => {
+                request.extensions_mut().insert(self.state.clone());
                 let answer = self.routes.clone().call(request);
                 Box::pin(async { Ok(answer.await?.map(Body::new)) })
             }

@@ -2,8 +2,8 @@
 
 use std::sync::LazyLock;
 
-use base::metrics::counters;
-use prometheus::IntCounterVec;
+use base::metrics::{counter, counters};
+use prometheus::{IntCounter, IntCounterVec};
 
 /// Handshakes of TLS by outcome: `ok`, `refused`.
 pub static HANDSHAKES: LazyLock<IntCounterVec> = LazyLock::new(|| {
@@ -11,5 +11,12 @@ pub static HANDSHAKES: LazyLock<IntCounterVec> = LazyLock::new(|| {
         "ferrite_server_tls_handshakes_total",
         "TLS handshakes on all listeners of the process.",
         &["outcome"],
+    )
+});
+
+pub static EVICTED: LazyLock<IntCounter> = LazyLock::new(|| {
+    counter(
+        "ferrite_server_connections_evicted_total",
+        "Connections that were closed while they waited for a slot, to make room for newer ones.",
     )
 });

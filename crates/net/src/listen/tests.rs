@@ -154,3 +154,48 @@ async fn a_stop_waits_for_requests_but_not_for_those_that_were_given_up() {
     }
     assert!(stopped.await.expect("no panic"), "nothing was cut off");
 }
+
+const SNAPSHOT: &str = "/ferrite_raft.StoreTransport/Snapshot";
+const LIMIT: Duration = Duration::from_secs(60);
+
+fn serve_any_path(pools: &Arc<Pools>) -> Listener {
+    let port = bind(([127, 0, 0, 1], 0).into(), "--addr").expect("a free port");
+    let routes = Router::new().fallback(any(|| async {}));
+    serve_within(pools.clone(), port, routes, 100, None).expect("a bound socket can be served")
+}
+
+#[tokio::test]
+async fn idle_clients_do_not_keep_peers_out() {
+    let pools = Pools::new(1, 2, 4);
+    let listener = serve_any_path(&pools);
+    let client = connect(&listener).await;
+    client.clone().oneshot(post(GET)).await.expect("it has the only slot");
+    let mut idle = Vec::new();
+    for _ in 0..6 {
+        idle.push(connect(&listener).await);
+    }
+    let dialer = tls::Dialer::plain().for_peer();
+    let endpoint = dialer.endpoint(&listener.address.to_string()).expect("an address");
+    let peers = [(connect(&listener).await, SNAPSHOT), (dialer.connect_lazy(endpoint), GET)];
+    for (peer, path) in &peers {
+        // On a loaded machine, the request can miss the grace period.
+        let call = async { while peer.clone().oneshot(post(path)).await.is_err() {} };
+        tokio::time::timeout(LIMIT, call).await.expect("a peer is served");
+    }
+    assert_eq!(pools.peers.available_permits(), 0);
+    assert!(metrics::EVICTED.get() >= 2);
+}
+
+#[tokio::test]
+async fn listeners_share_descriptors_and_a_waiting_client_gets_the_next_free_one() {
+    let pools = Pools::new(1, 1, 4);
+    let (store, pd) = (serve_any_path(&pools), serve_any_path(&pools));
+    let first = connect(&store).await;
+    first.clone().oneshot(post(GET)).await.expect("it has the only slot");
+    let mut waiting = tokio::spawn(connect(&pd).await.oneshot(post(GET)));
+    let early = tokio::time::timeout(Duration::from_millis(100), &mut waiting).await;
+    assert!(early.is_err(), "no descriptor is free");
+    drop(first);
+    let response = tokio::time::timeout(LIMIT, waiting).await.expect("the descriptor is free");
+    assert!(response.expect("no panic").expect("a response").status().is_success());
+}
