@@ -103,9 +103,13 @@ macro_rules! answer {
     ($answer:ident, region error only) => {
         answer!(@answer $answer, |_answer| "");
     };
-    (@answer $answer:ident, |$this:ident| $error:expr) => {
+    (@answer $answer:ident, |$this:ident| $error:expr $(, is_rejected: $is_rejected:expr)?) => {
         impl Answer for kvrpcpb::$answer {
             fn take_region_error(&mut self) -> Option<Box<errorpb::Error>> {
+                $(let $this = &*self;
+                if $is_rejected {
+                    return None;
+                })?
                 self.region_error.take()
             }
             fn error(&self) -> &str {
@@ -178,7 +182,6 @@ requests! {
 }
 
 answer!(RawGetResponse);
-answer!(RawBatchGetResponse, region error only);
 answer!(RawPutResponse);
 answer!(RawBatchPutResponse);
 answer!(RawDeleteResponse);
@@ -186,7 +189,6 @@ answer!(RawBatchDeleteResponse);
 answer!(RawDeleteRangeResponse);
 answer!(RawGetKeyTtlResponse);
 answer!(RawCasResponse);
-answer!(RawChecksumResponse);
 answer!(GetResponse, region error only);
 answer!(BatchGetResponse, region error only);
 answer!(ScanResponse, region error only);
@@ -197,18 +199,16 @@ answer!(PessimisticLockResponse, region error only);
 answer!(PessimisticRollbackResponse, region error only);
 answer!(TxnHeartBeatResponse, region error only);
 answer!(CheckTxnStatusResponse, region error only);
-answer!(CheckSecondaryLocksResponse, region error only);
 answer!(ScanLockResponse, region error only);
 answer!(ResolveLockResponse, region error only);
 
-impl Answer for kvrpcpb::RawScanResponse {
-    /// Beside a pair that tells of a refusal, Ferrite sets one for clients that would not look there.
-    fn take_region_error(&mut self) -> Option<Box<errorpb::Error>> {
-        let is_refused = self.kvs.first().is_some_and(|pair| pair.error.is_some());
-        self.region_error.take().filter(|_| !is_refused)
-    }
+// For clients that check no other field of these responses, Ferrite repeats a rejection as a region error. A retry would not
+// help.
+answer!(@answer RawBatchGetResponse, |_answer| "", is_rejected: has_error(&_answer.pairs));
+answer!(@answer RawScanResponse, |_answer| "", is_rejected: has_error(&_answer.kvs));
+answer!(@answer RawChecksumResponse, |answer| &answer.error, is_rejected: !answer.error.is_empty());
+answer!(@answer CheckSecondaryLocksResponse, |_answer| "", is_rejected: _answer.error.is_some());
 
-    fn error(&self) -> &str {
-        ""
-    }
+fn has_error(pairs: &[kvrpcpb::KvPair]) -> bool {
+    pairs.first().is_some_and(|pair| pair.error.is_some())
 }

@@ -1,4 +1,7 @@
-//! Where each kind of answer tells of failure.
+//! Puts a failure into the field of each response that clients check.
+//!
+//! In some responses, TiKV's Go or Java client checks only `region_error`, and would take any other failure for an empty result.
+//! Those responses repeat the failure as a region error of no kind, which these clients report after some retries.
 
 use proto::errorpb;
 use proto::ferrite_read::SafeTsResponse;
@@ -35,7 +38,6 @@ with_text!(
     RawDeleteRangeResponse,
     RawGetKeyTtlResponse,
     RawCasResponse,
-    RawChecksumResponse,
     DeleteRangeResponse,
     UnsafeDestroyRangeResponse,
     MvccGetByKeyResponse,
@@ -43,13 +45,39 @@ with_text!(
     GetLockWaitInfoResponse
 );
 
-impl Answer for SplitRegionResponse {
-    fn fail(&mut self, error: WireError) {
-        match key_error(error) {
-            Err(error) => self.region_error = Some(error),
-            Ok(error) => self.errors.push(*error),
+/// Responses in which clients check only `region_error`, each with the way to set its own error field.
+macro_rules! with_unchecked_error {
+    ($($answer:ty: |$this:ident, $error:ident| $set:expr;)*) => {$(
+        impl Answer for $answer {
+            fn fail(&mut self, error: WireError) {
+                self.region_error = Some(match key_error(error) {
+                    Err(error) => error,
+                    Ok($error) => {
+                        let ($this, message) = (&mut *self, text_of((*$error).clone()));
+                        $set;
+                        Box::new(errorpb::Error { message, ..Default::default() })
+                    }
+                });
+            }
         }
-    }
+    )*};
+}
+
+with_unchecked_error! {
+    RawBatchGetResponse: |response, error| response.pairs = error_pair(error);
+    RawScanResponse: |response, error| response.kvs = error_pair(error);
+    RawBatchScanResponse: |response, error| response.kvs = error_pair(error);
+    RawChecksumResponse: |response, error| response.error = text_of(*error);
+    SplitRegionResponse: |response, error| response.errors = vec![*error];
+    // client-go would conclude from the missing locks that the transaction was rolled back.
+    CheckSecondaryLocksResponse: |response, error| response.error = Some(error);
+}
+
+fn error_pair(error: Box<KeyError>) -> Vec<KvPair> {
+    vec![KvPair {
+        error: Some(error),
+        ..Default::default()
+    }]
 }
 
 /// Where an answer has text only.
@@ -72,45 +100,21 @@ fn key_error(error: WireError) -> Result<Box<KeyError>, Box<errorpb::Error>> {
     }
 }
 
-/// Answers of pairs: one pair without a key carries the error. Of the newer field `error` for the whole not all clients know.
+/// Transactional reads of pairs. Older clients do not know the field `error`, so a pair without a key repeats it.
 macro_rules! with_pairs {
-    ($($answer:ty: $pairs:ident $(, $error:ident)?;)*) => {$(
+    ($($answer:ty),*) => {$(
         impl Answer for $answer {
             fn fail(&mut self, error: WireError) {
                 match key_error(error) {
                     Err(error) => self.region_error = Some(error),
-                    Ok(error) => {
-                        $(self.$error = Some(error.clone());)?
-                        self.$pairs = vec![KvPair { error: Some(error), ..Default::default() }];
-                    }
+                    Ok(error) => (self.error, self.pairs) = (Some(error.clone()), error_pair(error)),
                 }
             }
         }
     )*};
 }
 
-with_pairs! {
-    RawBatchGetResponse: pairs;
-    RawBatchScanResponse: kvs;
-    BatchGetResponse: pairs, error;
-    ScanResponse: pairs, error;
-}
-
-/// Clients of the wire look for no error among these pairs, and would hand out an empty key as data. So an error of the region, of no kind, stands
-/// beside it: they give up with that after some tries.
-impl Answer for RawScanResponse {
-    fn fail(&mut self, error: WireError) {
-        let mut told = RawBatchScanResponse::default();
-        told.fail(error);
-        let beside = |error: &KeyError| errorpb::Error {
-            message: error.abort.clone(),
-            ..Default::default()
-        };
-        let refusal = told.kvs.first().and_then(|pair| pair.error.as_deref());
-        self.region_error = told.region_error.or(refusal.map(beside).map(Box::new));
-        self.kvs = told.kvs;
-    }
-}
+with_pairs!(BatchGetResponse, ScanResponse);
 
 /// Answers about one transaction, with one error.
 macro_rules! with_error {
@@ -134,7 +138,6 @@ with_error!(
     BatchRollbackResponse,
     TxnHeartBeatResponse,
     CheckTxnStatusResponse,
-    CheckSecondaryLocksResponse,
     ScanLockResponse,
     ResolveLockResponse
 );

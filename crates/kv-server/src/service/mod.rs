@@ -4,7 +4,7 @@
 //! outcome becomes the answer's fields or a wire error ([`storage::error`]). No task is spawned for a unary request, nor for a command of
 //! a batch that is answered at once. Unary and batched requests run the same `handlers`. RPCs that are not served answer
 //! UNIMPLEMENTED, on which clients fall back.
-//! Invariant: an answer never has both a region error and another one, as clients look at one only.
+//! Invariant: an answer has either a region error or another one, except where `answer` repeats the other one as a region error.
 
 mod answer;
 mod batch_commands;

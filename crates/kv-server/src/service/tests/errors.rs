@@ -10,26 +10,24 @@ use storage::error::{WireError, of_region};
 
 /// The region error and the text of an answer, whichever kind it is.
 fn failure(answer: Answer) -> (Option<Box<errorpb::Error>>, String) {
-    let pairs = |pairs: Vec<KvPair>| {
-        pairs
-            .into_iter()
-            .find_map(|pair| pair.error)
-            .map_or(String::new(), |error| error.abort)
-    };
+    // TiKV's clients check only the region error of these responses.
+    let repeated =
+        |region_error: Option<Box<errorpb::Error>>, pairs: Vec<KvPair>| match pairs.into_iter().find_map(|pair| pair.error) {
+            None => (region_error, String::new()),
+            Some(error) => {
+                assert_eq!(region_error.map(|error| error.message).as_ref(), Some(&error.abort));
+                (None, error.abort)
+            }
+        };
     match answer {
         Answer::RawGet(a) => (a.region_error, a.error),
-        Answer::RawBatchGet(a) => (a.region_error, pairs(a.pairs)),
+        Answer::RawBatchGet(a) => repeated(a.region_error, a.pairs),
         Answer::RawPut(a) => (a.region_error, a.error),
         Answer::RawBatchPut(a) => (a.region_error, a.error),
         Answer::RawDelete(a) => (a.region_error, a.error),
         Answer::RawBatchDelete(a) => (a.region_error, a.error),
-        Answer::RawScan(a) if a.kvs.iter().all(|pair| pair.error.is_none()) => (a.region_error, String::new()),
-        Answer::RawScan(a) => {
-            let text = pairs(a.kvs);
-            assert_eq!(a.region_error.map(|error| error.message), Some(text.clone()));
-            (None, text)
-        }
-        Answer::RawBatchScan(a) => (a.region_error, pairs(a.kvs)),
+        Answer::RawScan(a) => repeated(a.region_error, a.kvs),
+        Answer::RawBatchScan(a) => repeated(a.region_error, a.kvs),
         Answer::RawDeleteRange(a) => (a.region_error, a.error),
         other => panic!("{other:?} is not raw"),
     }
@@ -429,6 +427,7 @@ async fn unary_only_requests_are_refused_alike() {
         .expect("ends well")
         .into_inner();
     assert_eq!(answer.error, "unknown checksum algorithm 9");
+    assert_eq!(answer.region_error.map(|error| error.message), Some(answer.error));
     let request = RawCasRequest {
         context: Some(Box::new(Context {
             region_id: 9,

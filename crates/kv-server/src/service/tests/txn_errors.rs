@@ -206,7 +206,12 @@ fn failure(answer: Answer) -> (Option<Box<errorpb::Error>>, String) {
         Answer::PessimisticRollback(a) => (a.region_error, first(a.errors)),
         Answer::TxnHeartBeat(a) => (a.region_error, one(a.error)),
         Answer::CheckTxnStatus(a) => (a.region_error, one(a.error)),
-        Answer::CheckSecondaryLocks(a) => (a.region_error, one(a.error)),
+        Answer::CheckSecondaryLocks(a) if a.error.is_none() => (a.region_error, String::new()),
+        Answer::CheckSecondaryLocks(a) => {
+            let text = one(a.error);
+            assert_eq!(a.region_error.expect("client-go checks no other field").message, text);
+            (None, text)
+        }
         Answer::ScanLock(a) => (a.region_error, one(a.error)),
         Answer::ResolveLock(a) => (a.region_error, one(a.error)),
         Answer::DeleteRange(a) => (a.region_error, a.error),
