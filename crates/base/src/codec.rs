@@ -8,6 +8,8 @@ use crate::Ts;
 
 const GROUP: usize = 8;
 const MARKER_FULL: u8 = 255;
+/// The encoding of the empty key, which is the smallest encoded key.
+pub const MIN_ENCODED: [u8; GROUP + 1] = [0, 0, 0, 0, 0, 0, 0, 0, 247];
 
 /// Why bytes are not an encoded key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -82,9 +84,10 @@ pub fn is_encoded(bytes: &[u8]) -> bool {
     encoded_prefix_len(bytes) == Some(bytes.len())
 }
 
-/// Returns true if TiKV's transactional clients can decode the region boundary `bytes`.
-pub fn is_decodable_boundary(bytes: &[u8]) -> bool {
-    bytes.is_empty() || encoded_prefix_len(bytes).is_some()
+/// Rounds a region boundary up to the next encoded key, which leaves every encoded key on the same side of it. Returns `None` if
+/// the boundary is empty or encoded already. Other boundaries come from splits among raw keys on API V1.
+pub fn round_up_boundary(boundary: &[u8]) -> Option<Vec<u8>> {
+    (!boundary.is_empty() && !is_encoded(boundary)).then(|| encode_bytes(&first_key_from(boundary)))
 }
 
 /// The smallest key whose encoding is at or above `boundary`, which may be any bytes. For an encoded key, this decodes it.

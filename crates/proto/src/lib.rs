@@ -19,6 +19,11 @@ pub const API_LABEL: &str = "api-version";
 /// `RequestHeader.caller_component` of Ferrite's clients.
 pub const CLIENT_COMPONENT: &str = "ferrite-client";
 
+/// The `metapb::Peer.role` of the voters of a region whose boundaries PD has rounded for a transactional client. It is outside
+/// the enum, so clients treat it as a voter's and copy it into their requests. `pd_server::service::txn_view` explains its
+/// purpose.
+pub const TXN_VIEW_ROLE: i32 = 100;
+
 /// The keyspace id that stands for "no keyspace" in PD's GC calls.
 pub const NULL_KEYSPACE: u32 = u32::MAX;
 

@@ -136,11 +136,11 @@ fn answers_wait() -> WireError {
 
 /// As a write that may be sent again; before anything was proposed, a passed deadline is only a reason to look for another leader.
 fn of_region_of_transaction(source: kv::Error, proposed: bool) -> WireError {
-    // TiKV's clients fail on a boundary that they cannot decode. Without it they ask PD, which fences raw boundaries off.
+    // TiKV's clients fail on a boundary that they cannot decode. Without it they ask PD, which rounds raw boundaries.
     let is_decodable = |region: &Region| {
         [&region.start_key, &region.end_key]
             .into_iter()
-            .all(|key| codec::is_decodable_boundary(key))
+            .all(|key| key.is_empty() || codec::is_encoded(key))
     };
     let source = match source {
         kv::Error::EpochNotMatch { current } if !current.iter().all(is_decodable) => {

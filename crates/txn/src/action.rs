@@ -262,6 +262,12 @@ impl<'a> Action<'a> {
         if notify_only {
             return Ok(Output::Done);
         }
+        // Clients know a boundary among raw keys only as the next encoded key, so their range can exceed the region by raw keys.
+        let region = self.input.snapshot.region();
+        let is_first = start.is_empty() && region.start_key[..] <= base::codec::MIN_ENCODED[..];
+        let is_last = base::codec::round_up_boundary(&region.end_key).is_some_and(|rounded| *end == rounded);
+        let start = if is_first { &region.start_key } else { start };
+        let end = if is_last { &region.end_key } else { end };
         for cf in Cf::TXN {
             self.changes.push(Modify::DeleteRange {
                 cf,

@@ -123,6 +123,7 @@ impl Remote {
     fn header(&self) -> RequestHeader {
         RequestHeader {
             cluster_id: self.cluster.0,
+            caller_component: proto::CLIENT_COMPONENT.to_owned(),
             ..RequestHeader::default()
         }
     }

@@ -175,7 +175,7 @@ impl Handlers {
             reverse,
         };
         let work = |call| async move { self.raw.scan(&call, &cf, range, scan).await };
-        self.run(Rpc::RawScan, context, arrival, work, |answer: &mut RawScanResponse, pairs| {
+        self.run_raw_range(Rpc::RawScan, context, arrival, work, |answer: &mut RawScanResponse, pairs| {
             answer.kvs = pairs
         })
         .await
@@ -196,7 +196,7 @@ impl Handlers {
             reverse,
         };
         let work = |call| async move { self.raw.batch_scan(&call, &cf, ranges, scan).await };
-        self.run(
+        self.run_raw_range(
             Rpc::RawBatchScan,
             context,
             arrival,
@@ -218,7 +218,7 @@ impl Handlers {
             cf,
         } = request;
         let work = |call| async move { self.raw.delete_range(&call, &cf, start_key, end_key).await };
-        self.run(Rpc::RawDeleteRange, context, arrival, work, done).await
+        self.run_raw_range(Rpc::RawDeleteRange, context, arrival, work, done).await
     }
 
     pub async fn raw_get_key_ttl(&self, request: RawGetKeyTtlRequest, arrival: Arrival) -> Result<RawGetKeyTtlResponse, Status> {
@@ -281,7 +281,7 @@ impl Handlers {
             ranges,
         } = request;
         let work = |call| async move { self.raw.checksum(&call, algorithm, ranges).await };
-        self.run(
+        self.run_raw_range(
             Rpc::RawChecksum,
             context,
             arrival,
@@ -324,7 +324,10 @@ impl Handlers {
             context,
             arrival,
             work,
-            |answer: &mut SplitRegionResponse, regions: Vec<Region>| {
+            |answer: &mut SplitRegionResponse, mut regions: Vec<Region>| {
+                if !is_raw_kv {
+                    regions.iter_mut().for_each(round_boundaries);
+                }
                 if let [left, right] = &regions[..] {
                     (answer.left, answer.right) = (Some(left.clone()), Some(right.clone()));
                 }
@@ -378,6 +381,26 @@ impl Handlers {
         Ok(answer)
     }
 
+    /// Like [`Handlers::run`], for raw operations whose client relies on the region's boundaries.
+    async fn run_raw_range<A: Answer, T>(
+        &self,
+        rpc: Rpc,
+        context: Option<Box<Context>>,
+        arrival: Arrival,
+        work: impl AsyncFnOnce(Call) -> raw::Result<T>,
+        fill: impl FnOnce(&mut A, T),
+    ) -> Result<A, Status> {
+        let peer = context.as_ref().and_then(|context| context.peer);
+        let has_txn_view = peer.is_some_and(|peer| peer.role == proto::TXN_VIEW_ROLE);
+        let work = |call: Call| async move {
+            if has_txn_view {
+                self.raw.reject_txn_view(&call).await?;
+            }
+            work(call).await
+        };
+        self.run(rpc, context, arrival, work, fill).await
+    }
+
     async fn try_run<T, E: Into<WireError>>(
         &self,
         envelope: Envelope,
@@ -410,6 +433,15 @@ impl Handlers {
         Err(Status::invalid_argument(format!(
             "request for cluster {wanted} reached cluster {actual}"
         )))
+    }
+}
+
+/// Makes the boundaries decodable for a transactional client, as PD does.
+fn round_boundaries(region: &mut Region) {
+    for boundary in [&mut region.start_key, &mut region.end_key] {
+        if let Some(rounded) = base::codec::round_up_boundary(boundary) {
+            *boundary = rounded.into();
+        }
     }
 }
 

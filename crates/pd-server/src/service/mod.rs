@@ -19,7 +19,6 @@ use tonic::{Response, Status};
 
 mod convert;
 pub(crate) mod error;
-mod fence;
 pub mod forward;
 mod gc;
 mod global_config;
@@ -29,6 +28,7 @@ pub(crate) mod orders;
 mod resource_groups;
 mod rpc;
 pub mod tso;
+mod txn_view;
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -19,6 +19,7 @@ use super::convert::{found, in_lists, members};
 use super::gc::{gc_states, scope_of, scope_of_id};
 use super::orders::{operator_kind, operator_status, percentage};
 use super::tso::{self, timestamp};
+use super::txn_view::Caller;
 use super::{CLUSTER_VERSION, PdService, ask, error, gc, global_config};
 
 /// Requests of one stream that are worked on at once; answers keep their order. More wait in the stream's window.
@@ -63,8 +64,10 @@ impl Pd for PdService {
     }
 
     async fn tso(&self, call: Call<Streaming<TsoRequest>>) -> Outcome<BoxStream<TsoResponse>> {
-        let handle = self.handle.clone();
+        let (handle, caller) = (self.handle.clone(), Caller::of(&call));
         let answers = call.into_inner().map(move |request| {
+            // Not when the stream opens: the raw Go client opens one too, and sends nothing.
+            caller.on_timestamp_request();
             let handle = handle.clone();
             async move { tso::timestamps(&handle, request?).await }
         });
@@ -200,30 +203,34 @@ impl Pd for PdService {
     }
 
     async fn get_region(&self, call: Call<GetRegionRequest>) -> Outcome<GetRegionResponse> {
+        let caller = Caller::of(&call);
         let GetRegionRequest { header, region_key, .. } = call.into_inner();
-        self.region(header, Lookup::Key(region_key)).await
+        self.region(&caller, header, Lookup::Key(region_key)).await
     }
 
     async fn get_prev_region(&self, call: Call<GetRegionRequest>) -> Outcome<GetRegionResponse> {
+        let caller = Caller::of(&call);
         let GetRegionRequest { header, region_key, .. } = call.into_inner();
-        self.region(header, Lookup::Previous(region_key)).await
+        self.region(&caller, header, Lookup::Previous(region_key)).await
     }
 
     async fn get_region_by_id(&self, call: Call<GetRegionByIdRequest>) -> Outcome<GetRegionResponse> {
+        let caller = Caller::of(&call);
         let GetRegionByIdRequest { header, region_id, .. } = call.into_inner();
-        self.region(header, Lookup::Id(RegionId(region_id))).await
+        self.region(&caller, header, Lookup::Id(RegionId(region_id))).await
     }
 
     async fn query_region(&self, call: Call<Streaming<QueryRegionRequest>>) -> Outcome<BoxStream<QueryRegionResponse>> {
-        let service = self.clone();
+        let (service, caller) = (self.clone(), Caller::of(&call));
         let answers = call.into_inner().map(move |request| {
-            let service = service.clone();
-            async move { service.query(request?).await }
+            let (service, caller) = (service.clone(), caller.clone());
+            async move { service.query(&caller, request?).await }
         });
         Ok(Response::new(Box::pin(answers.buffered(STREAM_PIPELINE))))
     }
 
     async fn scan_regions(&self, call: Call<ScanRegionsRequest>) -> Outcome<ScanRegionsResponse> {
+        let caller = Caller::of(&call);
         let ScanRegionsRequest {
             header,
             start_key,
@@ -234,24 +241,22 @@ impl Pd for PdService {
             start: start_key,
             end: end_key,
         }];
-        let told = fill!(Reply::Scanned(infos) => {
+        self.check_cluster(header.clone())?;
+        let found = caller.scan(&self.handle, header.as_ref(), ranges, limit_of(limit), false);
+        self.tell(found.await.map(|infos| {
             let regions = regions(&infos);
             let (region_metas, leaders) = in_lists(&regions);
-            ScanRegionsResponse { region_metas, leaders, regions, header: None }
-        });
-        self.answer(
-            header,
-            ClusterRequest::Scan {
-                ranges,
-                limit: limit_of(limit),
-                no_gaps: false,
-            },
-            told,
-        )
-        .await
+            ScanRegionsResponse {
+                region_metas,
+                leaders,
+                regions,
+                header: None,
+            }
+        }))
     }
 
     async fn batch_scan_regions(&self, call: Call<BatchScanRegionsRequest>) -> Outcome<BatchScanRegionsResponse> {
+        let caller = Caller::of(&call);
         let BatchScanRegionsRequest {
             header,
             ranges,
@@ -266,17 +271,12 @@ impl Pd for PdService {
                 end: range.end_key,
             })
             .collect();
-        let told = fill!(Reply::Scanned(infos) => BatchScanRegionsResponse { regions: regions(&infos), header: None });
-        self.answer(
-            header,
-            ClusterRequest::Scan {
-                ranges,
-                limit: limit_of(limit),
-                no_gaps: contain_all_key_range,
-            },
-            told,
-        )
-        .await
+        self.check_cluster(header.clone())?;
+        let found = caller.scan(&self.handle, header.as_ref(), ranges, limit_of(limit), contain_all_key_range);
+        self.tell(found.await.map(|infos| BatchScanRegionsResponse {
+            regions: regions(&infos),
+            header: None,
+        }))
     }
 
     async fn get_cluster_config(&self, call: Call<GetClusterConfigRequest>) -> Outcome<GetClusterConfigResponse> {
@@ -662,18 +662,15 @@ impl PdService {
         ask(&self.handle, ClusterRequest::SetExternalTs(ts)).await.map(drop)
     }
 
-    async fn region(&self, header: Option<RequestHeader>, lookup: Lookup) -> Outcome<GetRegionResponse> {
-        let told = fill!(Reply::Regions(mut infos) => match infos.pop().flatten() {
-            Some(info) => found!(&info => GetRegionResponse),
-            None => GetRegionResponse::default(),
-        });
+    async fn region(&self, caller: &Caller, header: Option<RequestHeader>, lookup: Lookup) -> Outcome<GetRegionResponse> {
         self.check_cluster(header.clone())?;
-        self.fence(header.as_ref(), std::slice::from_ref(&lookup)).await;
         let mut looks = 0;
         loop {
-            let answer = self
-                .answer(header.clone(), ClusterRequest::Regions(vec![lookup.clone()]), told)
-                .await?;
+            let infos = caller.find(&self.handle, header.as_ref(), vec![lookup.clone()]).await;
+            let answer = self.tell(infos.map(|mut infos| match infos.pop().flatten() {
+                Some(info) => found!(&info => GetRegionResponse),
+                None => GetRegionResponse::default(),
+            }))?;
             let found = answer.get_ref();
             let refused = found.header.as_ref().is_some_and(|header| header.error.is_some());
             // Between the words of two leaders about a region that was divided, part of its range is nobody's.
@@ -686,7 +683,7 @@ impl PdService {
         }
     }
 
-    async fn query(&self, request: QueryRegionRequest) -> Result<QueryRegionResponse, Status> {
+    async fn query(&self, caller: &Caller, request: QueryRegionRequest) -> Result<QueryRegionResponse, Status> {
         let QueryRegionRequest {
             header,
             ids,
@@ -701,19 +698,21 @@ impl PdService {
             .chain(ids.into_iter().map(|id| Lookup::Id(RegionId(id))));
         let lookups: Vec<Lookup> = lookups.collect();
         self.check_cluster(header.clone())?;
-        self.fence(header.as_ref(), &lookups).await;
-        let told = fill!(Reply::Regions(infos) => {
+        let infos = caller.find(&self.handle, header.as_ref(), lookups).await;
+        let response = infos.map(|infos| {
             let id = |info: &Option<Arc<RegionInfo>>| info.as_ref().map_or(0, |info| info.region.id);
             QueryRegionResponse {
                 key_id_map: infos[..keys_len].iter().map(id).collect(),
                 prev_key_id_map: infos[keys_len..keys_len + prev_keys_len].iter().map(id).collect(),
-                regions_by_id: infos.iter().flatten().map(|info| (info.region.id, found!(info => RegionResponse))).collect(),
+                regions_by_id: infos
+                    .iter()
+                    .flatten()
+                    .map(|info| (info.region.id, found!(info => RegionResponse)))
+                    .collect(),
                 header: None,
             }
         });
-        self.answer(header, ClusterRequest::Regions(lookups), told)
-            .await
-            .map(Response::into_inner)
+        self.tell(response).map(Response::into_inner)
     }
 
     /// The answer to a heartbeat: an operator, or why it was not believed.

@@ -84,6 +84,17 @@ impl Raw {
         call::within(call, self.latches.range(call.ctx.region)).await
     }
 
+    /// Rejects a range operation whose client took the region from PD's view for transactions ([`proto::TXN_VIEW_ROLE`]). The
+    /// client would continue at the rounded boundary and skip raw keys. The error carries the real region. API V2 encodes raw
+    /// keys too, so the view is right for them.
+    pub async fn reject_txn_view(&self, call: &Call) -> Result<()> {
+        if self.api == ApiVersion::V2 {
+            return Ok(());
+        }
+        let current = vec![self.snapshot(call, call.now, Act::Read).await?.region().clone()];
+        Err(read::read_failed(kv::Error::EpochNotMatch { current }))
+    }
+
     /// A view of the call's region that holds every write acknowledged before `now`.
     async fn snapshot(&self, call: &Call, now: MonoTime, act: Act) -> Result<SnapshotRef> {
         let snapshot = call::snapshot(&*self.kv, call, now).await;

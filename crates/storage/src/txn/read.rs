@@ -3,7 +3,9 @@
 //! The order is what makes them safe: note the timestamp, so that no async commit takes place below it; look for locks in memory, which
 //! no snapshot shows; then take the snapshot.
 
-use base::Ts;
+use std::sync::Arc;
+
+use base::{Ts, codec};
 use bytes::{BufMut, Bytes, BytesMut};
 use engine::kv::{self, RegionSnapshot, SnapshotRef, view};
 use net::limits::{ANSWER_BYTES_MAX, Room, TooMuch};
@@ -264,6 +266,8 @@ fn check_meets(snapshot: &dyn RegionSnapshot, lower: &Bytes, upper: &Bytes, reve
     let bounds = snapshot.region();
     let meets = (bounds.end_key.is_empty() || *lower < bounds.end_key) && (upper.is_empty() || *upper > bounds.start_key);
     match reverse {
+        // Regions of raw keys can precede the one that holds the smallest transactional key.
+        false if lower.is_empty() && bounds.start_key[..] <= codec::MIN_ENCODED[..] => Ok(()),
         false => check_key(snapshot, lower),
         true if meets => Ok(()),
         true => Err(region(kv::Error::KeyNotInRegion {
