@@ -42,7 +42,7 @@ pub struct ClientOptions {
     /// TLS settings for PD and the stores. Default none, which means plaintext. Changed certificate files apply to new
     /// connections.
     pub tls: Option<TlsOptions>,
-    /// The maximum response size in bytes. Default 64 MiB.
+    /// The maximum response size in bytes. Default 2 GiB, which is more than a store sends.
     pub answer_bytes_max: usize,
 }
 
@@ -55,7 +55,7 @@ impl Default for ClientOptions {
             connections: 1,
             retry_undetermined: true,
             tls: None,
-            answer_bytes_max: 64 << 20,
+            answer_bytes_max: 2 << 30,
         }
     }
 }

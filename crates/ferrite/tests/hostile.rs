@@ -9,7 +9,7 @@ use std::time::Duration;
 use base::{MonoTime, StoreId};
 use bytes::Bytes;
 use client::{ClientOptions, RawClient};
-use common::{Cluster, PATIENCE};
+use common::{Cluster, Host, PATIENCE, Part};
 use net::limits::{ANSWERS_BYTES_MAX, ANSWERS_WAIT};
 use plain::{BROKEN, Plain};
 use prost::Message;
@@ -18,14 +18,16 @@ use proto::tikvpb::BatchCommandsRequest;
 use proto::tikvpb::batch_commands_request::{Request as Command, request::Cmd};
 use proto::tikvpb::batch_commands_response::{Response as Answer, response::Cmd as Told};
 use proto::tikvpb::tikv_client::TikvClient;
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request};
 
 const MIB: usize = 1 << 20;
 /// Of a scan, in values of one MiB.
 const SCANNED: usize = 32;
-/// Scans that ask for three times the memory that answers have.
-const SCANS: usize = 3 * ANSWERS_BYTES_MAX / (SCANNED * MIB);
+/// Scans that ask for twice the memory that answers have.
+const SCANS: usize = 2 * ANSWERS_BYTES_MAX / (SCANNED * MIB);
 
 async fn connect(address: &str) -> Channel {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("an address");
@@ -95,20 +97,42 @@ async fn answers_that_nobody_takes_have_a_bound() {
     let client = client_of(&cluster).await;
     let (address, scan) = fill(&client).await;
     let mut other = TikvClient::new(connect(&address).await).max_decoding_message_size(usize::MAX);
-    let full = ANSWERS_BYTES_MAX - 2 * SCANNED * MIB..=ANSWERS_BYTES_MAX + SCANNED * MIB;
+    let metric = |name| cluster.nodes[0].metric(name) as usize;
+    let within = |timeout: Duration| {
+        let mut scan = scan.clone();
+        scan.context.get_or_insert_default().max_execution_duration_ms = timeout.as_millis() as u64;
+        scan
+    };
 
-    let mut unary = tonic::client::Grpc::new(connect(&address).await);
+    let unary = tonic::client::Grpc::new(connect(&address).await);
+    let begin_scan = || {
+        let (mut unary, message) = (unary.clone(), Request::new(within(10 * PATIENCE).encode_to_vec().into()));
+        async move {
+            unary.ready().await.expect("connected");
+            let path = "/tikvpb.Tikv/RawScan".parse().expect("a path");
+            unary.server_streaming(message, path, Plain).await.expect("its headers come")
+        }
+    };
     let mut unread = Vec::new();
-    for _ in 0..SCANS {
-        unary.ready().await.expect("connected");
-        let (message, path) = (Request::new(scan.encode_to_vec().into()), "/tikvpb.Tikv/RawScan".parse());
-        let begun = unary.server_streaming(message, path.expect("a path"), Plain).await;
-        unread.push(begun.expect("its headers come"));
+    for _ in 0..ANSWERS_BYTES_MAX / (SCANNED * MIB) {
+        unread.push(begin_scan().await);
     }
-    must_hold(&cluster, full).await;
+    must_hold(&cluster, ANSWERS_BYTES_MAX + 1..=ANSWERS_BYTES_MAX + SCANNED * MIB).await;
+    let abandoned: tokio::task::JoinSet<_> = (0..SCANS).map(|_| begin_scan()).collect();
+    let (mut patient, request) = (other.clone(), within(10 * PATIENCE));
+    let patient = tokio::spawn(async move { patient.raw_scan(request).await });
+    let deadline = MonoTime::now() + PATIENCE;
+    while metric("ferrite_server_responses_waiting") < SCANS + 1 {
+        assert!(MonoTime::now() < deadline, "the scans do not wait");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
     let peak = cluster.nodes[0].peak_memory_mib() as usize;
     assert!(peak < 2 * ANSWERS_BYTES_MAX / MIB, "{peak} MiB at most");
-    let refused = other.raw_scan(scan.clone()).await.expect("is answered").into_inner();
+    let refused = other
+        .raw_scan(within(Duration::from_secs(3)))
+        .await
+        .expect("is answered")
+        .into_inner();
     let error = refused.region_error.expect("there is no room");
     assert!(
         error.stale_command.is_some() && error.message.contains(ANSWERS_WAIT),
@@ -119,7 +143,9 @@ async fn answers_that_nobody_takes_have_a_bound() {
     let answers = answers.get_mut().message().await.expect("ends well").expect("is answered");
     let is_served = |answer: &Answer| matches!(&answer.cmd, Some(Told::RawGet(get)) if get.value.len() == 1000);
     assert_eq!(answers.responses.iter().filter(|answer| is_served(answer)).count(), 256);
-    drop(unread);
+    drop((abandoned, unread));
+    let served = patient.await.expect("no panic").expect("it gets its turn").into_inner();
+    assert_eq!(served.kvs.len(), SCANNED);
     must_hold(&cluster, 0..=0).await;
 
     // All gets of one message are done before any leaves. Small ones count too.
@@ -135,8 +161,45 @@ async fn answers_that_nobody_takes_have_a_bound() {
         must_hold(&cluster, 0..=0).await;
     }
 
-    let served = other.raw_scan(scan).await.expect("is answered").into_inner();
-    assert_eq!(served.kvs.len(), SCANNED);
+    // More than 64 MiB in one response.
+    let keys: Vec<String> = (0..80).map(|number| format!("large{number:02}")).collect();
+    for key in &keys[SCANNED..] {
+        client.put(key.clone(), vec![0; MIB]).await.expect("put");
+    }
+    assert_eq!(client.batch_get(keys).await.expect("the client takes it").len(), 80);
+}
+
+#[tokio::test]
+async fn idle_connections_leave_descriptors_for_files_and_the_status_port() {
+    let config = tempfile::NamedTempFile::new().expect("a temporary file");
+    std::fs::write(config.path(), "[engine]\nmemtable-size = \"1MiB\"\n").expect("write");
+    let host = Host::on_loopback(1).remove(0);
+    let [pd, store, status] = host.listens;
+    let mut cluster = Cluster::stopped(vec![host], &[Part::Both], &[]);
+    let (binary, config) = (env!("CARGO_BIN_EXE_ferrite"), config.path().display());
+    let line = format!("--nofile=256 {binary} server --pd-addr {pd} --addr {store} --status-addr {status} --config {config}");
+    cluster.nodes[0].set_command("prlimit", &line);
+    cluster.start_all();
+    let client = client_of(&cluster).await;
+    client.put("first", "v").await.expect("put");
+
+    // The listen backlogs hold what the server has not accepted yet.
+    let mut idle = Vec::new();
+    for address in [store, pd].repeat(150) {
+        let mut connection = TcpStream::connect(address).await.expect("it is accepted or queued");
+        let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+        connection.write_all(preface).await.expect("it is open");
+        idle.push(connection);
+    }
+    let deadline = MonoTime::now() + PATIENCE;
+    while cluster.nodes[0].metric("ferrite_server_connections_evicted_total") == 0.0 {
+        assert!(MonoTime::now() < deadline, "the connections did not reach the limit");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    for number in 0..30 {
+        client.put(format!("k{number}"), vec![1; 200_000]).await.expect("put");
+    }
+    assert!(!cluster.logs().contains("Too many open files"), "{}", cluster.logs());
 }
 
 #[tokio::test]

@@ -8,15 +8,17 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::metadata::MetadataMap;
 
-pub use self::answers::{Room, Share, counted};
+pub use self::answers::{Room, Share, Turn, counted};
 
 /// Longest key, as the client sends it. Borders of ranges are bounded by the message alone.
 pub const KEY_BYTES_MAX: usize = 8 << 10;
-/// Keys and values in one answer. Clients whose own limit is lower (4 MiB in the Rust client) must ask for less themselves: an
-/// answer cut short would mean that there is no more.
-pub const ANSWER_BYTES_MAX: usize = 64 << 20;
-/// Memory of all answers in the process that are being made or have not left. Beyond, reads are refused unless their answer is small.
+/// Keys and values in one response: several times the default size of a region, and within protobuf's limit of 2 GiB. A larger
+/// response fails, because clients would take a truncated one for the end of the region.
+pub const ANSWER_BYTES_MAX: usize = 1 << 30;
+/// Memory of all responses in the process that are being built or have not been sent. Beyond it, large responses wait.
 pub const ANSWERS_BYTES_MAX: usize = 1 << 30;
+/// Reads that wait for that memory. More are rejected as busy, so that they cannot take all of [`REQUESTS_MAX`].
+pub const RESPONSES_WAITING_MAX: usize = 4096;
 pub const SMALL_ANSWER_BYTES: usize = 64 << 10;
 /// A message of a `BatchCommands` stream is closed once its answers take so much.
 pub const JOINED_ANSWERS_BYTES: usize = 1 << 20;
@@ -135,7 +137,8 @@ mod tests {
         let rows = [
             ("Request message", format!("{} MiB", MESSAGE_MAX >> 20)),
             ("Key", format!("{} KiB", KEY_BYTES_MAX >> 10)),
-            ("Keys and values in a response", format!("{} MiB", ANSWER_BYTES_MAX >> 20)),
+            ("Keys and values in a response", format!("{} GiB", ANSWER_BYTES_MAX >> 30)),
+            ("Reads that wait for that memory", RESPONSES_WAITING_MAX.to_string()),
             (
                 "Memory of unsent responses",
                 format!(

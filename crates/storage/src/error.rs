@@ -86,6 +86,7 @@ pub fn of_raw(error: raw::Error) -> WireError {
         E::ApiVersion { .. }
         | E::KeyMode
         | E::Cf
+        | E::Panicked(_)
         | E::TooMuch(_)
         | E::RangeTurned
         | E::TtlNotEnabled
@@ -103,7 +104,7 @@ pub fn of_transaction(error: transaction::Error) -> WireError {
         E::TooMuch(TooMuch::Answers) => answers_wait(),
         // Programs look for the first word.
         E::TooMuch(TooMuch::Key(_)) => WireError::Text(format!("KeyTooLarge: {error}")),
-        E::ApiVersion { .. } | E::NoTransactions | E::KeyMode | E::TooMuch(_) | E::RangeTurned => {
+        E::ApiVersion { .. } | E::NoTransactions | E::KeyMode | E::Panicked(_) | E::TooMuch(_) | E::RangeTurned => {
             WireError::Text(error.to_string())
         }
     }

@@ -1,6 +1,7 @@
 //! Raw and transactional request logic over [`engine::kv::Kv`]: validation, reads, follower reads, commands and GC.
 
 mod api_version;
+pub mod budget;
 pub mod call;
 pub mod error;
 pub mod import;

@@ -3,6 +3,8 @@
 //! A read starts on the network thread that received it, and usually ends there. If it needs the disk, it starts again on a
 //! thread that may block; there are many of those, so that the disk gets concurrent requests. If it needs more than one time
 //! slice, it continues in the [`ReadPool`], which limits the CPU that long reads take.
+//!
+//! A panic in a read fails only its request (`contained`).
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -12,7 +14,10 @@ use std::time::Duration;
 use base::MonoTime;
 use engine::{kv, nowait};
 use futures::FutureExt;
+use net::limits::Room;
 
+use crate::budget::{self, BudgetError};
+use crate::panic::{self, Panicked};
 use crate::read_pool::{ReadPool, Step};
 use crate::runtime;
 use crate::trace::{self, Stage};
@@ -30,6 +35,12 @@ pub(crate) fn attempt<T>(read: impl FnOnce() -> T) -> Option<T> {
     } else {
         nowait::attempt(read)
     }
+}
+
+/// Runs `read`, and turns a panic in it into an error. `read` must only read a snapshot.
+#[inline]
+pub(crate) fn contained<T, E: From<Panicked>>(read: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
+    panic::contain(read)?
 }
 
 /// Runs a read on a thread that may block.
@@ -61,12 +72,33 @@ impl Scans {
         assert!(self.0.set(pool).is_ok(), "the read pool is already in use");
     }
 
-    /// Runs the future of `read`, which may await only [`Turns::row`].
-    pub(crate) async fn run<F>(&self, deadline: MonoTime, read: impl FnOnce() -> F + Clone) -> Result<F::Output, kv::Error>
+    /// Runs the future of `read`, which may await only [`Turns::row`], under the memory [`budget`] of responses.
+    pub(crate) async fn run<T, E, F>(
+        &self,
+        deadline: MonoTime,
+        read: impl FnOnce(Room) -> F + Clone,
+        unavailable: fn(kv::Error) -> E,
+    ) -> Result<T, E>
     where
-        F: Future<Output: Send> + Send + 'static,
+        T: Send + 'static,
+        E: BudgetError + From<Panicked> + Send + 'static,
+        F: Future<Output = Result<T, E>> + Send + 'static,
     {
-        let mut scan = Box::pin(read.clone()());
+        let read = &read;
+        budget::run(deadline, |room| async move {
+            let outcome = self.run_in_slices(deadline, || read.clone()(room())).await;
+            outcome.map_err(unavailable)?
+        })
+        .await
+    }
+
+    async fn run_in_slices<T, E, F>(&self, deadline: MonoTime, read: impl Fn() -> F) -> Result<F::Output, kv::Error>
+    where
+        T: Send + 'static,
+        E: From<Panicked> + Send + 'static,
+        F: Future<Output = Result<T, E>> + Send + 'static,
+    {
+        let mut scan = Box::pin(read());
         let first_slice;
         (first_slice, scan) = match attempt(|| run_slice(&mut scan)) {
             Some(progress) => (progress, scan),
@@ -83,11 +115,12 @@ impl Scans {
     }
 }
 
-fn run_slice<F: Future + Unpin>(scan: &mut F) -> Step<F::Output> {
-    match scan.poll_unpin(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(output) => Step::Done(output),
+fn run_slice<T, E: From<Panicked>>(scan: &mut (impl Future<Output = Result<T, E>> + Unpin)) -> Step<Result<T, E>> {
+    match panic::contain(|| scan.poll_unpin(&mut Context::from_waker(Waker::noop()))) {
+        Ok(Poll::Ready(output)) => Step::Done(output),
         // `net::limits::Room` accounts for the response.
-        Poll::Pending => Step::Pending { memory_bytes: 0 },
+        Ok(Poll::Pending) => Step::Pending { memory_bytes: 0 },
+        Err(panicked) => Step::Done(Err(panicked.into())),
     }
 }
 
@@ -140,13 +173,16 @@ mod tests {
         let scans = Scans::default();
         let (get, scan, cached) = futures::future::join3(
             point(deadline(), slow.clone()),
-            scans.run(deadline(), move || async move { slow() }),
+            scans.run_in_slices(deadline(), move || {
+                let slow = slow.clone();
+                async move { Ok::<_, Panicked>(slow()) }
+            }),
             point(deadline(), || thread::current().id()).inspect(|_| {
                 disk.wait();
             }),
         )
         .await;
-        assert!(get.unwrap() && scan.unwrap());
+        assert!(get.unwrap() && scan.unwrap().unwrap());
         assert_eq!(cached.unwrap(), thread::current().id());
     }
 
@@ -157,10 +193,26 @@ mod tests {
             while thread::current().id() == first {
                 turns.row().await;
             }
-            (first, thread::current())
+            Ok::<_, Panicked>((first, thread::current()))
         };
-        let (first, last) = Scans::default().run(deadline(), scan).await.unwrap();
+        let (first, last) = Scans::default().run_in_slices(deadline(), scan).await.unwrap().unwrap();
         assert_eq!(first, thread::current().id());
         assert!(last.name().unwrap().starts_with("read-"));
+    }
+
+    #[tokio::test]
+    async fn a_panic_in_the_pool_fails_only_its_scan() {
+        let scans = Scans::default();
+        for panics in [true, false] {
+            let scan = move || async move {
+                let (mut turns, first) = (Turns::default(), thread::current().id());
+                while thread::current().id() == first {
+                    turns.row().await;
+                }
+                assert!(!panics, "a bug in a read");
+                Ok::<_, Panicked>(())
+            };
+            assert_eq!(scans.run_in_slices(deadline(), scan).await.unwrap().is_err(), panics);
+        }
     }
 }

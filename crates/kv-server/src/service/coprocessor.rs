@@ -97,21 +97,24 @@ impl Handlers {
         let options = wire::read_options(context.as_deref_mut(), payload.start_ts);
         let work = |call: Call| async move {
             let bounds: Vec<_> = ranges.iter().map(|range| (&range.start, &range.end)).collect();
-            let mut task = Task {
-                payload: payload.clone(),
-                paging,
-                memory_max: self.read_pool.request_memory(),
-                seed: call.wall.0 ^ call.ctx.region.0.rotate_left(32),
-                view: Some(self.txn.view_ranges(&call, &bounds, options).await?),
-                running: None,
+            let (call, bounds, options, ranges) = (&call, &bounds, &options, &ranges);
+            // The size of the response is known only at the end. If it does not fit the budget, the job runs again in its turn.
+            let respond = |room: fn() -> Room| async move {
+                let mut task = Task {
+                    payload: payload.clone(),
+                    paging,
+                    memory_max: self.read_pool.request_memory(),
+                    seed: call.wall.0 ^ call.ctx.region.0.rotate_left(32),
+                    view: Some(self.txn.view_ranges(call, bounds, options.clone()).await?),
+                    running: None,
+                };
+                let done = self.read_pool.run(call.deadline, move |interrupt| task.step(interrupt)).await;
+                let done = done.map_err(|source: kv::Error| error::of_region(source, Act::Read));
+                let response = done.and_then(|(done, times)| Ok(done?.into_response(ranges, times)));
+                room().take(response.as_ref().map_or(0, |response| response.data.len()))?;
+                Ok::<_, transaction::Error>(response)
             };
-            let done = self.read_pool.run(call.deadline, move |interrupt| task.step(interrupt)).await;
-            let (done, times) = done.map_err(|source: kv::Error| error::of_region(source, Act::Read))?;
-            let done = done?;
-            Room::of(usize::MAX)
-                .take(done.output.data.len())
-                .map_err(transaction::Error::from)?;
-            Ok::<_, WireError>(done.into_response(&ranges, times))
+            storage::budget::run(call.deadline, respond).await?
         };
         self.run(Rpc::Coprocessor, context, arrival, work, |answer, made| *answer = made)
             .await

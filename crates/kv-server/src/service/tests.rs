@@ -4,6 +4,7 @@ mod batch;
 mod errors;
 mod model;
 mod ops;
+mod reads;
 mod safety;
 mod txn;
 mod txn_errors;

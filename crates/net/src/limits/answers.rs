@@ -1,51 +1,124 @@
-//! The memory that answers take: each by itself, and all of the process together, from their first pair until they have left.
+//! The memory budget of responses, which count from their first pair until the connection has sent them.
 //!
-//! A read takes [`Room`] as its answer grows, and is refused when there is none. What is made already cannot be refused, and only counts
-//! ([`Share`]) for as long as its client does not take it. Small answers are not refused, so a store whose memory for answers is used up
-//! goes on with all other work.
+//! The size of a response is not known in advance, so a read takes [`Room`] as its response grows. If the budget is used up, the
+//! read drops what it has built and queues for the [`Turn`]. One read at a time holds the turn. It starts again once the total is
+//! within the budget, and may then exceed it. Memory is therefore bounded by the budget plus about one response, and a read that
+//! waits holds none, which rules out deadlocks.
+//!
+//! Small responses never wait, so other work continues while the budget is used up. A finished response only counts ([`Share`]).
 
 use std::sync::LazyLock;
 
 use bytes::Bytes;
 use prometheus::IntGauge;
 use proto::kvrpcpb::KvPair;
+use tokio::sync::{Mutex, MutexGuard, Notify};
 
-use super::{ANSWER_BYTES_MAX, ANSWERS_BYTES_MAX, JOINED_ANSWERS_BYTES, SMALL_ANSWER_BYTES, TooMuch};
+use super::{ANSWER_BYTES_MAX, ANSWERS_BYTES_MAX, JOINED_ANSWERS_BYTES, RESPONSES_WAITING_MAX, SMALL_ANSWER_BYTES, TooMuch};
 
 /// Answers up to this size are not worth counting: a stream has a thousand at most.
 const UNCOUNTED_BYTES: usize = 2 << 10;
 
-static HELD: LazyLock<IntGauge> = LazyLock::new(|| {
-    base::metrics::gauge(
+static PROCESS: LazyLock<Budget> = LazyLock::new(|| {
+    let held = base::metrics::gauge(
         "ferrite_server_answer_bytes",
         "Bytes of responses that are being built or waiting for the client to read them.",
-    )
+    );
+    let waiting = base::metrics::gauge(
+        "ferrite_server_responses_waiting",
+        "Reads that wait for memory for their response.",
+    );
+    Budget::new(ANSWERS_BYTES_MAX, held, waiting)
 });
 
+struct Budget {
+    bytes_max: usize,
+    held: IntGauge,
+    waiting: IntGauge,
+    /// Fair, so reads get the turn in their order of arrival.
+    turn: Mutex<()>,
+    /// Wakes the holder of the turn.
+    freed: Notify,
+}
+
+impl Budget {
+    fn new(bytes_max: usize, held: IntGauge, waiting: IntGauge) -> Budget {
+        Budget {
+            bytes_max,
+            held,
+            waiting,
+            turn: Mutex::new(()),
+            freed: Notify::new(),
+        }
+    }
+
+    fn has_room_for(&self, bytes: usize) -> bool {
+        self.held.get() as usize + bytes <= self.bytes_max
+    }
+
+    async fn wait_for_turn(&'static self) -> Result<Turn, TooMuch> {
+        struct Waiting(&'static IntGauge);
+        impl Drop for Waiting {
+            fn drop(&mut self) {
+                self.0.dec();
+            }
+        }
+        if self.waiting.get() as usize >= RESPONSES_WAITING_MAX {
+            return Err(TooMuch::Answers);
+        }
+        self.waiting.inc();
+        let _waiting = Waiting(&self.waiting);
+        let turn = self.turn.lock().await;
+        while !self.has_room_for(0) {
+            self.freed.notified().await;
+        }
+        Ok(Turn { _guard: turn })
+    }
+}
+
+/// The right to build one response that exceeds the budget, with [`Room::beyond_budget`].
+pub struct Turn {
+    _guard: MutexGuard<'static, ()>,
+}
+
+impl Turn {
+    /// Waits for earlier reads, and until responses are within the budget. Fails at once if too many reads wait.
+    pub async fn wait() -> Result<Turn, TooMuch> {
+        PROCESS.wait_for_turn().await
+    }
+}
+
 /// Bytes that count as held by answers until it is dropped.
-#[derive(Default)]
-pub struct Share(usize);
+pub struct Share {
+    budget: &'static Budget,
+    bytes: usize,
+}
 
 impl Share {
     /// Of an answer that is made.
     pub fn of(bytes: usize) -> Share {
-        let mut share = Share::default();
+        let mut share = Share::empty(&PROCESS);
         if bytes > UNCOUNTED_BYTES {
             share.grow(bytes);
         }
         share
     }
 
+    fn empty(budget: &'static Budget) -> Share {
+        Share { budget, bytes: 0 }
+    }
+
     fn grow(&mut self, bytes: usize) {
-        HELD.add(bytes as i64);
-        self.0 += bytes;
+        self.budget.held.add(bytes as i64);
+        self.bytes += bytes;
     }
 }
 
 impl Drop for Share {
     fn drop(&mut self) {
-        if self.0 > 0 {
-            HELD.sub(self.0 as i64);
+        if self.bytes > 0 {
+            self.budget.held.sub(self.bytes as i64);
+            self.budget.freed.notify_one();
         }
     }
 }
@@ -62,7 +135,7 @@ pub fn counted(bytes: Bytes) -> Bytes {
         }
     }
     match Share::of(bytes.len()) {
-        Share(0) => bytes,
+        Share { bytes: 0, .. } => bytes,
         _share => Bytes::from_owner(Counted { bytes, _share }),
     }
 }
@@ -74,6 +147,7 @@ pub struct Room {
     /// Memory that is not in the share yet: it grows in steps, and the first is taken whatever others hold.
     uncounted: usize,
     step: usize,
+    may_exceed_budget: bool,
     share: Share,
 }
 
@@ -90,7 +164,8 @@ impl Room {
             left: bytes,
             uncounted: 0,
             step: SMALL_ANSWER_BYTES,
-            share: Share::default(),
+            may_exceed_budget: false,
+            share: Share::empty(&PROCESS),
         }
     }
 
@@ -102,17 +177,76 @@ impl Room {
         }
     }
 
+    /// For the response of the read that holds the [`Turn`].
+    pub fn beyond_budget() -> Room {
+        Room {
+            may_exceed_budget: true,
+            ..Room::default()
+        }
+    }
+
     /// Takes room for a pair of so many bytes. If there is none, nothing is taken.
     pub fn take(&mut self, bytes: usize) -> Result<(), TooMuch> {
         let left = self.left.checked_sub(bytes).ok_or(TooMuch::Answer)?;
         let mut uncounted = self.uncounted + size_of::<KvPair>() + bytes;
         if uncounted > self.step {
-            if HELD.get() as usize + uncounted > ANSWERS_BYTES_MAX {
+            if !self.may_exceed_budget && !self.share.budget.has_room_for(uncounted) {
                 return Err(TooMuch::Answers);
             }
             self.share.grow(std::mem::take(&mut uncounted));
         }
         (self.left, self.uncounted) = (left, uncounted);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures::{FutureExt as _, poll};
+
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    fn budget(bytes_max: usize) -> &'static Budget {
+        let gauge = || IntGauge::new("test", "test").expect("a valid name");
+        Box::leak(Box::new(Budget::new(bytes_max, gauge(), gauge())))
+    }
+
+    fn within(budget: &'static Budget, room: Room) -> Room {
+        let share = Share::empty(budget);
+        Room { share, ..room }
+    }
+
+    #[tokio::test]
+    async fn large_responses_take_turns_and_small_ones_do_not_wait() {
+        let budget = budget(4 * MIB);
+        assert_eq!(within(budget, Room::default()).take(5 * MIB), Err(TooMuch::Answers));
+        let first = budget.wait_for_turn().await.expect("no read waits");
+        let mut unsent = within(budget, Room::beyond_budget());
+        unsent.take(5 * MIB).expect("the holder of the turn may exceed the budget");
+        let (mut second, mut third) = (pin!(budget.wait_for_turn()), pin!(budget.wait_for_turn()));
+        assert!(poll!(&mut second).is_pending() && poll!(&mut third).is_pending());
+        drop(first);
+        assert!(poll!(&mut second).is_pending(), "the first response has not been sent");
+        within(budget, Room::default()).take(1000).expect("it is small");
+        drop(unsent);
+        assert!(poll!(&mut third).is_pending(), "it arrived later");
+        drop(second.await.expect("the memory is free"));
+        drop(third.await.expect("the turn is free"));
+        assert_eq!((budget.held.get(), budget.waiting.get()), (0, 0));
+    }
+
+    #[tokio::test]
+    async fn the_queue_is_bounded() {
+        let budget = budget(MIB);
+        let _turn = budget.wait_for_turn().await.expect("no read waits");
+        let mut queue: Vec<_> = (0..RESPONSES_WAITING_MAX).map(|_| Box::pin(budget.wait_for_turn())).collect();
+        assert!(queue.iter_mut().all(|read| read.now_or_never().is_none()));
+        assert_eq!(budget.wait_for_turn().await.err(), Some(TooMuch::Answers));
+        drop(queue);
+        assert_eq!(budget.waiting.get(), 0);
     }
 }

@@ -46,6 +46,8 @@ pub enum Error {
     Cf,
     #[error(transparent)]
     TooMuch(#[from] TooMuch),
+    #[error(transparent)]
+    Panicked(#[from] crate::panic::Panicked),
     #[error("range ends before it starts")]
     RangeTurned,
     #[error("API V1 does not support TTL: create the cluster with --api-version v1ttl or v2")]

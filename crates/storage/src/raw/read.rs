@@ -14,9 +14,10 @@ use proto::kvrpcpb::{ChecksumAlgorithm, KeyRange, KvPair};
 
 use super::api::{self, Value};
 use super::{Error, Raw, Result, check_key};
-use crate::ApiVersion;
+use crate::budget::BudgetError as _;
 use crate::call::{self, Act, Call};
 use crate::offload::{self, Turns};
+use crate::{ApiVersion, budget};
 
 /// A scan allocates space for at most this many pairs before it has found them.
 const PAIRS_RESERVED: usize = 128;
@@ -66,7 +67,14 @@ pub struct Checksum {
 impl Raw {
     /// The value of `key`, if it is there and has not expired.
     pub async fn get(&self, call: &Call, cf: &str, key: Bytes) -> Result<Option<Bytes>> {
-        admit(self.value(call, cf, key).await?, &mut Room::default())
+        let (snapshot, cf, key) = self.prepare_get(call, cf, key).await?;
+        let (api, wall, deadline) = (self.api, call.wall, call.deadline);
+        let get = |room: fn() -> Room| {
+            let (snapshot, key) = (snapshot.clone(), key.clone());
+            let read = move || read_value(api, wall, &*snapshot, cf, &key);
+            offload::point(deadline, read).map(move |value| admit(value.map_err(read_failed)??, &mut room()))
+        };
+        budget::run(deadline, get).await
     }
 
     /// As [`Raw::get`] for each by itself, out of one snapshot.
@@ -78,16 +86,24 @@ impl Raw {
             let cf = self.check(call, &cf)?;
             let key = api::region_key(self.api, key)?;
             let snapshot = snapshot.as_ref().map_err(|source| read_failed(source.clone()))?;
-            if let Some(value) = offload::attempt(|| read_value(api, wall, &**snapshot, cf, &key)) {
-                return Ok(Fetch::Ready(admit(value?, &mut room)));
-            }
+            let cached = offload::attempt(|| read_value(api, wall, &**snapshot, cf, &key));
+            let is_over_budget = match cached.map(|value| admit(value?, &mut room)) {
+                Some(Err(error)) if error.is_over_budget() => true,
+                Some(outcome) => return Ok(Fetch::Ready(outcome)),
+                None => false,
+            };
             let snapshot = snapshot.clone();
-            let read = move || admit(read_value(api, wall, &*snapshot, cf, &key)?, &mut Room::default());
-            Ok(Fetch::Pending(
-                offload::blocking(deadline, read)
-                    .map(|done| done.map_err(read_failed)?)
-                    .boxed(),
-            ))
+            let get = move |room: fn() -> Room| {
+                let (snapshot, key) = (snapshot.clone(), key.clone());
+                let read = move || admit(read_value(api, wall, &*snapshot, cf, &key)?, &mut room());
+                offload::blocking(deadline, read).map(|done| done.map_err(read_failed)?)
+            };
+            // By itself the get could pass for small, and a group of such gets would escape the budget.
+            Ok(Fetch::Pending(if is_over_budget {
+                budget::in_turn(deadline, get(Room::beyond_budget)).boxed()
+            } else {
+                budget::run(deadline, get).boxed()
+            }))
         };
         gets.into_iter()
             .map(get)
@@ -99,17 +115,16 @@ impl Raw {
         if !api::has_ttl(self.api) {
             return Err(Error::TtlNotEnabled);
         }
-        Ok(self
-            .value(call, cf, key)
-            .await?
-            .map(|value| value.expiry.saturating_sub(call.wall.seconds())))
+        let (snapshot, cf, key) = self.prepare_get(call, cf, key).await?;
+        let value = self.read(call, snapshot, cf, key).await?;
+        Ok(value.map(|value| value.expiry.saturating_sub(call.wall.seconds())))
     }
 
-    async fn value(&self, call: &Call, cf: &str, key: Bytes) -> Result<Option<Value>> {
+    /// Validates a get, and returns its snapshot, column family and region key.
+    async fn prepare_get(&self, call: &Call, cf: &str, key: Bytes) -> Result<(SnapshotRef, Cf, Bytes)> {
         let cf = self.check(call, cf)?;
         let key = api::region_key(self.api, key)?;
-        let snapshot = self.snapshot(call, call.now, Act::Read).await?;
-        self.read(call, snapshot, cf, key).await
+        Ok((self.snapshot(call, call.now, Act::Read).await?, cf, key))
     }
 
     /// Pairs of those `keys` that are there, in the order asked.
@@ -121,9 +136,9 @@ impl Raw {
             .collect::<Result<Vec<_>>>()?;
         let snapshot = self.snapshot(call, call.now, Act::Read).await?;
         let (api, wall) = (self.api, call.wall);
-        let read = move || async move {
+        let read = move |room| async move {
             let mut turns = Turns::default();
-            let mut answer = Answer::default();
+            let mut answer = Answer { pairs: Vec::new(), room };
             for (key, region_key) in keys.into_iter().zip(region_keys) {
                 turns.row().await;
                 if let Some(value) = read_value(api, wall, &*snapshot, cf, &region_key)? {
@@ -132,7 +147,7 @@ impl Raw {
             }
             Ok(answer.pairs)
         };
-        self.scans.run(call.deadline, read).await.map_err(read_failed)?
+        self.scans.run(call.deadline, read, read_failed).await
     }
 
     /// At most `scan.limit` pairs of the range that lie in the call's region. Fewer mean that the region has no more: clients
@@ -152,12 +167,14 @@ impl Raw {
         let bounds = ranges
             .into_iter()
             .map(|range| self.bounds(range, scan.reverse))
+            // A range that starts after its end has no pairs.
+            .filter(|bounds| !matches!(bounds, Err(Error::RangeTurned)))
             .collect::<Result<Vec<_>>>()?;
         let snapshot = self.snapshot(call, call.now, Act::Read).await?;
         let (api, wall) = (self.api, call.wall);
-        let read = move || async move {
+        let read = move |room| async move {
             let mut turns = Turns::default();
-            let mut answer = Answer::default();
+            let mut answer = Answer { pairs: Vec::new(), room };
             for (lower, upper) in bounds {
                 // An empty range costs as much as a row, and there may be many.
                 turns.row().await;
@@ -183,7 +200,7 @@ impl Raw {
             }
             Ok(answer.pairs)
         };
-        self.scans.run(call.deadline, read).await.map_err(read_failed)?
+        self.scans.run(call.deadline, read, read_failed).await
     }
 
     /// Checksum of the parts of `ranges` that lie in the call's region.
@@ -199,7 +216,7 @@ impl Raw {
             .collect::<Result<Vec<_>>>()?;
         let snapshot = self.snapshot(call, call.now, Act::Read).await?;
         let (api, wall) = (self.api, call.wall);
-        let read = move || async move {
+        let read = move |_| async move {
             let mut turns = Turns::default();
             let mut sum = Checksum::default();
             for (lower, upper) in bounds {
@@ -221,7 +238,7 @@ impl Raw {
             }
             Ok(sum)
         };
-        self.scans.run(call.deadline, read).await.map_err(read_failed)?
+        self.scans.run(call.deadline, read, read_failed).await
     }
 
     /// Version and column family of a request.
@@ -250,10 +267,10 @@ impl Raw {
 
 fn read_value(api: ApiVersion, now: WallTime, snapshot: &dyn RegionSnapshot, cf: Cf, key: &[u8]) -> Result<Option<Value>> {
     check_key(snapshot, Act::Read, key)?;
-    match snapshot.get(cf, key)? {
+    offload::contained(|| match snapshot.get(cf, key)? {
         Some(stored) => api::decode_value(api, stored, now),
         None => Ok(None),
-    }
+    })
 }
 
 /// What a get answers, if there is room for it.
@@ -268,7 +285,6 @@ pub(super) fn read_failed(source: kv::Error) -> Error {
 }
 
 /// Pairs of an answer, bounded in bytes.
-#[derive(Default)]
 struct Answer {
     pairs: Vec<KvPair>,
     room: Room,

@@ -14,7 +14,7 @@ use txn::Error as TxnError;
 use txn::mvcc::Locks;
 
 use super::keys::border;
-use super::read::gather;
+use super::read::{gather, off_network};
 use super::{Error, Result, Txn};
 use crate::{ApiVersion, runtime};
 
@@ -50,7 +50,8 @@ impl Txn {
     /// Locks of any region with a peer here, led or not, from `start` on, whose transactions began at or before `max_ts`.
     pub async fn physical_scan_locks(&self, start: &[u8], max_ts: Ts, limit: usize) -> Result<Vec<LockInfo>> {
         let start = border(start);
-        self.on_engine(move |engine| {
+        let engine = self.engine.clone();
+        off_network(move || {
             let whole = RegionView::new(engine.snapshot(), Arc::new(Region::default()), 0);
             let none_in_memory = BTreeMap::new();
             let locks = Locks::open(&whole, &none_in_memory, &start, b"")?;

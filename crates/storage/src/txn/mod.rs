@@ -55,6 +55,8 @@ pub enum Error {
     KeyMode,
     #[error(transparent)]
     TooMuch(#[from] TooMuch),
+    #[error(transparent)]
+    Panicked(#[from] crate::panic::Panicked),
     #[error("range ends before it starts")]
     RangeTurned,
 }

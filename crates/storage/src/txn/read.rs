@@ -19,7 +19,10 @@ use super::wire::key_error;
 use super::{Error, Result, Txn, wire};
 use crate::call::{self, Call, Patience};
 use crate::offload::{self, Turns};
-use crate::runtime;
+use crate::{budget, runtime};
+
+/// The size of a history is known only at its end, so a larger one than this always waits for its turn.
+const SMALL_HISTORY_BYTES: usize = 1 << 20;
 
 /// A scan as the client asked for it. In reverse it starts at its upper end, exclusive, and ends at its lower end, inclusive. An empty
 /// end is open.
@@ -49,10 +52,16 @@ impl Txn {
         self.concurrency.check_key(&key, &options)?;
         let snapshot = self.read_view(call, &mut options, || vec![range_of(&key)]).await?;
         check_key(&*snapshot, key.encoded())?;
-        let read = move || mvcc::get(&*snapshot, &key, &options);
-        let found = offload::point(call.deadline, read).await.map_err(region)??;
-        Room::default().take(found.as_ref().map_or(0, |found| found.value.len()))?;
-        Ok(found)
+        let get = |room: fn() -> Room| {
+            let (snapshot, key, options) = (snapshot.clone(), key.clone(), options.clone());
+            let read = move || offload::contained::<_, Error>(|| Ok(mvcc::get(&*snapshot, &key, &options)?));
+            async move {
+                let found = offload::point(call.deadline, read).await.map_err(region)??;
+                room().take(found.as_ref().map_or(0, |found| found.value.len()))?;
+                Ok(found)
+            }
+        };
+        budget::run(call.deadline, get).await
     }
 
     /// Pairs of those `keys` that hold a value or are locked, in the order asked.
@@ -67,9 +76,9 @@ impl Txn {
         let in_memory: Vec<_> = region_keys.iter().map(check).collect();
         let ranges = || region_keys.iter().map(range_of).collect();
         let snapshot = self.read_view(call, &mut options, ranges).await?;
-        let read = move || async move {
+        let read = move |room| async move {
             let mut turns = Turns::default();
-            let mut answer = Answer::new(with_ts);
+            let mut answer = Answer::new(with_ts, room);
             for ((key, region_key), in_memory) in keys.into_iter().zip(region_keys).zip(in_memory) {
                 turns.row().await;
                 check_key(&*snapshot, region_key.encoded())?;
@@ -89,16 +98,16 @@ impl Txn {
             }
             Ok(answer.pairs)
         };
-        self.scans.run(call.deadline, read).await.map_err(region)?
+        self.scans.run(call.deadline, read, region).await
     }
 
     /// Pairs of those `keys` that the pipelined transaction `start_ts` has flushed; a deleted key has an empty value.
     pub async fn batch_get_flushed(&self, call: &Call, keys: Vec<Bytes>, start_ts: Ts) -> Result<Vec<KvPair>> {
         let region_keys = self.keys(call)?.keys(&keys)?;
         let snapshot = self.snapshot(call).await?;
-        let read = move || async move {
+        let read = move |room| async move {
             let mut turns = Turns::default();
-            let mut answer = Answer::new(false);
+            let mut answer = Answer::new(false, room);
             for (key, region_key) in keys.into_iter().zip(region_keys) {
                 turns.row().await;
                 check_key(&*snapshot, region_key.encoded())?;
@@ -112,7 +121,7 @@ impl Txn {
             }
             Ok(answer.pairs)
         };
-        self.scans.run(call.deadline, read).await.map_err(region)?
+        self.scans.run(call.deadline, read, region).await
     }
 
     /// At most `scan.limit` pairs of the range that lie in the call's region, locked ones among them. Fewer mean that the region has no
@@ -132,9 +141,9 @@ impl Txn {
         };
         let snapshot = self.read_view(call, &mut options, || vec![range()]).await?;
         check_meets(&*snapshot, &lower, &upper, scan.reverse)?;
-        let read = move || async move {
+        let read = move |room| async move {
             let mut turns = Turns::default();
-            let mut answer = Answer::new(true);
+            let mut answer = Answer::new(true, room);
             let way = mvcc::Scan {
                 reverse: scan.reverse,
                 key_only: scan.key_only,
@@ -155,7 +164,7 @@ impl Txn {
             }
             Ok(answer.pairs)
         };
-        self.scans.run(call.deadline, read).await.map_err(region)?
+        self.scans.run(call.deadline, read, region).await
     }
 
     /// Locks of `[start, end)` in the call's region whose transactions began at or before `max_ts`, at most `limit`; zero for all. Those on
@@ -172,11 +181,16 @@ impl Txn {
             check_key(&*snapshot, &start)?;
         }
         let memory = memory.under(&*snapshot);
-        off_network(move || {
+        let scan = move |room: fn() -> Room| {
             let locks = Locks::open(&*snapshot, &memory, &start, &end)?;
-            gather(locks, limit, Room::default(), |locked| {
+            gather(locks, limit, room(), |locked| {
                 locked.lock.start_ts <= max_ts && keys.may_name(&locked.key)
             })
+        };
+        let scan = Arc::new(scan);
+        budget::run(call.deadline, |room| {
+            let scan = scan.clone();
+            off_network(move || scan(room))
         })
         .await
     }
@@ -200,7 +214,7 @@ impl Txn {
         let snapshot = self.snapshot(call).await?;
         check_key(&*snapshot, key.encoded())?;
         let memory = memory.under(&*snapshot).remove(&key);
-        off_network(move || history(&*snapshot, &key, memory)).await
+        history(call, snapshot, key, memory).await
     }
 
     /// The first key of the region that the transaction has a lock or a record on, with everything stored of it. Reads the whole region
@@ -210,20 +224,19 @@ impl Txn {
         let memory = self.memory_locks(call, b"", b"");
         let snapshot = self.snapshot(call).await?;
         let mut memory = memory.under(&*snapshot);
-        let deadline = call.deadline;
-        off_network(move || {
+        let (deadline, searched) = (call.deadline, snapshot.clone());
+        let found = off_network(move || {
             let is_late = || runtime::now() >= deadline;
-            let found = mvcc::find_transaction(&*snapshot, &memory, start_ts, is_late)?;
-            let Some(key) = found else {
-                return match is_late() {
-                    true => Err(region(kv::Error::Deadline)),
-                    false => Ok(None),
-                };
-            };
-            let memory = memory.remove(&key);
-            Ok(Some((key.user()?, history(&*snapshot, &key, memory)?)))
-        })
-        .await
+            match mvcc::find_transaction(&*searched, &memory, start_ts, is_late)? {
+                Some(key) => Ok(Some((memory.remove(&key), key))),
+                None if is_late() => Err(region(kv::Error::Deadline)),
+                None => Ok(None),
+            }
+        });
+        match found.await? {
+            Some((lock, key)) => Ok(Some((key.user()?, history(call, snapshot, key, lock).await?))),
+            None => Ok(None),
+        }
     }
 
     async fn snapshot(&self, call: &Call) -> Result<SnapshotRef> {
@@ -243,14 +256,22 @@ fn range_of(key: &Key) -> KeyRange {
 
 /// Runs a read that may take long where it keeps nobody waiting.
 pub(super) async fn off_network<T: Send + 'static>(read: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    let done = runtime::unblock(read).await;
+    let done = runtime::unblock(move || offload::contained(read)).await;
     // The runtime ends.
     done.unwrap_or(Err(region(kv::Error::Shutdown)))
 }
 
 /// `memory`: the pessimistic lock that is kept in memory.
-fn history(snapshot: &dyn RegionSnapshot, key: &Key, memory: Option<Lock>) -> Result<MvccInfo> {
-    let mut history = mvcc::history(snapshot, key, ANSWER_BYTES_MAX)?.ok_or(TooMuch::Answer)?;
+async fn history(call: &Call, snapshot: SnapshotRef, key: Key, memory: Option<Lock>) -> Result<MvccInfo> {
+    let read = |bytes_max| {
+        let (snapshot, key) = (snapshot.clone(), key.clone());
+        off_network(move || Ok(mvcc::history(&*snapshot, &key, bytes_max)?))
+    };
+    let history = match read(SMALL_HISTORY_BYTES).await? {
+        None => budget::in_turn(call.deadline, read(ANSWER_BYTES_MAX)).await?,
+        small => small,
+    };
+    let mut history = history.ok_or(TooMuch::Answer)?;
     history.lock = history.lock.or(memory);
     Ok(wire::mvcc_info(history))
 }
@@ -306,11 +327,11 @@ struct Answer {
 }
 
 impl Answer {
-    fn new(with_ts: bool) -> Answer {
+    fn new(with_ts: bool, room: Room) -> Answer {
         Answer {
             pairs: Vec::new(),
             with_ts,
-            room: Room::default(),
+            room,
         }
     }
 
@@ -346,7 +367,6 @@ impl Answer {
 mod tests {
     use std::cell::Cell;
     use std::collections::BTreeMap;
-    use std::sync::Arc;
 
     use engine::kv::RegionView;
     use engine::{Engine, MemEngine};

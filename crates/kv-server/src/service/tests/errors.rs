@@ -288,10 +288,6 @@ async fn malformed_requests() {
         key: key.clone(),
         ..Default::default()
     };
-    let turned = KeyRange {
-        start_key: text("b"),
-        end_key: text("a"),
-    };
     let cases = vec![
         (
             Request::RawGet(RawGetRequest {
@@ -341,36 +337,6 @@ async fn malformed_requests() {
                 ..Default::default()
             }),
             NO_TTL,
-        ),
-        (
-            Request::RawScan(RawScanRequest {
-                context: context.clone(),
-                start_key: text("b"),
-                end_key: text("a"),
-                limit: 1,
-                ..Default::default()
-            }),
-            "range ends before it starts",
-        ),
-        (
-            Request::RawScan(RawScanRequest {
-                context: context.clone(),
-                start_key: text("a"),
-                end_key: text("b"),
-                limit: 1,
-                reverse: true,
-                ..Default::default()
-            }),
-            "range ends before it starts",
-        ),
-        (
-            Request::RawBatchScan(RawBatchScanRequest {
-                context: context.clone(),
-                ranges: vec![turned],
-                each_limit: 1,
-                ..Default::default()
-            }),
-            "range ends before it starts",
         ),
         (
             Request::RawDeleteRange(RawDeleteRangeRequest {
