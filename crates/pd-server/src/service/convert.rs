@@ -29,6 +29,15 @@ pub(super) fn in_lists(regions: &[pdpb::Region]) -> (Vec<Region>, Vec<proto::met
         .unzip()
 }
 
+/// Removes the down peers from a region's peers. TiDB's import tools write to every listed peer and fail if one is unreachable,
+/// although stores need only a majority to ingest.
+pub(super) fn hide_down_peers(found: &mut pdpb::Region) {
+    let down = || found.down_peers.iter().filter_map(|stats| stats.peer);
+    if let Some(region) = &mut found.region {
+        region.peers.retain(|peer| down().all(|down| down.id != peer.id));
+    }
+}
+
 pub(super) fn members(all: Vec<ferrite_pd::Member>, leader: Option<MemberId>) -> GetMembersResponse {
     let member = |member: ferrite_pd::Member| Member {
         name: member.name,

@@ -15,7 +15,7 @@ use tokio_stream::wrappers::errors::BroadcastStreamRecvError;
 use tonic::codegen::BoxStream;
 use tonic::{Request as Call, Response, Status, Streaming};
 
-use super::convert::{found, in_lists, members};
+use super::convert::{found, hide_down_peers, in_lists, members};
 use super::gc::{gc_states, scope_of, scope_of_id};
 use super::orders::{operator_kind, operator_status, percentage};
 use super::tso::{self, timestamp};
@@ -244,7 +244,11 @@ impl Pd for PdService {
         self.check_cluster(header.clone())?;
         let found = caller.scan(&self.handle, header.as_ref(), ranges, limit_of(limit), false);
         self.tell(found.await.map(|infos| {
-            let regions = regions(&infos);
+            let mut regions = regions(&infos);
+            // Of the clients that call this, only PD's Go client sets a caller id.
+            if header.as_ref().is_some_and(|header| !header.caller_id.is_empty()) {
+                regions.iter_mut().for_each(hide_down_peers);
+            }
             let (region_metas, leaders) = in_lists(&regions);
             ScanRegionsResponse {
                 region_metas,

@@ -652,3 +652,40 @@ async fn timestamps_flow_fast() {
         assert!(per_second > 1_000.0, "{per_second:.0} timestamps/s");
     }
 }
+
+#[tokio::test]
+async fn region_scans_hide_down_peers_from_the_go_client() {
+    let (pd, mut client) = must_start().await;
+    let (leader, down) = (peer(110, 1), peer(120, 2));
+    ask(pd.pd.handle(), Request::PutStore(store(2))).await.expect("a new store");
+    let info = pd::RegionInfo {
+        region: metapb::Region {
+            peers: vec![leader, down],
+            region_epoch: Some(metapb::RegionEpoch { conf_ver: 2, version: 1 }),
+            ..region(10, b"", b"m", 1)
+        },
+        leader,
+        term: 1,
+        down_peers: vec![pd::DownPeer {
+            peer: down,
+            down_seconds: 60,
+        }],
+        ..Default::default()
+    };
+    ask(pd.pd.handle(), pd::ClusterRequest::RegionHeartbeat(info))
+        .await
+        .expect("a valid heartbeat");
+    for (caller_id, expected) in [("", vec![leader, down]), ("tidb-server", vec![leader])] {
+        let header = header().map(|header| RequestHeader {
+            caller_id: caller_id.to_owned(),
+            ..header
+        });
+        let request = ScanRegionsRequest {
+            header,
+            limit: 1,
+            ..Default::default()
+        };
+        let found = client.scan_regions(request).await.unwrap().into_inner().regions.remove(0);
+        assert_eq!((found.region.unwrap().peers, found.down_peers.len()), (expected, 1));
+    }
+}
