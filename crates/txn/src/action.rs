@@ -63,7 +63,8 @@ pub struct Outcome {
     pub memory: Vec<(Key, Option<Lock>)>,
     /// To be dropped once the changes are applied or have failed.
     pub guard: Option<Guard>,
-    pub output: Output,
+    /// An error only for a failure that must be stored before it is reported.
+    pub output: Result<Output>,
     pub released: Vec<Released>,
     /// The shared locks that the command joins, as they were before.
     pub joined: Vec<Locked>,
@@ -74,7 +75,10 @@ pub struct Outcome {
 /// Runs a command. An `Error::Locked` from a pessimistic lock means that it may wait for the lock.
 pub fn run(command: &Command, input: &Input) -> Result<Outcome> {
     let mut action = Action::new(input);
-    let output = action.run(command)?;
+    let output = match action.run(command) {
+        Err(error) if !action.writes_on_failure => return Err(error),
+        output => output,
+    };
     action.write_shared_locks();
     Ok(Outcome {
         changes: action.changes,
@@ -101,6 +105,8 @@ struct Action<'a> {
     shared: BTreeMap<Key, shared::Holders>,
     joined: Vec<Locked>,
     next: Option<Command>,
+    /// The changes are written although the command fails.
+    writes_on_failure: bool,
 }
 
 impl<'a> Action<'a> {
@@ -120,6 +126,7 @@ impl<'a> Action<'a> {
             shared: BTreeMap::new(),
             joined: Vec::new(),
             next: None,
+            writes_on_failure: false,
         }
     }
 

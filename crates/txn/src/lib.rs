@@ -41,6 +41,7 @@
 //!
 //! - Every lock has its value, `commit_ts > start_ts`, and no two commit records of a key share a `commit_ts`.
 //! - Once a transaction is rolled back on a key, it can never be prewritten or committed there.
+//! - A command that arrives late or twice changes no outcome: a key's records show that its transaction has ended, on any leader.
 //! - A read at `ts` sees every transaction with `commit_ts <= ts`, however it was committed.
 //! - The `min_commit_ts` of an async commit is above every earlier read, on this leader or a previous one.
 
@@ -60,6 +61,7 @@ pub mod lock;
 mod metrics;
 pub mod mvcc;
 pub mod planted;
+mod recent;
 pub mod safe;
 pub mod scheduler;
 pub mod write;

@@ -63,6 +63,13 @@ impl ReadOptions {
         }
     }
 
+    /// Makes the read report the locks of committed transactions. A value that is read from a lock has no commit timestamp.
+    pub fn require_commit_ts(&mut self) {
+        if !planted::on(planted::Bug::CommitTsMissing) {
+            self.access_locks.clear();
+        }
+    }
+
     /// Whether `lock` on `key` keeps this read from answering: `Error::Locked`, or a write conflict under the check of read-committed.
     /// `access_locks` do not count here; who looks at a lock's value asks `accesses` first.
     pub fn check_lock(&self, key: &Key, lock: &Lock) -> Result<()> {

@@ -19,5 +19,23 @@ base::planted_bugs! {
         NewestVersionCollected = "newest-version-collected",
         /// A delete is collected with what it hides at the leader, though other copies may hold more.
         DeleteCollectedAlone = "delete-collected-alone",
+        /// A prewrite that needs no conflict check does not look for its own transaction's records either.
+        LatePrewriteLocksAgain = "late-prewrite-locks-again",
+        /// A pessimistic lock is granted after its own rollback.
+        LockGrantedAfterRollback = "lock-granted-after-rollback",
+        /// An async commit or 1PC that has lost a lock fails without a rollback record, so a duplicate can still commit it.
+        FailedPrewriteNotFinal = "failed-prewrite-not-final",
+        /// A fair lock that meets a newer record skips the must-not-exist check.
+        FairInsertUnchecked = "fair-insert-unchecked",
+        /// A fair lock on a deleted key is reported although `lock_only_if_exists` left it unlocked.
+        FairLockNotTaken = "fair-lock-not-taken",
+        /// A read that needs the commit timestamp reads through a lock.
+        CommitTsMissing = "commit-ts-missing",
+        /// A later rollback erases the rollback record of a primary key.
+        PrimaryRollbackErased = "primary-rollback-erased",
+        /// A write that was possible only because of a lost lock is reported as a failed assertion.
+        LostLockFailsAssertion = "lost-lock-fails-assertion",
+        /// A pessimistic lock request waits for an expired lock.
+        ExpiredLockAwaited = "expired-lock-awaited",
     }
 }

@@ -15,6 +15,7 @@ mod job;
 mod latch;
 mod map;
 mod memory;
+mod rollbacks;
 mod task;
 mod wait;
 mod waiting;
@@ -35,6 +36,7 @@ use crate::command::{Command, Output};
 use crate::concurrency::Concurrency;
 use crate::error::{Result, WaitFor};
 use crate::metrics;
+use crate::recent::Recent;
 
 pub use job::{Job, Ran};
 use latch::Latches;
@@ -42,6 +44,7 @@ use map::QuickMap;
 pub use memory::InMemory;
 use memory::MemoryLocks;
 pub(crate) use memory::Reign;
+use rollbacks::Rollbacks;
 use task::Task;
 use wait::Queues;
 
@@ -196,6 +199,9 @@ pub struct Scheduler {
     synced: BTreeMap<RegionId, Reign>,
     /// Waits for others' locks.
     waits: Queues,
+    rollbacks: Rollbacks,
+    /// The expired locks that were reported without a wait, by the `start_ts` of waiter and holder and the hash of the key.
+    reported_expired: Recent<(Ts, Ts, u64), ()>,
     /// Waits for room, in order of arrival.
     queue: BTreeSet<TaskId>,
     /// Commands and bytes under way.
@@ -216,7 +222,6 @@ struct Room {
 impl Scheduler {
     pub fn new(config: Config, concurrency: Arc<Concurrency>) -> Scheduler {
         Scheduler {
-            config,
             concurrency,
             next_task: 0,
             tasks: QuickMap::default(),
@@ -224,11 +229,14 @@ impl Scheduler {
             memory: MemoryLocks::default(),
             synced: BTreeMap::new(),
             waits: Queues::default(),
+            rollbacks: Rollbacks::default(),
+            reported_expired: Recent::new(config.lock_waiters_max.max(1)),
             queue: BTreeSet::new(),
             room: Room::default(),
             syncing: BTreeMap::new(),
             alarms: BTreeSet::new(),
             answered: metrics::Answers::default(),
+            config,
         }
     }
 

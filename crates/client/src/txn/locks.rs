@@ -110,7 +110,7 @@ impl Attempt<'_> {
             LockWait::For(time) => time.min(call.left()),
         };
         let now = MonoTime::now();
-        // A fair lock that meets a newer commit skips the check for existence.
+        // On stores of release 0.2.0, a fair lock that meets a newer commit skips the check for existence.
         self.is_fair = keys.len() <= FAIR_KEYS_MAX
             && !self.want.must_not_exist
             && keys.iter().any(|key| self.core.contention.contains(key, now));

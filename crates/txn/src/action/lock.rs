@@ -11,6 +11,7 @@ use crate::command::{Command, LockKey, LockResult, Output, PessimisticLock};
 use crate::error::{ConflictReason, Error, Result};
 use crate::key::Key;
 use crate::lock::{Lock, LockKind, Locked};
+use crate::planted::{self, Bug};
 use crate::write::Write;
 
 impl Action<'_> {
@@ -44,11 +45,18 @@ impl Action<'_> {
             false => None,
         };
         let exists = exists(version.as_ref());
-        // Locked over a newer record, the client looks again and takes the record into account.
-        if *should_not_exist && exists && !conflict_ts.is_some() {
+        let is_duplicate = *should_not_exist && exists;
+        let takes_lock = held.is_some() || exists || !request.lock_only_if_exists;
+        if is_duplicate && !conflict_ts.is_some() {
             return Err(already_exists(key));
         }
-        if held.is_some() || exists || !request.lock_only_if_exists {
+        // A fair lock reports a conflict only together with a lock. Otherwise the statement must run again at a newer timestamp.
+        let must_retry =
+            (is_duplicate && !planted::on(Bug::FairInsertUnchecked)) || (!takes_lock && !planted::on(Bug::FairLockNotTaken));
+        if let Some((commit_ts, write)) = newest.as_ref().filter(|_| must_retry && conflict_ts.is_some()) {
+            return Err(write_conflict(request, key, *commit_ts, write));
+        }
+        if takes_lock {
             self.grant(request, target, held, conflict_ts);
         }
         let value = match version {
@@ -88,8 +96,7 @@ impl Action<'_> {
         let Some((commit_ts, write)) = newest else {
             return Ok(Ts::default());
         };
-        let start_ts = request.start_ts;
-        if *commit_ts >= start_ts {
+        if *commit_ts >= request.start_ts {
             self.check_undecided(request, key, request.allow_conflict)?;
         }
         if *commit_ts <= request.for_update_ts {
@@ -98,14 +105,7 @@ impl Action<'_> {
         if request.allow_conflict {
             return Ok(*commit_ts);
         }
-        Err(Error::WriteConflict {
-            start_ts,
-            conflict_start_ts: write.start_ts,
-            conflict_commit_ts: *commit_ts,
-            key: key.clone(),
-            primary: request.primary.clone(),
-            reason: ConflictReason::PessimisticRetry,
-        })
+        Err(write_conflict(request, key, *commit_ts, write))
     }
 
     /// The same for a shared lock, which does not conflict with the records that other holders leave.
@@ -200,6 +200,17 @@ impl Action<'_> {
             }
         }
         Ok(())
+    }
+}
+
+fn write_conflict(request: &PessimisticLock, key: &Key, commit_ts: Ts, write: &Write) -> Error {
+    Error::WriteConflict {
+        start_ts: request.start_ts,
+        conflict_start_ts: write.start_ts,
+        conflict_commit_ts: commit_ts,
+        key: key.clone(),
+        primary: request.primary.clone(),
+        reason: ConflictReason::PessimisticRetry,
     }
 }
 

@@ -4,6 +4,7 @@ use base::Ts;
 
 use super::commit::record_kind;
 use super::lock::already_exists;
+use super::rollback::Protect;
 use super::shared::NO_UPGRADE;
 use super::{Action, exists};
 use crate::command::{Assertion, AssertionLevel, Mutation, Op, Output, PessimisticCheck, Prewrite, Prewritten};
@@ -11,7 +12,7 @@ use crate::error::{ConflictReason, Error, Result};
 use crate::key::Key;
 use crate::lock::{Lock, LockKind, Locked};
 use crate::mvcc::{Fate, Versions};
-use crate::planted;
+use crate::planted::{self, Bug};
 use crate::write::Write;
 
 /// What a prewrite has to do with a key that nothing speaks against.
@@ -67,33 +68,46 @@ impl<'a> Planned<'a> {
 }
 
 impl Prewrite {
-    /// Returns true if the records of a key without a lock of the transaction need not be read. Async commit and 1PC always read
-    /// them: the request may arrive after the transaction was decided, and the computed `commit_ts` must be above the newest record.
-    fn skips_records(&self, mutation: &Mutation) -> bool {
-        let is_2pc = self.secondaries.is_none() && !self.one_phase;
-        match self.is_pessimistic() {
-            true => is_2pc && self.ignores_other_writers(mutation),
-            false => is_2pc && self.skip_constraint_check,
-        }
+    /// Returns true if the store computes the `commit_ts`, so that this request can commit the transaction.
+    pub(crate) fn may_commit(&self) -> bool {
+        self.secondaries.is_some() || self.one_phase
+    }
+
+    /// Returns true if the client has waived the checks for conflicts and existence. A computed `commit_ts` must be above the
+    /// newest record, so async commit and 1PC always check.
+    fn skips_constraints(&self) -> bool {
+        self.skip_constraint_check && !self.is_pessimistic() && !self.may_commit()
     }
 
     /// Returns true if a pessimistic transaction protects the key by another lock, as TiDB does for the index entries of a row.
     fn ignores_other_writers(&self, mutation: &Mutation) -> bool {
-        mutation.check == PessimisticCheck::Skip && !self.is_retry && !mutation.op.must_not_exist()
+        self.is_pessimistic() && mutation.check == PessimisticCheck::Skip && !self.is_retry && !mutation.op.must_not_exist()
     }
 
     /// Why the record `write` at `ts` conflicts, if it does.
     fn conflict_reason(&self, mutation: &Mutation, ts: Ts, write: &Write) -> Option<ConflictReason> {
         let newer = ts > self.start_ts;
+        // The transaction's own commit record means that the request is a late duplicate.
+        let is_own = write.start_ts == self.start_ts;
         if !self.is_pessimistic() {
-            return newer.then_some(ConflictReason::Optimistic);
+            return (newer && (is_own || !self.skips_constraints())).then_some(ConflictReason::Optimistic);
         }
         if newer && mutation.check == PessimisticCheck::Constraint {
             return Some(ConflictReason::LazyUniquenessCheck);
         }
-        // The transaction's own commit record means that the request is a late duplicate.
-        let is_ignored = self.ignores_other_writers(mutation) && write.start_ts != self.start_ts;
-        (ts > self.for_update_ts && !is_ignored).then_some(ConflictReason::NotLockedKeyConflict)
+        let conflicts = is_own || (ts > self.for_update_ts && !self.ignores_other_writers(mutation));
+        conflicts.then_some(ConflictReason::NotLockedKeyConflict)
+    }
+
+    fn write_conflict(&self, key: &Key, ts: Ts, write: &Write, reason: ConflictReason) -> Error {
+        Error::WriteConflict {
+            start_ts: self.start_ts,
+            conflict_start_ts: write.start_ts,
+            conflict_commit_ts: ts,
+            key: key.clone(),
+            primary: self.primary.clone(),
+            reason,
+        }
     }
 }
 
@@ -130,7 +144,8 @@ impl Action<'_> {
                 Err(failed @ Error::AssertionFailed { .. }) => drop(assertion.get_or_insert(failed)),
                 Err(error) => match self.unless_committed(prewrite, mutation, error) {
                     Err(Error::Locked(lock)) => locked.push(*lock),
-                    outcome => return outcome,
+                    Err(error) => return Err(self.make_final(prewrite, mutation, error)),
+                    committed => return committed,
                 },
             }
         }
@@ -142,6 +157,27 @@ impl Action<'_> {
             Some(failed) => Err(failed),
             None => self.lay(prewrite, plan).map(Output::Prewritten),
         }
+    }
+
+    /// Rolls the key back if a duplicate of the failed request could still succeed, for example after a late request has restored
+    /// a lost lock. That would commit an async commit or 1PC whose client has already reported the failure.
+    fn make_final(&mut self, prewrite: &Prewrite, mutation: &Mutation, error: Error) -> Error {
+        let is_transient = matches!(
+            error,
+            Error::PessimisticLockNotFound { .. }
+                | Error::WriteConflict {
+                    reason: ConflictReason::NotLockedKeyConflict,
+                    ..
+                }
+        );
+        let is_written = mutation.op != Op::CheckNotExists;
+        if is_transient && is_written && prewrite.may_commit() && !planted::on(Bug::FailedPrewriteNotFinal) {
+            match self.rollback_key(&mutation.key, prewrite.start_ts, Protect::Yes) {
+                Ok(()) => self.writes_on_failure = true,
+                Err(other) => return other,
+            }
+        }
+        error
     }
 
     /// A request that comes again after its transaction was committed, by another who found its async commit whole or in one phase, has
@@ -195,6 +231,7 @@ impl Action<'_> {
             Some(lock) if !lock.is_pessimistic() => return Ok(Step::Done(lock)),
             held => held,
         };
+        let is_unchecked = prewrite.skips_constraints() || prewrite.ignores_other_writers(mutation);
         let newest = match &held {
             Some(lock) => {
                 check_held(prewrite, mutation, lock)?;
@@ -205,10 +242,13 @@ impl Action<'_> {
                 }
             }
             None if must_be_held => Some(self.check_lost_lock(prewrite, key)?),
-            None if prewrite.skips_records(mutation) => None,
+            None if is_unchecked && !prewrite.may_commit() && planted::on(Bug::LatePrewriteLocksAgain) => None,
+            // Even an unchecked key's records are read: only they show that the transaction has already ended.
             None => Some(self.check_conflict(prewrite, mutation)?),
         };
-        self.check_assertion(prewrite, mutation, newest.as_ref())?;
+        if prewrite.assertion_level == AssertionLevel::Strict || !is_unchecked {
+            self.check_assertion(prewrite, mutation, newest.as_ref(), held.is_some())?;
+        }
         if mutation.op == Op::CheckNotExists {
             return Ok(Step::Nothing);
         }
@@ -238,7 +278,7 @@ impl Action<'_> {
 
     /// Another's lock is in the way.
     fn check_stranger(&self, prewrite: &Prewrite, key: &Key, mut lock: Lock, must_be_held: bool) -> Result<()> {
-        if planted::on(planted::Bug::NoLockCheck) {
+        if planted::on(Bug::NoLockCheck) {
             return Ok(());
         }
         let key = key.clone();
@@ -272,16 +312,7 @@ impl Action<'_> {
     fn check_conflict(&mut self, prewrite: &Prewrite, mutation: &Mutation) -> Result<Option<(Ts, Write)>> {
         let (key, start_ts) = (&mutation.key, prewrite.start_ts);
         let mut versions = Versions::open(self.input.snapshot, key, Ts::MAX)?;
-        let conflict = |ts: Ts, write: &Write, reason| {
-            Err(Error::WriteConflict {
-                start_ts,
-                conflict_start_ts: write.start_ts,
-                conflict_commit_ts: ts,
-                key: key.clone(),
-                primary: prewrite.primary.clone(),
-                reason,
-            })
-        };
+        let conflict = |ts: Ts, write: &Write, reason| Err(prewrite.write_conflict(key, ts, write, reason));
         let (mut newest, mut seen) = (None, None);
         while let Some((ts, write)) = versions.next()? {
             seen = seen.or(Some(ts));
@@ -289,7 +320,7 @@ impl Action<'_> {
                 return conflict(ts, &write, ConflictReason::SelfRolledBack);
             }
             if let Some(reason) = prewrite.conflict_reason(mutation, ts, &write)
-                && !planted::on(planted::Bug::NoWriteConflictCheck)
+                && !planted::on(Bug::NoWriteConflictCheck)
             {
                 // To a pessimistic transaction the rollback of a newer one says nothing.
                 if reason != ConflictReason::NotLockedKeyConflict || !write.is_rollback() {
@@ -304,7 +335,7 @@ impl Action<'_> {
             }
         }
         self.seen.insert(key.clone(), seen.unwrap_or_default());
-        if mutation.op.must_not_exist() {
+        if mutation.op.must_not_exist() && !prewrite.skips_constraints() {
             let version = self.newest_version(key, newest.as_ref())?;
             if exists(version.as_ref()) {
                 return Err(already_exists(key));
@@ -313,8 +344,14 @@ impl Action<'_> {
         Ok(newest)
     }
 
-    /// `newest`: the newest record, if it was read.
-    fn check_assertion(&self, prewrite: &Prewrite, mutation: &Mutation, newest: Option<&Option<(Ts, Write)>>) -> Result<()> {
+    /// `newest`: the newest record, if it was read. `is_held`: the transaction has a pessimistic lock on the key.
+    fn check_assertion(
+        &self,
+        prewrite: &Prewrite,
+        mutation: &Mutation,
+        newest: Option<&Option<(Ts, Write)>>,
+        is_held: bool,
+    ) -> Result<()> {
         let wanted = match (prewrite.assertion_level, mutation.assertion) {
             (AssertionLevel::Off, _) | (_, Assertion::None) => return Ok(()),
             (AssertionLevel::Fast, _) if newest.is_none() => return Ok(()),
@@ -327,6 +364,17 @@ impl Action<'_> {
         };
         if exists(version.as_ref()) == wanted {
             return Ok(());
+        }
+        // A failed assertion means corruption. A concurrent write means only that the lock which protected this key may be lost.
+        if let Some((commit_ts, write)) = version.as_ref().filter(|(commit_ts, _)| *commit_ts > prewrite.start_ts)
+            && !is_held
+            && !planted::on(Bug::LostLockFailsAssertion)
+        {
+            let reason = match prewrite.is_pessimistic() {
+                true => ConflictReason::NotLockedKeyConflict,
+                false => ConflictReason::Optimistic,
+            };
+            return Err(prewrite.write_conflict(&mutation.key, *commit_ts, write, reason));
         }
         let (existing_commit_ts, existing_start_ts) =
             version.map_or_else(Default::default, |(commit_ts, write)| (commit_ts, write.start_ts));

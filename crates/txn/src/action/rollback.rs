@@ -17,8 +17,8 @@ use crate::write::Write;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Protect {
     Yes,
-    /// Only if the lock found needs it: the newer record of another's rollback, which may take its place, stops an optimistic prewrite
-    /// that comes late, but not a pessimistic lock with a newer `for_update_ts`.
+    /// Only for a primary lock, whose record resolvers ask for, and for the locks of pessimistic transactions and async commits.
+    /// For the others, the newer rollback record that replaces it rejects a late prewrite just as well.
     ByLock,
 }
 
@@ -58,7 +58,8 @@ impl Action<'_> {
             // How it ended may be collected. All is settled there, and nothing can be written any more.
             Fate::Unknown { .. } if lock.is_none() && self.input.concurrency.check_collected(key, start_ts).is_err() => {}
             Fate::Unknown { overlapped, older } => {
-                let by_lock = |lock: &Lock| lock.for_update_ts.is_some() || lock.use_async_commit;
+                let is_primary = |lock: &Lock| key.is_of(&lock.primary) && !planted::on(planted::Bug::PrimaryRollbackErased);
+                let by_lock = |lock: &Lock| is_primary(lock) || lock.for_update_ts.is_some() || lock.use_async_commit;
                 let protected = protect == Protect::Yes || lock.as_ref().is_some_and(by_lock);
                 self.put_rollback(key, start_ts, protected, overlapped, older);
             }
@@ -70,14 +71,7 @@ impl Action<'_> {
     }
 
     /// Writes the record of a rollback of a transaction of which nothing is known on `key`: see [`Fate::Unknown`].
-    pub(super) fn put_rollback(
-        &mut self,
-        key: &Key,
-        start_ts: Ts,
-        protected: bool,
-        overlapped: Option<Write>,
-        older: Option<(Ts, Write)>,
-    ) {
+    fn put_rollback(&mut self, key: &Key, start_ts: Ts, protected: bool, overlapped: Option<Write>, older: Option<(Ts, Write)>) {
         if planted::on(planted::Bug::LostRollbackRecord) {
             return;
         }

@@ -98,8 +98,8 @@ impl Action<'_> {
                 Err(Error::TxnNotFound { start_ts, key })
             }
             Fate::Unknown { .. } if check.resolving_pessimistic_lock => Ok(TxnStatus::NotExistIgnored),
-            Fate::Unknown { overlapped, older } => {
-                self.put_rollback(key, start_ts, true, overlapped, older);
+            Fate::Unknown { .. } => {
+                self.rollback_key(key, start_ts, Protect::Yes)?;
                 Ok(TxnStatus::NotExistRolledBack)
             }
         }

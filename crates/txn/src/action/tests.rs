@@ -1,6 +1,7 @@
 //! Actions and reads over a memory store, one after the other.
 
 mod first_phase;
+mod late;
 mod model;
 mod pairs;
 mod pessimistic;
@@ -212,7 +213,7 @@ impl Store {
             self.steps += 1;
             match outcome.next {
                 Some(next) => command = next,
-                None => return Ok(outcome.output),
+                None => return outcome.output,
             }
         }
     }

@@ -21,6 +21,7 @@ impl Scheduler {
     pub(super) fn on_submit(&mut self, now: MonoTime, task: Box<Task>, fx: &mut Effects) {
         let id = TaskId(self.next_task);
         self.next_task += 1;
+        self.rollbacks.record(task.ctx.region, &task.command);
         let fits = self.queue.is_empty() && self.has_room(task.bytes);
         let may_queue = self.queue.len() < self.config.queue_max;
         self.tasks.insert(id, task);
@@ -141,6 +142,10 @@ impl Scheduler {
     }
 
     fn run(&mut self, now: MonoTime, id: TaskId, snapshot: SnapshotRef, fx: &mut Effects) {
+        let task = &self.tasks[&id];
+        if let Err(error) = self.rollbacks.check(task.ctx.region, &task.command) {
+            return self.fail(now, id, error, fx);
+        }
         self.set_state(now, id, State::Running);
         let task = self.tasks.get_mut(&id).expect("under way");
         if matches!(&*task.command, Command::StoreLocks { .. }) {
@@ -285,7 +290,7 @@ impl Scheduler {
         match next {
             Some(command) if !self.is_answered(id) => self.go_on(now, id, command, fx),
             _ => {
-                self.answer(now, id, Ok(output), fx);
+                self.answer(now, id, output, fx);
                 self.end(now, id, fx);
             }
         }

@@ -11,7 +11,7 @@ use super::{InMemory, Reign, Reply};
 use crate::action::Released;
 use crate::command::{Command, Output, Wait};
 use crate::concurrency::Guard;
-use crate::error::WaitFor;
+use crate::error::{Result, WaitFor};
 use crate::key::Key;
 use crate::lock::{Lock, Locked};
 
@@ -40,7 +40,7 @@ pub enum State {
 
 /// What follows when a write is done.
 pub struct Writing {
-    pub output: Output,
+    pub output: Result<Output>,
     pub memory: Vec<(Key, Option<Lock>)>,
     pub released: Vec<Released>,
     /// Locks laid on keys for which others wait.
@@ -167,7 +167,7 @@ impl Task {
     /// Whether its prewrite fixes a `min_commit_ts` or `commit_ts` by `max_ts`.
     pub fn needs_max_ts(&self) -> bool {
         match &*self.command {
-            Command::Prewrite(prewrite) => prewrite.one_phase || prewrite.secondaries.is_some(),
+            Command::Prewrite(prewrite) => prewrite.may_commit(),
             _ => false,
         }
     }
@@ -182,6 +182,12 @@ impl Task {
             },
             _ => None,
         }
+    }
+
+    /// Returns true if `lock` is a primary lock that had expired when this request took its `for_update_ts`.
+    pub fn is_expired_primary(&self, key: &Key, lock: &Lock) -> bool {
+        matches!(&*self.command, Command::PessimisticLock(request) if lock.is_expired(request.for_update_ts))
+            && key.is_of(&lock.primary)
     }
 
     /// One edge for each holder of the lock that it waits for.

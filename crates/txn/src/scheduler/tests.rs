@@ -1,6 +1,7 @@
 //! The scheduler over a memory store, driven by hand.
 
 mod flow;
+mod late;
 mod shared;
 mod waiting;
 

@@ -5,6 +5,8 @@
 //! pauses briefly to let it. So either the key is locked, or a waiter is about to be woken.
 //!
 //! Requests for a shared lock always run again, and all of them do so once one has the lock.
+//!
+//! A request does not wait for an expired lock, because only its client can resolve that.
 
 use std::collections::BTreeMap;
 
@@ -17,15 +19,18 @@ use crate::error::{ConflictReason, Error, WaitFor};
 use crate::key::Key;
 use crate::lock::{Lock, Locked};
 use crate::metrics;
+use crate::planted::{self, Bug};
 
 impl Scheduler {
     /// The command met another's lock: waits for it, or is answered what it met.
     pub(super) fn on_locked(&mut self, now: MonoTime, id: TaskId, mut locked: Box<Locked>, fx: &mut Effects) {
         let is_full = self.waits.len() >= self.config.lock_waiters_max;
         let lock_wait_max = self.config.lock_wait_max;
+        let is_expired = self.should_report_expired(id, &locked);
         let task = self.task(id);
         let before = task.lock_wait.take();
         let until = match &before {
+            _ if is_expired => None,
             Some(before) => Some(before.until),
             None if is_full => None,
             None => task.lock_wait_max(lock_wait_max).map(|max| now + max),
@@ -37,7 +42,8 @@ impl Scheduler {
         };
         let Some(until) = until.filter(|until| *until > now) else {
             task.lock_wait = before;
-            locked.age = taken.map(|taken| now.since(taken));
+            // Clients do not resolve a lock that has just changed hands.
+            locked.age = taken.filter(|_| !is_expired).map(|taken| now.since(taken));
             return self.fail(now, id, Error::Locked(locked), fx);
         };
         if before.is_none() {
@@ -66,6 +72,21 @@ impl Scheduler {
         let task = self.task(id);
         let room = std::mem::take(&mut task.admitted).then_some(task.bytes);
         self.give_back(now, id, room, fx);
+    }
+
+    /// Returns true if the client should resolve `locked` instead of waiting for it.
+    ///
+    /// Heartbeats extend only the primary lock, so the other locks of a live transaction expire too. Such a lock is reported once
+    /// to each transaction. If it asks again, it has found the holder alive, and waits instead of polling.
+    fn should_report_expired(&mut self, id: TaskId, locked: &Locked) -> bool {
+        let task = &self.tasks[&id];
+        if task.lock_wait_max(self.config.lock_wait_max).is_none() || planted::on(Bug::ExpiredLockAwaited) {
+            return false;
+        }
+        let (key, lock) = (&locked.key, &locked.lock);
+        let first_report = (task.start_ts(), lock.start_ts, farmhash::fingerprint64(key.encoded()));
+        let now = self.concurrency.max_ts().max(self.concurrency.horizon());
+        task.is_expired_primary(key, lock) || (lock.is_expired(now) && self.reported_expired.raise(first_report, ()))
     }
 
     /// Returns true if an older transaction waits for an exclusive lock on `key`. New holders of a shared lock would starve it.
@@ -132,18 +153,23 @@ impl Scheduler {
             let can_join = lock.is_shared && self.tasks[&id].is_shared_lock() && !self.has_older_writer(id, key);
             let task = self.task(id);
             let own = lock.holders().any(|holder| holder == task.start_ts());
+            let is_expired = task.is_expired_primary(key, lock);
             let Some(wait) = &mut task.lock_wait else { continue };
             let known = std::mem::replace(&mut wait.locked.lock, lock.clone());
             if known.start_ts != lock.start_ts {
                 wait.taken = Some(now);
             }
             // It only changed, as by its holder's prewrite.
-            if !wait.has_turn && known.primary == lock.primary && known.holders().eq(lock.holders()) {
+            if !wait.has_turn && !is_expired && known.primary == lock.primary && known.holders().eq(lock.holders()) {
                 continue;
             }
             wait.has_turn = false;
             // Another request of the same transaction has it: no reason to wait.
-            wait.again = if own || can_join { now } else { now + WAIT_RETOLD };
+            wait.again = if own || can_join || is_expired {
+                now
+            } else {
+                now + WAIT_RETOLD
+            };
             self.arm(id);
             self.tell(id, fx);
         }

@@ -207,11 +207,17 @@ impl Model {
     }
 
     /// Unless it was done before.
-    fn refused(&self, request: &Request, key: usize) -> Answer {
+    fn refused(&mut self, request: &Request, key: usize) -> Answer {
         match self.keys[key].committed_by(request.start_ts) {
             Some(commit_ts) if request.one_phase || request.asynchronous => Answer::At(commit_ts),
             Some(_) => Answer::Done,
-            None => Answer::Refused,
+            None => {
+                // A lost lock ends a transaction that the request could have committed.
+                if request.for_update_ts > 0 && (request.one_phase || request.asynchronous) {
+                    self.rollback(&[key], request.start_ts, true);
+                }
+                Answer::Refused
+            }
         }
     }
 
@@ -258,7 +264,7 @@ impl Model {
         }
         for key in keys {
             let own = self.own(*key, start_ts);
-            let by_lock = own.is_some_and(|lock| lock.for_update_ts > 0 || lock.asynchronous);
+            let by_lock = own.is_some_and(|lock| *key == 0 || lock.for_update_ts > 0 || lock.asynchronous);
             if own.is_some() {
                 self.keys[*key].lock = None;
             }

@@ -271,3 +271,68 @@ fn a_pessimistic_prewrite_does_not_wait_for_a_key_that_it_never_locked() {
     }
     assert_eq!(store.must_be_locked("k", 4).ttl_ms, 1000, "only the answer says so");
 }
+
+#[test]
+fn a_fair_lock_for_an_insert_fails_on_a_newer_row() {
+    let mut store = Store::new();
+    store.must_put("k", "1", 10, 20);
+    let mut insert = PessimisticLock {
+        allow_conflict: true,
+        ..pessimistic_lock(&["k"], 5, 15)
+    };
+    let update = insert.clone();
+    insert.keys[0].should_not_exist = true;
+    assert_eq!(conflict(store.lock(insert.clone())), ConflictReason::PessimisticRetry);
+    assert_eq!(store.lock_of("k"), None);
+    store.lock(update).unwrap();
+    assert_eq!(
+        conflict(store.lock(insert.clone())),
+        ConflictReason::PessimisticRetry,
+        "also if it holds the lock"
+    );
+    insert.for_update_ts = Ts(25);
+    assert!(matches!(store.lock(insert), Err(Error::AlreadyExists { .. })));
+}
+
+#[test]
+fn a_fair_lock_on_a_deleted_row_is_reported_only_if_it_is_taken() {
+    let mut store = Store::new();
+    store.must_prewrite(10, vec![mutation("k", Op::Delete)]);
+    store.must_commit(&["k"], 10, 20);
+    let request = |lock_only_if_exists| PessimisticLock {
+        allow_conflict: true,
+        lock_only_if_exists,
+        ..pessimistic_lock(&["k"], 5, 15)
+    };
+    assert_eq!(conflict(store.lock(request(true))), ConflictReason::PessimisticRetry);
+    assert_eq!(store.lock_of("k"), None);
+    assert_eq!(store.lock(request(false)).unwrap()[0].conflict_ts, Ts(20));
+    store.must_be_locked("k", 5);
+}
+
+#[test]
+fn a_concurrent_write_to_an_unlocked_key_is_a_conflict_and_not_a_failed_assertion() {
+    for secondaries in [None, Some(Vec::new())] {
+        let outcome = |start_ts, for_update_ts, assertion_level| {
+            let mut store = Store::new();
+            store.must_put("index", "1", 10, 20);
+            let absent = Mutation {
+                assertion: Assertion::NotExists,
+                ..put("index", "2")
+            };
+            store.prewrite(Prewrite {
+                for_update_ts: Ts(for_update_ts),
+                assertion_level,
+                secondaries: secondaries.clone(),
+                ..prewrite(start_ts, vec![absent])
+            })
+        };
+        for for_update_ts in [15, 25] {
+            let reason = conflict(outcome(15, for_update_ts, AssertionLevel::Strict));
+            assert_eq!(reason, ConflictReason::NotLockedKeyConflict);
+        }
+        assert!(outcome(15, 15, AssertionLevel::Fast).is_ok());
+        let corrupt = outcome(25, 25, AssertionLevel::Strict);
+        assert!(matches!(corrupt, Err(Error::AssertionFailed { .. })), "{corrupt:?}");
+    }
+}

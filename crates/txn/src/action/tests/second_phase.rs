@@ -118,7 +118,8 @@ fn a_rollback_leaves_a_record_that_stops_the_transaction() {
     store.must_prewrite(5, vec![put("k", long(1)), put("l", "1")]);
     store.must_rollback(&["k", "k", "l"], 5);
     assert_eq!((store.lock_of("k"), store.values("k")), (None, 0));
-    assert_eq!(store.records("k")[0], (Ts(5), Write::rollback(Ts(5), false)));
+    assert_eq!(store.records("k")[0], (Ts(5), Write::rollback(Ts(5), true)));
+    assert_eq!(store.records("l"), [(Ts(5), Write::rollback(Ts(5), false))]);
     assert_eq!(store.must_get("k", 9), Some("0".into()));
     store.must_rollback(&["k"], 5);
     assert_eq!(

@@ -1,0 +1,92 @@
+//! [`Rollbacks`]: rejects a pessimistic lock request that its own rollback has overtaken.
+//!
+//! A pessimistic rollback stores nothing, because the transaction may lock the key again in a later statement. A request that
+//! arrives afterwards would therefore take a lock that no client releases. The store remembers recent rollbacks in memory,
+//! regardless of terms and epochs. If it has forgotten one or never received it, the late lock only delays other writers until it
+//! is resolved.
+
+use base::{RegionId, Ts};
+
+use crate::command::Command;
+use crate::error::{ConflictReason, Error, Result};
+use crate::key::Key;
+use crate::planted::{self, Bug};
+use crate::recent::Recent;
+
+/// About 6 MiB when full.
+const ROLLBACKS_MAX: usize = 65_536;
+
+/// What a rollback covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Scope {
+    KeyHash(u64),
+    /// A pessimistic rollback without keys.
+    Region(RegionId),
+}
+
+impl Scope {
+    fn of(key: &Key) -> Scope {
+        Scope::KeyHash(farmhash::fingerprint64(key.encoded()))
+    }
+}
+
+/// The greatest `for_update_ts` that was rolled back, by `start_ts` and scope. [`Ts::MAX`] means that the transaction has ended.
+pub struct Rollbacks(Recent<(Ts, Scope), Ts>);
+
+impl Default for Rollbacks {
+    fn default() -> Rollbacks {
+        Rollbacks(Recent::new(ROLLBACKS_MAX))
+    }
+}
+
+impl Rollbacks {
+    /// Remembers `command` if it is a rollback. Its outcome does not matter: the client has abandoned these locks in any case.
+    pub fn record(&mut self, region: RegionId, command: &Command) {
+        let (keys, start_ts, for_update_ts) = match command {
+            Command::PessimisticRollback {
+                keys,
+                start_ts,
+                for_update_ts,
+                ..
+            } => (keys, *start_ts, *for_update_ts),
+            // Its record may be replaced by that of a later rollback.
+            Command::Rollback { keys, start_ts } if !keys.is_empty() => (keys, *start_ts, Ts::MAX),
+            _ => return,
+        };
+        let whole_region = keys.is_empty().then_some(Scope::Region(region));
+        for scope in keys.iter().map(Scope::of).chain(whole_region) {
+            self.0.raise((start_ts, scope), for_update_ts);
+        }
+    }
+
+    /// Fails if `command` requests a lock that was already rolled back.
+    pub fn check(&self, region: RegionId, command: &Command) -> Result<()> {
+        let request = match command {
+            Command::PessimisticLock(request) if !planted::on(Bug::LockGrantedAfterRollback) => request,
+            _ => return Ok(()),
+        };
+        let start_ts = request.start_ts;
+        let in_region = self.0.get(&(start_ts, Scope::Region(region)));
+        for key in command.keys() {
+            match self.0.get(&(start_ts, Scope::of(key))).max(in_region) {
+                Some(Ts::MAX) => {
+                    let key = key.clone();
+                    return Err(Error::PessimisticLockRolledBack { start_ts, key });
+                }
+                // A later statement may reuse the timestamp, as TiDB's do. A conflict makes it retry with a new one.
+                Some(rolled_back) if request.for_update_ts <= rolled_back => {
+                    return Err(Error::WriteConflict {
+                        start_ts,
+                        conflict_start_ts: start_ts,
+                        conflict_commit_ts: rolled_back,
+                        key: key.clone(),
+                        primary: request.primary.clone(),
+                        reason: ConflictReason::PessimisticRetry,
+                    });
+                }
+                Some(_) | None => {}
+            }
+        }
+        Ok(())
+    }
+}
