@@ -32,7 +32,7 @@ use storage::txn::replica::Leaders;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tracing::debug;
-use txn::safe::SafeTime;
+use txn::safe::{CommitFloors, SafeTime};
 
 use crate::leaders::LeaderStores;
 use crate::pd_client::PdLink;
@@ -137,7 +137,8 @@ impl ResolvedTs {
     async fn run_round(&self, rounds: &mut Rounds) -> anyhow::Result<()> {
         let now = self.link.timestamp(MonoTime::now() + STEP_TIMEOUT).await?;
         let snapshot = self.raft.engine().snapshot();
-        let replicas = spawn_blocking(move || local_replicas(&snapshot, now)).await??;
+        let floors = self.txn.commit_floors().clone();
+        let replicas = spawn_blocking(move || local_replicas(&snapshot, now, &floors)).await??;
         let reports = &self.collect_reports(&replicas, now).await;
         let resolve = |(region, local): (Arc<Region>, SafeTime)| async move {
             let resolved = match activity(&region, local.index, reports) {
@@ -220,7 +221,7 @@ fn call(ctx: kv::Context) -> Call {
 }
 
 /// Each region with the resolved timestamp that it has if it is idle. Reading all from one snapshot cannot miss a part of a split.
-fn local_replicas(snapshot: &Arc<dyn Snapshot>, now: Ts) -> anyhow::Result<Vec<(Arc<Region>, SafeTime)>> {
+fn local_replicas(snapshot: &Arc<dyn Snapshot>, now: Ts, floors: &CommitFloors) -> anyhow::Result<Vec<(Arc<Region>, SafeTime)>> {
     let (start, end) = keys::REGION_LOCAL;
     let mut cursor = snapshot.cursor(Cf::Local, start, end)?;
     let mut replicas = Vec::new();
@@ -233,7 +234,7 @@ fn local_replicas(snapshot: &Arc<dyn Snapshot>, now: Ts) -> anyhow::Result<Vec<(
             && let Some(region) = state.region.filter(|region| !region.peers.is_empty()).map(Arc::new)
         {
             let view = RegionView::new(snapshot.clone(), region.clone(), 0);
-            replicas.push((region, SafeTime::of(&view, now)?));
+            replicas.push((region, SafeTime::of(&view, now, floors)?));
         }
     }
     Ok(replicas)

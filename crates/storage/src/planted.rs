@@ -11,5 +11,7 @@ base::planted_bugs! {
         FollowerReadBeforeApply = "follower-read-before-apply",
         /// A stale read does not wait until the index of the resolved timestamp is applied.
         StaleReadBeforeApply = "stale-read-before-apply",
+        /// A transactional scan that starts after its end fails.
+        InvertedScanFails = "inverted-scan-fails",
     }
 }

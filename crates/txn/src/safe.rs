@@ -4,11 +4,36 @@ use std::collections::BTreeMap;
 
 use base::Ts;
 use engine::kv::RegionSnapshot;
+use parking_lot::Mutex;
 
 use crate::error::{Error, Result};
 use crate::lock::{LockKind, Locked};
 use crate::mvcc::Locks;
 use crate::planted;
+use crate::recent::Recent;
+
+const FLOORS_MAX: usize = 16_384;
+
+/// The timestamps below which long transactions can no longer commit, as their clients have broadcast them. A heartbeat raises
+/// only the primary lock's `min_commit_ts`, so other regions learn of it from here. One per store.
+pub struct CommitFloors(Mutex<Recent<Ts, Ts>>);
+
+impl Default for CommitFloors {
+    fn default() -> CommitFloors {
+        CommitFloors(Mutex::new(Recent::new(FLOORS_MAX)))
+    }
+}
+
+impl CommitFloors {
+    /// Records that the primary key of the transaction `start_ts` rejects a commit below `floor`.
+    pub fn raise(&self, start_ts: Ts, floor: Ts) {
+        self.0.lock().raise(start_ts, floor);
+    }
+
+    fn get(&self, start_ts: Ts) -> Ts {
+        self.0.lock().get(&start_ts).unwrap_or_default()
+    }
+}
 
 /// Nothing commits in the region at or below `safe_ts` any more, and its log up to `index` holds all that did.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -24,16 +49,27 @@ impl SafeTime {
     /// waited for locks in memory that would hide something from it; then `view` was taken.
     ///
     /// Whoever asks for a commit timestamp from then on gets a later one, and async commits go above what was read at. Left are
-    /// transactions whose locks are there: they may commit at any time after they began.
-    pub fn of(view: &dyn RegionSnapshot, now: Ts) -> Result<SafeTime> {
-        let (mut safe_ts, none_in_memory) = (now, BTreeMap::new());
+    /// transactions whose locks are there. Each may commit at the `min_commit_ts` of its lock, unless its primary lock or
+    /// `floors` shows a later one.
+    pub fn of(view: &dyn RegionSnapshot, now: Ts, floors: &CommitFloors) -> Result<SafeTime> {
+        // By `start_ts`: the lowest commit timestamp that one of the locks allows, and the one that the primary lock allows.
+        let mut txns: BTreeMap<Ts, (Ts, Ts)> = BTreeMap::new();
+        let none_in_memory = BTreeMap::new();
         let mut locks = Locks::open(view, &none_in_memory, b"", b"")?;
-        while let Some(Locked { lock, .. }) = locks.next()? {
-            let may_commit = lock.kind != LockKind::Pessimistic && !planted::on(planted::Bug::SafeTsPastLocks);
-            if may_commit {
-                safe_ts = safe_ts.min(Ts(lock.start_ts.0.saturating_sub(1)));
+        while let Some(Locked { key, lock, .. }) = locks.next()? {
+            if lock.kind == LockKind::Pessimistic || planted::on(planted::Bug::SafeTsPastLocks) {
+                continue;
+            }
+            let (lowest, of_primary) = txns.entry(lock.start_ts).or_insert((Ts::MAX, Ts(0)));
+            *lowest = lock.start_ts.max(lock.min_commit_ts).min(*lowest);
+            if key.is_of(&lock.primary) {
+                *of_primary = lock.min_commit_ts;
             }
         }
+        let earliest_commits = txns
+            .into_iter()
+            .map(|(start_ts, (lowest, of_primary))| lowest.max(of_primary).max(floors.get(start_ts)));
+        let safe_ts = earliest_commits.fold(now, |safe_ts, commit_ts| safe_ts.min(Ts(commit_ts.0.saturating_sub(1))));
         Ok(SafeTime {
             version: view.region().region_epoch.unwrap_or_default().version,
             safe_ts,
@@ -50,13 +86,17 @@ impl SafeTime {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::driver::{Driver, commit, lock, prewrite, unlock};
+    use crate::driver::{Driver, commit, key, lock, prewrite, unlock};
     use crate::{Command, scheduler::Config};
 
     #[test]
     fn locks_with_data_hold_it_back() {
         let mut driver = Driver::new(Config::default());
-        let safe_ts = |driver: &Driver| SafeTime::of(&*driver.view(), Ts(100)).expect("memory").safe_ts;
+        let safe_ts = |driver: &Driver| {
+            SafeTime::of(&*driver.view(), Ts(100), &CommitFloors::default())
+                .expect("memory")
+                .safe_ts
+        };
         assert_eq!(safe_ts(&driver), Ts(100));
         driver.must(Command::Prewrite(prewrite(20, &["a"])));
         driver.must(Command::Prewrite(prewrite(10, &["b", "c"])));
@@ -67,6 +107,31 @@ mod tests {
         driver.must(Command::PessimisticLock(lock(5, &["d"])));
         assert_eq!(safe_ts(&driver), Ts(100), "it has nothing to commit yet");
         driver.must(unlock(5, &["d"]));
+    }
+
+    #[test]
+    fn heartbeats_and_broadcasts_advance_it_past_a_long_transaction() {
+        let (mut driver, floors) = (Driver::new(Config::default()), CommitFloors::default());
+        let safe_ts = |driver: &Driver| SafeTime::of(&*driver.view(), Ts(100), &floors).expect("memory").safe_ts;
+        driver.must(Command::Prewrite(prewrite(10, &["b", "a", "c"])));
+        driver.must(Command::HeartBeat {
+            primary: key("b"),
+            start_ts: Ts(10),
+            advise_ttl_ms: 0,
+            min_commit_ts: Ts(50),
+        });
+        assert_eq!(safe_ts(&driver), Ts(49), "the primary lock binds the secondaries");
+
+        let mut secondary = prewrite(20, &["d"]);
+        secondary.primary = "in another region".into();
+        driver.must(Command::Prewrite(secondary));
+        assert_eq!(safe_ts(&driver), Ts(19));
+        floors.raise(Ts(20), Ts(40));
+        floors.raise(Ts(20), Ts(30));
+        assert_eq!(safe_ts(&driver), Ts(39), "a late broadcast changes nothing");
+        floors.raise(Ts(10), Ts(500));
+        floors.raise(Ts(20), Ts(500));
+        assert_eq!(safe_ts(&driver), Ts(100));
     }
 
     #[test]

@@ -25,7 +25,10 @@ impl Handlers {
             version,
             need_commit_ts,
         } = request;
-        let options = wire::read_options(context.as_deref_mut(), version);
+        let mut options = wire::read_options(context.as_deref_mut(), version);
+        if need_commit_ts {
+            options.require_commit_ts();
+        }
         let work = |call| async move {
             let mut answer = GetResponse::default();
             match self.txn.get(&call, key, options).await? {
@@ -47,7 +50,10 @@ impl Handlers {
             version,
             need_commit_ts,
         } = request;
-        let options = wire::read_options(context.as_deref_mut(), version);
+        let mut options = wire::read_options(context.as_deref_mut(), version);
+        if need_commit_ts {
+            options.require_commit_ts();
+        }
         let work = |call| async move {
             let pairs = self.txn.batch_get(&call, keys, options, need_commit_ts).await?;
             Ok(BatchGetResponse {
@@ -117,13 +123,21 @@ impl Handlers {
         self.transact(Rpc::KvBufferBatchGet, context, arrival, work).await
     }
 
-    /// A hint for stores that remember how transactions stand. Ours do not: the primary tells.
+    /// Lets the resolved timestamp pass the locks of long transactions. Readers and writers still ask the primary key.
     pub async fn broadcast_txn_status(
         &self,
-        _request: BroadcastTxnStatusRequest,
+        request: BroadcastTxnStatusRequest,
         arrival: Arrival,
     ) -> Result<BroadcastTxnStatusResponse, Status> {
         let _timed = Timed::new(Rpc::BroadcastTxnStatus, arrival.now);
+        for status in request.txn_status {
+            let floor = if status.commit_ts > 0 {
+                status.commit_ts
+            } else {
+                status.min_commit_ts
+            };
+            self.txn.commit_floors().raise(Ts(status.start_ts), Ts(floor));
+        }
         Ok(BroadcastTxnStatusResponse::default())
     }
 

@@ -14,6 +14,7 @@ use txn::Key;
 
 use super::{Error, Result};
 use crate::ApiVersion;
+use crate::planted::{self, Bug};
 use crate::raw::api;
 
 /// First byte of every key of a transaction in V2.
@@ -80,6 +81,12 @@ impl Keys {
 
     pub fn keys(self, keys: &[Bytes]) -> Result<Vec<Key>> {
         keys.iter().map(|key| self.key(key)).collect()
+    }
+
+    /// Like [`Keys::range`], but returns `None` for an empty or inverted range. Clients send those when they page past the end.
+    pub fn scan_range(self, lower: &[u8], upper: &[u8]) -> Result<Option<(Bytes, Bytes)>> {
+        let is_empty = !upper.is_empty() && lower >= upper && !planted::on(Bug::InvertedScanFails);
+        (!is_empty).then(|| self.range(lower, upper)).transpose()
     }
 
     /// A range `[lower, upper)` in encoded form; an empty `upper` means no end, which only [`Keys::All`] has.

@@ -29,6 +29,7 @@ use proto::metapb::Region;
 use tokio::sync::oneshot;
 use tracing::debug;
 use txn::concurrency::Concurrency;
+use txn::safe::CommitFloors;
 use txn::scheduler::{Config, Event, InMemory};
 use txn::{Command, Error as TxnError, Output};
 
@@ -93,6 +94,7 @@ pub struct Txn {
     timestamps: Timestamps,
     leaders: Arc<dyn replica::Leaders>,
     safe_times: replica::SafeTimes,
+    commit_floors: Arc<CommitFloors>,
 }
 
 impl Txn {
@@ -123,6 +125,7 @@ impl Txn {
             timestamps: parts.timestamps,
             leaders: parts.leaders,
             safe_times: replica::SafeTimes::default(),
+            commit_floors: Arc::default(),
         }
     }
 
@@ -193,6 +196,11 @@ impl Txn {
     pub fn waits(&self) -> Vec<WaitForEntry> {
         let waits = self.shell.look(|scheduler| scheduler.waits());
         waits.into_iter().map(wire::wait_entry).collect()
+    }
+
+    /// What clients have broadcast about their long transactions.
+    pub fn commit_floors(&self) -> &Arc<CommitFloors> {
+        &self.commit_floors
     }
 
     /// The detector's part on this store, and the way to it.

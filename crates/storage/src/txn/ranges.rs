@@ -21,7 +21,7 @@ impl RangeView {
     /// With `needs_commit_ts`, the scanner reports the locks of committed transactions instead of reading values from them.
     pub fn into_scanner(mut self, scan: mvcc::Scan, needs_commit_ts: bool) -> BatchScanner {
         if needs_commit_ts {
-            self.options.access_locks.clear();
+            self.options.require_commit_ts();
         }
         BatchScanner::new(self.snapshot, self.ranges, scan, self.options)
     }

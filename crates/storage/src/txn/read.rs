@@ -132,7 +132,9 @@ impl Txn {
         } else {
             (&scan.start, &scan.end)
         };
-        let (lower, upper) = self.keys(call)?.range(lower, upper)?;
+        let Some((lower, upper)) = self.keys(call)?.scan_range(lower, upper)? else {
+            return Ok(Vec::new());
+        };
         self.note_read(options.ts).await?;
         self.await_memory(call, &lower, &upper, &options).await?;
         let range = || KeyRange {

@@ -339,7 +339,8 @@ impl Txn {
             runtime::reach("promise_met_lock_in_memory");
         }
         let view = self.leader_view(call).await.map_err(region)?;
-        off_network(move || Ok(SafeTime::of(&*view, now)?)).await
+        let floors = self.commit_floors.clone();
+        off_network(move || Ok(SafeTime::of(&*view, now, &floors)?)).await
     }
 
     /// Makes this store's future async commits and 1PCs commit above `ts`, and waits for those in flight that do not.

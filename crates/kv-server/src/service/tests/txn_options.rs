@@ -235,3 +235,50 @@ async fn a_heartbeat_pushes_its_commit_and_a_batch_get_tells_when_that_was() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_read_that_needs_the_commit_ts_reports_a_committed_lock() {
+    for client in clients() {
+        client.must_prewrite(client.puts(&[("a", "1"), ("b", "1")], 10)).await;
+        client.must_commit(&["a"], 10, 20).await;
+        let mut context = client.store.context();
+        context.as_mut().expect("the fixture has a context").committed_locks = vec![10];
+        for need_commit_ts in [false, true] {
+            let get = GetRequest {
+                context: context.clone(),
+                need_commit_ts,
+                ..client.get_of("b", 30)
+            };
+            let batch_get = BatchGetRequest {
+                context: context.clone(),
+                keys: client.keys(&["b"]),
+                version: 30,
+                need_commit_ts,
+            };
+            for error in [
+                client.get(get).await.error,
+                client.batch_get(batch_get).await.pairs.remove(0).error,
+            ] {
+                assert_eq!(error.and_then(|error| error.locked).is_some(), need_commit_ts);
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_scan_that_starts_after_its_end_is_empty() {
+    for client in clients() {
+        client.must_put(&[("a", "1"), ("b", "1"), ("c", "1")], 10, 20).await;
+        for (from, to, reverse) in [("c", "a", false), ("a", "c", true), ("b", "b", false), ("b", "b", true)] {
+            let request = ScanRequest {
+                reverse,
+                ..client.scan_of(from, to, 30)
+            };
+            let response = client.scan(request).await;
+            assert_eq!(
+                (response.region_error, response.error, response.pairs),
+                (None, None, Vec::new())
+            );
+        }
+    }
+}

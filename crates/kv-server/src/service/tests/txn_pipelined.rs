@@ -59,3 +59,33 @@ async fn a_flush_tells_what_is_in_its_way() {
         assert!(errors[0].abort.contains("must start at 1"), "{errors:?}");
     }
 }
+
+#[tokio::test]
+async fn a_broadcast_status_advances_the_resolved_ts_past_a_secondary_lock() {
+    let client = clients().remove(0);
+    assert_eq!(
+        client.flush(flush(&client, 1, &[(Op::Put, "b", "1")])).await,
+        FlushResponse::default()
+    );
+    let (service, context) = (&client.store.service, context(V1));
+    for (min_commit_ts, commit_ts, expected) in [(0, 0, 10), (50, 0, 49), (50, 70, 69)] {
+        let status = TxnStatus {
+            start_ts: 10,
+            min_commit_ts,
+            commit_ts,
+            ..Default::default()
+        };
+        let broadcast = BroadcastTxnStatusRequest {
+            context: None,
+            txn_status: vec![status],
+        };
+        service.broadcast_txn_status(tonic::Request::new(broadcast)).await.unwrap();
+        let request = proto::ferrite_read::SafeTsRequest {
+            cluster_id: context.cluster_id,
+            region_id: context.region_id,
+            epoch: context.region_epoch,
+        };
+        let response = service.safe_ts(tonic::Request::new(request)).await.unwrap();
+        assert_eq!(response.into_inner().safe_ts, expected);
+    }
+}
