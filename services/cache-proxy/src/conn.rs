@@ -95,9 +95,10 @@ impl Pending {
     #[cold]
     pub fn fail(self, text: &str) {
         if let Some(to) = self.to.as_ref().filter(|_| !self.is_hedge) {
-            let reply = match self.expected.is_quiet_get() {
-                true => Vec::new(),
-                false => self.expected.error(text),
+            let reply = if self.expected.is_quiet_get() {
+                Vec::new()
+            } else {
+                self.expected.error(text)
             };
             to.deliver(self.number, self.part, &reply);
         }
@@ -504,9 +505,10 @@ enum Scanner {
 
 async fn serve(conn: &Rc<Conn>, pool: &Rc<Pool>, mut stream: Stream) -> Fault {
     let mut inbox = In::default();
-    let mut scanner = match pool.is_memcached() {
-        true => Scanner::Memcached(Default::default()),
-        false => Scanner::Resp(ReplyScanner::default()),
+    let mut scanner = if pool.is_memcached() {
+        Scanner::Memcached(Default::default())
+    } else {
+        Scanner::Resp(ReplyScanner::default())
     };
     let (mut alarm, mut hedge) = (Alarm::default(), Alarm::default());
     poll_fn(|cx| {

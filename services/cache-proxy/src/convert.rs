@@ -202,9 +202,10 @@ fn servers(entries: &[String], distribution: Distribution) -> Result<Vec<String>
 
 /// twemproxy writes IPv6 addresses without brackets.
 fn bracketed(host: &str) -> String {
-    match host.contains(':') && !host.starts_with('[') {
-        true => format!("[{host}]"),
-        false => host.into(),
+    if host.contains(':') && !host.starts_with('[') {
+        format!("[{host}]")
+    } else {
+        host.into()
     }
 }
 

@@ -242,9 +242,10 @@ fn commands(page: &mut String, insight: &Insight, plans: &[Arc<PoolPlan>]) {
                 continue;
             }
             // The last place is shared by those that were learnt after the sheet was made.
-            let name = match at + 1 == sheet.commands.len() {
-                true => "other".into(),
-                false => name_of(plan, at),
+            let name = if at + 1 == sheet.commands.len() {
+                "other".into()
+            } else {
+                name_of(plan, at)
             };
             let sum = sums.entry((pool.clone(), name)).or_default();
             sum.errors += command.errors.get();

@@ -36,9 +36,10 @@ impl Out {
     /// Appends a copy of `bytes`.
     #[inline(always)]
     pub fn push(&mut self, bytes: &[u8]) {
-        match bytes.len() < APART_MIN {
-            true => self.with(|copies| copies.extend_from_slice(bytes)),
-            false => self.push_owned(Bytes::copy_from_slice(bytes)),
+        if bytes.len() < APART_MIN {
+            self.with(|copies| copies.extend_from_slice(bytes))
+        } else {
+            self.push_owned(Bytes::copy_from_slice(bytes))
         }
     }
 

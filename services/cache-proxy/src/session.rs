@@ -125,9 +125,10 @@ impl Speaker {
 
 /// Serves until the client leaves.
 pub async fn run(stream: Stream, pool: &Rc<Pool>, card: &Arc<Card>, mailbox: &Rc<Mailbox>) {
-    let speaker = match pool.is_memcached() {
-        true => Speaker::Memcached(Box::new(memcached::Session::new(pool, mailbox))),
-        false => Speaker::Redis(Box::new(redis::Session::new(pool, card, mailbox))),
+    let speaker = if pool.is_memcached() {
+        Speaker::Memcached(Box::new(memcached::Session::new(pool, mailbox)))
+    } else {
+        Speaker::Redis(Box::new(redis::Session::new(pool, card, mailbox)))
     };
     let mut client = Client {
         stream,

@@ -13,9 +13,10 @@ pub fn acceptor(config: &PoolConfig) -> Result<Option<Acceptor>, String> {
     let options = ServerOptions {
         certificate: config.tls_certificate.clone().into(),
         key: config.tls_key.clone().into(),
-        clients: match config.tls_client_ca.as_os_str().is_empty() {
-            true => Clients::Anonymous,
-            false => Clients::Required(config.tls_client_ca.clone().into()),
+        clients: if config.tls_client_ca.as_os_str().is_empty() {
+            Clients::Anonymous
+        } else {
+            Clients::Required(config.tls_client_ca.clone().into())
         },
         allowed_cn: Vec::new(),
         protocols: Vec::new(),

@@ -296,9 +296,10 @@ const HANDSHAKE: Duration = Duration::from_secs(10);
 async fn serve(worker: Rc<Worker>, accepted: Accepted, pool: Rc<Pool>, clients: Rc<Cell<usize>>) {
     let view = pool.view();
     if clients.get() >= view.config.clients_max {
-        let refusal: &[u8] = match pool.is_memcached() {
-            true => b"SERVER_ERROR max number of clients reached\r\n",
-            false => b"-ERR max number of clients reached\r\n",
+        let refusal: &[u8] = if pool.is_memcached() {
+            b"SERVER_ERROR max number of clients reached\r\n"
+        } else {
+            b"-ERR max number of clients reached\r\n"
         };
         return accepted.reject(refusal);
     }

@@ -61,9 +61,10 @@ pub trait Configuration: Default + Serialize + DeserializeOwned {
                     .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
             };
             if !text.is_empty() && Self::SECRETS.iter().any(is_at) {
-                *text = match path.ends_with(".url") {
-                    true => hide_credentials(text),
-                    false => HIDDEN.into(),
+                *text = if path.ends_with(".url") {
+                    hide_credentials(text)
+                } else {
+                    HIDDEN.into()
                 };
             }
         });

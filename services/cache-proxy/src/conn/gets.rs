@@ -27,9 +27,10 @@ impl Conn {
         let mut taken = Ok(());
         gets::split(command, reply, |answer| {
             if taken.is_ok() {
-                taken = match answer.len() <= reply_max {
-                    true => self.take(pool, answer),
-                    false => Err(Malformed::Large.into()),
+                taken = if answer.len() <= reply_max {
+                    self.take(pool, answer)
+                } else {
+                    Err(Malformed::Large.into())
                 };
             }
         });

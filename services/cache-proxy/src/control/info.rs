@@ -41,9 +41,10 @@ pub async fn follow(control: Arc<Control>, plan: Arc<PoolPlan>) {
             // A new plan wakes the sessions that wait for the report.
             control.amend(&plan, |plan| Some(with(plan, None, None)));
         }
-        let interval = match reports.is_empty() {
-            true => plan.config.probe_interval.min(plan.config.refresh_interval),
-            false => plan.config.refresh_interval,
+        let interval = if reports.is_empty() {
+            plan.config.probe_interval.min(plan.config.refresh_interval)
+        } else {
+            plan.config.refresh_interval
         };
         tokio::time::sleep(interval.0).await;
     }

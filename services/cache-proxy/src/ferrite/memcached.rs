@@ -225,9 +225,10 @@ impl Count {
         let Some(value) = unsigned(old.data.trim_ascii()) else {
             return Answer::not(Verdict::NotNumeric);
         };
-        let value = match self.is_up {
-            true => value.wrapping_add(self.delta),
-            false => value.saturating_sub(self.delta),
+        let value = if self.is_up {
+            value.wrapping_add(self.delta)
+        } else {
+            value.saturating_sub(self.delta)
         };
         Answer::put(Item {
             expires: self.time.map_or(old.expires, |time| expiry(time, now)),

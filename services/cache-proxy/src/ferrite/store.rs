@@ -65,9 +65,10 @@ impl Store {
                 bytes = bytes.saturating_add(item.data.len() * repeats.get(&key).unwrap_or(&0));
                 live.insert(key, item);
             }
-            match bytes > bytes_max.as_usize() {
-                true => Err(Error::ReplyTooLarge(bytes_max)),
-                false => Ok(()),
+            if bytes > bytes_max.as_usize() {
+                Err(Error::ReplyTooLarge(bytes_max))
+            } else {
+                Ok(())
             }
         })
         .await?;

@@ -212,12 +212,13 @@ impl Session {
             return self.clear_store(expected, tally);
         }
         let nodes = &self.view.nodes;
-        let number = match is_quiet {
-            true => None,
-            false => Some(
+        let number = if is_quiet {
+            None
+        } else {
+            Some(
                 self.mailbox
                     .expect_join(Join::new(JoinKind::First, nodes.len() as u16), tally),
-            ),
+            )
         };
         for (part, node) in nodes.iter().enumerate() {
             let (number, part) = match number {

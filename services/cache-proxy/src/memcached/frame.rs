@@ -92,9 +92,10 @@ const GET_LINE_MAX: usize = 16 * 1024 * 1024;
 
 /// The longest that the line at the front of `bytes` may be. As in memcached, only the keys of `get` and `gets` make a long one.
 pub fn line_max(bytes: &[u8], bytes_max: usize) -> usize {
-    match bytes.starts_with(b"get ") || bytes.starts_with(b"gets ") {
-        true => bytes_max.clamp(LINE_MAX, GET_LINE_MAX),
-        false => LINE_MAX,
+    if bytes.starts_with(b"get ") || bytes.starts_with(b"gets ") {
+        bytes_max.clamp(LINE_MAX, GET_LINE_MAX)
+    } else {
+        LINE_MAX
     }
 }
 
@@ -103,9 +104,10 @@ pub fn text(bytes: &[u8], bytes_max: usize) -> Text<'_> {
     let line_max = line_max(bytes, bytes_max);
     let window = bytes.get(..line_max).unwrap_or(bytes);
     let Some(end) = memchr::memchr(b'\n', window) else {
-        return match bytes.len() >= line_max {
-            true => Text::Lost("CLIENT_ERROR line too long"),
-            false => Text::More(bytes.len() + 1),
+        return if bytes.len() >= line_max {
+            Text::Lost("CLIENT_ERROR line too long")
+        } else {
+            Text::More(bytes.len() + 1)
         };
     };
     let head = end + 1;
@@ -199,12 +201,13 @@ pub fn meta<'a>(command: &Command<'a>) -> Result<Meta<'a>, &'static str> {
     let has = |flag: u8| words.iter().skip(first_flag).any(|word| is_flag(flag, word));
     let raw = words.get(1).copied().filter(|key| is_key(key));
     let raw = raw.ok_or("CLIENT_ERROR bad command line format")?;
-    let key = match has(b'b') {
-        true => base64::engine::general_purpose::STANDARD
+    let key = if has(b'b') {
+        base64::engine::general_purpose::STANDARD
             .decode(raw)
             .map_err(|_error| "CLIENT_ERROR error decoding key")?
-            .into(),
-        false => Cow::Borrowed(raw),
+            .into()
+    } else {
+        Cow::Borrowed(raw)
     };
     let is_quiet = has(b'q');
     let quiet = match (is_quiet, words.first().copied().unwrap_or_default()) {

@@ -253,10 +253,11 @@ impl Session {
             "client|getname" => {
                 let name = self.card.told.lock().name.clone();
                 let version = self.version;
-                self.say(tally, |out| match name.is_empty() {
-                    true => write::null(out, version),
-                    false => write::bulk(out, name.as_bytes()),
-                })
+                self.say(tally, |out| if name.is_empty() {
+write::null(out, version)
+} else {
+write::bulk(out, name.as_bytes())
+})
             }
             "client|setname" => match self.set_name(request.arg(2)) {
                 Ok(()) => self.say(tally, |out| write::simple(out, "OK")),

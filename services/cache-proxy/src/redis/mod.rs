@@ -195,9 +195,10 @@ impl Session {
                 return Ok(Step::Took(sent));
             }
         }
-        let limits = match self.is_stranger() {
-            true => STRANGER,
-            false => limits(self.view.config.request_max.as_usize()),
+        let limits = if self.is_stranger() {
+            STRANGER
+        } else {
+            limits(self.view.config.request_max.as_usize())
         };
         let found = match self.parser.parse(bytes, limits) {
             Ok(found) => found,
@@ -488,9 +489,10 @@ impl Session {
         {
             return;
         }
-        let index = match self.keys.is_empty() {
-            true => self.subscriptions_node(&view),
-            false => shadow.find(&view, self.first_key(request)),
+        let index = if self.keys.is_empty() {
+            self.subscriptions_node(&view)
+        } else {
+            shadow.find(&view, self.first_key(request))
         };
         send(view.nodes.get(usize::from(index)));
     }

@@ -387,10 +387,11 @@ impl Session {
         if self.mailbox.waiting() > 0 {
             return Flow::Wait;
         }
-        let node = match self.keys.is_empty() {
-            true => Ok(None),
+        let node = if self.keys.is_empty() {
+            Ok(None)
+        } else {
             // Sharded channels are at the server of their slot.
-            false => self.one_node(view, request),
+            self.one_node(view, request)
         };
         let node = match node {
             Ok(node) => node.unwrap_or_else(|| self.subscriptions_node(view)),

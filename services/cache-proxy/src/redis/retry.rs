@@ -122,9 +122,10 @@ pub fn start(pool: &Rc<Pool>, purpose: Purpose, pending: Pending) {
         replies: Mailbox::new(client.id, Rc::default()),
     };
     tokio::task::spawn_local(async move {
-        let reply = match is_split {
-            true => retry.key_by_key(&name, &keys).await,
-            false => retry.whole(&bytes, &client).await,
+        let reply = if is_split {
+            retry.key_by_key(&name, &keys).await
+        } else {
+            retry.whole(&bytes, &client).await
         };
         client.deliver(number, part, &reply);
     });

@@ -119,9 +119,10 @@ fn check(name: &[u8; 2], flags: &[&[u8]]) -> Result<(), Cow<'static, str>> {
     let mut seen = [false; 128];
     for flag in flags.iter().filter_map(|word| word.first()) {
         if !served.contains(flag) && !IGNORED.contains(flag) {
-            return Err(match UNSUPPORTED.contains(flag) {
-                true => format!("CLIENT_ERROR flag {} is not supported on a Ferrite pool", char::from(*flag)).into(),
-                false => "CLIENT_ERROR invalid flag".into(),
+            return Err(if UNSUPPORTED.contains(flag) {
+                format!("CLIENT_ERROR flag {} is not supported on a Ferrite pool", char::from(*flag)).into()
+            } else {
+                "CLIENT_ERROR invalid flag".into()
             });
         }
         if let Some(seen) = seen.get_mut(usize::from(*flag))

@@ -101,9 +101,12 @@ fn fifty_clients_share_one_counter() {
     let mut counts = concurrently(50, |index| {
         let is_memcached = index >= 40;
         let mut client = Client::connect(&proxies[index % 2].addrs[usize::from(is_memcached)]);
-        let mut increment = || match is_memcached {
-            true => text(&mut client, "incr hits 1").concat(),
-            false => client.ask("INCR hits"),
+        let mut increment = || {
+            if is_memcached {
+                text(&mut client, "incr hits 1").concat()
+            } else {
+                client.ask("INCR hits")
+            }
         };
         (0..20).map(|_| number(&increment())).collect()
     });
