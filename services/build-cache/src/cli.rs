@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use base::ByteSize;
-use chassis::cli::{ConfigFlags, print, set, stop_asked};
+use chassis::cli::{ConfigFlags, print, set, shutdown_signal};
 use clap::builder::BoolishValueParser;
 use clap::{Args, Parser, Subcommand};
 
@@ -136,7 +136,7 @@ fn serve(config: &Config) -> anyhow::Result<ExitCode> {
         let server = Server::start(config).await?;
         // Scripts and tests read where it listens.
         println!("listening on {}", server.address);
-        stop_asked().await?;
+        shutdown_signal().await?;
         tracing::info!("stopping");
         server.stop().await?;
         Ok(ExitCode::SUCCESS)

@@ -9,7 +9,7 @@ use base::log::LogFormat;
 use base::options::SectionDoc;
 use base::{ByteSize, Span, section};
 use chassis::config::LogConfig;
-use chassis::{Configuration, Faults, ferrite_section};
+use chassis::{ConfigErrors, Configuration, ferrite_section};
 use serde::{Deserialize, Serialize};
 
 use crate::access::htpasswd::Htpasswd;
@@ -253,17 +253,17 @@ impl Configuration for Config {
         (&self.log.level, self.log.format)
     }
 
-    fn check(&self, faults: &mut Faults) {
+    fn check(&self, faults: &mut ConfigErrors) {
         self.server.validate(faults);
         self.store.validate(faults);
         self.access.validate(faults);
         self.validate_openness(faults);
         let tls = &self.tls;
-        faults.wanted(
+        faults.require(
             tls.certificate.as_os_str().is_empty() == tls.key.as_os_str().is_empty(),
             || "tls: set both certificate and key, or neither".into(),
         );
-        faults.wanted(!tls.client_required || !tls.client_ca.as_os_str().is_empty(), || {
+        faults.require(!tls.client_required || !tls.client_ca.as_os_str().is_empty(), || {
             "tls.client-required requires tls.client-ca".into()
         });
         self.ferrite.validate(faults);
@@ -272,7 +272,7 @@ impl Configuration for Config {
 }
 
 impl Config {
-    fn validate_openness(&self, faults: &mut Faults) {
+    fn validate_openness(&self, faults: &mut ConfigErrors) {
         if self.server.allow_insecure {
             return;
         }
@@ -281,13 +281,13 @@ impl Config {
         let Some((key, addr)) = self.server.listeners().find(|(_, addr)| is_exposed(addr)) else {
             return;
         };
-        faults.wanted(self.access.anonymous < Role::Write, || {
+        faults.require(self.access.anonymous < Role::Write, || {
             format!(
                 "{key} = {addr} allows anonymous writes from other machines: set access.anonymous = \"read\" and add users, \
                  use a loopback address, or pass --allow-insecure"
             )
         });
-        faults.wanted(!has_users || !self.tls.certificate.as_os_str().is_empty(), || {
+        faults.require(!has_users || !self.tls.certificate.as_os_str().is_empty(), || {
             format!("{key} = {addr} would receive credentials unencrypted: configure [tls] or pass --allow-insecure")
         });
     }
@@ -299,9 +299,9 @@ impl AccessConfig {
         Some(self.htpasswd_file.as_path()).filter(|path| !path.as_os_str().is_empty())
     }
 
-    fn validate(&self, faults: &mut Faults) {
-        let check_role = |faults: &mut Faults, subject: &str, role: Role| {
-            faults.wanted(self.anonymous < Role::Write || role > self.anonymous, || {
+    fn validate(&self, faults: &mut ConfigErrors) {
+        let check_role = |faults: &mut ConfigErrors, subject: &str, role: Role| {
+            faults.require(self.anonymous < Role::Write || role > self.anonymous, || {
                 format!("{subject}: anonymous callers already have this role; set access.anonymous to \"read\" or \"none\"")
             });
         };
@@ -327,9 +327,9 @@ impl ServerConfig {
         std::iter::once(("server.addr", &*self.addr)).chain(second)
     }
 
-    fn validate(&self, faults: &mut Faults) {
+    fn validate(&self, faults: &mut ConfigErrors) {
         for (key, addr) in self.listeners() {
-            faults.wanted(addr.parse::<SocketAddr>().is_ok(), || {
+            faults.require(addr.parse::<SocketAddr>().is_ok(), || {
                 format!("{key} = {addr:?}: expected IP:PORT")
             });
         }
@@ -344,11 +344,11 @@ impl ServerConfig {
 }
 
 impl StoreConfig {
-    fn validate(&self, faults: &mut Faults) {
-        faults.wanted(self.size_max >= ByteSize::mib(16), || {
+    fn validate(&self, faults: &mut ConfigErrors) {
+        faults.require(self.size_max >= ByteSize::mib(16), || {
             format!("store.size-max = {}: expected at least 16MiB", self.size_max)
         });
-        faults.wanted(self.size_soft <= self.size_max, || {
+        faults.require(self.size_soft <= self.size_max, || {
             format!(
                 "store.size-soft = {}: expected at most store.size-max ({})",
                 self.size_soft, self.size_max
@@ -376,7 +376,7 @@ impl StoreConfig {
     }
 }
 
-fn check_tier(name: &str, limits: &Limits, faults: &mut Faults) {
+fn check_tier(name: &str, limits: &Limits, faults: &mut ConfigErrors) {
     faults.within(&format!("{name}.parallel"), limits.parallel, 1, 256);
     faults.within(&format!("{name}.queue-max"), limits.queue_max, 1, 1_000_000);
     let timeout = Span(limits.timeout);
@@ -384,7 +384,7 @@ fn check_tier(name: &str, limits: &Limits, faults: &mut Faults) {
 }
 
 impl FerriteConfig {
-    fn validate(&self, faults: &mut Faults) {
+    fn validate(&self, faults: &mut ConfigErrors) {
         check_tier("ferrite", &self.limits(), faults);
         self.access().check(faults, "ttl", self.ttl, Span::secs(3600));
     }
@@ -402,9 +402,9 @@ impl FerriteConfig {
 }
 
 impl UpstreamConfig {
-    fn validate(&self, faults: &mut Faults) {
+    fn validate(&self, faults: &mut ConfigErrors) {
         check_tier("upstream", &self.limits(), faults);
-        faults.wanted(self.ttl.0.is_zero() || self.ttl >= Span::secs(3600), || {
+        faults.require(self.ttl.0.is_zero() || self.ttl >= Span::secs(3600), || {
             format!("upstream.ttl = {}: expected 0s, or at least 1h", self.ttl)
         });
         if !self.url.is_empty()

@@ -8,7 +8,7 @@ use std::time::Duration;
 use ::http::Request;
 use anyhow::Context as _;
 use blob_store::{Key, Store};
-use chassis::door::{self, Door};
+use chassis::server::{self, AcceptLoop};
 use http_guard::AllowedHosts;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -47,7 +47,7 @@ pub struct Server {
     tiers: Arc<Tiers>,
     /// Ends the senders to the tiers.
     tiers_stop: CancellationToken,
-    doors: Vec<Door>,
+    doors: Vec<AcceptLoop>,
     /// Held until nothing is left that a request began.
     lanes: Arc<Lanes>,
     drain: Duration,
@@ -61,7 +61,7 @@ impl Server {
         let access = Access::new(config).map_err(anyhow::Error::msg)?;
         let mut listeners = Vec::new();
         for (_, address) in config.server.listeners() {
-            listeners.push(door::listen(address).await?);
+            listeners.push(server::listen(address).await?);
         }
         let store = Store::open(config.store.to_store(config.server.memory_max)).context("open the store")?;
         let meters = Arc::new(Meters::default());
@@ -78,7 +78,7 @@ impl Server {
             let hosts = Arc::new(AllowedHosts::new(address.ip(), &config.server.allowed_hosts));
             let (router, lanes, tls) = (router.clone(), lanes.clone(), tls.clone());
             let (idle, ended) = (config.server.idle.0, stop.clone());
-            Door::open(listener, config.server.connections_max, &stop, move |io, peer| {
+            AcceptLoop::spawn(listener, config.server.connections_max, &stop, move |io, peer| {
                 let connection = Connection {
                     router: router.clone(),
                     hosts: hosts.clone(),
@@ -106,7 +106,7 @@ impl Server {
 
     /// Accepts no more, waits for running requests and for what is to be sent to the tiers, each within bounds, and closes the store.
     pub async fn stop(self) -> anyhow::Result<()> {
-        let drained = futures::future::join_all(self.doors.iter().map(|door| door.close(self.drain))).await;
+        let drained = futures::future::join_all(self.doors.iter().map(|door| door.shutdown(self.drain))).await;
         if drained.contains(&false) {
             tracing::warn!("server.drain expired; aborting the requests in flight");
         }
@@ -204,7 +204,7 @@ impl Connection {
             let (router, client) = (router.clone(), client.clone());
             async move { Ok::<_, Infallible>(router.answer(&client, request).await) }
         });
-        door::serve(&builder, io, service, self.peer, &self.stop).await;
+        server::serve(&builder, io, service, self.peer, &self.stop).await;
     }
 }
 

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use chassis::cli::{ConfigFlags, print, stop_asked};
+use chassis::cli::{ConfigFlags, print, shutdown_signal};
 use clap::{Args, Parser, Subcommand};
 
 use crate::config::Config;
@@ -144,7 +144,7 @@ fn serve(config: Config, path: Option<PathBuf>) -> anyhow::Result<ExitCode> {
         }
         Arc::clone(&control).run().await?;
         println!("ready");
-        stop_asked().await?;
+        shutdown_signal().await?;
         tracing::info!("stopping");
         anyhow::Ok(workers)
     })?;

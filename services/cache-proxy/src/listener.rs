@@ -232,7 +232,7 @@ impl Accepted {
             ));
         }
         let tcp = tokio::net::TcpStream::from_std(self.fd.into())?;
-        let _best_effort = chassis::door::set_up(&tcp);
+        let _best_effort = chassis::server::configure_socket(&tcp);
         // A client that has already reset its connection has no address, but its requests can still be read.
         let [peer, local] = [tcp.peer_addr(), tcp.local_addr()].map(|addr| addr.map(|addr| addr.to_string()).unwrap_or_default());
         Ok((Stream::Tcp(tcp), peer, local))

@@ -1,4 +1,5 @@
-//! The command line: a configuration from a file and from flags, a start that tells all faults, a stop when the system asks for it.
+//! The command line: loading the configuration from a file and flags, validating it at startup, and waiting for a shutdown
+//! signal.
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -9,7 +10,8 @@ use clap::{Args, Parser};
 
 use crate::Configuration;
 
-// Where the configuration comes from, and whether more than a look at it is wanted. No doc comment: clap would show it as the command's.
+// The flags that select, check and print the configuration. This is not a doc comment, because clap would show it as the
+// command's help.
 #[derive(Debug, Default, Args)]
 pub struct ConfigFlags {
     /// Configuration file (TOML).
@@ -24,8 +26,8 @@ pub struct ConfigFlags {
 }
 
 impl ConfigFlags {
-    /// Calls `start` with the configuration, in which `flags` have the last word. Not if it is to be checked or printed, nor if it has
-    /// faults, which are all told.
+    /// Loads the configuration, lets `flags` override it, and calls `start`. Does not call `start` if the configuration is only
+    /// to be checked or printed, or if it is invalid. All errors are reported together.
     pub fn start<C: Configuration>(
         &self,
         flags: impl FnOnce(&mut C),
@@ -54,32 +56,33 @@ impl ConfigFlags {
         }
         let config = config.map_err(anyhow::Error::msg)?;
         if self.print_config {
-            return print(&config.shown());
+            return print(&config.to_redacted_toml());
         }
-        let faults = config.validate();
-        anyhow::ensure!(faults.is_empty(), "{}", faults.join("\n"));
+        let errors = config.validate();
+        anyhow::ensure!(errors.is_empty(), "{}", errors.join("\n"));
         let (level, format) = config.log();
         base::log::init(level, format).map_err(anyhow::Error::msg)?;
-        raise_files();
+        raise_open_file_limit();
         start(config)
     }
 }
 
 fn check<C: Configuration>(config: &Result<C, String>) -> ExitCode {
-    let faults = match config {
+    let errors = match config {
         Ok(config) => config.validate(),
         Err(error) => vec![error.clone()],
     };
-    faults.iter().for_each(|fault| eprintln!("{fault}"));
-    if faults.is_empty() {
+    errors.iter().for_each(|error| eprintln!("{error}"));
+    if errors.is_empty() {
         eprintln!("configuration is valid");
         return ExitCode::SUCCESS;
     }
     ExitCode::from(1)
 }
 
-/// Connections and blobs are files; the usual soft limit of 1024 is for other programs.
-fn raise_files() {
+/// Raises the open file limit to its maximum. Each connection and blob needs a descriptor, so the usual soft limit of 1024 is too
+/// low.
+fn raise_open_file_limit() {
     use rustix::process::{Resource, getrlimit, setrlimit};
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
@@ -88,7 +91,7 @@ fn raise_files() {
     }
 }
 
-/// Runs the command line of this process; the outcome is its exit code.
+/// Parses the command line, calls `run`, and returns the exit code of the process.
 pub fn main<C: Parser>(run: impl FnOnce(C) -> anyhow::Result<ExitCode>) -> ExitCode {
     let cli = match C::try_parse() {
         Ok(cli) => cli,
@@ -103,14 +106,14 @@ pub fn main<C: Parser>(run: impl FnOnce(C) -> anyhow::Result<ExitCode>) -> ExitC
     })
 }
 
-/// Sets an option whose flag was given.
+/// Overrides `option` if its flag was given.
 pub fn set<T: Clone>(option: &mut T, flag: &Option<T>) {
     if let Some(value) = flag {
         option.clone_from(value);
     }
 }
 
-/// Writes to standard output, where programs and tests read.
+/// Writes to standard output, which scripts and tests read.
 pub fn print(text: &str) -> anyhow::Result<ExitCode> {
     std::io::stdout()
         .write_all(text.as_bytes())
@@ -118,8 +121,8 @@ pub fn print(text: &str) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Waits until the system or somebody at the keyboard wants this process to end.
-pub async fn stop_asked() -> anyhow::Result<()> {
+/// Waits for SIGTERM or SIGINT.
+pub async fn shutdown_signal() -> anyhow::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     let mut terminate = signal(SignalKind::terminate()).context("listen for signals")?;
     tokio::select! {

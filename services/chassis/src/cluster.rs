@@ -1,4 +1,5 @@
-//! A Ferrite cluster that a service uses: what its `[ferrite]` section has to say, and a connection made when it is first needed.
+//! A service's access to a Ferrite cluster: the common options of its `[ferrite]` section, and a client that connects on first
+//! use.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,9 +9,9 @@ use client::{ClientOptions, Keyspace, RawClient, TlsOptions};
 use serde::{Deserialize, Serialize};
 use tokio::sync::OnceCell;
 
-use crate::Faults;
+use crate::ConfigErrors;
 
-/// How raw data lies in the cluster, as it is configured itself.
+/// The API version of raw data. It must match the cluster's configuration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Api {
@@ -20,8 +21,8 @@ pub enum Api {
     V2,
 }
 
-/// Declares the section `[ferrite]` of a service as [`base::section!`] does: first the options that all have, which `access` gives, then
-/// those of its own.
+/// Declares a service's `[ferrite]` section, like [`base::section!`]. The common options come first, and `access` returns them.
+/// The service's own options follow.
 #[macro_export]
 macro_rules! ferrite_section {
     ($(#[doc = $doc:literal])* pub struct $name:ident { $($own:tt)* }) => {
@@ -46,7 +47,7 @@ macro_rules! ferrite_section {
         }
 
         impl $name {
-            /// How the cluster is reached.
+            /// Returns the options for connecting to the cluster.
             pub fn access(&self) -> $crate::cluster::Access<'_> {
                 $crate::cluster::Access {
                     endpoints: &self.endpoints,
@@ -61,7 +62,7 @@ macro_rules! ferrite_section {
     };
 }
 
-/// How a cluster is reached: what the sections `[ferrite]` have in common ([`ferrite_section!`](crate::ferrite_section)).
+/// The options for connecting to a cluster, which all `[ferrite]` sections share ([`ferrite_section!`](crate::ferrite_section)).
 pub struct Access<'a> {
     pub endpoints: &'a [String],
     pub api: Api,
@@ -72,19 +73,19 @@ pub struct Access<'a> {
 }
 
 impl Access<'_> {
-    /// Faults of these options, and of `ttl`, for which `ttl_name` is told and which is `ttl_min` at least where it is not zero.
-    pub fn check(&self, faults: &mut Faults, ttl_name: &str, ttl: Span, ttl_min: Span) {
-        faults.wanted(ttl.0.is_zero() || self.api != Api::V1, || {
+    /// Validates these options and `ttl`, which must be zero or at least `ttl_min`. Error messages call it `ttl_name`.
+    pub fn check(&self, errors: &mut ConfigErrors, ttl_name: &str, ttl: Span, ttl_min: Span) {
+        errors.require(ttl.0.is_zero() || self.api != Api::V1, || {
             format!("ferrite.{ttl_name} = {ttl} requires ferrite.api = \"v1ttl\" or \"v2\", matching the cluster")
         });
-        faults.wanted(ttl.0.is_zero() || ttl >= ttl_min, || {
+        errors.require(ttl.0.is_zero() || ttl >= ttl_min, || {
             format!("ferrite.{ttl_name} = {ttl}: expected 0s, or at least {ttl_min}")
         });
-        faults.wanted(self.keyspace.is_empty() || self.api == Api::V2, || {
+        errors.require(self.keyspace.is_empty() || self.api == Api::V2, || {
             format!("ferrite.keyspace = {:?} requires ferrite.api = \"v2\"", self.keyspace)
         });
         if let Err(error) = self.tls() {
-            faults.push(format!("ferrite: {error}"));
+            errors.push(format!("ferrite: {error}"));
         }
     }
 
@@ -93,7 +94,7 @@ impl Access<'_> {
         TlsOptions::of_options(&of(self.ca), &of(self.cert), &of(self.key))
     }
 
-    /// The cluster, for calls that take `deadline` at most. The options must have been checked.
+    /// Returns a cluster whose calls take at most `deadline`. The options must have been validated.
     pub fn cluster(&self, deadline: Duration) -> Cluster {
         let api = match self.api {
             Api::V1 | Api::V1ttl => client::Api::V1,
@@ -110,7 +111,7 @@ impl Access<'_> {
     }
 }
 
-/// A cluster, dialled at the first use.
+/// A cluster that is connected on first use.
 pub struct Cluster {
     endpoints: Vec<String>,
     options: ClientOptions,
@@ -118,7 +119,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Behind these placement drivers, `HOST:PORT`.
+    /// Creates a cluster from the `HOST:PORT` addresses of its PD members.
     pub fn new(endpoints: Vec<String>, options: ClientOptions) -> Cluster {
         Cluster {
             endpoints,
@@ -127,12 +128,12 @@ impl Cluster {
         }
     }
 
-    /// Its placement drivers.
+    /// Returns the PD addresses.
     pub fn endpoints(&self) -> &[String] {
         &self.endpoints
     }
 
-    /// The client; each of its calls ends in time. Where none could be made, the next call tries again.
+    /// Returns the client, whose calls all have a deadline. If connecting fails, the next call tries again.
     pub async fn client(&self) -> Result<&RawClient, client::Error> {
         let connect = || RawClient::connect(&self.endpoints, self.options.clone());
         self.client.get_or_try_init(connect).await

@@ -1,4 +1,5 @@
-//! A configuration: defaults, under a TOML file, under flags. The docs of its options are the page that users read.
+//! Service configuration. Flags override the TOML file, which overrides the defaults. The reference page is generated from the
+//! doc comments of the options.
 
 use std::fmt::Display;
 use std::path::Path;
@@ -23,20 +24,20 @@ base::section! { "log",
 
 /// All options of a service.
 pub trait Configuration: Default + Serialize + DeserializeOwned {
-    /// Every section as documented.
+    /// The documentation of every section.
     const SECTIONS: &'static [SectionDoc];
 
-    /// Options that nobody should read over a shoulder: `section.option`, or `section.option.key` within tables. Those that are tables are so as a
-    /// whole; of a `url`, user and query are.
+    /// The options to hide when the configuration is printed, as `section.option`, or `section.option.key` within a table. If an
+    /// option is a table, all of its values are hidden. In a `url`, only the user and the query are hidden.
     const SECRETS: &'static [&'static str];
 
-    /// Level and form of the log.
+    /// Returns the log level and format.
     fn log(&self) -> (&str, LogFormat);
 
-    /// Tells every fault of the values, but for those of the log.
-    fn check(&self, faults: &mut Faults);
+    /// Adds an error for each invalid value, except for the log options.
+    fn check(&self, errors: &mut ConfigErrors);
 
-    /// Whose values the reference page shows as defaults: sections that may stand several times are there once.
+    /// Returns the values that the reference page shows as defaults. A repeatable section must appear once.
     fn documented() -> Self {
         Self::default()
     }
@@ -47,15 +48,15 @@ pub trait Configuration: Default + Serialize + DeserializeOwned {
         loaded.map_err(|error| base::log::chain(&error).to_string())
     }
 
-    /// As TOML, with every default.
+    /// Returns the configuration as TOML, including all defaults.
     fn to_toml(&self) -> String {
         toml::to_string(self).expect("options are plain values")
     }
 
-    /// The same for people: secrets that are set are hidden.
-    fn shown(&self) -> String {
+    /// Returns the configuration as TOML, with non-empty secrets hidden.
+    fn to_redacted_toml(&self) -> String {
         let mut values = toml::Value::try_from(self).expect("options are plain values");
-        each_text(&mut values, "", &mut |path, text| {
+        visit_strings(&mut values, "", &mut |path, text| {
             let is_at = |secret: &&str| {
                 path.strip_prefix(*secret)
                     .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
@@ -68,29 +69,29 @@ pub trait Configuration: Default + Serialize + DeserializeOwned {
                 };
             }
         });
-        let shown: Self = values.try_into().expect("texts are still texts");
-        shown.to_toml()
+        let redacted: Self = values.try_into().expect("strings are replaced by strings");
+        redacted.to_toml()
     }
 
-    /// Every fault of the values at once.
+    /// Returns all validation errors.
     fn validate(&self) -> Vec<String> {
-        let mut faults = Faults::default();
-        self.check(&mut faults);
+        let mut errors = ConfigErrors::default();
+        self.check(&mut errors);
         let (level, _) = self.log();
         if let Err(error) = base::log::check_filter(level) {
-            faults.push(format!("log.level = {level:?}: expected a level or a filter ({error})"));
+            errors.push(format!("log.level = {level:?}: expected a level or a filter ({error})"));
         }
-        // Whoever starts a server with what `shown` printed would have secrets that everybody knows.
+        // A server that starts from the output of `to_redacted_toml` would use the public placeholder as its secret.
         let mut values = toml::Value::try_from(self).expect("options are plain values");
-        each_text(&mut values, "", &mut |path, text| {
-            faults.wanted(!text.contains(HIDDEN), || {
+        visit_strings(&mut values, "", &mut |path, text| {
+            errors.require(!text.contains(HIDDEN), || {
                 format!("{path}: expected the secret in place of {HIDDEN:?}")
             });
         });
-        faults.0
+        errors.0
     }
 
-    /// The reference page of all options. `source`: the file that their docs stand in; `about`: what is said before them.
+    /// Returns the reference page of all options. `source` is the file with their doc comments, and `about` is the introduction.
     fn reference_page(title: &str, source: &str, about: &str) -> String {
         let mut page = format!("# {title}: configuration\n\n<!-- Made from {source}; edit there. -->\n\n{about}\n");
         let defaults = docs::Defaults::of(&Self::documented());
@@ -101,74 +102,74 @@ pub trait Configuration: Default + Serialize + DeserializeOwned {
     }
 }
 
-/// What is shown for a secret.
+/// The placeholder for a secret.
 const HIDDEN: &str = "(hidden)";
 
-/// Hands every text to `act`, with the path of its option.
-fn each_text(value: &mut toml::Value, path: &str, act: &mut impl FnMut(&str, &mut String)) {
+/// Calls `act` for every string in `value`, with the path of its option.
+fn visit_strings(value: &mut toml::Value, path: &str, act: &mut impl FnMut(&str, &mut String)) {
     match value {
         toml::Value::String(text) => act(path, text),
-        toml::Value::Array(several) => several.iter_mut().for_each(|one| each_text(one, path, act)),
+        toml::Value::Array(values) => values.iter_mut().for_each(|value| visit_strings(value, path, act)),
         toml::Value::Table(table) => {
-            for (key, one) in table {
+            for (key, value) in table {
                 let below = match path {
                     "" => key.clone(),
                     _ => format!("{path}.{key}"),
                 };
-                each_text(one, &below, act);
+                visit_strings(value, &below, act);
             }
         }
         _ => {}
     }
 }
 
-/// `url` without its user and query; rather without more, where it is none.
+/// Hides the user and the query of `url`. Hides more than that if it is not a valid URL.
 fn hide_credentials(url: &str) -> String {
     let Some((scheme, rest)) = url.split_once("://") else {
         return HIDDEN.into();
     };
-    let (place, query) = match rest.split_once('?') {
-        Some((place, _query)) => (place, format!("?{HIDDEN}")),
+    let (location, query) = match rest.split_once('?') {
+        Some((location, _query)) => (location, format!("?{HIDDEN}")),
         None => (rest, String::new()),
     };
-    match place.rsplit_once('@') {
+    match location.rsplit_once('@') {
         Some((_user, host)) => format!("{scheme}://{HIDDEN}@{host}{query}"),
-        None => format!("{scheme}://{place}{query}"),
+        None => format!("{scheme}://{location}{query}"),
     }
 }
 
-/// What is wrong with a configuration.
+/// The validation errors of a configuration.
 #[derive(Debug, Default)]
-pub struct Faults(Vec<String>);
+pub struct ConfigErrors(Vec<String>);
 
-impl Faults {
-    pub fn push(&mut self, fault: String) {
-        self.0.push(fault);
+impl ConfigErrors {
+    pub fn push(&mut self, error: String) {
+        self.0.push(error);
     }
 
-    /// Tells `fault` unless it `holds`.
-    pub fn wanted(&mut self, holds: bool, fault: impl FnOnce() -> String) {
+    /// Adds `error` unless the condition holds.
+    pub fn require(&mut self, holds: bool, error: impl FnOnce() -> String) {
         if !holds {
-            self.0.push(fault());
+            self.0.push(error());
         }
     }
 
-    /// Tells a value that is not between `low` and `high`, or one of them.
+    /// Adds an error unless `value` is in `low..=high`.
     pub fn within<T: PartialOrd + Display>(&mut self, name: &str, value: T, low: T, high: T) {
-        self.wanted((&low..=&high).contains(&&value), || {
+        self.require((&low..=&high).contains(&&value), || {
             format!("{name} = {value}: expected {low} to {high}")
         });
     }
 
-    /// The same for each of several.
-    pub fn extend(&mut self, faults: impl IntoIterator<Item = String>) {
-        self.0.extend(faults);
+    /// Adds several errors.
+    pub fn extend(&mut self, errors: impl IntoIterator<Item = String>) {
+        self.0.extend(errors);
     }
 }
 
-/// For tests: `docs/NAME` is what [`Configuration::reference_page`] gives, and each option says when it changes. With `BLESS` in the
-/// environment the page is written.
-pub fn must_be_documented<C: Configuration>(name: &str, page: &str) {
+/// Asserts in tests that `docs/NAME` equals `page`, the output of [`Configuration::reference_page`], and that each option says
+/// when a change takes effect. If `BLESS` is set in the environment, it writes the page instead of comparing it.
+pub fn assert_documented<C: Configuration>(name: &str, page: &str) {
     docs::assert_fresh(&format!("docs/{name}"), page);
     docs::assert_options_mention(C::SECTIONS, &["fixed at start", "changes on reload"]);
 }

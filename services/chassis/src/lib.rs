@@ -1,15 +1,15 @@
-//! What every service is besides its work: a configuration whose faults are told all at once ([`config`]), a command line ([`cli`]),
-//! connections that end in good order ([`door`]), a Ferrite cluster that may be away ([`cluster`]), and how long to leave alone what fails
-//! ([`rest`]).
+//! The code that all services share: configuration and its validation ([`config`]), the command line ([`cli`]), accepting
+//! connections and graceful shutdown ([`server`]), a lazily connected Ferrite cluster ([`cluster`]), and a circuit breaker
+//! ([`breaker`]).
 //!
-//! The services use it and nobody else. Not here: the way of a request, and options that one service alone has.
+//! Only the services use this crate. Request handling, and options that only one service has, belong in that service.
 
+pub mod breaker;
 pub mod cli;
 pub mod cluster;
 pub mod config;
-pub mod door;
-pub mod rest;
+pub mod server;
 
 #[doc(hidden)] // for `ferrite_section!`
 pub use base::section;
-pub use config::{Configuration, Faults};
+pub use config::{ConfigErrors, Configuration};

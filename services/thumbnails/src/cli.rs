@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use chassis::Configuration as _;
-use chassis::cli::{ConfigFlags, print, set, stop_asked};
+use chassis::cli::{ConfigFlags, print, set, shutdown_signal};
 use clap::{Args, Parser, Subcommand};
 
 use crate::config::{Config, Environment};
@@ -143,7 +143,7 @@ fn serve(config: &Config) -> anyhow::Result<ExitCode> {
         if let Some(address) = server.metrics_address {
             print(&format!("metrics on {address}\n"))?;
         }
-        stop_asked().await?;
+        shutdown_signal().await?;
         tracing::info!("stopping");
         server.stop().await?;
         Ok(ExitCode::SUCCESS)

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::MonoTime;
-use chassis::rest::Rest;
+use chassis::breaker::CircuitBreaker;
 use client::RawClient;
 use parking_lot::Mutex;
 
@@ -14,7 +14,7 @@ use crate::config::FerriteConfig;
 pub struct Cluster {
     cluster: chassis::cluster::Cluster,
     timeout: Duration,
-    rest: Mutex<Rest>,
+    rest: Mutex<CircuitBreaker>,
 }
 
 impl Cluster {
@@ -37,11 +37,11 @@ impl Cluster {
 
     /// Whether what can be done without it should be.
     pub fn rests(&self) -> bool {
-        !self.rest.lock().may_ask(MonoTime::now(), self.timeout)
+        !self.rest.lock().allows_request(MonoTime::now(), self.timeout)
     }
 
     /// Remembers how a call went.
     pub fn note(&self, went_well: bool) {
-        self.rest.lock().note(went_well, MonoTime::now());
+        self.rest.lock().record(went_well, MonoTime::now());
     }
 }

@@ -11,7 +11,7 @@ use base::log::LogFormat;
 use base::options::SectionDoc;
 use base::{ByteSize, Span, section};
 use chassis::config::LogConfig;
-use chassis::{Configuration, Faults, ferrite_section};
+use chassis::{ConfigErrors, Configuration, ferrite_section};
 use serde::{Deserialize, Serialize};
 
 pub use self::imgproxy::Environment;
@@ -355,7 +355,7 @@ impl Configuration for Config {
         (&self.log.level, self.log.format)
     }
 
-    fn check(&self, faults: &mut Faults) {
+    fn check(&self, faults: &mut ConfigErrors) {
         faults.extend(self.environment_errors.clone());
         self.server.validate(faults);
         self.url.validate(faults);
@@ -366,7 +366,7 @@ impl Configuration for Config {
         self.limits.validate(faults);
         self.output.validate(faults);
         self.svg.validate(faults);
-        faults.wanted(self.cache.disk_max >= ByteSize::mib(16), || {
+        faults.require(self.cache.disk_max >= ByteSize::mib(16), || {
             format!("cache.disk-max = {}: expected at least 16MiB", self.cache.disk_max)
         });
         self.fallback.validate(faults);
@@ -425,7 +425,7 @@ mod tests {
         let about = "`--config` reads a TOML file. [`IMGPROXY_*` variables](thumbnails-imgproxy.md) override it, and flags override \
                      both. `--check-config` prints all errors. `--print-config` prints the effective settings, with secrets hidden.";
         let page = Config::reference_page("Thumbnails", "services/thumbnails/src/config.rs", about);
-        chassis::config::must_be_documented::<Config>("services/thumbnails-configuration.md", &page);
+        chassis::config::assert_documented::<Config>("services/thumbnails-configuration.md", &page);
     }
 
     #[test]

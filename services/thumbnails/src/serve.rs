@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use base::MonoTime;
 use bytes::Bytes;
-use chassis::door::{self, Door};
+use chassis::server::{self, AcceptLoop};
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
 use http_guard::{AllowedHosts, Rejection};
@@ -36,7 +36,7 @@ pub struct Server {
     pub status_address: Option<SocketAddr>,
     pub metrics_address: Option<SocketAddr>,
     service: Arc<Service>,
-    door: Door,
+    door: AcceptLoop,
     drain: Duration,
 }
 
@@ -55,7 +55,7 @@ impl Server {
         let stop = CancellationToken::new();
         let open = |listener, role: Role, places_max| {
             let (service, idle, logs, ended) = (service.clone(), config.server.idle.0, config.log.access, stop.clone());
-            Door::open(listener, places_max, &stop, move |io, peer| {
+            AcceptLoop::spawn(listener, places_max, &stop, move |io, peer| {
                 let connection = Connection {
                     service: service.clone(),
                     role: role.clone(),
@@ -67,14 +67,14 @@ impl Server {
                 connection.serve(io)
             })
         };
-        let (listener, address) = door::listen(&config.server.addr).await?;
+        let (listener, address) = server::listen(&config.server.addr).await?;
         let door = open(listener, Role::Pictures, config.server.connections_max);
         // These listeners stop together with the first.
         let open_optional = async |addr: &str, role: fn(Arc<AllowedHosts>) -> Role| {
             if addr.is_empty() {
                 return anyhow::Ok(None);
             }
-            let (listener, address) = door::listen(addr).await?;
+            let (listener, address) = server::listen(addr).await?;
             let hosts = AllowedHosts::new(address.ip(), &config.server.allowed_hosts);
             let _door = open(listener, role(Arc::new(hosts)), STATUS_CONNECTIONS_MAX);
             Ok(Some(address))
@@ -94,7 +94,7 @@ impl Server {
 
     /// Accepts no more, waits for running requests within bounds, and closes the cache.
     pub async fn stop(self) -> anyhow::Result<()> {
-        if !self.door.close(self.drain).await {
+        if !self.door.shutdown(self.drain).await {
             tracing::warn!("shutdown timed out (server.drain); aborting the remaining requests");
         }
         self.service.close().await
@@ -131,7 +131,7 @@ impl Connection {
             let (service, role) = (service.clone(), role.clone());
             async move { Ok::<_, Infallible>(answer(service, role, peer, logs, request).await) }
         });
-        door::serve(&builder, io, answer, peer, &self.stop).await;
+        server::serve(&builder, io, answer, peer, &self.stop).await;
         metrics::CONNECTIONS.dec();
     }
 }

@@ -7,7 +7,7 @@ fn the_reference_page_is_fresh() {
     let about = "`--config` names a TOML file, and flags override it. `--check-config` reports all errors. `--print-config` prints the \
                  effective configuration with secrets hidden.";
     let page = Config::reference_page("Build cache", "services/build-cache/src/config.rs", about);
-    chassis::config::must_be_documented::<Config>("services/build-cache-configuration.md", &page);
+    chassis::config::assert_documented::<Config>("services/build-cache-configuration.md", &page);
 }
 
 #[test]
@@ -22,7 +22,7 @@ fn secrets_are_not_shown() {
     let text = "[[access.users]]\nname = \"ci\"\ntoken = \"hunter2\"\n\
                     [upstream]\nurl = \"https://me:hunter2@host/x?key=hunter2\"\noptions = { aws_secret_access_key = \"hunter2\" }\n";
     let config: Config = toml::from_str(text).expect("reads");
-    let shown = config.shown();
+    let shown = config.to_redacted_toml();
     assert!(!shown.contains("hunter2") && shown.contains("\"ci\""), "{shown}");
     assert!(shown.contains("\"https://(hidden)@host/x?(hidden)\""), "{shown}");
     assert_eq!(shown.matches("(hidden)").count(), 4, "{shown}");

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use base::MonoTime;
 use blob_store::{Blob, Content, Encoding, Form, Key, Step, Store};
-use chassis::rest::{REST_MIN, Rest};
+use chassis::breaker::{BACKOFF_MIN, CircuitBreaker};
 use futures::StreamExt as _;
 use parking_lot::Mutex;
 use prometheus::{Histogram, IntCounter, IntGauge};
@@ -109,7 +109,7 @@ pub(super) struct Lane {
     limits: Limits,
     store: Store,
     fetches: Semaphore,
-    rest: Mutex<Rest>,
+    rest: Mutex<CircuitBreaker>,
     queue: Mutex<Queue>,
     /// Something was queued, or the last of it was sent.
     moved: Notify,
@@ -175,7 +175,7 @@ impl Lane {
 
     /// Brings a blob into the store; whether it is there now.
     pub(super) async fn fetch(&self, cache: &Cache, id: Id<'_>) -> bool {
-        if !self.may_ask() {
+        if !self.allows_request() {
             return false;
         }
         let was_up = self.rest.lock().is_up();
@@ -244,7 +244,7 @@ impl Lane {
     pub(super) async fn has(&self, ids: &[Id<'_>]) -> Vec<Option<u64>> {
         let mut found = Vec::with_capacity(ids.len());
         for part in ids.chunks(LOOKUPS) {
-            if !self.may_ask() {
+            if !self.allows_request() {
                 break;
             }
             let looked = self.limited(0, self.tier.has(part)).await;
@@ -274,7 +274,7 @@ impl Lane {
     /// Sends a blob before its upload is answered; whether it got through.
     async fn send_now(&self, id: Id<'_>) -> bool {
         // Somebody who sends the same key just now may be sending what was there before: the queue comes after them.
-        if !self.may_ask() || !self.queue.lock().hold(id.key) {
+        if !self.allows_request() || !self.queue.lock().hold(id.key) {
             return false;
         }
         let busy = Busy { lane: self, key: id.key };
@@ -362,7 +362,7 @@ impl Lane {
                 continue;
             };
             while !self.may_try() {
-                tokio::time::sleep(REST_MIN / 4).await;
+                tokio::time::sleep(BACKOFF_MIN / 4).await;
             }
             let sent = self.send(job.id.as_id()).await;
             let mut queue = self.queue.lock();
@@ -437,7 +437,7 @@ impl Lane {
         tokio::time::timeout(limit, request).await.unwrap_or(Err(Error::Slow))
     }
 
-    fn may_ask(&self) -> bool {
+    fn allows_request(&self) -> bool {
         let may = self.may_try();
         if !may {
             self.meter.skipped.inc();
@@ -446,7 +446,7 @@ impl Lane {
     }
 
     fn may_try(&self) -> bool {
-        self.rest.lock().may_ask(MonoTime::now(), self.limits.timeout)
+        self.rest.lock().allows_request(MonoTime::now(), self.limits.timeout)
     }
 
     /// Notes how a request went; what it gave, if it went well.
@@ -455,7 +455,7 @@ impl Lane {
             Ok(_) | Err(Error::TooLarge | Error::Damaged(_) | Error::Changed | Error::Own(_)) => true,
             Err(Error::Slow | Error::Object(_) | Error::Ferrite(_)) => false,
         };
-        let changed = self.rest.lock().note(is_good, MonoTime::now());
+        let changed = self.rest.lock().record(is_good, MonoTime::now());
         if changed {
             self.meter.up.set(i64::from(is_good));
         }

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use base::log::LogFormat;
 use base::options::SectionDoc;
 use base::{ByteSize, Span};
-use chassis::{Configuration, Faults};
+use chassis::{ConfigErrors, Configuration};
 
 use super::{Backend, Config, LogConfig, PoolConfig, Protocol, ReadPolicy, ServerConfig, ServerName, UserConfig};
 use crate::command::Table;
@@ -28,16 +28,16 @@ impl Configuration for Config {
         }
     }
 
-    fn check(&self, faults: &mut Faults) {
+    fn check(&self, faults: &mut ConfigErrors) {
         self.server.validate(faults);
-        faults.wanted(!self.pools.is_empty(), || "pools: expected at least one [[pools]]".into());
+        faults.require(!self.pools.is_empty(), || "pools: expected at least one [[pools]]".into());
         let mut names = BTreeSet::new();
         let mut listeners = BTreeSet::new();
         for pool in &self.pools {
-            faults.wanted(names.insert(&pool.name), || {
+            faults.require(names.insert(&pool.name), || {
                 format!("pools.name = {:?}: duplicate pool name", pool.name)
             });
-            faults.wanted(pool.listen.ends_with(":0") || listeners.insert(&pool.listen), || {
+            faults.require(pool.listen.ends_with(":0") || listeners.insert(&pool.listen), || {
                 format!(
                     "pool {:?}: listen = {:?}: another pool has the same address",
                     pool.name, pool.listen
@@ -50,7 +50,7 @@ impl Configuration for Config {
 }
 
 impl Config {
-    fn validate_mirror(&self, pool: &PoolConfig, faults: &mut Faults) {
+    fn validate_mirror(&self, pool: &PoolConfig, faults: &mut ConfigErrors) {
         if pool.mirror.is_empty() {
             return;
         }
@@ -62,7 +62,7 @@ impl Config {
                 && shadow.backend != Backend::Ferrite
                 && pool.backend != Backend::Ferrite
         });
-        faults.wanted(fits, || {
+        faults.require(fits, || {
             format!(
                 "pool {:?}: mirror = {:?}: expected another pool that has no mirror itself; both must be Redis pools, and neither a Ferrite pool",
                 pool.name, pool.mirror
@@ -72,9 +72,9 @@ impl Config {
 }
 
 impl ServerConfig {
-    fn validate(&self, faults: &mut Faults) {
+    fn validate(&self, faults: &mut ConfigErrors) {
         faults.within("server.threads", self.threads, 0, 256);
-        faults.wanted(
+        faults.require(
             self.admin_addr.is_empty() || self.admin_addr.parse::<SocketAddr>().is_ok(),
             || {
                 format!(
@@ -87,7 +87,7 @@ impl ServerConfig {
             .admin_addr
             .parse::<SocketAddr>()
             .is_ok_and(|addr| !addr.ip().is_loopback());
-        faults.wanted(!is_open || self.admin_open || self.allow_insecure, || {
+        faults.require(!is_open || self.admin_open || self.allow_insecure, || {
             format!(
                 "server.admin-addr = {} is reachable from other machines: use a loopback address, or set server.admin-open = true",
                 self.admin_addr
@@ -98,14 +98,14 @@ impl ServerConfig {
 }
 
 impl PoolConfig {
-    fn validate(&self, faults: &mut Faults, allow_insecure: bool) {
+    fn validate(&self, faults: &mut ConfigErrors, allow_insecure: bool) {
         let name = |option: &str| format!("pool {:?}: {option}", self.name);
-        faults.wanted(!self.name.is_empty() && self.name.len() <= 64, || {
+        faults.require(!self.name.is_empty() && self.name.len() <= 64, || {
             "pools.name: expected 1 to 64 characters".into()
         });
         self.validate_listen(faults, allow_insecure);
         self.validate_servers(faults);
-        faults.wanted(self.hash_tag.is_empty() || self.tag().is_some(), || {
+        faults.require(self.hash_tag.is_empty() || self.tag().is_some(), || {
             format!(
                 "{} = {:?}: expected two ASCII characters or an empty string",
                 name("hash-tag"),
@@ -113,7 +113,7 @@ impl PoolConfig {
             )
         });
         faults.within(&name("databases"), self.databases as usize, 1, 1024);
-        faults.wanted(self.database < self.databases.max(1), || {
+        faults.require(self.database < self.databases.max(1), || {
             format!(
                 "{} = {}: expected less than databases ({})",
                 name("database"),
@@ -122,7 +122,7 @@ impl PoolConfig {
             )
         });
         let has_databases = self.protocol == Protocol::Redis && matches!(self.backend, Backend::Servers | Backend::Sentinel);
-        faults.wanted(self.database == 0 || has_databases, || {
+        faults.require(self.database == 0 || has_databases, || {
             format!(
                 "{} requires protocol = \"redis\" and backend = \"servers\" or \"sentinel\"",
                 name("database")
@@ -151,7 +151,7 @@ impl PoolConfig {
         faults.within(&name("probe-interval"), self.probe_interval, ms(10), minutes(10));
         faults.within(&name("refresh-interval"), self.refresh_interval, ms(100), minutes(60));
         self.validate_tls(faults);
-        faults.wanted(self.users.is_empty() || self.protocol == Protocol::Redis, || {
+        faults.require(self.users.is_empty() || self.protocol == Protocol::Redis, || {
             format!(
                 "{} requires protocol = \"redis\": memcached clients cannot authenticate",
                 name("users")
@@ -159,19 +159,19 @@ impl PoolConfig {
         });
         let mut names = BTreeSet::new();
         for user in &self.users {
-            faults.wanted(names.insert(&user.name), || {
+            faults.require(names.insert(&user.name), || {
                 format!("{}: duplicate user {:?}", name("users"), user.name)
             });
             user.validate(self, faults);
         }
     }
 
-    fn validate_listen(&self, faults: &mut Faults, allow_insecure: bool) {
+    fn validate_listen(&self, faults: &mut ConfigErrors, allow_insecure: bool) {
         let address = match Listen::resolve(&self.listen) {
             Ok(listen) => listen.address,
             Err(reason) => return faults.push(format!("pool {:?}: listen = {:?}: {reason}", self.name, self.listen)),
         };
-        faults.wanted(
+        faults.require(
             matches!(address, Address::Tcp(_)) || self.tls_certificate.as_os_str().is_empty(),
             || {
                 format!(
@@ -183,7 +183,7 @@ impl PoolConfig {
         let has_users = self.protocol == Protocol::Redis && !self.users.is_empty();
         let is_guarded = has_users && self.users.iter().all(|user| !user.password.is_empty());
         let is_open = address.is_public() && !is_guarded && self.tls_client_ca.as_os_str().is_empty();
-        faults.wanted(!is_open || allow_insecure, || {
+        faults.require(!is_open || allow_insecure, || {
             format!(
                 "pool {:?}: listen = {:?} is reachable from other machines and requires no password: add users with passwords (Redis \
                  only) or tls-client-ca, listen on loopback, or set allow-insecure = true under [server]",
@@ -192,12 +192,12 @@ impl PoolConfig {
         });
     }
 
-    fn validate_servers(&self, faults: &mut Faults) {
+    fn validate_servers(&self, faults: &mut ConfigErrors) {
         let name = &self.name;
-        faults.wanted(!self.servers.is_empty(), || {
+        faults.require(!self.servers.is_empty(), || {
             format!("pool {name:?}: servers: expected at least one")
         });
-        faults.wanted(self.servers.len() <= 4096, || {
+        faults.require(self.servers.len() <= 4096, || {
             format!("pool {name:?}: servers: expected at most 4096")
         });
         for server in &self.servers {
@@ -211,47 +211,47 @@ impl PoolConfig {
             }
         }
         let is_redis_only = matches!(self.backend, Backend::Cluster | Backend::Sentinel);
-        faults.wanted(!is_redis_only || self.protocol == Protocol::Redis, || {
+        faults.require(!is_redis_only || self.protocol == Protocol::Redis, || {
             format!("pool {name:?}: backend = \"cluster\" and \"sentinel\" require protocol = \"redis\"")
         });
-        faults.wanted(self.backend != Backend::Sentinel || !self.sentinel_master.is_empty(), || {
+        faults.require(self.backend != Backend::Sentinel || !self.sentinel_master.is_empty(), || {
             format!("pool {name:?}: sentinel-master: expected the name of the master that the sentinels monitor")
         });
         let has_replicas = matches!(self.backend, Backend::Cluster | Backend::Sentinel);
-        faults.wanted(self.reads == ReadPolicy::Primary || has_replicas, || {
+        faults.require(self.reads == ReadPolicy::Primary || has_replicas, || {
             format!("pool {name:?}: reads from replicas require backend = \"cluster\" or \"sentinel\"")
         });
         let (hedge, most) = (self.hedge_after, self.timeout_request);
-        faults.wanted(
+        faults.require(
             hedge.0.is_zero() || (hedge >= Span::millis(1) && (hedge <= most || most.0.is_zero())),
             || format!("pool {name:?}: hedge-after = {hedge}: expected 1ms to timeout-request ({most}), or 0s"),
         );
-        faults.wanted(hedge.0.is_zero() || self.reads != ReadPolicy::Primary, || {
+        faults.require(hedge.0.is_zero() || self.reads != ReadPolicy::Primary, || {
             format!("pool {name:?}: hedge-after requires reads = \"prefer-replica\" or \"nearest\"")
         });
-        faults.wanted(!self.eject || self.backend == Backend::Servers, || {
+        faults.require(!self.eject || self.backend == Backend::Servers, || {
             format!("pool {name:?}: eject requires backend = \"servers\"")
         });
-        faults.wanted(self.ferrite_prefix.is_empty() || self.backend == Backend::Ferrite, || {
+        faults.require(self.ferrite_prefix.is_empty() || self.backend == Backend::Ferrite, || {
             format!("pool {name:?}: ferrite-prefix requires backend = \"ferrite\"")
         });
     }
 
-    fn validate_tls(&self, faults: &mut Faults) {
+    fn validate_tls(&self, faults: &mut ConfigErrors) {
         let name = &self.name;
         let (certificate, key) = (&self.tls_certificate, &self.tls_key);
-        faults.wanted(certificate.as_os_str().is_empty() == key.as_os_str().is_empty(), || {
+        faults.require(certificate.as_os_str().is_empty() == key.as_os_str().is_empty(), || {
             format!("pool {name:?}: expected both tls-certificate and tls-key, or neither")
         });
-        faults.wanted(
+        faults.require(
             self.tls_client_ca.as_os_str().is_empty() || !certificate.as_os_str().is_empty(),
             || format!("pool {name:?}: tls-client-ca requires tls-certificate"),
         );
         let (certificate, key) = (&self.server_tls_certificate, &self.server_tls_key);
-        faults.wanted(certificate.as_os_str().is_empty() == key.as_os_str().is_empty(), || {
+        faults.require(certificate.as_os_str().is_empty() == key.as_os_str().is_empty(), || {
             format!("pool {name:?}: expected both server-tls-certificate and server-tls-key, or neither")
         });
-        faults.wanted(!self.server_tls || !self.server_tls_ca.as_os_str().is_empty(), || {
+        faults.require(!self.server_tls || !self.server_tls_ca.as_os_str().is_empty(), || {
             format!("pool {name:?}: server-tls = true requires server-tls-ca")
         });
         if let Err(error) = crate::tls::acceptor(self) {
@@ -264,19 +264,19 @@ impl PoolConfig {
 }
 
 impl UserConfig {
-    fn validate(&self, pool: &PoolConfig, faults: &mut Faults) {
+    fn validate(&self, pool: &PoolConfig, faults: &mut ConfigErrors) {
         let name = format!("pool {:?}: user {:?}", pool.name, self.name);
-        faults.wanted(!self.name.is_empty(), || {
+        faults.require(!self.name.is_empty(), || {
             format!("{name}: expected a name; clients that send only a password use \"default\"")
         });
-        faults.wanted(
+        faults.require(
             self.password.is_empty() || users::Secret::parse(&self.password).is_some(),
             || format!("{name}: password: expected the output of `ferrite-cache-proxy hash-password`"),
         );
         let table = Table::redis();
         for word in &self.commands {
             // What is learnt later may have any name.
-            faults.wanted(pool.learn_commands || users::is_known(&table, word), || {
+            faults.require(pool.learn_commands || users::is_known(&table, word), || {
                 format!("{name}: commands: {word:?}: expected a command or a group such as @read; commands of modules require learn-commands = true")
             });
         }
@@ -352,7 +352,7 @@ mod tests {
                      with secrets hidden. The proxy reloads the file when it changes and on SIGHUP. If the new file has an error, the proxy \
                      rejects all of it and keeps the old configuration.";
         let page = Config::reference_page("Cache proxy", "services/cache-proxy/src/config.rs", about);
-        chassis::config::must_be_documented::<Config>("services/cache-proxy-configuration.md", &page);
+        chassis::config::assert_documented::<Config>("services/cache-proxy-configuration.md", &page);
     }
 
     #[test]

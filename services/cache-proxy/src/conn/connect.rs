@@ -59,7 +59,7 @@ pub async fn dial(addr: &str, plan: &PoolPlan) -> Result<Stream, Fault> {
         return Ok(Stream::Unix(UnixStream::connect(addr).await?));
     }
     let tcp = TcpStream::connect(addr).await?;
-    chassis::door::set_up(&tcp)?;
+    chassis::server::configure_socket(&tcp)?;
     let Some(connector) = &plan.connector else {
         return Ok(Stream::Tcp(tcp));
     };

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use base::{ByteSize, Span};
-use chassis::Faults;
+use chassis::ConfigErrors;
 
 use super::{
     ClientsConfig, FallbackConfig, FerriteConfig, HttpConfig, LimitsConfig, ObjectsConfig, OutputConfig, ServerConfig, SvgConfig,
@@ -13,17 +13,17 @@ use crate::limits::SIDE_MAX;
 use crate::source::objects::Objects;
 
 impl ServerConfig {
-    pub(super) fn validate(&self, faults: &mut Faults) {
-        faults.wanted(self.addr.parse::<SocketAddr>().is_ok(), || {
+    pub(super) fn validate(&self, faults: &mut ConfigErrors) {
+        faults.require(self.addr.parse::<SocketAddr>().is_ok(), || {
             format!("server.addr = {:?}: expected IP:PORT", self.addr)
         });
         for (name, addr) in [("status-addr", &self.status_addr), ("metrics-addr", &self.metrics_addr)] {
-            faults.wanted(addr.is_empty() || addr.parse::<SocketAddr>().is_ok(), || {
+            faults.require(addr.is_empty() || addr.parse::<SocketAddr>().is_ok(), || {
                 format!("server.{name} = {addr:?}: expected IP:PORT or an empty string")
             });
         }
         for (name, path) in [("path-prefix", &self.path_prefix), ("health-path", &self.health_path)] {
-            faults.wanted(path.is_empty() || (path.starts_with('/') && !path.ends_with('/')), || {
+            faults.require(path.is_empty() || (path.starts_with('/') && !path.ends_with('/')), || {
                 format!("server.{name} = {path:?}: expected a leading slash and no trailing slash")
             });
         }
@@ -37,23 +37,23 @@ impl ServerConfig {
         );
         faults.within("server.workers", self.workers, 0, 256);
         faults.within("server.queue-max", self.queue_max, 1, 100_000);
-        faults.wanted(self.memory_max >= ByteSize::mib(16), || {
+        faults.require(self.memory_max >= ByteSize::mib(16), || {
             format!("server.memory-max = {}: expected at least 16MiB", self.memory_max)
         });
         faults.within("server.drain", self.drain, Span::secs(0), Span::secs(60));
         let origin = &self.allow_origin;
-        faults.wanted(origin.is_ascii() && !origin.contains(char::is_control), || {
+        faults.require(origin.is_ascii() && !origin.contains(char::is_control), || {
             format!("server.allow-origin = {origin:?}: expected * or an origin")
         });
     }
 }
 
 impl UrlConfig {
-    pub(super) fn validate(&self, faults: &mut Faults) {
+    pub(super) fn validate(&self, faults: &mut ConfigErrors) {
         match self.grammar() {
             Err(error) => faults.push(format!("url: {error}")),
             Ok(grammar) => {
-                faults.wanted(!grammar.signer.is_open() || self.allow_unsigned, || {
+                faults.require(!grammar.signer.is_open() || self.allow_unsigned, || {
                     "url.keys is empty: set url.keys and url.salts (IMGPROXY_KEY and IMGPROXY_SALT), \
                      or pass --allow-unsigned (url.allow-unsigned) to let any client request any image"
                         .into()
@@ -62,28 +62,28 @@ impl UrlConfig {
             }
         }
         let separator = &self.argument_separator;
-        faults.wanted(!separator.is_empty() && !separator.contains('/'), || {
+        faults.require(!separator.is_empty() && !separator.contains('/'), || {
             format!("url.argument-separator = {separator:?}: expected one or more characters other than a slash")
         });
-        faults.wanted(!self.only_presets || !self.presets.is_empty(), || {
+        faults.require(!self.only_presets || !self.presets.is_empty(), || {
             "url.only-presets requires url.presets".into()
         });
     }
 }
 
 impl HttpConfig {
-    pub(super) fn validate(&self, faults: &mut Faults) {
+    pub(super) fn validate(&self, faults: &mut ConfigErrors) {
         faults.within("http.redirects-max", self.redirects_max, 0, 20);
         faults.within("http.connect-timeout", self.connect_timeout, Span::millis(10), Span::secs(60));
         faults.within("http.idle-max", self.idle_max, 0, 1000);
-        faults.wanted(http::HeaderValue::from_str(&self.user_agent).is_ok(), || {
+        faults.require(http::HeaderValue::from_str(&self.user_agent).is_ok(), || {
             format!("http.user-agent = {:?}: expected a valid header value", self.user_agent)
         });
     }
 }
 
 impl ObjectsConfig {
-    pub(super) fn validate(&self, faults: &mut Faults) {
+    pub(super) fn validate(&self, faults: &mut ConfigErrors) {
         faults.within(
             "objects.connect-timeout",
             self.connect_timeout,
@@ -97,11 +97,11 @@ impl ObjectsConfig {
 }
 
 impl FerriteConfig {
-    pub(super) fn validate(&self, faults: &mut Faults) {
+    pub(super) fn validate(&self, faults: &mut ConfigErrors) {
         faults.within("ferrite.timeout", self.timeout, Span::millis(10), Span::secs(60));
         faults.within("ferrite.result-max", self.result_max, ByteSize::kib(1), ByteSize::mib(4));
         let is_used = !self.sources.is_empty() || !self.results.is_empty();
-        faults.wanted(is_used != self.endpoints.is_empty(), || {
+        faults.require(is_used != self.endpoints.is_empty(), || {
             "ferrite.endpoints must be set together with ferrite.sources or ferrite.results".into()
         });
         self.access().check(faults, "results-ttl", self.results_ttl, Span::secs(1));
@@ -109,31 +109,31 @@ impl FerriteConfig {
 }
 
 impl ClientsConfig {
-    pub(super) fn validate(&self, faults: &mut Faults) {
+    pub(super) fn validate(&self, faults: &mut ConfigErrors) {
         faults.within("clients.rate", self.rate, 0.0, 1e6);
         faults.within("clients.burst", self.burst, 1, 1_000_000);
         let header = &self.header;
-        faults.wanted(header.is_empty() || header.parse::<http::HeaderName>().is_ok(), || {
+        faults.require(header.is_empty() || header.parse::<http::HeaderName>().is_ok(), || {
             format!("clients.header = {header:?}: expected a header name")
         });
     }
 }
 
 impl LimitsConfig {
-    pub(super) fn validate(&self, faults: &mut Faults) {
+    pub(super) fn validate(&self, faults: &mut ConfigErrors) {
         faults.within("limits.source-max", self.source_max, ByteSize::kib(1), ByteSize::gib(1));
         for (name, value) in [
             ("resolution-max", self.resolution_max),
             ("frames-resolution-max", self.frames_resolution_max),
         ] {
-            faults.wanted(value > 0.0 && value <= 1e5, || {
+            faults.require(value > 0.0 && value <= 1e5, || {
                 format!("limits.{name} = {value}: expected more than 0")
             });
         }
         faults.within("limits.frames-max", self.frames_max, 1, 10_000);
         faults.within("limits.frames-file-max", self.frames_file_max, 1, 100_000);
         faults.within("limits.result-side-max", self.result_side_max, 1, SIDE_MAX);
-        faults.wanted(self.decoded_max >= ByteSize::mib(1), || {
+        faults.require(self.decoded_max >= ByteSize::mib(1), || {
             format!("limits.decoded-max = {}: expected at least 1MiB", self.decoded_max)
         });
         faults.within(
@@ -147,7 +147,7 @@ impl LimitsConfig {
 }
 
 impl OutputConfig {
-    pub(super) fn validate(&self, faults: &mut Faults) {
+    pub(super) fn validate(&self, faults: &mut ConfigErrors) {
         for (name, formats) in [
             ("prefer", &self.prefer),
             ("enforce", &self.enforce),
@@ -166,7 +166,7 @@ impl OutputConfig {
         }
         faults.within("output.webp-method", self.webp_method, 0, 6);
         faults.within("output.avif-speed", self.avif_speed, 0, 9);
-        faults.wanted(self.png_colors == 0 || (64..=256).contains(&self.png_colors), || {
+        faults.require(self.png_colors == 0 || (64..=256).contains(&self.png_colors), || {
             format!("output.png-colors = {}: expected 0, or 64 to 256", self.png_colors)
         });
         faults.within("output.decode-margin", self.decode_margin, 1.0, 8.0);
@@ -174,8 +174,8 @@ impl OutputConfig {
 }
 
 impl FallbackConfig {
-    pub(super) fn validate(&self, faults: &mut Faults) {
-        faults.wanted(self.status == 0 || (200..600).contains(&self.status), || {
+    pub(super) fn validate(&self, faults: &mut ConfigErrors) {
+        faults.require(self.status == 0 || (200..600).contains(&self.status), || {
             format!("fallback.status = {}: expected 0, or 200 to 599", self.status)
         });
         faults.within("fallback.ttl", self.ttl, Span::secs(0), Span::secs(24 * 3600));
@@ -183,9 +183,9 @@ impl FallbackConfig {
 }
 
 impl SvgConfig {
-    pub(super) fn validate(&self, faults: &mut Faults) {
+    pub(super) fn validate(&self, faults: &mut ConfigErrors) {
         for dir in &self.font_dirs {
-            faults.wanted(dir.is_dir(), || {
+            faults.require(dir.is_dir(), || {
                 format!("svg.font-dirs: {} is not a directory", dir.display())
             });
         }

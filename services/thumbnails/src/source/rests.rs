@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use base::MonoTime;
-use chassis::rest::Rest;
+use chassis::breaker::CircuitBreaker;
 use parking_lot::Mutex;
 
 use super::SourceError;
@@ -14,7 +14,7 @@ const PLACES_MAX: usize = 1024;
 
 /// What failed of late: servers that gave no answer, and addresses for which theirs had none.
 #[derive(Default)]
-pub struct Rests(Mutex<HashMap<String, Rest>>);
+pub struct Rests(Mutex<HashMap<String, CircuitBreaker>>);
 
 impl Rests {
     /// Whether to leave the source at `address` alone. Now and then one caller is told to go ahead, and the others wait `probe` for its outcome.
@@ -22,7 +22,7 @@ impl Rests {
         let mut places = self.0.lock();
         [server(address), address]
             .iter()
-            .any(|place| places.get_mut(*place).is_some_and(|rest| !rest.may_ask(now, probe)))
+            .any(|place| places.get_mut(*place).is_some_and(|rest| !rest.allows_request(now, probe)))
     }
 
     /// Remembers how a request ended.
@@ -38,7 +38,7 @@ impl Rests {
             if places.len() >= PLACES_MAX && !places.contains_key(place) {
                 places.clear();
             }
-            places.entry(place.to_owned()).or_default().note(false, now);
+            places.entry(place.to_owned()).or_default().record(false, now);
         }
     }
 }
