@@ -1,17 +1,19 @@
-//! Memory that is asked for before it is needed. Between two turns of a thread the system moves more bytes than the processor's nearer caches
-//! hold, so that a request would otherwise wait for its own record, for its place in a queue and for its header, one after the other.
+//! Memory prefetching. Between two iterations of the event loop, the kernel copies more bytes than the CPU's L1 and L2 caches
+//! hold. Without prefetching, each request would miss the cache three times in a row: on its record, its queue slot and its
+//! header.
 
-#![allow(unsafe_code)] // the instruction has no safe name
+#![allow(unsafe_code)] // the intrinsic has no safe wrapper
 
-/// How many requests or replies before its use something is asked for.
+/// How many requests or replies ahead to prefetch.
 pub const AHEAD: usize = 4;
 
-/// Asks for what lies so many of its kind behind `from`. That may be anywhere.
+/// Prefetches the element `count` positions after `from`. The address need not be valid.
 #[inline(always)]
 pub fn prefetch<T>(from: *const T, count: usize) {
     let at = from.wrapping_add(count);
     #[cfg(target_arch = "x86_64")]
-    // SAFETY: every such processor has the instruction. It is a hint: it yields nothing and faults at no address.
+    // SAFETY: every x86-64 CPU has this instruction. It is only a hint: it returns nothing and never faults, whatever the
+    // address.
     unsafe {
         std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T0 }>(at.cast());
     }

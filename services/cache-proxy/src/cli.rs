@@ -11,7 +11,7 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::config::Config;
 use crate::control::Control;
-use crate::insight::Insight;
+use crate::insight::Registry;
 use crate::users::Secret;
 use crate::worker;
 
@@ -78,7 +78,7 @@ impl ServeArgs {
     }
 }
 
-/// Runs the command line of this process; the outcome is its exit code.
+/// Runs the command line and returns the exit code of the process.
 pub fn main() -> ExitCode {
     chassis::cli::main(|cli: Cli| match &cli.command {
         Command::Serve(args) => args.file.start(
@@ -121,10 +121,10 @@ fn serve(config: Config, path: Option<PathBuf>) -> anyhow::Result<ExitCode> {
         .enable_all()
         .build()
         .context("start the control plane")?;
-    let insight = Arc::new(Insight::default());
+    let insight = Arc::new(Registry::default());
     let workers = runtime.block_on(async {
         let control = Control::start(config, path, Arc::clone(&insight))?;
-        let (started, listening) = std::sync::mpsc::sync_channel(threads); // a word of each
+        let (started, listening) = std::sync::mpsc::sync_channel(threads); // one message from each thread
         let workers: Vec<_> = worker::Channels::for_threads(threads)
             .into_iter()
             .enumerate()
@@ -138,7 +138,7 @@ fn serve(config: Config, path: Option<PathBuf>) -> anyhow::Result<ExitCode> {
         for _ in &workers {
             listening.recv().context("a worker thread failed to start")?;
         }
-        // Scripts and tests read where it listens.
+        // Scripts and tests read the addresses from these lines.
         for (name, addr) in control.listeners() {
             println!("pool {name} listening on {addr}");
         }
@@ -148,7 +148,7 @@ fn serve(config: Config, path: Option<PathBuf>) -> anyhow::Result<ExitCode> {
         tracing::info!("stopping");
         anyhow::Ok(workers)
     })?;
-    // With the control plane the plans end; that is how threads learn of it.
+    // Dropping the control plane closes the plan channel, which stops the worker threads.
     drop(runtime);
     for worker in workers {
         let _ended = worker.join();

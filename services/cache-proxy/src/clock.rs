@@ -1,4 +1,4 @@
-//! The time of a thread's event loop: read in each turn and every few tasks, not once per request.
+//! A cached clock for each event loop. It is refreshed on each iteration and every few task polls, not for every request.
 
 use std::cell::Cell;
 
@@ -20,7 +20,7 @@ pub fn refresh() -> MonoTime {
     now
 }
 
-/// As it was read last on this thread.
+/// Returns the time of the last refresh on this thread.
 pub fn now() -> MonoTime {
     NOW.with(Cell::get)
 }

@@ -1,13 +1,15 @@
-//! A connection to a server: requests of many clients go out together, replies come back in their order.
+//! A connection to a server. Requests from many clients share writes, and replies come back in request order.
 //!
-//! Shared connections carry only requests that leave no state behind. A private one belongs to one client until it is clean again.
-//! Invariant: every request that was taken gets one reply, the server's or an error.
+//! A shared connection carries only requests that leave no state on the server. A dedicated connection belongs to one client
+//! until it has no state again.
+//!
+//! Invariant: every accepted request gets exactly one reply, either the server's or an error.
 
 mod connect;
 mod gets;
 mod subscriptions;
 
-pub use connect::{dial, pause};
+pub use connect::{dial, next_backoff};
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -23,12 +25,12 @@ use tokio::time::{Instant, Sleep};
 
 use crate::ahead::{AHEAD, prefetch};
 use crate::clock;
-use crate::mailbox::{Bell, Mailbox};
+use crate::mailbox::{Mailbox, WakeSignal};
 use crate::memcached::gets::Gets;
 use crate::memcached::scan::{Expected, Form};
 use crate::meter::is_error;
-use crate::net::{In, Round, Step, Stream};
-use crate::out::Out;
+use crate::net::{InBuffer, Round, Step, Stream};
+use crate::out::OutBuffer;
 use crate::pool::{Node, Pool};
 use crate::redis::retry;
 use crate::resp::reply::{self, Found, ReplyScanner};
@@ -36,51 +38,51 @@ use crate::resp::write::Version;
 use crate::worker::scratch;
 use subscriptions::Subscriptions;
 
-/// Places for requests in flight that are kept while there are none.
+/// The largest capacity that the queue of pending requests keeps while it is empty.
 const PENDING_KEPT: usize = 1024;
 
-/// What a connection is for.
+/// The protocol version and the database of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Purpose {
+pub struct ConnSettings {
     pub version: Version,
     pub db: u32,
 }
 
 /// A request that waits for its reply.
 pub struct Pending {
-    /// Whose it is; nobody's reply is dropped.
+    /// The client's mailbox. If it is `None`, the reply is dropped.
     pub to: Option<Rc<Mailbox>>,
     pub number: u64,
     pub part: u16,
-    /// Memcached: the form of the reply and what becomes of it.
+    /// The format of the reply, and whether the client receives it.
     pub expected: Expected,
-    /// Whether it may take as long as it likes.
-    pub is_patient: bool,
-    /// Whether another server may be asked as well, if this one is slow.
+    /// True for a blocking command, which has no timeout.
+    pub is_blocking: bool,
+    /// True if the request may be hedged to another server when this one is slow.
     pub is_read: bool,
-    /// Asked as well: only an answer counts, no error.
+    /// True for the hedged copy of a request. Its errors are not delivered.
     pub is_hedge: bool,
     pub sent: MonoTime,
-    /// The request itself, where it may have to be sent again elsewhere, or its reply is cut up by it.
-    pub again: Option<Rc<[u8]>>,
-    /// How often it was sent on.
+    /// A copy of the request, kept if it may be sent again or is needed to split the reply.
+    pub request_copy: Option<Rc<[u8]>>,
+    /// The number of redirections so far.
     pub hops: u8,
 }
 
 impl Pending {
-    /// For a request of `to`.
-    #[inline(always)] // as [`Conn::send_with`]
+    /// Creates the entry for part `part` of request `number` of the client `to`.
+    #[inline(always)] // see `Conn::send_with`
     pub fn new(to: Option<&Rc<Mailbox>>, number: u64, part: u16) -> Pending {
         Pending {
             to: to.cloned(),
             number,
             part,
             expected: Expected::default(),
-            is_patient: false,
+            is_blocking: false,
             is_read: false,
             is_hedge: false,
             sent: clock::now(),
-            again: None,
+            request_copy: None,
             hops: 0,
         }
     }
@@ -91,7 +93,7 @@ impl Pending {
         }
     }
 
-    /// Hands over an error in place of a reply, or a miss for one key of a memcached multi-get.
+    /// Delivers an error instead of a reply, or a miss for one key of a memcached multi-get.
     #[cold]
     pub fn fail(self, text: &str) {
         if let Some(to) = self.to.as_ref().filter(|_| !self.is_hedge) {
@@ -107,7 +109,7 @@ impl Pending {
 
 /// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
-pub enum Fault {
+pub enum ConnError {
     #[error("{0}")]
     Io(#[from] std::io::Error),
     #[error("closed by the server")]
@@ -117,7 +119,7 @@ pub enum Fault {
     #[error("malformed reply: {0}")]
     Malformed(#[from] crate::resp::Malformed),
     #[error("unexpected reply")]
-    Unasked,
+    UnexpectedReply,
     #[error("{0}")]
     Refused(String),
     #[error("no longer needed")]
@@ -131,22 +133,22 @@ enum State {
     Dead,
 }
 
-/// A connection, as those who send on it see it; its task does the rest.
+/// The senders' handle to a connection. A separate task does the I/O.
 pub struct Conn {
     pub node: Rc<Node>,
-    pub purpose: Purpose,
+    pub settings: ConnSettings,
     inner: RefCell<Inner>,
-    bell: Bell,
+    signal: WakeSignal,
     state: Cell<State>,
-    /// Asked to end at once.
+    /// The connection must close immediately.
     is_killed: Cell<bool>,
-    /// Asked to end when nothing is in flight.
+    /// The connection must close once nothing is in flight.
     is_retired: Cell<bool>,
-    /// Every frame goes to this client: subscriptions, `MONITOR`.
+    /// The client that receives every frame, for subscriptions and `MONITOR`.
     listener: RefCell<Option<Rc<Mailbox>>>,
-    /// What the listener is subscribed to.
+    /// The subscriptions of that client.
     subscriptions: Cell<Subscriptions>,
-    is_private: bool,
+    is_dedicated: bool,
     /// The server's epoch when the connection was opened.
     epoch: u64,
     /// Notifies the connection that replaces this one.
@@ -155,14 +157,14 @@ pub struct Conn {
 
 #[derive(Default)]
 struct Inner {
-    out: Out,
-    /// Comes after `out`.
+    out: OutBuffer,
+    /// Batched memcached `get`s. They are sent after the contents of `out`.
     gets: Gets,
     pending: VecDeque<Pending>,
 }
 
 impl Inner {
-    /// Asks for the memory that the reply to the request at this place will need.
+    /// Prefetches the memory that delivering the reply to pending request `at` will touch.
     #[inline]
     fn prepare(&self, at: usize) {
         if let Some(pending @ Pending { to: Some(to), .. }) = self.pending.get(at) {
@@ -171,14 +173,14 @@ impl Inner {
         }
     }
 
-    /// The request that waits longest.
+    /// Removes the oldest pending request.
     fn next(&mut self) -> Option<Pending> {
         let first = self.pending.pop_front();
         self.shrink();
         first
     }
 
-    /// What a burst of requests took is given back when the last one is answered.
+    /// Frees the capacity that a burst allocated, once its last request is answered.
     fn shrink(&mut self) {
         if self.pending.is_empty() && self.pending.capacity() > PENDING_KEPT {
             self.pending = VecDeque::new();
@@ -187,53 +189,61 @@ impl Inner {
 }
 
 impl Conn {
-    /// Starts to connect; requests may be sent at once. They are written after `replaced` has ended, so that they do not overtake its requests.
-    pub fn open(pool: &Rc<Pool>, node: &Rc<Node>, purpose: Purpose, is_private: bool, replaced: Option<Rc<Conn>>) -> Rc<Conn> {
+    /// Starts connecting. Requests can be queued immediately. They are written only after `replaced` has ended, so that they do
+    /// not overtake its requests.
+    pub fn open(
+        pool: &Rc<Pool>,
+        node: &Rc<Node>,
+        settings: ConnSettings,
+        is_dedicated: bool,
+        replaced: Option<Rc<Conn>>,
+    ) -> Rc<Conn> {
         let conn = Rc::new(Conn {
             node: Rc::clone(node),
-            purpose,
+            settings,
             inner: RefCell::default(),
-            bell: Bell::default(),
+            signal: WakeSignal::default(),
             state: Cell::new(State::Connecting),
             is_killed: Cell::new(false),
             is_retired: Cell::new(false),
             listener: RefCell::default(),
             subscriptions: Cell::default(),
-            is_private,
+            is_dedicated,
             epoch: node.health.epoch(),
             ended: Notify::new(),
         });
-        node.sheet.connections.add(1);
-        node.sheet.connects.add(1);
-        if is_private {
-            pool.meter.sheet.private.add(1);
+        node.stats.connections.add(1);
+        node.stats.connects.add(1);
+        if is_dedicated {
+            pool.meter.stats.dedicated.add(1);
         }
         tokio::task::spawn_local(run(Rc::clone(&conn), Rc::clone(pool), replaced));
         conn
     }
 
-    /// Whether nothing can be sent any more.
+    /// Returns true if the connection accepts no more requests.
     pub fn is_dead(&self) -> bool {
         self.state.get() == State::Dead || self.is_killed.get() || self.is_retired.get()
     }
 
-    /// Returns true if it can take the requests of any client: it is alive, and the server's address has not failed over since it was opened.
+    /// Returns true if any client can use the connection: it is alive, and the server's address has not failed over since it was
+    /// opened.
     #[inline]
     pub fn is_current(&self) -> bool {
         !self.is_dead() && self.epoch == self.node.health.epoch()
     }
 
-    /// Whether nothing is in flight.
-    pub fn is_quiet(&self) -> bool {
+    /// Returns true if no request is in flight.
+    pub fn is_idle(&self) -> bool {
         self.inner.borrow().pending.is_empty()
     }
 
-    /// Whether the request at the front may take as long as it likes.
-    pub fn is_patient(&self) -> bool {
-        self.inner.borrow().pending.front().is_some_and(|first| first.is_patient)
+    /// Returns true if the oldest request is a blocking command.
+    pub fn is_blocking(&self) -> bool {
+        self.inner.borrow().pending.front().is_some_and(|first| first.is_blocking)
     }
 
-    /// Whether a reply of this form is awaited.
+    /// Returns true if a pending request expects a reply of this form.
     fn expects(&self, form: Form) -> bool {
         self.inner
             .borrow()
@@ -242,27 +252,27 @@ impl Conn {
             .any(|pending| pending.expected.form == form)
     }
 
-    /// Ends it at once; what is in flight fails.
+    /// Closes the connection immediately. Requests in flight fail.
     pub fn kill(&self) {
         self.is_killed.set(true);
-        self.bell.ring();
+        self.signal.wake();
     }
 
-    /// Ends it once nothing is in flight.
+    /// Closes the connection once nothing is in flight.
     pub fn retire(&self) {
         self.is_retired.set(true);
-        self.bell.ring();
+        self.signal.wake();
     }
 
-    /// Sends a request. If there are too many in flight it fails at once.
+    /// Queues a request. It fails immediately if too many are in flight.
     pub fn send(&self, request: &[u8], pending: Pending) {
         self.send_with(|| pending, |out| out.push(request));
     }
 
-    /// Sends what `write` writes. `pending` is called when there is room for it, so that what it makes is written once, where it stays: a copy
-    /// of what was just written in pieces stalls the processor.
+    /// Queues the request that `write` produces. `pending` is a closure so that its result is built directly in the queue.
+    /// Copying a struct that was just written field by field stalls the CPU's store forwarding.
     #[inline(always)]
-    pub fn send_with(&self, pending: impl FnOnce() -> Pending, write: impl FnOnce(&mut Out)) {
+    pub fn send_with(&self, pending: impl FnOnce() -> Pending, write: impl FnOnce(&mut OutBuffer)) {
         self.inner.borrow_mut().end_gets();
         self.admit(pending, |inner| write(&mut inner.out));
     }
@@ -271,59 +281,61 @@ impl Conn {
     fn admit(&self, pending: impl FnOnce() -> Pending, write: impl FnOnce(&mut Inner)) {
         let node = &self.node;
         if self.is_dead() {
-            return pending().fail(&node.down_text());
+            return pending().fail(&node.unreachable_error());
         }
         let mut inner = self.inner.borrow_mut();
-        // A client's own connection bears only what it asks itself, and a part of a transaction would be worse than none.
-        if inner.pending.len() >= node.in_flight_max.get() && !self.is_private {
+        // Dedicated connections are exempt. They carry only one client's requests, and sending part of a transaction is worse
+        // than sending none of it.
+        if inner.pending.len() >= node.in_flight_max.get() && !self.is_dedicated {
             drop(inner);
-            node.sheet.refused.add(1);
+            node.stats.refused.add(1);
             return pending().fail(&format!("ERR server {} has too many requests in flight", node.addr));
         }
-        node.sheet.requests.add(1);
-        node.sheet.in_flight.add(1);
+        node.stats.requests.add(1);
+        node.stats.in_flight.add(1);
         inner.pending.extend(std::iter::once_with(pending));
         inner.pending.back().inspect(|last| prefetch(*last, AHEAD));
         write(&mut inner);
         drop(inner);
-        self.bell.ring();
+        self.signal.wake();
     }
 
-    /// From now on every frame goes to `to`, and nothing is counted as a reply.
+    /// Forwards every frame to `to` from now on, without matching frames to requests.
     pub fn listen(&self, to: &Rc<Mailbox>) {
         *self.listener.borrow_mut() = Some(Rc::clone(to));
     }
 
-    /// Whether a client listens.
-    pub fn is_listened(&self) -> bool {
+    /// Returns true if frames are forwarded to a subscriber.
+    pub fn has_subscriber(&self) -> bool {
         self.listener.borrow().is_some()
     }
 
-    /// Nobody listens any more.
+    /// Stops forwarding frames.
     pub fn ignore(&self) {
         *self.listener.borrow_mut() = None;
     }
 
-    /// Sends `command` with so many channels, which gets no reply of its own, to a server that is listened to.
-    pub fn tell(&self, request: &[u8], command: &str, channels: usize) {
+    /// Sends a pub/sub or `MONITOR` request with `channels` channels. It gets no pending entry, because its replies are forwarded
+    /// like any other frame.
+    pub fn send_subscription(&self, request: &[u8], command: &str, channels: usize) {
         let mut subscriptions = self.subscriptions.get();
-        subscriptions.ask(command, channels);
+        subscriptions.on_request(command, channels);
         self.subscriptions.set(subscriptions);
         self.inner.borrow_mut().out.push(request);
-        self.bell.ring();
+        self.signal.wake();
     }
 
-    /// Whether the client is subscribed to something, or may be soon.
+    /// Returns true if the client is subscribed, or has a subscription request in flight.
     pub fn has_subscriptions(&self) -> bool {
         self.subscriptions.get().is_any()
     }
 
-    /// Whether the server has not confirmed yet what the client asked for.
-    pub fn owes_confirmations(&self) -> bool {
-        self.subscriptions.get().is_owed()
+    /// Returns true if the server has not yet confirmed all subscription requests.
+    pub fn awaits_confirmations(&self) -> bool {
+        self.subscriptions.get().awaits_confirmations()
     }
 
-    /// Hands over the short replies at the front of `bytes`, which nearly all are. Returns their bytes.
+    /// The fast path for replies: delivers the short replies at the start of `bytes`, and returns their total length.
     fn take_short(&self, bytes: &[u8], reply_max: usize) -> usize {
         if self.listener.borrow().is_some() {
             return 0;
@@ -332,118 +344,119 @@ impl Conn {
         let sent = inner
             .pending
             .front()
-            .filter(|first| !first.is_patient)
+            .filter(|first| !first.is_blocking)
             .map(|first| first.sent);
         let (mut at, mut count) = (0, 0);
         for pending in &inner.pending {
             let Some(reply) = reply::short(bytes.get(at..).unwrap_or_default(), reply_max) else {
                 break;
             };
-            // Those that follow are mostly as long.
+            // The following replies usually have the same length.
             prefetch(reply.as_ptr(), AHEAD * reply.len());
             inner.prepare(count + AHEAD);
             pending.deliver(reply);
             at += reply.len();
             count += 1;
         }
-        // They are dropped where they lie: to move them would cost more than it did to read them.
+        // Drop the entries in place. Moving them out would cost more than reading them did.
         inner.pending.drain(..count);
         inner.shrink();
         let count = count as u64;
-        self.node.sheet.in_flight.sub(count);
+        self.node.stats.in_flight.sub(count);
         if let Some(sent) = sent.filter(|_| count > 0) {
-            self.node.sheet.answered(sent, count);
+            self.node.stats.answered(sent, count);
         }
         at
     }
 
-    fn take(&self, pool: &Rc<Pool>, reply: &[u8]) -> Result<(), Fault> {
+    fn deliver_reply(&self, pool: &Rc<Pool>, reply: &[u8]) -> Result<(), ConnError> {
         if let Some(listener) = self.listener.borrow().as_ref() {
             let mut subscriptions = self.subscriptions.get();
-            subscriptions.note(reply);
+            subscriptions.on_frame(reply);
             self.subscriptions.set(subscriptions);
-            listener.tell(pool.shown(reply));
+            listener.push_message(pool.error_for_client(reply));
             return Ok(());
         }
         if reply.first() == Some(&b'>') && !pool.is_memcached() {
-            // A push on a shared connection has no one to go to; nothing that causes one is let through.
+            // A push on a shared connection has no recipient. The proxy forwards no command that causes one.
             return Ok(());
         }
-        let pending = self.inner.borrow_mut().next().ok_or(Fault::Unasked)?;
-        let sheet = &self.node.sheet;
-        sheet.in_flight.sub(1);
-        if !pending.is_patient {
-            sheet.answered(pending.sent, 1);
+        let pending = self.inner.borrow_mut().next().ok_or(ConnError::UnexpectedReply)?;
+        let stats = &self.node.stats;
+        stats.in_flight.sub(1);
+        if !pending.is_blocking {
+            stats.answered(pending.sent, 1);
         }
         if reply.first() != Some(&b'-') {
-            sheet.errors.add(u64::from(is_error(reply)));
+            stats.errors.add(u64::from(is_error(reply)));
             pending.deliver(reply);
         } else if pool.redirects(self, &pending, reply) {
             pool.redirect(self, pending, reply);
         } else if retry::applies(&pending, reply) {
-            retry::start(pool, self.purpose, pending);
+            retry::start(pool, self.settings, pending);
         } else {
-            sheet.errors.add(1);
+            stats.errors.add(1);
             if !pending.is_hedge {
-                pending.deliver(pool.shown(reply));
+                pending.deliver(pool.error_for_client(reply));
             }
         }
         Ok(())
     }
 
-    /// Every request that waits gets the error, but for reads that another server may answer.
-    fn fail(&self, pool: &Rc<Pool>, fault: &Fault) {
+    /// Fails every pending request, except for reads that can be hedged to another server.
+    fn fail(&self, pool: &Rc<Pool>, error: &ConnError) {
         self.state.set(State::Dead);
         self.ended.notify_one();
         let Inner { pending, .. } = self.inner.take();
-        let sheet = &self.node.sheet;
-        sheet.in_flight.sub(pending.len() as u64);
-        sheet.connections.sub(1);
-        if self.is_private {
-            pool.meter.sheet.private.sub(1);
+        let stats = &self.node.stats;
+        stats.in_flight.sub(pending.len() as u64);
+        stats.connections.sub(1);
+        if self.is_dedicated {
+            pool.meter.stats.dedicated.sub(1);
         }
         if let Some(listener) = self.listener.borrow_mut().take()
             && self.has_subscriptions()
         {
             listener.abort();
         }
-        if !matches!(fault, Fault::Dropped) {
-            sheet.failures.add(1);
-            if matches!(fault, Fault::Timeout(_)) {
-                sheet.timeouts.add(1);
+        if !matches!(error, ConnError::Dropped) {
+            stats.failures.add(1);
+            if matches!(error, ConnError::Timeout(_)) {
+                stats.timeouts.add(1);
             }
-            tracing::debug!(pool = pool.name(), server = %self.node.addr, error = %fault, "server connection closed");
+            tracing::debug!(pool = pool.name(), server = %self.node.addr, error = %error, "server connection closed");
         }
         let may_hedge = !pool.view().config.hedge_after.0.is_zero();
-        let text = match fault {
-            Fault::Dropped => "UNBLOCKED the keys moved to another server; retry the command".to_owned(),
-            fault => format!("ERR server {} failed: {fault}", self.node.addr),
+        let text = match error {
+            ConnError::Dropped => "UNBLOCKED the keys moved to another server; retry the command".to_owned(),
+            error => format!("ERR server {} failed: {error}", self.node.addr),
         };
         for pending in pending {
-            match pending.again.clone().filter(|_| pending.is_read && may_hedge) {
-                Some(request) => pool.hedge(&self.node, self.purpose, &request, pending),
+            match pending.request_copy.clone().filter(|_| pending.is_read && may_hedge) {
+                Some(request) => pool.hedge(&self.node, self.settings, &request, pending),
                 None => pending.fail(&text),
             }
         }
     }
 
-    /// When the reply to the request that waits longest, or what confirms a subscription, is overdue; `None` if nothing is awaited or `timeout` is zero.
+    /// Returns when the oldest request, or a subscription confirmation, times out. Returns `None` if nothing is awaited or
+    /// `timeout` is zero.
     fn deadline(&self, timeout: Duration) -> Option<MonoTime> {
         let since = match self.inner.borrow().pending.front() {
-            Some(first) => (!first.is_patient).then_some(first.sent),
-            None => self.subscriptions.get().silent_since(),
+            Some(first) => (!first.is_blocking).then_some(first.sent),
+            None => self.subscriptions.get().unconfirmed_since(),
         };
         since.filter(|_| !timeout.is_zero()).map(|since| since + timeout)
     }
 
-    /// When the first read is due to be asked of another server as well.
+    /// Returns when the oldest read is due to be hedged.
     fn hedge_deadline(&self, after: Duration) -> Option<MonoTime> {
         let inner = self.inner.borrow();
         let first = inner.pending.iter().find(|pending| pending.is_read)?;
         Some(first.sent + after)
     }
 
-    /// The reads that have waited for so long, each once, with the request itself.
+    /// Returns a hedge and a copy of the request for each read that has waited for `after`. Each read is returned only once.
     fn take_overdue(&self, after: Duration) -> Vec<(Pending, Rc<[u8]>)> {
         let now = clock::now();
         let mut inner = self.inner.borrow_mut();
@@ -451,7 +464,7 @@ impl Conn {
         overdue
             .filter_map(|pending| {
                 let is_due = std::mem::take(&mut pending.is_read);
-                let request = pending.again.clone().filter(|_| is_due)?;
+                let request = pending.request_copy.clone().filter(|_| is_due)?;
                 let mut hedge = Pending::new(pending.to.as_ref(), pending.number, pending.part);
                 hedge.is_hedge = true;
                 Some((hedge, request))
@@ -461,7 +474,7 @@ impl Conn {
 }
 
 async fn run(conn: Rc<Conn>, pool: Rc<Pool>, replaced: Option<Rc<Conn>>) {
-    let mut hedge = Alarm::default();
+    let mut hedge = DeadlineTimer::default();
     let mut connecting = std::pin::pin!(async {
         if let Some(replaced) = replaced {
             replaced.ended.notified().await;
@@ -469,83 +482,86 @@ async fn run(conn: Rc<Conn>, pool: Rc<Pool>, replaced: Option<Rc<Conn>>) {
         connect::connect(&conn, &pool).await
     });
     let connected = poll_fn(|cx| {
-        conn.bell.answer(cx);
+        conn.signal.register(cx);
         let polled = connecting.as_mut().poll(cx);
         poll_hedge(&conn, &pool, &mut hedge, cx);
         polled
     });
-    let fault = match connected.await {
+    let error = match connected.await {
         Ok(stream) => {
             conn.state.set(State::Up);
-            conn.node.came_up();
+            conn.node.on_connected();
             serve(&conn, &pool, stream).await
         }
-        Err(fault) => {
-            if !matches!(fault, Fault::Dropped) {
-                conn.node.went_down();
+        Err(error) => {
+            if !matches!(error, ConnError::Dropped) {
+                conn.node.on_connect_failed();
             }
-            fault
+            error
         }
     };
-    // A server may close a quiet connection as it likes.
-    let is_harmless = matches!(fault, Fault::Dropped) || (matches!(fault, Fault::Closed) && conn.is_quiet());
+    // A server may close an idle connection at any time.
+    let is_harmless = matches!(error, ConnError::Dropped) || (matches!(error, ConnError::Closed) && conn.is_idle());
     if !is_harmless {
         conn.node.health.failed();
-        pool.suspect();
+        pool.request_refresh();
     }
     clock::refresh();
-    conn.fail(&pool, &fault);
+    conn.fail(&pool, &error);
 }
 
-/// How replies are told apart.
+/// Finds the boundaries between replies.
 enum Scanner {
     Resp(ReplyScanner),
     Memcached(crate::memcached::scan::Scanner),
 }
 
-async fn serve(conn: &Rc<Conn>, pool: &Rc<Pool>, mut stream: Stream) -> Fault {
-    let mut inbox = In::default();
+async fn serve(conn: &Rc<Conn>, pool: &Rc<Pool>, mut stream: Stream) -> ConnError {
+    let mut inbox = InBuffer::default();
     let mut scanner = if pool.is_memcached() {
         Scanner::Memcached(Default::default())
     } else {
         Scanner::Resp(ReplyScanner::default())
     };
-    let (mut alarm, mut hedge) = (Alarm::default(), Alarm::default());
+    let (mut timer, mut hedge) = (DeadlineTimer::default(), DeadlineTimer::default());
     poll_fn(|cx| {
-        conn.bell.answer(cx);
+        conn.signal.register(cx);
         clock::tick();
         conn.inner.borrow_mut().end_gets();
         let ended = poll_replies(conn, pool, &mut stream, &mut inbox, &mut scanner, cx);
-        // What came before that was for whoever asked. What comes of it now is nobody's fault.
+        // Replies that arrived before the kill have been delivered. An error after it does not count against the server.
         if conn.is_killed.get() {
-            return Poll::Ready(Fault::Dropped);
+            return Poll::Ready(ConnError::Dropped);
         }
-        if let Poll::Ready(fault) = ended {
-            return Poll::Ready(fault);
+        if let Poll::Ready(error) = ended {
+            return Poll::Ready(error);
         }
-        // Requests leave at once. Those that arrived in the same turn of the event loop share a write, because this task runs after their sessions.
+        // Requests are written without delay. Those from the same iteration of the event loop share a write, because this task
+        // runs after their sessions.
         match stream.poll_drain(cx, &mut conn.inner.borrow_mut().out) {
-            Poll::Ready(Ok(bytes)) => conn.node.sheet.bytes_out.add(bytes as u64),
-            Poll::Ready(Err(error)) => return Poll::Ready(Fault::Io(error)),
+            Poll::Ready(Ok(bytes)) => conn.node.stats.bytes_out.add(bytes as u64),
+            Poll::Ready(Err(error)) => return Poll::Ready(ConnError::Io(error)),
             Poll::Pending => {}
         }
-        if conn.is_retired.get() && conn.is_quiet() && conn.listener.borrow().is_none() {
-            return Poll::Ready(Fault::Dropped);
+        if conn.is_retired.get() && conn.is_idle() && conn.listener.borrow().is_none() {
+            return Poll::Ready(ConnError::Dropped);
         }
         poll_hedge(conn, pool, &mut hedge, cx);
         let timeout = pool.view().config.timeout_request.0;
-        alarm.poll(cx, || conn.deadline(timeout)).map(|()| Fault::Timeout(timeout))
+        timer
+            .poll(cx, || conn.deadline(timeout))
+            .map(|()| ConnError::Timeout(timeout))
     })
     .await
 }
 
-/// Asks others for reads that have waited for too long, if the pool wants that.
-fn poll_hedge(conn: &Rc<Conn>, pool: &Rc<Pool>, hedge: &mut Alarm, cx: &mut Context<'_>) {
+/// Hedges overdue reads if the pool has `hedge-after` set.
+fn poll_hedge(conn: &Rc<Conn>, pool: &Rc<Pool>, hedge: &mut DeadlineTimer, cx: &mut Context<'_>) {
     let after = pool.view().config.hedge_after.0;
     while !after.is_zero() && hedge.poll(cx, || conn.hedge_deadline(after)).is_ready() {
         let overdue = conn.take_overdue(after);
         for (pending, request) in overdue {
-            pool.hedge(&conn.node, conn.purpose, &request, pending);
+            pool.hedge(&conn.node, conn.settings, &request, pending);
         }
     }
 }
@@ -554,29 +570,29 @@ fn poll_replies(
     conn: &Rc<Conn>,
     pool: &Rc<Pool>,
     stream: &mut Stream,
-    inbox: &mut In,
+    inbox: &mut InBuffer,
     scanner: &mut Scanner,
     cx: &mut Context<'_>,
-) -> Poll<Fault> {
+) -> Poll<ConnError> {
     let reply_max = pool.view().config.reply_max.as_usize();
     scratch(|scratch| {
         loop {
-            let round = inbox.poll_round::<Fault>(cx, stream, scratch, |bytes| {
+            let round = inbox.poll_round::<ConnError>(cx, stream, scratch, |bytes| {
                 let mut gets = None;
                 let found = match scanner {
                     Scanner::Resp(scanner) => {
                         if scanner.is_between()
                             && let taken @ 1.. = conn.take_short(bytes, reply_max)
                         {
-                            return Ok(Step::Took(taken));
+                            return Ok(Step::Consumed(taken));
                         }
                         scanner.scan(bytes, reply_max)?
                     }
                     Scanner::Memcached(scanner) => {
                         let inner = conn.inner.borrow();
-                        let pending = inner.pending.front().ok_or(Fault::Unasked)?;
+                        let pending = inner.pending.front().ok_or(ConnError::UnexpectedReply)?;
                         if let Form::Gets(_) = pending.expected.form {
-                            gets.clone_from(&pending.again);
+                            gets.clone_from(&pending.request_copy);
                         }
                         scanner.scan(bytes, &pending.expected, reply_max)?
                     }
@@ -586,35 +602,36 @@ fn poll_replies(
                         let reply = bytes.get(..len).unwrap_or_default();
                         match gets {
                             Some(command) => conn.take_gets(pool, &command, reply)?,
-                            None => conn.take(pool, reply)?,
+                            None => conn.deliver_reply(pool, reply)?,
                         }
-                        Ok(Step::Took(len))
+                        Ok(Step::Consumed(len))
                     }
-                    Found::More { wanted } => Ok(Step::More(wanted)),
+                    Found::More { needed } => Ok(Step::More(needed)),
                 }
             });
             match round {
-                Poll::Ready(Ok((Round::End, _))) => return Poll::Ready(Fault::Closed),
+                Poll::Ready(Ok((Round::End, _))) => return Poll::Ready(ConnError::Closed),
                 Poll::Ready(Ok((_, bytes))) => {
-                    conn.node.sheet.bytes_in.add(bytes as u64);
+                    conn.node.stats.bytes_in.add(bytes as u64);
                     conn.node.health.succeeded();
                 }
-                Poll::Ready(Err(fault)) => return Poll::Ready(fault),
+                Poll::Ready(Err(error)) => return Poll::Ready(error),
                 Poll::Pending => return Poll::Pending,
             }
         }
     })
 }
 
-/// Looks after the oldest request. It is set once per span, not once per request: a later request is due later.
+/// The timer for the oldest request. It is set once per timeout period and not for each request, because later requests have
+/// later deadlines.
 #[derive(Default)]
-struct Alarm {
+struct DeadlineTimer {
     sleep: Option<Pin<Box<Sleep>>>,
     is_set: bool,
 }
 
-impl Alarm {
-    /// Ready when `deadline` is past. It is asked when the alarm goes off, and when it is not set.
+impl DeadlineTimer {
+    /// Ready when `deadline` has passed. Calls `deadline` only when the timer fires or is not set.
     fn poll(&mut self, cx: &mut Context<'_>, deadline: impl Fn() -> Option<MonoTime>) -> Poll<()> {
         loop {
             if !self.is_set {

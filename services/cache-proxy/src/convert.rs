@@ -1,4 +1,5 @@
-//! Converts a twemproxy configuration. The result routes keys, authenticates and times out as twemproxy does, or the file is rejected.
+//! Converts a twemproxy configuration. The result routes keys, authenticates and times out as twemproxy does, or the file is
+//! rejected.
 
 mod yaml;
 
@@ -20,19 +21,20 @@ const CLIENTS_MAX: usize = 1_000_000;
 /// twemproxy's default `server_failure_limit`.
 const FAILURE_LIMIT: u32 = 2;
 
-/// Returns the TOML for the twemproxy configuration `text`. It starts with a comment line for each thing that the operator must know or do.
-/// The error names the line or the pool.
+/// Returns the TOML for the twemproxy configuration `text`. It starts with a comment line for each thing that the operator must
+/// know or do. The error names the line or the pool.
 pub fn convert(text: &str) -> Result<String, String> {
     let mut config = Config::default();
     let mut notes = Vec::new();
     for (name, settings) in yaml::parse(text)? {
         config.pools.push(pool(name, &settings, &mut notes)?);
     }
-    // Exposing a pool without a password is the operator's decision, so it gets a note instead of an error or a silent permission.
+    // Exposing a pool without a password is the operator's decision, so it gets a note. It is neither an error nor allowed by
+    // default.
     config.server.allow_insecure = true;
-    let faults = config.validate();
-    if !faults.is_empty() {
-        return Err(faults.join("\n"));
+    let errors = config.validate();
+    if !errors.is_empty() {
+        return Err(errors.join("\n"));
     }
     for pool in config.pools.iter().filter(|pool| pool.users.is_empty()) {
         if Listen::resolve(&pool.listen)?.address.is_public() {
@@ -73,23 +75,23 @@ fn pool(name: String, settings: &[Setting], notes: &mut Vec<String>) -> Result<P
             note(&pool.name, remark);
         }
     }
-    let fault = |error: String| format!("pool {:?}: {error}", pool.name);
+    let in_pool = |error: String| format!("pool {:?}: {error}", pool.name);
     if pool.protocol == Protocol::Memcached {
         if !pool.users.is_empty() {
-            return Err(fault("redis_auth requires redis: true".into()));
+            return Err(in_pool("redis_auth requires redis: true".into()));
         }
         pool.database = 0;
     }
     let has_unix_server = pool.servers.iter().any(|server| server.starts_with('/'));
     if pool.database > 0 && (has_unix_server || !pool.users.is_empty()) {
-        return Err(fault(format!(
+        return Err(in_pool(format!(
             "twemproxy ignores redis_db for servers on Unix sockets and for servers that require a password, so the keys may be in \
              database 0. Remove redis_db and convert again; if the keys are in database {0}, then set database = {0}",
             pool.database
         )));
     }
     pool.databases = pool.databases.max(pool.database.saturating_add(1));
-    pool.servers = servers(&pool.servers, pool.distribution).map_err(fault)?;
+    pool.servers = servers(&pool.servers, pool.distribution).map_err(in_pool)?;
     if pool.timeout_request.0.is_zero() {
         let text = "requests have no timeout, as in twemproxy. Remove timeout-request and timeout-connect to use the recommended defaults.";
         note(&pool.name, text);

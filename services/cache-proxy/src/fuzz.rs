@@ -1,5 +1,6 @@
-//! What the targets in `fuzz/` call: each parser of bytes from outside, with what must hold whatever the bytes. Those of RESP are held
-//! against the parsers of the crate `redis-protocol` as well. The tests run the same functions on the same seeds for a second.
+//! The entry points of the targets in `fuzz/`. Each runs a parser of untrusted input and asserts what must hold for any bytes.
+//! The RESP parsers are also compared with those of the `redis-protocol` crate. The unit tests briefly run the same functions on
+//! the same seeds.
 
 use std::sync::LazyLock;
 
@@ -21,43 +22,43 @@ const LIMITS: Limits = Limits {
     bytes: BYTES_MAX,
 };
 
-/// What a parser made of the front of its bytes.
+/// The result of one parser step.
 enum Next<T> {
-    Took(usize, T),
+    Consumed(usize, T),
     More(usize),
-    Fault,
+    Error,
 }
 
-/// Reads `data` as it comes from a network in pieces of so many bytes: `step` is asked as a connection asks it. Gives all that was read, and
-/// whether it ended in a fault.
+/// Feeds `data` to `step` in chunks of `piece` bytes, as a connection would. Returns the parsed frames, and whether parsing ended
+/// in an error.
 fn read<T>(data: &[u8], piece: usize, mut step: impl FnMut(&[u8]) -> Next<T>) -> (Vec<T>, bool) {
-    let (mut at, mut there, mut wanted) = (0, 0, 1);
+    let (mut at, mut available, mut needed) = (0, 0, 1);
     let mut found = Vec::new();
     loop {
-        if there - at < wanted {
-            if there == data.len() {
+        if available - at < needed {
+            if available == data.len() {
                 return (found, false);
             }
-            there = (there + piece.max(1)).min(data.len());
+            available = (available + piece.max(1)).min(data.len());
             continue;
         }
-        let bytes = &data[at..there];
+        let bytes = &data[at..available];
         match step(bytes) {
-            Next::Took(len, what) => {
+            Next::Consumed(len, what) => {
                 assert!(len > 0 && len <= bytes.len(), "took {len} of {}", bytes.len());
                 found.push(what);
-                (at, wanted) = (at + len, 1);
+                (at, needed) = (at + len, 1);
             }
             Next::More(more) => {
-                assert!(more > bytes.len(), "asks for {more} bytes and has {}", bytes.len());
-                wanted = more;
+                assert!(more > bytes.len(), "needs {more} bytes but has {}", bytes.len());
+                needed = more;
             }
-            Next::Fault => return (found, true),
+            Next::Error => return (found, true),
         }
     }
 }
 
-/// The same in one piece and in several ways of cutting it.
+/// Asserts that [`read`] gives the same result for several chunk sizes, and returns the frames.
 fn read_all<T: PartialEq + std::fmt::Debug, S: FnMut(&[u8]) -> Next<T>>(data: &[u8], parser: impl Fn() -> S) -> Vec<T> {
     let whole = read(data, data.len(), parser());
     for piece in [1, 2, 7] {
@@ -66,18 +67,18 @@ fn read_all<T: PartialEq + std::fmt::Debug, S: FnMut(&[u8]) -> Next<T>>(data: &[
     whole.0
 }
 
-/// Requests of RESP, inline ones among them.
+/// Fuzzes RESP requests, including inline ones.
 pub fn resp_request(data: &[u8]) {
     let all = read_all(data, || {
         let mut parser = RequestParser::default();
         move |bytes: &[u8]| match parser.parse(bytes, LIMITS) {
             Ok(request::Found::Request(len)) => {
                 let args: Vec<Vec<u8>> = parser.args().iter().map(|arg| arg.of(bytes).to_vec()).collect();
-                Next::Took(len, (bytes[..len].to_vec(), Some(args)))
+                Next::Consumed(len, (bytes[..len].to_vec(), Some(args)))
             }
-            Ok(request::Found::Inline(len)) => Next::Took(len, (bytes[..len].to_vec(), None)),
-            Ok(request::Found::More { wanted }) => Next::More(wanted),
-            Err(_) => Next::Fault,
+            Ok(request::Found::Inline(len)) => Next::Consumed(len, (bytes[..len].to_vec(), None)),
+            Ok(request::Found::More { needed }) => Next::More(needed),
+            Err(_) => Next::Error,
         }
     });
     for (bytes, args) in all {
@@ -89,7 +90,7 @@ pub fn resp_request(data: &[u8]) {
             None => inline_request(&bytes),
         }
     }
-    // What they read as a request of ours is one.
+    // If `redis-protocol` parses an array of bulk strings, our parser must find the same length or reject it.
     if let Ok(Some((BytesFrame::Array(list), len))) = redis_protocol::resp2::decode::decode_bytes(&Bytes::copy_from_slice(data))
         && list.iter().all(|frame| matches!(frame, BytesFrame::BulkString(_)))
     {
@@ -101,7 +102,7 @@ pub fn resp_request(data: &[u8]) {
     }
 }
 
-/// What was read as a request the other parser reads as the same, and it is written as the same.
+/// Asserts that `redis-protocol` parses the same arguments, and that they survive a round trip.
 fn same_request(bytes: &[u8], args: &[Vec<u8>]) {
     let theirs = redis_protocol::resp2::decode::decode_bytes(&Bytes::copy_from_slice(bytes));
     match theirs {
@@ -113,7 +114,7 @@ fn same_request(bytes: &[u8], args: &[Vec<u8>]) {
             };
             assert_eq!(list.iter().map(text).collect::<Vec<_>>(), args);
         }
-        // An array of less than nothing asks for nothing, as in Redis.
+        // A negative array length is an empty request, as in Redis.
         other => assert!(args.is_empty(), "{other:?}"),
     }
     let slices: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
@@ -125,7 +126,7 @@ fn same_request(bytes: &[u8], args: &[Vec<u8>]) {
     assert_eq!(again, slices);
 }
 
-/// What the fast path takes is the request that the general way sees: a known command with its one key.
+/// Asserts that the fast path and the general parser agree on the command and its key.
 fn same_on_the_fast_path(bytes: &[u8]) {
     static TABLE: LazyLock<Table> = LazyLock::new(Table::redis);
     let mut parser = RequestParser::default();
@@ -133,7 +134,7 @@ fn same_on_the_fast_path(bytes: &[u8]) {
     let Some(short) = fast::read(TABLE.plain(), bytes, &mut last) else {
         return;
     };
-    // The next one is the same whether it is known how this one began or not.
+    // The cached prefix of this request must not change how the next one is parsed.
     let next = bytes.get(short.bytes.len()..).unwrap_or_default();
     let len = |short: fast::Short<'_>| (short.index, short.key.len(), short.bytes.len());
     assert_eq!(
@@ -146,10 +147,10 @@ fn same_on_the_fast_path(bytes: &[u8]) {
     assert_eq!(command.keys(bytes, parser.args(), &mut keys), Ok(()));
     assert_eq!((keys.as_slice(), parser.args()[1].of(bytes)), (&[1][..], short.key));
     assert_eq!((index, command.is_readonly()), (short.index, short.is_readonly));
-    assert!(command.takes(parser.args().len()));
+    assert!(command.accepts_arg_count(parser.args().len()));
 }
 
-/// A line becomes an ordinary request or is refused.
+/// Asserts that an inline request is either converted to a valid RESP request or rejected.
 fn inline_request(line: &[u8]) {
     let Ok(made) = inline::to_request(line) else { return };
     if !made.is_empty() {
@@ -163,14 +164,14 @@ fn inline_request(line: &[u8]) {
     }
 }
 
-/// Replies of RESP.
+/// Fuzzes RESP replies.
 pub fn resp_reply(data: &[u8]) {
     let all = read_all(data, || {
         let mut scanner = ReplyScanner::default();
         move |bytes: &[u8]| match scanner.scan(bytes, BYTES_MAX) {
-            Ok(reply::Found::Reply(len)) => Next::Took(len, bytes[..len].to_vec()),
-            Ok(reply::Found::More { wanted }) => Next::More(wanted),
-            Err(_) => Next::Fault,
+            Ok(reply::Found::Reply(len)) => Next::Consumed(len, bytes[..len].to_vec()),
+            Ok(reply::Found::More { needed }) => Next::More(needed),
+            Err(_) => Next::Error,
         }
     });
     for whole in &all {
@@ -181,19 +182,19 @@ pub fn resp_reply(data: &[u8]) {
     }
 }
 
-/// What both parsers read whole they read as long.
+/// Asserts that both parsers agree on the length of a reply that both accept.
 fn same_reply(whole: &[u8]) {
     let bytes = Bytes::copy_from_slice(whole);
     if let Ok(Some((_, len))) = redis_protocol::resp2::decode::decode_bytes(&bytes) {
         assert_eq!(len, whole.len(), "version 2");
     }
     if let Ok(Some((_, len))) = redis_protocol::resp3::decode::complete::decode_bytes(&bytes) {
-        // An attribute is a frame of its own to them, and belongs to what follows to us.
+        // `redis-protocol` treats an attribute as a separate frame. Our scanner includes it in the following reply.
         assert!(len == whole.len() || whole.contains(&b'|'), "version 3");
     }
 }
 
-/// Replies of memcached in one form.
+/// Parses `data` as memcached replies of the given form.
 fn scanned(data: &[u8], form: Form) -> Vec<Vec<u8>> {
     let expected = Expected {
         form,
@@ -202,57 +203,57 @@ fn scanned(data: &[u8], form: Form) -> Vec<Vec<u8>> {
     read_all(data, || {
         let mut scanner = Scanner::default();
         move |bytes: &[u8]| match scanner.scan(bytes, &expected, BYTES_MAX) {
-            Ok(reply::Found::Reply(len)) => Next::Took(len, bytes[..len].to_vec()),
-            Ok(reply::Found::More { wanted }) => Next::More(wanted),
-            Err(_) => Next::Fault,
+            Ok(reply::Found::Reply(len)) => Next::Consumed(len, bytes[..len].to_vec()),
+            Ok(reply::Found::More { needed }) => Next::More(needed),
+            Err(_) => Next::Error,
         }
     })
 }
 
-/// A text command as it goes on to a server.
+/// Returns a text command as it is forwarded to a server.
 fn sent(words: &[&[u8]], block: &[u8]) -> Vec<u8> {
     [&words.join(&b' ')[..], b"\r\n", block].concat()
 }
 
-/// Commands of memcached's text protocol, and replies to them.
+/// Fuzzes the commands and replies of memcached's text protocol.
 pub fn memcached_text(data: &[u8]) {
-    if let Some((key, line)) = frame::lone_get(data) {
+    if let Some((key, line)) = frame::single_get(data) {
         let is_alike = |command: &frame::Command<'_>| command.words == [b"get", key] && command.len == line.len();
         assert!(matches!(frame::text(data, BYTES_MAX), Text::Command(command) if is_alike(&command)));
     }
     let all = read_all(data, || {
         |bytes: &[u8]| match frame::text(bytes, BYTES_MAX) {
-            Text::Command(command) => Next::Took(command.len, Some(bytes[..command.len].to_vec())),
-            Text::Wrong(_, len) => Next::Took(len, None),
-            Text::More(wanted) => Next::More(wanted),
-            Text::Lost(_) => Next::Fault,
+            Text::Command(command) => Next::Consumed(command.len, Some(bytes[..command.len].to_vec())),
+            Text::Invalid(_, len) => Next::Consumed(len, None),
+            Text::More(needed) => Next::More(needed),
+            Text::Fatal(_) => Next::Error,
         }
     });
     for bytes in all.iter().flatten() {
         let Text::Command(command) = frame::text(bytes, BYTES_MAX) else {
-            panic!("read once and not again");
+            panic!("a parsed frame fails to parse again");
         };
-        // No word can end its line, or the server would see a command that nobody sent.
+        // A word must not contain a line end, or the server would see an injected command.
         assert!(command.words.iter().all(|word| !word.is_empty() && !word.contains(&b'\n')));
-        let on = sent(&command.words, command.block);
-        let is_lone_get = matches!(command.words[..], [b"get", key] if frame::is_key(key)) && on == *bytes;
-        assert_eq!(frame::lone_get(bytes).is_some(), is_lone_get);
-        let Text::Command(again) = frame::text(&on, BYTES_MAX) else {
-            panic!("{} is no command", on.escape_ascii());
+        let forwarded = sent(&command.words, command.block);
+        let is_single_get = matches!(command.words[..], [b"get", key] if frame::is_key(key)) && forwarded == *bytes;
+        assert_eq!(frame::single_get(bytes).is_some(), is_single_get);
+        let Text::Command(again) = frame::text(&forwarded, BYTES_MAX) else {
+            panic!("{} is not a command", forwarded.escape_ascii());
         };
         assert_eq!(
             (again.kind, &again.words, again.block, again.len),
-            (command.kind, &command.words, command.block, on.len())
+            (command.kind, &command.words, command.block, forwarded.len())
         );
     }
     for reply in scanned(data, Form::Items) {
         assert!(reply.ends_with(b"\n"));
-        // Each who asked gets one whole reply, and no item of another.
+        // Each request gets one complete reply, and never the item of another key.
         let mut keys = [&b"a"[..], b"b", b"a"].into_iter();
         gets::split(b"get a b a\r\n", &reply, |answer| {
             let key = keys.next().expect("was asked for");
             assert!(scanned(answer, Form::Items) == [answer] || answer.len() > BYTES_MAX);
-            assert!(scan::item(answer).is_none_or(|(told, _)| told == key));
+            assert!(scan::item(answer).is_none_or(|(found, _)| found == key));
         });
         assert_eq!(keys.next(), None);
     }
@@ -264,39 +265,39 @@ pub fn memcached_text(data: &[u8]) {
     }
 }
 
-/// Meta commands: what goes on to a server has the same key and is never quiet, so that there is a reply to each.
+/// Fuzzes meta commands. The forwarded command has the same key and is never quiet, so every request gets a reply.
 pub fn memcached_meta(data: &[u8]) {
     let mut rest = data;
     while let Text::Command(command) = frame::text(rest, BYTES_MAX) {
         if matches!(command.kind, Kind::Meta | Kind::MetaStore)
             && let Ok(meta) = frame::meta(&command)
         {
-            let on = sent(&meta.loud, command.block);
-            let Text::Command(again) = frame::text(&on, BYTES_MAX) else {
-                panic!("{} is no command", on.escape_ascii());
+            let forwarded = sent(&meta.non_quiet, command.block);
+            let Text::Command(again) = frame::text(&forwarded, BYTES_MAX) else {
+                panic!("{} is not a command", forwarded.escape_ascii());
             };
-            let loud = frame::meta(&again).expect("the same words but for one flag");
+            let non_quiet = frame::meta(&again).expect("only the quiet flag was removed");
             assert_eq!((again.kind, again.block), (command.kind, command.block));
-            assert_eq!((&loud.key, &loud.loud), (&meta.key, &meta.loud));
-            assert_eq!(loud.quiet, crate::memcached::scan::Quiet::Nothing);
+            assert_eq!((&non_quiet.key, &non_quiet.non_quiet), (&meta.key, &meta.non_quiet));
+            assert_eq!(non_quiet.quiet, crate::memcached::scan::Quiet::Nothing);
         }
         rest = rest.get(command.len..).unwrap_or_default();
     }
     scanned(data, Form::Meta);
 }
 
-/// Packets of memcached's binary protocol, and replies.
+/// Fuzzes the requests and replies of memcached's binary protocol.
 pub fn memcached_binary(data: &[u8]) {
     let all = read_all(data, || {
         |bytes: &[u8]| match frame::binary(bytes, BYTES_MAX) {
-            Binary::Packet(packet) => Next::Took(packet.bytes.len(), packet.bytes.to_vec()),
-            Binary::More(wanted) => Next::More(wanted),
-            Binary::Lost { .. } => Next::Fault,
+            Binary::Packet(packet) => Next::Consumed(packet.bytes.len(), packet.bytes.to_vec()),
+            Binary::More(needed) => Next::More(needed),
+            Binary::Fatal { .. } => Next::Error,
         }
     });
     for bytes in &all {
         let Binary::Packet(packet) = frame::binary(bytes, BYTES_MAX) else {
-            panic!("read once and not again");
+            panic!("a parsed frame fails to parse again");
         };
         let body = u32::from_be_bytes(bytes[8..12].try_into().expect("four bytes")) as usize;
         assert_eq!(bytes.len(), HEAD + body);
@@ -314,7 +315,7 @@ mod tests {
     use rand::rngs::SmallRng;
     use rand::{Rng as _, SeedableRng as _};
 
-    /// Pieces that are put in: what parsers look for, and lengths at which they go wrong.
+    /// Tokens to insert: delimiters that the parsers search for, and boundary values for lengths.
     const WORDS: [&[u8]; 16] = [
         b"\r\n",
         b"*",
@@ -333,10 +334,10 @@ mod tests {
         b"-9223372036854775808",
         b"\xff\xff\xff\xff",
     ];
-    /// Inputs for each target.
+    /// The number of inputs for each target.
     const COUNT: usize = 20_000;
 
-    /// Gives `target` its seeds, and inputs made from them by a few changes each. One that shows a fault is told before the panic goes on.
+    /// Runs `target` on its seeds and on mutations of them. Prints the input that causes a panic.
     fn run(name: &str, target: fn(&[u8])) {
         let dir = std::path::Path::new("../../fuzz/seeds").join(format!("cache_proxy_{name}"));
         let files = std::fs::read_dir(dir).expect("seeds are there");
@@ -344,32 +345,32 @@ mod tests {
             .map(|file| std::fs::read(file.expect("a file").path()).expect("reads"))
             .collect();
         seeds.sort();
-        seeds.iter().for_each(|seed| told(seed, target));
+        seeds.iter().for_each(|seed| run_input(seed, target));
         let mut random = SmallRng::seed_from_u64(6);
         for _ in 0..COUNT {
             let mut input = seeds[random.random_range(0..seeds.len())].clone();
             for _ in 0..random.random_range(1..5) {
-                change(&mut input, &seeds, &mut random);
+                mutate(&mut input, &seeds, &mut random);
             }
             input.truncate(512);
-            told(&input, target);
+            run_input(&input, target);
         }
     }
 
-    fn told(input: &[u8], target: fn(&[u8])) {
-        struct Told<'a>(&'a [u8]);
-        impl Drop for Told<'_> {
+    fn run_input(input: &[u8], target: fn(&[u8])) {
+        struct PrintOnPanic<'a>(&'a [u8]);
+        impl Drop for PrintOnPanic<'_> {
             fn drop(&mut self) {
                 if std::thread::panicking() {
                     eprintln!("input: b\"{}\"", self.0.escape_ascii());
                 }
             }
         }
-        let _told = Told(input);
+        let _guard = PrintOnPanic(input);
         target(input);
     }
 
-    fn change(input: &mut Vec<u8>, seeds: &[Vec<u8>], random: &mut SmallRng) {
+    fn mutate(input: &mut Vec<u8>, seeds: &[Vec<u8>], random: &mut SmallRng) {
         let at = random.random_range(0..=input.len());
         let end = (at + random.random_range(0..9)).min(input.len());
         match random.random_range(0..7) {
@@ -391,27 +392,27 @@ mod tests {
     }
 
     #[test]
-    fn any_request_of_resp_is_read_as_the_other_parser_reads_it() {
+    fn resp_requests_match_the_reference_parser() {
         run("resp_request", resp_request);
     }
 
     #[test]
-    fn any_reply_of_resp_ends_where_the_other_parser_ends_it() {
+    fn resp_reply_lengths_match_the_reference_parser() {
         run("resp_reply", resp_reply);
     }
 
     #[test]
-    fn any_text_command_goes_on_as_it_came() {
+    fn text_commands_are_forwarded_unchanged() {
         run("memcached_text", memcached_text);
     }
 
     #[test]
-    fn any_meta_command_goes_on_loud() {
+    fn meta_commands_are_forwarded_without_the_quiet_flag() {
         run("memcached_meta", memcached_meta);
     }
 
     #[test]
-    fn any_binary_packet_ends_where_its_head_says() {
+    fn binary_packet_lengths_match_their_headers() {
         run("memcached_binary", memcached_binary);
     }
 }

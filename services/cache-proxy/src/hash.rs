@@ -45,7 +45,7 @@ impl Hash {
         Hash::Jenkins,
     ];
 
-    /// Of `key`. An empty key has hash 0, whatever the function.
+    /// Hashes `key`. An empty key has hash 0 with every function.
     pub fn of(self, key: &[u8]) -> u32 {
         if key.is_empty() {
             return 0;
@@ -54,7 +54,7 @@ impl Hash {
             Hash::OneAtATime => one_at_a_time(key),
             Hash::Md5 => md5_part(&md5(key), 0),
             Hash::Crc16 => crc16(key),
-            // As libmemcached shortens it.
+            // libmemcached truncates it this way.
             Hash::Crc32 => (crc32(key) >> 16) & 0x7fff,
             Hash::Crc32a => crc32(key),
             Hash::Fnv1_64 => fnv1_64(key),
@@ -87,10 +87,10 @@ fn fnv1_64(key: &[u8]) -> u32 {
     }) as u32
 }
 
-/// Of the 64 bits only the low half ever counts.
+/// Only the low 32 bits of the result are used, so the computation is done in 32 bits.
 fn fnv1a_64(key: &[u8]) -> u32 {
     let step = |hash: u32, byte: &u8| (hash ^ signed(*byte)).wrapping_mul(FNV_64_PRIME as u32);
-    // In blocks, which a compiler writes out.
+    // The compiler unrolls the fixed-size blocks.
     let (blocks, rest) = key.as_chunks::<8>();
     let hash = blocks
         .iter()
@@ -176,12 +176,12 @@ fn jenkins(key: &[u8]) -> u32 {
     state[2]
 }
 
-/// MD5 of `bytes`.
+/// Returns the MD5 digest of `bytes`.
 pub fn md5(bytes: &[u8]) -> [u8; 16] {
     Md5::digest(bytes).into()
 }
 
-/// The `part`-th (0 to 3) little-endian word of a digest.
+/// Returns little-endian word `part` (0 to 3) of a digest.
 pub fn md5_part(digest: &[u8; 16], part: usize) -> u32 {
     let (words, _) = digest.as_chunks::<4>();
     words.get(part).map_or(0, |word| u32::from_le_bytes(*word))
@@ -222,7 +222,7 @@ const fn crc32_table() -> [u32; 256] {
     table
 }
 
-/// twemproxy keeps the register in 32 bits, so more than 16 of them are set.
+/// twemproxy uses a 32-bit register, so the result has more than 16 bits.
 fn crc16(key: &[u8]) -> u32 {
     key.iter().fold(0u32, |crc, byte| {
         (crc << 8) ^ u32::from(CRC16_TABLE[usize::from((crc >> 8) as u8 ^ *byte)])
@@ -234,10 +234,10 @@ fn crc32(key: &[u8]) -> u32 {
         .fold(!0u32, |crc, byte| (crc >> 8) ^ CRC32_TABLE[usize::from(crc as u8 ^ *byte)])
 }
 
-/// Slots of a Redis Cluster.
+/// The number of slots in a Redis Cluster.
 pub const SLOTS: usize = 16_384;
 
-/// Slot of `key` by the cluster's rule: of what stands between the first `{` and the next `}`, if anything does.
+/// Returns the Redis Cluster slot of `key`. If the key has a non-empty `{tag}`, only the tag is hashed.
 pub fn slot(key: &[u8]) -> u16 {
     let key = tagged(key, (b'{', b'}'));
     let crc = key.iter().fold(0u16, |crc, byte| {
@@ -246,7 +246,8 @@ pub fn slot(key: &[u8]) -> u16 {
     crc % SLOTS as u16
 }
 
-/// What of `key` is hashed: the part between the tag's first opening and the next closing byte, or all of it.
+/// Returns the part of `key` between the first `open` and the next `close`. Returns the whole key if that part is missing or
+/// empty.
 pub fn tagged(key: &[u8], (open, close): (u8, u8)) -> &[u8] {
     let part = memchr::memchr(open, key).and_then(|start| {
         let rest = key.get(start + 1..)?;
@@ -279,7 +280,7 @@ mod tests {
     #[test]
     fn known_values() {
         assert_eq!(crc32(b"123456789"), 0xcbf4_3926);
-        // FNV-1a of "a" in 64 bits is af63dc4c8601ec8c; its low half stays.
+        // The 64-bit FNV-1a of "a" is af63dc4c8601ec8c, of which the low half is kept.
         assert_eq!(Hash::Fnv1a64.of(b"a"), 0x8601_ec8c);
         assert_eq!(Hash::Fnv1a32.of(b"a"), 0xe40c_292c);
         assert_eq!(Hash::OneAtATime.of(b"a"), 0xca2e_9442);

@@ -1,4 +1,4 @@
-//! Failures of servers, as threads meet them: what the control plane judges by, beside its own probes.
+//! Server failures as the worker threads observe them. The control plane combines them with its own probes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 /// The shortest time between two reconnects after `READONLY`. An address that really is a replica must not cause a storm of them.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Of one server, over all threads.
+/// The health of one server, shared by all threads.
 #[derive(Debug, Default)]
 pub struct Health {
     failures: AtomicU32,
@@ -23,12 +23,12 @@ pub struct Health {
 }
 
 impl Health {
-    /// A connection or a request failed.
+    /// Records a failed connection or request.
     pub fn failed(&self) {
         self.failures.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// It answered. Writes only if there is something to forget.
+    /// Records a reply. It writes only if a value changes.
     pub fn succeeded(&self) {
         if self.failures.load(Ordering::Relaxed) > 0 {
             self.failures.store(0, Ordering::Relaxed);
@@ -50,7 +50,8 @@ impl Health {
         self.is_down.load(Ordering::Relaxed)
     }
 
-    /// Makes all threads replace their connections to the server, unless that happened within the last second. Returns true if it does.
+    /// Makes all threads replace their connections to the server, unless that happened within the last second. Returns true if it
+    /// does.
     pub fn reconnect(&self, now: MonoTime) -> bool {
         let next = |last| (last == 0 || now.since(MonoTime(last)) >= RECONNECT_INTERVAL).then_some(now.0);
         self.epoch.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
@@ -62,23 +63,23 @@ impl Health {
         self.epoch.load(Ordering::Relaxed)
     }
 
-    /// Failures since it last answered.
+    /// Returns the number of failures since the last reply.
     pub fn failures(&self) -> u32 {
         self.failures.load(Ordering::Relaxed)
     }
 }
 
-/// All servers of a pool, by address. Locked when a thread learns of a server.
+/// The health of all servers of a pool, by address. A worker thread locks it only when it first sees a server.
 #[derive(Debug, Default)]
-pub struct Board(Mutex<BTreeMap<String, Arc<Health>>>);
+pub struct HealthTable(Mutex<BTreeMap<String, Arc<Health>>>);
 
-impl Board {
-    /// Of the server at `addr`.
+impl HealthTable {
+    /// Returns the health of the server at `addr`.
     pub fn of(&self, addr: &str) -> Arc<Health> {
         Arc::clone(self.0.lock().entry(addr.into()).or_default())
     }
 
-    /// Forgets that a server is down unless it `is_probed`: only a probe can find that it is back.
+    /// Clears the down state of servers for which `is_probed` is false, because only a probe could clear it later.
     pub fn forget_unprobed(&self, is_probed: impl Fn(&str) -> bool) {
         let servers = self.0.lock();
         let unprobed = servers.iter().filter(|(addr, health)| health.is_down() && !is_probed(addr));

@@ -1,17 +1,17 @@
-//! Keys that are asked for most, by the space-saving sketch (Metwally, Agrawal, El Abbadi: Efficient computation of frequent and top-k
-//! elements in data streams, ICDT 2005): a fixed number of counters; a new key takes over the smallest.
+//! Finds the most requested keys with the Space-Saving sketch (Metwally, Agrawal, El Abbadi: Efficient computation of frequent
+//! and top-k elements in data streams, ICDT 2005). It has a fixed number of counters, and a new key inherits the smallest one.
 
 use std::hash::RandomState;
 
 use hashbrown::HashMap;
 
-/// Counters of a thread; a key that has more than 1/256 of all requests is surely among them.
+/// Counters per thread. A key with more than 1/256 of all requests is guaranteed to have one.
 const COUNTERS: usize = 256;
-/// Longest key that is kept whole; of longer ones the front.
+/// Longer keys are truncated to this length.
 const KEY_MAX: usize = 128;
-/// Big keys that are remembered, by size.
+/// The number of largest keys to keep.
 const BIG_MAX: usize = 64;
-/// When the sum of counters comes to this they are halved, so that what was hot yesterday fades.
+/// All counters are halved when their sum reaches this, so that keys that are no longer hot decay.
 const TOTAL_MAX: u64 = 1 << 20;
 
 /// Counters by key.
@@ -21,14 +21,14 @@ pub struct Sketch {
     counts: HashMap<Vec<u8>, u64, RandomState>,
     big: HashMap<Vec<u8>, u64, RandomState>,
     total: u64,
-    /// The smallest count when it was last looked for, and keys that had it.
+    /// The smallest count at the last search, and the keys that had it.
     least: u64,
     coldest: Vec<Vec<u8>>,
 }
 
 impl Sketch {
     /// Counts one request for `key`.
-    pub fn note(&mut self, key: &[u8]) {
+    pub fn record(&mut self, key: &[u8]) {
         let key = key.get(..key.len().min(KEY_MAX)).unwrap_or_default();
         self.total += 1;
         if let Some(count) = self.counts.get_mut(key) {
@@ -48,11 +48,11 @@ impl Sketch {
         }
     }
 
-    /// Takes a key with the smallest count out, and returns that. Called when all counters are taken.
+    /// Removes a key with the smallest count and returns that count. Called when all counters are in use.
     fn evict(&mut self) -> u64 {
         loop {
             while let Some(key) = self.coldest.pop() {
-                // It may have been asked for since.
+                // Its count may have grown since the search.
                 if self.counts.get(&key) == Some(&self.least) {
                     self.counts.remove(&key);
                     return self.least;
@@ -64,8 +64,8 @@ impl Sketch {
         }
     }
 
-    /// Remembers a big value or request under `key`.
-    pub fn note_big(&mut self, key: &[u8], bytes: u64) {
+    /// Records the size of a big request or reply for `key`.
+    pub fn record_big(&mut self, key: &[u8], bytes: u64) {
         if let Some(known) = self.big.get_mut(key) {
             *known = bytes.max(*known);
             return;
@@ -83,17 +83,17 @@ impl Sketch {
         self.big.insert(key.to_vec(), bytes);
     }
 
-    /// Keys with their counts, in no order.
+    /// Returns the keys and their counts, unordered.
     pub fn counts(&self) -> impl Iterator<Item = (&[u8], u64)> {
         self.counts.iter().map(|(key, count)| (key.as_slice(), *count))
     }
 
-    /// Big keys with their sizes, in no order.
+    /// Returns the big keys and their sizes, unordered.
     pub fn big(&self) -> impl Iterator<Item = (&[u8], u64)> {
         self.big.iter().map(|(key, bytes)| (key.as_slice(), *bytes))
     }
 
-    /// Requests that were counted.
+    /// Returns the number of counted requests.
     pub fn total(&self) -> u64 {
         self.total
     }
@@ -107,9 +107,9 @@ mod tests {
     fn the_hot_key_is_found_among_many() {
         let mut sketch = Sketch::default();
         for number in 0..20_000u32 {
-            sketch.note(format!("cold:{number}").as_bytes());
+            sketch.record(format!("cold:{number}").as_bytes());
             if number % 10 == 0 {
-                sketch.note(b"hot");
+                sketch.record(b"hot");
             }
         }
         let top = sketch.counts().max_by_key(|(_, count)| *count);
@@ -122,7 +122,7 @@ mod tests {
     #[test]
     fn the_biggest_are_kept() {
         let mut sketch = Sketch::default();
-        (0..200u64).for_each(|number| sketch.note_big(&number.to_be_bytes(), number));
+        (0..200u64).for_each(|number| sketch.record_big(&number.to_be_bytes(), number));
         assert_eq!(sketch.big().count(), BIG_MAX);
         assert!(sketch.big().all(|(_, bytes)| bytes >= 200 - BIG_MAX as u64));
     }

@@ -1,5 +1,5 @@
-//! What all threads share to be looked at: counts, the slow log, the list of clients. Locked when somebody connects, looks or is slow, never
-//! by an ordinary request.
+//! The observability state that all threads share: statistics, the slow log and the client list. It is locked for a new
+//! connection, a query or a slow request, but never for an ordinary request.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -10,17 +10,17 @@ use parking_lot::Mutex;
 use rand::{Rng as _, SeedableRng as _};
 
 use crate::hot::Sketch;
-use crate::meter::{HOT_SAMPLE, NodeSheet, Sheet};
+use crate::meter::{HOT_SAMPLE, NodeStats, PoolStats};
 
-/// Entries of the slow log.
+/// The length of the slow log.
 const SLOW_MAX: usize = 128;
 
-/// A request that took long.
+/// A slow request.
 #[derive(Clone, Debug)]
 pub struct SlowRequest {
     /// Index of the command.
     pub command: u16,
-    /// Front of its first key.
+    /// A prefix of its first key.
     pub key: Vec<u8>,
     pub pool: String,
     pub micros: u64,
@@ -34,23 +34,23 @@ pub struct SlowEntry {
     pub request: SlowRequest,
 }
 
-/// A client that is connected.
+/// A connected client.
 #[derive(Debug)]
-pub struct Card {
+pub struct ClientInfo {
     pub id: u64,
     pub pool: String,
     pub addr: String,
     /// The address that it connected to.
     pub local: String,
     pub since: WallTime,
-    /// Name and library, as the client says, and its user.
-    pub told: Mutex<Told>,
+    /// The attributes that the client can change.
+    pub attributes: Mutex<ClientAttributes>,
     pub is_killed: AtomicBool,
 }
 
-/// What a client told of itself.
+/// A client's name, library, user, database and protocol version.
 #[derive(Clone, Debug, Default)]
-pub struct Told {
+pub struct ClientAttributes {
     pub name: String,
     pub library: String,
     pub version: String,
@@ -76,17 +76,17 @@ impl Default for Process {
     }
 }
 
-/// What the threads share.
+/// The statistics, slow log and clients of all threads.
 #[derive(Default)]
-pub struct Insight {
+pub struct Registry {
     pub process: Process,
     slow: Mutex<SlowLog>,
-    clients: Mutex<BTreeMap<u64, Arc<Card>>>,
-    pools: Mutex<Vec<(String, Arc<Sheet>)>>,
-    nodes: Mutex<Vec<(String, String, Arc<NodeSheet>)>>,
+    clients: Mutex<BTreeMap<u64, Arc<ClientInfo>>>,
+    pools: Mutex<Vec<(String, Arc<PoolStats>)>>,
+    nodes: Mutex<Vec<(String, String, Arc<NodeStats>)>>,
     hot: Mutex<Vec<(String, Arc<Mutex<Sketch>>)>>,
     next_id: AtomicU64,
-    /// Told when a client is to be killed: its thread looks.
+    /// Notifies the threads that clients were marked as killed.
     pub kills: tokio::sync::Notify,
 }
 
@@ -96,7 +96,7 @@ struct SlowLog {
     next: u64,
 }
 
-impl Insight {
+impl Registry {
     /// Logs a slow request.
     pub fn slow(&self, request: SlowRequest) {
         let mut log = self.slow.lock();
@@ -110,7 +110,7 @@ impl Insight {
         log.entries.truncate(SLOW_MAX);
     }
 
-    /// The slow log of a pool, latest first.
+    /// Returns the slow log of a pool, newest first.
     pub fn slow_entries(&self, pool: &str) -> Vec<SlowEntry> {
         let log = self.slow.lock();
         log.entries
@@ -120,73 +120,75 @@ impl Insight {
             .collect()
     }
 
-    /// Forgets the slow log of a pool.
+    /// Clears the slow log of a pool.
     pub fn slow_reset(&self, pool: &str) {
         self.slow.lock().entries.retain(|entry| entry.request.pool != pool);
     }
 
-    /// Enters a client; its id is unique in the process.
-    pub fn enter(&self, pool: &str, addr: String, local: String) -> Arc<Card> {
+    /// Registers a client. Its id is unique in the process.
+    pub fn add_client(&self, pool: &str, addr: String, local: String) -> Arc<ClientInfo> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed) + 1;
-        let card = Arc::new(Card {
+        let client_info = Arc::new(ClientInfo {
             id,
             pool: pool.into(),
             addr,
             local,
             since: WallTime::now(),
-            told: Mutex::default(),
+            attributes: Mutex::default(),
             is_killed: AtomicBool::new(false),
         });
-        self.clients.lock().insert(id, Arc::clone(&card));
-        card
+        self.clients.lock().insert(id, Arc::clone(&client_info));
+        client_info
     }
 
-    /// The client left.
-    pub fn leave(&self, id: u64) {
+    /// Removes a disconnected client.
+    pub fn remove_client(&self, id: u64) {
         self.clients.lock().remove(&id);
     }
 
-    /// Clients of a pool, by id.
-    pub fn clients(&self, pool: &str) -> Vec<Arc<Card>> {
+    /// Returns the clients of a pool, ordered by id.
+    pub fn clients(&self, pool: &str) -> Vec<Arc<ClientInfo>> {
         self.clients
             .lock()
             .values()
-            .filter(|card| card.pool == pool)
+            .filter(|client_info| client_info.pool == pool)
             .cloned()
             .collect()
     }
 
     /// Marks clients to be closed, and wakes the threads.
-    pub fn kill(&self, cards: &[Arc<Card>]) {
-        cards.iter().for_each(|card| card.is_killed.store(true, Ordering::Relaxed));
+    pub fn kill(&self, clients: &[Arc<ClientInfo>]) {
+        clients
+            .iter()
+            .for_each(|client_info| client_info.is_killed.store(true, Ordering::Relaxed));
         self.kills.notify_waiters();
     }
 
-    /// Enters a thread's counts for a pool.
-    pub fn add_pool(&self, pool: &str, sheet: Arc<Sheet>, hot: Arc<Mutex<Sketch>>) {
-        self.pools.lock().push((pool.into(), sheet));
+    /// Registers a thread's statistics for a pool.
+    pub fn add_pool(&self, pool: &str, stats: Arc<PoolStats>, hot: Arc<Mutex<Sketch>>) {
+        self.pools.lock().push((pool.into(), stats));
         self.hot.lock().push((pool.into(), hot));
     }
 
-    /// Enters a thread's counts for a server.
-    pub fn add_node(&self, pool: &str, addr: &str, sheet: Arc<NodeSheet>) {
+    /// Registers a thread's statistics for a server.
+    pub fn add_node(&self, pool: &str, addr: &str, stats: Arc<NodeStats>) {
         let mut nodes = self.nodes.lock();
-        // Only the registry still holds counts of servers that left; theirs go.
-        nodes.retain(|(.., sheet)| Arc::strong_count(sheet) > 1);
-        nodes.push((pool.into(), addr.into(), sheet));
+        // Drop the statistics of removed servers, to which the registry holds the last reference.
+        nodes.retain(|(.., stats)| Arc::strong_count(stats) > 1);
+        nodes.push((pool.into(), addr.into(), stats));
     }
 
-    /// Counts of all pools, a row per thread.
-    pub fn pools(&self) -> Vec<(String, Arc<Sheet>)> {
+    /// Returns the statistics of all pools, with one row per thread.
+    pub fn pools(&self) -> Vec<(String, Arc<PoolStats>)> {
         self.pools.lock().clone()
     }
 
-    /// Counts of all servers, a row per thread.
-    pub fn nodes(&self) -> Vec<(String, String, Arc<NodeSheet>)> {
+    /// Returns the statistics of all servers, with one row per thread.
+    pub fn nodes(&self) -> Vec<(String, String, Arc<NodeStats>)> {
         self.nodes.lock().clone()
     }
 
-    /// Keys of a pool that are asked for most, with estimates of their requests, the hottest first; and the biggest with their bytes.
+    /// Returns a pool's hottest keys with their estimated request counts, and its biggest keys with their sizes.
     pub fn hot(&self, pool: &str) -> (Ranking, Ranking) {
         let mut counts = BTreeMap::<Vec<u8>, u64>::new();
         let mut big = BTreeMap::<Vec<u8>, u64>::new();
@@ -204,7 +206,7 @@ impl Insight {
     }
 }
 
-/// Keys with a figure each, the largest first.
+/// Keys with a count or size, largest first.
 pub type Ranking = Vec<(Vec<u8>, u64)>;
 
 fn ranked(counts: BTreeMap<Vec<u8>, u64>) -> Ranking {

@@ -1,38 +1,38 @@
-//! One reply made of several: requests that were split over servers.
+//! Combines the replies to a request that was split across servers.
 
 use bytes::Bytes;
 
 use crate::memcached::{binary, scan, stats};
-use crate::out::Out;
+use crate::out::OutBuffer;
 use crate::resp::reply::{aggregate, length};
 use crate::resp::{number, write};
 
-/// How parts become one.
+/// How the parts are combined.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JoinKind {
-    /// Lists of values; the value of key `i` is the next of the part that `order[i]` names.
+    /// Lists of values. The value of key `i` is the next element of part `order[i]`.
     List { order: Vec<u16> },
-    /// Lists one behind the other.
+    /// The lists are concatenated.
     Concat,
-    /// `OK`, if all say so.
+    /// `OK` if every part is.
     Ok,
     /// Numbers are added.
     Sum,
-    /// The first part's, unless another is an error. Of RESP, or packets of memcached.
+    /// The first part, unless any part is an error. For RESP replies and binary memcached packets.
     First,
-    /// The same, but of numbers in lists the least of each.
+    /// Like `First`, but each integer in a list is the minimum over all parts.
     Least,
     /// Memcached: items of all parts, one `END`. A part that fails with `SERVER_ERROR` counts as misses.
     Items,
     /// Memcached: the first part's line, unless another is an error.
     Line,
-    /// Memcached: statistics, added up, for a client that asked in text or, with this opaque, in binary.
+    /// Memcached: statistics are summed. The opaque is set if the client used the binary protocol.
     Stats(Option<u32>),
-    /// Memcached: statistics, one behind the other.
+    /// Memcached: statistics are concatenated.
     StatsLists,
 }
 
-/// Parts of a reply.
+/// The parts of a reply.
 #[derive(Debug)]
 pub struct Join {
     kind: JoinKind,
@@ -41,7 +41,7 @@ pub struct Join {
 }
 
 impl Join {
-    /// Awaits `count` parts, at least one.
+    /// Creates a join of `count` parts, which must be at least one.
     pub fn new(kind: JoinKind, count: u16) -> Join {
         Join {
             kind,
@@ -50,35 +50,35 @@ impl Join {
         }
     }
 
-    /// Puts a part into its place; a second one for the same place is dropped. Returns by how many bytes it grew.
+    /// Stores a part and returns its size. A duplicate part is dropped and counts as 0.
     pub fn take(&mut self, part: u16, reply: Bytes) -> usize {
         match self.parts.get_mut(usize::from(part)) {
-            Some(place) if place.is_empty() => {
-                *place = reply;
+            Some(slot) if slot.is_empty() => {
+                *slot = reply;
                 self.left -= 1;
-                place.len()
+                slot.len()
             }
             _ => 0,
         }
     }
 
-    /// Bytes of the parts that came.
+    /// Returns the size of the received parts.
     pub fn bytes(&self) -> usize {
         self.parts.iter().map(Bytes::len).sum()
     }
 
-    /// Whether nothing is missing.
+    /// Returns true if all parts have arrived.
     pub fn is_complete(&self) -> bool {
         self.left == 0
     }
 
-    /// Writes the whole reply; true if it is an error.
-    pub fn finish(&mut self, out: &mut Out) -> bool {
+    /// Writes the combined reply. Returns true if it is an error.
+    pub fn finish(&mut self, out: &mut OutBuffer) -> bool {
         if matches!(self.kind, JoinKind::Stats(_) | JoinKind::StatsLists) {
-            // They are wanted most while a server is down.
+            // Statistics matter most while a server is down, so ignore failed parts unless all failed.
             let parts = std::mem::take(&mut self.parts).into_iter();
-            let (failed, told): (Vec<_>, Vec<_>) = parts.partition(|part| self.is_error(part));
-            self.parts = if told.is_empty() { failed } else { told };
+            let (failed, succeeded): (Vec<_>, Vec<_>) = parts.partition(|part| self.is_error(part));
+            self.parts = if succeeded.is_empty() { failed } else { succeeded };
         }
         if let Some(error) = self.parts.iter().find(|part| self.is_error(part)) {
             match self.kind {
@@ -112,7 +112,7 @@ impl Join {
                 let mut others: Vec<_> = lines.collect();
                 let mut text = Vec::new();
                 for line in first {
-                    // Of one length, since they are ones and zeros.
+                    // The integers are 0 or 1, so comparing their lines as bytes gives the minimum.
                     let others = others.iter_mut().filter_map(Iterator::next);
                     let least = others.filter(|other| other.first() == Some(&b':')).fold(line, <&[u8]>::min);
                     text.push(least);
@@ -147,7 +147,7 @@ impl Join {
     }
 }
 
-/// The items of a reply to `get`, without the `END` or the error that follows them.
+/// Returns the items of a reply to `get`, without the `END` or the error that follows them.
 fn items(reply: &[u8]) -> &[u8] {
     if let Some(items) = reply.strip_suffix(b"END\r\n") {
         return items;
@@ -159,16 +159,16 @@ fn items(reply: &[u8]) -> &[u8] {
     reply.get(..len).unwrap_or_default()
 }
 
-/// Values in the order of keys. A part that has too few (no server does that) gives nulls.
+/// Writes the values in key order. If a part has too few values, which no server should cause, the missing ones are null.
 fn list(out: &mut Vec<u8>, order: &[u16], parts: &[Bytes]) {
-    let mut rests: Vec<&[u8]> = parts
+    let mut remaining: Vec<&[u8]> = parts
         .iter()
         .map(|part| aggregate(part).map_or(&[][..], |(_, items)| items))
         .collect();
     out.reserve(parts.iter().map(Bytes::len).sum());
     write::array(out, order.len());
     for part in order {
-        let rest = rests.get_mut(usize::from(*part));
+        let rest = remaining.get_mut(usize::from(*part));
         let value = rest.and_then(|rest| {
             let (value, after) = rest.split_at_checked(bulk_length(rest)?)?;
             *rest = after;
@@ -178,7 +178,7 @@ fn list(out: &mut Vec<u8>, order: &[u16], parts: &[Bytes]) {
     }
 }
 
-/// As `length`, with a short way for the usual value.
+/// Like `length`, with a fast path for bulk strings.
 fn bulk_length(bytes: &[u8]) -> Option<usize> {
     let mut value = 0usize;
     if bytes.first() != Some(&b'$') {
@@ -205,7 +205,7 @@ mod tests {
             join.take(at as u16, Bytes::copy_from_slice(part));
         }
         assert!(join.is_complete());
-        let mut out = Out::default();
+        let mut out = OutBuffer::default();
         join.finish(&mut out);
         out.to_vec()
     }
@@ -216,7 +216,7 @@ mod tests {
         let parts: [&[u8]; 2] = [b"*1\r\n$1\r\na\r\n", b"*2\r\n$-1\r\n$10\r\n0123456789\r\n"];
         assert_eq!(joined(kind.clone(), &parts), b"*3\r\n$-1\r\n$1\r\na\r\n$10\r\n0123456789\r\n");
         assert_eq!(joined(kind.clone(), &[parts[0], b"-ERR x\r\n"]), b"-ERR x\r\n");
-        // Too few values never shift those of others.
+        // A part with too few values does not shift the values of other parts.
         assert_eq!(
             joined(kind, &[parts[0], b"*1\r\n$1\r\nb\r\n"]),
             b"*3\r\n$1\r\nb\r\n$1\r\na\r\n$-1\r\n"

@@ -1,13 +1,21 @@
 //! A proxy between many application clients and many Redis or memcached servers.
 //!
-//! Each thread ([`worker`]) has clients ([`session`]) and server connections ([`conn`]) of its own. A request is found by a parser
-//! ([`resp`], [`memcached`]), looked up in a table of commands ([`command`]), and put into the queue ([`out`]) of the server that its keys
-//! belong to ([`topology`], [`ring`], [`hash`]); its reply comes back to the client's [`mailbox`], which
-//! keeps the order. The control plane ([`control`]) probes servers, follows clusters and configuration files, and publishes immutable plans
-//! that threads take over.
+//! Each thread ([`worker`]) owns its clients ([`session`]) and its server connections ([`conn`]). A request takes this path:
 //!
-//! Invariants: every request gets one reply, in order; a connection that several clients share carries nothing that leaves state behind;
-//! nothing is locked on the way of an ordinary request; bytes from outside give errors, never panics, and memory for them is bounded.
+//! 1. A parser ([`resp`], [`memcached`]) finds it in the input, and the command table ([`command`]) finds its keys.
+//! 2. The keys select a server ([`topology`], [`ring`], [`hash`]), and the request is appended to that connection's buffer
+//!    ([`out`]).
+//! 3. The reply goes to the client's [`mailbox`], which restores request order.
+//!
+//! The control plane ([`control`]) probes servers, follows clusters and the configuration file, and publishes immutable plans,
+//! which the threads apply.
+//!
+//! Invariants:
+//!
+//! - Every request gets one reply, in order.
+//! - A connection that clients share carries no request that leaves state on the server.
+//! - An ordinary request takes no lock.
+//! - Untrusted input causes errors but never panics, and its memory use is bounded.
 
 pub mod ahead;
 pub mod backend_info;

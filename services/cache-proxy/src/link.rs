@@ -1,4 +1,4 @@
-//! A connection for one question at a time: handshakes, probes, the control plane.
+//! A connection with one request at a time, for handshakes, probes and the control plane.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -10,17 +10,17 @@ use crate::net::Stream;
 use crate::resp::reply::{Found, ReplyScanner, Value};
 use crate::resp::write;
 
-/// Largest answer to a question of the control plane.
-const ANSWER_MAX: usize = 16 * 1024 * 1024;
+/// The largest reply to a request of the control plane.
+const REPLY_MAX: usize = 16 * 1024 * 1024;
 
-/// A connection without requests in flight between questions.
+/// A connection that waits for each reply before it sends the next request.
 pub struct Link {
     stream: Stream,
     read: Vec<u8>,
 }
 
 impl Link {
-    /// Over a fresh connection.
+    /// Wraps a new connection.
     pub fn new(stream: Stream) -> Link {
         Link {
             stream,
@@ -28,18 +28,18 @@ impl Link {
         }
     }
 
-    /// The connection; `None` if the server said more than it was asked.
+    /// Returns the stream, or `None` if the server sent unrequested data.
     pub fn into_stream(self) -> Option<Stream> {
         self.read.is_empty().then_some(self.stream)
     }
 
-    /// Sends a request and awaits its reply, a RESP value.
+    /// Sends a request and returns its raw RESP reply.
     pub async fn ask(&mut self, request: &[u8]) -> io::Result<Vec<u8>> {
         self.send(request).await?;
         let mut scanner = ReplyScanner::default();
         loop {
             let malformed = |error| io::Error::new(io::ErrorKind::InvalidData, error);
-            if let Found::Reply(len) = scanner.scan(&self.read, ANSWER_MAX).map_err(malformed)? {
+            if let Found::Reply(len) = scanner.scan(&self.read, REPLY_MAX).map_err(malformed)? {
                 let rest = self.read.split_off(len);
                 return Ok(std::mem::replace(&mut self.read, rest));
             }
@@ -47,7 +47,7 @@ impl Link {
         }
     }
 
-    /// Asks and takes the reply apart; an error of the server is an error.
+    /// Sends a command and parses the reply. An error reply becomes `Err`.
     pub async fn value(&mut self, args: &[&[u8]]) -> io::Result<Value> {
         let mut request = Vec::new();
         write::request(&mut request, args);
@@ -59,7 +59,7 @@ impl Link {
         }
     }
 
-    /// Sends a line and awaits one (memcached).
+    /// Sends a line of the memcached protocol and returns one line of reply.
     pub async fn line(&mut self, request: &[u8]) -> io::Result<Vec<u8>> {
         self.send(request).await?;
         loop {
@@ -87,8 +87,8 @@ impl Link {
     }
 
     async fn fill(&mut self) -> io::Result<()> {
-        let mut room = [0u8; 4096];
-        let mut into = ReadBuf::new(&mut room);
+        let mut buffer = [0u8; 4096];
+        let mut into = ReadBuf::new(&mut buffer);
         poll_fn(|cx| self.stream.poll_read(cx, &mut into)).await?;
         if into.filled().is_empty() {
             return Err(io::ErrorKind::UnexpectedEof.into());

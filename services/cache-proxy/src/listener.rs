@@ -1,4 +1,5 @@
-//! Listening sockets, TCP and Unix. A pool has exactly one, without `SO_REUSEPORT`, so a second process cannot bind the same address.
+//! Listening sockets, TCP and Unix. A pool has exactly one, without `SO_REUSEPORT`, so a second process cannot bind the same
+//! address.
 
 use std::fmt;
 use std::fs::Permissions;
@@ -118,8 +119,8 @@ impl Listen {
 }
 
 impl Listener {
-    /// Binds and listens. `replaced` are listeners of this process that are about to close: the new address may overlap theirs, as when a
-    /// reload moves a port from loopback to all interfaces.
+    /// Binds and listens. `replaced` are listeners of this process that are about to close. The new address may overlap theirs,
+    /// as when a reload moves a port from loopback to all interfaces.
     pub fn bind(listen: &Listen, replaced: &[&Listener]) -> io::Result<Listener> {
         match &listen.address {
             Address::Tcp(addr) => Listener::bind_tcp(*addr, replaced),
@@ -139,7 +140,8 @@ impl Listener {
     #[allow(unsafe_code)] // tokio has no safe way to register a descriptor
     pub fn acceptor(&self) -> io::Result<Acceptor> {
         let fd = self.fd.try_clone()?;
-        // SAFETY: the `AsyncFd` owns the `OwnedFd` and never replaces it, so the descriptor stays open and the same until both are dropped.
+        // SAFETY: the `AsyncFd` owns the `OwnedFd` and never replaces it, so the descriptor stays open and the same until both
+        // are dropped.
         let fd = unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) }?;
         Ok(Acceptor {
             fd,
@@ -180,7 +182,8 @@ impl Listener {
     fn bind_unix(path: &Path, mode: Option<u32>) -> io::Result<Listener> {
         let addr = SocketAddrUnix::new(path)?;
         let socket = || net::socket_with(AddressFamily::UNIX, SocketType::STREAM, FLAGS, None);
-        // A process that was killed leaves its socket file behind. Any other file, and a socket that is in use, makes the bind fail.
+        // A process that was killed leaves its socket file behind. Any other file, and a socket that is in use, makes the bind
+        // fail.
         let is_socket = std::fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
         if is_socket && net::connect(socket()?, &addr) == Err(Errno::CONNREFUSED) {
             std::fs::remove_file(path)?;
@@ -221,7 +224,8 @@ impl Acceptor {
 }
 
 impl Accepted {
-    /// Registers the connection with the current event loop. Also returns its remote and local address, as `CLIENT LIST` shows them.
+    /// Registers the connection with the current event loop. Also returns its remote and local address, as `CLIENT LIST` shows
+    /// them.
     pub fn register(self) -> io::Result<(Stream, String, String)> {
         if let Address::Unix(path) = &self.listener {
             let name = format!("{}:0", path.display());

@@ -1,4 +1,9 @@
-//! Where replies for one client arrive, in whatever order, and leave in the order of its requests.
+//! Restores the order of one client's replies.
+//!
+//! A client's pipeline is spread over several servers, so replies arrive in any order, but the client matches them to requests by
+//! position. Each request therefore reserves a numbered slot before it is sent. A reply fills its slot, and only completed slots
+//! at the front move to the output. If request 0 goes to a slow server and request 1 to a fast one, reply 1 waits in its slot and
+//! both are written once reply 0 arrives. A second reply for a slot is dropped, which makes hedged reads safe.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -10,53 +15,53 @@ use bytes::Bytes;
 
 use crate::ahead::{AHEAD, prefetch};
 use crate::join::Join;
-use crate::meter::{Meter, Tally, is_error};
-use crate::out::{APART_MIN, Out};
+use crate::meter::{Meter, RequestRecord, is_error};
+use crate::out::{LARGE_FRAME_MIN, OutBuffer};
 use crate::redis::retry::Order;
 use crate::spare;
 
-/// Bytes of messages that a subscriber may leave unread before it is disconnected. Of others as much is held, or twice
-/// the largest reply if that is more, while further replies are on their way.
+/// The bytes of messages that a subscriber may leave unread before it is disconnected. For other clients with more replies
+/// outstanding, the limit is this or twice `reply-max`, whichever is larger.
 pub const MESSAGES_MAX: usize = 32 * 1024 * 1024;
 
-/// The replies of one client. Held by its session and by every request of it that is in flight.
+/// The replies of one client. Its session and each of its requests in flight hold a reference.
 pub struct Mailbox {
     /// Unique in the process; clients see it as `CLIENT ID`.
     pub id: u64,
     inner: RefCell<Inner>,
-    bell: Bell,
+    signal: WakeSignal,
     is_closed: Cell<bool>,
     is_aborted: Cell<bool>,
-    is_last: Cell<bool>,
-    /// Whether the last reply to `EXEC` had results.
+    is_finishing: Cell<bool>,
+    /// True if the last `EXEC` committed.
     pub has_committed: Cell<bool>,
     /// In a cluster pool, the slots that the requests in flight touch.
     pub order: RefCell<Order>,
-    silence: Cell<Silence>,
+    suppress: Cell<Suppression>,
     meter: Rc<Meter>,
 }
 
-/// Which replies the client does not want, as `CLIENT REPLY` says.
+/// Which replies are suppressed by `CLIENT REPLY`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Silence {
+pub enum Suppression {
     #[default]
     None,
     All,
-    /// That of the next request alone.
+    /// Only the reply to the next request.
     Next,
 }
 
-/// Wakes a task once, however often it rings before the task runs.
+/// Wakes a task at most once between two of its polls.
 #[derive(Default)]
-pub struct Bell {
+pub struct WakeSignal {
     waker: RefCell<Option<Waker>>,
-    rang: Cell<bool>,
+    is_woken: Cell<bool>,
 }
 
-impl Bell {
-    /// Called by the task when it runs.
-    pub fn answer(&self, cx: &Context<'_>) {
-        self.rang.set(false);
+impl WakeSignal {
+    /// Registers the task's waker. The task calls it on every poll.
+    pub fn register(&self, cx: &Context<'_>) {
+        self.is_woken.set(false);
         let mut waker = self.waker.borrow_mut();
         match waker.as_ref() {
             Some(known) if known.will_wake(cx.waker()) => {}
@@ -64,16 +69,16 @@ impl Bell {
         }
     }
 
-    /// Lets the task run soon.
-    pub fn ring(&self) {
-        if !self.rang.replace(true)
+    /// Schedules the task unless it is already scheduled.
+    pub fn wake(&self) {
+        if !self.is_woken.replace(true)
             && let Some(waker) = self.waker.borrow().as_ref()
         {
             waker.wake_by_ref();
         }
     }
 
-    /// Looks after something else that the task waits for.
+    /// Polls another future with the task's waker.
     pub fn poll<T>(&self, future: Pin<&mut dyn Future<Output = T>>) -> Poll<T> {
         let waker = self.waker.borrow();
         future.poll(&mut Context::from_waker(waker.as_ref().unwrap_or(Waker::noop())))
@@ -82,17 +87,18 @@ impl Bell {
 
 #[derive(Default)]
 struct Inner {
-    /// Number of the request at the front.
+    /// The number of the request in the first slot.
     first: u64,
     slots: VecDeque<Slot>,
     early: Early,
-    /// Bytes of replies and parts that lie in slots.
-    apart: usize,
-    out: Out,
+    /// The bytes of separately allocated replies and parts in the slots.
+    separate_bytes: usize,
+    out: OutBuffer,
 }
 
 impl Inner {
-    /// The first slot is done with. It is dropped where it lies: to move it would read as a whole what was just written in parts.
+    /// Removes the first slot. Its state is dropped in place, because moving a struct that was just written field by field stalls
+    /// the CPU's store forwarding.
     #[inline(always)]
     fn pop(&mut self) {
         if let Some(slot) = self.slots.front_mut() {
@@ -105,38 +111,39 @@ impl Inner {
 
 struct Slot {
     state: State,
-    tally: Tally,
+    record: RequestRecord,
 }
 
 enum State {
     Waiting,
-    /// Came before its turn, and lies so in [`Early`].
+    /// The reply arrived out of order, and is stored at this range of [`Early`].
     Early {
         start: u32,
         len: u32,
     },
-    /// The same, in a buffer of its own.
-    Apart(Bytes),
+    /// The reply arrived out of order, and has its own buffer.
+    Separate(Bytes),
     Joining(Box<Join>),
 }
 
-/// Small replies that came before their turn, side by side: where requests go to several servers most do, and an allocation for each would cost
-/// more than the copy.
+/// One buffer for small replies that arrived out of order. With several servers, most replies do, and allocating for each would
+/// cost more than the copy.
 #[derive(Default)]
 struct Early {
     bytes: Vec<u8>,
-    /// Replies that are still wanted. With the last one all bytes go.
+    /// The replies that have not been released yet. The buffer is freed with the last one.
     count: usize,
 }
 
-/// Bytes of early replies that lie side by side. Where some are always there, their bytes would never go: those beyond lie apart.
+/// The size limit of [`Early`]. The buffer would grow without bound if it never became empty, so further replies get their own
+/// buffers.
 const EARLY_MAX: usize = 64 * 1024;
 
 impl Early {
-    /// Where it lies now; `None` if there is no room.
+    /// Stores a reply and returns its offset, or `None` if it does not fit.
     fn keep(&mut self, reply: &[u8]) -> Option<u32> {
         let start = self.bytes.len();
-        if reply.len() >= APART_MIN || start + reply.len() > EARLY_MAX {
+        if reply.len() >= LARGE_FRAME_MIN || start + reply.len() > EARLY_MAX {
             return None;
         }
         spare::reserve(&mut self.bytes, reply.len());
@@ -146,7 +153,7 @@ impl Early {
     }
 
     /// Copies a reply to `out`.
-    fn release(&mut self, start: u32, len: u32, out: &mut Out) {
+    fn release(&mut self, start: u32, len: u32, out: &mut OutBuffer) {
         let rest = self.bytes.get(start as usize..).unwrap_or_default();
         out.with(|out| out.extend_from_slice(rest.get(..len as usize).unwrap_or_default()));
         self.count -= 1;
@@ -157,111 +164,111 @@ impl Early {
 }
 
 impl Mailbox {
-    /// Empty.
+    /// Creates an empty mailbox.
     pub fn new(id: u64, meter: Rc<Meter>) -> Rc<Mailbox> {
         Rc::new(Mailbox {
             id,
             inner: RefCell::default(),
-            bell: Bell::default(),
+            signal: WakeSignal::default(),
             is_closed: Cell::new(false),
             is_aborted: Cell::new(false),
-            is_last: Cell::new(false),
+            is_finishing: Cell::new(false),
             has_committed: Cell::new(false),
             order: RefCell::default(),
-            silence: Cell::default(),
+            suppress: Cell::default(),
             meter,
         })
     }
 
-    /// For the session's task.
-    pub fn bell(&self) -> &Bell {
-        &self.bell
+    /// Returns the signal that wakes the session's task.
+    pub fn signal(&self) -> &WakeSignal {
+        &self.signal
     }
 
-    /// Where what was counted goes.
+    /// Returns the meter that records the client's requests.
     pub fn meter(&self) -> &Meter {
         &self.meter
     }
 
-    /// A place for the reply of a request that goes to one server. Returns its number.
-    pub fn expect(&self, tally: Tally) -> u64 {
-        self.expect_with(|| tally)
+    /// Reserves a slot for the reply to a request that goes to one server. Returns the request's number.
+    pub fn expect(&self, record: RequestRecord) -> u64 {
+        self.expect_with(|| record)
     }
 
-    /// The same with a tally that is made when there is room for it, so that it is written once, where it stays.
+    /// Like [`Mailbox::expect`], but builds the record directly in the slot to avoid a copy.
     #[inline(always)]
-    pub fn expect_with(&self, tally: impl FnOnce() -> Tally) -> u64 {
-        self.slot(|| State::Waiting, tally)
+    pub fn expect_with(&self, record: impl FnOnce() -> RequestRecord) -> u64 {
+        self.slot(|| State::Waiting, record)
     }
 
-    /// A place for a reply made of several.
-    pub fn expect_join(&self, join: Join, tally: Tally) -> u64 {
-        self.slot(|| State::Joining(Box::new(join)), || tally)
+    /// Reserves a slot for a reply that is combined from several parts.
+    pub fn expect_join(&self, join: Join, record: RequestRecord) -> u64 {
+        self.slot(|| State::Joining(Box::new(join)), || record)
     }
 
-    /// Requests from now on get replies, or none.
-    pub fn silence(&self, silence: Silence) {
-        self.silence.set(silence);
+    /// Sets which replies to later requests are suppressed.
+    pub fn suppress(&self, suppress: Suppression) {
+        self.suppress.set(suppress);
     }
 
-    /// Which replies the client does not want now.
-    pub fn silenced(&self) -> Silence {
-        self.silence.get()
+    /// Returns which replies are suppressed.
+    pub fn suppression(&self) -> Suppression {
+        self.suppress.get()
     }
 
-    fn is_silent(&self) -> bool {
-        match self.silence.get() {
-            Silence::None => false,
-            Silence::All => true,
-            Silence::Next => {
-                self.silence.set(Silence::None);
+    fn is_suppressed(&self) -> bool {
+        match self.suppress.get() {
+            Suppression::None => false,
+            Suppression::All => true,
+            Suppression::Next => {
+                self.suppress.set(Suppression::None);
                 true
             }
         }
     }
 
     #[inline(always)]
-    fn slot(&self, state: impl FnOnce() -> State, tally: impl FnOnce() -> Tally) -> u64 {
-        let is_silent = self.is_silent();
+    fn slot(&self, state: impl FnOnce() -> State, record: impl FnOnce() -> RequestRecord) -> u64 {
+        let is_suppressed = self.is_suppressed();
         let mut inner = self.inner.borrow_mut();
         inner.slots.extend(std::iter::once_with(|| {
-            let (state, mut tally) = (state(), tally());
-            tally.is_silent = is_silent;
-            Slot { state, tally }
+            let (state, mut record) = (state(), record());
+            record.is_suppressed = is_suppressed;
+            Slot { state, record }
         }));
         inner.slots.back().inspect(|last| prefetch(*last, AHEAD));
         inner.first + inner.slots.len() as u64 - 1
     }
 
-    /// Appends a reply that is known at once, behind those that are awaited.
-    pub fn say(&self, mut tally: Tally, reply: impl FnOnce(&mut Vec<u8>)) {
-        tally.is_silent = self.is_silent();
+    /// Appends a reply that the proxy generates itself, after all outstanding replies.
+    pub fn reply_now(&self, mut record: RequestRecord, reply: impl FnOnce(&mut Vec<u8>)) {
+        record.is_suppressed = self.is_suppressed();
         let mut inner = self.inner.borrow_mut();
-        if inner.slots.is_empty() && !tally.is_silent {
+        if inner.slots.is_empty() && !record.is_suppressed {
             let before = inner.out.len();
             inner.out.with(|out| {
                 let start = out.len();
                 reply(out);
-                tally.is_error = is_error(out.get(start..).unwrap_or_default());
+                record.is_error = is_error(out.get(start..).unwrap_or_default());
             });
             let bytes = inner.out.len() - before;
-            self.meter.done(&tally, bytes);
+            self.meter.done(&record, bytes);
             return;
         }
         let mut bytes = Vec::new();
         reply(&mut bytes);
-        tally.is_error = is_error(&bytes);
-        inner.apart += bytes.len();
+        record.is_error = is_error(&bytes);
+        inner.separate_bytes += bytes.len();
         inner.slots.push_back(Slot {
-            state: State::Apart(bytes.into()),
-            tally,
+            state: State::Separate(bytes.into()),
+            record,
         });
-        if tally.is_silent {
+        if record.is_suppressed {
             self.release(&mut inner);
         }
     }
 
-    /// The reply to request `number` is about to come.
+    /// Prefetches the slot of request `number`.
     #[inline]
     pub fn prepare(&self, number: u64) {
         let inner = self.inner.borrow();
@@ -271,7 +278,7 @@ impl Mailbox {
         }
     }
 
-    /// Hands over the reply to request `number`, or to part `part` of it.
+    /// Delivers the reply to request `number`, or to part `part` of it.
     pub fn deliver(&self, number: u64, part: u16, reply: &[u8]) {
         let mut inner = self.inner.borrow_mut();
         let inner = &mut *inner;
@@ -283,50 +290,50 @@ impl Mailbox {
         };
         match &mut slot.state {
             State::Waiting if at == 0 => {
-                if !slot.tally.is_silent {
+                if !slot.record.is_suppressed {
                     inner.out.push(reply);
                 }
-                slot.tally.is_error = is_error(reply);
-                self.meter.done(&slot.tally, reply.len());
+                slot.record.is_error = is_error(reply);
+                self.meter.done(&slot.record, reply.len());
                 inner.pop();
             }
             State::Waiting => {
-                slot.tally.is_error = is_error(reply);
+                slot.record.is_error = is_error(reply);
                 slot.state = if let Some(start) = inner.early.keep(reply) {
                     let len = reply.len() as u32;
                     State::Early { start, len }
                 } else {
-                    inner.apart += reply.len();
-                    self.tell_much(inner.apart);
-                    State::Apart(Bytes::copy_from_slice(reply))
+                    inner.separate_bytes += reply.len();
+                    self.wake_if_over_limit(inner.separate_bytes);
+                    State::Separate(Bytes::copy_from_slice(reply))
                 };
-                // Nothing can leave before the first one.
+                // Nothing can be released until the first slot is complete.
                 return;
             }
             State::Joining(join) => {
-                inner.apart += join.take(part, Bytes::copy_from_slice(reply));
+                inner.separate_bytes += join.take(part, Bytes::copy_from_slice(reply));
                 if !join.is_complete() {
-                    return self.tell_much(inner.apart);
+                    return self.wake_if_over_limit(inner.separate_bytes);
                 }
             }
-            State::Early { .. } | State::Apart(_) => return,
+            State::Early { .. } | State::Separate(_) => return,
         }
         self.release(inner);
     }
 
-    /// The session must know of it, though nothing can leave.
-    fn tell_much(&self, apart: usize) {
-        if apart > MESSAGES_MAX {
-            self.bell.ring();
+    /// Wakes the session to enforce the memory limit, although there is nothing to write.
+    fn wake_if_over_limit(&self, separate_bytes: usize) {
+        if separate_bytes > MESSAGES_MAX {
+            self.signal.wake();
         }
     }
 
-    /// Moves what is complete from the front to the output.
+    /// Moves the completed slots at the front to the output.
     fn release(&self, inner: &mut Inner) {
         while let Some(slot) = inner.slots.front_mut() {
             let mut dropped;
-            let out = if slot.tally.is_silent {
-                dropped = Out::default();
+            let out = if slot.record.is_suppressed {
+                dropped = OutBuffer::default();
                 &mut dropped
             } else {
                 &mut inner.out
@@ -336,38 +343,38 @@ impl Mailbox {
                 State::Waiting => break,
                 State::Joining(join) if !join.is_complete() => break,
                 State::Early { start, len } => inner.early.release(*start, *len, out),
-                State::Apart(piece) => {
-                    inner.apart -= piece.len();
+                State::Separate(piece) => {
+                    inner.separate_bytes -= piece.len();
                     out.push_owned(std::mem::take(piece));
                 }
                 State::Joining(join) => {
-                    inner.apart -= join.bytes();
-                    slot.tally.is_error = join.finish(out);
+                    inner.separate_bytes -= join.bytes();
+                    slot.record.is_error = join.finish(out);
                 }
             }
-            self.meter.done(&slot.tally, out.len() - before);
+            self.meter.done(&slot.record, out.len() - before);
             inner.pop();
         }
         if inner.slots.is_empty() && inner.slots.capacity() > 64 {
             inner.slots = VecDeque::new();
         }
-        self.bell.ring();
+        self.signal.wake();
     }
 
-    /// Appends bytes that answer no request: messages to a subscriber.
-    pub fn tell(&self, bytes: &[u8]) {
+    /// Appends a frame that is not a reply, such as a message to a subscriber.
+    pub fn push_message(&self, bytes: &[u8]) {
         if !self.is_closed.get() {
             self.inner.borrow_mut().out.push(bytes);
-            self.bell.ring();
+            self.signal.wake();
         }
     }
 
-    /// Requests whose replies have not left.
+    /// Returns the number of requests whose replies have not been released to the output.
     pub fn waiting(&self) -> usize {
         self.inner.borrow().slots.len()
     }
 
-    /// The numbers of the requests whose replies have not left. The next request gets the number at the end of the range.
+    /// Returns the numbers of those requests. The next request gets the number at the end of the range.
     pub fn numbers(&self) -> std::ops::Range<u64> {
         let inner = self.inner.borrow();
         inner.first..inner.first + inner.slots.len() as u64
@@ -378,29 +385,29 @@ impl Mailbox {
         self.is_closed.get()
     }
 
-    /// Bytes that wait to be written.
+    /// Returns the bytes that are ready to be written.
     pub fn backlog(&self) -> usize {
         self.inner.borrow().out.len()
     }
 
-    /// Bytes of replies that are here, also of those that others must leave before.
+    /// Returns the bytes of buffered replies, including those that wait for earlier replies.
     pub fn held(&self) -> usize {
         let inner = self.inner.borrow();
-        inner.out.len() + inner.apart
+        inner.out.len() + inner.separate_bytes
     }
 
-    /// Whether so many requests wait for replies, or so many bytes to be written.
+    /// Returns true if at least `requests` replies are outstanding, or at least `bytes` are ready to be written.
     pub fn is_full(&self, requests: usize, bytes: usize) -> bool {
         let inner = self.inner.borrow();
         inner.slots.len() >= requests || inner.out.len() >= bytes
     }
 
-    /// Uses the output, which nobody else may touch meanwhile.
-    pub fn with_out<T>(&self, with: impl FnOnce(&mut Out) -> T) -> T {
+    /// Calls `with` on the output buffer. It must not use the mailbox.
+    pub fn with_out<T>(&self, with: impl FnOnce(&mut OutBuffer) -> T) -> T {
         with(&mut self.inner.borrow_mut().out)
     }
 
-    /// The client is gone: replies that still come are dropped.
+    /// Marks the client as disconnected. Later replies are dropped.
     pub fn close(&self) {
         self.is_closed.set(true);
         let mut inner = self.inner.borrow_mut();
@@ -409,29 +416,29 @@ impl Mailbox {
         inner.out.clear();
     }
 
-    /// Lets the session look at what it stands on, also if its client says nothing.
+    /// Wakes the session so that it applies a new plan, even if its client is idle.
     pub fn wake(&self) {
-        self.bell.ring();
+        self.signal.wake();
     }
 
-    /// The client is to be disconnected: what it relied on is gone.
+    /// Disconnects the client immediately, because something that it relied on is gone.
     pub fn abort(&self) {
         self.is_aborted.set(true);
-        self.bell.ring();
+        self.signal.wake();
     }
 
-    /// The client gets the replies that it waits for, and is disconnected then.
+    /// Disconnects the client after its outstanding replies are written.
     pub fn finish(&self) {
-        self.is_last.set(true);
-        self.bell.ring();
+        self.is_finishing.set(true);
+        self.signal.wake();
     }
 
-    /// Whether no further request of the client is to be read.
+    /// Returns true if no more requests of the client may be read.
     pub fn is_finishing(&self) -> bool {
-        self.is_last.get()
+        self.is_finishing.get()
     }
 
-    /// Whether the client is to be disconnected.
+    /// Returns true if the client must be disconnected immediately.
     pub fn is_aborted(&self) -> bool {
         self.is_aborted.get()
     }
@@ -451,10 +458,13 @@ mod tests {
     }
 
     #[test]
-    fn replies_leave_in_the_order_of_requests() {
+    fn replies_are_released_in_request_order() {
         let mailbox = mailbox();
-        let (a, b) = (mailbox.expect(Tally::default()), mailbox.expect(Tally::default()));
-        mailbox.say(Tally::default(), |out| out.extend_from_slice(b"+C\r\n"));
+        let (a, b) = (
+            mailbox.expect(RequestRecord::default()),
+            mailbox.expect(RequestRecord::default()),
+        );
+        mailbox.reply_now(RequestRecord::default(), |out| out.extend_from_slice(b"+C\r\n"));
         mailbox.deliver(b, 0, b"+B\r\n");
         assert_eq!(mailbox.backlog(), 0);
         mailbox.deliver(a, 0, b"+A\r\n");
@@ -465,7 +475,7 @@ mod tests {
     #[test]
     fn early_replies_of_any_size_and_number_keep_their_order() {
         let mailbox = mailbox();
-        let numbers: Vec<u64> = (0..1000).map(|_| mailbox.expect(Tally::default())).collect();
+        let numbers: Vec<u64> = (0..1000).map(|_| mailbox.expect(RequestRecord::default())).collect();
         let reply = |number: u64| format!("+{}\r\n", "x".repeat(number as usize)).into_bytes();
         for number in numbers.iter().rev() {
             mailbox.deliver(*number, 0, &reply(*number));
@@ -475,15 +485,15 @@ mod tests {
         assert_eq!(
             (inner.early.count, inner.early.bytes.capacity()),
             (0, 0),
-            "nothing is held while nothing waits"
+            "the buffer is freed when it is empty"
         );
     }
 
     #[test]
-    fn small_replies_that_had_to_wait_leave_side_by_side() {
+    fn small_delayed_replies_share_one_buffer() {
         let mailbox = mailbox();
-        let first = mailbox.expect(Tally::default());
-        (0..100).for_each(|_| mailbox.say(Tally::default(), |out| out.extend_from_slice(b"+OK\r\n")));
+        let first = mailbox.expect(RequestRecord::default());
+        (0..100).for_each(|_| mailbox.reply_now(RequestRecord::default(), |out| out.extend_from_slice(b"+OK\r\n")));
         mailbox.deliver(first, 0, b"+OK\r\n");
         assert_eq!(mailbox.with_out(|out| out.as_slice().map(<[u8]>::len)), Some(505));
     }
@@ -491,7 +501,10 @@ mod tests {
     #[test]
     fn a_second_reply_to_one_request_is_dropped() {
         let mailbox = mailbox();
-        let (a, b) = (mailbox.expect(Tally::default()), mailbox.expect(Tally::default()));
+        let (a, b) = (
+            mailbox.expect(RequestRecord::default()),
+            mailbox.expect(RequestRecord::default()),
+        );
         mailbox.deliver(b, 0, b"+B\r\n");
         mailbox.deliver(b, 0, b"+X\r\n");
         mailbox.deliver(a, 0, b"+A\r\n");
@@ -503,7 +516,7 @@ mod tests {
     #[test]
     fn a_joined_reply_waits_for_all_its_parts() {
         let mailbox = mailbox();
-        let number = mailbox.expect_join(Join::new(JoinKind::Sum, 2), Tally::default());
+        let number = mailbox.expect_join(Join::new(JoinKind::Sum, 2), RequestRecord::default());
         mailbox.deliver(number, 1, b":2\r\n");
         assert_eq!(mailbox.waiting(), 1);
         mailbox.deliver(number, 0, b":3\r\n");
@@ -511,14 +524,14 @@ mod tests {
     }
 
     #[test]
-    fn replies_count_wherever_they_lie() {
+    fn held_bytes_include_unreleased_replies() {
         let mailbox = mailbox();
-        let first = mailbox.expect(Tally::default());
-        let join = mailbox.expect_join(Join::new(JoinKind::Concat, 2), Tally::default());
-        let large = mailbox.expect(Tally::default());
+        let first = mailbox.expect(RequestRecord::default());
+        let join = mailbox.expect_join(Join::new(JoinKind::Concat, 2), RequestRecord::default());
+        let large = mailbox.expect(RequestRecord::default());
         (0..2).for_each(|_| mailbox.deliver(join, 1, b"*1\r\n:1\r\n"));
         mailbox.deliver(large, 0, &[b'x'; EARLY_MAX + 1]);
-        mailbox.say(Tally::default(), |out| out.extend_from_slice(b"+OK\r\n"));
+        mailbox.reply_now(RequestRecord::default(), |out| out.extend_from_slice(b"+OK\r\n"));
         assert_eq!((mailbox.held(), mailbox.backlog()), (8 + EARLY_MAX + 1 + 5, 0));
         mailbox.deliver(join, 0, b"*1\r\n:2\r\n");
         mailbox.deliver(first, 0, b"+A\r\n");
@@ -527,35 +540,35 @@ mod tests {
     }
 
     #[test]
-    fn who_wants_no_replies_gets_none() {
+    fn suppressed_replies_are_dropped() {
         let mailbox = mailbox();
         let text = |text: &'static str| move |out: &mut Vec<u8>| out.extend_from_slice(text.as_bytes());
-        let a = mailbox.expect(Tally::default());
-        mailbox.silence(Silence::Next);
-        let b = mailbox.expect(Tally::default());
-        let c = mailbox.expect(Tally::default());
+        let a = mailbox.expect(RequestRecord::default());
+        mailbox.suppress(Suppression::Next);
+        let b = mailbox.expect(RequestRecord::default());
+        let c = mailbox.expect(RequestRecord::default());
         mailbox.deliver(b, 0, b"+B\r\n");
         mailbox.deliver(c, 0, b"+C\r\n");
         mailbox.deliver(a, 0, b"+A\r\n");
         assert_eq!(written(&mailbox), b"+A\r\n+C\r\n");
-        mailbox.silence(Silence::All);
-        let number = mailbox.expect_join(Join::new(JoinKind::Sum, 1), Tally::default());
+        mailbox.suppress(Suppression::All);
+        let number = mailbox.expect_join(Join::new(JoinKind::Sum, 1), RequestRecord::default());
         mailbox.deliver(number, 0, b":2\r\n");
-        let number = mailbox.expect(Tally::default());
+        let number = mailbox.expect(RequestRecord::default());
         mailbox.deliver(number, 0, b"+D\r\n");
-        mailbox.say(Tally::default(), text("+E\r\n"));
-        mailbox.silence(Silence::None);
-        mailbox.say(Tally::default(), text("+F\r\n"));
+        mailbox.reply_now(RequestRecord::default(), text("+E\r\n"));
+        mailbox.suppress(Suppression::None);
+        mailbox.reply_now(RequestRecord::default(), text("+F\r\n"));
         assert_eq!((written(&mailbox), mailbox.waiting()), (b"+F\r\n".to_vec(), 0));
     }
 
     #[test]
-    fn nothing_is_kept_for_who_is_gone() {
+    fn a_closed_mailbox_drops_replies() {
         let mailbox = mailbox();
-        let number = mailbox.expect(Tally::default());
+        let number = mailbox.expect(RequestRecord::default());
         mailbox.close();
         mailbox.deliver(number, 0, b"+A\r\n");
-        mailbox.tell(b"x");
+        mailbox.push_message(b"x");
         assert_eq!((mailbox.backlog(), mailbox.waiting()), (0, 0));
     }
 }

@@ -1,10 +1,10 @@
-//! The binary `ferrite-cache-proxy`; everything it does stands in the library.
+//! The `ferrite-cache-proxy` binary. All logic is in the library.
 
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// What a burst of clients took goes back to the system a second later, by a thread of the allocator: a proxy that has nothing to do makes no
-/// calls that would do it.
+/// Makes a background thread of jemalloc return freed memory to the system after one second. An idle proxy makes no allocator
+/// calls that would do so after a burst of clients.
 // SAFETY: jemalloc reads this symbol, a thin pointer, as `const char *`; the bytes are static and end with NUL.
 #[allow(unsafe_code)]
 #[unsafe(export_name = "_rjem_malloc_conf")]

@@ -1,7 +1,7 @@
-//! What is counted on the way of a request: per thread, so that nobody waits; read by others as it stands.
+//! Request statistics. Each thread writes its own counters without locking, and readers sum them over all threads.
 //!
-//! Each thread adds to numbers of its own, and who asks adds those of all threads. What threads share, as in `prometheus-client` and `metrics`,
-//! costs a locked instruction for each number, and histograms of `hdrhistogram` a lock or a queue: more than the rest of the counting.
+//! Shared counters, as in `prometheus-client` and `metrics`, cost a locked instruction for each update, and `hdrhistogram` needs
+//! a lock or a queue. Either would cost more than all the other accounting together.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -11,48 +11,48 @@ use base::MonoTime;
 
 use crate::clock;
 use crate::hot::Sketch;
-use crate::insight::{Insight, SlowRequest};
+use crate::insight::{Registry, SlowRequest};
 use crate::memcached::binary;
 use crate::resp::word;
 
-/// A number that one thread writes and others read: no locked instruction, since nobody else writes.
+/// A counter with one writing thread and any number of readers. It needs no locked instruction.
 #[derive(Debug, Default)]
-pub struct Count(AtomicU64);
+pub struct Counter(AtomicU64);
 
-impl Count {
-    /// By its one writer alone.
+impl Counter {
+    /// Adds `value`. Only the owning thread may call this.
     pub fn add(&self, value: u64) {
         self.0.store(self.get().wrapping_add(value), Ordering::Relaxed);
     }
 
-    /// By its one writer alone.
+    /// Subtracts `value`. Only the owning thread may call this.
     pub fn sub(&self, value: u64) {
         self.0.store(self.get().wrapping_sub(value), Ordering::Relaxed);
     }
 
-    /// As it stands.
+    /// Returns the current value.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// Buckets of latency: below 16 µs, 32 µs, … doubling; the last takes the rest.
+/// The number of latency buckets. The bounds start at 16 µs and double, and the last bucket is unbounded.
 pub const BUCKETS: usize = 21;
 
-/// Upper bound of a bucket in microseconds.
+/// Returns the upper bound of a bucket in microseconds.
 pub fn bucket_bound(at: usize) -> u64 {
     16 << at
 }
 
-/// How long something took.
+/// A latency histogram.
 #[derive(Debug, Default)]
 pub struct Latencies {
-    pub micros: Count,
-    pub buckets: [Count; BUCKETS],
+    pub micros: Counter,
+    pub buckets: [Counter; BUCKETS],
 }
 
 impl Latencies {
-    /// So many took so long each.
+    /// Records `count` samples of `micros` each.
     #[inline]
     pub fn add(&self, micros: u64, count: u64) {
         self.micros.add(micros * count);
@@ -63,88 +63,89 @@ impl Latencies {
     }
 }
 
-/// Of one command.
+/// The statistics of one command.
 #[derive(Debug, Default)]
-pub struct CommandSheet {
-    pub requests: Count,
-    pub errors: Count,
+pub struct CommandStats {
+    pub requests: Counter,
+    pub errors: Counter,
     pub latencies: Latencies,
 }
 
-/// Of a pool on a thread.
+/// The statistics of one pool on one thread.
 #[derive(Debug, Default)]
-pub struct Sheet {
-    pub commands: Vec<CommandSheet>,
-    pub clients: Count,
-    pub clients_total: Count,
-    pub bytes_in: Count,
-    pub bytes_out: Count,
-    pub big: Count,
-    pub rate_limited: Count,
-    pub malformed: Count,
-    pub private: Count,
-    pub redirects: Count,
-    pub mirrored: Count,
-    pub unmirrored: Count,
-    pub hedges: Count,
+pub struct PoolStats {
+    pub commands: Vec<CommandStats>,
+    pub clients: Counter,
+    pub clients_total: Counter,
+    pub bytes_in: Counter,
+    pub bytes_out: Counter,
+    pub big: Counter,
+    pub rate_limited: Counter,
+    pub malformed: Counter,
+    pub dedicated: Counter,
+    pub redirects: Counter,
+    pub mirrored: Counter,
+    pub unmirrored: Counter,
+    pub hedges: Counter,
 }
 
-impl Sheet {
-    /// For so many commands; those learnt later share the last place.
-    pub fn new(commands: usize) -> Sheet {
-        Sheet {
-            commands: (0..=commands).map(|_| CommandSheet::default()).collect(),
-            ..Sheet::default()
+impl PoolStats {
+    /// Creates statistics for `commands` commands. Commands that are learned later share one extra entry.
+    pub fn new(commands: usize) -> PoolStats {
+        PoolStats {
+            commands: (0..=commands).map(|_| CommandStats::default()).collect(),
+            ..PoolStats::default()
         }
     }
 
-    /// Of the command with this index.
-    pub fn command(&self, at: u16) -> Option<&CommandSheet> {
+    /// Returns the statistics of the command with this index.
+    pub fn command(&self, at: u16) -> Option<&CommandStats> {
         self.commands.get(usize::from(at)).or_else(|| self.commands.last())
     }
 }
 
-/// Of a server on a thread.
+/// The statistics of one server on one thread.
 #[derive(Debug, Default)]
-pub struct NodeSheet {
-    pub requests: Count,
-    pub failures: Count,
-    pub refused: Count,
-    pub timeouts: Count,
-    pub in_flight: Count,
-    pub connections: Count,
-    pub connects: Count,
-    pub bytes_in: Count,
-    pub bytes_out: Count,
-    pub errors: Count,
+pub struct NodeStats {
+    pub requests: Counter,
+    pub failures: Counter,
+    pub refused: Counter,
+    pub timeouts: Counter,
+    pub in_flight: Counter,
+    pub connections: Counter,
+    pub connects: Counter,
+    pub bytes_in: Counter,
+    pub bytes_out: Counter,
+    pub errors: Counter,
     pub latencies: Latencies,
 }
 
-impl NodeSheet {
-    /// So many replies came together, the first of them to a request that was sent then. They are counted as one, since most were sent together too.
+impl NodeStats {
+    /// Records `count` replies that arrived together. All get the latency of the first, which was sent at `sent`, because most of
+    /// them were also sent together.
     pub fn answered(&self, sent: MonoTime, count: u64) {
         self.latencies.add(clock::now().0.saturating_sub(sent.0) / 1000, count);
     }
 }
 
-/// Bytes of a key that the slow log shows, in words: there are so many for every request in flight.
+/// The length of the key prefix in the slow log, in 64-bit words. Every request in flight stores this much.
 const WORDS: usize = 4;
 
-/// What is remembered of a request until its reply leaves.
+/// What the statistics need to know about a request until its reply is released.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Tally {
+pub struct RequestRecord {
     pub command: u16,
     pub started: MonoTime,
-    /// Words, since these go through registers: bytes would be written one way and read another, which a processor waits for.
+    /// Stored as words, which pass through registers. Writing bytes and reading them back as words would stall store forwarding.
     key: [u64; WORDS],
     key_len: u8,
-    /// The client wants no reply: it is counted and dropped.
-    pub is_silent: bool,
-    /// Known when the reply has come.
+    /// The client suppressed the reply, so it is counted and dropped.
+    pub is_suppressed: bool,
+    /// Set when the reply arrives.
     pub is_error: bool,
 }
 
-/// Whether a reply, of whichever protocol, counts as an error. That a key is missing or taken is none.
+/// Returns true if a reply in any protocol is an error. A missing or already existing key is not.
 #[inline]
 pub fn is_error(reply: &[u8]) -> bool {
     match reply.first() {
@@ -153,65 +154,65 @@ pub fn is_error(reply: &[u8]) -> bool {
     }
 }
 
-impl Tally {
-    /// Begins now.
-    pub fn new(command: u16) -> Tally {
-        Tally {
+impl RequestRecord {
+    /// Starts timing a request.
+    pub fn new(command: u16) -> RequestRecord {
+        RequestRecord {
             command,
             started: clock::now(),
-            ..Tally::default()
+            ..RequestRecord::default()
         }
     }
 
-    /// Remembers the front of a key.
-    pub fn with_key(self, key: &[u8]) -> Tally {
+    /// Stores a prefix of `key`.
+    pub fn with_key(self, key: &[u8]) -> RequestRecord {
         self.with_key_of(key, key)
     }
 
-    /// The same for one that lies at the front of `bytes`, of which there may be more: these are cheaper to take along than to cut
-    /// off.
-    pub fn with_key_of(self, key: &[u8], bytes: &[u8]) -> Tally {
+    /// Like [`RequestRecord::with_key`], for a key at the start of `bytes`. Copying the bytes after the key is cheaper than
+    /// cutting them off.
+    pub fn with_key_of(self, key: &[u8], bytes: &[u8]) -> RequestRecord {
         let key_len = key.len().min(8 * WORDS) as u8;
-        // Nearly always there is enough for an array, whose length need not be looked at for each word.
+        // There are almost always enough bytes for an array, which avoids a bounds check for each word.
         let key = match bytes.first_chunk::<{ 8 * WORDS }>() {
             Some(front) => std::array::from_fn(|at| word(front.get(8 * at..).unwrap_or_default())),
             None => std::array::from_fn(|at| word(bytes.get(8 * at..).unwrap_or_default())),
         };
-        Tally { key, key_len, ..self }
+        RequestRecord { key, key_len, ..self }
     }
 
-    /// What was remembered of the key.
+    /// Returns the stored prefix of the key.
     pub fn key(&self) -> Vec<u8> {
         let bytes = self.key.iter().flat_map(|word| word.to_le_bytes());
         bytes.take(usize::from(self.key_len)).collect()
     }
 }
 
-/// Counts for a pool on a thread.
+/// Records the statistics of one pool on one thread.
 #[derive(Default)]
 pub struct Meter {
-    pub sheet: Arc<Sheet>,
-    pub insight: Arc<Insight>,
+    pub stats: Arc<PoolStats>,
+    pub insight: Arc<Registry>,
     pub hot: Arc<parking_lot::Mutex<Sketch>>,
     pub pool: String,
-    /// Requests that take so many nanoseconds are logged; zero: none.
+    /// The threshold of the slow log in nanoseconds. 0 disables it.
     pub slow: Cell<u64>,
-    /// Replies and requests of so many bytes are big; zero: none.
+    /// The size in bytes from which a request or reply is big. 0 disables the check.
     pub big: Cell<u64>,
-    /// Requests until the next key is looked at.
+    /// The requests to skip before the next key is sampled.
     skipped: Cell<u32>,
-    /// What that number is drawn from.
-    dice: Cell<u32>,
+    /// The random state that `skipped` is drawn from.
+    random_state: Cell<u32>,
 }
 
-/// Of so many requests one has its key looked at, on average.
+/// On average, the key of one in this many requests is sampled.
 pub const HOT_SAMPLE: u32 = 64;
 
 impl Meter {
-    /// For a pool on a thread.
-    pub fn new(pool: &str, sheet: Arc<Sheet>, insight: Arc<Insight>, hot: Arc<parking_lot::Mutex<Sketch>>) -> Meter {
+    /// Creates the meter of a pool on this thread.
+    pub fn new(pool: &str, stats: Arc<PoolStats>, insight: Arc<Registry>, hot: Arc<parking_lot::Mutex<Sketch>>) -> Meter {
         Meter {
-            sheet,
+            stats,
             insight,
             hot,
             pool: pool.into(),
@@ -219,37 +220,37 @@ impl Meter {
         }
     }
 
-    /// A reply of so many bytes left.
+    /// Records a completed request whose reply has `bytes` bytes.
     #[inline]
-    pub fn done(&self, tally: &Tally, bytes: usize) {
-        let nanos = clock::now().0.saturating_sub(tally.started.0);
+    pub fn done(&self, record: &RequestRecord, bytes: usize) {
+        let nanos = clock::now().0.saturating_sub(record.started.0);
         let micros = nanos / 1000;
-        if let Some(command) = self.sheet.command(tally.command) {
+        if let Some(command) = self.stats.command(record.command) {
             command.requests.add(1);
             command.latencies.add(micros, 1);
-            if tally.is_error {
+            if record.is_error {
                 command.errors.add(1);
             }
         }
         let slow = self.slow.get();
         if nanos >= slow && slow > 0 {
             self.insight.slow(SlowRequest {
-                command: tally.command,
-                key: tally.key(),
+                command: record.command,
+                key: record.key(),
                 pool: self.pool.clone(),
                 micros,
             });
         }
         if self.is_big(bytes) {
-            self.note_big(&tally.key(), bytes);
+            self.record_big(&record.key(), bytes);
         }
     }
 
-    /// Notes a request for `key` if it is big.
+    /// Records a request for `key` if it is big.
     #[inline]
-    pub fn weigh(&self, key: &[u8], bytes: usize) {
+    pub fn check_size(&self, key: &[u8], bytes: usize) {
         if self.is_big(bytes) {
-            self.note_big(key, bytes);
+            self.record_big(key, bytes);
         }
     }
 
@@ -258,15 +259,15 @@ impl Meter {
     }
 
     #[cold]
-    fn note_big(&self, key: &[u8], bytes: usize) {
-        self.sheet.big.add(1);
-        // As much of it as is known when a reply comes, so that it has one name.
+    fn record_big(&self, key: &[u8], bytes: usize) {
+        self.stats.big.add(1);
+        // Use the same key prefix as for replies, so that a key has only one entry.
         if let key @ [_, ..] = key.get(..8 * WORDS).unwrap_or(key) {
-            self.hot.lock().note_big(key, bytes as u64);
+            self.hot.lock().record_big(key, bytes as u64);
         }
     }
 
-    /// A request for `key` came in. One in [`HOT_SAMPLE`] is looked at.
+    /// Records a request for `key`. One in [`HOT_SAMPLE`] is sampled.
     pub fn touch(&self, key: &[u8]) {
         match self.skipped.get().checked_sub(1) {
             Some(left) => self.skipped.set(left),
@@ -274,14 +275,14 @@ impl Meter {
         }
     }
 
-    /// Gaps are of chance: with even ones, a key that comes in a rhythm would be seen always or never.
+    /// Samples `key` and picks a random gap. With a fixed gap, a periodic key would be sampled always or never.
     #[cold]
     fn sample(&self, key: &[u8]) {
-        self.hot.lock().note(key);
+        self.hot.lock().record(key);
         // A linear congruential generator, whose high bits are good enough for this.
-        self.dice
-            .set(self.dice.get().wrapping_mul(1_664_525).wrapping_add(1_013_904_223));
-        self.skipped.set((self.dice.get() >> 16) % (2 * HOT_SAMPLE - 1));
+        self.random_state
+            .set(self.random_state.get().wrapping_mul(1_664_525).wrapping_add(1_013_904_223));
+        self.skipped.set((self.random_state.get() >> 16) % (2 * HOT_SAMPLE - 1));
     }
 }
 
@@ -290,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_that_come_in_a_rhythm_are_seen_alike() {
+    fn periodic_keys_are_sampled_evenly() {
         for period in [2, 4, HOT_SAMPLE as u8] {
             let meter = Meter::default();
             for _ in 0..200 * HOT_SAMPLE {
@@ -303,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_are_known_in_each_protocol() {
+    fn errors_are_recognized_in_each_protocol() {
         let packet = |status| binary::packet(0, status, 7, b"");
         for error in [
             &b"-ERR x\r\n"[..],

@@ -1,13 +1,13 @@
-//! Metrics in Prometheus' text form, made from the threads' counts when somebody asks. `prometheus-client` would want counts of its own kind, see
-//! [`crate::meter`].
+//! Renders the threads' statistics in the Prometheus text format on each scrape. `prometheus-client` would require its own
+//! counter types, which [`crate::meter`] avoids.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::Arc;
 
 use crate::config::Protocol;
-use crate::insight::Insight;
-use crate::meter::{BUCKETS, Latencies, NodeSheet, Sheet, bucket_bound};
+use crate::insight::Registry;
+use crate::meter::{BUCKETS, Latencies, NodeStats, PoolStats, bucket_bound};
 use crate::topology::PoolPlan;
 
 /// Sums of a command over all threads.
@@ -50,8 +50,8 @@ impl Histogram {
     }
 }
 
-/// All metrics.
-pub fn render(insight: &Insight, plans: &[Arc<PoolPlan>]) -> String {
+/// Renders all metrics.
+pub fn render(insight: &Registry, plans: &[Arc<PoolPlan>]) -> String {
     let mut page = String::new();
     pools(&mut page, insight);
     nodes(&mut page, insight, plans);
@@ -70,69 +70,69 @@ fn escaped(text: &str) -> String {
     text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
-type PoolFigure = (&'static str, &'static str, &'static str, fn(&Sheet) -> u64);
+type PoolMetric = (&'static str, &'static str, &'static str, fn(&PoolStats) -> u64);
 
-const POOL_FIGURES: &[PoolFigure] = &[
-    ("clients", "gauge", "Open client connections.", |sheet| sheet.clients.get()),
-    ("clients_total", "counter", "Accepted client connections.", |sheet| {
-        sheet.clients_total.get()
+const POOL_METRICS: &[PoolMetric] = &[
+    ("clients", "gauge", "Open client connections.", |stats| stats.clients.get()),
+    ("clients_total", "counter", "Accepted client connections.", |stats| {
+        stats.clients_total.get()
     }),
-    ("private_connections", "gauge", "Dedicated server connections.", |sheet| {
-        sheet.private.get()
+    ("private_connections", "gauge", "Dedicated server connections.", |stats| {
+        stats.dedicated.get()
     }),
-    ("received_bytes_total", "counter", "Bytes from clients.", |sheet| {
-        sheet.bytes_in.get()
+    ("received_bytes_total", "counter", "Bytes from clients.", |stats| {
+        stats.bytes_in.get()
     }),
-    ("sent_bytes_total", "counter", "Bytes to clients.", |sheet| {
-        sheet.bytes_out.get()
+    ("sent_bytes_total", "counter", "Bytes to clients.", |stats| {
+        stats.bytes_out.get()
     }),
     (
         "big_total",
         "counter",
         "Requests and replies of at least server.big.",
-        |sheet| sheet.big.get(),
+        |stats| stats.big.get(),
     ),
     (
         "rate_limited_total",
         "counter",
         "Requests rejected by a user's rate limit.",
-        |sheet| sheet.rate_limited.get(),
+        |stats| stats.rate_limited.get(),
     ),
     (
         "malformed_total",
         "counter",
         "Clients closed for malformed requests.",
-        |sheet| sheet.malformed.get(),
+        |stats| stats.malformed.get(),
     ),
     (
         "redirects_total",
         "counter",
         "Requests redirected by MOVED or ASK.",
-        |sheet| sheet.redirects.get(),
+        |stats| stats.redirects.get(),
     ),
-    ("mirrored_total", "counter", "Requests that were mirrored.", |sheet| {
-        sheet.mirrored.get()
+    ("mirrored_total", "counter", "Requests that were mirrored.", |stats| {
+        stats.mirrored.get()
     }),
     (
         "unmirrored_total",
         "counter",
         "Transactions that were too large to be mirrored.",
-        |sheet| sheet.unmirrored.get(),
+        |stats| stats.unmirrored.get(),
     ),
     (
         "hedges_total",
         "counter",
         "Reads that were also sent to a second server.",
-        |sheet| sheet.hedges.get(),
+        |stats| stats.hedges.get(),
     ),
 ];
 
-fn pools(page: &mut String, insight: &Insight) {
+fn pools(page: &mut String, insight: &Registry) {
     let rows = insight.pools();
-    for (name, kind, help, of) in POOL_FIGURES {
+    for (name, kind, help, of) in POOL_METRICS {
         let mut sums = BTreeMap::<&str, u64>::new();
-        for (pool, sheet) in &rows {
-            *sums.entry(pool).or_default() += of(sheet);
+        for (pool, stats) in &rows {
+            *sums.entry(pool).or_default() += of(stats);
         }
         head(page, name, kind, help);
         for (pool, sum) in sums {
@@ -141,59 +141,59 @@ fn pools(page: &mut String, insight: &Insight) {
     }
 }
 
-type NodeFigure = (&'static str, &'static str, &'static str, fn(&NodeSheet) -> u64);
+type NodeMetric = (&'static str, &'static str, &'static str, fn(&NodeStats) -> u64);
 
-const NODE_FIGURES: &[NodeFigure] = &[
-    ("server_requests_total", "counter", "Requests sent to a server.", |sheet| {
-        sheet.requests.get()
+const NODE_METRICS: &[NodeMetric] = &[
+    ("server_requests_total", "counter", "Requests sent to a server.", |stats| {
+        stats.requests.get()
     }),
     (
         "server_failures_total",
         "counter",
         "Connections to a server that failed.",
-        |sheet| sheet.failures.get(),
+        |stats| stats.failures.get(),
     ),
     (
         "server_timeouts_total",
         "counter",
         "Connections to a server that timed out.",
-        |sheet| sheet.timeouts.get(),
+        |stats| stats.timeouts.get(),
     ),
     (
         "server_refused_total",
         "counter",
         "Requests rejected by in-flight-max.",
-        |sheet| sheet.refused.get(),
+        |stats| stats.refused.get(),
     ),
-    ("server_in_flight", "gauge", "Requests in flight to a server.", |sheet| {
-        sheet.in_flight.get()
+    ("server_in_flight", "gauge", "Requests in flight to a server.", |stats| {
+        stats.in_flight.get()
     }),
-    ("server_connections", "gauge", "Connections to a server.", |sheet| {
-        sheet.connections.get()
+    ("server_connections", "gauge", "Connections to a server.", |stats| {
+        stats.connections.get()
     }),
     (
         "server_connects_total",
         "counter",
         "Connection attempts to a server.",
-        |sheet| sheet.connects.get(),
+        |stats| stats.connects.get(),
     ),
-    ("server_errors_total", "counter", "Error replies of a server.", |sheet| {
-        sheet.errors.get()
+    ("server_errors_total", "counter", "Error replies of a server.", |stats| {
+        stats.errors.get()
     }),
-    ("server_received_bytes_total", "counter", "Bytes from a server.", |sheet| {
-        sheet.bytes_in.get()
+    ("server_received_bytes_total", "counter", "Bytes from a server.", |stats| {
+        stats.bytes_in.get()
     }),
-    ("server_sent_bytes_total", "counter", "Bytes to a server.", |sheet| {
-        sheet.bytes_out.get()
+    ("server_sent_bytes_total", "counter", "Bytes to a server.", |stats| {
+        stats.bytes_out.get()
     }),
 ];
 
-fn nodes(page: &mut String, insight: &Insight, plans: &[Arc<PoolPlan>]) {
+fn nodes(page: &mut String, insight: &Registry, plans: &[Arc<PoolPlan>]) {
     let rows = insight.nodes();
-    for (name, kind, help, of) in NODE_FIGURES {
+    for (name, kind, help, of) in NODE_METRICS {
         let mut sums = BTreeMap::<(&str, &str), u64>::new();
-        for (pool, addr, sheet) in &rows {
-            *sums.entry((pool, addr)).or_default() += of(sheet);
+        for (pool, addr, stats) in &rows {
+            *sums.entry((pool, addr)).or_default() += of(stats);
         }
         head(page, name, kind, help);
         for ((pool, addr), sum) in sums {
@@ -202,8 +202,8 @@ fn nodes(page: &mut String, insight: &Insight, plans: &[Arc<PoolPlan>]) {
         }
     }
     let mut sums = BTreeMap::<(&str, &str), Histogram>::new();
-    for (pool, addr, sheet) in &rows {
-        sums.entry((pool, addr)).or_default().add(&sheet.latencies);
+    for (pool, addr, stats) in &rows {
+        sums.entry((pool, addr)).or_default().add(&stats.latencies);
     }
     head(
         page,
@@ -233,16 +233,16 @@ fn nodes(page: &mut String, insight: &Insight, plans: &[Arc<PoolPlan>]) {
     }
 }
 
-fn commands(page: &mut String, insight: &Insight, plans: &[Arc<PoolPlan>]) {
+fn commands(page: &mut String, insight: &Registry, plans: &[Arc<PoolPlan>]) {
     let mut sums = BTreeMap::<(String, String), CommandSums>::new();
-    for (pool, sheet) in insight.pools() {
+    for (pool, stats) in insight.pools() {
         let plan = plans.iter().find(|plan| plan.config.name == pool);
-        for (at, command) in sheet.commands.iter().enumerate() {
+        for (at, command) in stats.commands.iter().enumerate() {
             if command.requests.get() == 0 {
                 continue;
             }
-            // The last place is shared by those that were learnt after the sheet was made.
-            let name = if at + 1 == sheet.commands.len() {
+            // The commands that were learned after startup share the last entry.
+            let name = if at + 1 == stats.commands.len() {
                 "other".into()
             } else {
                 name_of(plan, at)

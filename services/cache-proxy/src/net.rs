@@ -1,4 +1,4 @@
-//! Bytes in and out: streams with and without TLS, buffers that hold nothing while a connection is quiet.
+//! Streams with and without TLS, and an input buffer that holds no memory while its connection is idle.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -8,12 +8,12 @@ use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 
-use crate::out::Out;
+use crate::out::OutBuffer;
 
-/// Slices of one write.
+/// The most slices in one vectored write.
 const SLICES_MAX: usize = 64;
 
-/// A connection that any thread may hold.
+/// A TCP, Unix or TLS connection. It can be sent to any thread.
 pub enum Stream {
     Tcp(TcpStream),
     Unix(UnixStream),
@@ -32,11 +32,11 @@ impl Stream {
         }
     }
 
-    /// Writes some of it.
+    /// Writes a prefix of `parts`.
     pub fn poll_write(&mut self, cx: &mut Context<'_>, parts: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
         match self {
             Stream::Tcp(stream) => match parts {
-                // The usual case; to send it costs the system less than a list of one.
+                // The common case. A plain write is cheaper than a vectored write of one slice.
                 [only] => Pin::new(stream).poll_write(cx, only),
                 _ => Pin::new(stream).poll_write_vectored(cx, parts),
             },
@@ -47,7 +47,7 @@ impl Stream {
     }
 
     /// Writes until `out` is empty or the stream is full. Returns the number of bytes written.
-    pub fn poll_drain(&mut self, cx: &mut Context<'_>, out: &mut Out) -> Poll<io::Result<usize>> {
+    pub fn poll_drain(&mut self, cx: &mut Context<'_>, out: &mut OutBuffer) -> Poll<io::Result<usize>> {
         let mut total = 0;
         while !out.is_empty() {
             let written = match out.as_slice() {
@@ -64,7 +64,7 @@ impl Stream {
                     out.advance(written);
                     total += written;
                 }
-                // What was written before must not be forgotten; the stream wakes us.
+                // Report the bytes that were already written. The stream has registered the waker.
                 Poll::Pending if total > 0 => return Poll::Ready(Ok(total)),
                 Poll::Pending => return Poll::Pending,
             }
@@ -92,10 +92,10 @@ impl Stream {
         }
     }
 
-    /// Hands on what it holds back.
+    /// Flushes the data that TLS has buffered.
     pub fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self {
-            // A socket holds nothing back.
+            // A plain socket has no buffer to flush.
             Stream::Tcp(_) | Stream::Unix(_) => Poll::Ready(Ok(())),
             Stream::TlsServer(stream) => Pin::new(stream.as_mut()).poll_flush(cx),
             Stream::TlsClient(stream) => Pin::new(stream.as_mut()).poll_flush(cx),
@@ -103,50 +103,52 @@ impl Stream {
     }
 }
 
-/// Room for one read, shared by all connections of a thread.
+/// The size of the read buffer that all connections of a thread share.
 pub const SCRATCH: usize = 64 * 1024;
 
-/// What was read and not yet understood: empty between requests, so a quiet connection holds no buffer.
+/// Input that was read but not yet parsed. It is empty between requests, so an idle connection holds no buffer.
 #[derive(Default)]
-pub struct In {
-    own: BytesMut,
-    /// Nothing can be understood before so many bytes are there.
-    wanted: usize,
+pub struct InBuffer {
+    buffer: BytesMut,
+    /// The parser cannot continue until the buffer has this many bytes.
+    needed: usize,
 }
 
-/// What a reader made of the front of its bytes.
+/// The result of one parser step.
 pub enum Step {
-    /// Understood, so many bytes.
-    Took(usize),
-    /// Not whole; asks again with so many bytes.
+    /// It consumed this many bytes.
+    Consumed(usize),
+    /// The frame is incomplete. Call again with at least this many bytes.
     More(usize),
-    /// Could go on, but must not now.
+    /// It could continue, but must wait.
     Pause,
 }
 
 /// How a round of reading ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Round {
-    /// Everything that is there was understood; read on.
+    /// All complete frames were parsed. Read again.
     Again,
-    /// The reader asked for a pause; call again when it is over.
+    /// The parser paused. Call again when it can continue.
     Paused,
-    /// The other side is done.
+    /// The peer closed the connection.
     End,
 }
 
-/// Bytes that a frame which is not whole gets at least of what comes next. It may not know yet how many it wants.
+/// The fewest new bytes that are appended to an incomplete frame, whose length may not be known yet.
 const MORE_MIN: usize = 128;
-/// Room that is made for such a frame beyond what is there, at most: who announces a large one must send it first.
+/// The most capacity that is reserved ahead for an incomplete frame. A peer cannot make the proxy allocate just by announcing a
+/// large frame.
 const AHEAD_MAX: usize = 16 * 1024;
 
-impl In {
+impl InBuffer {
     /// The input that is buffered but not processed yet.
     pub fn buffered(&self) -> &[u8] {
-        &self.own
+        &self.buffer
     }
 
-    /// Shows what is held from before to `step`, then, if that pauses nowhere, reads once and shows that. Returns the bytes that were read.
+    /// Passes the buffered input to `step`. Unless that pauses, reads once and passes the new input too. Also returns the bytes
+    /// read.
     pub fn poll_round<E: From<io::Error>>(
         &mut self,
         cx: &mut Context<'_>,
@@ -154,18 +156,18 @@ impl In {
         scratch: &mut [u8],
         mut step: impl FnMut(&[u8]) -> Result<Step, E>,
     ) -> Poll<Result<(Round, usize), E>> {
-        if !self.own.is_empty() && self.show(&[], &mut step)? == Round::Paused {
+        if !self.buffer.is_empty() && self.feed(&[], &mut step)? == Round::Paused {
             return Poll::Ready(Ok((Round::Paused, 0)));
         }
         let mut into = ReadBuf::new(scratch);
         ready!(stream.poll_read(cx, &mut into))?;
         Poll::Ready(match into.filled() {
             [] => Ok((Round::End, 0)),
-            bytes => Ok((self.show(bytes, &mut step)?, bytes.len())),
+            bytes => Ok((self.feed(bytes, &mut step)?, bytes.len())),
         })
     }
 
-    /// Reads on, up to so many bytes, although nothing may be understood now; ready when the other side is done.
+    /// Buffers up to `bytes_max` bytes without parsing them. Ready when the peer has closed the connection.
     pub fn poll_end(
         &mut self,
         cx: &mut Context<'_>,
@@ -173,51 +175,51 @@ impl In {
         scratch: &mut [u8],
         bytes_max: usize,
     ) -> Poll<io::Result<()>> {
-        while self.own.len() < bytes_max {
+        while self.buffer.len() < bytes_max {
             let mut into = ReadBuf::new(scratch);
             ready!(stream.poll_read(cx, &mut into))?;
             match into.filled() {
                 [] => return Poll::Ready(Ok(())),
-                bytes => self.own.extend_from_slice(bytes),
+                bytes => self.buffer.extend_from_slice(bytes),
             }
         }
         Poll::Pending
     }
 
-    /// Shows `step` what is held and `bytes` behind it, and holds what is left. Only frames that began earlier are copied together; the others
-    /// are understood where they lie.
-    fn show<E>(&mut self, bytes: &[u8], step: &mut impl FnMut(&[u8]) -> Result<Step, E>) -> Result<Round, E> {
-        // So many of `bytes` were put behind what was held.
+    /// Passes the buffered input followed by `bytes` to `step`, and buffers the remainder. Only frames that began in an earlier
+    /// read are copied. The others are parsed in place.
+    fn feed<E>(&mut self, bytes: &[u8], step: &mut impl FnMut(&[u8]) -> Result<Step, E>) -> Result<Round, E> {
+        // How much of `bytes` has been appended to the buffer.
         let mut copied = 0;
-        while self.own.len() > copied {
+        while self.buffer.len() > copied {
             let rest = bytes.get(copied..).unwrap_or_default();
-            if self.own.len() < self.wanted {
+            if self.buffer.len() < self.needed {
                 if rest.is_empty() {
                     return Ok(Round::Again);
                 }
-                let more = (self.wanted - self.own.len()).max(copied).max(MORE_MIN);
+                let more = (self.needed - self.buffer.len()).max(copied).max(MORE_MIN);
                 let more = rest.get(..more).unwrap_or(rest);
-                self.own.extend_from_slice(more);
+                self.buffer.extend_from_slice(more);
                 copied += more.len();
                 continue;
             }
-            self.wanted = 0;
-            match step(&self.own)? {
-                Step::Took(took) => self.own.advance(took),
-                Step::More(wanted) => self.wanted = wanted.max(self.own.len() + 1),
+            self.needed = 0;
+            match step(&self.buffer)? {
+                Step::Consumed(took) => self.buffer.advance(took),
+                Step::More(needed) => self.needed = needed.max(self.buffer.len() + 1),
                 Step::Pause => {
-                    self.own.extend_from_slice(rest);
+                    self.buffer.extend_from_slice(rest);
                     return Ok(Round::Paused);
                 }
             }
         }
-        let mut rest = bytes.get(copied - self.own.len()..).unwrap_or_default();
-        self.own = BytesMut::new();
+        let mut rest = bytes.get(copied - self.buffer.len()..).unwrap_or_default();
+        self.buffer = BytesMut::new();
         while !rest.is_empty() {
             match step(rest)? {
-                Step::Took(took) => rest = rest.get(took..).unwrap_or_default(),
-                Step::More(wanted) => {
-                    self.keep(rest, wanted);
+                Step::Consumed(took) => rest = rest.get(took..).unwrap_or_default(),
+                Step::More(needed) => {
+                    self.keep(rest, needed);
                     break;
                 }
                 Step::Pause => {
@@ -229,11 +231,11 @@ impl In {
         Ok(Round::Again)
     }
 
-    fn keep(&mut self, rest: &[u8], wanted: usize) {
-        self.wanted = wanted;
-        let missing = wanted.saturating_sub(rest.len());
-        self.own.reserve(rest.len() + missing.clamp(MORE_MIN, AHEAD_MAX));
-        self.own.extend_from_slice(rest);
+    fn keep(&mut self, rest: &[u8], needed: usize) {
+        self.needed = needed;
+        let missing = needed.saturating_sub(rest.len());
+        self.buffer.reserve(rest.len() + missing.clamp(MORE_MIN, AHEAD_MAX));
+        self.buffer.extend_from_slice(rest);
     }
 }
 
@@ -246,8 +248,8 @@ mod tests {
 
     use super::*;
 
-    /// Both ends of a connection by TLS, the server's first.
-    async fn by_tls() -> (Stream, Stream) {
+    /// Returns the server and client ends of a TLS connection.
+    async fn tls_pair() -> (Stream, Stream) {
         let made = rcgen::generate_simple_self_signed(["localhost".into()]).expect("makes");
         let certificate = made.cert.der().clone();
         let key = rustls::pki_types::PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
@@ -272,23 +274,26 @@ mod tests {
             connecting.connect("localhost".try_into().expect("is a name"), connected.expect("connects")),
             accepting.accept(accepted.expect("accepts").0),
         );
-        let (client, server) = (client.expect("shakes hands"), server.expect("shakes hands"));
+        let (client, server) = (
+            client.expect("completes the handshake"),
+            server.expect("completes the handshake"),
+        );
         (Stream::TlsServer(Box::new(server)), Stream::TlsClient(Box::new(client)))
     }
 
     #[tokio::test]
-    async fn what_tls_holds_back_is_not_sent_yet() {
-        let (mut server, mut client) = by_tls().await;
+    async fn flush_is_pending_while_tls_has_buffered_data() {
+        let (mut server, mut client) = tls_pair().await;
         let mut total = 0;
         let part = [IoSlice::new(&[7; 10_000])];
         while let Poll::Ready(written) = poll_fn(|cx| Poll::Ready(server.poll_write(cx, &part))).await {
             total += written.expect("writes");
         }
         assert!(poll_fn(|cx| Poll::Ready(server.poll_flush(cx))).await.is_pending());
-        let mut room = vec![0; 100_000];
+        let mut received = vec![0; 100_000];
         let reading = async {
             while total > 0 {
-                let mut into = ReadBuf::new(&mut room);
+                let mut into = ReadBuf::new(&mut received);
                 poll_fn(|cx| client.poll_read(cx, &mut into)).await.expect("reads");
                 total -= into.filled().len();
             }
@@ -300,14 +305,15 @@ mod tests {
         tokio::join!(reading, sending);
     }
 
-    /// Frames that tell their length in their first two bytes, cut into reads of every size, with a pause before every third.
+    /// Each frame starts with a two-byte length. The test uses every read size, with and without a pause before every third
+    /// frame.
     #[test]
-    fn frames_are_shown_whole_and_once_and_only_those_that_were_cut_are_copied() {
+    fn frames_are_parsed_once_and_copied_only_if_split() {
         let frame = |len: u16| [&len.to_be_bytes()[..], &vec![len as u8; usize::from(len) - 2]].concat();
         let frames = [2, 700, 3, 3, 129, 2000, 40, 40, 40, 300, 2].map(frame);
         let stream = frames.concat();
         for (size, pauses) in (1..=stream.len()).flat_map(|size| [(size, false), (size, true)]) {
-            let (mut inbox, mut found, mut copies, mut steps) = (In::default(), Vec::new(), 0, 0);
+            let (mut inbox, mut found, mut copies, mut steps) = (InBuffer::default(), Vec::new(), 0, 0);
             let mut step = |bytes: &[u8]| {
                 let len = bytes.first_chunk().map_or(2, |len| usize::from(u16::from_be_bytes(*len)));
                 let Some(frame) = bytes.get(..len) else {
@@ -319,12 +325,12 @@ mod tests {
                 }
                 copies += usize::from(!stream.as_ptr_range().contains(&bytes.as_ptr()));
                 found.push(frame.to_vec());
-                Ok(Step::Took(len))
+                Ok(Step::Consumed(len))
             };
             for read in stream.chunks(size) {
-                let mut round = inbox.show(read, &mut step);
+                let mut round = inbox.feed(read, &mut step);
                 while round == Ok(Round::Paused) {
-                    round = inbox.show(&[], &mut step);
+                    round = inbox.feed(&[], &mut step);
                 }
             }
             assert_eq!(found, frames, "reads of {size}");
@@ -332,7 +338,7 @@ mod tests {
                 pauses || copies < stream.chunks(size).len(),
                 "{copies} copies in reads of {size}"
             );
-            assert_eq!(inbox.own.capacity(), 0, "a quiet connection holds no buffer");
+            assert_eq!(inbox.buffer.capacity(), 0, "an idle connection holds no buffer");
         }
     }
 }

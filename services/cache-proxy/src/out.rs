@@ -6,29 +6,29 @@ use bytes::{Buf as _, Bytes};
 
 use crate::spare;
 
-/// From so many bytes on a copy lies by itself: among the others it would be copied again as they grow.
-pub const APART_MIN: usize = 16 * 1024;
+/// Frames of at least this size get their own buffer. In the shared buffer, they would be copied again each time it grows.
+pub const LARGE_FRAME_MIN: usize = 16 * 1024;
 
-/// Bytes in the order in which they are to leave. It holds no memory while it is empty.
+/// The bytes to write, in order. It holds no memory while it is empty.
 #[derive(Default)]
-pub struct Out {
-    copies: Vec<u8>,
-    /// Of the copies, what has left.
-    gone: usize,
-    /// Each with the place among the copies before which it stands.
-    pieces: VecDeque<(usize, Bytes)>,
+pub struct OutBuffer {
+    small: Vec<u8>,
+    /// The bytes at the start of `small` that have been written.
+    written: usize,
+    /// The large frames, each with the offset in `small` before which it belongs.
+    large: VecDeque<(usize, Bytes)>,
     len: usize,
-    /// Bytes of copies that lately left at once.
-    usual: usize,
+    /// A decaying maximum of the length of `small`, which sizes the next buffer.
+    recent_len: usize,
 }
 
-impl Out {
-    /// Bytes that wait.
+impl OutBuffer {
+    /// Returns the number of queued bytes.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether nothing waits.
+    /// Returns true if nothing is queued.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -36,8 +36,8 @@ impl Out {
     /// Appends a copy of `bytes`.
     #[inline(always)]
     pub fn push(&mut self, bytes: &[u8]) {
-        if bytes.len() < APART_MIN {
-            self.with(|copies| copies.extend_from_slice(bytes))
+        if bytes.len() < LARGE_FRAME_MIN {
+            self.with(|small| small.extend_from_slice(bytes))
         } else {
             self.push_owned(Bytes::copy_from_slice(bytes))
         }
@@ -46,58 +46,58 @@ impl Out {
     /// Appends what `write` writes.
     #[inline]
     pub fn with(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
-        if self.copies.capacity() == 0 {
-            self.copies = spare::take(self.usual + self.usual / 2);
+        if self.small.capacity() == 0 {
+            self.small = spare::take(self.recent_len + self.recent_len / 2);
         }
-        let before = self.copies.len();
-        write(&mut self.copies);
-        self.len += self.copies.len() - before;
+        let before = self.small.len();
+        write(&mut self.small);
+        self.len += self.small.len() - before;
     }
 
     /// Appends `bytes`, without a copy if they are large.
     pub fn push_owned(&mut self, bytes: Bytes) {
-        if bytes.len() < APART_MIN {
-            return self.with(|copies| copies.extend_from_slice(&bytes));
+        if bytes.len() < LARGE_FRAME_MIN {
+            return self.with(|small| small.extend_from_slice(&bytes));
         }
         self.len += bytes.len();
-        self.pieces.push_back((self.copies.len(), bytes));
+        self.large.push_back((self.small.len(), bytes));
     }
 
-    /// What waits, if it lies in one place.
+    /// Returns the queued bytes if they are contiguous.
     pub fn as_slice(&self) -> Option<&[u8]> {
         let first = self.first();
         (first.len() == self.len).then_some(first)
     }
 
     fn first(&self) -> &[u8] {
-        match self.pieces.front() {
-            Some((at, piece)) if *at == self.gone => piece,
-            Some((at, _)) => self.copies.get(self.gone..*at).unwrap_or_default(),
-            None => self.copies.get(self.gone..).unwrap_or_default(),
+        match self.large.front() {
+            Some((at, piece)) if *at == self.written => piece,
+            Some((at, _)) => self.small.get(self.written..*at).unwrap_or_default(),
+            None => self.small.get(self.written..).unwrap_or_default(),
         }
     }
 
-    /// Shows what waits to `see` from the front, in at most so many slices, none of them empty.
+    /// Calls `visit` with up to `most` non-empty slices from the front of the queue.
     #[inline]
-    pub fn slices<'a>(&'a self, mut most: usize, mut see: impl FnMut(&'a [u8])) {
-        let mut show = |slice: &'a [u8]| {
+    pub fn slices<'a>(&'a self, mut most: usize, mut visit: impl FnMut(&'a [u8])) {
+        let mut emit = |slice: &'a [u8]| {
             if !slice.is_empty() && most > 0 {
                 most -= 1;
-                see(slice);
+                visit(slice);
             }
             most > 0
         };
-        let mut from = self.gone;
-        for (at, piece) in &self.pieces {
-            if !(show(self.copies.get(from..*at).unwrap_or_default()) && show(piece)) {
+        let mut from = self.written;
+        for (at, piece) in &self.large {
+            if !(emit(self.small.get(from..*at).unwrap_or_default()) && emit(piece)) {
                 return;
             }
             from = *at;
         }
-        show(self.copies.get(from..).unwrap_or_default());
+        emit(self.small.get(from..).unwrap_or_default());
     }
 
-    /// So many bytes have left.
+    /// Removes `bytes` written bytes from the front.
     pub fn advance(&mut self, bytes: usize) {
         if bytes >= self.len {
             return self.clear();
@@ -105,34 +105,34 @@ impl Out {
         self.take_front(bytes);
     }
 
-    /// Drops `bytes` from the front, which are fewer than all.
+    /// Removes `bytes` from the front, which must be less than the length.
     fn take_front(&mut self, mut bytes: usize) {
         self.len -= bytes;
         while bytes > 0 {
             let taken = self.first().len().min(bytes);
-            match self.pieces.front_mut() {
-                Some((at, piece)) if *at == self.gone && piece.len() > taken => piece.advance(taken),
-                Some((at, _)) if *at == self.gone => drop(self.pieces.pop_front()),
-                _ => self.gone += taken,
+            match self.large.front_mut() {
+                Some((at, piece)) if *at == self.written && piece.len() > taken => piece.advance(taken),
+                Some((at, _)) if *at == self.written => drop(self.large.pop_front()),
+                _ => self.written += taken,
             }
             bytes -= taken;
         }
-        if self.gone > APART_MIN.max(self.copies.len() / 2) {
-            // Where something always waits, what has left would stay for ever.
-            let gone = std::mem::take(&mut self.gone);
-            self.copies.drain(..gone);
-            self.pieces.iter_mut().for_each(|(at, _)| *at -= gone);
+        if self.written > LARGE_FRAME_MIN.max(self.small.len() / 2) {
+            // Compact the buffer. If the queue never became empty, the written bytes would never be freed.
+            let written = std::mem::take(&mut self.written);
+            self.small.drain(..written);
+            self.large.iter_mut().for_each(|(at, _)| *at -= written);
         }
     }
 
     /// Drops everything.
     pub fn clear(&mut self) {
-        self.usual = self.copies.len().max(self.usual - self.usual / 8);
-        spare::give(std::mem::take(&mut self.copies));
-        (self.pieces, self.gone, self.len) = (VecDeque::new(), 0, 0);
+        self.recent_len = self.small.len().max(self.recent_len - self.recent_len / 8);
+        spare::give(std::mem::take(&mut self.small));
+        (self.large, self.written, self.len) = (VecDeque::new(), 0, 0);
     }
 
-    /// All that waits, in one place.
+    /// Returns a copy of all queued bytes.
     pub fn to_vec(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.slices(usize::MAX, |slice| bytes.extend_from_slice(slice));
@@ -151,7 +151,7 @@ mod tests {
     fn output_matches_a_plain_byte_queue() {
         for seed in 0..200 {
             let mut random = SmallRng::seed_from_u64(seed);
-            let (mut out, mut model) = (Out::default(), Vec::new());
+            let (mut out, mut model) = (OutBuffer::default(), Vec::new());
             let mut next = (0..=250).cycle();
             for _ in 0..60 {
                 let len = random.random_range(0..[10, 2000, 40_000][seed as usize % 3]);
@@ -173,13 +173,13 @@ mod tests {
     }
 
     #[test]
-    fn who_always_lags_a_little_costs_little() {
-        let mut out = Out::default();
+    fn a_queue_that_never_empties_stays_small() {
+        let mut out = OutBuffer::default();
         out.push(b"ahead");
         for _ in 0..10_000 {
             out.push(&[7; 100]);
             out.advance(100);
         }
-        assert!(out.copies.capacity() <= 4 * APART_MIN, "{}", out.copies.capacity());
+        assert!(out.small.capacity() <= 4 * LARGE_FRAME_MIN, "{}", out.small.capacity());
     }
 }

@@ -1,4 +1,4 @@
-//! A pool on one thread: its servers with their connections, behind the snapshot that the control plane published last.
+//! One thread's view of a pool: its servers and their connections, according to the latest plan of the control plane.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -12,96 +12,100 @@ use rand::{RngCore as _, SeedableRng as _};
 
 use crate::clock;
 use crate::config::{PoolConfig, Protocol, ReadPolicy};
-use crate::conn::{Conn, Pending, Purpose};
+use crate::conn::{Conn, ConnSettings, Pending};
 use crate::ferrite::Store;
 use crate::health::Health;
-use crate::meter::{Meter, NodeSheet};
+use crate::meter::{Meter, NodeStats};
 use crate::redis::Bucket;
 use crate::redis::split::Splitter;
 use crate::resp::write::Version;
-use crate::topology::{NOBODY, PoolPlan, Topology};
+use crate::topology::{NO_NODE, PoolPlan, Topology};
 
-/// Private connections of a server that are kept for the next who wants one.
+/// The idle dedicated connections that are kept for each server.
 const IDLE_MAX: usize = 16;
-/// How often a request may be sent on.
+/// The most redirections that a request follows.
 const HOPS_MAX: u8 = 5;
 
 /// A shared connection, which is opened on first use.
-type Place = Option<Rc<Conn>>;
+type ConnSlot = Option<Rc<Conn>>;
 
-/// A server, as a thread sees it.
+/// One thread's state for a server.
 pub struct Node {
     pub addr: String,
-    /// Whether its connections must say `READONLY` first.
+    /// True if its connections must send `READONLY` first.
     pub is_cluster_replica: bool,
-    pub sheet: Arc<NodeSheet>,
+    pub stats: Arc<NodeStats>,
     pub health: Arc<Health>,
     pub in_flight_max: Cell<usize>,
     /// The pool's default database.
     db: u32,
-    /// Shared connections to that database, by version of RESP: nearly all there is.
-    plain: [RefCell<Vec<Place>>; 2],
-    others: RefCell<BTreeMap<(u32, u8), Place>>,
+    /// The shared connections to that database, by RESP version. They carry almost all traffic.
+    plain: [RefCell<Vec<ConnSlot>>; 2],
+    others: RefCell<BTreeMap<(u32, u8), ConnSlot>>,
     idle: RefCell<Vec<Rc<Conn>>>,
-    /// Connections of clients' own, lent or idle.
-    lent: RefCell<Vec<Weak<Conn>>>,
-    /// It is no more of the pool.
+    /// All dedicated connections, in use or idle.
+    dedicated_conns: RefCell<Vec<Weak<Conn>>>,
+    /// True once the server has been removed from the pool.
     is_retired: Cell<bool>,
-    /// A memcached too old for `ms`, as it said last.
+    /// True if the server last reported a memcached version that is too old for `ms`.
     pub lacks_ms: Cell<bool>,
     retry_at: Cell<MonoTime>,
-    pause: Cell<Duration>,
+    backoff: Cell<Duration>,
 }
 
 impl Node {
-    /// A connection was made.
-    pub fn came_up(&self) {
+    /// Resets the backoff after a successful connection.
+    pub fn on_connected(&self) {
         self.retry_at.set(MonoTime(0));
-        self.pause.set(Duration::ZERO);
+        self.backoff.set(Duration::ZERO);
     }
 
-    /// A connection could not be made; for a while none is tried.
-    pub fn went_down(&self) {
-        self.retry_at.set(MonoTime::now() + crate::conn::pause(&self.pause));
+    /// Starts or extends the backoff after a failed connection.
+    pub fn on_connect_failed(&self) {
+        self.retry_at.set(MonoTime::now() + crate::conn::next_backoff(&self.backoff));
     }
 
-    /// What requests are told that it cannot take.
-    pub fn down_text(&self) -> String {
+    /// Returns the error for requests while the server is unreachable.
+    pub fn unreachable_error(&self) -> String {
         format!("ERR server {} cannot be reached", self.addr)
     }
 
-    /// A shared connection; `lane` is the same for all requests of a client, so that they stay in order. `None` while the server is down,
-    /// and during the backoff after a failed connection.
+    /// Returns a shared connection. `lane` must be the same for all requests of a client, so that they stay in order. Returns
+    /// `None` while the server is down, and during the backoff after a failed connection.
     #[inline]
-    pub fn shared(self: &Rc<Node>, pool: &Rc<Pool>, purpose: Purpose, lane: u64) -> Option<Rc<Conn>> {
+    pub fn shared(self: &Rc<Node>, pool: &Rc<Pool>, settings: ConnSettings, lane: u64) -> Option<Rc<Conn>> {
         if self.health.is_down() {
             return None;
         }
-        if purpose.db == self.db
-            && let [Some(only)] = self.plain[purpose.version as usize].borrow().as_slice()
+        if settings.db == self.db
+            && let [Some(only)] = self.plain[settings.version as usize].borrow().as_slice()
             && only.is_current()
         {
             return Some(Rc::clone(only));
         }
-        self.find_shared(pool, purpose, lane)
+        self.find_shared(pool, settings, lane)
     }
 
-    /// The same where there are several, or none that lives.
-    fn find_shared(self: &Rc<Node>, pool: &Rc<Pool>, purpose: Purpose, lane: u64) -> Option<Rc<Conn>> {
-        if purpose.db == self.db {
-            let mut conns = self.plain[purpose.version as usize].borrow_mut();
+    /// The slow path of [`Node::shared`], for several connections or none that is usable.
+    fn find_shared(self: &Rc<Node>, pool: &Rc<Pool>, settings: ConnSettings, lane: u64) -> Option<Rc<Conn>> {
+        if settings.db == self.db {
+            let mut conns = self.plain[settings.version as usize].borrow_mut();
             let place = (lane as usize).checked_rem(conns.len())?;
-            return self.renew(pool, purpose, conns.get_mut(place)?);
+            return self.renew(pool, settings, conns.get_mut(place)?);
         }
         let mut others = self.others.borrow_mut();
-        self.renew(pool, purpose, others.entry((purpose.db, purpose.version as u8)).or_default())
+        self.renew(
+            pool,
+            settings,
+            others.entry((settings.db, settings.version as u8)).or_default(),
+        )
     }
 
     /// Returns the shared connection in `place`, or opens one there if it is missing, dead or stale.
-    fn renew(self: &Rc<Node>, pool: &Rc<Pool>, purpose: Purpose, place: &mut Place) -> Option<Rc<Conn>> {
+    fn renew(self: &Rc<Node>, pool: &Rc<Pool>, settings: ConnSettings, place: &mut ConnSlot) -> Option<Rc<Conn>> {
         if place.as_ref().is_none_or(|conn| !conn.is_current()) {
             let stale = place.clone().filter(|conn| !conn.is_dead());
-            let conn = self.open(pool, purpose, false, stale)?;
+            let conn = self.open(pool, settings, false, stale)?;
             place.replace(conn).inspect(|old| old.retire());
         }
         place.clone()
@@ -110,58 +114,67 @@ impl Node {
     fn open(
         self: &Rc<Node>,
         pool: &Rc<Pool>,
-        purpose: Purpose,
-        is_private: bool,
+        settings: ConnSettings,
+        is_dedicated: bool,
         replaced: Option<Rc<Conn>>,
     ) -> Option<Rc<Conn>> {
         if clock::now() < self.retry_at.get() {
             return None;
         }
-        Some(Conn::open(pool, self, purpose, is_private, replaced))
+        Some(Conn::open(pool, self, settings, is_dedicated, replaced))
     }
 
-    /// A connection of one's own; the error tells why there is none.
-    pub fn private(self: &Rc<Node>, pool: &Rc<Pool>, purpose: Purpose) -> Result<Rc<Conn>, String> {
+    /// Returns a dedicated connection, or the error reply for the client.
+    pub fn dedicated(self: &Rc<Node>, pool: &Rc<Pool>, settings: ConnSettings) -> Result<Rc<Conn>, String> {
         if self.health.is_down() {
-            return Err(self.down_text());
+            return Err(self.unreachable_error());
         }
         let mut idle = self.idle.borrow_mut();
         idle.extract_if(.., |conn| !conn.is_current()).for_each(|conn| conn.retire());
-        // Replies that nobody waits for may be on their way still.
-        if let Some(at) = idle.iter().position(|conn| conn.purpose == purpose && conn.is_quiet()) {
+        // An idle connection may still be waiting for replies that will be discarded.
+        if let Some(at) = idle.iter().position(|conn| conn.settings == settings && conn.is_idle()) {
             return Ok(idle.swap_remove(at));
         }
         drop(idle);
-        if pool.meter.sheet.private.get() >= pool.view().config.private_max as u64 && !pool.end_idle() {
+        if pool.meter.stats.dedicated.get() >= pool.view().config.private_max as u64 && !pool.close_one_idle() {
             return Err("ERR too many dedicated server connections (private-max)".into());
         }
-        let conn = self.open(pool, purpose, true, None).ok_or_else(|| self.down_text())?;
-        let mut lent = self.lent.borrow_mut();
-        lent.retain(|conn| conn.upgrade().is_some_and(|conn| !conn.is_dead()));
-        lent.push(Rc::downgrade(&conn));
+        let conn = self
+            .open(pool, settings, true, None)
+            .ok_or_else(|| self.unreachable_error())?;
+        let mut dedicated_conns = self.dedicated_conns.borrow_mut();
+        dedicated_conns.retain(|conn| conn.upgrade().is_some_and(|conn| !conn.is_dead()));
+        dedicated_conns.push(Rc::downgrade(&conn));
         Ok(conn)
     }
 
-    /// Ends those of clients' own connections that `waits` tells of.
-    fn end_lent(&self, waits: impl Fn(&Conn) -> bool) {
-        let lent: Vec<_> = self.lent.borrow().iter().filter_map(Weak::upgrade).collect();
-        lent.iter().filter(|conn| waits(conn)).for_each(|conn| conn.kill());
+    /// Kills the dedicated connections that match `matches`.
+    fn kill_dedicated(&self, matches: impl Fn(&Conn) -> bool) {
+        let dedicated_conns: Vec<_> = self.dedicated_conns.borrow().iter().filter_map(Weak::upgrade).collect();
+        dedicated_conns
+            .iter()
+            .filter(|conn| matches(conn))
+            .for_each(|conn| conn.kill());
     }
 
-    /// Ends the clients that listen: messages go elsewhere from now on, and they find their way by connecting anew.
-    fn end_listeners(&self) {
-        self.end_lent(Conn::is_listened);
+    /// Disconnects the subscribers. Messages now go to another server, which they reach by reconnecting.
+    fn disconnect_subscribers(&self) {
+        self.kill_dedicated(Conn::has_subscriber);
     }
 
-    /// Keys have another server from now on: fails requests that may wait for ever here, and transactions before `EXEC`.
-    fn end_moved(&self) {
-        self.end_lent(Conn::is_patient);
-        let lent = self.lent.borrow();
-        let others = lent.iter().filter_map(Weak::upgrade).filter(|conn| !conn.is_listened());
+    /// Handles keys that moved to another server: fails blocking commands, which could wait here forever, and transactions that
+    /// have not sent `EXEC`.
+    fn abort_for_moved_keys(&self) {
+        self.kill_dedicated(Conn::is_blocking);
+        let dedicated_conns = self.dedicated_conns.borrow();
+        let others = dedicated_conns
+            .iter()
+            .filter_map(Weak::upgrade)
+            .filter(|conn| !conn.has_subscriber());
         others.for_each(|conn| conn.retire());
     }
 
-    /// Gives a clean private connection back.
+    /// Returns a dedicated connection without state to the idle list.
     pub fn give_back(&self, conn: Rc<Conn>) {
         let mut idle = self.idle.borrow_mut();
         if idle.len() < IDLE_MAX && !conn.is_dead() && !self.is_retired.get() {
@@ -180,10 +193,10 @@ impl Node {
         }
     }
 
-    /// Ends all its shared and idle connections once nothing is in flight on them. It takes none back any more.
+    /// Closes the shared and idle connections once nothing is in flight on them. Returned connections are no longer kept.
     fn retire(&self) {
         self.is_retired.set(true);
-        self.end_moved();
+        self.abort_for_moved_keys();
         for conns in &self.plain {
             conns
                 .borrow_mut()
@@ -199,16 +212,16 @@ impl Node {
     }
 }
 
-/// What holds until the next plan.
+/// A snapshot of the pool, valid until the next plan.
 pub struct View {
     pub plan: Arc<PoolPlan>,
     pub config: Arc<PoolConfig>,
     pub topology: Arc<Topology>,
-    /// As in the topology.
+    /// In the same order as in the topology.
     pub nodes: Vec<Rc<Node>>,
-    /// The Ferrite cluster behind the pool, if that is what it has.
+    /// The cluster of a Ferrite pool.
     pub store: Option<Rc<Store>>,
-    /// Whether a request goes to its key's server and nowhere else.
+    /// True if every request goes to its key's server and nowhere else.
     pub is_plain: bool,
 }
 
@@ -219,15 +232,15 @@ pub struct Pool {
     nodes: RefCell<BTreeMap<(String, bool), Rc<Node>>>,
     mirror: RefCell<Option<Weak<Pool>>>,
     random: RefCell<SmallRng>,
-    /// Turns of reads over replicas.
-    turn: Cell<usize>,
+    /// The round-robin counter for choosing a server.
+    round_robin: Cell<usize>,
     pub splitter: RefCell<Splitter>,
     buckets: RefCell<BTreeMap<String, Bucket>>,
     is_memcached: bool,
 }
 
 impl Pool {
-    /// As `plan` says.
+    /// Creates a pool from its first plan.
     pub fn new(plan: Arc<PoolPlan>, meter: Rc<Meter>) -> Rc<Pool> {
         let is_memcached = plan.config.protocol == Protocol::Memcached;
         let pool = Rc::new(Pool {
@@ -243,7 +256,7 @@ impl Pool {
             nodes: RefCell::default(),
             mirror: RefCell::default(),
             random: RefCell::new(SmallRng::from_os_rng()),
-            turn: Cell::new(0),
+            round_robin: Cell::new(0),
             splitter: RefCell::default(),
             buckets: RefCell::default(),
             is_memcached,
@@ -252,28 +265,28 @@ impl Pool {
         pool
     }
 
-    /// Its name.
+    /// Returns the name of the pool.
     pub fn name(&self) -> String {
         self.view().config.name.clone()
     }
 
-    /// What holds now. Kept by a request for as long as it is dispatched.
+    /// Returns the current snapshot. A request keeps it while it is being dispatched.
     pub fn view(&self) -> Rc<View> {
         Rc::clone(&self.view.borrow())
     }
 
-    /// Whether its clients speak memcached.
+    /// Returns true if the clients use the memcached protocol.
     pub fn is_memcached(&self) -> bool {
         self.is_memcached
     }
 
-    /// Goes over to a new plan; connections to servers that stay, stay.
+    /// Applies a new plan. Servers that remain keep their connections.
     pub fn apply(&self, plan: Arc<PoolPlan>) {
         let old = self.view();
-        let keeps = speaks_alike(&old.config, &plan.config);
+        let keeps = can_reuse_connections(&old.config, &plan.config);
         if !keeps {
             std::mem::take(&mut *self.nodes.borrow_mut()).values().for_each(|node| {
-                node.end_listeners();
+                node.disconnect_subscribers();
                 node.retire();
             });
         }
@@ -292,30 +305,31 @@ impl Pool {
         self.nodes.borrow_mut().retain(|_, node| {
             let stays = is_used(node);
             if !stays {
-                // A cluster's server that is a replica now tells messages on, and before its servers are known none is gone.
+                // Keep the subscribers of a cluster node that became a replica, because it still forwards messages. Also keep
+                // them while the topology is unknown.
                 let known = &plan.topology.nodes;
                 if !known.is_empty() && known.iter().all(|info| info.addr != node.addr) {
-                    node.end_listeners();
+                    node.disconnect_subscribers();
                 }
                 node.retire();
             }
             stays
         });
-        // All messages go to one server, but in a cluster, whose servers tell each other.
-        let heard = |plan: &PoolPlan| usize::from(plan.topology.subscriptions_node(&plan.config));
-        let (before, now) = (old.nodes.get(heard(&old.plan)), nodes.get(heard(&plan)));
+        // Outside a cluster, all messages go through one server. Cluster nodes forward messages to each other.
+        let pubsub_index = |plan: &PoolPlan| usize::from(plan.topology.subscriptions_node(&plan.config));
+        let (before, now) = (old.nodes.get(pubsub_index(&old.plan)), nodes.get(pubsub_index(&plan)));
         if !plan.topology.is_cluster()
             && let Some(before) = before
             && now.is_none_or(|now| !Rc::ptr_eq(before, now))
         {
-            before.end_listeners();
+            before.disconnect_subscribers();
         }
-        // A cluster's servers tell those who wait that a key has moved.
+        // Cluster nodes themselves notify blocked clients that a key has moved.
         if !plan.topology.is_cluster() && routes(&old.config, &old.topology) != routes(&plan.config, &plan.topology) {
             for node in &nodes {
-                node.end_moved();
-                // Sharded channels move as keys do.
-                node.end_lent(Conn::has_sharded_channels);
+                node.abort_for_moved_keys();
+                // Sharded channels move like keys.
+                node.kill_dedicated(Conn::has_sharded_channels);
             }
         }
         let store = match plan.config.backend {
@@ -333,7 +347,7 @@ impl Pool {
         });
     }
 
-    /// Ends all connections to servers.
+    /// Closes all server connections once nothing is in flight on them.
     pub fn retire(&self) {
         self.nodes.borrow().values().for_each(|node| node.retire());
     }
@@ -341,23 +355,23 @@ impl Pool {
     fn node_of(&self, plan: &PoolPlan, addr: &str, is_cluster_replica: bool) -> Rc<Node> {
         let mut nodes = self.nodes.borrow_mut();
         let node = nodes.entry((addr.to_owned(), is_cluster_replica)).or_insert_with(|| {
-            let sheet = Arc::new(NodeSheet::default());
-            self.meter.insight.add_node(&plan.config.name, addr, Arc::clone(&sheet));
+            let stats = Arc::new(NodeStats::default());
+            self.meter.insight.add_node(&plan.config.name, addr, Arc::clone(&stats));
             let node = Node {
                 addr: addr.into(),
                 is_cluster_replica,
                 db: plan.config.database,
-                sheet,
+                stats,
                 health: plan.health.of(addr),
                 in_flight_max: Cell::new(0),
                 plain: Default::default(),
                 others: RefCell::default(),
                 idle: RefCell::default(),
-                lent: RefCell::default(),
+                dedicated_conns: RefCell::default(),
                 is_retired: Cell::new(false),
                 lacks_ms: Cell::new(false),
                 retry_at: Cell::new(MonoTime(0)),
-                pause: Cell::new(Duration::ZERO),
+                backoff: Cell::new(Duration::ZERO),
             };
             node.apply(&plan.config);
             Rc::new(node)
@@ -370,13 +384,13 @@ impl Pool {
         *self.mirror.borrow_mut() = mirror.map(Rc::downgrade);
     }
 
-    /// The pool that requests are mirrored to.
+    /// Returns the pool that requests are mirrored to.
     pub fn mirror(&self) -> Option<Rc<Pool>> {
         self.mirror.borrow().as_ref()?.upgrade()
     }
 
-    /// Ends a connection of clients' own that nobody uses, of whatever server, to make room for one. False if there is none.
-    fn end_idle(&self) -> bool {
+    /// Closes an idle dedicated connection to any server, to free capacity for a new one. Returns false if there is none.
+    fn close_one_idle(&self) -> bool {
         let nodes = self.nodes.borrow();
         let idle = nodes.values().find_map(|node| {
             let mut idle = node.idle.borrow_mut();
@@ -386,16 +400,16 @@ impl Pool {
         idle.inspect(|conn| conn.retire()).is_some()
     }
 
-    /// Index of the server of `key`, or [`NOBODY`].
+    /// Returns the index of the server of `key`, or [`NO_NODE`].
     #[inline(always)]
     pub fn find(&self, view: &View, key: &[u8]) -> u16 {
         view.topology.find(key, || self.random.borrow_mut().next_u32())
     }
 
-    /// The server at `index`, or for a read one of its replicas, as the pool's policy has it.
+    /// Returns the server at `index` or, for a read, one of its replicas, according to the read policy.
     pub fn pick<'a>(&self, view: &'a View, index: u16, is_read: bool) -> Option<&'a Rc<Node>> {
         let policy = view.config.reads;
-        if is_read && policy != ReadPolicy::Primary && index != NOBODY {
+        if is_read && policy != ReadPolicy::Primary && index != NO_NODE {
             let replicas = view.topology.replicas.get(usize::from(index))?;
             let healthy = |at: &&u16| view.topology.nodes.get(usize::from(**at)).is_some_and(|node| node.is_healthy);
             let probe = |at: u16| {
@@ -412,10 +426,11 @@ impl Pool {
                     .chain([index])
                     .min_by_key(|at| probe(*at)),
                 _ => {
-                    let turn = self.turn.get();
-                    self.turn.set(turn.wrapping_add(1));
+                    let round_robin = self.round_robin.get();
+                    self.round_robin.set(round_robin.wrapping_add(1));
                     let count = replicas.iter().filter(healthy).count();
-                    turn.checked_rem(count)
+                    round_robin
+                        .checked_rem(count)
                         .and_then(|skip| replicas.iter().filter(healthy).nth(skip).copied())
                 }
             };
@@ -426,59 +441,67 @@ impl Pool {
         view.nodes.get(usize::from(index))
     }
 
-    /// Any server that may be asked.
+    /// Returns the index of a healthy primary, in round-robin order.
     pub fn any(&self, view: &View) -> u16 {
         let healthy: Vec<u16> = view
             .topology
             .primaries()
             .filter(|at| view.topology.nodes.get(usize::from(*at)).is_some_and(|node| node.is_healthy))
             .collect();
-        let turn = self.turn.get();
-        self.turn.set(turn.wrapping_add(1));
-        turn.checked_rem(healthy.len())
+        let round_robin = self.round_robin.get();
+        self.round_robin.set(round_robin.wrapping_add(1));
+        round_robin
+            .checked_rem(healthy.len())
             .and_then(|at| healthy.get(at).copied())
             .unwrap_or(0)
     }
 
-    /// Sends a request to a server on a shared connection; what cannot be sent fails.
-    pub fn send(self: &Rc<Pool>, node: Option<&Rc<Node>>, purpose: Purpose, lane: u64, request: &[u8], mut pending: Pending) {
+    /// Sends a request on a shared connection, or fails it if there is none.
+    pub fn send(
+        self: &Rc<Pool>,
+        node: Option<&Rc<Node>>,
+        settings: ConnSettings,
+        lane: u64,
+        request: &[u8],
+        mut pending: Pending,
+    ) {
         let view = self.view.borrow();
         let has_others = pending.is_read && view.config.reads != ReadPolicy::Primary;
         let may_hedge = has_others && !view.config.hedge_after.0.is_zero();
-        if (view.topology.is_cluster() || may_hedge) && pending.again.is_none() {
-            pending.again = Some(Rc::from(request));
+        if (view.topology.is_cluster() || may_hedge) && pending.request_copy.is_none() {
+            pending.request_copy = Some(Rc::from(request));
         }
         drop(view);
         let Some(node) = node else {
-            self.suspect();
+            self.request_refresh();
             return pending.fail("ERR no server is available for this key");
         };
-        if has_others && node.shared(self, purpose, lane).is_none() {
-            return self.hedge(node, purpose, request, pending);
+        if has_others && node.shared(self, settings, lane).is_none() {
+            return self.hedge(node, settings, request, pending);
         }
-        match node.shared(self, purpose, lane) {
+        match node.shared(self, settings, lane) {
             Some(conn) => conn.send(request, pending),
-            None => pending.fail(&node.down_text()),
+            None => pending.fail(&node.unreachable_error()),
         }
     }
 
-    /// Asks another server of the same keys for what `slow` did not answer, or not yet.
-    pub fn hedge(self: &Rc<Pool>, slow: &Rc<Node>, purpose: Purpose, request: &[u8], mut pending: Pending) {
+    /// Sends a read that `slow` has not answered to another server of the same shard.
+    pub fn hedge(self: &Rc<Pool>, slow: &Rc<Node>, settings: ConnSettings, request: &[u8], mut pending: Pending) {
         pending.is_read = false;
         let view = self.view();
         let lane = pending.to.as_ref().map_or(0, |to| to.id);
-        match other_of(&view, slow).and_then(|node| node.shared(self, purpose, lane)) {
+        match hedge_target(&view, slow).and_then(|node| node.shared(self, settings, lane)) {
             Some(conn) => {
-                self.meter.sheet.hedges.add(1);
+                self.meter.stats.hedges.add(1);
                 pending.sent = clock::now();
                 conn.send(request, pending);
             }
-            None => pending.fail(&slow.down_text()),
+            None => pending.fail(&slow.unreachable_error()),
         }
     }
 
-    /// Whether `user` keeps within its rate on this thread with one more request.
-    pub fn may_pass(&self, user: &str, rate: u32) -> bool {
+    /// Counts a request of `user`. Returns false if it exceeds the user's rate limit on this thread.
+    pub fn take_rate_token(&self, user: &str, rate: u32) -> bool {
         let mut buckets = self.buckets.borrow_mut();
         if let Some(bucket) = buckets.get_mut(user) {
             return bucket.take(rate);
@@ -486,16 +509,16 @@ impl Pool {
         buckets.entry(user.into()).or_default().take(rate)
     }
 
-    /// Something went wrong with a server: whoever knows better should look.
-    pub fn suspect(&self) {
+    /// Asks the control plane to refresh the topology after a server error.
+    pub fn request_refresh(&self) {
         self.view.borrow().plan.stale.notify_one();
     }
 
-    /// Whether a reply sends the request elsewhere.
+    /// Returns true if `reply` is a redirection that the proxy should follow.
     pub fn redirects(&self, conn: &Conn, pending: &Pending, reply: &[u8]) -> bool {
         let is_moved = reply.starts_with(b"-MOVED ");
         if is_moved || reply.starts_with(b"-CLUSTERDOWN") || reply.starts_with(b"-READONLY") {
-            self.suspect();
+            self.request_refresh();
         }
         // The address may lead to a new master by now, as a DNS name does after a failover.
         if reply.starts_with(b"-READONLY")
@@ -505,38 +528,38 @@ impl Pool {
         {
             tracing::warn!(pool = self.name(), server = %conn.node.addr, "server replied READONLY; reconnecting");
         }
-        (is_moved || reply.starts_with(b"-ASK ")) && pending.again.is_some() && pending.hops < HOPS_MAX
+        (is_moved || reply.starts_with(b"-ASK ")) && pending.request_copy.is_some() && pending.hops < HOPS_MAX
     }
 
-    /// What clients see of an error of a server. They know one server, the proxy, and could not follow a redirection.
-    pub fn shown<'a>(&self, reply: &'a [u8]) -> &'a [u8] {
+    /// Translates a server's error for the client, which knows only the proxy and cannot follow a redirection.
+    pub fn error_for_client<'a>(&self, reply: &'a [u8]) -> &'a [u8] {
         let is_elsewhere = reply.starts_with(b"-MOVED ") || reply.starts_with(b"-ASK ");
         if is_elsewhere && self.view.borrow().topology.is_cluster() {
-            self.suspect();
+            self.request_refresh();
             return b"-TRYAGAIN the keys are moving to another server; retry the command\r\n";
         }
         reply
     }
 
-    /// Sends a request on to where `reply` says.
+    /// Sends a request again to the server that `reply` names.
     pub fn redirect(self: &Rc<Pool>, conn: &Conn, mut pending: Pending, reply: &[u8]) {
         let Some(addr) = redirect_addr(reply, &conn.node.addr) else {
             return pending.fail("ERR the server sent a malformed redirection");
         };
-        let Some(request) = pending.again.clone() else {
+        let Some(request) = pending.request_copy.clone() else {
             return pending.fail("ERR the request cannot be sent again");
         };
-        self.meter.sheet.redirects.add(1);
+        self.meter.stats.redirects.add(1);
         pending.hops += 1;
         let plan = Arc::clone(&self.view.borrow().plan);
         let node = self.node_of(&plan, &addr, false);
-        let purpose = Purpose {
-            version: conn.purpose.version,
+        let settings = ConnSettings {
+            version: conn.settings.version,
             db: 0,
         };
         let lane = pending.to.as_ref().map_or(0, |to| to.id);
-        let Some(target) = node.shared(self, purpose, lane) else {
-            return pending.fail(&node.down_text());
+        let Some(target) = node.shared(self, settings, lane) else {
+            return pending.fail(&node.unreachable_error());
         };
         if reply.starts_with(b"-ASK ") {
             target.send(b"*1\r\n$6\r\nASKING\r\n", Pending::new(None, 0, 0));
@@ -546,8 +569,8 @@ impl Pool {
     }
 }
 
-/// Of a primary and its replicas, the healthy one that answers probes soonest, but for `slow`.
-fn other_of<'a>(view: &'a View, slow: &Rc<Node>) -> Option<&'a Rc<Node>> {
+/// Returns the healthy server with the lowest probe latency in the shard of `slow`, other than `slow` itself.
+fn hedge_target<'a>(view: &'a View, slow: &Rc<Node>) -> Option<&'a Rc<Node>> {
     let topology = &view.topology;
     let at = view.nodes.iter().position(|node| Rc::ptr_eq(node, slow))?;
     let primary = topology.nodes.get(at)?.replica_of.unwrap_or(at as u16);
@@ -561,7 +584,7 @@ fn other_of<'a>(view: &'a View, slow: &Rc<Node>) -> Option<&'a Rc<Node>> {
         .map(|(_, node)| node)
 }
 
-/// What decides where a key is.
+/// Returns everything that determines the server of a key.
 fn routes(config: &PoolConfig, topology: &Topology) -> impl PartialEq + use<> {
     let place = |at: u16| {
         let node = topology.nodes.get(usize::from(at))?;
@@ -572,14 +595,14 @@ fn routes(config: &PoolConfig, topology: &Topology) -> impl PartialEq + use<> {
         config.distribution,
         config.hash,
         config.hash_tag.clone(),
-        // Sentinels have no keys.
+        // The `servers` of other backends, such as sentinels, do not determine key placement.
         (config.backend == crate::config::Backend::Servers).then(|| config.servers.clone()),
     );
     (spread, primaries)
 }
 
-/// Whether connections to servers made for one configuration serve another.
-fn speaks_alike(old: &PoolConfig, new: &PoolConfig) -> bool {
+/// Returns true if connections that were opened under `old` can be used under `new`.
+fn can_reuse_connections(old: &PoolConfig, new: &PoolConfig) -> bool {
     let of = |config: &PoolConfig| {
         (
             (config.server_user.clone(), config.server_password.clone(), config.database),
@@ -596,7 +619,7 @@ fn speaks_alike(old: &PoolConfig, new: &PoolConfig) -> bool {
     of(old) == of(new)
 }
 
-/// `HOST:PORT` of `-MOVED SLOT HOST:PORT`; without a host it is that of `from`.
+/// Parses the address from `-MOVED SLOT HOST:PORT`. An empty host means the host of `from`.
 fn redirect_addr(reply: &[u8], from: &str) -> Option<String> {
     let text = std::str::from_utf8(reply).ok()?;
     let addr = text.trim_end().split(' ').nth(2)?;
@@ -605,7 +628,7 @@ fn redirect_addr(reply: &[u8], from: &str) -> Option<String> {
     if host.is_empty() {
         return Some(format!("{}:{port}", from.rsplit_once(':')?.0));
     }
-    // IPv6 comes without brackets.
+    // Redis writes IPv6 addresses without brackets.
     let is_bare = host.contains(':') && !host.starts_with('[');
     Some(if is_bare {
         format!("[{host}]:{port}")
@@ -614,13 +637,14 @@ fn redirect_addr(reply: &[u8], from: &str) -> Option<String> {
     })
 }
 
-/// Connections for memcached's text and meta commands.
-pub const TEXT: Purpose = Purpose {
+/// The connection settings for memcached's text and meta commands.
+pub const TEXT: ConnSettings = ConnSettings {
     version: Version::Resp2,
     db: 0,
 };
-/// Connections for memcached's binary protocol: a server takes what a connection begins with for all that follows.
-pub const BINARY: Purpose = Purpose {
+/// The connection settings for memcached's binary protocol. It needs separate connections, because the first request fixes the
+/// protocol of a connection.
+pub const BINARY: ConnSettings = ConnSettings {
     version: Version::Resp3,
     db: 0,
 };
@@ -630,7 +654,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_go_to_who_answers_probes_soonest() {
+    fn nearest_reads_use_the_lowest_probe_latency() {
         let replicas = ["b:1", "c:1"].map(String::from).into();
         let mut topology = Topology::primary("a:1".into(), replicas);
         for (node, micros) in topology.nodes.iter_mut().zip([30, 40, 20]) {

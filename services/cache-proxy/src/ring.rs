@@ -1,4 +1,4 @@
-//! Which server a hash belongs to: ketama as twemproxy and libmemcached draw it, modula, random.
+//! Maps hashes to servers: ketama (compatible with twemproxy and libmemcached), modula and random.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,7 +8,7 @@ use crate::hash::{md5, md5_part};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Distribution {
-    /// Consistent hashing: a server that goes takes only its own keys along.
+    /// Consistent hashing: removing a server moves only its own keys.
     #[default]
     Ketama,
     /// Hash modulo the sum of weights.
@@ -17,31 +17,31 @@ pub enum Distribution {
     Random,
 }
 
-/// Points of a server of average weight; four come from each MD5.
+/// The points of a server of average weight. Each MD5 digest yields four.
 const POINTS_PER_SERVER: f32 = 160.0;
 
 /// A server on the ring.
 #[derive(Clone, Debug)]
 pub struct Member {
-    /// What its points are made from.
+    /// The name that its points are hashed from.
     pub name: String,
     pub weight: u32,
-    /// Index that a look-up gives.
+    /// The index that a lookup returns.
     pub index: u16,
 }
 
-/// A ring of points, or a wheel of as many places as the weights sum up to.
+/// A ketama ring, or a table in which each server has as many entries as its weight.
 #[derive(Clone, Debug)]
 pub enum Ring {
-    /// Points by value, each with its member's index.
+    /// The points in hash order, each with its member's index.
     Points(Points),
     Wheel(Vec<u16>),
-    /// As a wheel; the hash is ignored and a number drawn in its place.
+    /// Like `Wheel`, but looked up with a random number instead of the hash.
     Random(Vec<u16>),
 }
 
 impl Ring {
-    /// Over `members`, which keep their order.
+    /// Builds the ring of `members`, in the given order.
     pub fn new(distribution: Distribution, members: &[Member]) -> Ring {
         match distribution {
             Distribution::Ketama => Ring::Points(Points::new(ketama(members))),
@@ -50,45 +50,45 @@ impl Ring {
         }
     }
 
-    /// Whether look-ups want a random number in place of a hash.
+    /// Returns true if lookups take a random number instead of a hash.
     pub fn is_random(&self) -> bool {
         matches!(self, Ring::Random(_))
     }
 
-    /// Index of the member that `hash` belongs to; `None` when there is none.
+    /// Returns the index of the member that owns `hash`, or `None` if there are no members.
     pub fn find(&self, hash: u32) -> Option<u16> {
         match self {
             Ring::Points(points) => points.find(hash),
-            Ring::Wheel(places) | Ring::Random(places) => {
-                let at = (hash as usize).checked_rem(places.len())?;
-                places.get(at).copied()
+            Ring::Wheel(entries) | Ring::Random(entries) => {
+                let at = (hash as usize).checked_rem(entries.len())?;
+                entries.get(at).copied()
             }
         }
     }
 }
 
-/// Points of a ring, and for each part of it who owns its hashes, so that nearly all look-ups read one place in memory.
+/// The points of a ring, and an index by the high bits of the hash, so that almost every lookup reads one memory location.
 #[derive(Clone, Debug)]
 pub struct Points {
-    /// By value.
+    /// Sorted by hash.
     points: Vec<(u32, u16)>,
-    /// By the high bits of a hash; as many as points, or up to twice as many.
+    /// Indexed by the high bits of a hash. There are one to two times as many as points.
     parts: Vec<Part>,
-    /// How far a hash is shifted to be left with its high bits.
+    /// The shift that leaves the high bits of a hash.
     shift: u32,
 }
 
-/// Owners of the hashes with the same high bits.
+/// The owners of the hashes that have the same high bits.
 #[derive(Clone, Copy, Debug)]
 struct Part {
     /// The last hash that belongs to `first`.
     end: u32,
-    /// [`SEVERAL`]: the points must be looked through, and `end` is the place of the part's first.
+    /// If this is [`SEVERAL`], the points must be searched, starting at index `end`.
     first: u16,
     second: u16,
 }
 
-/// More than two owners.
+/// Marks a part with more than two owners.
 const SEVERAL: u16 = u16::MAX;
 
 impl Points {
@@ -103,12 +103,12 @@ impl Points {
         ring
     }
 
-    /// The part that begins with the hash `start`; `None` if nobody owns anything.
+    /// Builds the part that begins at the hash `start`. Returns `None` if the ring is empty.
     fn part(&self, start: u32) -> Option<Part> {
         let last = start + (!0 >> (u32::BITS - self.shift));
-        let place = |hash| self.points.partition_point(|(value, _)| *value < hash);
-        // Each owns the hashes up to its own, and the next one behind them those that are left.
-        let within = self.points.get(place(start)..place(last))?;
+        let position = |hash| self.points.partition_point(|(value, _)| *value < hash);
+        // Each point owns the hashes up to its value. The first point after the part owns the remainder.
+        let within = self.points.get(position(start)..position(last))?;
         let (first, second) = (self.search(start)?, self.search(last)?);
         let is_first = |point: &&(u32, u16)| point.1 == first;
         let end = within.iter().take_while(is_first).last().map_or(last, |(value, _)| *value);
@@ -116,18 +116,18 @@ impl Points {
         let (end, first) = if are_two {
             (end, first)
         } else {
-            (place(start) as u32, SEVERAL)
+            (position(start) as u32, SEVERAL)
         };
         Some(Part { end, first, second })
     }
 
-    /// The owner of the first point that is not below `hash`, or of the first of all.
+    /// Returns the owner of the first point at or after `hash`, wrapping around at the end.
     fn search(&self, hash: u32) -> Option<u16> {
         let at = self.points.partition_point(|(value, _)| *value < hash);
         self.points.get(at).or_else(|| self.points.first()).map(|(_, owner)| *owner)
     }
 
-    /// The same, sooner.
+    /// Like [`Points::search`], but uses the index.
     fn find(&self, hash: u32) -> Option<u16> {
         let part = self.parts.get((hash >> self.shift) as usize)?;
         if part.first == SEVERAL {
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_goes_takes_only_its_own_keys() {
+    fn removing_a_server_moves_only_its_keys() {
         let all = members(5);
         let before = Ring::new(Distribution::Ketama, &all);
         let after = Ring::new(Distribution::Ketama, &all[..4]);
@@ -191,15 +191,15 @@ mod tests {
     }
 
     #[test]
-    fn a_part_tells_what_a_search_finds() {
+    fn the_index_agrees_with_binary_search() {
         let sorted = ketama(&members(7));
         let points = Points::new(sorted.clone());
         let edges = sorted
             .iter()
             .flat_map(|(value, _)| [value.wrapping_sub(1), *value, value.wrapping_add(1)]);
-        let borders =
+        let boundaries =
             (0..points.parts.len() as u32).flat_map(|high| [high << points.shift, (high << points.shift).wrapping_sub(1)]);
-        for hash in edges.chain(borders) {
+        for hash in edges.chain(boundaries) {
             assert_eq!(points.find(hash), points.search(hash), "{hash}");
         }
         let several = points.parts.iter().filter(|part| part.first == SEVERAL).count();

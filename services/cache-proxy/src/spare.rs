@@ -1,29 +1,31 @@
-//! Buffers that nobody uses now. A connection takes one when it has something to write and gives it back when that has left, so that
-//! thousands of quiet ones hold none.
+//! A per-thread pool of buffers. A connection takes one when it has output and returns it once that is written, so thousands of
+//! idle connections hold no memory.
 
 use std::cell::RefCell;
 
-/// Room of the smallest, for some small requests or replies. The others have twice, four times, … as much.
+/// The capacity of the smallest size class, enough for a few small requests or replies. Each further class doubles it.
 const SIZE_MIN: usize = 1024;
 const SIZES: usize = 7;
-/// Bytes that a thread keeps of each size: large ones, which a burst leaves behind, must not take the place of the small ones.
+/// The bytes that a thread keeps of each size class. The limit is per class, so that large buffers from a burst do not displace
+/// small ones.
 const KEPT_MAX: usize = 256 * 1024;
-/// Room that is made ahead at most. Beyond the sizes that are kept it still spares a buffer to grow step by step.
-const ROOM_MAX: usize = 512 * 1024;
+/// The largest capacity that is allocated up front. Sizes above the pooled classes still avoid growing step by step.
+const CAPACITY_MAX: usize = 512 * 1024;
 
 thread_local! {
-    /// By size: those for a server, which carry what many clients ask, would otherwise grow anew each time.
-    static SPARE: RefCell<[Vec<Vec<u8>>; SIZES]> = const { RefCell::new([const { Vec::new() }; SIZES]) };
+    /// Free buffers by size class. Without classes, server buffers, which carry the requests of many clients, would have to grow
+    /// each time.
+    static FREE: RefCell<[Vec<Vec<u8>>; SIZES]> = const { RefCell::new([const { Vec::new() }; SIZES]) };
 }
 
-/// An empty buffer with room for so many bytes, or for as many as room is made ahead.
-pub fn take(room: usize) -> Vec<u8> {
-    let size = room.clamp(1, ROOM_MAX).div_ceil(SIZE_MIN).next_power_of_two();
-    let kept = SPARE.with_borrow_mut(|spare| spare.get_mut(size.ilog2() as usize).and_then(Vec::pop));
+/// Returns an empty buffer with at least this capacity, up to `CAPACITY_MAX`.
+pub fn take(bytes: usize) -> Vec<u8> {
+    let size = bytes.clamp(1, CAPACITY_MAX).div_ceil(SIZE_MIN).next_power_of_two();
+    let kept = FREE.with_borrow_mut(|free| free.get_mut(size.ilog2() as usize).and_then(Vec::pop));
     kept.unwrap_or_else(|| Vec::with_capacity(SIZE_MIN * size))
 }
 
-/// Makes room for `more` bytes behind those of `buffer`, in another one if need be.
+/// Reserves capacity for `more` bytes, and moves the contents to a larger buffer if necessary.
 #[inline]
 pub fn reserve(buffer: &mut Vec<u8>, more: usize) {
     if more > buffer.capacity() - buffer.len() {
@@ -41,26 +43,27 @@ fn grow(buffer: &mut Vec<u8>, more: usize) {
     give(std::mem::replace(buffer, larger));
 }
 
-/// Takes a buffer back, whatever it holds.
+/// Returns a buffer to the pool and discards its contents.
 pub fn give(mut buffer: Vec<u8>) {
     buffer.clear();
     let capacity = buffer.capacity();
     let Some(size) = (capacity / SIZE_MIN).checked_ilog2() else {
         return;
     };
-    let room = SIZE_MIN << size;
-    SPARE.with_borrow_mut(|spare| {
-        if let Some(buffers) = spare.get_mut(size as usize)
-            && (buffers.len() + 1) * room <= KEPT_MAX
+    let bytes = SIZE_MIN << size;
+    FREE.with_borrow_mut(|free| {
+        if let Some(buffers) = free.get_mut(size as usize)
+            && (buffers.len() + 1) * bytes <= KEPT_MAX
         {
             buffers.push(buffer);
         }
     });
 }
 
-/// Frees them all, now and then: who still needs them gets new ones for little, and a thread whose load is over holds none.
+/// Frees all pooled buffers. It is called periodically: a busy thread allocates new ones cheaply, and an idle thread then holds
+/// none.
 pub fn clear() {
-    SPARE.take();
+    FREE.take();
 }
 
 #[cfg(test)]
@@ -68,20 +71,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_buffer_comes_back_to_who_needs_its_size() {
+    fn buffers_are_reused_by_size_class() {
         let large = take(5000);
-        let (at, room) = (large.as_ptr(), large.capacity());
-        assert_eq!(room, 8 * SIZE_MIN);
+        let (at, bytes) = (large.as_ptr(), large.capacity());
+        assert_eq!(bytes, 8 * SIZE_MIN);
         give(large);
         assert_eq!(take(0).capacity(), SIZE_MIN);
         assert_eq!(take(8 * SIZE_MIN + 1).capacity(), 16 * SIZE_MIN);
-        assert_eq!(take(usize::MAX).capacity(), ROOM_MAX);
+        assert_eq!(take(usize::MAX).capacity(), CAPACITY_MAX);
         let again = take(4097);
-        assert_eq!((again.as_ptr(), again.capacity()), (at, room));
+        assert_eq!((again.as_ptr(), again.capacity()), (at, bytes));
     }
 
     #[test]
-    fn a_buffer_grows_with_what_it_holds() {
+    fn growing_keeps_the_contents() {
         let mut buffer = Vec::new();
         for size in 1..200 {
             reserve(&mut buffer, size);
@@ -92,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn large_ones_do_not_take_the_place_of_small_ones() {
+    fn large_buffers_do_not_displace_small_ones() {
         let buffers: Vec<Vec<u8>> = (0..100).map(|_| take(64 * SIZE_MIN)).collect();
         let small = take(0);
         let at = small.as_ptr();
@@ -100,8 +103,8 @@ mod tests {
         give(small);
         give(Vec::with_capacity(1000 * SIZE_MIN));
         give(Vec::new());
-        SPARE.with_borrow(|spare| {
-            let kept: usize = spare.iter().flatten().map(Vec::capacity).sum();
+        FREE.with_borrow(|free| {
+            let kept: usize = free.iter().flatten().map(Vec::capacity).sum();
             assert_eq!(kept, KEPT_MAX + SIZE_MIN);
         });
         let again = take(0);

@@ -1,11 +1,11 @@
-//! TLS on both sides, from PEM files.
+//! TLS for client and server connections, configured from PEM files.
 
 use rustls::pki_types::ServerName;
 use tls::{Acceptor, ClientOptions, Clients, Connector, Identity, ServerOptions};
 
 use crate::config::PoolConfig;
 
-/// For clients, if the pool has a certificate.
+/// Returns the TLS acceptor for clients, if the pool has a certificate.
 pub fn acceptor(config: &PoolConfig) -> Result<Option<Acceptor>, String> {
     if config.tls_certificate.as_os_str().is_empty() || config.tls_key.as_os_str().is_empty() {
         return Ok(None);
@@ -21,10 +21,10 @@ pub fn acceptor(config: &PoolConfig) -> Result<Option<Acceptor>, String> {
         allowed_cn: Vec::new(),
         protocols: Vec::new(),
     };
-    Acceptor::new(&options).map(Some).map_err(told)
+    Acceptor::new(&options).map(Some).map_err(describe)
 }
 
-/// How servers are reached, if that is by TLS.
+/// Returns the TLS options for server connections, if the pool uses TLS for them.
 pub fn of_servers(config: &PoolConfig) -> Option<ClientOptions> {
     if !config.server_tls || config.server_tls_ca.as_os_str().is_empty() {
         return None;
@@ -39,17 +39,19 @@ pub fn of_servers(config: &PoolConfig) -> Option<ClientOptions> {
     })
 }
 
-/// For servers, if the pool reaches them by TLS.
+/// Returns the TLS connector for servers, if the pool uses TLS for them.
 pub fn connector(config: &PoolConfig) -> Result<Option<Connector>, String> {
     let options = of_servers(config);
-    options.map(|options| Connector::new(&options, &[]).map_err(told)).transpose()
+    options
+        .map(|options| Connector::new(&options, &[]).map_err(describe))
+        .transpose()
 }
 
-fn told(error: tls::Error) -> String {
+fn describe(error: tls::Error) -> String {
     base::log::chain(&error).to_string()
 }
 
-/// Name that a server at `addr` (`HOST:PORT`) must show, unless `name` is given.
+/// Returns the name that the server's certificate must contain: `name`, or the host of `addr` if `name` is empty.
 pub fn server_name(addr: &str, name: &str) -> Result<ServerName<'static>, String> {
     let host = addr.rsplit_once(':').map_or(addr, |(host, _port)| host);
     let name = if name.is_empty() {

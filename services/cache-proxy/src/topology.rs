@@ -1,4 +1,5 @@
-//! Who is behind a pool and which key belongs to whom: immutable, made by the control plane, shared by all threads.
+//! The servers of a pool and the mapping from keys to servers. The control plane builds immutable snapshots, which all threads
+//! share.
 
 use std::sync::Arc;
 
@@ -8,35 +9,35 @@ use crate::hash::{Hash, SLOTS, slot, tagged};
 use crate::ring::{Member, Ring};
 use crate::users::User;
 
-/// No server.
-pub const NOBODY: u16 = u16::MAX;
+/// The index that means "no server".
+pub const NO_NODE: u16 = u16::MAX;
 
 /// A server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeInfo {
     /// `HOST:PORT`.
     pub addr: String,
-    /// Id in the cluster; empty elsewhere.
+    /// The node id in a Redis Cluster, and otherwise empty.
     pub id: String,
-    /// Of a replica, the index of its primary.
+    /// For a replica, the index of its primary.
     pub replica_of: Option<u16>,
-    /// Whether it may be asked; failing servers without ejection are asked still.
+    /// Without `eject`, an unhealthy server still receives requests.
     pub is_healthy: bool,
-    /// Time of its last probe in microseconds, for `nearest`.
+    /// The latency of its last probe in microseconds, for `nearest`.
     pub probe_micros: u64,
 }
 
-/// How a key finds its server.
+/// How keys are mapped to servers.
 #[derive(Clone, Debug)]
 pub enum Router {
-    /// All keys belong to one.
+    /// One server owns all keys.
     One(u16),
     Ring {
         ring: Ring,
         hash: Hash,
         tag: Option<(u8, u8)>,
     },
-    /// By slot; [`NOBODY`] where none is known.
+    /// The owner of each slot, or [`NO_NODE`] if it is unknown.
     Slots(Arc<[u16; SLOTS]>),
 }
 
@@ -45,30 +46,30 @@ pub enum Router {
 pub struct Topology {
     pub nodes: Vec<NodeInfo>,
     pub router: Router,
-    /// By index of primary, the replicas that may be asked.
+    /// The replicas of each primary, by the primary's index.
     pub replicas: Vec<Vec<u16>>,
-    /// It was found from other `servers` than the pool names now, and serves until one of those answers.
+    /// The topology was discovered through `servers` that the pool no longer lists. It is used until one of the new ones replies.
     pub is_inherited: bool,
 }
 
 impl Topology {
-    /// Nobody yet.
+    /// Returns a topology without servers.
     pub fn empty() -> Topology {
         Topology {
             nodes: Vec::new(),
-            router: Router::One(NOBODY),
+            router: Router::One(NO_NODE),
             replicas: Vec::new(),
             is_inherited: false,
         }
     }
 
-    /// The servers of a configuration. `is_out` tells which of them are not on the ring now.
-    pub fn ring(config: &PoolConfig, is_out: impl Fn(&str) -> bool) -> Topology {
+    /// Builds the topology of the configured servers. `is_unhealthy` identifies the unhealthy ones.
+    pub fn ring(config: &PoolConfig, is_unhealthy: impl Fn(&str) -> bool) -> Topology {
         let names = config.server_names();
         let mut members = Vec::new();
         let mut nodes = Vec::new();
         for name in names {
-            let is_healthy = !is_out(&name.addr);
+            let is_healthy = !is_unhealthy(&name.addr);
             if is_healthy || !config.eject {
                 members.push(Member {
                     name: name.ring_name,
@@ -102,7 +103,7 @@ impl Topology {
         }
     }
 
-    /// A primary with its replicas.
+    /// Builds the topology of one primary and its replicas.
     pub fn primary(primary: String, replicas: Vec<String>) -> Topology {
         let info = |addr, replica_of| NodeInfo {
             addr,
@@ -124,21 +125,21 @@ impl Topology {
         }
     }
 
-    /// Index of the server of `key`, or [`NOBODY`]. `random` is asked where the distribution is random.
+    /// Returns the index of the server of `key`, or [`NO_NODE`]. Calls `random` only for the random distribution.
     #[inline(always)]
     pub fn find(&self, key: &[u8], random: impl FnOnce() -> u32) -> u16 {
         match &self.router {
             Router::One(index) => *index,
-            Router::Slots(slots) => slots.get(usize::from(slot(key))).copied().unwrap_or(NOBODY),
+            Router::Slots(slots) => slots.get(usize::from(slot(key))).copied().unwrap_or(NO_NODE),
             Router::Ring { ring, hash, tag } => {
                 let key = tag.map_or(key, |tag| tagged(key, tag));
                 let hash = if ring.is_random() { random() } else { hash.of(key) };
-                ring.find(hash).unwrap_or(NOBODY)
+                ring.find(hash).unwrap_or(NO_NODE)
             }
         }
     }
 
-    /// By what the keys of one request are grouped: by slot where the servers insist on it, by server elsewhere.
+    /// Returns the group of a key when a request is split: its slot in a cluster, which requires that, and otherwise its server.
     pub fn group(&self, key: &[u8], node: u16) -> u16 {
         match &self.router {
             Router::Slots(_) => slot(key),
@@ -146,34 +147,34 @@ impl Topology {
         }
     }
 
-    /// Whether the server at `addr` failed and has not come back.
-    pub fn is_out(&self, addr: &str) -> bool {
+    /// Returns true if the server at `addr` is unhealthy.
+    pub fn is_unhealthy(&self, addr: &str) -> bool {
         self.nodes.iter().any(|node| node.addr == addr && !node.is_healthy)
     }
 
-    /// Whether it is a cluster's.
+    /// Returns true for a Redis Cluster.
     pub fn is_cluster(&self) -> bool {
         matches!(self.router, Router::Slots(_))
     }
 
-    /// Indexes of primaries that may be asked.
+    /// Returns the indexes of all primaries.
     pub fn primaries(&self) -> impl Iterator<Item = u16> + '_ {
         let all = self.nodes.iter().enumerate();
         all.filter(|(_, node)| node.replica_of.is_none()).map(|(at, _)| at as u16)
     }
 
-    /// Index of the server that all subscriptions are at and all messages go to, or [`NOBODY`]: the first primary that is not ejected, and if
-    /// all are, the first.
+    /// Returns the index of the server for all subscriptions and messages, or [`NO_NODE`]. It is the first primary that is not
+    /// ejected, or the first primary if all are.
     pub fn subscriptions_node(&self, config: &PoolConfig) -> u16 {
         let is_in = |at: &u16| !config.eject || self.nodes.get(usize::from(*at)).is_some_and(|node| node.is_healthy);
         self.primaries()
             .find(is_in)
             .or_else(|| self.primaries().next())
-            .unwrap_or(NOBODY)
+            .unwrap_or(NO_NODE)
     }
 }
 
-/// All that a thread wants to know of a pool.
+/// Everything that a worker thread needs to know about a pool.
 pub struct PoolPlan {
     pub config: Arc<PoolConfig>,
     pub topology: Arc<Topology>,
@@ -181,20 +182,21 @@ pub struct PoolPlan {
     pub users: Arc<[Arc<User>]>,
     pub acceptor: Option<tls::Acceptor>,
     pub connector: Option<tls::Connector>,
-    /// Asked when a redirection or a failure tells that the topology is old.
+    /// Notified when a redirection or a failure suggests that the topology is stale.
     pub stale: Arc<tokio::sync::Notify>,
-    /// Failures in a row by server, written by the threads and read by the control plane.
-    pub health: Arc<crate::health::Board>,
+    /// Consecutive failures by server, written by the worker threads and read by the control plane.
+    pub health: Arc<crate::health::HealthTable>,
     /// Scan cursors and key locks of a Ferrite pool.
     pub ferrite: Arc<crate::ferrite::Shared>,
     /// What the servers report about themselves, for `INFO` and `HELLO`.
     pub backend_info: Arc<crate::backend_info::BackendInfo>,
 }
 
-/// All pools: what the control plane publishes.
+/// The plans of all pools, as the control plane publishes them.
 #[derive(Default)]
 pub struct Plan {
-    /// Each pool with its listener. The listener is not part of the pool's plan, which connections keep after the pool is removed.
+    /// Each pool with its listener. The listener is not part of the pool's plan, which connections keep after the pool is
+    /// removed.
     pub pools: Vec<(Arc<PoolPlan>, Arc<crate::listener::Listener>)>,
     pub slow: std::time::Duration,
     pub big: u64,

@@ -1,4 +1,4 @@
-//! Who may what: users with hashed passwords, commands and prefixes of keys.
+//! Access control: users with hashed passwords, allowed commands and allowed key prefixes.
 
 use std::sync::{Arc, LazyLock, OnceLock};
 
@@ -10,19 +10,20 @@ use tokio::sync::Semaphore;
 use crate::command::Table;
 use crate::config::UserConfig;
 
-/// Times that a password goes through the hash: some milliseconds of work for who guesses, once per connection for who knows.
+/// The hash iterations for a password. They cost an attacker some milliseconds for each guess, and a real client at most once per
+/// connection.
 const ROUNDS: u32 = 4096;
 
-/// Bytes of a password: each goes through the hash as often.
+/// The longest password in bytes. It is limited because every iteration hashes the whole password.
 pub const PASSWORD_MAX: usize = 512;
 
-/// One password is looked at at a time: who guesses on many connections takes no more than one processor.
-static LOOK: Semaphore = Semaphore::const_new(1);
+/// Allows one password check at a time, so that guessing on many connections uses at most one core.
+static PASSWORD_CHECKS: Semaphore = Semaphore::const_new(1);
 
-/// What [`brief`] mixes in, so that what it makes is of no use elsewhere.
+/// The random key of [`fast_digest`], which makes its digests useless outside this process.
 static KEY: LazyLock<[u8; 32]> = LazyLock::new(|| OsRng.unwrap_err().random());
 
-/// A password as the configuration holds it: salted and hashed.
+/// A salted password hash, as stored in the configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Secret {
     salt: String,
@@ -43,7 +44,7 @@ impl Secret {
         Ok(Secret::new(password.as_bytes(), &salt))
     }
 
-    /// Of `password` with `salt`, hexadecimal digits.
+    /// Hashes `password` with `salt`, which consists of hexadecimal digits.
     pub fn new(password: &[u8], salt: &str) -> Secret {
         Secret {
             salt: salt.into(),
@@ -51,7 +52,7 @@ impl Secret {
         }
     }
 
-    /// Reads `sha256:SALT:DIGEST`.
+    /// Parses `sha256:SALT:DIGEST`.
     pub fn parse(text: &str) -> Option<Secret> {
         let (salt, digest) = text.strip_prefix("sha256:")?.split_once(':')?;
         let is_hex = |text: &str| text.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -68,9 +69,9 @@ impl Secret {
         })
     }
 
-    /// Whether `password` is the one, in time that does not tell how near it comes.
-    pub fn is(&self, password: &[u8]) -> bool {
-        is_same(&digest(password, &self.salt), &self.digest)
+    /// Returns true if `password` is correct. The comparison takes constant time.
+    pub fn verify(&self, password: &[u8]) -> bool {
+        constant_time_eq(&digest(password, &self.salt), &self.digest)
     }
 }
 
@@ -89,48 +90,48 @@ fn digest(password: &[u8], salt: &str) -> [u8; 32] {
     digest
 }
 
-/// One round, of a password that was right before.
-fn brief(password: &[u8]) -> [u8; 32] {
+/// Returns a keyed single-round hash, which caches a verified password.
+fn fast_digest(password: &[u8]) -> [u8; 32] {
     Sha256::new().chain_update(*KEY).chain_update(password).finalize().into()
 }
 
-fn is_same(a: &[u8; 32], b: &[u8; 32]) -> bool {
+fn constant_time_eq(a: &[u8; 32], b: &[u8; 32]) -> bool {
     a.iter().zip(b).fold(0, |differs, (a, b)| differs | (a ^ b)) == 0
 }
 
-/// Whether `word` names a command or, with `@`, a group.
+/// Returns true if `word` names a command, or a group with `@`.
 pub fn is_known(table: &Table, word: &str) -> bool {
     match word.strip_prefix('@') {
         Some("read" | "write") => true,
-        Some(group) => table.commands().iter().any(|command| command.is_of(group)),
+        Some(group) => table.commands().iter().any(|command| command.is_in_group(group)),
         None => table.named(word).is_some(),
     }
 }
 
-/// A user, ready for checks.
+/// A user's credentials and permissions.
 #[derive(Clone, Debug)]
 pub struct User {
     pub name: String,
     secret: Option<Secret>,
-    /// The right password by [`brief`], once somebody gave it: who knows it does not wait for those who guess.
+    /// The [`fast_digest`] of the password after its first successful check, so that real clients do not queue behind guesses.
     known: OnceLock<[u8; 32]>,
-    /// By index of command; `None`: all.
+    /// Whether each command is allowed, by index. `None` allows all.
     commands: Option<Vec<bool>>,
-    /// The same as they are configured.
+    /// The allowed commands as configured.
     named: Vec<String>,
     prefixes: Vec<Vec<u8>>,
-    /// Requests a second; 0: not limited.
+    /// Requests per second. 0 means no limit.
     pub rate: u32,
 }
 
 impl User {
-    /// From its configuration, which was validated.
+    /// Builds a user from a validated configuration.
     pub fn new(config: &UserConfig, table: &Table) -> User {
         let is_named = |command: &crate::command::Command| {
             config.commands.iter().any(|word| match word.strip_prefix('@') {
                 Some("read") => command.is_readonly(),
                 Some("write") => command.is_write,
-                Some(group) => command.is_of(group),
+                Some(group) => command.is_in_group(group),
                 None => {
                     let parent = command.name.split('|').next();
                     command.name.eq_ignore_ascii_case(word) || parent.is_some_and(|parent| parent.eq_ignore_ascii_case(word))
@@ -148,41 +149,43 @@ impl User {
         }
     }
 
-    /// Whether this is the user's password; one without takes any. That is found out away from this thread, which serves
-    /// others.
+    /// Returns true if `password` is correct, or if the user has none. The hash runs on a blocking thread, so that it does not
+    /// stall other clients.
     pub async fn accepts(self: Arc<User>, password: Vec<u8>) -> bool {
         if self.secret.is_none() || password.len() > PASSWORD_MAX {
             return self.secret.is_none();
         }
-        if self.remembers(&password) {
+        if self.matches_cached(&password) {
             return true;
         }
-        let turn = LOOK.acquire().await;
-        let looked = tokio::task::spawn_blocking(move || {
-            // Who asked may be gone before the hash is done.
-            let _turn = turn;
-            if self.remembers(&password) {
+        let permit = PASSWORD_CHECKS.acquire().await;
+        let checked = tokio::task::spawn_blocking(move || {
+            // The closure holds the permit, because the caller may be cancelled before the hash is done.
+            let _permit = permit;
+            if self.matches_cached(&password) {
                 return true;
             }
-            let is_right = self.secret.as_ref().is_some_and(|secret| secret.is(&password));
+            let is_right = self.secret.as_ref().is_some_and(|secret| secret.verify(&password));
             if is_right {
-                self.known.get_or_init(|| brief(&password));
+                self.known.get_or_init(|| fast_digest(&password));
             }
             is_right
         });
-        looked.await.unwrap_or(false)
+        checked.await.unwrap_or(false)
     }
 
-    fn remembers(&self, password: &[u8]) -> bool {
-        self.known.get().is_some_and(|known| is_same(known, &brief(password)))
+    fn matches_cached(&self, password: &[u8]) -> bool {
+        self.known
+            .get()
+            .is_some_and(|known| constant_time_eq(known, &fast_digest(password)))
     }
 
-    /// Whether it is asked for a password.
+    /// Returns true if the user has a password.
     pub fn has_secret(&self) -> bool {
         self.secret.is_some()
     }
 
-    /// Whether the command of this index is allowed.
+    /// Returns true if the command with this index is allowed.
     pub fn may_run(&self, command: u16) -> bool {
         match &self.commands {
             Some(allowed) => allowed.get(usize::from(command)).copied().unwrap_or(false),
@@ -190,22 +193,22 @@ impl User {
         }
     }
 
-    /// Whether `key` is within its prefixes.
+    /// Returns true if `key` has an allowed prefix.
     pub fn may_touch(&self, key: &[u8]) -> bool {
         self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| key.starts_with(prefix))
     }
 
-    /// Whether it has the commands and keys that `other` has.
-    pub fn may_the_same(&self, other: &User) -> bool {
+    /// Returns true if both users are allowed the same commands and keys.
+    pub fn has_same_permissions(&self, other: &User) -> bool {
         (&self.named, &self.prefixes) == (&other.named, &other.prefixes)
     }
 
-    /// Whether it may do all that the proxy does, as often as it likes.
+    /// Returns true if the user has no command, key or rate limits.
     pub fn is_unlimited(&self) -> bool {
         self.commands.is_none() && self.prefixes.is_empty() && self.rate == 0
     }
 
-    /// Whether only some keys are allowed.
+    /// Returns true if the user is limited to key prefixes.
     pub fn has_prefixes(&self) -> bool {
         !self.prefixes.is_empty()
     }
@@ -219,15 +222,15 @@ mod tests {
     fn passwords_are_known_by_their_hash() {
         let secret = Secret::new(b"open sesame", "00ff");
         let read = Secret::parse(&secret.to_string()).expect("reads what it prints");
-        assert!(read.is(b"open sesame"));
-        assert!(!read.is(b"open"));
+        assert!(read.verify(b"open sesame"));
+        assert!(!read.verify(b"open"));
         for bad in ["", "secret", "sha256:00", "sha256::00", "sha256:00:zz"] {
             assert_eq!(Secret::parse(bad), None, "{bad}");
         }
     }
 
     #[test]
-    fn a_user_may_what_it_was_given() {
+    fn permissions_follow_the_configuration() {
         let table = Table::redis();
         let config = UserConfig {
             name: "reader".into(),

@@ -1,4 +1,4 @@
-//! One thread: an event loop that owns all state of its clients, so that nothing is locked.
+//! A worker thread: an event loop that owns all state of its clients, so that nothing needs a lock.
 //!
 //! The first thread accepts every connection and distributes them round-robin over all threads, itself included.
 
@@ -14,22 +14,22 @@ use tokio::task::{AbortHandle, spawn_local};
 
 use crate::clock;
 use crate::hot::Sketch;
-use crate::insight::{Card, Insight};
+use crate::insight::{ClientInfo, Registry};
 use crate::listener::{Accepted, Acceptor, Listener};
 use crate::mailbox::Mailbox;
-use crate::meter::{Meter, Sheet};
+use crate::meter::{Meter, PoolStats};
 use crate::net::{SCRATCH, Stream};
 use crate::pool::Pool;
 use crate::topology::{Plan, PoolPlan};
 use crate::{session, spare};
 
 thread_local! {
-    static ROOM: RefCell<Vec<u8>> = RefCell::new(vec![0; SCRATCH]);
+    static READ_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; SCRATCH]);
 }
 
-/// Room for one read. Readers never nest: what they call only appends to buffers.
+/// Lends the thread's read buffer. Calls never nest, because readers only call code that appends to other buffers.
 pub fn scratch<T>(with: impl FnOnce(&mut [u8]) -> T) -> T {
-    ROOM.with(|room| with(&mut room.borrow_mut()))
+    READ_BUFFER.with(|buffer| with(&mut buffer.borrow_mut()))
 }
 
 /// Connections that can wait for a thread. If its queue is full, the accepting thread serves the connection itself.
@@ -60,10 +60,10 @@ impl Channels {
     }
 }
 
-/// Runs until the plans end, then waits for running requests. `started` is told once it listens.
+/// Runs until the plan channel closes, then waits for requests in flight. Signals `started` once the thread is listening.
 pub fn run(
     plans: watch::Receiver<Arc<Plan>>,
-    insight: Arc<Insight>,
+    insight: Arc<Registry>,
     channels: Channels,
     started: std::sync::mpsc::SyncSender<()>,
 ) {
@@ -88,25 +88,25 @@ pub fn run(
         sessions: RefCell::default(),
     });
     runtime.block_on(worker.main(plans, channels.inbox, started));
-    // Requests of the stores' clients may still hold tasks; they end with the process.
+    // Ferrite clients may still have tasks running. They end with the process.
     runtime.shutdown_timeout(Duration::from_millis(100));
 }
 
 struct Worker {
-    insight: Arc<Insight>,
+    insight: Arc<Registry>,
     /// As in [`Channels`].
     peers: Option<Vec<mpsc::Sender<Handoff>>>,
     /// Counts accepted connections, to pick the thread of the next one.
     next_thread: Cell<usize>,
-    pools: RefCell<BTreeMap<String, Place>>,
+    pools: RefCell<BTreeMap<String, PoolEntry>>,
     sessions: RefCell<BTreeMap<u64, Serving>>,
 }
 
-/// A client that is served.
-type Serving = (Arc<Card>, Rc<Mailbox>);
+/// A connected client.
+type Serving = (Arc<ClientInfo>, Rc<Mailbox>);
 
 /// A pool with its listener.
-struct Place {
+struct PoolEntry {
     pool: Rc<Pool>,
     listener: Arc<Listener>,
     /// The accept loop, if this thread runs it.
@@ -114,7 +114,7 @@ struct Place {
     clients: Rc<Cell<usize>>,
 }
 
-impl Drop for Place {
+impl Drop for PoolEntry {
     fn drop(&mut self) {
         self.accepting.iter().for_each(AbortHandle::abort);
     }
@@ -128,15 +128,15 @@ impl Worker {
         started: std::sync::mpsc::SyncSender<()>,
     ) {
         spawn_local(Rc::clone(&self).watch_kills());
-        spawn_local(free_spare());
+        spawn_local(free_pooled_buffers());
         let apply = |plans: &mut watch::Receiver<Arc<Plan>>| {
             let plan = Arc::clone(&plans.borrow_and_update());
             self.apply(&plan);
             plan.drain
         };
         let drain = apply(&mut plans);
-        // Who waits for it may have given up.
-        let _told = started.send(());
+        // The receiver may already be gone.
+        let _sent = started.send(());
         loop {
             tokio::select! {
                 changed = plans.changed() => match changed {
@@ -159,7 +159,7 @@ impl Worker {
     }
 
     async fn drained(&self) {
-        // Each session ends once its client has all.
+        // Each session ends once its replies are written.
         while !self.sessions.borrow().is_empty() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -168,59 +168,59 @@ impl Worker {
     fn apply(self: &Rc<Worker>, plan: &Plan) {
         clock::refresh();
         let mut pools = self.pools.borrow_mut();
-        pools.retain(|name, place| {
+        pools.retain(|name, entry| {
             let stays = plan
                 .pools
                 .iter()
-                .any(|(pool, _)| pool.config.name == *name && (pool.config.protocol == place.pool.view().config.protocol));
+                .any(|(pool, _)| pool.config.name == *name && (pool.config.protocol == entry.pool.view().config.protocol));
             if !stays {
-                place.pool.retire();
+                entry.pool.retire();
                 let sessions = self.sessions.borrow();
-                let served = sessions.values().filter(|(card, _)| card.pool == *name);
+                let served = sessions.values().filter(|(client_info, _)| client_info.pool == *name);
                 served.for_each(|(_, mailbox)| mailbox.finish());
             }
             stays
         });
         for (pool_plan, listener) in &plan.pools {
             let name = &pool_plan.config.name;
-            if let Some(place) = pools.get_mut(name) {
-                place.pool.apply(Arc::clone(pool_plan));
-                if !Arc::ptr_eq(&place.listener, listener) {
-                    place.accepting.iter().for_each(AbortHandle::abort);
-                    place.accepting = self.listen(name, listener);
-                    place.listener = Arc::clone(listener);
+            if let Some(entry) = pools.get_mut(name) {
+                entry.pool.apply(Arc::clone(pool_plan));
+                if !Arc::ptr_eq(&entry.listener, listener) {
+                    entry.accepting.iter().for_each(AbortHandle::abort);
+                    entry.accepting = self.listen(name, listener);
+                    entry.listener = Arc::clone(listener);
                 }
             } else {
-                let place = Place {
+                let entry = PoolEntry {
                     pool: self.pool(pool_plan),
                     listener: Arc::clone(listener),
                     accepting: self.listen(name, listener),
                     clients: Rc::default(),
                 };
-                pools.insert(name.clone(), place);
+                pools.insert(name.clone(), entry);
             }
         }
-        // Who listens says nothing, and may have lost the right to.
+        // Wake idle subscribers too, because they may have lost their permissions.
         self.sessions.borrow().values().for_each(|(_, mailbox)| mailbox.wake());
-        for place in pools.values() {
-            let mirror = place.pool.view().config.mirror.clone();
-            place.pool.set_mirror(pools.get(&mirror).map(|mirror| &mirror.pool));
-            place.pool.meter.slow.set(plan.slow.as_nanos() as u64);
-            place.pool.meter.big.set(plan.big);
+        for entry in pools.values() {
+            let mirror = entry.pool.view().config.mirror.clone();
+            entry.pool.set_mirror(pools.get(&mirror).map(|mirror| &mirror.pool));
+            entry.pool.meter.slow.set(plan.slow.as_nanos() as u64);
+            entry.pool.meter.big.set(plan.big);
         }
     }
 
     fn pool(&self, plan: &Arc<PoolPlan>) -> Rc<Pool> {
         let name = &plan.config.name;
-        let sheet = Arc::new(Sheet::new(plan.table.commands().len()));
+        let stats = Arc::new(PoolStats::new(plan.table.commands().len()));
         let hot = Arc::new(parking_lot::Mutex::new(Sketch::default()));
-        self.insight.add_pool(name, Arc::clone(&sheet), Arc::clone(&hot));
-        let meter = Meter::new(name, sheet, Arc::clone(&self.insight), hot);
+        self.insight.add_pool(name, Arc::clone(&stats), Arc::clone(&hot));
+        let meter = Meter::new(name, stats, Arc::clone(&self.insight), hot);
         Pool::new(Arc::clone(plan), Rc::new(meter))
     }
 
     fn has(&self, pool: &Rc<Pool>) -> bool {
-        self.pools.borrow().values().any(|place| Rc::ptr_eq(&place.pool, pool))
+        self.pools.borrow().values().any(|entry| Rc::ptr_eq(&entry.pool, pool))
     }
 
     /// Starts the accept loop of a pool, if this thread accepts.
@@ -244,22 +244,22 @@ impl Worker {
 
     /// Serves a new connection on this thread. It is closed if its pool no longer exists.
     fn admit(self: &Rc<Worker>, pool: &str, accepted: Accepted) {
-        if let Some(place) = self.pools.borrow().get(pool) {
+        if let Some(entry) = self.pools.borrow().get(pool) {
             spawn_local(serve(
                 Rc::clone(self),
                 accepted,
-                Rc::clone(&place.pool),
-                Rc::clone(&place.clients),
+                Rc::clone(&entry.pool),
+                Rc::clone(&entry.clients),
             ));
         }
     }
 
     async fn watch_kills(self: Rc<Worker>) {
         loop {
-            // Now and then it looks unasked: a call may come while it looks.
+            // Also check periodically, because a notification during a check is missed.
             let _called = tokio::time::timeout(Duration::from_secs(1), self.insight.kills.notified()).await;
-            for (card, mailbox) in self.sessions.borrow().values() {
-                if card.is_killed.load(Ordering::Relaxed) {
+            for (client_info, mailbox) in self.sessions.borrow().values() {
+                if client_info.is_killed.load(Ordering::Relaxed) {
                     mailbox.abort();
                 }
             }
@@ -267,12 +267,12 @@ impl Worker {
     }
 }
 
-/// How long buffers that a load left behind stay at most.
-const SPARE_LIFE: Duration = Duration::from_secs(3);
+/// How long unused buffers stay in the pool at most.
+const BUFFER_LIFETIME: Duration = Duration::from_secs(3);
 
-async fn free_spare() {
+async fn free_pooled_buffers() {
     loop {
-        tokio::time::sleep(SPARE_LIFE).await;
+        tokio::time::sleep(BUFFER_LIFETIME).await;
         spare::clear();
     }
 }
@@ -283,7 +283,7 @@ async fn accept(worker: Rc<Worker>, acceptor: Acceptor, pool: String) {
             Ok(accepted) => worker.distribute(&pool, accepted),
             Err(error) => {
                 tracing::warn!(pool, %error, "failed to accept a connection");
-                // Too many open files, as a rule: give those who hold them time to end.
+                // The usual cause is too many open files, so give other connections time to close.
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
@@ -296,36 +296,36 @@ const HANDSHAKE: Duration = Duration::from_secs(10);
 async fn serve(worker: Rc<Worker>, accepted: Accepted, pool: Rc<Pool>, clients: Rc<Cell<usize>>) {
     let view = pool.view();
     if clients.get() >= view.config.clients_max {
-        let refusal: &[u8] = if pool.is_memcached() {
+        let rejection: &[u8] = if pool.is_memcached() {
             b"SERVER_ERROR max number of clients reached\r\n"
         } else {
             b"-ERR max number of clients reached\r\n"
         };
-        return accepted.reject(refusal);
+        return accepted.reject(rejection);
     }
     let (stream, peer, local) = match accepted.register() {
         Ok(registered) => registered,
         Err(error) => return tracing::warn!(pool = pool.name(), %error, "failed to register a client connection"),
     };
     clients.set(clients.get() + 1);
-    // The pool may go during the handshake.
+    // The pool may be removed during the handshake.
     if let Some(stream) = secure(stream, &view.plan).await
         && worker.has(&pool)
     {
         drop(view);
-        let card = worker.insight.enter(&pool.name(), peer, local);
-        let mailbox = Mailbox::new(card.id, Rc::clone(&pool.meter));
+        let client_info = worker.insight.add_client(&pool.name(), peer, local);
+        let mailbox = Mailbox::new(client_info.id, Rc::clone(&pool.meter));
         worker
             .sessions
             .borrow_mut()
-            .insert(card.id, (Arc::clone(&card), Rc::clone(&mailbox)));
-        pool.meter.sheet.clients.add(1);
-        pool.meter.sheet.clients_total.add(1);
-        session::run(stream, &pool, &card, &mailbox).await;
-        pool.meter.sheet.clients.sub(1);
+            .insert(client_info.id, (Arc::clone(&client_info), Rc::clone(&mailbox)));
+        pool.meter.stats.clients.add(1);
+        pool.meter.stats.clients_total.add(1);
+        session::run(stream, &pool, &client_info, &mailbox).await;
+        pool.meter.stats.clients.sub(1);
         mailbox.close();
-        worker.sessions.borrow_mut().remove(&card.id);
-        worker.insight.leave(card.id);
+        worker.sessions.borrow_mut().remove(&client_info.id);
+        worker.insight.remove_client(client_info.id);
     }
     clients.set(clients.get() - 1);
 }

@@ -1,6 +1,7 @@
-//! The table of commands, read from `commands/redis.tsv`: arity, flags, where keys are, and what the proxy does with each.
+//! The command table, read from `commands/redis.tsv`: the arity, flags, key positions and handling of each command.
 //!
-//! A backend's `COMMAND` answer extends it for modules ([`Table::extend`]). Nothing in the code names a command to find its keys.
+//! A server's `COMMAND` reply adds the commands of modules ([`Table::extend`]). Key positions come only from the table; the code
+//! has no special cases for them.
 
 pub(crate) mod plain;
 
@@ -17,49 +18,50 @@ use crate::resp::request::Arg;
 
 const REDIS: &str = include_str!("../../commands/redis.tsv");
 
-/// Longest name that is looked up, `command|subcommand`.
+/// The longest name that is looked up, in the form `command|subcommand`.
 const NAME_MAX: usize = 64;
 
 /// What the proxy does with a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Handling {
-    /// Sent to the server of its keys, which must be one.
+    /// Sent to the server that owns its keys. All keys must be on one server.
     Key,
     /// Sent to any server.
     Any,
     /// Split by server; the lists of values are joined in the order of keys.
     SplitList,
-    /// Split by server; `OK` if all say so.
+    /// Split by server; the reply is `OK` if every part is.
     SplitOk,
     /// Split by server; numbers are added.
     SplitSum,
     /// Answered by the proxy.
     Local,
-    /// Waits at the server, so on a connection of the client's own.
+    /// Blocks on the server, so it needs a dedicated connection.
     Block,
     /// Part of a transaction.
     Txn,
-    /// Subscriptions.
+    /// Subscribes or unsubscribes.
     PubSub,
-    /// Sends a message to the server of subscriptions.
+    /// Publishes a message on the pub/sub server.
     Publish,
-    /// Asks the server of subscriptions.
+    /// Queries the pub/sub server.
     PubSubInfo,
-    /// The stream of all requests.
+    /// `MONITOR`, which streams all requests.
     Monitor,
-    /// In admin mode, sent to every server: all must say `OK`.
+    /// In admin mode, sent to every server: all must reply `OK`.
     FanOk,
     /// In admin mode, sent to every server: numbers are added.
     FanSum,
     /// In admin mode, sent to every server: lists are joined.
     FanJoin,
-    /// In admin mode, sent to every server; the first answer counts, an error of any before it.
+    /// In admin mode, sent to every server. Returns an error if any server does, and otherwise the first reply.
     FanFirst,
-    /// Sent to every server; the first answer counts, an error of any before it.
+    /// Sent to every server. Returns an error if any server does. Otherwise it returns the first reply, with each integer in a
+    /// list reduced to its minimum over all servers.
     Every,
     /// Sent to every primary that is not ejected: lists are joined.
     EveryJoin,
-    /// In admin mode, walks server after server.
+    /// In admin mode, scans one server at a time.
     Scan,
     /// Cannot work through a proxy.
     Refuse,
@@ -93,83 +95,87 @@ const HANDLINGS: &[(&str, Handling, &str)] = &[
     ("refuse", Handling::Refuse, "refused"),
 ];
 
-/// Where keys begin.
+/// Where the keys begin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Begin {
     Index(usize),
-    /// After a word, looked for from an argument on; backwards from the end if negative.
+    /// After a keyword. The search starts at the given argument; if that is negative, it runs backwards from the end.
     Word(Vec<u8>, i64),
 }
 
-/// Which arguments from there on are keys.
+/// Which arguments are keys, relative to [`Begin`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Follow {
-    /// To `last` (from the first key, or from the end if negative) by `step`; of those the first 1/`limit`.
+enum KeyLayout {
+    /// Every `step`-th argument up to `last`, which counts from the first key, or from the end if negative. If `limit` is above
+    /// 1, only the first 1/`limit` of them are keys.
     Range { last: i64, step: usize, limit: usize },
-    /// As many as the argument `count` tells, from `first` on by `step`.
+    /// The argument `count` holds the number of keys. They start at `first` and are `step` apart.
     Count { count: usize, first: usize, step: usize },
 }
 
-/// Where keys are.
+/// The positions of a command's keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeySpec {
     begin: Begin,
-    follow: Follow,
+    layout: KeyLayout,
 }
 
-/// Facts of a command.
+/// A command's entry in the table.
 #[derive(Clone, Debug)]
 pub struct Command {
-    /// Lower case; a subcommand as `command|subcommand`.
+    /// In lower case. A subcommand is `command|subcommand`.
     pub name: String,
-    /// Number of arguments with the name; negative: at least.
+    /// The number of arguments, including the name. A negative arity is a minimum.
     pub arity: i64,
     pub is_write: bool,
     pub is_read: bool,
     pub handling: Handling,
-    /// Groups such as `string`, by commas.
+    /// Comma-separated groups, such as `string`.
     pub groups: String,
     keys: Vec<KeySpec>,
-    /// The one plain key at argument 1, by far the usual case.
+    /// True if the only key is argument 1, which is by far the most common case.
     is_first_key: bool,
 }
 
 impl Command {
-    /// Whether `count` arguments, the name included, are as many as it takes.
-    pub fn takes(&self, count: usize) -> bool {
-        plain::takes(self.arity, count)
+    /// Returns true if `count` arguments, including the name, match the arity.
+    pub fn accepts_arg_count(&self, count: usize) -> bool {
+        plain::accepts_arg_count(self.arity, count)
     }
 
-    /// Whether it reads and does not write.
+    /// Returns true if the command reads and does not write.
     pub fn is_readonly(&self) -> bool {
         self.is_read && !self.is_write
     }
 
-    /// Whether a replica may answer it: it only reads, and has no cursor, which holds only at the server that made it.
-    pub fn suits_replicas(&self) -> bool {
+    /// Returns true if a replica may serve the command. It must be read-only and have no cursor, because a cursor is only valid
+    /// on the server that issued it.
+    pub fn can_use_replica(&self) -> bool {
         self.is_readonly() && !matches!(self.name.as_str(), "hscan" | "sscan" | "zscan")
     }
 
-    /// How many arguments one key of a split command takes: 2 for pairs of key and value.
+    /// Returns the number of arguments per key of a split command: 2 for key-value pairs.
     pub fn split_step(&self) -> usize {
-        match self.keys.first().map(|spec| spec.follow) {
-            Some(Follow::Range { step, .. }) => step,
+        match self.keys.first().map(|spec| spec.layout) {
+            Some(KeyLayout::Range { step, .. }) => step,
             _ => 1,
         }
     }
 
-    /// Whether a request with so many arguments, which the command [takes](Command::takes), can be split over servers.
+    /// Returns true if a request with `count` arguments can be split across servers. `count` must match the
+    /// [arity](Command::accepts_arg_count).
     pub fn splits(&self, count: usize) -> bool {
         let is_split = matches!(self.handling, Handling::SplitList | Handling::SplitOk | Handling::SplitSum);
         is_split && (count - 1).is_multiple_of(self.split_step())
     }
 
-    /// Whether it belongs to a group such as `string`.
-    pub fn is_of(&self, group: &str) -> bool {
+    /// Returns true if the command belongs to a group such as `string`.
+    pub fn is_in_group(&self, group: &str) -> bool {
         self.groups.split(',').any(|known| known == group)
     }
 
-    /// First key, last key and step, as `COMMAND` tells them (zeros: none has a fixed place), and whether there may be others.
+    /// Returns the first key, last key and step as `COMMAND` reports them, and whether there may be other keys. All three are
+    /// zero if no key has a fixed position.
     pub fn key_range(&self) -> ((i64, i64, i64), bool) {
         let mut range = (0, 0, 0);
         let mut has_others = false;
@@ -183,7 +189,7 @@ impl Command {
         (range, has_others)
     }
 
-    /// Puts the indexes of the keys of a request into `found`. The error tells what does not add up.
+    /// Stores the indexes of the request's keys in `found`. The error describes the invalid argument.
     pub fn keys(&self, request: &[u8], args: &[Arg], found: &mut Vec<u32>) -> Result<(), &'static str> {
         found.clear();
         if self.is_first_key {
@@ -196,9 +202,9 @@ impl Command {
         Ok(())
     }
 
-    /// Whether it may touch other keys than those it names: scripts, and sorting by or with what patterns find. Of several `STORE`s the last one
-    /// holds, which need not be the one that is looked at.
-    pub fn reaches_further(&self, request: &[u8], args: &[Arg]) -> bool {
+    /// Returns true if the request may access keys that it does not name: scripts, and `SORT` with `BY` or `GET` patterns. A
+    /// repeated `STORE` also counts, because the server uses the last one, which may not be the one that the key spec finds.
+    pub fn has_undeclared_keys(&self, request: &[u8], args: &[Arg]) -> bool {
         let count = |words: &[&[u8]]| {
             let options = args.iter().skip(2);
             options
@@ -208,34 +214,34 @@ impl Command {
         match self.name.as_str() {
             "sort" | "sort_ro" => count(&[b"by", b"get"]) > 0 || count(&[b"store"]) > 1,
             "georadius" | "georadiusbymember" => count(&[b"store", b"storedist"]) > 1,
-            _ => self.is_of("scripting"),
+            _ => self.is_in_group("scripting"),
         }
     }
 
-    /// Whether it waits for data: unless it has no option to (`BLOCK`), always.
+    /// Returns true if a blocking command waits for data. Commands with a `BLOCK` option wait only if it is given.
     pub fn blocks(&self, request: &[u8], args: &[Arg]) -> bool {
-        let waits_if_asked = self.keys.iter().any(|spec| matches!(spec.begin, Begin::Word(..)));
-        !waits_if_asked || args.iter().skip(1).any(|arg| is_option(arg.of(request), b"block"))
+        let has_block_option = self.keys.iter().any(|spec| matches!(spec.begin, Begin::Word(..)));
+        !has_block_option || args.iter().skip(1).any(|arg| is_option(arg.of(request), b"block"))
     }
 }
 
-/// Whether a server takes `arg` for the option `word`: in any case, and only up to a NUL, where C's strings end.
+/// Returns true if a server reads `arg` as the option `word`. Servers ignore case, and compare only up to the first NUL.
 fn is_option(arg: &[u8], word: &[u8]) -> bool {
     let seen = arg.split(|byte| *byte == 0).next().unwrap_or_default();
     seen.eq_ignore_ascii_case(word)
 }
 
 impl KeySpec {
-    /// First key, last key and step, if no request changes them.
+    /// Returns the first key, last key and step if they do not depend on the request.
     fn range(&self) -> Option<(i64, i64, i64)> {
         let (
             Begin::Index(first),
-            Follow::Range {
+            KeyLayout::Range {
                 last,
                 step,
                 limit: 0 | 1,
             },
-        ) = (&self.begin, self.follow)
+        ) = (&self.begin, self.layout)
         else {
             return None;
         };
@@ -248,8 +254,8 @@ impl KeySpec {
             return Ok(());
         };
         let count = args.len();
-        match self.follow {
-            Follow::Range { last, step, limit } => {
+        match self.layout {
+            KeyLayout::Range { last, step, limit } => {
                 let mut end = if last < 0 {
                     count as i64 + last
                 } else {
@@ -263,9 +269,9 @@ impl KeySpec {
                     found.extend((begin..=end).step_by(step.max(1)).map(|at| at as u32));
                 }
             }
-            Follow::Count { count: at, first, step } => {
-                let told = args.get(begin + at).and_then(|arg| number(arg.of(request)));
-                let keys = told.and_then(|told| usize::try_from(told).ok());
+            KeyLayout::Count { count: at, first, step } => {
+                let declared = args.get(begin + at).and_then(|arg| number(arg.of(request)));
+                let keys = declared.and_then(|declared| usize::try_from(declared).ok());
                 let keys = keys.ok_or("value is not an integer or out of range")?;
                 if keys > count || begin + first + keys * step.max(1) > count + step.max(1) - 1 {
                     return Err("Number of keys can't be greater than number of args");
@@ -294,7 +300,7 @@ impl KeySpec {
     }
 
     fn parse(text: &str) -> Option<KeySpec> {
-        let (begin, follow) = text.split_once('/')?;
+        let (begin, layout) = text.split_once('/')?;
         let begin = match begin.split_at_checked(1)? {
             ("i", at) => Begin::Index(at.parse().ok()?),
             ("k", rest) => {
@@ -303,28 +309,28 @@ impl KeySpec {
             }
             _ => return None,
         };
-        let (kind, numbers) = follow.split_at_checked(1)?;
+        let (kind, numbers) = layout.split_at_checked(1)?;
         let numbers: Vec<i64> = numbers.split(',').map(|part| part.parse().ok()).collect::<Option<_>>()?;
         let [a, b, c] = numbers.as_slice() else { return None };
         let (b, c) = (usize::try_from(*b).ok()?, usize::try_from(*c).ok()?);
-        let follow = match kind {
-            "r" => Follow::Range {
+        let layout = match kind {
+            "r" => KeyLayout::Range {
                 last: *a,
                 step: b,
                 limit: c,
             },
-            "n" => Follow::Count {
+            "n" => KeyLayout::Count {
                 count: usize::try_from(*a).ok()?,
                 first: b,
                 step: c,
             },
             _ => return None,
         };
-        Some(KeySpec { begin, follow })
+        Some(KeySpec { begin, layout })
     }
 }
 
-/// FNV-1a: names are short, and the table is ours, so nobody chooses what collides.
+/// FNV-1a. Names are short, and clients cannot insert any, so they cannot cause collisions.
 #[derive(Clone, Copy)]
 struct NameHasher(u64);
 
@@ -357,15 +363,15 @@ pub struct Table {
 #[derive(Clone, Copy, Debug)]
 struct Entry {
     at: u16,
-    /// Whether its second word belongs to the name.
+    /// True if the second argument is part of the name.
     has_subcommands: bool,
 }
 
 impl Table {
-    /// The table of Redis.
+    /// Returns the built-in table of Redis commands.
     pub fn redis() -> Table {
         let commands = REDIS.lines().filter(|line| !line.starts_with('#')).map(|line| {
-            // The file is ours and a test reads it.
+            // The file is compiled in, and tests parse it.
             parse_line(line).expect("a line of commands/redis.tsv")
         });
         let mut table = Table {
@@ -396,11 +402,11 @@ impl Table {
         );
     }
 
-    /// Adds what the answer to `COMMAND` tells of commands that are not known yet; those without keys are left out. Returns how many.
-    pub fn extend(&mut self, answer: &Value) -> usize {
+    /// Adds the unknown commands from a `COMMAND` reply, except those without keys. Returns how many were added.
+    pub fn extend(&mut self, reply: &Value) -> usize {
         let before = self.commands.len();
-        for fact in answer.list() {
-            if let Some(command) = from_fact(fact)
+        for info in reply.list() {
+            if let Some(command) = from_command_info(info)
                 && !self.by_name.contains_key(command.name.as_bytes())
                 && self.commands.len() < usize::from(u16::MAX)
             {
@@ -411,19 +417,19 @@ impl Table {
         self.commands.len() - before
     }
 
-    /// Those that need no closer look.
+    /// Returns the commands that qualify for the fast path.
     pub fn plain(&self) -> &PlainCommands {
         &self.plain
     }
 
-    /// The command that a request names, and its index.
+    /// Returns the index and the entry of a request's command.
     pub fn find(&self, request: &[u8], args: &[Arg]) -> Option<(u16, &Command)> {
         let mut name = [0u8; NAME_MAX];
         let first = args.first()?.of(request);
-        let room = name.get_mut(..first.len())?;
-        room.copy_from_slice(first);
-        room.make_ascii_lowercase();
-        let entry = *self.by_name.get(&*room)?;
+        let lowercase = name.get_mut(..first.len())?;
+        lowercase.copy_from_slice(first);
+        lowercase.make_ascii_lowercase();
+        let entry = *self.by_name.get(&*lowercase)?;
         if entry.has_subcommands
             && let Some(second) = args.get(1)
         {
@@ -441,18 +447,18 @@ impl Table {
         Some((entry.at, self.commands.get(usize::from(entry.at))?))
     }
 
-    /// By name, `command` or `command|subcommand`.
+    /// Looks up `command` or `command|subcommand`.
     pub fn named(&self, name: &str) -> Option<(u16, &Command)> {
         let entry = self.by_name.get(name.to_ascii_lowercase().as_bytes())?;
         Some((entry.at, self.commands.get(usize::from(entry.at))?))
     }
 
-    /// All commands, by index.
+    /// Returns all commands in index order.
     pub fn commands(&self) -> &[Command] {
         &self.commands
     }
 
-    /// The subcommands of a command, which lie behind it.
+    /// Returns the subcommands of a command. They directly follow it in the table.
     pub fn subcommands(&self, of: &Command) -> &[Command] {
         let is_sub = |command: &Command| command.name.strip_prefix(&of.name).is_some_and(|rest| rest.starts_with('|'));
         let start = self.named(&of.name).map_or(0, |(at, _)| usize::from(at) + 1);
@@ -486,7 +492,7 @@ fn command(
 ) -> Command {
     let plain = KeySpec {
         begin: Begin::Index(1),
-        follow: Follow::Range {
+        layout: KeyLayout::Range {
             last: 0,
             step: 1,
             limit: 0,
@@ -504,9 +510,9 @@ fn command(
     }
 }
 
-/// One element of `COMMAND`: name, arity, flags, first key, last key, step.
-fn from_fact(fact: &Value) -> Option<Command> {
-    let [name, arity, flags, first, last, step, ..] = fact.list() else {
+/// Parses one element of a `COMMAND` reply: name, arity, flags, first key, last key and step.
+fn from_command_info(info: &Value) -> Option<Command> {
+    let [name, arity, flags, first, last, step, ..] = info.list() else {
         return None;
     };
     let name = name.text()?.to_ascii_lowercase();
@@ -515,7 +521,7 @@ fn from_fact(fact: &Value) -> Option<Command> {
     let step = usize::try_from(step.integer()?).ok()?.max(1);
     let flags: Vec<_> = flags.list().iter().filter_map(Value::text).collect();
     let has = |flag: &str| flags.contains(&flag);
-    let follow = Follow::Range {
+    let layout = KeyLayout::Range {
         last: if last < 0 { last } else { last - first as i64 },
         step,
         limit: 0,
@@ -528,11 +534,11 @@ fn from_fact(fact: &Value) -> Option<Command> {
         (has("write"), has("readonly")),
         handling,
         "module".into(),
-        vec![KeySpec { begin, follow }],
+        vec![KeySpec { begin, layout }],
     ))
 }
 
-/// The table as a page for users.
+/// Renders the table as a page of the manual.
 pub fn page() -> String {
     let mut page = String::from(
         "# Cache proxy: commands\n\n<!-- Generated from services/cache-proxy/commands/redis.tsv. Do not edit. -->\n\n\
@@ -572,7 +578,7 @@ mod tests {
     use crate::resp::request::{Found, Limits, RequestParser};
     use crate::resp::write;
 
-    /// What `ask` says of the command of a request.
+    /// Parses a request and calls `ask` with its command.
     fn with<T>(words: &str, ask: impl FnOnce(&Command, &[u8], &[Arg]) -> T) -> T {
         let words: Vec<_> = words.split(' ').map(str::as_bytes).collect();
         let mut request = Vec::new();
@@ -585,7 +591,7 @@ mod tests {
         assert_eq!(parser.parse(&request, limits), Ok(Found::Request(request.len())));
         let table = Table::redis();
         let (_, command) = table.find(&request, parser.args()).expect("is known");
-        assert!(command.takes(words.len()), "{words:?}");
+        assert!(command.accepts_arg_count(words.len()), "{words:?}");
         ask(command, &request, parser.args())
     }
 
@@ -599,8 +605,8 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_found_by_their_specifications() {
-        for (request, wanted) in [
+    fn key_specs_find_keys() {
+        for (request, expected) in [
             ("GET a", "a"),
             ("mget a b c", "a b c"),
             ("MSET a 1 b 2", "a b"),
@@ -619,7 +625,7 @@ mod tests {
             ("GEORADIUS g 1 2 3 m STORE d", "g d"),
             ("PING", ""),
         ] {
-            assert_eq!(keys(request).map(|keys| keys.join(" ")), Ok(wanted.into()), "{request}");
+            assert_eq!(keys(request).map(|keys| keys.join(" ")), Ok(expected.into()), "{request}");
         }
         assert!(keys("EVAL script x a").is_err());
         assert!(keys("EVAL script 9 a").is_err());
@@ -627,19 +633,19 @@ mod tests {
     }
 
     #[test]
-    fn options_end_at_a_nul_as_they_do_for_servers() {
+    fn options_end_at_nul_as_in_redis() {
         assert_eq!(keys("SORT a STORE\0x d"), Ok(vec!["a".into(), "d".into()]));
         for words in ["SORT_RO a GET\0 b*", "SORT a STORE b STORE\0 c"] {
-            assert!(with(words, Command::reaches_further), "{words:?}");
+            assert!(with(words, Command::has_undeclared_keys), "{words:?}");
         }
         assert!(with("XREAD BLOCK\0 0 STREAMS s $", Command::blocks));
         assert!(!with("XREAD STREAMS s $", Command::blocks));
     }
 
     #[test]
-    fn clients_are_told_where_keys_are_or_that_they_must_ask() {
+    fn key_range_reports_fixed_and_movable_keys() {
         let table = Table::redis();
-        for (name, wanted) in [
+        for (name, expected) in [
             ("get", ((1, 1, 1), false)),
             ("mset", ((1, -1, 2), false)),
             ("rename", ((1, 2, 1), false)),
@@ -650,7 +656,7 @@ mod tests {
             ("publish", ((0, 0, 0), false)),
         ] {
             let (_, command) = table.named(name).expect("is known");
-            assert_eq!(command.key_range(), wanted, "{name}");
+            assert_eq!(command.key_range(), expected, "{name}");
         }
         let subcommands = |name| table.subcommands(table.named(name).expect("is known").1);
         let named: Vec<_> = subcommands("object").iter().map(|command| command.name.as_str()).collect();
@@ -662,12 +668,12 @@ mod tests {
     }
 
     #[test]
-    fn a_module_is_learnt() {
+    fn module_commands_are_learned() {
         let mut table = Table::redis();
-        let answer = Value::read(b"*2\r\n*6\r\n$8\r\njson.get\r\n:-2\r\n*1\r\n+readonly\r\n:1\r\n:1\r\n:1\r\n*6\r\n$3\r\nget\r\n:9\r\n*0\r\n:1\r\n:1\r\n:1\r\n");
-        assert_eq!(table.extend(&answer.expect("reads")), 1);
-        let (_, command) = table.named("JSON.GET").expect("was learnt");
-        assert!(command.is_readonly() && command.takes(2));
+        let reply = Value::read(b"*2\r\n*6\r\n$8\r\njson.get\r\n:-2\r\n*1\r\n+readonly\r\n:1\r\n:1\r\n:1\r\n*6\r\n$3\r\nget\r\n:9\r\n*0\r\n:1\r\n:1\r\n:1\r\n");
+        assert_eq!(table.extend(&reply.expect("reads")), 1);
+        let (_, command) = table.named("JSON.GET").expect("was learned");
+        assert!(command.is_readonly() && command.accepts_arg_count(2));
         assert_eq!(table.named("get").map(|(_, get)| get.arity), Some(2));
     }
 

@@ -1,44 +1,45 @@
-//! Commands that need no closer look, found by their names as numbers: those with one key in the first place, for the server of that key.
+//! The lookup table of the fast path. It holds the commands whose only key is the first argument and that are forwarded
+//! unchanged. Names are packed into integers.
 
 use super::{Command, Handling};
 use crate::resp::word;
 
-/// What is to be known of such a command to send a request on.
+/// What the fast path needs to know to forward a request.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Plain {
-    /// Zero: nothing lies here.
+    /// The packed name, or 0 for an empty slot.
     name: u64,
-    /// Of the command in its table.
+    /// The index in the command table.
     pub index: u16,
     arity: i16,
     pub is_readonly: bool,
 }
 
 impl Plain {
-    /// Whether a request may have so many arguments, the name included.
-    pub fn takes(&self, count: usize) -> bool {
-        takes(i64::from(self.arity), count)
+    /// Returns true if `count` arguments, including the name, match the arity.
+    pub fn accepts_arg_count(&self, count: usize) -> bool {
+        accepts_arg_count(i64::from(self.arity), count)
     }
 }
 
-/// Whether a command of this arity may have so many arguments: exactly as many, or if negative at least.
-pub(super) fn takes(arity: i64, count: usize) -> bool {
+/// Returns true if `count` equals `arity`, or is at least `-arity` for a negative arity.
+pub(super) fn accepts_arg_count(arity: i64, count: usize) -> bool {
     let count = count as i64;
     if arity < 0 { count >= -arity } else { count == arity }
 }
 
-/// A hash table with open addressing. A name stands in it as clients write it, all in upper or all in lower case.
+/// An open-addressing hash table. It holds each name in upper case and in lower case, as clients write it.
 #[derive(Clone, Debug)]
 pub struct PlainCommands {
-    /// A power of two, at most half of them taken.
-    places: Vec<Plain>,
+    /// The length is a power of two, and at most half of the slots are used.
+    slots: Vec<Plain>,
 }
 
-/// Bytes of a name that fit into its number, which ends with its length.
+/// The longest name that fits into a `u64`. The last byte holds the length.
 const NAME_MAX: usize = 7;
 
 impl PlainCommands {
-    /// Those of a table.
+    /// Builds the table from those `commands` that qualify.
     pub fn of(commands: &[Command]) -> PlainCommands {
         let is_plain = |command: &Command| command.is_first_key && command.handling == Handling::Key;
         let plain = commands.iter().enumerate().filter(|(_, command)| is_plain(command));
@@ -47,7 +48,7 @@ impl PlainCommands {
                 let spelled = [command.name.to_ascii_lowercase(), command.name.to_ascii_uppercase()];
                 spelled.map(|name| {
                     Some(Plain {
-                        name: number(name.as_bytes())?,
+                        name: pack_name(name.as_bytes())?,
                         index: index as u16,
                         arity: i16::try_from(command.arity).ok()?,
                         is_readonly: command.is_readonly(),
@@ -57,41 +58,41 @@ impl PlainCommands {
             .flatten()
             .collect();
         let mut table = PlainCommands {
-            places: vec![Plain::default(); (2 * named.len()).next_power_of_two()],
+            slots: vec![Plain::default(); (2 * named.len()).next_power_of_two()],
         };
         for plain in named {
             let at = table.probe(plain.name);
-            if let Some(place) = table.places.get_mut(at) {
-                *place = plain;
+            if let Some(slot) = table.slots.get_mut(at) {
+                *slot = plain;
             }
         }
         table
     }
 
-    /// Where a name lies, or where there is room for it.
+    /// Returns the slot that holds `name`, or the empty slot where it belongs.
     fn probe(&self, name: u64) -> usize {
-        let mask = self.places.len() - 1;
+        let mask = self.slots.len() - 1;
         let mut at = (name.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as usize & mask;
-        while self.places.get(at).is_some_and(|place| place.name != name && place.name != 0) {
+        while self.slots.get(at).is_some_and(|slot| slot.name != name && slot.name != 0) {
             at = (at + 1) & mask;
         }
         at
     }
 
-    /// The command that stands in `bytes` from `start` to `end`. `None` says nothing.
+    /// Looks up the command named by `bytes[start..end]`. On `None`, the caller must use the full table.
     pub fn find(&self, bytes: &[u8], start: usize, end: usize) -> Option<&Plain> {
         let length = end - start;
         if !(1..=NAME_MAX).contains(&length) {
             return None;
         }
-        // A request with a key goes on behind its name.
+        // A request with a key continues after the name, so eight bytes are available.
         let read = u64::from_le_bytes(*bytes.get(start..)?.first_chunk()?);
         let name = read & ((1 << (8 * length)) - 1) | (length as u64) << 56;
-        self.places.get(self.probe(name)).filter(|plain| plain.name == name)
+        self.slots.get(self.probe(name)).filter(|plain| plain.name == name)
     }
 }
 
-fn number(name: &[u8]) -> Option<u64> {
+fn pack_name(name: &[u8]) -> Option<u64> {
     (name.len() <= NAME_MAX).then(|| word(name) | (name.len() as u64) << 56)
 }
 
@@ -101,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_name_is_found_as_in_the_table_or_not_at_all() {
+    fn lookups_agree_with_the_full_table() {
         let table = Table::redis();
         let find = |name: &str| {
             let bytes = format!("$0\r\n{name}\r\n$1\r\nk\r\n");
@@ -114,7 +115,10 @@ mod tests {
                 count += 1;
                 assert_eq!(usize::from(plain.index), index, "{name}");
                 assert_eq!(plain.is_readonly, command.is_readonly(), "{name}");
-                assert!((0..9).all(|args| plain.takes(args) == command.takes(args)), "{name}");
+                assert!(
+                    (0..9).all(|args| plain.accepts_arg_count(args) == command.accepts_arg_count(args)),
+                    "{name}"
+                );
                 assert!(command.is_first_key && command.handling == Handling::Key, "{name}");
             }
         }

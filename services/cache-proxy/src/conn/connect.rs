@@ -1,4 +1,4 @@
-//! Connecting to a server: address, TLS, who we are, which database.
+//! Connects to a server: TCP or a Unix socket, TLS, authentication, protocol version and database.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -6,55 +6,58 @@ use std::time::Duration;
 
 use tokio::net::{TcpStream, UnixStream};
 
-use super::{Conn, Fault};
+use super::{Conn, ConnError};
 use crate::link::Link;
 use crate::memcached::NO_MS;
-use crate::memcached::scan::{Form, takes_ms};
+use crate::memcached::scan::{Form, supports_ms};
 use crate::net::Stream;
 use crate::pool::{Pool, TEXT};
 use crate::resp::write::{self, Version};
 use crate::topology::PoolPlan;
 
-/// A connection that is ready for requests, within the pool's time for it.
-pub async fn connect(conn: &Rc<Conn>, pool: &Rc<Pool>) -> Result<Stream, Fault> {
+/// Returns a stream that is ready for requests, or fails after the pool's `timeout-connect`.
+pub async fn connect(conn: &Rc<Conn>, pool: &Rc<Pool>) -> Result<Stream, ConnError> {
     let view = pool.view();
     let limit = view.plan.config.timeout_connect.0;
     let connected = tokio::time::timeout(limit, open(conn, &view.plan)).await;
-    let stream = connected.unwrap_or(Err(Fault::Timeout(limit)))?;
+    let stream = connected.unwrap_or(Err(ConnError::Timeout(limit)))?;
     if conn.is_killed.get() {
-        return Err(Fault::Dropped);
+        return Err(ConnError::Dropped);
     }
     Ok(stream)
 }
 
-async fn open(conn: &Conn, plan: &PoolPlan) -> Result<Stream, Fault> {
+async fn open(conn: &Conn, plan: &PoolPlan) -> Result<Stream, ConnError> {
     let stream = dial(&conn.node.addr, plan).await?;
     let is_memcached = plan.config.protocol == crate::config::Protocol::Memcached;
-    if is_memcached && conn.purpose != TEXT {
+    if is_memcached && conn.settings != TEXT {
         return Ok(stream);
     }
     let mut link = Link::new(stream);
     if is_memcached {
         let version = link.line(b"version\r\n").await?;
-        conn.node.lacks_ms.set(!takes_ms(&version));
-        // It may have been asked meanwhile.
+        conn.node.lacks_ms.set(!supports_ms(&version));
+        // An `ms` may have been queued during the handshake.
         if conn.node.lacks_ms.get() && conn.expects(Form::MetaStore) {
-            return Err(Fault::Refused(NO_MS.into()));
+            return Err(ConnError::Refused(NO_MS.into()));
         }
-        return link.into_stream().ok_or(Fault::Unasked);
+        return link.into_stream().ok_or(ConnError::UnexpectedReply);
     }
-    for request in hello(conn, plan) {
-        let reply = link.ask(&request).await.map_err(|error| Fault::Refused(error.to_string()))?;
+    for request in handshake_requests(conn, plan) {
+        let reply = link
+            .ask(&request)
+            .await
+            .map_err(|error| ConnError::Refused(error.to_string()))?;
         if reply.first() == Some(&b'-') {
             let text = String::from_utf8_lossy(&reply);
-            return Err(Fault::Refused(text.trim_start_matches('-').trim_end().to_owned()));
+            return Err(ConnError::Refused(text.trim_start_matches('-').trim_end().to_owned()));
         }
     }
-    link.into_stream().ok_or(Fault::Unasked)
+    link.into_stream().ok_or(ConnError::UnexpectedReply)
 }
 
 /// Connects to `addr`, which is `HOST:PORT` or the path of a Unix socket, with TLS if the pool requires it.
-pub async fn dial(addr: &str, plan: &PoolPlan) -> Result<Stream, Fault> {
+pub async fn dial(addr: &str, plan: &PoolPlan) -> Result<Stream, ConnError> {
     if addr.starts_with('/') {
         return Ok(Stream::Unix(UnixStream::connect(addr).await?));
     }
@@ -63,12 +66,12 @@ pub async fn dial(addr: &str, plan: &PoolPlan) -> Result<Stream, Fault> {
     let Some(connector) = &plan.connector else {
         return Ok(Stream::Tcp(tcp));
     };
-    let name = crate::tls::server_name(addr, &plan.config.server_tls_name).map_err(Fault::Refused)?;
+    let name = crate::tls::server_name(addr, &plan.config.server_tls_name).map_err(ConnError::Refused)?;
     Ok(Stream::TlsClient(Box::new(connector.connect(name, tcp).await?)))
 }
 
-/// What the server must hear first.
-fn hello(conn: &Conn, plan: &PoolPlan) -> Vec<Vec<u8>> {
+/// Returns the requests that set up a new connection.
+fn handshake_requests(conn: &Conn, plan: &PoolPlan) -> Vec<Vec<u8>> {
     let config = &plan.config;
     let mut requests = Vec::new();
     let mut ask = |args: &[&[u8]]| {
@@ -82,11 +85,11 @@ fn hello(conn: &Conn, plan: &PoolPlan) -> Vec<Vec<u8>> {
         (false, true) => ask(&[b"AUTH", password]),
         (false, false) => ask(&[b"AUTH", user, password]),
     }
-    if conn.purpose.version == Version::Resp3 {
+    if conn.settings.version == Version::Resp3 {
         ask(&[b"HELLO", b"3"]);
     }
-    if conn.purpose.db > 0 {
-        ask(&[b"SELECT", conn.purpose.db.to_string().as_bytes()]);
+    if conn.settings.db > 0 {
+        ask(&[b"SELECT", conn.settings.db.to_string().as_bytes()]);
     }
     if conn.node.is_cluster_replica {
         ask(&[b"READONLY"]);
@@ -94,8 +97,8 @@ fn hello(conn: &Conn, plan: &PoolPlan) -> Vec<Vec<u8>> {
     requests
 }
 
-/// How long a server that could not be reached is left alone; it doubles up to a second.
-pub fn pause(current: &Cell<Duration>) -> Duration {
+/// Returns the next reconnect delay for an unreachable server. It doubles up to one second.
+pub fn next_backoff(current: &Cell<Duration>) -> Duration {
     let next = (current.get() * 2).clamp(Duration::from_millis(20), Duration::from_secs(1));
     current.set(next);
     next

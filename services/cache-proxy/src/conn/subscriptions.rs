@@ -1,4 +1,4 @@
-//! What the client of a connection is subscribed to, as far as the server has told.
+//! Tracks the subscriptions of a connection from the server's confirmations.
 
 use base::MonoTime;
 
@@ -6,79 +6,79 @@ use super::Conn;
 use crate::clock;
 use crate::resp::number;
 
-/// Counts of the server, and confirmations that it still owes.
+/// The server's subscription counts, and the confirmations that are outstanding.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Subscriptions {
     /// Channels and patterns.
     plain: i64,
-    /// Sharded channels, which are counted apart.
+    /// Sharded channels, which Redis counts separately.
     sharded: i64,
-    joins_owed: i64,
-    leaves_owed: i64,
-    /// `MONITOR` was asked for, which nothing confirms and nothing ends.
+    pending_subscribes: i64,
+    pending_unsubscribes: i64,
+    /// `MONITOR` was sent. It has no confirmation and never ends.
     is_monitor: bool,
-    /// When the server spoke last, or was asked while it owed nothing.
-    heard: MonoTime,
+    /// When the last frame arrived, or when a request was sent with no confirmation outstanding.
+    last_activity: MonoTime,
 }
 
 impl Subscriptions {
-    /// `command` is sent with so many channels. None: it leaves all, or it is `MONITOR`.
-    pub fn ask(&mut self, command: &str, channels: usize) {
-        if !self.is_owed() {
-            self.heard = clock::now();
+    /// Records that `command` was sent with `channels` channels. Zero means that it unsubscribes from all, or is `MONITOR`.
+    pub fn on_request(&mut self, command: &str, channels: usize) {
+        if !self.awaits_confirmations() {
+            self.last_activity = clock::now();
         }
         let channels = channels.max(1) as i64;
         match command {
             "monitor" => self.is_monitor = true,
-            _ if command.ends_with("unsubscribe") => self.leaves_owed += channels,
-            _ => self.joins_owed += channels,
+            _ if command.ends_with("unsubscribe") => self.pending_unsubscribes += channels,
+            _ => self.pending_subscribes += channels,
         }
     }
 
-    /// Takes what a frame of the server tells.
-    pub fn note(&mut self, frame: &[u8]) {
-        self.heard = clock::now();
+    /// Updates the counts from a frame of the server.
+    pub fn on_frame(&mut self, frame: &[u8]) {
+        self.last_activity = clock::now();
         if frame.first() == Some(&b'-') {
-            // It stands for all confirmations of a request.
-            (self.joins_owed, self.leaves_owed, self.is_monitor) = (0, 0, false);
+            // An error replaces all confirmations of a request.
+            (self.pending_subscribes, self.pending_unsubscribes, self.is_monitor) = (0, 0, false);
         }
         let Some((kind, count)) = confirmation(frame) else { return };
-        let (counted, owed) = match kind {
-            b"" | b"p" => (&mut self.plain, &mut self.joins_owed),
-            b"s" => (&mut self.sharded, &mut self.joins_owed),
-            b"un" | b"pun" => (&mut self.plain, &mut self.leaves_owed),
-            b"sun" => (&mut self.sharded, &mut self.leaves_owed),
+        let (counted, pending) = match kind {
+            b"" | b"p" => (&mut self.plain, &mut self.pending_subscribes),
+            b"s" => (&mut self.sharded, &mut self.pending_subscribes),
+            b"un" | b"pun" => (&mut self.plain, &mut self.pending_unsubscribes),
+            b"sun" => (&mut self.sharded, &mut self.pending_unsubscribes),
             _ => return,
         };
         *counted = count;
-        *owed = (*owed - 1).max(0);
+        *pending = (*pending - 1).max(0);
     }
 
-    /// Whether there is one, or may be soon.
+    /// Returns true if there is a subscription, or a request for one is in flight.
     pub fn is_any(&self) -> bool {
-        self.is_monitor || self.is_owed() || self.plain + self.sharded > 0
+        self.is_monitor || self.awaits_confirmations() || self.plain + self.sharded > 0
     }
 
-    /// Whether confirmations are on their way.
-    pub fn is_owed(&self) -> bool {
-        self.joins_owed + self.leaves_owed > 0
+    /// Returns true if confirmations are outstanding.
+    pub fn awaits_confirmations(&self) -> bool {
+        self.pending_subscribes + self.pending_unsubscribes > 0
     }
 
-    /// Since when the server is silent although it owes confirmations; `None` if it owes none.
-    pub fn silent_since(&self) -> Option<MonoTime> {
-        self.is_owed().then_some(self.heard)
+    /// Returns since when the server has sent nothing, or `None` if no confirmation is outstanding.
+    pub fn unconfirmed_since(&self) -> Option<MonoTime> {
+        self.awaits_confirmations().then_some(self.last_activity)
     }
 }
 
 impl Conn {
-    /// Whether the client is subscribed to a sharded channel, or may be soon.
+    /// Returns true if the client is subscribed to a sharded channel, or may be soon.
     pub fn has_sharded_channels(&self) -> bool {
         let subscriptions = self.subscriptions.get();
-        subscriptions.sharded > 0 || subscriptions.joins_owed > 0
+        subscriptions.sharded > 0 || subscriptions.pending_subscribes > 0
     }
 }
 
-/// What stands before `subscribe` in the first word of a frame, and the number at its end.
+/// Returns the prefix before `subscribe` in a frame's first element, and the count at the end of the frame.
 fn confirmation(frame: &[u8]) -> Option<(&[u8], i64)> {
     let mut lines = frame.split(|byte| *byte == b'\n');
     let kind = lines.nth(2)?.strip_suffix(b"subscribe\r")?;
@@ -91,14 +91,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sharded_channels_are_counted_apart_and_nothing_is_over_while_a_confirmation_is_owed() {
+    fn subscriptions_last_until_all_confirmations_arrive() {
         let mut subscriptions = Subscriptions::default();
         let mut after = |asked: &[(&str, usize)], frames: &[(&str, i64)]| {
             asked
                 .iter()
-                .for_each(|(command, channels)| subscriptions.ask(command, *channels));
+                .for_each(|(command, channels)| subscriptions.on_request(command, *channels));
             for (kind, count) in frames {
-                subscriptions.note(format!("*3\r\n${}\r\n{kind}\r\n$3\r\na:9\r\n:{count}\r\n", kind.len()).as_bytes());
+                subscriptions.on_frame(format!("*3\r\n${}\r\n{kind}\r\n$3\r\na:9\r\n:{count}\r\n", kind.len()).as_bytes());
             }
             subscriptions.is_any()
         };
@@ -114,9 +114,9 @@ mod tests {
         assert!(after(&[("unsubscribe", 2)], &[("unsubscribe", 0)]));
         assert!(!after(&[], &[("unsubscribe", 0)]));
         assert!(after(&[("ssubscribe", 2)], &[]));
-        subscriptions.note(b"-MOVED 1 a:1\r\n");
+        subscriptions.on_frame(b"-MOVED 1 a:1\r\n");
         assert!(!subscriptions.is_any());
-        subscriptions.ask("monitor", 0);
-        assert!(subscriptions.is_any() && !subscriptions.is_owed());
+        subscriptions.on_request("monitor", 0);
+        assert!(subscriptions.is_any() && !subscriptions.awaits_confirmations());
     }
 }

@@ -1,4 +1,4 @@
-//! Metrics, health and pools over HTTP.
+//! The HTTP endpoints for metrics, health and pools.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -16,10 +16,10 @@ use tokio::net::TcpListener;
 use super::Control;
 use crate::metrics;
 
-/// Scrapers and people at once.
+/// The limit of concurrent admin connections.
 const CONNECTIONS_MAX: usize = 64;
 
-/// Listens at `addr` and serves in the background. Returns where it listens.
+/// Listens on `addr` and serves in the background. Returns the bound address.
 pub async fn serve(control: Arc<Control>, addr: &str) -> anyhow::Result<SocketAddr> {
     let listener = TcpListener::bind(addr)
         .await
@@ -30,16 +30,16 @@ pub async fn serve(control: Arc<Control>, addr: &str) -> anyhow::Result<SocketAd
 }
 
 async fn accept(control: Arc<Control>, listener: TcpListener) {
-    let room = Arc::new(tokio::sync::Semaphore::new(CONNECTIONS_MAX));
+    let permits = Arc::new(tokio::sync::Semaphore::new(CONNECTIONS_MAX));
     loop {
-        let Ok(permit) = Arc::clone(&room).acquire_owned().await else {
+        let Ok(permit) = Arc::clone(&permits).acquire_owned().await else {
             return;
         };
         match listener.accept().await {
             Ok((stream, _)) => {
                 let control = Arc::clone(&control);
                 tokio::spawn(async move {
-                    let service = service_fn(move |request| answer(Arc::clone(&control), request));
+                    let service = service_fn(move |request| respond(Arc::clone(&control), request));
                     let served = hyper::server::conn::http1::Builder::new()
                         .timer(TokioTimer::new())
                         .header_read_timeout(Duration::from_secs(10))
@@ -58,7 +58,7 @@ async fn accept(control: Arc<Control>, listener: TcpListener) {
     }
 }
 
-async fn answer(control: Arc<Control>, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
+async fn respond(control: Arc<Control>, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
     let (status, text) = match request.uri().path() {
         "/metrics" => (StatusCode::OK, control.metrics()),
         "/healthz" => (StatusCode::OK, "ok\n".into()),
@@ -88,8 +88,8 @@ impl Control {
             text += &format!("pool {} listens on {}\n", plan.config.name, pool.listener.address);
             for node in &plan.topology.nodes {
                 let role = if node.replica_of.is_some() { "replica" } else { "primary" };
-                let standing = if node.is_healthy { "healthy" } else { "failing" };
-                text += &format!("  {} {role} {standing}\n", node.addr);
+                let health = if node.is_healthy { "healthy" } else { "failing" };
+                text += &format!("  {} {role} {health}\n", node.addr);
             }
         }
         text

@@ -1,9 +1,9 @@
-//! Tells when a file may have changed: by events of the folders that lead to it, and by looking now and then, since file systems over a
-//! network, and files that are mounted by themselves, tell nothing.
+//! Detects that a file may have changed, through inotify events on the directories along its path. It also polls, because network
+//! file systems and bind-mounted files produce no events.
 //!
-//! Folders are watched, not the file: editors put a new file in place of the old one, and an orchestrator that mounts configuration puts a new
-//! link in place of the old one somewhere on the way. The events come from the system by way of `rustix`, which is here anyway; the crate
-//! `notify` has a licence that we do not take (CC0 grants no patents).
+//! It watches directories and not the file: editors replace the file, and orchestrators that mount configuration replace a
+//! symlink along the path. It calls inotify through `rustix`, which is already a dependency. The `notify` crate has a licence
+//! that we do not accept (CC0 grants no patent rights).
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ffi::OsString;
@@ -16,84 +16,85 @@ use std::time::Duration;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use tokio::sync::Notify;
 
-/// How long it is waited for events before the file is looked at unasked.
-const LOOK: Duration = Duration::from_secs(30);
-/// The same where the system gives no events.
-const LOOK_OFTEN: Duration = Duration::from_secs(1);
-/// What follows an event so closely is waited for: a file that was just made is not written yet.
+/// The polling interval while inotify works.
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
+/// The polling interval without inotify.
+const FALLBACK_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay after an event, because a file that was just created has not been written yet.
 const SETTLE: Duration = Duration::from_millis(50);
-/// Links on the way to a file, as in Linux.
+/// The most symlinks that a path may pass through, as in Linux.
 const LINKS_MAX: usize = 40;
 
-/// Watches the way to a file.
+/// Watches the path to a file.
 pub struct Watch {
     path: PathBuf,
     events: Option<Events>,
-    /// Whether every folder on the way is watched.
-    is_whole: bool,
+    /// True if every directory along the path is watched.
+    is_complete: bool,
 }
 
-/// Events of folders, which a thread of their own waits for.
+/// An inotify instance. A separate thread waits for its events.
 struct Events {
     queue: Arc<OwnedFd>,
-    came: Arc<Notify>,
+    notify: Arc<Notify>,
 }
 
 impl Watch {
-    /// Begins now.
+    /// Starts watching.
     pub fn new(path: &Path) -> Watch {
-        let events = Events::start().inspect_err(|error| tell(path, error)).ok();
+        let events = Events::start().inspect_err(|error| log_watch_error(path, error)).ok();
         let mut watch = Watch {
             path: path.to_owned(),
             events,
-            is_whole: true,
+            is_complete: true,
         };
         watch.renew();
         watch
     }
 
-    /// Returns when something happened near the file, or after a while. May be dropped before: then nothing is lost but that it returned.
+    /// Returns after an event in a watched directory, or after the polling interval. Cancelling it loses only this one wakeup.
     pub async fn wait(&mut self) {
         match &self.events {
-            Some(events) if self.is_whole => {
-                let came = tokio::time::timeout(LOOK, events.came.notified()).await;
-                if came.is_ok() {
+            Some(events) if self.is_complete => {
+                let event = tokio::time::timeout(POLL_INTERVAL, events.notify.notified()).await;
+                if event.is_ok() {
                     tokio::time::sleep(SETTLE).await;
                 }
             }
-            _ => tokio::time::sleep(LOOK_OFTEN).await,
+            _ => tokio::time::sleep(FALLBACK_POLL_INTERVAL).await,
         }
         self.renew();
     }
 
-    /// Watches the folders that lead to the file now: links may lead elsewhere than before, and a folder may be another one of the same name.
+    /// Watches the directories that lead to the file now. A symlink may have a new target, and a directory may have been
+    /// replaced.
     fn renew(&mut self) {
         let Some(events) = &self.events else { return };
-        let watched = folders(&self.path).iter().try_for_each(|folder| events.add(folder));
-        let was_whole = std::mem::replace(&mut self.is_whole, watched.is_ok());
+        let watched = directories(&self.path).iter().try_for_each(|directory| events.add(directory));
+        let was_complete = std::mem::replace(&mut self.is_complete, watched.is_ok());
         if let Err(error) = watched
-            && was_whole
+            && was_complete
         {
-            tell(&self.path, &error);
+            log_watch_error(&self.path, &error);
         }
     }
 }
 
-fn tell(path: &Path, error: &io::Error) {
+fn log_watch_error(path: &Path, error: &io::Error) {
     tracing::warn!(path = %path.display(), %error, "cannot watch the configuration directory; polling the file every second");
 }
 
 impl Events {
     fn start() -> io::Result<Events> {
         let queue = Arc::new(inotify::init(CreateFlags::CLOEXEC)?);
-        let came = Arc::new(Notify::new());
-        let (waited, told) = (Arc::clone(&queue), Arc::clone(&came));
-        // For as long as the process runs.
+        let notify = Arc::new(Notify::new());
+        let (reader, notifier) = (Arc::clone(&queue), Arc::clone(&notify));
+        // The thread runs until the process exits.
         let _thread = base::thread::spawn("config-watch", move || {
-            let mut room = [0u8; 4096];
+            let mut buffer = [0u8; 4096];
             loop {
-                match rustix::io::read(&*waited, &mut room) {
-                    Ok(_) => told.notify_one(),
+                match rustix::io::read(&*reader, &mut buffer) {
+                    Ok(_) => notifier.notify_one(),
                     Err(rustix::io::Errno::INTR) => {}
                     Err(error) => {
                         tracing::warn!(%error, "failed to read inotify events");
@@ -102,20 +103,21 @@ impl Events {
                 }
             }
         });
-        Ok(Events { queue, came })
+        Ok(Events { queue, notify })
     }
 
-    /// Watches a folder; once more changes nothing.
-    fn add(&self, folder: &Path) -> io::Result<()> {
+    /// Watches a directory. Adding it again has no effect.
+    fn add(&self, directory: &Path) -> io::Result<()> {
         let names = WatchFlags::CREATE | WatchFlags::MOVED_TO | WatchFlags::DELETE | WatchFlags::CLOSE_WRITE;
         let itself = WatchFlags::MOVE_SELF | WatchFlags::DELETE_SELF | WatchFlags::ONLYDIR;
-        inotify::add_watch(&*self.queue, folder, names | itself)?;
+        inotify::add_watch(&*self.queue, directory, names | itself)?;
         Ok(())
     }
 }
 
-/// The folders in which a change of name can lead to another file: that of each link on the way, and that of the file.
-fn folders(path: &Path) -> BTreeSet<PathBuf> {
+/// Returns the directories in which a rename can make `path` resolve to another file: the parent of each symlink along the path,
+/// and the parent of the file.
+fn directories(path: &Path) -> BTreeSet<PathBuf> {
     let mut found = BTreeSet::new();
     let mut rest: VecDeque<OsString> = parts(path);
     let mut at = if path.is_absolute() {
@@ -133,11 +135,11 @@ fn folders(path: &Path) -> BTreeSet<PathBuf> {
                 if target.is_absolute() {
                     at = PathBuf::from("/");
                 }
-                let mut way = parts(&target);
-                way.append(&mut rest);
-                rest = way;
+                let mut components = parts(&target);
+                components.append(&mut rest);
+                rest = components;
             }
-            // The file itself, or what should be there and is not.
+            // The file itself, or a missing component.
             _ if rest.is_empty() || !next.is_dir() => {
                 found.insert(at);
                 return found;
@@ -161,9 +163,9 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     #[test]
-    fn every_folder_that_can_lead_elsewhere_is_watched() {
+    fn every_directory_with_a_symlink_is_watched() {
         let dir = tempfile::tempdir().expect("a directory");
-        // Some systems have links on the way to their temporary files.
+        // On some systems, the path of the temporary directory contains symlinks.
         let base = dir.path().canonicalize().expect("is there");
         for name in ["mount/..one", "releases/7"] {
             std::fs::create_dir_all(base.join(name)).expect("makes");
@@ -176,24 +178,24 @@ mod tests {
             base.join("releases/7/proxy.toml").to_str().expect("is text"),
             "mount/..one/proxy.toml",
         );
-        let watched = folders(&base.join("mount/proxy.toml"));
-        let wanted = ["mount", "mount/..one", "releases/7"].map(|name| base.join(name));
-        assert_eq!(watched, wanted.into());
-        // What is not there may come; a ring of links ends.
-        assert_eq!(folders(&base.join("none/proxy.toml")), [base.clone()].into());
+        let watched = directories(&base.join("mount/proxy.toml"));
+        let expected = ["mount", "mount/..one", "releases/7"].map(|name| base.join(name));
+        assert_eq!(watched, expected.into());
+        // A missing directory may be created later, and a symlink loop must terminate.
+        assert_eq!(directories(&base.join("none/proxy.toml")), [base.clone()].into());
         link("ring", "ring");
-        assert_eq!(folders(&base.join("ring")), [base].into());
+        assert_eq!(directories(&base.join("ring")), [base].into());
     }
 
     #[tokio::test]
-    async fn a_new_file_in_place_of_the_old_one_is_seen() {
+    async fn a_replaced_file_is_detected() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("proxy.toml");
         std::fs::write(&path, "1").expect("writes");
         let mut watch = Watch::new(&path);
         std::fs::write(dir.path().join("new"), "2").expect("writes");
         std::fs::rename(dir.path().join("new"), &path).expect("moves");
-        let waited = tokio::time::timeout(LOOK / 2, watch.wait()).await;
-        assert!(waited.is_ok(), "seen before it is looked at unasked");
+        let result = tokio::time::timeout(POLL_INTERVAL / 2, watch.wait()).await;
+        assert!(result.is_ok(), "an event arrives before the next poll");
     }
 }

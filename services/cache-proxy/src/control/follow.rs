@@ -1,4 +1,4 @@
-//! Follows what servers tell of each other: a cluster's slots, the sentinels' master, commands of modules.
+//! Discovers the topology from the servers: a cluster's slots, the sentinels' master, and the commands of modules.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,16 +7,16 @@ use std::time::Duration;
 use anyhow::Context as _;
 
 use super::probe::{connect, connect_as, probe};
-use super::{Control, with};
+use super::{Control, replace_parts};
 use crate::config::ReadPolicy;
 use crate::hash::SLOTS;
 use crate::resp::reply::Value;
-use crate::topology::{NOBODY, NodeInfo, PoolPlan, Router, Topology};
+use crate::topology::{NO_NODE, NodeInfo, PoolPlan, Router, Topology};
 
-/// Redirections come in flocks; the cluster is asked this often at most.
+/// The shortest time between two refreshes. Redirections arrive in bursts.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Asks a cluster for its slots, on a period and when a redirection or a failure tells that they changed.
+/// Reads a cluster's slots periodically, and when a redirection or a failure suggests that they changed.
 pub async fn cluster(control: Arc<Control>, plan: Arc<PoolPlan>) {
     loop {
         match ask_cluster(&control, &plan).await {
@@ -30,13 +30,13 @@ pub async fn cluster(control: Arc<Control>, plan: Arc<PoolPlan>) {
                 "failed to read the cluster's slots"
             ),
         }
-        rest(&plan).await;
+        wait_for_refresh(&plan).await;
     }
 }
 
-async fn rest(plan: &PoolPlan) {
+async fn wait_for_refresh(plan: &PoolPlan) {
     tokio::time::sleep(PAUSE).await;
-    let _period_or_call = tokio::time::timeout(plan.config.refresh_interval.0, plan.stale.notified()).await;
+    let _elapsed_or_notified = tokio::time::timeout(plan.config.refresh_interval.0, plan.stale.notified()).await;
 }
 
 fn publish(control: &Control, plan: &Arc<PoolPlan>, topology: Topology) {
@@ -46,13 +46,13 @@ fn publish(control: &Control, plan: &Arc<PoolPlan>, topology: Topology) {
         (Router::One(old), Router::One(new)) => old == new,
         _ => false,
     };
-    // The time of probes changes always; it matters only where reads go to the nearest.
+    // Probe latencies always change. They matter only if reads go to the nearest server.
     let is_same = is_same && old.nodes.len() == topology.nodes.len() && {
-        let nears = plan.config.reads == ReadPolicy::Nearest;
+        let uses_latency = plan.config.reads == ReadPolicy::Nearest;
         let pairs = old.nodes.iter().zip(&topology.nodes);
         pairs.into_iter().all(|(a, b)| {
             (&a.addr, a.replica_of, a.is_healthy) == (&b.addr, b.replica_of, b.is_healthy)
-                && !(nears && a.probe_micros != b.probe_micros)
+                && !(uses_latency && a.probe_micros != b.probe_micros)
         })
     };
     if !is_same || old.is_inherited {
@@ -65,7 +65,7 @@ fn publish(control: &Control, plan: &Arc<PoolPlan>, topology: Topology) {
     }
 }
 
-/// Probes the nodes where reads are to go to replicas.
+/// Probes the nodes if reads may go to replicas.
 async fn measure(topology: &mut Topology, plan: &PoolPlan) {
     if plan.config.reads == ReadPolicy::Primary {
         return;
@@ -79,8 +79,8 @@ async fn measure(topology: &mut Topology, plan: &PoolPlan) {
     }
 }
 
-/// Asks who is known first, then those that the configuration names; the first sound answer counts. Who is known from former
-/// seeds is not asked: the new ones may be of another cluster.
+/// Queries the known primaries, then the configured seeds, and returns the first valid reply. Skips nodes that were discovered
+/// through earlier seeds, because the new seeds may belong to another cluster.
 async fn ask_cluster(control: &Control, plan: &PoolPlan) -> anyhow::Result<Topology> {
     let known = control.topology(plan);
     let seeds = plan.config.server_names().into_iter().map(|name| name.addr);
@@ -109,9 +109,9 @@ async fn ask_slots(addr: &str, plan: &PoolPlan) -> anyhow::Result<Topology> {
     Ok(topology)
 }
 
-/// Of an answer to `CLUSTER SLOTS`. `from`: the host that answered, which stands for hosts left out.
+/// Parses a reply to `CLUSTER SLOTS`. `from` is the host that replied, which replaces omitted hosts.
 fn read_slots(answer: &Value, from: &str) -> Option<Topology> {
-    let mut slots = Box::new([NOBODY; SLOTS]);
+    let mut slots = Box::new([NO_NODE; SLOTS]);
     let mut nodes: Vec<NodeInfo> = Vec::new();
     let mut known: BTreeMap<String, u16> = BTreeMap::new();
     for range in answer.list() {
@@ -130,7 +130,7 @@ fn read_slots(answer: &Value, from: &str) -> Option<Topology> {
             } else {
                 format!("{host}:{port}")
             };
-            let next = u16::try_from(nodes.len()).ok().filter(|next| *next < NOBODY)?;
+            let next = u16::try_from(nodes.len()).ok().filter(|next| *next < NO_NODE)?;
             let index = *known.entry(addr.clone()).or_insert(next);
             if index == next {
                 nodes.push(NodeInfo {
@@ -165,7 +165,7 @@ fn read_slots(answer: &Value, from: &str) -> Option<Topology> {
     })
 }
 
-/// Asks sentinels who the master is, on a period and when a server fails.
+/// Asks the sentinels for the master periodically, and when a server fails.
 pub async fn sentinel(control: Arc<Control>, plan: Arc<PoolPlan>) {
     loop {
         match ask_sentinels(&plan).await {
@@ -179,7 +179,7 @@ pub async fn sentinel(control: Arc<Control>, plan: Arc<PoolPlan>) {
                 "failed to get the master from the sentinels"
             ),
         }
-        rest(&plan).await;
+        wait_for_refresh(&plan).await;
     }
 }
 
@@ -210,9 +210,10 @@ async fn ask_sentinel(addr: &str, plan: &PoolPlan) -> anyhow::Result<Topology> {
     let name = config.sentinel_master.as_bytes();
     let mut link = connect_as(&config.sentinel_user, &config.sentinel_password, addr, plan).await?;
     let master = link.value(&[b"SENTINEL", b"get-master-addr-by-name", name]).await?;
-    let place = |host: Option<&Value>, port: Option<&Value>| Some(format!("{}:{}", host?.text()?, port?.text()?));
-    let primary = place(master.list().first(), master.list().get(1)).context("the sentinel does not monitor sentinel-master")?;
-    // A sentinel may be late: the master must say itself that it is one.
+    let address = |host: Option<&Value>, port: Option<&Value>| Some(format!("{}:{}", host?.text()?, port?.text()?));
+    let primary =
+        address(master.list().first(), master.list().get(1)).context("the sentinel does not monitor sentinel-master")?;
+    // A sentinel's view may be stale, so the master must confirm its role.
     let role = connect(&primary, plan).await?.value(&[b"ROLE"]).await?;
     anyhow::ensure!(
         role.list().first().and_then(Value::text) == Some("master"),
@@ -221,17 +222,17 @@ async fn ask_sentinel(addr: &str, plan: &PoolPlan) -> anyhow::Result<Topology> {
     let mut replicas = Vec::new();
     if plan.config.reads != ReadPolicy::Primary {
         for fields in link.value(&[b"SENTINEL", b"replicas", name]).await?.list() {
-            let field = |wanted: &str| {
+            let field = |key: &str| {
                 fields
                     .list()
                     .chunks_exact(2)
-                    .find(|pair| pair[0].text() == Some(wanted))
+                    .find(|pair| pair[0].text() == Some(key))
                     .map(|pair| &pair[1])
             };
             let is_down = field("flags")
                 .and_then(Value::text)
                 .is_some_and(|flags| flags.contains("down"));
-            if !is_down && let Some(addr) = place(field("ip"), field("port")) {
+            if !is_down && let Some(addr) = address(field("ip"), field("port")) {
                 replicas.push(addr);
             }
         }
@@ -239,7 +240,7 @@ async fn ask_sentinel(addr: &str, plan: &PoolPlan) -> anyhow::Result<Topology> {
     Ok(Topology::primary(primary, replicas))
 }
 
-/// Extends the table of commands by what a server knows, once one answers.
+/// Extends the command table from the first server that replies.
 pub async fn commands(control: Arc<Control>, plan: Arc<PoolPlan>) {
     loop {
         let known = control.topology(&plan);
@@ -251,11 +252,11 @@ pub async fn commands(control: Arc<Control>, plan: Arc<PoolPlan>) {
         if let Some(addr) = addr {
             match ask_commands(&addr, &plan).await {
                 Ok(answer) => {
-                    control.amend(&plan, |plan| {
+                    control.update_plan(&plan, |plan| {
                         let mut table = (*plan.table).clone();
-                        let learnt = table.extend(&answer);
-                        tracing::info!(pool = plan.config.name, learnt, "learned commands from a server");
-                        (learnt > 0).then(|| with(plan, None, Some(Arc::new(table))))
+                        let learned = table.extend(&answer);
+                        tracing::info!(pool = plan.config.name, learnt = learned, "learned commands from a server");
+                        (learned > 0).then(|| replace_parts(plan, None, Some(Arc::new(table))))
                     });
                     return;
                 }
@@ -284,7 +285,7 @@ mod tests {
     #[test]
     fn slots_are_read_with_replicas() {
         let answer = b"*2\r\n*4\r\n:0\r\n:99\r\n*3\r\n$2\r\nh1\r\n:1\r\n$1\r\na\r\n*3\r\n$0\r\n\r\n:2\r\n$1\r\nb\r\n*3\r\n:100\r\n:16383\r\n*2\r\n$2\r\nh3\r\n:3\r\n";
-        let topology = read_slots(&Value::read(answer).expect("reads"), "seed").expect("is sound");
+        let topology = read_slots(&Value::read(answer).expect("reads"), "seed").expect("is valid");
         let addrs: Vec<_> = topology.nodes.iter().map(|node| node.addr.as_str()).collect();
         assert_eq!(addrs, ["h1:1", "seed:2", "h3:3"]);
         assert_eq!(topology.replicas, [vec![1], vec![], vec![]]);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use base::MonoTime;
 
 use super::probe::connect;
-use super::{Control, with};
+use super::{Control, replace_parts};
 use crate::backend_info::Report;
 use crate::topology::PoolPlan;
 
@@ -39,7 +39,7 @@ pub async fn follow(control: Arc<Control>, plan: Arc<PoolPlan>) {
         let keeps_previous = reports.is_empty() && plan.backend_info.get().is_some();
         if !keeps_previous && plan.backend_info.set(reports.values().fold(Report::default(), Report::merge)) {
             // A new plan wakes the sessions that wait for the report.
-            control.amend(&plan, |plan| Some(with(plan, None, None)));
+            control.update_plan(&plan, |plan| Some(replace_parts(plan, None, None)));
         }
         let interval = if reports.is_empty() {
             plan.config.probe_interval.min(plan.config.refresh_interval)

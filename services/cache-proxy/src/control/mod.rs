@@ -1,5 +1,5 @@
-//! The control plane: makes plans and publishes them. It reads configuration files, probes servers, asks clusters for their slots and
-//! sentinels for their master; threads never wait for it.
+//! The control plane builds and publishes plans. It reads the configuration file, probes servers, and queries clusters for their
+//! slots and sentinels for their master. Worker threads never wait for it.
 
 mod admin;
 mod file_watch;
@@ -20,16 +20,16 @@ use tokio::task::JoinHandle;
 
 use crate::command::Table;
 use crate::config::{Backend, Config, PoolConfig, Protocol};
-use crate::insight::Insight;
+use crate::insight::Registry;
 use crate::listener::{Address, Listen, Listener};
 use crate::topology::{Plan, PoolPlan, Topology};
 use crate::users::User;
 
-/// A running proxy, but for its threads.
+/// The state of a running proxy, except for that of its worker threads.
 pub struct Control {
     state: Mutex<State>,
     plans: watch::Sender<Arc<Plan>>,
-    insight: Arc<Insight>,
+    insight: Arc<Registry>,
     path: Option<PathBuf>,
 }
 
@@ -38,11 +38,11 @@ struct State {
     pools: BTreeMap<String, PoolState>,
 }
 
-/// What the control plane holds of a pool.
+/// The control plane's state for one pool.
 struct PoolState {
     plan: Arc<PoolPlan>,
     listener: Arc<Listener>,
-    /// Probes servers and follows the topology.
+    /// The tasks that probe servers and follow the topology.
     tasks: Vec<JoinHandle<()>>,
 }
 
@@ -53,8 +53,8 @@ impl Drop for PoolState {
 }
 
 impl Control {
-    /// Makes the first plan and starts what looks after it. `path`: where the configuration came from, to be followed.
-    pub fn start(config: Config, path: Option<PathBuf>, insight: Arc<Insight>) -> anyhow::Result<Arc<Control>> {
+    /// Publishes the first plan and starts the background tasks. `path` is the configuration file to watch.
+    pub fn start(config: Config, path: Option<PathBuf>, insight: Arc<Registry>) -> anyhow::Result<Arc<Control>> {
         let control = Arc::new(Control {
             state: Mutex::new(State {
                 config: Config::default(),
@@ -64,16 +64,16 @@ impl Control {
             insight,
             path,
         });
-        control.take_over(config).context("start")?;
+        control.apply_config(config).context("start")?;
         Ok(control)
     }
 
-    /// The plans, for a thread.
+    /// Subscribes a worker thread to the plans.
     pub fn plans(&self) -> watch::Receiver<Arc<Plan>> {
         self.plans.subscribe()
     }
 
-    /// Where each pool listens.
+    /// Returns the address of each pool.
     pub fn listeners(&self) -> Vec<(String, Address)> {
         let state = self.state.lock();
         let listeners = state.config.pools.iter().filter_map(|pool| state.pools.get(&pool.name));
@@ -82,15 +82,15 @@ impl Control {
             .collect()
     }
 
-    /// Goes over to a configuration that was validated, whole or not at all.
-    fn take_over(self: &Arc<Control>, config: Config) -> anyhow::Result<()> {
+    /// Applies a validated configuration, either completely or not at all.
+    fn apply_config(self: &Arc<Control>, config: Config) -> anyhow::Result<()> {
         let mut state = self.state.lock();
         let plans = config.pools.iter().map(|pool| make_plan(pool, state.pools.get(&pool.name)));
         let plans = plans.collect::<anyhow::Result<Vec<_>>>()?;
         let listeners = make_listeners(&config.pools, &state.pools)?;
         state.config = config;
         let pools = plans.into_iter().zip(listeners).map(|(plan, listener)| {
-            let tasks = self.look_after(&plan);
+            let tasks = self.spawn_pool_tasks(&plan);
             (plan.config.name.clone(), PoolState { plan, listener, tasks })
         });
         state.pools = pools.collect();
@@ -98,7 +98,7 @@ impl Control {
         Ok(())
     }
 
-    fn look_after(self: &Arc<Control>, plan: &Arc<PoolPlan>) -> Vec<JoinHandle<()>> {
+    fn spawn_pool_tasks(self: &Arc<Control>, plan: &Arc<PoolPlan>) -> Vec<JoinHandle<()>> {
         let (control, config) = (Arc::clone(self), Arc::clone(&plan.config));
         let mut tasks = Vec::new();
         match config.backend {
@@ -119,13 +119,13 @@ impl Control {
         tasks
     }
 
-    /// Changes the plan of a pool and publishes it; nothing happens if the pool changed meanwhile or `change` has nothing to change.
-    fn amend(&self, of: &Arc<PoolPlan>, change: impl FnOnce(&PoolPlan) -> Option<PoolPlan>) {
+    /// Changes the plan of a pool and publishes it. Does nothing if the pool has been reconfigured or `change` returns `None`.
+    fn update_plan(&self, of: &Arc<PoolPlan>, change: impl FnOnce(&PoolPlan) -> Option<PoolPlan>) {
         let mut state = self.state.lock();
         let Some(pool) = state.pools.get_mut(&of.config.name) else {
             return;
         };
-        // A reload made another configuration; its own tasks look after that.
+        // A reload replaced the configuration, and the new one has its own tasks.
         if !Arc::ptr_eq(&pool.plan.config, &of.config) {
             return;
         }
@@ -136,12 +136,12 @@ impl Control {
         self.publish(&state);
     }
 
-    /// Publishes another topology for a pool.
+    /// Publishes a new topology for a pool.
     fn set_topology(&self, of: &Arc<PoolPlan>, topology: Topology) {
-        self.amend(of, |plan| Some(with(plan, Some(topology), None)));
+        self.update_plan(of, |plan| Some(replace_parts(plan, Some(topology), None)));
     }
 
-    /// The topology of a pool now.
+    /// Returns the current topology of a pool.
     fn topology(&self, of: &PoolPlan) -> Arc<Topology> {
         let state = self.state.lock();
         let pool = state.pools.get(&of.config.name);
@@ -161,7 +161,7 @@ impl Control {
         }));
     }
 
-    /// Serves metrics and the like, and follows the configuration, for as long as the process runs.
+    /// Starts the admin endpoints and the configuration watcher, which run until the process exits.
     pub async fn run(self: Arc<Control>) -> anyhow::Result<()> {
         let admin_addr = self.state.lock().config.server.admin_addr.clone();
         if !admin_addr.is_empty() {
@@ -169,7 +169,7 @@ impl Control {
             println!("admin listening on {addr}");
         }
         if self.path.is_some() {
-            // Before anybody is told that it runs: without a handler the signal would end it.
+            // Install the handler before reporting readiness. Without it, SIGHUP would terminate the process.
             let hangup = signal(SignalKind::hangup()).context("listen for SIGHUP")?;
             tokio::spawn(reload::follow(Arc::clone(&self), hangup));
         }
@@ -177,13 +177,13 @@ impl Control {
     }
 }
 
-/// Users with their rights, which go by the places of commands in the table.
+/// Builds the users of a pool. Their permissions refer to command indexes in `table`.
 fn users(pool: &PoolConfig, table: &Table) -> Arc<[Arc<User>]> {
     pool.users.iter().map(|user| Arc::new(User::new(user, table))).collect()
 }
 
-/// A plan with some parts exchanged.
-fn with(plan: &PoolPlan, topology: Option<Topology>, table: Option<Arc<Table>>) -> PoolPlan {
+/// Returns a copy of `plan` with the given parts replaced.
+fn replace_parts(plan: &PoolPlan, topology: Option<Topology>, table: Option<Arc<Table>>) -> PoolPlan {
     PoolPlan {
         users: table
             .as_ref()
@@ -200,7 +200,7 @@ fn with(plan: &PoolPlan, topology: Option<Topology>, table: Option<Arc<Table>>) 
     }
 }
 
-/// Returns a listener for each pool, in order. An address that stays in use keeps its socket, even if another pool takes it over.
+/// Returns a listener for each pool, in order. An address that stays in use keeps its socket, even if it moves to another pool.
 fn make_listeners(pools: &[PoolConfig], old: &BTreeMap<String, PoolState>) -> anyhow::Result<Vec<Arc<Listener>>> {
     let context = |pool: &PoolConfig| format!("pool {:?}: cannot listen on {}", pool.name, pool.listen);
     let mut unused: Vec<&PoolState> = old.values().collect();
@@ -232,17 +232,17 @@ fn make_listeners(pools: &[PoolConfig], old: &BTreeMap<String, PoolState>) -> an
     Ok(listeners)
 }
 
-/// The plan of a pool.
+/// Builds the plan of a pool, and carries over state from `old`.
 fn make_plan(pool: &PoolConfig, old: Option<&PoolState>) -> anyhow::Result<Arc<PoolPlan>> {
     let table = match old {
         Some(old) if pool.learn_commands => Arc::clone(&old.plan.table),
         _ => Arc::new(Table::redis()),
     };
     let topology = match pool.backend {
-        // Who is out comes back after probes.
-        Backend::Servers => Topology::ring(pool, |addr| old.is_some_and(|old| old.plan.topology.is_out(addr))),
-        // What is known holds until the servers say otherwise.
-        _ => match old.filter(|old| follows_alike(&old.plan.config, pool)) {
+        // An unhealthy server stays unhealthy until probes succeed.
+        Backend::Servers => Topology::ring(pool, |addr| old.is_some_and(|old| old.plan.topology.is_unhealthy(addr))),
+        // Keep the known topology until the servers report a new one.
+        _ => match old.filter(|old| has_same_discovery(&old.plan.config, pool)) {
             Some(old) => Topology {
                 is_inherited: old.plan.topology.is_inherited || old.plan.config.servers != pool.servers,
                 ..(*old.plan.topology).clone()
@@ -268,7 +268,7 @@ fn make_plan(pool: &PoolConfig, old: Option<&PoolState>) -> anyhow::Result<Arc<P
     Ok(Arc::new(plan))
 }
 
-/// Whether both configurations ask their `servers` for the same: the slots of a cluster, or the master of one name.
-fn follows_alike(old: &PoolConfig, new: &PoolConfig) -> bool {
+/// Returns true if both configurations discover the same thing: the slots of a cluster, or the master with the same name.
+fn has_same_discovery(old: &PoolConfig, new: &PoolConfig) -> bool {
     old.backend == new.backend && (new.backend != Backend::Sentinel || old.sentinel_master == new.sentinel_master)
 }

@@ -1,5 +1,5 @@
-//! Probes of servers, and who is on the ring. A server fails after some failures in a row, of requests or probes, and comes back only after
-//! probes succeeded: never blindly.
+//! Probes servers and decides which are on the hash ring. A server becomes unhealthy after consecutive failures of requests or
+//! probes. It becomes healthy again only after successful probes, never just because time has passed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use base::MonoTime;
 
 use super::Control;
 use crate::config::Protocol;
-use crate::conn::Fault;
+use crate::conn::ConnError;
 use crate::link::Link;
 use crate::topology::{NodeInfo, PoolPlan, Topology};
 
@@ -39,20 +39,20 @@ impl Probe {
     }
 }
 
-/// What is known of a server.
+/// The probe history of a server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
-    pub is_out: bool,
+pub struct ProbeState {
+    pub is_unhealthy: bool,
     failures: u32,
     successes: u32,
     /// Duration of the last probe in microseconds.
     pub micros: u64,
 }
 
-impl Standing {
-    /// Takes in a probe and what threads met since; true if the server went out or came back.
-    pub fn judge(&mut self, probe: Option<Duration>, met: u32, failures_max: u32, successes_min: u32) -> bool {
-        let was_out = self.is_out;
+impl ProbeState {
+    /// Records a probe and the number of consecutive request failures. Returns true if the server's health changed.
+    pub fn record(&mut self, probe: Option<Duration>, request_failures: u32, failures_max: u32, successes_min: u32) -> bool {
+        let was_unhealthy = self.is_unhealthy;
         match probe {
             Some(took) => {
                 self.failures = 0;
@@ -64,55 +64,60 @@ impl Standing {
                 self.successes = 0;
             }
         }
-        if self.is_out {
-            self.is_out = self.successes < successes_min;
-        } else if self.failures >= failures_max || met >= failures_max {
-            self.is_out = true;
+        if self.is_unhealthy {
+            self.is_unhealthy = self.successes < successes_min;
+        } else if self.failures >= failures_max || request_failures >= failures_max {
+            self.is_unhealthy = true;
             self.successes = 0;
         }
-        was_out != self.is_out
+        was_unhealthy != self.is_unhealthy
     }
 }
 
 /// Probes the servers of a ring.
 pub async fn watch_ring(control: Arc<Control>, plan: Arc<PoolPlan>) {
     let config = &plan.config;
-    let standing = |is_out| Standing {
-        is_out,
-        ..Standing::default()
+    let state = |is_unhealthy| ProbeState {
+        is_unhealthy,
+        ..ProbeState::default()
     };
     let known = plan.topology.nodes.iter();
-    let mut standings: BTreeMap<String, Standing> = known.map(|node| (node.addr.clone(), standing(!node.is_healthy))).collect();
+    let mut states: BTreeMap<String, ProbeState> = known.map(|node| (node.addr.clone(), state(!node.is_healthy))).collect();
     loop {
         let names = config.server_names();
         let probes = names.iter().map(|name| probe(&name.addr, &plan));
         let probes = futures::future::join_all(probes).await;
         let mut is_changed = false;
         for (name, outcome) in names.iter().zip(probes) {
-            let standing = standings.entry(name.addr.clone()).or_default();
-            let board = plan.health.of(&name.addr);
-            let met = board.failures();
-            if standing.judge(outcome.took(), met, config.eject_failures, config.probe_successes) {
+            let state = states.entry(name.addr.clone()).or_default();
+            let health = plan.health.of(&name.addr);
+            let request_failures = health.failures();
+            if state.record(
+                outcome.took(),
+                request_failures,
+                config.eject_failures,
+                config.probe_successes,
+            ) {
                 is_changed = true;
-                let (pool, server, is_out) = (&config.name, &name.addr, standing.is_out);
-                if is_out {
-                    tracing::warn!(pool, server, is_out, "server is unhealthy");
+                let (pool, server, is_unhealthy) = (&config.name, &name.addr, state.is_unhealthy);
+                if is_unhealthy {
+                    tracing::warn!(pool, server, is_out = is_unhealthy, "server is unhealthy");
                 } else {
-                    tracing::info!(pool, server, is_out, "server is healthy again");
-                    board.succeeded();
+                    tracing::info!(pool, server, is_out = is_unhealthy, "server is healthy again");
+                    health.succeeded();
                 }
             }
-            board.probed(standing.is_out && outcome.is_down(&plan));
+            health.probed(state.is_unhealthy && outcome.is_down(&plan));
         }
         if is_changed {
-            let is_out = |addr: &str| standings.get(addr).is_some_and(|standing| standing.is_out);
-            control.set_topology(&plan, Topology::ring(config, is_out));
+            let is_unhealthy = |addr: &str| states.get(addr).is_some_and(|state| state.is_unhealthy);
+            control.set_topology(&plan, Topology::ring(config, is_unhealthy));
         }
         tokio::time::sleep(config.probe_interval.0).await;
     }
 }
 
-/// Probes those servers of a cluster or of sentinels whose requests keep failing, so that further requests can fail at once.
+/// Probes the servers of a cluster or sentinel pool whose requests keep failing, so that further requests can fail at once.
 pub async fn watch_failing(control: Arc<Control>, plan: Arc<PoolPlan>) {
     loop {
         let topology = control.topology(&plan);
@@ -135,7 +140,7 @@ pub async fn probe(addr: &str, plan: &PoolPlan) -> Probe {
     let began = MonoTime::now();
     match tokio::time::timeout(plan.config.timeout_connect.0, ask(addr, plan)).await {
         Ok(Ok(())) => Probe::Passed(MonoTime::now().since(began)),
-        Ok(Err(error)) if !error.is::<Fault>() => Probe::Rejected,
+        Ok(Err(error)) if !error.is::<ConnError>() => Probe::Rejected,
         _ => Probe::Unreachable,
     }
 }
@@ -152,12 +157,12 @@ async fn ask(addr: &str, plan: &PoolPlan) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A connection to a server that speaks RESP, logged in.
+/// Opens an authenticated connection to a Redis server.
 pub async fn connect(addr: &str, plan: &PoolPlan) -> anyhow::Result<Link> {
     connect_as(&plan.config.server_user, &plan.config.server_password, addr, plan).await
 }
 
-/// The same as another user.
+/// Like [`connect`], with other credentials.
 pub async fn connect_as(user: &str, password: &str, addr: &str, plan: &PoolPlan) -> anyhow::Result<Link> {
     let mut link = Link::new(crate::conn::dial(addr, plan).await?);
     let (user, password) = (user.as_bytes(), password.as_bytes());
@@ -175,17 +180,17 @@ mod tests {
 
     #[test]
     fn a_server_comes_back_only_after_probes() {
-        let mut standing = Standing::default();
+        let mut state = ProbeState::default();
         let ok = Some(Duration::from_micros(50));
-        assert!(!standing.judge(ok, 0, 3, 2));
-        assert!(!standing.judge(None, 0, 3, 2));
-        assert!(!standing.judge(None, 0, 3, 2));
-        assert!(standing.judge(None, 0, 3, 2) && standing.is_out);
-        assert!(!standing.judge(ok, 9, 3, 2) && standing.is_out);
-        assert!(!standing.judge(None, 0, 3, 2));
-        assert!(!standing.judge(ok, 0, 3, 2));
-        assert!(standing.judge(ok, 0, 3, 2) && !standing.is_out);
-        // Requests that fail count as well, even while probes succeed.
-        assert!(standing.judge(ok, 3, 3, 2) && standing.is_out);
+        assert!(!state.record(ok, 0, 3, 2));
+        assert!(!state.record(None, 0, 3, 2));
+        assert!(!state.record(None, 0, 3, 2));
+        assert!(state.record(None, 0, 3, 2) && state.is_unhealthy);
+        assert!(!state.record(ok, 9, 3, 2) && state.is_unhealthy);
+        assert!(!state.record(None, 0, 3, 2));
+        assert!(!state.record(ok, 0, 3, 2));
+        assert!(state.record(ok, 0, 3, 2) && !state.is_unhealthy);
+        // Failed requests also count, even while probes succeed.
+        assert!(state.record(ok, 3, 3, 2) && state.is_unhealthy);
     }
 }

@@ -1,4 +1,5 @@
-//! Follows the configuration file: on SIGHUP and when it changes. A file with a fault is refused whole, and the old one keeps serving.
+//! Reloads the configuration file on SIGHUP and when it changes. A file with any error is rejected, and the old configuration
+//! stays.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -12,81 +13,81 @@ use super::Control;
 use super::file_watch::Watch;
 use crate::config::Config;
 
-/// For as long as the process runs.
+/// Runs until the process exits.
 pub async fn follow(control: Arc<Control>, mut hangup: Signal) {
     let Some(path) = control.path.clone() else {
         return;
     };
     let mut watch = Watch::new(&path);
     let mut seen = stamp(&path);
-    // It may have changed between the start, when it was read, and the first look at it.
+    // The file may have changed between being read at startup and the start of the watch.
     if Config::load(&path).is_ok_and(|config| config != control.state.lock().config) {
-        reload_and_tell(&control, &path);
+        reload_and_log(&control, &path);
     }
     loop {
-        let is_asked = tokio::select! {
+        let is_signalled = tokio::select! {
             _signal = hangup.recv() => true,
             () = watch.wait() => false,
         };
         let now = stamp(&path);
-        if !is_asked && (now == seen || now.is_none()) {
+        if !is_signalled && (now == seen || now.is_none()) {
             continue;
         }
         seen = now;
-        reload_and_tell(&control, &path);
+        reload_and_log(&control, &path);
     }
 }
 
-fn reload_and_tell(control: &Arc<Control>, path: &Path) {
+fn reload_and_log(control: &Arc<Control>, path: &Path) {
     match control.reload(path) {
         Ok(()) => tracing::info!(path = %path.display(), "configuration reloaded"),
-        Err(faults) => {
-            for fault in faults {
-                tracing::error!(path = %path.display(), fault, "configuration rejected; keeping the old one");
+        Err(errors) => {
+            for error in errors {
+                tracing::error!(path = %path.display(), fault = error, "configuration rejected; keeping the old one");
             }
         }
     }
 }
 
-/// What tells one file from another: events tell of all that happens beside it too.
+/// Identifies a version of the file. Events alone are not enough, because they also report other files in its directory.
 fn stamp(path: &Path) -> Option<(SystemTime, u64, u64)> {
     let file = std::fs::metadata(path).ok()?;
     Some((file.modified().ok()?, file.len(), file.ino()))
 }
 
 impl Control {
-    /// Reads the file again; the error has every fault.
+    /// Reads and applies the file. Returns all errors.
     pub fn reload(self: &Arc<Control>, path: &Path) -> Result<(), Vec<String>> {
-        let config = Config::load(path).map_err(|fault| vec![fault])?;
-        let mut faults = config.validate();
-        faults.extend(self.fixed(&config));
-        if !faults.is_empty() {
-            return Err(faults);
+        let config = Config::load(path).map_err(|error| vec![error])?;
+        let mut errors = config.validate();
+        errors.extend(self.check_fixed_options(&config));
+        if !errors.is_empty() {
+            return Err(errors);
         }
-        self.take_over(config).map_err(|error| vec![format!("{error:#}")])
+        self.apply_config(config).map_err(|error| vec![format!("{error:#}")])
     }
 
-    /// Options that changed and cannot.
-    fn fixed(&self, new: &Config) -> Vec<String> {
+    /// Returns an error for each changed option that is fixed at start.
+    fn check_fixed_options(&self, new: &Config) -> Vec<String> {
         let state = self.state.lock();
         let old = &state.config;
-        let mut faults = Vec::new();
-        let mut keeps = |name: &str, is_same: bool| {
+        let mut errors = Vec::new();
+        let mut require_same = |name: &str, is_same: bool| {
             if !is_same {
-                faults.push(format!("{name}: fixed at start; restart the proxy to change it"));
+                errors.push(format!("{name}: fixed at start; restart the proxy to change it"));
             }
         };
-        keeps("server.threads", old.server.threads == new.server.threads);
-        keeps("server.admin-addr", old.server.admin_addr == new.server.admin_addr);
-        keeps("server.drain", old.server.drain == new.server.drain);
-        keeps("log", old.log == new.log);
+        require_same("server.threads", old.server.threads == new.server.threads);
+        require_same("server.admin-addr", old.server.admin_addr == new.server.admin_addr);
+        require_same("server.drain", old.server.drain == new.server.drain);
+        require_same("log", old.log == new.log);
         for pool in &new.pools {
             let known = old.pools.iter().find(|known| known.name == pool.name);
-            keeps(
+            require_same(
                 &format!("pool {:?}: protocol", pool.name),
                 known.is_none_or(|known| known.protocol == pool.protocol),
             );
         }
-        faults
+        errors
     }
 }

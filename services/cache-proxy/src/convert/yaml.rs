@@ -1,4 +1,5 @@
-//! Parses the subset of YAML that twemproxy accepts: a map of pools, each a map of scalars and one list. Anything else is an error, never a guess.
+//! Parses the subset of YAML that twemproxy accepts: a map of pools, each a map of scalars and one list. Anything else is an
+//! error.
 
 /// A pool's name and its settings, in file order.
 pub type Pool = (String, Vec<Setting>);

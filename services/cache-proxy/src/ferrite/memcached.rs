@@ -17,17 +17,17 @@ use super::{Change, Error, Item, Outcome, Store};
 use crate::memcached::Session;
 use crate::memcached::frame::Packet;
 use crate::memcached::scan::{Expected, Form as ReplyForm, Quiet};
-use crate::meter::Tally;
+use crate::meter::RequestRecord;
 
 /// Expiry times up to this are seconds from now. Larger ones are Unix times.
-const SPAN_MAX: i64 = 60 * 60 * 24 * 30;
+const RELATIVE_EXPIRY_MAX: i64 = 60 * 60 * 24 * 30;
 /// Keys of one `gat` that are updated concurrently.
 const TOUCH_KEYS_MAX: usize = 128;
 const BAD_LINE: &str = "CLIENT_ERROR bad command line format";
 
 /// An operation on an item. A time is seconds from now, a Unix time, 0 for no expiry, or negative to expire the item at once.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Ask {
+pub(crate) enum Operation {
     Get,
     /// Sets the expiry and returns the item.
     Touch {
@@ -48,7 +48,7 @@ pub(crate) struct Put {
     pub time: i64,
     pub data: Bytes,
     /// Whether an append or prepend creates a missing item.
-    pub makes: bool,
+    pub creates: bool,
 }
 
 /// When and how a value is written.
@@ -61,7 +61,7 @@ pub(crate) enum Mode {
     Prepend,
 }
 
-/// Counting up or down.
+/// An increment or decrement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Count {
     pub is_up: bool,
@@ -74,32 +74,32 @@ pub(crate) struct Count {
 
 /// The status of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum Status {
     Done,
     /// There is no such item.
     Missing,
     /// The condition of the write mode did not hold.
     NotStored,
     /// The CAS token did not match.
-    Differs,
+    CasMismatch,
     NotNumeric,
 }
 
 /// The status of an operation, and the item after it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Answer {
-    pub verdict: Verdict,
+    pub status: Status,
     pub item: Option<Item>,
 }
 
 impl Answer {
-    fn not(verdict: Verdict) -> (Answer, Change) {
-        (Answer { verdict, item: None }, Change::None)
+    fn without_item(status: Status) -> (Answer, Change) {
+        (Answer { status, item: None }, Change::None)
     }
 
     fn found(item: &Item) -> Answer {
         Answer {
-            verdict: Verdict::Done,
+            status: Status::Done,
             item: Some(item.clone()),
         }
     }
@@ -109,18 +109,18 @@ impl Answer {
     }
 }
 
-/// A request, whatever protocol it came in.
+/// A request in any of the three protocols.
 #[derive(Clone, Debug)]
 pub(crate) struct Call {
-    /// Several for reads of the text protocol, none for [`Ask::Clear`], else one.
+    /// Several for retrievals in the text protocol, none for [`Operation::Clear`], and otherwise one.
     pub keys: Vec<Bytes>,
-    pub ask: Ask,
-    /// The item must be this one, by [`unique`].
+    pub operation: Operation,
+    /// The CAS token that the item must have ([`cas_token`]).
     pub compare: Option<u64>,
     pub form: Form,
 }
 
-/// How the answer is written.
+/// The format of the reply.
 #[derive(Clone, Debug)]
 pub(crate) enum Form {
     Text(text::Form),
@@ -131,14 +131,14 @@ pub(crate) enum Form {
 impl Call {
     /// Returns the keys if the call only reads them.
     pub fn read_keys(&self) -> Option<&[Bytes]> {
-        (self.ask == Ask::Get).then_some(&self.keys)
+        (self.operation == Operation::Get).then_some(&self.keys)
     }
 
     /// Computes the reply of a read from the items of its [`Call::read_keys`].
     pub fn read_reply(&self, items: &[Option<Item>], now: u64) -> Vec<u8> {
         let mut out = Vec::new();
         for (key, item) in self.keys.iter().zip(items) {
-            self.write(&mut out, key, &self.act(item.as_ref(), now).0, now);
+            self.write(&mut out, key, &self.apply(item.as_ref(), now).0, now);
         }
         self.end(out)
     }
@@ -152,39 +152,39 @@ impl Call {
     }
 
     /// Runs the call on one key.
-    fn act(&self, old: Option<&Item>, now: u64) -> (Answer, Change) {
+    fn apply(&self, old: Option<&Item>, now: u64) -> (Answer, Change) {
         if let (Some(expected), Some(old)) = (self.compare, old)
-            && unique(old) != expected
+            && cas_token(old) != expected
         {
-            return Answer::not(Verdict::Differs);
+            return Answer::without_item(Status::CasMismatch);
         }
-        match (&self.ask, old) {
-            (Ask::Clear, _) => Answer::not(Verdict::Done),
-            (Ask::Put(put), old) => put.act(old, self.compare.is_some(), now),
-            (Ask::Count(count), old) => count.act(old, now),
-            (_, None) => Answer::not(Verdict::Missing),
-            (Ask::Get, Some(old)) => (Answer::found(old), Change::None),
-            (Ask::Touch { time }, Some(old)) => Answer::put(Item {
+        match (&self.operation, old) {
+            (Operation::Clear, _) => Answer::without_item(Status::Done),
+            (Operation::Put(put), old) => put.apply(old, self.compare.is_some(), now),
+            (Operation::Count(count), old) => count.apply(old, now),
+            (_, None) => Answer::without_item(Status::Missing),
+            (Operation::Get, Some(old)) => (Answer::found(old), Change::None),
+            (Operation::Touch { time }, Some(old)) => Answer::put(Item {
                 expires: expiry(*time, now),
                 ..old.clone()
             }),
-            (Ask::Delete, Some(_)) => (Answer::not(Verdict::Done).0, Change::Delete),
+            (Operation::Delete, Some(_)) => (Answer::without_item(Status::Done).0, Change::Delete),
         }
     }
 
     /// Returns the item to write if the call does not depend on the old one.
     fn blind(&self, now: u64) -> Option<Item> {
-        match &self.ask {
-            Ask::Put(put) if put.mode == Mode::Set && self.compare.is_none() => Some(put.item(now)),
+        match &self.operation {
+            Operation::Put(put) if put.mode == Mode::Set && self.compare.is_none() => Some(put.item(now)),
             _ => None,
         }
     }
 
     fn write(&self, out: &mut Vec<u8>, key: &[u8], answer: &Answer, now: u64) {
         match &self.form {
-            Form::Text(form) => form.write(out, key, &self.ask, answer),
+            Form::Text(form) => form.write(out, key, &self.operation, answer),
             Form::Meta(form) => form.write(out, answer, now),
-            Form::Binary(form) => form.write(out, key, &self.ask, answer),
+            Form::Binary(form) => form.write(out, key, &self.operation, answer),
         }
     }
 }
@@ -198,32 +198,32 @@ impl Put {
         }
     }
 
-    fn act(&self, old: Option<&Item>, compares: bool, now: u64) -> (Answer, Change) {
+    fn apply(&self, old: Option<&Item>, compares: bool, now: u64) -> (Answer, Change) {
         let new = self.item(now);
         match (self.mode, old) {
-            (Mode::Set | Mode::Replace, None) if compares => Answer::not(Verdict::Missing),
+            (Mode::Set | Mode::Replace, None) if compares => Answer::without_item(Status::Missing),
             (Mode::Set, _) | (Mode::Add, None) | (Mode::Replace, Some(_)) => Answer::put(new),
             (Mode::Append, Some(old)) => Answer::put(old.with([&old.data[..], &new.data].concat())),
             (Mode::Prepend, Some(old)) => Answer::put(old.with([&new.data[..], &old.data].concat())),
-            (Mode::Append | Mode::Prepend, None) if self.makes => Answer::put(new),
-            _ => Answer::not(Verdict::NotStored),
+            (Mode::Append | Mode::Prepend, None) if self.creates => Answer::put(new),
+            _ => Answer::without_item(Status::NotStored),
         }
     }
 }
 
 impl Count {
-    fn act(&self, old: Option<&Item>, now: u64) -> (Answer, Change) {
+    fn apply(&self, old: Option<&Item>, now: u64) -> (Answer, Change) {
         let Some(old) = old else {
             return match self.initial {
                 Some((value, time)) => Answer::put(Item {
                     expires: expiry(self.time.unwrap_or(time), now),
                     ..Item::new(value.to_string())
                 }),
-                None => Answer::not(Verdict::Missing),
+                None => Answer::without_item(Status::Missing),
             };
         };
         let Some(value) = unsigned(old.data.trim_ascii()) else {
-            return Answer::not(Verdict::NotNumeric);
+            return Answer::without_item(Status::NotNumeric);
         };
         let value = if self.is_up {
             value.wrapping_add(self.delta)
@@ -243,7 +243,7 @@ fn unsigned(digits: &[u8]) -> Option<u64> {
 }
 
 /// Returns the item's CAS token, a hash of its stored form. It is never 0, which disables the comparison in the binary protocol.
-fn unique(item: &Item) -> u64 {
+fn cas_token(item: &Item) -> u64 {
     let digest = Sha256::digest(item.encode());
     digest.first_chunk::<8>().map_or(1, |bytes| u64::from_be_bytes(*bytes).max(1))
 }
@@ -253,62 +253,63 @@ fn expiry(time: i64, now: u64) -> u64 {
     match time {
         0 => 0,
         time if time < 0 => 1,
-        time if time <= SPAN_MAX => now.saturating_add(time as u64 * 1000),
+        time if time <= RELATIVE_EXPIRY_MAX => now.saturating_add(time as u64 * 1000),
         time => (time as u64).saturating_mul(1000),
     }
 }
 
 impl Session {
-    /// A request of the text protocol or its meta commands. `key` is what it is counted under.
-    pub(crate) fn ask_store(&mut self, words: &[&[u8]], key: &[u8], block: &[u8], expected: Expected, tally: Tally) {
+    /// Queues a text or meta command for the cluster. `key` is the decoded key of a meta command.
+    pub(crate) fn send_to_store(&mut self, words: &[&[u8]], key: &[u8], block: &[u8], expected: Expected, record: RequestRecord) {
         let block = block.strip_suffix(b"\r\n").unwrap_or(block);
         let call = match expected.form {
             ReplyForm::Meta | ReplyForm::MetaStore => meta::call(words, key, block),
             _ => text::call(words, block),
         };
         match call {
-            Ok(call) => self.push(call, expected, tally),
+            Ok(call) => self.push(call, expected, record),
             Err(_) if expected.quiet == Quiet::Everything => {}
             Err(line) => self.line(&line),
         }
     }
 
-    /// A packet of the binary protocol; `loud` is its opcode without quietness. `Err` is the status to answer.
-    pub(crate) fn ask_store_binary(
+    /// Queues a binary packet for the cluster. `non_quiet` is its opcode without the quiet flag. The error is the status to reply
+    /// with.
+    pub(crate) fn send_binary_to_store(
         &mut self,
         packet: &Packet<'_>,
-        loud: u8,
+        non_quiet: u8,
         expected: Expected,
-        tally: Tally,
+        record: RequestRecord,
     ) -> Result<(), u16> {
-        let call = binary::call(packet, loud)?;
-        self.push(call, expected, tally);
+        let call = binary::call(packet, non_quiet)?;
+        self.push(call, expected, record);
         Ok(())
     }
 
     /// Removes everything under the pool's prefix.
-    pub(crate) fn clear_store(&mut self, expected: Expected, tally: Tally) {
+    pub(crate) fn clear_store(&mut self, expected: Expected, record: RequestRecord) {
         let form = match expected.form {
             ReplyForm::Binary { opcode, opaque } => Form::Binary(binary::Form { opcode, opaque }),
             _ => Form::Text(text::Form::Line),
         };
         let call = Call {
             keys: Vec::new(),
-            ask: Ask::Clear,
+            operation: Operation::Clear,
             compare: None,
             form,
         };
-        self.push(call, expected, tally);
+        self.push(call, expected, record);
     }
 
-    fn push(&mut self, call: Call, expected: Expected, tally: Tally) {
+    fn push(&mut self, call: Call, expected: Expected, record: RequestRecord) {
         let Some(store) = &self.view.store else {
             return;
         };
         let job = Job {
             store: Rc::clone(store),
             work: Work::Memcached(Arc::new(call)),
-            number: self.mailbox.expect(tally),
+            number: self.mailbox.expect(record),
             expected,
         };
         self.ferrite.push(&self.mailbox, job);
@@ -318,11 +319,11 @@ impl Session {
 pub(super) async fn run(store: &Store, call: &Arc<Call>) -> Result<Vec<u8>, Error> {
     let mut out = Vec::new();
     let now = base::WallTime::now().0;
-    match (&call.ask, call.keys.as_slice()) {
-        (Ask::Get, keys) => return Ok(call.read_reply(&store.read(keys, store.reply_max).await?, now)),
-        (Ask::Clear, _) => {
+    match (&call.operation, call.keys.as_slice()) {
+        (Operation::Get, keys) => return Ok(call.read_reply(&store.read(keys, store.reply_max).await?, now)),
+        (Operation::Clear, _) => {
             store.clear().await?;
-            call.write(&mut out, b"", &Answer::not(Verdict::Done).0, now);
+            call.write(&mut out, b"", &Answer::without_item(Status::Done).0, now);
         }
         (_, [key]) if let Some(item) = call.blind(now) => {
             store.put([(key, item.clone())]).await?;
@@ -352,7 +353,7 @@ async fn update(store: &Store, call: &Arc<Call>, key: &Bytes) -> Result<Vec<u8>,
 }
 
 fn change(call: &Call, key: &[u8], old: Option<&Item>, now: u64) -> Outcome {
-    let (answer, change) = call.act(old, now);
+    let (answer, change) = call.apply(old, now);
     let mut reply = Vec::new();
     call.write(&mut reply, key, &answer, now);
     Outcome { reply, change }
@@ -364,25 +365,25 @@ mod tests {
 
     const NOW: u64 = 5_000;
 
-    fn put(mode: Mode) -> Ask {
-        Ask::Put(Put {
+    fn put(mode: Mode) -> Operation {
+        Operation::Put(Put {
             mode,
             flags: 7,
             time: 10,
             data: Bytes::from_static(b"x"),
-            makes: false,
+            creates: false,
         })
     }
 
-    fn act(ask: Ask, compare: Option<u64>, old: Option<&Item>) -> (Verdict, Change) {
+    fn apply(operation: Operation, compare: Option<u64>, old: Option<&Item>) -> (Status, Change) {
         let call = Call {
             keys: Vec::new(),
-            ask,
+            operation,
             compare,
             form: Form::Text(text::Form::Line),
         };
-        let (answer, change) = call.act(old, NOW);
-        (answer.verdict, change)
+        let (answer, change) = call.apply(old, NOW);
+        (answer.status, change)
     }
 
     #[test]
@@ -394,27 +395,27 @@ mod tests {
             data: Bytes::from_static(b"x"),
         });
         let longer = |data: &'static str| Change::Put(Item::new(data));
-        for (mode, compare, there, verdict, change) in [
-            (Mode::Set, None, false, Verdict::Done, new.clone()),
-            (Mode::Add, None, true, Verdict::NotStored, Change::None),
-            (Mode::Add, None, false, Verdict::Done, new.clone()),
-            (Mode::Replace, None, false, Verdict::NotStored, Change::None),
-            (Mode::Append, None, true, Verdict::Done, longer("10x")),
-            (Mode::Prepend, None, true, Verdict::Done, longer("x10")),
-            (Mode::Append, None, false, Verdict::NotStored, Change::None),
-            (Mode::Set, Some(unique(&old)), true, Verdict::Done, new),
-            (Mode::Set, Some(5), true, Verdict::Differs, Change::None),
-            (Mode::Set, Some(5), false, Verdict::Missing, Change::None),
+        for (mode, compare, exists, status, change) in [
+            (Mode::Set, None, false, Status::Done, new.clone()),
+            (Mode::Add, None, true, Status::NotStored, Change::None),
+            (Mode::Add, None, false, Status::Done, new.clone()),
+            (Mode::Replace, None, false, Status::NotStored, Change::None),
+            (Mode::Append, None, true, Status::Done, longer("10x")),
+            (Mode::Prepend, None, true, Status::Done, longer("x10")),
+            (Mode::Append, None, false, Status::NotStored, Change::None),
+            (Mode::Set, Some(cas_token(&old)), true, Status::Done, new),
+            (Mode::Set, Some(5), true, Status::CasMismatch, Change::None),
+            (Mode::Set, Some(5), false, Status::Missing, Change::None),
         ] {
-            let found = act(put(mode), compare, there.then_some(&old));
-            assert_eq!(found, (verdict, change), "{mode:?} {compare:?} {there}");
+            let found = apply(put(mode), compare, exists.then_some(&old));
+            assert_eq!(found, (status, change), "{mode:?} {compare:?} {exists}");
         }
     }
 
     #[test]
-    fn counting_makes_wraps_and_stops() {
+    fn counters_are_created_wrap_upwards_and_stop_at_zero() {
         let count = |is_up, delta, initial| {
-            Ask::Count(Count {
+            Operation::Count(Count {
                 is_up,
                 delta,
                 initial,
@@ -422,22 +423,22 @@ mod tests {
             })
         };
         let old = Item::new("10");
-        let is = |data: &'static str| (Verdict::Done, Change::Put(Item::new(data)));
-        assert_eq!(act(count(true, 5, None), None, Some(&old)), is("15"));
-        assert_eq!(act(count(false, 50, None), None, Some(&old)), is("0"));
-        assert_eq!(act(count(true, u64::MAX, None), None, Some(&old)), is("9"));
-        assert_eq!(act(count(true, 5, Some((3, 0))), None, None), is("3"));
-        assert_eq!(act(count(true, 5, None), None, None), (Verdict::Missing, Change::None));
+        let is = |data: &'static str| (Status::Done, Change::Put(Item::new(data)));
+        assert_eq!(apply(count(true, 5, None), None, Some(&old)), is("15"));
+        assert_eq!(apply(count(false, 50, None), None, Some(&old)), is("0"));
+        assert_eq!(apply(count(true, u64::MAX, None), None, Some(&old)), is("9"));
+        assert_eq!(apply(count(true, 5, Some((3, 0))), None, None), is("3"));
+        assert_eq!(apply(count(true, 5, None), None, None), (Status::Missing, Change::None));
         for text in ["x", "", "-1", "18446744073709551616"] {
             let old = Item::new(text);
-            let found = act(count(true, 1, None), None, Some(&old));
-            assert_eq!(found, (Verdict::NotNumeric, Change::None), "{text}");
+            let found = apply(count(true, 1, None), None, Some(&old));
+            assert_eq!(found, (Status::NotNumeric, Change::None), "{text}");
         }
     }
 
     #[test]
-    fn times_are_spans_moments_or_past() {
-        let touched = |time| act(Ask::Touch { time }, None, Some(&Item::new("1"))).1;
+    fn expiry_is_relative_absolute_or_in_the_past() {
+        let touched = |time| apply(Operation::Touch { time }, None, Some(&Item::new("1"))).1;
         let until = |expires| {
             Change::Put(Item {
                 expires,
@@ -447,7 +448,10 @@ mod tests {
         assert_eq!(touched(0), until(0));
         assert_eq!(touched(-1), until(1));
         assert_eq!(touched(10), until(15_000));
-        assert_eq!(touched(SPAN_MAX + 1), until((SPAN_MAX as u64 + 1) * 1000));
+        assert_eq!(
+            touched(RELATIVE_EXPIRY_MAX + 1),
+            until((RELATIVE_EXPIRY_MAX as u64 + 1) * 1000)
+        );
         assert_eq!(touched(i64::MAX), until(u64::MAX));
     }
 }

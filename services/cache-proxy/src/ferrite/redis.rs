@@ -11,7 +11,7 @@ use super::string::{self, SYNTAX, Set};
 use super::{Error, Item, Store};
 use crate::command::{Command, Handling};
 use crate::memcached::scan::Expected;
-use crate::meter::Tally;
+use crate::meter::RequestRecord;
 use crate::pool::View;
 use crate::redis::{Flow, Request, Session};
 use crate::resp::write::{self, Version};
@@ -99,12 +99,18 @@ fn find(name: &str) -> Option<(&'static str, Access)> {
 
 impl Session {
     /// Queues a command for the cluster.
-    pub(crate) fn ask_store(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command, tally: Tally) -> Flow {
+    pub(crate) fn send_to_store(
+        &mut self,
+        view: &Rc<View>,
+        request: Request<'_>,
+        command: &Command,
+        record: RequestRecord,
+    ) -> Flow {
         let (Some(store), Some((name, access))) = (&view.store, find(&command.name)) else {
             return self.error(&format!("ERR command '{}' is not supported on a Ferrite pool", command.name));
         };
         if command.handling == Handling::FanOk && !view.config.admin {
-            return self.wants_admin(command);
+            return self.reject_without_admin(command);
         }
         let args = request.args.iter().map(|arg| Bytes::copy_from_slice(arg.of(request.bytes)));
         let call = Call {
@@ -116,7 +122,7 @@ impl Session {
         let job = Job {
             store: Rc::clone(store),
             work: Work::Redis(Arc::new(call)),
-            number: self.mailbox.expect(tally),
+            number: self.mailbox.expect(record),
             expected: Expected::default(),
         };
         self.ferrite.push(&self.mailbox, job);
@@ -163,7 +169,7 @@ pub(super) async fn run(store: &Store, call: &Arc<Call>) -> Result<Vec<u8>, Erro
             call.read_reply(&items, WallTime::now().0)
         }
         Access::Count => Ok(count_reply(store.count(rest).await?)),
-        // A single key is deleted by compare-and-swap, so that exactly one client is told that it deleted it.
+        // A single key is deleted by compare-and-swap, so that exactly one client counts it as deleted.
         Access::Delete if rest.len() > 1 => Ok(count_reply(store.delete(rest).await?)),
         Access::Delete | Access::Update => {
             let (key, call) = (rest.first().ok_or(SYNTAX)?, Arc::clone(call));

@@ -14,24 +14,24 @@ use super::{Error, Item, Store};
 use crate::resp::write;
 
 /// The number of recent pages whose cursors stay valid.
-const PLACES_MAX: usize = 4096;
+const PAGES_MAX: usize = 4096;
 /// The default and the maximum number of keys that one page examines.
 const COUNT: (usize, usize) = (10, 10_000);
 
 /// The open scans of a pool. Any connection on any thread can continue any of them.
-pub struct Cursors(Mutex<Places>);
+pub struct Cursors(Mutex<RecentPages>);
 
-struct Places {
+struct RecentPages {
     /// The cursor of the next page. It starts at a random value, so that cursors from before a restart are rejected.
     next: u64,
-    /// The last key of each page, of the latest pages.
+    /// The last key of each recent page.
     latest: VecDeque<Bytes>,
 }
 
 impl Default for Cursors {
     fn default() -> Self {
         let next = (u64::from(SmallRng::from_os_rng().next_u32()) << 16) | 1;
-        Cursors(Mutex::new(Places {
+        Cursors(Mutex::new(RecentPages {
             next,
             latest: VecDeque::new(),
         }))
@@ -40,22 +40,22 @@ impl Default for Cursors {
 
 impl Cursors {
     /// Returns a new cursor for a page that ended with `key`.
-    fn note(&self, key: Bytes) -> u64 {
-        let mut places = self.0.lock();
-        if places.latest.len() == PLACES_MAX {
-            places.latest.pop_front();
+    fn insert(&self, key: Bytes) -> u64 {
+        let mut pages = self.0.lock();
+        if pages.latest.len() == PAGES_MAX {
+            pages.latest.pop_front();
         }
-        places.latest.push_back(key);
-        places.next += 1;
-        places.next - 1
+        pages.latest.push_back(key);
+        pages.next += 1;
+        pages.next - 1
     }
 
     /// Returns the last key of the page with this cursor.
     fn find(&self, cursor: u64) -> Option<Bytes> {
-        let places = self.0.lock();
-        let age = places.next.checked_sub(cursor)?;
-        let at = places.latest.len().checked_sub(usize::try_from(age).ok()?)?;
-        places.latest.get(at).cloned()
+        let pages = self.0.lock();
+        let age = pages.next.checked_sub(cursor)?;
+        let at = pages.latest.len().checked_sub(usize::try_from(age).ok()?)?;
+        pages.latest.get(at).cloned()
     }
 }
 
@@ -95,7 +95,7 @@ impl Options {
     }
 }
 
-/// The reply to `SCAN`; `args` with its name.
+/// Runs `SCAN`. `args` start with the command name.
 pub(super) async fn run(store: &Store, args: &[Bytes]) -> Result<Vec<u8>, Error> {
     let cursor = args
         .get(1)
@@ -116,7 +116,7 @@ pub(super) async fn run(store: &Store, args: &[Bytes]) -> Result<Vec<u8>, Error>
     }
     let mut range = KeyRange::prefix(store.prefix.clone());
     if let Some(after) = after {
-        // The next key there can be.
+        // The smallest key after `after`.
         range.start = [&after[..], b"\0"].concat().into();
     }
     let limits = ScanOptions {
@@ -136,7 +136,7 @@ pub(super) async fn run(store: &Store, args: &[Bytes]) -> Result<Vec<u8>, Error>
         (count, last) = (count + 1, Some(key));
     }
     let next = match last {
-        Some(last) if count == options.count => store.shared.cursors.note(last),
+        Some(last) if count == options.count => store.shared.cursors.insert(last),
         _ => 0,
     };
     Ok(page(next, &keys))
@@ -154,7 +154,7 @@ fn page(cursor: u64, keys: &[Bytes]) -> Vec<u8> {
 /// Matches `text` against a glob with `*`, `?`, `[a-z]`, `[^a]` and `\` escapes.
 fn matches(pattern: &[u8], text: &[u8]) -> bool {
     let (mut at, mut here) = (0, 0);
-    // Behind the last star, and the end of what that star stood for when it was tried last.
+    // The pattern position after the last `*`, and the text position up to which that `*` matched in the last attempt.
     let mut star: Option<(usize, usize)> = None;
     loop {
         if pattern.get(at) == Some(&b'*') {
@@ -164,7 +164,7 @@ fn matches(pattern: &[u8], text: &[u8]) -> bool {
         }
         let fits = match (pattern.get(at..), text.get(here)) {
             (None | Some([]), None) => return true,
-            (Some(pattern), Some(byte)) => one(pattern, *byte),
+            (Some(pattern), Some(byte)) => match_element(pattern, *byte),
             _ => None,
         };
         if let Some(taken) = fits {
@@ -181,19 +181,19 @@ fn matches(pattern: &[u8], text: &[u8]) -> bool {
     }
 }
 
-/// Bytes of the pattern that stand for `byte` at its front; `None` if they do not.
-fn one(pattern: &[u8], byte: u8) -> Option<usize> {
+/// Matches `byte` against the first element of `pattern`. Returns the length of that element if it matches.
+fn match_element(pattern: &[u8], byte: u8) -> Option<usize> {
     match pattern {
         [] => None,
         [b'?', ..] => Some(1),
-        [b'[', rest @ ..] => class(rest, byte).map(|taken| taken + 1),
-        [b'\\', wanted, ..] => (*wanted == byte).then_some(2),
-        [wanted, ..] => (*wanted == byte).then_some(1),
+        [b'[', rest @ ..] => match_class(rest, byte).map(|taken| taken + 1),
+        [b'\\', literal, ..] => (*literal == byte).then_some(2),
+        [literal, ..] => (*literal == byte).then_some(1),
     }
 }
 
-/// The same for what follows `[`. A class that is not closed ends with the pattern.
-fn class(pattern: &[u8], byte: u8) -> Option<usize> {
+/// Like [`match_element`], for the pattern after a `[`. An unclosed class extends to the end of the pattern.
+fn match_class(pattern: &[u8], byte: u8) -> Option<usize> {
     let is_negated = pattern.first() == Some(&b'^');
     let mut at = usize::from(is_negated);
     let mut is_in = false;
@@ -204,8 +204,8 @@ fn class(pattern: &[u8], byte: u8) -> Option<usize> {
                 at += 1;
                 break;
             }
-            [b'\\', wanted, ..] => {
-                is_in |= *wanted == byte;
+            [b'\\', literal, ..] => {
+                is_in |= *literal == byte;
                 at += 2;
             }
             [low, b'-', high, ..] => {
@@ -213,8 +213,8 @@ fn class(pattern: &[u8], byte: u8) -> Option<usize> {
                 is_in |= (*low..=*high).contains(&byte);
                 at += 3;
             }
-            [wanted, ..] => {
-                is_in |= *wanted == byte;
+            [literal, ..] => {
+                is_in |= *literal == byte;
                 at += 1;
             }
         }
@@ -227,7 +227,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_mean_what_redis_means_by_them() {
+    fn globs_match_as_in_redis() {
         for (pattern, yes, no) in [
             ("*", "", ""),
             ("a*c", "abbc", "abbd"),
@@ -244,20 +244,20 @@ mod tests {
             assert!(matches(pattern.as_bytes(), yes.as_bytes()), "{pattern} {yes}");
             assert!(no.is_empty() || !matches(pattern.as_bytes(), no.as_bytes()), "{pattern} {no}");
         }
-        // Where every star tries every length the work of this one would never end.
+        // This would not finish if every `*` backtracked over every length.
         assert!(!matches(&[&b"a*".repeat(50)[..], b"b"].concat(), &[b'a'; 5000]));
     }
 
     #[test]
-    fn cursors_lead_back_until_they_are_too_old() {
+    fn cursors_are_valid_until_evicted() {
         let cursors = Cursors::default();
-        let first = cursors.note(Bytes::from_static(b"a"));
-        let second = cursors.note(Bytes::from_static(b"b"));
+        let first = cursors.insert(Bytes::from_static(b"a"));
+        let second = cursors.insert(Bytes::from_static(b"b"));
         assert_eq!(cursors.find(first).as_deref(), Some(&b"a"[..]));
         assert_eq!(cursors.find(second).as_deref(), Some(&b"b"[..]));
         assert_eq!(cursors.find(second + 1), None);
         assert_eq!(cursors.find(7), None);
-        let newest = (0..PLACES_MAX - 1).map(|_| cursors.note(Bytes::new())).last();
+        let newest = (0..PAGES_MAX - 1).map(|_| cursors.insert(Bytes::new())).last();
         assert_eq!(newest.and_then(|newest| cursors.find(newest)), Some(Bytes::new()));
         assert_eq!(cursors.find(first), None);
         assert_eq!(cursors.find(second).as_deref(), Some(&b"b"[..]));

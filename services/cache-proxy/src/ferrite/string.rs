@@ -268,7 +268,7 @@ fn decimals(value: f64) -> usize {
     value.to_string().split_once('.').map_or(0, |(_, digits)| digits.len())
 }
 
-/// Bytes `start..=end`, counted from the end where negative.
+/// Returns the bytes `start..=end`. Negative offsets count from the end.
 fn part(data: &[u8], start: i64, end: i64) -> &[u8] {
     let len = data.len() as i64;
     let from_end = |at: i64| if at < 0 { (len + at).max(0) } else { at };
@@ -443,8 +443,8 @@ mod tests {
             ("0", "1.5e-7", "0.00000015"),
             ("0", "-1e-18", "0"),
         ] {
-            let wanted = (format!("${} {sum}", sum.len()), Change::Put(item(sum, 0)));
-            assert_eq!(run(&format!("INCRBYFLOAT k {delta}"), Some(&item(old, 0))), wanted);
+            let expected = (format!("${} {sum}", sum.len()), Change::Put(item(sum, 0)));
+            assert_eq!(run(&format!("INCRBYFLOAT k {delta}"), Some(&item(old, 0))), expected);
         }
     }
 

@@ -1,12 +1,12 @@
-//! The binary protocol. Packets go to the server of their key as they are; quiet ones lose their quietness on the way, so that every request
-//! has a reply, and what the client did not want is dropped here.
+//! The binary protocol. Packets are forwarded to the server of their key. Quiet opcodes are replaced by their non-quiet forms, so
+//! that every request gets a reply, and the proxy drops the replies that the client suppressed.
 
 use super::frame::{self, Binary, Packet};
 use super::scan::{Expected, Form, HEAD, Quiet};
 use super::{Session, stats};
 use crate::conn::Pending;
 use crate::join::{Join, JoinKind};
-use crate::meter::Tally;
+use crate::meter::RequestRecord;
 use crate::net::Step;
 use crate::pool::BINARY;
 use crate::session::End;
@@ -15,13 +15,13 @@ use crate::session::End;
 pub const REQUEST: u8 = 0x80;
 /// First byte of a reply.
 pub const REPLY: u8 = 0x81;
-/// Status of a failure within the server.
+/// The status of an internal server error.
 pub const STATUS_FAILED: u16 = 0x84;
 const STATUS_UNKNOWN: u16 = 0x81;
-/// Status of a packet that makes no sense.
+/// The status of a malformed packet.
 pub const STATUS_INVALID: u16 = 0x04;
 
-/// Opcodes with a quiet form, loud and quiet, and whether the quiet form is silent about failure (a miss) instead of success.
+/// Each opcode with a quiet form, that form, and whether it suppresses failures (misses) instead of successes.
 const PAIRS: &[(u8, u8, bool)] = &[
     (0x00, 0x09, true),
     (0x0c, 0x0d, true),
@@ -44,26 +44,26 @@ pub struct Reply<'a> {
     pub opcode: u8,
     pub status: u16,
     pub opaque: u32,
-    /// What a later request may compare with.
-    pub unique: u64,
+    /// The CAS token.
+    pub cas_token: u64,
     pub extras: &'a [u8],
     pub key: &'a [u8],
     pub value: &'a [u8],
 }
 
 impl Reply<'_> {
-    /// As it goes out.
+    /// Encodes the reply.
     pub fn to_bytes(&self) -> Vec<u8> {
         let body = self.extras.len() + self.key.len() + self.value.len();
         let mut out = Vec::with_capacity(HEAD + body);
         out.extend_from_slice(&[REPLY, self.opcode]);
         out.extend_from_slice(&(self.key.len() as u16).to_be_bytes());
-        // Extras, and the type of data, of which there is one.
+        // The length of the extras, and the data type, which is always 0.
         out.extend_from_slice(&[self.extras.len() as u8, 0]);
         out.extend_from_slice(&self.status.to_be_bytes());
         out.extend_from_slice(&(body as u32).to_be_bytes());
         out.extend_from_slice(&self.opaque.to_be_bytes());
-        out.extend_from_slice(&self.unique.to_be_bytes());
+        out.extend_from_slice(&self.cas_token.to_be_bytes());
         out.extend_from_slice(self.extras);
         out.extend_from_slice(self.key);
         out.extend_from_slice(self.value);
@@ -71,7 +71,7 @@ impl Reply<'_> {
     }
 }
 
-/// A reply without key and extras.
+/// Encodes a reply without a key or extras.
 pub fn packet(opcode: u8, status: u16, opaque: u32, text: &[u8]) -> Vec<u8> {
     let reply = Reply {
         opcode,
@@ -83,7 +83,7 @@ pub fn packet(opcode: u8, status: u16, opaque: u32, text: &[u8]) -> Vec<u8> {
     reply.to_bytes()
 }
 
-/// Whether it is a reply that tells of an error: other than that a key is missing, is there already or was not stored.
+/// Returns true if `reply` is a binary error. "Not found", "exists" and "not stored" are not errors.
 pub fn is_error(reply: &[u8]) -> bool {
     matches!(reply, [REPLY, _, _, _, _, _, high, low, ..] if !matches!([high, low], [0, 0 | 1 | 2 | 5]))
 }
@@ -91,25 +91,27 @@ pub fn is_error(reply: &[u8]) -> bool {
 impl Session {
     pub(super) fn binary(&mut self, bytes: &[u8]) -> Result<Step, End> {
         let packet = match frame::binary(bytes, self.view.config.request_max.as_usize()) {
-            Binary::More(wanted) => return Ok(Step::More(wanted)),
+            Binary::More(needed) => return Ok(Step::More(needed)),
             Binary::Packet(packet) => packet,
-            Binary::Lost { opcode, opaque } => {
-                self.put(&packet(opcode, STATUS_INVALID, opaque, b"Invalid arguments"));
+            Binary::Fatal { opcode, opaque } => {
+                self.reply_packet(&packet(opcode, STATUS_INVALID, opaque, b"Invalid arguments"));
                 return Err(End::Malformed);
             }
         };
-        self.packet(&packet).map(|()| Step::Took(packet.bytes.len()))
+        self.packet(&packet).map(|()| Step::Consumed(packet.bytes.len()))
     }
 
     fn packet(&mut self, request: &Packet<'_>) -> Result<(), End> {
         let (opcode, opaque, key) = (request.opcode, request.opaque, request.key);
-        let pair = PAIRS.iter().find(|(loud, quiet, _)| *loud == opcode || *quiet == opcode);
+        let pair = PAIRS
+            .iter()
+            .find(|(non_quiet, quiet, _)| *non_quiet == opcode || *quiet == opcode);
         if pair.is_none() && opcode != TOUCH {
-            return self.other(request);
+            return self.keyless(request);
         }
-        let loud = pair.map_or(opcode, |(loud, ..)| *loud);
-        if key.is_empty() || !request.suits(loud) {
-            self.put(&packet(opcode, STATUS_INVALID, opaque, b"Invalid arguments"));
+        let non_quiet = pair.map_or(opcode, |(non_quiet, ..)| *non_quiet);
+        if key.is_empty() || !request.is_valid_for(non_quiet) {
+            self.reply_packet(&packet(opcode, STATUS_INVALID, opaque, b"Invalid arguments"));
             return Ok(());
         }
         let quiet = match pair {
@@ -122,21 +124,21 @@ impl Session {
             quiet,
         };
         if self.view.store.is_none() {
-            self.pass(request.bytes, loud, key, expected);
+            self.forward(request.bytes, non_quiet, key, expected);
             return Ok(());
         }
-        let tally = self.tally(name_of(loud).as_bytes(), key);
-        self.pool.meter.weigh(key, request.bytes.len());
-        if let Err(status) = self.ask_store_binary(request, loud, expected, tally) {
-            self.put(&packet(opcode, status, opaque, b"Invalid arguments"));
+        let record = self.record(name_of(non_quiet).as_bytes(), key);
+        self.pool.meter.check_size(key, request.bytes.len());
+        if let Err(status) = self.send_binary_to_store(request, non_quiet, expected, record) {
+            self.reply_packet(&packet(opcode, status, opaque, b"Invalid arguments"));
         }
         Ok(())
     }
 
-    fn pass(&mut self, request: &[u8], loud: u8, key: &[u8], expected: Expected) {
-        let tally = self.tally(name_of(loud).as_bytes(), key);
-        self.pool.meter.weigh(key, request.len());
-        let number = self.mailbox.expect(tally);
+    fn forward(&mut self, request: &[u8], non_quiet: u8, key: &[u8], expected: Expected) {
+        let record = self.record(name_of(non_quiet).as_bytes(), key);
+        self.pool.meter.check_size(key, request.len());
+        let number = self.mailbox.expect(record);
         let mut pending = Pending::new(Some(&self.mailbox), number, 0);
         pending.expected = expected;
         let index = self.pool.find(&self.view, key);
@@ -147,47 +149,47 @@ impl Session {
             Some(conn) => conn.send_with(
                 || pending,
                 |out| match request {
-                    [magic, opcode, rest @ ..] if *opcode != loud => {
-                        out.push(&[*magic, loud]);
+                    [magic, opcode, rest @ ..] if *opcode != non_quiet => {
+                        out.push(&[*magic, non_quiet]);
                         out.push(rest);
                     }
                     _ => out.push(request),
                 },
             ),
-            None => pending.fail(&node.down_text()),
+            None => pending.fail(&node.unreachable_error()),
         }
     }
 
-    /// What has no key.
-    fn other(&mut self, request: &Packet<'_>) -> Result<(), End> {
+    /// Handles the opcodes that have no key.
+    fn keyless(&mut self, request: &Packet<'_>) -> Result<(), End> {
         let (opcode, opaque) = (request.opcode, request.opaque);
         match opcode {
-            // Quit, loud and quiet.
+            // Quit and its quiet form.
             0x07 => {
-                self.put(&packet(opcode, 0, opaque, b""));
+                self.reply_packet(&packet(opcode, 0, opaque, b""));
                 return Err(End::Quit);
             }
             0x17 => return Err(End::Quit),
-            // Flush, loud and quiet.
+            // Flush and its quiet form.
             0x08 | 0x18 if matches!(request.extras().len(), 0 | 4) && request.bytes.len() == HEAD + request.extras().len() => {
                 self.flush(request.bytes, opcode, opaque);
             }
-            0x08 | 0x18 => self.put(&packet(opcode, STATUS_INVALID, opaque, b"Invalid arguments")),
+            0x08 | 0x18 => self.reply_packet(&packet(opcode, STATUS_INVALID, opaque, b"Invalid arguments")),
             // No-op.
-            0x0a => self.put(&packet(opcode, 0, opaque, b"")),
+            0x0a => self.reply_packet(&packet(opcode, 0, opaque, b"")),
             // Version.
-            0x0b => self.put(&packet(opcode, 0, opaque, b"1.6.18-ferrite")),
+            0x0b => self.reply_packet(&packet(opcode, 0, opaque, b"1.6.18-ferrite")),
             // Verbosity.
-            0x1b => self.put(&packet(opcode, 0, opaque, b"")),
+            0x1b => self.reply_packet(&packet(opcode, 0, opaque, b"")),
             stats::OPCODE if request.key.is_empty() => self.stats(&[b"stats"], Some(opaque)),
-            _ => self.put(&packet(opcode, STATUS_UNKNOWN, opaque, b"Unknown command")),
+            _ => self.reply_packet(&packet(opcode, STATUS_UNKNOWN, opaque, b"Unknown command")),
         }
         Ok(())
     }
 
     fn flush(&mut self, request: &[u8], opcode: u8, opaque: u32) {
         if !self.view.config.admin {
-            return self.put(&packet(
+            return self.reply_packet(&packet(
                 opcode,
                 STATUS_UNKNOWN,
                 opaque,
@@ -204,12 +206,12 @@ impl Session {
             form,
             quiet: if is_quiet { Quiet::Success } else { Quiet::Nothing },
         };
-        let tally = Tally::new(super::counter(b"flush_all"));
+        let record = RequestRecord::new(super::counter(b"flush_all"));
         if self.view.store.is_some() {
             if request.get(HEAD..).is_some_and(|delay| delay.iter().any(|byte| *byte != 0)) {
-                return self.put(&packet(opcode, STATUS_INVALID, opaque, super::NO_DELAY.as_bytes()));
+                return self.reply_packet(&packet(opcode, STATUS_INVALID, opaque, super::NO_DELAY.as_bytes()));
             }
-            return self.clear_store(expected, tally);
+            return self.clear_store(expected, record);
         }
         let nodes = &self.view.nodes;
         let number = if is_quiet {
@@ -217,13 +219,13 @@ impl Session {
         } else {
             Some(
                 self.mailbox
-                    .expect_join(Join::new(JoinKind::First, nodes.len() as u16), tally),
+                    .expect_join(Join::new(JoinKind::First, nodes.len() as u16), record),
             )
         };
         for (part, node) in nodes.iter().enumerate() {
             let (number, part) = match number {
                 Some(number) => (number, part as u16),
-                None => (self.mailbox.expect(tally), 0),
+                None => (self.mailbox.expect(record), 0),
             };
             let mut pending = Pending::new(Some(&self.mailbox), number, part);
             pending.expected = expected;
@@ -231,8 +233,9 @@ impl Session {
         }
     }
 
-    fn put(&self, packet: &[u8]) {
-        self.mailbox.say(Tally::new(u16::MAX), |out| out.extend_from_slice(packet));
+    fn reply_packet(&self, packet: &[u8]) {
+        self.mailbox
+            .reply_now(RequestRecord::new(u16::MAX), |out| out.extend_from_slice(packet));
     }
 }
 

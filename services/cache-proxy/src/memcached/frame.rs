@@ -1,4 +1,4 @@
-//! Where the requests of memcached's clients begin and end, and what stands in them: functions of bytes alone.
+//! Parses the requests of memcached clients, as pure functions of the input bytes.
 
 use std::borrow::Cow;
 
@@ -8,14 +8,14 @@ use super::KEY_MAX;
 use super::scan::{HEAD, Quiet};
 use crate::resp::{LINE_MAX, number};
 
-/// What a text command is, by name: how many words stand before its (first) key, and its form.
+/// The syntax of a text command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Keys, values in reply; words before the first key.
+    /// A retrieval, with the number of words before its first key.
     Get(usize),
-    /// A block of data follows; index of the word that tells its length.
+    /// A storage command, with the index of the word that holds the length of its data block.
     Store(usize),
-    /// One key, one line in reply.
+    /// One key, and a reply of one line.
     Plain,
     Meta,
     /// A meta command with a block of data.
@@ -51,32 +51,33 @@ const COMMANDS: &[(&str, Kind)] = &[
     ("quit", Kind::Local),
 ];
 
-/// What stands at the front of a text client's bytes.
+/// The result of parsing a text command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Text<'a> {
-    /// Not whole; with so many bytes from the front it can go on.
+    /// The command is incomplete. Parsing can continue once the input has this many bytes.
     More(usize),
     Command(Command<'a>),
-    /// No command: this line is the answer, so many bytes are done with.
-    Wrong(&'static str, usize),
-    /// Where the next command begins cannot be told: this line is the answer, and nothing after it is read.
-    Lost(&'static str),
+    /// An invalid command: the error line to reply with, and the number of bytes to skip.
+    Invalid(&'static str, usize),
+    /// The start of the next command cannot be found. The proxy replies with this line and reads nothing more.
+    Fatal(&'static str),
 }
 
 /// A text command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Command<'a> {
     pub kind: Kind,
-    /// With its name.
+    /// Starts with the command name.
     pub words: Vec<&'a [u8]>,
-    /// With its end of line; empty where none belongs to the command.
+    /// The data block with its line end, or empty if the command has none.
     pub block: &'a [u8],
-    /// Bytes of all.
+    /// The total length in bytes.
     pub len: usize,
 }
 
-/// What most commands are, `get` of one key without a space too many: the key, and the whole line. `None` says nothing.
-pub fn lone_get(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+/// The fast path for the most common command, a `get` of one key without extra spaces. Returns the key and the whole line. On
+/// `None`, the caller must use [`text`].
+pub fn single_get(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let rest = bytes.strip_prefix(b"get ")?;
     let len = rest
         .iter()
@@ -90,7 +91,7 @@ pub fn lone_get(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
 /// The longest line of a multi-get.
 const GET_LINE_MAX: usize = 16 * 1024 * 1024;
 
-/// The longest that the line at the front of `bytes` may be. As in memcached, only the keys of `get` and `gets` make a long one.
+/// Returns the length limit of the line at the start of `bytes`. As in memcached, only `get` and `gets` may have long lines.
 pub fn line_max(bytes: &[u8], bytes_max: usize) -> usize {
     if bytes.starts_with(b"get ") || bytes.starts_with(b"gets ") {
         bytes_max.clamp(LINE_MAX, GET_LINE_MAX)
@@ -99,13 +100,13 @@ pub fn line_max(bytes: &[u8], bytes_max: usize) -> usize {
     }
 }
 
-/// Reads a text or meta command of at most `bytes_max`.
+/// Parses a text or meta command of at most `bytes_max` bytes.
 pub fn text(bytes: &[u8], bytes_max: usize) -> Text<'_> {
     let line_max = line_max(bytes, bytes_max);
     let window = bytes.get(..line_max).unwrap_or(bytes);
     let Some(end) = memchr::memchr(b'\n', window) else {
         return if bytes.len() >= line_max {
-            Text::Lost("CLIENT_ERROR line too long")
+            Text::Fatal("CLIENT_ERROR line too long")
         } else {
             Text::More(bytes.len() + 1)
         };
@@ -116,18 +117,18 @@ pub fn text(bytes: &[u8], bytes_max: usize) -> Text<'_> {
     let words: Vec<&[u8]> = line.split(|byte| *byte == b' ').filter(|word| !word.is_empty()).collect();
     let name = words.first().copied().unwrap_or_default();
     let Some((_, kind)) = COMMANDS.iter().find(|(known, _)| known.as_bytes() == name) else {
-        return Text::Wrong("ERROR", head);
+        return Text::Invalid("ERROR", head);
     };
     let kind = *kind;
-    // A server ends a line at a zero, and reads less than was meant.
+    // A server stops reading a line at a NUL, and would see a different command.
     let is_plain = !line.iter().any(u8::is_ascii_control);
     if head > SERVER_LINE_MAX && !matches!(name, b"get" | b"gets") {
-        return Text::Lost("CLIENT_ERROR line too long");
+        return Text::Fatal("CLIENT_ERROR line too long");
     }
     let length_at = match kind {
         Kind::Store(at) => at,
         Kind::MetaStore => 2,
-        _ if !is_plain => return Text::Wrong("CLIENT_ERROR bad command line format", head),
+        _ if !is_plain => return Text::Invalid("CLIENT_ERROR bad command line format", head),
         _ => {
             return Text::Command(Command {
                 kind,
@@ -137,35 +138,35 @@ pub fn text(bytes: &[u8], bytes_max: usize) -> Text<'_> {
             });
         }
     };
-    let told = words.get(length_at).and_then(|word| number(word));
-    let Some(length) = told.and_then(|length| usize::try_from(length).ok()) else {
-        return Text::Wrong("CLIENT_ERROR bad command line format", head);
+    let declared = words.get(length_at).and_then(|word| number(word));
+    let Some(length) = declared.and_then(|length| usize::try_from(length).ok()) else {
+        return Text::Invalid("CLIENT_ERROR bad command line format", head);
     };
     let len = head.saturating_add(length).saturating_add(2);
     if len > bytes_max {
-        return Text::Lost("SERVER_ERROR object too large for cache");
+        return Text::Fatal("SERVER_ERROR object too large for cache");
     }
     let Some(block) = bytes.get(head..len) else {
         return Text::More(len);
     };
     if !block.ends_with(b"\r\n") {
-        return Text::Lost("CLIENT_ERROR bad data chunk");
+        return Text::Fatal("CLIENT_ERROR bad data chunk");
     }
-    // A server that refuses the line would take the block for commands, and answer each.
+    // A server that rejects the line would run the data block as commands, and reply to each.
     if !is_plain || !may_store(kind, &words) {
-        return Text::Wrong("CLIENT_ERROR bad command line format", len);
+        return Text::Invalid("CLIENT_ERROR bad command line format", len);
     }
     Text::Command(Command { kind, words, block, len })
 }
 
-/// Words of a meta command at most; servers refuse more.
+/// The most words in a meta command that a server accepts.
 const META_WORDS_MAX: usize = 19;
-/// Bytes of a line. A server that has so many without an end closes the connection, which others share; only keys to get may go on.
+/// A server closes the connection, which other clients share, if a line exceeds this length. Only `get` and `gets` are exempt.
 const SERVER_LINE_MAX: usize = 2048;
 
-/// Whether a server takes the line of a command with a block.
+/// Returns true if a server accepts the line of a command with a data block.
 fn may_store(kind: Kind, words: &[&[u8]]) -> bool {
-    let told = |at: usize| {
+    let word_at = |at: usize| {
         words
             .get(at)
             .and_then(|word| std::str::from_utf8(word).ok())
@@ -174,29 +175,29 @@ fn may_store(kind: Kind, words: &[&[u8]]) -> bool {
     if kind == Kind::MetaStore {
         return words.len() <= META_WORDS_MAX;
     }
-    let is_cas = told(0) == "cas";
+    let is_cas = word_at(0) == "cas";
     let count = if is_cas { 6 } else { 5 };
-    let is_whole = words.len() == count || (words.len() == count + 1 && told(count) == "noreply");
-    let are_numbers = told(2).parse::<u32>().is_ok() && told(3).parse::<i32>().is_ok();
-    is_whole && are_numbers && (!is_cas || told(5).parse::<u64>().is_ok())
+    let is_whole = words.len() == count || (words.len() == count + 1 && word_at(count) == "noreply");
+    let are_numbers = word_at(2).parse::<u32>().is_ok() && word_at(3).parse::<i32>().is_ok();
+    is_whole && are_numbers && (!is_cas || word_at(5).parse::<u64>().is_ok())
 }
 
-/// A meta command as it goes to a server.
+/// A meta command, prepared for forwarding.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Meta<'a> {
-    /// What it is distributed by.
+    /// The decoded key, which selects the server.
     pub key: Cow<'a, [u8]>,
-    /// Without the flag that asks for quiet.
-    pub loud: Vec<&'a [u8]>,
-    /// What the client does not want to hear.
+    /// The words without the `q` flag.
+    pub non_quiet: Vec<&'a [u8]>,
+    /// The replies that the client suppressed.
     pub quiet: Quiet,
 }
 
-/// Reads the words of a meta command; the error is the line to answer.
+/// Parses the words of a meta command. The error is the line to reply with.
 pub fn meta<'a>(command: &Command<'a>) -> Result<Meta<'a>, &'static str> {
     let words = &command.words;
     let first_flag = if command.kind == Kind::MetaStore { 3 } else { 2 };
-    // Servers look at the first letter alone.
+    // Servers identify a flag by its first letter only.
     let is_flag = |flag: u8, word: &[u8]| word.first() == Some(&flag);
     let has = |flag: u8| words.iter().skip(first_flag).any(|word| is_flag(flag, word));
     let raw = words.get(1).copied().filter(|key| is_key(key));
@@ -216,28 +217,28 @@ pub fn meta<'a>(command: &Command<'a>) -> Result<Meta<'a>, &'static str> {
         (true, b"md" | b"ma") => Quiet::Lines([*b"HD", *b"NF"]),
         _ => Quiet::Nothing,
     };
-    let is_mute = |at: usize, word: &[u8]| at >= first_flag && is_flag(b'q', word);
-    let loud = words.iter().enumerate().filter(|(at, word)| !is_mute(*at, word));
+    let is_quiet_flag = |at: usize, word: &[u8]| at >= first_flag && is_flag(b'q', word);
+    let non_quiet = words.iter().enumerate().filter(|(at, word)| !is_quiet_flag(*at, word));
     Ok(Meta {
         key,
-        loud: loud.map(|(_, word)| *word).collect(),
+        non_quiet: non_quiet.map(|(_, word)| *word).collect(),
         quiet,
     })
 }
 
-/// Whether it may be a key.
+/// Returns true if `key` is a valid key.
 pub fn is_key(key: &[u8]) -> bool {
     !key.is_empty() && key.len() <= KEY_MAX && !key.iter().any(u8::is_ascii_control)
 }
 
-/// What stands at the front of a binary client's bytes.
+/// The result of parsing a binary packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Binary<'a> {
-    /// Not whole; with so many bytes from the front it can go on.
+    /// The packet is incomplete. Parsing can continue once the input has this many bytes.
     More(usize),
     Packet(Packet<'a>),
-    /// Lengths that do not fit together, or too much.
-    Lost {
+    /// The lengths are inconsistent or too large.
+    Fatal {
         opcode: u8,
         opaque: u32,
     },
@@ -249,7 +250,7 @@ pub struct Packet<'a> {
     pub opcode: u8,
     pub opaque: u32,
     pub key: &'a [u8],
-    /// All of it.
+    /// The whole packet.
     pub bytes: &'a [u8],
 }
 
@@ -258,20 +259,20 @@ impl<'a> Packet<'a> {
         self.bytes.get(4).copied().map_or(0, usize::from)
     }
 
-    /// What stands before the key.
+    /// Returns the extras, which precede the key.
     pub fn extras(&self) -> &'a [u8] {
         self.bytes.get(HEAD..HEAD + self.extras_len()).unwrap_or_default()
     }
 
-    /// What stands behind the key.
+    /// Returns the value, which follows the key.
     pub fn value(&self) -> &'a [u8] {
         let start = HEAD + self.extras_len() + self.key.len();
         self.bytes.get(start..).unwrap_or_default()
     }
 
-    /// Whether a server takes such extras and such a value for this opcode, the loud one of its pair. For others it closes the connection, which
-    /// clients share.
-    pub fn suits(&self, opcode: u8) -> bool {
+    /// Returns true if the extras and the value are valid for the non-quiet `opcode`. If they are not, a server closes the
+    /// connection, which other clients share.
+    pub fn is_valid_for(&self, opcode: u8) -> bool {
         let extras = match opcode {
             0x01..=0x03 => 8,
             0x05 | 0x06 => 20,
@@ -282,14 +283,14 @@ impl<'a> Packet<'a> {
         self.extras().len() == extras && (may_have_value || self.value().is_empty())
     }
 
-    /// What the item is compared with; 0: nothing.
-    pub fn unique(&self) -> u64 {
+    /// Returns the CAS token, or 0 if there is none.
+    pub fn cas_token(&self) -> u64 {
         let found = self.bytes.get(16..).and_then(|rest| rest.first_chunk::<8>());
         found.map_or(0, |bytes| u64::from_be_bytes(*bytes))
     }
 }
 
-/// Reads a binary packet of at most `bytes_max`.
+/// Parses a binary packet of at most `bytes_max` bytes.
 pub fn binary(bytes: &[u8], bytes_max: usize) -> Binary<'_> {
     let Some(head) = bytes.first_chunk::<HEAD>() else {
         return Binary::More(HEAD);
@@ -301,7 +302,7 @@ pub fn binary(bytes: &[u8], bytes_max: usize) -> Binary<'_> {
     let opaque = u32::from_be_bytes([head[12], head[13], head[14], head[15]]);
     let len = HEAD.saturating_add(body);
     if len > bytes_max || key_len + extras > body || key_len > KEY_MAX {
-        return Binary::Lost { opcode, opaque };
+        return Binary::Fatal { opcode, opaque };
     }
     let Some(bytes) = bytes.get(..len) else {
         return Binary::More(len);
@@ -332,72 +333,72 @@ mod tests {
         );
         for cut in 0..command.len {
             assert!(
-                matches!(text(&bytes[..cut], MAX), Text::More(wanted) if wanted > cut),
+                matches!(text(&bytes[..cut], MAX), Text::More(needed) if needed > cut),
                 "{cut}"
             );
         }
     }
 
     #[test]
-    fn bad_lines_are_told_apart() {
-        for (line, wanted) in [
-            (&b"frob x\r\n"[..], Text::Wrong("ERROR", 8)),
-            (b"\r\n", Text::Wrong("ERROR", 2)),
-            (b"set k 0 0\r\n", Text::Wrong("CLIENT_ERROR bad command line format", 11)),
-            (b"set k 0 0 -1\r\n", Text::Wrong("CLIENT_ERROR bad command line format", 14)),
-            (b"ms k x\r\n", Text::Wrong("CLIENT_ERROR bad command line format", 8)),
+    fn invalid_lines_get_the_right_error() {
+        for (line, expected) in [
+            (&b"frob x\r\n"[..], Text::Invalid("ERROR", 8)),
+            (b"\r\n", Text::Invalid("ERROR", 2)),
+            (b"set k 0 0\r\n", Text::Invalid("CLIENT_ERROR bad command line format", 11)),
+            (b"set k 0 0 -1\r\n", Text::Invalid("CLIENT_ERROR bad command line format", 14)),
+            (b"ms k x\r\n", Text::Invalid("CLIENT_ERROR bad command line format", 8)),
             (
                 b"set k 0 1750000000000 9\r\nflush_all\r\n",
-                Text::Wrong("CLIENT_ERROR bad command line format", 36),
+                Text::Invalid("CLIENT_ERROR bad command line format", 36),
             ),
             (
                 b"set k x 0 1\r\na\r\n",
-                Text::Wrong("CLIENT_ERROR bad command line format", 16),
+                Text::Invalid("CLIENT_ERROR bad command line format", 16),
             ),
             (
                 b"set k 0 0 1 2\r\na\r\n",
-                Text::Wrong("CLIENT_ERROR bad command line format", 18),
+                Text::Invalid("CLIENT_ERROR bad command line format", 18),
             ),
             (
                 b"cas k 0 0 1\r\na\r\n",
-                Text::Wrong("CLIENT_ERROR bad command line format", 16),
+                Text::Invalid("CLIENT_ERROR bad command line format", 16),
             ),
             (
                 b"set k 0 0 1073741824\r\n",
-                Text::Lost("SERVER_ERROR object too large for cache"),
+                Text::Fatal("SERVER_ERROR object too large for cache"),
             ),
-            (b"set k 0 0 1\r\nabc", Text::Lost("CLIENT_ERROR bad data chunk")),
+            (b"set k 0 0 1\r\nabc", Text::Fatal("CLIENT_ERROR bad data chunk")),
             (
                 b"delete k noreply\0\r\n",
-                Text::Wrong("CLIENT_ERROR bad command line format", 19),
+                Text::Invalid("CLIENT_ERROR bad command line format", 19),
             ),
             (
                 b"set k 0 0 1\0\r\na\r\n",
-                Text::Wrong("CLIENT_ERROR bad command line format", 14),
+                Text::Invalid("CLIENT_ERROR bad command line format", 14),
             ),
             (
                 b"set k 0 0 1 \0\r\na\r\n",
-                Text::Wrong("CLIENT_ERROR bad command line format", 18),
+                Text::Invalid("CLIENT_ERROR bad command line format", 18),
             ),
         ] {
-            assert_eq!(text(line, MAX), wanted, "{}", line.escape_ascii());
+            assert_eq!(text(line, MAX), expected, "{}", line.escape_ascii());
         }
-        assert_eq!(text(&vec![b'a'; LINE_MAX], MAX), Text::Lost("CLIENT_ERROR line too long"));
+        assert_eq!(text(&vec![b'a'; LINE_MAX], MAX), Text::Fatal("CLIENT_ERROR line too long"));
     }
 
     #[test]
-    fn lines_that_servers_refuse_are_refused() {
+    fn lines_that_servers_reject_are_rejected() {
         let flags = |count: usize| format!("ms k 1{}\r\na\r\n", " T1".repeat(count));
         assert!(matches!(text(flags(16).as_bytes(), MAX), Text::Command(_)));
-        assert!(matches!(text(flags(17).as_bytes(), MAX), Text::Wrong(..)));
+        assert!(matches!(text(flags(17).as_bytes(), MAX), Text::Invalid(..)));
         let keys = " key".repeat(600);
         assert!(matches!(text(format!("get{keys}\r\n").as_bytes(), MAX), Text::Command(_)));
-        assert!(matches!(text(format!("gat 1{keys}\r\n").as_bytes(), MAX), Text::Lost(_)));
+        assert!(matches!(text(format!("gat 1{keys}\r\n").as_bytes(), MAX), Text::Fatal(_)));
     }
 
     #[test]
     fn a_flag_is_known_by_its_first_letter() {
-        for (line, loud, quiet) in [
+        for (line, non_quiet, quiet) in [
             ("mg k qx v\r\n", &b"mg k v"[..], Quiet::Lines([*b"EN", *b"EN"])),
             ("md k q\r\n", b"md k", Quiet::Lines([*b"HD", *b"NF"])),
             ("mg q v\r\n", b"mg q v", Quiet::Nothing),
@@ -405,13 +406,17 @@ mod tests {
             let Text::Command(command) = text(line.as_bytes(), MAX) else {
                 panic!("not a command");
             };
-            let found = meta(&command).expect("it is whole");
-            assert_eq!((found.loud.join(&b' '), found.quiet), (loud.to_vec(), quiet), "{line}");
+            let found = meta(&command).expect("is valid");
+            assert_eq!(
+                (found.non_quiet.join(&b' '), found.quiet),
+                (non_quiet.to_vec(), quiet),
+                "{line}"
+            );
         }
     }
 
     #[test]
-    fn lengths_of_packets_must_fit_together() {
+    fn packet_lengths_must_be_consistent() {
         let packet = |key: u16, extras: u8, body: u32| {
             let mut bytes = vec![0x80, 1];
             bytes.extend(key.to_be_bytes());
@@ -427,18 +432,22 @@ mod tests {
         };
         assert_eq!((found.opcode, found.opaque, found.key), (1, 7, &b"key"[..]));
         assert_eq!(
-            (found.extras(), found.value(), found.unique()),
+            (found.extras(), found.value(), found.cas_token()),
             (&b"extra"[..], &b"-value"[..], 0)
         );
-        assert!([0x01, 0x05, 0x1c, 0x00, 0x0e].iter().all(|opcode| !found.suits(*opcode)));
+        assert!(
+            [0x01, 0x05, 0x1c, 0x00, 0x0e]
+                .iter()
+                .all(|opcode| !found.is_valid_for(*opcode))
+        );
         let bytes = packet(3, 8, 14);
         let Binary::Packet(put) = binary(&bytes, MAX) else {
             panic!("not a packet");
         };
-        assert!(put.suits(0x01) && !put.suits(0x00));
+        assert!(put.is_valid_for(0x01) && !put.is_valid_for(0x00));
         assert_eq!(binary(&bytes[..30], MAX), Binary::More(38));
         for bad in [packet(10, 5, 14), packet(251, 0, 300), packet(3, 5, u32::MAX)] {
-            assert_eq!(binary(&bad, MAX), Binary::Lost { opcode: 1, opaque: 7 });
+            assert_eq!(binary(&bad, MAX), Binary::Fatal { opcode: 1, opaque: 7 });
         }
     }
 }

@@ -1,16 +1,17 @@
-//! `get`s of one key each that go to a server as one command, and their replies, cut from its one.
+//! Batches single-key `get`s into one command, and splits its reply.
 //!
-//! memcached answers each `get` with a packet of its own, also in a pipeline, and packets are most of what it and the proxy spend on them.
+//! memcached sends a separate TCP packet for each `get`, even in a pipeline, and packets are the main cost of a `get` for both
+//! the server and the proxy.
 
 use std::rc::Rc;
 
 use super::scan::item;
 
-/// Keys of one command at most: none has its reply before all have.
+/// The most keys in one command. No key gets its reply until the whole reply has arrived.
 const KEYS_MAX: u16 = 32;
 const END: &[u8] = b"END\r\n";
 
-/// Keys that are yet to be asked for.
+/// The keys that have not been sent yet.
 #[derive(Debug, Default)]
 pub struct Gets {
     line: Vec<u8>,
@@ -18,7 +19,7 @@ pub struct Gets {
 }
 
 impl Gets {
-    /// One more. True if that was the last for which there is room.
+    /// Adds a key. Returns true if the batch is now full.
     pub fn add(&mut self, key: &[u8]) -> bool {
         self.line.extend_from_slice(if self.count == 0 { b"get " } else { b" " });
         self.line.extend_from_slice(key);
@@ -26,12 +27,12 @@ impl Gets {
         self.count == KEYS_MAX
     }
 
-    /// Whether it has no key.
+    /// Returns true if the batch has no keys.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// The command for all, and how many they are. It is empty then.
+    /// Empties the batch, and returns the command and its number of keys.
     pub fn take(&mut self) -> (Rc<[u8]>, u16) {
         self.line.extend_from_slice(b"\r\n");
         let line = Rc::from(self.line.as_slice());
@@ -40,9 +41,11 @@ impl Gets {
     }
 }
 
-/// Gives `each`, for the keys of `command` in their order, what the server would have said to that key alone. `reply` is whole.
+/// Calls `each` for the keys of `command` in order, with the reply that a `get` of that key alone would have had. `reply` must be
+/// complete.
 ///
-/// Items may come in any order, and once for a key that stands there twice. An error in place of the end is the answer to all that have no item.
+/// Items may come in any order, and a repeated key may have only one item. If the reply ends with an error, every key without an
+/// item gets that error.
 pub fn split(command: &[u8], reply: &[u8], mut each: impl FnMut(&[u8])) {
     let mut items = Vec::with_capacity(KEYS_MAX.into());
     let mut rest = reply;
@@ -52,10 +55,10 @@ pub fn split(command: &[u8], reply: &[u8], mut each: impl FnMut(&[u8])) {
     }
     let (mut next, mut answer) = (0, Vec::new());
     for key in command.trim_ascii_end().split(|byte| *byte == b' ').skip(1) {
-        // Nearly always it is the next one, if it is there at all.
+        // If the key has an item, it is almost always the next one.
         let is_it = |(known, _): &&(&[u8], &[u8])| *known == key;
         next += usize::from(items.get(next).filter(is_it).is_some());
-        // Of a key that changed meanwhile nobody gets an older item than who asked before him.
+        // If a repeated key changed during the command, a later request must not get an older item than an earlier one.
         let (given, later) = items.split_at(next);
         let Some((_, whole)) = given.iter().rfind(is_it).or_else(|| later.iter().find(is_it)) else {
             each(rest);
@@ -87,7 +90,7 @@ mod tests {
 
     #[test]
     fn each_key_gets_its_own_item_or_none() {
-        // The value of one looks like an item of the other.
+        // The value of one key looks like an item of the other.
         let (a, ab, end) = ("VALUE a 7 17\r\nVALUE ab 0 1\r\nx\r\n\r\n", "VALUE ab 0 0\r\n\r\n", "END\r\n");
         let (found_a, found_ab) = (&format!("{a}{end}"), &format!("{ab}{end}"));
         assert_eq!(answers("a ab", end), [end, end]);

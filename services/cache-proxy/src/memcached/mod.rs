@@ -1,4 +1,4 @@
-//! Clients that speak memcached: text with its meta commands, and binary. What a client speaks is told by its first byte.
+//! Sessions of memcached clients, in the text, meta and binary protocols. The first byte of a request identifies its protocol.
 
 pub mod binary;
 pub mod frame;
@@ -10,29 +10,29 @@ mod text;
 use std::rc::Rc;
 
 use crate::mailbox::Mailbox;
-use crate::meter::Tally;
+use crate::meter::RequestRecord;
 use crate::net::Step;
 use crate::pool::{Pool, View};
 use crate::session::End;
 use scan::{Expected, Form, HEAD, Quiet};
 
-/// What a flush that is to wait is told before a Ferrite cluster.
+/// The error for a delayed flush on a Ferrite pool.
 const NO_DELAY: &str = "a delayed flush is not supported on a Ferrite pool";
 
-/// Why a server is sent no `ms`.
+/// The error for an `ms` to an old server.
 pub const NO_MS: &str = "it is too old for ms, which requires memcached 1.6.10";
 
-/// Longest key.
+/// The longest key.
 const KEY_MAX: usize = 250;
 
-/// Whether a line of a server reports an error.
+/// Returns true if a reply line is an error.
 pub fn is_error(reply: &[u8]) -> bool {
     [&b"ERROR"[..], b"CLIENT_ERROR", b"SERVER_ERROR"]
         .iter()
         .any(|word| reply.starts_with(word))
 }
 
-/// A client's state: none but where it is connected.
+/// The state of a memcached client. The protocol itself is stateless.
 pub struct Session {
     pool: Rc<Pool>,
     pub(crate) view: Rc<View>,
@@ -43,7 +43,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// A client that just connected.
+    /// Creates the session of a new client.
     pub fn new(pool: &Rc<Pool>, mailbox: &Rc<Mailbox>) -> Session {
         Session {
             pool: Rc::clone(pool),
@@ -54,8 +54,8 @@ impl Session {
         }
     }
 
-    /// At the beginning of each turn.
-    pub fn turn(&mut self) {
+    /// Picks up the pool's current view. Called at the start of each poll.
+    pub fn refresh_view(&mut self) {
         let view = self.pool.view();
         if !Rc::ptr_eq(&view, &self.view) {
             self.view = view;
@@ -76,10 +76,11 @@ impl Session {
             quiet: Quiet::Nothing,
         }
         .error(text);
-        self.mailbox.say(Tally::new(u16::MAX), |out| out.extend_from_slice(&error));
+        self.mailbox
+            .reply_now(RequestRecord::new(u16::MAX), |out| out.extend_from_slice(&error));
     }
 
-    /// What stands at the front of `bytes`.
+    /// Parses and handles the request at the start of `bytes`.
     pub fn step(&mut self, bytes: &[u8]) -> Result<Step, End> {
         match bytes.first() {
             Some(&binary::REQUEST) => self.binary(bytes),
@@ -88,7 +89,7 @@ impl Session {
     }
 }
 
-/// Names under which requests are counted; what is not among them is counted as the last.
+/// The command names in metrics. All other commands count as the last one.
 pub const COUNTED: &[&str] = &[
     "get",
     "gets",

@@ -1,4 +1,4 @@
-//! What a server's reply looks like, where it ends, and what of it the client sees.
+//! The forms of server replies, how to find their ends, and which of them reach the client.
 
 use crate::mailbox::Mailbox;
 use crate::resp::reply::Found;
@@ -7,30 +7,30 @@ use crate::resp::{LINE_MAX, Malformed, number};
 /// The form of a reply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Form {
-    /// RESP, handed over as it is.
+    /// RESP, delivered unchanged.
     #[default]
     Resp,
-    /// RESP to what ends a transaction; the session is told if that was committed.
+    /// The RESP reply that ends a transaction. The mailbox records whether it committed.
     Exec,
-    /// RESP to `SCAN`: index of the server and of the next one.
+    /// The RESP reply to `SCAN`, with the indexes of this server and the next.
     Scan { at: u16, next: u16 },
     /// One line.
     Line,
     /// Items, then `END`.
     Items,
-    /// The same for so many requests, from this one on, that went as one.
+    /// Like `Items`, for a batch of this many requests that starts with this one.
     Gets(u16),
     /// Lines that begin with `STAT`, `ITEM` or `PREFIX`, then one that does not.
     Stats,
     /// A line, with a block of data if it begins with `VA`.
     Meta,
-    /// A line in reply to `ms`, which not every server takes: see [`takes_ms`].
+    /// A line in reply to `ms`, which not every server supports: see [`supports_ms`].
     MetaStore,
     /// A binary packet; the opcode and the opaque that the client sent.
     Binary { opcode: u8, opaque: u32 },
 }
 
-/// Which replies the client does not want.
+/// The replies that the client suppressed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Quiet {
     #[default]
@@ -51,9 +51,9 @@ pub struct Expected {
     pub quiet: Quiet,
 }
 
-/// Whether the server that gives this answer to `version` takes `ms` as clients send it: the length after the key came with 1.6.10. One that does
-/// not would run the value as commands.
-pub fn takes_ms(answer: &[u8]) -> bool {
+/// Returns true if the server with this reply to `version` supports the current syntax of `ms`. The length after the key was
+/// introduced in 1.6.10, and an older server would run the value as commands.
+pub fn supports_ms(answer: &[u8]) -> bool {
     let text = std::str::from_utf8(answer).unwrap_or_default();
     let numbers = text
         .strip_prefix("VERSION ")
@@ -62,11 +62,11 @@ pub fn takes_ms(answer: &[u8]) -> bool {
     numbers.map_while(|number| number.parse::<u32>().ok()).ge([1, 6, 10])
 }
 
-/// Head of a binary packet.
+/// The header length of a binary packet.
 pub const HEAD: usize = 24;
 
 impl Expected {
-    /// A reply to `SCAN`.
+    /// Expects a reply to `SCAN`.
     pub fn scan(at: u16, next: u16) -> Expected {
         Expected {
             form: Form::Scan { at, next },
@@ -74,7 +74,7 @@ impl Expected {
         }
     }
 
-    /// An error in place of a reply. `text` begins with a code, as RESP has it.
+    /// Encodes an error in the expected form. `text` starts with a RESP error code.
     pub fn error(&self, text: &str) -> Vec<u8> {
         let mut out = Vec::new();
         if self.quiet == Quiet::Everything {
@@ -108,7 +108,7 @@ impl Expected {
         matches!(self.quiet, Quiet::Failure | Quiet::Lines([[b'E', b'N'], _]))
     }
 
-    /// Hands a server's reply over.
+    /// Delivers a server's reply.
     #[inline]
     pub fn deliver(&self, to: &Mailbox, request: u64, part: u16, reply: &[u8]) {
         match self.form {
@@ -122,11 +122,11 @@ impl Expected {
             return crate::redis::deliver_scan(to, request, u64::from(at), u64::from(next), reply);
         }
         if self.form == Form::Exec {
-            // No results: a watched key had changed.
+            // A null array means that a watched key had changed.
             to.has_committed.set(reply.starts_with(b"*") && !reply.starts_with(b"*-"));
             return to.deliver(request, part, reply);
         }
-        if self.is_unwanted(reply) {
+        if self.is_suppressed(reply) {
             return to.deliver(request, part, b"");
         }
         match self.form {
@@ -141,7 +141,7 @@ impl Expected {
         }
     }
 
-    fn is_unwanted(&self, reply: &[u8]) -> bool {
+    fn is_suppressed(&self, reply: &[u8]) -> bool {
         let status = || reply.get(6..8).unwrap_or_default() == [0, 0];
         match self.quiet {
             Quiet::Nothing => false,
@@ -153,14 +153,15 @@ impl Expected {
     }
 }
 
-/// State within one reply.
+/// The progress within one reply.
 #[derive(Debug, Default)]
 pub struct Scanner {
     at: usize,
 }
 
 impl Scanner {
-    /// Looks for a reply of the expected form at the front of `bytes`, which begin as those of the last call did while that found none.
+    /// Looks for a reply of the expected form at the start of `bytes`. After an incomplete result, the next call must pass the
+    /// same bytes with more appended.
     pub fn scan(&mut self, bytes: &[u8], expected: &Expected, bytes_max: usize) -> Result<Found, Malformed> {
         let bytes_max = match expected.form {
             Form::Gets(count) => bytes_max.saturating_mul(count.into()),
@@ -174,7 +175,7 @@ impl Scanner {
             _ => Ok(line(bytes, 0)?.map_or(more(bytes), Found::Reply)),
         }?;
         match found {
-            Found::Reply(length) | Found::More { wanted: length } if length > bytes_max => return Err(Malformed::Large),
+            Found::Reply(length) | Found::More { needed: length } if length > bytes_max => return Err(Malformed::Large),
             Found::Reply(_) => self.at = 0,
             Found::More { .. } => {}
         }
@@ -193,7 +194,7 @@ impl Scanner {
             let (_, size) = item_head(text).ok_or(Malformed::Bulk)?;
             let item = end.saturating_add(size).saturating_add(2);
             if item > bytes.len() {
-                return Ok(Found::More { wanted: item });
+                return Ok(Found::More { needed: item });
             }
             self.at = item;
         }
@@ -207,10 +208,10 @@ impl Scanner {
                 return Ok(more(bytes));
             };
             let line = bytes.get(self.at..end).unwrap_or_default();
-            let goes_on = [&b"STAT "[..], b"ITEM ", b"PREFIX "]
+            let continues = [&b"STAT "[..], b"ITEM ", b"PREFIX "]
                 .iter()
                 .any(|word| line.starts_with(word));
-            if !goes_on {
+            if !continues {
                 return Ok(Found::Reply(end));
             }
             self.at = end;
@@ -218,7 +219,7 @@ impl Scanner {
     }
 }
 
-/// Key and size in the first line of an item.
+/// Parses the key and the size from the first line of an item.
 fn item_head(text: &[u8]) -> Option<(&[u8], usize)> {
     let rest = text.strip_prefix(b"VALUE ")?.trim_ascii_end();
     let (key, rest) = rest.split_at_checked(memchr::memchr(b' ', rest)?)?;
@@ -226,7 +227,7 @@ fn item_head(text: &[u8]) -> Option<(&[u8], usize)> {
     Some((key, usize::try_from(size).ok()?))
 }
 
-/// The item at the front of `bytes`, if one is there and whole: its key, and all of it.
+/// Returns the key and all bytes of the item at the start of `bytes`, if it is complete.
 pub fn item(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let end = line(bytes, 0).ok()??;
     let (key, size) = item_head(bytes.get(..end)?)?;
@@ -234,10 +235,10 @@ pub fn item(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 fn more(bytes: &[u8]) -> Found {
-    Found::More { wanted: bytes.len() + 1 }
+    Found::More { needed: bytes.len() + 1 }
 }
 
-/// One past the end of the line at `at`, if it is whole.
+/// Returns the offset after the line that starts at `at`, if it is complete.
 fn line(bytes: &[u8], at: usize) -> Result<Option<usize>, Malformed> {
     let rest = bytes.get(at..).unwrap_or_default();
     match memchr::memchr(b'\n', rest.get(..rest.len().min(LINE_MAX)).unwrap_or_default()) {
@@ -259,7 +260,7 @@ fn meta(bytes: &[u8]) -> Result<Found, Malformed> {
     let size = size.and_then(|size| usize::try_from(size).ok()).ok_or(Malformed::Bulk)?;
     let item = end.saturating_add(size).saturating_add(2);
     Ok(if item > bytes.len() {
-        Found::More { wanted: item }
+        Found::More { needed: item }
     } else {
         Found::Reply(item)
     })
@@ -271,11 +272,11 @@ fn binary(bytes: &[u8]) -> Result<Found, Malformed> {
         Some(_) => return Err(Malformed::Type),
     }
     let Some([.., b0, b1, b2, b3, _, _, _, _, _, _, _, _, _, _, _, _]) = bytes.first_chunk::<HEAD>() else {
-        return Ok(Found::More { wanted: HEAD });
+        return Ok(Found::More { needed: HEAD });
     };
     let length = HEAD.saturating_add(u32::from_be_bytes([*b0, *b1, *b2, *b3]) as usize);
     Ok(if length > bytes.len() {
-        Found::More { wanted: length }
+        Found::More { needed: length }
     } else {
         Found::Reply(length)
     })
@@ -293,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_end_where_they_end_wherever_they_are_cut() {
+    fn reply_ends_are_found_at_every_split_point() {
         let packet = super::super::binary::packet(0, 0, 7, b"hello");
         for (form, reply) in [
             (Form::Line, &b"STORED\r\n"[..]),
@@ -311,7 +312,7 @@ mod tests {
                 let mut scanner = Scanner::default();
                 let first = scanner.scan(&bytes[..cut], &expected(form), 1 << 20);
                 assert!(
-                    matches!(first, Ok(Found::More { wanted }) if wanted > cut),
+                    matches!(first, Ok(Found::More { needed }) if needed > cut),
                     "{form:?} {cut} {first:?}"
                 );
                 let whole = scanner.scan(&bytes, &expected(form), 1 << 20);
@@ -321,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_replies_are_told_apart() {
+    fn invalid_replies_get_the_right_error() {
         let scan = |form, bytes: &[u8]| Scanner::default().scan(bytes, &expected(form), 1 << 20);
         assert_eq!(scan(Form::Items, b"VALUE a 0 x\r\n"), Err(Malformed::Bulk));
         assert_eq!(scan(Form::Items, b"VALUE a 0 99999999\r\n"), Err(Malformed::Large));
@@ -333,9 +334,9 @@ mod tests {
     }
 
     #[test]
-    fn a_server_takes_ms_if_it_says_that_it_is_new_enough() {
+    fn ms_support_depends_on_the_server_version() {
         for new in ["VERSION 1.6.10\r\n", "VERSION 1.6.18-ferrite-0.1.0\r\n", "VERSION 2.0\r\n"] {
-            assert!(takes_ms(new.as_bytes()), "{new}");
+            assert!(supports_ms(new.as_bytes()), "{new}");
         }
         for old in [
             "VERSION 1.6.9\r\n",
@@ -344,7 +345,7 @@ mod tests {
             "ERROR\r\n",
             "VERSION x\r\n",
         ] {
-            assert!(!takes_ms(old.as_bytes()), "{old}");
+            assert!(!supports_ms(old.as_bytes()), "{old}");
         }
     }
 
@@ -352,14 +353,14 @@ mod tests {
     fn errors_have_the_form_of_the_protocol() {
         assert_eq!(expected(Form::Line).error("ERR gone"), b"SERVER_ERROR gone\r\n");
         assert_eq!(expected(Form::Resp).error("ERR gone"), b"-ERR gone\r\n");
-        let unheard = Expected {
+        let noreply = Expected {
             form: Form::Line,
             quiet: Quiet::Everything,
         };
         assert_eq!(
-            unheard.error("ERR gone"),
+            noreply.error("ERR gone"),
             b"",
-            "who wants no reply reads this one as the next"
+            "a noreply client would take the error for its next reply"
         );
         assert_eq!(
             expected(Form::Binary { opcode: 1, opaque: 2 }).error("ERR gone").len(),

@@ -5,12 +5,12 @@ use super::scan::{Expected, Form, Quiet};
 use super::{NO_MS, Session, stats};
 use crate::conn::Pending;
 use crate::join::{Join, JoinKind};
-use crate::meter::Tally;
+use crate::meter::RequestRecord;
 use crate::net::Step;
 use crate::pool::TEXT;
 use crate::session::{End, is_http};
 
-/// The reply to `get` and its like.
+/// The reply to the retrieval commands.
 const ITEMS: Expected = Expected {
     form: Form::Items,
     quiet: Quiet::Nothing,
@@ -23,11 +23,11 @@ fn first_word(line: &[u8]) -> Option<&[u8]> {
 impl Session {
     pub(super) fn text(&mut self, bytes: &[u8]) -> Result<Step, End> {
         if self.view.store.is_none()
-            && let Some((key, line)) = frame::lone_get(bytes)
+            && let Some((key, line)) = frame::single_get(bytes)
         {
             self.searched = 0;
             self.get_one(key, line);
-            return Ok(Step::Took(line.len()));
+            return Ok(Step::Consumed(line.len()));
         }
         let bytes_max = self.view.config.request_max.as_usize();
         // A long line arrives in many reads. Searching it from the start each time would take quadratic time.
@@ -37,14 +37,14 @@ impl Session {
             return Ok(Step::More(bytes.len() + 1));
         }
         match frame::text(bytes, bytes_max) {
-            Text::More(wanted) => Ok(Step::More(wanted)),
-            Text::Command(command) => self.command(&command).map(|()| Step::Took(command.len)),
-            Text::Wrong(_, len) if first_word(bytes.get(..len).unwrap_or_default()).is_some_and(is_http) => Err(End::Quit),
-            Text::Wrong(answer, len) => {
+            Text::More(needed) => Ok(Step::More(needed)),
+            Text::Command(command) => self.command(&command).map(|()| Step::Consumed(command.len)),
+            Text::Invalid(_, len) if first_word(bytes.get(..len).unwrap_or_default()).is_some_and(is_http) => Err(End::Quit),
+            Text::Invalid(answer, len) => {
                 self.line(answer);
-                Ok(Step::Took(len))
+                Ok(Step::Consumed(len))
             }
-            Text::Lost(answer) => {
+            Text::Fatal(answer) => {
                 self.line(answer);
                 Err(End::Malformed)
             }
@@ -63,38 +63,38 @@ impl Session {
     }
 
     pub(crate) fn line(&self, text: &str) {
-        self.mailbox.say(Tally::new(u16::MAX), |out| {
+        self.mailbox.reply_now(RequestRecord::new(u16::MAX), |out| {
             out.extend_from_slice(text.as_bytes());
             out.extend_from_slice(b"\r\n");
         });
     }
 
-    pub(super) fn tally(&self, name: &[u8], key: &[u8]) -> Tally {
+    pub(super) fn record(&self, name: &[u8], key: &[u8]) -> RequestRecord {
         self.pool.meter.touch(key);
-        Tally::new(super::counter(name)).with_key(key)
+        RequestRecord::new(super::counter(name)).with_key(key)
     }
 
-    /// A command with one key and one line in reply.
+    /// Handles a command with one key and a reply of one line.
     fn single(&mut self, words: &[&[u8]], block: &[u8]) {
-        let is_silent = words.last() == Some(&&b"noreply"[..]);
-        let words = if is_silent {
+        let is_noreply = words.last() == Some(&&b"noreply"[..]);
+        let words = if is_noreply {
             words.get(..words.len() - 1).unwrap_or_default()
         } else {
             words
         };
-        // The second word is the key, whatever it is.
-        if words.len() > 2 && asks_twice(words) {
+        // The second word is always the key, even if it is `noreply`.
+        if words.len() > 2 && has_second_noreply(words) {
             return;
         }
         let Some(key) = words.get(1).filter(|key| is_key(key)) else {
-            if !is_silent {
+            if !is_noreply {
                 self.line("CLIENT_ERROR bad command line format");
             }
             return;
         };
         let expected = Expected {
             form: Form::Line,
-            quiet: if is_silent { Quiet::Everything } else { Quiet::Nothing },
+            quiet: if is_noreply { Quiet::Everything } else { Quiet::Nothing },
         };
         self.send(words, key, block, expected);
     }
@@ -103,28 +103,28 @@ impl Session {
         let mut request = Vec::with_capacity(block.len() + 64);
         join(&mut request, words);
         request.extend_from_slice(block);
-        let tally = self.tally(words.first().copied().unwrap_or_default(), key);
-        self.pool.meter.weigh(key, request.len());
+        let record = self.record(words.first().copied().unwrap_or_default(), key);
+        self.pool.meter.check_size(key, request.len());
         if self.view.store.is_some() {
-            return self.ask_store(words, key, block, expected, tally);
+            return self.send_to_store(words, key, block, expected, record);
         }
         let index = self.pool.find(&self.view, key);
-        let number = self.mailbox.expect(tally);
+        let number = self.mailbox.expect(record);
         let mut pending = Pending::new(Some(&self.mailbox), number, 0);
         pending.expected = expected;
         let node = self.view.nodes.get(usize::from(index));
         if let Some(node) = node.filter(|node| expected.form == Form::MetaStore && node.lacks_ms.get()) {
-            // It may be newer when it answers again: each connection asks anew.
-            let _asked = node.shared(&self.pool, TEXT, self.mailbox.id);
+            // The server may have been upgraded. Each new connection checks the version again.
+            let _reconnected = node.shared(&self.pool, TEXT, self.mailbox.id);
             return pending.fail(&format!("ERR server {} failed: {NO_MS}", node.addr));
         }
         self.pool.send(node, TEXT, self.mailbox.id, &request, pending);
     }
 
-    /// `line` asks for `key` alone.
+    /// Forwards `line`, a `get` of only `key`.
     fn get_one(&self, key: &[u8], line: &[u8]) {
         let node = self.view.nodes.get(usize::from(self.pool.find(&self.view, key)));
-        let number = self.mailbox.expect_with(|| self.tally(b"get", key));
+        let number = self.mailbox.expect_with(|| self.record(b"get", key));
         let mut pending = Pending::new(Some(&self.mailbox), number, 0);
         pending.expected = ITEMS;
         match node.and_then(|node| node.shared(&self.pool, TEXT, self.mailbox.id)) {
@@ -143,11 +143,11 @@ impl Session {
             return self.line("CLIENT_ERROR bad command line format");
         }
         if self.view.store.is_some() {
-            let tally = self.tally(
+            let record = self.record(
                 words.first().copied().unwrap_or_default(),
                 keys.first().copied().unwrap_or_default(),
             );
-            return self.ask_store(words, b"", b"", ITEMS, tally);
+            return self.send_to_store(words, b"", b"", ITEMS, record);
         }
         if let [key] = keys {
             return self.send(words, key, b"", ITEMS);
@@ -160,12 +160,12 @@ impl Session {
                 None => parts.push((index, vec![key])),
             }
         }
-        let tally = self.tally(
+        let record = self.record(
             words.first().copied().unwrap_or_default(),
             keys.first().copied().unwrap_or_default(),
         );
         let join_all = Join::new(JoinKind::Items, parts.len() as u16);
-        let number = self.mailbox.expect_join(join_all, tally);
+        let number = self.mailbox.expect_join(join_all, record);
         for (part, (index, keys)) in parts.iter().enumerate() {
             let mut request = Vec::new();
             let mut line: Vec<&[u8]> = words.get(..first).unwrap_or_default().to_vec();
@@ -178,9 +178,10 @@ impl Session {
         }
     }
 
-    /// Quiet meta commands are sent without their `q`, so that every request has a reply; what the client did not want is dropped here.
+    /// Forwards a meta command without its `q`, so that every request gets a reply. The proxy drops the replies that the client
+    /// suppressed.
     fn meta(&mut self, command: &Command<'_>) {
-        let Meta { key, loud, quiet } = match frame::meta(command) {
+        let Meta { key, non_quiet, quiet } = match frame::meta(command) {
             Ok(meta) => meta,
             Err(answer) => return self.line(answer),
         };
@@ -188,57 +189,57 @@ impl Session {
             Kind::MetaStore => Form::MetaStore,
             _ => Form::Meta,
         };
-        self.send(&loud, &key, command.block, Expected { form, quiet });
+        self.send(&non_quiet, &key, command.block, Expected { form, quiet });
     }
 
     fn local(&mut self, words: &[&[u8]]) -> Result<(), End> {
-        let is_silent = words.last() == Some(&&b"noreply"[..]);
+        let is_noreply = words.last() == Some(&&b"noreply"[..]);
         match words.first().copied().unwrap_or_default() {
             b"mn" => self.line("MN"),
             b"version" => self.line(&format!("VERSION 1.6.18-ferrite-{}", env!("CARGO_PKG_VERSION"))),
             b"verbosity" if !(2..=3).contains(&words.len()) => self.line("ERROR"),
-            b"verbosity" if is_silent => {}
+            b"verbosity" if is_noreply => {}
             b"verbosity" => self.line("OK"),
             b"quit" => return Err(End::Quit),
-            b"flush_all" => self.flush_all(words, is_silent),
-            b"stats" if is_silent => self.line("ERROR"),
+            b"flush_all" => self.flush_all(words, is_noreply),
+            b"stats" if is_noreply => self.line("ERROR"),
             _ => self.stats(words, None),
         }
         Ok(())
     }
 
-    fn flush_all(&mut self, words: &[&[u8]], is_silent: bool) {
-        if !self.view.config.admin && is_silent {
+    fn flush_all(&mut self, words: &[&[u8]], is_noreply: bool) {
+        if !self.view.config.admin && is_noreply {
             return;
         }
         if !self.view.config.admin {
             return self.line("CLIENT_ERROR flush_all runs on all servers: set admin = true in the pool's configuration");
         }
-        let words = if is_silent {
+        let words = if is_noreply {
             words.get(..words.len() - 1).unwrap_or_default()
         } else {
             words
         };
-        if asks_twice(words) {
+        if has_second_noreply(words) {
             return;
         }
-        let quiet = if is_silent { Quiet::Everything } else { Quiet::Nothing };
+        let quiet = if is_noreply { Quiet::Everything } else { Quiet::Nothing };
         if self.view.store.is_some() {
             if words.get(1).is_some_and(|delay| delay.iter().any(|byte| *byte != b'0')) {
-                if !is_silent {
+                if !is_noreply {
                     self.line(&format!("CLIENT_ERROR {}", super::NO_DELAY));
                 }
                 return;
             }
             let expected = Expected { form: Form::Line, quiet };
-            return self.clear_store(expected, Tally::new(super::counter(b"flush_all")));
+            return self.clear_store(expected, RequestRecord::new(super::counter(b"flush_all")));
         }
         let mut request = Vec::new();
         join(&mut request, words);
-        if is_silent {
-            // Nothing is joined where nothing is wanted.
+        if is_noreply {
+            // There is no reply, so nothing needs to be joined.
             for node in &self.view.nodes {
-                let number = self.mailbox.expect(Tally::new(super::counter(b"flush_all")));
+                let number = self.mailbox.expect(RequestRecord::new(super::counter(b"flush_all")));
                 let mut pending = Pending::new(Some(&self.mailbox), number, 0);
                 pending.expected = Expected { form: Form::Line, quiet };
                 self.pool.send(Some(node), TEXT, self.mailbox.id, &request, pending);
@@ -248,32 +249,32 @@ impl Session {
         self.fan_out(words, Form::Line, JoinKind::Line);
     }
 
-    /// Sends a line to every server; the answers, of this form, become one.
+    /// Sends a line to every server, and joins the replies.
     fn fan_out(&self, words: &[&[u8]], form: Form, kind: JoinKind) {
         let mut request = Vec::new();
         join(&mut request, words);
         let nodes = &self.view.nodes;
-        let tally = Tally::new(super::counter(words.first().copied().unwrap_or_default()));
-        let number = self.mailbox.expect_join(Join::new(kind, nodes.len() as u16), tally);
+        let record = RequestRecord::new(super::counter(words.first().copied().unwrap_or_default()));
+        let number = self.mailbox.expect_join(Join::new(kind, nodes.len() as u16), record);
         for (part, node) in nodes.iter().enumerate() {
             let mut pending = Pending::new(Some(&self.mailbox), number, part as u16);
             pending.expected.form = form;
-            if form == Form::Stats && self.view.topology.is_out(&node.addr) {
-                // Its figures are not worth a wait.
-                pending.fail(&node.down_text());
+            if form == Form::Stats && self.view.topology.is_unhealthy(&node.addr) {
+                // Do not wait for the statistics of an unhealthy server.
+                pending.fail(&node.unreachable_error());
             } else {
                 self.pool.send(Some(node), TEXT, self.mailbox.id, &request, pending);
             }
         }
     }
 
-    /// The proxy's own figures; in admin mode those of all servers, added up. To `stats` with further words their answers follow one another.
-    /// `opaque`: of a request in binary.
+    /// Replies with the proxy's own statistics or, in admin mode, with the sums over all servers. If `stats` has arguments, the
+    /// servers' replies are concatenated. `opaque` is set for a binary request.
     pub(super) fn stats(&self, words: &[&[u8]], opaque: Option<u32>) {
         if !self.view.config.admin || self.view.store.is_some() {
             let own = stats::answer(&stats::own(&self.pool, &self.view), opaque);
-            let tally = Tally::new(super::counter(b"stats"));
-            return self.mailbox.say(tally, |out| out.extend_from_slice(&own));
+            let record = RequestRecord::new(super::counter(b"stats"));
+            return self.mailbox.reply_now(record, |out| out.extend_from_slice(&own));
         }
         match words.get(1).copied() {
             None => self.fan_out(words, Form::Stats, JoinKind::Stats(opaque)),
@@ -283,12 +284,13 @@ impl Session {
     }
 }
 
-/// Whether `noreply` is left at the end, where one was taken off already: a server would obey it, and the reply that is waited for never comes.
-fn asks_twice(words: &[&[u8]]) -> bool {
+/// Returns true if the command still ends with `noreply` after one was removed. The server would obey it, and the proxy would
+/// wait forever for the reply.
+fn has_second_noreply(words: &[&[u8]]) -> bool {
     words.len() > 1 && words.last() == Some(&&b"noreply"[..])
 }
 
-/// A line of words.
+/// Writes `words` as one line.
 pub(super) fn join(out: &mut Vec<u8>, words: &[&[u8]]) {
     for (at, word) in words.iter().enumerate() {
         if at > 0 {

@@ -1,4 +1,4 @@
-//! Commands over all servers, for pools in admin mode.
+//! Commands that run on all servers, for pools in admin mode.
 
 use std::rc::Rc;
 
@@ -7,37 +7,38 @@ use crate::command::{Command, Handling};
 use crate::conn::Pending;
 use crate::join::JoinKind;
 use crate::mailbox::Mailbox;
-use crate::meter::Tally;
+use crate::meter::RequestRecord;
 use crate::pool::View;
 use crate::resp::reply::aggregate;
 use crate::resp::write;
 
-/// Servers that a cursor of `SCAN` can name: the low bits of it.
+/// The low bits of a `SCAN` cursor, which hold the index of the server.
 const CURSOR_BITS: u32 = 12;
 
 impl Session {
-    pub(super) fn admin(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command, tally: Tally) -> Flow {
+    pub(super) fn admin(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command, record: RequestRecord) -> Flow {
         if !view.config.admin {
-            return self.wants_admin(command);
+            return self.reject_without_admin(command);
         }
         match command.handling {
-            Handling::FanOk => self.fan_out(view, request.bytes, JoinKind::Ok, tally),
-            Handling::FanSum => self.fan_out(view, request.bytes, JoinKind::Sum, tally),
-            Handling::FanJoin => self.fan_out(view, request.bytes, JoinKind::Concat, tally),
-            Handling::Scan => self.scan(view, request, tally),
-            _ => self.fan_out(view, request.bytes, JoinKind::First, tally),
+            Handling::FanOk => self.fan_out(view, request.bytes, JoinKind::Ok, record),
+            Handling::FanSum => self.fan_out(view, request.bytes, JoinKind::Sum, record),
+            Handling::FanJoin => self.fan_out(view, request.bytes, JoinKind::Concat, record),
+            Handling::Scan => self.scan(view, request, record),
+            _ => self.fan_out(view, request.bytes, JoinKind::First, record),
         }
     }
 
-    pub(crate) fn wants_admin(&self, command: &Command) -> Flow {
+    pub(crate) fn reject_without_admin(&self, command: &Command) -> Flow {
         let name = &command.name;
         self.error(&format!(
             "ERR command '{name}' runs on all servers: set admin = true in the pool's configuration"
         ))
     }
 
-    /// Walks server after server: the cursor that clients see is the server's own, shifted, with the server's index below.
-    fn scan(&mut self, view: &Rc<View>, request: Request<'_>, tally: Tally) -> Flow {
+    /// Scans one server at a time. The client's cursor is the server's cursor, shifted left, with the server's index in the low
+    /// bits.
+    fn scan(&mut self, view: &Rc<View>, request: Request<'_>, record: RequestRecord) -> Flow {
         let text = std::str::from_utf8(request.arg(1)).unwrap_or_default();
         let Ok(cursor) = text.parse::<u64>() else {
             return self.error("ERR invalid cursor");
@@ -54,17 +55,17 @@ impl Session {
         for arg in request.args.iter().skip(2) {
             bytes.extend_from_slice(arg.raw(request.bytes));
         }
-        let number = self.mailbox.expect(tally);
+        let number = self.mailbox.expect(record);
         let mut pending = Pending::new(Some(&self.mailbox), number, 0);
         let next = if at + 1 < primaries.len() { at as u16 + 1 } else { 0 };
         pending.expected = crate::memcached::scan::Expected::scan(at as u16, next);
-        self.pool.send(Some(node), self.purpose(), self.mailbox.id, &bytes, pending);
+        self.pool.send(Some(node), self.settings(), self.mailbox.id, &bytes, pending);
         Flow::Done
     }
 }
 
-/// Hands over a reply to `SCAN` with the cursor that the client is to see. `at`: index of the server that answered; `next`: of the one after it, 0
-/// if it was the last.
+/// Delivers a reply to `SCAN` with the cursor rewritten for the client. `at` is the index of the server that replied. `next` is
+/// the index of the next server, or 0 after the last.
 pub(crate) fn deliver_scan(to: &Mailbox, number: u64, at: u64, next: u64, reply: &[u8]) {
     match rewritten(reply, at, next) {
         Some(reply) => to.deliver(number, 0, &reply),

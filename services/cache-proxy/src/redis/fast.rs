@@ -1,36 +1,36 @@
-//! The fast path of what nearly all requests are: a plain command with one key, of a client without state, for a pool that sends it on as it is.
-//! Everything else goes the general way, [`Session::request`], which gives the same answers.
+//! The fast path for almost all requests: a single-key command from a client without state, in a pool that forwards it unchanged.
+//! Everything else takes the general path, [`Session::request`], which gives the same replies.
 
 use super::Session;
 use crate::ahead::{AHEAD, prefetch};
 use crate::command::plain::{Plain, PlainCommands};
 use crate::conn::Pending;
-use crate::meter::Tally;
+use crate::meter::RequestRecord;
 use crate::resp::{short_bulk, short_header};
 
-/// A whole plain request.
+/// A complete request that qualifies for the fast path.
 pub(crate) struct Short<'a> {
-    /// Of its command.
+    /// The index of its command.
     pub index: u16,
     pub is_readonly: bool,
     pub key: &'a [u8],
-    /// What lies from its key on, with what follows the request.
+    /// The input from the start of the key, including the bytes after the request.
     pub from_key: &'a [u8],
     pub bytes: &'a [u8],
 }
 
 impl Session {
-    /// Whether nothing about the client, its user and the pool asks for a closer look at each request. It holds until a request changes the
-    /// client's state or the next turn begins.
+    /// Returns true if the client, its user and the pool need no per-request checks. The result is valid until a request changes
+    /// the client's state or the next poll starts.
     pub(super) fn has_fast_path(&self) -> bool {
         let is_free = match &self.user {
             Some(user) => user.is_unlimited(),
             None => self.view.plan.users.is_empty(),
         };
-        is_free && self.view.is_plain && !self.has_private_state() && self.pool.mirror().is_none()
+        is_free && self.view.is_plain && !self.has_dedicated_state() && self.pool.mirror().is_none()
     }
 
-    /// Sends on the requests at the front of `bytes` that can go the fast path, at most so many. Returns their bytes.
+    /// Forwards up to `requests_max` qualifying requests from the start of `bytes`. Returns their total length.
     pub(super) fn send_fast(&self, bytes: &[u8], requests_max: usize) -> usize {
         let commands = self.view.plan.table.plain();
         let bytes_max = self.view.config.request_max.as_usize();
@@ -40,23 +40,23 @@ impl Session {
             let Some(short) = read(commands, rest, &mut last).filter(|short| short.bytes.len() <= bytes_max) else {
                 break;
             };
-            // Those that follow are mostly as long.
+            // The following requests usually have the same length.
             prefetch(rest.as_ptr(), AHEAD * short.bytes.len());
             prefetch(rest.as_ptr(), AHEAD * short.bytes.len() + 48);
             self.pool.meter.touch(short.key);
             let node = self.pool.find(&self.view, short.key);
-            self.pool.meter.weigh(short.key, short.bytes.len());
-            let tally = || Tally::new(short.index).with_key_of(short.key, short.from_key);
-            let number = self.mailbox.expect_with(tally);
+            self.pool.meter.check_size(short.key, short.bytes.len());
+            let record = || RequestRecord::new(short.index).with_key_of(short.key, short.from_key);
+            let number = self.mailbox.expect_with(record);
             let pending = || Pending {
                 is_read: short.is_readonly,
                 ..Pending::new(Some(&self.mailbox), number, 0)
             };
-            let (purpose, lane) = (self.purpose(), self.mailbox.id);
+            let (settings, lane) = (self.settings(), self.mailbox.id);
             let node = self.view.nodes.get(usize::from(node));
-            match node.and_then(|node| node.shared(&self.pool, purpose, lane)) {
+            match node.and_then(|node| node.shared(&self.pool, settings, lane)) {
                 Some(conn) => conn.send_with(pending, |out| out.push(short.bytes)),
-                None => self.pool.send(node, purpose, lane, short.bytes, pending()),
+                None => self.pool.send(node, settings, lane, short.bytes, pending()),
             }
             at += short.bytes.len();
         }
@@ -64,25 +64,28 @@ impl Session {
     }
 }
 
-/// How a request begins, up to the content of its key. Most requests of a client begin as the one before did, so that this need not be read anew.
+/// The parsed prefix of a request, up to the content of its key. Most requests have the same prefix as the previous one, so it
+/// need not be parsed again.
 #[derive(Clone, Copy)]
-pub(crate) struct Opening {
-    /// Its first and its last 16 bytes, which are all there are.
+pub(crate) struct Prefix {
+    /// Its first and last 16 bytes, which together cover all of it.
     ends: (u128, u128),
     len: usize,
     command: Plain,
-    /// Arguments, the name included.
+    /// The number of arguments, including the name.
     count: usize,
     key_len: usize,
 }
 
-impl Opening {
-    fn read(commands: &PlainCommands, bytes: &[u8]) -> Option<Opening> {
+impl Prefix {
+    fn read(commands: &PlainCommands, bytes: &[u8]) -> Option<Prefix> {
         let (count, at) = short_header(bytes, 0, b'*')?;
         let (start, end) = short_bulk(bytes, at)?;
-        let command = commands.find(bytes, start, end).filter(|command| command.takes(count))?;
+        let command = commands
+            .find(bytes, start, end)
+            .filter(|command| command.accepts_arg_count(count))?;
         let (key_len, len) = short_header(bytes, end + 2, b'$')?;
-        Some(Opening {
+        Some(Prefix {
             ends: ends(bytes, len)?,
             len,
             command: *command,
@@ -92,18 +95,19 @@ impl Opening {
     }
 }
 
-/// The first and the last 16 of so many bytes. `None` if they are fewer, or more than both hold.
+/// Returns the first and last 16 bytes of `bytes[..len]`, or `None` unless `len` is 16 to 32.
 fn ends(bytes: &[u8], len: usize) -> Option<(u128, u128)> {
     let chunk = |at| Some(u128::from_le_bytes(*bytes.get(at..)?.first_chunk()?));
     (len <= 32).then_some((chunk(0)?, chunk(len.checked_sub(16)?)?))
 }
 
-/// A request for one of `commands` at the front of `bytes`. `None` says nothing. `last` is how the one before began.
-pub(crate) fn read<'a>(commands: &PlainCommands, bytes: &'a [u8], last: &mut Option<Opening>) -> Option<Short<'a>> {
+/// Parses a request for one of `commands` at the start of `bytes`. On `None`, the caller must use the general path. `last` caches
+/// the prefix of the previous request.
+pub(crate) fn read<'a>(commands: &PlainCommands, bytes: &'a [u8], last: &mut Option<Prefix>) -> Option<Short<'a>> {
     if last.is_none_or(|last| ends(bytes, last.len) != Some(last.ends)) {
-        *last = Opening::read(commands, bytes);
+        *last = Prefix::read(commands, bytes);
     }
-    let Opening {
+    let Prefix {
         len: start,
         command,
         count,
@@ -133,7 +137,7 @@ mod tests {
     use crate::command::Table;
 
     #[test]
-    fn the_usual_requests_are_taken_and_others_are_not() {
+    fn only_simple_requests_take_the_fast_path() {
         let table = Table::redis();
         let read =
             |bytes: &str| read(table.plain(), bytes.as_bytes(), &mut None).map(|short| (short.key.to_vec(), short.bytes.len()));
@@ -156,7 +160,7 @@ mod tests {
         }
     }
     #[test]
-    fn what_came_before_changes_nothing() {
+    fn the_cached_prefix_does_not_change_the_result() {
         let table = Table::redis();
         let requests = [
             "*2\r\n$3\r\nGET\r\n$3\r\nkey\r\n",

@@ -1,4 +1,4 @@
-//! `INFO`, `SLOWLOG`, `HOTKEYS`, `CLIENT LIST`, and the proxy as a cluster of one.
+//! `INFO`, `SLOWLOG`, `HOTKEYS`, `CLIENT LIST`, and the `CLUSTER` commands, which present the proxy as a single-node cluster.
 
 use std::fmt::Write as _;
 use std::rc::Rc;
@@ -7,22 +7,30 @@ use std::sync::Arc;
 use super::{Flow, Request, Session};
 use crate::backend_info::Report;
 use crate::hash::{SLOTS, slot};
-use crate::insight::Card;
-use crate::meter::Tally;
+use crate::insight::ClientInfo;
+use crate::meter::RequestRecord;
 use crate::pool::View;
 use crate::resp::number;
 use crate::resp::write;
 
-/// What the proxy calls itself in a cluster: there is one, whatever the servers do.
+/// The proxy's node id. Clients see one node, however many servers there are.
 const NODE_ID: &str = "0000000000000000000000000000000000000001";
 
-/// A line of `CLIENT LIST`.
-pub(super) fn client_line(card: &Card) -> String {
-    let told = card.told.lock();
-    let age = base::WallTime::now().seconds().saturating_sub(card.since.seconds());
+/// Formats a line of `CLIENT LIST`.
+pub(super) fn client_line(client_info: &ClientInfo) -> String {
+    let attributes = client_info.attributes.lock();
+    let age = base::WallTime::now().seconds().saturating_sub(client_info.since.seconds());
     format!(
         "id={} addr={} laddr={} name={} age={age} db={} user={} lib-name={} lib-ver={} resp={}\n",
-        card.id, card.addr, card.local, told.name, told.db, told.user, told.library, told.version, told.resp
+        client_info.id,
+        client_info.addr,
+        client_info.local,
+        attributes.name,
+        attributes.db,
+        attributes.user,
+        attributes.library,
+        attributes.version,
+        attributes.resp
     )
 }
 
@@ -42,7 +50,7 @@ impl Session {
         let process = &self.pool.meter.insight.process;
         let uptime = crate::clock::now().since(process.started).as_secs();
         let mode = if view.topology.is_cluster() { "cluster" } else { "standalone" };
-        let port = self.card.local.rsplit_once(':').map_or("0", |(_host, port)| port);
+        let port = self.client_info.local.rsplit_once(':').map_or("0", |(_host, port)| port);
         let fields: [(&str, &dyn std::fmt::Display); 12] = [
             ("redis_version", &backend.version()),
             ("redis_mode", &mode),
@@ -61,79 +69,79 @@ impl Session {
         format!("# Server\r\n{lines}\r\n")
     }
 
-    pub(super) fn info(&mut self, view: &View, request: Request<'_>, tally: Tally) -> Flow {
+    pub(super) fn info(&mut self, view: &View, request: Request<'_>, record: RequestRecord) -> Flow {
         let Some(backend) = self.backend_report(view) else {
             return Flow::Wait;
         };
-        let wanted: Vec<String> = (1..request.args.len())
+        let sections: Vec<String> = (1..request.args.len())
             .map(|at| String::from_utf8_lossy(request.arg(at)).to_lowercase())
             .collect();
-        let is_wanted = |section: &str| {
-            wanted.is_empty()
-                || wanted
+        let is_requested = |section: &str| {
+            sections.is_empty()
+                || sections
                     .iter()
                     .any(|word| word == section || matches!(word.as_str(), "all" | "everything" | "default"))
         };
         let insight = &self.pool.meter.insight;
         let mut text = String::new();
-        if is_wanted("server") {
+        if is_requested("server") {
             text += &self.server_section(view, &backend);
         }
-        let sheets: Vec<_> = insight
+        let thread_stats: Vec<_> = insight
             .pools()
             .into_iter()
             .filter(|(pool, _)| *pool == view.config.name)
             .collect();
-        let sum = |of: fn(&crate::meter::Sheet) -> u64| sheets.iter().map(|(_, sheet)| of(sheet)).sum::<u64>();
-        if is_wanted("clients") {
+        let sum = |of: fn(&crate::meter::PoolStats) -> u64| thread_stats.iter().map(|(_, stats)| of(stats)).sum::<u64>();
+        if is_requested("clients") {
             let _ = write!(
                 text,
                 "# Clients\r\nconnected_clients:{}\r\nmaxclients:{}\r\nprivate_connections:{}\r\n\r\n",
-                sum(|sheet| sheet.clients.get()),
+                sum(|stats| stats.clients.get()),
                 view.config.clients_max,
-                sum(|sheet| sheet.private.get())
+                sum(|stats| stats.dedicated.get())
             );
         }
-        if is_wanted("memory") {
+        if is_requested("memory") {
             text += "# Memory\r\n";
             backend.write_memory(&mut text);
             text += "\r\n";
         }
-        if is_wanted("persistence") {
+        if is_requested("persistence") {
             text += "# Persistence\r\nloading:0\r\n\r\n";
         }
-        if is_wanted("stats") {
-            let requests = sum(|sheet| sheet.commands.iter().map(|command| command.requests.get()).sum());
-            let errors = sum(|sheet| sheet.commands.iter().map(|command| command.errors.get()).sum());
+        if is_requested("stats") {
+            let requests = sum(|stats| stats.commands.iter().map(|command| command.requests.get()).sum());
+            let errors = sum(|stats| stats.commands.iter().map(|command| command.errors.get()).sum());
             let _ = write!(
                 text,
                 "# Stats\r\ntotal_connections_received:{}\r\ntotal_commands_processed:{requests}\r\ntotal_error_replies:{errors}\r\n\
                  total_net_input_bytes:{}\r\ntotal_net_output_bytes:{}\r\nredirections:{}\r\nrate_limited:{}\r\n",
-                sum(|sheet| sheet.clients_total.get()),
-                sum(|sheet| sheet.bytes_in.get()),
-                sum(|sheet| sheet.bytes_out.get()),
-                sum(|sheet| sheet.redirects.get()),
-                sum(|sheet| sheet.rate_limited.get())
+                sum(|stats| stats.clients_total.get()),
+                sum(|stats| stats.bytes_in.get()),
+                sum(|stats| stats.bytes_out.get()),
+                sum(|stats| stats.redirects.get()),
+                sum(|stats| stats.rate_limited.get())
             );
             backend.write_stats(&mut text);
             text += "\r\n";
         }
-        if is_wanted("replication") {
+        if is_requested("replication") {
             text += "# Replication\r\nrole:master\r\nconnected_slaves:0\r\n\r\n";
         }
-        if is_wanted("cluster") {
+        if is_requested("cluster") {
             let _ = write!(
                 text,
                 "# Cluster\r\ncluster_enabled:{}\r\n\r\n",
                 u8::from(view.topology.is_cluster())
             );
         }
-        if is_wanted("keyspace") {
+        if is_requested("keyspace") {
             text += "# Keyspace\r\n";
             backend.write_keyspace(&mut text);
             text += "\r\n";
         }
-        if is_wanted("servers") {
+        if is_requested("servers") {
             text += "# Servers\r\n";
             for (at, node) in view.topology.nodes.iter().enumerate() {
                 let _ = write!(
@@ -145,10 +153,10 @@ impl Session {
                 );
             }
         }
-        self.say(tally, |out| write::bulk(out, text.as_bytes()))
+        self.reply_now(record, |out| write::bulk(out, text.as_bytes()))
     }
 
-    pub(super) fn slowlog(&self, view: &View, request: Request<'_>, name: &str, tally: Tally) -> Flow {
+    pub(super) fn slowlog(&self, view: &View, request: Request<'_>, name: &str, record: RequestRecord) -> Flow {
         let insight = &self.pool.meter.insight;
         let pool = &view.config.name;
         let entries = || {
@@ -159,11 +167,11 @@ impl Session {
         match name {
             "slowlog|len" => {
                 let count = entries().len();
-                self.say(tally, |out| write::integer(out, count as i64))
+                self.reply_now(record, |out| write::integer(out, count as i64))
             }
             "slowlog|reset" => {
                 insight.slow_reset(pool);
-                self.say(tally, |out| write::simple(out, "OK"))
+                self.reply_now(record, |out| write::simple(out, "OK"))
             }
             "slowlog|get" => {
                 let limit = match request.args.len() {
@@ -176,7 +184,7 @@ impl Session {
                 let mut entries = entries();
                 entries.truncate(usize::try_from(limit).unwrap_or(usize::MAX));
                 let table = &view.plan.table;
-                self.say(tally, |out| {
+                self.reply_now(record, |out| {
                     write::array(out, entries.len());
                     for entry in &entries {
                         let command = table.commands().get(usize::from(entry.request.command));
@@ -196,13 +204,13 @@ impl Session {
         }
     }
 
-    /// Whether the user may know of a key.
+    /// Returns true if the user may see `key`.
     fn may_see(&self, key: &[u8]) -> bool {
         self.user.as_ref().is_none_or(|user| user.may_touch(key))
     }
 
     /// `HOTKEYS [count]` and `HOTKEYS BIG [count]`: pairs of key and requests, or key and bytes.
-    pub(super) fn hotkeys(&self, request: Request<'_>, tally: Tally) -> Flow {
+    pub(super) fn hotkeys(&self, request: Request<'_>, record: RequestRecord) -> Flow {
         let is_big = request.is(1, "big");
         let at = if is_big { 2 } else { 1 };
         let limit = match request.args.len() {
@@ -216,7 +224,7 @@ impl Session {
         let mut ranked = if is_big { big } else { hot };
         ranked.retain(|(key, _)| self.may_see(key));
         ranked.truncate(limit);
-        self.say(tally, |out| {
+        self.reply_now(record, |out| {
             write::array(out, 2 * ranked.len());
             for (key, value) in &ranked {
                 write::bulk(out, key);
@@ -225,19 +233,19 @@ impl Session {
         })
     }
 
-    /// To clients that know clusters the proxy is a cluster of one server that has all slots.
-    pub(super) fn cluster(&self, view: &Rc<View>, request: Request<'_>, name: &str, tally: Tally) -> Flow {
+    /// Answers `CLUSTER` commands. Cluster-aware clients see one node that owns all slots.
+    pub(super) fn cluster(&self, view: &Rc<View>, request: Request<'_>, name: &str, record: RequestRecord) -> Flow {
         if name == "cluster|keyslot" {
-            return self.say(tally, |out| write::integer(out, i64::from(slot(request.arg(2)))));
+            return self.reply_now(record, |out| write::integer(out, i64::from(slot(request.arg(2)))));
         }
         if !view.topology.is_cluster() {
             return self.error("ERR This instance has cluster support disabled");
         }
-        let (host, port) = self.card.local.rsplit_once(':').unwrap_or(("", "0"));
+        let (host, port) = self.client_info.local.rsplit_once(':').unwrap_or(("", "0"));
         let host = host.trim_matches(['[', ']']);
         let port_number = port.parse().unwrap_or(0);
         match name {
-            "cluster|slots" => self.say(tally, |out| {
+            "cluster|slots" => self.reply_now(record, |out| {
                 write::array(out, 1);
                 write::array(out, 3);
                 write::integer(out, 0);
@@ -247,13 +255,13 @@ impl Session {
                 write::integer(out, port_number);
                 write::bulk(out, NODE_ID.as_bytes());
             }),
-            "cluster|shards" => self.shards(host, port_number, tally),
+            "cluster|shards" => self.shards(host, port_number, record),
             "cluster|nodes" => {
                 let line = format!(
                     "{NODE_ID} {host}:{port}@{port} myself,master - 0 0 1 connected 0-{}\n",
                     SLOTS - 1
                 );
-                self.say(tally, |out| write::bulk(out, line.as_bytes()))
+                self.reply_now(record, |out| write::bulk(out, line.as_bytes()))
             }
             "cluster|info" => {
                 let text = format!(
@@ -261,16 +269,16 @@ impl Session {
                      cluster_slots_pfail:0\r\ncluster_slots_fail:0\r\ncluster_known_nodes:1\r\ncluster_size:1\r\ncluster_current_epoch:1\r\n\
                      cluster_my_epoch:1\r\n"
                 );
-                self.say(tally, |out| write::bulk(out, text.as_bytes()))
+                self.reply_now(record, |out| write::bulk(out, text.as_bytes()))
             }
-            "cluster|myid" => self.say(tally, |out| write::bulk(out, NODE_ID.as_bytes())),
+            "cluster|myid" => self.reply_now(record, |out| write::bulk(out, NODE_ID.as_bytes())),
             _ => self.error(&format!("ERR '{}' is not supported by the proxy", name.replace('|', " "))),
         }
     }
 
-    fn shards(&self, host: &str, port: i64, tally: Tally) -> Flow {
+    fn shards(&self, host: &str, port: i64, record: RequestRecord) -> Flow {
         let version = self.version;
-        self.say(tally, |out| {
+        self.reply_now(record, |out| {
             write::array(out, 1);
             write::map(out, version, 2);
             write::bulk(out, b"slots");

@@ -1,4 +1,4 @@
-//! What the proxy answers itself: who the client is, what it speaks, which commands there are.
+//! The commands that the proxy answers itself, such as `AUTH`, `HELLO`, `CLIENT` and `COMMAND`.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -10,92 +10,93 @@ use tokio::task::JoinSet;
 use super::{Flow, Request, Session};
 use crate::command::{Command, Handling, Table};
 use crate::conn::Pending;
-use crate::mailbox::Silence;
-use crate::meter::Tally;
+use crate::mailbox::Suppression;
+use crate::meter::RequestRecord;
 use crate::pool::View;
 use crate::resp::number;
 use crate::resp::write::{self, Version};
 use crate::topology::NodeInfo;
 
-/// Longest name of a client or library.
+/// The longest name of a client or library.
 const NAME_MAX: usize = 128;
 
-/// Filters of `CLIENT KILL`, as many as there are kinds: each is held against every client.
+/// The most filters in a `CLIENT KILL`, one for each kind. Every filter is checked against every client, so their number must be
+/// bounded.
 const FILTERS_MAX: usize = 5;
 
 impl Session {
-    pub(super) fn local(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command, tally: Tally) -> Flow {
+    pub(super) fn local(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command, record: RequestRecord) -> Flow {
         let name = command.name.as_str();
         if self.txn.is_open() && matches!(name, "ping" | "echo" | "time") {
-            return self.queue_anywhere(view, request, tally);
+            return self.queue_anywhere(view, request, record);
         }
         if self.txn.is_open() && !matches!(name, "quit" | "reset") {
-            self.spoil_txn();
+            self.fail_txn();
             return self.error(&format!(
                 "ERR command '{name}' is not allowed in a transaction through the proxy"
             ));
         }
         match name.split('|').next().unwrap_or_default() {
-            "ping" => self.ping(request, tally),
-            "echo" => self.say(tally, |out| write::bulk(out, request.arg(1))),
+            "ping" => self.ping(request, record),
+            "echo" => self.reply_now(record, |out| write::bulk(out, request.arg(1))),
             "quit" => {
-                self.say(tally, |out| write::simple(out, "OK"));
+                self.reply_now(record, |out| write::simple(out, "OK"));
                 Flow::Close
             }
-            "reset" => self.reset(tally),
-            "select" => self.select(view, request, tally),
-            "auth" => self.auth(request, tally),
-            "hello" => self.hello(view, request, tally),
-            "client" => self.client(request, name, tally),
-            "command" => self.command(view, request, name, tally),
-            "time" => self.time(tally),
-            "readonly" | "readwrite" | "asking" => self.say(tally, |out| write::simple(out, "OK")),
-            "lolwut" => self.say(tally, |out| write::bulk(out, b"Ferrite cache proxy\n")),
-            "cluster" => self.cluster(view, request, name, tally),
-            "info" => self.info(view, request, tally),
-            "slowlog" => self.slowlog(view, request, name, tally),
-            "hotkeys" => self.hotkeys(request, tally),
+            "reset" => self.reset(record),
+            "select" => self.select(view, request, record),
+            "auth" => self.auth(request, record),
+            "hello" => self.hello(view, request, record),
+            "client" => self.client(request, name, record),
+            "command" => self.command(view, request, name, record),
+            "time" => self.time(record),
+            "readonly" | "readwrite" | "asking" => self.reply_now(record, |out| write::simple(out, "OK")),
+            "lolwut" => self.reply_now(record, |out| write::bulk(out, b"Ferrite cache proxy\n")),
+            "cluster" => self.cluster(view, request, name, record),
+            "info" => self.info(view, request, record),
+            "slowlog" => self.slowlog(view, request, name, record),
+            "hotkeys" => self.hotkeys(request, record),
             _ => self.error(&format!("ERR command '{name}' is not supported by the proxy")),
         }
     }
 
-    pub(super) fn say(&self, tally: Tally, reply: impl FnOnce(&mut Vec<u8>)) -> Flow {
-        self.mailbox.say(tally, reply);
+    pub(super) fn reply_now(&self, record: RequestRecord, reply: impl FnOnce(&mut Vec<u8>)) -> Flow {
+        self.mailbox.reply_now(record, reply);
         Flow::Done
     }
 
-    fn ping(&mut self, request: Request<'_>, tally: Tally) -> Flow {
+    fn ping(&mut self, request: Request<'_>, record: RequestRecord) -> Flow {
         if request.args.len() > 2 {
             return self.error("ERR wrong number of arguments for 'ping' command");
         }
         if self.version == Version::Resp2 && self.is_subscribed() {
-            return self.say(tally, |out| {
+            return self.reply_now(record, |out| {
                 write::array(out, 2);
                 write::bulk(out, b"pong");
                 write::bulk(out, request.arg(1));
             });
         }
-        self.say(tally, |out| match request.args.len() {
+        self.reply_now(record, |out| match request.args.len() {
             1 => write::simple(out, "PONG"),
             _ => write::bulk(out, request.arg(1)),
         })
     }
 
-    fn reset(&mut self, tally: Tally) -> Flow {
+    fn reset(&mut self, record: RequestRecord) -> Flow {
         if self.mailbox.waiting() > 0 {
             return Flow::Wait;
         }
-        self.leave_private();
+        self.close_dedicated();
         self.version = Version::Resp2;
         self.db = self.view.config.database;
         self.user = self.default_user();
-        self.card.told.lock().name.clear();
-        self.tell_card();
-        self.mailbox.silence(Silence::None);
-        self.say(tally, |out| write::simple(out, "RESET"))
+        self.client_info.attributes.lock().name.clear();
+        self.update_client_info();
+        self.mailbox.suppress(Suppression::None);
+        self.reply_now(record, |out| write::simple(out, "RESET"))
     }
 
-    fn select(&mut self, view: &View, request: Request<'_>, tally: Tally) -> Flow {
+    fn select(&mut self, view: &View, request: Request<'_>, record: RequestRecord) -> Flow {
         let Some(db) = number(request.arg(1)) else {
             return self.error("ERR value is not an integer or out of range");
         };
@@ -107,12 +108,12 @@ impl Session {
                     return self.error("ERR SELECT is not supported while keys are watched");
                 }
                 if db != self.db && self.mailbox.waiting() > 0 {
-                    // Another connection serves the other database; replies to here first.
+                    // The other database uses another connection, so wait for the outstanding replies first.
                     return Flow::Wait;
                 }
                 self.db = db;
-                self.tell_card();
-                self.say(tally, |out| write::simple(out, "OK"))
+                self.update_client_info();
+                self.reply_now(record, |out| write::simple(out, "OK"))
             }
             _ => self.error("ERR DB index is out of range"),
         }
@@ -122,20 +123,20 @@ impl Session {
         matches!(self.txn, super::Txn::Watching { .. })
     }
 
-    fn auth(&mut self, request: Request<'_>, tally: Tally) -> Flow {
+    fn auth(&mut self, request: Request<'_>, record: RequestRecord) -> Flow {
         let (user, password) = match request.args.len() {
             2 => (&b"default"[..], request.arg(1)),
             3 => (request.arg(1), request.arg(2)),
             _ => return self.error("ERR syntax error"),
         };
         match self.log_in(user, password) {
-            Poll::Ready(Ok(())) => self.say(tally, |out| write::simple(out, "OK")),
+            Poll::Ready(Ok(())) => self.reply_now(record, |out| write::simple(out, "OK")),
             Poll::Ready(Err(text)) => self.error(text),
             Poll::Pending => Flow::Wait,
         }
     }
 
-    /// While it is pending the request must come again, and none before it.
+    /// Checks a password. On `Pending`, the same request must be retried before any other.
     fn log_in(&mut self, name: &[u8], password: &[u8]) -> Poll<Result<(), &'static str>> {
         let users = &self.view.plan.users;
         if users.is_empty() {
@@ -149,23 +150,23 @@ impl Session {
                 login.spawn(Arc::clone(user).accepts(password.to_vec()));
                 login
             });
-            let looked = ready!(self.mailbox.bell().poll(pin!(login.join_next())));
-            if matches!(looked, Some(Ok(true))) {
+            let checked = ready!(self.mailbox.signal().poll(pin!(login.join_next())));
+            if matches!(checked, Some(Ok(true))) {
                 self.user = Some(Arc::clone(user));
-                self.tell_card();
+                self.update_client_info();
                 return Poll::Ready(Ok(()));
             }
         }
-        tracing::info!(client = self.card.id, addr = %self.card.addr, "authentication failed");
+        tracing::info!(client = self.client_info.id, addr = %self.client_info.addr, "authentication failed");
         Poll::Ready(Err("WRONGPASS invalid username-password pair or user is disabled."))
     }
 
-    /// Whether the next request waits for a look at a password, for the servers' version, or for confirmations of subscriptions.
+    /// Returns true if the next request waits for a password check, the servers' version, or subscription confirmations.
     pub(crate) fn is_held(&self) -> bool {
         self.login.is_some() || self.awaits_backend || self.is_unconfirmed()
     }
 
-    fn hello(&mut self, view: &View, request: Request<'_>, tally: Tally) -> Flow {
+    fn hello(&mut self, view: &View, request: Request<'_>, record: RequestRecord) -> Flow {
         let Some(backend) = self.backend_report(view) else {
             return Flow::Wait;
         };
@@ -207,7 +208,7 @@ impl Session {
                 Poll::Pending => return Flow::Wait,
             }
         }
-        if self.is_stranger() {
+        if self.needs_auth() {
             return self.error(
                 "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> option \
                  can be used to authenticate the client and select the RESP protocol version at the same time",
@@ -219,10 +220,10 @@ impl Session {
             return self.error(text);
         }
         self.version = version;
-        self.tell_card();
+        self.update_client_info();
         let mode = if view.topology.is_cluster() { "cluster" } else { "standalone" };
-        let id = self.card.id as i64;
-        self.say(tally, |out| {
+        let id = self.client_info.id as i64;
+        self.reply_now(record, |out| {
             write::map(out, version, 7);
             for (key, value) in [("server", "redis"), ("version", &backend.version())] {
                 write::bulk(out, key.as_bytes());
@@ -242,42 +243,42 @@ impl Session {
     }
 
     fn set_name(&self, name: &[u8]) -> Result<(), &'static str> {
-        self.card.told.lock().name =
+        self.client_info.attributes.lock().name =
             printable(name).ok_or("ERR Client names cannot contain spaces, newlines or special characters.")?;
         Ok(())
     }
 
-    fn client(&mut self, request: Request<'_>, name: &str, tally: Tally) -> Flow {
+    fn client(&mut self, request: Request<'_>, name: &str, record: RequestRecord) -> Flow {
         match name {
-            "client|id" => self.say(tally, |out| write::integer(out, self.card.id as i64)),
+            "client|id" => self.reply_now(record, |out| write::integer(out, self.client_info.id as i64)),
             "client|getname" => {
-                let name = self.card.told.lock().name.clone();
+                let name = self.client_info.attributes.lock().name.clone();
                 let version = self.version;
-                self.say(tally, |out| if name.is_empty() {
+                self.reply_now(record, |out| if name.is_empty() {
 write::null(out, version)
 } else {
 write::bulk(out, name.as_bytes())
 })
             }
             "client|setname" => match self.set_name(request.arg(2)) {
-                Ok(()) => self.say(tally, |out| write::simple(out, "OK")),
+                Ok(()) => self.reply_now(record, |out| write::simple(out, "OK")),
                 Err(text) => self.error(text),
             },
-            "client|setinfo" => self.set_info(request, tally),
+            "client|setinfo" => self.set_info(request, record),
             "client|info" => {
-                let line = super::info::client_line(&self.card);
-                self.say(tally, |out| write::bulk(out, line.as_bytes()))
+                let line = super::info::client_line(&self.client_info);
+                self.reply_now(record, |out| write::bulk(out, line.as_bytes()))
             }
             "client|list" => {
-                let cards = self.pool.meter.insight.clients(&self.view.config.name);
-                let lines: String = cards.iter().map(|card| super::info::client_line(card)).collect();
-                self.say(tally, |out| write::bulk(out, lines.as_bytes()))
+                let clients = self.pool.meter.insight.clients(&self.view.config.name);
+                let lines: String = clients.iter().map(|client_info| super::info::client_line(client_info)).collect();
+                self.reply_now(record, |out| write::bulk(out, lines.as_bytes()))
             }
-            "client|kill" => self.kill(request, tally),
-            "client|no-evict" | "client|no-touch" => self.say(tally, |out| write::simple(out, "OK")),
-            "client|getredir" => self.say(tally, |out| write::integer(out, -1)),
-            "client|reply" => self.reply_mode(request, tally),
-            "client|tracking" if request.is(2, "off") => self.say(tally, |out| write::simple(out, "OK")),
+            "client|kill" => self.kill(request, record),
+            "client|no-evict" | "client|no-touch" => self.reply_now(record, |out| write::simple(out, "OK")),
+            "client|getredir" => self.reply_now(record, |out| write::integer(out, -1)),
+            "client|reply" => self.reply_mode(request, record),
+            "client|tracking" if request.is(2, "off") => self.reply_now(record, |out| write::simple(out, "OK")),
             "client|tracking" => self.error(
                 "ERR CLIENT TRACKING cannot work through the proxy: clients share server connections, so the proxy cannot route invalidation \
                  messages",
@@ -285,22 +286,22 @@ write::bulk(out, name.as_bytes())
             "client|caching" => {
                 self.error("ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled")
             }
-            "client|trackinginfo" => self.tracking_info(tally),
+            "client|trackinginfo" => self.tracking_info(record),
             _ => self.error(&format!("ERR '{}' is not supported by the proxy", name.replace('|', " "))),
         }
     }
 
-    /// `CLIENT REPLY ON|OFF|SKIP`, of which only the first is answered.
-    fn reply_mode(&self, request: Request<'_>, tally: Tally) -> Flow {
+    /// Handles `CLIENT REPLY ON|OFF|SKIP`. Only `ON` gets a reply.
+    fn reply_mode(&self, request: Request<'_>, record: RequestRecord) -> Flow {
         match () {
             () if request.is(2, "on") => {
-                self.mailbox.silence(Silence::None);
-                return self.say(tally, |out| write::simple(out, "OK"));
+                self.mailbox.suppress(Suppression::None);
+                return self.reply_now(record, |out| write::simple(out, "OK"));
             }
-            () if request.is(2, "off") => self.mailbox.silence(Silence::All),
+            () if request.is(2, "off") => self.mailbox.suppress(Suppression::All),
             () if request.is(2, "skip") => {
-                if self.mailbox.silenced() == Silence::None {
-                    self.mailbox.silence(Silence::Next);
+                if self.mailbox.suppression() == Suppression::None {
+                    self.mailbox.suppress(Suppression::Next);
                 }
             }
             () => return self.error("ERR syntax error"),
@@ -308,9 +309,9 @@ write::bulk(out, name.as_bytes())
         Flow::Done
     }
 
-    fn tracking_info(&self, tally: Tally) -> Flow {
+    fn tracking_info(&self, record: RequestRecord) -> Flow {
         let version = self.version;
-        self.say(tally, |out| {
+        self.reply_now(record, |out| {
             write::map(out, version, 3);
             write::bulk(out, b"flags");
             write::array(out, 1);
@@ -322,92 +323,93 @@ write::bulk(out, name.as_bytes())
         })
     }
 
-    fn set_info(&self, request: Request<'_>, tally: Tally) -> Flow {
+    fn set_info(&self, request: Request<'_>, record: RequestRecord) -> Flow {
         let Some(value) = printable(request.arg(3)) else {
             return self.error("ERR the value cannot contain spaces, newlines or special characters.");
         };
-        let mut told = self.card.told.lock();
+        let mut attributes = self.client_info.attributes.lock();
         match () {
-            () if request.is(2, "lib-name") => told.library = value,
-            () if request.is(2, "lib-ver") => told.version = value,
+            () if request.is(2, "lib-name") => attributes.library = value,
+            () if request.is(2, "lib-ver") => attributes.version = value,
             () => {
-                drop(told);
+                drop(attributes);
                 return self.error("ERR Unrecognized option");
             }
         }
-        drop(told);
-        self.say(tally, |out| write::simple(out, "OK"))
+        drop(attributes);
+        self.reply_now(record, |out| write::simple(out, "OK"))
     }
 
     /// `CLIENT KILL ADDR` and `CLIENT KILL [ID n] [ADDR a] [USER u] [LADDR a] [SKIPME yes|no]`.
-    fn kill(&self, request: Request<'_>, tally: Tally) -> Flow {
+    fn kill(&self, request: Request<'_>, record: RequestRecord) -> Flow {
         if request.args.len() > 2 + 2 * FILTERS_MAX {
             return self.error(&format!("ERR CLIENT KILL takes at most {FILTERS_MAX} filters"));
         }
         let all = self.pool.meter.insight.clients(&self.view.config.name);
         let text = |at| String::from_utf8_lossy(request.arg(at)).into_owned();
         if request.args.len() == 3 {
-            let found: Vec<_> = all.into_iter().filter(|card| card.addr == text(2)).collect();
+            let found: Vec<_> = all.into_iter().filter(|client_info| client_info.addr == text(2)).collect();
             if found.is_empty() {
                 return self.error("ERR No such client");
             }
             self.pool.meter.insight.kill(&found);
-            return self.say(tally, |out| write::simple(out, "OK"));
+            return self.reply_now(record, |out| write::simple(out, "OK"));
         }
         let mut found = all;
         let mut skips_me = true;
         for at in (2..request.args.len()).step_by(2) {
             let value = text(at + 1);
             match () {
-                () if request.is(at, "id") => found.retain(|card| card.id.to_string() == value),
-                () if request.is(at, "addr") => found.retain(|card| card.addr == value),
-                () if request.is(at, "laddr") => found.retain(|card| card.local == value),
-                () if request.is(at, "user") => found.retain(|card| card.told.lock().user == value),
+                () if request.is(at, "id") => found.retain(|client_info| client_info.id.to_string() == value),
+                () if request.is(at, "addr") => found.retain(|client_info| client_info.addr == value),
+                () if request.is(at, "laddr") => found.retain(|client_info| client_info.local == value),
+                () if request.is(at, "user") => found.retain(|client_info| client_info.attributes.lock().user == value),
                 () if request.is(at, "skipme") => skips_me = value.eq_ignore_ascii_case("yes"),
                 () => return self.error("ERR syntax error"),
             }
         }
-        found.retain(|card| !skips_me || card.id != self.card.id);
+        found.retain(|client_info| !skips_me || client_info.id != self.client_info.id);
         self.pool.meter.insight.kill(&found);
-        self.say(tally, |out| write::integer(out, found.len() as i64))
+        self.reply_now(record, |out| write::integer(out, found.len() as i64))
     }
 
-    fn time(&self, tally: Tally) -> Flow {
+    fn time(&self, record: RequestRecord) -> Flow {
         let now = base::WallTime::now();
-        self.say(tally, |out| {
+        self.reply_now(record, |out| {
             write::array(out, 2);
             write::bulk(out, now.seconds().to_string().as_bytes());
             write::bulk(out, (now.0 % 1000 * 1000).to_string().as_bytes());
         })
     }
 
-    fn command(&self, view: &View, request: Request<'_>, name: &str, tally: Tally) -> Flow {
+    fn command(&self, view: &View, request: Request<'_>, name: &str, record: RequestRecord) -> Flow {
         let table = &view.plan.table;
         let version = self.version;
         let all = || table.commands().iter().filter(|command| !command.name.contains('|'));
         match name {
-            "command" => self.say(tally, |out| {
+            "command" => self.reply_now(record, |out| {
                 write::array(out, all().count());
-                all().for_each(|command| fact(out, table, command));
+                all().for_each(|command| write_command_info(out, table, command));
             }),
-            "command|count" => self.say(tally, |out| write::integer(out, all().count() as i64)),
-            "command|list" => self.say(tally, |out| {
+            "command|count" => self.reply_now(record, |out| write::integer(out, all().count() as i64)),
+            "command|list" => self.reply_now(record, |out| {
                 write::array(out, all().count());
                 all().for_each(|command| write::bulk(out, command.name.as_bytes()));
             }),
-            "command|info" => self.facts_of(table, request, tally),
-            "command|getkeys" => self.keys_of(table, request, tally),
-            // Texts of Redis' manual, which the proxy does not have.
-            "command|docs" => self.say(tally, |out| write::map(out, version, 0)),
+            "command|info" => self.command_info(table, request, record),
+            "command|getkeys" => self.command_getkeys(table, request, record),
+            // The proxy does not include the text of the Redis manual.
+            "command|docs" => self.reply_now(record, |out| write::map(out, version, 0)),
             _ => self.error(&format!("ERR '{}' is not supported by the proxy", name.replace('|', " "))),
         }
     }
 
-    /// `COMMAND INFO`. A short name has a long answer and may stand there again and again: no more facts are told than the table has.
-    fn facts_of(&self, table: &Table, request: Request<'_>, tally: Tally) -> Flow {
-        let facts_max = table.commands().len();
+    /// Handles `COMMAND INFO`. A short name has a long reply and can be repeated, so the reply is limited to the size of the
+    /// table.
+    fn command_info(&self, table: &Table, request: Request<'_>, record: RequestRecord) -> Flow {
+        let entries_max = table.commands().len();
         let asked: Vec<Option<&Command>> = (2..request.args.len())
-            .take(facts_max + 1)
+            .take(entries_max + 1)
             .map(|at| {
                 table
                     .named(&String::from_utf8_lossy(request.arg(at)))
@@ -415,24 +417,24 @@ write::bulk(out, name.as_bytes())
             })
             .collect();
         let subcommands: usize = asked.iter().flatten().map(|command| table.subcommands(command).len()).sum();
-        if asked.len() + subcommands > facts_max {
+        if asked.len() + subcommands > entries_max {
             return self.error(&format!(
-                "ERR COMMAND INFO returns at most {facts_max} commands and subcommands at once"
+                "ERR COMMAND INFO returns at most {entries_max} commands and subcommands at once"
             ));
         }
-        self.say(tally, |out| {
+        self.reply_now(record, |out| {
             write::array(out, asked.len());
             for command in asked {
                 match command {
-                    Some(command) => fact(out, table, command),
+                    Some(command) => write_command_info(out, table, command),
                     None => write::null(out, self.version),
                 }
             }
         })
     }
 
-    /// `COMMAND GETKEYS`: the keys of the request that follows it.
-    fn keys_of(&self, table: &Table, request: Request<'_>, tally: Tally) -> Flow {
+    /// Handles `COMMAND GETKEYS`, which returns the keys of the request in its arguments.
+    fn command_getkeys(&self, table: &Table, request: Request<'_>, record: RequestRecord) -> Flow {
         let asked = Request {
             args: request.args.get(2..).unwrap_or_default(),
             ..request
@@ -440,14 +442,14 @@ write::bulk(out, name.as_bytes())
         let Some((_, command)) = table.find(asked.bytes, asked.args) else {
             return self.error("ERR Invalid command specified");
         };
-        if !command.takes(asked.args.len()) {
+        if !command.accepts_arg_count(asked.args.len()) {
             return self.error("ERR Invalid number of arguments specified for command");
         }
         let mut keys = Vec::new();
         match command.keys(asked.bytes, asked.args, &mut keys) {
             Err(_) => self.error("ERR Invalid arguments specified for command"),
             Ok(()) if keys.is_empty() => self.error("ERR The command has no key arguments"),
-            Ok(()) => self.say(tally, |out| {
+            Ok(()) => self.reply_now(record, |out| {
                 write::array(out, keys.len());
                 keys.iter().for_each(|at| write::bulk(out, asked.arg(*at as usize)));
             }),
@@ -455,36 +457,36 @@ write::bulk(out, name.as_bytes())
     }
 
     /// Sends a request to every primary; the reply is joined as `kind` says.
-    pub(super) fn fan_out(&self, view: &View, request: &[u8], kind: crate::join::JoinKind, tally: Tally) -> Flow {
-        self.fan_out_to(view, |node| node.replica_of.is_none(), request, kind, tally)
+    pub(super) fn fan_out(&self, view: &View, request: &[u8], kind: crate::join::JoinKind, record: RequestRecord) -> Flow {
+        self.fan_out_to(view, |node| node.replica_of.is_none(), request, kind, record)
     }
 
-    /// The same, to those servers that are `wanted`.
+    /// Like [`Session::fan_out`], for the servers that match `is_target`.
     pub(super) fn fan_out_to(
         &self,
         view: &View,
-        wanted: impl Fn(&NodeInfo) -> bool,
+        is_target: impl Fn(&NodeInfo) -> bool,
         request: &[u8],
         kind: crate::join::JoinKind,
-        tally: Tally,
+        record: RequestRecord,
     ) -> Flow {
         let all = view.topology.nodes.iter().zip(&view.nodes);
-        let nodes: Vec<_> = all.filter(|(info, _)| wanted(info)).map(|(_, node)| node).collect();
+        let nodes: Vec<_> = all.filter(|(info, _)| is_target(info)).map(|(_, node)| node).collect();
         if nodes.is_empty() {
             return self.error("ERR no server is available");
         }
         let join = crate::join::Join::new(kind, nodes.len() as u16);
-        let number = self.mailbox.expect_join(join, tally);
+        let number = self.mailbox.expect_join(join, record);
         for (part, node) in nodes.into_iter().enumerate() {
             let pending = Pending::new(Some(&self.mailbox), number, part as u16);
-            self.pool.send(Some(node), self.purpose(), self.mailbox.id, request, pending);
+            self.pool.send(Some(node), self.settings(), self.mailbox.id, request, pending);
         }
         Flow::Done
     }
 }
 
-/// What `COMMAND` tells of a command, in the ten parts of Redis 7. Clients that know clusters find out from it where keys are.
-fn fact(out: &mut Vec<u8>, table: &Table, command: &Command) {
+/// Writes a command's `COMMAND` entry, with the ten fields of Redis 7. Cluster-aware clients use it to find keys.
+fn write_command_info(out: &mut Vec<u8>, table: &Table, command: &Command) {
     let ((first, last, step), has_others) = command.key_range();
     write::array(out, 10);
     write::bulk(out, command.name.as_bytes());
@@ -493,7 +495,7 @@ fn fact(out: &mut Vec<u8>, table: &Table, command: &Command) {
         ("write", command.is_write),
         ("readonly", command.is_readonly()),
         ("blocking", command.handling == Handling::Block),
-        ("pubsub", command.is_of("pubsub")),
+        ("pubsub", command.is_in_group("pubsub")),
         ("movablekeys", has_others),
     ];
     let flags: Vec<_> = flags.iter().filter(|(_, has)| *has).collect();
@@ -503,12 +505,12 @@ fn fact(out: &mut Vec<u8>, table: &Table, command: &Command) {
     let groups: Vec<_> = command.groups.split(',').filter(|group| *group != "-").collect();
     write::array(out, groups.len());
     groups.iter().for_each(|group| write::simple(out, &format!("@{group}")));
-    // Hints, and where keys are once more, in a form that `COMMAND GETKEYS` makes needless.
+    // The tips and key specs are empty. Clients can use `COMMAND GETKEYS` instead.
     write::array(out, 0);
     write::array(out, 0);
     let subcommands = table.subcommands(command);
     write::array(out, subcommands.len());
-    subcommands.iter().for_each(|command| fact(out, table, command));
+    subcommands.iter().for_each(|command| write_command_info(out, table, command));
 }
 
 fn printable(text: &[u8]) -> Option<String> {

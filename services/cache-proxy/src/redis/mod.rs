@@ -1,4 +1,4 @@
-//! A client that speaks RESP: who it is, what state it has, where each of its requests goes.
+//! The session of a Redis client: its user, its state, and the routing of its requests.
 
 mod admin;
 pub(crate) mod fast;
@@ -16,11 +16,11 @@ use tokio::task::JoinSet;
 use crate::clock;
 use crate::command::{Command, Handling};
 use crate::config::ReadPolicy;
-use crate::conn::{Conn, Pending, Purpose};
-use crate::insight::Card;
+use crate::conn::{Conn, ConnSettings, Pending};
+use crate::insight::ClientInfo;
 use crate::join::JoinKind;
 use crate::mailbox::Mailbox;
-use crate::meter::Tally;
+use crate::meter::RequestRecord;
 use crate::net::Step;
 use crate::pool::{Pool, View};
 use crate::resp::request::{Arg, Found, Limits, RequestParser};
@@ -33,56 +33,57 @@ use crate::users::User;
 pub(crate) use admin::deliver_scan;
 use private::Txn;
 
-/// Limits for who has not said who it is, as Redis has them.
-const STRANGER: Limits = Limits {
+/// The request limits before authentication, as in Redis.
+const UNAUTHENTICATED_LIMITS: Limits = Limits {
     args: 10,
     bytes: 16 * 1024,
 };
 /// The size of an empty argument. The size limit of a request therefore also limits its number of arguments.
 const ARG_BYTES_MIN: usize = b"$0\r\n\r\n".len();
 
-/// What becomes of the bytes of a request.
+/// The outcome of handling a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flow {
-    /// It was answered or sent.
+    /// It was answered or forwarded.
     Done,
-    /// Not before all earlier requests are answered.
+    /// It must be retried once all earlier requests are answered.
     Wait,
     /// It was answered, and nothing more is read.
     Close,
 }
 
-/// A client's state.
+/// The state of a Redis client.
 pub struct Session {
     pool: Rc<Pool>,
     view: Rc<View>,
-    card: Arc<Card>,
+    client_info: Arc<ClientInfo>,
     pub(crate) mailbox: Rc<Mailbox>,
     parser: RequestParser,
-    /// As [`Session::has_fast_path`] said last.
+    /// The cached result of [`Session::has_fast_path`].
     is_fast: bool,
-    /// Indexes of the keys of a request.
+    /// The argument indexes of the current request's keys.
     pub(crate) keys: Vec<u32>,
     pub(crate) version: Version,
     db: u32,
     user: Option<Arc<User>>,
-    /// Finds out whether the password of the request at the front is right, and goes with that request. It is a task of
-    /// its own: if only this session polled it, a client that reads nothing would keep others from their turn.
+    /// The password check of the current request, which is dropped with that request. It is a separate task: if only this session
+    /// polled it, a client that stops reading would block the checks of other clients.
     login: Option<JoinSet<bool>>,
-    /// The request at the front was counted for its user's rate, and may have to come again.
+    /// The current request already counted towards the rate limit, and must not count again when it is retried.
     is_counted: bool,
     /// The request at the front waits until the servers have been asked for their version.
     awaits_backend: bool,
     txn: Txn,
-    /// A cluster's slots changed, or a retry started, while requests were in flight. Later ones wait, or they would overtake those that are sent again.
+    /// A cluster's slots changed, or a retry started, while requests were in flight. Later requests wait, so that they do not
+    /// overtake those that are sent again.
     is_settling: bool,
-    /// Connection of a blocking request in flight.
+    /// The connection of a blocking request in flight.
     blocking: Option<Rc<Conn>>,
-    /// Requests of a transaction whose `EXEC` is in flight, for the shadow pool.
+    /// The requests of a transaction whose `EXEC` is in flight, kept for the mirror pool.
     committing: Vec<u8>,
-    /// Connection that subscriptions or `MONITOR` are on.
+    /// The connection for subscriptions or `MONITOR`.
     listening: Option<Rc<Conn>>,
-    /// Requests to a Ferrite cluster, one after the other.
+    /// The ordered queue of commands for a Ferrite cluster.
     pub(crate) ferrite: crate::ferrite::Lane,
 }
 
@@ -94,27 +95,27 @@ pub(crate) struct Request<'a> {
 }
 
 impl<'a> Request<'a> {
-    /// An argument; empty if there are fewer.
+    /// Returns an argument, or an empty slice if it is missing.
     pub fn arg(&self, at: usize) -> &'a [u8] {
         self.args.get(at).map_or(&[], |arg| arg.of(self.bytes))
     }
 
-    /// Whether the argument is this word, in any case.
+    /// Returns true if the argument equals `word`, ignoring case.
     pub fn is(&self, at: usize, word: &str) -> bool {
         self.arg(at).eq_ignore_ascii_case(word.as_bytes())
     }
 }
 
 impl Session {
-    /// A client that just connected.
-    pub fn new(pool: &Rc<Pool>, card: &Arc<Card>, mailbox: &Rc<Mailbox>) -> Session {
+    /// Creates the session of a new client.
+    pub fn new(pool: &Rc<Pool>, client_info: &Arc<ClientInfo>, mailbox: &Rc<Mailbox>) -> Session {
         let view = pool.view();
         let mut session = Session {
             pool: Rc::clone(pool),
             user: None,
             db: view.config.database,
             view,
-            card: Arc::clone(card),
+            client_info: Arc::clone(client_info),
             mailbox: Rc::clone(mailbox),
             parser: RequestParser::default(),
             is_fast: false,
@@ -131,29 +132,33 @@ impl Session {
             ferrite: crate::ferrite::Lane::default(),
         };
         session.user = session.default_user();
-        session.tell_card();
+        session.update_client_info();
         session
     }
 
-    /// Who a client is before it says so: the user `default`, if that has no password.
+    /// Returns the user of a client that has not authenticated: `default`, if it has no password.
     fn default_user(&self) -> Option<Arc<User>> {
         let users = &self.view.plan.users;
         let plain = users.iter().find(|user| user.name == "default" && !user.has_secret());
         plain.cloned()
     }
 
-    /// Whether it must say who it is first.
-    fn is_stranger(&self) -> bool {
+    /// Returns true if the client must authenticate first.
+    fn needs_auth(&self) -> bool {
         self.user.is_none() && !self.view.plan.users.is_empty()
     }
 
     /// The size of the client's request buffer, which is small until it has authenticated.
     pub fn buffer_max(&self, configured: usize) -> usize {
-        if self.is_stranger() { STRANGER.bytes } else { configured }
+        if self.needs_auth() {
+            UNAUTHENTICATED_LIMITS.bytes
+        } else {
+            configured
+        }
     }
 
-    /// At the beginning of each turn: a new plan may have other users.
-    pub fn turn(&mut self) {
+    /// Picks up a new plan, which may have different users. Called at the start of each poll.
+    pub fn refresh_view(&mut self) {
         let view = self.pool.view();
         if !Rc::ptr_eq(&view, &self.view) {
             if !Arc::ptr_eq(&view.plan.users, &self.view.plan.users) {
@@ -169,7 +174,7 @@ impl Session {
         self.is_fast = self.has_fast_path();
     }
 
-    /// Finds the client's user in a new plan. Who listens and has other rights now is disconnected, and must ask for it anew.
+    /// Looks up the client's user in a new plan. A subscriber whose permissions changed is disconnected and must subscribe again.
     fn find_user(&mut self) {
         let users = &self.view.plan.users;
         let user = match &self.user {
@@ -177,7 +182,7 @@ impl Session {
             None => self.default_user(),
         };
         let is_same = match (&self.user, &user) {
-            (Some(old), Some(new)) => old.may_the_same(new),
+            (Some(old), Some(new)) => old.has_same_permissions(new),
             (None, None) => users.is_empty(),
             _ => false,
         };
@@ -187,43 +192,44 @@ impl Session {
         self.user = user;
     }
 
-    /// What stands at the front of `bytes`. At most `requests_max` requests are taken.
+    /// Parses and handles up to `requests_max` requests at the start of `bytes`.
     pub fn step(&mut self, bytes: &[u8], requests_max: usize) -> Result<Step, End> {
         if self.is_fast && self.parser.is_between() {
             let sent = self.send_fast(bytes, requests_max);
             if sent > 0 {
-                return Ok(Step::Took(sent));
+                return Ok(Step::Consumed(sent));
             }
         }
-        let limits = if self.is_stranger() {
-            STRANGER
+        let limits = if self.needs_auth() {
+            UNAUTHENTICATED_LIMITS
         } else {
             limits(self.view.config.request_max.as_usize())
         };
         let found = match self.parser.parse(bytes, limits) {
             Ok(found) => found,
-            Err(fault) => return Err(self.refuse(fault)),
+            Err(error) => return Err(self.reject(error)),
         };
         match found {
-            Found::More { wanted } => Ok(Step::More(wanted)),
+            Found::More { needed } => Ok(Step::More(needed)),
             Found::Request(len) => self.handle(bytes.get(..len).unwrap_or_default(), len),
             Found::Inline(len) => {
                 let line = bytes.get(..len).unwrap_or_default();
-                let request = inline::to_request(line).map_err(|fault| self.refuse(fault))?;
+                let request = inline::to_request(line).map_err(|error| self.reject(error))?;
                 if request.is_empty() {
-                    return Ok(Step::Took(len));
+                    return Ok(Step::Consumed(len));
                 }
                 match self.parser.parse(&request, limits) {
                     Ok(Found::Request(_)) => self.handle(&request, len),
-                    _ => Err(self.refuse(Malformed::Large)),
+                    _ => Err(self.reject(Malformed::Large)),
                 }
             }
         }
     }
 
-    fn refuse(&self, fault: Malformed) -> End {
-        self.mailbox
-            .say(self.tally(), |out| write::error(out, &format!("ERR Protocol error: {fault}")));
+    fn reject(&self, error: Malformed) -> End {
+        self.mailbox.reply_now(self.record(), |out| {
+            write::error(out, &format!("ERR Protocol error: {error}"))
+        });
         End::Malformed
     }
 
@@ -241,25 +247,25 @@ impl Session {
             self.awaits_backend = false;
         }
         match flow {
-            Flow::Done => Ok(Step::Took(len)),
+            Flow::Done => Ok(Step::Consumed(len)),
             Flow::Wait => Ok(Step::Pause),
             Flow::Close => Err(End::Quit),
         }
     }
 
-    /// For answers that no command has a name for.
-    fn tally(&self) -> Tally {
-        Tally::new(u16::MAX)
+    /// Returns the record for a reply that belongs to no known command.
+    fn record(&self) -> RequestRecord {
+        RequestRecord::new(u16::MAX)
     }
 
     pub(crate) fn error(&self, text: &str) -> Flow {
-        self.mailbox.say(self.tally(), |out| write::error(out, text));
+        self.mailbox.reply_now(self.record(), |out| write::error(out, text));
         Flow::Done
     }
 
-    /// The version and database that the servers' connections for this client are in.
-    fn purpose(&self) -> Purpose {
-        Purpose {
+    /// Returns the protocol version and database that this client's server connections need.
+    fn settings(&self) -> ConnSettings {
+        ConnSettings {
             version: self.version,
             db: self.db,
         }
@@ -280,27 +286,27 @@ impl Session {
             if is_http(request.arg(0)) {
                 return Flow::Close;
             }
-            self.spoil_txn();
+            self.fail_txn();
             return self.error(&unknown(request));
         };
-        if !command.takes(request.args.len()) {
-            self.spoil_txn();
+        if !command.accepts_arg_count(request.args.len()) {
+            self.fail_txn();
             let name = &command.name;
             return self.error(&format!("ERR wrong number of arguments for '{name}' command"));
         }
-        if self.is_stranger() && !matches!(command.name.as_str(), "auth" | "hello" | "quit" | "reset") {
+        if self.needs_auth() && !matches!(command.name.as_str(), "auth" | "hello" | "quit" | "reset") {
             return self.error("NOAUTH Authentication required.");
         }
         if let Err(text) = self.find_keys(request, command) {
-            self.spoil_txn();
+            self.fail_txn();
             return self.error(&format!("ERR {text}"));
         }
-        if let Some(refusal) = self.forbidden(request, index, command) {
-            self.spoil_txn();
-            return self.error(&refusal);
+        if let Some(denial) = self.forbidden(request, index, command) {
+            self.fail_txn();
+            return self.error(&denial);
         }
         self.is_counted = true;
-        if self.is_deaf(command) {
+        if self.is_denied_while_subscribed(command) {
             return self.error(&format!(
                 "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context",
                 command.name
@@ -310,10 +316,10 @@ impl Session {
             self.end_listening();
         }
         let key = self.first_key(request);
-        let tally = Tally::new(index).with_key(key);
-        self.pool.meter.weigh(key, request.bytes.len());
+        let record = RequestRecord::new(index).with_key(key);
+        self.pool.meter.check_size(key, request.bytes.len());
         let earlier = self.mailbox.numbers();
-        let flow = self.dispatch(&view, request, command, tally);
+        let flow = self.dispatch(&view, request, command, record);
         if view.topology.is_cluster() && flow == Flow::Done && command.handling != Handling::Local {
             let keys = self.keys.iter().map(|at| request.arg(*at as usize));
             let mut order = self.mailbox.order.borrow_mut();
@@ -322,57 +328,57 @@ impl Session {
         flow
     }
 
-    fn dispatch(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command, tally: Tally) -> Flow {
+    fn dispatch(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command, record: RequestRecord) -> Flow {
         if view.store.is_some() {
             // A Ferrite pool has no transactions. It accepts `MULTI` and rejects what follows, so that `EXEC` aborts.
-            let is_bracket = matches!(command.name.as_str(), "multi" | "exec" | "discard");
-            if self.txn.is_open() && !is_bracket && !matches!(command.name.as_str(), "quit" | "reset") {
-                self.spoil_txn();
+            let is_txn_control = matches!(command.name.as_str(), "multi" | "exec" | "discard");
+            if self.txn.is_open() && !is_txn_control && !matches!(command.name.as_str(), "quit" | "reset") {
+                self.fail_txn();
                 return self.error("ERR transactions are not supported on a Ferrite pool: send the command without MULTI");
             }
-            if command.handling != Handling::Local && !is_bracket && command.name != "unwatch" {
-                return self.ask_store(view, request, command, tally);
+            if command.handling != Handling::Local && !is_txn_control && command.name != "unwatch" {
+                return self.send_to_store(view, request, command, record);
             }
         }
         if self.txn.is_open() && !matches!(command.handling, Handling::Txn | Handling::Local) {
-            return self.in_txn(view, request, command, tally);
+            return self.in_txn(view, request, command, record);
         }
-        if let Some(flow) = self.while_watching(view, request, command, tally) {
+        if let Some(flow) = self.while_watching(view, request, command, record) {
             return flow;
         }
         match command.handling {
-            Handling::Key => self.send_to_keys(view, request, command, tally),
-            Handling::SplitList | Handling::SplitOk | Handling::SplitSum => self.split(view, request, command, tally),
+            Handling::Key => self.send_to_keys(view, request, command, record),
+            Handling::SplitList | Handling::SplitOk | Handling::SplitSum => self.split(view, request, command, record),
             Handling::Any => {
                 let node = self.pool.any(view);
-                self.forward(view, node, request, command, tally)
+                self.forward(view, node, request, command, record)
             }
-            Handling::Local => self.local(view, request, command, tally),
-            Handling::Block if command.blocks(request.bytes, request.args) => self.block(view, request, tally),
-            Handling::Block => self.send_to_keys(view, request, command, tally),
-            Handling::Txn => self.txn(view, request, command, tally),
+            Handling::Local => self.local(view, request, command, record),
+            Handling::Block if command.blocks(request.bytes, request.args) => self.block(view, request, record),
+            Handling::Block => self.send_to_keys(view, request, command, record),
+            Handling::Txn => self.txn(view, request, command, record),
             Handling::PubSub => self.subscribe(view, request, command),
             Handling::Publish | Handling::PubSubInfo => {
                 let node = self.subscriptions_node(view);
-                self.forward(view, node, request, command, tally)
+                self.forward(view, node, request, command, record)
             }
             Handling::Monitor => self.monitor(view, request, command),
             Handling::Every => {
-                // Servers that are out have no keys, and what is to work there is sent again once they are back. Replicas that answer reads run
-                // scripts too, and do not get them from their primary.
-                let is_asked = |node: &NodeInfo| match node.replica_of {
+                // Skip ejected servers: they own no keys, and clients send a missing script again once they return. Include
+                // replicas that serve reads, because they run scripts but do not get them from their primary.
+                let is_target = |node: &NodeInfo| match node.replica_of {
                     None => node.is_healthy || !view.config.eject,
                     Some(_) => node.is_healthy && view.config.reads != ReadPolicy::Primary,
                 };
                 self.mirror(request, command);
-                self.fan_out_to(view, is_asked, request.bytes, JoinKind::Least, tally)
+                self.fan_out_to(view, is_target, request.bytes, JoinKind::Least, record)
             }
             Handling::EveryJoin => {
-                let is_asked = |node: &NodeInfo| node.replica_of.is_none() && (node.is_healthy || !view.config.eject);
-                self.fan_out_to(view, is_asked, request.bytes, JoinKind::Concat, tally)
+                let is_target = |node: &NodeInfo| node.replica_of.is_none() && (node.is_healthy || !view.config.eject);
+                self.fan_out_to(view, is_target, request.bytes, JoinKind::Concat, record)
             }
             Handling::FanOk | Handling::FanSum | Handling::FanJoin | Handling::FanFirst | Handling::Scan => {
-                self.admin(view, request, command, tally)
+                self.admin(view, request, command, record)
             }
             Handling::Refuse => self.error(&format!(
                 "ERR command '{}' cannot work through a proxy: send it to a server",
@@ -393,7 +399,7 @@ impl Session {
         self.keys.first().map_or(&[], |at| request.arg(*at as usize))
     }
 
-    /// Why the user may not, if so.
+    /// Returns the error if the user's permissions or rate limit deny the request.
     fn forbidden(&self, request: Request<'_>, index: u16, command: &Command) -> Option<String> {
         let user = self.user.as_ref()?;
         let is_free = matches!(command.name.as_str(), "auth" | "hello" | "quit" | "reset" | "ping");
@@ -405,13 +411,13 @@ impl Session {
         }
         if user.has_prefixes() {
             let is_open = |at: &u32| user.may_touch(request.arg(*at as usize));
-            // What names no key sees all of them.
+            // A command without keys can see all keys.
             let sees_all =
                 self.keys.is_empty() && !matches!(command.handling, Handling::Local | Handling::Txn | Handling::Refuse);
             if sees_all || !self.keys.iter().all(is_open) {
                 return Some("NOPERM No permissions to access a key".into());
             }
-            if command.reaches_further(request.bytes, request.args) {
+            if command.has_undeclared_keys(request.bytes, request.args) {
                 let name = &command.name;
                 return Some(format!(
                     "NOPERM '{name}' can access keys that it does not name, and user {} is limited to key prefixes",
@@ -419,10 +425,11 @@ impl Session {
                 ));
             }
         }
-        // A transaction counts by what is in it. Without its beginning that would run one by one, and without its end all would be queued.
-        let is_bracket = matches!(command.name.as_str(), "multi" | "exec" | "discard");
-        if user.rate > 0 && !is_bracket && !self.is_counted && !self.pool.may_pass(&user.name, user.rate) {
-            self.pool.meter.sheet.rate_limited.add(1);
+        // Only the commands inside a transaction count. Rejecting `MULTI` would run them one by one, and rejecting `EXEC` would
+        // queue all later commands.
+        let is_txn_control = matches!(command.name.as_str(), "multi" | "exec" | "discard");
+        if user.rate > 0 && !is_txn_control && !self.is_counted && !self.pool.take_rate_token(&user.name, user.rate) {
+            self.pool.meter.stats.rate_limited.add(1);
             return Some(format!(
                 "ERR user {} exceeds its rate of {} requests per second",
                 user.name, user.rate
@@ -431,17 +438,17 @@ impl Session {
         None
     }
 
-    /// To the one server that all keys belong to; without keys to any.
-    fn send_to_keys(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command, tally: Tally) -> Flow {
+    /// Forwards a request to the server of its keys, or to any server if it has none.
+    fn send_to_keys(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command, record: RequestRecord) -> Flow {
         let node = match self.one_node(view, request) {
             Ok(node) => node,
             Err(text) => return self.error(text),
         };
         let node = node.unwrap_or_else(|| self.pool.any(view));
-        self.forward(view, node, request, command, tally)
+        self.forward(view, node, request, command, record)
     }
 
-    /// Index of the server that all keys belong to; `None` without keys.
+    /// Returns the index of the server that owns all keys of the request, or `None` if it has no keys.
     fn one_node(&self, view: &View, request: Request<'_>) -> Result<Option<u16>, &'static str> {
         let mut found = None;
         for at in &self.keys {
@@ -454,50 +461,51 @@ impl Session {
         Ok(found)
     }
 
-    fn forward(&mut self, view: &View, node: u16, request: Request<'_>, command: &Command, tally: Tally) -> Flow {
-        let number = self.mailbox.expect(tally);
+    fn forward(&mut self, view: &View, node: u16, request: Request<'_>, command: &Command, record: RequestRecord) -> Flow {
+        let number = self.mailbox.expect(record);
         let mut pending = Pending::new(Some(&self.mailbox), number, 0);
-        pending.is_read = command.suits_replicas();
+        pending.is_read = command.can_use_replica();
         let node = self.pool.pick(view, node, pending.is_read);
-        self.pool.send(node, self.purpose(), self.mailbox.id, request.bytes, pending);
+        self.pool.send(node, self.settings(), self.mailbox.id, request.bytes, pending);
         self.mirror(request, command);
         Flow::Done
     }
 
-    /// The same request for the shadow pool, if there is one, where nobody waits for replies. Its servers are others, so keys are spread anew.
+    /// Sends a copy of the request to the mirror pool, if there is one, and discards the reply. That pool has other servers, so
+    /// the keys are routed again.
     fn mirror(&self, request: Request<'_>, command: &Command) {
-        let Some(shadow) = self.pool.mirror() else { return };
-        // What waits for data would hold up others there.
+        let Some(mirror_pool) = self.pool.mirror() else { return };
+        // A blocking command would stall the mirror's shared connection.
         if command.handling == Handling::Block && command.blocks(request.bytes, request.args) {
             return;
         }
-        self.pool.meter.sheet.mirrored.add(1);
-        let view = shadow.view();
-        let mut purpose = self.purpose();
-        if purpose.db == self.view.config.database {
-            purpose.db = view.config.database;
+        self.pool.meter.stats.mirrored.add(1);
+        let view = mirror_pool.view();
+        let mut settings = self.settings();
+        if settings.db == self.view.config.database {
+            settings.db = view.config.database;
         }
         let send = |node| {
             let pending = Pending::new(None, 0, 0);
-            shadow.send(node, purpose, self.mailbox.id, request.bytes, pending);
+            mirror_pool.send(node, settings, self.mailbox.id, request.bytes, pending);
         };
         if command.handling == Handling::Every {
             return view.nodes.iter().for_each(|node| send(Some(node)));
         }
         if command.splits(request.args.len())
-            && split::send(&shadow, &view, request, command, &self.keys, purpose, None).is_none()
+            && split::send(&mirror_pool, &view, request, command, &self.keys, settings, None).is_none()
         {
             return;
         }
         let index = if self.keys.is_empty() {
             self.subscriptions_node(&view)
         } else {
-            shadow.find(&view, self.first_key(request))
+            mirror_pool.find(&view, self.first_key(request))
         };
         send(view.nodes.get(usize::from(index)));
     }
 
-    /// The same for all requests of a transaction, one by one.
+    /// Mirrors the requests of a transaction one by one.
     fn mirror_all(&mut self, requests: &[u8]) {
         let table = Arc::clone(&self.view.plan.table);
         let mut parser = RequestParser::default();
@@ -515,7 +523,7 @@ impl Session {
         }
     }
 
-    fn split(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command, tally: Tally) -> Flow {
+    fn split(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command, record: RequestRecord) -> Flow {
         if !command.splits(request.args.len()) {
             return self.error(&format!("ERR wrong number of arguments for '{}' command", command.name));
         }
@@ -525,27 +533,27 @@ impl Session {
             request,
             command,
             &self.keys,
-            self.purpose(),
-            Some((&self.mailbox, tally)),
+            self.settings(),
+            Some((&self.mailbox, record)),
         );
         if let Some(node) = sent {
-            return self.forward(view, node, request, command, tally);
+            return self.forward(view, node, request, command, record);
         }
         self.mirror(request, command);
         Flow::Done
     }
 
-    fn tell_card(&self) {
-        let mut told = self.card.told.lock();
-        told.db = self.db;
-        told.resp = if self.version == Version::Resp3 { 3 } else { 2 };
-        told.user = self.user.as_ref().map_or_else(|| "default".into(), |user| user.name.clone());
+    fn update_client_info(&self) {
+        let mut attributes = self.client_info.attributes.lock();
+        attributes.db = self.db;
+        attributes.resp = if self.version == Version::Resp3 { 3 } else { 2 };
+        attributes.user = self.user.as_ref().map_or_else(|| "default".into(), |user| user.name.clone());
     }
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
-        self.leave_private();
+        self.close_dedicated();
     }
 }
 
@@ -557,24 +565,24 @@ fn limits(bytes: usize) -> Limits {
     }
 }
 
-/// As Redis words it.
+/// Returns the error for an unknown command, in the wording of Redis.
 fn unknown(request: Request<'_>) -> String {
-    let shown = |bytes: &[u8]| String::from_utf8_lossy(bytes.get(..bytes.len().min(64)).unwrap_or_default()).into_owned();
+    let truncated = |bytes: &[u8]| String::from_utf8_lossy(bytes.get(..bytes.len().min(64)).unwrap_or_default()).into_owned();
     let args: Vec<_> = request
         .args
         .iter()
         .skip(1)
         .take(4)
-        .map(|arg| format!("'{}'", shown(arg.of(request.bytes))))
+        .map(|arg| format!("'{}'", truncated(arg.of(request.bytes))))
         .collect();
     format!(
         "ERR unknown command '{}', with args beginning with: {}",
-        shown(request.arg(0)),
+        truncated(request.arg(0)),
         args.join(" ")
     )
 }
 
-/// Requests a second, with as much saved up as a second has.
+/// A token bucket that holds up to one second of requests.
 #[derive(Debug, Default)]
 pub struct Bucket {
     tokens: f64,
@@ -582,7 +590,7 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    /// Takes one if there is one.
+    /// Takes a token. Returns false if there is none.
     pub fn take(&mut self, rate: u32) -> bool {
         let now = clock::now();
         let rate = f64::from(rate);

@@ -1,6 +1,8 @@
-//! What leaves state behind at a server gets a connection of the client's own: transactions, blocking commands, subscriptions.
+//! Commands that leave state on a server: transactions, blocking commands and subscriptions. They use a dedicated connection.
 //!
-//! A request goes over to such a connection only once all earlier ones are answered, and back the same way, so that order holds.
+//! Requests on different connections can overtake each other. A client therefore switches to a dedicated connection, and back,
+//! only once all of its earlier requests are answered. In the pipeline `SET a 1; MULTI; GET a; EXEC`, `MULTI` waits for the reply
+//! to `SET`, so `GET` sees the write.
 
 use std::rc::Rc;
 
@@ -8,37 +10,38 @@ use super::{Flow, Request, Session};
 use crate::command::{Command, Handling};
 use crate::conn::{Conn, Pending};
 use crate::memcached::scan::Form;
-use crate::meter::Tally;
+use crate::meter::RequestRecord;
 use crate::pool::{Node, View};
 use crate::resp::write::{self, Version};
-use crate::topology::NOBODY;
+use crate::topology::NO_NODE;
 
-/// A transaction of a client.
+/// The transaction state of a client.
 #[derive(Default)]
 pub(super) enum Txn {
     #[default]
     None,
-    /// Keys are watched, at this server.
+    /// Keys are watched on this connection.
     Watching { conn: Rc<Conn> },
-    /// `MULTI` was said.
+    /// The client has sent `MULTI`.
     Open(Open),
 }
 
-/// What lies between `MULTI` and `EXEC`.
+/// The state between `MULTI` and `EXEC`.
 #[derive(Default)]
 pub(super) struct Open {
-    /// It comes with the first key, so that the right server gets it.
+    /// Set by the first key, which determines the server.
     conn: Option<Rc<Conn>>,
-    /// `PING`, `ECHO` and `TIME` requests that came before the first key, and their number. They are sent once the server is known.
+    /// `PING`, `ECHO` and `TIME` requests that came before the first key, and their number. They are sent once the server is
+    /// known.
     deferred: (Vec<u8>, usize),
-    /// A request was refused: `EXEC` will fail.
-    is_spoilt: bool,
-    /// The requests so far, if there is a shadow pool to have them too: all of them or, if they are too large, none.
+    /// A request was rejected, so `EXEC` will fail.
+    has_failed: bool,
+    /// The requests so far, for the mirror pool. `None` if there is no mirror or they are too large.
     queued: Option<Vec<u8>>,
 }
 
 impl Txn {
-    /// Whether requests are queued.
+    /// Returns true between `MULTI` and `EXEC`.
     pub fn is_open(&self) -> bool {
         matches!(self, Txn::Open(_))
     }
@@ -56,38 +59,38 @@ const EXPIRED: &str = "ERR the connection of the transaction was lost; retry the
 
 impl Session {
     /// `MULTI`, `EXEC`, `DISCARD`, `WATCH`, `UNWATCH`.
-    pub(super) fn txn(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command, tally: Tally) -> Flow {
-        // What was sent before on other connections must not come after a transaction.
+    pub(super) fn txn(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command, record: RequestRecord) -> Flow {
+        // A transaction must not overtake earlier requests on other connections.
         if self.mailbox.waiting() > 0 && (self.txn.conn().is_none() || command.name == "multi") {
             return Flow::Wait;
         }
         match command.name.as_str() {
             "multi" if self.txn.is_open() => self.error("ERR MULTI calls can not be nested"),
-            "multi" => self.multi(tally),
-            "exec" => self.exec(view, request, tally),
-            "discard" => self.discard(request, tally),
-            "watch" => self.watch(view, request, tally),
-            _ => self.unwatch(request, tally),
+            "multi" => self.multi(record),
+            "exec" => self.exec(view, request, record),
+            "discard" => self.discard(request, record),
+            "watch" => self.watch(view, request, record),
+            _ => self.unwatch(request, record),
         }
     }
 
-    fn multi(&mut self, tally: Tally) -> Flow {
+    fn multi(&mut self, record: RequestRecord) -> Flow {
         let conn = self.txn.conn().cloned();
         if let Some(conn) = &conn {
             conn.send(b"*1\r\n$5\r\nMULTI\r\n", Pending::new(None, 0, 0));
         }
         self.txn = Txn::Open(Open {
             conn,
-            queued: self.pool.mirror().map(|_shadow| Vec::new()),
+            queued: self.pool.mirror().map(|_mirror| Vec::new()),
             ..Open::default()
         });
-        self.mailbox.say(tally, |out| write::simple(out, "OK"));
+        self.mailbox.reply_now(record, |out| write::simple(out, "OK"));
         Flow::Done
     }
 
-    fn exec(&mut self, view: &View, request: Request<'_>, tally: Tally) -> Flow {
+    fn exec(&mut self, view: &View, request: Request<'_>, record: RequestRecord) -> Flow {
         // A transaction without keys can run on any server.
-        if matches!(&self.txn, Txn::Open(open) if open.deferred.1 > 0 && !open.is_spoilt)
+        if matches!(&self.txn, Txn::Open(open) if open.deferred.1 > 0 && !open.has_failed)
             && let Err(text) = self.txn_conn(view, self.pool.any(view))
         {
             self.txn = Txn::None;
@@ -97,31 +100,34 @@ impl Session {
             return self.error("ERR EXEC without MULTI");
         };
         let Open {
-            conn, is_spoilt, queued, ..
+            conn,
+            has_failed,
+            queued,
+            ..
         } = std::mem::take(open);
         self.txn = Txn::None;
         let Some(conn) = conn else {
-            if is_spoilt {
+            if has_failed {
                 return self.error("EXECABORT Transaction discarded because of previous errors.");
             }
-            self.mailbox.say(tally, |out| write::array(out, 0));
+            self.mailbox.reply_now(record, |out| write::array(out, 0));
             return Flow::Done;
         };
         if conn.is_dead() {
             return self.error(EXPIRED);
         }
-        if is_spoilt {
+        if has_failed {
             conn.send(b"*1\r\n$7\r\nDISCARD\r\n", Pending::new(None, 0, 0));
             self.hand_back(conn);
             return self.error("EXECABORT Transaction discarded because of previous errors.");
         }
         self.committing = queued.unwrap_or_default();
-        self.finish(conn, request, tally)
+        self.finish(conn, request, record)
     }
 
-    /// Sends what ends a transaction; the connection is clean after it.
-    fn finish(&mut self, conn: Rc<Conn>, request: Request<'_>, tally: Tally) -> Flow {
-        let mut pending = Pending::new(Some(&self.mailbox), self.mailbox.expect(tally), 0);
+    /// Sends the command that ends a transaction. The connection has no state afterwards.
+    fn finish(&mut self, conn: Rc<Conn>, request: Request<'_>, record: RequestRecord) -> Flow {
+        let mut pending = Pending::new(Some(&self.mailbox), self.mailbox.expect(record), 0);
         pending.expected.form = Form::Exec;
         conn.send(request.bytes, pending);
         // Later requests wait for the reply, so that none overtakes it on another connection.
@@ -129,28 +135,28 @@ impl Session {
         Flow::Done
     }
 
-    fn discard(&mut self, request: Request<'_>, tally: Tally) -> Flow {
+    fn discard(&mut self, request: Request<'_>, record: RequestRecord) -> Flow {
         let Txn::Open(open) = &mut self.txn else {
             return self.error("ERR DISCARD without MULTI");
         };
         let conn = open.conn.take();
         self.txn = Txn::None;
         match conn {
-            Some(conn) if !conn.is_dead() => self.finish(conn, request, tally),
+            Some(conn) if !conn.is_dead() => self.finish(conn, request, record),
             _ => {
-                self.mailbox.say(tally, |out| write::simple(out, "OK"));
+                self.mailbox.reply_now(record, |out| write::simple(out, "OK"));
                 Flow::Done
             }
         }
     }
 
-    fn watch(&mut self, view: &Rc<View>, request: Request<'_>, tally: Tally) -> Flow {
+    fn watch(&mut self, view: &Rc<View>, request: Request<'_>, record: RequestRecord) -> Flow {
         if self.txn.is_open() {
-            self.spoil_txn();
+            self.fail_txn();
             return self.error("ERR WATCH inside MULTI is not allowed");
         }
         let node = match self.one_node(view, request) {
-            Ok(node) => node.unwrap_or(NOBODY),
+            Ok(node) => node.unwrap_or(NO_NODE),
             Err(text) => return self.error(text),
         };
         let conn = match self.conn_at(view, node) {
@@ -163,30 +169,30 @@ impl Session {
             }
         };
         self.txn = Txn::Watching { conn: Rc::clone(&conn) };
-        let number = self.mailbox.expect(tally);
+        let number = self.mailbox.expect(record);
         conn.send(request.bytes, Pending::new(Some(&self.mailbox), number, 0));
         Flow::Done
     }
 
-    fn unwatch(&mut self, request: Request<'_>, tally: Tally) -> Flow {
+    fn unwatch(&mut self, request: Request<'_>, record: RequestRecord) -> Flow {
         if self.txn.is_open() {
-            self.spoil_txn();
+            self.fail_txn();
             return self.error("ERR UNWATCH inside MULTI is not supported by the proxy");
         }
         match std::mem::take(&mut self.txn) {
-            Txn::Watching { conn } if !conn.is_dead() => self.finish(conn, request, tally),
+            Txn::Watching { conn } if !conn.is_dead() => self.finish(conn, request, record),
             _ => {
-                self.mailbox.say(tally, |out| write::simple(out, "OK"));
+                self.mailbox.reply_now(record, |out| write::simple(out, "OK"));
                 Flow::Done
             }
         }
     }
 
-    /// A request between `MULTI` and `EXEC`.
-    pub(super) fn in_txn(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command, tally: Tally) -> Flow {
+    /// Handles a request between `MULTI` and `EXEC`.
+    pub(super) fn in_txn(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command, record: RequestRecord) -> Flow {
         use Handling::{Any, Block, Key, Publish, SplitList, SplitOk, SplitSum};
         if !matches!(command.handling, Key | Any | Block | Publish | SplitList | SplitOk | SplitSum) {
-            self.spoil_txn();
+            self.fail_txn();
             return self.error(&format!(
                 "ERR command '{}' is not allowed in a transaction through the proxy",
                 command.name
@@ -203,14 +209,14 @@ impl Session {
                 None => self.pool.any(view),
             },
             Err(text) => {
-                self.spoil_txn();
+                self.fail_txn();
                 return self.error(text);
             }
         };
         let conn = match self.txn_conn(view, node) {
             Ok(conn) => conn,
             Err(text) => {
-                self.spoil_txn();
+                self.fail_txn();
                 return self.error(&text);
             }
         };
@@ -221,42 +227,44 @@ impl Session {
                 queued.extend_from_slice(request.bytes);
             } else {
                 open.queued = None;
-                self.pool.meter.sheet.unmirrored.add(1);
+                self.pool.meter.stats.unmirrored.add(1);
             }
         }
-        let number = self.mailbox.expect(tally);
+        let number = self.mailbox.expect(record);
         conn.send(request.bytes, Pending::new(Some(&self.mailbox), number, 0));
         Flow::Done
     }
 
     /// Queues a command that any server can run, such as `PING`, without tying the transaction to a server.
-    pub(super) fn queue_anywhere(&mut self, view: &View, request: Request<'_>, tally: Tally) -> Flow {
+    pub(super) fn queue_anywhere(&mut self, view: &View, request: Request<'_>, record: RequestRecord) -> Flow {
         let Txn::Open(open) = &mut self.txn else {
             return self.error("ERR no transaction is open");
         };
         if let Some(conn) = &open.conn {
             conn.send(
                 request.bytes,
-                Pending::new(Some(&self.mailbox), self.mailbox.expect(tally), 0),
+                Pending::new(Some(&self.mailbox), self.mailbox.expect(record), 0),
             );
             return Flow::Done;
         }
         let (requests, count) = &mut open.deferred;
         if requests.len() + request.bytes.len() > view.config.request_max.as_usize() {
-            open.is_spoilt = true;
+            open.has_failed = true;
             return self.error("ERR the commands before the first key of a transaction exceed request-max");
         }
         requests.extend_from_slice(request.bytes);
         *count += 1;
-        self.say(tally, |out| write::simple(out, "QUEUED"))
+        self.reply_now(record, |out| write::simple(out, "QUEUED"))
     }
 
-    /// Returns the connection of the open transaction, which must lead to this server. The first call starts the transaction there.
+    /// Returns the connection of the open transaction, which must lead to this server. The first call starts the transaction
+    /// there.
     fn txn_conn(&mut self, view: &View, node: u16) -> Result<Rc<Conn>, String> {
         let conn = self.conn_at(view, node)?;
         if let Txn::Open(open @ Open { conn: None, .. }) = &mut self.txn {
             conn.send(b"*1\r\n$5\r\nMULTI\r\n", Pending::new(None, 0, 0));
-            // The client already has its `QUEUED` for these. Each needs a place for the server's, but the bytes are written once.
+            // The client already has its `QUEUED` for these. Each needs a pending entry for the server's reply, but the bytes are
+            // written once.
             let (mut requests, count) = std::mem::take(&mut open.deferred);
             (0..count).for_each(|_| conn.send(&std::mem::take(&mut requests), Pending::new(None, 0, 0)));
             open.conn = Some(Rc::clone(&conn));
@@ -264,9 +272,15 @@ impl Session {
         Ok(conn)
     }
 
-    /// While keys are watched, requests go one after the other, and what concerns the keys' server goes over the same connection: reads are of it
-    /// and no replica. `None`: it concerns another.
-    pub(super) fn while_watching(&mut self, view: &View, request: Request<'_>, command: &Command, tally: Tally) -> Option<Flow> {
+    /// Handles a request while keys are watched. Requests run one at a time. Those for the watched server use the same
+    /// connection, so that reads do not go to a replica. Returns `None` if the request takes the normal path.
+    pub(super) fn while_watching(
+        &mut self,
+        view: &View,
+        request: Request<'_>,
+        command: &Command,
+        record: RequestRecord,
+    ) -> Option<Flow> {
         use Handling::{Block, Key, SplitList, SplitOk, SplitSum};
         let Txn::Watching { conn } = &self.txn else { return None };
         if conn.is_dead() {
@@ -283,7 +297,7 @@ impl Session {
         {
             return None;
         }
-        // A cluster's server takes keys of one slot alone.
+        // A cluster node accepts only keys of one slot in a request.
         let mut groups = self
             .keys
             .iter()
@@ -292,8 +306,8 @@ impl Session {
         if groups.any(|group| Some(group) != first) {
             return None;
         }
-        let mut pending = Pending::new(Some(&self.mailbox), self.mailbox.expect(tally), 0);
-        pending.again = view.topology.is_cluster().then(|| request.bytes.into());
+        let mut pending = Pending::new(Some(&self.mailbox), self.mailbox.expect(record), 0);
+        pending.request_copy = view.topology.is_cluster().then(|| request.bytes.into());
         conn.send(request.bytes, pending);
         self.mirror(request, command);
         Some(Flow::Done)
@@ -301,10 +315,10 @@ impl Session {
 
     fn index_of(&self, view: &View, conn: &Conn) -> u16 {
         let found = view.nodes.iter().position(|node| Rc::ptr_eq(node, &conn.node));
-        found.map_or(NOBODY, |at| at as u16)
+        found.map_or(NO_NODE, |at| at as u16)
     }
 
-    /// The transaction's connection, which must lead to this server, or a new one.
+    /// Returns the transaction's connection, which must lead to this server, or a new dedicated one.
     fn conn_at(&self, view: &View, node: u16) -> Result<Rc<Conn>, String> {
         let node = view
             .nodes
@@ -316,24 +330,24 @@ impl Session {
                 Err("CROSSSLOT the keys of a transaction don't belong to one server; use a hash tag to keep them together".into())
             }
             Some(conn) => Ok(Rc::clone(conn)),
-            None => node.private(&self.pool, self.purpose()),
+            None => node.dedicated(&self.pool, self.settings()),
         }
     }
 
-    /// A request was refused: if a transaction is open it must fail.
-    pub(super) fn spoil_txn(&mut self) {
+    /// Makes an open transaction fail at `EXEC`, because one of its requests was rejected.
+    pub(super) fn fail_txn(&mut self) {
         if let Txn::Open(open) = &mut self.txn {
-            open.is_spoilt = true;
+            open.has_failed = true;
         }
     }
 
-    /// A command that waits at its server.
-    pub(super) fn block(&mut self, view: &Rc<View>, request: Request<'_>, tally: Tally) -> Flow {
+    /// Sends a blocking command on a dedicated connection.
+    pub(super) fn block(&mut self, view: &Rc<View>, request: Request<'_>, record: RequestRecord) -> Flow {
         if self.mailbox.waiting() > 0 {
             return Flow::Wait;
         }
         let node = match self.one_node(view, request) {
-            Ok(node) => node.unwrap_or(NOBODY),
+            Ok(node) => node.unwrap_or(NO_NODE),
             Err(text) => return self.error(text),
         };
         if matches!(self.txn, Txn::Watching { .. }) {
@@ -343,25 +357,25 @@ impl Session {
             Ok(conn) => conn,
             Err(text) => return self.error(&text),
         };
-        let number = self.mailbox.expect(tally);
+        let number = self.mailbox.expect(record);
         let mut pending = Pending::new(Some(&self.mailbox), number, 0);
-        pending.is_patient = true;
+        pending.is_blocking = true;
         conn.send(request.bytes, pending);
         self.blocking = Some(conn);
         Flow::Done
     }
 
-    /// Whether requests must wait: the last one was on a connection of its own and is not answered.
+    /// Returns true if requests must wait for the reply to one on a dedicated connection.
     pub(crate) fn is_blocked(&self) -> bool {
         self.blocking.is_some() && self.mailbox.waiting() > 0
     }
 
-    /// Whether what it waits for may take for ever.
-    pub(crate) fn may_wait_for_ever(&self) -> bool {
-        self.is_blocked() && self.blocking.as_ref().is_some_and(|conn| conn.is_patient())
+    /// Returns true if the client waits for a blocking command, which may never return.
+    pub(crate) fn is_in_blocking_command(&self) -> bool {
+        self.is_blocked() && self.blocking.as_ref().is_some_and(|conn| conn.is_blocking())
     }
 
-    /// The reply came: the connection is clean.
+    /// Releases the dedicated connection after its reply has arrived, and mirrors a committed transaction.
     pub(super) fn end_blocking(&mut self) {
         if let Some(conn) = self.blocking.take() {
             self.hand_back(conn);
@@ -377,12 +391,12 @@ impl Session {
         node.give_back(conn);
     }
 
-    /// The server that all subscriptions of a pool are at, and all messages go to: the same for all threads.
+    /// Returns the server for all subscriptions and messages of the pool. It is the same on all threads.
     pub(super) fn subscriptions_node(&self, view: &View) -> u16 {
         view.topology.subscriptions_node(&view.config)
     }
 
-    /// `SUBSCRIBE` and its like.
+    /// Handles the commands that subscribe and unsubscribe.
     pub(super) fn subscribe(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command) -> Flow {
         if self.mailbox.waiting() > 0 {
             return Flow::Wait;
@@ -390,7 +404,7 @@ impl Session {
         let node = if self.keys.is_empty() {
             Ok(None)
         } else {
-            // Sharded channels are at the server of their slot.
+            // A sharded channel is on the server of its slot.
             self.one_node(view, request)
         };
         let node = match node {
@@ -403,7 +417,8 @@ impl Session {
         if self.listening.as_ref().is_some_and(|conn| !Rc::ptr_eq(&conn.node, node)) {
             self.end_listening();
         }
-        // In a cluster every server has all messages but those of sharded channels. Who leaves without naming a sharded one does so where it is.
+        // Every cluster node receives all messages except those of sharded channels. An unsubscribe that names no sharded channel
+        // stays on the current connection.
         let is_anywhere = self.keys.is_empty() && (view.topology.is_cluster() || command.name.ends_with("unsubscribe"));
         let is_elsewhere = |conn: &Rc<Conn>| !conn.is_dead() && !Rc::ptr_eq(&conn.node, node);
         if !is_anywhere && self.listening.as_ref().is_some_and(is_elsewhere) {
@@ -414,7 +429,7 @@ impl Session {
         self.listen_to(node, request, command)
     }
 
-    /// Gives up the connection for subscriptions if there are none: others want one.
+    /// Closes the subscription connection if it has no subscriptions left, because dedicated connections are limited.
     pub(super) fn end_listening(&mut self) {
         if let Some(conn) = self.listening.take_if(|conn| !conn.has_subscriptions()) {
             conn.ignore();
@@ -422,22 +437,22 @@ impl Session {
         }
     }
 
-    /// Sends this request on the connection on which the server speaks unasked; if there is none, on a new one.
+    /// Sends the request on the subscription connection, and opens one if needed.
     fn listen_to(&mut self, node: &Rc<Node>, request: Request<'_>, command: &Command) -> Flow {
         let conn = match self.listening.take_if(|conn| !conn.is_dead()) {
             Some(conn) => conn,
-            None => match node.private(&self.pool, self.purpose()) {
+            None => match node.dedicated(&self.pool, self.settings()) {
                 Ok(conn) => conn,
                 Err(text) => return self.error(&text),
             },
         };
         conn.listen(&self.mailbox);
-        conn.tell(request.bytes, &command.name, request.args.len() - 1);
+        conn.send_subscription(request.bytes, &command.name, request.args.len() - 1);
         self.listening = Some(conn);
         Flow::Done
     }
 
-    /// `MONITOR`: all requests of the one server.
+    /// Handles `MONITOR`, which requires a pool with one server.
     pub(super) fn monitor(&mut self, view: &Rc<View>, request: Request<'_>, command: &Command) -> Flow {
         if !view.config.admin {
             return self.error("ERR MONITOR shows the requests of all clients: set admin = true in the pool's configuration");
@@ -451,30 +466,30 @@ impl Session {
         self.listen_to(node, request, command)
     }
 
-    /// Whether this command cannot be served since the client, which speaks version 2, is subscribed.
-    pub(super) fn is_deaf(&self, command: &Command) -> bool {
+    /// Returns true if the command is not allowed because the client is subscribed and uses RESP2.
+    pub(super) fn is_denied_while_subscribed(&self, command: &Command) -> bool {
         let is_allowed =
             || matches!(command.handling, Handling::PubSub) || matches!(command.name.as_str(), "ping" | "quit" | "reset");
         self.version == Version::Resp2 && self.is_subscribed() && !is_allowed()
     }
 
-    /// Whether it has, or had lately, a connection of its own.
-    pub(super) fn has_private_state(&self) -> bool {
+    /// Returns true if the client is in a transaction or still holds a dedicated connection.
+    pub(super) fn has_dedicated_state(&self) -> bool {
         self.blocking.is_some() || self.listening.is_some() || !matches!(self.txn, Txn::None)
     }
 
-    /// Whether confirmations of subscriptions are on their way, which come before replies to what was asked later.
+    /// Returns true if subscription confirmations are outstanding. They must precede the replies to later requests.
     pub(super) fn is_unconfirmed(&self) -> bool {
-        self.listening.as_ref().is_some_and(|conn| conn.owes_confirmations())
+        self.listening.as_ref().is_some_and(|conn| conn.awaits_confirmations())
     }
 
-    /// Whether it is subscribed to something, or follows `MONITOR`.
+    /// Returns true if the client is subscribed or has sent `MONITOR`.
     pub(crate) fn is_subscribed(&self) -> bool {
         self.listening.as_ref().is_some_and(|conn| conn.has_subscriptions())
     }
 
-    /// Gives up every connection of its own; what state they have goes with them.
-    pub(super) fn leave_private(&mut self) {
+    /// Closes all dedicated connections of the client, which discards their state on the servers.
+    pub(super) fn close_dedicated(&mut self) {
         let txn = std::mem::take(&mut self.txn);
         let conns = [txn.conn().cloned(), self.blocking.take(), self.listening.take()];
         for conn in conns.into_iter().flatten() {

@@ -1,13 +1,13 @@
 //! Multi-key commands in a slot that a Redis Cluster is migrating.
 //!
-//! While some keys of a command are on the old server and others are not, both servers answer `TRYAGAIN` without running it. Clients of the
-//! proxy do not expect that error, so the proxy handles it:
+//! While some keys of a command are on the old server and others are not, both servers answer `TRYAGAIN` without running it.
+//! Clients of the proxy do not expect that error, so the proxy handles it:
 //!
 //! - `MGET`, `EXISTS` and `TOUCH` are sent again key by key, which works at once.
 //! - Every other command is sent again whole until the migration has moved all of its keys. `MSET` therefore stays atomic.
 //!
-//! A retry must not reorder a pipeline. If the client has already sent a later command for the same slot, and either of the two writes, the
-//! client gets the error instead ([`Order`]). Commands that arrive during a retry wait for it.
+//! A retry must not reorder a pipeline. If the client has already sent a later command for the same slot, and either of the two
+//! writes, the client gets the error instead ([`Order`]). Commands that arrive during a retry wait for it.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -18,10 +18,10 @@ use std::time::Duration;
 use super::{Request, limits};
 use crate::clock;
 use crate::command::Handling;
-use crate::conn::{Pending, Purpose};
+use crate::conn::{ConnSettings, Pending};
 use crate::hash::slot;
 use crate::mailbox::Mailbox;
-use crate::meter::Tally;
+use crate::meter::RequestRecord;
 use crate::pool::Pool;
 use crate::resp::reply::{aggregate, length};
 use crate::resp::request::RequestParser;
@@ -35,12 +35,12 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// How long a command is retried if the pool has no request timeout.
 const RETRY_DEFAULT: Duration = Duration::from_secs(2);
 
-/// The slots that a client's requests touched while an earlier multi-key request was in flight. Requests are identified by their number in
-/// the client's mailbox.
+/// The slots that a client's requests touched while an earlier multi-key request was in flight. Requests are identified by their
+/// number in the client's mailbox.
 #[derive(Debug, Default)]
 pub struct Order {
     last_multi_key: Option<u64>,
-    /// `None` stands for commands without keys, which can touch any slot.
+    /// `None` is for commands without keys, which can touch any slot.
     slots: BTreeMap<Option<u16>, Last>,
     /// A retry has started, and the session has not noticed yet.
     has_retried: bool,
@@ -85,26 +85,26 @@ impl Order {
 /// Returns true if `reply` is the `TRYAGAIN` of a migrating slot, for a client's multi-key request that can be sent again.
 pub fn applies(pending: &Pending, reply: &[u8]) -> bool {
     let is_of_client = |to: &Rc<Mailbox>| to.order.borrow().last_multi_key.is_some();
-    reply == TRYAGAIN && pending.again.is_some() && !pending.is_hedge && pending.to.as_ref().is_some_and(is_of_client)
+    reply == TRYAGAIN && pending.request_copy.is_some() && !pending.is_hedge && pending.to.as_ref().is_some_and(is_of_client)
 }
 
 /// Answers a request for which [`applies`] holds: with the result of a retry, or with the error if a retry is not safe.
-pub fn start(pool: &Rc<Pool>, purpose: Purpose, pending: Pending) {
-    let (Some(client), Some(bytes)) = (pending.to, pending.again) else {
+pub fn start(pool: &Rc<Pool>, settings: ConnSettings, pending: Pending) {
+    let (Some(client), Some(bytes)) = (pending.to, pending.request_copy) else {
         return;
     };
     let (number, part) = (pending.number, pending.part);
     let view = pool.view();
     let mut parser = RequestParser::default();
-    let mut places = Vec::new();
+    let mut key_indexes = Vec::new();
     let is_parsed = parser.parse(&bytes, limits(bytes.len())).is_ok();
     let found = view.plan.table.find(&bytes, parser.args());
-    let found = found.filter(|(_, command)| is_parsed && command.keys(&bytes, parser.args(), &mut places).is_ok());
+    let found = found.filter(|(_, command)| is_parsed && command.keys(&bytes, parser.args(), &mut key_indexes).is_ok());
     let request = Request {
         bytes: &bytes,
         args: parser.args(),
     };
-    let keys: Vec<Vec<u8>> = places.iter().map(|at| request.arg(*at as usize).to_vec()).collect();
+    let keys: Vec<Vec<u8>> = key_indexes.iter().map(|at| request.arg(*at as usize).to_vec()).collect();
     let (Some((_, command)), Some(key)) = (found, keys.first()) else {
         return client.deliver(number, part, TRYAGAIN);
     };
@@ -116,7 +116,7 @@ pub fn start(pool: &Rc<Pool>, purpose: Purpose, pending: Pending) {
     let name = command.name.clone();
     let retry = Retry {
         pool: Rc::clone(pool),
-        purpose,
+        settings,
         key: key.clone(),
         // This mailbox records no order, so its requests get `TRYAGAIN` instead of starting another retry.
         replies: Mailbox::new(client.id, Rc::default()),
@@ -133,7 +133,7 @@ pub fn start(pool: &Rc<Pool>, purpose: Purpose, pending: Pending) {
 
 struct Retry {
     pool: Rc<Pool>,
-    purpose: Purpose,
+    settings: ConnSettings,
     /// Any key of the slot.
     key: Vec<u8>,
     replies: Rc<Mailbox>,
@@ -189,14 +189,14 @@ impl Retry {
     fn send(&self, request: &[u8]) {
         let view = self.pool.view();
         let node = view.nodes.get(usize::from(self.pool.find(&view, &self.key)));
-        let pending = Pending::new(Some(&self.replies), self.replies.expect(Tally::default()), 0);
-        self.pool.send(node, self.purpose, self.replies.id, request, pending);
+        let pending = Pending::new(Some(&self.replies), self.replies.expect(RequestRecord::default()), 0);
+        self.pool.send(node, self.settings, self.replies.id, request, pending);
     }
 
     /// Waits for the replies to all requests, and returns them in order.
     async fn receive(&self) -> Vec<u8> {
         poll_fn(|cx| {
-            self.replies.bell().answer(cx);
+            self.replies.signal().register(cx);
             match self.replies.waiting() {
                 0 => Poll::Ready(self.replies.with_out(|out| std::mem::take(out).to_vec())),
                 _ => Poll::Pending,

@@ -1,26 +1,26 @@
-//! Splits a request over servers: `MGET`, `MSET`, `DEL` and their like. Parts go straight into the servers' buffers; nothing is copied twice.
+//! Splits requests such as `MGET`, `MSET` and `DEL` across servers. The parts are written directly into the connections' buffers.
 
 use std::rc::Rc;
 
 use super::Request;
 use crate::command::{Command, Handling};
-use crate::conn::{Pending, Purpose};
+use crate::conn::{ConnSettings, Pending};
 use crate::join::{Join, JoinKind};
 use crate::mailbox::Mailbox;
-use crate::meter::Tally;
+use crate::meter::RequestRecord;
 use crate::pool::{Pool, View};
 use crate::resp::write;
-use crate::topology::NOBODY;
+use crate::topology::NO_NODE;
 
-/// Room for the grouping of keys, kept between requests.
+/// Buffers for grouping keys, reused between requests.
 #[derive(Default)]
 pub struct Splitter {
-    /// By group id (server or slot), 1 + its place in `parts`; 0: not seen.
-    places: Vec<u16>,
+    /// For each group (server or slot), 1 + its index in `parts`, or 0 if it has no keys.
+    part_of_group: Vec<u16>,
     parts: Vec<Part>,
-    /// By key, the place of its part.
+    /// For each key, the index of its part.
     order: Vec<u16>,
-    /// Keys by part, in the order of the request.
+    /// The keys, sorted by part and then in request order.
     sorted: Vec<u32>,
 }
 
@@ -33,37 +33,37 @@ struct Part {
 }
 
 impl Splitter {
-    /// Groups the keys of a request; false if one of them belongs to nobody.
+    /// Groups the keys of a request. Returns false if a key has no server.
     fn group(&mut self, pool: &Pool, view: &View, request: Request<'_>, keys: &[u32]) -> bool {
         for part in self.parts.drain(..) {
-            if let Some(place) = self.places.get_mut(usize::from(part.group)) {
-                *place = 0;
+            if let Some(entry) = self.part_of_group.get_mut(usize::from(part.group)) {
+                *entry = 0;
             }
         }
         self.order.clear();
         for at in keys {
             let key = request.arg(*at as usize);
             let node = pool.find(view, key);
-            if node == NOBODY {
+            if node == NO_NODE {
                 return false;
             }
             let group = view.topology.group(key, node);
-            if self.places.len() <= usize::from(group) {
-                self.places.resize(usize::from(group) + 1, 0);
+            if self.part_of_group.len() <= usize::from(group) {
+                self.part_of_group.resize(usize::from(group) + 1, 0);
             }
-            let Some(place) = self.places.get_mut(usize::from(group)) else {
+            let Some(entry) = self.part_of_group.get_mut(usize::from(group)) else {
                 return false;
             };
-            if *place == 0 {
+            if *entry == 0 {
                 self.parts.push(Part {
                     group,
                     node,
                     count: 0,
                     start: 0,
                 });
-                *place = self.parts.len() as u16;
+                *entry = self.parts.len() as u16;
             }
-            let part = *place - 1;
+            let part = *entry - 1;
             self.order.push(part);
             if let Some(part) = self.parts.get_mut(usize::from(part)) {
                 part.count += 1;
@@ -84,9 +84,9 @@ impl Splitter {
         self.sorted.resize(self.order.len(), 0);
         for (key, part) in self.order.iter().enumerate() {
             if let Some(part) = self.parts.get_mut(usize::from(*part))
-                && let Some(place) = self.sorted.get_mut((part.start + part.count) as usize)
+                && let Some(entry) = self.sorted.get_mut((part.start + part.count) as usize)
             {
-                *place = key as u32;
+                *entry = key as u32;
                 part.count += 1;
             }
         }
@@ -100,20 +100,20 @@ impl Splitter {
     }
 }
 
-/// Splits `request` and sends its parts. If one server has all its keys nothing is sent, and its index returned.
+/// Splits `request` and sends its parts. If one server owns all keys, it sends nothing and returns that server's index.
 pub(super) fn send(
     pool: &Rc<Pool>,
     view: &View,
     request: Request<'_>,
     command: &Command,
     keys: &[u32],
-    purpose: Purpose,
-    to: Option<(&Rc<Mailbox>, Tally)>,
+    settings: ConnSettings,
+    to: Option<(&Rc<Mailbox>, RequestRecord)>,
 ) -> Option<u16> {
     let mut splitter = pool.splitter.borrow_mut();
     if !splitter.group(pool, view, request, keys) {
-        if let Some((mailbox, tally)) = to {
-            mailbox.say(tally, |out| {
+        if let Some((mailbox, record)) = to {
+            mailbox.reply_now(record, |out| {
                 write::error(out, "ERR no server is available for a key of the request")
             });
         }
@@ -131,7 +131,7 @@ pub(super) fn send(
         _ => JoinKind::Sum,
     };
     let count = splitter.parts.len() as u16;
-    let number = to.map_or(0, |(mailbox, tally)| mailbox.expect_join(Join::new(kind, count), tally));
+    let number = to.map_or(0, |(mailbox, record)| mailbox.expect_join(Join::new(kind, count), record));
     let step = command.split_step();
     let lane = to.map_or(0, |(mailbox, _)| mailbox.id);
     let is_cluster = view.topology.is_cluster();
@@ -156,11 +156,11 @@ pub(super) fn send(
         if is_cluster {
             let mut bytes = Vec::new();
             write_part(&mut bytes);
-            pool.send(node, purpose, lane, &bytes, pending);
+            pool.send(node, settings, lane, &bytes, pending);
         } else {
-            match node.map(|node| (node, node.shared(pool, purpose, lane))) {
+            match node.map(|node| (node, node.shared(pool, settings, lane))) {
                 Some((_, Some(conn))) => conn.send_with(|| pending, |out| out.with(write_part)),
-                Some((node, None)) => pending.fail(&node.down_text()),
+                Some((node, None)) => pending.fail(&node.unreachable_error()),
                 None => pending.fail("ERR no server is available for a key of the request"),
             }
         }

@@ -1,9 +1,9 @@
-//! Inline requests: a line of words, as typed into telnet, made into an ordinary request.
+//! Converts inline requests, which are lines of words as typed into telnet, to RESP.
 
 use super::Malformed;
 use super::write;
 
-/// The request that `line` asks for, in RESP; empty for a line without words.
+/// Returns the RESP request for `line`. It is empty if the line has no words.
 pub fn to_request(line: &[u8]) -> Result<Vec<u8>, Malformed> {
     let words = split(line)?;
     let mut request = Vec::with_capacity(line.len() + 16 * words.len());
@@ -14,7 +14,7 @@ pub fn to_request(line: &[u8]) -> Result<Vec<u8>, Malformed> {
     Ok(request)
 }
 
-/// Words by Redis' rules: blanks part them, "double quotes" know escapes, 'single quotes' only `\'`.
+/// Splits a line at whitespace, as Redis does. Double quotes support escapes, and single quotes support only `\'`.
 fn split(line: &[u8]) -> Result<Vec<Vec<u8>>, Malformed> {
     let mut words = Vec::new();
     let mut bytes = line.iter().copied().peekable();

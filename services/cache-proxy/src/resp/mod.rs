@@ -1,11 +1,11 @@
-//! RESP2 and RESP3: requests ([`request`]), replies ([`reply`]) and their making ([`mod@write`]).
+//! RESP2 and RESP3: parsing requests ([`request`]) and replies ([`reply`]), and encoding ([`mod@write`]).
 
 pub mod inline;
 pub mod reply;
 pub mod request;
 pub mod write;
 
-/// What is wrong with bytes from outside; the connection that they came from is closed.
+/// A protocol error. The connection that caused it is closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
     #[error("invalid multibulk length")]
@@ -24,10 +24,10 @@ pub enum Malformed {
     Type,
 }
 
-/// Longest line of a header or of an inline request.
+/// The longest header line or inline request.
 pub const LINE_MAX: usize = 64 * 1024;
 
-/// A decimal number, with a sign where one may be; `None` if it is anything else.
+/// Parses a decimal number of up to 18 digits, with an optional sign.
 pub fn number(digits: &[u8]) -> Option<i64> {
     let (negative, digits) = match digits.split_first() {
         Some((b'-', rest)) => (true, rest),
@@ -48,7 +48,7 @@ pub fn number(digits: &[u8]) -> Option<i64> {
     Some(if negative { -value } else { value })
 }
 
-/// Up to eight bytes as a number, the first one lowest: what is so short is cheaper to carry along than to copy.
+/// Packs up to eight bytes into a little-endian integer, which is cheaper to pass around than a copied slice.
 pub fn word(bytes: &[u8]) -> u64 {
     match bytes.first_chunk() {
         Some(word) => u64::from_le_bytes(*word),
@@ -56,27 +56,28 @@ pub fn word(bytes: &[u8]) -> u64 {
     }
 }
 
-/// A bulk string at `at` that is all there and has a short header: where its content begins and ends. `None` says nothing.
+/// Returns the range of the content of the bulk string at `at`, if it is complete and has a short header. On `None`, the caller
+/// must use the general parser.
 pub fn short_bulk(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
     let (length, start) = short_header(bytes, at, b'$')?;
     let end = start + length;
     (bytes.get(end..)?.first_chunk()? == b"\r\n").then_some((start, end))
 }
 
-/// The header at `at` that begins with `kind` and has a number of up to four digits, with the place after it. `None` says nothing: most headers
-/// are so, and all others are left to a slower reader.
+/// Parses a header of type `kind` with up to four digits at `at`, which covers most headers. Returns the number and the offset
+/// after the header. On `None`, the caller must use the general parser.
 pub fn short_header(bytes: &[u8], at: usize, kind: u8) -> Option<(usize, usize)> {
     let digit = |byte: u8| Some(usize::from(byte.wrapping_sub(b'0'))).filter(|digit| *digit <= 9);
     match *bytes.get(at..)?.first_chunk::<5>()? {
         [first, one, b'\r', b'\n', _] if first == kind => Some((digit(one)?, at + 4)),
-        // With a zero in front it is left to the slower reader, which refuses it.
+        // A leading zero is left to the general parser, which rejects it.
         [first, ten, one, b'\r', b'\n'] if first == kind && ten != b'0' => Some((10 * digit(ten)? + digit(one)?, at + 5)),
         [first, b'1'..=b'9', ..] if first == kind => longer_header(bytes, at),
         _ => None,
     }
 }
 
-/// One of three or four digits. Apart, so that the way of the shortest stays short.
+/// Parses a header with three or four digits. It is not inlined, to keep the code for shorter headers small.
 #[inline(never)]
 fn longer_header(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
     let digit = |byte: u8| byte.is_ascii_digit().then(|| usize::from(byte - b'0'));

@@ -1,12 +1,13 @@
-//! Finds where replies end, and reads small ones.
+//! Finds the ends of replies, and parses small ones.
 
 use super::{Malformed, number, short_header};
 
-/// State within one reply: how far it was read and how many elements are still to come. Nesting costs nothing, however deep.
+/// The progress within one reply: the offset so far and the number of remaining elements. Nesting of any depth needs no more
+/// state.
 #[derive(Debug)]
 pub struct ReplyScanner {
     at: usize,
-    /// Bytes from there on that were searched for the end of a line.
+    /// The bytes after `at` that were already searched for a line end.
     searched: usize,
     left: u64,
 }
@@ -21,39 +22,40 @@ impl Default for ReplyScanner {
     }
 }
 
-/// What stands at the front of the bytes.
+/// The result of scanning for a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Found {
-    /// A whole reply of this many bytes.
+    /// A complete reply of this many bytes.
     Reply(usize),
-    /// Not yet; with `wanted` bytes from the front it can go on.
-    More { wanted: usize },
+    /// The reply is incomplete. Scanning can continue once the input has `needed` bytes.
+    More { needed: usize },
 }
 
 impl ReplyScanner {
-    /// Whether it is within no reply.
+    /// Returns true if the scanner is between two replies.
     pub fn is_between(&self) -> bool {
         (self.at, self.searched, self.left) == (0, 0, 1)
     }
 
-    /// Looks for a reply at the front of `bytes`, which begin as those of the last call did while that found none.
+    /// Looks for a reply at the start of `bytes`. After an incomplete result, the next call must pass the same bytes with more
+    /// appended.
     pub fn scan(&mut self, bytes: &[u8], bytes_max: usize) -> Result<Found, Malformed> {
         while self.left > 0 {
             let rest = bytes.get(self.at..).unwrap_or_default();
             let Some(element) = element(rest, self.searched)? else {
-                // Texts are lines, and may be as long as any reply.
+                // Simple strings and errors are lines that may be as long as any reply.
                 if bytes.len() > bytes_max {
                     return Err(Malformed::Large);
                 }
                 self.searched = rest.len();
-                return Ok(Found::More { wanted: bytes.len() + 1 });
+                return Ok(Found::More { needed: bytes.len() + 1 });
             };
             let end = self.at.saturating_add(element.bytes);
             if end > bytes_max {
                 return Err(Malformed::Large);
             }
             if end > bytes.len() {
-                return Ok(Found::More { wanted: end });
+                return Ok(Found::More { needed: end });
             }
             (self.at, self.searched) = (end, 0);
             self.left = self.left - 1 + element.children;
@@ -64,7 +66,7 @@ impl ReplyScanner {
     }
 }
 
-/// The most usual replies, whole at the front of `bytes`: a short value, none, `OK`. `None` says nothing.
+/// The fast path for the most common replies: a short bulk string, null or `OK`. On `None`, the caller must use the scanner.
 #[inline]
 pub fn short(bytes: &[u8], bytes_max: usize) -> Option<&[u8]> {
     let len = match bytes.first_chunk::<5>()? {
@@ -76,13 +78,13 @@ pub fn short(bytes: &[u8], bytes_max: usize) -> Option<&[u8]> {
 
 /// One element without its children.
 struct Element {
-    /// Bytes with header and end of line, whether they are there or not.
+    /// The length including the header and line end, even if not all of it has arrived.
     bytes: usize,
-    /// Elements that follow and belong to it.
+    /// The number of child elements that follow.
     children: u64,
 }
 
-/// The element at the front of `bytes`, of which so many were searched for the end of its line.
+/// Parses the element at the start of `bytes`. The first `searched` bytes are known to contain no line end.
 fn element(bytes: &[u8], searched: usize) -> Result<Option<Element>, Malformed> {
     let Some(end) = memchr::memchr(b'\n', bytes.get(searched..).unwrap_or_default()) else {
         return match bytes.first() {
@@ -129,7 +131,7 @@ fn pairs(count: i64) -> Result<u64, Malformed> {
     u64::try_from(count).map_err(|_negative| Malformed::Count)
 }
 
-/// Bytes of the whole element at the front of `bytes`, children included; `None` if it is not there or malformed.
+/// Returns the length of the element at the start of `bytes`, including its children, or `None` if it is incomplete or malformed.
 pub fn length(bytes: &[u8]) -> Option<usize> {
     match ReplyScanner::default().scan(bytes, usize::MAX) {
         Ok(Found::Reply(length)) => Some(length),
@@ -137,7 +139,7 @@ pub fn length(bytes: &[u8]) -> Option<usize> {
     }
 }
 
-/// Count of an aggregate at the front and what follows its header.
+/// Returns the element count of the aggregate at the start of `bytes`, and the bytes after its header.
 pub fn aggregate(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let (kind, rest) = bytes.split_first()?;
     if !matches!(kind, b'*' | b'~' | b'>' | b'%') {
@@ -149,7 +151,7 @@ pub fn aggregate(bytes: &[u8]) -> Option<(usize, &[u8])> {
     Some((if *kind == b'%' { 2 * count } else { count }, rest.get(end + 1..)?))
 }
 
-/// A reply taken apart, for the control plane: replies of health checks, slots, sentinels.
+/// A parsed reply, for the control plane: health checks, cluster slots and sentinels.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value {
     Text(Vec<u8>),
@@ -159,17 +161,17 @@ pub enum Value {
     Null,
 }
 
-/// How deep a reply of the control plane may nest.
+/// The nesting limit of a parsed reply.
 const DEPTH_MAX: usize = 16;
 
 impl Value {
-    /// Reads one whole reply.
+    /// Parses one complete reply.
     pub fn read(bytes: &[u8]) -> Option<Value> {
         let mut rest = bytes;
         read(&mut rest, DEPTH_MAX)
     }
 
-    /// Elements of a list; of anything else none.
+    /// Returns the elements of a list, or an empty slice for any other value.
     pub fn list(&self) -> &[Value] {
         match self {
             Value::List(list) => list,
@@ -177,7 +179,7 @@ impl Value {
         }
     }
 
-    /// As text, if it is.
+    /// Returns the value if it is UTF-8 text.
     pub fn text(&self) -> Option<&str> {
         match self {
             Value::Text(text) => std::str::from_utf8(text).ok(),
@@ -185,7 +187,7 @@ impl Value {
         }
     }
 
-    /// As a number, also when written as text.
+    /// Returns the value of an integer, or of text that contains one.
     pub fn integer(&self) -> Option<i64> {
         match self {
             Value::Integer(value) => Some(*value),
@@ -249,7 +251,7 @@ mod tests {
             for cut in 0..reply.len() {
                 let mut scanner = ReplyScanner::default();
                 let first = scanner.scan(&bytes[..cut], 1 << 20);
-                assert!(matches!(first, Ok(Found::More { wanted }) if wanted > cut), "{first:?} {cut}");
+                assert!(matches!(first, Ok(Found::More { needed }) if needed > cut), "{first:?} {cut}");
                 assert_eq!(
                     scanner.scan(&bytes, 1 << 20),
                     Ok(Found::Reply(reply.len())),
@@ -262,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_replies_are_told_apart() {
+    fn invalid_replies_get_the_right_error() {
         let scan = |bytes: &[u8]| ReplyScanner::default().scan(bytes, 1 << 20);
         assert_eq!(scan(b"hello"), Err(Malformed::Type));
         assert_eq!(scan(b"$1073741824\r\n"), Err(Malformed::Large));
@@ -272,20 +274,20 @@ mod tests {
     }
 
     #[test]
-    fn a_text_may_be_as_long_as_a_reply_and_is_searched_once() {
+    fn a_long_line_is_searched_only_once() {
         let bytes = [b"*1\r\n-", &[b'x'; 100_000][..], b"\r\n"].concat();
         let mut scanner = ReplyScanner::default();
         for cut in (1..bytes.len()).step_by(1000) {
-            assert_eq!(scanner.scan(&bytes[..cut], 1 << 20), Ok(Found::More { wanted: cut + 1 }));
+            assert_eq!(scanner.scan(&bytes[..cut], 1 << 20), Ok(Found::More { needed: cut + 1 }));
             assert_eq!(scanner.at + scanner.searched, cut);
         }
         assert_eq!(scanner.scan(&bytes, 1 << 20), Ok(Found::Reply(bytes.len())));
         assert_eq!(ReplyScanner::default().scan(&bytes[..50_001], 50_000), Err(Malformed::Large));
     }
 
-    /// Short replies are taken without the scanner, but not one that it has begun.
+    /// Short replies bypass the scanner, unless it has already started on them.
     #[test]
-    fn short_replies_and_others_take_turns_wherever_a_read_ends() {
+    fn fast_path_and_scanner_alternate_at_every_split_point() {
         let replies = [
             "+OK\r\n",
             "$2\r\nab\r\n",
@@ -317,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn depth_costs_nothing() {
+    fn deep_nesting_does_not_recurse() {
         let mut bytes = b"*1\r\n".repeat(100_000);
         bytes.extend_from_slice(b":1\r\n");
         assert_eq!(length(&bytes), Some(bytes.len()));

@@ -1,82 +1,83 @@
-//! Reads requests: where their arguments lie, without copying them and without ever starting over after a short read.
+//! Parses requests into argument offsets. It copies nothing, and resumes where it stopped after a partial read.
 
 use super::{LINE_MAX, Malformed, number, short_bulk, short_header};
 
-/// Where an argument lies, counted from the request's first byte.
+/// The position of an argument, relative to the start of its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Arg {
     /// First byte of the `$` header.
     pub head: u32,
     /// First byte of the content.
     pub start: u32,
-    /// One past its last byte; two more bytes end the line.
+    /// The offset after the content, where the line end starts.
     pub end: u32,
 }
 
 impl Arg {
-    /// The content within its request.
+    /// Returns the content.
     pub fn of(self, request: &[u8]) -> &[u8] {
         request.get(self.start as usize..self.end as usize).unwrap_or_default()
     }
 
-    /// Header, content and end of line: what another request can take over as it is.
+    /// Returns the header, content and line end, which can be copied into another request unchanged.
     pub fn raw(self, request: &[u8]) -> &[u8] {
         request.get(self.head as usize..self.end as usize + 2).unwrap_or_default()
     }
 }
 
-/// What stands at the front of the bytes.
+/// The result of parsing a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Found {
     /// A request of this many bytes; its arguments are in [`RequestParser::args`].
     Request(usize),
-    /// An inline request of this many bytes with its end of line.
+    /// An inline request of this many bytes, including its line end.
     Inline(usize),
-    /// Not a whole request yet; with `wanted` bytes from the front it can go on.
-    More { wanted: usize },
+    /// The request is incomplete. Parsing can continue once the input has `needed` bytes.
+    More { needed: usize },
 }
 
-/// What a request may be at most.
+/// The size limits of a request.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     pub args: usize,
     pub bytes: usize,
 }
 
-/// State within one request. After [`Found::Request`] it starts anew at the front of what follows.
+/// The progress within one request. After [`Found::Request`], the next call must start at the following request.
 #[derive(Debug, Default)]
 pub struct RequestParser {
     args: Vec<Arg>,
-    /// Arguments still to come; `None`: the header was not read yet.
+    /// The number of remaining arguments, or `None` before the header is parsed.
     left: Option<usize>,
-    /// Everything before was read.
+    /// The offset up to which the request is parsed.
     at: usize,
 }
 
 impl RequestParser {
-    /// Arguments of the request that was found last.
+    /// Returns the arguments of the last parsed request.
     pub fn args(&self) -> &[Arg] {
         &self.args
     }
 
-    /// Hands them out while the request is dealt with; they are to come back by [`RequestParser::give_back`].
+    /// Takes the arguments while the request is handled. Return them with [`RequestParser::give_back`].
     pub fn take_args(&mut self) -> Vec<Arg> {
         std::mem::take(&mut self.args)
     }
 
-    /// For the next request, unless the last one was wide.
+    /// Keeps the allocation for the next request, unless it is large.
     pub fn give_back(&mut self, args: Vec<Arg>) {
         if args.capacity() <= 64 {
             self.args = args;
         }
     }
 
-    /// Whether the next request begins at the front of what it is shown next.
+    /// Returns true if the parser is between two requests.
     pub fn is_between(&self) -> bool {
         self.left.is_none()
     }
 
-    /// Looks for a request at the front of `bytes`, which begin as those of the last call did while that found none.
+    /// Looks for a request at the start of `bytes`. After an incomplete result, the next call must pass the same bytes with more
+    /// appended.
     pub fn parse(&mut self, bytes: &[u8], limits: Limits) -> Result<Found, Malformed> {
         if self.left.is_none()
             && let Some(len) = self.parse_short(bytes, limits)
@@ -86,7 +87,7 @@ impl RequestParser {
         self.parse_any(bytes, limits)
     }
 
-    /// A request that is all there, with short arguments. `None` says nothing.
+    /// The fast path for a complete request with short arguments. On `None`, the caller must use the general parser.
     fn parse_short(&mut self, bytes: &[u8], limits: Limits) -> Option<usize> {
         let (count, mut at) = short_header(bytes, 0, b'*')?;
         self.args.clear();
@@ -107,16 +108,16 @@ impl RequestParser {
             Some(left) => left,
             None => {
                 match bytes.first() {
-                    None => return Ok(Found::More { wanted: 1 }),
+                    None => return Ok(Found::More { needed: 1 }),
                     Some(b'*') => {}
                     Some(_) => return inline(bytes),
                 }
                 let Some((count, after)) = header(bytes, 0, Malformed::Count)? else {
-                    return Ok(Found::More { wanted: bytes.len() + 1 });
+                    return Ok(Found::More { needed: bytes.len() + 1 });
                 };
                 self.args.clear();
                 self.at = after;
-                // A null or negative array asks for nothing and gets nothing, as in Redis.
+                // A null or negative array is an empty request and gets no reply, as in Redis.
                 let count = usize::try_from(count).unwrap_or(0);
                 if count > limits.args {
                     return Err(Malformed::Count);
@@ -127,12 +128,12 @@ impl RequestParser {
         };
         while left > 0 {
             match bytes.get(self.at) {
-                None => return Ok(Found::More { wanted: self.at + 1 }),
+                None => return Ok(Found::More { needed: self.at + 1 }),
                 Some(b'$') => {}
                 Some(_) => return Err(Malformed::NotBulk),
             }
             let Some((length, start)) = header(bytes, self.at, Malformed::Bulk)? else {
-                return Ok(Found::More { wanted: bytes.len() + 1 });
+                return Ok(Found::More { needed: bytes.len() + 1 });
             };
             let length = usize::try_from(length).map_err(|_negative| Malformed::Bulk)?;
             if length > limits.bytes {
@@ -143,7 +144,7 @@ impl RequestParser {
                 return Err(Malformed::Large);
             }
             if bytes.len() < end + 2 {
-                return Ok(Found::More { wanted: end + 2 });
+                return Ok(Found::More { needed: end + 2 });
             }
             if bytes.get(end..end + 2) != Some(b"\r\n") {
                 return Err(Malformed::Bulk);
@@ -162,19 +163,19 @@ impl RequestParser {
     }
 }
 
-/// The number after the type byte at `at`, and where the next line begins; `None` if the line is not whole.
-fn header(bytes: &[u8], at: usize, fault: Malformed) -> Result<Option<(i64, usize)>, Malformed> {
+/// Returns the number after the type byte at `at` and the offset of the next line, or `None` if the line is incomplete.
+fn header(bytes: &[u8], at: usize, error: Malformed) -> Result<Option<(i64, usize)>, Malformed> {
     let line = bytes.get(at + 1..).unwrap_or_default();
     let window = line.get(..line.len().min(24)).unwrap_or_default();
     let Some(end) = memchr::memchr(b'\n', window) else {
-        return if line.len() > 24 { Err(fault) } else { Ok(None) };
+        return if line.len() > 24 { Err(error) } else { Ok(None) };
     };
-    let digits = window.get(..end).and_then(|line| line.strip_suffix(b"\r")).ok_or(fault)?;
-    // A server takes a number in one form alone, and closes the connection for any other: it is shared.
+    let digits = window.get(..end).and_then(|line| line.strip_suffix(b"\r")).ok_or(error)?;
+    // Redis accepts only canonical numbers. For any other form it closes the connection, which other clients share.
     if digits.starts_with(b"+") || digits.starts_with(b"-0") || (digits.len() > 1 && digits.starts_with(b"0")) {
-        return Err(fault);
+        return Err(error);
     }
-    Ok(Some((number(digits).ok_or(fault)?, at + 1 + end + 1)))
+    Ok(Some((number(digits).ok_or(error)?, at + 1 + end + 1)))
 }
 
 fn inline(bytes: &[u8]) -> Result<Found, Malformed> {
@@ -182,7 +183,7 @@ fn inline(bytes: &[u8]) -> Result<Found, Malformed> {
     match memchr::memchr(b'\n', window) {
         Some(end) => Ok(Found::Inline(end + 1)),
         None if bytes.len() >= LINE_MAX => Err(Malformed::Line),
-        None => Ok(Found::More { wanted: bytes.len() + 1 }),
+        None => Ok(Found::More { needed: bytes.len() + 1 }),
     }
 }
 
@@ -200,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_are_found_where_they_lie() {
+    fn arguments_are_parsed_in_place() {
         let bytes = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$12\r\nhello\r\nworld\r\n*1\r\n";
         let mut parser = RequestParser::default();
         assert_eq!(parser.parse(bytes, LIMITS), Ok(Found::Request(bytes.len() - 4)));
@@ -217,7 +218,7 @@ mod tests {
                 let mut parser = RequestParser::default();
                 for part in [first, second] {
                     assert!(
-                        matches!(parser.parse(&bytes[..part], LIMITS), Ok(Found::More { wanted }) if wanted > part),
+                        matches!(parser.parse(&bytes[..part], LIMITS), Ok(Found::More { needed }) if needed > part),
                         "{first} {second}"
                     );
                 }
@@ -228,8 +229,8 @@ mod tests {
     }
 
     #[test]
-    fn bad_frames_are_told_apart() {
-        for (bytes, fault) in [
+    fn invalid_frames_get_the_right_error() {
+        for (bytes, error) in [
             (&b"*x\r\n"[..], Malformed::Count),
             (b"*99999999999999999999\r\n", Malformed::Count),
             (b"*2000\r\n", Malformed::Count),
@@ -245,13 +246,13 @@ mod tests {
             (b"*1\r\n$000000000000000000000000001\r\na\r\n", Malformed::Bulk),
             (b"*2\r\n$1048570\r\n", Malformed::Large),
         ] {
-            assert_eq!(parse_all(bytes), Err(fault), "{}", bytes.escape_ascii());
+            assert_eq!(parse_all(bytes), Err(error), "{}", bytes.escape_ascii());
         }
         assert_eq!(parse_all(&vec![b'a'; LINE_MAX]), Err(Malformed::Line));
     }
 
     #[test]
-    fn empty_and_negative_arrays_ask_for_nothing() {
+    fn empty_and_negative_arrays_have_no_arguments() {
         for bytes in [&b"*0\r\n"[..], b"*-1\r\n"] {
             let mut parser = RequestParser::default();
             assert_eq!(parser.parse(bytes, LIMITS), Ok(Found::Request(bytes.len())));
@@ -262,6 +263,6 @@ mod tests {
     #[test]
     fn inline_requests_end_with_their_line() {
         assert_eq!(parse_all(b"PING\r\nGET"), Ok(Found::Inline(6)));
-        assert_eq!(parse_all(b"PI"), Ok(Found::More { wanted: 3 }));
+        assert_eq!(parse_all(b"PI"), Ok(Found::More { needed: 3 }));
     }
 }

@@ -1,6 +1,6 @@
-//! Makes RESP: small appends to a buffer.
+//! Appends RESP values to a buffer.
 
-/// Which version a client speaks.
+/// A client's protocol version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Version {
     #[default]
@@ -28,12 +28,12 @@ fn line(out: &mut Vec<u8>, kind: u8, value: i64) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// Head of an array of `count`.
+/// Writes the header of an array with `count` elements.
 pub fn array(out: &mut Vec<u8>, count: usize) {
     line(out, b'*', count as i64);
 }
 
-/// Head of a map of `pairs`: an array of twice as many for version 2.
+/// Writes the header of a map. In RESP2, that is an array with twice as many elements.
 pub fn map(out: &mut Vec<u8>, version: Version, pairs: usize) {
     match version {
         Version::Resp2 => array(out, 2 * pairs),
@@ -41,21 +41,21 @@ pub fn map(out: &mut Vec<u8>, version: Version, pairs: usize) {
     }
 }
 
-/// A bulk string.
+/// Writes a bulk string.
 pub fn bulk(out: &mut Vec<u8>, content: &[u8]) {
     line(out, b'$', content.len() as i64);
     out.extend_from_slice(content);
     out.extend_from_slice(b"\r\n");
 }
 
-/// A simple string, which has no line break.
+/// Writes a simple string, which must not contain a line break.
 pub fn simple(out: &mut Vec<u8>, text: &str) {
     out.push(b'+');
     out.extend_from_slice(text.as_bytes());
     out.extend_from_slice(b"\r\n");
 }
 
-/// An error. `text` begins with its code; line breaks within become blanks.
+/// Writes an error. `text` starts with its code. Line breaks are replaced by spaces.
 pub fn error(out: &mut Vec<u8>, text: &str) {
     out.push(b'-');
     out.extend(
@@ -65,12 +65,12 @@ pub fn error(out: &mut Vec<u8>, text: &str) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// A number.
+/// Writes an integer.
 pub fn integer(out: &mut Vec<u8>, value: i64) {
     line(out, b':', value);
 }
 
-/// Nothing.
+/// Writes a null.
 pub fn null(out: &mut Vec<u8>, version: Version) {
     out.extend_from_slice(match version {
         Version::Resp2 => b"$-1\r\n",
@@ -78,7 +78,7 @@ pub fn null(out: &mut Vec<u8>, version: Version) {
     });
 }
 
-/// A request of `args`.
+/// Writes a request.
 pub fn request(out: &mut Vec<u8>, args: &[&[u8]]) {
     array(out, args.len());
     args.iter().for_each(|arg| bulk(out, arg));

@@ -1,4 +1,4 @@
-//! Commands that concern several servers: each gets its share, and the client one reply.
+//! Commands that involve several servers. Each server gets its part, and the client gets one reply.
 
 use crate::harness::*;
 
@@ -8,17 +8,17 @@ fn keys() -> Vec<String> {
     (0..KEYS).map(|number| format!("k{number:02}")).collect()
 }
 
-/// What each server says by itself.
+/// Sends a command directly to each server.
 fn ask_each(servers: &[Server; 3], words: &str) -> [String; 3] {
     servers.each_ref().map(|server| Client::connect(&server.addr).ask(words))
 }
 
 fn fill(client: &mut Client, servers: &[Server; 3]) {
     assert_eq!(client.ask(&format!("MSET {} 1", keys().join(" 1 "))), "OK");
-    assert!(!ask_each(servers, "DBSIZE").contains(&"0".into()), "each has some");
+    assert!(!ask_each(servers, "DBSIZE").contains(&"0".into()), "every server has keys");
 }
 
-/// The same shares in every run, whatever the ports are.
+/// Distributes keys the same way in every run, regardless of the ports.
 const SPREAD: &str = "distribution = \"modula\"\nhash = \"murmur\"\nadmin = true";
 
 #[test]
@@ -27,7 +27,7 @@ fn keys_are_split_by_server_not_one_by_one() {
     let proxy = Proxy::start(&pool(&servers.each_ref(), SPREAD));
     let mut client = proxy.client();
     let (count, values) = (KEYS.to_string(), format!("[{}]", ["1"; KEYS].join(" ")));
-    for (command, wanted) in [
+    for (command, expected) in [
         ("mget", &values),
         ("exists", &count),
         ("touch", &count),
@@ -36,24 +36,24 @@ fn keys_are_split_by_server_not_one_by_one() {
     ] {
         assert_eq!(ask_each(&servers, "CONFIG RESETSTAT"), ["OK"; 3]);
         fill(&mut client, &servers);
-        assert_eq!(&client.ask(&format!("{command} {}", keys().join(" "))), wanted);
-        for told in ask_each(&servers, "INFO commandstats") {
-            let is_once = |command| told.contains(&format!("cmdstat_{command}:calls=1,"));
-            assert!(is_once("mset") && is_once(command), "{told}");
+        assert_eq!(&client.ask(&format!("{command} {}", keys().join(" "))), expected);
+        for output in ask_each(&servers, "INFO commandstats") {
+            let is_once = |command| output.contains(&format!("cmdstat_{command}:calls=1,"));
+            assert!(is_once("mset") && is_once(command), "{output}");
         }
     }
 }
 
 #[test]
-fn commands_of_admins_reach_every_redis() {
+fn admin_commands_reach_every_redis() {
     let servers = [redis(), redis(), redis()];
     let proxy = Proxy::start(&pool(&servers.each_ref(), SPREAD));
     let mut client = proxy.client();
     for flush in ["FLUSHALL", "FLUSHDB"] {
         fill(&mut client, &servers);
         assert_eq!(client.ask("DBSIZE"), KEYS.to_string());
-        let told = client.ask("KEYS k*");
-        let mut found: Vec<_> = told.trim_matches(['[', ']']).split(' ').collect();
+        let output = client.ask("KEYS k*");
+        let mut found: Vec<_> = output.trim_matches(['[', ']']).split(' ').collect();
         found.sort_unstable();
         assert_eq!(found, keys());
         assert_eq!(client.ask(flush), "OK");
@@ -72,7 +72,7 @@ fn commands_of_admins_reach_every_redis() {
 }
 
 #[test]
-fn nobody_debugs_scripts_on_shared_connections() {
+fn script_debug_is_rejected() {
     let server = redis();
     let proxy = Proxy::start(&pool(&[&server], "admin = true"));
     let mut client = proxy.client();
@@ -88,16 +88,16 @@ fn nobody_debugs_scripts_on_shared_connections() {
 fn a_flush_empties_every_memcached() {
     let servers = [memcached(), memcached(), memcached()];
     let proxy = Proxy::start(&pool(&servers.each_ref(), "protocol = \"memcached\"\nadmin = true"));
-    let tell = |addr: &str, request: &str| {
+    let send_line = |addr: &str, request: &str| {
         let mut client = Client::connect(addr);
         client.send(request.as_bytes());
         client.line()
     };
     for server in &servers {
-        assert_eq!(tell(&server.addr, "set k 0 0 1\r\nx\r\n"), "STORED");
+        assert_eq!(send_line(&server.addr, "set k 0 0 1\r\nx\r\n"), "STORED");
     }
-    assert_eq!(tell(&proxy.addrs[0], "flush_all\r\n"), "OK");
+    assert_eq!(send_line(&proxy.addrs[0], "flush_all\r\n"), "OK");
     for server in &servers {
-        assert_eq!(tell(&server.addr, "get k\r\n"), "END");
+        assert_eq!(send_line(&server.addr, "get k\r\n"), "END");
     }
 }

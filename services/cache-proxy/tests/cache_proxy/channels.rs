@@ -1,8 +1,8 @@
-//! Channels in a pool of several servers: who publishes and who subscribes meet at the same one.
+//! Pub/sub in a pool of several servers. Publishers and subscribers must use the same server.
 
 use crate::harness::*;
 
-/// Two servers, of which the one at `dead` is ejected.
+/// Starts two servers and a proxy, and waits until the server at index `dead` is ejected.
 fn with_one_ejected(dead: usize) -> ([Server; 2], Proxy) {
     let mut servers = [redis(), redis()];
     let config = pool(
@@ -31,7 +31,7 @@ fn messages_go_to_the_next_server_while_the_first_is_ejected() {
     let (mut publisher, mut subscriber) = (proxy.client(), subscribed(&proxy, "subscribe", "news"));
     assert_eq!(publisher.ask("PUBLISH news 1"), "1");
     assert_eq!(subscriber.answer(), "[message news 1]");
-    // It would hear nothing more where it is.
+    // The subscriber is disconnected, because its server no longer receives messages.
     let back = redis_at(servers[0].port, &[]);
     assert!(subscriber.is_closed());
     let mut subscriber = subscribed(&proxy, "subscribe", "news");
@@ -52,7 +52,7 @@ fn subscribers_of_sharded_channels_are_disconnected_when_the_ring_changes() {
 }
 
 #[test]
-fn sharded_channels_of_all_servers_are_counted_and_left() {
+fn sharded_channels_are_listed_and_unsubscribed_on_all_servers() {
     let servers = [redis(), redis(), redis()];
     let proxy = Proxy::start(&pool(&servers.each_ref(), "distribution = \"modula\"\nhash = \"murmur\""));
     let channels: Vec<_> = (0..20).map(|number| format!("news{number:02}")).collect();
@@ -61,8 +61,8 @@ fn sharded_channels_of_all_servers_are_counted_and_left() {
         .map(|channel| subscribed(&proxy, "ssubscribe", channel))
         .collect();
     let mut client = proxy.client();
-    let told = client.ask("PUBSUB SHARDCHANNELS");
-    let mut found: Vec<_> = told.trim_matches(['[', ']']).split(' ').collect();
+    let output = client.ask("PUBSUB SHARDCHANNELS");
+    let mut found: Vec<_> = output.trim_matches(['[', ']']).split(' ').collect();
     found.sort_unstable();
     assert_eq!(found, channels);
     assert_eq!(client.ask("PUBSUB SHARDNUMSUB"), "[]");

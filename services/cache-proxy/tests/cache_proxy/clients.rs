@@ -1,4 +1,4 @@
-//! Clients as people have them: of PyPI, and the tools that come with Redis.
+//! Real clients: Python libraries from PyPI, and the Redis command-line tools.
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -9,7 +9,7 @@ use crate::harness::*;
 /// The versions that the tests run with.
 const PACKAGES: [&str; 3] = ["redis==8.1.0", "pymemcache==4.0.0", "pylibmc==1.6.3"];
 
-/// A folder with the packages, installed when it is not there.
+/// Returns a directory with the packages, and installs them if it is missing.
 fn packages() -> &'static PathBuf {
     static FOLDER: OnceLock<PathBuf> = OnceLock::new();
     FOLDER.get_or_init(|| {
@@ -19,7 +19,7 @@ fn packages() -> &'static PathBuf {
         let lock = std::fs::File::create(dir.with_extension("lock")).expect("create the lock file");
         lock.lock().expect("lock");
         if !dir.is_dir() {
-            let making = dir.with_extension("new");
+            let staging = dir.with_extension("new");
             let mut command = Command::new(program("python3", "python3"));
             command.args([
                 "-m",
@@ -30,10 +30,10 @@ fn packages() -> &'static PathBuf {
                 "--upgrade",
                 "--target",
             ]);
-            let installed = command.arg(&making).args(PACKAGES).output().expect("python3 runs");
-            let told = String::from_utf8_lossy(&installed.stderr);
-            assert!(installed.status.success(), "is python3-pip there? {told}");
-            std::fs::rename(&making, &dir).expect("moves");
+            let installed = command.arg(&staging).args(PACKAGES).output().expect("python3 runs");
+            let output = String::from_utf8_lossy(&installed.stderr);
+            assert!(installed.status.success(), "is python3-pip installed? {output}");
+            std::fs::rename(&staging, &dir).expect("moves");
         }
         dir
     })
@@ -41,7 +41,8 @@ fn packages() -> &'static PathBuf {
 
 /// Runs a part of `clients.py`.
 pub fn python(what: &str, addr: &str, rest: &[String]) {
-    // Tests run in their package's folder. Where that was when this was compiled may be another checkout, whose target directory this is too.
+    // Tests run in their package's directory. The compile-time path may belong to another checkout that shares the target
+    // directory.
     let script = "tests/cache_proxy/clients.py";
     let port = addr.rsplit(':').next().expect("a port");
     let mut command = Command::new(program("python3", "python3"));
@@ -75,7 +76,7 @@ fn pymemcache_and_libmemcached() {
 }
 
 #[test]
-fn the_tools_of_redis() {
+fn redis_cli_and_redis_benchmark() {
     let servers = [redis(), redis()];
     let proxy = Proxy::start(&pool(&servers.each_ref(), "admin = true"));
     let port = proxy.addrs[0].rsplit(':').next().expect("a port");
@@ -91,7 +92,7 @@ fn the_tools_of_redis() {
     assert_eq!(cli(&["-n", "5", "GET", "greeting"]), "");
     assert_eq!(cli(&["HSET", "h", "f", "v"]), "1");
     assert_eq!(cli(&["-3", "HGETALL", "h"]), "f v");
-    // Mass insertion, then all keys of all servers.
+    // Mass insertion, then a scan of all servers.
     let mut pipe = Command::new(program("redis-cli", "redis-tools"))
         .args(["-p", port, "--pipe"])
         .stdin(Stdio::piped())
@@ -100,16 +101,16 @@ fn the_tools_of_redis() {
         .expect("runs");
     let lines: String = (0..1000).map(|number| format!("SET piped{number} x\r\n")).collect();
     std::io::Write::write_all(&mut pipe.stdin.take().expect("is piped"), lines.as_bytes()).expect("writes");
-    let told = pipe.wait_with_output().expect("ends");
-    let told = String::from_utf8_lossy(&told.stdout).into_owned();
-    assert!(told.contains("errors: 0, replies: 1000"), "{told}");
+    let output = pipe.wait_with_output().expect("ends");
+    let output = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(output.contains("errors: 0, replies: 1000"), "{output}");
     assert_eq!(cli(&["--scan", "--pattern", "piped*"]).lines().count(), 1000);
     assert!(cli(&["--bigkeys"]).contains("Sampled 1002 keys"));
     let ran = Command::new(program("redis-benchmark", "redis-tools"))
         .args(["-p", port, "-q", "-n", "2000", "-c", "20", "-P", "8", "-r", "100"])
         .output()
         .expect("runs");
-    let told = String::from_utf8_lossy(&ran.stdout).into_owned() + &String::from_utf8_lossy(&ran.stderr);
-    assert!(ran.status.success() && told.contains("MSET (10 keys)"), "{told}");
-    assert!(!told.to_lowercase().contains("err"), "{told}");
+    let output = String::from_utf8_lossy(&ran.stdout).into_owned() + &String::from_utf8_lossy(&ran.stderr);
+    assert!(ran.status.success() && output.contains("MSET (10 keys)"), "{output}");
+    assert!(!output.to_lowercase().contains("err"), "{output}");
 }

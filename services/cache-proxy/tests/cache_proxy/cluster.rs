@@ -1,4 +1,4 @@
-//! A real Redis Cluster: three masters with a replica each, a reshard and a master's death under load.
+//! A real Redis Cluster of three masters with one replica each, with a reshard and a master failure under load.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -32,12 +32,12 @@ fn cluster(masters: usize, replicas: usize) -> Cluster {
         "--repl-diskless-sync-delay",
         "0",
         "--cluster-node-timeout",
-        // Longer than a busy machine stalls: no master but the one that is killed may pass for dead.
+        // Longer than a stall of a busy machine, so that only the killed master is considered dead.
         "5000",
     ];
     let count = masters * (1 + replicas);
     let node = || {
-        // Unless told, the bus listens 10000 above, where somebody else may.
+        // By default the bus uses the port plus 10000, which may be taken.
         let bus = free_port().to_string();
         redis_with(&[&options[..], &["--cluster-port", &bus]].concat())
     };
@@ -49,11 +49,11 @@ fn cluster(masters: usize, replicas: usize) -> Cluster {
     args.extend(["--cluster-replicas", &per, "--cluster-yes"]);
     cli(nodes[0].port, &args);
     for node in &nodes {
-        eventually("the cluster is whole", || {
+        eventually("the cluster is up", || {
             cli(node.port, &["CLUSTER", "INFO"]).contains("cluster_state:ok")
         });
     }
-    // A replica without its master's data does not take over.
+    // A replica without its master's data cannot be promoted.
     for node in &nodes {
         eventually("replicas are in sync", || {
             let info = cli(node.port, &["INFO", "replication"]);
@@ -73,7 +73,7 @@ fn start(cluster: &Cluster, options: &str) -> Proxy {
 #[test]
 fn plain_clients_use_a_cluster_through_a_reshard_and_a_masters_death() {
     let mut cluster = cluster(3, 1);
-    // Only redirections and failures tell it of changes.
+    // Only redirections and failures trigger a refresh.
     let proxy = start(&cluster, "refresh-interval = \"1h\"");
     let mut client = proxy.client();
     let keys: Vec<_> = (0..200).map(|number| format!("k{number}")).collect();
@@ -84,13 +84,13 @@ fn plain_clients_use_a_cluster_through_a_reshard_and_a_masters_death() {
         format!("[{}]", vec!["0"; 200].join(" "))
     );
     assert_eq!(client.ask(&format!("EXISTS {}", keys.join(" "))), "200");
-    // As a cluster of one to clients that know clusters.
+    // Cluster-aware clients see a single-node cluster.
     assert!(client.ask("CLUSTER SLOTS").starts_with("[[0 16383 [127.0.0.1 "));
     assert!(client.ask("CLUSTER INFO").contains("cluster_state:ok"));
     assert!(client.ask("CLUSTER NODES").contains("myself,master"));
     assert!(client.ask("CLUSTER SHARDS").contains("online"));
     assert!(client.ask("SELECT 1").starts_with("!ERR DB index"));
-    crate::private::must_deliver_sharded(&proxy);
+    crate::private::assert_sharded_delivery(&proxy);
     let is_over = Arc::new(AtomicBool::new(false));
     let others = ["one", "two", "three"].map(|name| load(&proxy, name, &keys[..60], &is_over));
     reshard(&cluster, &mut client, &keys);
@@ -104,7 +104,7 @@ fn plain_clients_use_a_cluster_through_a_reshard_and_a_masters_death() {
     a_master_dies_under_load(&mut cluster, &proxy, &keys);
 }
 
-/// Errors meanwhile, never a wrong answer.
+/// Clients may get errors during the failover, but never a wrong reply.
 fn a_master_dies_under_load(cluster: &mut Cluster, proxy: &Proxy, keys: &[String]) {
     let (begun, all_have_begun) = std::sync::mpsc::channel();
     let counters = ["four", "five", "six", "seven"].map(|name| {
@@ -120,9 +120,9 @@ fn a_master_dies_under_load(cluster: &mut Cluster, proxy: &Proxy, keys: &[String
     }
 }
 
-/// Increments all keys in one pipeline after the other, until some have failed and all succeed again.
+/// Increments all keys in repeated pipelines, until some have failed and then all succeed again.
 fn count_through_a_failover(mut client: Client, keys: Vec<String>, begun: &Sender<()>) {
-    // Far from each other, so that no key's answer passes for another's.
+    // The counters start far apart, so that a reply for the wrong key is detected.
     let first = |at: usize| at as u64 * 1_000_000;
     for (at, key) in keys.iter().enumerate() {
         assert_eq!(client.ask(&format!("SET {key} {}", first(at))), "OK");
@@ -130,31 +130,32 @@ fn count_through_a_failover(mut client: Client, keys: Vec<String>, begun: &Sende
     let mut possible: Vec<_> = (0..keys.len()).map(|at| first(at)..=first(at)).collect();
     let (deadline, mut has_failed) = (base::MonoTime::now() + Duration::from_secs(60), false);
     for round in 0.. {
-        assert!(base::MonoTime::now() < deadline, "the replica does not take over");
+        assert!(base::MonoTime::now() < deadline, "the replica is not promoted");
         keys.iter().for_each(|key| client.command(&format!("INCR {key}")));
-        let mut is_well = true;
+        let mut succeeded = true;
         for (at, possible) in possible.iter_mut().enumerate() {
             let answer = client.answer();
             if answer.starts_with('!') {
-                // It may have been made, once; and Redis answers before a replica has what it did.
+                // The increment may have been applied once. Earlier ones may be lost, because Redis replicates asynchronously.
                 *possible = first(at)..=possible.end() + 1;
-                is_well = false;
+                succeeded = false;
                 continue;
             }
             let value: u64 = answer.parse().expect("a number");
             assert!(possible.contains(&(value - 1)), "{}: {value} after {possible:?}", keys[at]);
             *possible = value..=value;
         }
-        has_failed |= !is_well;
+        has_failed |= !succeeded;
         if round == 20 {
             begun.send(()).expect("is awaited");
-        } else if round > 20 && has_failed && is_well {
+        } else if round > 20 && has_failed && succeeded {
             return;
         }
     }
 }
 
-/// A client that writes and reads in pipelines until told to end: a key of its own in each slot of `keys`. Returns how many rounds it did.
+/// Starts a client that writes and reads in pipelines until `is_over`, with its own key in each slot of `keys`. The thread
+/// returns the number of rounds.
 fn load(proxy: &Proxy, name: &'static str, keys: &[String], is_over: &Arc<AtomicBool>) -> JoinHandle<usize> {
     let (mut client, is_over) = (proxy.client(), Arc::clone(is_over));
     let keys: Vec<_> = keys.iter().map(|key| format!("{{{key}}}{name}")).collect();
@@ -178,7 +179,7 @@ fn load(proxy: &Proxy, name: &'static str, keys: &[String], is_over: &Arc<Atomic
     })
 }
 
-/// Moves slots key by key while they are read and written: no error at all.
+/// Moves slots key by key while they are read and written. Ordinary commands must not fail.
 fn reshard(cluster: &Cluster, client: &mut Client, keys: &[String]) {
     let id = |node: &Server| cli(node.port, &["CLUSTER", "MYID"]).trim().to_owned();
     let (from, to) = (&cluster.nodes[0], &cluster.nodes[1]);
@@ -193,9 +194,9 @@ fn reshard(cluster: &Cluster, client: &mut Client, keys: &[String]) {
         cli(from.port, &["CLUSTER", "SETSLOT", &number, "MIGRATING", &to_id]);
         assert_eq!(client.ask(&format!("INCR {key}")), "1");
         cli(from.port, &["MIGRATE", "127.0.0.1", &to.port.to_string(), key, "0", "9000"]);
-        // Gone from here, not yet owned there: the server says ASK.
+        // The key has moved but the slot has not, so the server replies ASK.
         assert_eq!(client.ask(&format!("INCR {key}")), "2");
-        // What waits on a connection of its own is not sent on, and clients know nothing of redirections.
+        // A request on a dedicated connection is not redirected, and clients cannot follow redirections.
         let blocking = format!("BLPOP none{{{key}}} 0.01");
         assert!(client.ask(&blocking).starts_with("!TRYAGAIN"));
         eventually("all keys of the slot have moved", || {
@@ -208,7 +209,7 @@ fn reshard(cluster: &Cluster, client: &mut Client, keys: &[String]) {
         });
         cli(to.port, &["CLUSTER", "SETSLOT", &number, "NODE", &to_id]);
         cli(from.port, &["CLUSTER", "SETSLOT", &number, "NODE", &to_id]);
-        // Now it says MOVED.
+        // Now the server replies MOVED.
         assert_eq!(client.ask(&format!("INCR {key}")), "3");
         eventually("the slot's new server is known", || client.ask(&blocking) == "(nil)");
         moved += 1;
@@ -219,9 +220,9 @@ fn reshard(cluster: &Cluster, client: &mut Client, keys: &[String]) {
     assert_eq!(moved, 10);
 }
 
-/// The first is sent on by the slot's old server, which is slow; the next one could go to the new server at once.
+/// The slot's old server is slow to redirect the first write. The second write must not overtake it on the new server.
 fn writes_keep_their_order_when_a_slot_moves(cluster: &Cluster) {
-    // Or a replica that gossip brings late would pass for the change that is awaited below.
+    // Otherwise a replica that is discovered late would be mistaken for the topology change below.
     eventually("all replicas are known", || {
         let slots = cli(cluster.nodes[0].port, &["CLUSTER", "SLOTS"]);
         let is_known = |node: &Server| slots.contains(&format!("\n{}\n", node.port));
@@ -279,11 +280,11 @@ fn replicas_answer_reads_where_the_pool_says_so() {
         .filter(|node| cli(node.port, &["ROLE"]).starts_with("slave"));
     let replicas: Vec<_> = replicas.collect();
     assert_eq!(replicas.len(), 3);
-    eventually("replicas answer, and the same", || {
+    eventually("replicas return the same values", || {
         let is_same = (0..50).all(|number| client.ask(&format!("GET r{number}")) == number.to_string());
         is_same && replicas.iter().all(|node| gets(node))
     });
-    // They do not get scripts from their masters.
+    // Replicas do not get scripts from their masters.
     let sha = client.ask("SCRIPT LOAD return(7)");
     for number in 0..50 {
         assert_eq!(client.ask(&format!("EVALSHA_RO {sha} 1 r{number}")), "7");
@@ -291,7 +292,7 @@ fn replicas_answer_reads_where_the_pool_says_so() {
     hedged_reads_do_not_wait_for_a_slow_server(&cluster, &replicas);
 }
 
-/// One replica hangs: what it does not answer the others do.
+/// One replica hangs, and the other servers answer its reads.
 fn hedged_reads_do_not_wait_for_a_slow_server(cluster: &Cluster, replicas: &[&Server]) {
     let config = pool(
         &[&cluster.nodes[0]],
@@ -316,10 +317,10 @@ fn hedged_reads_do_not_wait_for_a_slow_server(cluster: &Cluster, replicas: &[&Se
     let page = http(&proxy.addrs[1], "/metrics");
     let line = page.lines().find(|line| line.contains("hedges_total{"));
     let count: u64 = line.and_then(|line| line.rsplit(' ').next()?.parse().ok()).expect("a count");
-    // Of 50 keys about 17 are the hanging replica's. Each is asked for twice until a probe finds the replica
-    // hanging: the first answers that no slots are known yet call for one, which may still be under way.
+    // About 17 of the 50 keys belong to the hung replica. Each is hedged twice until a probe finds that the replica hangs. The
+    // initial "no slots known" errors trigger such a probe, which may still be in flight.
     assert!((1..100).contains(&count), "{count}");
     replicas[0].process.signal(rustix::process::Signal::CONT);
-    // Late answers go to nobody.
+    // Late replies are dropped.
     assert_eq!(client.ask("GET r7"), "7");
 }

@@ -1,4 +1,4 @@
-//! Real servers and the proxy as processes, and clients as simple as can be.
+//! Runs real servers and the proxy as processes, and provides a minimal client.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -11,7 +11,7 @@ use base::MonoTime;
 use cache_proxy::resp::reply::{Found, ReplyScanner, Value};
 use cache_proxy::resp::write;
 
-/// A process that ends with the test.
+/// A child process that is killed on drop.
 pub struct Process(pub Child);
 
 impl Process {
@@ -32,14 +32,15 @@ impl Drop for Process {
     }
 }
 
-/// A program of a Debian package.
+/// Finds a program that a Debian package installs.
 pub fn program(name: &str, package: &str) -> PathBuf {
     let dirs = ["/usr/bin", "/usr/sbin", "/usr/local/bin", "/usr/lib/redis/modules"];
     let found = dirs.iter().map(|dir| Path::new(dir).join(name)).find(|path| path.exists());
     found.unwrap_or_else(|| panic!("{name} is missing: apt-get install {package}"))
 }
 
-/// A port that nobody listens on: below those that the system gives to connections, and each once, so that no other test takes it meanwhile.
+/// Returns an unused port. It is below the ephemeral range and is returned only once, so that no other test takes it before it is
+/// bound.
 pub fn free_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let start = std::process::id() as u16 % 100 * 200;
@@ -51,12 +52,12 @@ pub fn free_port() -> u16 {
     }
 }
 
-/// Waits until `done` holds, at most forty seconds.
-#[allow(clippy::disallowed_methods)] // looks again and again at other processes, which tell nobody
+/// Waits up to 40 seconds for `done` to hold.
+#[allow(clippy::disallowed_methods)] // polls other processes, which send no notification
 pub fn eventually(what: &str, mut done: impl FnMut() -> bool) {
     let deadline = MonoTime::now() + Duration::from_secs(40);
     while !done() {
-        assert!(MonoTime::now() < deadline, "never: {what}");
+        assert!(MonoTime::now() < deadline, "timed out waiting until: {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -72,7 +73,7 @@ fn spawn(command: &mut Command) -> Process {
     Process(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("starts"))
 }
 
-/// A Redis server with further arguments.
+/// Starts a Redis server with extra arguments.
 pub fn redis_with(args: &[&str]) -> Server {
     redis_at(free_port(), args)
 }
@@ -85,7 +86,7 @@ pub fn redis_at(port: u16, args: &[&str]) -> Server {
     serve(&mut command, port, dir)
 }
 
-/// Starts what listens at `port` and keeps its data in `dir`.
+/// Starts a server with its data in `dir`, and waits until it listens on `port`.
 pub fn serve(command: &mut Command, port: u16, dir: tempfile::TempDir) -> Server {
     let process = spawn(command);
     let addr = format!("127.0.0.1:{port}");
@@ -110,7 +111,7 @@ pub fn memcached() -> Server {
     serve(&mut command, port, tempfile::tempdir().expect("a directory"))
 }
 
-/// twemproxy with a configuration; it listens where that says.
+/// Starts twemproxy with `config`, which must listen on `port`.
 pub fn nutcracker(config: &str, port: u16) -> Server {
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("nutcracker.yml");
@@ -126,7 +127,7 @@ pub fn nutcracker(config: &str, port: u16) -> Server {
 
 pub struct Proxy {
     pub process: Process,
-    /// Addresses of the pools, in order; then that of the admin listener, if any.
+    /// The addresses of the pools in order, then that of the admin listener, if any.
     pub addrs: Vec<String>,
     pub file: PathBuf,
     dir: tempfile::TempDir,
@@ -140,7 +141,7 @@ impl Proxy {
         Proxy::start_with(file, dir)
     }
 
-    /// With a file that lies in `dir`, or that links there lead to.
+    /// Starts the proxy with an existing configuration file. The log is written to `dir`.
     pub fn start_with(file: PathBuf, dir: tempfile::TempDir) -> Proxy {
         let log = std::fs::File::create(dir.path().join("log")).expect("a log");
         let mut child = Command::new(env!("CARGO_BIN_EXE_ferrite-cache-proxy"))
@@ -178,18 +179,18 @@ impl Proxy {
     }
 }
 
-/// A pool of Redis servers with further options. Unless they say otherwise it outwaits a machine that stalls, and gives up before a
-/// [`Client`] does.
+/// Returns the configuration of a Redis pool with extra options. The default timeouts are longer than a stall of a busy machine,
+/// and shorter than that of [`Client`].
 pub fn pool(servers: &[&Server], options: &str) -> String {
     let list: Vec<_> = servers.iter().map(|server| format!("{:?}", server.addr)).collect();
-    let mut patience = String::new();
+    let mut timeouts = String::new();
     for (name, span) in [("timeout-connect", "10s"), ("timeout-request", "15s")] {
         if !options.contains(name) {
-            patience += &format!("{name} = \"{span}\"\n");
+            timeouts += &format!("{name} = \"{span}\"\n");
         }
     }
     format!(
-        "[server]\nthreads = 2\n[[pools]]\nname = \"main\"\nlisten = \"127.0.0.1:0\"\nservers = [{}]\n{patience}{options}\n",
+        "[server]\nthreads = 2\n[[pools]]\nname = \"main\"\nlisten = \"127.0.0.1:0\"\nservers = [{}]\n{timeouts}{options}\n",
         list.join(", ")
     )
 }
@@ -218,7 +219,7 @@ impl Client {
         self.send(&request);
     }
 
-    /// The next reply as it came; `None` if the connection ends.
+    /// Returns the next raw reply, or `None` if the connection closes.
     pub fn reply(&mut self) -> Option<Vec<u8>> {
         loop {
             let mut scanner = ReplyScanner::default();
@@ -233,16 +234,16 @@ impl Client {
     }
 
     fn fill(&mut self) -> bool {
-        let mut room = [0u8; 65536];
-        let count = self.io.read(&mut room).unwrap_or_else(|error| {
+        let mut buffer = [0u8; 65536];
+        let count = self.io.read(&mut buffer).unwrap_or_else(|error| {
             assert!(error.kind() != std::io::ErrorKind::WouldBlock, "no reply in time");
             0
         });
-        self.read.extend_from_slice(&room[..count]);
+        self.read.extend_from_slice(&buffer[..count]);
         count > 0
     }
 
-    /// A line as it came, without its end.
+    /// Returns the next line without its line end.
     pub fn line(&mut self) -> String {
         loop {
             if let Some(end) = self.read.windows(2).position(|two| two == b"\r\n") {
@@ -267,7 +268,7 @@ impl Client {
         !self.fill()
     }
 
-    /// A command by words, and its reply in short: text, number, `(nil)`, a list in brackets.
+    /// Sends a space-separated command, and returns its reply as text, a number, `(nil)` or a list in brackets.
     pub fn ask(&mut self, words: &str) -> String {
         self.command(words);
         self.answer()
@@ -281,22 +282,22 @@ impl Client {
 
 pub fn short(reply: &[u8]) -> String {
     match Value::read(reply) {
-        Some(value) => shown(&value),
+        Some(value) => format_value(&value),
         None => String::from_utf8_lossy(reply).into_owned(),
     }
 }
 
-fn shown(value: &Value) -> String {
+fn format_value(value: &Value) -> String {
     match value {
         Value::Text(text) => String::from_utf8_lossy(text).into_owned(),
         Value::Error(text) => format!("!{text}"),
         Value::Integer(value) => value.to_string(),
         Value::Null => "(nil)".into(),
-        Value::List(list) => format!("[{}]", list.iter().map(shown).collect::<Vec<_>>().join(" ")),
+        Value::List(list) => format!("[{}]", list.iter().map(format_value).collect::<Vec<_>>().join(" ")),
     }
 }
 
-/// What an HTTP server says to `GET`.
+/// Returns the raw response to an HTTP `GET`.
 pub fn http(addr: &str, path: &str) -> String {
     let mut io = TcpStream::connect(addr).expect("connects");
     io.write_all(format!("GET {path} HTTP/1.1\r\nhost: {addr}\r\nconnection: close\r\n\r\n").as_bytes())
@@ -306,7 +307,7 @@ pub fn http(addr: &str, path: &str) -> String {
     text
 }
 
-/// Sends inline commands to a Unix socket, and returns all replies as they came.
+/// Sends inline commands to a Unix socket, and returns all raw replies.
 pub fn ask_unix(path: &Path, commands: &str) -> String {
     let mut io = std::os::unix::net::UnixStream::connect(path).expect("connects");
     io.set_read_timeout(Some(Duration::from_secs(20))).expect("takes a timeout");
@@ -317,10 +318,10 @@ pub fn ask_unix(path: &Path, commands: &str) -> String {
     text
 }
 
-/// A Redis server that also listens on the Unix socket `path`.
+/// Starts a Redis server that also listens on the Unix socket `path`.
 pub fn redis_on_socket(path: &Path) -> Server {
     let server = redis_with(&["--unixsocket", path.to_str().expect("is text")]);
-    // It answers once it has all its listeners.
+    // Redis replies only once all of its listeners are open.
     assert_eq!(Client::connect(&server.addr).ask("PING"), "PONG");
     server
 }

@@ -1,4 +1,4 @@
-//! What programs read of the proxy: its metrics and its log.
+//! The proxy's metrics and log.
 
 use rustix::process::Signal;
 
@@ -9,8 +9,8 @@ fn metrics_count_what_happened() {
     let server = redis();
     let config = pool(&[&server], "timeout-request = \"30s\"");
     let proxy = Proxy::start(&config.replace("threads = 2", "threads = 1\nadmin-addr = \"127.0.0.1:0\""));
-    let must_be = |name: &str, labels: &str, wanted: usize| {
-        let line = format!("ferrite_cache_proxy_{name}{{pool=\"main\"{labels}}} {wanted}\n");
+    let assert_metric = |name: &str, labels: &str, expected: usize| {
+        let line = format!("ferrite_cache_proxy_{name}{{pool=\"main\"{labels}}} {expected}\n");
         eventually(&line, || http(&proxy.addrs[1], "/metrics").contains(&line));
     };
     let of_server = format!(",server=\"{}\"", server.addr);
@@ -18,25 +18,25 @@ fn metrics_count_what_happened() {
     let mut client = proxy.client();
     client.send(set.as_bytes());
     assert_eq!(client.answer(), "OK");
-    must_be("clients", "", 1);
-    must_be("received_bytes_total", "", set.len());
-    must_be("sent_bytes_total", "", ok.len());
-    must_be("server_connections", &of_server, 1);
-    must_be("server_sent_bytes_total", &of_server, set.len());
-    must_be("server_received_bytes_total", &of_server, ok.len());
+    assert_metric("clients", "", 1);
+    assert_metric("received_bytes_total", "", set.len());
+    assert_metric("sent_bytes_total", "", ok.len());
+    assert_metric("server_connections", &of_server, 1);
+    assert_metric("server_sent_bytes_total", &of_server, set.len());
+    assert_metric("server_received_bytes_total", &of_server, ok.len());
 
     server.process.signal(Signal::STOP);
     (0..3).for_each(|_| client.command("INCR a"));
-    must_be("server_in_flight", &of_server, 3);
+    assert_metric("server_in_flight", &of_server, 3);
     server.process.signal(Signal::CONT);
     (0..3).for_each(|_| assert!(client.answer().starts_with("!ERR")));
-    must_be("server_in_flight", &of_server, 0);
-    must_be("server_requests_total", &of_server, 4);
-    must_be("errors_total", ",command=\"incr\"", 3);
-    must_be("errors_total", ",command=\"set\"", 0);
-    must_be("request_seconds_bucket", ",command=\"incr\",le=\"+Inf\"", 3);
+    assert_metric("server_in_flight", &of_server, 0);
+    assert_metric("server_requests_total", &of_server, 4);
+    assert_metric("errors_total", ",command=\"incr\"", 3);
+    assert_metric("errors_total", ",command=\"set\"", 0);
+    assert_metric("request_seconds_bucket", ",command=\"incr\",le=\"+Inf\"", 3);
     drop(client);
-    must_be("clients", "", 0);
+    assert_metric("clients", "", 0);
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn errors_of_memcached_are_counted_and_misses_are_not() {
 }
 
 #[test]
-fn the_log_tells_in_json_of_a_reload_that_a_signal_alone_asked_for() {
+fn a_reload_on_sighup_is_logged_as_json() {
     let server = redis();
     let proxy = Proxy::start(&pool(&[&server], "[log]\nformat = \"json\""));
     assert!(!proxy.log().contains("reloaded"));

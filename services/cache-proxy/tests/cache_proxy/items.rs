@@ -1,13 +1,13 @@
-//! Items of memcached before a Ferrite cluster: the same requests go to a real memcached, whose answers are the measure.
+//! memcached commands on a Ferrite pool, compared with the replies of a real memcached.
 
 use base::MonoTime;
 use conformance::playground::{self, Playground};
 
 use crate::clients::python;
 use crate::harness::*;
-use crate::memcached::must_be_capable;
+use crate::memcached::assert_memccapable;
 
-/// A Ferrite cluster with a pool for memcached's clients in admin mode before it.
+/// Starts a proxy with a memcached pool in admin mode in front of `cluster`.
 fn proxy(cluster: &Playground) -> Proxy {
     Proxy::start(&format!(
         "[[pools]]\nname = \"items\"\nlisten = \"127.0.0.1:0\"\nprotocol = \"memcached\"\nbackend = \"ferrite\"\nservers = [\"{}\"]\n\
@@ -28,24 +28,24 @@ fn items_answer_as_memcached_answers() {
         }
         let [ours, theirs] = pair.each_mut().map(|client| text(client, request));
         let passed = MonoTime::now().since(given).as_secs();
-        // The clock of memcached goes in whole seconds, which end at any moment, and may be late.
+        // memcached's clock ticks in whole seconds at an arbitrary phase, and may lag.
         assert_eq!(as_given(&ours, passed), as_given(&theirs, passed + 2), "{request:?}");
     }
-    compared_in_text(&mut pair);
+    cas_in_text(&mut pair);
     let mut pair = [proxy.client(), Client::connect(&server.addr)];
     for request in binary_requests() {
         let [ours, theirs] = pair.each_mut().map(|client| binary(client, &request));
         assert_eq!(ours, theirs, "{request:?}");
     }
-    compared_in_binary(&mut pair);
-    only_ours(&proxy);
+    cas_in_binary(&mut pair);
+    differences_from_memcached(&proxy);
     python("items", &proxy.addrs[0], &[]);
     python("pymemcache", &proxy.addrs[0], &[]);
-    must_be_capable(&proxy, "-a", &[]);
-    must_be_capable(&proxy, "-b", &[]);
+    assert_memccapable(&proxy, "-a", &[]);
+    assert_memccapable(&proxy, "-b", &[]);
 }
 
-/// In order: what one leaves behind the next ones find.
+/// These run in order, and later requests depend on earlier ones.
 const TEXT: &[&str] = &[
     "set k 7 0 3\r\nabc",
     "get k none",
@@ -132,7 +132,7 @@ const META: &[&str] = &[
     "me none",
 ];
 
-/// What a client of text is told for a request, with the numbers that servers choose made alike.
+/// Sends a text request and returns the lines of its reply.
 pub fn text(client: &mut Client, request: &str) -> Vec<String> {
     client.send(format!("{request}\r\nmn\r\n").as_bytes());
     let mut lines = Vec::new();
@@ -144,7 +144,7 @@ pub fn text(client: &mut Client, request: &str) -> Vec<String> {
     }
 }
 
-/// `lines` with each time to live as it was given, in half minutes, if no more than `passed` seconds of it are gone.
+/// Rounds each TTL in `lines` up to the multiple of 30 seconds that was set, if at most `passed` seconds of it have elapsed.
 fn as_given(lines: &[String], passed: u64) -> Vec<String> {
     let restore = |word: &str| match word.strip_prefix('t').and_then(|left| left.parse::<u64>().ok()) {
         Some(left) if left.next_multiple_of(30) <= left + passed => format!("t{}", left.next_multiple_of(30)),
@@ -154,41 +154,41 @@ fn as_given(lines: &[String], passed: u64) -> Vec<String> {
     lines.iter().map(restore_all).collect()
 }
 
-/// What `gets` and the flag `c` tell is what `cas` and the flag `C` want.
-fn compared_in_text(pair: &mut [Client; 2]) {
+/// The tokens from `gets` and the flag `c` work with `cas` and the flag `C`.
+fn cas_in_text(pair: &mut [Client; 2]) {
     for client in pair {
         text(client, "set u 0 0 1\r\n1");
         let found = text(client, "gets u");
-        let unique = found[0].rsplit(' ').next().expect("has words");
-        assert_eq!(text(client, &format!("cas u 3 0 1 {unique}\r\n2")), ["STORED"]);
-        assert_eq!(text(client, &format!("cas u 3 0 1 {unique}\r\n3")), ["EXISTS"]);
+        let cas_token = found[0].rsplit(' ').next().expect("has words");
+        assert_eq!(text(client, &format!("cas u 3 0 1 {cas_token}\r\n2")), ["STORED"]);
+        assert_eq!(text(client, &format!("cas u 3 0 1 {cas_token}\r\n3")), ["EXISTS"]);
         let found = text(client, "mg u c");
-        let unique = found[0].strip_prefix("HD c").expect("a number");
-        let found = text(client, &format!("ms u 1 C{unique} c\r\n4"));
+        let cas_token = found[0].strip_prefix("HD c").expect("a number");
+        let found = text(client, &format!("ms u 1 C{cas_token} c\r\n4"));
         let newer = found[0].strip_prefix("HD c").expect("a number");
-        assert_eq!(text(client, &format!("md u C{unique}")), ["EX"]);
+        assert_eq!(text(client, &format!("md u C{cas_token}")), ["EX"]);
         let found = text(client, "gats 100 u");
         assert_eq!(found[1..], ["4", "END"]);
-        assert_eq!(text(client, &format!("ma u C{unique} v")), ["EX"]);
-        assert_ne!(newer, unique);
+        assert_eq!(text(client, &format!("ma u C{cas_token} v")), ["EX"]);
+        assert_ne!(newer, cas_token);
         let found = text(client, "mg u c");
-        let unique = found[0].strip_prefix("HD c").expect("a number");
-        assert_eq!(text(client, &format!("md u C{unique}")), ["HD"]);
+        let cas_token = found[0].strip_prefix("HD c").expect("a number");
+        assert_eq!(text(client, &format!("md u C{cas_token}")), ["HD"]);
     }
 }
 
-fn packet(opcode: u8, unique: u64, extras: &[u8], key: &str, value: &[u8]) -> Vec<u8> {
+fn packet(opcode: u8, cas_token: u64, extras: &[u8], key: &str, value: &[u8]) -> Vec<u8> {
     let mut bytes = vec![0x80, opcode];
     bytes.extend((key.len() as u16).to_be_bytes());
     bytes.extend([extras.len() as u8, 0, 0, 0]);
     bytes.extend(((extras.len() + key.len() + value.len()) as u32).to_be_bytes());
     bytes.extend([1, 2, 3, opcode]);
-    bytes.extend(unique.to_be_bytes());
+    bytes.extend(cas_token.to_be_bytes());
     [&bytes[..], extras, key.as_bytes(), value].concat()
 }
 
 fn binary_requests() -> Vec<Vec<u8>> {
-    let store = |opcode, unique, key, value: &[u8]| packet(opcode, unique, &[0, 0, 0, 9, 0, 0, 0, 0], key, value);
+    let store = |opcode, cas_token, key, value: &[u8]| packet(opcode, cas_token, &[0, 0, 0, 9, 0, 0, 0, 0], key, value);
     let plain = |opcode, key, value: &[u8]| packet(opcode, 0, b"", key, value);
     let count = |opcode, key, delta: u64, initial: u64, time: u32| {
         let extras = [&delta.to_be_bytes()[..], &initial.to_be_bytes(), &time.to_be_bytes()].concat();
@@ -241,7 +241,7 @@ fn binary_requests() -> Vec<Vec<u8>> {
     ]
 }
 
-/// The packets that a client is sent for a request; numbers to compare with are only there or not.
+/// Sends a binary request and returns the reply packets. CAS tokens are normalized to 0 or 1.
 fn binary(client: &mut Client, request: &[u8]) -> Vec<Vec<u8>> {
     client.send(&[request, &packet(0x0a, 0, b"", "", b"")].concat());
     let mut packets = Vec::new();
@@ -250,41 +250,41 @@ fn binary(client: &mut Client, request: &[u8]) -> Vec<Vec<u8>> {
         if head[1] == 0x0a {
             return packets;
         }
-        let there = head[16..24].iter().any(|byte| *byte != 0);
-        head[16..24].copy_from_slice(&u64::from(there).to_be_bytes());
+        let has_token = head[16..24].iter().any(|byte| *byte != 0);
+        head[16..24].copy_from_slice(&u64::from(has_token).to_be_bytes());
         let body = u32::from_be_bytes(head[8..12].try_into().expect("four bytes"));
         head.extend(client.bytes(body as usize));
         packets.push(head);
     }
 }
 
-fn compared_in_binary(pair: &mut [Client; 2]) {
+fn cas_in_binary(pair: &mut [Client; 2]) {
     for client in pair {
         let extras = [0; 8];
         client.send(&packet(0x01, 0, &extras, "u", b"1"));
-        let unique = |reply: &[u8]| u64::from_be_bytes(reply[16..24].try_into().expect("eight bytes"));
-        let first = unique(&client.bytes(24));
+        let cas_token = |reply: &[u8]| u64::from_be_bytes(reply[16..24].try_into().expect("eight bytes"));
+        let first = cas_token(&client.bytes(24));
         client.send(&packet(0x01, first, &extras, "u", b"2"));
         let reply = client.bytes(24);
         assert_eq!(reply[6..8], [0, 0]);
         client.send(&packet(0x04, first, b"", "u", b""));
-        let refused = client.bytes(24);
-        assert_eq!(refused[6..8], [0, 2]);
-        client.bytes(usize::from(refused[11]));
-        client.send(&packet(0x04, unique(&reply), b"", "u", b""));
+        let rejected = client.bytes(24);
+        assert_eq!(rejected[6..8], [0, 2]);
+        client.bytes(usize::from(rejected[11]));
+        client.send(&packet(0x04, cas_token(&reply), b"", "u", b""));
         assert_eq!(client.bytes(24)[6..8], [0, 0]);
     }
 }
 
-/// What a real memcached does otherwise.
-fn only_ours(proxy: &Proxy) {
+/// Tests the intended differences from a real memcached.
+fn differences_from_memcached(proxy: &Proxy) {
     let mut client = proxy.client();
-    for (request, wanted) in [
-        // Made by appending, as later versions than Debian's do.
+    for (request, expected) in [
+        // An append can create the item, as in versions newer than Debian's.
         ("ms made 1 MA N0\r\nz", &["HD"][..]),
         ("ms made 1 MA N0\r\nz", &["HD"]),
         ("mg made v t", &["VA 2 t-1", "zz"]),
-        // Not padded.
+        // A counter that gets shorter is not padded.
         ("set ten 0 0 2\r\n10", &["STORED"]),
         ("decr ten 1", &["9"]),
         ("get ten", &["VALUE ten 0 1", "9", "END"]),
@@ -297,12 +297,12 @@ fn only_ours(proxy: &Proxy) {
         ("flush_all", &["OK"]),
         ("get kept", &["END"]),
     ] {
-        assert_eq!(text(&mut client, request), wanted, "{request}");
+        assert_eq!(text(&mut client, request), expected, "{request}");
     }
     let began = MonoTime::now();
     text(&mut client, "set s 0 60 2\r\n12");
-    let told = text(&mut client, "me s").concat();
+    let output = text(&mut client, "me s").concat();
     let passed = MonoTime::now().since(began).as_secs();
-    let has_time = (0..=passed).any(|gone| told.starts_with(&format!("ME s exp={} cas=", 60 - gone)));
-    assert!(has_time && told.ends_with(" size=2"), "{told}");
+    let has_time = (0..=passed).any(|gone| output.starts_with(&format!("ME s exp={} cas=", 60 - gone)));
+    assert!(has_time && output.ends_with(" size=2"), "{output}");
 }

@@ -1,8 +1,8 @@
-//! Limits: what is refused at them, and that the client can go on.
+//! What each limit rejects, and that the client can continue afterwards.
 
 use crate::harness::*;
 
-/// On one thread, since each counts for itself.
+/// Starts a proxy with one thread, because limits apply per thread.
 fn start(server: &Server, options: &str) -> Proxy {
     Proxy::start(&pool(&[server], options).replace("threads = 2", "threads = 1"))
 }
@@ -14,11 +14,11 @@ fn a_transaction_begins_and_ends_when_the_rate_is_used_up() {
     let server = redis();
     let proxy = start(&server, RATE);
     let mut client = proxy.client();
-    for (end, wanted) in [("EXEC", "!EXECABORT"), ("DISCARD", "OK")] {
+    for (end, expected) in [("EXEC", "!EXECABORT"), ("DISCARD", "OK")] {
         assert_eq!(client.ask("MULTI"), "OK");
         eventually("the rate is used up", || client.ask("SET a 1").contains("exceeds its rate"));
         let answer = client.ask(end);
-        assert!(answer.starts_with(wanted), "{end}: {answer}");
+        assert!(answer.starts_with(expected), "{end}: {answer}");
     }
     eventually("nothing is queued, nor was it run", || client.ask("GET a") == "(nil)");
 }
@@ -33,11 +33,11 @@ fn a_request_that_waits_for_earlier_ones_counts_once() {
 }
 
 #[test]
-fn words_that_are_repeated_make_no_great_work() {
+fn repeated_arguments_are_limited() {
     let server = redis();
     let proxy = start(&server, "");
     let mut client = proxy.client();
-    // Few names may have many subcommands.
+    // A few names can expand to many subcommands.
     for (command, words, count) in [
         ("COMMAND INFO", " get", 1000),
         ("COMMAND INFO", " cluster", 100),
@@ -46,7 +46,7 @@ fn words_that_are_repeated_make_no_great_work() {
         let answer = client.ask(&format!("{command}{}", words.repeat(count)));
         assert!(answer.starts_with('!') && answer.contains("at most"), "{command}{words}");
     }
-    // Each may be asked for once.
+    // Requesting each command once is allowed.
     let names = client.ask("COMMAND LIST");
     let facts = client.ask(&format!("COMMAND INFO {}", names.trim_matches(['[', ']'])));
     assert_eq!(facts, client.ask("COMMAND"));
@@ -54,7 +54,7 @@ fn words_that_are_repeated_make_no_great_work() {
 }
 
 #[test]
-fn clients_beyond_the_most_are_told_so_until_one_leaves() {
+fn clients_beyond_clients_max_are_rejected_until_one_leaves() {
     let server = redis();
     let proxy = start(&server, "clients-max = 2");
     let (mut stays, mut leaves) = (proxy.client(), proxy.client());

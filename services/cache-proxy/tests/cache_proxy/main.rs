@@ -1,4 +1,4 @@
-//! The proxy before real servers: Debian's redis-server, memcached and nutcracker.
+//! Tests the proxy in front of real servers: Debian's redis-server, memcached and nutcracker.
 
 mod admin;
 mod channels;

@@ -13,19 +13,19 @@ fn pool_of(servers: &[&Server], options: &str) -> String {
 }
 
 impl Client {
-    fn says(&mut self, line: &str, wanted: &[&str]) {
+    fn assert_replies(&mut self, line: &str, expected: &[&str]) {
         self.send(format!("{line}\r\n").as_bytes());
-        for wanted in wanted {
-            assert_eq!(self.line(), *wanted, "{line}");
+        for expected in expected {
+            assert_eq!(self.line(), *expected, "{line}");
         }
     }
 }
 
-/// They go to the server together, as far as nothing else stands between them.
+/// Consecutive single-key `get`s are batched into one command for the server.
 #[test]
 fn gets_of_one_key_each_are_answered_as_by_a_server() {
     let (server, direct) = (memcached(), memcached());
-    // Together their values are larger than one reply may be.
+    // The values of a batch together exceed `reply-max`.
     let proxy = Proxy::start(&pool_of(&[&server], "reply-max = \"4KiB\""));
     let mut script = String::new();
     for number in 0..3000_usize {
@@ -56,9 +56,9 @@ fn gets_of_one_key_each_are_answered_as_by_a_server() {
         let mut lines = std::iter::repeat_with(|| client.line());
         lines
             .find_map(|line| line.strip_prefix("STAT bytes_read ")?.parse::<usize>().ok())
-            .expect("tells")
+            .expect("reports bytes_read")
     };
-    assert!(read_by(&server) + 4 * 2000 < read_by(&direct), "they went one by one");
+    assert!(read_by(&server) + 4 * 2000 < read_by(&direct), "the gets were not batched");
 }
 
 #[test]
@@ -66,24 +66,24 @@ fn text_commands_over_several_servers() {
     let servers = [memcached(), memcached(), memcached()];
     let proxy = Proxy::start(&pool_of(&servers.each_ref(), ""));
     let mut client = proxy.client();
-    client.says("set a 5 0 3\r\nabc", &["STORED"]);
-    client.says("get a", &["VALUE a 5 3", "abc", "END"]);
-    client.says("add a 0 0 1\r\nx", &["NOT_STORED"]);
-    client.says("append a 0 0 1\r\nd", &["STORED"]);
-    client.says("get none", &["END"]);
-    client.says("set n 0 0 2\r\n10", &["STORED"]);
-    client.says("incr n 5", &["15"]);
-    client.says("decr n 1 noreply\r\nget n", &["VALUE n 0 2", "14", "END"]);
-    client.says("touch n 100", &["TOUCHED"]);
-    client.says("delete n", &["DELETED"]);
-    client.says("delete n", &["NOT_FOUND"]);
-    client.says("frobnicate", &["ERROR"]);
-    client.says("set a 0 0 x", &["CLIENT_ERROR bad command line format"]);
-    client.says(
+    client.assert_replies("set a 5 0 3\r\nabc", &["STORED"]);
+    client.assert_replies("get a", &["VALUE a 5 3", "abc", "END"]);
+    client.assert_replies("add a 0 0 1\r\nx", &["NOT_STORED"]);
+    client.assert_replies("append a 0 0 1\r\nd", &["STORED"]);
+    client.assert_replies("get none", &["END"]);
+    client.assert_replies("set n 0 0 2\r\n10", &["STORED"]);
+    client.assert_replies("incr n 5", &["15"]);
+    client.assert_replies("decr n 1 noreply\r\nget n", &["VALUE n 0 2", "14", "END"]);
+    client.assert_replies("touch n 100", &["TOUCHED"]);
+    client.assert_replies("delete n", &["DELETED"]);
+    client.assert_replies("delete n", &["NOT_FOUND"]);
+    client.assert_replies("frobnicate", &["ERROR"]);
+    client.assert_replies("set a 0 0 x", &["CLIENT_ERROR bad command line format"]);
+    client.assert_replies(
         "flush_all",
         &["CLIENT_ERROR flush_all runs on all servers: set admin = true in the pool's configuration"],
     );
-    // Values that look like protocol; keys over all servers; a pipeline.
+    // A pipeline with keys on all servers, and values that look like protocol lines.
     let mut batch = String::new();
     for number in 0..100 {
         batch += &format!("set k{number} 0 0 7 noreply\r\nEND\r\n{:02}\r\n", number % 100);
@@ -99,18 +99,18 @@ fn text_commands_over_several_servers() {
     }
     assert_eq!(client.line(), "END");
     found.sort();
-    let mut wanted = keys;
-    wanted.sort();
-    assert_eq!(found, wanted);
+    let mut expected = keys;
+    expected.sort();
+    assert_eq!(found, expected);
 }
 
-/// A server would answer the line and then take the block for a command.
+/// A server would reject the line and then run the data block as a command.
 #[test]
-fn what_a_server_would_refuse_is_not_sent() {
+fn lines_that_a_server_would_reject_are_not_sent() {
     let server = memcached();
     let proxy = Proxy::start(&pool_of(&[&server], ""));
     let (mut client, mut other) = (proxy.client(), proxy.client());
-    other.says("set kept 0 0 1\r\n1", &["STORED"]);
+    other.assert_replies("set kept 0 0 1\r\n1", &["STORED"]);
     for line in [
         "set k 0 1750000000000 9",
         "set k x 0 9",
@@ -118,13 +118,13 @@ fn what_a_server_would_refuse_is_not_sent() {
         "cas k 0 0 9",
         &format!("ms k 9{}", " T1".repeat(30)),
     ] {
-        client.says(&format!("{line}\r\nflush_all"), &["CLIENT_ERROR bad command line format"]);
-        client.says("get k", &["END"]);
-        other.says("get kept", &["VALUE kept 0 1", "1", "END"]);
+        client.assert_replies(&format!("{line}\r\nflush_all"), &["CLIENT_ERROR bad command line format"]);
+        client.assert_replies("get k", &["END"]);
+        other.assert_replies("get kept", &["VALUE kept 0 1", "1", "END"]);
     }
 }
 
-/// As older servers do, this one answers `ms` and then takes the value for a command.
+/// The mock server rejects `ms` and then runs the value as a command, as old servers do.
 #[test]
 fn a_value_is_not_run_as_a_command_by_an_old_server() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("listens");
@@ -153,7 +153,7 @@ fn a_value_is_not_run_as_a_command_by_an_old_server() {
         "[server]\nthreads = 1\n[[pools]]\nname = \"main\"\nlisten = \"127.0.0.1:0\"\nprotocol = \"memcached\"\nservers = [{addr:?}]\n"
     ));
     let (mut client, mut other) = (proxy.client(), proxy.client());
-    // First while it connects, then when the server is known.
+    // First during the handshake, then once the server's version is known.
     for _ in 0..3 {
         client.send(b"ms x 9\r\nflush_all\r\n");
         let answer = client.line();
@@ -167,37 +167,37 @@ fn a_value_is_not_run_as_a_command_by_an_old_server() {
 }
 
 #[test]
-fn meta_commands_loud_and_quiet() {
+fn meta_commands_with_and_without_the_quiet_flag() {
     let servers = [memcached(), memcached()];
     let proxy = Proxy::start(&pool_of(&servers.each_ref(), ""));
     let mut client = proxy.client();
-    client.says("ms a 3 T0\r\nabc", &["HD"]);
-    client.says("mg a v t k", &["VA 3 t-1 ka", "abc"]);
-    client.says("mg none v", &["EN"]);
-    client.says("ms q 1 q\r\nx\r\nmg none v q\r\nmg q v q\r\nmn", &["VA 1", "x", "MN"]);
-    client.says("ma n N0 J7", &["HD"]);
-    client.says("ma n v", &["VA 1", "8"]);
-    client.says("md q q\r\nmd a\r\nmn", &["HD", "MN"]);
+    client.assert_replies("ms a 3 T0\r\nabc", &["HD"]);
+    client.assert_replies("mg a v t k", &["VA 3 t-1 ka", "abc"]);
+    client.assert_replies("mg none v", &["EN"]);
+    client.assert_replies("ms q 1 q\r\nx\r\nmg none v q\r\nmg q v q\r\nmn", &["VA 1", "x", "MN"]);
+    client.assert_replies("ma n N0 J7", &["HD"]);
+    client.assert_replies("ma n v", &["VA 1", "8"]);
+    client.assert_replies("md q q\r\nmd a\r\nmn", &["HD", "MN"]);
     // The same key, plain and in base64.
     client.send(b"ms Zm9v b 2\r\nhi\r\n");
     assert_eq!(client.line(), "CLIENT_ERROR bad command line format");
     drop(client);
     let mut client = proxy.client();
-    client.says("ms Zm9v 2 b\r\nhi", &["HD"]);
-    client.says("mg foo v", &["VA 2", "hi"]);
+    client.assert_replies("ms Zm9v 2 b\r\nhi", &["HD"]);
+    client.assert_replies("mg foo v", &["VA 2", "hi"]);
 }
 
 #[test]
-fn text_and_binary_clients_do_not_meet_on_a_servers_connection() {
+fn text_and_binary_clients_use_separate_server_connections() {
     let server = memcached();
     let proxy = Proxy::start(&pool_of(&[&server], "").replace("threads = 2", "threads = 1"));
     let (mut text, mut binary) = (proxy.client(), proxy.client());
-    // GET of "a": head, key.
+    // A binary GET of "a": the header, then the key.
     let mut get = vec![0x80, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 1, 9, 9, 9, 9];
     get.extend([0; 8]);
     get.push(b'a');
     for _ in 0..10 {
-        text.says("set a 0 0 1\r\nx", &["STORED"]);
+        text.assert_replies("set a 0 0 1\r\nx", &["STORED"]);
         binary.send(&get);
         let reply = binary.bytes(24 + 4 + 1);
         assert_eq!(
@@ -212,7 +212,7 @@ fn statistics_of_all_servers_are_added() {
     let mut servers = [memcached(), memcached()];
     let proxy = Proxy::start(&pool_of(&servers.each_ref(), "admin = true"));
     let mut client = proxy.client();
-    (0..20).for_each(|number| client.says(&format!("set k{number} 0 0 1\r\nx"), &["STORED"]));
+    (0..20).for_each(|number| client.assert_replies(&format!("set k{number} 0 0 1\r\nx"), &["STORED"]));
     client.send(b"stats\r\n");
     let lines: Vec<_> = std::iter::repeat_with(|| client.line())
         .take_while(|line| line != "END")
@@ -225,7 +225,7 @@ fn statistics_of_all_servers_are_added() {
             .collect::<Vec<_>>(),
         [&items]
     );
-    // By a packet for each, and an empty one at the end.
+    // The binary reply has one packet for each statistic, and an empty one at the end.
     let mut binary = proxy.client();
     binary.send(&[&[0x80, 0x10][..], &[0; 22]].concat());
     let mut packets = Vec::new();
@@ -252,13 +252,13 @@ fn memccapable_passes_in_text_and_binary() {
     for count in [1, 3] {
         let servers: Vec<_> = (0..count).map(|_| memcached()).collect();
         let proxy = Proxy::start(&pool_of(&servers.iter().collect::<Vec<_>>(), "admin = true"));
-        must_be_capable(&proxy, "-a", &[]);
-        must_be_capable(&proxy, "-b", &[]);
+        assert_memccapable(&proxy, "-a", &[]);
+        assert_memccapable(&proxy, "-b", &[]);
     }
 }
 
-/// Of the 27 tests that memccapable has for text (`-a`) or binary (`-b`), those named fail and all others pass.
-pub fn must_be_capable(proxy: &Proxy, mode: &str, failing: &[&str]) {
+/// Asserts that of the 27 memccapable tests for text (`-a`) or binary (`-b`), exactly those in `failing` fail.
+pub fn assert_memccapable(proxy: &Proxy, mode: &str, failing: &[&str]) {
     let port = proxy.addrs[0].rsplit(':').next().expect("a port");
     let ran = Command::new(program("memccapable", "libmemcached-tools"))
         .args(["-h", "127.0.0.1", "-p", port, "-t", "15", mode])
@@ -280,7 +280,7 @@ fn a_server_that_is_down_gives_errors_of_the_protocol() {
     let mut servers = [memcached()];
     let proxy = Proxy::start(&pool_of(&servers.each_ref(), ""));
     let mut client = proxy.client();
-    client.says("set a 0 0 1\r\nx", &["STORED"]);
+    client.assert_replies("set a 0 0 1\r\nx", &["STORED"]);
     servers[0].process.kill();
     eventually("an error", || {
         client.send(b"get a\r\n");

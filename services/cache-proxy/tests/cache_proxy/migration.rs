@@ -2,7 +2,7 @@
 
 use crate::harness::*;
 
-/// A cluster node that owns a range of slots, and the port of its cluster bus.
+/// Starts a cluster node that owns a range of slots. Also returns the port of its cluster bus.
 pub fn node(first: u16, last: u16) -> (Server, u16) {
     let bus = free_port();
     let server = redis_with(&["--cluster-enabled", "yes", "--cluster-port", &bus.to_string()]);
@@ -45,7 +45,7 @@ impl HalfMoved {
         assert_eq!(Client::connect(&self.source.addr).ask(&command), "OK");
     }
 
-    /// How often the source has answered `TRYAGAIN`.
+    /// Returns how often the source has replied `TRYAGAIN`.
     fn rejections(&self) -> u64 {
         let stats = Client::connect(&self.source.addr).ask("INFO errorstats");
         let count = stats.lines().find_map(|line| line.strip_prefix("errorstat_TRYAGAIN:count="));

@@ -21,7 +21,7 @@ fn a_reload_changes_servers_and_keeps_clients() {
     proxy.process.signal(rustix::process::Signal::HUP);
     eventually("the same client reaches the new server", || client.ask("GET a") == "new");
     assert!(client.ask("SELECT 4").starts_with("!ERR DB index"));
-    // Nobody has to tell it: a file that changes is read, also one that was put in the place of another.
+    // A changed file is reloaded without a signal, even if it was replaced by a rename.
     let moved = proxy.file.with_extension("new");
     std::fs::write(
         &moved,
@@ -33,11 +33,13 @@ fn a_reload_changes_servers_and_keeps_clients() {
         client.ask("GET a") == "old"
     });
     std::fs::write(&proxy.file, pool(&[&second], "")).expect("writes");
-    eventually("and the new one", || client.ask("GET a") == "new");
-    // A file with faults is refused whole.
+    eventually("the same client reaches the new server again", || {
+        client.ask("GET a") == "new"
+    });
+    // A file with errors is rejected as a whole.
     std::fs::write(&proxy.file, pool(&[&first], "databases = 0\nhash-tag = \"x\"")).expect("writes");
     proxy.process.signal(rustix::process::Signal::HUP);
-    eventually("every fault is told", || {
+    eventually("every error is logged", || {
         proxy.log().contains("databases") && proxy.log().contains("hash-tag")
     });
     assert_eq!(client.ask("GET a"), "new");
@@ -61,39 +63,37 @@ fn a_reload_changes_where_a_pool_listens_and_adds_another() {
         eventually("it listens there", || std::net::TcpStream::connect(addr).is_ok());
         assert_eq!(Client::connect(addr).ask("GET a"), "1");
     }
-    eventually("nobody listens at the old address", || {
-        std::net::TcpStream::connect(&first).is_err()
-    });
+    eventually("the old address is closed", || std::net::TcpStream::connect(&first).is_err());
     assert_eq!(client.ask("GET a"), "1");
 }
 
 #[test]
-fn who_listens_or_reads_slowly_is_not_silent() {
+fn subscribers_and_slow_readers_are_not_idle() {
     let server = redis();
     let mut direct = Client::connect(&server.addr);
     let size = 40_000_000;
     direct.ask(&format!("SETRANGE large {} x", size - 1));
     let config = pool(&[&server], "timeout-client = \"3s\"");
     let proxy = Proxy::start(&config.replace("threads = 2", "threads = 1"));
-    let (mut subscriber, mut reader, mut silent) = (proxy.client(), proxy.client(), proxy.client());
+    let (mut subscriber, mut reader, mut idle) = (proxy.client(), proxy.client(), proxy.client());
     assert_eq!(subscriber.ask("SUBSCRIBE news"), "[subscribe news 1]");
-    assert_eq!(silent.ask("PING"), "PONG");
+    assert_eq!(idle.ask("PING"), "PONG");
     reader.command("GET large");
     let header = format!("${size}\r\n");
     assert_eq!(reader.bytes(header.len()), header.as_bytes());
     for _ in 0..25 {
-        // It takes its time.
+        // Slow the reader down.
         direct.ask("BLPOP none 0.3");
         reader.bytes(size / 25);
     }
     assert_eq!(reader.bytes(2), b"\r\n");
-    assert!(silent.is_closed());
+    assert!(idle.is_closed());
     assert_eq!(direct.ask("PUBLISH news 1"), "1");
     assert_eq!(subscriber.answer(), "[message news 1]");
 }
 
 #[test]
-fn keys_go_anywhere_if_their_pool_wants_that() {
+fn random_distribution_uses_every_server() {
     let servers = [redis(), redis(), redis()];
     let proxy = Proxy::start(&pool(&servers.each_ref(), "distribution = \"random\""));
     let mut client = proxy.client();
@@ -105,9 +105,9 @@ fn keys_go_anywhere_if_their_pool_wants_that() {
     assert_eq!(client.ask("GET k"), "1");
 }
 
-/// Who is gone without a word would never be noticed: the system asks for signs of life on both sides.
+/// A peer that vanishes would never be noticed without TCP keepalive on both client and server connections.
 #[test]
-fn quiet_connections_are_looked_after() {
+fn idle_connections_use_tcp_keepalive() {
     let server = redis();
     let proxy = Proxy::start(&pool(&[&server], ""));
     let mut client = proxy.client();
@@ -118,7 +118,7 @@ fn quiet_connections_are_looked_after() {
         .and_then(|port| port.parse().ok())
         .expect("a port");
     let ends = [(1, format!(":{proxy_port:04X}")), (2, format!(":{:04X}", server.port))];
-    eventually("a timer for it runs on each", || {
+    eventually("both connections have a keepalive timer", || {
         let table = std::fs::read_to_string("/proc/net/tcp").expect("reads");
         let rows: Vec<Vec<_>> = table.lines().map(|line| line.split_whitespace().collect()).collect();
         let is_kept = |row: &Vec<&str>| row[3] == "01" && row[5].starts_with("02:");
@@ -128,7 +128,7 @@ fn quiet_connections_are_looked_after() {
 }
 
 #[test]
-fn clients_of_a_pool_that_goes_are_disconnected() {
+fn clients_of_a_removed_pool_are_disconnected() {
     let server = redis();
     let main = pool(&[&server], "");
     let other = format!(
@@ -144,10 +144,10 @@ fn clients_of_a_pool_that_goes_are_disconnected() {
     assert_eq!(stays.ask("GET a"), "1");
 }
 
-/// As editors write, and as Kubernetes mounts a ConfigMap: the file is a link into a folder that is a link, and that one is exchanged. The
-/// file is looked at unasked every 30 s, so what is seen earlier was told by an event.
+/// Replaces the file as editors do, and as Kubernetes updates a ConfigMap: the file is a symlink through a directory symlink,
+/// which is swapped. The file is polled only every 30 s, so an earlier reload must come from an event.
 #[test]
-fn a_file_that_is_put_in_place_of_another_is_read_at_once() {
+fn a_replaced_file_is_reloaded_immediately() {
     let servers = [redis(), redis()];
     for (server, value) in servers.iter().zip(["first", "second"]) {
         Client::connect(&server.addr).ask(&format!("SET where {value}"));
@@ -179,20 +179,20 @@ fn a_file_that_is_put_in_place_of_another_is_read_at_once() {
     let proxy = Proxy::start_with(file, tempfile::tempdir().expect("a directory"));
     let mut client = proxy.client();
     assert_eq!(client.ask("GET where"), "first");
-    for (change, wanted) in changes {
+    for (change, expected) in changes {
         let began = base::MonoTime::now();
         change();
-        eventually("the new file holds", || client.ask("GET where") == wanted);
+        eventually("the new file is applied", || client.ask("GET where") == expected);
         let took = base::MonoTime::now().since(began);
         assert!(
             took.as_secs() < 15,
-            "{wanted} after {took:?}: found by looking, not by an event"
+            "{expected} after {took:?}: found by polling, not by an event"
         );
     }
 }
 
 #[test]
-fn users_are_held_to_their_rights() {
+fn user_permissions_are_enforced() {
     let server = redis();
     let secret = cache_proxy::users::Secret::new(b"sesame", "0011");
     let users = format!(
@@ -211,7 +211,7 @@ fn users_are_held_to_their_rights() {
     assert!(client.ask("MGET app:x other").starts_with("!NOPERM"));
     assert!(client.ask("DEL app:x").starts_with("!NOPERM"));
     assert_eq!(client.ask("SORT_RO app:list"), "[]");
-    // These reach keys that they do not name.
+    // These access keys that they do not name.
     for words in [
         "SORT_RO app:list GET other:*",
         "SORT_RO app:list BY other:*",
@@ -219,7 +219,7 @@ fn users_are_held_to_their_rights() {
     ] {
         assert!(client.ask(words).starts_with("!NOPERM"), "{words}");
     }
-    // Nor are others' keys named to them.
+    // The keys of other users are not shown either.
     let mut all = proxy.client();
     assert_eq!(all.ask("AUTH all sesame"), "OK");
     all.ask(&format!("SET other:big {}", "x".repeat(2000)));
@@ -232,16 +232,16 @@ fn users_are_held_to_their_rights() {
     let mut limited = proxy.client();
     limited.command("HELLO 3 AUTH slow sesame");
     assert!(limited.reply().expect("a reply").starts_with(b"%7"));
-    let refused = (0..50).filter(|_| limited.ask("GET x").contains("exceeds its rate")).count();
-    assert!(refused > 20, "{refused}");
-    // A stranger may not make the proxy hold much.
-    let mut stranger = proxy.client();
-    stranger.send(b"*2\r\n$4\r\nAUTH\r\n$100000\r\n");
-    assert!(stranger.answer().starts_with("!ERR Protocol error"));
+    let rejected = (0..50).filter(|_| limited.ask("GET x").contains("exceeds its rate")).count();
+    assert!(rejected > 20, "{rejected}");
+    // An unauthenticated client cannot make the proxy buffer a large request.
+    let mut unauthenticated = proxy.client();
+    unauthenticated.send(b"*2\r\n$4\r\nAUTH\r\n$100000\r\n");
+    assert!(unauthenticated.answer().starts_with("!ERR Protocol error"));
 }
 
 #[test]
-fn who_may_no_more_hears_no_more() {
+fn subscribers_that_lose_permissions_are_disconnected() {
     let server = redis();
     let user = |name: &str, more: &str| {
         let secret = cache_proxy::users::Secret::new(b"sesame", "0011");
@@ -258,7 +258,7 @@ fn who_may_no_more_hears_no_more() {
     let limited = user("limited", "commands = [\"@read\"]");
     std::fs::write(&proxy.file, pool(&[&server], &[kept, limited].concat())).expect("writes");
     proxy.process.signal(rustix::process::Signal::HUP);
-    // At once, not at the next message, which they would lose.
+    // They are disconnected immediately, not at the next message, which they would lose.
     assert!(clients[1..].iter_mut().all(|client| client.reply().is_none()));
     let mut direct = Client::connect(&server.addr);
     eventually("one is left", || direct.ask("PUBLISH news 1") == "1");
@@ -266,7 +266,7 @@ fn who_may_no_more_hears_no_more() {
 }
 
 #[test]
-fn who_guesses_passwords_holds_up_nobody_else() {
+fn password_guessing_does_not_block_other_clients() {
     const GUESSES: usize = 1000;
     let server = redis();
     let secret = cache_proxy::users::Secret::new(b"sesame", "0011");
@@ -276,22 +276,25 @@ fn who_guesses_passwords_holds_up_nobody_else() {
     let proxy = Proxy::start(&pool(&[&server], &users).replace("threads = 2", "threads = 1"));
     let (mut guesser, mut steady) = (proxy.client(), proxy.client());
     guesser.send(&b"AUTH app guess\r\n".repeat(GUESSES));
-    let mut refused = 0;
-    eventually("it is refused", || {
+    let mut rejected = 0;
+    eventually("a guess is rejected", || {
         let stats = steady.ask("INFO stats");
         let line = stats.lines().find_map(|line| line.strip_prefix("total_error_replies:"));
-        refused = line.and_then(|count| count.parse().ok()).expect("a number");
-        refused > 0
+        rejected = line.and_then(|count| count.parse().ok()).expect("a number");
+        rejected > 0
     });
-    assert!(refused < GUESSES, "another is served before all passwords were looked at");
-    // Nor does who reads nothing when its turn comes to have a password looked at.
+    assert!(
+        rejected < GUESSES,
+        "another client is served before all passwords are checked"
+    );
+    // A client that stops reading during its password check does not block others either.
     steady.ask("SETRANGE large 15999999 x");
     let guess = format!("AUTH app {}\r\n", "x".repeat(500));
     let mut others: Vec<_> = (0..100).map(|_| proxy.client()).collect();
     others.iter_mut().for_each(|other| other.send(guess.as_bytes()));
-    let mut deaf = proxy.client();
-    deaf.send(format!("GET large\r\n{guess}").as_bytes());
-    // Requests behind one that logs in keep their place, also of who says no more.
+    let mut not_reading = proxy.client();
+    not_reading.send(format!("GET large\r\n{guess}").as_bytes());
+    // Requests behind a login keep their order, even if the client has closed its sending side.
     let mut client = proxy.client();
     client.send(b"SET a 1\r\nHELLO 3 AUTH app sesame\r\nGET a\r\n");
     client.io.shutdown(std::net::Shutdown::Write).expect("is connected");
@@ -301,7 +304,7 @@ fn who_guesses_passwords_holds_up_nobody_else() {
 }
 
 #[test]
-fn a_login_counts_for_the_request_that_began_it() {
+fn a_password_check_applies_only_to_its_own_request() {
     let server = redis();
     let [own, other] = [b"sesame", b"simsim"].map(|password| cache_proxy::users::Secret::new(password, "0011"));
     let users = format!(
@@ -311,7 +314,7 @@ fn a_login_counts_for_the_request_that_began_it() {
     let proxy = Proxy::start(&pool(&[&server], &users).replace("threads = 2", "threads = 1"));
     let mut client = proxy.client();
     assert_eq!(client.ask("AUTH app sesame"), "OK");
-    // It takes all that the rate leaves, and comes again once the password was looked at.
+    // This uses up the rate limit, and is retried after the password check.
     let again = client.ask("AUTH app sesame");
     let mut answer = String::new();
     eventually("the rate allows another", || {
@@ -340,31 +343,31 @@ fn a_failing_server_leaves_the_ring_and_comes_back_after_probes() {
 }
 
 #[test]
-fn a_shadow_pool_gets_the_same_requests() {
-    let (server, shadows) = (redis(), [redis(), redis()]);
+fn a_mirror_pool_gets_the_same_requests() {
+    let (server, mirrors) = (redis(), [redis(), redis()]);
     let config = pool(&[&server], "mirror = \"shadow\"\nrequest-max = \"1KiB\"")
         + &format!(
             "[[pools]]\nname = \"shadow\"\nlisten = \"127.0.0.1:0\"\nhash = \"murmur\"\nservers = [{:?}, {:?}]\n",
-            shadows[0].addr, shadows[1].addr
+            mirrors[0].addr, mirrors[1].addr
         );
     let proxy = Proxy::start(&config);
     let (mut client, mut other) = (proxy.client(), proxy.client());
-    // Its servers are others, and so each has other keys.
-    let mut there = Client::connect(&proxy.addrs[1]);
+    // The mirror has different servers, so it distributes the keys differently.
+    let mut mirror = Client::connect(&proxy.addrs[1]);
     let keys: Vec<_> = (0..20).map(|number| format!("k{number}")).collect();
     assert_eq!(client.ask("SET a 1"), "OK");
     assert_eq!(client.ask(&format!("MSET {} 2", keys.join(" 2 "))), "OK");
     let values = format!("[1{}]", " 2".repeat(20));
-    eventually("the shadow has them", || {
-        there.ask(&format!("MGET a {}", keys.join(" "))) == values
+    eventually("the mirror has them", || {
+        mirror.ask(&format!("MGET a {}", keys.join(" "))) == values
     });
-    // Transactions, but for one that was not committed.
-    for (words, wanted) in [("WATCH n", "OK"), ("MULTI", "OK"), ("SET lost 1", "QUEUED")] {
-        assert_eq!(client.ask(words), wanted);
+    // Transactions are mirrored, except for one that did not commit.
+    for (words, expected) in [("WATCH n", "OK"), ("MULTI", "OK"), ("SET lost 1", "QUEUED")] {
+        assert_eq!(client.ask(words), expected);
     }
     assert_eq!(other.ask("SET n 5"), "OK");
     assert_eq!(client.ask("EXEC"), "(nil)");
-    // Nor are there parts of one that is too large.
+    // No part of a transaction that is too large is mirrored.
     let large = format!("SET lost {}", "x".repeat(600));
     for words in ["MULTI", &large, &large, "SET lost 1", "EXEC"] {
         client.command(words);
@@ -376,14 +379,14 @@ fn a_shadow_pool_gets_the_same_requests() {
     }
     let answers: Vec<_> = (0..5).map(|_| client.answer()).collect();
     assert_eq!(answers[4], "[6 OK (nil)]");
-    eventually("the shadow has them too", || there.ask("MGET n t1 t2 t3") == "[6 1 2 3]");
-    assert_eq!(there.ask("GET lost"), "(nil)");
+    eventually("the mirror has them too", || mirror.ask("MGET n t1 t2 t3") == "[6 1 2 3]");
+    assert_eq!(mirror.ask("GET lost"), "(nil)");
     let sha = client.ask("SCRIPT LOAD return(7)");
-    eventually("it knows the script", || there.ask(&format!("SCRIPT EXISTS {sha}")) == "[1]");
+    eventually("it knows the script", || mirror.ask(&format!("SCRIPT EXISTS {sha}")) == "[1]");
 }
 
 #[test]
-fn what_happens_is_told() {
+fn activity_appears_in_hotkeys_slowlog_and_metrics() {
     let server = redis();
     let config = pool(&[&server], "admin = true").replace(
         "threads = 2",
@@ -437,7 +440,7 @@ fn what_happens_is_told() {
         value.parse::<f64>().expect("a number")
     };
     assert_eq!((of_server("healthy"), of_server("errors_total")), (1.0, 1.0));
-    // All but what was waited for on purpose.
+    // Every request except the blocking one has a latency.
     assert!(of_server("seconds_count") > 4000.0 && of_server("seconds_sum") > 0.0);
     assert!(http(&proxy.addrs[1], "/healthz").contains("200 OK"));
     let mut other = proxy.client();
@@ -446,7 +449,7 @@ fn what_happens_is_told() {
     assert!(client.is_closed());
 }
 
-/// Files in `dir` with a new certificate, which is its own authority, and with its key.
+/// Writes a new self-signed certificate and its key to `dir`, and returns their paths.
 fn certificate(dir: &std::path::Path, name: &str) -> [String; 2] {
     let made = rcgen::generate_simple_self_signed(vec!["localhost".into(), "127.0.0.1".into()]).expect("makes");
     let (cert, key) = (dir.join(format!("{name}.pem")), dir.join(format!("{name}-key.pem")));
@@ -455,7 +458,7 @@ fn certificate(dir: &std::path::Path, name: &str) -> [String; 2] {
     [cert, key].map(|path| path.to_str().expect("is text").to_owned())
 }
 
-/// A server that speaks TLS too, and the port at which it does.
+/// Starts a server that also accepts TLS, and returns its TLS port.
 fn redis_with_tls(cert: &str, key: &str) -> (Server, String) {
     let port = free_port().to_string();
     let server = redis_with(&[
@@ -479,17 +482,17 @@ fn a_server_whose_certificate_is_not_trusted_is_sent_nothing() {
     let ([cert, key], [other, _]) = (certificate(dir.path(), "server"), certificate(dir.path(), "other"));
     let (server, port) = redis_with_tls(&cert, &key);
     let mut direct = Client::connect(&server.addr);
-    // Once it answers it listens at both ports.
+    // Once it replies, it listens on both ports.
     assert_eq!(direct.ask("PING"), "PONG");
     let set_trusting = |authority: &str| {
         let config = pool(&[&server], &format!("server-tls = true\nserver-tls-ca = {authority:?}"));
         let proxy = Proxy::start(&config.replace(&server.addr, &format!("127.0.0.1:{port}")));
         proxy.client().ask("SET a 1")
     };
-    let refused = set_trusting(&other);
+    let rejected = set_trusting(&other);
     assert!(
-        refused.starts_with("!ERR server") && refused.contains("certificate"),
-        "{refused}"
+        rejected.starts_with("!ERR server") && rejected.contains("certificate"),
+        "{rejected}"
     );
     assert_eq!(direct.ask("EXISTS a"), "0");
     assert_eq!(set_trusting(&cert), "OK");
@@ -518,17 +521,17 @@ fn tls_on_both_sides() {
     };
     assert_eq!(ask(&["SET", "a", "1"]), "OK");
     assert_eq!(ask(&["GET", "a"]), "1");
-    // Another certificate at the same place: clients that trust nothing else are served.
+    // Replace the certificate. Clients that trust only the new one must be served.
     make("proxy");
-    eventually("the new certificate is shown", || ask(&["GET", "a"]) == "1");
-    // Who shows no certificate is not served any more once clients must have one.
+    eventually("the new certificate is presented", || ask(&["GET", "a"]) == "1");
+    // Once client certificates are required, a client without one is rejected.
     let [own, own_key] = make("client");
     let guarded = config.clone() + &format!("tls-client-ca = {own:?}\n");
     std::fs::write(&proxy.file, guarded).expect("writes");
     proxy.process.signal(rustix::process::Signal::HUP);
     eventually("a certificate is asked for", || ask(&["GET", "a"]) != "1");
     assert_eq!(ask(&["--cert", &own, "--key", &own_key, "GET", "a"]), "1");
-    // Without TLS nobody is served.
+    // A client without TLS is rejected.
     let mut bare = proxy.client();
     bare.send(b"PING\r\n");
     let mut first = [0u8; 1];
@@ -553,22 +556,23 @@ fn one_slow_server_does_not_take_all_requests() {
     let fast = keys.iter().find(|key| !is_at_first(key)).expect("both have keys");
     servers[0].process.signal(rustix::process::Signal::STOP);
     slow.iter().for_each(|key| client.command(&format!("GET {key}")));
-    let refused = format!("server_refused_total{{pool=\"main\",server=\"{}\"}} 5\n", servers[0].addr);
-    eventually("five wait, and five are refused", || {
-        http(&proxy.addrs[1], "/metrics").contains(&refused)
+    let rejected = format!("server_refused_total{{pool=\"main\",server=\"{}\"}} 5\n", servers[0].addr);
+    eventually("five wait, and five are rejected", || {
+        http(&proxy.addrs[1], "/metrics").contains(&rejected)
     });
-    // Others are served meanwhile, by the same thread: the server goes on only afterwards, and those that wait were not given up.
+    // The same thread still serves other clients. The server resumes only afterwards, and the waiting requests have not timed
+    // out.
     assert_eq!(proxy.client().ask(&format!("GET {fast}")), "1");
     servers[0].process.signal(rustix::process::Signal::CONT);
     let answers: Vec<_> = slow.iter().map(|_| client.answer()).collect();
     assert_eq!(answers[..5], ["1"; 5]);
-    let is_refusal = |answer: &String| answer.contains("too many requests in flight");
-    assert!(answers[5..].iter().all(is_refusal), "{answers:?}");
+    let is_rejection = |answer: &String| answer.contains("too many requests in flight");
+    assert!(answers[5..].iter().all(is_rejection), "{answers:?}");
     assert_eq!(client.ask(&format!("GET {}", slow[0])), "1");
 }
 
 #[test]
-fn large_requests_wait_at_their_client_for_a_server_that_hangs() {
+fn a_hung_server_applies_backpressure_to_large_requests() {
     const SIZE: usize = 8_000_000;
     let server = redis();
     let proxy = Proxy::start(&pool(&[&server], "timeout-request = \"1m\""));
@@ -598,17 +602,17 @@ fn large_requests_wait_at_their_client_for_a_server_that_hangs() {
 }
 
 #[test]
-fn who_has_many_large_replies_to_read_is_disconnected() {
+fn a_client_with_many_unread_large_replies_is_disconnected() {
     let servers = [redis(), redis()];
     let proxy = Proxy::start(&pool(&servers.each_ref(), "reply-max = \"8MiB\"\ntimeout-request = \"1m\""));
     let (mut client, mut steady) = (proxy.client(), proxy.client());
     assert_eq!(steady.ask("SETRANGE large 7999999 x"), "8000000");
-    // In one write: a later one might find the connection closed.
+    // Use one write, because a later one might find the connection closed.
     let gets = b"*2\r\n$3\r\nGET\r\n$5\r\nlarge\r\n".repeat(30);
     client.send(&gets);
     let mut is_alone = || steady.ask("INFO clients").contains("connected_clients:1\r");
     eventually("it is disconnected", &mut is_alone);
-    // The same where they wait for a reply of another server.
+    // The limit also applies to replies that wait behind a reply from another server.
     let has = |server: &Server, key: &str| Client::connect(&server.addr).ask(&format!("EXISTS {key}")) == "1";
     let slow = servers.iter().find(|server| !has(server, "large")).expect("one has it");
     let mut client = proxy.client();
@@ -620,9 +624,9 @@ fn who_has_many_large_replies_to_read_is_disconnected() {
     eventually("it is disconnected too", &mut is_alone);
 }
 
-/// The reply goes out at once, and nothing else wakes the client's task.
+/// The reply is written immediately, and nothing else wakes the client's task.
 #[test]
-fn a_large_reply_does_not_end_the_reading() {
+fn reading_continues_after_a_large_reply() {
     let server = redis();
     let proxy = Proxy::start(&pool(&[&server], ""));
     let mut client = proxy.client();
@@ -632,17 +636,17 @@ fn a_large_reply_does_not_end_the_reading() {
 }
 
 #[test]
-fn commands_of_modules_are_learnt_from_a_server() {
-    // A server with a module, as far as the proxy sees one.
+fn module_commands_are_learned_from_a_server() {
+    // A mock of a server with a module.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("listens");
     let addr = listener.local_addr().expect("has an address").to_string();
     let _server = base::thread::spawn("module", move || {
         for link in listener.incoming() {
             let Ok(mut link) = link else { break };
             let _link = base::thread::spawn("link", move || {
-                let mut room = [0u8; 4096];
-                while let Ok(count @ 1..) = link.read(&mut room) {
-                    let request = String::from_utf8_lossy(&room[..count]).to_lowercase();
+                let mut buffer = [0u8; 4096];
+                while let Ok(count @ 1..) = link.read(&mut buffer) {
+                    let request = String::from_utf8_lossy(&buffer[..count]).to_lowercase();
                     let fact = |name| format!("*6\r\n$8\r\ndemo.{name}\r\n:-2\r\n*1\r\n+readonly\r\n:1\r\n:1\r\n:1\r\n");
                     let facts = format!("*2\r\n{}{}", fact("ttl"), fact("get"));
                     let reply = match request {
@@ -657,7 +661,7 @@ fn commands_of_modules_are_learnt_from_a_server() {
             });
         }
     });
-    // Users may be given them, by group and by name.
+    // Users can be allowed module commands by group and by name.
     let config = format!(
         "[server]\nadmin-addr = \"127.0.0.1:0\"\n[[pools]]\nname = \"main\"\nlisten = \"127.0.0.1:0\"\nservers = [{addr:?}]\n\
          learn-commands = true\n[[pools.users]]\nname = \"default\"\ncommands = [\"@read\"]\n\
@@ -670,12 +674,12 @@ fn commands_of_modules_are_learnt_from_a_server() {
     assert_eq!(client.ask("AUTH getter any"), "OK");
     assert_eq!(client.ask("DEMO.GET k"), "served");
     assert!(client.ask("DEMO.TTL k").starts_with("!NOPERM"));
-    // They are not counted under each other's names.
+    // Learned commands are not counted under each other's names.
     assert!(!http(&proxy.addrs[1], "/metrics").contains("command=\"demo.ttl\""));
 }
 
 #[test]
-fn commands_of_a_real_module_are_learnt_and_served() {
+fn commands_of_a_real_module_are_learned_and_served() {
     let module = program("redisearch.so", "redis-redisearch");
     let server = redis_with(&["--loadmodule", module.to_str().expect("is text")]);
     let proxy = Proxy::start(&pool(&[&server], "learn-commands = true"));
@@ -690,7 +694,7 @@ fn commands_of_a_real_module_are_learnt_and_served() {
     }
     assert_eq!(client.ask("FT.SEARCH books ferrite NOCONTENT"), "[1 book:1]");
     assert!(client.ask("FT.NONE books").starts_with("!ERR unknown command"));
-    // Known to clients as well.
+    // Clients see the learned commands too.
     assert!(client.ask("COMMAND INFO ft.search").starts_with("[[ft.search "));
     assert_eq!(client.ask("GET none"), "(nil)");
 }
@@ -699,7 +703,7 @@ fn commands_of_a_real_module_are_learnt_and_served() {
 fn a_stop_waits_for_a_client_that_reads_slowly() {
     let server = redis();
     assert_eq!(Client::connect(&server.addr).ask("SETRANGE large 5999999 x"), "6000000");
-    // How much of a reply the system takes is its own affair: with some of these sizes only the end of one waits in the proxy.
+    // The size of the socket buffer is unknown. For some of these sizes, only the end of the reply waits in the proxy.
     let mut served: Vec<_> = (1..15)
         .rev()
         .map(|size| {
@@ -714,7 +718,7 @@ fn a_stop_waits_for_a_client_that_reads_slowly() {
         assert_eq!(client.bytes(header.len()), header.as_bytes());
         proxy.process.signal(rustix::process::Signal::TERM);
     }
-    // The last one has nothing left to send. By then the others would have ended too, if they did not care.
+    // The last proxy has nothing left to send. By the time it exits, the others would have exited too if they did not wait.
     let last = served
         .last_mut()
         .map(|(_, proxy, _)| &mut proxy.process.0)
@@ -744,10 +748,10 @@ fn the_command_line_checks_and_converts() {
         path.to_str().expect("is text").to_owned()
     };
     let bad = file("bad.toml", "[[pools]]\nname = \"a\"\nlisten = \"x\"\nhash-tag = \"{\"\n");
-    let (code, _, told) = run(&["serve", "--config", &bad, "--check-config"]);
+    let (code, _, output) = run(&["serve", "--config", &bad, "--check-config"]);
     assert_eq!(code, Some(1));
-    for fault in ["listen", "hash-tag", "servers"] {
-        assert!(told.contains(fault), "{fault} not in {told}");
+    for key in ["listen", "hash-tag", "servers"] {
+        assert!(output.contains(key), "{key} not in {output}");
     }
     let yaml = file(
         "nutcracker.yml",
@@ -756,8 +760,8 @@ fn the_command_line_checks_and_converts() {
     let (code, made, _) = run(&["convert", &yaml]);
     assert_eq!(code, Some(0));
     let made = file("made.toml", &made);
-    let (code, _, told) = run(&["serve", "--config", &made, "--check-config"]);
-    assert_eq!(code, Some(0), "{told}");
+    let (code, _, output) = run(&["serve", "--config", &made, "--check-config"]);
+    assert_eq!(code, Some(0), "{output}");
     let config = cache_proxy::config::Config::load(std::path::Path::new(&made)).expect("reads");
     assert_eq!(config.pools[0].servers, ["10.0.0.1:6379:1 one"]);
     assert_eq!(config.pools[0].hash, cache_proxy::hash::Hash::Crc32a);

@@ -1,4 +1,4 @@
-//! Our parsers beside those of the crate `redis-protocol`, on the same random bytes.
+//! Compares our parsers with those of the `redis-protocol` crate on random input.
 
 use bytes::Bytes;
 use cache_proxy::resp::reply::{Found as Reply, ReplyScanner};
@@ -41,7 +41,7 @@ fn replies_end_where_the_other_parser_ends_them() {
     for round in 0..20_000 {
         let mut bytes = frame(&mut random, 4);
         if round % 2 == 1 && !bytes.is_empty() {
-            // One byte is changed, or the end is cut.
+            // Change one byte, or truncate the frame.
             let at = random.random_range(0..bytes.len());
             match random.random_range(0..2) {
                 0 => bytes[at] = b"*$:+-\r\n0129x"[random.random_range(0..12)],
@@ -51,7 +51,7 @@ fn replies_end_where_the_other_parser_ends_them() {
         let theirs = decode_bytes(&Bytes::from(bytes.clone()));
         let ours = ReplyScanner::default().scan(&bytes, 1 << 20);
         if let Ok(Some((_, length))) = theirs {
-            // What they read whole we read whole, and as long; a frame that only begins like one goes on for us.
+            // If both parsers find a complete frame, the lengths must match. We may reject a mutated frame or need more bytes.
             assert!(
                 ours == Ok(Reply::Reply(length)) || ours.is_err() || matches!(ours, Ok(Reply::More { .. })),
                 "{} ours {ours:?} theirs {length}",
@@ -74,12 +74,12 @@ fn requests_have_the_arguments_that_the_other_parser_finds() {
         let mut bytes = Vec::new();
         cache_proxy::resp::write::request(&mut bytes, &args.iter().map(Vec::as_slice).collect::<Vec<_>>());
         let mut parser = RequestParser::default();
-        // In pieces, never starting over.
+        // Feed the request in pieces to the same parser.
         let mut at = 0;
         let found = loop {
             at = (at + random.random_range(1..20)).min(bytes.len());
             match parser.parse(&bytes[..at], LIMITS).expect("is well-formed") {
-                Found::More { wanted } => assert!(wanted > at),
+                Found::More { needed } => assert!(needed > at),
                 found => break found,
             }
         };

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::harness::*;
 
-/// A client whose write fails instead of hanging.
+/// Returns a client whose writes time out instead of hanging.
 fn writer(proxy: &Proxy) -> Client {
     let client = proxy.client();
     client
@@ -14,7 +14,7 @@ fn writer(proxy: &Proxy) -> Client {
     client
 }
 
-/// A request and its reply. Both are large, so that a pipeline fills the kernel's buffers in both directions with few requests.
+/// Returns a request and its reply. Both are large, so that a few requests fill the kernel's buffers in both directions.
 fn large_get(client: &mut Client) -> (Vec<u8>, Vec<u8>) {
     let (key, value) = ("k".repeat(1000), "v".repeat(1000));
     assert_eq!(client.ask(&format!("SET {key} {value}")), "OK");

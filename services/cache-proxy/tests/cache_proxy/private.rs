@@ -1,12 +1,12 @@
-//! Transactions, blocking commands and subscriptions, beside bystanders who must notice nothing.
+//! Transactions, blocking commands and subscriptions, which must not affect other clients.
 
 use crate::harness::*;
 
-/// Bystanders, as many as the issue asks for.
+/// The number of other clients that must be unaffected.
 const BYSTANDERS: usize = 30;
 
 #[test]
-fn thirty_bystanders_never_see_anothers_state() {
+fn clients_never_see_the_state_of_another_client() {
     let server = redis();
     let proxy = Proxy::start(&pool(&[&server], ""));
     let mut bystanders: Vec<_> = (0..BYSTANDERS).map(|_| proxy.client()).collect();
@@ -14,7 +14,7 @@ fn thirty_bystanders_never_see_anothers_state() {
         for (number, client) in bystanders.iter_mut().enumerate() {
             assert_eq!(client.ask(&format!("SET by{number} {number}")), "OK", "{when}");
             assert_eq!(client.ask(&format!("GET by{number}")), number.to_string(), "{when}");
-            // As it came: in short the nulls of both versions look alike.
+            // Compare the raw reply, because the nulls of RESP2 and RESP3 look the same once parsed.
             client.command("GET secret");
             assert_eq!(client.reply().expect("a reply"), b"$-1\r\n", "{when}");
         }
@@ -40,7 +40,7 @@ fn thirty_bystanders_never_see_anothers_state() {
     modern.reply();
     modern.command("GET secret");
     assert_eq!(modern.reply().expect("a reply"), b"_\r\n");
-    check("another speaks version 3");
+    check("another uses RESP3");
     assert_eq!(database.ask("GET secret"), "x");
     assert_eq!(multi.ask("EXEC"), "[OK]");
     let mut other = proxy.client();
@@ -49,7 +49,7 @@ fn thirty_bystanders_never_see_anothers_state() {
     assert_eq!(other.ask("LPUSH queue item"), "1");
     assert_eq!(blocked.answer(), "[queue item]");
     assert_eq!(blocked.ask("GET w"), "1");
-    // They leave in the middle of it.
+    // The clients disconnect with their state still open.
     multi.ask("MULTI");
     multi.ask("SET secret y");
     blocked.command("BLPOP queue 0");
@@ -57,7 +57,7 @@ fn thirty_bystanders_never_see_anothers_state() {
     check("others left in the middle");
     assert_eq!(other.ask("LPUSH queue kept"), "1");
     assert_eq!(other.ask("LLEN queue"), "1");
-    // One leaves with requests behind a blocking one.
+    // A client disconnects with requests queued behind a blocking one.
     let mut leaver = proxy.client();
     leaver.command("BLPOP elsewhere 0");
     leaver.command("GET x");
@@ -68,7 +68,7 @@ fn thirty_bystanders_never_see_anothers_state() {
     };
     eventually("it waits", || blocked(&server));
     drop(leaver);
-    eventually("nothing waits for who is gone", || !blocked(&server));
+    eventually("the blocking command is cancelled", || !blocked(&server));
 }
 
 #[test]
@@ -78,7 +78,7 @@ fn transactions_behave_as_at_a_server() {
     let (mut a, mut b) = (proxy.client(), proxy.client());
     assert_eq!(a.ask("MULTI"), "OK");
     assert_eq!(a.ask("EXEC"), "[]");
-    // A whole one in one write, with an ordinary request before and after it.
+    // A whole transaction in one pipeline, between two ordinary requests.
     for words in ["SET {t}1 0", "MULTI", "INCR {t}1", "INCRBY {t}1 5", "EXEC", "GET {t}1"] {
         a.command(words);
     }
@@ -97,7 +97,7 @@ fn transactions_behave_as_at_a_server() {
     assert_eq!(a.ask("SET {t}1 1"), "QUEUED");
     assert!(a.ask("EXEC").starts_with("!EXECABORT"));
     assert_eq!(a.ask("GET {t}1"), "9");
-    // Its connection goes to the next one who wants one only when all is answered.
+    // Its connection is reused only after all of its replies have arrived.
     assert_eq!(a.ask("MULTI"), "OK");
     assert_eq!(a.ask("SET {t}1 1"), "QUEUED");
     for words in ["NOSUCH x", "EXEC", "SUBSCRIBE news"] {
@@ -110,7 +110,7 @@ fn transactions_behave_as_at_a_server() {
     a.ask("SET {t}1 1");
     assert_eq!(a.ask("DISCARD"), "OK");
     assert_eq!(a.ask("GET {t}1"), "9");
-    // It ends no watch.
+    // A `DISCARD` without `MULTI` does not clear the watched keys.
     assert_eq!(a.ask("WATCH {t}1"), "OK");
     assert!(a.ask("DISCARD").starts_with("!ERR DISCARD without MULTI"));
     assert_eq!(b.ask("SET {t}1 9"), "OK");
@@ -118,10 +118,10 @@ fn transactions_behave_as_at_a_server() {
         a.ask(words);
     }
     assert_eq!(a.ask("EXEC"), "(nil)");
-    // Keys of two servers.
+    // Keys on two servers.
     a.ask("MULTI");
-    let refused = (0..50).any(|number| a.ask(&format!("SET k{number} 1")).starts_with("!CROSSSLOT"));
-    assert!(refused);
+    let rejected = (0..50).any(|number| a.ask(&format!("SET k{number} 1")).starts_with("!CROSSSLOT"));
+    assert!(rejected);
     assert!(a.ask("EXEC").starts_with("!EXECABORT"));
     assert!(a.ask("EXEC").starts_with("!ERR EXEC without MULTI"));
 }
@@ -138,7 +138,7 @@ fn a_transaction_does_not_commit_where_its_keys_were_before_a_reload() {
     }
     assert_eq!(client.ask("MULTI"), "OK");
     assert_eq!(client.ask("SET k 1"), "QUEUED");
-    // The old server stays in the pool, and has other keys.
+    // The old server stays in the pool, but owns different keys.
     let both = config(&[&servers[1], &servers[0]], "distribution = \"modula\"");
     std::fs::write(&proxy.file, both).expect("writes");
     proxy.process.signal(rustix::process::Signal::HUP);
@@ -152,7 +152,7 @@ fn a_transaction_does_not_commit_where_its_keys_were_before_a_reload() {
             .starts_with("!ERR the connection of the transaction was lost")
     );
     assert_eq!(client.ask("EXISTS k"), "0");
-    // Who only watched is told as well, and can begin anew.
+    // A client that only watched also gets the error, and can start again.
     assert!(
         watcher
             .ask("WATCH k")
@@ -162,7 +162,7 @@ fn a_transaction_does_not_commit_where_its_keys_were_before_a_reload() {
 }
 
 #[test]
-fn what_is_sent_while_keys_are_watched_comes_before_exec() {
+fn requests_after_watch_run_before_exec() {
     let server = redis();
     let proxy = Proxy::start(&pool(&[&server], "connections = 4"));
     let mut client = proxy.client();
@@ -184,7 +184,7 @@ fn what_is_sent_while_keys_are_watched_comes_before_exec() {
     }
 }
 
-/// As Celery keeps results, and as locks are released by a script that the server does not know yet.
+/// Celery stores results this way, and lock libraries load a script to release a lock.
 #[test]
 fn common_clients_need_no_admin_mode() {
     let server = redis();
@@ -214,7 +214,7 @@ fn blocking_commands_keep_the_order_of_a_pipeline() {
     assert_eq!(a.answer(), "1");
     assert_eq!(a.answer(), "[q first]");
     assert_eq!(b.ask("GET after"), "(nil)");
-    // Longer than ordinary requests may wait.
+    // Block for longer than `timeout-request`.
     assert_eq!(b.ask("BLPOP other 3.5"), "(nil)");
     assert_eq!(b.ask("LPUSH q second"), "1");
     assert_eq!([a.answer(), a.answer(), a.answer()], ["[q second]", "OK", "1"]);
@@ -224,7 +224,7 @@ fn blocking_commands_keep_the_order_of_a_pipeline() {
 }
 
 #[test]
-fn a_server_that_does_not_confirm_a_subscription_holds_nobody_for_ever() {
+fn an_unconfirmed_subscription_times_out() {
     let server = redis();
     let proxy = Proxy::start(&pool(&[&server], "timeout-request = \"3s\""));
     let mut client = proxy.client();
@@ -237,12 +237,12 @@ fn a_server_that_does_not_confirm_a_subscription_holds_nobody_for_ever() {
 }
 
 #[test]
-fn connections_that_nobody_uses_make_room_for_others() {
+fn idle_dedicated_connections_are_closed_at_the_limit() {
     let servers = [redis(), redis()];
     let config = pool(&servers.each_ref(), "private-max = 2").replace("threads = 2", "threads = 1");
     let proxy = Proxy::start(&config);
     let mut client = proxy.client();
-    // Each database wants a connection of its own.
+    // Each database needs its own connection.
     for db in 0..10 {
         assert_eq!(client.ask(&format!("SELECT {db}")), "OK");
         for key in 0..5 {
@@ -257,7 +257,7 @@ fn connections_that_nobody_uses_make_room_for_others() {
 }
 
 #[test]
-fn who_monitors_and_subscribes_has_one_connection_for_it() {
+fn monitor_and_subscriptions_share_one_connection() {
     let server = redis();
     let proxy = Proxy::start(&pool(&[&server], "admin = true"));
     let (mut client, mut other) = (proxy.client(), proxy.client());
@@ -265,23 +265,27 @@ fn who_monitors_and_subscribes_has_one_connection_for_it() {
     client.reply();
     assert_eq!(client.ask("SUBSCRIBE news"), "[subscribe news 1]");
     assert_eq!(client.ask("MONITOR"), "OK");
-    let count = |other: &mut Client, wanted: &str| other.ask("INFO clients").contains(&format!("private_connections:{wanted}\r"));
+    let count = |other: &mut Client, expected: &str| {
+        other
+            .ask("INFO clients")
+            .contains(&format!("private_connections:{expected}\r"))
+    };
     assert!(count(&mut other, "1"));
     assert_eq!(other.ask("PUBLISH news 1"), "1");
     assert_eq!(other.ask("SET watched 1"), "OK");
     while !client.answer().ends_with(r#""SET" "watched" "1""#) {}
     drop(client);
-    eventually("it goes with its client", || count(&mut other, "0"));
+    eventually("it closes with its client", || count(&mut other, "0"));
 }
 
 #[test]
 fn messages_of_sharded_channels_find_their_subscribers() {
     let servers = [redis(), redis(), redis()];
-    must_deliver_sharded(&Proxy::start(&pool(&servers.each_ref(), "")));
+    assert_sharded_delivery(&Proxy::start(&pool(&servers.each_ref(), "")));
 }
 
-/// On channels of all servers.
-pub fn must_deliver_sharded(proxy: &Proxy) {
+/// Asserts that messages are delivered on sharded channels of all servers.
+pub fn assert_sharded_delivery(proxy: &Proxy) {
     let mut publisher = proxy.client();
     for channel in (0..20).map(|number| format!("{number}news")) {
         let mut subscriber = proxy.client();
@@ -293,7 +297,7 @@ pub fn must_deliver_sharded(proxy: &Proxy) {
 }
 
 #[test]
-fn subscriptions_by_both_versions() {
+fn subscriptions_in_resp2_and_resp3() {
     let server = redis();
     let proxy = Proxy::start(&pool(&[&server], ""));
     let mut publisher = proxy.client();
@@ -311,16 +315,16 @@ fn subscriptions_by_both_versions() {
     assert_eq!(old.answer(), "[unsubscribe b 1]");
     assert_eq!(old.ask("PUNSUBSCRIBE"), "[punsubscribe n* 0]");
     assert_eq!(old.ask("SET x 1"), "OK");
-    eventually("its connection is given up", || {
+    eventually("its connection is closed", || {
         publisher.ask("INFO clients").contains("private_connections:0")
     });
-    // Servers count sharded channels apart.
+    // Servers count sharded channels separately.
     assert_eq!(old.ask("SUBSCRIBE a"), "[subscribe a 1]");
     assert_eq!(old.ask("SSUBSCRIBE b"), "[ssubscribe b 1]");
     assert_eq!(old.ask("SUNSUBSCRIBE b"), "[sunsubscribe b 0]");
     assert!(old.ask("GET x").contains("only (P|S)SUBSCRIBE"));
     assert_eq!(old.ask("UNSUBSCRIBE a"), "[unsubscribe a 0]");
-    // Who is subscribed to nothing is not concerned if the server ends that connection.
+    // A client without subscriptions is unaffected if the server closes its subscription connection.
     let mut direct = Client::connect(&server.addr);
     let clients = direct.ask("CLIENT LIST");
     let left = clients
@@ -336,7 +340,7 @@ fn subscriptions_by_both_versions() {
         publisher.ask("INFO clients").contains("private_connections:0")
     });
     assert_eq!(old.ask("GET x"), "1");
-    // Version 3 goes on with other commands meanwhile.
+    // A RESP3 client can run other commands while it is subscribed.
     let mut new = proxy.client();
     new.command("HELLO 3");
     new.reply();
@@ -348,7 +352,7 @@ fn subscriptions_by_both_versions() {
     assert_eq!(new.ask("SSUBSCRIBE shard"), "[ssubscribe shard 1]");
     drop(new);
     eventually("the subscription is gone", || publisher.ask("PUBLISH c 4") == "0");
-    // What follows a subscription, or the end of one, is answered after its confirmation.
+    // A request after a subscribe or unsubscribe is answered after the confirmation.
     for _ in 0..20 {
         old.send(b"SUBSCRIBE a\r\nPING\r\nUNSUBSCRIBE a\r\nGET x\r\n");
         let answers = [old.answer(), old.answer(), old.answer(), old.answer()];

@@ -1,4 +1,4 @@
-//! RESP clients before plain Redis servers.
+//! Redis clients with a pool of plain Redis servers.
 
 use crate::harness::*;
 
@@ -26,7 +26,7 @@ fn commands_reach_their_servers_and_replies_come_in_order() {
         let count: i64 = Client::connect(&server.addr).ask("DBSIZE").parse().expect("a number");
         assert!((30..250).contains(&count), "{count}");
     }
-    // A pipeline over all servers, with answers of the proxy in between.
+    // A pipeline over all servers, interleaved with the proxy's own replies.
     for key in &keys {
         client.command(&format!("GET {key}"));
         client.command("PING");
@@ -58,7 +58,7 @@ fn unknown_and_wrong_commands_leave_the_connection_open() {
 }
 
 #[test]
-fn replies_that_a_client_does_not_want_are_kept_from_it() {
+fn client_reply_suppresses_replies() {
     let servers = [redis(), redis()];
     let proxy = Proxy::start(&pool(&servers.each_ref(), ""));
     let mut client = proxy.client();
@@ -88,7 +88,7 @@ fn replies_that_a_client_does_not_want_are_kept_from_it() {
 }
 
 #[test]
-fn modern_clients_can_shake_hands() {
+fn the_resp3_handshake_works() {
     let server = redis();
     let proxy = Proxy::start(&pool(&[&server], ""));
     let mut client = proxy.client();
@@ -101,7 +101,7 @@ fn modern_clients_can_shake_hands() {
     assert_eq!(client.ask("HSET h f v"), "1");
     client.command("HGETALL h");
     assert_eq!(client.reply().expect("a reply"), b"%1\r\n$1\r\nf\r\n$1\r\nv\r\n");
-    // Another client speaks version 2 at the same time.
+    // Another client uses RESP2 at the same time.
     let mut other = proxy.client();
     assert_eq!(other.ask("HGETALL h"), "[f v]");
     client.command("GET none");
@@ -148,7 +148,7 @@ fn large_values_pass_whole() {
 
 /// Values of many sizes, for clients that read nothing until all of them have sent their requests.
 #[test]
-fn values_in_pipelines_reach_who_asked_for_them() {
+fn pipelined_values_reach_the_right_client() {
     let value = |client: usize, number: usize| {
         let len = [0, 500, 520, 1024, 1024, 1024, 9_999, 17_000][number % 8];
         format!("{client}:{number}{}", format!("<{}>", client * number).repeat(len / 5))
@@ -178,7 +178,7 @@ fn values_in_pipelines_reach_who_asked_for_them() {
 }
 
 #[test]
-fn a_long_text_harms_nobody_on_the_same_connection() {
+fn a_long_simple_string_does_not_break_a_shared_connection() {
     let server = redis();
     let proxy = Proxy::start(&pool(&[&server], "").replace("threads = 2", "threads = 1"));
     let (mut client, mut other) = (proxy.client(), proxy.client());
@@ -212,7 +212,7 @@ fn a_server_that_dies_gives_each_request_one_error() {
         }
     }
     assert!((10..90).contains(&failed), "{failed}");
-    // The other server serves on, and the dead one as soon as it is back.
+    // The dead server is used again as soon as it is back.
     let port = servers[0].port;
     let _back = redis_at(port, &[]);
     eventually("it is used again", || {
@@ -221,11 +221,11 @@ fn a_server_that_dies_gives_each_request_one_error() {
 }
 
 #[test]
-fn a_slow_server_is_given_up_in_time() {
+fn requests_to_a_slow_server_time_out() {
     let server = redis();
     let proxy = Proxy::start(&pool(&[&server], "timeout-request = \"200ms\""));
     let mut client = proxy.client();
-    // On a busy machine a server that runs is slow too.
+    // On a busy machine, even a running server can exceed the timeout.
     eventually("it answers", || client.ask("SET a 1") == "OK");
     server.process.signal(rustix::process::Signal::STOP);
     assert!(client.ask("GET a").contains("no reply within 200ms"));
@@ -234,7 +234,7 @@ fn a_slow_server_is_given_up_in_time() {
 }
 
 #[test]
-fn clients_that_leave_mid_frame_or_mid_pipeline_harm_nobody() {
+fn disconnecting_mid_frame_does_not_affect_other_clients() {
     let servers = [redis(), redis()];
     let proxy = Proxy::start(&pool(&servers.each_ref(), ""));
     let mut steady = proxy.client();

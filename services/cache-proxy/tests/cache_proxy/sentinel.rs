@@ -1,10 +1,10 @@
-//! Redis Sentinel: real sentinels find another master, and clients of the proxy go on.
+//! Redis Sentinel: real sentinels promote another master, and clients of the proxy continue.
 
 use std::process::Command;
 
 use crate::harness::*;
 
-/// A sentinel that watches the master at `port` as `main`, and asks for a password.
+/// Starts a sentinel that monitors the master at `port` as `main`, and requires a password.
 pub fn sentinel(port: u16) -> Server {
     let own = free_port();
     let dir = tempfile::tempdir().expect("a directory");
@@ -20,7 +20,7 @@ pub fn sentinel(port: u16) -> Server {
 }
 
 #[test]
-fn clients_go_on_when_sentinels_find_another_master() {
+fn clients_continue_after_a_sentinel_failover() {
     let mut master = redis();
     let follow = [
         "--replicaof",
@@ -41,8 +41,8 @@ fn clients_go_on_when_sentinels_find_another_master() {
         let mut client = Client::connect(&sentinel.addr);
         assert_eq!(client.ask("AUTH sesame"), "OK");
         eventually("the sentinels know each other and the replicas", || {
-            let told = client.ask("SENTINEL MASTER main");
-            told.contains("num-slaves 2") && told.contains("num-other-sentinels 2")
+            let output = client.ask("SENTINEL MASTER main");
+            output.contains("num-slaves 2") && output.contains("num-other-sentinels 2")
         });
     }
     let options = "backend = \"sentinel\"\nsentinel-master = \"main\"\nsentinel-password = \"sesame\"\nrefresh-interval = \"500ms\"\n\
@@ -62,7 +62,7 @@ fn clients_go_on_when_sentinels_find_another_master() {
         client.ask("GET n") == "1" && replicas.iter().any(gets)
     });
     assert_eq!(at_master.ask("WAIT 2 5000"), "2");
-    // The master dies, and the sentinel that the proxy asks first.
+    // Kill the master, and the sentinel that the proxy queries first.
     sentinels[0].process.kill();
     master.process.kill();
     let mut last = 1;
@@ -74,7 +74,7 @@ fn clients_go_on_when_sentinels_find_another_master() {
         }
         answer => {
             let value: i64 = answer.parse().expect("a number");
-            // Nothing that was answered is lost; a write whose answer was lost may have been made.
+            // No acknowledged write is lost. A write whose reply was lost may have been applied.
             assert!(
                 value > last && value <= last + 1 + failures,
                 "{value} after {last}, {failures} failed"
@@ -112,10 +112,10 @@ fn cursors_stay_with_the_master() {
         client.ask("GET none") == "(nil)" && at_replica.ask("INFO commandstats").contains("cmdstat_get:")
     });
     for command in ["HSCAN", "SSCAN", "ZSCAN"] {
-        // Also while the master is so slow that other reads would be hedged.
+        // This holds even when the master is so slow that other reads would be hedged.
         assert_eq!(at_master.ask("CLIENT PAUSE 50"), "OK");
         assert_eq!(client.ask(&format!("{command} none 0")), "[0 []]");
     }
-    let told = at_replica.ask("INFO commandstats");
-    assert!(!told.contains("scan:"), "{told}");
+    let output = at_replica.ask("INFO commandstats");
+    assert!(!output.contains("scan:"), "{output}");
 }

@@ -7,7 +7,7 @@ fn field(info: &str, name: &str) -> String {
     value.unwrap_or_else(|| panic!("{name} is not in {info}")).to_owned()
 }
 
-/// The version that the proxy must claim in front of `server`.
+/// Returns the version that the proxy must report in front of `server`.
 fn claimed_version(server: &Server) -> String {
     let version = field(&Client::connect(&server.addr).ask("INFO server"), "redis_version");
     let numbers = version.split('.').map(|number| number.parse::<u32>().expect("a number"));

@@ -1,4 +1,4 @@
-//! The first minutes with the proxy: the quick start, passwords, and what holds where nothing is said.
+//! Getting started with the proxy: the quick start, passwords and defaults.
 
 use std::io::Write as _;
 use std::process::{Command, Stdio};
@@ -12,7 +12,7 @@ fn binary() -> Command {
 }
 
 #[test]
-fn it_serves_without_a_file_and_gives_up_a_silent_server() {
+fn it_serves_without_a_file_and_times_out_a_hung_server() {
     let (server, port) = (redis(), free_port());
     let mut command = binary();
     command.args(["serve", "--listen", &format!("127.0.0.1:{port}"), "--server", &server.addr]);
@@ -23,9 +23,9 @@ fn it_serves_without_a_file_and_gives_up_a_silent_server() {
     assert!(client.ask("GET greeting").starts_with('!'));
 }
 
-/// The request is larger than what the system holds for a server that reads nothing, so that it is never written whole.
+/// The request is larger than the socket buffer of a server that reads nothing, so it is never written completely.
 #[test]
-fn a_write_that_a_server_does_not_take_is_given_up() {
+fn a_blocked_write_to_a_server_times_out() {
     let server = redis();
     let proxy = Proxy::start(&pool(&[&server], "").replace("timeout-request", "# timeout-request"));
     let mut client = proxy.client();
@@ -33,17 +33,17 @@ fn a_write_that_a_server_does_not_take_is_given_up() {
     server.process.signal(Signal::STOP);
     let value = "v".repeat(30 << 20);
     client.send(format!("*3\r\n$3\r\nSET\r\n$5\r\nlarge\r\n${}\r\n{value}\r\n", value.len()).as_bytes());
-    let told = client.answer();
-    assert!(told.contains("no reply within 2000ms"), "{told}");
+    let output = client.answer();
+    assert!(output.contains("no reply within 2000ms"), "{output}");
 }
 
-/// The system takes the connection for a server that stands still; its handshake never ends.
+/// The kernel accepts the connection for a stopped server, but the handshake never finishes.
 #[test]
-fn a_server_that_does_not_let_in_is_given_up_sooner_than_a_request() {
+fn a_hung_handshake_fails_before_the_request_timeout() {
     let server = redis_with(&["--requirepass", "inner"]);
     server.process.signal(Signal::STOP);
     let options = "server-password = \"inner\"\ntimeout-request = \"10m\"";
-    // By the proxy's own default, not that of the tests.
+    // Use the proxy's own default, not that of the tests.
     let config = pool(&[&server], options).replace("timeout-connect", "# timeout-connect");
     assert!(Proxy::start(&config).client().ask("GET a").starts_with('!'));
 }
@@ -69,7 +69,7 @@ fn clients_and_servers_have_passwords_of_their_own() {
 }
 
 #[test]
-fn the_admin_listener_keeps_to_loopback_unless_told() {
+fn the_admin_listener_requires_loopback_by_default() {
     let file = tempfile::NamedTempFile::new().expect("a file");
     let check = |option: &str| {
         let pool = "[[pools]]\nname = \"a\"\nlisten = \"127.0.0.1:1\"\nservers = [\"127.0.0.1:2\"]";
@@ -80,19 +80,21 @@ fn the_admin_listener_keeps_to_loopback_unless_told() {
             .output();
         ran.expect("runs")
     };
-    let refused = check("");
-    let told = String::from_utf8_lossy(&refused.stderr);
-    assert!(!refused.status.success() && told.contains("server.admin-open"), "{told}");
+    let rejected = check("");
+    let output = String::from_utf8_lossy(&rejected.stderr);
+    assert!(!rejected.status.success() && output.contains("server.admin-open"), "{output}");
     assert!(check("admin-open = true").status.success());
 }
 
 #[test]
-fn what_is_fixed_at_start_is_not_taken_in_silence() {
+fn reloading_a_fixed_option_logs_an_error() {
     let server = redis();
     let config = pool(&[&server], "");
     let proxy = Proxy::start(&config);
     std::fs::write(&proxy.file, config.replace("threads = 2", "threads = 3")).expect("writes");
-    eventually("it is refused", || proxy.log().contains("server.threads: fixed at start"));
+    eventually("the change is rejected", || {
+        proxy.log().contains("server.threads: fixed at start")
+    });
 }
 
 #[test]

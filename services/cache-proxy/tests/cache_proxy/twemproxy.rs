@@ -1,4 +1,4 @@
-//! Key for key as twemproxy has it: what one wrote the other finds.
+//! Compatibility with twemproxy: the proxy finds every key that twemproxy wrote.
 
 use cache_proxy::config::Config;
 use cache_proxy::hash::Hash;
@@ -6,7 +6,7 @@ use chassis::Configuration as _;
 
 use crate::harness::*;
 
-/// Keys of many shapes, bytes above 0x7f among them.
+/// Returns keys of many shapes, including bytes above 0x7f.
 fn keys() -> Vec<Vec<u8>> {
     let mut keys: Vec<Vec<u8>> = (0..150).map(|number| format!("key:{number}").into_bytes()).collect();
     keys.extend((0..30).map(|number| format!("pre{{tag{number}}}post").into_bytes()));
@@ -39,7 +39,7 @@ fn every_hash_and_distribution_finds_what_twemproxy_wrote() {
         }
     }
     let peer = nutcracker(&yaml, ports[0]);
-    // The proxy runs on twemproxy's own file, converted; its listeners get ports of their own.
+    // The proxy runs on the converted twemproxy file, with different ports.
     let converted = cache_proxy::convert::convert(&yaml).expect("converts");
     let mut config: Config = toml::from_str(&converted).expect("reads");
     config.server.threads = 1;

@@ -6,12 +6,12 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 
-use super::{Answer, Ask, BAD_LINE, Call, Count, Mode, Put, Verdict, unique, unsigned};
+use super::{Answer, BAD_LINE, Call, Count, Mode, Operation, Put, Status, cas_token, unsigned};
 use crate::ferrite::Item;
 use crate::resp::number;
 
 /// The supported flags of each command. `u` has no effect because there is no LRU list.
-const SERVED: &[(&[u8], &[u8])] = &[
+const SUPPORTED: &[(&[u8], &[u8])] = &[
     (b"mg", b"bcfkOqstuvT"),
     (b"ms", b"bckOqCFTMN"),
     (b"md", b"bkOqC"),
@@ -28,11 +28,11 @@ const BAD_TOKEN: &str = "CLIENT_ERROR bad token in command line format";
 /// The one error that `md` and `ma` report for any malformed flag.
 const BAD_FLAG: &str = "CLIENT_ERROR invalid or duplicate flag";
 
-/// The shape of an answer.
+/// What is needed to format the reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Form {
     name: [u8; 2],
-    /// As it was told, perhaps in base64.
+    /// The key as the client sent it, possibly in base64.
     key: Bytes,
     flags: Vec<Bytes>,
 }
@@ -45,7 +45,7 @@ struct Flags<'a> {
 }
 
 impl<'a> Flags<'a> {
-    /// What stands after a flag, if that is there.
+    /// Returns the token after `flag`, if the flag is present.
     fn token(&self, flag: u8) -> Option<&'a [u8]> {
         let found = self
             .words
@@ -65,9 +65,9 @@ impl<'a> Flags<'a> {
     }
 }
 
-/// Reads a command without its `q`; `key` is decoded. The error is the line to answer.
+/// Parses a command whose `q` flag has been removed. `key` is the decoded key. The error is the line to reply with.
 pub(super) fn call(words: &[&[u8]], key: &[u8], block: &[u8]) -> Result<Call, Cow<'static, str>> {
-    let (Some(name), Some(told)) = (words.first().and_then(|name| <[u8; 2]>::try_from(*name).ok()), words.get(1)) else {
+    let (Some(name), Some(raw_key)) = (words.first().and_then(|name| <[u8; 2]>::try_from(*name).ok()), words.get(1)) else {
         return Err(BAD_LINE.into());
     };
     let first = if name == *b"ms" { 3 } else { 2 };
@@ -82,43 +82,43 @@ pub(super) fn call(words: &[&[u8]], key: &[u8], block: &[u8]) -> Result<Call, Co
     }
     let compare = flags.unsigned(b'C')?;
     let time = flags.number(b'T')?;
-    let ask = match &name {
-        b"mg" => time.map_or(Ask::Get, |time| Ask::Touch { time }),
-        b"ms" => Ask::Put(put(&flags, time.unwrap_or(0), block)?),
-        b"md" => Ask::Delete,
-        b"ma" => Ask::Count(count(&flags, time)?),
-        _ => Ask::Get,
+    let operation = match &name {
+        b"mg" => time.map_or(Operation::Get, |time| Operation::Touch { time }),
+        b"ms" => Operation::Put(put(&flags, time.unwrap_or(0), block)?),
+        b"md" => Operation::Delete,
+        b"ma" => Operation::Count(count(&flags, time)?),
+        _ => Operation::Get,
     };
-    let compare = match &ask {
-        Ask::Put(put) if put.mode == Mode::Add => None,
+    let compare = match &operation {
+        Operation::Put(put) if put.mode == Mode::Add => None,
         // For these operations, a token of 0 disables the comparison.
-        Ask::Put(Put {
+        Operation::Put(Put {
             mode: Mode::Append | Mode::Prepend,
             ..
         })
-        | Ask::Count(_) => compare.filter(|token| *token != 0),
+        | Operation::Count(_) => compare.filter(|token| *token != 0),
         _ => compare,
     };
     Ok(Call {
         keys: vec![Bytes::copy_from_slice(key)],
-        ask,
+        operation,
         compare,
         form: super::Form::Meta(Form {
             name,
-            key: Bytes::copy_from_slice(told),
+            key: Bytes::copy_from_slice(raw_key),
             flags: flags.words.iter().map(|flag| Bytes::copy_from_slice(flag)).collect(),
         }),
     })
 }
 
 fn check(name: &[u8; 2], flags: &[&[u8]]) -> Result<(), Cow<'static, str>> {
-    let served = SERVED
+    let supported = SUPPORTED
         .iter()
         .find(|(known, _)| known == name)
-        .map_or(&b""[..], |(_, served)| *served);
+        .map_or(&b""[..], |(_, supported)| *supported);
     let mut seen = [false; 128];
     for flag in flags.iter().filter_map(|word| word.first()) {
-        if !served.contains(flag) && !IGNORED.contains(flag) {
+        if !supported.contains(flag) && !IGNORED.contains(flag) {
             return Err(if UNSUPPORTED.contains(flag) {
                 format!("CLIENT_ERROR flag {} is not supported on a Ferrite pool", char::from(*flag)).into()
             } else {
@@ -137,7 +137,7 @@ fn check(name: &[u8; 2], flags: &[&[u8]]) -> Result<(), Cow<'static, str>> {
 
 fn put(flags: &Flags<'_>, time: i64, block: &[u8]) -> Result<Put, Cow<'static, str>> {
     let client_flags = flags.unsigned(b'F').map_err(|_error| BAD_LINE)?.unwrap_or(0);
-    let makes = flags.number(b'N')?;
+    let creates = flags.number(b'N')?;
     let mode = match flags.token(b'M') {
         None | Some(b"S") => Mode::Set,
         Some(b"E") => Mode::Add,
@@ -147,21 +147,21 @@ fn put(flags: &Flags<'_>, time: i64, block: &[u8]) -> Result<Put, Cow<'static, s
         Some([_]) => return Err("CLIENT_ERROR invalid mode for ms M token".into()),
         Some(_) => return Err("CLIENT_ERROR incorrect length for M token".into()),
     };
-    let makes = makes.filter(|_| matches!(mode, Mode::Append | Mode::Prepend));
+    let creates = creates.filter(|_| matches!(mode, Mode::Append | Mode::Prepend));
     Ok(Put {
         mode,
         flags: u32::try_from(client_flags).map_err(|_error| BAD_LINE)?,
         // An item that an append creates takes its expiry from `N`.
-        time: makes.unwrap_or(time),
+        time: creates.unwrap_or(time),
         data: Bytes::copy_from_slice(block),
-        makes: makes.is_some(),
+        creates: creates.is_some(),
     })
 }
 
 fn count(flags: &Flags<'_>, time: Option<i64>) -> Result<Count, Cow<'static, str>> {
     let initial = flags.unsigned(b'J')?.unwrap_or(0);
     let delta = flags.unsigned(b'D')?.unwrap_or(1);
-    let makes = flags.number(b'N')?;
+    let creates = flags.number(b'N')?;
     let is_up = match flags.token(b'M') {
         None | Some(b"I" | b"+") => true,
         Some(b"D" | b"-") => false,
@@ -171,7 +171,7 @@ fn count(flags: &Flags<'_>, time: Option<i64>) -> Result<Count, Cow<'static, str
     Ok(Count {
         is_up,
         delta,
-        initial: makes.map(|time| (initial, time)),
+        initial: creates.map(|time| (initial, time)),
         time,
     })
 }
@@ -183,41 +183,41 @@ impl Form {
 
     pub(super) fn write(&self, out: &mut Vec<u8>, answer: &Answer, now: u64) {
         let item = answer.item.as_ref();
-        match (answer.verdict, &self.name, item) {
-            (Verdict::Done, b"me", Some(item)) => return self.explain(out, item, now),
-            (Verdict::Done, b"mg" | b"ma", Some(item)) if self.has(b'v') => {
+        match (answer.status, &self.name, item) {
+            (Status::Done, b"me", Some(item)) => return self.explain(out, item, now),
+            (Status::Done, b"mg" | b"ma", Some(item)) if self.has(b'v') => {
                 out.extend_from_slice(format!("VA {}", item.data.len()).as_bytes());
-                self.told(out, Some(item), now);
+                self.write_flags(out, Some(item), now);
                 out.extend_from_slice(b"\r\n");
                 out.extend_from_slice(&item.data);
             }
-            (Verdict::NotNumeric, ..) => {
+            (Status::NotNumeric, ..) => {
                 out.extend_from_slice(b"CLIENT_ERROR cannot increment or decrement non-numeric value");
             }
-            (Verdict::Missing, b"me", _) => out.extend_from_slice(b"EN"),
-            (verdict, ..) => {
-                out.extend_from_slice(match verdict {
-                    Verdict::Done => b"HD",
-                    Verdict::Missing if self.name == *b"mg" => b"EN",
-                    Verdict::Missing => b"NF",
-                    Verdict::Differs => b"EX",
-                    Verdict::NotStored | Verdict::NotNumeric => b"NS",
+            (Status::Missing, b"me", _) => out.extend_from_slice(b"EN"),
+            (status, ..) => {
+                out.extend_from_slice(match status {
+                    Status::Done => b"HD",
+                    Status::Missing if self.name == *b"mg" => b"EN",
+                    Status::Missing => b"NF",
+                    Status::CasMismatch => b"EX",
+                    Status::NotStored | Status::NotNumeric => b"NS",
                 });
-                self.told(out, item, now);
+                self.write_flags(out, item, now);
             }
         }
         out.extend_from_slice(b"\r\n");
     }
 
-    /// What the flags ask for, in their order.
-    fn told(&self, out: &mut Vec<u8>, item: Option<&Item>, now: u64) {
+    /// Writes the values that the flags request, in the order of the flags.
+    fn write_flags(&self, out: &mut Vec<u8>, item: Option<&Item>, now: u64) {
         for flag in &self.flags {
             let text = match (flag.first(), item) {
                 (Some(b'O'), _) => String::from_utf8_lossy(flag).into_owned(),
-                // In base64, if that is how it came.
+                // The key is returned in base64 if it was sent that way.
                 (Some(b'k'), _) if self.has(b'b') => format!("k{} b", String::from_utf8_lossy(&self.key)),
                 (Some(b'k'), _) => format!("k{}", String::from_utf8_lossy(&self.key)),
-                (Some(b'c'), Some(item)) => format!("c{}", unique(item)),
+                (Some(b'c'), Some(item)) => format!("c{}", cas_token(item)),
                 (Some(b'f'), Some(item)) => format!("f{}", item.flags),
                 (Some(b's'), Some(item)) => format!("s{}", item.data.len()),
                 (Some(b't'), Some(item)) => format!("t{}", seconds_left(item, now)),
@@ -228,16 +228,16 @@ impl Form {
         }
     }
 
-    /// For people: what is known of an item.
+    /// Writes the human-readable reply to `me`.
     fn explain(&self, out: &mut Vec<u8>, item: &Item, now: u64) {
         out.extend_from_slice(b"ME ");
         out.extend_from_slice(&self.key);
-        let (left, unique, size) = (seconds_left(item, now), unique(item), item.data.len());
-        out.extend_from_slice(format!(" exp={left} cas={unique} size={size}\r\n").as_bytes());
+        let (left, cas_token, size) = (seconds_left(item, now), cas_token(item), item.data.len());
+        out.extend_from_slice(format!(" exp={left} cas={cas_token} size={size}\r\n").as_bytes());
     }
 }
 
-/// As a client counts them: a part of a second is a second, and -1 stands for ever.
+/// Returns the remaining TTL in seconds, rounded up, or -1 if the item does not expire.
 fn seconds_left(item: &Item, now: u64) -> i64 {
     match item.expires {
         0 => -1,
@@ -258,22 +258,26 @@ mod tests {
     fn flags_become_calls() {
         let set = read("ms k 1 T60 F5 C77 MA N30").expect("reads");
         assert_eq!(set.compare, Some(77));
-        assert!(matches!(set.ask, Ask::Put(put) if (put.mode, put.flags, put.time, put.makes) == (Mode::Append, 5, 30, true)));
+        assert!(
+            matches!(set.operation, Operation::Put(put) if (put.mode, put.flags, put.time, put.creates) == (Mode::Append, 5, 30, true))
+        );
         let sum = read("ma k N60 J13 D20 MD").expect("reads");
-        assert!(matches!(sum.ask, Ask::Count(count) if !count.is_up && count.delta == 20 && count.initial == Some((13, 60))));
-        assert_eq!(read("mg k v T5").expect("reads").ask, Ask::Touch { time: 5 });
+        assert!(
+            matches!(sum.operation, Operation::Count(count) if !count.is_up && count.delta == 20 && count.initial == Some((13, 60)))
+        );
+        assert_eq!(read("mg k v T5").expect("reads").operation, Operation::Touch { time: 5 });
     }
 
     #[test]
     fn invalid_and_unsupported_flags_are_rejected() {
-        for (line, wanted) in [
+        for (line, expected) in [
             ("mg k v v", "CLIENT_ERROR duplicate flag"),
             ("mg k !", "CLIENT_ERROR invalid flag"),
             ("mg k h", "CLIENT_ERROR flag h is not supported on a Ferrite pool"),
             ("ms k 1 MX", "CLIENT_ERROR invalid mode for ms M token"),
             ("ma k Dx", BAD_FLAG),
         ] {
-            assert_eq!(read(line).map(|call| call.ask), Err(wanted.into()), "{line}");
+            assert_eq!(read(line).map(|call| call.operation), Err(expected.into()), "{line}");
         }
     }
 }

@@ -207,8 +207,8 @@ fn random_pipelines_match_redis() {
 
 /// Returns memcached commands on the key `@`, with valid, invalid and conflicting arguments.
 ///
-/// Two known differences from memcached 1.6.18 are left out: the proxy also suppresses `NF` for a quiet `md` or `ma`, and `N` makes
-/// an appending `ms` create the item, as in later versions.
+/// Two known differences from memcached 1.6.18 are left out: the proxy also suppresses `NF` for a quiet `md` or `ma`, and `N`
+/// makes an appending `ms` create the item, as in later versions.
 fn memcached_commands() -> Vec<String> {
     let numbers = [
         "0",

@@ -11,7 +11,7 @@ use conformance::playground::{self, Playground};
 
 use crate::harness::*;
 
-/// Two pools of one cluster: Redis, then memcached.
+/// Configures a Redis pool and a memcached pool on one cluster.
 fn pools(pd: &str) -> String {
     let pool = |name: &str, options: &str| {
         format!(
@@ -22,14 +22,14 @@ fn pools(pd: &str) -> String {
     pool("redis", "reply-max = \"64KiB\"") + &pool("memcached", "protocol = \"memcached\"")
 }
 
-fn says(client: &mut Client, cases: &[(&str, &str)]) {
-    for (words, wanted) in cases {
-        assert_eq!(client.ask(words), *wanted, "{words}");
+fn assert_replies(client: &mut Client, cases: &[(&str, &str)]) {
+    for (words, expected) in cases {
+        assert_eq!(client.ask(words), *expected, "{words}");
     }
 }
 
 #[test]
-fn strings_and_items_are_kept_through_a_kill() {
+fn strings_and_items_survive_a_kill() {
     let dir = tempfile::tempdir().expect("a directory");
     let ferrite = playground::ferrite().expect("is built");
     let start = || Playground::start_in(dir.path(), &ferrite, &[]).expect("starts");
@@ -38,9 +38,9 @@ fn strings_and_items_are_kept_through_a_kill() {
     strings(&proxy);
     expiry(&proxy);
     two_clients_count_together(&proxy);
-    walk(&proxy);
+    scan(&proxy);
     items(&proxy);
-    // Killed and started again at other ports: everything that was answered is there.
+    // Kill the cluster and restart it on other ports. Every acknowledged write must survive.
     let mut client = proxy.client();
     assert_eq!(client.ask("SET kept 1"), "OK");
     cluster.kill();
@@ -50,11 +50,11 @@ fn strings_and_items_are_kept_through_a_kill() {
     proxy.process.signal(rustix::process::Signal::HUP);
     eventually("the cluster answers again", || client.ask("GET kept") == "1");
     assert_eq!(client.ask("GET counter"), "200");
-    a_reload_holds_for_who_is_busy(&proxy, back.pd());
+    a_reload_applies_to_a_busy_client(&proxy, back.pd());
 }
 
-/// What is sent after it goes by the new configuration, though earlier requests are under way.
-fn a_reload_holds_for_who_is_busy(proxy: &Proxy, pd: &str) {
+/// Requests after a reload use the new configuration, even while earlier ones are in flight.
+fn a_reload_applies_to_a_busy_client(proxy: &Proxy, pd: &str) {
     let mut client = proxy.client();
     assert_eq!(client.ask("SET marker 1"), "OK");
     (0..500).for_each(|_| client.command("INCR busy"));
@@ -70,10 +70,10 @@ fn a_reload_holds_for_who_is_busy(proxy: &Proxy, pd: &str) {
     assert_eq!(proxy.client().ask("GET late"), "1");
 }
 
-/// Every string command that is served.
+/// Runs every supported string command.
 fn strings(proxy: &Proxy) {
     let mut client = proxy.client();
-    says(
+    assert_replies(
         &mut client,
         &[
             ("SET a 1", "OK"),
@@ -110,9 +110,9 @@ fn strings(proxy: &Proxy) {
     );
     assert_eq!(client.ask(&format!("SET wide {}", "x".repeat(40_000))), "OK");
     assert!(client.ask("MGET wide none").ends_with("xx (nil)]"));
-    let refused = "!ERR the reply would be larger than reply-max = 64KiB";
-    says(&mut client, &[("MGET wide wide", refused), ("EXISTS wide wide", "2")]);
-    // A pipeline keeps the order of what touches one key.
+    let rejected = "!ERR the reply would be larger than reply-max = 64KiB";
+    assert_replies(&mut client, &[("MGET wide wide", rejected), ("EXISTS wide wide", "2")]);
+    // A pipeline keeps the order of commands on one key.
     for number in 0..20 {
         client.command(&format!("SET p {number}"));
         client.command("GET p");
@@ -122,29 +122,30 @@ fn strings(proxy: &Proxy) {
     }
 }
 
-/// `e` was given so many seconds after `began`: it has them still, less those that have passed. `TTL` rounds to the nearest.
-fn must_live(client: &mut Client, seconds: u64, began: MonoTime) {
+/// Asserts that the TTL of `e`, set to `seconds` after `began`, has only decreased by the elapsed time. `TTL` rounds to the
+/// nearest second.
+fn assert_ttl(client: &mut Client, seconds: u64, began: MonoTime) {
     let left: u64 = client.ask("TTL e").parse().expect("a time");
     let passed = (MonoTime::now().since(began) + Duration::from_millis(510)).as_secs();
     assert!((left..=left + passed).contains(&seconds), "{left} of {seconds}");
 }
 
-#[allow(clippy::disallowed_methods)] // lets a time to live pass, which nobody tells
+#[allow(clippy::disallowed_methods)] // waits for a TTL to expire, which has no event
 fn expiry(proxy: &Proxy) {
     let mut client = proxy.client();
     let began = MonoTime::now();
     for words in ["SET e x EX 100", "SET e y KEEPTTL"] {
-        says(&mut client, &[(words, "OK")]);
-        must_live(&mut client, 100, began);
+        assert_replies(&mut client, &[(words, "OK")]);
+        assert_ttl(&mut client, 100, began);
     }
-    says(&mut client, &[("PERSIST e", "1"), ("TTL e", "-1")]);
+    assert_replies(&mut client, &[("PERSIST e", "1"), ("TTL e", "-1")]);
     let began = MonoTime::now();
-    says(&mut client, &[("EXPIRE e 50", "1"), ("EXPIRE e 60 NX", "0")]);
-    must_live(&mut client, 50, began);
+    assert_replies(&mut client, &[("EXPIRE e 50", "1"), ("EXPIRE e 60 NX", "0")]);
+    assert_ttl(&mut client, 50, began);
     let began = MonoTime::now();
-    says(&mut client, &[("GETEX e PX 90000", "y")]);
-    must_live(&mut client, 90, began);
-    says(
+    assert_replies(&mut client, &[("GETEX e PX 90000", "y")]);
+    assert_ttl(&mut client, 90, began);
+    assert_replies(
         &mut client,
         &[
             ("TTL none", "-2"),
@@ -155,7 +156,7 @@ fn expiry(proxy: &Proxy) {
         ],
     );
     std::thread::sleep(Duration::from_millis(80));
-    says(
+    assert_replies(
         &mut client,
         &[("MGET e f g", "[(nil) (nil) (nil)]"), ("SET e z NX", "OK"), ("PTTL e", "-1")],
     );
@@ -173,8 +174,8 @@ fn two_clients_count_together(proxy: &Proxy) {
     assert_eq!(proxy.client().ask("GET counter"), "200");
 }
 
-/// `SCAN` gives every key once, on whichever connection it goes on, and none of another pool.
-fn walk(proxy: &Proxy) {
+/// `SCAN` returns every key once, on any connection, and no keys of another pool.
+fn scan(proxy: &Proxy) {
     let mut client = proxy.client();
     let pairs: Vec<_> = (0..250).map(|number| format!("walk{number:03} 1")).collect();
     client.ask(&format!("MSET {}", pairs.join(" ")));
@@ -193,8 +194,8 @@ fn walk(proxy: &Proxy) {
         }
         cursor = next.to_owned();
     }
-    let wanted: Vec<_> = (0..250).map(|number| format!("walk{number:03}")).collect();
-    assert_eq!(found, wanted);
+    let expected: Vec<_> = (0..250).map(|number| format!("walk{number:03}")).collect();
+    assert_eq!(found, expected);
     assert!(client.ask("SCAN 77").starts_with("!ERR invalid cursor"));
     assert!(client.ask("SCAN 0 COUNT 0").starts_with("!ERR"));
     assert_eq!(client.ask("SCAN 0 COUNT 1000 TYPE list"), "[0 []]");
@@ -202,36 +203,36 @@ fn walk(proxy: &Proxy) {
 
 fn items(proxy: &Proxy) {
     let mut client = Client::connect(&proxy.addrs[1]);
-    let mut says = |request: &str, wanted: &[&str]| {
+    let mut assert_replies = |request: &str, expected: &[&str]| {
         client.send(format!("{request}\r\n").as_bytes());
-        wanted
+        expected
             .iter()
-            .for_each(|wanted| assert_eq!(client.line(), *wanted, "{request}"));
+            .for_each(|expected| assert_eq!(client.line(), *expected, "{request}"));
     };
-    says("set k 7 0 3\r\nabc", &["STORED"]);
-    says("get k none", &["VALUE k 7 3", "abc", "END"]);
-    says("add k 0 0 1\r\nx", &["NOT_STORED"]);
-    says("replace k 1 0 1\r\n5", &["STORED"]);
-    says("incr k 10", &["15"]);
-    says("decr k 100", &["0"]);
-    says("append k 0 0 1\r\n1", &["STORED"]);
-    says("prepend k 0 0 1\r\n2", &["STORED"]);
-    says("get k", &["VALUE k 1 3", "201", "END"]);
-    says("touch k 100", &["TOUCHED"]);
-    says("touch none 100", &["NOT_FOUND"]);
-    says("set q 0 0 1 noreply\r\nx\r\nget q", &["VALUE q 0 1", "x", "END"]);
-    says("set q 0 -1 1\r\nx", &["STORED"]);
-    says("get q", &["END"]);
+    assert_replies("set k 7 0 3\r\nabc", &["STORED"]);
+    assert_replies("get k none", &["VALUE k 7 3", "abc", "END"]);
+    assert_replies("add k 0 0 1\r\nx", &["NOT_STORED"]);
+    assert_replies("replace k 1 0 1\r\n5", &["STORED"]);
+    assert_replies("incr k 10", &["15"]);
+    assert_replies("decr k 100", &["0"]);
+    assert_replies("append k 0 0 1\r\n1", &["STORED"]);
+    assert_replies("prepend k 0 0 1\r\n2", &["STORED"]);
+    assert_replies("get k", &["VALUE k 1 3", "201", "END"]);
+    assert_replies("touch k 100", &["TOUCHED"]);
+    assert_replies("touch none 100", &["NOT_FOUND"]);
+    assert_replies("set q 0 0 1 noreply\r\nx\r\nget q", &["VALUE q 0 1", "x", "END"]);
+    assert_replies("set q 0 -1 1\r\nx", &["STORED"]);
+    assert_replies("get q", &["END"]);
     client.send(b"gets k\r\n");
     let head = client.line();
-    let unique = head.rsplit(' ').next().expect("has words").to_owned();
+    let cas_token = head.rsplit(' ').next().expect("has words").to_owned();
     assert_eq!([client.line(), client.line()], ["201", "END"]);
-    for (unique, wanted) in [(unique.as_str(), "STORED"), (unique.as_str(), "EXISTS")] {
-        client.send(format!("cas k 0 0 1 {unique}\r\nz\r\n").as_bytes());
-        assert_eq!(client.line(), wanted);
+    for (cas_token, expected) in [(cas_token.as_str(), "STORED"), (cas_token.as_str(), "EXISTS")] {
+        client.send(format!("cas k 0 0 1 {cas_token}\r\nz\r\n").as_bytes());
+        assert_eq!(client.line(), expected);
     }
-    for (request, wanted) in [("delete k", "DELETED"), ("delete k", "NOT_FOUND")] {
+    for (request, expected) in [("delete k", "DELETED"), ("delete k", "NOT_FOUND")] {
         client.send(format!("{request}\r\n").as_bytes());
-        assert_eq!(client.line(), wanted);
+        assert_eq!(client.line(), expected);
     }
 }

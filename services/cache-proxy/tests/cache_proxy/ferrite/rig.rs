@@ -35,7 +35,7 @@ impl Rig {
         Rig { raw, runtime, cluster }
     }
 
-    /// Starts a proxy with two threads. Its first pool speaks Redis and its second memcached.
+    /// Starts a proxy with two threads. Its first pool is for Redis and its second for memcached.
     pub fn proxy(&self) -> Proxy {
         proxy(self.cluster.pd(), "15s")
     }
