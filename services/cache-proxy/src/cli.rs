@@ -11,7 +11,7 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::config::Config;
 use crate::control::Control;
-use crate::insight::Registry;
+use crate::registry::Registry;
 use crate::users::Secret;
 use crate::worker;
 
@@ -121,17 +121,17 @@ fn serve(config: Config, path: Option<PathBuf>) -> anyhow::Result<ExitCode> {
         .enable_all()
         .build()
         .context("start the control plane")?;
-    let insight = Arc::new(Registry::default());
+    let registry = Arc::new(Registry::default());
     let workers = runtime.block_on(async {
-        let control = Control::start(config, path, Arc::clone(&insight))?;
+        let control = Control::start(config, path, Arc::clone(&registry))?;
         let (started, listening) = std::sync::mpsc::sync_channel(threads); // one message from each thread
         let workers: Vec<_> = worker::Channels::for_threads(threads)
             .into_iter()
             .enumerate()
             .map(|(number, channels)| {
-                let (plans, insight, started) = (control.plans(), Arc::clone(&insight), started.clone());
+                let (plans, registry, started) = (control.plans(), Arc::clone(&registry), started.clone());
                 base::thread::spawn(&format!("proxy-{number}"), move || {
-                    worker::run(plans, insight, channels, started)
+                    worker::run(plans, registry, channels, started)
                 })
             })
             .collect();

@@ -23,7 +23,6 @@ use base::MonoTime;
 use tokio::sync::Notify;
 use tokio::time::{Instant, Sleep};
 
-use crate::ahead::{AHEAD, prefetch};
 use crate::clock;
 use crate::mailbox::{Mailbox, WakeSignal};
 use crate::memcached::gets::Gets;
@@ -32,6 +31,7 @@ use crate::meter::is_error;
 use crate::net::{InBuffer, Round, Step, Stream};
 use crate::out::OutBuffer;
 use crate::pool::{Node, Pool};
+use crate::prefetch::{AHEAD, prefetch};
 use crate::redis::retry;
 use crate::resp::reply::{self, Found, ReplyScanner};
 use crate::resp::write::Version;

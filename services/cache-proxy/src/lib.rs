@@ -17,8 +17,8 @@
 //! - An ordinary request takes no lock.
 //! - Untrusted input causes errors but never panics, and its memory use is bounded.
 
-pub mod ahead;
 pub mod backend_info;
+pub mod buffer_pool;
 pub mod cli;
 pub mod clock;
 pub mod command;
@@ -32,7 +32,6 @@ pub mod fuzz;
 pub mod hash;
 pub mod health;
 pub mod hot;
-pub mod insight;
 pub mod join;
 pub mod link;
 pub mod listener;
@@ -43,11 +42,12 @@ pub mod metrics;
 pub mod net;
 pub mod out;
 pub mod pool;
+pub mod prefetch;
 pub mod redis;
+pub mod registry;
 pub mod resp;
 pub mod ring;
 pub mod session;
-pub mod spare;
 pub mod tls;
 pub mod topology;
 pub mod users;

@@ -13,12 +13,12 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 
-use crate::ahead::{AHEAD, prefetch};
+use crate::buffer_pool;
 use crate::join::Join;
 use crate::meter::{Meter, RequestRecord, is_error};
 use crate::out::{LARGE_FRAME_MIN, OutBuffer};
+use crate::prefetch::{AHEAD, prefetch};
 use crate::redis::retry::Order;
-use crate::spare;
 
 /// The bytes of messages that a subscriber may leave unread before it is disconnected. For other clients with more replies
 /// outstanding, the limit is this or twice `reply-max`, whichever is larger.
@@ -146,7 +146,7 @@ impl Early {
         if reply.len() >= LARGE_FRAME_MIN || start + reply.len() > EARLY_MAX {
             return None;
         }
-        spare::reserve(&mut self.bytes, reply.len());
+        buffer_pool::reserve(&mut self.bytes, reply.len());
         self.bytes.extend_from_slice(reply);
         self.count += 1;
         Some(start as u32)
@@ -158,7 +158,7 @@ impl Early {
         out.with(|out| out.extend_from_slice(rest.get(..len as usize).unwrap_or_default()));
         self.count -= 1;
         if self.count == 0 {
-            spare::give(std::mem::take(&mut self.bytes));
+            buffer_pool::give(std::mem::take(&mut self.bytes));
         }
     }
 }

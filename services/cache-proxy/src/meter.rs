@@ -11,8 +11,8 @@ use base::MonoTime;
 
 use crate::clock;
 use crate::hot::Sketch;
-use crate::insight::{Registry, SlowRequest};
 use crate::memcached::binary;
+use crate::registry::{Registry, SlowRequest};
 use crate::resp::word;
 
 /// A counter with one writing thread and any number of readers. It needs no locked instruction.
@@ -192,7 +192,7 @@ impl RequestRecord {
 #[derive(Default)]
 pub struct Meter {
     pub stats: Arc<PoolStats>,
-    pub insight: Arc<Registry>,
+    pub registry: Arc<Registry>,
     pub hot: Arc<parking_lot::Mutex<Sketch>>,
     pub pool: String,
     /// The threshold of the slow log in nanoseconds. 0 disables it.
@@ -210,10 +210,10 @@ pub const HOT_SAMPLE: u32 = 64;
 
 impl Meter {
     /// Creates the meter of a pool on this thread.
-    pub fn new(pool: &str, stats: Arc<PoolStats>, insight: Arc<Registry>, hot: Arc<parking_lot::Mutex<Sketch>>) -> Meter {
+    pub fn new(pool: &str, stats: Arc<PoolStats>, registry: Arc<Registry>, hot: Arc<parking_lot::Mutex<Sketch>>) -> Meter {
         Meter {
             stats,
-            insight,
+            registry,
             hot,
             pool: pool.into(),
             ..Meter::default()
@@ -234,7 +234,7 @@ impl Meter {
         }
         let slow = self.slow.get();
         if nanos >= slow && slow > 0 {
-            self.insight.slow(SlowRequest {
+            self.registry.slow(SlowRequest {
                 command: record.command,
                 key: record.key(),
                 pool: self.pool.clone(),

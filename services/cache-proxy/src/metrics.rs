@@ -6,8 +6,8 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 
 use crate::config::Protocol;
-use crate::insight::Registry;
 use crate::meter::{BUCKETS, Latencies, NodeStats, PoolStats, bucket_bound};
+use crate::registry::Registry;
 use crate::topology::PoolPlan;
 
 /// Sums of a command over all threads.
@@ -51,11 +51,11 @@ impl Histogram {
 }
 
 /// Renders all metrics.
-pub fn render(insight: &Registry, plans: &[Arc<PoolPlan>]) -> String {
+pub fn render(registry: &Registry, plans: &[Arc<PoolPlan>]) -> String {
     let mut page = String::new();
-    pools(&mut page, insight);
-    nodes(&mut page, insight, plans);
-    commands(&mut page, insight, plans);
+    pools(&mut page, registry);
+    nodes(&mut page, registry, plans);
+    commands(&mut page, registry, plans);
     page
 }
 
@@ -127,8 +127,8 @@ const POOL_METRICS: &[PoolMetric] = &[
     ),
 ];
 
-fn pools(page: &mut String, insight: &Registry) {
-    let rows = insight.pools();
+fn pools(page: &mut String, registry: &Registry) {
+    let rows = registry.pools();
     for (name, kind, help, of) in POOL_METRICS {
         let mut sums = BTreeMap::<&str, u64>::new();
         for (pool, stats) in &rows {
@@ -188,8 +188,8 @@ const NODE_METRICS: &[NodeMetric] = &[
     }),
 ];
 
-fn nodes(page: &mut String, insight: &Registry, plans: &[Arc<PoolPlan>]) {
-    let rows = insight.nodes();
+fn nodes(page: &mut String, registry: &Registry, plans: &[Arc<PoolPlan>]) {
+    let rows = registry.nodes();
     for (name, kind, help, of) in NODE_METRICS {
         let mut sums = BTreeMap::<(&str, &str), u64>::new();
         for (pool, addr, stats) in &rows {
@@ -233,9 +233,9 @@ fn nodes(page: &mut String, insight: &Registry, plans: &[Arc<PoolPlan>]) {
     }
 }
 
-fn commands(page: &mut String, insight: &Registry, plans: &[Arc<PoolPlan>]) {
+fn commands(page: &mut String, registry: &Registry, plans: &[Arc<PoolPlan>]) {
     let mut sums = BTreeMap::<(String, String), CommandSums>::new();
-    for (pool, stats) in insight.pools() {
+    for (pool, stats) in registry.pools() {
         let plan = plans.iter().find(|plan| plan.config.name == pool);
         for (at, command) in stats.commands.iter().enumerate() {
             if command.requests.get() == 0 {

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::{Buf as _, Bytes};
 
-use crate::spare;
+use crate::buffer_pool;
 
 /// Frames of at least this size get their own buffer. In the shared buffer, they would be copied again each time it grows.
 pub const LARGE_FRAME_MIN: usize = 16 * 1024;
@@ -47,7 +47,7 @@ impl OutBuffer {
     #[inline]
     pub fn with(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         if self.small.capacity() == 0 {
-            self.small = spare::take(self.recent_len + self.recent_len / 2);
+            self.small = buffer_pool::take(self.recent_len + self.recent_len / 2);
         }
         let before = self.small.len();
         write(&mut self.small);
@@ -128,7 +128,7 @@ impl OutBuffer {
     /// Drops everything.
     pub fn clear(&mut self) {
         self.recent_len = self.small.len().max(self.recent_len - self.recent_len / 8);
-        spare::give(std::mem::take(&mut self.small));
+        buffer_pool::give(std::mem::take(&mut self.small));
         (self.large, self.written, self.len) = (VecDeque::new(), 0, 0);
     }
 

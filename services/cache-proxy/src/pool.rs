@@ -356,7 +356,7 @@ impl Pool {
         let mut nodes = self.nodes.borrow_mut();
         let node = nodes.entry((addr.to_owned(), is_cluster_replica)).or_insert_with(|| {
             let stats = Arc::new(NodeStats::default());
-            self.meter.insight.add_node(&plan.config.name, addr, Arc::clone(&stats));
+            self.meter.registry.add_node(&plan.config.name, addr, Arc::clone(&stats));
             let node = Node {
                 addr: addr.into(),
                 is_cluster_replica,

@@ -11,10 +11,10 @@ use base::MonoTime;
 use tokio::time::{Instant, Sleep};
 
 use crate::clock;
-use crate::insight::ClientInfo;
 use crate::mailbox::{MESSAGES_MAX, Mailbox};
 use crate::net::{InBuffer, Round, Step, Stream};
 use crate::pool::Pool;
+use crate::registry::ClientInfo;
 use crate::worker::scratch;
 use crate::{memcached, redis};
 

@@ -14,14 +14,14 @@ use tokio::task::{AbortHandle, spawn_local};
 
 use crate::clock;
 use crate::hot::Sketch;
-use crate::insight::{ClientInfo, Registry};
 use crate::listener::{Accepted, Acceptor, Listener};
 use crate::mailbox::Mailbox;
 use crate::meter::{Meter, PoolStats};
 use crate::net::{SCRATCH, Stream};
 use crate::pool::Pool;
+use crate::registry::{ClientInfo, Registry};
 use crate::topology::{Plan, PoolPlan};
-use crate::{session, spare};
+use crate::{buffer_pool, session};
 
 thread_local! {
     static READ_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; SCRATCH]);
@@ -63,7 +63,7 @@ impl Channels {
 /// Runs until the plan channel closes, then waits for requests in flight. Signals `started` once the thread is listening.
 pub fn run(
     plans: watch::Receiver<Arc<Plan>>,
-    insight: Arc<Registry>,
+    registry: Arc<Registry>,
     channels: Channels,
     started: std::sync::mpsc::SyncSender<()>,
 ) {
@@ -81,7 +81,7 @@ pub fn run(
         }
     };
     let worker = Rc::new(Worker {
-        insight,
+        registry,
         peers: channels.peers,
         next_thread: Cell::new(0),
         pools: RefCell::default(),
@@ -93,7 +93,7 @@ pub fn run(
 }
 
 struct Worker {
-    insight: Arc<Registry>,
+    registry: Arc<Registry>,
     /// As in [`Channels`].
     peers: Option<Vec<mpsc::Sender<Handoff>>>,
     /// Counts accepted connections, to pick the thread of the next one.
@@ -214,8 +214,8 @@ impl Worker {
         let name = &plan.config.name;
         let stats = Arc::new(PoolStats::new(plan.table.commands().len()));
         let hot = Arc::new(parking_lot::Mutex::new(Sketch::default()));
-        self.insight.add_pool(name, Arc::clone(&stats), Arc::clone(&hot));
-        let meter = Meter::new(name, stats, Arc::clone(&self.insight), hot);
+        self.registry.add_pool(name, Arc::clone(&stats), Arc::clone(&hot));
+        let meter = Meter::new(name, stats, Arc::clone(&self.registry), hot);
         Pool::new(Arc::clone(plan), Rc::new(meter))
     }
 
@@ -257,7 +257,7 @@ impl Worker {
     async fn watch_kills(self: Rc<Worker>) {
         loop {
             // Also check periodically, because a notification during a check is missed.
-            let _called = tokio::time::timeout(Duration::from_secs(1), self.insight.kills.notified()).await;
+            let _called = tokio::time::timeout(Duration::from_secs(1), self.registry.kills.notified()).await;
             for (client_info, mailbox) in self.sessions.borrow().values() {
                 if client_info.is_killed.load(Ordering::Relaxed) {
                     mailbox.abort();
@@ -273,7 +273,7 @@ const BUFFER_LIFETIME: Duration = Duration::from_secs(3);
 async fn free_pooled_buffers() {
     loop {
         tokio::time::sleep(BUFFER_LIFETIME).await;
-        spare::clear();
+        buffer_pool::clear();
     }
 }
 
@@ -313,7 +313,7 @@ async fn serve(worker: Rc<Worker>, accepted: Accepted, pool: Rc<Pool>, clients: 
         && worker.has(&pool)
     {
         drop(view);
-        let client_info = worker.insight.add_client(&pool.name(), peer, local);
+        let client_info = worker.registry.add_client(&pool.name(), peer, local);
         let mailbox = Mailbox::new(client_info.id, Rc::clone(&pool.meter));
         worker
             .sessions
@@ -325,7 +325,7 @@ async fn serve(worker: Rc<Worker>, accepted: Accepted, pool: Rc<Pool>, clients: 
         pool.meter.stats.clients.sub(1);
         mailbox.close();
         worker.sessions.borrow_mut().remove(&client_info.id);
-        worker.insight.remove_client(client_info.id);
+        worker.registry.remove_client(client_info.id);
     }
     clients.set(clients.get() - 1);
 }

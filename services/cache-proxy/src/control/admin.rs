@@ -77,7 +77,7 @@ impl Control {
         let state = self.state.lock();
         let plans: Vec<_> = state.pools.values().map(|pool| Arc::clone(&pool.plan)).collect();
         drop(state);
-        metrics::render(&self.insight, &plans)
+        metrics::render(&self.registry, &plans)
     }
 
     fn pools_text(&self) -> String {

@@ -20,8 +20,8 @@ use tokio::task::JoinHandle;
 
 use crate::command::Table;
 use crate::config::{Backend, Config, PoolConfig, Protocol};
-use crate::insight::Registry;
 use crate::listener::{Address, Listen, Listener};
+use crate::registry::Registry;
 use crate::topology::{Plan, PoolPlan, Topology};
 use crate::users::User;
 
@@ -29,7 +29,7 @@ use crate::users::User;
 pub struct Control {
     state: Mutex<State>,
     plans: watch::Sender<Arc<Plan>>,
-    insight: Arc<Registry>,
+    registry: Arc<Registry>,
     path: Option<PathBuf>,
 }
 
@@ -54,14 +54,14 @@ impl Drop for PoolState {
 
 impl Control {
     /// Publishes the first plan and starts the background tasks. `path` is the configuration file to watch.
-    pub fn start(config: Config, path: Option<PathBuf>, insight: Arc<Registry>) -> anyhow::Result<Arc<Control>> {
+    pub fn start(config: Config, path: Option<PathBuf>, registry: Arc<Registry>) -> anyhow::Result<Arc<Control>> {
         let control = Arc::new(Control {
             state: Mutex::new(State {
                 config: Config::default(),
                 pools: BTreeMap::new(),
             }),
             plans: watch::Sender::new(Arc::new(Plan::default())),
-            insight,
+            registry,
             path,
         });
         control.apply_config(config).context("start")?;

@@ -17,7 +17,7 @@ pub type Statistics<'a> = Vec<(&'a [u8], Vec<u8>)>;
 
 /// Returns the proxy's own statistics.
 pub fn own(pool: &Pool, view: &View) -> Statistics<'static> {
-    let pools = pool.meter.insight.pools();
+    let pools = pool.meter.registry.pools();
     let thread_stats = pools.iter().filter(|(name, _)| *name == view.config.name);
     let sum = |of: fn(&crate::meter::PoolStats) -> u64| thread_stats.clone().map(|(_, stats)| of(stats)).sum::<u64>();
     let statistics: [(&[u8], u64); 7] = [

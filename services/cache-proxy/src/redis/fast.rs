@@ -2,10 +2,10 @@
 //! Everything else takes the general path, [`Session::request`], which gives the same replies.
 
 use super::Session;
-use crate::ahead::{AHEAD, prefetch};
 use crate::command::plain::{Plain, PlainCommands};
 use crate::conn::Pending;
 use crate::meter::RequestRecord;
+use crate::prefetch::{AHEAD, prefetch};
 use crate::resp::{short_bulk, short_header};
 
 /// A complete request that qualifies for the fast path.

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use super::{Flow, Request, Session};
 use crate::backend_info::Report;
 use crate::hash::{SLOTS, slot};
-use crate::insight::ClientInfo;
 use crate::meter::RequestRecord;
 use crate::pool::View;
+use crate::registry::ClientInfo;
 use crate::resp::number;
 use crate::resp::write;
 
@@ -47,7 +47,7 @@ impl Session {
 
     /// The `Server` section of `INFO`.
     fn server_section(&self, view: &View, backend: &Report) -> String {
-        let process = &self.pool.meter.insight.process;
+        let process = &self.pool.meter.registry.process;
         let uptime = crate::clock::now().since(process.started).as_secs();
         let mode = if view.topology.is_cluster() { "cluster" } else { "standalone" };
         let port = self.client_info.local.rsplit_once(':').map_or("0", |(_host, port)| port);
@@ -82,12 +82,12 @@ impl Session {
                     .iter()
                     .any(|word| word == section || matches!(word.as_str(), "all" | "everything" | "default"))
         };
-        let insight = &self.pool.meter.insight;
+        let registry = &self.pool.meter.registry;
         let mut text = String::new();
         if is_requested("server") {
             text += &self.server_section(view, &backend);
         }
-        let thread_stats: Vec<_> = insight
+        let thread_stats: Vec<_> = registry
             .pools()
             .into_iter()
             .filter(|(pool, _)| *pool == view.config.name)
@@ -157,10 +157,10 @@ impl Session {
     }
 
     pub(super) fn slowlog(&self, view: &View, request: Request<'_>, name: &str, record: RequestRecord) -> Flow {
-        let insight = &self.pool.meter.insight;
+        let registry = &self.pool.meter.registry;
         let pool = &view.config.name;
         let entries = || {
-            let mut entries = insight.slow_entries(pool);
+            let mut entries = registry.slow_entries(pool);
             entries.retain(|entry| self.may_see(&entry.request.key));
             entries
         };
@@ -170,7 +170,7 @@ impl Session {
                 self.reply_now(record, |out| write::integer(out, count as i64))
             }
             "slowlog|reset" => {
-                insight.slow_reset(pool);
+                registry.slow_reset(pool);
                 self.reply_now(record, |out| write::simple(out, "OK"))
             }
             "slowlog|get" => {
@@ -220,7 +220,7 @@ impl Session {
         let Some(limit) = limit else {
             return self.error("ERR syntax error: expected HOTKEYS [BIG] [COUNT]");
         };
-        let (hot, big) = self.pool.meter.insight.hot(&self.view.config.name);
+        let (hot, big) = self.pool.meter.registry.hot(&self.view.config.name);
         let mut ranked = if is_big { big } else { hot };
         ranked.retain(|(key, _)| self.may_see(key));
         ranked.truncate(limit);

@@ -270,7 +270,7 @@ write::bulk(out, name.as_bytes())
                 self.reply_now(record, |out| write::bulk(out, line.as_bytes()))
             }
             "client|list" => {
-                let clients = self.pool.meter.insight.clients(&self.view.config.name);
+                let clients = self.pool.meter.registry.clients(&self.view.config.name);
                 let lines: String = clients.iter().map(|client_info| super::info::client_line(client_info)).collect();
                 self.reply_now(record, |out| write::bulk(out, lines.as_bytes()))
             }
@@ -345,14 +345,14 @@ write::bulk(out, name.as_bytes())
         if request.args.len() > 2 + 2 * FILTERS_MAX {
             return self.error(&format!("ERR CLIENT KILL takes at most {FILTERS_MAX} filters"));
         }
-        let all = self.pool.meter.insight.clients(&self.view.config.name);
+        let all = self.pool.meter.registry.clients(&self.view.config.name);
         let text = |at| String::from_utf8_lossy(request.arg(at)).into_owned();
         if request.args.len() == 3 {
             let found: Vec<_> = all.into_iter().filter(|client_info| client_info.addr == text(2)).collect();
             if found.is_empty() {
                 return self.error("ERR No such client");
             }
-            self.pool.meter.insight.kill(&found);
+            self.pool.meter.registry.kill(&found);
             return self.reply_now(record, |out| write::simple(out, "OK"));
         }
         let mut found = all;
@@ -369,7 +369,7 @@ write::bulk(out, name.as_bytes())
             }
         }
         found.retain(|client_info| !skips_me || client_info.id != self.client_info.id);
-        self.pool.meter.insight.kill(&found);
+        self.pool.meter.registry.kill(&found);
         self.reply_now(record, |out| write::integer(out, found.len() as i64))
     }
 

@@ -1,10 +1,10 @@
 //! The session of a Redis client: its user, its state, and the routing of its requests.
 
 mod admin;
+mod dedicated;
 pub(crate) mod fast;
 mod info;
 mod local;
-mod private;
 pub mod retry;
 pub mod split;
 
@@ -17,12 +17,12 @@ use crate::clock;
 use crate::command::{Command, Handling};
 use crate::config::ReadPolicy;
 use crate::conn::{Conn, ConnSettings, Pending};
-use crate::insight::ClientInfo;
 use crate::join::JoinKind;
 use crate::mailbox::Mailbox;
 use crate::meter::RequestRecord;
 use crate::net::Step;
 use crate::pool::{Pool, View};
+use crate::registry::ClientInfo;
 use crate::resp::request::{Arg, Found, Limits, RequestParser};
 use crate::resp::write::{self, Version};
 use crate::resp::{Malformed, inline};
@@ -31,7 +31,7 @@ use crate::topology::NodeInfo;
 use crate::users::User;
 
 pub(crate) use admin::deliver_scan;
-use private::Txn;
+use dedicated::Txn;
 
 /// The request limits before authentication, as in Redis.
 const UNAUTHENTICATED_LIMITS: Limits = Limits {

@@ -90,7 +90,7 @@ fn plain_clients_use_a_cluster_through_a_reshard_and_a_masters_death() {
     assert!(client.ask("CLUSTER NODES").contains("myself,master"));
     assert!(client.ask("CLUSTER SHARDS").contains("online"));
     assert!(client.ask("SELECT 1").starts_with("!ERR DB index"));
-    crate::private::assert_sharded_delivery(&proxy);
+    crate::dedicated::assert_sharded_delivery(&proxy);
     let is_over = Arc::new(AtomicBool::new(false));
     let others = ["one", "two", "three"].map(|name| load(&proxy, name, &keys[..60], &is_over));
     reshard(&cluster, &mut client, &keys);
