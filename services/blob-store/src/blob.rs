@@ -1,4 +1,4 @@
-//! The way of a blob out: any range of it, as it was uploaded or as zstd, in pieces.
+//! Reads a blob in pieces: any range of it, either as uploaded or as zstd.
 
 use std::fs::File;
 use std::io::{self, IoSliceMut};
@@ -10,43 +10,43 @@ use rustix::io::{Errno, ReadWriteFlags};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::frames::{FRAME, Form, SMALL, Table, frame_len, frames_of, table_len, wrap_raw};
-use crate::hot::{AS_STORED, Frame, Kept, KeptFile};
+use crate::hot::{AS_STORED, Frame, Cached, CachedFile};
 use crate::index::{Entry, Place};
 use crate::loan::{LOAN_MIN, Lender, Loan};
 use crate::segments::SegmentFile;
 use crate::store::Inner;
 use crate::{Error, metrics};
 
-/// Bytes of a piece that is passed on as it lies on disk. A multiple of [`FRAME`].
+/// The size of a piece that is returned in its stored form. A multiple of [`FRAME`].
 const PIECE: u64 = 2 * FRAME as u64;
 
-/// Where a blob's bytes are read from; holds them against deletion.
+/// Where a blob's bytes are read from. It keeps them readable after a deletion.
 pub(crate) enum Source {
     Segment(Arc<SegmentFile>, u64),
-    /// A file of its own, under a lease that [`Blob`] ends.
+    /// A separate file, under a lease that ends when the [`Blob`] is dropped.
     Leased(u64),
 }
 
-/// In which form a reader wants content.
+/// The encoding in which a reader receives content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encoding {
     Identity,
     Zstd,
 }
 
-/// A blob open for reading. It stays readable whatever happens to it in the store.
+/// A blob that is open for reading. It stays readable even if it is evicted or replaced.
 pub struct Blob {
     store: Arc<Inner>,
     entry: Entry,
     source: Source,
     file: Option<File>,
     table: OnceLock<Table>,
-    /// Read before: its content is worth memory.
+    /// The blob has been read before, so its content is worth caching.
     is_popular: bool,
     used_before: u32,
 }
 
-/// What the index says of a blob that is to be read.
+/// The result of looking up a blob in the index.
 pub(crate) struct Found {
     pub(crate) entry: Entry,
     pub(crate) source: Source,
@@ -86,7 +86,7 @@ impl Blob {
         Ok(blob)
     }
 
-    /// Bytes of content.
+    /// Returns the length of the content.
     pub fn len(&self) -> u64 {
         self.entry.len
     }
@@ -99,17 +99,17 @@ impl Blob {
         self.entry.form()
     }
 
-    /// When it was used before this time, in seconds since 1970.
+    /// Returns the time of the previous use, in Unix seconds.
     pub fn used_before(&self) -> u32 {
         self.used_before
     }
 
-    /// XXH3-64 of the content.
+    /// Returns the XXH3-64 of the content.
     pub fn checksum(&self) -> u64 {
         self.entry.check
     }
 
-    /// Bytes that [`Encoding::Zstd`] gives from the start.
+    /// Returns the length of the whole blob in [`Encoding::Zstd`].
     pub fn zstd_len(&self) -> u64 {
         match self.form() {
             Form::Zstd => self.frames_end(),
@@ -121,14 +121,14 @@ impl Blob {
         }
     }
 
-    /// Content `[start, end)`, or what of it there is.
+    /// Returns a cursor over the content in `start..end`, clamped to the blob's length.
     pub fn range(self: &Arc<Self>, start: u64, end: u64) -> Cursor {
         let end = end.min(self.len());
         self.cursor(Encoding::Identity, start.min(end), end)
     }
 
-    /// All content from `start` on, in the form that is asked for. Frames are passed on as they lie, but for one that `start`
-    /// cuts.
+    /// Returns a cursor over the content from `start` on. Stored zstd frames are returned unchanged, except for one that `start`
+    /// falls into.
     pub fn from(self: &Arc<Self>, start: u64, encoding: Encoding) -> Cursor {
         self.cursor(encoding, start.min(self.len()), self.len())
     }
@@ -144,7 +144,7 @@ impl Blob {
         }
     }
 
-    /// All content, for blobs that are known to be small.
+    /// Reads the whole content. Use it only for blobs that are known to be small.
     pub fn read_all(self) -> Result<Vec<u8>, Error> {
         let mut content = Vec::with_capacity(self.len() as usize);
         let mut cursor = Arc::new(self).range(0, u64::MAX);
@@ -154,14 +154,14 @@ impl Blob {
         Ok(content)
     }
 
-    /// Reads everything and compares it with what was written. [`Error::Damaged`] if it differs.
+    /// Reads the whole content and verifies its checksum. Returns [`Error::Corrupt`] on a mismatch.
     pub(crate) fn check(&self) -> Result<(), Error> {
         let mut hasher = Xxh3::new();
         let mut at = 0;
         while at < self.len() {
             let piece = match self.content(at, self.len(), true)? {
                 Some(piece) => piece,
-                None => return Err(Error::Damaged),
+                None => return Err(Error::Corrupt),
             };
             hasher.update(&piece);
             at += piece.len() as u64;
@@ -169,7 +169,7 @@ impl Blob {
         if hasher.digest() == self.entry.check {
             Ok(())
         } else {
-            Err(Error::Damaged)
+            Err(Error::Corrupt)
         }
     }
 
@@ -177,7 +177,7 @@ impl Blob {
         self.form() == Form::Zstd && self.len() >= SMALL as u64
     }
 
-    /// Where the zstd frames end and the table begins.
+    /// Returns the offset where the zstd frames end and the seek table begins.
     fn frames_end(&self) -> u64 {
         match self.has_table() {
             true => self.entry.stored - table_len(frames_of(self.len())),
@@ -185,7 +185,7 @@ impl Blob {
         }
     }
 
-    /// Where frame `frame` lies. `None`: the disk would have to be waited for.
+    /// Returns the stored range of a frame, or `None` if that would block on the disk.
     fn frame(&self, frame: u64, wait: bool) -> Result<Option<(u64, u64)>, Error> {
         if !self.has_table() {
             return Ok(Some((0, self.entry.stored)));
@@ -200,7 +200,7 @@ impl Blob {
         Ok(self.table.get().map(|table| table.frame(frame)))
     }
 
-    /// Content from `at`, to `end` or earlier. `None`: the disk would have to be waited for.
+    /// Returns content from `at` up to at most `end`, or `None` if that would block on the disk.
     fn content(&self, at: u64, end: u64, wait: bool) -> Result<Option<Bytes>, Error> {
         if self.form() == Form::Raw {
             return self.piece(at, end.min(at + PIECE), wait);
@@ -215,10 +215,10 @@ impl Blob {
         )))
     }
 
-    /// Content of frame `number`. `None`: the disk would have to be waited for.
+    /// Returns the content of frame `number`, or `None` if that would block on the disk.
     fn frame_content(&self, number: u64, wait: bool) -> Result<Option<Bytes>, Error> {
-        if let Some(kept) = self.kept(number) {
-            let content = kept.read(frame_len(self.len(), number) as usize, wait);
+        if let Some(cached) = self.cached(number) {
+            let content = cached.read(frame_len(self.len(), number) as usize, wait);
             if let Some(content) = content.map_err(Error::io("read cached content"))? {
                 metrics::HOT_HITS.inc();
                 return Ok(Some(content));
@@ -246,26 +246,26 @@ impl Blob {
         }
     }
 
-    /// Worth memory. A blob in doubt is read from the disk: that is what it is checked for.
+    /// Returns true if the blob may use the hot cache. A suspect blob may not, because its check must read the disk.
     fn is_hot(&self) -> bool {
         self.is_popular && !self.entry.is_suspect()
     }
 
-    /// Content of frame `number`, if it is in memory.
-    fn kept(&self, number: u64) -> Option<Kept> {
+    /// Returns frame `number` from the hot cache.
+    fn cached(&self, number: u64) -> Option<Cached> {
         self.is_hot().then(|| self.store.hot.get(&self.hot_frame(number))).flatten()
     }
 
-    /// The file it lies in.
+    /// Returns the file that contains the blob.
     pub(crate) fn file(&self) -> io::Result<&File> {
         match (&self.source, &self.file) {
             (Source::Segment(segment, _), _) => segment.file(),
             (Source::Leased(_), Some(file)) => Ok(file),
-            (Source::Leased(_), None) => unreachable!("a leased blob is opened or not handed out"),
+            (Source::Leased(_), None) => unreachable!("a leased blob is always open"),
         }
     }
 
-    /// Where in that file it starts.
+    /// Returns the blob's offset in that file.
     fn base(&self) -> u64 {
         match self.source {
             Source::Segment(_, offset) => offset,
@@ -273,32 +273,32 @@ impl Blob {
         }
     }
 
-    /// Drops the blob from the store: it is not what was written.
-    pub(crate) fn drop_damaged(&self) -> Result<(), Error> {
+    /// Removes the corrupt blob from the store.
+    pub(crate) fn remove_corrupt(&self) -> Result<(), Error> {
         self.store.forget(&self.entry.key, self.entry.place(), "damage")
     }
 
-    /// Bytes `[start, end)` as they lie on disk, for a reader. Small blobs that are read again are kept in memory so as well: to copy one out
-    /// of the page cache is a seventh of a GET.
+    /// Returns the stored bytes `start..end` for a reader. Small popular blobs are also cached in this form, because copying one
+    /// from the page cache takes a seventh of the time of a GET.
     fn piece(&self, start: u64, end: u64, wait: bool) -> Result<Option<Bytes>, Error> {
-        let is_kept = self.is_hot() && start == 0 && end == self.entry.stored && end < LOAN_MIN;
-        // The same content may have come in another form, or in other frames, before.
+        let is_cached_blob = self.is_hot() && start == 0 && end == self.entry.stored && end < LOAN_MIN;
+        // The same content may have been stored earlier in another form or with other frames.
         let frame = self.hot_frame(AS_STORED + self.form() as u64);
-        if is_kept
-            && let Some(Kept::Heap(piece)) = self.store.hot.get(&frame)
+        if is_cached_blob
+            && let Some(Cached::Heap(piece)) = self.store.hot.get(&frame)
             && piece.len() as u64 == end
         {
             metrics::HOT_HITS.inc();
             return Ok(Some(piece));
         }
         let piece = self.stored(start, end, wait)?.map(Bytes::from);
-        if let Some(piece) = piece.as_ref().filter(|_| is_kept) {
+        if let Some(piece) = piece.as_ref().filter(|_| is_cached_blob) {
             self.store.hot.put(frame, piece);
         }
         Ok(piece)
     }
 
-    /// Bytes `[start, end)` as they lie on disk.
+    /// Reads the stored bytes `start..end`.
     fn stored(&self, start: u64, end: u64, wait: bool) -> Result<Option<Vec<u8>>, Error> {
         let file = self.file().map_err(Error::io("open a blob file"))?;
         let base = self.base();
@@ -306,13 +306,13 @@ impl Blob {
         let read = if wait {
             Ok(false)
         } else {
-            read_at_once(file, &mut bytes, base + start)
+            read_nonblocking(file, &mut bytes, base + start)
         };
         match read {
             Ok(true) => Ok(Some(bytes)),
             Ok(false) if wait => match file.read_exact_at(&mut bytes, base + start) {
                 Ok(()) => Ok(Some(bytes)),
-                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(Error::Damaged),
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(Error::Corrupt),
                 Err(source) => Err(Error::Io {
                     act: "read a blob",
                     source,
@@ -327,9 +327,9 @@ impl Blob {
     }
 }
 
-/// Fills `bytes` if the page cache has them all; false if the disk would have to be waited for. File systems that cannot tell
-/// are taken for ones in memory.
-pub(crate) fn read_at_once(file: &File, bytes: &mut [u8], at: u64) -> io::Result<bool> {
+/// Fills `bytes` from the page cache. Returns false if that would block on the disk. A file system without `RWF_NOWAIT` is
+/// assumed to be in memory.
+pub(crate) fn read_nonblocking(file: &File, bytes: &mut [u8], at: u64) -> io::Result<bool> {
     let len = bytes.len();
     let read = rustix::io::preadv2(file, &mut [IoSliceMut::new(bytes)], at, ReadWriteFlags::NOWAIT);
     match read {
@@ -344,35 +344,35 @@ pub(crate) fn read_at_once(file: &File, bytes: &mut [u8], at: u64) -> io::Result
     }
 }
 
-/// What [`wrap_raw`] makes of this many bytes.
+/// Returns the length of [`wrap_raw`]'s output for `len` bytes.
 fn wrapped_len(len: u64) -> u64 {
     6 + len + 3 * len.div_ceil(128 << 10).max(1)
 }
 
-/// What [`Cursor::next`] gives.
+/// The result of [`Cursor::next`].
 #[derive(Debug)]
 pub enum Step {
     Data(Bytes),
-    /// The disk has to be waited for: call again where that is allowed.
+    /// The read would block on the disk. Call again from a thread that may block.
     Wait,
     End,
 }
 
-/// Gives a blob's content piece by piece.
+/// Reads a blob's content piece by piece.
 pub struct Cursor {
     blob: Arc<Blob>,
     encoding: Encoding,
-    /// Next byte of content.
+    /// The next offset in the content.
     at: u64,
     end: u64,
-    /// Next byte on disk, once frames are passed on as they lie.
+    /// The next stored offset, once frames are being returned unchanged.
     stored_at: Option<u64>,
-    /// Nothing in zstd is still a frame.
+    /// Empty content must still produce one zstd frame.
     is_empty_due: bool,
 }
 
 impl Cursor {
-    /// The next piece. With `wait` false it never waits for the disk. A blob found damaged is dropped from the store.
+    /// Returns the next piece. It blocks on the disk only if `wait` is true. A corrupt blob is removed from the store.
     pub fn next(&mut self, wait: bool) -> Result<Step, Error> {
         if std::mem::take(&mut self.is_empty_due) {
             return Ok(Step::Data(wrap_raw(&[]).into()));
@@ -382,21 +382,21 @@ impl Cursor {
             (Encoding::Zstd, Form::Zstd) => self.next_frames(wait),
             (Encoding::Zstd, Form::Raw) => self.next_wrapped(wait),
         };
-        if let Err(Error::Damaged) = step {
-            self.blob.drop_damaged()?;
+        if let Err(Error::Corrupt) = step {
+            self.blob.remove_corrupt()?;
         }
         step
     }
 
-    /// What [`Cursor::next`] would give, and more of it, where it can be sent as it lies in a file: then it need not be read.
-    /// `None`: it cannot, or the disk would have to be waited for.
+    /// Returns the next bytes as a file range that can be sent without reading it. The range may be longer than a piece of
+    /// [`Cursor::next`]. Returns `None` if the bytes are not in a file in this form, or are not in the page cache.
     pub fn lend(&mut self) -> Result<Option<Loan>, Error> {
         if self.is_empty_due || self.end.saturating_sub(self.at) < LOAN_MIN {
             return Ok(None);
         }
         let loan = match (self.encoding, self.blob.form()) {
             (Encoding::Identity, Form::Raw) => self.lend_stored(self.at, self.end),
-            (Encoding::Identity, Form::Zstd) => self.lend_kept(),
+            (Encoding::Identity, Form::Zstd) => self.lend_cached(),
             (Encoding::Zstd, Form::Zstd) => self.lend_frames(),
             (Encoding::Zstd, Form::Raw) => Ok(None),
         };
@@ -413,19 +413,19 @@ impl Cursor {
         Loan::new(&self.blob, Lender::Stored, self.blob.base() + start, end - start)
     }
 
-    /// As much as one file of kept content holds.
-    fn lend_kept(&self) -> io::Result<Option<Loan>> {
+    /// Lends as much as one file of the hot cache holds.
+    fn lend_cached(&self) -> io::Result<Option<Loan>> {
         let number = self.at / FRAME as u64;
-        let Some(Kept::File(KeptFile { file, at, frames })) = self.blob.kept(number) else {
+        let Some(Cached::File(CachedFile { file, at, frames })) = self.blob.cached(number) else {
             return Ok(None);
         };
         let first = number * FRAME as u64;
         let end = self.end.min(first + frames * FRAME as u64);
         metrics::HOT_HITS.inc_by(frames_of(end - first));
-        Loan::new(&self.blob, Lender::Kept(file), at + self.at - first, end - self.at)
+        Loan::new(&self.blob, Lender::Cached(file), at + self.at - first, end - self.at)
     }
 
-    /// Frames up to the last one, without the table behind them.
+    /// Lends the remaining frames, without the seek table.
     fn lend_frames(&mut self) -> io::Result<Option<Loan>> {
         let end = self.blob.frames_end();
         let start = match self.stored_at {
@@ -477,7 +477,7 @@ impl Cursor {
         Ok(Step::Data(piece))
     }
 
-    /// Where to start among the frames; a frame cut by the start is made anew from its rest.
+    /// Finds the first stored frame to return. If the start is inside a frame, the rest of that frame is compressed again.
     fn first_frames(&mut self, wait: bool) -> Result<Step, Error> {
         let number = self.at / FRAME as u64;
         if self.at >= self.end {

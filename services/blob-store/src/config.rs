@@ -1,48 +1,49 @@
-//! Limits and promises of a store.
+//! The limits and durability options of a store.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::Error;
 
-/// When an upload is answered.
+/// When an upload is acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SyncMode {
-    /// Once the system has the bytes: a killed process loses nothing, a power cut what was not written back. After one,
-    /// blobs are checked before they are served.
+    /// Once the kernel has the bytes. Killing the process loses nothing, but a power cut loses what was not written back. After a
+    /// power cut, blobs are verified before they are served.
     #[default]
     Never,
-    /// Once the disk has them.
+    /// Once the bytes are synced to disk.
     Always,
 }
 
 /// Options of a store.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Where it lives; made when missing.
+    /// The data directory. It is created if it is missing.
     pub dir: PathBuf,
-    /// Bytes on disk that are never exceeded, uploads in flight included.
+    /// The hard limit of bytes on disk, including uploads in flight.
     pub size_max: u64,
-    /// Bytes above which eviction starts. Below `size_max`, or uploads are refused while it catches up.
+    /// The size above which eviction starts. It should be below `size_max`, or uploads are rejected while eviction catches up.
     pub size_soft: u64,
-    /// Free bytes that the disk keeps; below, blobs are evicted, and uploads refused below half. `None`: 2 % of it, at most 1 GiB.
+    /// The free disk space to maintain. Below it, blobs are evicted, and below half of it, uploads are rejected. `None` means 2%
+    /// of the disk, at most 1 GiB.
     pub disk_free_min: Option<u64>,
-    /// Blobs not used for this long are dropped. Zero: never.
+    /// Blobs that are unused for this long are removed. Zero disables expiry.
     pub age_max: Duration,
     pub sync: SyncMode,
     /// zstd level, 1 to 19.
     pub level: i32,
-    /// Bytes of memory for uploads in flight and, as far as they leave it, for content of blobs that are read often.
+    /// The memory for uploads in flight. The hot cache uses what they leave free.
     pub memory_max: u64,
-    /// How long a blocking upload waits for room before it is refused.
-    pub room_wait: Duration,
+    /// How long a blocking upload waits for free space before it is rejected.
+    pub space_wait: Duration,
 }
 
-/// Below this, journal, folders and one segment leave no room for blobs.
+/// Below this size, the journal, the directories and one segment leave no space for blobs.
 pub const SIZE_MIN: u64 = 16 << 20;
 
 impl Config {
-    /// A store in `dir` of at most `size_max` bytes; eviction starts at 95 % of that.
+    /// Returns the options for a store of at most `size_max` bytes in `dir`. Eviction starts at 95% of that.
     pub fn new(dir: impl Into<PathBuf>, size_max: u64) -> Config {
         Config {
             dir: dir.into(),
@@ -53,13 +54,13 @@ impl Config {
             sync: SyncMode::Never,
             level: 1,
             memory_max: 160 << 20,
-            room_wait: Duration::from_secs(2),
+            space_wait: Duration::from_secs(2),
         }
     }
 
-    /// Every limit in its bounds?
+    /// Validates the options.
     pub(crate) fn check(&self) -> Result<(), Error> {
-        let fault = match () {
+        let message = match () {
             () if self.size_max < SIZE_MIN => {
                 format!("the size limit of {} bytes is below the minimum of {SIZE_MIN}", self.size_max)
             }
@@ -69,10 +70,10 @@ impl Config {
             () if !(1..=19).contains(&self.level) => format!("invalid zstd level {}: expected 1 to 19", self.level),
             () => return Ok(()),
         };
-        Err(Error::Config(fault))
+        Err(Error::Config(message))
     }
 
-    /// Bytes of a segment: small enough that eviction frees whole ones, large enough that they are few.
+    /// Returns the segment size: small enough that eviction frees whole segments, and large enough that there are few.
     pub(crate) fn segment_bytes(&self) -> u64 {
         (self.size_max / 64).clamp(256 << 10, 64 << 20)
     }

@@ -1,25 +1,25 @@
-//! The disk under a store: what it has free, and how much must go so that it keeps enough.
+//! Measures the free disk space, and decides how much to evict to maintain a minimum.
 
 use std::path::Path;
 use std::time::Duration;
 
 use base::MonoTime;
 
-/// What was deleted shows in the free bytes by then, if ever: btrfs tells every half minute.
-const SHOWN_WITHIN: Duration = Duration::from_secs(60);
-/// After that a disk that gave nothing back is tried again: a snapshot may have been dropped.
-const GIVEN_UP_FOR: Duration = Duration::from_secs(60 * 60);
+/// Deleted bytes appear as free space within this time, if at all. btrfs updates the figure every 30 seconds.
+const FREED_WITHIN: Duration = Duration::from_secs(60);
+/// How long eviction pauses after it freed no space. It then tries again, because a snapshot may have been deleted.
+const PAUSE: Duration = Duration::from_secs(60 * 60);
 
-/// The disk that a folder lies on, in bytes.
+/// The size and free space of a file system, in bytes.
 #[derive(Default)]
 pub(crate) struct Disk {
     pub(crate) size: u64,
-    /// What it has for us.
+    /// The space that is available to this process.
     pub(crate) free: u64,
 }
 
 impl Disk {
-    /// `None` if it does not tell.
+    /// Measures the file system of `dir`. Returns `None` if `statvfs` fails.
     pub(crate) fn of(dir: &Path) -> Option<Disk> {
         let stat = rustix::fs::statvfs(dir).ok()?;
         Some(Disk {
@@ -29,70 +29,73 @@ impl Disk {
     }
 }
 
-/// What a disk lacks, and what went for it already. That may show late, or never where a snapshot holds it: who goes by free bytes alone
-/// empties the store.
+/// Tracks how much was evicted for a shortage of disk space.
+///
+/// Deleted bytes can appear as free space late, or never if a snapshot holds them. Evicting until the free space recovers would
+/// then empty the store. Evicted bytes therefore count as free until they appear, and eviction pauses if they do not. If 100
+/// bytes are missing and 100 were evicted, the next round evicts nothing even if the disk still reports the same.
 #[derive(Default)]
 pub(crate) struct Shortage {
     free: u64,
-    /// Bytes that went since `since`, and by how many the free ones have grown meanwhile.
-    gone: u64,
-    shown: u64,
-    /// Of `gone`, what had at least half of the time to show.
-    judged: u64,
+    /// The bytes evicted since `since`, and the growth of the free space in that time.
+    evicted: u64,
+    freed: u64,
+    /// The part of `evicted` that has had at least half of [`FREED_WITHIN`] to appear.
+    due: u64,
     since: MonoTime,
-    /// What went did not show: nothing more goes for a while, or before the disk has enough again.
-    is_vain: bool,
+    /// Eviction freed no space. It pauses for [`PAUSE`], or until the disk has enough space again.
+    is_paused: bool,
 }
 
 impl Shortage {
-    /// Takes note of what the disk has free.
-    pub(crate) fn see(&mut self, free: u64) {
-        self.shown += free.saturating_sub(self.free);
+    /// Records the current free space.
+    pub(crate) fn observe(&mut self, free: u64) {
+        self.freed += free.saturating_sub(self.free);
         self.free = free;
     }
 
-    /// How many of `evictable` bytes are to go now, so that `free_min` are free once all that went shows.
+    /// Returns how many of the `evictable` bytes to evict now, so that `free_min` bytes are free once all evictions appear.
     pub(crate) fn evict(&mut self, now: MonoTime, free_min: u64, evictable: u64) -> u64 {
-        let lacking = free_min.saturating_sub(self.free);
-        if lacking == 0 {
+        let missing = free_min.saturating_sub(self.free);
+        if missing == 0 {
             *self = Shortage {
                 free: self.free,
                 ..Shortage::default()
             };
         }
-        if lacking == 0 || (self.is_vain && now.since(self.since) < GIVEN_UP_FOR) {
+        if missing == 0 || (self.is_paused && now.since(self.since) < PAUSE) {
             return 0;
         }
-        let is_over = now.since(self.since) >= SHOWN_WITHIN;
-        // Others may have taken a part of it before it was seen.
-        if is_over && !self.is_vain && self.shown < self.judged / 4 {
-            (self.is_vain, self.since) = (true, now);
-            let (gone, free) = (self.gone, self.free);
+        let is_over = now.since(self.since) >= FREED_WITHIN;
+        // Other programs may have used some of the freed space before it was measured.
+        if is_over && !self.is_paused && self.freed < self.due / 4 {
+            (self.is_paused, self.since) = (true, now);
+            let (evicted, free) = (self.evicted, self.free);
             tracing::warn!(
-                gone,
+                gone = evicted,
                 free,
                 "eviction did not free disk space, perhaps because of a snapshot; pausing free-space eviction for an hour"
             );
             return 0;
         }
-        if is_over || self.shown >= self.gone {
+        if is_over || self.freed >= self.evicted {
             *self = Shortage {
                 free: self.free,
                 since: now,
                 ..Shortage::default()
             };
         }
-        let more = lacking.saturating_sub(self.gone - self.shown).min(evictable);
-        self.gone += more;
-        if now.since(self.since) < SHOWN_WITHIN / 2 {
-            self.judged = self.gone;
+        let more = missing.saturating_sub(self.evicted - self.freed).min(evictable);
+        self.evicted += more;
+        if now.since(self.since) < FREED_WITHIN / 2 {
+            self.due = self.evicted;
         }
         more
     }
 
-    /// Whether something went that does not show yet.
+    /// Returns true if evicted bytes have not appeared as free space yet.
     pub(crate) fn is_awaited(&self) -> bool {
-        self.shown < self.gone
+        self.freed < self.evicted
     }
 }
 
@@ -102,14 +105,14 @@ mod tests {
 
     const FREE_MIN: u64 = 1000;
 
-    /// What goes in a round at `second` that finds `free` bytes, of any number.
+    /// Returns the bytes to evict in a round at `second` that measures `free` bytes.
     fn round(shortage: &mut Shortage, second: u64, free: u64) -> u64 {
-        shortage.see(free);
+        shortage.observe(free);
         shortage.evict(MonoTime::default() + Duration::from_secs(100 + second), FREE_MIN, u64::MAX)
     }
 
     #[test]
-    fn what_went_is_not_asked_for_again_before_it_shows() {
+    fn evicted_bytes_count_as_free_until_they_appear() {
         let mut late = Shortage::default();
         let rounds = [
             (0, 900, 100),
@@ -119,32 +122,32 @@ mod tests {
             (31, 1000, 0),
             (32, 990, 10),
         ];
-        for (second, free, wanted) in rounds {
-            assert_eq!(round(&mut late, second, free), wanted, "second {second}");
+        for (second, free, expected) in rounds {
+            assert_eq!(round(&mut late, second, free), expected, "second {second}");
         }
     }
 
     #[test]
-    fn a_disk_that_gives_nothing_back_is_given_up() {
+    fn eviction_pauses_if_it_frees_nothing() {
         let mut held = Shortage::default();
         assert_eq!(round(&mut held, 0, 900), 100);
         for second in [59, 60, 61, 600] {
             assert_eq!(round(&mut held, second, 900), 0, "second {second}");
         }
-        assert_eq!(round(&mut held, 601, 500), 0, "others fill it");
+        assert_eq!(round(&mut held, 601, 500), 0, "other programs fill the disk");
         assert_eq!(round(&mut held, 602, 1000), 0);
-        assert_eq!(round(&mut held, 603, 900), 100, "it had enough meanwhile");
+        assert_eq!(round(&mut held, 603, 900), 100, "the shortage had ended");
         assert_eq!(round(&mut held, 663, 900), 0);
         assert_eq!(
             round(&mut held, 4_300, 950),
             50,
-            "who gave it up for good would take nothing any more"
+            "eviction resumes after the pause"
         );
     }
 
-    /// btrfs tells every half minute.
+    /// btrfs updates its free space every 30 seconds.
     #[test]
-    fn what_went_just_now_is_not_missed() {
+    fn recent_evictions_do_not_cause_a_pause() {
         let mut late = Shortage::default();
         assert_eq!(round(&mut late, 0, 999), 1);
         assert_eq!(round(&mut late, 59, 600), 399);
@@ -154,11 +157,11 @@ mod tests {
     }
 
     #[test]
-    fn who_fills_a_disk_for_long_is_made_way_for() {
+    fn eviction_keeps_up_with_another_writer() {
         let mut prompt = Shortage::default();
         for second in 0..200 {
             assert_eq!(round(&mut prompt, second, 980), 20, "second {second}");
-            prompt.see(1000);
+            prompt.observe(1000);
         }
     }
 }

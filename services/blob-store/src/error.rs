@@ -1,35 +1,36 @@
-//! What can go wrong with a blob.
+//! The error type of the store.
 
 use std::io;
 
 /// Errors of the store.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// No room below the hard limit, or too little free disk, and eviction did not make any in time. Reads go on; try later.
+    /// The hard limit is reached or the disk is almost full, and eviction did not free space in time. Reads still work. Retry
+    /// later.
     #[error("the store is full")]
     Full,
-    /// More content than was declared, or than a blob may have.
+    /// The content is longer than declared, or exceeds the blob size limit.
     #[error("content is larger than {max} bytes")]
     TooLarge { max: u64 },
-    /// The content is whole but not what its key says.
-    #[error("digest mismatch: the content hashes to {got}, expected {wanted}")]
-    Mismatch { wanted: crate::Key, got: crate::Key },
-    /// Less content than was declared.
-    #[error("size mismatch: received {got} bytes, expected {wanted}")]
-    Short { wanted: u64, got: u64 },
-    /// Bytes on disk are not what was written. The blob is dropped.
+    /// The content is complete, but its digest does not match the key.
+    #[error("digest mismatch: the content hashes to {got}, expected {expected}")]
+    Mismatch { expected: crate::Key, got: crate::Key },
+    /// The content is shorter than declared.
+    #[error("size mismatch: received {got} bytes, expected {expected}")]
+    Short { expected: u64, got: u64 },
+    /// The stored bytes are corrupt. The blob is removed.
     #[error("the blob is corrupt on disk")]
-    Damaged,
-    /// A sync failed earlier: nothing is written until a restart.
+    Corrupt,
+    /// An earlier sync failed. The store is read-only until it is restarted.
     #[error("the store is read-only after a failed fsync; check the disk and restart")]
     Poisoned,
-    /// Its process is about to end.
+    /// The store has been closed for shutdown.
     #[error("the store is closed")]
     Closed,
     /// Another process has the store open.
     #[error("{path} is open in another process")]
     Locked { path: String },
-    /// A limit that cannot hold.
+    /// An option is invalid.
     #[error("{0}")]
     Config(String),
     /// The name of a space is too long.
@@ -40,12 +41,12 @@ pub enum Error {
 }
 
 impl Error {
-    /// For `map_err`: says what was being done.
+    /// Returns a function for `map_err` that records the failed operation.
     pub(crate) fn io(act: &'static str) -> impl FnOnce(io::Error) -> Error {
         move |source| Error::Io { act, source }
     }
 
-    /// Whether the disk, or what we may have of it, is full.
+    /// Returns true if the store, the disk or the disk quota is full.
     pub fn is_full(&self) -> bool {
         match self {
             Error::Full => true,

@@ -1,45 +1,45 @@
-//! How content rests on disk: as it is, or as zstd frames of [`FRAME`] bytes each with a table behind them.
+//! The stored form of content: either raw, or zstd frames of [`FRAME`] bytes each followed by a seek table.
 //!
-//! A compressed file is what the zstd project calls its seekable format: frames, then a skippable frame that holds the table.
-//! Any zstd tool reads it, a range needs its own frames alone, and the frames without the table are a valid answer to
-//! clients who take zstd. Content below [`SMALL`] is one frame without a table.
+//! A compressed file uses zstd's seekable format, in which the table is a skippable frame. Any zstd tool can read it, a range
+//! read needs only the frames that it covers, and the frames without the table are a valid response for clients that accept zstd.
+//! Content smaller than [`SMALL`] is one frame without a table.
 
 use parking_lot::Mutex;
 use zstd::bulk::{Compressor, Decompressor};
 
 use crate::Error;
 
-/// Content of one frame, but for the last, which may be shorter. Twice the size would shrink build outputs by 2 % more and
-/// double what every upload in flight holds.
+/// The content length of every frame but the last. Doubling it would shrink build outputs by another 2%, but double the memory of
+/// each upload in flight.
 pub const FRAME: usize = 128 << 10;
-/// Content below this shares files with other content; above, each has its own.
+/// Smaller blobs share segment files. Larger ones each have their own file.
 pub const SMALL: usize = 64 << 10;
 
-/// Of content that does not shrink below this many tenths, the original is kept.
+/// Content is stored raw unless it compresses to at most this many tenths of its size.
 const WORTH_TENTHS: usize = 9;
-/// A skippable frame of the seekable format.
+/// The magic number of the seek table's skippable frame.
 const TABLE_MAGIC: u32 = 0x184D_2A5E;
-/// Last four bytes of a table.
+/// The last four bytes of a seek table.
 const FOOTER_MAGIC: u32 = 0x8F92_EAB1;
-/// Bytes of a table beside its entries: frame header (8) and footer (9).
+/// The fixed size of a seek table: the frame header (8 bytes) and the footer (9 bytes).
 const TABLE_FRAME: u64 = 17;
-/// Bytes of a table per frame: compressed and original size.
+/// The size of a table entry, which holds the compressed and the original size of one frame.
 const TABLE_ENTRY: u64 = 8;
-/// Most bytes that a frame is larger than its content.
+/// The most bytes by which a frame exceeds its content.
 pub(crate) const FRAME_GROWTH: usize = 32;
-/// Contexts kept for reuse; more may exist while more threads work.
+/// The zstd contexts that are kept for reuse. More can exist while more threads are using them.
 const POOL_MAX: usize = 32;
 
-/// How the bytes of a blob lie on disk.
+/// How a blob is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
-    /// As they were uploaded.
+    /// As uploaded.
     Raw,
     /// zstd frames.
     Zstd,
 }
 
-/// zstd contexts: making one costs as much as compressing 100 KiB.
+/// A pool of zstd contexts. Creating one costs as much as compressing 100 KiB.
 pub(crate) struct Codec {
     level: i32,
     compressors: Mutex<Vec<Compressor<'static>>>,
@@ -55,7 +55,7 @@ impl Codec {
         }
     }
 
-    /// One frame with `bytes`, checksum included.
+    /// Compresses `bytes` into one frame with a checksum.
     pub(crate) fn compress(&self, bytes: &[u8]) -> Result<Vec<u8>, Error> {
         let taken = self.compressors.lock().pop();
         let mut compressor = match taken {
@@ -73,24 +73,24 @@ impl Codec {
         Ok(compressor)
     }
 
-    /// The content of `frame`, which must be `len` bytes: a frame that says otherwise is damaged, and none can make us
-    /// allocate more.
+    /// Decompresses `frame`, whose content must be exactly `len` bytes. Any other length is corruption, and no frame can cause a
+    /// larger allocation.
     pub(crate) fn decompress(&self, frame: &[u8], len: usize) -> Result<Vec<u8>, Error> {
         let taken = self.decompressors.lock().pop();
         let mut decompressor = match taken {
             Some(decompressor) => decompressor,
             None => Decompressor::new().map_err(Error::io("create a zstd context"))?,
         };
-        let content = decompressor.decompress(frame, len).map_err(|_| Error::Damaged)?;
+        let content = decompressor.decompress(frame, len).map_err(|_| Error::Corrupt)?;
         give_back(&self.decompressors, decompressor);
         if content.len() == len {
             Ok(content)
         } else {
-            Err(Error::Damaged)
+            Err(Error::Corrupt)
         }
     }
 
-    /// `bytes` in the form in which they are kept.
+    /// Returns `bytes` in their stored form, compressed if that is worthwhile.
     pub(crate) fn fit(&self, bytes: &[u8]) -> Result<(Form, Vec<u8>), Error> {
         if !is_compressed(bytes) {
             let frame = self.compress(bytes)?;
@@ -101,7 +101,7 @@ impl Codec {
         Ok((Form::Raw, bytes.to_vec()))
     }
 
-    /// Whether content that starts with `head` is worth compressing.
+    /// Returns true if content that starts with `head` is worth compressing.
     pub(crate) fn is_worth(&self, head: &[u8]) -> Result<bool, Error> {
         Ok(!is_compressed(head) && is_worth(head.len(), self.compress(head)?.len()))
     }
@@ -118,7 +118,7 @@ pub(crate) fn is_worth(original: usize, compressed: usize) -> bool {
     compressed * 10 <= original * WORTH_TENTHS
 }
 
-/// Whether the first bytes are those of a compressed format.
+/// Returns true if `head` starts with the magic number of a compressed format.
 fn is_compressed(head: &[u8]) -> bool {
     const MAGICS: [&[u8]; 7] = [
         &[0x28, 0xB5, 0x2F, 0xFD],       // zstd
@@ -132,30 +132,30 @@ fn is_compressed(head: &[u8]) -> bool {
     MAGICS.iter().any(|magic| head.starts_with(magic))
 }
 
-/// Frames that content of `len` bytes has.
+/// Returns the number of frames for `len` bytes of content.
 pub fn frames_of(len: u64) -> u64 {
     len.div_ceil(FRAME as u64)
 }
 
-/// Bytes of the table behind `frames` frames.
+/// Returns the size of the seek table for `frames` frames.
 pub fn table_len(frames: u64) -> u64 {
     TABLE_FRAME + TABLE_ENTRY * frames
 }
 
-/// Most bytes that content of `len` bytes takes on disk: incompressible frames grow by their headers.
+/// Returns the largest stored size of `len` bytes of content. Incompressible frames grow by their headers.
 pub(crate) fn stored_max(len: u64) -> u64 {
     len + frames_of(len) * FRAME_GROWTH as u64 + table_len(frames_of(len))
 }
 
-/// Where each frame of a blob lies.
+/// A seek table: the position of each frame of a blob.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Table {
-    /// Offset at which frame `n` starts; one more, at which the last one ends.
+    /// The start offset of each frame, followed by the end offset of the last.
     starts: Vec<u64>,
 }
 
 impl Table {
-    /// Of frames with these compressed sizes.
+    /// Builds a table from the compressed sizes of the frames.
     pub fn from_sizes(sizes: &[u32]) -> Table {
         let mut end = 0;
         let ends = sizes.iter().map(|size| {
@@ -167,32 +167,32 @@ impl Table {
         }
     }
 
-    /// Reads the table of a blob of `len` bytes whose file has `stored` bytes and ends with `bytes`.
-    /// Errors unless it is exactly the table that such a blob has.
+    /// Parses the table `bytes` at the end of a file of `stored` bytes with `len` bytes of content. Fails unless the table
+    /// matches both sizes exactly.
     pub fn decode(bytes: &[u8], len: u64, stored: u64) -> Result<Table, Error> {
         let frames = frames_of(len);
-        let wanted = table_len(frames);
-        if bytes.len() as u64 != wanted || stored < wanted {
-            return Err(Error::Damaged);
+        let expected = table_len(frames);
+        if bytes.len() as u64 != expected || stored < expected {
+            return Err(Error::Corrupt);
         }
         let word = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
         let footer = bytes.len() - 9;
-        let is_framed = word(0) == TABLE_MAGIC && u64::from(word(4)) == wanted - 8;
+        let is_framed = word(0) == TABLE_MAGIC && u64::from(word(4)) == expected - 8;
         let is_footed = u64::from(word(footer)) == frames && bytes[footer + 4] == 0 && word(footer + 5) == FOOTER_MAGIC;
         if !is_framed || !is_footed {
-            return Err(Error::Damaged);
+            return Err(Error::Corrupt);
         }
         let sizes: Vec<u32> = (0..frames as usize).map(|frame| word(8 + 8 * frame)).collect();
         let fits = (0..frames).all(|frame| u64::from(word(12 + 8 * frame as usize)) == frame_len(len, frame));
         let table = Table::from_sizes(&sizes);
-        if fits && table.end() == stored - wanted {
+        if fits && table.end() == stored - expected {
             Ok(table)
         } else {
-            Err(Error::Damaged)
+            Err(Error::Corrupt)
         }
     }
 
-    /// The bytes of the table for content of `len` bytes.
+    /// Encodes the table for `len` bytes of content.
     pub fn encode(&self, len: u64) -> Vec<u8> {
         let frames = (self.starts.len() - 1) as u64;
         let mut bytes = Vec::with_capacity(table_len(frames) as usize);
@@ -208,25 +208,25 @@ impl Table {
         bytes
     }
 
-    /// Bytes `[start, end)` in which frame number `frame` lies.
+    /// Returns the stored range of a frame.
     pub fn frame(&self, frame: u64) -> (u64, u64) {
         let at = frame as usize;
         (self.starts[at], self.starts[at + 1])
     }
 
-    /// Where the last frame ends.
+    /// Returns the end offset of the last frame.
     pub fn end(&self) -> u64 {
-        *self.starts.last().expect("a table has at least the start of nothing")
+        *self.starts.last().expect("a table has at least one offset")
     }
 }
 
-/// Content of frame number `frame` in a blob of `len` bytes.
+/// Returns the content length of a frame in a blob of `len` bytes.
 pub fn frame_len(len: u64, frame: u64) -> u64 {
     (len - frame * FRAME as u64).min(FRAME as u64)
 }
 
-/// A zstd frame around `bytes` that compresses nothing, for clients who asked for zstd where none is at rest: header
-/// (no size, no checksum, a window of 128 KiB), then blocks of kind "raw". RFC 8878, sections 3.1.1.1 and 3.1.1.2.
+/// Wraps `bytes` in an uncompressed zstd frame, for clients that request zstd for a raw blob. The header has no size, no checksum
+/// and a window of 128 KiB, and raw blocks follow it. See RFC 8878, sections 3.1.1.1 and 3.1.1.2.
 pub fn wrap_raw(bytes: &[u8]) -> Vec<u8> {
     const BLOCK: usize = 128 << 10;
     const HEADER: [u8; 6] = [0x28, 0xB5, 0x2F, 0xFD, 0x00, 7 << 3];
@@ -257,11 +257,11 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_that_claims_more_is_damaged() {
+    fn a_frame_of_the_wrong_length_is_corrupt() {
         let codec = Codec::new(1);
         let frame = codec.compress(&[0; 100_000]).expect("compresses");
-        assert!(matches!(codec.decompress(&frame, 99_999), Err(Error::Damaged)));
-        assert!(matches!(codec.decompress(&frame, 100_001), Err(Error::Damaged)));
+        assert!(matches!(codec.decompress(&frame, 99_999), Err(Error::Corrupt)));
+        assert!(matches!(codec.decompress(&frame, 100_001), Err(Error::Corrupt)));
         assert_eq!(codec.decompress(&frame, 100_000).expect("whole").len(), 100_000);
     }
 
@@ -277,7 +277,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_no_table_or_a_fitting_one(bytes in proptest::collection::vec(any::<u8>(), 0..200), len in 0u64..3_000_000) {
+        fn arbitrary_bytes_are_rejected_or_consistent(bytes in proptest::collection::vec(any::<u8>(), 0..200), len in 0u64..3_000_000) {
             if let Ok(table) = Table::decode(&bytes, len, 1 << 20) {
                 prop_assert_eq!(table.starts.len() as u64, frames_of(len) + 1);
             }

@@ -1,7 +1,7 @@
-//! What reads bytes that nobody vouches for, as functions of bytes: `fuzz/` runs them for hours, the tests for a second.
+//! Fuzz targets for the parsers of untrusted bytes. `fuzz/` runs them for hours, and the unit tests for a second.
 //!
-//! Each function panics when what it was given shows a fault. [`run`] gives one of them many inputs made from a corpus and a seed, so
-//! that the tests of a plain `cargo test` see the very same targets.
+//! Each target panics if it finds a bug. [`run`] feeds a target with inputs derived from a corpus and a seed, so that a plain
+//! `cargo test` exercises the same targets.
 
 use crate::frames::{Table, frame_len, frames_of};
 use crate::index::{Entry, Place};
@@ -9,7 +9,7 @@ use crate::journal::{HEADER, Record, replay};
 use crate::key::Key;
 use crate::{Form, store};
 
-/// Numbers at which readers of lengths and counts go wrong.
+/// Boundary values for lengths and counts.
 const EDGES: [u64; 10] = [
     0,
     1,
@@ -22,22 +22,22 @@ const EDGES: [u64; 10] = [
     i64::MAX as u64,
     u64::MAX,
 ];
-/// Pieces that are put into text.
+/// Tokens to insert into text.
 const WORDS: [&[u8]; 14] = [
     b"/", b"..", b"%2f", b"%", b"//", b"blobs", b"uploads", b"-", b"=", b"bytes=", b"zstd", b",", b";q=0", b"cas/",
 ];
 
-/// The table behind the frames of a blob: the length of its content and of its file (8 bytes each, little-endian), then the table.
-/// What is read as a table fits the blob and is written as the same bytes.
+/// Fuzzes the seek table. The input is the content length and the file length (8 bytes each, little-endian), then the table. A
+/// table that parses must match the blob and encode to the same bytes.
 pub fn chunk_table(data: &[u8]) {
     let Some((head, table)) = data.split_at_checked(16) else {
         return;
     };
     let number = |at: usize| u64::from_le_bytes(head[at..at + 8].try_into().expect("eight bytes"));
-    // As large as a blob may be: the store reads no table of a larger one.
+    // Limit the length to a realistic blob size.
     let (len, stored) = (number(0) % (1 << 32), number(8));
     let Ok(read) = Table::decode(table, len, stored) else { return };
-    assert_eq!(read.encode(len), table, "a table that is written otherwise");
+    assert_eq!(read.encode(len), table, "the table does not round-trip");
     assert_eq!(read.end() + table.len() as u64, stored);
     let mut at = 0;
     for frame in 0..frames_of(len) {
@@ -48,44 +48,44 @@ pub fn chunk_table(data: &[u8]) {
     assert_eq!(at, read.end());
 }
 
-/// A log of the journal. The first byte says whether the checksums of its records are put right before it is read, else hardly any
-/// record would be.
+/// Fuzzes journal replay. The first byte selects whether the record checksums are repaired first. Without that, almost no record
+/// would parse.
 pub fn journal_replay(data: &[u8]) {
     let Some((mode, rest)) = data.split_first() else { return };
     let mut bytes = rest.to_vec();
     if mode % 2 == 0 {
-        put_checksums_right(&mut bytes);
+        repair_checksums(&mut bytes);
     }
     let mut records = Vec::new();
     let read = replay(&bytes, |record| records.push(record));
     assert!(read <= bytes.len());
-    // What was read can be written, and is then read as the same.
+    // The parsed records survive a round trip.
     let mut written = Vec::new();
     records.iter().for_each(|record| record.encode(&mut written));
     let mut again = Vec::new();
     assert_eq!(replay(&written, |record| again.push(record)), written.len());
     assert_eq!(again, records);
-    // A torn end takes nothing from what stands before it.
+    // A torn last record does not affect earlier ones.
     let mut torn = 0;
     replay(&bytes[..read.saturating_sub(1)], |_| torn += 1);
     assert_eq!(torn, records.len().saturating_sub(1));
-    // The index holds the last word on each key.
+    // The index reflects the last record for each key.
     let index = store::index_of(&bytes);
-    let mut wanted = std::collections::BTreeMap::new();
+    let mut expected = std::collections::BTreeMap::new();
     for record in records {
         match record {
-            Record::Put(entry) => drop(wanted.insert(entry.key, entry.place())),
-            Record::Remove(key, place) if wanted.get(&key) == Some(&place) => drop(wanted.remove(&key)),
+            Record::Put(entry) => drop(expected.insert(entry.key, entry.place())),
+            Record::Remove(key, place) if expected.get(&key) == Some(&place) => drop(expected.remove(&key)),
             _ => {}
         }
     }
-    assert_eq!(index.len(), wanted.len());
-    for (key, place) in wanted {
+    assert_eq!(index.len(), expected.len());
+    for (key, place) in expected {
         assert_eq!(index.get(&key).map(Entry::place), Some(place));
     }
 }
 
-fn put_checksums_right(bytes: &mut [u8]) {
+fn repair_checksums(bytes: &mut [u8]) {
     let mut at = 0;
     while let Some(header) = bytes.get(at..at + HEADER) {
         let end = at + HEADER + usize::from(u16::from_le_bytes([header[5], header[6]]));
@@ -96,7 +96,7 @@ fn put_checksums_right(bytes: &mut [u8]) {
     }
 }
 
-/// Inputs that [`chunk_table`] finds sound.
+/// Returns valid inputs for [`chunk_table`].
 pub fn chunk_tables() -> Vec<Vec<u8>> {
     let of = |sizes: &[u32], len: u64| {
         let table = Table::from_sizes(sizes);
@@ -111,7 +111,7 @@ pub fn chunk_tables() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Inputs that [`journal_replay`] reads whole.
+/// Returns valid inputs for [`journal_replay`].
 pub fn journals() -> Vec<Vec<u8>> {
     let key = |n: u8| Key([n; 32]);
     let entry = |n: u8, place| {
@@ -137,26 +137,26 @@ pub fn journals() -> Vec<Vec<u8>> {
     vec![of(0, &records), of(1, &records), of(0, &records[1..3])]
 }
 
-/// Gives `target` the corpus and then `count` inputs made from it by changes that `seed` chooses. An input that shows a fault is told
-/// in hexadecimal digits before the panic goes on. `FERRITE_FUZZ` multiplies the count, and changes what is made.
+/// Runs `target` on the corpus and on `count` mutations of it, chosen by `seed`. Prints an input that causes a panic in
+/// hexadecimal. `FERRITE_FUZZ` multiplies the count and changes the seed.
 pub fn run(seed: u64, count: usize, corpus: &[Vec<u8>], target: fn(&[u8])) {
     let times = std::env::var("FERRITE_FUZZ").map_or(1, |text| text.parse().expect("FERRITE_FUZZ is a number"));
     let (seed, count) = (seed + 1_000 * (times as u64 - 1), count * times);
     let mut random = Random(seed);
-    corpus.iter().for_each(|input| told(input, target));
+    corpus.iter().for_each(|input| run_input(input, target));
     for _ in 0..count {
         let mut input = corpus[random.below(corpus.len())].clone();
         for _ in 0..=random.below(4) {
-            change(&mut input, corpus, &mut random);
+            mutate(&mut input, corpus, &mut random);
         }
         input.truncate(4096);
-        told(&input, target);
+        run_input(&input, target);
     }
 }
 
-fn told(input: &[u8], target: fn(&[u8])) {
-    struct Told<'a>(&'a [u8]);
-    impl Drop for Told<'_> {
+fn run_input(input: &[u8], target: fn(&[u8])) {
+    struct PrintOnPanic<'a>(&'a [u8]);
+    impl Drop for PrintOnPanic<'_> {
         fn drop(&mut self) {
             if std::thread::panicking() {
                 let hex: String = self.0.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -164,11 +164,11 @@ fn told(input: &[u8], target: fn(&[u8])) {
             }
         }
     }
-    let _told = Told(input);
+    let _guard = PrintOnPanic(input);
     target(input);
 }
 
-fn change(input: &mut Vec<u8>, corpus: &[Vec<u8>], random: &mut Random) {
+fn mutate(input: &mut Vec<u8>, corpus: &[Vec<u8>], random: &mut Random) {
     let at = random.below(input.len() + 1);
     let end = (at + random.below(9)).min(input.len());
     match random.below(9) {
@@ -178,13 +178,13 @@ fn change(input: &mut Vec<u8>, corpus: &[Vec<u8>], random: &mut Random) {
         3 => drop(input.drain(at..end)),
         4 => drop(input.splice(at..at, [random.next() as u8])),
         5 => drop(input.splice(at..end, WORDS[random.below(WORDS.len())].iter().copied())),
-        // A number of some width.
+        // Overwrite with a boundary value of 1, 2, 4 or 8 bytes.
         6 => {
             let number = EDGES[random.below(EDGES.len())].to_le_bytes();
             let width = (1 << random.below(4)).min(input.len() - at);
             input[at..at + width].copy_from_slice(&number[..width]);
         }
-        // A piece of the same, or of another.
+        // Append a part of the same input, or of another one.
         7 => {
             let piece = input[at..].to_vec();
             input.extend(piece);
@@ -220,19 +220,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tables_of_any_bytes_are_none_or_sound() {
+    fn fuzzed_tables_are_rejected_or_valid() {
         for input in chunk_tables() {
             let len = u64::from_le_bytes(input[..8].try_into().expect("eight bytes"));
             let stored = u64::from_le_bytes(input[8..16].try_into().expect("eight bytes"));
-            assert!(Table::decode(&input[16..], len, stored).is_ok(), "the corpus is sound");
+            assert!(Table::decode(&input[16..], len, stored).is_ok(), "the corpus is valid");
         }
         run(1, 40_000, &chunk_tables(), chunk_table);
     }
 
     #[test]
-    fn journals_of_any_bytes_give_what_can_be_written_again() {
+    fn fuzzed_journals_round_trip() {
         for input in journals() {
-            assert_eq!(replay(&input[1..], drop), input.len() - 1, "the corpus is whole");
+            assert_eq!(replay(&input[1..], drop), input.len() - 1, "the corpus is valid");
         }
         run(2, 40_000, &journals(), journal_replay);
     }

@@ -1,4 +1,4 @@
-//! The deleter: one thread that drops what is too much or too old, empties segments and keeps the journal short.
+//! The garbage collector: one thread that evicts blobs by size and age, compacts segments, and compacts the journal.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,33 +13,34 @@ use crate::index::{Entry, Place};
 use crate::journal::Record;
 use crate::key::Key;
 use crate::segments::SegmentFile;
-use crate::store::{FOLDERS, Inner, now};
+use crate::store::{DIRECTORIES, Inner, now};
 use crate::upload::JOURNAL_COST;
 use crate::usage::Reservation;
 use crate::{Error, metrics};
 
-/// Looks this often where nobody asks for room.
+/// The interval between rounds while no upload waits for space.
 const ROUND: Duration = Duration::from_secs(1);
-/// How often the journal is told what was used: a kill loses the order of so much.
-const NOTE_USES: Duration = Duration::from_secs(10);
-/// Blobs dropped under one hold of the lock.
+/// How often uses are written to the journal. A kill loses this much of the LRU order.
+const USES_INTERVAL: Duration = Duration::from_secs(10);
+/// The blobs that are evicted under one acquisition of the lock.
 const BATCH: usize = 64;
-/// A segment with more percent alive is not emptied: rather evict more.
+/// A segment with a higher percentage of live bytes is not compacted. Evicting more is cheaper.
 const ALIVE_MAX: u64 = 70;
-/// A log below this is never compacted.
+/// A smaller log is never compacted.
 const LOG_MIN: u64 = 1 << 20;
-/// Bytes of a record of the journal.
+/// The size of a blob's journal record.
 const RECORD: u64 = 79;
 
-/// The deleter's life. `sweep`: the last stop was not clean, so look for files that no blob owns, a folder at a time.
+/// The main loop of the collector. `sweep` is true after an unclean shutdown, and makes it delete orphaned files, one directory
+/// per round.
 pub(crate) fn run(inner: &Arc<Inner>, sweep: bool) {
     let mut noted = MonoTime::now();
-    let mut folders = if sweep { 0..FOLDERS } else { 0..0 };
+    let mut folders = if sweep { 0..DIRECTORIES } else { 0..0 };
     while !inner.stop.is_stopped() {
         match folders.next() {
-            Some(folder) => sweep_folder(inner, folder),
+            Some(folder) => sweep_directory(inner, folder),
             None => {
-                inner.note_swept();
+                inner.mark_swept();
                 inner.usage.wait(ROUND);
             }
         }
@@ -47,9 +48,9 @@ pub(crate) fn run(inner: &Arc<Inner>, sweep: bool) {
             return;
         }
         let mut done = collect(inner);
-        if MonoTime::now().since(noted) >= NOTE_USES {
+        if MonoTime::now().since(noted) >= USES_INTERVAL {
             noted = MonoTime::now();
-            done = done.and(inner.note_uses());
+            done = done.and(inner.journal_uses());
         }
         if let Err(error) = done {
             tracing::error!(error = %base::log::chain(&error), "eviction failed");
@@ -57,41 +58,41 @@ pub(crate) fn run(inner: &Arc<Inner>, sweep: bool) {
     }
 }
 
-/// One round.
+/// Runs one round of collection.
 pub(crate) fn collect(inner: &Inner) -> Result<(), Error> {
     let start = MonoTime::now();
-    let wanted = wanted(inner);
-    let dropped = expire(inner)? + make_room(inner, wanted)?;
+    let target = target_usage(inner);
+    let dropped = expire(inner)? + free_space(inner, target)?;
     delete_dead(inner);
     if dropped > 0 {
-        see_what_went(inner);
+        measure_freed_space(inner);
     }
-    // What went while the journal had no room would be back after a kill, without its files.
-    despite_full(inner.flush(inner.journal.last()))?;
+    // Retry removals that a full disk kept out of the journal. After a kill, those blobs would reappear without their files.
+    ignore_disk_full(inner.flush(inner.journal.last()))?;
     if dropped > 0 {
         metrics::COLLECT.observe(MonoTime::now().since(start).as_secs_f64());
     }
     maybe_compact_journal(inner)
 }
 
-/// At once, before others take what was given back; XFS tells of it a few milliseconds later.
-fn see_what_went(inner: &Inner) {
+/// Measures the freed space immediately, before other programs use it. XFS reports it a few milliseconds late.
+fn measure_freed_space(inner: &Inner) {
     for _ in 0..5 {
         let Some(disk) = Disk::of(&inner.config.dir) else { return };
         let is_awaited = {
             let mut shortage = inner.shortage.lock();
-            shortage.see(disk.free);
+            shortage.observe(disk.free);
             shortage.is_awaited()
         };
         if !is_awaited {
             return;
         }
-        #[allow(clippy::disallowed_methods)] // the file system tells nobody
+        #[allow(clippy::disallowed_methods)] // the file system sends no notification
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
-/// Free bytes that a disk keeps unless told otherwise: one part in so many, up to a bound.
+/// By default, the disk keeps 1/`DISK_FREE_PART` of its size free, up to `DISK_FREE_MAX`.
 const DISK_FREE_PART: u64 = 50;
 const DISK_FREE_MAX: u64 = 1 << 30;
 
@@ -104,8 +105,9 @@ pub(crate) fn check_disk(inner: &Inner) -> Option<(Disk, u64)> {
     Some((disk, free_min))
 }
 
-/// Bytes that should be in use at most: the soft limit with a little below it, less what the disk lacks.
-fn wanted(inner: &Inner) -> u64 {
+/// Returns the target for the used bytes: the soft limit, or slightly less once it is exceeded, and lower still if the disk is
+/// short of space.
+fn target_usage(inner: &Inner) -> u64 {
     let config = &inner.config;
     let used = inner.usage.used();
     let soft = match used > config.size_soft {
@@ -120,15 +122,16 @@ fn wanted(inner: &Inner) -> u64 {
         state.index.stored() + state.segments.dead()
     };
     let mut shortage = inner.shortage.lock();
-    shortage.see(disk.free);
+    shortage.observe(disk.free);
     match shortage.evict(MonoTime::now(), free_min, evictable) {
-        // Not what is in use just now: what comes next would push out what is there.
+        // The target must not be the current usage, or each new upload would evict an existing blob.
         0 => soft,
         bytes => soft.min(used.saturating_sub(bytes)),
     }
 }
 
-/// Drops what was not used for too long. Lists are in order of use, but for what fell back to probation, which goes later.
+/// Removes the blobs that exceed the age limit. The lists are ordered by last use, except that blobs demoted to probation expire
+/// late.
 fn expire(inner: &Inner) -> Result<usize, Error> {
     let age = inner.config.age_max.as_secs();
     if age == 0 {
@@ -146,27 +149,27 @@ fn expire(inner: &Inner) -> Result<usize, Error> {
             return Ok(dropped);
         }
         for (key, place) in due {
-            despite_full(inner.forget(&key, place, "age"))?;
+            ignore_disk_full(inner.forget(&key, place, "age"))?;
             dropped += 1;
         }
     }
 }
 
-/// Evicts and empties until at most `wanted` bytes are in use and there is room for who waits, or nothing is left.
-/// How many blobs were dropped.
-fn make_room(inner: &Inner, wanted: u64) -> Result<usize, Error> {
+/// Evicts blobs and compacts segments until at most `target` bytes are used and the waiting uploads fit, or nothing is left.
+/// Returns the number of evicted blobs.
+fn free_space(inner: &Inner, target: u64) -> Result<usize, Error> {
     let mut dropped = 0;
     while !inner.stop.is_stopped() {
         let (stored, dead, emptiest) = {
             let state = inner.state.lock();
             (state.index.stored(), state.segments.dead(), state.segments.emptiest())
         };
-        let over = inner.usage.over(wanted, stored + dead);
+        let over = inner.usage.over(target, stored + dead);
         if over == 0 {
             break;
         }
         match emptiest {
-            Some((id, percent)) if dead >= over && percent <= ALIVE_MAX => empty(inner, id)?,
+            Some((id, percent)) if dead >= over && percent <= ALIVE_MAX => compact_segment(inner, id)?,
             _ => {
                 let evicted = evict(inner, over.saturating_sub(dead).max(1))?;
                 dropped += evicted;
@@ -183,7 +186,7 @@ fn make_room(inner: &Inner, wanted: u64) -> Result<usize, Error> {
     Ok(dropped)
 }
 
-/// Drops the next victims: about `bytes`, at most a batch.
+/// Evicts about `bytes` of blobs, at most one batch.
 fn evict(inner: &Inner, bytes: u64) -> Result<usize, Error> {
     let mut taken: Vec<(Entry, u64)> = Vec::new();
     {
@@ -193,7 +196,7 @@ fn evict(inner: &Inner, bytes: u64) -> Result<usize, Error> {
             let Some(key) = state.index.victim().map(|entry| entry.key) else {
                 break;
             };
-            let victim = inner.take_out(&mut state, &key).expect("the victim is in the index");
+            let victim = inner.remove_from_index(&mut state, &key).expect("the victim is in the index");
             sum += victim.0.stored;
             taken.push(victim);
         }
@@ -204,12 +207,13 @@ fn evict(inner: &Inner, bytes: u64) -> Result<usize, Error> {
         metrics::EVICTED_BYTES.inc_by(entry.stored);
     }
     metrics::DROPPED.with_label_values(&["room"]).inc_by(taken.len() as u64);
-    despite_full(flushed).map(|()| taken.len())
+    ignore_disk_full(flushed).map(|()| taken.len())
 }
 
-/// A disk without room for the journal to tell what went gets some only by going on. The journal tells it later.
-fn despite_full(told: Result<(), Error>) -> Result<(), Error> {
-    told.or_else(|error| if error.is_full() { Ok(()) } else { Err(error) })
+/// Ignores a journal write that failed because the disk is full. Only further eviction can free space, and the records are
+/// written later.
+fn ignore_disk_full(result: Result<(), Error>) -> Result<(), Error> {
+    result.or_else(|error| if error.is_full() { Ok(()) } else { Err(error) })
 }
 
 fn delete_dead(inner: &Inner) {
@@ -217,22 +221,22 @@ fn delete_dead(inner: &Inner) {
     dead.iter().for_each(|segment| segment.delete());
 }
 
-/// A live blob of a segment that is being emptied, and its copy.
+/// A live blob of a segment that is being compacted, and the position of its copy.
 struct Moved {
     entry: Entry,
     segment: u32,
     offset: u32,
 }
 
-/// Copies what lives in a segment elsewhere, or drops it where there is no room to copy.
-fn empty(inner: &Inner, id: u32) -> Result<(), Error> {
+/// Compacts a segment by copying its live blobs elsewhere. Evicts them if there is no space for the copies.
+fn compact_segment(inner: &Inner, id: u32) -> Result<(), Error> {
     let (live, from) = {
         let state = inner.state.lock();
         let Some(segment) = state.segments.get(id) else {
             return Ok(());
         };
         let here = |entry: &&Entry| matches!(entry.place(), Place::Segment(at, _) if at == id);
-        // Entries gone since keep their slot's last content: the index decides.
+        // A freed slot keeps its last entry, so check against the index.
         let is_live = |entry: &&Entry| state.index.get(&entry.key).is_some_and(|live| live.place() == entry.place());
         let entries = segment.slots.iter().filter_map(|slot| state.index.at(*slot));
         let mut live: Vec<Entry> = entries.filter(here).filter(is_live).copied().collect();
@@ -240,14 +244,14 @@ fn empty(inner: &Inner, id: u32) -> Result<(), Error> {
         live.dedup_by_key(|entry| entry.place().pack());
         (live, segment.file.clone())
     };
-    let mut room = Reservation::none(&inner.usage);
+    let mut reservation = Reservation::none(&inner.usage);
     let bytes: u64 = live.iter().map(|entry| entry.stored + JOURNAL_COST).sum();
     let mut moved = Vec::new();
-    let copied = room
+    let copied = reservation
         .grow(bytes, Duration::ZERO)
-        .and_then(|()| copy(inner, &live, &from, &mut room, &mut moved));
+        .and_then(|()| copy(inner, &live, &from, &mut reservation, &mut moved));
     let Err(error) = copied else {
-        return despite_full(relocate(inner, &moved));
+        return ignore_disk_full(relocate(inner, &moved));
     };
     {
         let mut state = inner.state.lock();
@@ -257,11 +261,11 @@ fn empty(inner: &Inner, id: u32) -> Result<(), Error> {
         return Err(error);
     }
     live.iter()
-        .try_for_each(|entry| despite_full(inner.forget(&entry.key, entry.place(), "room")))
+        .try_for_each(|entry| ignore_disk_full(inner.forget(&entry.key, entry.place(), "room")))
 }
 
-/// Copies what lives in a segment; `moved` tells of the copies made, also where it fails.
-fn copy(inner: &Inner, live: &[Entry], from: &SegmentFile, room: &mut Reservation, moved: &mut Vec<Moved>) -> Result<(), Error> {
+/// Copies the live blobs of a segment. `moved` lists the completed copies, even after an error.
+fn copy(inner: &Inner, live: &[Entry], from: &SegmentFile, reservation: &mut Reservation, moved: &mut Vec<Moved>) -> Result<(), Error> {
     let mut files = BTreeMap::new();
     for entry in live {
         let Place::Segment(_, offset) = entry.place() else { continue };
@@ -273,7 +277,7 @@ fn copy(inner: &Inner, live: &[Entry], from: &SegmentFile, room: &mut Reservatio
         }
         let allocated = inner.state.lock().segments.allocate(entry.stored);
         let (segment, offset, file) = allocated.map_err(Error::io("create a segment"))?;
-        room.hand_over(entry.stored);
+        reservation.commit(entry.stored);
         metrics::COPIED_BYTES.inc_by(entry.stored);
         let written = file.file().and_then(|file| file.write_all_at(&bytes, u64::from(offset)));
         if let Err(source) = written {
@@ -294,7 +298,7 @@ fn copy(inner: &Inner, live: &[Entry], from: &SegmentFile, room: &mut Reservatio
     Ok(())
 }
 
-/// Points the index at the copies of blobs that are still there.
+/// Points the index at the copies of the blobs that still exist.
 fn relocate(inner: &Inner, moved: &[Moved]) -> Result<(), Error> {
     let mut number = 0;
     for Moved { entry, segment, offset } in moved {
@@ -332,22 +336,22 @@ fn maybe_compact_journal(inner: &Inner) -> Result<(), Error> {
 pub(crate) fn compact_journal(inner: &Inner) -> Result<(), Error> {
     let blobs = inner.state.lock().index.len() as u64;
     let bytes = blobs * RECORD + blobs * RECORD / 8 + (256 << 10);
-    let mut room = Reservation::none(&inner.usage);
-    if room.grow(bytes, Duration::ZERO).is_err() {
-        make_room(inner, inner.config.size_soft.saturating_sub(bytes))?;
-        room.grow(bytes, Duration::ZERO)?;
+    let mut reservation = Reservation::none(&inner.usage);
+    if reservation.grow(bytes, Duration::ZERO).is_err() {
+        free_space(inner, inner.config.size_soft.saturating_sub(bytes))?;
+        reservation.grow(bytes, Duration::ZERO)?;
     }
     let generation = inner.journal.rotate()?;
     inner.journal.write_snapshot(generation, inner.records())
 }
 
-/// All that the deleter sweeps folder by folder, at once.
+/// Sweeps all directories at once.
 pub(crate) fn sweep(inner: &Inner) {
-    (0..FOLDERS).for_each(|folder| sweep_folder(inner, folder));
+    (0..DIRECTORIES).for_each(|folder| sweep_directory(inner, folder));
 }
 
-/// Deletes files under `files/` that no blob owns: left by a crash between the file's name and the journal.
-fn sweep_folder(inner: &Inner, folder: u32) {
+/// Deletes the files under `files/` that belong to no blob. A crash between the rename and the journal write leaves them behind.
+fn sweep_directory(inner: &Inner, folder: u32) {
     let dir = inner.config.dir.join("files").join(format!("{folder:02x}"));
     let Ok(entries) = fs::read_dir(dir) else { return };
     for entry in entries.flatten() {
@@ -364,7 +368,7 @@ fn sweep_folder(inner: &Inner, folder: u32) {
     }
 }
 
-/// Key and id in the name of a blob's file.
+/// Parses the key and the id from the name of a blob's file.
 pub(crate) fn owner(name: &str) -> Option<(Key, u64)> {
     let (key, id) = name.split_once('.')?;
     Some((Key::from_hex(key)?, u64::from_str_radix(id, 16).ok()?))
@@ -383,7 +387,7 @@ mod tests {
 
     const LEN: usize = 50_000;
 
-    /// Five blobs fill a segment of 256 KiB, the sixth begins the next.
+    /// Five blobs fill a segment of 256 KiB, and the sixth starts the next.
     fn six_blobs(dir: &Path) -> Store {
         let store = Store::open(Config::new(dir, 16 << 20)).expect("opens");
         let mut rng = SmallRng::seed_from_u64(1);
@@ -397,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn blobs_go_for_the_disk_only_while_it_lacks_room() {
+    fn blobs_are_evicted_only_while_the_disk_is_short_of_space() {
         for (free_min, blobs) in [(1, 6), (u64::MAX, 0)] {
             let dir = tempfile::tempdir().expect("a folder");
             six_blobs(dir.path()).close().expect("closes");
@@ -405,30 +409,30 @@ mod tests {
             config.disk_free_min = Some(free_min);
             let store = Store::open(config).expect("opens");
             store.collect().expect("collects");
-            // The deleter may have begun by itself, and be at it.
+            // The collector thread may be in the middle of its own round.
             wait_until(|| store.stats().blobs == blobs);
         }
     }
 
     #[test]
-    fn a_disk_too_full_for_the_journal_gets_room() {
+    fn eviction_works_when_the_journal_cannot_be_written() {
         let dir = tempfile::tempdir().expect("a folder");
         let store = six_blobs(dir.path());
         let full = fs::File::options().write(true).open("/dev/full").expect("opens");
         let log = store.inner().journal.replace_file(full);
-        assert_eq!(make_room(store.inner(), 0).expect("goes on"), 6);
+        assert_eq!(free_space(store.inner(), 0).expect("continues"), 6);
         assert_eq!(store.stats().segment_bytes, 0);
         store.inner().journal.replace_file(log);
-        store.close().expect("tells the journal");
+        store.close().expect("writes the journal");
     }
 
-    /// Its segment would count as being written for ever, and its bytes never come back.
+    /// Otherwise the segment would have a writer forever, and its space would never be freed.
     #[test]
-    fn a_copy_that_fails_midway_leaves_dead_bytes_that_can_go() {
+    fn a_failed_compaction_leaves_reclaimable_bytes() {
         let dir = tempfile::tempdir().expect("a folder");
         let store = six_blobs(dir.path());
         fs::write(dir.path().join("segments/2"), b"in the way").expect("writes");
-        assert!(matches!(empty(store.inner(), 0), Err(Error::Io { .. })));
+        assert!(matches!(compact_segment(store.inner(), 0), Err(Error::Io { .. })));
         let mut state = store.inner().state.lock();
         state.segments.seal();
         assert_eq!(state.segments.dead(), 4 * LEN as u64);

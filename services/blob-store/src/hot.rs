@@ -1,13 +1,13 @@
-//! Content of blobs that are read again and again, kept decompressed: clients that take no zstd would have it decompressed each time. Small
-//! blobs are kept as they lie on disk, too.
+//! The hot cache: the decompressed content of popular blobs, which clients without zstd would otherwise have decompressed on
+//! every read. Small blobs are also cached in their stored form.
 //!
-//! Frames lie in files without a name, eight of a blob in one, so that all of them go to a socket by one call. One bound holds for them and
-//! for uploads in flight together, so that memory is bounded once: they have what uploads leave of it.
+//! Frames are cached in unnamed files, eight frames of a blob per file, so that one `sendfile` call sends all of them. The cache
+//! and the uploads in flight share one memory limit, and uploads take precedence.
 //!
-//! The files are in the store's own folder rather than in memory alone: a disk's file system has larger pages in its cache than files
-//! in memory have (4 KiB, unless the whole machine is set otherwise), and sending 1 MiB of them costs two thirds. They count against the
-//! limit of the disk, and come out of what is spare below the soft one: no blob has to go for a copy. The system writes what stays for
-//! half a minute to the disk, once. Where there is no room, or the file system knows no files without a name, they are in memory.
+//! The files are in the store's directory and not in a memfd. A disk file system uses larger pages in its cache than a memfd does
+//! (4 KiB, unless configured system-wide), which cuts the cost of sending 1 MiB by a third. The files count against the disk
+//! limit, but use only spare space below the soft limit, so no blob is evicted for them. The kernel writes a file to disk once if
+//! it lives for 30 seconds. Without spare space or `O_TMPFILE` support, the cache uses a memfd.
 
 use std::collections::VecDeque;
 use std::collections::hash_map::{self, HashMap};
@@ -24,153 +24,156 @@ use parking_lot::Mutex;
 use rustix::fs::{MemfdFlags, Mode, OFlags};
 use rustix::process::{Resource, getrlimit};
 
-use crate::blob::read_at_once;
+use crate::blob::read_nonblocking;
 use crate::frames::FRAME;
 use crate::key::Key;
 use crate::loan::{LOAN_MAX, LOAN_MIN};
 use crate::metrics;
 use crate::usage::{Reservation, Usage, file_cost};
 
-/// What an upload in flight holds at most: a frame of content, the same compressed, and what its caller gathers before it.
+/// The most memory that an upload in flight holds: a frame of content, its compressed form, and the caller's buffer.
 pub(crate) const UPLOAD_COST: u64 = 160 << 10;
-/// One in so many descriptors of the process may be such a file's.
+/// The cache may use 1/`FILES_SHARE` of the process's file descriptors.
 const FILES_SHARE: u64 = 4;
-/// One in so many bytes of the store's limit may be theirs.
+/// The cache may use 1/`DISK_SHARE` of the store's size limit.
 const DISK_SHARE: u64 = 64;
-/// What an entry takes beside its bytes.
+/// The overhead of an entry.
 const ENTRY_COST: u64 = 128;
-/// From here on numbers are not of frames of content, which has far fewer, but of small blobs as they lie on disk, by their form.
+/// Frame numbers from here on identify small blobs in their stored form, offset by [`Form`](crate::Form). No blob has this many
+/// frames.
 pub(crate) const AS_STORED: u64 = 1 << 40;
-/// Frames of one stretch: what one loan takes.
-const STRETCH: u64 = (LOAN_MAX / FRAME) as u64;
-const _: () = assert!(STRETCH == 8, "a byte has a bit for each frame of a stretch");
+/// The frames in one chunk, which is the size of one loan.
+const CHUNK_FRAMES: u64 = (LOAN_MAX / FRAME) as u64;
+const _: () = assert!(CHUNK_FRAMES == 8, "a byte has a bit for each frame of a chunk");
 
-/// One frame of one content. A name that is written anew has other content, so what is found is never what was there before.
+/// Identifies one frame of one content. A named blob that is overwritten has a different checksum, so a lookup never finds its
+/// old content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Frame {
     pub(crate) key: Key,
-    /// XXH3-64 and length of the blob's content.
+    /// The XXH3-64 and the length of the blob's content.
     pub(crate) check: u64,
     pub(crate) len: u64,
     pub(crate) number: u64,
 }
 
 impl Frame {
-    fn stretch(&self) -> Stretch {
-        Stretch {
+    fn chunk(&self) -> Chunk {
+        Chunk {
             key: self.key,
             check: self.check,
             len: self.len,
-            number: self.number / STRETCH,
+            number: self.number / CHUNK_FRAMES,
         }
     }
 
-    /// Its place among the frames of its stretch.
-    fn place(&self) -> u32 {
-        (self.number % STRETCH) as u32
+    /// Returns the frame's index within its chunk.
+    fn index(&self) -> u32 {
+        (self.number % CHUNK_FRAMES) as u32
     }
 }
 
-/// [`STRETCH`] frames that follow each other, or those that are left at the end of the content.
+/// [`CHUNK_FRAMES`] consecutive frames, or fewer at the end of the content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Stretch {
+struct Chunk {
     key: Key,
     check: u64,
     len: u64,
     number: u64,
 }
 
-impl Stretch {
-    /// Bytes of content.
+impl Chunk {
+    /// Returns the length of its content.
     fn len(&self) -> u64 {
         self.len.saturating_sub(self.number * LOAN_MAX as u64).min(LOAN_MAX as u64)
     }
 }
 
-impl Hash for Stretch {
-    /// The checksum tells contents apart: no more needs to be read.
+impl Hash for Chunk {
+    /// The checksum already distinguishes contents, so the other fields need not be hashed.
     fn hash<H: Hasher>(&self, state: &mut H) {
         state.write_u64(self.check ^ self.number);
     }
 }
 
-/// A frame in memory.
-pub(crate) enum Kept {
+/// A cached frame.
+pub(crate) enum Cached {
     Heap(Bytes),
-    File(KeptFile),
+    File(CachedFile),
 }
 
-/// Where a frame lies in a file that nobody else sees, which is lent to sockets.
-pub(crate) struct KeptFile {
-    pub(crate) file: Arc<Nameless>,
-    /// Its first byte.
+/// The position of a frame in an unnamed file, which can be sent to sockets.
+pub(crate) struct CachedFile {
+    pub(crate) file: Arc<UnnamedFile>,
+    /// The offset of the frame.
     pub(crate) at: u64,
-    /// Frames that are there from it on, itself the first.
+    /// The number of consecutive cached frames, starting with this one.
     pub(crate) frames: u64,
 }
 
-/// A file without a name: gone with its last holder, or with the process.
-pub(crate) struct Nameless {
-    // Before its room is given back it is gone.
+/// An unnamed file. It disappears with its last reference or with the process.
+pub(crate) struct UnnamedFile {
+    // Declared first, so that the file is closed before its space is released.
     pub(crate) file: File,
-    /// Of a file on the disk: of the store's limit, and of the share of it.
-    room: Option<[Reservation; 2]>,
+    /// For a file on disk, its reservations in the cache's share and in the store's limit.
+    reservations: Option<[Reservation; 2]>,
 }
 
-impl Nameless {
-    /// Whether its bytes may have left the memory.
+impl UnnamedFile {
+    /// Returns true if its pages can be evicted from memory.
     pub(crate) fn is_on_disk(&self) -> bool {
-        self.room.is_some()
+        self.reservations.is_some()
     }
 }
 
-/// Where such files are made.
-struct Rooms {
+/// Creates the unnamed files.
+struct FileAllocator {
     dir: PathBuf,
     usage: Arc<Usage>,
-    /// What they may take of it.
+    /// The cache's share of `usage`.
     share: Arc<Usage>,
-    /// Descriptors that they may take: a part of the process's, or connections would get none.
+    /// The limit of file descriptors, which leaves the rest for connections.
     files_max: u64,
 }
 
-impl Rooms {
-    /// A file for a stretch of `len` bytes, where there are `files` already. On the disk, or else in memory.
-    fn file(&self, len: u64, files: u64) -> Option<Nameless> {
+impl FileAllocator {
+    /// Creates a file for a chunk of `len` bytes, on disk if possible and otherwise in memory. `files` is the number that already
+    /// exist.
+    fn file(&self, len: u64, files: u64) -> Option<UnnamedFile> {
         if len < LOAN_MIN || files >= self.files_max {
             return None;
         }
         self.disk_file(file_cost(len)).or_else(|| {
             let file = rustix::fs::memfd_create("blob-frames", MemfdFlags::CLOEXEC).ok()?;
-            Some(Nameless {
+            Some(UnnamedFile {
                 file: file.into(),
-                room: None,
+                reservations: None,
             })
         })
     }
 
-    fn disk_file(&self, cost: u64) -> Option<Nameless> {
-        let room = [&self.share, &self.usage].map(|usage| Reservation::spare(usage, cost).ok());
-        let [Some(share), Some(rest)] = room else { return None };
+    fn disk_file(&self, cost: u64) -> Option<UnnamedFile> {
+        let reserved = [&self.share, &self.usage].map(|usage| Reservation::spare(usage, cost).ok());
+        let [Some(share), Some(rest)] = reserved else { return None };
         let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
         let file = rustix::fs::open(&self.dir, flags, Mode::RUSR | Mode::WUSR).ok()?;
-        Some(Nameless {
+        Some(UnnamedFile {
             file: file.into(),
-            room: Some([share, rest]),
+            reservations: Some([share, rest]),
         })
     }
 }
 
-impl Kept {
-    /// The content of the frame, which is `len` bytes. `None`, unless `wait`: the disk would have to be waited for.
+impl Cached {
+    /// Returns the `len` bytes of the frame. Unless `wait` is true, returns `None` if that would block on the disk.
     pub(crate) fn read(&self, len: usize, wait: bool) -> io::Result<Option<Bytes>> {
         match self {
-            Kept::Heap(content) => Ok(Some(content.clone())),
-            Kept::File(KeptFile { file, at, .. }) => {
+            Cached::Heap(content) => Ok(Some(content.clone())),
+            Cached::File(CachedFile { file, at, .. }) => {
                 let mut content = vec![0; len];
                 match wait || !file.is_on_disk() {
                     true => file.file.read_exact_at(&mut content, *at)?,
-                    false if read_at_once(&file.file, &mut content, *at)? => {}
+                    false if read_nonblocking(&file.file, &mut content, *at)? => {}
                     false => return Ok(None),
                 }
                 Ok(Some(content.into()))
@@ -179,51 +182,52 @@ impl Kept {
     }
 }
 
-/// Where the frames of a stretch lie.
-enum Room {
+/// Where the frames of a chunk are stored.
+enum Storage {
     Heap(Vec<(u32, Bytes)>),
-    /// A frame is written once, by whoever took its place first: pages that a socket still has to send are never another frame's.
+    /// Each frame is written once, by the thread that claimed it first. Pages that a socket has yet to send are never
+    /// overwritten.
     File {
-        file: Arc<Nameless>,
+        file: Arc<UnnamedFile>,
         written: u8,
     },
 }
 
-impl Room {
-    /// Memory of this process where there is no file for it.
-    fn new(file: Option<Nameless>) -> Room {
+impl Storage {
+    /// Uses `file`, or the heap if there is none.
+    fn new(file: Option<UnnamedFile>) -> Storage {
         match file {
-            Some(file) => Room::File {
+            Some(file) => Storage::File {
                 file: Arc::new(file),
                 written: 0,
             },
-            None => Room::Heap(Vec::new()),
+            None => Storage::Heap(Vec::new()),
         }
     }
 
     fn files(&self) -> u64 {
-        u64::from(matches!(self, Room::File { .. }))
+        u64::from(matches!(self, Storage::File { .. }))
     }
 
-    fn get(&self, place: u32) -> Option<Kept> {
+    fn get(&self, index: u32) -> Option<Cached> {
         match self {
-            Room::Heap(frames) => {
-                let (_, content) = frames.iter().find(|(at, _)| *at == place)?;
-                Some(Kept::Heap(content.clone()))
+            Storage::Heap(frames) => {
+                let (_, content) = frames.iter().find(|(at, _)| *at == index)?;
+                Some(Cached::Heap(content.clone()))
             }
-            Room::File { file, written } => {
-                let frames = u64::from((written >> place).trailing_ones());
-                let at = u64::from(place) * FRAME as u64;
+            Storage::File { file, written } => {
+                let frames = u64::from((written >> index).trailing_ones());
+                let at = u64::from(index) * FRAME as u64;
                 let file = file.clone();
-                (frames > 0).then_some(Kept::File(KeptFile { file, at, frames }))
+                (frames > 0).then_some(Cached::File(CachedFile { file, at, frames }))
             }
         }
     }
 }
 
 struct Entry {
-    room: Room,
-    /// Frames that are there, or on their way: a bit each.
+    storage: Storage,
+    /// One bit for each frame that is cached or being written.
     taken: u8,
     bytes: u64,
     was_used: bool,
@@ -231,9 +235,9 @@ struct Entry {
 
 #[derive(Default)]
 struct Inner {
-    entries: HashMap<Stretch, Entry>,
-    /// In the order of their coming; the second chance of CLOCK (Corbato, 1968) goes to those used since.
-    order: VecDeque<Stretch>,
+    entries: HashMap<Chunk, Entry>,
+    /// In insertion order. Entries that were used since get a second chance, as in CLOCK (Corbato, 1968).
+    order: VecDeque<Chunk>,
     bytes: u64,
     files: u64,
 }
@@ -241,31 +245,32 @@ struct Inner {
 impl Inner {
     fn shrink(&mut self, max: u64) {
         while self.bytes > max
-            && let Some(stretch) = self.order.pop_front()
+            && let Some(chunk) = self.order.pop_front()
         {
-            let entry = self.entries.get_mut(&stretch).expect("what is in order is there");
+            let entry = self.entries.get_mut(&chunk).expect("every queued chunk has an entry");
             if std::mem::take(&mut entry.was_used) {
-                self.order.push_back(stretch);
+                self.order.push_back(chunk);
                 continue;
             }
             self.bytes -= entry.bytes;
-            self.files -= entry.room.files();
-            self.entries.remove(&stretch);
+            self.files -= entry.storage.files();
+            self.entries.remove(&chunk);
         }
     }
 
-    /// Takes a place for a frame and counts it; the file that its content is to be written to. `None`: the content is kept, or cannot be.
-    fn take(&mut self, frame: &Frame, content: &Bytes, room: u64, rooms: &Rooms) -> Option<Arc<Nameless>> {
-        let (stretch, place) = (frame.stretch(), frame.place());
-        let entry = match self.entries.entry(stretch) {
+    /// Claims and accounts for a frame. Returns the file to write its content to, or `None` if it was cached on the heap or
+    /// cannot be cached.
+    fn claim(&mut self, frame: &Frame, content: &Bytes, capacity: u64, allocator: &FileAllocator) -> Option<Arc<UnnamedFile>> {
+        let (chunk, index) = (frame.chunk(), frame.index());
+        let entry = match self.entries.entry(chunk) {
             hash_map::Entry::Occupied(entry) => entry.into_mut(),
             hash_map::Entry::Vacant(vacant) => {
-                let room = Room::new(rooms.file(stretch.len(), self.files));
-                self.files += room.files();
+                let storage = Storage::new(allocator.file(chunk.len(), self.files));
+                self.files += storage.files();
                 self.bytes += ENTRY_COST;
-                self.order.push_back(stretch);
+                self.order.push_back(chunk);
                 vacant.insert(Entry {
-                    room,
+                    storage,
                     taken: 0,
                     bytes: ENTRY_COST,
                     was_used: false,
@@ -273,52 +278,53 @@ impl Inner {
             }
         };
         let len = content.len() as u64;
-        // Somebody may have been faster.
-        if entry.taken & 1 << place != 0 || entry.bytes + len > room / 8 {
+        // Another thread may have claimed it first.
+        if entry.taken & 1 << index != 0 || entry.bytes + len > capacity / 8 {
             return None;
         }
-        entry.taken |= 1 << place;
+        entry.taken |= 1 << index;
         entry.bytes += len;
         self.bytes += len;
-        let file = match &mut entry.room {
-            Room::Heap(frames) => {
-                frames.push((place, content.clone()));
+        let file = match &mut entry.storage {
+            Storage::Heap(frames) => {
+                frames.push((index, content.clone()));
                 None
             }
-            Room::File { file, .. } => Some(file.clone()),
+            Storage::File { file, .. } => Some(file.clone()),
         };
-        self.shrink(room);
+        self.shrink(capacity);
         file
     }
 
-    /// A frame's content is in `file`: whoever looks for it finds it, unless all of it is gone meanwhile.
-    fn show(&mut self, frame: &Frame, file: &Arc<Nameless>) {
-        let entry = self.entries.get_mut(&frame.stretch());
-        if let Some(Room::File { file: same, written }) = entry.map(|entry| &mut entry.room)
+    /// Makes a frame visible after it has been written to `file`, unless its chunk has been evicted.
+    fn publish(&mut self, frame: &Frame, file: &Arc<UnnamedFile>) {
+        let entry = self.entries.get_mut(&frame.chunk());
+        if let Some(Storage::File { file: same, written }) = entry.map(|entry| &mut entry.storage)
             && Arc::ptr_eq(file, same)
         {
-            *written |= 1 << frame.place();
+            *written |= 1 << frame.index();
         }
     }
 }
 
-/// The frames in memory.
+/// The hot cache.
 pub(crate) struct Hot {
     max: u64,
-    rooms: Rooms,
-    /// Of uploads in flight.
+    allocator: FileAllocator,
+    /// The memory that is reserved for uploads in flight.
     reserved: AtomicU64,
     inner: Mutex<Inner>,
 }
 
 impl Hot {
-    /// At most `max` bytes, uploads included; in `dir` what fits below the soft limit of `usage`, and a share of the hard one.
+    /// Creates a cache of at most `max` bytes, including uploads. Its files in `dir` stay below the soft limit of `usage`, and
+    /// within a share of the hard limit.
     pub(crate) fn new(max: u64, dir: &Path, usage: &Arc<Usage>) -> Hot {
         let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let share = usage.max() / DISK_SHARE;
         Hot {
             max,
-            rooms: Rooms {
+            allocator: FileAllocator {
                 dir: dir.to_owned(),
                 usage: usage.clone(),
                 share: Usage::new(share, share),
@@ -329,45 +335,46 @@ impl Hot {
         }
     }
 
-    fn room(&self) -> u64 {
+    fn capacity(&self) -> u64 {
         self.max.saturating_sub(self.reserved.load(Ordering::Relaxed))
     }
 
-    pub(crate) fn get(&self, frame: &Frame) -> Option<Kept> {
+    pub(crate) fn get(&self, frame: &Frame) -> Option<Cached> {
         let mut inner = self.inner.lock();
-        let entry = inner.entries.get_mut(&frame.stretch())?;
+        let entry = inner.entries.get_mut(&frame.chunk())?;
         entry.was_used = true;
-        entry.room.get(frame.place())
+        entry.storage.get(frame.index())
     }
 
-    /// Keeps a frame, if nothing takes too much of the room by it. One that cannot be written is not tried again while its stretch stays.
+    /// Caches a frame, unless its chunk would take more than an eighth of the capacity. A failed write is not retried while the
+    /// chunk is cached.
     pub(crate) fn put(&self, frame: Frame, content: &Bytes) {
-        let room = self.room();
-        if ENTRY_COST + content.len() as u64 > room / 8 {
+        let capacity = self.capacity();
+        if ENTRY_COST + content.len() as u64 > capacity / 8 {
             return;
         }
         let file = {
             let mut inner = self.inner.lock();
-            let file = inner.take(&frame, content, room, &self.rooms);
+            let file = inner.claim(&frame, content, capacity, &self.allocator);
             metrics::HOT_BYTES.set(inner.bytes as i64);
             file
         };
         if let Some(file) = file
             && file
                 .file
-                .write_all_at(content, u64::from(frame.place()) * FRAME as u64)
+                .write_all_at(content, u64::from(frame.index()) * FRAME as u64)
                 .is_ok()
         {
-            self.inner.lock().show(&frame, &file);
+            self.inner.lock().publish(&frame, &file);
         }
     }
 
-    /// An upload begins: it takes its share.
+    /// Reserves memory for a new upload, and shrinks the cache if necessary.
     pub(crate) fn begin_upload(&self) {
         self.reserved.fetch_add(UPLOAD_COST, Ordering::Relaxed);
         let mut inner = self.inner.lock();
-        if inner.bytes > self.room() {
-            inner.shrink(self.room());
+        if inner.bytes > self.capacity() {
+            inner.shrink(self.capacity());
             metrics::HOT_BYTES.set(inner.bytes as i64);
         }
     }
@@ -387,7 +394,7 @@ mod tests {
 
     const LEN: u64 = 100 * LOAN_MAX as u64;
 
-    /// Of at most `max` bytes, with `spare` bytes of the disk.
+    /// Creates a cache of at most `max` bytes, with `spare` bytes of disk space.
     fn hot_with(max: u64, spare: u64) -> (Hot, Arc<Usage>) {
         let usage = Usage::new(spare * DISK_SHARE, spare);
         (Hot::new(max, &std::env::temp_dir(), &usage), usage)
@@ -412,8 +419,8 @@ mod tests {
 
     fn frames_at(hot: &Hot, number: u64) -> u64 {
         match hot.get(&frame(number)) {
-            Some(Kept::File(kept)) => kept.frames,
-            Some(Kept::Heap(_)) => 1,
+            Some(Cached::File(cached)) => cached.frames,
+            Some(Cached::Heap(_)) => 1,
             None => 0,
         }
     }
@@ -432,7 +439,7 @@ mod tests {
         assert!(hot.get(&other).is_none(), "another content under the same name");
         let small = hot_of(4 << 20);
         (0..8).for_each(|number| small.put(frame(number), &content(number)));
-        assert_eq!(frames_at(&small, 0), 3, "nothing takes most of it");
+        assert_eq!(frames_at(&small, 0), 3, "a chunk takes at most an eighth");
     }
 
     #[test]
@@ -447,31 +454,31 @@ mod tests {
         hot.put(frame(3), &content(99));
         assert_eq!(hot.bytes(), before, "written once");
         for number in [0, 3, 7, 8] {
-            let kept = hot.get(&frame(number)).expect("is kept");
-            assert_eq!(kept.read(FRAME, true).expect("reads"), Some(content(number)));
+            let cached = hot.get(&frame(number)).expect("is kept");
+            assert_eq!(cached.read(FRAME, true).expect("reads"), Some(content(number)));
         }
         assert_eq!(hot.inner.lock().files, 2);
-        // What was written by somebody whose place is gone is nobody's.
+        // A write to a chunk that was evicted does not become visible.
         let old = hot
             .inner
             .lock()
-            .take(&frame(16), &content(16), 64 << 20, &hot.rooms)
+            .claim(&frame(16), &content(16), 64 << 20, &hot.allocator)
             .expect("a file");
         hot.inner.lock().shrink(0);
         hot.put(frame(17), &content(17));
-        hot.inner.lock().show(&frame(16), &old);
+        hot.inner.lock().publish(&frame(16), &old);
         assert_eq!((frames_at(&hot, 16), frames_at(&hot, 17)), (0, 1));
     }
 
     fn is_on_disk(hot: &Hot, number: u64) -> bool {
-        matches!(hot.get(&frame(number)), Some(Kept::File(kept)) if kept.file.is_on_disk())
+        matches!(hot.get(&frame(number)), Some(Cached::File(cached)) if cached.file.is_on_disk())
     }
 
     #[test]
-    fn what_lies_on_the_disk_is_counted_and_never_in_the_way() {
+    fn disk_files_are_counted_and_use_only_spare_space() {
         let cost = file_cost(LOAN_MAX as u64);
         let (hot, usage) = hot_with(64 << 20, 3 * cost);
-        let put = |stretch: u64| hot.put(frame(stretch * STRETCH), &content(stretch));
+        let put = |chunk: u64| hot.put(frame(chunk * CHUNK_FRAMES), &content(chunk));
         put(0);
         if !is_on_disk(&hot, 0) {
             return testkit::skip_unsupported("the file system does not support O_TMPFILE");
@@ -479,35 +486,35 @@ mod tests {
         assert_eq!(usage.used(), cost);
         usage.add(cost);
         (1..4).for_each(put);
-        let found = [0, 1, 2, 3].map(|stretch| is_on_disk(&hot, stretch * STRETCH));
-        assert_eq!(found, [true, true, false, false], "what is not spare is not taken");
+        let found = [0, 1, 2, 3].map(|chunk| is_on_disk(&hot, chunk * CHUNK_FRAMES));
+        assert_eq!(found, [true, true, false, false], "only spare space is used");
         assert_eq!(usage.used(), 3 * cost);
         let lent = hot.get(&frame(0)).expect("is kept");
         hot.inner.lock().shrink(0);
-        assert_eq!(usage.used(), 2 * cost, "as long as somebody sends it, it is there");
+        assert_eq!(usage.used(), 2 * cost, "a lent file stays counted");
         assert_eq!(lent.read(FRAME, true).expect("reads"), Some(content(0)));
         drop(lent);
         assert_eq!(usage.used(), cost);
         usage.sub(cost);
         (0..4).for_each(put);
-        let found = [0, 1, 2, 3].map(|stretch| is_on_disk(&hot, stretch * STRETCH));
+        let found = [0, 1, 2, 3].map(|chunk| is_on_disk(&hot, chunk * CHUNK_FRAMES));
         assert_eq!(found, [true, true, true, false], "no more than its share");
-        for stretch in 0..4 {
-            let kept = hot.get(&frame(stretch * STRETCH)).expect("is kept");
-            assert_eq!(kept.read(FRAME, true).expect("reads"), Some(content(stretch)));
+        for chunk in 0..4 {
+            let cached = hot.get(&frame(chunk * CHUNK_FRAMES)).expect("is kept");
+            assert_eq!(cached.read(FRAME, true).expect("reads"), Some(content(chunk)));
         }
     }
 
     #[test]
-    fn what_left_the_memory_is_not_waited_for() {
+    fn a_non_blocking_read_skips_evicted_pages() {
         let hot = hot_of(64 << 20);
         hot.put(frame(0), &content(0));
-        let Some(Kept::File(kept)) = hot.get(&frame(0)) else {
+        let Some(Cached::File(cached)) = hot.get(&frame(0)) else {
             panic!("is kept in a file");
         };
-        kept.file.file.sync_all().expect("syncs");
-        rustix::fs::fadvise(&kept.file.file, 0, None, rustix::fs::Advice::DontNeed).expect("is heard");
-        // Where the file system keeps all in memory, it is still there.
+        cached.file.file.sync_all().expect("syncs");
+        rustix::fs::fadvise(&cached.file.file, 0, None, rustix::fs::Advice::DontNeed).expect("advises");
+        // On an in-memory file system, the pages are still there.
         let read = |wait| hot.get(&frame(0)).expect("is kept").read(FRAME, wait).expect("reads");
         assert!(read(false).is_none_or(|found| found == content(0)));
         assert_eq!(read(true), Some(content(0)));
@@ -517,12 +524,12 @@ mod tests {
     #[test]
     fn descriptors_are_left_for_others() {
         let mut hot = hot_of(64 << 20);
-        hot.rooms.files_max = 5;
-        for number in (0..40).map(|stretch| stretch * STRETCH) {
+        hot.allocator.files_max = 5;
+        for number in (0..40).map(|chunk| chunk * CHUNK_FRAMES) {
             hot.put(frame(number), &content(number));
-            let kept = hot.get(&frame(number)).expect("is kept");
-            assert_eq!(kept.read(FRAME, true).expect("reads"), Some(content(number)));
-            assert_eq!(matches!(kept, Kept::File(_)), number < 5 * STRETCH);
+            let cached = hot.get(&frame(number)).expect("is kept");
+            assert_eq!(cached.read(FRAME, true).expect("reads"), Some(content(number)));
+            assert_eq!(matches!(cached, Cached::File(_)), number < 5 * CHUNK_FRAMES);
         }
         (0..501).for_each(|_| hot.begin_upload());
         assert_eq!((hot.bytes(), hot.inner.lock().files), (0, 0), "all are given back");

@@ -1,34 +1,36 @@
-//! The index: every blob in memory, 80 bytes each and a hash slot of five, and the order in which they are evicted.
+//! The in-memory index of all blobs, and their eviction order. Each blob takes 80 bytes and a five-byte hash slot.
 //!
-//! Segmented LRU (Karedla, Love, Wherry, 1994): a blob enters probation; used again, it is protected. Victims come from the
-//! tail of probation, so a scan of blobs that nobody wants again passes through probation and leaves the protected alone.
-//! A plain value: time is an argument, no disk, no lock.
+//! Eviction uses segmented LRU (Karedla, Love, Wherry, 1994). A new blob starts on probation and becomes protected when it is
+//! used again. Victims come from the tail of probation, so a scan of blobs that are used only once does not evict the protected
+//! ones.
+//!
+//! The index is a plain value: it takes the time as an argument, and does no I/O or locking.
 
 use hashbrown::HashTable;
 
 use crate::frames::Form;
 use crate::key::Key;
 
-/// Of all bytes, the protected may hold this many tenths; beyond, their least recently used go back to probation.
+/// The protected list holds at most this many tenths of all bytes. Beyond that, its oldest blobs are demoted to probation.
 const PROTECTED_TENTHS: u64 = 8;
-/// Entries are kept in blocks of this many, so that growing moves none.
+/// Entries are allocated in blocks of this many, so that growing the index moves none.
 const BLOCK: usize = 4096;
 /// No slot.
 const NONE: u32 = u32::MAX;
-/// Set in a place that is a file of its own.
+/// The bit that marks a packed [`Place::File`].
 const FILE_BIT: u64 = 1 << 63;
 
-/// Where the bytes of a blob lie.
+/// Where a blob is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// In its own file; ids are never used twice.
+    /// In its own file. Ids are never reused.
     File(u64),
     /// In a segment, at an offset.
     Segment(u32, u32),
 }
 
 impl Place {
-    /// As eight bytes.
+    /// Packs the place into a `u64`.
     pub fn pack(self) -> u64 {
         match self {
             Place::File(id) => id | FILE_BIT,
@@ -36,7 +38,7 @@ impl Place {
         }
     }
 
-    /// From eight bytes; every value has a meaning.
+    /// Unpacks a place. Every value is valid.
     pub fn unpack(packed: u64) -> Place {
         match packed & FILE_BIT {
             0 => Place::Segment((packed >> 32) as u32, packed as u32),
@@ -45,22 +47,22 @@ impl Place {
     }
 }
 
-/// What is known of a blob.
+/// The metadata of a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry {
     pub key: Key,
     place: u64,
-    /// Bytes of content.
+    /// The length of the content.
     pub len: u64,
-    /// Bytes on disk, the chunk table included.
+    /// The bytes on disk, including the seek table.
     pub stored: u64,
     /// XXH3-64 of the content.
     pub check: u64,
-    /// Seconds since 1970 of the last use.
+    /// The time of the last use, in Unix seconds.
     pub used_at: u32,
-    /// Who uploaded it: a number of the store's table of spaces.
+    /// The id of the space that it was uploaded to.
     pub space: u16,
-    /// [`Form`], suspect, protected, noted, read: a bit each.
+    /// One bit each for [`Form`], suspect, protected, noted and read.
     flags: u8,
 }
 
@@ -92,7 +94,7 @@ impl Entry {
         if self.flags & ZSTD == 0 { Form::Raw } else { Form::Zstd }
     }
 
-    /// Whether its bytes must be checked before they are served: they were written before an unclean stop.
+    /// Returns true if the blob was written before an unclean shutdown, and must be verified before it is served.
     pub fn is_suspect(&self) -> bool {
         self.flags & SUSPECT != 0
     }
@@ -106,12 +108,12 @@ impl Entry {
         self.set(SUSPECT, on);
     }
 
-    /// Whether the journal will be told of a use.
+    /// Returns true if a use of the blob is queued for the journal.
     pub(crate) fn is_noted(&self) -> bool {
         self.flags & NOTED != 0
     }
 
-    /// Whether it was used since the start.
+    /// Returns true if the blob was used since startup.
     pub(crate) fn was_used(&self) -> bool {
         self.flags & READ != 0
     }
@@ -164,12 +166,12 @@ pub struct Index {
     free: Vec<u32>,
     probation: List,
     protected: List,
-    /// While it is filled from a journal, shares of lists that are not whole mean nothing.
+    /// Disables rebalancing during journal replay, when the lists are incomplete.
     is_loading: bool,
 }
 
 impl Index {
-    /// One that is filled from a journal, in no order of use: what is protected stays so.
+    /// Creates an index for journal replay. Records are not in order of use, so protected blobs are never demoted.
     pub(crate) fn loading() -> Index {
         Index {
             is_loading: true,
@@ -177,7 +179,7 @@ impl Index {
         }
     }
 
-    /// Number of blobs.
+    /// Returns the number of blobs.
     pub fn len(&self) -> usize {
         self.table.len()
     }
@@ -186,12 +188,12 @@ impl Index {
         self.table.is_empty()
     }
 
-    /// Bytes of memory that the index holds.
+    /// Returns the memory use of the index in bytes.
     pub fn memory(&self) -> usize {
         self.blocks.len() * BLOCK * size_of::<Slot>() + self.table.allocation_size() + self.free.capacity() * 4
     }
 
-    /// Bytes on disk of all blobs, as stored.
+    /// Returns the stored size of all blobs.
     pub fn stored(&self) -> u64 {
         self.probation.bytes + self.protected.bytes
     }
@@ -200,12 +202,12 @@ impl Index {
         self.find(key).map(|slot| &self.slot(slot).entry)
     }
 
-    /// The slot of `key`: stays the same while the blob lives, and is used again after.
+    /// Returns the slot of `key`. It is stable while the blob exists, and is reused afterwards.
     pub fn find(&self, key: &Key) -> Option<u32> {
         self.table.find(hash(key), |&slot| self.slot(slot).entry.key == *key).copied()
     }
 
-    /// What is in `slot`, if anything ever was: compare the key or the place.
+    /// Returns the last entry that was stored in `slot`. It may have been removed, so compare its key or place.
     pub fn at(&self, slot: u32) -> Option<&Entry> {
         self.blocks
             .get(slot as usize / BLOCK)?
@@ -213,7 +215,7 @@ impl Index {
             .map(|slot| &slot.entry)
     }
 
-    /// Changes an entry in place; key and sizes stay.
+    /// Changes an entry in place. The key, the stored size and the list must not change.
     pub fn update(&mut self, key: &Key, change: impl FnOnce(&mut Entry)) -> bool {
         let Some(slot) = self.find(key) else { return false };
         let entry = &mut self.slot_mut(slot).entry;
@@ -230,8 +232,8 @@ impl Index {
         Some(slot)
     }
 
-    /// Adds a blob as the most recently used of its list (protected if it says so, as after a restart), in place of what
-    /// had its key. The blob replaced and the slot.
+    /// Inserts a blob as the most recently used of its list, which is the protected one if the entry says so, as after a restart.
+    /// Returns the blob that it replaces and the new slot.
     pub fn insert(&mut self, entry: Entry) -> (Option<Entry>, u32) {
         let replaced = self.remove(&entry.key);
         let slot = self.take_slot(Slot {
@@ -248,12 +250,12 @@ impl Index {
         (replaced, slot)
     }
 
-    /// Notes a use at `now` (seconds since 1970): what is on probation becomes protected.
+    /// Records a use at `now` (Unix seconds), which makes the blob protected.
     pub fn touch(&mut self, key: &Key, now: u32) -> Option<Entry> {
         self.touch_from(key, now).map(|(_, after)| after)
     }
 
-    /// As [`Index::touch`]: the entry before and after.
+    /// Like [`Index::touch`], but returns the entry before and after.
     pub(crate) fn touch_from(&mut self, key: &Key, now: u32) -> Option<(Entry, Entry)> {
         let slot = self.find(key)?;
         let before = self.slot(slot).entry;
@@ -282,7 +284,7 @@ impl Index {
         Some(self.slot(slot).entry)
     }
 
-    /// The blob to evict next.
+    /// Returns the next blob to evict.
     pub fn victim(&self) -> Option<&Entry> {
         let slot = match self.probation.oldest {
             NONE => self.protected.oldest,
@@ -291,7 +293,7 @@ impl Index {
         (slot != NONE).then(|| &self.slot(slot).entry)
     }
 
-    /// The least recently used blob of each list: candidates for an age limit.
+    /// Returns the least recently used blob of each list. These are the candidates for expiry.
     pub fn oldest(&self) -> impl Iterator<Item = &Entry> {
         [self.probation.oldest, self.protected.oldest]
             .into_iter()
@@ -299,7 +301,7 @@ impl Index {
             .map(|slot| &self.slot(slot).entry)
     }
 
-    /// Live entries among slots `[start, start + count)`, and whether there are slots beyond.
+    /// Returns the live entries in the slots `start..start + count`, and whether more slots follow.
     pub fn chunk(&self, start: u32, count: u32) -> (Vec<Entry>, bool) {
         let end = start.saturating_add(count);
         let live = (start..end)
@@ -339,7 +341,7 @@ impl Index {
         if protected { &mut self.protected } else { &mut self.probation }
     }
 
-    /// Puts a slot at the newest end of its list.
+    /// Links a slot at the newest end of its list.
     fn link(&mut self, slot: u32) {
         let entry = self.slot(slot).entry;
         let list = self.list(entry.is_protected());
@@ -373,7 +375,7 @@ impl Index {
         }
     }
 
-    /// Sends the least recently used of the protected back to probation while they hold too much.
+    /// Demotes the oldest protected blobs to probation while the protected list is too large.
     fn balance(&mut self) {
         if self.is_loading {
             return;
@@ -389,7 +391,7 @@ impl Index {
     }
 }
 
-/// Keys are digests already; the first bytes name folders, so take others.
+/// Keys are already digests. This skips the first bytes, which select the directory.
 fn hash(key: &Key) -> u64 {
     let mut bytes = [0; 8];
     bytes.copy_from_slice(&key.0[8..16]);

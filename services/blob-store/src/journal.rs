@@ -1,8 +1,8 @@
-//! The index on disk: a log of changes, and now and then a snapshot that replaces the log before it.
+//! The index on disk: a log of changes, with periodic snapshots that replace the earlier logs.
 //!
-//! `journal/<generation>.log` holds records as they happened; `journal/<generation>.snap` holds what the index was when the
-//! log of that generation began, or a little later: replaying the log over it gives the same index either way. A record is
-//! `crc32 | kind | length (u16) | body`, little-endian; a log ends at the first record that is torn.
+//! `journal/<generation>.log` holds records in the order in which they happened. `journal/<generation>.snap` holds the index as
+//! of the start of that generation's log, or slightly later. Replaying the log over it gives the same index in both cases. A
+//! record is `crc32 | kind | length (u16) | body`, little-endian. A log ends at its first torn record.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -19,9 +19,9 @@ use crate::key::Key;
 use crate::usage::Usage;
 use crate::{Error, metrics};
 
-/// Largest blob, and most that one takes on disk.
+/// The upper bound for a blob's length and stored size.
 const BLOB_MAX: u64 = 1 << 44;
-/// Bytes of a record before its body.
+/// The size of a record's header.
 pub(crate) const HEADER: usize = 7;
 const PUT: u8 = 1;
 const REMOVE: u8 = 2;
@@ -31,21 +31,21 @@ const USED: u8 = 5;
 const PUT_LEN: usize = 72;
 const REMOVE_LEN: usize = 40;
 const USED_LEN: usize = 36;
-/// Bytes of a [`Record::Used`].
+/// The size of a [`Record::Used`].
 pub(crate) const USED_COST: u64 = (HEADER + USED_LEN) as u64;
 
 /// One change of the index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
-    /// A blob is there, in place of what had its key.
+    /// Adds a blob, and replaces any blob with the same key.
     Put(Entry),
-    /// The blob with this key is gone, if it lay here: one uploaded since stays.
+    /// Removes the blob with this key if it is stored at this place. A blob that was uploaded since is kept.
     Remove(Key, Place),
-    /// A space has this number.
+    /// Assigns an id to a space.
     Space(u16, String),
-    /// The blob with this key was used last at this time, in seconds since 1970. Written now and then, not for each use.
+    /// The last use of a blob, in Unix seconds. It is written periodically, not for every use.
     Used(Key, u32),
-    /// The last record of a snapshot, with the number of those before.
+    /// The last record of a snapshot, with the number of records before it.
     End(u64),
 }
 
@@ -93,7 +93,7 @@ impl Record {
         out[start..start + 4].copy_from_slice(&crc.to_le_bytes());
     }
 
-    /// The record at the start of `bytes` and its length; `None` if none is whole there.
+    /// Returns the record at the start of `bytes` and its length, or `None` if it is incomplete or invalid.
     fn decode(bytes: &[u8]) -> Option<(Record, usize)> {
         let header = bytes.get(..HEADER)?;
         let body_len = usize::from(u16::from_le_bytes([header[5], header[6]]));
@@ -130,7 +130,7 @@ fn decode_entry(body: &[u8]) -> Option<Entry> {
     entry.len = word(body, 40)?;
     entry.stored = word(body, 48)?;
     if entry.len > BLOB_MAX || entry.stored > BLOB_MAX {
-        return None; // never written: sums of such would not fit
+        return None; // the store never writes such sizes, and their sums could overflow
     }
     entry.check = word(body, 56)?;
     entry.used_at = u32::from_le_bytes(body[64..68].try_into().ok()?);
@@ -140,7 +140,7 @@ fn decode_entry(body: &[u8]) -> Option<Entry> {
     Some(entry)
 }
 
-/// Hands every whole record of `bytes` to `apply`, in order; how many bytes they take.
+/// Calls `apply` for each complete record of `bytes`, in order. Returns their total length.
 pub fn replay(bytes: &[u8], mut apply: impl FnMut(Record)) -> usize {
     let mut at = 0;
     while let Some((record, len)) = Record::decode(&bytes[at..]) {
@@ -150,10 +150,10 @@ pub fn replay(bytes: &[u8], mut apply: impl FnMut(Record)) -> usize {
     at
 }
 
-/// Changes in the order in which they happened, and how far they are written.
+/// The encoded changes that have not been written yet, in order.
 struct Queue {
     bytes: Vec<u8>,
-    /// Number of the last change queued.
+    /// The sequence number of the last queued change.
     last: u64,
 }
 
@@ -161,26 +161,26 @@ struct Log {
     file: File,
     generation: u64,
     len: u64,
-    /// Number of the last change written, or durable with [`SyncMode::Always`].
+    /// The sequence number of the last change that is written, and also synced with [`SyncMode::Always`].
     written: u64,
-    /// A sync failed. The system tells that once: the next one may succeed over changes that are lost.
+    /// A sync failed. The kernel reports that only once, so a later sync could succeed although changes were lost.
     failed: bool,
 }
 
-/// Writes changes. [`Journal::queue`] is called under the lock of the index, so that the order is the same; the file is
-/// written outside it, by whoever comes first for all who wait.
+/// Writes changes with group commit. [`Journal::queue`] is called under the index lock, so that both have the same order. The
+/// file is written outside that lock, by the first waiting thread on behalf of all.
 pub(crate) struct Journal {
     dir: PathBuf,
     sync: SyncMode,
     usage: Arc<Usage>,
     queue: Mutex<Queue>,
-    /// Taken before `queue`.
+    /// Locked before `queue`.
     log: Mutex<Log>,
 }
 
 impl Journal {
-    /// Reads the journal in `dir` and goes on with a new log. Every record, oldest first, goes to `apply`; blobs of a snapshot
-    /// come in no order.
+    /// Replays the journal in `dir` and starts a new log. Calls `apply` for every record, oldest first. The blobs of a snapshot
+    /// are unordered.
     pub(crate) fn open(dir: &Path, sync: SyncMode, usage: &Arc<Usage>, mut apply: impl FnMut(Record)) -> Result<Journal, Error> {
         fs::create_dir_all(dir).map_err(Error::io("create the journal directory"))?;
         let generations = read_all(dir, &mut apply).map_err(Error::io("read the journal"))?;
@@ -209,7 +209,7 @@ impl Journal {
         })
     }
 
-    /// Notes a change; its number, for [`Journal::flush`].
+    /// Queues a change. Returns its sequence number for [`Journal::flush`].
     pub(crate) fn queue(&self, record: &Record) -> u64 {
         let mut queue = self.queue.lock();
         record.encode(&mut queue.bytes);
@@ -217,12 +217,12 @@ impl Journal {
         queue.last
     }
 
-    /// Number of the last change.
+    /// Returns the sequence number of the last change.
     pub(crate) fn last(&self) -> u64 {
         self.queue.lock().last
     }
 
-    /// Returns once change number `number` is as safe as the mode promises.
+    /// Returns once change `number` is as durable as the sync mode requires.
     pub(crate) fn flush(&self, number: u64) -> Result<(), Error> {
         let mut log = self.log.lock();
         if log.written >= number {
@@ -235,12 +235,13 @@ impl Journal {
             let mut queue = self.queue.lock();
             (std::mem::take(&mut queue.bytes), queue.last)
         };
-        // The journal may exceed the limit by what is queued; what it takes was left free by the soft limit.
+        // The journal may exceed the limit by the queued bytes. The gap above the soft limit leaves space for them.
         self.usage.add(bytes.len() as u64);
         let written = log.file.write_all_at(&bytes, log.len);
         if let Err(source) = written {
             self.usage.sub(bytes.len() as u64);
-            // The changes go to the front again: they happened, and the next flush overwrites what was torn.
+            // Put the changes back at the front of the queue. They have taken effect, and the next flush overwrites the torn
+            // write.
             let mut queue = self.queue.lock();
             let rest = std::mem::replace(&mut queue.bytes, bytes);
             queue.bytes.extend(rest);
@@ -261,18 +262,18 @@ impl Journal {
         Ok(())
     }
 
-    /// Writes to another file from now on; returns the one before.
+    /// Replaces the log file, and returns the old one.
     #[cfg(test)]
     pub(crate) fn replace_file(&self, file: File) -> File {
         std::mem::replace(&mut self.log.lock().file, file)
     }
 
-    /// Bytes of the log that is written now.
+    /// Returns the size of the current log.
     pub(crate) fn len(&self) -> u64 {
         self.log.lock().len
     }
 
-    /// Starts a new log; what happens from now on is there. Its generation.
+    /// Starts a new log for all later changes, and returns its generation.
     pub(crate) fn rotate(&self) -> Result<u64, Error> {
         let last = self.queue.lock().last;
         self.flush(last)?;
@@ -283,7 +284,7 @@ impl Journal {
         Ok(generation)
     }
 
-    /// Writes the snapshot of `generation` from `chunks` of records and deletes what it replaces.
+    /// Writes the snapshot of `generation` from `chunks` of records, and deletes the older generations.
     pub(crate) fn write_snapshot(&self, generation: u64, chunks: impl Iterator<Item = Vec<Record>>) -> Result<(), Error> {
         let path = self.dir.join(format!("{generation}.tmp"));
         let written = write_records(&path, chunks).map_err(Error::io("write the journal's snapshot"));
@@ -294,7 +295,7 @@ impl Journal {
                 return Err(error);
             }
         };
-        // The caller has reserved the room, and gives that back when this is counted.
+        // The caller has reserved this space, and releases its reservation afterwards.
         self.usage.add(bytes);
         fs::rename(&path, snap_path(&self.dir, generation)).map_err(Error::io("publish the journal's snapshot"))?;
         sync_dir(&self.dir)?;
@@ -332,7 +333,7 @@ fn write_records(path: &Path, chunks: impl Iterator<Item = Vec<Record>>) -> io::
     Ok(len)
 }
 
-/// Applies the newest whole snapshot and every log since. All generations that are there, ascending.
+/// Applies the newest complete snapshot and all logs since. Returns all existing generations in ascending order.
 fn read_all(dir: &Path, apply: &mut impl FnMut(Record)) -> io::Result<Vec<u64>> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
@@ -344,7 +345,7 @@ fn read_all(dir: &Path, apply: &mut impl FnMut(Record)) -> io::Result<Vec<u64>> 
     let mut start = None;
     for generation in generations.iter().rev() {
         match fs::read(snap_path(dir, *generation)) {
-            Ok(bytes) if is_whole(&bytes) => {
+            Ok(bytes) if is_complete(&bytes) => {
                 replay(&bytes, &mut *apply);
                 start = Some(*generation);
                 break;
@@ -364,7 +365,7 @@ fn read_all(dir: &Path, apply: &mut impl FnMut(Record)) -> io::Result<Vec<u64>> 
     Ok(generations)
 }
 
-fn is_whole(snapshot: &[u8]) -> bool {
+fn is_complete(snapshot: &[u8]) -> bool {
     let (mut count, mut end) = (0u64, None);
     let read = replay(snapshot, |record| match record {
         Record::End(records) => end = Some(records),
@@ -404,11 +405,11 @@ fn snap_path(dir: &Path, generation: u64) -> PathBuf {
 fn create(path: &Path) -> Result<File, Error> {
     let file = OpenOptions::new().write(true).create_new(true).open(path);
     let file = file.map_err(Error::io("create a journal file"))?;
-    sync_dir(path.parent().expect("a log lies in the journal's folder"))?;
+    sync_dir(path.parent().expect("a log is in the journal directory"))?;
     Ok(file)
 }
 
-/// Makes names in `dir` durable.
+/// Makes the entries of `dir` durable.
 pub(crate) fn sync_dir(dir: &Path) -> Result<(), Error> {
     File::open(dir)
         .and_then(|dir| dir.sync_all())
@@ -471,7 +472,7 @@ mod tests {
         assert_eq!(read, [put(1), put(2), Record::End(2), put(3)]);
     }
 
-    /// The next flush would promise what the failed sync lost.
+    /// Otherwise the next flush would acknowledge changes that the failed sync lost.
     #[test]
     fn a_failed_sync_stays_failed() {
         let dir = tempfile::tempdir().expect("a folder");
@@ -486,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_snapshot_is_passed_over() {
+    fn a_torn_snapshot_is_skipped() {
         let dir = tempfile::tempdir().expect("a folder");
         let (first, _) = journal(dir.path());
         first.flush(first.queue(&put(1))).expect("writes");
@@ -511,7 +512,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_end_somewhere(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+        fn replay_of_arbitrary_bytes_stays_in_bounds(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
             let taken = replay(&bytes, drop);
             prop_assert!(taken <= bytes.len());
         }

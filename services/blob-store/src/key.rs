@@ -1,29 +1,30 @@
-//! Names of blobs: 32 bytes, which are the content's digest or made from a name.
+//! Blob keys: 32 bytes that are either the digest of the content or derived from a name.
 
 use std::fmt;
 
 use sha2::Digest as _;
 
-/// Sets names apart from digests: no content hashes to the key of a name, whatever bytes it has.
+/// Separates names from digests, so that no content hashes to the key of a name.
 const NAMED: &str = "ferrite blob-store 2026 key of a name";
 
-/// What a blob is found by.
+/// The key of a blob.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key(pub [u8; 32]);
 
-/// What a key says about the content.
+/// How a key relates to the content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Content {
-    /// The key is the content's SHA-256; or its BLAKE3, which is tried where the other does not fit: Bazel does not tell over HTTP.
+    /// The key is the content's SHA-256. If that does not match, BLAKE3 is tried, because Bazel does not name its digest function
+    /// over HTTP.
     Sha256,
     /// The key is the content's BLAKE3.
     Blake3,
-    /// Nothing: the key is made from a name, and a later upload replaces the content.
+    /// The key is derived from a name, and a later upload replaces the content.
     Named,
 }
 
 impl Key {
-    /// The key of a name in parts; parts that differ give keys that differ, also where joined they are equal.
+    /// Derives a key from the parts of a name. Different parts give different keys, even if their concatenations are equal.
     pub fn named(parts: &[&str]) -> Key {
         let mut hasher = blake3::Hasher::new_derive_key(NAMED);
         for part in parts {
@@ -33,7 +34,7 @@ impl Key {
         Key(*hasher.finalize().as_bytes())
     }
 
-    /// Reads 64 hexadecimal digits in lower case, as every client writes them. `None` for anything else.
+    /// Parses 64 lowercase hexadecimal digits, which is what all clients send.
     pub fn from_hex(text: &str) -> Option<Key> {
         let digits: &[u8; 64] = text.as_bytes().try_into().ok()?;
         let (mut key, mut seen) = ([0; 32], 0);
@@ -45,19 +46,19 @@ impl Key {
         (seen < 16).then_some(Key(key))
     }
 
-    /// The SHA-256 of `bytes`.
+    /// Returns the SHA-256 of `bytes`.
     pub fn sha256(bytes: &[u8]) -> Key {
         Key(sha2::Sha256::digest(bytes).into())
     }
 
-    /// The BLAKE3 of `bytes`.
+    /// Returns the BLAKE3 of `bytes`.
     pub fn blake3(bytes: &[u8]) -> Key {
         Key(*blake3::hash(bytes).as_bytes())
     }
 }
 
-/// What each byte means as a hexadecimal digit, and more than that for others. Digits of hashes come by chance: a processor that guesses which branch one
-/// takes is wrong half the time, which cost a fiftieth of a small GET.
+/// The value of each byte as a hexadecimal digit, or 0xff. The digits of a hash are random, so branching on them is mispredicted
+/// half the time, which costs 2% of a small GET.
 const NIBBLES: [u8; 256] = {
     let (mut nibbles, mut value) = ([0xff; 256], 0);
     while value < 16 {
@@ -69,7 +70,7 @@ const NIBBLES: [u8; 256] = {
 
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Each read of a large blob writes its file's name: formatted by bytes it cost a fortieth of sending 1 MiB.
+        // Each read of a large blob formats its file name. Formatting byte by byte costs 2.5% of sending 1 MiB.
         let digit = |nibble: u8| b"0123456789abcdef"[usize::from(nibble)];
         let mut hex = [0; 64];
         for (pair, byte) in hex.chunks_exact_mut(2).zip(self.0) {
@@ -85,7 +86,7 @@ impl fmt::Debug for Key {
     }
 }
 
-/// Hashes content as it streams by.
+/// Hashes content incrementally.
 pub(crate) enum Hasher {
     Sha256(sha2::Sha256),
     Blake3(Box<blake3::Hasher>),
@@ -109,7 +110,7 @@ impl Hasher {
         }
     }
 
-    /// The key that the content has; `None` where any content will do.
+    /// Returns the digest of the content, or `None` for a named blob.
     pub(crate) fn finish(self) -> Option<Key> {
         match self {
             Hasher::Sha256(hasher) => Some(Key(hasher.finalize().into())),
@@ -124,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hex_round_trips_and_refuses_the_rest() {
+    fn hex_round_trips_and_invalid_text_is_rejected() {
         let key = Key::sha256(b"x");
         assert_eq!(Key::from_hex(&key.to_string()), Some(key));
         for text in ["", "00", &"0".repeat(63), &"G".repeat(64), &"A".repeat(64), &"é".repeat(32)] {

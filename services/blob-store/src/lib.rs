@@ -1,16 +1,24 @@
-//! Blobs on disk under a byte limit: verified when written, compressed at rest, least recently used evicted.
+//! A size-limited blob store on disk. Blobs are verified when written, stored compressed, and evicted by least recent use.
 //!
-//! Content comes in through [`Upload`] and is published whole or not at all; it goes out through [`Blob`], in ranges, as it was
-//! or as zstd. The build cache serves it, the thumbnail service keeps results in it. Blocking calls only: callers with an
-//! async runtime go through its blocking pool. Not here: sockets, protocols, who may do what.
+//! An [`Upload`] writes a blob and publishes it atomically. A [`Blob`] reads it by range, as uploaded or as zstd. The build cache
+//! and the thumbnail service use the store. All calls block, so async callers must use a blocking pool. Sockets, protocols and
+//! access control belong to the callers.
 //!
-//! Files of a store: `segments/` (content below 64 KiB, many in a file), `files/` (a file each above), `journal/` (the index),
-//! `tmp/` (uploads in flight), `lock`, `marker` (how the last run ended).
+//! | Path | Contents |
+//! |---|---|
+//! | `segments/` | blobs below 64 KiB, many per file |
+//! | `files/` | larger blobs, one per file |
+//! | `journal/` | the index |
+//! | `tmp/` | uploads in flight |
+//! | `lock`, `marker` | the process lock, and how the last run ended |
 //!
-//! Invariants: bytes on disk, uploads in flight included, never exceed [`Config::size_max`]; a blob is served only if its content
-//! had the wanted digest when written, and once the machine stopped without [`Store::close`] only after it was checked again; what a reader
-//! holds stays readable until it lets go; the journal never names bytes that were not written before nor, but on a full disk,
-//! files that are gone.
+//! Invariants:
+//!
+//! - The bytes on disk, including uploads in flight, never exceed [`Config::size_max`].
+//! - A blob is served only if its content had the expected digest when it was written. If the machine stopped without
+//!   [`Store::close`], it is verified again first.
+//! - A blob stays readable for as long as a reader holds it.
+//! - The journal never refers to bytes that were not written first. It refers to deleted files only if the disk was full.
 
 mod blob;
 mod config;

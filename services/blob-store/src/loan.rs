@@ -1,4 +1,4 @@
-//! Bytes of a blob that go from their file to a socket without passing through this process: sendfile(2).
+//! Zero-copy reads. A loan is a range of a blob's file that is sent to a socket with sendfile(2).
 
 use std::fs::File;
 use std::io::{self, IoSliceMut};
@@ -8,22 +8,22 @@ use std::sync::Arc;
 use rustix::io::{Errno, ReadWriteFlags};
 
 use crate::blob::Blob;
-use crate::hot::Nameless;
+use crate::hot::UnnamedFile;
 
-/// Most bytes of one loan.
+/// The largest loan.
 pub const LOAN_MAX: usize = 1 << 20;
-/// Less is copied sooner than it is lent: a call of sendfile(2) costs as much as copying about so much.
+/// Smaller ranges are copied, because a sendfile(2) call costs about as much as copying this many bytes.
 pub(crate) const LOAN_MIN: u64 = 32 << 10;
 
-/// Where lent bytes lie. Neither is written again while somebody can see it: pages that a socket still has to send stay as they are.
+/// The file behind a loan. Neither kind is overwritten while it is visible, so pages that a socket has yet to send do not change.
 pub(crate) enum Lender {
     /// The blob's own file, or its segment.
     Stored,
-    /// Content kept decompressed ([`crate::hot`]).
-    Kept(Arc<Nameless>),
+    /// A file of the hot cache ([`crate::hot`]).
+    Cached(Arc<UnnamedFile>),
 }
 
-/// A stretch of a blob that a writer may send. Holds the blob, as a reader does.
+/// A range of a blob that can be sent to a socket. Like a reader, it keeps the blob readable.
 pub struct Loan {
     blob: Arc<Blob>,
     lender: Lender,
@@ -32,7 +32,7 @@ pub struct Loan {
 }
 
 impl Loan {
-    /// `[at, at + len)` of the lender's file, or less; `None` if the disk would have to be waited for.
+    /// Lends up to `len` bytes at offset `at` of the lender's file. Returns `None` if sending them would block on the disk.
     pub(crate) fn new(blob: &Arc<Blob>, lender: Lender, at: u64, len: u64) -> io::Result<Option<Loan>> {
         let left = len.min(LOAN_MAX as u64);
         let loan = Loan {
@@ -41,14 +41,14 @@ impl Loan {
             at,
             left,
         };
-        let is_at_hand = match &loan.lender {
-            Lender::Kept(kept) if !kept.is_on_disk() => true,
+        let is_in_memory = match &loan.lender {
+            Lender::Cached(cached) if !cached.is_on_disk() => true,
             _ => is_cached(loan.file()?, at, left)?,
         };
-        Ok(is_at_hand.then_some(loan))
+        Ok(is_in_memory.then_some(loan))
     }
 
-    /// Bytes that are still to be sent.
+    /// Returns the number of bytes that remain to be sent.
     pub fn left(&self) -> usize {
         self.left as usize
     }
@@ -56,17 +56,17 @@ impl Loan {
     fn file(&self) -> io::Result<&File> {
         match &self.lender {
             Lender::Stored => self.blob.file(),
-            Lender::Kept(kept) => Ok(&kept.file),
+            Lender::Cached(cached) => Ok(&cached.file),
         }
     }
 
-    /// Sends up to `max` bytes to a socket; how many it took. `WouldBlock` if it takes none now. A file that ends before the blob does
-    /// is an error, and the blob is dropped from the store.
+    /// Sends up to `max` bytes to a socket and returns how many were sent, or `WouldBlock`. If the file is truncated, it fails
+    /// and removes the blob from the store.
     pub fn send(&mut self, socket: impl AsFd, max: usize) -> io::Result<usize> {
         let mut at = self.at;
         let sent = rustix::fs::sendfile(socket, self.file()?, Some(&mut at), max.min(self.left()))?;
         if sent == 0 && max > 0 && self.left > 0 {
-            self.blob.drop_damaged().map_err(io::Error::other)?;
+            self.blob.remove_corrupt().map_err(io::Error::other)?;
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the blob file is truncated"));
         }
         self.at += sent as u64;
@@ -75,9 +75,11 @@ impl Loan {
     }
 }
 
-/// Whether the page cache has these bytes, as far as the first and the last tell: what came into it together leaves it from one end. Where
-/// some are gone all the same, their sender waits for the disk once. File systems that cannot tell are taken for ones in memory; a file that is
-/// too short has not got them.
+/// Returns true if the range is probably in the page cache.
+///
+/// It checks only the first and the last byte, because pages that were read together are evicted from one end. If it is wrong,
+/// the sender blocks on the disk once. A file system without `RWF_NOWAIT` is assumed to be in memory. A file that is too short
+/// counts as not cached.
 fn is_cached(file: &File, start: u64, len: u64) -> io::Result<bool> {
     for at in [start, start + len.saturating_sub(1)] {
         let mut byte = [0];

@@ -1,4 +1,4 @@
-//! What a store tells its next start: how the run before it ended, and whether the machine still has what that run wrote.
+//! The shutdown marker. It records how the previous run ended, and so whether that run's writes can be trusted.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -11,16 +11,16 @@ use crate::journal::sync_dir;
 /// How a run ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
-    /// By [`crate::Store::close`], which makes all durable first, so that a restart of the machine in between does no harm. Or there was none.
+    /// By [`crate::Store::close`], which syncs everything first, so a later reboot is harmless. Also the value for a new store.
     Clean,
-    /// The process was killed. The system went on, and brought all that was written to the disk.
+    /// The process was killed, but the kernel kept running and has written everything to disk.
     Killed,
-    /// The system may have lost what was not on the disk yet.
+    /// Writes that were not on disk yet may have been lost.
     Lost,
 }
 
 impl End {
-    /// Older versions wrote the last word for whatever was not clean.
+    /// Returns the word in the marker file. Older versions wrote `running` for every unclean end.
     fn word(self) -> &'static str {
         match self {
             End::Clean => "clean",
@@ -30,7 +30,7 @@ impl End {
     }
 }
 
-/// How the run before ended. After a kill this waits until the disk has what was written, which may fail as late as now.
+/// Returns how the previous run ended. After a kill, it syncs the file system, because writeback can still fail.
 pub(crate) fn read(dir: &Path) -> io::Result<End> {
     let text = match fs::read_to_string(dir.join("marker")) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(End::Clean),
@@ -46,10 +46,10 @@ pub(crate) fn read(dir: &Path) -> io::Result<End> {
     })
 }
 
-/// Notes how this run will have ended if nothing else is noted.
+/// Records how this run counts as having ended unless the marker is written again.
 pub(crate) fn write(dir: &Path, end: End) -> Result<(), Error> {
     if end == End::Lost {
-        // In place and without a sync, which may just have failed: any part of it means the same.
+        // Write in place and without a sync, which may just have failed. Any partial write also reads as `Lost`.
         return fs::write(dir.join("marker"), end.word()).map_err(Error::io("write the shutdown marker"));
     }
     let path = dir.join("marker.tmp");
@@ -62,12 +62,13 @@ pub(crate) fn write(dir: &Path, end: End) -> Result<(), Error> {
     sync_dir(dir)
 }
 
-/// Has the system bring everything on the file system of `dir` to the disk.
+/// Syncs the whole file system of `dir`.
 pub(crate) fn sync_all(dir: &Path) -> io::Result<()> {
     Ok(rustix::fs::syncfs(File::open(dir)?)?)
 }
 
-/// Names the run of the machine and the file system of `dir`, which may be taken out and put back within one. `None` where the system does not tell.
+/// Identifies the current boot and the device of `dir`, which can be removed and reattached within one boot. Returns `None` if
+/// either is unknown.
 fn system_of(dir: &Path) -> Option<String> {
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     Some(format!("{} {}", boot.trim(), fs::metadata(dir).ok()?.dev()))
@@ -78,18 +79,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kill_is_believed_of_the_same_system_alone() {
+    fn a_kill_is_trusted_only_on_the_same_boot_and_device() {
         let dir = tempfile::tempdir().expect("a folder");
         write(dir.path(), End::Killed).expect("writes");
         assert_eq!(read(dir.path()).expect("reads"), End::Killed);
         let text = fs::read_to_string(dir.path().join("marker")).expect("reads");
         fs::write(dir.path().join("marker"), format!("{}9\n", text.trim_end())).expect("writes");
-        assert_eq!(read(dir.path()).expect("reads"), End::Lost, "of another disk");
+        assert_eq!(read(dir.path()).expect("reads"), End::Lost, "the device differs");
     }
 
-    /// What failed to sync would be believed after a kill.
+    /// Otherwise data that failed to sync would be trusted after a kill.
     #[test]
-    fn doubt_is_noted_where_nothing_new_can_be() {
+    fn lost_is_recorded_even_if_no_file_can_be_created() {
         let dir = tempfile::tempdir().expect("a folder");
         write(dir.path(), End::Killed).expect("writes");
         fs::create_dir(dir.path().join("marker.tmp")).expect("is in the way");

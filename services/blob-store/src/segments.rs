@@ -1,6 +1,6 @@
-//! Segments: files that small blobs share, written once from front to back and deleted whole.
+//! Segments: files that small blobs share. Each is appended to once and deleted as a whole.
 //!
-//! A blob that goes leaves its bytes dead; a segment without live bytes is deleted, one with few is emptied by copying them
+//! A removed blob leaves dead bytes. A segment without live bytes is deleted, and one with few is compacted by copying them
 //! ([`crate::gc`]).
 
 use std::collections::BTreeMap;
@@ -16,21 +16,22 @@ use crate::Error;
 use crate::journal::sync_dir;
 use crate::usage::Usage;
 
-/// A segment's file. Readers hold it; its bytes count as used until the last lets go of a deleted one.
+/// A segment's file. Readers hold references to it, and a deleted file counts as used space until the last one is dropped.
 pub(crate) struct SegmentFile {
     path: PathBuf,
     file: OnceLock<File>,
     len: AtomicU64,
     is_deleted: AtomicBool,
-    /// How often [`SegmentFile::sync`] was asked for.
+    /// The number of calls to [`SegmentFile::sync`].
     syncs: AtomicU64,
-    /// How many of those are done: none until the file's name is durable too. `None` after one that failed.
+    /// How many of those calls are covered by a completed sync. It is 0 until the directory entry is durable too, and `None`
+    /// after a failure.
     synced: Mutex<Option<u64>>,
     usage: Arc<Usage>,
 }
 
 impl SegmentFile {
-    /// The open file; opened at first use, since old segments may never be.
+    /// Returns the file. It is opened on first use, because old segments may never be read.
     pub(crate) fn file(&self) -> io::Result<&File> {
         if let Some(file) = self.file.get() {
             return Ok(file);
@@ -39,8 +40,8 @@ impl SegmentFile {
         Ok(self.file.get_or_init(|| file))
     }
 
-    /// Makes what was written durable, and the file's name the first time. One sync does it for all who wait. One that fails does so for
-    /// all, too: the system tells it once, and the next may succeed over bytes that are lost.
+    /// Syncs the written data, and on the first call the directory entry. One sync covers all waiting callers. A failure is
+    /// permanent, because the kernel reports it only once and a later sync could succeed although bytes were lost.
     pub(crate) fn sync(&self) -> Result<(), Error> {
         let own = self.syncs.fetch_add(1, Ordering::AcqRel) + 1;
         let mut synced = self.synced.lock();
@@ -49,7 +50,7 @@ impl SegmentFile {
             return Ok(());
         }
         if before == 0 {
-            sync_dir(self.path.parent().expect("a segment lies in its folder"))?;
+            sync_dir(self.path.parent().expect("a segment is in a directory"))?;
         }
         let covered = self.syncs.load(Ordering::Acquire);
         let done = self.file().and_then(|file| file.sync_data());
@@ -57,7 +58,7 @@ impl SegmentFile {
         done.map_err(|_| Error::Poisoned)
     }
 
-    /// Removes the file; readers go on.
+    /// Unlinks the file. Readers that have it open are unaffected.
     pub(crate) fn delete(&self) {
         match fs::remove_file(&self.path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -76,11 +77,11 @@ impl Drop for SegmentFile {
     }
 }
 
-/// A segment and what lives in it.
+/// A segment and its live blobs.
 pub(crate) struct Segment {
     pub(crate) file: Arc<SegmentFile>,
     pub(crate) live: u64,
-    /// Slots of the index that were once filled from here; one may be someone else's by now.
+    /// The index slots of the blobs that were written here. A slot may have been reused for another blob since.
     pub(crate) slots: Vec<u32>,
     writers: u32,
 }
@@ -91,7 +92,7 @@ impl Segment {
     }
 }
 
-/// All segments; the last one made is written.
+/// All segments. New blobs are appended to the newest one.
 pub(crate) struct Segments {
     dir: PathBuf,
     bytes: u64,
@@ -102,8 +103,8 @@ pub(crate) struct Segments {
 }
 
 impl Segments {
-    /// The segments in `dir` that are in use, `live` in ascending order; others are leftovers and deleted. All of them are full: a new one
-    /// will be written, under a number that no blob of the journal names.
+    /// Opens the segments listed in `live`, which must be sorted, and deletes all other files in `dir`. None of them is appended
+    /// to. The next segment gets an id that no blob in the journal refers to.
     pub(crate) fn open(dir: &Path, bytes: u64, usage: &Arc<Usage>, live: &[u32]) -> io::Result<Segments> {
         fs::create_dir_all(dir)?;
         let mut segments = Segments {
@@ -154,8 +155,8 @@ impl Segments {
         );
     }
 
-    /// Room for `len` bytes, which the caller has reserved and now counts as used: where, and in which file. Ends with
-    /// [`Segments::publish`] or [`Segments::abandon`].
+    /// Allocates `len` bytes that the caller has reserved, and returns the segment id, the offset and the file. The caller must
+    /// follow up with [`Segments::publish`] or [`Segments::abandon`].
     pub(crate) fn allocate(&mut self, len: u64) -> io::Result<(u32, u32, Arc<SegmentFile>)> {
         let id = match self.active {
             Some(id) if self.all[&id].len() + len <= self.bytes => id,
@@ -178,25 +179,25 @@ impl Segments {
         Ok(id)
     }
 
-    /// Ends the writing of a blob that lives from now on.
+    /// Finishes a write, and records the blob as live.
     pub(crate) fn publish(&mut self, id: u32, slot: u32, len: u64) {
         self.abandon(id);
         self.fill(id, slot, len);
     }
 
-    /// Notes a live blob.
+    /// Records a live blob.
     pub(crate) fn fill(&mut self, id: u32, slot: u32, len: u64) {
         let segment = self.all.get_mut(&id).expect("a segment with writers or blobs exists");
         segment.live += len;
         segment.slots.push(slot);
     }
 
-    /// Ends the writing of a blob that came to nothing.
+    /// Finishes a write whose blob is not published.
     pub(crate) fn abandon(&mut self, id: u32) {
         self.all.get_mut(&id).expect("a segment with writers exists").writers -= 1;
     }
 
-    /// Notes that a blob is gone.
+    /// Records that a blob was removed.
     pub(crate) fn release(&mut self, id: u32, len: u64) {
         let segment = self.all.get_mut(&id).expect("a segment with blobs exists");
         assert!(segment.live >= len, "segment {id}: {len} bytes released of {}", segment.live);
@@ -207,31 +208,31 @@ impl Segments {
         self.all.get(&id)
     }
 
-    /// Dead bytes of all segments that could be emptied.
+    /// Returns the dead bytes of all segments that can be compacted.
     pub(crate) fn dead(&self) -> u64 {
         self.idle().map(|(_, segment)| segment.len() - segment.live).sum()
     }
 
-    /// The segment with the smallest part alive, and that part in percent.
+    /// Returns the segment with the smallest share of live bytes, and that share in percent.
     pub(crate) fn emptiest(&self) -> Option<(u32, u64)> {
         self.idle()
             .map(|(id, segment)| (*id, segment.live * 100 / segment.len().max(1)))
             .min_by_key(|(_, percent)| *percent)
     }
 
-    /// Not being written.
+    /// Returns the segments that are not being written.
     fn idle(&self) -> impl Iterator<Item = (&u32, &Segment)> {
         self.all
             .iter()
             .filter(|(id, segment)| Some(**id) != self.active && segment.writers == 0)
     }
 
-    /// Ends the active segment, so that it can be emptied.
+    /// Closes the active segment, so that it can be compacted.
     pub(crate) fn seal(&mut self) {
         self.active = None;
     }
 
-    /// Takes out segments in which nothing lives; the caller deletes them.
+    /// Removes the segments without live blobs. The caller deletes their files.
     pub(crate) fn take_dead(&mut self) -> Vec<Arc<SegmentFile>> {
         let dead: Vec<u32> = self
             .idle()
@@ -244,7 +245,7 @@ impl Segments {
             .collect()
     }
 
-    /// Number of segments and their bytes.
+    /// Returns the number of segments and their total size.
     pub(crate) fn count(&self) -> (usize, u64) {
         (self.all.len(), self.all.values().map(Segment::len).sum())
     }
@@ -258,15 +259,16 @@ impl Segments {
 mod tests {
     use super::*;
 
-    /// After a kill the journal may name a blob whose segment is gone: it would be read from the new one.
+    /// After a kill, the journal may refer to a deleted segment. If its id were reused, that blob would be read from the new
+    /// segment.
     #[test]
-    fn a_number_that_the_journal_names_is_not_given_again() {
+    fn an_id_in_the_journal_is_not_reused() {
         let dir = tempfile::tempdir().expect("a folder");
         let mut segments = Segments::open(dir.path(), 1 << 20, &Usage::new(1 << 30, 1 << 29), &[3, 7]).expect("opens");
-        assert_eq!(segments.allocate(1).expect("has room").0, 8);
+        assert_eq!(segments.allocate(1).expect("allocates").0, 8);
     }
 
-    /// Another upload into the same segment would be acknowledged, though its bytes are lost.
+    /// Otherwise another upload to the same segment would be acknowledged although its bytes are lost.
     #[test]
     fn a_failed_sync_stays_failed() {
         let dir = tempfile::tempdir().expect("a folder");

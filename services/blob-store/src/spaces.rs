@@ -1,4 +1,4 @@
-//! Whose upload a blob was: numbered names, for figures and purges.
+//! Spaces: named groups of uploads, for statistics and purging.
 
 use std::collections::BTreeMap;
 
@@ -6,14 +6,14 @@ use crate::index::Entry;
 use crate::journal::Record;
 use crate::store::now;
 
-/// Spaces with names of their own; the last number is for [`SHARED_SPACE`].
+/// The number of named spaces. The last id is for [`SHARED_SPACE`].
 const SPACES_MAX: usize = if cfg!(test) { 16 } else { u16::MAX as usize };
-/// Seconds for which a space without blobs keeps its name after an upload asked for it: longer than uploads last.
+/// How long an empty space keeps its name after an upload requested it, in seconds. This is longer than any upload takes.
 const SPACE_KEPT: u32 = 24 * 3600;
-/// What uploads share that come when all numbers are taken.
+/// The space that uploads share when all ids are taken.
 pub const SHARED_SPACE: &str = "(others)";
 
-/// Number of a space: whose upload a blob was.
+/// The id of a space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SpaceId(pub u16);
 
@@ -22,15 +22,15 @@ pub(crate) struct Space {
     pub(crate) name: String,
     pub(crate) blobs: u64,
     pub(crate) stored: u64,
-    /// When an upload last asked for it, since the start; seconds since 1970.
-    asked_at: u32,
+    /// When an upload last requested it since startup, in Unix seconds.
+    requested_at: u32,
 }
 
-/// The spaces of a store, by number.
+/// The spaces of a store, by id.
 pub(crate) struct Spaces(Vec<Space>);
 
 impl Spaces {
-    /// With the names that the journal tells.
+    /// Creates the table from the names in the journal.
     pub(crate) fn new(mut names: BTreeMap<u16, String>) -> Spaces {
         let count = names.last_key_value().map_or(0, |(last, _)| usize::from(*last) + 1);
         let space = |id| Space {
@@ -44,7 +44,7 @@ impl Spaces {
         self.0.iter()
     }
 
-    /// For the journal's snapshot.
+    /// Returns the records for a journal snapshot.
     pub(crate) fn records(&self) -> Vec<Record> {
         let spaces = self.0.iter().enumerate();
         spaces
@@ -52,7 +52,7 @@ impl Spaces {
             .collect()
     }
 
-    /// Notes that a blob came (1) or went (-1).
+    /// Counts a blob that was added (`sign` 1) or removed (-1).
     pub(crate) fn count(&mut self, entry: &Entry, sign: i64) {
         if let Some(space) = self.0.get_mut(usize::from(entry.space)) {
             space.blobs = space.blobs.wrapping_add_signed(sign);
@@ -60,30 +60,30 @@ impl Spaces {
         }
     }
 
-    // Names are few, and looked up once per request: a map would be looked up no faster than ten of them.
+    // There are few names and one lookup per request. For ten names, a map would be no faster.
     pub(crate) fn find(&self, name: &str) -> Option<SpaceId> {
         let at = self.0.iter().position(|space| space.name == name)?;
         Some(SpaceId(at as u16))
     }
 
-    /// The space for an upload under `name`, and what the journal must hear if it got its name just now.
-    pub(crate) fn ask(&mut self, name: &str) -> (SpaceId, Option<Record>) {
+    /// Returns the space called `name`. If it was just assigned, also returns the record for the journal.
+    pub(crate) fn get_or_assign(&mut self, name: &str) -> (SpaceId, Option<Record>) {
         let now = now();
-        let is_free = |space: &Space| space.blobs == 0 && space.asked_at.saturating_add(SPACE_KEPT) < now;
+        let is_free = |space: &Space| space.blobs == 0 && space.requested_at.saturating_add(SPACE_KEPT) < now;
         let (at, is_new) = match self.find(name) {
             Some(SpaceId(id)) => (usize::from(id), false),
             None if self.0.len() < SPACES_MAX => (self.0.len(), true),
             None => match self.0.iter().position(is_free) {
                 Some(at) => (at, true),
                 None if name == SHARED_SPACE => (SPACES_MAX, true),
-                None => return self.ask(SHARED_SPACE),
+                None => return self.get_or_assign(SHARED_SPACE),
             },
         };
         if at == self.0.len() {
             self.0.push(Space::default());
         }
         let space = &mut self.0[at];
-        space.asked_at = now;
+        space.requested_at = now;
         if is_new {
             name.clone_into(&mut space.name);
         }

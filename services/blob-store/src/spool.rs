@@ -1,4 +1,4 @@
-//! Bytes that wait on disk for somebody to work on them, as those of a compressed upload do for a decoder.
+//! A temporary queue of bytes on disk, such as a compressed upload that waits for a decoder.
 
 use std::fs::{self, File};
 use std::io;
@@ -10,15 +10,15 @@ use crate::frames::FRAME;
 use crate::store::Inner;
 use crate::usage::{Reservation, file_cost};
 
-/// Bytes in a file without a name, which counts against the limit and goes when this is dropped.
+/// Bytes in an unnamed file, which counts against the size limit and is deleted on drop.
 pub struct Spool {
     store: Arc<Inner>,
     file: Option<File>,
     len: u64,
-    /// Bytes that [`Spool::take`] gave back.
+    /// The bytes that [`Spool::take`] has returned.
     taken: u64,
-    /// Given back after the file is closed.
-    room: Reservation,
+    /// Released after the file is closed.
+    reservation: Reservation,
 }
 
 impl Spool {
@@ -27,7 +27,7 @@ impl Spool {
             file: None,
             len: 0,
             taken: 0,
-            room: Reservation::none(&store.usage),
+            reservation: Reservation::none(&store.usage),
             store,
         }
     }
@@ -36,12 +36,12 @@ impl Spool {
         self.len == self.taken
     }
 
-    /// Appends `bytes`; waits for room.
+    /// Appends `bytes`. Blocks until there is space.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
         let len = self.len + bytes.len() as u64;
-        // By steps of a few frames, so that the count is seldom touched.
-        let room = file_cost(len.next_multiple_of(8 * FRAME as u64));
-        self.room.grow(room, self.store.config.room_wait)?;
+        // Reserve several frames at a time, to update the shared counter rarely.
+        let cost = file_cost(len.next_multiple_of(8 * FRAME as u64));
+        self.reservation.grow(cost, self.store.config.space_wait)?;
         let file = match self.file.take() {
             Some(file) => file,
             None => self.make().map_err(Error::io("create a temporary upload file"))?,
@@ -64,7 +64,7 @@ impl Spool {
         Ok(file)
     }
 
-    /// The next bytes in the order in which they came, at most [`FRAME`]; none once all were taken.
+    /// Returns the next bytes in order, at most [`FRAME`]. The result is empty once all have been taken.
     pub fn take(&mut self) -> Result<Vec<u8>, Error> {
         let Some(file) = &self.file else { return Ok(Vec::new()) };
         let mut piece = vec![0; (self.len - self.taken).min(FRAME as u64) as usize];
@@ -80,13 +80,13 @@ mod tests {
     use crate::{Config, Store};
 
     #[test]
-    fn what_waits_comes_back_and_counts_until_it_goes() {
+    fn spooled_bytes_are_returned_and_counted_until_dropped() {
         let dir = tempfile::tempdir().expect("a folder");
         let store = Store::open(Config::new(dir.path(), 64 << 20)).expect("opens");
         let before = store.stats().used;
         let bytes: Vec<u8> = (0..3_000_000u32).map(|n| (n / 7) as u8).collect();
         let mut spool = store.spool();
-        bytes.chunks(70_000).for_each(|piece| spool.write(piece).expect("has room"));
+        bytes.chunks(70_000).for_each(|piece| spool.write(piece).expect("writes"));
         let mut read = Vec::new();
         while !spool.is_empty() {
             read.extend(spool.take().expect("reads"));

@@ -1,4 +1,4 @@
-//! The store: index, segments, files and journal under one lock and one deleter.
+//! The store, which ties together the index, segments, files, journal and garbage collector under one lock.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -29,69 +29,70 @@ use crate::upload::Upload;
 use crate::usage::{Reservation, Usage, file_cost};
 use crate::{Error, gc, metrics};
 
-/// Folders under `files/`, named by the first two digits of the keys in them.
-pub(crate) const FOLDERS: u32 = 256;
-/// Uses that go to the journal at once: 2.8 MB. Of more, the order is lost by a kill.
+/// The number of directories under `files/`. Each is named after the first two hexadecimal digits of its keys.
+pub(crate) const DIRECTORIES: u32 = 256;
+/// The most uses that are written to the journal at once (2.8 MB). A kill loses the order of further ones.
 const USES_MAX: usize = 1 << 16;
-/// Longest name of a space.
+/// The longest name of a space.
 const SPACE_NAME_MAX: usize = 255;
 
-/// What is known of a key without touching the disk.
+/// What the index knows about a key, without disk access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presence {
     Absent,
-    /// There, with this many bytes of content.
+    /// Present, with this content length.
     Present(u64),
-    /// There, but to be checked before anybody is told: [`Store::get`] does, and reads the disk for it.
+    /// Present, but it must be verified before it is reported. [`Store::get`] does that, and reads the disk.
     Suspect,
 }
 
-/// What a use of a blob finds.
+/// The result of renewing a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Used {
-    /// Bytes of content.
+    /// The length of the content.
     pub len: u64,
-    /// When it was used before, in seconds since 1970.
+    /// The time of the previous use, in Unix seconds.
     pub before: u32,
 }
 
-/// Figures of a store.
+/// The statistics of a store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
     pub blobs: u64,
     /// Bytes that count against the limit, uploads in flight included.
     pub used: u64,
     pub size_max: u64,
-    /// What the disk has left; zero if it does not tell.
+    /// The free disk space, or zero if it is unknown.
     pub disk_free: u64,
-    /// Bytes on disk of the blobs alone.
+    /// The stored size of all blobs.
     pub stored: u64,
     pub segments: u64,
     pub segment_bytes: u64,
-    /// Bytes of blobs gone that their segments still hold.
+    /// The bytes of removed blobs that segments still hold.
     pub dead: u64,
     pub index_memory: u64,
-    /// Content of often read blobs in memory.
+    /// The size of the hot cache.
     pub hot: u64,
-    /// Blobs and bytes on disk by space, those that have any.
+    /// The name, blob count and stored size of each non-empty space.
     pub spaces: Vec<(String, u64, u64)>,
 }
 
-/// A store; clones share it. The last one dropped stops the deleter, as a killed process would; see [`Store::close`].
+/// A handle to a store. Dropping the last clone stops the collector and leaves the store as a killed process would; see
+/// [`Store::close`].
 #[derive(Clone)]
 pub struct Store(Arc<Handle>);
 
 struct Handle {
     inner: Arc<Inner>,
-    deleter: Mutex<Option<JoinHandle<()>>>,
+    collector: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Drop for Handle {
     fn drop(&mut self) {
         self.inner.stop.stop();
         self.inner.usage.kick();
-        if let Some(deleter) = self.deleter.lock().take() {
-            let _panic = deleter.join();
+        if let Some(collector) = self.collector.lock().take() {
+            let _panic = collector.join();
         }
     }
 }
@@ -103,20 +104,20 @@ pub(crate) struct Inner {
     pub(crate) codec: Codec,
     pub(crate) hot: Hot,
     pub(crate) journal: Journal,
-    /// Before it no other lock of ours is taken but those of `journal` (its queue) and `leases`.
+    /// While this is held, the only other locks that are taken are the journal's queue and `leases`.
     pub(crate) state: Mutex<State>,
     pub(crate) stop: Shutdown,
-    /// Readers of files, by id, and what to give back when the last one of a deleted file lets go.
+    /// The readers of each file by id, and the space to release when the last reader of a deleted file is done.
     leases: Mutex<BTreeMap<u64, Lease>>,
     next_file: AtomicU64,
-    /// Files with this id or a higher one were made since the start.
+    /// Files with this id or a higher one were created since startup.
     first_file: u64,
     poisoned: AtomicBool,
-    /// Whether files that a crash left were looked for.
+    /// True once the sweep for orphaned files has finished.
     swept: AtomicBool,
-    /// Held by who checks a blob in doubt, by the first byte of its key: others who want it wait for the outcome.
+    /// Held while a suspect blob is verified, by the first byte of its key. Other readers of the blob wait for the result.
     checks: [Mutex<()>; 256],
-    /// Holds the lock on the folder.
+    /// Holds the lock on the directory.
     _lock: File,
 }
 
@@ -126,19 +127,19 @@ struct Lease {
     freed: Option<u64>,
 }
 
-/// What changes together.
+/// The state that changes atomically.
 pub(crate) struct State {
     pub(crate) index: Index,
     pub(crate) segments: Segments,
     spaces: Spaces,
-    /// Blobs that were used since the journal last heard of it, each once, and no more than it takes at once.
+    /// The blobs that were used since uses were last written to the journal, each once and at most [`USES_MAX`].
     uses: Vec<Key>,
-    /// Nothing new is taken in.
+    /// No more blobs are published.
     is_closed: bool,
 }
 
 impl State {
-    /// Notes a use of a blob now: what the index has of it, before and after.
+    /// Records a use of a blob. Returns its entry before and after.
     pub(crate) fn touch(&mut self, key: &Key) -> Option<(Entry, Entry)> {
         let touched = self.index.touch_from(key, now())?;
         if !touched.0.is_noted() && self.uses.len() < USES_MAX {
@@ -150,8 +151,10 @@ impl State {
 }
 
 impl Store {
-    /// Opens the store in `config.dir`, or makes it, and serves at once: no folder is walked. After an unclean stop leftovers are deleted in
-    /// the background, and if the machine stopped too, or failed to write, blobs are checked at first use.
+    /// Opens or creates the store in `config.dir`. It is ready immediately, without walking the blob directories.
+    ///
+    /// After an unclean shutdown, orphaned files are deleted in the background. If the machine also stopped or a sync failed,
+    /// blobs are verified on first use.
     pub fn open(config: Config) -> Result<Store, Error> {
         config.check()?;
         let dir = &config.dir;
@@ -162,12 +165,13 @@ impl Store {
         let last = marker::read(dir).map_err(Error::io("read the shutdown marker"))?;
         let was_clean = last == End::Clean;
         let usage = Usage::new(config.size_max, config.size_soft);
-        usage.add(u64::from(FOLDERS) * 4096);
+        usage.add(u64::from(DIRECTORIES) * 4096);
 
         let mut loaded = Loaded::new();
         let journal = Journal::open(&dir.join("journal"), config.sync, &usage, |record| loaded.apply(record))?;
-        // What crashed may have left files that its journal does not know, and crash again before it tells of one. Numbers from the clock on,
-        // in microseconds, are beyond those of all such runs, so that the sweep knows their files from ours; after a clock that was set back, at a later start.
+        // A crashed run may have left files that its journal does not list, and the next run may crash before it journals any.
+        // Ids that start at the current time in microseconds are above those of all such runs, so the sweep can distinguish their
+        // files from ours. If the clock was set back, a later start deletes them.
         let first_file = match was_clean {
             true => loaded.next_file,
             false => loaded.next_file.max(WallTime::now().0 * 1000),
@@ -176,7 +180,7 @@ impl Store {
             .into_state(&config, &usage, last == End::Lost)
             .map_err(Error::io("open the segments"))?;
         clear(&dir.join("tmp")).map_err(Error::io("clear unfinished uploads"))?;
-        // Which blobs are in doubt is known to nobody after a kill, until a clean stop has written it down.
+        // The suspect marks reach the disk only in a clean shutdown. Until then, a kill must still count as `Lost`.
         marker::write(dir, if last == End::Lost { last } else { End::Killed })?;
         tracing::info!(dir = %dir.display(), blobs = state.index.len(), used = usage.used(), ?last, "store opened");
         let inner = Arc::new(Inner {
@@ -198,26 +202,26 @@ impl Store {
         });
         gc::check_disk(&inner);
         let work = inner.clone();
-        let deleter = base::thread::spawn("blob-gc", move || gc::run(&work, !was_clean));
+        let collector = base::thread::spawn("blob-gc", move || gc::run(&work, !was_clean));
         Ok(Store(Arc::new(Handle {
             inner,
-            deleter: Mutex::new(Some(deleter)),
+            collector: Mutex::new(Some(collector)),
         })))
     }
 
-    /// Stops the deleter, writes the index and makes everything durable: the next start trusts every blob that is not in doubt since a
-    /// crash. Uploads that end later are refused. Errors leave the store as a killed process would.
+    /// Stops the collector, writes the index and syncs everything, so that the next start trusts every blob that is not already
+    /// suspect. Uploads that finish later are rejected. An error leaves the store as a killed process would.
     pub fn close(&self) -> Result<(), Error> {
         let inner = &self.0.inner;
         inner.stop.stop();
         inner.usage.kick();
-        if let Some(deleter) = self.0.deleter.lock().take() {
-            let _panic = deleter.join();
+        if let Some(collector) = self.0.collector.lock().take() {
+            let _panic = collector.join();
         }
         inner.state.lock().is_closed = true;
         inner.check_poison()?;
         if !inner.swept.load(Ordering::Acquire) {
-            // After a clean stop nobody looks any more.
+            // Nothing is swept after a clean shutdown, so finish now.
             gc::sweep(inner);
         }
         gc::compact_journal(inner)?;
@@ -226,7 +230,7 @@ impl Store {
         marker::write(dir, End::Clean)
     }
 
-    /// What is known of `key`, without touching the disk and without counting as a use.
+    /// Looks up `key` without disk access and without counting as a use.
     pub fn peek(&self, key: &Key) -> Presence {
         match self.0.inner.state.lock().index.get(key) {
             None => Presence::Absent,
@@ -235,12 +239,12 @@ impl Store {
         }
     }
 
-    /// Returns once all that is served is durable, if the mode promises that.
+    /// Returns once all published blobs are durable, if the sync mode requires that.
     pub fn settle(&self) -> Result<(), Error> {
         self.0.inner.flush_all()
     }
 
-    /// Renews `key`, if it is there. A blob in doubt is checked first, which reads the disk.
+    /// Records a use of `key` if it is present. A suspect blob is verified first, which reads the disk.
     pub fn renew(&self, key: &Key) -> Result<Option<Used>, Error> {
         let touched = self.0.inner.state.lock().touch(key);
         let Some((before, entry)) = touched else {
@@ -254,19 +258,19 @@ impl Store {
         Ok(len.map(|len| Used { len, before }))
     }
 
-    /// The blob of `key` for reading, and notes the use. A blob in doubt is checked first; one that is damaged or whose file
-    /// is gone is dropped and counts as absent.
+    /// Opens the blob of `key` and records the use. A suspect blob is verified first. If it is corrupt or its file is missing, it
+    /// is removed and counts as absent.
     pub fn get(&self, key: &Key) -> Result<Option<Blob>, Error> {
         self.open_blob(key, true)
     }
 
-    /// As [`Store::get`], but does not count as a use: for copying blobs elsewhere.
+    /// Like [`Store::get`], but does not count as a use. It is meant for copying blobs elsewhere.
     pub fn look(&self, key: &Key) -> Result<Option<Blob>, Error> {
         self.open_blob(key, false)
     }
 
     fn open_blob(&self, key: &Key, is_use: bool) -> Result<Option<Blob>, Error> {
-        // A file may go between the look and the open, and the key may have another by then.
+        // The file may be deleted between the lookup and the open, and the key may have a new file by then.
         for _ in 0..3 {
             let Some(found) = self.0.inner.find(key, is_use) else {
                 return Ok(None);
@@ -288,37 +292,37 @@ impl Store {
             }
             let _check = self.0.inner.checks[usize::from(key.0[0])].lock();
             if self.peek(key) != Presence::Suspect {
-                continue; // somebody else checked it meanwhile
+                continue; // another thread has verified it
             }
             match blob.check() {
                 Ok(()) => {
                     self.0.inner.trust(key, entry.place());
                     return Ok(Some(blob));
                 }
-                Err(Error::Damaged) => self.0.inner.forget(key, entry.place(), "damage")?,
+                Err(Error::Corrupt) => self.0.inner.forget(key, entry.place(), "damage")?,
                 Err(error) => return Err(error),
             }
         }
         Ok(None)
     }
 
-    /// All content of `key`, for blobs that are known to be small.
+    /// Reads the whole content of `key`. Use it only for blobs that are known to be small.
     pub fn read(&self, key: &Key) -> Result<Option<Vec<u8>>, Error> {
         self.get(key)?.map(|blob| blob.read_all()).transpose()
     }
 
-    /// Begins an upload for `key`. `len`: its length where known, which is then exact; else at most `len_max`.
-    /// Nothing is written and no room taken yet.
+    /// Starts an upload for `key`. `len` is the exact length if it is known, and `len_max` is the limit. Nothing is written or
+    /// reserved yet.
     pub fn upload(&self, key: Key, content: Content, space: SpaceId, len: Option<u64>, len_max: u64) -> Upload {
         Upload::new(self.0.inner.clone(), key, content, space, len, len_max)
     }
 
-    /// A place for bytes on their way in that nobody can work on yet. Nothing is written and no room taken yet.
+    /// Creates a spool for incoming bytes that cannot be processed yet. Nothing is written or reserved yet.
     pub fn spool(&self) -> Spool {
         Spool::new(self.0.inner.clone())
     }
 
-    /// Stores `bytes` under `key`; waits for room.
+    /// Stores `bytes` under `key`. Blocks until there is space.
     pub fn put(&self, key: Key, content: Content, space: SpaceId, bytes: &[u8]) -> Result<(), Error> {
         let len = bytes.len() as u64;
         let mut upload = self.upload(key, content, space, Some(len), len);
@@ -326,7 +330,7 @@ impl Store {
         upload.commit().map(drop)
     }
 
-    /// Drops `key`; whether it was there.
+    /// Removes `key`. Returns true if it was present.
     pub fn remove(&self, key: &Key) -> Result<bool, Error> {
         let place = self.0.inner.state.lock().index.get(key).map(Entry::place);
         let Some(place) = place else { return Ok(false) };
@@ -334,7 +338,7 @@ impl Store {
         Ok(true)
     }
 
-    /// Drops every blob of a space; how many.
+    /// Removes every blob of a space, and returns their number.
     pub fn remove_space(&self, space: SpaceId) -> Result<u64, Error> {
         const CHUNK: u32 = 1024;
         let (mut start, mut dropped) = (0, 0);
@@ -351,8 +355,8 @@ impl Store {
         }
     }
 
-    /// The number of the space called `name`, new if need be. When all are taken, one without blobs that was not asked
-    /// for in a day gives way, or else it is [`crate::SHARED_SPACE`].
+    /// Returns the id of the space called `name`, and assigns one if necessary. If all ids are taken, it reuses that of an empty
+    /// space that was not requested for a day, or else returns [`crate::SHARED_SPACE`].
     pub fn space(&self, name: &str) -> Result<SpaceId, Error> {
         if name.len() > SPACE_NAME_MAX {
             return Err(Error::SpaceName);
@@ -360,7 +364,7 @@ impl Store {
         let inner = &self.0.inner;
         let (id, number) = {
             let mut state = inner.state.lock();
-            match state.spaces.ask(name) {
+            match state.spaces.get_or_assign(name) {
                 (id, None) => return Ok(id),
                 (id, Some(record)) => (id, inner.journal.queue(&record)),
             }
@@ -369,17 +373,17 @@ impl Store {
         Ok(id)
     }
 
-    /// The number of the space called `name`, if there is one.
+    /// Returns the id of the space called `name`, if it exists.
     pub fn find_space(&self, name: &str) -> Option<SpaceId> {
         self.0.inner.state.lock().spaces.find(name)
     }
 
-    /// Runs one round of the deleter on this thread, as tests and `verify` want it.
+    /// Runs one round of garbage collection on this thread, for tests and `verify`.
     pub fn collect(&self) -> Result<(), Error> {
         gc::collect(&self.0.inner)
     }
 
-    /// Figures of this moment.
+    /// Returns the current statistics.
     pub fn stats(&self) -> Stats {
         let inner = &self.0.inner;
         let disk = Disk::of(&inner.config.dir).unwrap_or_default();
@@ -434,7 +438,7 @@ impl Inner {
         })
     }
 
-    /// Ends a reader's hold on a file.
+    /// Releases a reader's lease on a file.
     pub(crate) fn end_lease(&self, id: u64) {
         let mut leases = self.leases.lock();
         let lease = leases.get_mut(&id).expect("a reader has a lease");
@@ -448,7 +452,7 @@ impl Inner {
         }
     }
 
-    /// Where the file of a blob lies.
+    /// Returns the path of a blob's file.
     pub(crate) fn file_path(&self, key: &Key, id: u64) -> PathBuf {
         let hex = key.to_string();
         self.config.dir.join(format!("files/{}/{hex}.{id:x}", &hex[..2]))
@@ -458,16 +462,16 @@ impl Inner {
         self.next_file.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Whether a file was made since the start.
+    /// Returns true if the file was created since startup.
     pub(crate) fn is_new_file(&self, id: u64) -> bool {
         id >= self.first_file
     }
 
-    pub(crate) fn note_swept(&self) {
+    pub(crate) fn mark_swept(&self) {
         self.swept.store(true, Ordering::Release);
     }
 
-    /// Waits until the deleter has looked for what a crash left, or stops.
+    /// Waits until the collector has finished its sweep or has stopped.
     pub(crate) fn wait_swept(&self) {
         while !self.swept.load(Ordering::Acquire) && !self.stop.is_stopped() {
             std::thread::park_timeout(Duration::from_millis(5));
@@ -481,13 +485,13 @@ impl Inner {
         }
     }
 
-    /// Passes `result` on; a failed sync ends all writing.
+    /// Returns `result`. If it is a failed sync, the store becomes read-only.
     pub(crate) fn guard<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
         if let Err(Error::Poisoned) = &result
             && !self.poisoned.swap(true, Ordering::AcqRel)
         {
             tracing::error!(dir = %self.config.dir.display(), "fsync failed; the store is read-only until it is restarted");
-            // What the system still shows may not be on the disk.
+            // The page cache may now hold data that is not on disk.
             let _best_effort = marker::write(&self.config.dir, End::Lost);
         }
         result
@@ -497,7 +501,7 @@ impl Inner {
         self.guard(self.journal.flush(number))
     }
 
-    /// Returns once all that is served is as safe as the mode promises.
+    /// Returns once all published blobs are as durable as the sync mode requires.
     pub(crate) fn flush_all(&self) -> Result<(), Error> {
         match self.is_synced() {
             true => self.flush(self.journal.last()),
@@ -509,15 +513,15 @@ impl Inner {
         self.config.sync == SyncMode::Always
     }
 
-    /// Makes a written blob visible, and durable as far as the mode promises. One that `keeps_existing` gives way to what came meanwhile,
-    /// and false is returned.
+    /// Makes a written blob visible, and as durable as the sync mode requires. If `keeps_existing` is set and the key already has
+    /// a blob, it discards the new one and returns false.
     pub(crate) fn publish(&self, entry: Entry, keeps_existing: bool) -> Result<bool, Error> {
         let (replaced, number) = {
             let mut state = self.state.lock();
             let existing = state.index.get(&entry.key).filter(|existing| !existing.is_suspect());
-            let is_there = keeps_existing && existing.is_some();
+            let exists = keeps_existing && existing.is_some();
             let is_closed = state.is_closed;
-            if is_there || is_closed {
+            if exists || is_closed {
                 if let Place::Segment(id, _) = entry.place() {
                     state.segments.abandon(id);
                 }
@@ -543,7 +547,7 @@ impl Inner {
             (replaced, self.journal.queue(&Record::Put(entry)))
         };
         let flushed = self.flush(number);
-        // Nobody else knows of the old one's file any more, unless a restart finds it in the journal: after a failed sync alone.
+        // Nothing refers to the old file any more. Only after a failed sync can a restart still find it in the journal.
         if let Some(old) = replaced
             && !matches!(flushed, Err(Error::Poisoned))
         {
@@ -552,8 +556,8 @@ impl Inner {
         flushed.map(|()| true)
     }
 
-    /// Takes a blob out of the index; its bytes go with [`Inner::discard`]. The number of the change.
-    pub(crate) fn take_out(&self, state: &mut State, key: &Key) -> Option<(Entry, u64)> {
+    /// Removes a blob from the index. Returns it with the sequence number of the change. [`Inner::discard`] frees its bytes.
+    pub(crate) fn remove_from_index(&self, state: &mut State, key: &Key) -> Option<(Entry, u64)> {
         let entry = state.index.remove(key)?;
         state.spaces.count(&entry, -1);
         if let Place::Segment(id, _) = entry.place() {
@@ -562,14 +566,16 @@ impl Inner {
         Some((entry, self.journal.queue(&Record::Remove(*key, entry.place()))))
     }
 
-    /// Deletes the file of a blob that is in no index. Segments are the deleter's. Comes after the journal was told, which after a kill is
-    /// believed; also where that failed for want of room, which this makes.
+    /// Deletes the file of a blob that is no longer in the index. The collector handles segments.
+    ///
+    /// Call it after the journal write, because the journal is trusted after a kill. Also call it if that write failed on a full
+    /// disk, because it frees space.
     pub(crate) fn discard(&self, entry: &Entry) {
         let Place::File(id) = entry.place() else { return };
         let path = self.file_path(&entry.key, id);
         match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                // It stays counted, as it stays on disk; a sweep after the next unclean stop finds it.
+                // The file stays on disk, so it stays counted. The sweep after the next unclean shutdown deletes it.
                 tracing::error!(path = %path.display(), %error, "failed to delete a blob");
                 return;
             }
@@ -582,12 +588,12 @@ impl Inner {
         }
     }
 
-    /// Drops the blob of `key` if it still lies at `place`.
+    /// Removes the blob of `key` if it is still stored at `place`.
     pub(crate) fn forget(&self, key: &Key, place: Place, reason: &'static str) -> Result<(), Error> {
         let taken = {
             let mut state = self.state.lock();
             match state.index.get(key) {
-                Some(entry) if entry.place() == place => self.take_out(&mut state, key),
+                Some(entry) if entry.place() == place => self.remove_from_index(&mut state, key),
                 _ => None,
             }
         };
@@ -601,7 +607,7 @@ impl Inner {
         flushed
     }
 
-    /// A blob was checked: no more doubt, if it is still the same.
+    /// Clears the suspect mark of a verified blob, unless it has been replaced.
     fn trust(&self, key: &Key, place: Place) {
         self.state.lock().index.update(key, |entry| {
             if entry.place() == place {
@@ -610,28 +616,27 @@ impl Inner {
         });
     }
 
-    /// Tells the journal what was used since it last was told, so that a kill loses little of the order in which blobs go. Where there is
-    /// no room for it, it does not matter.
-    pub(crate) fn note_uses(&self) -> Result<(), Error> {
-        let mut room = Reservation::none(&self.usage);
+    /// Writes the recent uses to the journal, so that a kill loses little of the eviction order. Skips them if there is no space.
+    pub(crate) fn journal_uses(&self) -> Result<(), Error> {
+        let mut reservation = Reservation::none(&self.usage);
         let number = {
             let mut state = self.state.lock();
             let keys = std::mem::take(&mut state.uses);
-            let has_room = room.grow(keys.len() as u64 * USED_COST, Duration::ZERO).is_ok();
+            let has_space = reservation.grow(keys.len() as u64 * USED_COST, Duration::ZERO).is_ok();
             let mut number = 0;
             for key in keys {
                 state.index.update(&key, |entry| entry.set_noted(false));
-                if let Some(entry) = state.index.get(&key).filter(|_| has_room) {
+                if let Some(entry) = state.index.get(&key).filter(|_| has_space) {
                     number = self.journal.queue(&Record::Used(key, entry.used_at));
                 }
             }
             number
         };
-        // What is written is counted as the journal's, and the room given back.
+        // The flush counts the written bytes, and the reservation is released afterwards.
         self.flush(number)
     }
 
-    /// All entries as records of a snapshot, in chunks; each chunk is of one moment.
+    /// Returns all entries as snapshot records, in chunks. Each chunk is read atomically.
     pub(crate) fn records(&self) -> impl Iterator<Item = Vec<Record>> {
         const CHUNK: u32 = 1024;
         let spaces = self.state.lock().spaces.records();
@@ -646,12 +651,12 @@ impl Inner {
     }
 }
 
-/// Seconds since 1970.
+/// Returns the time in Unix seconds.
 pub(crate) fn now() -> u32 {
     u32::try_from(WallTime::now().seconds()).unwrap_or(u32::MAX)
 }
 
-/// What the journal tells at start.
+/// The state that journal replay produces.
 struct Loaded {
     index: Index,
     spaces: BTreeMap<u16, String>,
@@ -686,11 +691,11 @@ impl Loaded {
         }
     }
 
-    /// Brings the entries into the order of their use and counts what they take.
+    /// Orders the entries by last use and counts their space.
     fn into_state(self, config: &Config, usage: &Arc<Usage>, suspect: bool) -> io::Result<State> {
         let mut entries = self.index.chunk(0, u32::MAX).0;
         drop(self.index);
-        // The protected last, or the first of them would be too large a share of what is there by then.
+        // Insert the protected blobs last. Otherwise the first of them would exceed their share and be demoted.
         entries.sort_by_key(|entry| (entry.is_protected(), entry.used_at));
         let mut live: Vec<u32> = entries.iter().filter_map(segment_of).collect();
         live.sort_unstable();
@@ -707,7 +712,7 @@ impl Loaded {
             if let Place::Segment(id, offset) = entry.place() {
                 let end = u64::from(offset) + entry.stored;
                 if state.segments.len_of(id).is_none_or(|len| len < end) {
-                    continue; // cut off by a crash of the machine, or removed in the moment of a kill
+                    continue; // truncated by a machine crash, or deleted just before a kill
                 }
             }
             entry.set_suspect(suspect || entry.is_suspect());
@@ -722,7 +727,7 @@ impl Loaded {
     }
 }
 
-/// The index that a log gives.
+/// Returns the index that replaying `log` produces.
 pub(crate) fn index_of(log: &[u8]) -> Index {
     let mut loaded = Loaded::new();
     crate::journal::replay(log, |record| loaded.apply(record));

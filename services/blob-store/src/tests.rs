@@ -11,7 +11,7 @@ use rand::{Rng, RngCore, SeedableRng};
 
 use super::*;
 
-mod room;
+mod eviction;
 
 const SIZES: [usize; 12] = [
     0,
@@ -36,7 +36,7 @@ fn config(dir: &Path, size_max: u64) -> Config {
     Config::new(dir, size_max)
 }
 
-/// Text that shrinks, or bytes that do not.
+/// Returns compressible text for an even seed, and random bytes for an odd one.
 fn content(seed: u64, len: usize) -> Vec<u8> {
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut bytes = vec![0; len];
@@ -57,7 +57,7 @@ fn must_read(store: &Store, key: &Key) -> Vec<u8> {
     store.read(key).expect("reads").expect("is there")
 }
 
-/// Bytes that each file of a store takes. Names are not used again.
+/// The allocated size of each file of a store. File names are never reused.
 type Sizes = BTreeMap<PathBuf, u64>;
 
 fn sizes(dir: &Path, sizes_of: &mut Sizes) {
@@ -71,14 +71,14 @@ fn sizes(dir: &Path, sizes_of: &mut Sizes) {
     }
 }
 
-/// Bytes that the files of a store take, while nobody changes them.
+/// Returns the allocated size of a store's files. They must not change during the call.
 fn on_disk(dir: &Path) -> u64 {
     let mut found = Sizes::new();
     sizes(dir, &mut found);
     found.into_values().sum()
 }
 
-/// As if the machine had stopped with the process: it may have lost what was not on the disk yet.
+/// Simulates a power cut, after which unsynced writes may be lost.
 fn cut_power(dir: &Path) {
     fs::write(dir.join("marker"), "whole in-another-run\n").expect("writes");
 }
@@ -142,7 +142,7 @@ fn text_is_compressed_and_noise_is_not() {
 }
 
 #[test]
-fn a_file_at_rest_is_plain_zstd() {
+fn a_stored_file_is_plain_zstd() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = open(dir.path());
     let bytes = content(2, 700_000);
@@ -158,15 +158,15 @@ fn a_file_at_rest_is_plain_zstd() {
 }
 
 #[test]
-fn what_is_not_as_promised_leaves_nothing() {
+fn an_invalid_upload_leaves_nothing() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = open(dir.path());
     let empty = store.stats().used;
     for len in SIZES.iter().filter(|len| **len > 0) {
         let bytes = content(2, *len);
         let key = Key::sha256(&bytes);
-        let try_put = |wanted: Option<u64>, max: u64, content: Content, sent: &[u8]| {
-            let mut upload = store.upload(key, content, SpaceId(0), wanted, max);
+        let try_put = |declared: Option<u64>, max: u64, content: Content, sent: &[u8]| {
+            let mut upload = store.upload(key, content, SpaceId(0), declared, max);
             upload.write(sent)?;
             upload.commit()
         };
@@ -218,9 +218,9 @@ fn both_digests_are_verified_and_names_replace() {
     assert!(store.verify().expect("verifies").is_clean());
 }
 
-/// Bazel does not tell over HTTP by which digest it names content.
+/// Bazel does not name its digest function over HTTP.
 #[test]
-fn what_is_no_sha256_may_be_a_blake3() {
+fn a_sha256_upload_also_accepts_a_blake3_key() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = open(dir.path());
     for (n, len) in SIZES.iter().flat_map(|len| [(2, *len), (3, *len)]) {
@@ -236,9 +236,9 @@ fn what_is_no_sha256_may_be_a_blake3() {
     }
 }
 
-/// Its file would stay on a disk that is full as it is.
+/// Otherwise the old file would stay on a disk that is already full.
 #[test]
-fn what_is_replaced_goes_though_the_journal_finds_no_room() {
+fn a_replaced_file_is_deleted_when_the_journal_is_full() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = open(dir.path());
     let name = Key::named(&["ac", "x"]);
@@ -254,7 +254,7 @@ fn what_is_replaced_goes_though_the_journal_finds_no_room() {
     assert!(store.verify().expect("verifies").is_clean());
 }
 
-/// Puts a mix of sizes; what was put.
+/// Stores blobs of mixed sizes, and returns them.
 fn fill(store: &Store, seeds: std::ops::Range<u64>) -> BTreeMap<Key, Vec<u8>> {
     let mut rng = SmallRng::seed_from_u64(seeds.start);
     seeds
@@ -269,8 +269,8 @@ fn fill(store: &Store, seeds: std::ops::Range<u64>) -> BTreeMap<Key, Vec<u8>> {
         .collect()
 }
 
-fn must_hold(store: &Store, wanted: &BTreeMap<Key, Vec<u8>>) {
-    for (key, bytes) in wanted {
+fn assert_contains(store: &Store, expected: &BTreeMap<Key, Vec<u8>>) {
+    for (key, bytes) in expected {
         assert_eq!(&must_read(store, key), bytes);
     }
 }
@@ -281,59 +281,59 @@ fn a_closed_store_is_trusted_and_one_that_lost_power_checked() {
     let store = open(dir.path());
     let space = store.space("ci/main").expect("a space");
     assert_eq!(space, store.space("ci/main").expect("the same"));
-    let mut wanted = fill(&store, 0..60);
+    let mut expected = fill(&store, 0..60);
     let used = store.stats().used;
     store.close().expect("closes");
     drop(store);
 
     let store = open(dir.path());
     assert_eq!(store.find_space("ci/main"), Some(space));
-    assert!(wanted.keys().all(|key| matches!(store.peek(key), Presence::Present(_))));
-    must_hold(&store, &wanted);
+    assert!(expected.keys().all(|key| matches!(store.peek(key), Presence::Present(_))));
+    assert_contains(&store, &expected);
     assert!(store.stats().used.abs_diff(used) < 100_000, "only the journal differs");
-    wanted.extend(fill(&store, 100..160));
+    expected.extend(fill(&store, 100..160));
     drop(store);
     cut_power(dir.path());
 
     let store = open(dir.path());
-    assert!(wanted.keys().all(|key| store.peek(key) == Presence::Suspect));
-    // What was checked is trusted after a clean stop, the rest is still in doubt.
-    let (checked, rest) = (wanted.keys().next().expect("some"), wanted.keys().skip(1));
+    assert!(expected.keys().all(|key| store.peek(key) == Presence::Suspect));
+    // After a clean shutdown, the verified blob is trusted and the others are still suspect.
+    let (checked, rest) = (expected.keys().next().expect("some"), expected.keys().skip(1));
     must_read(&store, checked);
     store.close().expect("closes");
     drop(store);
     let store = open(dir.path());
     assert!(matches!(store.peek(checked), Presence::Present(_)));
     assert!(rest.into_iter().all(|key| store.peek(key) == Presence::Suspect));
-    must_hold(&store, &wanted);
-    assert!(wanted.keys().all(|key| matches!(store.peek(key), Presence::Present(_))));
+    assert_contains(&store, &expected);
+    assert!(expected.keys().all(|key| matches!(store.peek(key), Presence::Present(_))));
     assert!(store.verify().expect("verifies").is_clean());
 }
 
 #[test]
-fn a_kill_casts_no_doubt_and_takes_none() {
+fn a_kill_neither_sets_nor_clears_suspect_marks() {
     let dir = tempfile::tempdir().expect("a folder");
-    let wanted = fill(&open(dir.path()), 0..30);
+    let expected = fill(&open(dir.path()), 0..30);
     let store = open(dir.path());
-    assert!(wanted.keys().all(|key| matches!(store.peek(key), Presence::Present(_))));
-    must_hold(&store, &wanted);
+    assert!(expected.keys().all(|key| matches!(store.peek(key), Presence::Present(_))));
+    assert_contains(&store, &expected);
     drop(store);
     cut_power(dir.path());
     for run in ["after the power cut", "after a kill in the run after it"] {
         let store = open(dir.path());
-        assert!(wanted.keys().all(|key| store.peek(key) == Presence::Suspect), "{run}");
+        assert!(expected.keys().all(|key| store.peek(key) == Presence::Suspect), "{run}");
     }
 }
 
 #[test]
-fn what_comes_after_the_end_is_refused() {
+fn uploads_after_close_are_rejected() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = open(dir.path());
     store.close().expect("closes");
     for len in [1000, 300_000] {
         let late = content(3, len);
-        let refused = store.put(Key::sha256(&late), Content::Sha256, SpaceId::default(), &late);
-        assert!(matches!(refused, Err(Error::Closed)), "{refused:?}");
+        let rejected = store.put(Key::sha256(&late), Content::Sha256, SpaceId::default(), &late);
+        assert!(matches!(rejected, Err(Error::Closed)), "{rejected:?}");
     }
     drop(store);
     let store = open(dir.path());
@@ -341,7 +341,7 @@ fn what_comes_after_the_end_is_refused() {
 }
 
 #[test]
-fn damage_by_a_power_cut_is_a_miss() {
+fn corruption_after_a_power_cut_is_a_miss() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = open(dir.path());
     let small = must_put(&store, &content(3, 3000));
@@ -374,7 +374,7 @@ fn damage_by_a_power_cut_is_a_miss() {
 }
 
 #[test]
-fn damage_while_running_ends_the_read_and_drops_the_blob() {
+fn corruption_fails_the_read_and_removes_the_blob() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = open(dir.path());
     let key = must_put(&store, &content(2, 300_000));
@@ -388,7 +388,7 @@ fn damage_while_running_ends_the_read_and_drops_the_blob() {
     let mut bytes = fs::read(&path).expect("reads");
     bytes[5000] ^= 1;
     fs::write(&path, bytes).expect("writes");
-    assert!(matches!(store.read(&key), Err(Error::Damaged)));
+    assert!(matches!(store.read(&key), Err(Error::Corrupt)));
     assert_eq!(store.peek(&key), Presence::Absent);
 }
 
@@ -396,7 +396,7 @@ fn damage_while_running_ends_the_read_and_drops_the_blob() {
 fn leftovers_are_swept_and_torn_journals_cut() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = open(dir.path());
-    let wanted = fill(&store, 0..30);
+    let expected = fill(&store, 0..30);
     drop(store);
     let key = Key::sha256(b"orphan");
     let folder = dir.path().join("files").join(&key.to_string()[..2]);
@@ -410,12 +410,12 @@ fn leftovers_are_swept_and_torn_journals_cut() {
     fs::write(&log, bytes).expect("writes");
     let store = open(dir.path());
     assert!(!dir.path().join("tmp/5").exists());
-    must_hold(&store, &wanted);
+    assert_contains(&store, &expected);
     wait_until(|| !orphan.exists());
     assert!(store.verify().expect("verifies").is_clean());
 }
 
-/// After a clean stop nobody looks for it again.
+/// Nothing is swept after a clean shutdown.
 #[test]
 fn a_close_soon_after_a_crash_leaves_no_leftovers() {
     let dir = tempfile::tempdir().expect("a folder");
@@ -428,11 +428,12 @@ fn a_close_soon_after_a_crash_leaves_no_leftovers() {
     assert!(!orphan.exists());
 }
 
-/// A run that is killed between a file's name and its record leaves no trace of the file's number; the next one is not to take that for its own.
+/// A run that is killed between a rename and its journal record leaves no trace of the file's id. The next run must not take the
+/// file for its own.
 #[test]
-fn what_a_run_without_records_left_is_swept() {
+fn files_of_a_run_without_records_are_swept() {
     let dir = tempfile::tempdir().expect("a folder");
-    let wanted = fill(&open(dir.path()), 0..30);
+    let expected = fill(&open(dir.path()), 0..30);
     let key = Key::sha256(b"orphan");
     let folder = dir.path().join("files").join(&key.to_string()[..2]);
     fs::create_dir_all(&folder).expect("makes");
@@ -443,13 +444,13 @@ fn what_a_run_without_records_left_is_swept() {
         let killed = base::WallTime::now();
         wait_until(|| base::WallTime::now() > killed);
         let store = open(dir.path());
-        must_hold(&store, &wanted);
+        assert_contains(&store, &expected);
         wait_until(|| !orphan.exists());
         assert!(store.verify().expect("verifies").is_clean());
     }
 }
 
-/// Polls a condition that another thread brings about.
+/// Polls until another thread makes `condition` true.
 pub(crate) fn wait_until(condition: impl Fn() -> bool) {
     let start = base::MonoTime::now();
     while !condition() {
@@ -522,7 +523,7 @@ fn spaces_are_counted_and_purged() {
 }
 
 #[test]
-fn names_of_spaces_without_blobs_give_way_and_no_upload_is_refused_for_want_of_one() {
+fn space_ids_are_shared_or_reused_when_exhausted() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = open(dir.path());
     let spaces: Vec<SpaceId> = (0..18).map(|n| store.space(&format!("ci/{n}")).expect("a space")).collect();
@@ -532,7 +533,7 @@ fn names_of_spaces_without_blobs_give_way_and_no_upload_is_refused_for_want_of_o
         .put(Key::named(&["x"]), Content::Named, spaces[0], b"x")
         .expect("stored");
     drop(store);
-    // Nobody asked for them since.
+    // No space has been requested since the restart.
     let store = open(dir.path());
     assert_eq!(store.space("main").expect("a space"), spaces[1]);
     assert_eq!(store.find_space("ci/1"), None);
@@ -545,18 +546,18 @@ fn names_of_spaces_without_blobs_give_way_and_no_upload_is_refused_for_want_of_o
 }
 
 #[test]
-fn what_is_synced_says_so() {
+fn sync_always_syncs_each_blob_and_record() {
     let dir = tempfile::tempdir().expect("a folder");
     let mut config = config(dir.path(), 64 << 20);
     config.sync = SyncMode::Always;
     let store = Store::open(config).expect("opens");
     let before = metrics::SYNCS.get();
-    let wanted = fill(&store, 0..20);
+    let expected = fill(&store, 0..20);
     assert!(
         metrics::SYNCS.get() >= before + 40,
         "each blob and each change of the journal waits for the disk"
     );
-    must_hold(&store, &wanted);
+    assert_contains(&store, &expected);
 }
 
 #[test]
@@ -583,7 +584,7 @@ fn frames_that_fit_are_kept_as_they_came() {
 }
 
 #[test]
-fn frames_that_do_not_fit_are_made_anew() {
+fn unaligned_frames_are_recompressed() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = open(dir.path());
     let mut rng = SmallRng::seed_from_u64(5);
@@ -592,15 +593,15 @@ fn frames_that_do_not_fit_are_made_anew() {
         let key = Key::sha256(&bytes);
         let len = bytes.len() as u64;
         let mut upload = store.upload(key, Content::Sha256, SpaceId(0), Some(len), len);
-        // Frames of any size, some of exactly one, with plain bytes between.
+        // Frames of random sizes, some of exactly `FRAME`, mixed with uncompressed writes.
         let mut rest = &bytes[..];
         while !rest.is_empty() {
-            let wanted = if rng.random_bool(0.4) {
+            let size = if rng.random_bool(0.4) {
                 FRAME
             } else {
                 rng.random_range(1..2 * FRAME)
             };
-            let (now, later) = rest.split_at(wanted.min(rest.len()));
+            let (now, later) = rest.split_at(size.min(rest.len()));
             match rng.random_bool(0.7) {
                 true => upload.write_frame(now, &zstd::bulk::compress(now, 3).expect("compresses")),
                 false => upload.write(now),
@@ -618,7 +619,7 @@ fn frames_that_do_not_fit_are_made_anew() {
 }
 
 #[test]
-fn copies_are_checked_and_give_way_to_what_is_there() {
+fn copies_are_verified_and_keep_existing_blobs() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = open(dir.path());
     let key = Key::named(&["name"]);
@@ -630,7 +631,7 @@ fn copies_are_checked_and_give_way_to_what_is_there() {
         upload.write(bytes)?;
         upload.commit()
     };
-    assert!(matches!(copy(b"cope", check), Err(Error::Damaged)));
+    assert!(matches!(copy(b"cope", check), Err(Error::Corrupt)));
     assert_eq!(store.peek(&key), Presence::Absent);
     copy(b"copy", check).expect("stores");
     assert_eq!(must_read(&store, &key), b"copy");
@@ -640,18 +641,18 @@ fn copies_are_checked_and_give_way_to_what_is_there() {
 }
 
 #[test]
-fn a_kill_loses_no_use_that_the_journal_was_told_of() {
+fn journaled_uses_survive_a_kill() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = open(dir.path());
     let all = fill(&store, 0..60);
-    let kept: Vec<Key> = all.keys().copied().step_by(3).collect();
-    for key in &kept {
+    let cached: Vec<Key> = all.keys().copied().step_by(3).collect();
+    for key in &cached {
         must_read(&store, key);
     }
-    store.inner().note_uses().expect("writes");
+    store.inner().journal_uses().expect("writes");
     drop(store); // as a kill leaves it
     let store = open(dir.path());
-    // Evicted one by one, those that were used go last.
+    // The blobs that were used are evicted last.
     let mut order = Vec::new();
     let mut state = store.inner().state.lock();
     while let Some(victim) = state.index.victim().map(|entry| entry.key) {
@@ -660,8 +661,8 @@ fn a_kill_loses_no_use_that_the_journal_was_told_of() {
     }
     drop(state);
     assert_eq!(order.len(), all.len());
-    let last: std::collections::BTreeSet<Key> = order[all.len() - kept.len()..].iter().copied().collect();
-    assert_eq!(last, kept.into_iter().collect());
+    let last: std::collections::BTreeSet<Key> = order[all.len() - cached.len()..].iter().copied().collect();
+    assert_eq!(last, cached.into_iter().collect());
 }
 
 #[test]
@@ -689,7 +690,7 @@ fn often_read_content_is_read_from_memory_and_stays_right() {
 }
 
 #[test]
-fn small_blobs_are_kept_as_they_lie_and_never_told_in_another_form() {
+fn cached_small_blobs_match_their_stored_form() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = open(dir.path());
     let bytes = content(4, 20_000);

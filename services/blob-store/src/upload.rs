@@ -1,4 +1,4 @@
-//! The way of a blob in: hashed and compressed as it comes, published whole or not at all.
+//! Writes a blob. It is hashed and compressed as it arrives, and published atomically.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,41 +18,41 @@ use crate::store::{Inner, now};
 use crate::usage::{Reservation, file_cost};
 use crate::{Error, metrics};
 
-/// What the journal writes for a blob in its life: it comes and it goes.
+/// The journal bytes that a blob needs for its insertion and its removal.
 pub(crate) const JOURNAL_COST: u64 = 128;
 
-/// A blob on its way in. Dropped before [`Upload::commit`], it leaves nothing. Holds at most [`FRAME`] bytes of content in memory, and
-/// as much again where they came with a frame.
+/// An upload in progress. Dropping it before [`Upload::commit`] leaves nothing behind. It buffers at most [`FRAME`] bytes of
+/// content, and as much again if they came with a zstd frame.
 pub struct Upload {
     store: Arc<Inner>,
     key: Key,
     space: SpaceId,
-    len_wanted: Option<u64>,
+    expected_len: Option<u64>,
     len_max: u64,
     len: u64,
     hasher: Hasher,
     check: Box<Xxh3>,
     buffer: Vec<u8>,
-    /// A frame that holds exactly what `buffer` does.
+    /// A zstd frame with exactly the content of `buffer`.
     frame: Option<Vec<u8>>,
     file: Option<Spill>,
-    room: Reservation,
-    patience: Duration,
-    check_wanted: Option<u64>,
+    reservation: Reservation,
+    timeout: Duration,
+    expected_check: Option<u64>,
     keeps_existing: bool,
 }
 
-/// The file of a larger blob while it is written.
+/// The temporary file of a large blob.
 struct Spill {
     file: File,
     path: PathBuf,
     id: u64,
     form: Form,
     written: u64,
-    /// Bytes behind those, of the buffer of an upload that pauses.
+    /// The buffered bytes of a paused upload, stored after the `written` bytes.
     parked: usize,
-    /// How far anything was ever written.
-    reach: u64,
+    /// The highest offset that was ever written.
+    high_water: u64,
     is_published: bool,
     sizes: Vec<u32>,
 }
@@ -77,7 +77,7 @@ impl Upload {
         Upload {
             key,
             space,
-            len_wanted: len,
+            expected_len: len,
             len_max: len.unwrap_or(len_max).min(len_max),
             len: 0,
             hasher: Hasher::new(content),
@@ -85,33 +85,34 @@ impl Upload {
             buffer: Vec::new(),
             frame: None,
             file: None,
-            room: Reservation::none(&store.usage),
-            patience: store.config.room_wait,
-            check_wanted: None,
+            reservation: Reservation::none(&store.usage),
+            timeout: store.config.space_wait,
+            expected_check: None,
             keeps_existing: false,
             store,
         }
     }
 
-    /// Refuses at once instead of waiting for room: for callers that must not block.
-    pub fn set_impatient(&mut self, impatient: bool) {
-        self.patience = match impatient {
+    /// Makes writes fail immediately instead of waiting for space, for callers that must not block.
+    pub fn set_nonblocking(&mut self, nonblocking: bool) {
+        self.timeout = match nonblocking {
             true => Duration::ZERO,
-            false => self.store.config.room_wait,
+            false => self.store.config.space_wait,
         };
     }
 
-    /// What [`crate::Blob::checksum`] must be: for names, whose keys say nothing about the content. [`Error::Damaged`] if it is not.
+    /// Sets the required [`crate::Blob::checksum`], for named blobs, whose keys do not verify the content. A mismatch is
+    /// [`Error::Corrupt`].
     pub fn set_check(&mut self, check: u64) {
-        self.check_wanted = Some(check);
+        self.expected_check = Some(check);
     }
 
-    /// Whether a blob that is there by the time of the commit stays, also under a name: for copies that may be older than it.
+    /// Makes the commit keep an existing blob, even a named one. It is meant for copies, which may be older than that blob.
     pub fn set_keeps_existing(&mut self, keeps: bool) {
         self.keeps_existing = keeps;
     }
 
-    /// Bytes of content so far.
+    /// Returns the content length so far.
     pub fn len(&self) -> u64 {
         self.len
     }
@@ -125,7 +126,7 @@ impl Upload {
         self.len == 0
     }
 
-    /// Takes the next bytes of the content.
+    /// Appends content.
     pub fn write(&mut self, mut bytes: &[u8]) -> Result<(), Error> {
         self.take(bytes)?;
         while !bytes.is_empty() {
@@ -139,13 +140,14 @@ impl Upload {
         Ok(())
     }
 
-    /// Whether the next bytes start a frame of the layout at rest: then [`Upload::write_frame`] may take them.
+    /// Returns true if the next byte starts a stored frame, so that [`Upload::write_frame`] can keep a frame unchanged.
     pub fn is_aligned(&self) -> bool {
         self.buffer.is_empty() && self.file.as_ref().is_none_or(|spill| spill.parked == 0)
     }
 
-    /// Takes the next bytes of the content together with a zstd frame that holds exactly them, which the caller saw decoded. It is kept as
-    /// it is where the layout allows: each frame but the last holds [`FRAME`] bytes. Else it is as [`Upload::write`].
+    /// Appends content together with a zstd frame that the caller has decoded to exactly that content. The frame is stored
+    /// unchanged if the layout allows it: every frame but the last must hold [`FRAME`] bytes. Otherwise this is like
+    /// [`Upload::write`].
     pub fn write_frame(&mut self, content: &[u8], frame: &[u8]) -> Result<(), Error> {
         if !self.is_aligned() || content.is_empty() || content.len() > FRAME || frame.len() > content.len() + FRAME_GROWTH {
             return self.write(content);
@@ -156,20 +158,20 @@ impl Upload {
         self.spill_full()
     }
 
-    /// For an upload whose client pauses: puts what is buffered of a larger blob behind what is written of it, until more comes. The file
-    /// stays within the room taken for it.
+    /// Moves the buffer of a large blob to its file until more content arrives, to free memory while the client pauses. The file
+    /// stays within its reservation.
     pub fn park(&mut self) -> Result<(), Error> {
         let Some(spill) = &mut self.file else { return Ok(()) };
         if self.buffer.is_empty() {
             return Ok(());
         }
         let buffer = std::mem::take(&mut self.buffer);
-        // It would take as much memory as what it spares; the content is compressed instead.
+        // Keeping the frame would defeat the purpose. The content is compressed again later.
         self.frame = None;
         let parked = spill.file.write_all_at(&buffer, spill.written);
         parked.map_err(Error::io("write a blob"))?;
         spill.parked = buffer.len();
-        spill.reach = spill.reach.max(spill.written + buffer.len() as u64);
+        spill.high_water = spill.high_water.max(spill.written + buffer.len() as u64);
         Ok(())
     }
 
@@ -186,21 +188,21 @@ impl Upload {
         Ok(())
     }
 
-    /// Counts, hashes and makes room.
+    /// Counts and hashes `bytes`, and reserves space for them.
     fn take(&mut self, bytes: &[u8]) -> Result<(), Error> {
         self.store.check_poison()?;
         self.len += bytes.len() as u64;
         if self.len > self.len_max {
             return Err(Error::TooLarge { max: self.len_max });
         }
-        self.take_room()?;
+        self.reserve_space()?;
         self.unpark()?;
         self.hasher.update(bytes);
         self.check.update(bytes);
         Ok(())
     }
 
-    /// A full buffer goes at once, so that an upload whose client pauses holds little.
+    /// Writes a full buffer immediately, so that an upload whose client pauses holds little memory.
     fn spill_full(&mut self) -> Result<(), Error> {
         if self.file.is_none() && self.buffer.len() >= SMALL {
             self.begin_file()?;
@@ -211,21 +213,21 @@ impl Upload {
         Ok(())
     }
 
-    fn take_room(&mut self) -> Result<(), Error> {
-        // By steps of a few frames where the length is not known, so that the count is seldom touched.
+    fn reserve_space(&mut self) -> Result<(), Error> {
+        // If the length is unknown, reserve several frames at a time, to update the shared counter rarely.
         let len = self
-            .len_wanted
+            .expected_len
             .unwrap_or(self.len.next_multiple_of(8 * FRAME as u64).min(self.len_max));
         let bytes = file_cost(stored_max(len)) + JOURNAL_COST;
         let bytes = if len < SMALL as u64 { len + JOURNAL_COST } else { bytes };
-        let taken = self.room.grow(bytes, self.patience);
+        let taken = self.reservation.grow(bytes, self.timeout);
         if matches!(taken, Err(Error::Full)) {
             metrics::REFUSED.inc();
         }
         taken
     }
 
-    /// With the first bytes, decides whether to compress and makes the file.
+    /// Decides from the first bytes whether to compress, and creates the file.
     fn begin_file(&mut self) -> Result<(), Error> {
         let is_worth = match &self.frame {
             Some(frame) => is_worth(self.buffer.len(), frame.len()),
@@ -236,7 +238,7 @@ impl Upload {
         Ok(())
     }
 
-    /// Writes what is buffered to the file, and lets go of the memory.
+    /// Writes the buffer to the file and frees it.
     fn spill(&mut self) -> Result<(), Error> {
         let spill = self.file.as_mut().expect("made with the first bytes");
         let buffer = std::mem::take(&mut self.buffer);
@@ -250,7 +252,7 @@ impl Upload {
         spill.append(&stored).map_err(Error::io("write a blob"))
     }
 
-    /// The BLAKE3 of all that was written.
+    /// Computes the BLAKE3 of all content so far.
     fn blake3(&mut self) -> Result<Key, Error> {
         self.unpark()?;
         let mut hasher = Hasher::new(Content::Blake3);
@@ -270,7 +272,8 @@ impl Upload {
         Ok(hasher.finish().expect("a digest"))
     }
 
-    /// Publishes the blob: from now on it is served. Errors if the content is not what was promised; then nothing is left.
+    /// Verifies and publishes the blob, and returns its length. If the digest or length is wrong, it fails and leaves nothing
+    /// behind.
     pub fn commit(self) -> Result<u64, Error> {
         let len = self.len;
         self.finish().map(|_| len)
@@ -286,21 +289,21 @@ impl Upload {
     /// Verifies and publishes the blob. Returns false if an existing blob was kept instead.
     fn finish(mut self) -> Result<bool, Error> {
         self.store.check_poison()?;
-        if let Some(wanted) = self.len_wanted.filter(|wanted| *wanted != self.len) {
-            return Err(Error::Short { wanted, got: self.len });
+        if let Some(expected) = self.expected_len.filter(|expected| *expected != self.len) {
+            return Err(Error::Short { expected, got: self.len });
         }
         let hasher = std::mem::replace(&mut self.hasher, Hasher::Named);
         let (is_content, is_sha256) = (!matches!(hasher, Hasher::Named), matches!(hasher, Hasher::Sha256(_)));
         if let Some(got) = hasher.finish().filter(|got| *got != self.key)
             && !(is_sha256 && self.blake3()? == self.key)
         {
-            return Err(Error::Mismatch { wanted: self.key, got });
+            return Err(Error::Mismatch { expected: self.key, got });
         }
-        if self.check_wanted.is_some_and(|wanted| wanted != self.check.digest()) {
-            return Err(Error::Damaged);
+        if self.expected_check.is_some_and(|expected| expected != self.check.digest()) {
+            return Err(Error::Corrupt);
         }
-        if (is_content || self.keeps_existing) && self.is_there() {
-            // Whoever sent it first may still wait for the disk.
+        if (is_content || self.keeps_existing) && self.exists() {
+            // The first upload of this content may still be waiting for its sync.
             self.store.flush_all()?;
             return Ok(false);
         }
@@ -313,11 +316,11 @@ impl Upload {
         self.store.clone().publish(entry, self.keeps_existing)
     }
 
-    /// Whether the same content came from elsewhere meanwhile: then that one stays, renewed.
-    fn is_there(&self) -> bool {
+    /// Returns true if another upload has already stored the key, and renews that blob.
+    fn exists(&self) -> bool {
         let mut state = self.store.state.lock();
-        let is_there = state.index.get(&self.key).is_some_and(|entry| !entry.is_suspect());
-        is_there && state.touch(&self.key).is_some()
+        let exists = state.index.get(&self.key).is_some_and(|entry| !entry.is_suspect());
+        exists && state.touch(&self.key).is_some()
     }
 
     fn entry(&self, place: Place, form: Form, stored: u64) -> Entry {
@@ -337,14 +340,14 @@ impl Upload {
             None => self.store.codec.fit(&self.buffer)?,
         };
         if bytes.is_empty() {
-            // A segment lives as long as bytes in it do, so nothing takes one.
+            // A segment is kept only while it has live bytes, so an empty blob takes one byte.
             bytes.push(0);
         }
         let stored = bytes.len() as u64;
-        self.room.grow(stored + JOURNAL_COST, self.patience)?;
+        self.reservation.grow(stored + JOURNAL_COST, self.timeout)?;
         let allocated = self.store.state.lock().segments.allocate(stored);
         let (id, offset, segment) = allocated.map_err(Error::io("create a segment"))?;
-        self.room.hand_over(stored);
+        self.reservation.commit(stored);
         let written = segment
             .file()
             .and_then(|file| file.write_all_at(&bytes, u64::from(offset)))
@@ -373,13 +376,13 @@ impl Upload {
             let table = Table::from_sizes(&spill.sizes).encode(self.len);
             spill.append(&table).map_err(Error::io("write a blob"))?;
         }
-        // What was parked may have reached further than what took its place.
-        if spill.reach > spill.written {
+        // Parked bytes may extend beyond the compressed data that replaced them.
+        if spill.high_water > spill.written {
             spill.file.set_len(spill.written).map_err(Error::io("write a blob"))?;
         }
         let path = self.store.file_path(&self.key, spill.id);
         self.store.guard(spill.publish(&path, self.store.is_synced()))?;
-        self.room.hand_over(file_cost(spill.written));
+        self.reservation.commit(file_cost(spill.written));
         Ok(self.entry(Place::File(spill.id), spill.form, spill.written))
     }
 }
@@ -398,7 +401,7 @@ impl Spill {
             form,
             written: 0,
             parked: 0,
-            reach: 0,
+            high_water: 0,
             is_published: false,
             sizes: Vec::new(),
         })
@@ -415,7 +418,7 @@ impl Spill {
             metrics::SYNCS.inc();
             self.file.sync_data().map_err(|_| Error::Poisoned)?;
         }
-        let folder = path.parent().expect("a blob lies in a folder");
+        let folder = path.parent().expect("a blob is in a directory");
         let renamed = match fs::rename(&self.path, path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 fs::create_dir_all(folder).and_then(|()| fs::rename(&self.path, path))
@@ -426,7 +429,7 @@ impl Spill {
         path.clone_into(&mut self.path);
         if sync {
             sync_dir(folder)?;
-            sync_dir(folder.parent().expect("folders of blobs lie in one"))?;
+            sync_dir(folder.parent().expect("blob directories have a parent"))?;
         }
         self.is_published = true;
         Ok(())
@@ -438,9 +441,9 @@ mod tests {
     use super::*;
     use crate::{Config, Store, SyncMode};
 
-    /// It would be acknowledged, and gone after a power cut.
+    /// Otherwise it would be acknowledged, and then lost in a power cut.
     #[test]
-    fn a_large_blob_that_cannot_be_synced_is_refused() {
+    fn a_large_blob_that_cannot_be_synced_is_rejected() {
         let dir = tempfile::tempdir().expect("a folder");
         let mut config = Config::new(dir.path(), 64 << 20);
         config.sync = SyncMode::Always;

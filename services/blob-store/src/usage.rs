@@ -1,4 +1,4 @@
-//! Bytes on disk, counted before they are written and until they are gone.
+//! Disk space accounting. Bytes are counted from before they are written until they are freed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,35 +9,35 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::Error;
 
-/// Inode and folder entry of a file.
+/// The cost of a file's inode and directory entry.
 const FILE_COST: u64 = 512;
-/// The file system gives space in blocks of this size.
+/// The allocation unit of the file system.
 const BLOCK: u64 = 4096;
 
-/// What a file of `len` bytes costs on disk.
+/// Returns the disk space that a file of `len` bytes takes.
 pub(crate) fn file_cost(len: u64) -> u64 {
     len.next_multiple_of(BLOCK) + FILE_COST
 }
 
-/// What the deleter is told.
+/// The requests to the collector.
 #[derive(Default)]
-struct Wanted {
-    /// To look now.
+struct Demand {
+    /// The collector must run now.
     now: bool,
-    /// Bytes that each of those who wait for room needs.
+    /// The bytes that each waiting upload needs.
     sizes: Vec<u64>,
 }
 
-/// The count and its limit.
+/// The used bytes and their limits.
 pub(crate) struct Usage {
     used: AtomicU64,
     max: u64,
     soft: u64,
-    /// The disk has too little room whatever the count says; told by the deleter.
+    /// Set by the collector while the disk is almost full, regardless of `used`.
     tight: AtomicBool,
-    wanted: Mutex<Wanted>,
+    expected: Mutex<Demand>,
     wake: Condvar,
-    room: Condvar,
+    freed: Condvar,
 }
 
 impl Usage {
@@ -47,9 +47,9 @@ impl Usage {
             max,
             soft,
             tight: AtomicBool::new(false),
-            wanted: Mutex::default(),
+            expected: Mutex::default(),
             wake: Condvar::new(),
-            room: Condvar::new(),
+            freed: Condvar::new(),
         })
     }
 
@@ -57,28 +57,28 @@ impl Usage {
         self.used.load(Ordering::Acquire)
     }
 
-    /// The hard limit.
+    /// Returns the hard limit.
     pub(crate) fn max(&self) -> u64 {
         self.max
     }
 
-    /// Counts bytes that are there already, as at start.
+    /// Counts bytes that already exist, as at startup.
     pub(crate) fn add(&self, bytes: u64) {
         self.used.fetch_add(bytes, Ordering::AcqRel);
     }
 
-    /// Counts bytes that are gone.
+    /// Releases bytes that were freed.
     pub(crate) fn sub(&self, bytes: u64) {
         let before = self.used.fetch_sub(bytes, Ordering::AcqRel);
         assert!(before >= bytes, "{bytes} bytes given back of {before} used");
-        self.room.notify_all();
+        self.freed.notify_all();
     }
 
     pub(crate) fn set_tight(&self, tight: bool) {
         self.tight.store(tight, Ordering::Release);
     }
 
-    /// Takes `bytes` of the room below the hard limit, or refuses. Wakes the deleter above the soft one.
+    /// Reserves `bytes` below the hard limit, or fails. Wakes the collector above the soft limit.
     pub(crate) fn try_reserve(&self, bytes: u64) -> Result<(), Error> {
         let before = self.take(bytes);
         if before.is_none_or(|before| before + bytes > self.soft) {
@@ -87,7 +87,7 @@ impl Usage {
         before.map(drop).ok_or(Error::Full)
     }
 
-    /// What was in use before `bytes` more were taken; `None` where there is no room for them.
+    /// Reserves `bytes` and returns the previous usage, or `None` if they do not fit.
     fn take(&self, bytes: u64) -> Option<u64> {
         if self.tight.load(Ordering::Acquire) {
             return None;
@@ -96,7 +96,7 @@ impl Usage {
         self.used.fetch_update(Ordering::AcqRel, Ordering::Acquire, fits).ok()
     }
 
-    /// Takes `bytes` of the room below the soft limit, or refuses: nothing has to go for them.
+    /// Reserves `bytes` below the soft limit, or fails. This never causes eviction.
     fn try_spare(&self, bytes: u64) -> Result<(), Error> {
         if self.tight.load(Ordering::Acquire) {
             return Err(Error::Full);
@@ -106,61 +106,61 @@ impl Usage {
         taken.map(drop).map_err(|_| Error::Full)
     }
 
-    /// As [`Usage::try_reserve`], and waits up to `patience` for the deleter to make room.
-    pub(crate) fn reserve(&self, bytes: u64, patience: Duration) -> Result<(), Error> {
+    /// Like [`Usage::try_reserve`], but waits up to `timeout` for the collector to free space.
+    pub(crate) fn reserve(&self, bytes: u64, timeout: Duration) -> Result<(), Error> {
         let tried = self.try_reserve(bytes);
         if tried.is_ok() || bytes > self.max {
             return tried;
         }
-        let deadline = MonoTime::now() + patience;
-        let mut wanted = self.wanted.lock();
-        wanted.sizes.push(bytes);
+        let deadline = MonoTime::now() + timeout;
+        let mut expected = self.expected.lock();
+        expected.sizes.push(bytes);
         loop {
-            wanted.now = true;
+            expected.now = true;
             self.wake.notify_one();
             let left = deadline.since(MonoTime::now());
-            // Room may have come between the refusal and the lock: never wait long without another look.
-            self.room.wait_for(&mut wanted, left.min(Duration::from_millis(20)));
-            // Under the lock, or the deleter would make the same room again.
+            // Space may have been freed before the lock was taken, so check again after a short wait.
+            self.freed.wait_for(&mut expected, left.min(Duration::from_millis(20)));
+            // Reserve under the lock, or the collector would free space for the same request again.
             let taken = self.take(bytes);
             if taken.is_some() || left.is_zero() {
-                let at = wanted.sizes.iter().position(|size| *size == bytes);
-                wanted.sizes.swap_remove(at.expect("it was put there"));
+                let at = expected.sizes.iter().position(|size| *size == bytes);
+                expected.sizes.swap_remove(at.expect("it was put there"));
                 return taken.map(drop).ok_or(Error::Full);
             }
         }
     }
 
-    /// Bytes that must go so that at most `wanted` are in use, and that the largest of what waits finds room. What would
-    /// find none were all `evictable` bytes gone does not count.
-    pub(crate) fn over(&self, wanted: u64, evictable: u64) -> u64 {
-        let waiting = self.wanted.lock();
+    /// Returns the bytes to free so that at most `target` are used and the largest waiting upload fits. Ignores uploads that
+    /// would not fit even if all `evictable` bytes were freed.
+    pub(crate) fn over(&self, target: u64, evictable: u64) -> u64 {
+        let waiting = self.expected.lock();
         let used = self.used();
-        let room_max = self.max.saturating_sub(used.saturating_sub(evictable));
-        let largest = waiting.sizes.iter().filter(|size| **size <= room_max).max();
-        used.saturating_sub(wanted.min(self.max - largest.unwrap_or(&0)))
+        let available_max = self.max.saturating_sub(used.saturating_sub(evictable));
+        let largest = waiting.sizes.iter().filter(|size| **size <= available_max).max();
+        used.saturating_sub(target.min(self.max - largest.unwrap_or(&0)))
     }
 
-    /// Tells the deleter to look now.
+    /// Wakes the collector.
     pub(crate) fn kick(&self) {
-        let mut wanted = self.wanted.lock();
-        if !wanted.now {
-            wanted.now = true;
+        let mut expected = self.expected.lock();
+        if !expected.now {
+            expected.now = true;
             self.wake.notify_one();
         }
     }
 
-    /// The deleter's wait: until kicked or `longest` has passed.
+    /// Blocks the collector until it is woken or `longest` has passed.
     pub(crate) fn wait(&self, longest: Duration) {
-        let mut wanted = self.wanted.lock();
-        if !wanted.now {
-            self.wake.wait_for(&mut wanted, longest);
+        let mut expected = self.expected.lock();
+        if !expected.now {
+            self.wake.wait_for(&mut expected, longest);
         }
-        wanted.now = false;
+        expected.now = false;
     }
 }
 
-/// Room that was taken for something that is not there yet; what is left is given back when dropped.
+/// Space that is reserved for data that has not been written yet. The unused part is released on drop.
 pub(crate) struct Reservation {
     usage: Arc<Usage>,
     bytes: u64,
@@ -174,7 +174,7 @@ impl Reservation {
         }
     }
 
-    /// `bytes` that are spare, below the soft limit.
+    /// Reserves `bytes` below the soft limit.
     pub(crate) fn spare(usage: &Arc<Usage>, bytes: u64) -> Result<Reservation, Error> {
         usage.try_spare(bytes)?;
         Ok(Reservation {
@@ -183,21 +183,21 @@ impl Reservation {
         })
     }
 
-    /// Grows to `bytes`; refuses when there is no room within `patience`.
-    pub(crate) fn grow(&mut self, bytes: u64, patience: Duration) -> Result<(), Error> {
+    /// Grows the reservation to `bytes`. Fails if there is no space within `timeout`.
+    pub(crate) fn grow(&mut self, bytes: u64, timeout: Duration) -> Result<(), Error> {
         if bytes > self.bytes {
-            match patience.is_zero() {
+            match timeout.is_zero() {
                 true => self.usage.try_reserve(bytes - self.bytes)?,
-                false => self.usage.reserve(bytes - self.bytes, patience)?,
+                false => self.usage.reserve(bytes - self.bytes, timeout)?,
             }
             self.bytes = bytes;
         }
         Ok(())
     }
 
-    /// Hands over `bytes` of it to what is there now: they stay counted.
-    pub(crate) fn hand_over(&mut self, bytes: u64) {
-        assert!(bytes <= self.bytes, "{bytes} bytes written into room for {}", self.bytes);
+    /// Transfers `bytes` of the reservation to written data. They stay counted after the drop.
+    pub(crate) fn commit(&mut self, bytes: u64) {
+        assert!(bytes <= self.bytes, "{bytes} bytes written into a reservation of {}", self.bytes);
         self.bytes -= bytes;
     }
 }

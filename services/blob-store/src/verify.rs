@@ -1,4 +1,4 @@
-//! Reads everything and compares it with the index: for operators in doubt, and for tests that kill processes.
+//! Verifies all blobs against the index, for operators and for tests that kill processes.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,28 +10,29 @@ use crate::index::{Entry, Place};
 use crate::key::Key;
 use crate::{Error, Store};
 
-/// What [`Store::verify`] found.
+/// The result of [`Store::verify`].
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     pub blobs: u64,
     pub bytes: u64,
-    /// Blobs whose bytes are not what was written. They are dropped.
+    /// Corrupt blobs. They are removed.
     pub damaged: Vec<Key>,
-    /// Blobs without a file. They are dropped.
+    /// Blobs without a file. They are removed.
     pub missing: Vec<Key>,
     /// Files without a blob.
     pub leftover: Vec<PathBuf>,
 }
 
 impl Report {
-    /// Whether index and disk agree in everything.
+    /// Returns true if the index and the disk agree.
     pub fn is_clean(&self) -> bool {
         self.damaged.is_empty() && self.missing.is_empty() && self.leftover.is_empty()
     }
 }
 
 impl Store {
-    /// Reads every blob. Meant for a store without other users; one that is uploaded to meanwhile may show as leftover.
+    /// Reads and verifies every blob. The store should have no other users, because a concurrent upload may be reported as a
+    /// leftover.
     pub fn verify(&self) -> Result<Report, Error> {
         const CHUNK: u32 = 1024;
         let mut report = Report::default();
@@ -47,7 +48,7 @@ impl Store {
             }
             start = more.then_some(from + CHUNK);
         }
-        // What a crash left is deleted in the background after the start: what stays is a fault.
+        // Orphans from a crash are deleted in the background after startup. Only those that remain afterwards are errors.
         self.inner().wait_swept();
         report.leftover = self
             .files()
@@ -62,12 +63,12 @@ impl Store {
         report.blobs += 1;
         report.bytes += entry.len;
         let Some(blob) = self.get(&entry.key)? else {
-            // What was in doubt was checked by the look itself.
+            // `get` also returns `None` for a suspect blob that failed its check.
             report.missing.push(entry.key);
             return Ok(());
         };
         match blob.check() {
-            Err(Error::Damaged) => {
+            Err(Error::Corrupt) => {
                 report.damaged.push(entry.key);
                 self.inner().forget(&entry.key, entry.place(), "damage")
             }
@@ -75,7 +76,7 @@ impl Store {
         }
     }
 
-    /// Every file under `files/` with a blob's name.
+    /// Lists every file under `files/` that is named like a blob.
     fn files(&self) -> io::Result<Vec<PathBuf>> {
         let mut found = Vec::new();
         for folder in fs::read_dir(self.inner().config.dir.join("files"))? {

@@ -1,4 +1,4 @@
-//! Who may do what: callers without credentials, users with a password, a token or a certificate.
+//! Authentication and permissions. A caller is anonymous, or a user with a password, a token or a certificate.
 
 pub mod htpasswd;
 pub mod password;
@@ -17,12 +17,12 @@ use crate::config::{Config, Role, User};
 use crate::error::Error;
 use crate::name::percent_decode;
 
-/// Somebody who calls, and what they may.
+/// The identity and permissions of the sender of a request.
 #[derive(Clone, Debug)]
-pub struct Caller(Arc<Known>);
+pub struct Caller(Arc<Identity>);
 
 #[derive(Debug)]
-struct Known {
+struct Identity {
     name: String,
     role: Role,
     instances: Vec<String>,
@@ -30,14 +30,14 @@ struct Known {
 
 impl Caller {
     fn new(name: &str, role: Role, instances: &[String]) -> Caller {
-        Caller(Arc::new(Known {
+        Caller(Arc::new(Identity {
             name: name.to_owned(),
             role,
             instances: instances.to_vec(),
         }))
     }
 
-    /// For the access log; empty for anonymous callers.
+    /// Returns the name for the access log, which is empty for anonymous callers.
     pub fn name(&self) -> &str {
         &self.0.name
     }
@@ -63,22 +63,22 @@ impl Caller {
         }
     }
 
-    /// Whether uploads to `instance` are allowed.
+    /// Returns true if uploads to `instance` are allowed.
     pub fn may_write(&self, instance: &str) -> bool {
         self.check_write(instance).is_ok()
     }
 
-    fn check(&self, role: Role, act: &'static str) -> Result<(), Error> {
+    fn check(&self, role: Role, action: &'static str) -> Result<(), Error> {
         match self.0.role >= role {
             true => Ok(()),
-            // Without a name there is something to be done about it: say who you are.
+            // An anonymous caller may succeed by sending credentials.
             false if self.is_anonymous() => Err(Error::Unauthenticated),
-            false => Err(Error::Forbidden(act)),
+            false => Err(Error::Forbidden(action)),
         }
     }
 }
 
-/// `ci/main` is that instance, `ci/*` all that start with `ci/`.
+/// `ci/main` matches only that instance; `ci/*` matches all that start with `ci/`.
 fn matches(pattern: &str, instance: &str) -> bool {
     match pattern.strip_suffix('*') {
         Some(start) => instance.starts_with(start),
@@ -86,7 +86,7 @@ fn matches(pattern: &str, instance: &str) -> bool {
     }
 }
 
-/// The rules.
+/// The configured users and roles.
 pub struct Access {
     anonymous: Caller,
     certified: Caller,
@@ -95,7 +95,7 @@ pub struct Access {
     htpasswd_role: Role,
 }
 
-/// Credentials are kept and compared as digests, which takes the same time whatever is wrong.
+/// A user. Credentials are stored and compared as digests, so the timing does not reveal how much of one was correct.
 struct Entry {
     name: String,
     basic: Option<Key>,
@@ -117,8 +117,9 @@ impl Access {
         })
     }
 
-    /// Who sent these headers to this authority over a connection with this certificate (its SHA-256), if any. Credentials that nobody has
-    /// are an error, unless there are no users at all: some tools always send a token.
+    /// Authenticates a request. `certificate` is the SHA-256 of the connection's client certificate.
+    ///
+    /// Unknown credentials are an error, unless no users are configured: some tools always send a token.
     pub async fn identify(
         &self,
         headers: &HeaderMap,
@@ -129,7 +130,7 @@ impl Access {
             if let Some(value) = headers.get(header::AUTHORIZATION) {
                 return self.by_header(value.to_str().map_err(|_| Error::Unauthenticated)?).await;
             }
-            // So Bazel sends what stands before the host of a `grpc://` address.
+            // This is how Bazel sends the user info of a `grpc://` address.
             if let Some((user, _host)) = authority.and_then(|authority| authority.as_str().rsplit_once('@')) {
                 return self.by_password(percent_decode(user)).await;
             }
@@ -148,7 +149,7 @@ impl Access {
             let token = Key::sha256(rest.as_bytes());
             self.find(|user| user.token == Some(token))
         } else if scheme.eq_ignore_ascii_case("basic") {
-            // Bazel has the alphabet for addresses.
+            // Bazel uses the URL-safe alphabet.
             self.by_password(STANDARD.decode(rest).or_else(|_| URL_SAFE.decode(rest)).ok())
                 .await
         } else {
@@ -156,19 +157,19 @@ impl Access {
         }
     }
 
-    /// `given`: name, colon and password.
-    async fn by_password(&self, given: Option<Vec<u8>>) -> Result<Caller, Error> {
-        let given = given.ok_or(Error::Unauthenticated)?;
-        let basic = Key::sha256(&given);
+    /// `credentials` is `NAME:PASSWORD`.
+    async fn by_password(&self, credentials: Option<Vec<u8>>) -> Result<Caller, Error> {
+        let credentials = credentials.ok_or(Error::Unauthenticated)?;
+        let basic = Key::sha256(&credentials);
         match self.find(|user| user.basic == Some(basic)) {
             Ok(caller) => Ok(caller),
-            Err(error) => Box::pin(self.by_hash(&given)).await.ok_or(error),
+            Err(error) => Box::pin(self.by_hash(&credentials)).await.ok_or(error),
         }
     }
 
-    async fn by_hash(&self, given: &[u8]) -> Option<Caller> {
-        let colon = given.iter().position(|byte| *byte == b':')?;
-        let (name, password) = (str::from_utf8(&given[..colon]).ok()?, &given[colon + 1..]);
+    async fn by_hash(&self, credentials: &[u8]) -> Option<Caller> {
+        let colon = credentials.iter().position(|byte| *byte == b':')?;
+        let (name, password) = (str::from_utf8(&credentials[..colon]).ok()?, &credentials[colon + 1..]);
         // Several entries may have one name, for example while a password is rotated.
         let entries: Vec<&Entry> = self.users.iter().filter(|user| user.name == name).collect();
         for entry in &entries {
@@ -185,8 +186,8 @@ impl Access {
         })
     }
 
-    fn find(&self, is_meant: impl Fn(&Entry) -> bool) -> Result<Caller, Error> {
-        let found = self.users.iter().find(|user| is_meant(user));
+    fn find(&self, predicate: impl Fn(&Entry) -> bool) -> Result<Caller, Error> {
+        let found = self.users.iter().find(|user| predicate(user));
         found.map(|user| user.caller.clone()).ok_or(Error::Unauthenticated)
     }
 }
@@ -232,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn rights_are_by_role_and_instance() {
+    fn permissions_depend_on_role_and_instance() {
         let anonymous = call(None).expect("anybody");
         assert!(anonymous.check_read().is_ok());
         assert!(matches!(anonymous.check_write("main"), Err(Error::Unauthenticated)));
@@ -245,8 +246,8 @@ mod tests {
     }
 
     #[test]
-    fn bazel_is_understood() {
-        // `boss:?/>~@`, by the alphabet of RFC 4648, section 4, and by that of section 5.
+    fn accepts_bazel_credential_formats() {
+        // `boss:?/>~@` in the standard and the URL-safe alphabet (RFC 4648, sections 4 and 5).
         for value in ["Basic Ym9zczo/Lz5+QA==", "Basic Ym9zczo_Lz5-QA=="] {
             assert_eq!(call(Some(value)).expect("known").name(), "boss", "{value}");
         }

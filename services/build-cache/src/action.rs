@@ -1,4 +1,4 @@
-//! Results of actions: served only while every blob they name is there, and serving one renews those blobs.
+//! Action results. A result is served only if every blob that it references is present, and serving it renews those blobs.
 
 pub mod inline;
 mod json;
@@ -16,12 +16,12 @@ use crate::parts;
 use crate::proto::reapi::{ActionResult, Digest, Directory, Tree};
 use crate::tier::Id;
 
-/// Larger results are none: the values of some other tool under a name that looks like one.
+/// Larger values are not treated as results. They come from another tool that uses similar paths.
 pub const RESULT_MAX: u64 = 16 << 20;
-/// Trees above this are not looked into; nobody has one. Those of single directories count as a whole.
+/// Larger `Tree` messages are not checked. For a tree of separate `Directory` blobs, the limit applies to their total size.
 const TREE_MAX: u64 = 64 << 20;
 
-/// What a digest of the wire says, or why it says nothing.
+/// Parses a digest into its key and length.
 pub fn digest_key(digest: &Digest) -> Result<(Key, u64), Error> {
     let key = Key::from_hex(&digest.hash).ok_or(Error::Malformed(
         "invalid digest: the hash must be 64 lowercase hexadecimal digits",
@@ -30,7 +30,7 @@ pub fn digest_key(digest: &Digest) -> Result<(Key, u64), Error> {
     Ok((key, len))
 }
 
-/// In which instance digests are meant, and by which function they were made.
+/// The instance and the digest function that a request's digests refer to.
 #[derive(Clone, Copy, Debug)]
 pub struct Scope<'a> {
     pub instance: &'a str,
@@ -38,7 +38,7 @@ pub struct Scope<'a> {
 }
 
 impl<'a> Scope<'a> {
-    /// What a digest of the wire names, and its length.
+    /// Returns the ID and the length of the blob with this digest.
     pub fn id(&self, digest: &Digest) -> Result<(Id<'a>, u64), Error> {
         let (key, len) = digest_key(digest)?;
         let (content, instance) = (self.content, self.instance);
@@ -46,13 +46,13 @@ impl<'a> Scope<'a> {
     }
 }
 
-/// As [`prepare_hit`], of what a client stored over HTTP: moon writes results in JSON, and ccache keeps values of its own under `ac`, which
-/// name nothing.
+/// Like [`prepare_hit`], for a value stored over HTTP. moon stores results as JSON, and ccache stores its own values under `ac`,
+/// which reference nothing.
 pub async fn is_value_complete(cache: &Cache, scope: Scope<'_>, value: &Bytes) -> Result<bool, Error> {
     if value.starts_with(b"{") {
         let text = value.clone();
-        let named = cache::blocking(move || Ok::<_, Error>(json::named_in_json(&text))).await?;
-        return are_present(cache, scope, &named).await;
+        let digests = cache::blocking(move || Ok::<_, Error>(json::find_digests(&text))).await?;
+        return are_present(cache, scope, &digests).await;
     }
     match parts::decode(value.clone()) {
         Ok(mut result) => prepare_hit(cache, scope, &mut result).await,
@@ -83,7 +83,7 @@ async fn is_complete(cache: &Cache, scope: Scope<'_>, result: &ActionResult) -> 
     if !are_present(cache, scope, &references(result)).await? {
         return Ok(false);
     }
-    // One after the other, each once: a small result may name many trees, or one often.
+    // Check each tree once, sequentially: a small result may reference many trees, or one tree many times.
     let trees = result
         .output_directories
         .iter()
@@ -115,9 +115,9 @@ async fn is_complete(cache: &Cache, scope: Scope<'_>, result: &ActionResult) -> 
     Ok(true)
 }
 
-/// Blobs that the result itself names.
+/// Returns the blobs that the result references directly.
 fn references(result: &ActionResult) -> Vec<Digest> {
-    // A file that came inline need not be there as a blob.
+    // An inlined file need not exist as a blob.
     let files = result.output_files.iter().filter(|file| file.contents.is_empty());
     let directories = &result.output_directories;
     files
@@ -133,7 +133,7 @@ fn references(result: &ActionResult) -> Vec<Digest> {
         .collect()
 }
 
-/// Directories of the tree with this digest; `None` if it is not there or no tree.
+/// Returns the directories of a `Tree` blob, or `None` if it is missing or invalid.
 async fn tree_directories(cache: &Cache, scope: Scope<'_>, digest: &Digest) -> Result<Option<Vec<Bytes>>, Error> {
     let (id, len) = scope.id(digest)?;
     if len > TREE_MAX {
@@ -146,27 +146,27 @@ async fn tree_directories(cache: &Cache, scope: Scope<'_>, digest: &Digest) -> R
     Ok(parts::decode(bytes).ok().map(directories))
 }
 
-/// Whether all files in these directories are there. One that is no directory has none that are.
+/// Returns true if all files in these directories are present. Returns false if a directory is invalid.
 async fn are_files_present(cache: &Cache, scope: Scope<'_>, directories: &[Bytes]) -> Result<bool, Error> {
-    let mut wanted = Vec::new();
+    let mut digests = Vec::new();
     for bytes in directories {
         let Ok(directory) = parts::decode::<Directory>(bytes.clone()) else {
             return Ok(false);
         };
         for digest in directory.files.into_iter().filter_map(|file| file.digest) {
-            // Here already: what is no digest may be tiny, and there may be millions.
+            // Check early to bound memory: an invalid digest can be tiny, so there may be millions.
             if digest_key(&digest).is_err() {
                 return Ok(false);
             }
-            wanted.push(digest);
+            digests.push(digest);
         }
     }
-    are_present(cache, scope, &wanted).await
+    are_present(cache, scope, &digests).await
 }
 
-async fn are_present(cache: &Cache, scope: Scope<'_>, wanted: &[Digest]) -> Result<bool, Error> {
-    let (mut ids, mut lens) = (Vec::with_capacity(wanted.len()), Vec::with_capacity(wanted.len()));
-    for digest in wanted {
+async fn are_present(cache: &Cache, scope: Scope<'_>, digests: &[Digest]) -> Result<bool, Error> {
+    let (mut ids, mut lens) = (Vec::with_capacity(digests.len()), Vec::with_capacity(digests.len()));
+    for digest in digests {
         match scope.id(digest) {
             Ok((id, len)) => {
                 ids.push(id);
@@ -218,7 +218,7 @@ pub async fn directories(cache: &Cache, scope: Scope<'_>, root: &Digest) -> Resu
     })
 }
 
-/// The key of a digest under `function`.
+/// Returns the content kind for a request's digest function.
 pub fn function(value: i32, hash: &str) -> Result<Content, Error> {
     use crate::proto::reapi::digest_function::Value;
     match Value::try_from(value) {
@@ -242,9 +242,9 @@ mod tests {
     use crate::config::Config;
     use crate::proto::reapi::{DirectoryNode, OutputDirectory, OutputFile};
 
-    /// Each could take as much, compressed to almost nothing.
+    /// The size limit applies to the sum, because each directory could be huge and compress to almost nothing.
     #[tokio::test]
-    async fn directories_count_together() {
+    async fn tree_size_limit_covers_all_directories() {
         let dir = tempfile::tempdir().expect("a folder");
         let store = blob_store::Store::open(blob_store::Config::new(dir.path(), 64 << 20)).expect("opens");
         let cache = Cache::new(store, Arc::default(), &Config::default());
@@ -263,7 +263,7 @@ mod tests {
             cache.put(id, bytes, Coding::Identity).await.expect("is stored");
             digest
         };
-        for (padding, is_taken) in [(0, true), (TREE_MAX / 2, false)] {
+        for (padding, is_accepted) in [(0, true), (TREE_MAX / 2, false)] {
             let mut root = Directory::default();
             for name in ["a", "b"] {
                 let node = DirectoryNode {
@@ -278,13 +278,13 @@ mod tests {
                 root.directories.push(DirectoryNode { digest, ..node });
             }
             let found = directories(&cache, scope, &put(root, 0).await).await;
-            assert_eq!(found.ok().map(|walk| walk.directories.len()), is_taken.then_some(3));
+            assert_eq!(found.ok().map(|walk| walk.directories.len()), is_accepted.then_some(3));
         }
     }
 
-    /// Who builds from the cache alone reads results, and seldom what they name.
+    /// A fully cached build reads results but rarely their outputs.
     #[tokio::test]
-    async fn what_a_result_names_outlives_what_nobody_asks_for() {
+    async fn referenced_blobs_outlive_unused_blobs() {
         let dir = tempfile::tempdir().expect("a folder");
         let store = blob_store::Store::open(blob_store::Config::new(dir.path(), 16 << 20)).expect("opens");
         let cache = Cache::new(store.clone(), Arc::default(), &Config::default());
@@ -308,14 +308,14 @@ mod tests {
         let Digest { hash, size_bytes } = put("named in JSON").await;
         let json = format!(r#"{{"outputFiles":[{{"digest":{{"hash":"{hash}","sizeBytes":"{size_bytes}"}}}}]}}"#);
         let values = [result.encode_to_vec(), json.into_bytes()].map(Bytes::from);
-        let (forgotten, _) = scope.id(&put("forgotten").await).expect("a digest");
+        let (unreferenced, _) = scope.id(&put("forgotten").await).expect("a digest");
         let mut rng = SmallRng::seed_from_u64(1);
-        while store.peek(&forgotten.key) != Presence::Absent {
+        while store.peek(&unreferenced.key) != Presence::Absent {
             let mut noise = vec![0; 1 << 20];
             rng.fill_bytes(&mut noise);
             let id = Id {
                 key: Key::sha256(&noise),
-                ..forgotten
+                ..unreferenced
             };
             cache.put(id, noise.into(), Coding::Identity).await.expect("is stored");
             for value in &values {
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_named_is_wanted_once_it_is_not_inline() {
+    fn references_exclude_inlined_outputs() {
         let digest = |n: i64| {
             Some(Digest {
                 hash: Key::sha256(&n.to_le_bytes()).to_string(),

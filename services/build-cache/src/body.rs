@@ -1,4 +1,4 @@
-//! Bodies of answers: nothing, bytes, a blob piece by piece, or what gRPC makes.
+//! Response bodies: empty, bytes in memory, a streamed blob, or gRPC.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -20,20 +20,20 @@ use crate::wire::Loans;
 
 pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The body of an answer.
+/// A response body.
 pub enum Body {
     Full(Option<Bytes>),
     Blob(BlobBody),
     Grpc(tonic::body::Body),
 }
 
-/// A blob, or a range of it, in a known number of bytes.
+/// Streams a blob or a range of it.
 pub struct BlobBody {
     source: Source,
-    /// `u64::MAX` where the length is not known before.
+    /// Remaining bytes, or `u64::MAX` if the length is unknown.
     left: u64,
     meter: Arc<Meter>,
-    /// Where parts may be lent to, rather than read.
+    /// The connection's `sendfile` queue, if it has one.
     loans: Option<Loans>,
 }
 
@@ -41,7 +41,7 @@ enum Source {
     Idle(Box<Cursor>),
     /// A blocking thread waits for the disk.
     Waiting(JoinHandle<(Box<Cursor>, Result<Step, blob_store::Error>)>),
-    Gone,
+    Finished,
 }
 
 impl Body {
@@ -53,7 +53,7 @@ impl Body {
         Body::Full(Some(text.into()))
     }
 
-    /// What `cursor` gives, which is `len` bytes; by way of `loans` as far as that can be.
+    /// Streams the `len` bytes of `cursor`, through `loans` where possible.
     pub fn blob(cursor: Cursor, len: u64, meter: Arc<Meter>, loans: Option<Loans>) -> Body {
         Body::Blob(BlobBody {
             source: Source::Idle(Box::new(cursor)),
@@ -96,8 +96,8 @@ impl http_body::Body for Body {
 impl BlobBody {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, BoxError>>> {
         loop {
-            let step = match std::mem::replace(&mut self.source, Source::Gone) {
-                Source::Gone => return Poll::Ready(None),
+            let step = match std::mem::replace(&mut self.source, Source::Finished) {
+                Source::Finished => return Poll::Ready(None),
                 Source::Idle(mut cursor) => {
                     let step = self.step(&mut cursor);
                     if let Ok(Step::Wait) = step {
@@ -120,11 +120,11 @@ impl BlobBody {
                     step
                 }
             };
-            return Poll::Ready(self.take(step));
+            return Poll::Ready(self.handle_step(step));
         }
     }
 
-    /// The next part, without waiting for the disk.
+    /// Returns the next piece without blocking on the disk.
     fn step(&self, cursor: &mut Cursor) -> Result<Step, blob_store::Error> {
         if let Some(loans) = &self.loans
             && let Some(loan) = cursor.lend()?
@@ -135,7 +135,7 @@ impl BlobBody {
         cursor.next(false)
     }
 
-    fn take(&mut self, step: Result<Step, blob_store::Error>) -> Option<Result<Bytes, BoxError>> {
+    fn handle_step(&mut self, step: Result<Step, blob_store::Error>) -> Option<Result<Bytes, BoxError>> {
         match step {
             Ok(Step::Data(piece)) if piece.len() as u64 <= self.left => {
                 if self.left != u64::MAX {
@@ -145,44 +145,47 @@ impl BlobBody {
                 Some(Ok(piece))
             }
             Ok(Step::End) if self.left == 0 || self.left == u64::MAX => {
-                self.source = Source::Gone;
+                self.source = Source::Finished;
                 None
             }
-            // The connection breaks, so that the client knows: never a short or a wrong answer.
+            // Abort the connection, so that the client never accepts a truncated or wrong response.
             Ok(_) => Some(Err("the blob length differs from the index".into())),
             Err(error) => {
                 tracing::error!(error = %base::log::chain(&error), "failed to send a blob");
-                self.source = Source::Gone;
+                self.source = Source::Finished;
                 Some(Err(error.into()))
             }
         }
     }
 }
 
-/// All of a message must come within this: until then what came of it is held.
-const MESSAGE_MAX: Duration = Duration::from_mins(5);
+/// Time limit for receiving one message, which is buffered until it is complete.
+const MESSAGE_TIMEOUT: Duration = Duration::from_mins(5);
 
-/// The body of a single message, which ends with an error where its client is too slow.
+/// Wraps the body of a single message so that it fails if the client is too slow.
 pub fn paced<B>(body: B, pace: Pace) -> impl http_body::Body<Data = Bytes, Error = Status> + Send
 where
     B: http_body::Body<Data = Bytes> + Unpin + Send + 'static,
     B::Error: Into<BoxError>,
 {
     let start = MonoTime::now();
-    StreamBody::new(futures::stream::try_unfold((body, 0), move |(mut body, got)| async move {
-        if MonoTime::now().since(start) > MESSAGE_MAX {
-            return Err(Error::Slow.into());
-        }
-        let Some(frame) = pace.next(start, got, body.frame()).await? else {
-            return Ok(None);
-        };
-        let frame = frame.map_err(|error| Status::from_error(error.into()))?;
-        let got = got + frame.data_ref().map_or(0, |bytes| bytes.len() as u64);
-        Ok(Some((frame, (body, got))))
-    }))
+    StreamBody::new(futures::stream::try_unfold(
+        (body, 0),
+        move |(mut body, received)| async move {
+            if MonoTime::now().since(start) > MESSAGE_TIMEOUT {
+                return Err(Error::Slow.into());
+            }
+            let Some(frame) = pace.next(start, received, body.frame()).await? else {
+                return Ok(None);
+            };
+            let frame = frame.map_err(|error| Status::from_error(error.into()))?;
+            let received = received + frame.data_ref().map_or(0, |bytes| bytes.len() as u64);
+            Ok(Some((frame, (body, received))))
+        },
+    ))
 }
 
-/// Gives the pieces of a blob as a stream, for gRPC; `len` in all, where it is known.
+/// Streams a blob for gRPC. `len` is the total length, if known.
 pub fn stream(
     cursor: Cursor,
     len: Option<u64>,

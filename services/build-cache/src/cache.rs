@@ -1,5 +1,5 @@
-//! Between the protocols and the store: what may block goes to the blocking pool, what is quick stays where it is; what is not here is
-//! looked for in the tiers.
+//! The async layer between the protocols and the store. It runs blocking work on the blocking pool and quick work inline, and
+//! looks up local misses in the tiers.
 
 mod decoder;
 
@@ -18,29 +18,29 @@ use crate::error::Error;
 use crate::metrics;
 use crate::tier::{Id, OwnedId, Tiers};
 
-/// Bytes gathered before a blocking thread hashes and compresses them: a frame, so that few hops between threads are needed.
+/// Bytes buffered before a blocking thread hashes and compresses them. A whole frame keeps thread switches rare.
 const BATCH: usize = FRAME;
-/// With more uploads than this, each gathers less, and holds nothing between two batches: what is no whole frame yet waits on disk. That
-/// costs a few percent, and a thousand uploads then hold what two hundred would.
-const CROWD: i64 = 128;
-const BATCH_IN_CROWD: usize = 32 << 10;
-/// A client that sends nothing for this long has the memory of its upload taken until it does.
-const PAUSE: Duration = Duration::from_millis(50);
-/// Whole uploads up to this are handled on the spot: about 50 µs, less than a thread's hop and wake-up are worth.
-const QUICK: usize = 16 << 10;
-/// Blobs looked up on the spot; more go to a blocking thread.
-const LOOKUPS_QUICK: usize = 64;
-/// Compressed uploads that are decoded while they come in, each with a window of up to 8 MiB for as long as its client takes. Others wait on disk
-/// as they come, until one of these ends or they are whole.
+/// Above this many uploads, batches are smaller and incomplete frames are spilled to disk between batches. This costs a few
+/// percent of speed, and 1,000 uploads then use the memory of 200.
+const BUSY_UPLOADS: i64 = 128;
+const BATCH_WHEN_BUSY: usize = 32 << 10;
+/// An upload is spilled to disk if its client sends nothing for this long.
+const SPILL_DELAY: Duration = Duration::from_millis(50);
+/// Complete uploads up to this size are stored inline. That takes about 50 µs, less than a thread switch.
+const INLINE_BYTES_MAX: usize = 16 << 10;
+/// Up to this many lookups run inline; more go to a blocking thread.
+const INLINE_LOOKUPS_MAX: usize = 64;
+/// How many compressed uploads are decoded while they arrive. Each holds a window of up to 8 MiB for as long as its client takes.
+/// Other uploads are spooled to disk until a decoder is free or they are complete.
 const DECODERS: usize = 32;
-/// Whole ones that are decoded at once. No client is waited for meanwhile, so that none holds up another.
+/// How many complete uploads are decoded concurrently. These decoders never wait for a client, so a slow one cannot block others.
 const DECODERS_AT_END: usize = 32;
 /// Concurrent tier fetches for one request.
 const PREFETCHES: usize = 16;
 /// Time limit for a prefetch, well below Bazel's default timeout of 60 s. Fetches in flight continue in the background.
 const PREFETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The SHA-256 and the BLAKE3 of nothing: clients take them for granted, and never send them.
+/// The SHA-256 and BLAKE3 digests of the empty blob. Clients assume that it exists and never upload it.
 const EMPTY_SHA256: Key = Key([
     0xe3, 0xb0, 0xc4, 0x42, 0x98, 0xfc, 0x1c, 0x14, 0x9a, 0xfb, 0xf4, 0xc8, 0x99, 0x6f, 0xb9, 0x24, 0x27, 0xae, 0x41, 0xe4, 0x64,
     0x9b, 0x93, 0x4c, 0xa4, 0x95, 0x99, 0x1b, 0x78, 0x52, 0xb8, 0x55,
@@ -56,14 +56,14 @@ pub fn is_empty_digest(key: &Key) -> bool {
     matches!(*key, EMPTY_SHA256 | EMPTY_BLAKE3)
 }
 
-/// How a body comes.
+/// The encoding of an upload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Coding {
     Identity,
     Zstd,
 }
 
-/// The store and what bounds its use.
+/// The store, its tiers and its concurrency limits.
 #[derive(Clone)]
 pub struct Cache {
     pub store: Store,
@@ -72,12 +72,12 @@ pub struct Cache {
     decoders_at_end: Arc<Semaphore>,
     pub tiers: Arc<Tiers>,
     blob_max: u64,
-    /// Waiting for the disk on the spot would hold a worker.
+    /// Commits wait for fsync, so they must not run inline.
     is_synced: bool,
     pub pace: Pace,
 }
 
-/// How slow a client may be.
+/// Limits on how slowly a client may send.
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
     pub idle: Span,
@@ -85,15 +85,15 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// Waits for the next part of a body that began at `start` and brought `got` bytes so far.
-    pub async fn next<T>(&self, start: MonoTime, got: u64, part: impl Future<Output = T>) -> Result<T, Error> {
-        self.check(start, got)?;
+    /// Waits for the next part of a body that began at `start` and has delivered `received` bytes.
+    pub async fn next<T>(&self, start: MonoTime, received: u64, part: impl Future<Output = T>) -> Result<T, Error> {
+        self.check(start, received)?;
         self.wait(part).await
     }
 
-    fn check(&self, start: MonoTime, got: u64) -> Result<(), Error> {
-        let lasted = MonoTime::now().since(start);
-        match lasted > self.idle.0 && got < lasted.as_secs() * self.rate_min {
+    fn check(&self, start: MonoTime, received: u64) -> Result<(), Error> {
+        let elapsed = MonoTime::now().since(start);
+        match elapsed > self.idle.0 && received < elapsed.as_secs() * self.rate_min {
             true => Err(Error::Slow),
             false => Ok(()),
         }
@@ -121,15 +121,15 @@ impl Cache {
         }
     }
 
-    /// Largest blob.
+    /// Returns the maximum size of a blob.
     pub fn blob_max(&self) -> u64 {
         self.blob_max
     }
 
-    /// The blob for reading, and notes the use. From a tier, if it is not here.
+    /// Opens a blob and records the use. On a local miss, fetches it from a tier.
     pub async fn open(&self, id: Id<'_>) -> Result<Option<Arc<Blob>>, Error> {
-        let found = match self.open_here(&id.key).await? {
-            None if Box::pin(self.tiers.fetch(self, id)).await => self.open_here(&id.key).await?,
+        let found = match self.open_local(&id.key).await? {
+            None if Box::pin(self.tiers.fetch(self, id)).await => self.open_local(&id.key).await?,
             found => found,
         };
         if let Some(blob) = &found {
@@ -138,7 +138,7 @@ impl Cache {
         Ok(found)
     }
 
-    async fn open_here(&self, key: &Key) -> Result<Option<Arc<Blob>>, Error> {
+    async fn open_local(&self, key: &Key) -> Result<Option<Arc<Blob>>, Error> {
         let blob = match self.store.peek(key) {
             Presence::Absent => None,
             Presence::Present(_) => self.store.get(key)?,
@@ -150,15 +150,15 @@ impl Cache {
         Ok(blob.map(Arc::new))
     }
 
-    /// Length of each blob, `None` where neither this server nor a tier has it; all that are here are renewed.
+    /// Returns the length of each blob, or `None` if neither this server nor a tier has it. Renews the local ones.
     pub async fn renew(&self, ids: &[Id<'_>]) -> Result<Vec<Option<u64>>, Error> {
         let mut found = self.local_lens(ids).await?;
         if self.tiers.is_empty() || found.iter().all(Option::is_some) {
             return Ok(found);
         }
         let open: Vec<usize> = (0..ids.len()).filter(|at| found[*at].is_none()).collect();
-        let asked: Vec<Id<'_>> = open.iter().map(|at| ids[*at]).collect();
-        for (at, len) in open.into_iter().zip(self.tiers.has(&asked).await) {
+        let missing_ids: Vec<Id<'_>> = open.iter().map(|at| ids[*at]).collect();
+        for (at, len) in open.into_iter().zip(self.tiers.has(&missing_ids).await) {
             found[at] = len;
         }
         Ok(found)
@@ -181,22 +181,22 @@ impl Cache {
     }
 
     async fn local_lens(&self, ids: &[Id<'_>]) -> Result<Vec<Option<u64>>, Error> {
-        let here = self.renew_here(ids.iter().map(|id| id.key).collect()).await?;
-        for (id, used) in ids.iter().zip(&here) {
+        let local = self.renew_local(ids.iter().map(|id| id.key).collect()).await?;
+        for (id, used) in ids.iter().zip(&local) {
             if let Some(used) = used {
                 self.tiers.used(*id, used.before);
             }
         }
-        Ok(here.into_iter().map(|used| used.map(|used| used.len)).collect())
+        Ok(local.into_iter().map(|used| used.map(|used| used.len)).collect())
     }
 
-    /// As [`Cache::renew`], of this server alone.
-    pub async fn renew_here(&self, keys: Vec<Key>) -> Result<Vec<Option<Used>>, Error> {
-        let is_quick = keys.len() <= LOOKUPS_QUICK && keys.iter().all(|key| self.store.peek(key) != Presence::Suspect);
+    /// Like [`Cache::renew`], but ignores the tiers.
+    pub async fn renew_local(&self, keys: Vec<Key>) -> Result<Vec<Option<Used>>, Error> {
+        let is_inline = keys.len() <= INLINE_LOOKUPS_MAX && keys.iter().all(|key| self.store.peek(key) != Presence::Suspect);
         let store = self.store.clone();
         let renew = move || -> Result<_, blob_store::Error> {
             let one = |key: &Key| match store.renew(key) {
-                // No tier need hear of it.
+                // This use time keeps it from being sent to a tier.
                 Ok(None) if is_empty_digest(key) => Ok(Some(Used {
                     len: 0,
                     before: u32::MAX,
@@ -205,24 +205,24 @@ impl Cache {
             };
             keys.iter().map(one).collect()
         };
-        Ok(if is_quick { renew()? } else { blocking(renew).await? })
+        Ok(if is_inline { renew()? } else { blocking(renew).await? })
     }
 
-    /// Returns once what is here is as safe as an upload that was answered.
+    /// Waits until the stored blobs are as durable as an acknowledged upload.
     pub async fn settle(&self) -> Result<(), Error> {
         let store = self.store.clone();
         blocking(move || store.settle()).await
     }
 
-    /// Removes a blob, here and from the tiers; whether it was here.
+    /// Removes a blob locally and from the tiers. Returns true if it was stored locally.
     pub async fn remove(&self, id: Id<'_>) -> Result<bool, Error> {
-        let was_here = self.store.remove(&id.key)?;
+        let was_local = self.store.remove(&id.key)?;
         self.tiers.remove(id).await;
-        // Who asked meanwhile may have brought it back from there.
-        Ok(self.store.remove(&id.key)? || was_here)
+        // A concurrent read may have fetched it from a tier again.
+        Ok(self.store.remove(&id.key)? || was_local)
     }
 
-    /// Begins an upload, or refuses when too many run. `len`: of the content, not of the body, where known.
+    /// Starts an upload, or fails if too many are in flight. `len` is the uncompressed length, if known.
     pub fn upload(&self, id: Id<'_>, len: Option<u64>, coding: Coding) -> Result<Incoming, Error> {
         if len.is_some_and(|len| len > self.blob_max) {
             return Err(blob_store::Error::TooLarge { max: self.blob_max }.into());
@@ -230,7 +230,7 @@ impl Cache {
         let space = self.store.space(id.instance)?;
         let permit = self.uploads.clone().try_acquire_owned().map_err(|_| Error::Busy)?;
         metrics::UPLOADS.inc();
-        let begin = Begin {
+        let params = UploadParams {
             id: id.to_owned(),
             space,
             len,
@@ -240,13 +240,13 @@ impl Cache {
         };
         Ok(Incoming {
             cache: self.clone(),
-            begin,
+            params,
             upload: None,
-            packed: (coding == Coding::Zstd).then(|| Packed::Waiting(self.store.spool())),
+            compressed: (coding == Coding::Zstd).then(|| Compressed::Spooled(self.store.spool())),
             pending: Vec::new(),
             pending_bytes: 0,
             received: 0,
-            is_torn: false,
+            is_broken: false,
             _permit: permit,
         })
     }
@@ -258,18 +258,18 @@ impl Cache {
             return Err(Error::Exists);
         }
         let mut incoming = self.upload(id, len, coding)?;
-        incoming.begin.is_write_once = true;
+        incoming.params.is_write_once = true;
         Ok(incoming)
     }
 
-    /// Begins to take a copy that a tier has, of content with this length and checksum. What is here by the end of it stays.
+    /// Starts copying a blob with this length and checksum from a tier. The copy never replaces a local blob.
     pub fn copy(&self, id: Id<'_>, len: u64, check: u64, coding: Coding) -> Result<Incoming, Error> {
         let mut incoming = self.upload(id, Some(len), coding)?;
-        incoming.begin.copy_check = Some(check);
+        incoming.params.copy_check = Some(check);
         Ok(incoming)
     }
 
-    /// Stores bytes that are in memory already.
+    /// Stores bytes that are already in memory.
     pub async fn put(&self, id: Id<'_>, bytes: Bytes, coding: Coding) -> Result<u64, Error> {
         let len = (coding == Coding::Identity).then_some(bytes.len() as u64);
         let mut incoming = self.upload(id, len, coding)?;
@@ -277,7 +277,7 @@ impl Cache {
         incoming.finish().await
     }
 
-    /// All content of a blob of at most `max` bytes; `None` if it is absent or larger.
+    /// Reads a whole blob. Returns `None` if it is missing or larger than `max` bytes.
     pub async fn read(&self, id: Id<'_>, max: u64) -> Result<Option<Bytes>, Error> {
         if is_empty_digest(&id.key) {
             return Ok(Some(Bytes::new()));
@@ -289,7 +289,7 @@ impl Cache {
     }
 }
 
-/// All content of a blob that is known to be small.
+/// Reads a whole blob that is known to be small.
 pub async fn read_whole(blob: Arc<Blob>) -> Result<Bytes, Error> {
     let mut cursor = blob.range(0, u64::MAX);
     match cursor.next(false)? {
@@ -310,7 +310,7 @@ pub async fn read_whole(blob: Arc<Blob>) -> Result<Bytes, Error> {
     }
 }
 
-/// Runs `work` on a blocking thread. At most one per request is under way, so connections and streams bound how many wait.
+/// Runs `work` on a blocking thread. Each request has at most one such task, so the connection and stream limits bound the queue.
 pub async fn blocking<T: Send + 'static, E: Into<Error> + Send + 'static>(
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, Error> {
@@ -320,7 +320,7 @@ pub async fn blocking<T: Send + 'static, E: Into<Error> + Send + 'static>(
     done.expect("a panic ends the process").map_err(Into::into)
 }
 
-struct Begin {
+struct UploadParams {
     id: OwnedId,
     space: SpaceId,
     len: Option<u64>,
@@ -330,7 +330,7 @@ struct Begin {
     is_write_once: bool,
 }
 
-impl Begin {
+impl UploadParams {
     fn upload(&self, store: &Store) -> Upload {
         let mut upload = store.upload(self.id.key, self.id.content, self.space, self.len, self.len_max);
         if let Some(check) = self.copy_check {
@@ -341,17 +341,17 @@ impl Begin {
     }
 }
 
-/// A blob that comes in. Holds at most one batch; dropped, it leaves nothing.
+/// An upload in progress. It buffers at most one batch, and dropping it discards everything.
 pub struct Incoming {
     cache: Cache,
-    begin: Begin,
+    params: UploadParams,
     upload: Option<Box<Upload>>,
-    packed: Option<Packed>,
+    compressed: Option<Compressed>,
     pending: Vec<Bytes>,
     pending_bytes: usize,
     received: u64,
-    /// A batch is with a blocking thread, or failed there: nothing can follow.
-    is_torn: bool,
+    /// A batch is on a blocking thread or has failed, so the upload cannot continue.
+    is_broken: bool,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -362,147 +362,148 @@ impl Drop for Incoming {
 }
 
 impl Incoming {
-    /// Bytes of the body so far.
+    /// Returns the number of body bytes received so far.
     pub fn received(&self) -> u64 {
         self.received
     }
 
     pub fn is_compressed(&self) -> bool {
-        self.packed.is_some()
+        self.compressed.is_some()
     }
 
-    /// Whether more bytes may follow once it broke off. A compressed upload begins anew: clients go on at a place in the content, with a stream of
-    /// its own.
-    pub fn can_go_on(&self) -> bool {
-        !self.is_torn && self.packed.is_none()
+    /// Returns true if the upload can continue after an interruption. A compressed upload cannot, because clients resume at an
+    /// uncompressed offset with a new zstd stream.
+    pub fn is_resumable(&self) -> bool {
+        !self.is_broken && self.compressed.is_none()
     }
 
-    /// Waits for the next part of the body, as [`Pace::next`]; holds little while the client pauses.
-    pub async fn next<T>(&mut self, start: MonoTime, got: u64, part: impl Future<Output = T>) -> Result<T, Error> {
+    /// Like [`Pace::next`], but releases memory while the client pauses.
+    pub async fn next<T>(&mut self, start: MonoTime, received: u64, part: impl Future<Output = T>) -> Result<T, Error> {
         let pace = self.cache.pace;
-        pace.check(start, got)?;
+        pace.check(start, received)?;
         let mut part = std::pin::pin!(part);
-        if let Ok(part) = tokio::time::timeout(PAUSE, part.as_mut()).await {
+        if let Ok(part) = tokio::time::timeout(SPILL_DELAY, part.as_mut()).await {
             return Ok(part);
         }
-        self.park().await?;
+        self.spill().await?;
         pace.wait(part).await
     }
 
-    /// Puts what is held in memory to disk, for a blob that will be a file.
-    async fn park(&mut self) -> Result<(), Error> {
-        let is_large = self.upload.is_some() || self.pending_bytes > QUICK;
-        // What is decoded has a bound of its own.
-        if matches!(self.packed, Some(Packed::Decoding(_))) || !is_large {
+    /// Spills buffered data to disk if the blob is large enough to become a file.
+    async fn spill(&mut self) -> Result<(), Error> {
+        let is_large = self.upload.is_some() || self.pending_bytes > INLINE_BYTES_MAX;
+        // Uploads with a decoder are bounded by `DECODERS`.
+        if matches!(self.compressed, Some(Compressed::Decoding(_))) || !is_large {
             return Ok(());
         }
         self.write_batch(true).await
     }
 
-    /// Takes the next bytes of the body.
+    /// Appends bytes of the body.
     pub async fn write(&mut self, bytes: Bytes) -> Result<(), Error> {
         if bytes.is_empty() {
-            return Ok(()); // no batch would ever be full of them
+            return Ok(()); // empty pieces would accumulate without filling a batch
         }
         self.received += bytes.len() as u64;
-        let max = self.begin.len.unwrap_or(self.begin.len_max);
-        let max_sent = match self.packed {
+        let max = self.params.len.unwrap_or(self.params.len_max);
+        let max_sent = match self.compressed {
             None => max,
-            // What does not shrink grows by 1/256, and by more where a client ends its frames early.
+            // Incompressible data grows by 1/256, and by more if the client ends its frames early.
             Some(_) => max.saturating_add(max / 16 + BATCH as u64),
         };
         if self.received > max_sent {
-            self.is_torn = true;
+            self.is_broken = true;
             return Err(blob_store::Error::TooLarge { max }.into());
         }
         self.pending_bytes += bytes.len();
         self.pending.push(bytes);
-        let is_crowded = metrics::UPLOADS.get() > CROWD;
-        let batch = if is_crowded { BATCH_IN_CROWD } else { BATCH };
+        let is_busy = metrics::UPLOADS.get() > BUSY_UPLOADS;
+        let batch = if is_busy { BATCH_WHEN_BUSY } else { BATCH };
         match self.pending_bytes >= batch {
-            true => self.write_batch(is_crowded).await,
+            true => self.write_batch(is_busy).await,
             false => Ok(()),
         }
     }
 
-    /// `parks`: and holds as little as can be until the next.
-    async fn write_batch(&mut self, parks: bool) -> Result<(), Error> {
-        self.is_torn = true;
-        let mut taken = self.take();
-        if let Some(Packed::Waiting(spool)) = &taken.packed {
-            if spool.is_empty() && !is_zstd(&taken.pieces) {
-                return Err(Error::Compression); // before it takes the room of others
+    /// If `spills` is true, also releases as much memory as possible until the next batch.
+    async fn write_batch(&mut self, spills: bool) -> Result<(), Error> {
+        self.is_broken = true;
+        let mut batch = self.take_batch();
+        if let Some(Compressed::Spooled(spool)) = &batch.compressed {
+            if spool.is_empty() && !is_zstd(&batch.pieces) {
+                return Err(Error::Compression); // before spooling it evicts other blobs
             }
-            if !parks && let Ok(permit) = self.cache.decoders.clone().try_acquire_owned() {
-                taken = taken.decode(permit).await?;
+            if !spills && let Ok(permit) = self.cache.decoders.clone().try_acquire_owned() {
+                batch = batch.decode(permit).await?;
             }
         }
         let write = move || {
-            taken.write()?;
-            if parks && taken.packed.is_none() {
-                taken.upload.park()?;
+            batch.write()?;
+            if spills && batch.compressed.is_none() {
+                batch.upload.park()?;
             }
-            Ok::<_, Error>((taken.upload, taken.packed))
+            Ok::<_, Error>((batch.upload, batch.compressed))
         };
-        let (upload, packed) = blocking(write).await?;
-        (self.upload, self.packed) = (Some(upload), packed);
-        self.is_torn = false;
+        let (upload, compressed) = blocking(write).await?;
+        (self.upload, self.compressed) = (Some(upload), compressed);
+        self.is_broken = false;
         Ok(())
     }
 
-    fn take(&mut self) -> Batch {
+    fn take_batch(&mut self) -> Batch {
         self.pending_bytes = 0;
         Batch {
             upload: self
                 .upload
                 .take()
-                .unwrap_or_else(|| Box::new(self.begin.upload(&self.cache.store))),
-            packed: self.packed.take(),
+                .unwrap_or_else(|| Box::new(self.params.upload(&self.cache.store))),
+            compressed: self.compressed.take(),
             pieces: std::mem::take(&mut self.pending),
         }
     }
 
-    /// Publishes the blob, here and in the tiers. Its length.
+    /// Publishes the blob locally and to the tiers, and returns its length.
     pub async fn finish(mut self) -> Result<u64, Error> {
         if self.cache.tiers.is_empty() {
             return self.publish().await;
         }
-        // On a task of its own: the client may go away, and the blob would be here and never get to the tiers.
+        // Use a separate task, so that the blob reaches the tiers even if the client disconnects.
         let finish = async move {
             let len = self.publish().await?;
-            self.cache.tiers.stored(self.begin.id.as_id()).await;
+            self.cache.tiers.stored(self.params.id.as_id()).await;
             Ok(len)
         };
         tokio::spawn(finish).await.expect("a panic ends the process")
     }
 
-    /// Publishes a copy, here alone.
-    pub async fn keep(mut self) -> Result<u64, Error> {
+    /// Publishes a copy from a tier, only locally.
+    pub async fn finish_local(mut self) -> Result<u64, Error> {
         self.publish().await
     }
 
     async fn publish(&mut self) -> Result<u64, Error> {
-        let is_quick = self.upload.is_none() && self.packed.is_none() && self.pending_bytes <= QUICK && !self.cache.is_synced;
-        if is_quick {
-            match self.publish_at_once() {
-                Err(Error::Store(blob_store::Error::Full)) => {} // wait for room where waiting is allowed
+        let is_inline =
+            self.upload.is_none() && self.compressed.is_none() && self.pending_bytes <= INLINE_BYTES_MAX && !self.cache.is_synced;
+        if is_inline {
+            match self.publish_inline() {
+                Err(Error::Store(blob_store::Error::Full)) => {} // retry on a blocking thread, which can wait for space
                 other => return other,
             }
         }
-        let mut taken = self.take();
-        if let Some(Packed::Waiting(_)) = taken.packed {
+        let mut batch = self.take_batch();
+        if let Some(Compressed::Spooled(_)) = batch.compressed {
             let permit = self.cache.decoders_at_end.clone().acquire_owned().await;
-            taken = taken.decode(permit.expect("the semaphore is never closed")).await?;
+            batch = batch.decode(permit.expect("the semaphore is never closed")).await?;
         }
-        let is_write_once = self.begin.is_write_once;
-        blocking(move || commit(taken.finish()?, is_write_once)).await
+        let is_write_once = self.params.is_write_once;
+        blocking(move || commit(batch.finish()?, is_write_once)).await
     }
 
-    fn publish_at_once(&self) -> Result<u64, Error> {
-        let mut upload = self.begin.upload(&self.cache.store);
-        upload.set_impatient(true);
+    fn publish_inline(&self) -> Result<u64, Error> {
+        let mut upload = self.params.upload(&self.cache.store);
+        upload.set_nonblocking(true);
         self.pending.iter().try_for_each(|piece| upload.write(piece))?;
-        commit(upload, self.begin.is_write_once)
+        commit(upload, self.params.is_write_once)
     }
 }
 
@@ -513,26 +514,26 @@ fn commit(upload: Upload, is_write_once: bool) -> Result<u64, Error> {
     }
 }
 
-/// What goes to a blocking thread.
+/// The state that moves to a blocking thread.
 struct Batch {
     upload: Box<Upload>,
-    packed: Option<Packed>,
+    compressed: Option<Compressed>,
     pieces: Vec<Bytes>,
 }
 
 impl Batch {
-    /// Has a decoder take what waits on disk for one, each piece in a turn of its own: others wait for the threads too.
+    /// Starts decoding and feeds it the spooled data. Each piece is a separate blocking task, so that other requests get a turn.
     async fn decode(mut self, permit: OwnedSemaphorePermit) -> Result<Batch, Error> {
-        let decoder = Packed::Decoding(Zstd::new(permit)?);
-        let Some(Packed::Waiting(mut spool)) = self.packed.replace(decoder) else {
+        let decoder = Compressed::Decoding(Zstd::new(permit)?);
+        let Some(Compressed::Spooled(mut spool)) = self.compressed.replace(decoder) else {
             return Ok(self);
         };
         while !spool.is_empty() {
-            let turn = move || {
+            let step = move || {
                 self.write_piece(&spool.take()?)?;
                 Ok::<_, Error>((self, spool))
             };
-            (self, spool) = blocking(turn).await?;
+            (self, spool) = blocking(step).await?;
         }
         Ok(self)
     }
@@ -543,28 +544,28 @@ impl Batch {
     }
 
     fn write_piece(&mut self, piece: &[u8]) -> Result<(), Error> {
-        match &mut self.packed {
+        match &mut self.compressed {
             None => Ok(self.upload.write(piece)?),
-            Some(Packed::Decoding(decoder)) => decoder.write(piece, &mut self.upload),
-            Some(Packed::Waiting(spool)) => Ok(spool.write(piece)?),
+            Some(Compressed::Decoding(decoder)) => decoder.write(piece, &mut self.upload),
+            Some(Compressed::Spooled(spool)) => Ok(spool.write(piece)?),
         }
     }
 
     /// Writes the remaining pieces and returns the upload, ready to commit.
     fn finish(mut self) -> Result<Upload, Error> {
         self.write()?;
-        match &self.packed {
-            // A body that breaks off within a frame, or is none at all.
-            Some(Packed::Decoding(decoder)) if !decoder.is_complete() => Err(Error::Compression),
+        match &self.compressed {
+            // The body is empty or ends within a frame.
+            Some(Compressed::Decoding(decoder)) if !decoder.is_complete() => Err(Error::Compression),
             _ => Ok(*self.upload),
         }
     }
 }
 
-/// A body that comes compressed.
-enum Packed {
-    /// Kept as it comes, until there is a decoder for it.
-    Waiting(Spool),
+/// The state of a compressed upload.
+enum Compressed {
+    /// Spooled to disk until a decoder is free.
+    Spooled(Spool),
     Decoding(Zstd),
 }
 

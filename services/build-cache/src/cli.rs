@@ -134,7 +134,7 @@ fn serve(config: &Config) -> anyhow::Result<ExitCode> {
     let runtime = builder.build().context("start the runtime")?;
     runtime.block_on(async {
         let server = Server::start(config).await?;
-        // Scripts and tests read where it listens.
+        // Scripts and tests parse this line.
         println!("listening on {}", server.address);
         shutdown_signal().await?;
         tracing::info!("stopping");
@@ -151,7 +151,7 @@ fn verify(config: &Config) -> anyhow::Result<ExitCode> {
         dir.display()
     );
     let mut limits = config.store.to_store(config.server.memory_max);
-    // Nothing goes because of limits: those that the cache is served with need not be known here.
+    // Disable eviction, because the limits that the server runs with may be unknown here.
     (limits.size_max, limits.size_soft) = (u64::MAX / 2, u64::MAX / 2);
     (limits.disk_free_min, limits.age_max) = (Some(0), Duration::ZERO);
     let store = blob_store::Store::open(limits).context("open the store")?;

@@ -1,5 +1,6 @@
-//! Configuration: defaults, under a TOML file, under flags. The docs of the options are what `docs/services/build-cache-configuration.md` is
-//! made of; a test fails when it is stale.
+//! The configuration. Flags override the TOML file, which overrides the defaults.
+//!
+//! `docs/services/build-cache-configuration.md` is generated from the options' doc comments, and a test fails if it is stale.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::htpasswd::Htpasswd;
 use crate::access::password::PasswordHash;
-use crate::tier::{Life, Limits, Objects};
+use crate::tier::{Limits, Objects, Ttl};
 
 /// When an upload is acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
@@ -56,10 +57,10 @@ pub struct User {
     pub token: String,
     /// SHA-256 of a bearer token, in hexadecimal.
     pub token_sha256: String,
-    /// SHA-256 of the client's certificate (DER), 64 hexadecimal digits; empty: none.
+    /// SHA-256 of the client's DER certificate, in hexadecimal.
     pub certificate: String,
     pub role: Role,
-    /// Instances that may be written, `ci/main` or `ci/*`; empty: all.
+    /// Instances that the user may write, such as `ci/main` or `ci/*`. Empty means all.
     pub instances: Vec<String>,
 }
 
@@ -154,16 +155,16 @@ section! { "tls",
     }
 }
 
-/// What a tier is for.
+/// Whether and when blobs are sent to a tier.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum TierMode {
-    /// Others fill it.
+    /// Never send; other servers fill the tier.
     Read,
-    /// Filled from a queue, after the upload is answered.
+    /// Send from a queue after acknowledging the upload.
     #[default]
     WriteBack,
-    /// Filled before the upload is answered; what does not get through in time goes to the queue.
+    /// Send before acknowledging the upload, and queue the blob if that fails.
     WriteThrough,
 }
 
@@ -253,26 +254,26 @@ impl Configuration for Config {
         (&self.log.level, self.log.format)
     }
 
-    fn check(&self, faults: &mut ConfigErrors) {
-        self.server.validate(faults);
-        self.store.validate(faults);
-        self.access.validate(faults);
-        self.validate_openness(faults);
+    fn check(&self, errors: &mut ConfigErrors) {
+        self.server.validate(errors);
+        self.store.validate(errors);
+        self.access.validate(errors);
+        self.validate_openness(errors);
         let tls = &self.tls;
-        faults.require(
+        errors.require(
             tls.certificate.as_os_str().is_empty() == tls.key.as_os_str().is_empty(),
             || "tls: set both certificate and key, or neither".into(),
         );
-        faults.require(!tls.client_required || !tls.client_ca.as_os_str().is_empty(), || {
+        errors.require(!tls.client_required || !tls.client_ca.as_os_str().is_empty(), || {
             "tls.client-required requires tls.client-ca".into()
         });
-        self.ferrite.validate(faults);
-        self.upstream.validate(faults);
+        self.ferrite.validate(errors);
+        self.upstream.validate(errors);
     }
 }
 
 impl Config {
-    fn validate_openness(&self, faults: &mut ConfigErrors) {
+    fn validate_openness(&self, errors: &mut ConfigErrors) {
         if self.server.allow_insecure {
             return;
         }
@@ -281,13 +282,13 @@ impl Config {
         let Some((key, addr)) = self.server.listeners().find(|(_, addr)| is_exposed(addr)) else {
             return;
         };
-        faults.require(self.access.anonymous < Role::Write, || {
+        errors.require(self.access.anonymous < Role::Write, || {
             format!(
                 "{key} = {addr} allows anonymous writes from other machines: set access.anonymous = \"read\" and add users, \
                  use a loopback address, or pass --allow-insecure"
             )
         });
-        faults.require(!has_users || !self.tls.certificate.as_os_str().is_empty(), || {
+        errors.require(!has_users || !self.tls.certificate.as_os_str().is_empty(), || {
             format!("{key} = {addr} would receive credentials unencrypted: configure [tls] or pass --allow-insecure")
         });
     }
@@ -299,23 +300,23 @@ impl AccessConfig {
         Some(self.htpasswd_file.as_path()).filter(|path| !path.as_os_str().is_empty())
     }
 
-    fn validate(&self, faults: &mut ConfigErrors) {
-        let check_role = |faults: &mut ConfigErrors, subject: &str, role: Role| {
-            faults.require(self.anonymous < Role::Write || role > self.anonymous, || {
+    fn validate(&self, errors: &mut ConfigErrors) {
+        let check_role = |errors: &mut ConfigErrors, subject: &str, role: Role| {
+            errors.require(self.anonymous < Role::Write || role > self.anonymous, || {
                 format!("{subject}: anonymous callers already have this role; set access.anonymous to \"read\" or \"none\"")
             });
         };
         for user in &self.users {
             let subject = format!("access.users {:?}", user.name);
-            faults.extend(
+            errors.extend(
                 user.errors(self.htpasswd().is_some())
                     .map(|error| format!("{subject}: {error}")),
             );
-            check_role(faults, &subject, user.role);
+            check_role(errors, &subject, user.role);
         }
         if let Some(path) = self.htpasswd() {
-            faults.extend(Htpasswd::open(path).err());
-            check_role(faults, "access.htpasswd-role", self.htpasswd_role);
+            errors.extend(Htpasswd::open(path).err());
+            check_role(errors, "access.htpasswd-role", self.htpasswd_role);
         }
     }
 }
@@ -327,38 +328,38 @@ impl ServerConfig {
         std::iter::once(("server.addr", &*self.addr)).chain(second)
     }
 
-    fn validate(&self, faults: &mut ConfigErrors) {
+    fn validate(&self, errors: &mut ConfigErrors) {
         for (key, addr) in self.listeners() {
-            faults.require(addr.parse::<SocketAddr>().is_ok(), || {
+            errors.require(addr.parse::<SocketAddr>().is_ok(), || {
                 format!("{key} = {addr:?}: expected IP:PORT")
             });
         }
-        faults.within("server.connections-max", self.connections_max, 10, 1_000_000);
-        faults.within("server.uploads-max", self.uploads_max, 1, 100_000);
-        faults.within("server.threads", self.threads, 0, 256);
-        faults.within("server.blocking-threads", self.blocking_threads, 1, 512);
-        faults.within("server.idle", self.idle, Span::secs(1), Span::secs(600));
-        faults.within("server.upload-rate-min", self.upload_rate_min, ByteSize(0), ByteSize::mib(1));
-        faults.within("server.drain", self.drain, Span::secs(0), Span::secs(60));
+        errors.within("server.connections-max", self.connections_max, 10, 1_000_000);
+        errors.within("server.uploads-max", self.uploads_max, 1, 100_000);
+        errors.within("server.threads", self.threads, 0, 256);
+        errors.within("server.blocking-threads", self.blocking_threads, 1, 512);
+        errors.within("server.idle", self.idle, Span::secs(1), Span::secs(600));
+        errors.within("server.upload-rate-min", self.upload_rate_min, ByteSize(0), ByteSize::mib(1));
+        errors.within("server.drain", self.drain, Span::secs(0), Span::secs(60));
     }
 }
 
 impl StoreConfig {
-    fn validate(&self, faults: &mut ConfigErrors) {
-        faults.require(self.size_max >= ByteSize::mib(16), || {
+    fn validate(&self, errors: &mut ConfigErrors) {
+        errors.require(self.size_max >= ByteSize::mib(16), || {
             format!("store.size-max = {}: expected at least 16MiB", self.size_max)
         });
-        faults.require(self.size_soft <= self.size_max, || {
+        errors.require(self.size_soft <= self.size_max, || {
             format!(
                 "store.size-soft = {}: expected at most store.size-max ({})",
                 self.size_soft, self.size_max
             )
         });
-        faults.within("store.blob-max", self.blob_max, ByteSize(1), ByteSize::gib(1024));
-        faults.within("store.zstd-level", self.zstd_level, 1, 19);
+        errors.within("store.blob-max", self.blob_max, ByteSize(1), ByteSize::gib(1024));
+        errors.within("store.zstd-level", self.zstd_level, 1, 19);
     }
 
-    /// For the store itself, with `memory_max` of memory.
+    /// Returns the configuration of the blob store.
     pub fn to_store(&self, memory_max: ByteSize) -> blob_store::Config {
         let mut config = blob_store::Config::new(&self.data_dir, self.size_max.0);
         if self.size_soft.0 > 0 {
@@ -376,52 +377,52 @@ impl StoreConfig {
     }
 }
 
-fn check_tier(name: &str, limits: &Limits, faults: &mut ConfigErrors) {
-    faults.within(&format!("{name}.parallel"), limits.parallel, 1, 256);
-    faults.within(&format!("{name}.queue-max"), limits.queue_max, 1, 1_000_000);
+fn check_tier(name: &str, limits: &Limits, errors: &mut ConfigErrors) {
+    errors.within(&format!("{name}.parallel"), limits.parallel, 1, 256);
+    errors.within(&format!("{name}.queue-max"), limits.queue_max, 1, 1_000_000);
     let timeout = Span(limits.timeout);
-    faults.within(&format!("{name}.timeout"), timeout, Span::millis(100), Span::secs(300));
+    errors.within(&format!("{name}.timeout"), timeout, Span::millis(100), Span::secs(300));
 }
 
 impl FerriteConfig {
-    fn validate(&self, faults: &mut ConfigErrors) {
-        check_tier("ferrite", &self.limits(), faults);
-        self.access().check(faults, "ttl", self.ttl, Span::secs(3600));
+    fn validate(&self, errors: &mut ConfigErrors) {
+        check_tier("ferrite", &self.limits(), errors);
+        self.access().check(errors, "ttl", self.ttl, Span::secs(3600));
     }
 
-    /// For the tier's bounds.
+    /// Returns the tier's limits.
     pub fn limits(&self) -> Limits {
         Limits {
             mode: self.mode,
             parallel: self.parallel,
             queue_max: self.queue_max,
             timeout: self.timeout.0,
-            life: Life(self.ttl.0),
+            ttl: Ttl(self.ttl.0),
         }
     }
 }
 
 impl UpstreamConfig {
-    fn validate(&self, faults: &mut ConfigErrors) {
-        check_tier("upstream", &self.limits(), faults);
-        faults.require(self.ttl.0.is_zero() || self.ttl >= Span::secs(3600), || {
+    fn validate(&self, errors: &mut ConfigErrors) {
+        check_tier("upstream", &self.limits(), errors);
+        errors.require(self.ttl.0.is_zero() || self.ttl >= Span::secs(3600), || {
             format!("upstream.ttl = {}: expected 0s, or at least 1h", self.ttl)
         });
         if !self.url.is_empty()
             && let Err(error) = Objects::new(self)
         {
-            faults.push(format!("{error:#}"));
+            errors.push(format!("{error:#}"));
         }
     }
 
-    /// For the tier's bounds.
+    /// Returns the tier's limits.
     pub fn limits(&self) -> Limits {
         Limits {
             mode: self.mode,
             parallel: self.parallel,
             queue_max: self.queue_max,
             timeout: self.timeout.0,
-            life: Life(self.ttl.0),
+            ttl: Ttl(self.ttl.0),
         }
     }
 }

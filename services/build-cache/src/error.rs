@@ -1,14 +1,14 @@
-//! Why a request is not served, and how each wire says so.
+//! Request errors and their HTTP and gRPC statuses.
 
 use ::http::StatusCode;
 use tonic::{Code, Status};
 
 use crate::metrics::Failure;
 
-/// Errors of a request.
+/// The reason why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The path, header or message is none that we know.
+    /// The path, a header or the message is invalid.
     #[error("{0}")]
     Malformed(&'static str),
     /// An action result violates the Remote Execution API.
@@ -23,24 +23,24 @@ pub enum Error {
     /// Credentials are missing or wrong.
     #[error("credentials are missing or invalid")]
     Unauthenticated,
-    /// Known, but without the right.
+    /// The caller is authenticated but lacks the permission.
     #[error("permission denied: this user may not {0} here; check its role and instances")]
     Forbidden(&'static str),
     #[error("not found")]
     NotFound,
-    /// The client sends too slowly, or stopped.
+    /// The client sends too slowly or has stalled.
     #[error("the upload timed out; see server.idle and server.upload-rate-min")]
     Slow,
-    /// As many uploads run as are allowed.
+    /// The limit on concurrent uploads is reached.
     #[error("too many concurrent uploads; retry later or raise server.uploads-max")]
     Busy,
-    /// An offset that the blob, or the upload, does not have.
+    /// An offset is outside the blob or the upload.
     #[error("{0}")]
     OutOfRange(&'static str),
     /// The connection broke while the body was read.
     #[error("failed to read the request body")]
     Body(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// What was sent as zstd is none, or broke off.
+    /// The body is invalid or truncated zstd.
     #[error("the body is not valid zstd")]
     Compression,
     #[error("storage error")]
@@ -48,7 +48,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// For HTTP.
+    /// Returns the HTTP status.
     pub fn status(&self) -> StatusCode {
         use blob_store::Error as Store;
         match self {
@@ -66,14 +66,14 @@ impl Error {
                 Store::Closed => StatusCode::SERVICE_UNAVAILABLE,
                 Store::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
                 Store::Mismatch { .. } | Store::Short { .. } | Store::SpaceName => StatusCode::BAD_REQUEST,
-                Store::Damaged | Store::Poisoned | Store::Locked { .. } | Store::Config(_) | Store::Io { .. } => {
+                Store::Corrupt | Store::Poisoned | Store::Locked { .. } | Store::Config(_) | Store::Io { .. } => {
                     StatusCode::INTERNAL_SERVER_ERROR
                 }
             },
         }
     }
 
-    /// For gRPC.
+    /// Returns the gRPC code.
     pub fn code(&self) -> Code {
         use blob_store::Error as Store;
         match self {
@@ -91,18 +91,18 @@ impl Error {
                 Store::Io { .. } if store.is_full() => Code::ResourceExhausted,
                 Store::Closed => Code::Unavailable,
                 Store::TooLarge { .. } | Store::Mismatch { .. } | Store::Short { .. } | Store::SpaceName => Code::InvalidArgument,
-                Store::Damaged => Code::DataLoss,
+                Store::Corrupt => Code::DataLoss,
                 Store::Poisoned | Store::Locked { .. } | Store::Config(_) | Store::Io { .. } => Code::Internal,
             },
         }
     }
 
-    /// How it counts.
+    /// Returns the outcome for the metrics.
     pub fn failure(&self) -> Option<Failure> {
         failure(self.code())
     }
 
-    /// What the client reads. Inner text stays in the log.
+    /// Returns the message for the client. Internal details appear only in the log.
     pub fn message(&self) -> String {
         match self {
             Error::Store(store) if store.is_full() => blob_store::Error::Full.to_string(),
@@ -112,7 +112,7 @@ impl Error {
         }
     }
 
-    /// Logs what a human must see.
+    /// Logs the error if it needs an operator's attention.
     pub fn log(&self) {
         if self.status().is_server_error() && !matches!(self, Error::Busy | Error::Store(blob_store::Error::Full)) {
             tracing::error!(error = %base::log::chain(self), "request failed");
@@ -120,7 +120,7 @@ impl Error {
     }
 }
 
-/// How an answer with this code counts; a miss is no failure.
+/// Returns the outcome for the metrics. A miss is not a failure.
 pub fn failure(code: Code) -> Option<Failure> {
     match code {
         Code::Ok | Code::NotFound => None,
@@ -140,7 +140,7 @@ impl From<Error> for Status {
 mod tests {
     use super::*;
 
-    /// What else is on the disk may have filled it.
+    /// Other files may have filled the disk.
     #[test]
     fn a_full_disk_is_a_full_store() {
         let source = std::io::ErrorKind::StorageFull.into();

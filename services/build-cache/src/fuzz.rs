@@ -1,16 +1,16 @@
-//! What reads the words of clients and tiers, as functions of bytes: see [`blob_store::fuzz`], whose [`run`](blob_store::fuzz::run) the
-//! tests use too. Each function panics when what it was given shows a fault.
+//! Fuzz targets for the parsers of client and tier input. Each panics if it finds a bug. The tests run them with
+//! [`blob_store::fuzz::run`].
 
 use ::http::{HeaderMap, HeaderValue, header};
 use blob_store::Content;
 
 use crate::access::Access;
 use crate::http::headers;
-use crate::name::{self, Target, What};
+use crate::name::{self, Target, TargetKind};
 use crate::reapi::{Resource, parse_read, parse_write};
 use crate::tier::{Head, read_record};
 
-/// A path with its query: what is read stays within bounds, does not depend on how the bytes were escaped, and keeps instances apart.
+/// Parses a path and query. The result must be within limits, independent of percent-encoding, and separate for each instance.
 pub fn http_path(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let (path, query) = text.split_once('?').unwrap_or((text, ""));
@@ -32,8 +32,8 @@ pub fn http_path(data: &[u8]) {
     }
     if let Ok(other) = name::parse(&format!("/elsewhere/{path}"), query) {
         match (&target.what, &other.what) {
-            (What::Action(a), What::Action(b)) => assert_ne!(a, b, "two instances, one result"),
-            (What::Blob { key: a, content, .. }, What::Blob { key: b, .. }) => match content {
+            (TargetKind::Action(a), TargetKind::Action(b)) => assert_ne!(a, b, "two instances, one result"),
+            (TargetKind::Blob { key: a, content, .. }, TargetKind::Blob { key: b, .. }) => match content {
                 Content::Named => assert_ne!(a, b, "two instances, one name"),
                 Content::Sha256 | Content::Blake3 => assert_eq!(a, b, "content is shared"),
             },
@@ -43,22 +43,22 @@ pub fn http_path(data: &[u8]) {
 }
 
 fn check_target(target: &Target) {
-    let is_sound = |text: &str| {
+    let is_safe = |text: &str| {
         text.split('/')
             .all(|part| part != ".." && part != "." && part.bytes().all(|byte| byte.is_ascii_graphic()))
     };
     assert!(
-        target.instance.len() <= 200 && is_sound(&target.instance),
+        target.instance.len() <= 200 && is_safe(&target.instance),
         "instance {:?}",
         target.instance
     );
-    if let What::Blob { name, .. } = &target.what {
-        assert!(!name.is_empty() && is_sound(name) && !name.contains('\\'), "name {name:?}");
+    if let TargetKind::Blob { name, .. } = &target.what {
+        assert!(!name.is_empty() && is_safe(name) && !name.contains('\\'), "name {name:?}");
     }
 }
 
-/// Values of headers, one a line: a range, codings, credentials. A range lies within the blob; nobody becomes somebody without the
-/// password or the token of theirs.
+/// Parses three lines as `Range`, `Accept-Encoding` and `Authorization`. A range must be within the blob, and only the correct
+/// password or token may authenticate.
 pub fn http_headers(data: &[u8]) {
     let mut lines = data.split(|byte| *byte == b'\n');
     let mut next = || lines.next().unwrap_or_default();
@@ -83,42 +83,50 @@ pub fn http_headers(data: &[u8]) {
     let mut all = HeaderMap::new();
     all.insert(header::AUTHORIZATION, value);
     if let Ok(caller) = ACCESS.with(|access| futures::executor::block_on(access.identify(&all, None, None))) {
-        let given = String::from_utf8_lossy(credentials).to_ascii_lowercase();
-        let is_boss = caller.check_admin().is_ok();
-        assert!(is_boss == given.starts_with("bearer "), "{given:?} is {}", caller.name());
-        assert!(is_boss || given.starts_with("basic "), "{given:?} is {}", caller.name());
-        let secret = given.split_once(' ').map(|(_, secret)| secret.trim());
-        assert_eq!(secret, Some(if is_boss { "t" } else { "y2k6ca==" }));
+        let header_text = String::from_utf8_lossy(credentials).to_ascii_lowercase();
+        let is_admin = caller.check_admin().is_ok();
+        assert!(
+            is_admin == header_text.starts_with("bearer "),
+            "{header_text:?} is {}",
+            caller.name()
+        );
+        assert!(
+            is_admin || header_text.starts_with("basic "),
+            "{header_text:?} is {}",
+            caller.name()
+        );
+        let secret = header_text.split_once(' ').map(|(_, secret)| secret.trim());
+        assert_eq!(secret, Some(if is_admin { "t" } else { "y2k6ca==" }));
     }
 }
 
-/// Names of ByteStream resources: what is read can be written in one way, and is read as the same from it; instances may have any name.
+/// Parses a ByteStream resource name, which must round-trip with any instance name.
 pub fn resource_name(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     if let Ok(resource) = parse_read(text) {
         let written = write_resource(&resource, "");
         assert_eq!(parse_read(&written).expect("what was read"), resource, "{written}");
-        must_be_within(&resource, "a/blobs", &parse_read(&format!("a/blobs/{text}")));
+        assert_nested(&resource, "a/blobs", &parse_read(&format!("a/blobs/{text}")));
     }
     if let Ok(resource) = parse_write(text) {
         let written = write_resource(&resource, "uploads/0/");
         assert_eq!(parse_write(&written).expect("what was read"), resource, "{written}");
-        must_be_within(&resource, "a/b", &parse_write(&format!("a/b/{text}")));
+        assert_nested(&resource, "a/b", &parse_write(&format!("a/b/{text}")));
     }
 }
 
-/// A name behind that of an outer instance is the same blob, in an instance below that one.
-fn must_be_within(inner: &Resource, prefix: &str, outer: &Result<Resource, crate::error::Error>) {
-    // An empty first part is no instance, but behind others it is a part of theirs.
+/// Asserts that prepending `prefix` changes only the instance.
+fn assert_nested(inner: &Resource, prefix: &str, outer: &Result<Resource, crate::error::Error>) {
+    // A leading empty segment means no instance, but after a prefix it is part of the instance name.
     if inner.instance.is_empty() && outer.as_ref().is_ok_and(|outer| outer.instance.ends_with('/')) {
         return;
     }
     let slash = if inner.instance.is_empty() { "" } else { "/" };
-    let wanted = Resource {
+    let expected = Resource {
         instance: format!("{prefix}{slash}{}", inner.instance),
         ..inner.clone()
     };
-    assert_eq!(outer.as_ref().ok(), Some(&wanted));
+    assert_eq!(outer.as_ref().ok(), Some(&expected));
 }
 
 fn write_resource(resource: &Resource, uploads: &str) -> String {
@@ -137,7 +145,7 @@ fn write_resource(resource: &Resource, uploads: &str) -> String {
     format!("{instance}{slash}{uploads}{kind}/{function}{key}/{len}")
 }
 
-/// The record of a blob in a shared tier: what is read fits together.
+/// Parses a tier's blob record, which must be consistent.
 pub fn tier_record(data: &[u8]) {
     let Ok((head, body)) = read_record(data) else { return };
     assert_eq!(Head::decode(&head.encode()).expect("what was read"), head);
@@ -156,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn any_path_is_refused_or_read_the_same_however_it_is_escaped() {
+    fn fuzz_http_path() {
         let corpus = corpus(&[
             "/cas/HEX",
             "/ci/main/ac/HEX",
@@ -180,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn any_headers_are_refused_or_mean_what_they_say() {
+    fn fuzz_http_headers() {
         let corpus = corpus(&[
             "bytes=0-9\ngzip, zstd\nBasic Y2k6cA==",
             "bytes=-5\nzstd;q=0.5\nBearer t",
@@ -191,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn any_resource_name_is_refused_or_can_be_written() {
+    fn fuzz_resource_name() {
         let corpus = corpus(&[
             "blobs/HEX/3",
             "a/b/blobs/HEX/3",
@@ -206,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn any_record_of_a_tier_is_refused_or_fits_together() {
+    fn fuzz_tier_record() {
         let head = Head {
             form: blob_store::Form::Raw,
             len: 3,

@@ -1,4 +1,4 @@
-//! The protocols over plain HTTP. They differ in their paths ([`crate::name`]) and in how they want to be answered.
+//! The plain HTTP protocols. They differ in their paths ([`crate::name`]) and in the responses that they expect.
 
 mod dav;
 pub(crate) mod headers;
@@ -21,30 +21,30 @@ use crate::body::{Body, BoxError};
 use crate::cache::{self, Cache};
 use crate::error::Error;
 use crate::metrics::{Meter, Meters, Op};
-use crate::name::{self, Protocol, Target, What};
+use crate::name::{self, Protocol, Target, TargetKind};
 use crate::tier::Id;
 use crate::wire::Loans;
 
-/// What requests are answered with.
+/// Handles the requests of all HTTP protocols.
 pub struct Service {
     pub cache: Cache,
     pub meters: Arc<Meters>,
 }
 
-/// A request that is known to be for a cache.
+/// A request whose path has been parsed.
 struct Call<'a, B> {
     caller: &'a Caller,
     target: &'a Target,
     meter: Arc<Meter>,
     request: Request<B>,
-    /// Where the body of the answer may lend to.
+    /// The connection's `sendfile` queue, if it has one.
     loans: Option<&'a Loans>,
     start: MonoTime,
 }
 
 impl Service {
-    /// Answers a request on a path of [`crate::name`].
-    pub async fn answer<B>(&self, caller: &Caller, request: Request<B>, loans: Option<&Loans>) -> Response<Body>
+    /// Handles a request for a path of [`crate::name`].
+    pub async fn handle<B>(&self, caller: &Caller, request: Request<B>, loans: Option<&Loans>) -> Response<Body>
     where
         B: http_body::Body<Data = Bytes> + Unpin + Send,
         B::Error: Into<BoxError>,
@@ -63,14 +63,14 @@ impl Service {
             start,
         };
         let (meter, method) = (call.meter.clone(), call.request.method().clone());
-        let answer = self.dispatch(call).await;
-        let failure = answer.as_ref().err().and_then(Error::failure);
+        let result = self.dispatch(call).await;
+        let failure = result.as_ref().err().and_then(Error::failure);
         match method {
             Method::GET => meter.end(Op::Get, start, failure),
             Method::PUT => meter.end(Op::Put, start, failure),
             _ => meter.fail(failure),
         }
-        answer.unwrap_or_else(|error| {
+        result.unwrap_or_else(|error| {
             error.log();
             reject_for(target.protocol, &method, caller.check_read().is_ok(), &error)
         })
@@ -98,21 +98,21 @@ impl Service {
     {
         let method = call.request.method().clone();
         let is_tree = matches!(call.target.protocol, Protocol::Dav | Protocol::Ccache | Protocol::Maven);
-        // A future is as large as its largest branch, and moved for each request: what is not a plain read has a place of its own.
+        // A future is as large as its largest branch and is moved for every request, so everything but a plain read is boxed.
         match (&call.target.what, method) {
-            (What::Blob { key, content, .. }, Method::GET | Method::HEAD) => {
+            (TargetKind::Blob { key, content, .. }, Method::GET | Method::HEAD) => {
                 self.get(&call, call.target.id(*key, *content)).await
             }
-            (What::Action(key), Method::GET | Method::HEAD) => {
+            (TargetKind::Action(key), Method::GET | Method::HEAD) => {
                 Box::pin(self.get_action(&call, call.target.id(*key, Content::Named))).await
             }
-            (What::Blob { key, content, .. }, Method::PUT) => Box::pin(self.put(call, *key, *content)).await,
-            (What::Action(key), Method::PUT) => Box::pin(self.put(call, *key, Content::Named)).await,
-            (What::Blob { key, content, .. }, Method::DELETE) if is_tree => {
+            (TargetKind::Blob { key, content, .. }, Method::PUT) => Box::pin(self.put(call, *key, *content)).await,
+            (TargetKind::Action(key), Method::PUT) => Box::pin(self.put(call, *key, Content::Named)).await,
+            (TargetKind::Blob { key, content, .. }, Method::DELETE) if is_tree => {
                 Box::pin(self.delete(&call, call.target.id(*key, *content))).await
             }
             (_, Method::OPTIONS) if call.target.protocol == Protocol::Turbo => Ok(turbo::preflight()),
-            (What::TurboStatus | What::TurboEvents | What::TurboQuery, _) => Box::pin(self.turbo(call)).await,
+            (TargetKind::TurboStatus | TargetKind::TurboEvents | TargetKind::TurboQuery, _) => Box::pin(self.turbo(call)).await,
             (_, method) if is_tree => Box::pin(self.dav(&call, &method)).await,
             _ => Ok(status(StatusCode::METHOD_NOT_ALLOWED)),
         }
@@ -141,7 +141,7 @@ impl Service {
         Ok(response)
     }
 
-    /// A result is held back while blobs that it names are missing; what is no result is a value like others.
+    /// Reports a miss if the result references missing blobs. A value that is not a result is served unchecked.
     async fn get_action<B>(&self, call: &Call<'_, B>, id: Id<'_>) -> Result<Response<Body>, Error> {
         call.caller.check_read()?;
         let Some(blob) = self.cache.open(id).await? else {
@@ -180,13 +180,14 @@ impl Service {
     }
 }
 
-/// A blob as the client wants it: as zstd if it says so and it lies so, or a range.
+/// Responds with the requested range or the whole blob. The whole blob is sent as zstd if it is stored so and the client accepts
+/// it.
 fn send<B>(blob: Arc<Blob>, call: &Call<'_, B>) -> Response<Body> {
     let headers = call.request.headers();
     let range = headers
         .get(header::RANGE)
         .and_then(|value| headers::range(value.as_bytes(), blob.len()));
-    let takes_zstd = headers.get_all(header::ACCEPT_ENCODING).iter().any(headers::accepts_zstd);
+    let wants_zstd = headers.get_all(header::ACCEPT_ENCODING).iter().any(headers::accepts_zstd);
     let mut response = Response::new(Body::empty());
     let fields = response.headers_mut();
     fields.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
@@ -206,7 +207,7 @@ fn send<B>(blob: Arc<Blob>, call: &Call<'_, B>) -> Response<Body> {
             *response.status_mut() = StatusCode::PARTIAL_CONTENT;
             (blob.range(start, end), end - start)
         }
-        None if takes_zstd && blob.form() == Form::Zstd => {
+        None if wants_zstd && blob.form() == Form::Zstd => {
             fields.insert(header::CONTENT_ENCODING, HeaderValue::from_static("zstd"));
             call.meter.bytes_saved.inc_by(blob.len().saturating_sub(blob.zstd_len()));
             (blob.from(0, Encoding::Zstd), blob.zstd_len())
@@ -224,14 +225,14 @@ fn text_value(text: String) -> HeaderValue {
     HeaderValue::try_from(text).expect("digits and ASCII make a header")
 }
 
-/// An answer without a body.
+/// Returns a response without a body.
 pub fn status(status: StatusCode) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = status;
     response
 }
 
-/// An answer in JSON.
+/// Returns a JSON response.
 pub fn json(status: StatusCode, value: &serde_json::Value) -> Response<Body> {
     typed(status, "application/json", value.to_string())
 }

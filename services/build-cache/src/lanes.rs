@@ -1,5 +1,5 @@
-//! Threads that serve connections, each its own from the first byte to the last: a request wakes no other thread, which for small blobs costs
-//! as much as finding them. Work that takes long is done on threads for that in any case.
+//! Single-threaded runtimes for connections. A connection stays on one thread, because waking another thread costs as much as
+//! looking up a small blob. Slow work still runs on blocking threads.
 
 use std::num::NonZero;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,7 +11,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::config::ServerConfig;
 
-/// They end with it, and with them what is left of the connections.
+/// The connection threads. Dropping this stops them and closes their remaining connections.
 pub(crate) struct Lanes {
     handles: Vec<Handle>,
     next: AtomicUsize,
@@ -41,19 +41,19 @@ impl Lanes {
         })
     }
 
-    /// Has the next thread serve a connection, and waits until that has ended.
+    /// Serves a connection on the next thread in round-robin order, and waits until it ends.
     pub(crate) async fn serve<F>(&self, io: TcpStream, serve: impl FnOnce(TcpStream) -> F + Send + 'static)
     where
         F: Future<Output = ()> + Send + 'static,
     {
         let next = self.next.fetch_add(1, Ordering::Relaxed) % self.handles.len();
         let served = self.handles[next].spawn(async move {
-            // Each thread has its own list of sockets to watch.
+            // Register the socket with this thread's reactor.
             match io.into_std().and_then(TcpStream::from_std) {
                 Ok(io) => serve(io).await,
                 Err(error) => tracing::warn!(%error, "failed to move a connection to its thread"),
             }
         });
-        let _ended_or_cut_off = served.await;
+        let _result = served.await;
     }
 }

@@ -1,9 +1,9 @@
-//! The binary `ferrite-build-cache`; everything it does stands in the library.
+//! The `ferrite-build-cache` binary. All logic is in the library.
 
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// What many uploads at once took goes back to the system a second later, by a thread of the allocator.
+/// Makes a jemalloc background thread return freed memory to the OS after one second, for example after a burst of uploads.
 // SAFETY: jemalloc reads this symbol, a thin pointer, as `const char *`; the bytes are static and end with NUL.
 #[allow(unsafe_code)]
 #[unsafe(export_name = "_rjem_malloc_conf")]

@@ -1,4 +1,4 @@
-//! Figures per protocol and instance, for Prometheus and for the status page.
+//! Metrics per protocol and instance, for Prometheus and the status page.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,7 +10,7 @@ use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, I
 
 use crate::name::Protocol;
 
-/// Instances that have labels of their own; more share the label `other`, since clients choose the names.
+/// Clients choose instance names, so only this many get their own label. The rest share `other`.
 const INSTANCES_MAX: usize = 64;
 
 static REQUESTS: LazyLock<IntCounterVec> = LazyLock::new(|| {
@@ -35,23 +35,18 @@ static SECONDS: LazyLock<HistogramVec> = LazyLock::new(|| {
     )
 });
 
-/// Uploads that run.
 pub static UPLOADS: LazyLock<IntGauge> =
     LazyLock::new(|| base::metrics::gauge("ferrite_build_cache_uploads", "Uploads in flight."));
-/// Work that waits for a blocking thread or runs on one.
 pub static BLOCKING: LazyLock<IntGauge> = LazyLock::new(|| {
     base::metrics::gauge(
         "ferrite_build_cache_blocking",
         "Tasks running on or queued for the blocking threads.",
     )
 });
-/// Connections that are open.
 pub static CONNECTIONS: LazyLock<IntGauge> =
     LazyLock::new(|| base::metrics::gauge("ferrite_build_cache_connections", "Connections that are open."));
-/// Bytes that went from files to sockets by themselves.
-pub static LENT_BYTES: LazyLock<IntCounter> =
+pub static SENDFILE_BYTES: LazyLock<IntCounter> =
     LazyLock::new(|| base::metrics::counter("ferrite_build_cache_sendfile_bytes_total", "Blob bytes sent with sendfile."));
-/// What tiers were asked and sent.
 pub static TIER_REQUESTS: LazyLock<IntCounterVec> = LazyLock::new(|| {
     base::metrics::counters(
         "ferrite_build_cache_tier_requests_total",
@@ -59,7 +54,6 @@ pub static TIER_REQUESTS: LazyLock<IntCounterVec> = LazyLock::new(|| {
         &["tier", "outcome"],
     )
 });
-/// Bytes between tiers and this server.
 pub static TIER_BYTES: LazyLock<IntCounterVec> = LazyLock::new(|| {
     base::metrics::counters(
         "ferrite_build_cache_tier_bytes_total",
@@ -67,7 +61,6 @@ pub static TIER_BYTES: LazyLock<IntCounterVec> = LazyLock::new(|| {
         &["tier", "direction"],
     )
 });
-/// How long tiers take.
 pub static TIER_SECONDS: LazyLock<HistogramVec> = LazyLock::new(|| {
     base::metrics::latencies(
         "ferrite_build_cache_tier_seconds",
@@ -75,14 +68,12 @@ pub static TIER_SECONDS: LazyLock<HistogramVec> = LazyLock::new(|| {
         &["tier", "op"],
     )
 });
-/// Which tiers are asked.
 pub static TIER_UP: LazyLock<IntGaugeVec> = LazyLock::new(|| {
     gauges(
         "ferrite_build_cache_tier_up",
         "1 if the tier is in use, 0 during backoff after failures.",
     )
 });
-/// Blobs that wait to be sent.
 pub static TIER_QUEUE: LazyLock<IntGaugeVec> =
     LazyLock::new(|| gauges("ferrite_build_cache_tier_queue", "Blobs queued for upload to the tier."));
 
@@ -120,8 +111,8 @@ impl Gauges {
     }
 }
 
-/// Puts the store's figures where Prometheus finds them.
-pub fn note_store(stats: &blob_store::Stats) {
+/// Updates the store's gauges.
+pub fn update_store_gauges(stats: &blob_store::Stats) {
     let set = |gauge: &IntGauge, value: u64| gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
     set(&STORE.used, stats.used);
     set(&STORE.max, stats.size_max);
@@ -144,11 +135,11 @@ pub struct Meter {
     pub bytes_in: IntCounter,
     pub bytes_out: IntCounter,
     pub bytes_saved: IntCounter,
-    /// By [`Op`].
+    /// Indexed by [`Op`].
     seconds: [Histogram; 3],
 }
 
-/// What is timed.
+/// A timed operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Op {
     Get,
@@ -159,9 +150,9 @@ pub enum Op {
 /// How a request failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// By its client's doing.
+    /// The client is at fault.
     Refused,
-    /// By ours, or for want of room.
+    /// The server is at fault or out of space.
     Failed,
 }
 
@@ -185,13 +176,13 @@ impl Meter {
         }
     }
 
-    /// A request that began at `start` is answered, well or with a failure. A miss is none; it is counted where it is found.
+    /// Records the latency and any failure of a request that began at `start`. The caller counts hits and misses.
     pub fn end(&self, op: Op, start: MonoTime, failure: Option<Failure>) {
         self.seconds[op as usize].observe(MonoTime::now().since(start).as_secs_f64());
         self.fail(failure);
     }
 
-    /// One of several in a request, or a request that is not timed, ended so.
+    /// Counts a failure without a latency, for a batch item or an untimed request.
     pub fn fail(&self, failure: Option<Failure>) {
         match failure {
             Some(Failure::Refused) => self.refused.inc(),
@@ -200,7 +191,7 @@ impl Meter {
         }
     }
 
-    /// Requests of any outcome.
+    /// Returns the total number of requests.
     pub fn requests(&self) -> u64 {
         [&self.hits, &self.misses, &self.stored, &self.refused, &self.failed]
             .iter()
@@ -217,10 +208,10 @@ pub struct Meters {
     total: AtomicU64,
 }
 
-/// The sums of one minute.
+/// A snapshot of the totals, taken every minute.
 #[derive(Clone, Debug, Default, serde::Serialize)]
 pub struct Sample {
-    /// Seconds since 1970.
+    /// Unix seconds.
     pub at: u64,
     pub hits: u64,
     pub misses: u64,
@@ -229,13 +220,13 @@ pub struct Sample {
     pub instances: Vec<(String, u64)>,
 }
 
-/// A day of minutes.
+/// One day of samples.
 const HISTORY_MAX: usize = 24 * 60;
-/// Instances kept in each sample.
+/// The number of instances in each sample.
 const TOP: usize = 8;
 
 impl Meters {
-    /// The meter to count on.
+    /// Returns the meter for a protocol and instance, creating it if needed.
     pub fn of(&self, protocol: Protocol, instance: &str) -> Arc<Meter> {
         let known = |instance: &str| self.all.read().get(instance)?.get(&protocol).cloned();
         if let Some(meter) = known(instance) {
@@ -253,12 +244,12 @@ impl Meters {
         meter.clone()
     }
 
-    /// Every meter, by instance.
+    /// Returns all meters, ordered by instance.
     pub fn list(&self) -> Vec<Arc<Meter>> {
         self.all.read().values().flat_map(|meters| meters.values().cloned()).collect()
     }
 
-    /// Requests of instances, busiest first.
+    /// Returns the request count of each instance, busiest first.
     pub fn top(&self) -> Vec<(String, u64)> {
         let all = self.all.read();
         let sum = |meters: &BTreeMap<Protocol, Arc<Meter>>| meters.values().map(|meter| meter.requests()).sum();
@@ -267,7 +258,7 @@ impl Meters {
         top
     }
 
-    /// Notes the sums of this minute.
+    /// Appends a sample to the history.
     pub fn sample(&self, at: u64, used: u64) {
         let meters = self.list();
         let sum = |of: fn(&Meter) -> &IntCounter| meters.iter().map(|meter| of(meter).get()).sum();
@@ -288,7 +279,7 @@ impl Meters {
         self.total.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The samples of the last day, oldest first.
+    /// Returns the samples of the last day, oldest first.
     pub fn history(&self) -> Vec<Sample> {
         self.history.lock().clone()
     }
@@ -299,7 +290,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_beyond_the_bound_share_a_label() {
+    fn excess_instances_share_a_label() {
         let meters = Meters::default();
         for n in 0..2 * INSTANCES_MAX {
             meters.of(Protocol::Nx, &format!("i{n}")).hits.inc();

@@ -1,8 +1,8 @@
-//! Reads the path of an HTTP request: which tool speaks, in which instance, and about what.
+//! Parses the path of an HTTP request into protocol, instance and resource.
 //!
-//! A path is `/[instance/]MARKER/rest`; the instance may have several parts. Markers: `ac` and `cas` (Bazel, moon, ccache's
-//! `bazel` layout), `gradle` or `cache` (Gradle), `dav` (sccache and other WebDAV), `ccache`, `maven`, `v8/artifacts` (Turborepo), `v1/cache` (Nx).
-//! Names end up in hashes, never in paths on disk.
+//! A path is `/[instance/]MARKER/rest`, and the instance may have several segments. The markers are `ac` and `cas` (Bazel, moon,
+//! ccache's `bazel` layout), `gradle` or `cache` (Gradle), `dav` (sccache and other WebDAV clients), `ccache`, `maven`,
+//! `v8/artifacts` (Turborepo) and `v1/cache` (Nx). Names are hashed and never used as paths on disk.
 
 use std::borrow::Cow;
 
@@ -11,12 +11,12 @@ use blob_store::{Content, Key};
 use crate::error::Error;
 use crate::tier::Id;
 
-/// Longest path that is read.
+/// The maximum length of a path.
 const PATH_MAX: usize = 2048;
-/// Longest instance name; the store bounds it too.
+/// The maximum length of an instance name. The store has a limit too.
 pub(crate) const INSTANCE_MAX: usize = 200;
 
-/// Who speaks.
+/// The protocol of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Protocol {
     Bazel,
@@ -30,7 +30,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// As metrics and the log name it.
+    /// Returns the name used in metrics and logs.
     pub fn name(self) -> &'static str {
         match self {
             Protocol::Bazel => "bazel",
@@ -45,16 +45,16 @@ impl Protocol {
     }
 }
 
-/// What a path means.
+/// A parsed path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
     pub protocol: Protocol,
     pub instance: String,
-    pub what: What,
+    pub what: TargetKind,
 }
 
 impl Target {
-    /// A blob of this target's instance.
+    /// Returns the ID of a blob in this target's instance.
     pub fn id(&self, key: Key, content: Content) -> Id<'_> {
         Id {
             key,
@@ -65,22 +65,22 @@ impl Target {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum What {
+pub enum TargetKind {
     /// Content under its digest, or a value under a name.
     Blob { key: Key, content: Content, name: String },
     /// The result of an action.
     Action(Key),
-    /// A folder of a tree; all of them exist.
+    /// A directory. Every directory is reported to exist.
     Folder,
-    /// Turborepo: whether the cache is on.
+    /// Turborepo's check whether the cache is enabled.
     TurboStatus,
-    /// Turborepo: what happened to artifacts.
+    /// Turborepo's usage reports.
     TurboEvents,
-    /// Turborepo: which of several artifacts are there.
+    /// Turborepo's query for several artifacts.
     TurboQuery,
 }
 
-/// The key under which the result of an action is kept. HTTP and gRPC share it.
+/// Returns the key of an action's result, which is the same for HTTP and gRPC.
 pub fn action_key(instance: &str, digest: &Key, function: Content) -> Key {
     let kind = match function {
         Content::Blake3 => "ac-blake3",
@@ -89,12 +89,12 @@ pub fn action_key(instance: &str, digest: &Key, function: Content) -> Key {
     Key::named(&[kind, instance, &digest.to_string()])
 }
 
-/// The key of an artifact of Turborepo; teams have names of their own.
+/// Returns the key of a Turborepo artifact. Each team has its own namespace.
 pub fn turbo_key(instance: &str, team: &str, hash: &str) -> Key {
     Key::named(&["turbo", instance, team, hash])
 }
 
-/// Reads a path. `query` is what follows `?`.
+/// Parses a path. `query` is the part after `?`.
 pub fn parse(path: &str, query: &str) -> Result<Target, Error> {
     if path.len() > PATH_MAX {
         return Err(Error::Malformed("the path is longer than 2048 bytes"));
@@ -105,7 +105,7 @@ pub fn parse(path: &str, query: &str) -> Result<Target, Error> {
     if parts.iter().any(|part| !is_plain(part)) {
         return Err(Error::Malformed("the path contains a dot segment or a forbidden character"));
     }
-    // Files of a tree may be named as digests are.
+    // A WebDAV file name may look like a digest.
     let digest = if parts.contains(&"dav") { None } else { parse_digest(&parts) };
     digest
         .or_else(|| parse_marked(&parts, is_folder, query))
@@ -114,7 +114,7 @@ pub fn parse(path: &str, query: &str) -> Result<Target, Error> {
         .ok_or(Error::NotFound)
 }
 
-/// Parts of names that tools make, and nothing that means something to a file system.
+/// Returns true if a segment has only characters that build tools use and no special meaning to a file system.
 fn is_plain(part: &str) -> bool {
     part != "." && part != ".." && part.bytes().all(|byte| PLAIN[usize::from(byte)])
 }
@@ -133,13 +133,13 @@ fn decode_path(path: &str) -> Option<Cow<'_, str>> {
     if !path.contains('%') {
         return Some(path.into());
     }
-    // A slash that was hidden would change where parts end.
-    let hides = ["%2F", "%2f", "%00"].iter().any(|hidden| path.contains(hidden));
-    let decoded = percent_decode(path).filter(|_| !hides)?;
+    // An encoded slash would change the segment boundaries.
+    let has_forbidden_escape = ["%2F", "%2f", "%00"].iter().any(|escape| path.contains(escape));
+    let decoded = percent_decode(path).filter(|_| !has_forbidden_escape)?;
     String::from_utf8(decoded).ok().map(Cow::Owned)
 }
 
-/// Bytes of a text in which some stand as `%` and two hexadecimal digits. `None` where others follow a `%`.
+/// Decodes `%XX` escapes. Returns `None` if one is invalid.
 pub(crate) fn percent_decode(text: &str) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -159,14 +159,14 @@ pub(crate) fn percent_decode(text: &str) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// `[instance/]ac/<64 hex>` and `[instance/]cas/<64 hex>`.
+/// Parses `[instance/]ac/<64 hex>` and `[instance/]cas/<64 hex>`.
 fn parse_digest(parts: &[&str]) -> Option<Target> {
     let [instance @ .., kind, hex] = parts else { return None };
     let digest = Key::from_hex(hex)?;
     let instance = instance.join("/");
     let what = match *kind {
-        "ac" => What::Action(action_key(&instance, &digest, Content::Sha256)),
-        "cas" => What::Blob {
+        "ac" => TargetKind::Action(action_key(&instance, &digest, Content::Sha256)),
+        "cas" => TargetKind::Blob {
             key: digest,
             content: Content::Sha256,
             name: (*hex).to_owned(),
@@ -213,15 +213,15 @@ fn parse_cache_node(parts: &[&str]) -> Option<Target> {
     })
 }
 
-fn named(protocol: Protocol, instance: &str, name: String) -> What {
-    What::Blob {
+fn named(protocol: Protocol, instance: &str, name: String) -> TargetKind {
+    TargetKind::Blob {
         key: Key::named(&[protocol.name(), instance, &name]),
         content: Content::Named,
         name,
     }
 }
 
-fn leaf(protocol: Protocol, instance: &str, rest: &[&str]) -> Option<What> {
+fn leaf(protocol: Protocol, instance: &str, rest: &[&str]) -> Option<TargetKind> {
     match rest {
         [name] if name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte)) => {
             Some(named(protocol, instance, (*name).to_owned()))
@@ -230,19 +230,19 @@ fn leaf(protocol: Protocol, instance: &str, rest: &[&str]) -> Option<What> {
     }
 }
 
-fn tree(protocol: Protocol, instance: &str, rest: &[&str], is_folder: bool) -> What {
+fn tree(protocol: Protocol, instance: &str, rest: &[&str], is_folder: bool) -> TargetKind {
     match is_folder || rest.is_empty() {
-        true => What::Folder,
+        true => TargetKind::Folder,
         false => named(protocol, instance, rest.join("/")),
     }
 }
 
-fn turbo(instance: &str, rest: &[&str], query: &str) -> Option<What> {
+fn turbo(instance: &str, rest: &[&str], query: &str) -> Option<TargetKind> {
     match rest {
-        [] => Some(What::TurboQuery),
-        ["status"] => Some(What::TurboStatus),
-        ["events"] => Some(What::TurboEvents),
-        [hash] => Some(What::Blob {
+        [] => Some(TargetKind::TurboQuery),
+        ["status"] => Some(TargetKind::TurboStatus),
+        ["events"] => Some(TargetKind::TurboEvents),
+        [hash] => Some(TargetKind::Blob {
             key: turbo_key(instance, &team(query), hash),
             content: Content::Named,
             name: (*hash).to_owned(),
@@ -251,7 +251,7 @@ fn turbo(instance: &str, rest: &[&str], query: &str) -> Option<What> {
     }
 }
 
-/// The team that a query of Turborepo names.
+/// Returns the team in a Turborepo query string.
 pub fn team(query: &str) -> String {
     let value = |name: &str| {
         let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
@@ -266,12 +266,12 @@ mod tests {
 
     const HEX: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 
-    fn must_parse(path: &str) -> Target {
+    fn parse_ok(path: &str) -> Target {
         parse(path, "").unwrap_or_else(|error| panic!("{path}: {error}"))
     }
 
     #[test]
-    fn every_tool_is_known_by_its_path() {
+    fn detects_the_protocol_from_the_path() {
         for (path, protocol, instance) in [
             (format!("/cas/{HEX}"), Protocol::Bazel, ""),
             (format!("/ac/{HEX}"), Protocol::Bazel, ""),
@@ -290,19 +290,22 @@ mod tests {
             ("/v8/artifacts/0123456789abcdef".into(), Protocol::Turbo, ""),
             ("/v1/cache/123456".into(), Protocol::Nx, ""),
         ] {
-            let target = must_parse(&path);
+            let target = parse_ok(&path);
             assert_eq!((target.protocol, target.instance.as_str()), (protocol, instance), "{path}");
-            assert!(matches!(target.what, What::Blob { .. } | What::Action(_)), "{path}");
+            assert!(
+                matches!(target.what, TargetKind::Blob { .. } | TargetKind::Action(_)),
+                "{path}"
+            );
         }
-        assert_eq!(must_parse("/dav/").what, What::Folder);
-        assert_eq!(must_parse("/dav/a/b/").what, What::Folder);
-        assert_eq!(must_parse("/v8/artifacts/status").what, What::TurboStatus);
+        assert_eq!(parse_ok("/dav/").what, TargetKind::Folder);
+        assert_eq!(parse_ok("/dav/a/b/").what, TargetKind::Folder);
+        assert_eq!(parse_ok("/v8/artifacts/status").what, TargetKind::TurboStatus);
     }
 
     #[test]
-    fn instances_and_teams_are_apart() {
+    fn instances_and_teams_are_isolated() {
         let key = |path: &str, query: &str| match parse(path, query).expect("a path").what {
-            What::Blob { key, .. } | What::Action(key) => key,
+            TargetKind::Blob { key, .. } | TargetKind::Action(key) => key,
             other => panic!("{other:?}"),
         };
         assert_ne!(key(&format!("/ac/{HEX}"), ""), key(&format!("/a/ac/{HEX}"), ""));
@@ -316,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_client_sends_is_refused() {
+    fn rejects_invalid_paths() {
         for path in [
             "/dav/../etc/passwd",
             "/dav/%2e%2e/x",

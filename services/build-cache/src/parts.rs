@@ -1,5 +1,5 @@
-//! Decodes messages of clients, but for those of countless tiny parts: an empty entry of a list takes two bytes on the wire, and over a
-//! hundred in memory.
+//! Decodes client messages, and rejects those with too many tiny fields. An empty list entry takes two bytes on the wire but over
+//! a hundred in memory.
 
 use bytes::{Buf, Bytes};
 use prost::Message;
@@ -10,19 +10,19 @@ use tonic_prost::{ProstCodec, ProstDecoder, ProstEncoder};
 
 use crate::error::Error;
 
-/// Parts below so many bytes are tiny. What names a blob is longer by its digest alone.
+/// A field below this size is tiny. Any field that contains a digest is longer.
 const TINY: usize = 32;
-/// So many may be in one message.
+/// The maximum number of tiny fields in a message.
 const TINY_MAX: usize = 1 << 16;
 
-/// The message in `bytes`.
+/// Checks and decodes a message.
 pub fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Error> {
     check(&bytes)?;
     M::decode(bytes).map_err(|_| Error::Malformed("the message is not valid protobuf"))
 }
 
 fn check(message: &[u8]) -> Result<(), Error> {
-    match message.len() / 2 > TINY_MAX && tiny(message) > TINY_MAX {
+    match message.len() / 2 > TINY_MAX && count_tiny_fields(message) > TINY_MAX {
         true => Err(Error::Malformed(
             "the message has more than 65536 fields shorter than 32 bytes",
         )),
@@ -30,8 +30,8 @@ fn check(message: &[u8]) -> Result<(), Error> {
     }
 }
 
-/// Tiny parts of a message, up to where it is broken: decoding ends there too.
-fn tiny(mut message: &[u8]) -> usize {
+/// Counts the tiny fields up to the first invalid one, where decoding also stops.
+fn count_tiny_fields(mut message: &[u8]) -> usize {
     let mut count = 0;
     while let Ok((tag, kind)) = decode_key(&mut message) {
         let before = message.len();
@@ -43,7 +43,7 @@ fn tiny(mut message: &[u8]) -> usize {
     count
 }
 
-/// tonic's codec, with the same care.
+/// tonic's codec with the same check.
 pub struct Codec<T, U>(ProstCodec<T, U>);
 
 impl<T, U> Default for Codec<T, U> {
@@ -60,25 +60,25 @@ where
     type Encode = T;
     type Decode = U;
     type Encoder = ProstEncoder<T>;
-    type Decoder = Careful<U>;
+    type Decoder = CheckedDecoder<U>;
 
     fn encoder(&mut self) -> ProstEncoder<T> {
         self.0.encoder()
     }
 
-    fn decoder(&mut self) -> Careful<U> {
-        Careful(self.0.decoder())
+    fn decoder(&mut self) -> CheckedDecoder<U> {
+        CheckedDecoder(self.0.decoder())
     }
 }
 
-pub struct Careful<U>(ProstDecoder<U>);
+pub struct CheckedDecoder<U>(ProstDecoder<U>);
 
-impl<U: Message + Default> Decoder for Careful<U> {
+impl<U: Message + Default> Decoder for CheckedDecoder<U> {
     type Item = U;
     type Error = Status;
 
     fn decode(&mut self, message: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        // All of it: it lies in one piece.
+        // The buffer is contiguous, so this is the whole message.
         check(message.chunk())?;
         self.0.decode(message)
     }
@@ -94,7 +94,7 @@ mod tests {
     use crate::proto::reapi::{ActionResult, Digest, OutputFile};
 
     #[test]
-    fn results_of_countless_empty_files_are_refused() {
+    fn rejects_too_many_tiny_fields() {
         let result = |files: usize, hash: &str| {
             let digest = Some(Digest {
                 hash: hash.to_owned(),

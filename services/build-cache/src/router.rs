@@ -87,7 +87,7 @@ impl Router {
     }
 
     /// Handles a request and writes the access log.
-    pub(crate) async fn answer(&self, client: &Client, request: Request) -> Response<Body> {
+    pub(crate) async fn handle(&self, client: &Client, request: Request) -> Response<Body> {
         if !self.logs_access {
             return self.route(client, request).await.0;
         }
@@ -174,7 +174,7 @@ impl Router {
             None => {
                 // HTTP/2 frames every part of a body, which rules out `sendfile`.
                 let loans = client.loans.as_ref().filter(|_| request.version() <= Version::HTTP_11);
-                self.http.answer(&caller, request, loans).await
+                self.http.handle(&caller, request, loans).await
             }
         };
         (response, Some(caller))
@@ -255,7 +255,7 @@ fn is_valid_grpc(request: &Request) -> bool {
     request.version() == Version::HTTP_2 && request.method() == Method::POST && matches!(suffix, Some([] | [b'+' | b';', ..]))
 }
 
-/// How a request ended where its HTTP status does not tell: over gRPC, and for tools that hear less than the truth.
+/// Returns the real outcome if the HTTP status hides it: for gRPC, and for tools that get a substitute status.
 fn code(response: &Response<Body>) -> Option<Code> {
     match response.body() {
         Body::Grpc(_) => Some(Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code())),

@@ -1,4 +1,4 @@
-//! The listener: HTTP/1.1, HTTP/2 and gRPC on one port, with TLS where it is configured.
+//! The listener: HTTP/1.1, HTTP/2 and gRPC on one port, with optional TLS.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -28,36 +28,36 @@ use crate::router::{Client, HEADERS_MAX, Router};
 use crate::tier::Tiers;
 use crate::wire::Wire;
 
-/// What one HTTP/1 connection buffers at most, of what it reads: it holds so much from its first body on.
+/// The maximum read buffer of an HTTP/1 connection, which keeps it allocated after its first body.
 const BUFFER_MAX: usize = 16 << 10;
-/// Requests at once on one HTTP/2 connection; Bazel asks for a hundred.
+/// Concurrent requests on one HTTP/2 connection. Bazel uses 100.
 const STREAMS_MAX: u32 = 256;
-/// Bytes in flight on one stream, and on one connection.
+/// The flow-control windows of a stream and of a connection.
 const STREAM_WINDOW: u32 = 1 << 20;
 const CONNECTION_WINDOW: u32 = 8 << 20;
-/// A silent HTTP/2 peer is asked for a sign of life.
+/// The interval and timeout of HTTP/2 pings.
 const KEEPALIVE: Duration = Duration::from_secs(20);
-/// The page shows minutes.
-const SAMPLE: Duration = Duration::from_secs(60);
+/// The status page has a resolution of one minute.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A server that runs.
+/// A running server.
 pub struct Server {
     pub address: SocketAddr,
     store: Store,
     tiers: Arc<Tiers>,
-    /// Ends the senders to the tiers.
+    /// Stops the tasks that send to the tiers.
     tiers_stop: CancellationToken,
-    doors: Vec<AcceptLoop>,
-    /// Held until nothing is left that a request began.
+    accept_loops: Vec<AcceptLoop>,
+    /// Kept alive until all work started by requests has finished.
     lanes: Arc<Lanes>,
     drain: Duration,
 }
 
 impl Server {
-    /// Opens the store and listens. Call it on the runtime.
+    /// Opens the store and starts listening. Must be called within a Tokio runtime.
     pub async fn start(config: &Config) -> anyhow::Result<Server> {
         let tls = tls(&config.tls).context("load the [tls] certificates")?;
-        // What fails often comes before the store: one that is left open is checked all over at the next start.
+        // Do what is likely to fail before opening the store. A store that was not closed is verified again at the next start.
         let access = Access::new(config).map_err(anyhow::Error::msg)?;
         let mut listeners = Vec::new();
         for (_, address) in config.server.listeners() {
@@ -68,7 +68,7 @@ impl Server {
         let stop = CancellationToken::new();
         let tiers_stop = CancellationToken::new();
         let tiers = Tiers::start(config, &store, &tiers_stop).inspect_err(|_| {
-            let _tells_less = store.close();
+            let _secondary_error = store.close();
         })?;
         let cache = Cache::new(store.clone(), tiers.clone(), config);
         let router = Arc::new(Router::new(config, access, cache, meters.clone(), &stop).await);
@@ -91,22 +91,23 @@ impl Server {
             })
         };
         let address = listeners[0].1;
-        let doors = listeners.into_iter().map(open).collect();
+        let accept_loops = listeners.into_iter().map(open).collect();
         tokio::spawn(sample(store.clone(), meters, stop.clone()));
         Ok(Server {
             address,
             store,
             tiers,
             tiers_stop,
-            doors,
+            accept_loops,
             lanes,
             drain: config.server.drain.0,
         })
     }
 
-    /// Accepts no more, waits for running requests and for what is to be sent to the tiers, each within bounds, and closes the store.
+    /// Stops accepting, drains the requests and then the tier queues (each with a timeout), and closes the store.
     pub async fn stop(self) -> anyhow::Result<()> {
-        let drained = futures::future::join_all(self.doors.iter().map(|door| door.shutdown(self.drain))).await;
+        let drained =
+            futures::future::join_all(self.accept_loops.iter().map(|accept_loop| accept_loop.shutdown(self.drain))).await;
         if drained.contains(&false) {
             tracing::warn!("server.drain expired; aborting the requests in flight");
         }
@@ -128,7 +129,7 @@ impl Server {
 }
 
 async fn sample(store: Store, meters: Arc<Meters>, stop: CancellationToken) {
-    let mut every = tokio::time::interval(SAMPLE);
+    let mut every = tokio::time::interval(SAMPLE_INTERVAL);
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
@@ -148,8 +149,8 @@ struct Connection {
 impl Connection {
     async fn secure(self, io: TcpStream, tls: Option<Acceptor>) {
         metrics::CONNECTIONS.inc();
-        // The system ends a connection whose peer takes nothing for ten times as long: it would keep what it is sent from going. A slow
-        // reader's window stays shut for minutes.
+        // Let the kernel close a connection whose peer reads nothing, because it would pin the blob on disk. Allow ten times
+        // `idle`: a slow reader's window can stay closed for minutes.
         let idle = u32::try_from(self.idle.as_millis() * 10).unwrap_or(u32::MAX);
         let _best_effort = rustix::net::sockopt::set_tcp_user_timeout(&io, idle);
         self.identify(io, tls).await;
@@ -179,7 +180,7 @@ impl Connection {
         }
     }
 
-    /// Every protocol that there is.
+    /// Serves all protocols on the connection.
     async fn serve<I>(self, io: I, client: Client)
     where
         I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -202,13 +203,13 @@ impl Connection {
         let (router, client) = (self.router, Arc::new(client));
         let service = service_fn(move |request: Request<Incoming>| {
             let (router, client) = (router.clone(), client.clone());
-            async move { Ok::<_, Infallible>(router.answer(&client, request).await) }
+            async move { Ok::<_, Infallible>(router.handle(&client, request).await) }
         });
         server::serve(&builder, io, service, self.peer, &self.stop).await;
     }
 }
 
-/// TLS as configured; `None` where it is off.
+/// Returns the TLS acceptor, or `None` if TLS is disabled.
 fn tls(config: &TlsConfig) -> Result<Option<Acceptor>, tls::Error> {
     if config.certificate.as_os_str().is_empty() {
         return Ok(None);

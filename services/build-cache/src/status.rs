@@ -1,4 +1,4 @@
-//! Pages for people and programs: `/`, `/status`, `/metrics`, and what operators delete.
+//! The operator endpoints: `/`, `/status`, `/metrics` and purging.
 
 use std::sync::Arc;
 
@@ -12,11 +12,11 @@ use crate::cache::{self, Cache};
 use crate::error::Error;
 use crate::http;
 use crate::metrics::{self, Meters};
-use crate::name::{self, What};
+use crate::name::{self, TargetKind};
 
 const PAGE: &str = include_str!("status.html");
 
-/// The pages of one server.
+/// Handles the operator endpoints.
 pub struct Pages {
     cache: Cache,
     meters: Arc<Meters>,
@@ -32,18 +32,18 @@ impl Pages {
         }
     }
 
-    /// The page for people; it reads `/status` itself.
+    /// Returns the dashboard, which loads its data from `/status`.
     pub fn html(&self) -> Response<Body> {
         http::typed(StatusCode::OK, "text/html; charset=utf-8", PAGE)
     }
 
-    /// Everything that Prometheus scrapes.
+    /// Returns the Prometheus metrics.
     pub fn metrics(&self) -> Response<Body> {
-        metrics::note_store(&self.cache.store.stats());
+        metrics::update_store_gauges(&self.cache.store.stats());
         http::typed(StatusCode::OK, "text/plain; version=0.0.4", base::metrics::render())
     }
 
-    /// Figures of this moment and of the last day.
+    /// Returns the current statistics and the history of the last day.
     pub fn status(&self) -> Response<Body> {
         let stats = self.cache.store.stats();
         let mut response = http::json(
@@ -60,7 +60,7 @@ impl Pages {
                 "uploads": metrics::UPLOADS.get(),
                 "connections": metrics::CONNECTIONS.get(),
                 "blocking": metrics::BLOCKING.get(),
-                "tiers": self.cache.tiers.figures(),
+                "tiers": self.cache.tiers.stats(),
                 "instances": self.instances(&stats),
                 "protocols": self.protocols(),
                 "history": self.meters.history(),
@@ -97,23 +97,25 @@ impl Pages {
         rows.collect()
     }
 
-    /// What this server has of an instance, and of all that share a space for want of numbers: it may be among them.
+    /// Removes an instance's local blobs. Also clears the shared space, which instances use when space IDs run out.
     async fn purge_instance(&self, name: &str) -> Result<u64, Error> {
         let store = self.cache.store.clone();
         let spaces = [name, SHARED_SPACE].map(|name| store.find_space(name));
         cache::blocking(move || spaces.into_iter().flatten().map(|space| store.remove_space(space)).sum()).await
     }
 
-    /// `DELETE /admin/key/<path of the blob>` and `DELETE /admin/instance/<name>`: how many blobs went from here. They go from the tiers
-    /// too: of an instance, what is under names; content under digests is everybody's.
+    /// Handles `DELETE /admin/key/<path of the blob>` and `DELETE /admin/instance/<name>`, and reports the number of local blobs
+    /// removed.
+    ///
+    /// The tiers are purged too. For an instance, they lose only its named entries, because content under digests is shared.
     pub async fn purge(&self, what: &str, query: &str) -> Result<Response<Body>, Error> {
         let (kind, name) = what.split_once('/').ok_or(Error::NotFound)?;
         let purged = match kind {
             "key" => {
                 let target = name::parse(&format!("/{name}"), query)?;
                 let id = match target.what {
-                    What::Blob { key, content, .. } => target.id(key, content),
-                    What::Action(key) => target.id(key, Content::Named),
+                    TargetKind::Blob { key, content, .. } => target.id(key, content),
+                    TargetKind::Action(key) => target.id(key, Content::Named),
                     _ => return Err(Error::NotFound),
                 };
                 u64::from(self.cache.remove(id).await?)
@@ -121,7 +123,7 @@ impl Pages {
             "instance" => {
                 let purged = self.purge_instance(name).await?;
                 self.cache.tiers.remove_instance(name).await;
-                // Who asked meanwhile may have brought some back from there.
+                // A concurrent read may have fetched some from a tier again.
                 purged + self.purge_instance(name).await?
             }
             _ => return Err(Error::NotFound),

@@ -1,9 +1,11 @@
-//! The socket of a connection without TLS. Over HTTP/1, parts of blobs go from their files to it by sendfile(2), unseen by this process.
+//! A socket without TLS that can send blob data with sendfile(2), over HTTP/1.
 //!
-//! hyper writes what bodies give it as it got it, by vectored writes. A body that lends ([`Loans::lend`]) gives it a stand-in: as many
-//! bytes, from a place that nothing else is written from. [`Wire`] knows that place, and sends what was lent instead. It takes nothing
-//! on trust: a stand-in without a loan, a loan without its stand-in, or one of another length ends the connection, so that whatever hyper
-//! may come to do with its buffers, a client gets the right bytes or too few.
+//! hyper passes body chunks unchanged to vectored writes. A body that wants `sendfile` ([`Loans::lend`]) gives hyper a
+//! placeholder of the same length, taken from a static buffer. [`Wire`] recognizes that buffer's address and sends the file range
+//! instead.
+//!
+//! Any mismatch between placeholders and queued ranges closes the connection. So even if hyper changes how it buffers, a client
+//! can get a truncated response but never wrong bytes.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -20,38 +22,37 @@ use tokio::net::TcpStream;
 
 use crate::metrics;
 
-/// What stands in for lent bytes. Never sent.
-static STAND_IN: [u8; LOAN_MAX] = [0; LOAN_MAX];
+/// The buffer that placeholders point into. It is never sent.
+static PLACEHOLDER: [u8; LOAN_MAX] = [0; LOAN_MAX];
 
-/// Whether `bytes` stand for others.
-fn is_stand_in(bytes: &[u8]) -> bool {
-    STAND_IN.as_ptr_range().contains(&bytes.as_ptr())
+fn is_placeholder(bytes: &[u8]) -> bool {
+    PLACEHOLDER.as_ptr_range().contains(&bytes.as_ptr())
 }
 
-/// What bodies lent to one connection and is not sent yet, in order. At most what one answer gives hyper before it is flushed.
+/// The unsent file ranges of one connection, in order. It holds at most what one response gives hyper before a flush.
 #[derive(Clone, Default)]
 pub struct Loans(Arc<Mutex<VecDeque<Lent>>>);
 
 struct Lent {
     loan: Loan,
-    /// The answer ends with it.
+    /// This range ends the response.
     is_last: bool,
 }
 
 impl Loans {
-    /// The bytes to give hyper for `loan`, which ends the answer or not.
+    /// Queues `loan` and returns its placeholder for hyper. `is_last` is true if it ends the response.
     pub fn lend(&self, loan: Loan, is_last: bool) -> Bytes {
-        let stand_in = Bytes::from_static(&STAND_IN[..loan.left()]);
+        let placeholder = Bytes::from_static(&PLACEHOLDER[..loan.left()]);
         self.0.lock().push_back(Lent { loan, is_last });
-        stand_in
+        placeholder
     }
 }
 
-/// A socket that [`Loans`] are paid to.
+/// A socket that replaces placeholders with the ranges in its [`Loans`].
 pub struct Wire {
     socket: TcpStream,
     loans: Loans,
-    /// The system holds back what fills no segment: more of the answer comes. Each segment wakes its reader, so they had better be few.
+    /// `TCP_CORK` is set while more of the response follows. Every segment wakes the reader, so fewer are better.
     is_corked: bool,
 }
 
@@ -68,7 +69,7 @@ impl Wire {
         self.loans.clone()
     }
 
-    /// Sends the head of what is to be written.
+    /// Sends the next item.
     fn send(&mut self, cx: &mut Context<'_>, next: &Next<'_>) -> Poll<io::Result<usize>> {
         if let Next::Lent { is_last: false } = next {
             self.cork(true)?;
@@ -76,9 +77,9 @@ impl Wire {
         loop {
             ready!(self.socket.poll_write_ready(cx))?;
             let sent = self.socket.try_io(Interest::WRITABLE, || match next {
-                // More follows: the headers travel with the first bytes of the body.
-                Next::Ahead(bytes) => Ok(rustix::net::send(&self.socket, bytes, SendFlags::MORE | SendFlags::NOSIGNAL)?),
-                Next::Lent { .. } => self.pay(),
+                // `MSG_MORE` puts the headers in the same segment as the start of the body.
+                Next::Bytes(bytes) => Ok(rustix::net::send(&self.socket, bytes, SendFlags::MORE | SendFlags::NOSIGNAL)?),
+                Next::Lent { .. } => self.send_range(),
             });
             match sent {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
@@ -94,39 +95,39 @@ impl Wire {
         }
     }
 
-    fn cork(&mut self, wanted: bool) -> io::Result<()> {
-        if self.is_corked != wanted {
-            rustix::net::sockopt::set_tcp_cork(&self.socket, wanted)?;
-            self.is_corked = wanted;
+    fn cork(&mut self, enabled: bool) -> io::Result<()> {
+        if self.is_corked != enabled {
+            rustix::net::sockopt::set_tcp_cork(&self.socket, enabled)?;
+            self.is_corked = enabled;
         }
         Ok(())
     }
 
-    fn pay(&self) -> io::Result<usize> {
+    fn send_range(&self) -> io::Result<usize> {
         let mut loans = self.loans.0.lock();
         let Lent { loan, .. } = loans.front_mut().ok_or_else(|| broken("no sendfile range is queued"))?;
         let sent = loan.send(&self.socket, loan.left())?;
         if loan.left() == 0 {
             loans.pop_front();
         }
-        metrics::LENT_BYTES.inc_by(sent as u64);
+        metrics::SENDFILE_BYTES.inc_by(sent as u64);
         Ok(sent)
     }
 
-    /// What comes first in `slices`; `None`: nothing is lent, and nothing stands for it.
+    /// Returns the first item in `slices`, or `None` if there is no placeholder and no queued range.
     fn next<'a>(&self, slices: &'a [IoSlice<'a>]) -> io::Result<Option<Next<'a>>> {
         let mut slices = slices.iter().map(|slice| &**slice).filter(|slice| !slice.is_empty());
         let lent = self.loans.0.lock().front().map(|lent| (lent.loan.left(), lent.is_last));
         let first = slices.next().unwrap_or_default();
-        let stand_in = match is_stand_in(first) {
+        let placeholder = match is_placeholder(first) {
             true => Some(first),
-            false => slices.find(|slice| is_stand_in(slice)),
+            false => slices.find(|slice| is_placeholder(slice)),
         };
-        match (lent, stand_in) {
+        match (lent, placeholder) {
             (None, None) => Ok(None),
-            (Some((left, is_last)), Some(stand_in)) if stand_in.len() == left => Ok(Some(match is_stand_in(first) {
+            (Some((left, is_last)), Some(placeholder)) if placeholder.len() == left => Ok(Some(match is_placeholder(first) {
                 true => Next::Lent { is_last },
-                false => Next::Ahead(first),
+                false => Next::Bytes(first),
             })),
             _ => Err(broken("the sendfile range does not match its placeholder")),
         }
@@ -134,8 +135,8 @@ impl Wire {
 }
 
 enum Next<'a> {
-    /// Bytes before lent ones.
-    Ahead(&'a [u8]),
+    /// Ordinary bytes before a placeholder.
+    Bytes(&'a [u8]),
     Lent {
         is_last: bool,
     },
@@ -188,7 +189,7 @@ mod tests {
     use rand::{RngCore as _, SeedableRng as _};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-    /// Noise, so that it lies as it came.
+    /// Returns incompressible bytes, which are stored raw.
     fn noise(len: usize) -> Vec<u8> {
         let mut bytes = vec![0; len];
         SmallRng::seed_from_u64(len as u64).fill_bytes(&mut bytes);
@@ -211,23 +212,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn lent_bytes_go_where_their_stand_ins_are() {
+    async fn file_ranges_replace_their_placeholders() {
         let dir = tempfile::tempdir().expect("a folder");
         let store = Store::open(Config::new(dir.path().to_owned(), 64 << 20)).expect("opens");
         let (mut wire, mut client) = pair().await;
         let (first, second) = (noise(LOAN_MAX), noise(300_000));
         let loans = [(lend(&store, &first, 0), false), (lend(&store, &second, 77), true)];
-        let stand_ins = loans.map(|(loan, is_last)| wire.loans().lend(loan, is_last));
+        let placeholders = loans.map(|(loan, is_last)| wire.loans().lend(loan, is_last));
         let read = tokio::spawn(async move {
-            let mut got = Vec::new();
-            client.read_to_end(&mut got).await.map(|_| got)
+            let mut received = Vec::new();
+            client.read_to_end(&mut received).await.map(|_| received)
         });
-        // As hyper does: what is left, from the front, until nothing is.
+        // Write the remaining slices until none is left, as hyper does.
         let mut left = vec![
             Bytes::from_static(b"head"),
-            stand_ins[0].clone(),
+            placeholders[0].clone(),
             Bytes::from_static(b"between"),
-            stand_ins[1].clone(),
+            placeholders[1].clone(),
         ];
         while !left.is_empty() {
             let slices: Vec<IoSlice> = left.iter().map(|bytes| IoSlice::new(bytes)).collect();
@@ -244,17 +245,17 @@ mod tests {
         }
         assert!(!wire.is_corked, "nothing is held back");
         drop(wire);
-        let got = read.await.expect("ends").expect("reads");
-        assert!(got == [b"head", &first[..], b"between", &second[77..]].concat());
+        let received = read.await.expect("ends").expect("reads");
+        assert!(received == [b"head", &first[..], b"between", &second[77..]].concat());
     }
 
     #[tokio::test]
-    async fn a_file_that_becomes_short_meanwhile_is_an_error_and_gone() {
+    async fn truncated_file_fails_and_is_removed() {
         let dir = tempfile::tempdir().expect("a folder");
         let store = Store::open(Config::new(dir.path().to_owned(), 64 << 20)).expect("opens");
         let (mut wire, client) = pair().await;
         let bytes = noise(200_000);
-        let stand_in = wire.loans().lend(lend(&store, &bytes, 0), true);
+        let placeholder = wire.loans().lend(lend(&store, &bytes, 0), true);
         let folder = dir.path().join("files").join(&Key::sha256(&bytes).to_string()[..2]);
         let file = std::fs::read_dir(folder)
             .expect("reads")
@@ -267,34 +268,34 @@ mod tests {
             .expect("opens")
             .set_len(0)
             .expect("cuts");
-        assert!(wire.write(&stand_in).await.is_err());
+        assert!(wire.write(&placeholder).await.is_err());
         assert!(store.get(&Key::sha256(&bytes)).expect("reads").is_none());
         drop(client);
     }
 
     #[tokio::test]
-    async fn nothing_is_sent_where_loans_and_stand_ins_differ() {
+    async fn placeholder_mismatch_sends_nothing() {
         let dir = tempfile::tempdir().expect("a folder");
         let store = Store::open(Config::new(dir.path().to_owned(), 64 << 20)).expect("opens");
         let bytes = noise(100_000);
         let copied = vec![0; bytes.len()];
         for case in ["copied", "short", "nothing lent"] {
             let (mut wire, mut client) = pair().await;
-            let stand_in = match case {
-                "nothing lent" => Bytes::from_static(&STAND_IN[..100]),
+            let placeholder = match case {
+                "nothing lent" => Bytes::from_static(&PLACEHOLDER[..100]),
                 _ => wire.loans().lend(lend(&store, &bytes, 0), true),
             };
             let slice = match case {
                 "copied" => &copied,
-                "short" => &stand_in[1..],
-                _ => &stand_in,
+                "short" => &placeholder[1..],
+                _ => &placeholder,
             };
-            let refused = wire.write_vectored(&[IoSlice::new(b"head"), IoSlice::new(slice)]).await;
-            assert!(refused.is_err(), "{case}");
+            let result = wire.write_vectored(&[IoSlice::new(b"head"), IoSlice::new(slice)]).await;
+            assert!(result.is_err(), "{case}");
             drop(wire);
-            let mut got = Vec::new();
-            client.read_to_end(&mut got).await.expect("ends");
-            assert!(got.is_empty(), "{case}");
+            let mut received = Vec::new();
+            client.read_to_end(&mut received).await.expect("ends");
+            assert!(received.is_empty(), "{case}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The binary as a process, spoken to as clients speak: every protocol, refusals, and what a kill leaves.
+//! End-to-end tests of the binary: every protocol, rejections, and crash recovery.
 
 #[path = "server/access.rs"]
 mod access;
@@ -13,12 +13,12 @@ mod common;
 mod compatibility;
 #[path = "server/http_spec.rs"]
 mod http_spec;
-#[path = "server/lent.rs"]
-mod lent;
+#[path = "server/sendfile.rs"]
+mod sendfile;
 #[path = "server/reapi_spec.rs"]
 mod reapi_spec;
-#[path = "server/refused.rs"]
-mod refused;
+#[path = "server/rejections.rs"]
+mod rejections;
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -43,7 +43,7 @@ use rand::{Rng, SeedableRng};
 use common::{digest, noise, start, start_with, try_call, wait_until};
 
 #[test]
-fn every_http_protocol_gets_back_what_it_put() {
+fn every_http_protocol_round_trips() {
     let dir = tempfile::tempdir().expect("a folder");
     let server = start(dir.path(), &[]);
     let hex = "ab".repeat(32);
@@ -73,7 +73,7 @@ fn every_http_protocol_gets_back_what_it_put() {
     );
 }
 
-/// What HTTP/2 calls a stream that ends early without a fault must not pass for a whole body.
+/// An HTTP/2 stream that is reset with NO_ERROR must not count as a complete body.
 #[test]
 fn a_put_that_is_reset_stores_nothing() {
     let dir = tempfile::tempdir().expect("a folder");
@@ -84,7 +84,7 @@ fn a_put_that_is_reset_stores_nothing() {
         [&head, body].concat()
     };
     let put = |path: &str, body: &[u8], is_whole: bool| {
-        // Each header as a literal that no table keeps.
+        // Encode each header as an HPACK literal without indexing.
         let field = |(name, value): (&str, &str)| {
             let text = |text: &str| [&[text.len() as u8], text.as_bytes()].concat();
             [&[0][..], &text(name), &text(value)].concat()
@@ -106,15 +106,15 @@ fn a_put_that_is_reset_stores_nothing() {
         let _io = put("/gradle/whole", &body, true);
         wait_until("it is stored", || server.call("GET", "/gradle/whole", &[], b"").2 == body);
         let mut io = put("/gradle/reset", &body, false);
-        wait_until("it comes in", || server.figures()["uploads"] == 1);
+        wait_until("it comes in", || server.stats()["uploads"] == 1);
         io.write_all(&frame(3, 0, &[0; 4])).expect("sends");
-        wait_until("it has ended", || server.figures()["uploads"] == 0);
+        wait_until("it has ended", || server.stats()["uploads"] == 0);
         assert_eq!(server.status("GET", "/gradle/reset", b""), 404, "{len}");
     }
 }
 
 #[test]
-fn headers_of_artifacts_come_back() {
+fn turborepo_artifact_headers_round_trip() {
     let dir = tempfile::tempdir().expect("a folder");
     let server = start(dir.path(), &[]);
     let headers = [
@@ -136,14 +136,14 @@ fn headers_of_artifacts_come_back() {
 }
 
 #[test]
-fn zstd_goes_both_ways_and_bombs_are_refused() {
+fn zstd_round_trips_and_bombs_are_rejected() {
     let dir = tempfile::tempdir().expect("a folder");
     let server = start_with(dir.path(), "[store]\nblob-max = \"1MiB\"\n");
     let zstd = ("content-encoding", "zstd");
     let body = noise(2, 300_000);
     let path = format!("/cas/{}", Key::sha256(&body));
-    let packed = zstd::bulk::compress(&body, 3).expect("compresses");
-    assert_eq!(server.call("PUT", &path, &[zstd], &packed).0, 200);
+    let compressed = zstd::bulk::compress(&body, 3).expect("compresses");
+    assert_eq!(server.call("PUT", &path, &[zstd], &compressed).0, 200);
     let (_, fields, got) = server.call("GET", &path, &[("accept-encoding", "gzip, zstd")], b"");
     assert_eq!(fields["content-encoding"], "zstd");
     assert_eq!(zstd::stream::decode_all(&got[..]).expect("is zstd"), body);
@@ -151,10 +151,10 @@ fn zstd_goes_both_ways_and_bombs_are_refused() {
         server.call("GET", &path, &[("range", "bytes=200000-200009")], b"").2,
         body[200_000..200_010]
     );
-    // 64 MiB of nothing in a few kilobytes, and a frame that breaks off.
+    // 64 MiB of zeros in a few kilobytes, and a truncated frame.
     let bomb = zstd::bulk::compress(&vec![0; 64 << 20], 3).expect("compresses");
     assert_eq!(server.call("PUT", "/dav/bomb", &[zstd], &bomb).0, 413);
-    assert_eq!(server.call("PUT", "/dav/cut", &[zstd], &packed[..packed.len() / 2]).0, 400);
+    assert_eq!(server.call("PUT", "/dav/cut", &[zstd], &compressed[..compressed.len() / 2]).0, 400);
     assert_eq!(server.status("GET", "/dav/cut", b""), 404);
     assert_eq!(
         server.status("PUT", "/gradle/aa", &noise(3, 2 << 20)),
@@ -164,7 +164,7 @@ fn zstd_goes_both_ways_and_bombs_are_refused() {
 }
 
 #[test]
-fn what_is_wrong_is_refused_clearly() {
+fn invalid_requests_get_specific_statuses() {
     let dir = tempfile::tempdir().expect("a folder");
     let server = start(dir.path(), &[]);
     assert_eq!(server.status("PUT", &format!("/cas/{}", Key::sha256(b"x")), b"y"), 400);
@@ -176,15 +176,15 @@ fn what_is_wrong_is_refused_clearly() {
 }
 
 #[test]
-fn an_upload_that_stops_is_ended_with_408() {
+fn stalled_upload_gets_408() {
     let dir = tempfile::tempdir().expect("a folder");
     let server = start_with(dir.path(), "[server]\nidle = \"1s\"\n");
     let mut io = TcpStream::connect(&server.addr).expect("connects");
     io.write_all(b"PUT /dav/slow HTTP/1.1\r\nhost: x\r\ncontent-length: 1000\r\n\r\nsome")
         .expect("sends");
-    let mut answer = String::new();
-    io.read_to_string(&mut answer).expect("is answered");
-    assert!(answer.starts_with("HTTP/1.1 408"), "{answer}");
+    let mut response = String::new();
+    io.read_to_string(&mut response).expect("is answered");
+    assert!(response.starts_with("HTTP/1.1 408"), "{response}");
     assert_eq!(server.status("GET", "/dav/slow", b""), 404);
     let mut silent = TcpStream::connect(&server.addr).expect("connects");
     silent.write_all(b"GET /dav/slow HTT").expect("sends");
@@ -193,7 +193,7 @@ fn an_upload_that_stops_is_ended_with_408() {
 }
 
 #[test]
-fn rights_hold_by_instance_and_no_tool_is_switched_off() {
+fn permissions_apply_per_instance_with_tolerated_statuses() {
     let dir = tempfile::tempdir().expect("a folder");
     let text = "[access]\nanonymous = \"read\"\n[[access.users]]\nname = \"ci\"\npassword = \"p\"\ntoken = \"t\"\nrole = \"write\"\ninstances = [\"ci/*\"]\n\
                 [[access.users]]\nname = \"boss\"\ntoken = \"b\"\nrole = \"admin\"\n";
@@ -207,37 +207,37 @@ fn rights_hold_by_instance_and_no_tool_is_switched_off() {
     assert_eq!(put("/ci/main/dav/b", &[("authorization", "Bearer t")]), 201);
     assert_eq!(put("/release/gradle/aa", &[basic]), 200);
     assert_eq!(put("/release/gradle/aa", &[]), 200);
-    // It hears so once it has sent all, however much that is.
+    // The client gets the status after sending the whole body, however large.
     assert_eq!(server.status("PUT", "/release/gradle/aa", &vec![0; 100 << 20]), 200);
     assert_eq!(server.status("GET", "/release/gradle/aa", b""), 404);
     assert_eq!(put("/release/v8/artifacts/aa", &[basic]), 413);
     assert_eq!(put("/release/gradle/aa", &[("authorization", "Bearer wrong")]), 401);
     assert_eq!(server.status("GET", "/ci/main/dav/a", b""), 200);
-    let boss = ("authorization", "Bearer b");
-    let (status, _, purged) = server.call("DELETE", "/admin/instance/ci/main", &[boss], b"");
+    let admin = ("authorization", "Bearer b");
+    let (status, _, purged) = server.call("DELETE", "/admin/instance/ci/main", &[admin], b"");
     assert_eq!((status, purged.as_slice()), (200, br#"{"purged":2}"#.as_slice()));
     assert_eq!(server.status("GET", "/ci/main/dav/a", b""), 404);
 }
 
-/// As Bazel sends it for `--remote_cache=grpc://ci:p@CACHE`.
+/// Bazel sends this for `--remote_cache=grpc://ci:p@CACHE`.
 #[tokio::test]
-async fn who_calls_may_stand_before_the_host() {
+async fn accepts_credentials_in_the_authority() {
     let dir = tempfile::tempdir().expect("a folder");
     let text = "[access]\nanonymous = \"none\"\n[[access.users]]\nname = \"ci\"\npassword = \"p\"\n";
     let server = start_with(dir.path(), text);
     for (user, is_known) in [("ci:p@", true), ("ci:q@", false), ("", false)] {
         let cas = ContentAddressableStorageClient::connect(format!("http://{user}{}", server.addr)).await;
-        let answer = cas
+        let response = cas
             .expect("connects")
             .find_missing_blobs(FindMissingBlobsRequest::default())
             .await;
-        let code = answer.map_or_else(|status| status.code(), |_| tonic::Code::Ok);
-        let wanted = if is_known {
+        let code = response.map_or_else(|status| status.code(), |_| tonic::Code::Ok);
+        let expected = if is_known {
             tonic::Code::Ok
         } else {
             tonic::Code::Unauthenticated
         };
-        assert_eq!(code, wanted, "{user:?}");
+        assert_eq!(code, expected, "{user:?}");
     }
 }
 
@@ -278,10 +278,10 @@ async fn the_remote_execution_api_works_end_to_end() {
         data: data.into(),
         compressor,
     };
-    let packed = zstd::bulk::compress(&small, 1).expect("compresses");
+    let compressed = zstd::bulk::compress(&small, 1).expect("compresses");
     let update = BatchUpdateBlobsRequest {
         instance_name: instance_name.clone(),
-        requests: vec![request(&small, packed, 1), request(&other, b"wrong".to_vec(), 0)],
+        requests: vec![request(&small, compressed, 1), request(&other, b"wrong".to_vec(), 0)],
         ..Default::default()
     };
     let stored = cas.batch_update_blobs(update).await.expect("answers").into_inner().responses;
@@ -291,7 +291,7 @@ async fn the_remote_execution_api_works_end_to_end() {
         .collect();
     assert_eq!(codes, [0, tonic::Code::InvalidArgument as i32]);
 
-    // An action result that names a blob which is not there yet is a miss.
+    // A result that references a missing blob is a miss.
     let mut actions = ActionCacheClient::connect(server.url()).await.expect("connects");
     let result = ActionResult {
         output_files: vec![OutputFile {
@@ -314,12 +314,12 @@ async fn the_remote_execution_api_works_end_to_end() {
         action_digest: Some(digest(b"action")),
         ..Default::default()
     };
-    let held_back = actions.get_action_result(get.clone()).await.expect_err("is held back");
-    assert_eq!(held_back.code(), tonic::Code::NotFound);
+    let miss = actions.get_action_result(get.clone()).await.expect_err("is held back");
+    assert_eq!(miss.code(), tonic::Code::NotFound);
     let over_http = format!("/a/b/ac/{}", Key::sha256(b"action"));
     assert_eq!(server.status("GET", &over_http, b""), 404, "over HTTP too");
 
-    // So is one with a directory whose file is not there, though the directory itself is.
+    // So is a result whose directory exists but contains a missing file.
     let folder = Directory {
         files: vec![FileNode {
             name: "out".into(),
@@ -343,19 +343,19 @@ async fn the_remote_execution_api_works_end_to_end() {
 
     let mut streams = ByteStreamClient::connect(server.url()).await.expect("connects");
     let name = format!("a/b/uploads/u/compressed-blobs/zstd/{}/{}", Key::sha256(&large), large.len());
-    let packed = zstd::bulk::compress(&large, 3).expect("compresses");
+    let compressed = zstd::bulk::compress(&large, 3).expect("compresses");
     let (mut parts, mut offset) = (Vec::new(), 0);
-    for piece in packed.chunks(100_000) {
+    for piece in compressed.chunks(100_000) {
         parts.push(WriteRequest {
             resource_name: if offset == 0 { name.clone() } else { String::new() },
             write_offset: offset as i64,
-            finish_write: offset + piece.len() == packed.len(),
+            finish_write: offset + piece.len() == compressed.len(),
             data: Bytes::copy_from_slice(piece),
         });
         offset += piece.len();
     }
     let written = streams.write(tokio_stream::iter(parts)).await.expect("stores").into_inner();
-    assert_eq!(written.committed_size, packed.len() as i64);
+    assert_eq!(written.committed_size, compressed.len() as i64);
     assert!(missing(&mut cas).await.is_empty());
     assert_eq!(
         actions.get_action_result(get).await.expect("is complete").into_inner(),
@@ -375,10 +375,10 @@ async fn the_remote_execution_api_works_end_to_end() {
             read_offset: start as i64,
             read_limit: 0,
         };
-        let mut answers = streams.read(request).await.expect("reads").into_inner();
+        let mut responses = streams.read(request).await.expect("reads").into_inner();
         let mut got = Vec::new();
-        while let Some(answer) = answers.message().await.expect("whole") {
-            got.extend_from_slice(&answer.data);
+        while let Some(response) = responses.message().await.expect("whole") {
+            got.extend_from_slice(&response.data);
         }
         if coding != "blobs" {
             got = zstd::stream::decode_all(&got[..]).expect("is zstd");
@@ -401,38 +401,38 @@ async fn the_remote_execution_api_works_end_to_end() {
         instance_name: "long".repeat(1 << 20),
         ..Default::default()
     };
-    let refused = cas.find_missing_blobs(long).await.expect_err("is refused");
-    assert_eq!(refused.code(), tonic::Code::InvalidArgument);
+    let error = cas.find_missing_blobs(long).await.expect_err("is refused");
+    assert_eq!(error.code(), tonic::Code::InvalidArgument);
 
-    let told = String::from_utf8(server.call("GET", "/metrics", &[], b"").2).expect("text");
-    assert!(!told.contains("longlong"), "and leaves nothing");
-    let is_told = |line: &str| assert!(told.lines().any(|other| other == line), "{line} in {told}");
+    let metrics = String::from_utf8(server.call("GET", "/metrics", &[], b"").2).expect("text");
+    assert!(!metrics.contains("longlong"), "and leaves nothing");
+    let assert_metric = |line: &str| assert!(metrics.lines().any(|other| other == line), "{line} in {metrics}");
     let labels = "instance=\"a/b\",op=";
     for (op, count) in [("get", 7), ("put", 3), ("find", 2)] {
-        is_told(&format!(
+        assert_metric(&format!(
             "ferrite_build_cache_request_seconds_count{{{labels}\"{op}\",protocol=\"reapi\"}} {count}"
         ));
     }
-    assert!(told.contains("ferrite_build_cache_store_disk_free_bytes "));
-    is_told("ferrite_build_cache_requests_total{instance=\"a/b\",outcome=\"refused\",protocol=\"reapi\"} 1");
+    assert!(metrics.contains("ferrite_build_cache_store_disk_free_bytes "));
+    assert_metric("ferrite_build_cache_requests_total{instance=\"a/b\",outcome=\"refused\",protocol=\"reapi\"} 1");
 }
 
 #[test]
-fn what_comes_as_zstd_is_kept_as_it_came_where_ranges_stay_cheap() {
+fn small_zstd_frames_are_stored_unchanged() {
     let dir = tempfile::tempdir().expect("a folder");
     let server = start(dir.path(), &[]);
     let pack = |bytes: &[u8]| zstd::bulk::compress(bytes, 15).expect("compresses");
     let frames = |bytes: &[u8]| bytes.chunks(128 << 10).flat_map(pack).collect::<Vec<u8>>();
     let (small, large) = (noise(2, 20_000), noise(4, 900_000));
-    for (body, packed, is_kept) in [
+    for (body, compressed, is_unchanged) in [
         (&small, pack(&small), true),
         (&large, frames(&large), true),
         (&large[..800_000].to_vec(), pack(&large[..800_000]), false),
     ] {
         let path = format!("/cas/{}", Key::sha256(body));
-        assert_eq!(server.call("PUT", &path, &[("content-encoding", "zstd")], &packed).0, 200);
+        assert_eq!(server.call("PUT", &path, &[("content-encoding", "zstd")], &compressed).0, 200);
         let got = server.call("GET", &path, &[("accept-encoding", "zstd")], b"").2;
-        assert_eq!(got == packed, is_kept, "{} bytes", body.len());
+        assert_eq!(got == compressed, is_unchanged, "{} bytes", body.len());
         assert!(zstd::stream::decode_all(&got[..]).expect("is zstd") == *body);
         assert!(server.call("GET", &path, &[], b"").2 == *body);
         let range = server.call("GET", &path, &[("range", "bytes=15000-15999")], b"").2;
@@ -441,14 +441,14 @@ fn what_comes_as_zstd_is_kept_as_it_came_where_ranges_stay_cheap() {
 }
 
 #[tokio::test]
-async fn an_upload_that_broke_off_goes_on_where_it_stopped() {
+async fn interrupted_upload_resumes() {
     let dir = tempfile::tempdir().expect("a folder");
     let text = "[[access.users]]\nname = \"boss\"\ntoken = \"boss\"\nrole = \"admin\"\n";
     let server = start_with(dir.path(), text);
     let mut streams = ByteStreamClient::connect(server.url()).await.expect("connects");
     let body = noise(4, 1_500_000);
-    let packed = zstd::bulk::compress(&body, 1).expect("compresses");
-    for (kind, sent) in [("blobs", &body), ("compressed-blobs/zstd", &packed)] {
+    let compressed = zstd::bulk::compress(&body, 1).expect("compresses");
+    for (kind, sent) in [("blobs", &body), ("compressed-blobs/zstd", &compressed)] {
         let name = format!("ci/uploads/some-id/{kind}/{}/{}", Key::sha256(&body), body.len());
         let part = |start: usize, end: usize| WriteRequest {
             resource_name: name.clone(),
@@ -465,19 +465,19 @@ async fn an_upload_that_broke_off_goes_on_where_it_stopped() {
             resource_name: name.clone(),
         };
         let status = streams.query_write_status(query.clone()).await.expect("answers").into_inner();
-        // An offset is one of the content, so a compressed upload begins anew.
-        let kept = if kind == "blobs" { middle } else { 0 };
-        assert_eq!((status.committed_size, status.complete), (kept as i64, false), "{kind}");
-        assert_eq!(broken.expect("can be resumed").into_inner().committed_size, kept as i64);
+        // Offsets refer to uncompressed content, so a compressed upload restarts.
+        let committed = if kind == "blobs" { middle } else { 0 };
+        assert_eq!((status.committed_size, status.complete), (committed as i64, false), "{kind}");
+        assert_eq!(broken.expect("can be resumed").into_inner().committed_size, committed as i64);
         let gap = streams.write(tokio_stream::iter(vec![part(middle + 1, sent.len())])).await;
         assert_eq!(gap.expect_err("is a gap").code(), tonic::Code::OutOfRange);
-        let stranger = QueryWriteStatusRequest {
+        let other_upload = QueryWriteStatusRequest {
             resource_name: name.replace("some-id", "another"),
         };
-        let status = streams.query_write_status(stranger).await.expect("answers").into_inner();
+        let status = streams.query_write_status(other_upload).await.expect("answers").into_inner();
         assert_eq!(status.committed_size, 0, "another upload");
         let rest = streams
-            .write(tokio_stream::iter(vec![part(kept, sent.len())]))
+            .write(tokio_stream::iter(vec![part(committed, sent.len())]))
             .await
             .expect("stores");
         assert_eq!(rest.into_inner().committed_size, sent.len() as i64);
@@ -485,25 +485,25 @@ async fn an_upload_that_broke_off_goes_on_where_it_stopped() {
         assert_eq!((status.committed_size, status.complete), (body.len() as i64, true));
         let path = format!("/cas/{}", Key::sha256(&body));
         assert!(server.call("GET", &path, &[], b"").2 == body, "{kind}");
-        // Once more, by the other way.
-        let boss = ("authorization", "Bearer boss");
-        assert_eq!(server.call("DELETE", &format!("/admin/key{path}"), &[boss], b"").0, 200);
+        // Purge it, so that the next encoding starts from scratch.
+        let admin = ("authorization", "Bearer boss");
+        assert_eq!(server.call("DELETE", &format!("/admin/key{path}"), &[admin], b"").0, 200);
     }
 }
 
 #[test]
-fn killed_it_serves_no_wrong_byte_and_keeps_what_it_acknowledged() {
-    kill_often("always", 8);
+fn acknowledged_blobs_survive_kills() {
+    run_kill_test("always", 8);
 }
 
-/// A kill takes nothing from the system, which has what was acknowledged.
+/// Killing the process does not lose the page cache.
 #[test]
-fn killed_without_syncs_it_keeps_as_much() {
-    kill_often("never", 4);
+fn acknowledged_blobs_survive_kills_without_fsync() {
+    run_kill_test("never", 4);
 }
 
-/// Kills the process in the middle of uploads and reads, again and again; then every byte is read. `FERRITE_KILLS` sets how often.
-fn kill_often(sync: &str, kills: u64) {
+/// Repeatedly kills the server during uploads and reads, then checks every byte. `FERRITE_KILLS` sets the number of kills.
+fn run_kill_test(sync: &str, kills: u64) {
     let kills = std::env::var("FERRITE_KILLS").map_or(kills, |text| text.parse().expect("a number"));
     let args = ["--sync", sync, "--size-max", "8GiB"];
     let dir = tempfile::tempdir().expect("a folder");
@@ -519,7 +519,7 @@ fn kill_often(sync: &str, kills: u64) {
                 base::thread::spawn("worker", move || work(&addr, (round * 3 + worker) * 1_000_000, &known))
             })
             .collect();
-        // The kill comes after a number of uploads that somebody else makes, at whatever moment that is for the workers.
+        // Kill after a random number of uploads from this thread, which is an arbitrary moment for the workers.
         for n in 0..uploads {
             let body = noise(round * 1000 + n + 900_000_000, 3_000);
             let _outcome = try_call(&server.addr, "PUT", &format!("/cas/{}", Key::sha256(&body)), &[], &body);
@@ -542,7 +542,7 @@ fn kill_often(sync: &str, kills: u64) {
         );
     }
     drop(server);
-    // With a smaller limit than it was served with: nothing goes because of that.
+    // Verifying with a smaller size limit must not evict anything.
     let mut verify = Command::new(env!("CARGO_BIN_EXE_ferrite-build-cache"));
     let verify = verify.args(["verify", "--size-max", "16MiB", "--data-dir"]).arg(dir.path());
     let text = String::from_utf8_lossy(&verify.output().expect("runs").stdout).into_owned();
@@ -556,7 +556,7 @@ fn kill_often(sync: &str, kills: u64) {
     assert!(acknowledged.len() as u64 > kills, "the kills came before anything was stored");
 }
 
-/// Uploads and reads until the server goes away: what was acknowledged, and how many reads were right.
+/// Uploads and reads until the server dies. Returns the acknowledged blobs and the number of correct reads.
 fn work(addr: &str, seeds: u64, known: &[(u64, usize)]) -> (Vec<(u64, usize)>, u64) {
     let mut rng = SmallRng::seed_from_u64(seeds);
     let (mut put, mut reads) = (Vec::new(), 0);

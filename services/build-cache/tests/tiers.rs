@@ -1,5 +1,5 @@
-//! Several cache servers, each a process, over one tier: what one stores the others serve, and a tier that is gone, slow or lies takes
-//! nothing from them but its hits.
+//! Several server processes share one tier. Each serves what the others store, and a missing, slow or corrupt tier only costs
+//! hits.
 
 mod common;
 
@@ -21,7 +21,7 @@ use prost::Message as _;
 
 use common::{Server, digest, noise, start_with, wait_until};
 
-/// A folder for everything, and servers with a configuration of tiers.
+/// A temporary directory and a tier configuration, shared by several servers.
 struct Site {
     dir: tempfile::TempDir,
     tiers: String,
@@ -34,20 +34,20 @@ impl Site {
         Site { dir, tiers }
     }
 
-    /// The server called `name`, with its own data, kept over restarts.
+    /// Starts the server called `name`. Its data survives restarts.
     fn server(&self, name: &str) -> Server {
         let config = format!("[access]\nanonymous = \"admin\"\n{}", self.tiers);
         start_with(&self.dir.path().join(name), &config)
     }
 }
 
-/// A number of the first tier, from the status page.
-fn figure(server: &Server, name: &str) -> u64 {
-    let value = &server.figures()["tiers"][0][name];
+/// Returns a statistic of the first tier from `/status`.
+fn tier_stat(server: &Server, name: &str) -> u64 {
+    let value = &server.stats()["tiers"][0][name];
     value.as_u64().or(value.as_bool().map(u64::from)).expect("a figure")
 }
 
-/// Paths of every protocol with their bodies: inline ones, chunked ones, compressible and not.
+/// Returns paths and bodies for several protocols: inline and chunked, compressible and not.
 fn blobs() -> Vec<(String, Vec<u8>)> {
     let mut all = vec![("/cas/".to_owned() + &Key::sha256(b"x").to_string(), b"x".to_vec())];
     for (n, len) in [(1, 3_000), (2, 40_000), (3, 700_000), (4, 5_000_000), (5, 3_000_000)] {
@@ -67,47 +67,47 @@ fn put_all(server: &Server) {
     }
 }
 
-fn must_get_all(server: &Server) {
+fn assert_all_served(server: &Server) {
     for (path, body) in blobs() {
         let (status, _, got) = server.call("GET", &path, &[], b"");
         assert_eq!((status, got == body), (200, true), "{path}");
     }
 }
 
-/// What holds over every tier that works and is written to. The tier comes back to how it was but for the blobs.
-fn two_servers_share(site: &Site) {
+/// Checks the behavior that every writable tier must have.
+fn assert_tier_is_shared(site: &Site) {
     let (a, b) = (site.server("a"), site.server("b"));
     put_all(&a);
     let tag = [("x-artifact-tag", "signed")];
     assert_eq!(a.call("PUT", "/ci/v8/artifacts/ff?slug=t", &tag, b"artifact").0, 202);
-    wait_until("everything is sent", || figure(&a, "queued") == 0);
-    must_get_all(&b);
+    wait_until("everything is sent", || tier_stat(&a, "queued") == 0);
+    assert_all_served(&b);
     let (_, fields, _) = b.call("GET", "/ci/v8/artifacts/ff?slug=t", &[], b"");
     assert_eq!(fields["x-artifact-tag"], "signed", "headers come along");
     assert!(
-        figure(&b, "hits") >= 21 && figure(&b, "sent") == 0,
+        tier_stat(&b, "hits") >= 21 && tier_stat(&b, "sent") == 0,
         "fetched, and not sent back"
     );
-    let hits = figure(&b, "hits");
-    must_get_all(&b);
-    assert_eq!(figure(&b, "hits"), hits, "what was fetched is kept");
-    // Names are apart by instance, content is everybody's.
+    let hits = tier_stat(&b, "hits");
+    assert_all_served(&b);
+    assert_eq!(tier_stat(&b, "hits"), hits, "what was fetched is kept");
+    // Named entries are separate for each instance, while content is shared.
     assert_eq!(b.status("GET", &format!("/other/gradle/{:032x}", 1), b""), 404);
     let body = noise(9, 100_000);
     let path = format!("cas/{}", Key::sha256(&body));
     assert_eq!(a.status("PUT", &format!("/x/{path}"), &body), 200);
-    wait_until("it is sent", || figure(&a, "queued") == 0);
+    wait_until("it is sent", || tier_stat(&a, "queued") == 0);
     assert_eq!(b.status("HEAD", &format!("/y/{path}"), b""), 200);
-    // A name is written anew: who does not hold the old value gets the new one.
+    // After an overwrite, a server without the old value gets the new one.
     assert_eq!(a.status("PUT", &format!("/ci/gradle/{:032x}", 4), &noise(6, 2_500_000)), 200);
-    wait_until("it is sent", || figure(&a, "queued") == 0);
+    wait_until("it is sent", || tier_stat(&a, "queued") == 0);
     let c = site.server("c");
     assert!(c.call("GET", &format!("/ci/gradle/{:032x}", 4), &[], b"").2 == noise(6, 2_500_000));
-    // What is removed on one server is gone from the tier: one that never had it does not get it.
+    // A deletion also reaches the tier, so another server cannot fetch the entry.
     assert_eq!(a.status("DELETE", &format!("/ci/ccache/ab/{:031}", 3), b""), 204);
     assert_eq!(a.status("DELETE", "/admin/instance/ci", b""), 200);
-    for (n, place) in [(3, "ccache/ab/"), (1, "ccache/ab/"), (5, "ccache/ab/")] {
-        assert_eq!(c.status("GET", &format!("/ci/{place}{n:031}"), b""), 404, "{n}");
+    for (n, prefix) in [(3, "ccache/ab/"), (1, "ccache/ab/"), (5, "ccache/ab/")] {
+        assert_eq!(c.status("GET", &format!("/ci/{prefix}{n:031}"), b""), 404, "{n}");
     }
     assert_eq!(c.status("GET", &format!("/{path}"), b""), 200, "content stays");
 }
@@ -133,10 +133,10 @@ fn folder(mode: &str) -> impl FnOnce(&Path) -> String {
 }
 
 #[test]
-fn an_object_store_is_shared_and_may_go() {
+fn object_store_is_shared_and_its_loss_is_tolerated() {
     let site = Site::new(folder("write-back"));
-    two_servers_share(&site);
-    // The data of a server that is new, and no tier any more.
+    assert_tier_is_shared(&site);
+    // Restart the server without the tier's data.
     std::fs::remove_dir_all(site.dir.path().join("tier")).expect("removes");
     let b = site.server("b");
     for (path, body) in blobs().into_iter().filter(|(path, _)| path.starts_with("/cas")) {
@@ -148,7 +148,7 @@ fn an_object_store_is_shared_and_may_go() {
 }
 
 #[test]
-fn write_through_is_there_before_the_answer_and_reading_alone_writes_nothing() {
+fn write_through_sends_first_and_read_mode_never_writes() {
     let site = Site::new(folder("write-through"));
     let a = site.server("a");
     for (path, body) in blobs() {
@@ -165,21 +165,21 @@ fn write_through_is_there_before_the_answer_and_reading_alone_writes_nothing() {
         tiers: site.tiers.replace("write-through", "read"),
     };
     let c = reader.server("c");
-    must_get_all(&c);
+    assert_all_served(&c);
     assert_eq!(c.status("PUT", "/gradle/00", b"kept here"), 200);
     assert_eq!(c.status("DELETE", &format!("/ci/ccache/ab/{:031}", 3), b""), 204);
     assert_eq!(files(&reader.dir.path().join("tier")).len(), before);
 }
 
 #[test]
-fn damage_in_a_tier_is_a_miss_and_goes() {
+fn corrupt_tier_blob_is_a_miss_and_is_removed() {
     let site = Site::new(folder("write-back"));
     let a = site.server("a");
     put_all(&a);
-    wait_until("everything is sent", || figure(&a, "queued") == 0);
+    wait_until("everything is sent", || tier_stat(&a, "queued") == 0);
     drop(a);
     let tier = site.dir.path().join("tier");
-    // One byte of each body, somewhere behind the head; some are cut short, one is empty.
+    // Flip one bit in each body, or truncate it. One object becomes empty.
     let all = files(&tier);
     for (n, file) in all.iter().enumerate() {
         let mut bytes = std::fs::read(file).expect("reads");
@@ -198,21 +198,21 @@ fn damage_in_a_tier_is_a_miss_and_goes() {
     let b = site.server("b");
     for (path, body) in blobs() {
         let (status, _, got) = b.call("GET", &path, &[], b"");
-        // A flipped bit in a zstd frame may be one that does not count.
+        // A flipped bit in a zstd frame may have no effect.
         assert!(status == 404 || (status == 200 && got == body), "{path}: {status}");
     }
-    assert!(figure(&b, "damaged") as usize > all.len() / 2);
-    assert_eq!(figure(&b, "up"), 1, "damage is no outage");
+    assert!(tier_stat(&b, "damaged") as usize > all.len() / 2);
+    assert_eq!(tier_stat(&b, "up"), 1, "damage is no outage");
     let left = files(&tier).len();
     assert!(
-        left <= all.len() - figure(&b, "damaged") as usize,
+        left <= all.len() - tier_stat(&b, "damaged") as usize,
         "{left} of {} left",
         all.len()
     );
 }
 
 #[test]
-fn a_server_that_speaks_http_is_an_upstream() {
+fn http_server_works_as_upstream() {
     let dir = tempfile::tempdir().expect("a folder");
     let users = "[[access.users]]\nname = \"caches\"\npassword = \"p@:%\"\nrole = \"write\"\n";
     let upstream = start_with(dir.path(), &format!("[access]\nanonymous = \"none\"\n{users}"));
@@ -220,13 +220,13 @@ fn a_server_that_speaks_http_is_an_upstream() {
     let site = Site::new(|_| format!("[upstream]\nurl = \"http://caches:p%40%3A%25@{addr}/dav/shared\"\n"));
     let (a, b) = (site.server("a"), site.server("b"));
     put_all(&a);
-    wait_until("everything is sent", || figure(&a, "queued") == 0);
-    must_get_all(&b);
-    assert!(figure(&b, "hits") >= 21);
+    wait_until("everything is sent", || tier_stat(&a, "queued") == 0);
+    assert_all_served(&b);
+    assert!(tier_stat(&b, "hits") >= 21);
 }
 
 #[test]
-fn a_tier_that_hangs_costs_little_and_is_left_alone() {
+fn hanging_tier_opens_the_circuit_breaker() {
     let silent = TcpListener::bind("127.0.0.1:0").expect("listens");
     let addr = silent.local_addr().expect("bound");
     let site = Site::new(|_| format!("[upstream]\nurl = \"http://{addr}/x\"\ntimeout = \"200ms\"\nmode = \"write-through\"\n"));
@@ -235,26 +235,26 @@ fn a_tier_that_hangs_costs_little_and_is_left_alone() {
     for n in 0..40 {
         assert_eq!(a.status("GET", &format!("/gradle/{n:04x}"), b""), 404);
     }
-    assert_eq!(figure(&a, "up"), 0);
-    assert!(figure(&a, "failed") <= 10, "most are not even asked");
+    assert_eq!(tier_stat(&a, "up"), 0);
+    assert!(tier_stat(&a, "failed") <= 10, "most are not even asked");
     assert_eq!(a.status("PUT", "/gradle/0000", b"stored"), 200);
     assert_eq!(a.call("GET", "/gradle/0000", &[], b"").2, b"stored");
     assert!(MonoTime::now().since(begin) < Duration::from_secs(20));
     drop(a);
-    // From the queue, which has an end: what is beyond is not sent, and stored here all the same.
+    // The write-back queue is bounded. Excess blobs are not sent, but are still stored locally.
     let bounds = "mode = \"write-back\"\nqueue-max = 5\nparallel = 2\n";
     let site = Site::new(|_| format!("[upstream]\nurl = \"http://{addr}/x\"\ntimeout = \"200ms\"\n{bounds}"));
     let b = site.server("b");
     for n in 0..40 {
         assert_eq!(b.status("PUT", &format!("/gradle/{n:04x}"), b"stored"), 200);
-        assert!(figure(&b, "queued") <= 7);
+        assert!(tier_stat(&b, "queued") <= 7);
     }
-    assert!(figure(&b, "dropped") >= 30);
+    assert!(tier_stat(&b, "dropped") >= 30);
     assert_eq!(b.call("GET", "/gradle/0027", &[], b"").2, b"stored");
 }
 
 #[tokio::test]
-async fn a_result_counts_as_whole_where_a_tier_has_its_blobs() {
+async fn result_is_a_hit_if_a_tier_has_its_outputs() {
     let site = Site::new(folder("write-back"));
     let (a, b) = (site.server("a"), site.server("b"));
     let output = noise(2, 90_000);
@@ -275,7 +275,7 @@ async fn a_result_counts_as_whole_where_a_tier_has_its_blobs() {
     };
     let mut actions = ActionCacheClient::connect(a.url()).await.expect("connects");
     actions.update_action_result(update).await.expect("stores");
-    wait_until("everything is sent", || figure(&a, "queued") == 0);
+    wait_until("everything is sent", || tier_stat(&a, "queued") == 0);
 
     let mut cas = ContentAddressableStorageClient::connect(b.url()).await.expect("connects");
     let request = FindMissingBlobsRequest {
@@ -297,17 +297,17 @@ async fn a_result_counts_as_whole_where_a_tier_has_its_blobs() {
     );
     let other = actions.get_action_result(get("elsewhere")).await.expect_err("apart");
     assert_eq!(other.code(), tonic::Code::NotFound);
-    // Without its blob the result is held back, by a server that has neither.
+    // Without its output, the result is a miss on a new server.
     for file in files(&site.dir.path().join("tier/shared/cas")) {
         std::fs::remove_file(file).expect("removes");
     }
     let c = site.server("c");
     let mut actions = ActionCacheClient::connect(c.url()).await.expect("connects");
-    let held_back = actions.get_action_result(get("ci")).await.expect_err("is held back");
-    assert_eq!(held_back.code(), tonic::Code::NotFound);
+    let miss = actions.get_action_result(get("ci")).await.expect_err("is held back");
+    assert_eq!(miss.code(), tonic::Code::NotFound);
 }
 
-/// A database of one process, started from this very binary: see [`a_node_runs_where_it_is_asked_for`].
+/// A single-process cluster that runs in a copy of this test binary. See [`node_process_main`].
 struct Node {
     config: PathBuf,
     pd: SocketAddr,
@@ -317,11 +317,11 @@ struct Node {
 const NODE: &str = "FERRITE_NODE_CONFIG";
 
 impl Node {
-    /// Listens when it returns. A port that was free may be another test's by the time the node wants it; then others are tried.
+    /// Returns once the node listens. Retries with other ports if another test takes one first.
     fn new(dir: &Path, api: &str) -> Node {
-        let mut nodes = (0..5).map(|turn| Node::on_free_ports(&dir.join(format!("node-{turn}")), api));
+        let mut nodes = (0..5).map(|attempt| Node::on_free_ports(&dir.join(format!("node-{attempt}")), api));
         nodes
-            .find_map(|mut node| node.comes_up().then_some(node))
+            .find_map(|mut node| node.wait_until_listening().then_some(node))
             .expect("a node that starts")
     }
 
@@ -343,8 +343,8 @@ impl Node {
         node
     }
 
-    /// False if it ended instead.
-    fn comes_up(&mut self) -> bool {
+    /// Waits until the node listens. Returns false if it exits instead.
+    fn wait_until_listening(&mut self) -> bool {
         let child = self.child.as_mut().expect("was started");
         let mut has_ended = false;
         wait_until("a node listens", || {
@@ -356,9 +356,7 @@ impl Node {
 
     fn start(&mut self) {
         let mut command = Command::new(std::env::current_exe().expect("this binary"));
-        command
-            .args(["--exact", "a_node_runs_where_it_is_asked_for"])
-            .env(NODE, &self.config);
+        command.args(["--exact", "node_process_main"]).env(NODE, &self.config);
         self.child = Some(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("starts"));
     }
 
@@ -371,8 +369,8 @@ impl Node {
 
     fn signal(&self, signal: &str) {
         let id = self.child.as_ref().expect("runs").id().to_string();
-        let told = Command::new("kill").args([signal, &id]).status().expect("runs");
-        assert!(told.success());
+        let status = Command::new("kill").args([signal, &id]).status().expect("runs");
+        assert!(status.success());
     }
 
     fn tiers(&self, more: &str) -> String {
@@ -386,27 +384,27 @@ impl Drop for Node {
     }
 }
 
-/// Not a test but the process of one: without the variable there is nothing to do.
+/// The entry point of a [`Node`] process. As a test, without the variable, it does nothing.
 #[test]
-fn a_node_runs_where_it_is_asked_for() {
+fn node_process_main() {
     let Some(config) = std::env::var_os(NODE) else { return };
     let text = std::fs::read_to_string(config).expect("reads");
     server::node::run(toml::from_str(&text).expect("a configuration")).expect("runs");
 }
 
 #[test]
-fn a_cluster_is_shared_and_may_go_and_come_back() {
+fn cluster_is_shared_and_its_restart_is_tolerated() {
     let dir = tempfile::tempdir().expect("a folder");
     let mut node = Node::new(dir.path(), "v1");
     let site = Site::new(|_| node.tiers("prefix = \"cache/\"\n"));
     let first = site.server("first");
-    // The cluster takes a moment to be there; until then everything is a miss.
+    // The cluster takes a moment to start, and everything is a miss until then.
     wait_until("the cluster is there", || {
         assert_eq!(first.status("PUT", "/probe/gradle/00", b"x"), 200);
-        figure(&first, "sent") > 0
+        tier_stat(&first, "sent") > 0
     });
     drop(first);
-    two_servers_share(&site);
+    assert_tier_is_shared(&site);
 
     let b = site.server("b");
     node.kill();
@@ -421,12 +419,12 @@ fn a_cluster_is_shared_and_may_go_and_come_back() {
     }
     assert!(MonoTime::now().since(begin) < Duration::from_secs(30), "nothing waits for it");
     node.start();
-    wait_until("what was stored meanwhile is sent", || figure(&b, "queued") == 0);
+    wait_until("what was stored meanwhile is sent", || tier_stat(&b, "queued") == 0);
     let d = site.server("d");
     wait_until("another server gets it", || d.call("GET", &path, &[], b"").2 == late);
 }
 
-/// Keys in the cluster that begin so.
+/// Counts the keys in the cluster that start with `prefix`.
 async fn keys(client: &client::RawClient, prefix: &str) -> usize {
     let range = client::KeyRange::prefix(prefix.to_owned());
     let options = client::ScanOptions {
@@ -438,21 +436,21 @@ async fn keys(client: &client::RawClient, prefix: &str) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_killed_server_had_to_send_is_sent_and_what_it_left_is_removed() {
+async fn queue_survives_a_kill_and_orphaned_chunks_are_swept() {
     let dir = tempfile::tempdir().expect("a folder");
     let mut node = Node::new(dir.path(), "v1");
     let site = Site::new(|_| node.tiers("prefix = \"cache/\"\nparallel = 1\n"));
     let first = site.server("first");
     wait_until("the cluster is there", || {
         assert_eq!(first.status("PUT", "/probe/gradle/00", b"x"), 200);
-        figure(&first, "sent") > 0
+        tier_stat(&first, "sent") > 0
     });
     put_all(&first);
-    wait_until("everything is sent", || figure(&first, "queued") == 0);
+    wait_until("everything is sent", || tier_stat(&first, "queued") == 0);
     let client = client::RawClient::connect(&[node.pd.to_string()], client::ClientOptions::default()).await;
     let client = client.expect("connects");
     let whole = keys(&client, "cache/cas/d/").await;
-    // Killed in the midst of a large blob: its chunks are there without a record, and behind it others wait.
+    // Kill the server while it sends a large blob. Its chunks have no record, and other blobs are queued behind it.
     let large = noise(13, 60_000_000);
     let path = format!("/cas/{}", Key::sha256(&large));
     assert_eq!(first.status("PUT", &path, &large), 200);
@@ -466,7 +464,7 @@ async fn what_a_killed_server_had_to_send_is_sent_and_what_it_left_is_removed() 
     node.signal("-CONT");
     let left = keys(&client, "cache/cas/d/").await;
     assert!(left > whole && left < whole + 58, "{left} of {whole} and 58");
-    // What began a day ago is over; these are as old as the test says.
+    // The server sweeps only uploads that are a day old, so sweep directly with a smaller age.
     let config = build_cache::config::FerriteConfig {
         endpoints: vec![node.pd.to_string()],
         prefix: "cache/".into(),
@@ -478,20 +476,20 @@ async fn what_a_killed_server_had_to_send_is_sent_and_what_it_left_is_removed() 
         0,
         "too young"
     );
-    // Names of uploads tell the second in which they began.
+    // Upload IDs have a resolution of one second.
     let begun = base::WallTime::now().seconds();
     wait_until("the second is over", || base::WallTime::now().seconds() > begun);
     assert_eq!(tier.sweep_older(Duration::ZERO).await.expect("sweeps"), 1);
     assert_eq!(keys(&client, "cache/cas/d/").await, whole, "those that records name stay");
     assert_eq!(tier.sweep_older(Duration::ZERO).await.expect("sweeps"), 0);
-    must_get_all(&site.server("second"));
-    // The same data again, and the cluster too: what waited is sent, the large one with it.
+    assert_all_served(&site.server("second"));
+    // After both restart, the queued blobs are sent, including the large one.
     node.kill();
     node.start();
     let first = site.server("first");
-    wait_until("what waited is sent", || figure(&first, "queued") == 0);
-    assert_eq!(figure(&first, "dropped"), 0);
-    assert_eq!(figure(&first, "sent"), 51);
+    wait_until("what waited is sent", || tier_stat(&first, "queued") == 0);
+    assert_eq!(tier_stat(&first, "dropped"), 0);
+    assert_eq!(tier_stat(&first, "sent"), 51);
     let third = site.server("third");
     assert!(third.call("GET", &path, &[], b"").2 == large);
     for number in 0..50 {
@@ -508,8 +506,8 @@ fn blobs_in_a_cluster_with_time_to_live_are_shared() {
     let first = site.server("first");
     wait_until("the cluster is there", || {
         assert_eq!(first.status("PUT", "/probe/gradle/00", b"x"), 200);
-        figure(&first, "sent") > 0
+        tier_stat(&first, "sent") > 0
     });
     drop(first);
-    two_servers_share(&site);
+    assert_tier_is_shared(&site);
 }

@@ -1,4 +1,4 @@
-//! TLS with certificates of clients: who has one that the authority signed is known by it, who has none is turned away.
+//! TLS with client certificates: a valid one identifies its user, and other clients are rejected.
 
 mod common;
 
@@ -18,7 +18,7 @@ fn der(pem: &str) -> CertificateDer<'static> {
     CertificateDer::from_pem_slice(pem.as_bytes()).expect("a certificate")
 }
 
-/// One request; `None` if the server breaks off.
+/// Sends one request and returns its status, or `None` if the server closes the connection.
 fn call(addr: &str, roots: &CertificateDer<'static>, client: Option<&Issued>, method: &str, path: &str) -> Option<u16> {
     let mut store = RootCertStore::empty();
     store.add(roots.clone()).expect("an authority");
@@ -41,14 +41,14 @@ fn call(addr: &str, roots: &CertificateDer<'static>, client: Option<&Issued>, me
     let mut io = StreamOwned::new(connection, TcpStream::connect(addr).expect("connects"));
     let head = format!("{method} {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\ncontent-length: 1\r\n\r\nx");
     io.write_all(head.as_bytes()).ok()?;
-    let mut answer = Vec::new();
-    // Some peers close without a farewell.
-    let _end = io.read_to_end(&mut answer);
-    String::from_utf8_lossy(&answer).split(' ').nth(1)?.parse().ok()
+    let mut response = Vec::new();
+    // Some peers close without `close_notify`.
+    let _end = io.read_to_end(&mut response);
+    String::from_utf8_lossy(&response).split(' ').nth(1)?.parse().ok()
 }
 
 #[test]
-fn a_client_is_known_by_its_certificate() {
+fn client_certificate_identifies_the_user() {
     let dir = tempfile::tempdir().expect("a folder");
     let [servers, clients, strangers] = ["servers", "clients", "strangers"].map(Authority::new);
     let [ci, other] = ["ci", "other"].map(|name| clients.issue(name));
@@ -68,25 +68,25 @@ fn a_client_is_known_by_its_certificate() {
         let data = dir.path().join(format!("data-{is_required}"));
         let server = start_with(&data, &text);
         let call = |client, method, path| call(&server.addr, &roots, client, method, path);
-        // Known by its fingerprint: writes where it may.
+        // The fingerprint identifies the user, who may write only to its instances.
         assert_eq!(call(Some(&ci), "PUT", "/ci/dav/a"), Some(201));
         assert_eq!(call(Some(&ci), "PUT", "/release/dav/a"), Some(403));
         assert_eq!(call(Some(&ci), "GET", "/ci/dav/a"), Some(200));
-        // Signed by the authority, but nobody's: reads.
+        // A valid certificate without a user may only read.
         assert_eq!(call(Some(&other), "GET", "/ci/dav/a"), Some(200));
         assert!(matches!(call(Some(&other), "PUT", "/ci/dav/b"), Some(401 | 403)));
-        // Signed by somebody else: no connection at all.
+        // A certificate from another CA fails the handshake.
         assert_eq!(call(Some(&stranger), "GET", "/ci/dav/a"), None);
-        // Without one: nobody, or no connection.
+        // Without a certificate, the client is anonymous or fails the handshake.
         let without = call(None, "GET", "/ci/dav/a");
         assert_eq!(without, if is_required { None } else { Some(401) });
-        // In the clear there is nothing to be had.
+        // Plain HTTP is not served.
         let mut plain = TcpStream::connect(&server.addr).expect("connects");
         plain
             .write_all(b"GET /ci/dav/a HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n")
             .expect("sends");
-        let mut answer = Vec::new();
-        let _end = plain.read_to_end(&mut answer);
-        assert!(!answer.starts_with(b"HTTP/1.1 200"));
+        let mut response = Vec::new();
+        let _end = plain.read_to_end(&mut response);
+        assert!(!response.starts_with(b"HTTP/1.1 200"));
     }
 }

@@ -37,7 +37,7 @@ fn an_entry_stays_below_120_bytes() {
     assert!(bytes <= 116.0, "{bytes} bytes an entry, and 4 more in its segment's list");
 }
 
-/// The index against a map: contents, sums, and that victims come out until nothing is left.
+/// Compares the index with a map: contents, totals, and that eviction empties it.
 #[test]
 fn agrees_with_a_model() {
     let mut rng = SmallRng::seed_from_u64(7);
@@ -72,7 +72,7 @@ fn agrees_with_a_model() {
     assert!(index.is_empty() && index.stored() == 0);
 }
 
-/// Builds reuse a working set with a long tail, while every few thousand requests something reads far more blobs than fit, once.
+/// Builds reuse a working set with a long tail. Every few thousand requests, a scan reads more blobs than fit, each only once.
 fn trace() -> Vec<u64> {
     let mut rng = SmallRng::seed_from_u64(99);
     let mut requests = Vec::new();
@@ -90,7 +90,7 @@ fn trace() -> Vec<u64> {
     requests
 }
 
-const ROOM: u64 = 1000;
+const CAPACITY: u64 = 1000;
 
 fn hits_segmented(trace: &[u64]) -> usize {
     let mut index = Index::default();
@@ -101,7 +101,7 @@ fn hits_segmented(trace: &[u64]) -> usize {
             continue;
         }
         index.insert(entry(n, 1));
-        while index.stored() > ROOM {
+        while index.stored() > CAPACITY {
             let victim = index.victim().expect("not empty").key;
             index.remove(&victim);
         }
@@ -118,7 +118,7 @@ fn hits_plain(trace: &[u64]) -> usize {
             queue.remove(at);
         }
         queue.push_back(*n);
-        if queue.len() as u64 > ROOM {
+        if queue.len() as u64 > CAPACITY {
             queue.pop_front();
         }
     }

@@ -45,7 +45,7 @@ pub async fn move_to_cas(cache: &Cache, scope: Scope<'_>, result: &mut ActionRes
             inlined.clone()
         };
         let (id, _) = scope.id(digest.get_or_insert_with(|| digest_of(&content, scope.content)))?;
-        if cache.renew_here(vec![id.key]).await?[0].is_none() {
+        if cache.renew_local(vec![id.key]).await?[0].is_none() {
             cache.put(id, content, Coding::Identity).await?;
         }
     }

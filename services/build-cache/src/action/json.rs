@@ -5,21 +5,22 @@ use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 
 use crate::proto::reapi::Digest;
 
-/// Digests anywhere in a text, as protobuf's mapping to JSON writes them. None where it is not JSON.
-pub(super) fn named_in_json(text: &[u8]) -> Vec<Digest> {
+/// Returns all digests in protobuf's JSON mapping, at any depth. Returns nothing for invalid JSON.
+pub(super) fn find_digests(text: &[u8]) -> Vec<Digest> {
     let mut found = Vec::new();
     let mut json = serde_json::Deserializer::from_slice(text);
-    let read = Named(&mut found).deserialize(&mut json);
+    let read = DigestCollector(&mut found).deserialize(&mut json);
     match read.and_then(|_| json.end()) {
         Ok(()) => found,
         Err(_) => Vec::new(),
     }
 }
 
-/// Gathers the digests in a value of JSON, and keeps nothing else of it: values take many times their text in memory. Gives the value if it is text.
-struct Named<'a>(&'a mut Vec<Digest>);
+/// Collects the digests in a JSON value without building it, because a parsed value is many times larger than its text. Yields
+/// the value if it is a string.
+struct DigestCollector<'a>(&'a mut Vec<Digest>);
 
-impl<'de> DeserializeSeed<'de> for Named<'_> {
+impl<'de> DeserializeSeed<'de> for DigestCollector<'_> {
     type Value = Option<String>;
 
     fn deserialize<D: Deserializer<'de>>(self, value: D) -> Result<Option<String>, D::Error> {
@@ -27,7 +28,7 @@ impl<'de> DeserializeSeed<'de> for Named<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Named<'_> {
+impl<'de> Visitor<'de> for DigestCollector<'_> {
     type Value = Option<String>;
 
     fn expecting(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -59,14 +60,14 @@ impl<'de> Visitor<'de> for Named<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut values: A) -> Result<Option<String>, A::Error> {
-        while values.next_element_seed(Named(self.0))?.is_some() {}
+        while values.next_element_seed(DigestCollector(self.0))?.is_some() {}
         Ok(None)
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Option<String>, A::Error> {
         let (mut hash, mut size) = (None, None);
         while let Some(name) = fields.next_key::<String>()? {
-            let text = fields.next_value_seed(Named(self.0))?;
+            let text = fields.next_value_seed(DigestCollector(self.0))?;
             match &*name {
                 "hash" => hash = text.filter(|hash| Key::from_hex(hash).is_some()),
                 "sizeBytes" => size = text.and_then(|size| size.parse().ok()),
@@ -84,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn digests_are_found_wherever_they_stand_in_json() {
+    fn finds_digests_at_any_depth() {
         let (hash, other) = ("ab".repeat(32), "cd".repeat(32));
         let digest = |hash: &str, size: &str| format!(r#"{{"hash":"{hash}","sizeBytes":{size}}}"#);
         let named = [digest(&hash, r#""1""#), digest(&other, r#""2""#)];
@@ -94,12 +95,7 @@ mod tests {
             r#"[null,true,-1,1.5,"hash"]"#.to_owned(),
         ];
         let text = format!(r#"{{"a":[[{}],{}],"b":{{"c":{}}}}}"#, named[0], others.join(","), named[1]);
-        let sizes = |text: &str| -> Vec<i64> {
-            named_in_json(text.as_bytes())
-                .iter()
-                .map(|digest| digest.size_bytes)
-                .collect()
-        };
+        let sizes = |text: &str| -> Vec<i64> { find_digests(text.as_bytes()).iter().map(|digest| digest.size_bytes).collect() };
         assert_eq!(sizes(&text), [1, 2]);
         assert!(
             sizes(&text[1..]).is_empty() && sizes(&format!("{text}}}")).is_empty(),

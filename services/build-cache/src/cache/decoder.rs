@@ -7,30 +7,30 @@ use zstd::stream::raw::{DParameter, Decoder, Operation};
 
 use crate::error::Error;
 
-/// Largest window of a compressed upload, as a power of two; what zstd's levels up to 19 use.
+/// The maximum window of a compressed upload, as a power of two. It covers zstd levels up to 19.
 const WINDOW_LOG: u32 = 23;
 
-/// Whether a body begins with a frame, or one to be skipped (RFC 8878, section 3.1).
+/// Returns true if the body starts with a zstd frame or a skippable frame (RFC 8878, section 3.1).
 pub(super) fn is_zstd(pieces: &[Bytes]) -> bool {
     let magic: Vec<u8> = pieces.iter().flatten().take(4).copied().collect();
     matches!(magic[..], [0x28, 0xB5, 0x2F, 0xFD] | [0x50..=0x5F, 0x2A, 0x4D, 0x18])
 }
 
-/// Decodes a body. What comes out is bounded by the upload's declared length, step by step: a bomb is refused when it passes it.
+/// Decodes a body. The output is checked against the declared length at every step, which stops compression bombs.
 ///
-/// Frames that hold what a frame at rest does ([`Upload::write_frame`]) are kept as they came, which spares compressing again; others
-/// are decoded and compressed anew, since a range of a blob can only be read where frames are small.
+/// Frames that match the store's framing ([`Upload::write_frame`]) are stored unchanged. Others are recompressed, because range
+/// reads need small frames.
 pub(super) struct Zstd {
     decoder: Decoder<'static>,
-    /// Every frame that began has ended.
-    is_whole: bool,
+    /// No frame is partially decoded.
+    is_at_frame_end: bool,
     has_begun: bool,
     out: Vec<u8>,
-    /// The frame under way and what it held so far, while it may be kept.
+    /// The current frame and its content so far, while it may still be stored unchanged.
     frame: Vec<u8>,
     content: Vec<u8>,
-    /// The frame under way is too large to be kept, or does not start where one at rest does.
-    is_plain: bool,
+    /// The current frame is too large or misaligned, so it must be recompressed.
+    must_recompress: bool,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -41,62 +41,62 @@ impl Zstd {
         decoder.set_parameter(window).map_err(|_| Error::Compression)?;
         Ok(Zstd {
             decoder,
-            is_whole: true,
+            is_at_frame_end: true,
             has_begun: false,
             out: vec![0; 64 << 10],
             frame: Vec::new(),
             content: Vec::new(),
-            is_plain: false,
+            must_recompress: false,
             _permit: permit,
         })
     }
 
     /// Returns true if the input so far is one or more complete frames.
     pub(super) fn is_complete(&self) -> bool {
-        self.is_whole && self.has_begun
+        self.is_at_frame_end && self.has_begun
     }
 
     pub(super) fn write(&mut self, mut bytes: &[u8], upload: &mut Upload) -> Result<(), Error> {
-        // With nothing to read the decoder would wait for another frame.
+        // Without input, the decoder would wait for another frame.
         if bytes.is_empty() {
             return Ok(());
         }
         loop {
-            if self.is_whole {
-                self.is_plain = !upload.is_aligned();
+            if self.is_at_frame_end {
+                self.must_recompress = !upload.is_aligned();
             }
             let step = self.decoder.run_on_buffers(bytes, &mut self.out);
             let step = step.map_err(|_| Error::Compression)?;
             let (read, rest) = bytes.split_at(step.bytes_read);
             let written = step.bytes_written;
-            self.is_whole = step.remaining == 0;
+            self.is_at_frame_end = step.remaining == 0;
             self.has_begun |= !read.is_empty();
-            self.take(read, written, upload)?;
+            self.forward(read, written, upload)?;
             bytes = rest;
-            // A full buffer may have more behind it, unless the frame has ended.
-            if bytes.is_empty() && (self.is_whole || written < self.out.len()) {
+            // After a full buffer, more output may be pending unless the frame has ended.
+            if bytes.is_empty() && (self.is_at_frame_end || written < self.out.len()) {
                 return Ok(());
             }
         }
     }
 
-    /// Passes on what came out of `read`: `written` bytes of `out`.
-    fn take(&mut self, read: &[u8], written: usize, upload: &mut Upload) -> Result<(), Error> {
-        if self.is_plain {
+    /// Forwards the first `written` bytes of `out`, which were decoded from `read`.
+    fn forward(&mut self, read: &[u8], written: usize, upload: &mut Upload) -> Result<(), Error> {
+        if self.must_recompress {
             return Ok(upload.write(&self.out[..written])?);
         }
         self.frame.extend_from_slice(read);
         self.content.extend_from_slice(&self.out[..written]);
         let is_small = self.content.len() <= FRAME && self.frame.len() <= FRAME + 64;
-        match (is_small, self.is_whole) {
+        match (is_small, self.is_at_frame_end) {
             (true, false) => Ok(()),
             (true, true) => {
                 upload.write_frame(&self.content, &self.frame)?;
-                self.forget();
+                self.clear_frame();
                 Ok(())
             }
             (false, _) => {
-                self.is_plain = true;
+                self.must_recompress = true;
                 self.flush(upload)
             }
         }
@@ -104,11 +104,11 @@ impl Zstd {
 
     fn flush(&mut self, upload: &mut Upload) -> Result<(), Error> {
         let content = std::mem::take(&mut self.content);
-        self.forget();
+        self.clear_frame();
         Ok(upload.write(&content)?)
     }
 
-    fn forget(&mut self) {
+    fn clear_frame(&mut self) {
         self.content.clear();
         self.frame.clear();
     }

@@ -13,7 +13,7 @@ const ID: Id<'_> = Id {
     instance: "ci",
 };
 
-/// Over a tier that is a folder, and is sent to before an upload is answered. `options`: more of the tier.
+/// Returns a cache with a write-through tier in a directory. `options` are added to the tier's section.
 fn cache(dir: &Path, options: &str) -> Cache {
     let dir = dir.display();
     let text = format!(
@@ -26,16 +26,16 @@ fn cache(dir: &Path, options: &str) -> Cache {
 }
 
 #[tokio::test]
-async fn a_client_that_goes_away_takes_no_blob_from_the_tiers() {
+async fn blob_reaches_the_tiers_after_a_disconnect() {
     let dir = tempfile::tempdir().expect("a folder");
     let cache = cache(dir.path(), "");
     let put = cache.put(ID, Bytes::from_static(b"x"), Coding::Identity);
     assert!(put.now_or_never().is_none(), "waits for the tier");
-    must_be_sent(&cache, &[ID], &dir.path().join("tier/named")).await;
+    wait_until_sent(&cache, &[ID], &dir.path().join("tier/named")).await;
 }
 
-/// To this folder, while these are used.
-async fn must_be_sent(cache: &Cache, ids: &[Id<'_>], folder: &Path) {
+/// Keeps using `ids` until `folder` appears in the tier.
+async fn wait_until_sent(cache: &Cache, ids: &[Id<'_>], folder: &Path) {
     let sent = async {
         while !folder.exists() {
             cache.renew(ids).await.expect("looks");
@@ -45,9 +45,9 @@ async fn must_be_sent(cache: &Cache, ids: &[Id<'_>], folder: &Path) {
     tokio::time::timeout(Duration::from_secs(60), sent).await.expect("is sent");
 }
 
-/// No client would do it, since all are told that it is here. Under the name another server may have stored what is newer.
+/// No client uploads it again, because all of them get hits. A named entry is not resent: the tier may have a newer value.
 #[tokio::test]
-async fn content_that_is_used_is_sent_again_before_a_tier_forgets_it() {
+async fn used_content_is_resent_before_it_expires() {
     let dir = tempfile::tempdir().expect("a folder");
     let (cache, tier) = (cache(dir.path(), "ttl = \"4s\"\n"), dir.path().join("tier"));
     let content = Id {
@@ -60,27 +60,27 @@ async fn content_that_is_used_is_sent_again_before_a_tier_forgets_it() {
         assert_eq!(put.expect("is stored"), 1);
     }
     std::fs::remove_dir_all(&tier).expect("was sent");
-    must_be_sent(&cache, &[ID, content], &tier.join("cas")).await;
+    wait_until_sent(&cache, &[ID, content], &tier.join("cas")).await;
     assert_eq!(cache.tiers.drain(Duration::from_secs(60)).await, 0);
     assert!(!tier.join("named").exists());
 }
 
-/// Content that does not shrink, and the same as zstd.
+/// Returns incompressible content and its zstd encoding.
 fn noise() -> (Vec<u8>, Bytes) {
     let content: Vec<u8> = (0..100_000u64)
         .flat_map(|n| n.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes())
         .collect();
-    let packed = Bytes::from(zstd::bulk::compress(&content, 1).expect("compresses"));
-    (content, packed)
+    let compressed = Bytes::from(zstd::bulk::compress(&content, 1).expect("compresses"));
+    (content, compressed)
 }
 
-/// They hold all decoders that there are for who comes slowly.
+/// The slow uploads occupy all streaming decoders.
 #[tokio::test]
-async fn slow_compressed_uploads_hold_up_no_others() {
+async fn slow_compressed_uploads_do_not_block_others() {
     let dir = tempfile::tempdir().expect("a folder");
     let cache = cache(dir.path(), "");
-    let (content, packed) = noise();
-    let (start, rest) = (packed.slice(..2 * BATCH), packed.slice(2 * BATCH..));
+    let (content, compressed) = noise();
+    let (start, rest) = (compressed.slice(..2 * BATCH), compressed.slice(2 * BATCH..));
     let mut slow = Vec::new();
     for _ in 0..=DECODERS {
         let mut incoming = cache.upload(ID, Some(content.len() as u64), Coding::Zstd).expect("begins");
@@ -95,15 +95,15 @@ async fn slow_compressed_uploads_hold_up_no_others() {
         assert_eq!(last.finish().await.expect("is stored"), content.len() as u64);
         assert!(cache.read(ID, u64::MAX).await.expect("reads").expect("is there") == content);
         assert!(cache.remove(ID).await.expect("removes"));
-        slow.clear(); // the next one gets a decoder on its way
+        slow.clear(); // the next one gets a decoder midway
     }
     let small = Bytes::from(zstd::bulk::compress(b"small", 1).expect("compresses"));
     assert_eq!(cache.put(ID, small, Coding::Zstd).await.expect("is stored"), 5);
 }
 
-/// A large one would hold a thread for seconds.
+/// Decoding a large spool in one task would occupy a thread for seconds.
 #[test]
-fn what_waited_for_a_decoder_takes_turns_with_others() {
+fn spooled_upload_yields_between_pieces() {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .max_blocking_threads(1)
@@ -113,38 +113,38 @@ fn what_waited_for_a_decoder_takes_turns_with_others() {
         let cache = cache(dir.path(), "");
         let _all = cache.decoders.try_acquire_many(DECODERS as u32).expect("are free");
         let mut incoming = cache.upload(ID, None, Coding::Zstd).expect("begins");
-        let (_, packed) = noise();
-        incoming.write(packed.clone()).await.expect("takes it");
-        let (finish, mut turns) = (tokio::spawn(incoming.keep()), 0);
+        let (_, compressed) = noise();
+        incoming.write(compressed.clone()).await.expect("takes it");
+        let (finish, mut turns) = (tokio::spawn(incoming.finish_local()), 0);
         while !finish.is_finished() {
             blocking(|| Ok::<_, Error>(())).await.expect("does nothing");
             turns += 1;
         }
         finish.await.expect("ends").expect("is stored");
-        assert!(turns >= packed.len() / FRAME, "{turns} turns");
+        assert!(turns >= compressed.len() / FRAME, "{turns} turns");
     });
 }
 
-/// It would take the room of what is there, for nothing.
+/// Spooling it would evict other blobs for nothing.
 #[tokio::test]
-async fn what_cannot_be_the_content_does_not_wait_for_a_decoder() {
+async fn invalid_upload_is_rejected_before_spooling() {
     let dir = tempfile::tempdir().expect("a folder");
     let cache = cache(dir.path(), "");
     let _all = cache.decoders.try_acquire_many(DECODERS as u32).expect("are free");
-    let (content, packed) = noise();
+    let (content, compressed) = noise();
     let mut incoming = cache.upload(ID, None, Coding::Zstd).expect("begins");
-    let refused = incoming.write(Bytes::from(content)).await;
-    assert!(matches!(refused, Err(Error::Compression)), "{refused:?}");
+    let result = incoming.write(Bytes::from(content)).await;
+    assert!(matches!(result, Err(Error::Compression)), "{result:?}");
     let mut incoming = cache.upload(ID, Some(400_000), Coding::Zstd).expect("begins");
-    let refused = incoming.write(packed).await;
+    let result = incoming.write(compressed).await;
     assert!(
-        matches!(refused, Err(Error::Store(blob_store::Error::TooLarge { .. }))),
-        "{refused:?}"
+        matches!(result, Err(Error::Store(blob_store::Error::TooLarge { .. }))),
+        "{result:?}"
     );
 }
 
 #[tokio::test]
-async fn empty_parts_of_an_upload_are_not_kept() {
+async fn empty_pieces_are_not_buffered() {
     let dir = tempfile::tempdir().expect("a folder");
     let mut incoming = cache(dir.path(), "").upload(ID, None, Coding::Identity).expect("begins");
     for _ in 0..10 {

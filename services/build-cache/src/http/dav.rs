@@ -1,23 +1,24 @@
-//! As much of WebDAV as sccache and Maven speak: folders exist always, files when they are there.
+//! The subset of WebDAV that sccache and Maven use. Every directory is reported to exist.
 
 use ::http::{HeaderValue, Method, Response, StatusCode, header};
 
 use super::{Call, Service, status, typed};
 use crate::body::Body;
 use crate::error::Error;
-use crate::name::What;
+use crate::name::TargetKind;
 
 impl Service {
     pub(super) async fn dav<B>(&self, call: &Call<'_, B>, method: &Method) -> Result<Response<Body>, Error> {
         call.caller.check_read()?;
         let path = call.request.uri().path();
         match (method.as_str(), &call.target.what) {
-            ("PROPFIND", What::Folder) => Ok(found(path, None)),
-            ("PROPFIND", What::Blob { key, content, .. }) => match self.cache.renew(&[call.target.id(*key, *content)]).await?[..]
-            {
-                [Some(len)] => Ok(found(path, Some(len))),
-                _ => Err(Error::NotFound),
-            },
+            ("PROPFIND", TargetKind::Folder) => Ok(propfind_response(path, None)),
+            ("PROPFIND", TargetKind::Blob { key, content, .. }) => {
+                match self.cache.renew(&[call.target.id(*key, *content)]).await?[..] {
+                    [Some(len)] => Ok(propfind_response(path, Some(len))),
+                    _ => Err(Error::NotFound),
+                }
+            }
             ("MKCOL", _) => {
                 call.caller.check_write(&call.target.instance)?;
                 Ok(status(StatusCode::CREATED))
@@ -30,15 +31,15 @@ impl Service {
                 fields.insert(header::ALLOW, HeaderValue::from_static(methods));
                 Ok(response)
             }
-            ("GET" | "HEAD", What::Folder) => Ok(status(StatusCode::OK)),
-            ("DELETE", What::Folder) => Ok(status(StatusCode::NO_CONTENT)),
+            ("GET" | "HEAD", TargetKind::Folder) => Ok(status(StatusCode::OK)),
+            ("DELETE", TargetKind::Folder) => Ok(status(StatusCode::NO_CONTENT)),
             _ => Ok(status(StatusCode::METHOD_NOT_ALLOWED)),
         }
     }
 }
 
-/// What PROPFIND wants to read: a file with its length, or a folder.
-fn found(path: &str, len: Option<u64>) -> Response<Body> {
+/// Returns the PROPFIND response for a file of length `len`, or for a directory if `len` is `None`.
+fn propfind_response(path: &str, len: Option<u64>) -> Response<Body> {
     let kind = match len {
         Some(len) => format!("<D:resourcetype/><D:getcontentlength>{len}</D:getcontentlength>"),
         None => "<D:resourcetype><D:collection/></D:resourcetype>".to_owned(),

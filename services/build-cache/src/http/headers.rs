@@ -1,9 +1,9 @@
-//! Headers whose values are small languages: `Range`, `Accept-Encoding`.
+//! Parsers for `Range` and `Accept-Encoding`.
 
 use ::http::HeaderValue;
 
-/// Reads a range of a blob with `len` bytes, as `[start, end)`. `None`: not a single range, answered with all of it.
-/// `Err`: beyond the end.
+/// Parses a range of a blob of `len` bytes into `[start, end)`. Returns `None` if the value is not a single range and must be
+/// ignored, and `Err` if the range is unsatisfiable.
 pub(crate) fn range(value: &[u8], len: u64) -> Option<Result<(u64, u64), ()>> {
     let text = std::str::from_utf8(value).ok()?.strip_prefix("bytes=")?;
     let (first, last) = text.split_once('-')?;
@@ -15,7 +15,7 @@ pub(crate) fn range(value: &[u8], len: u64) -> Option<Result<(u64, u64), ()>> {
     Some(if start < end { Ok((start, end)) } else { Err(()) })
 }
 
-/// Whether one of the codings is zstd, and not with a weight of nothing.
+/// Returns true if zstd is listed without `q=0`.
 pub(crate) fn accepts_zstd(value: &HeaderValue) -> bool {
     let mut codings = value.as_bytes().split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
     codings.any(|coding| {
@@ -29,8 +29,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_are_cut_to_what_there_is() {
-        for (value, wanted) in [
+    fn ranges_are_clamped_to_the_blob() {
+        for (value, expected) in [
             ("bytes=0-0", Some(Ok((0, 1)))),
             ("bytes=2-", Some(Ok((2, 10)))),
             ("bytes=-3", Some(Ok((7, 10)))),
@@ -44,13 +44,13 @@ mod tests {
             ("bytes=0-18446744073709551615", None),
             ("lines=1-2", None),
         ] {
-            assert_eq!(range(value.as_bytes(), 10), wanted, "{value}");
+            assert_eq!(range(value.as_bytes(), 10), expected, "{value}");
         }
     }
 
     #[test]
-    fn codings_are_read_with_their_weights() {
-        for (value, wanted) in [
+    fn accept_encoding_respects_weights() {
+        for (value, expected) in [
             ("zstd", true),
             ("gzip, zstd", true),
             ("zstd;q=0.5", true),
@@ -59,7 +59,7 @@ mod tests {
             ("*", false),
             ("xzstd", false),
         ] {
-            assert_eq!(accepts_zstd(&HeaderValue::from_static(value)), wanted, "{value}");
+            assert_eq!(accepts_zstd(&HeaderValue::from_static(value)), expected, "{value}");
         }
     }
 }

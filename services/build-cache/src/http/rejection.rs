@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn a_storage_error_during_a_read_is_a_miss() {
-        let error = Error::Store(blob_store::Error::Damaged);
+        let error = Error::Store(blob_store::Error::Corrupt);
         for protocol in [
             Protocol::Bazel,
             Protocol::Gradle,

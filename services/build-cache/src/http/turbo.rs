@@ -1,4 +1,4 @@
-//! What Turborepo asks beside its artifacts: whether the cache is on, which artifacts are there, and headers that come back.
+//! Turborepo's status, event and query endpoints, and the headers that are stored with its artifacts.
 
 use ::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
 use blob_store::{Content, Key};
@@ -6,23 +6,23 @@ use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use serde_json::{Map, Value, json};
 
-use super::{Call, Service, json as answer, status};
+use super::{Call, Service, json as json_response, status};
 use crate::body::Body;
 use crate::cache::Coding;
 use crate::error::Error;
-use crate::name::{Target, What, team, turbo_key};
+use crate::name::{Target, TargetKind, team, turbo_key};
 
-/// Headers of an artifact that its reader gets back: the signature, the time that the task took, and of which commit with which changes it is.
-const KEPT: [HeaderName; 4] = [
+/// The headers that are returned with an artifact: its signature, task duration, commit and hash of uncommitted changes.
+const STORED_HEADERS: [HeaderName; 4] = [
     HeaderName::from_static("x-artifact-tag"),
     HeaderName::from_static("x-artifact-duration"),
     HeaderName::from_static("x-artifact-sha"),
     HeaderName::from_static("x-artifact-dirty-hash"),
 ];
-/// Largest body of a query or of events.
+/// The maximum body size of a query or an event report.
 const BODY_MAX: usize = 1 << 20;
-/// Largest set of kept headers.
-const KEPT_MAX: u64 = 16 << 10;
+/// The maximum total size of the stored headers.
+const STORED_HEADERS_MAX: u64 = 16 << 10;
 
 impl Service {
     pub(super) async fn turbo<B>(&self, call: Call<'_, B>) -> Result<Response<Body>, Error>
@@ -32,12 +32,12 @@ impl Service {
     {
         call.caller.check_read()?;
         match (&call.target.what, call.request.method()) {
-            (What::TurboStatus, &Method::GET) => Ok(answer(StatusCode::OK, &json!({ "status": "enabled" }))),
-            (What::TurboEvents, &Method::POST) => {
+            (TargetKind::TurboStatus, &Method::GET) => Ok(json_response(StatusCode::OK, &json!({ "status": "enabled" }))),
+            (TargetKind::TurboEvents, &Method::POST) => {
                 self.small_body(call).await?;
-                Ok(answer(StatusCode::OK, &json!({})))
+                Ok(json_response(StatusCode::OK, &json!({})))
             }
-            (What::TurboQuery, &Method::POST) => {
+            (TargetKind::TurboQuery, &Method::POST) => {
                 let team = team(call.request.uri().query().unwrap_or_default());
                 let target = call.target;
                 let body = self.small_body(call).await?;
@@ -57,14 +57,14 @@ impl Service {
         Ok(body.map_err(Error::Body)?.to_bytes())
     }
 
-    /// `{"hashes": [..]}` is answered with what is known of each.
+    /// Handles `{"hashes": [..]}` by returning the metadata of each artifact.
     async fn turbo_query(&self, target: &Target, team: &str, body: &[u8]) -> Result<Response<Body>, Error> {
-        const WANTED: Error = Error::Malformed("invalid query: expected {\"hashes\": [..]}");
-        let query: Value = serde_json::from_slice(body).map_err(|_| WANTED)?;
-        let hashes = query["hashes"].as_array().ok_or(WANTED)?;
+        const INVALID_QUERY: Error = Error::Malformed("invalid query: expected {\"hashes\": [..]}");
+        let query: Value = serde_json::from_slice(body).map_err(|_| INVALID_QUERY)?;
+        let hashes = query["hashes"].as_array().ok_or(INVALID_QUERY)?;
         let mut found = Map::new();
         for hash in hashes {
-            let hash = hash.as_str().ok_or(WANTED)?;
+            let hash = hash.as_str().ok_or(INVALID_QUERY)?;
             let key = turbo_key(&target.instance, team, hash);
             let id = target.id(key, Content::Named);
             let len = self.cache.renew(&[id]).await?.into_iter().next().flatten();
@@ -74,32 +74,33 @@ impl Service {
             };
             found.insert(hash.to_owned(), info);
         }
-        Ok(answer(StatusCode::OK, &Value::Object(found)))
+        Ok(json_response(StatusCode::OK, &Value::Object(found)))
     }
 
-    /// Keeps the headers of an artifact beside it.
-    pub(super) async fn keep_turbo_headers(&self, artifact: Key, target: &Target, headers: &HeaderMap) -> Result<(), Error> {
-        let mut kept = Map::new();
-        for name in &KEPT {
+    /// Stores the headers of an artifact as a separate blob.
+    pub(super) async fn store_turbo_headers(&self, artifact: Key, target: &Target, headers: &HeaderMap) -> Result<(), Error> {
+        let mut stored = Map::new();
+        for name in &STORED_HEADERS {
             if let Some(value) = headers.get(name).and_then(|value| value.to_str().ok()) {
-                kept.insert(name.to_string(), value.into());
+                stored.insert(name.to_string(), value.into());
             }
         }
-        let bytes = Bytes::from(Value::Object(kept).to_string());
+        let bytes = Bytes::from(Value::Object(stored).to_string());
         let id = target.id(headers_key(&artifact), Content::Named);
         self.cache.put(id, bytes, Coding::Identity).await.map(drop)
     }
 
-    /// The headers kept for an artifact. `None`: they are gone, so it is no use any more (its signature was among them).
+    /// Returns the stored headers of an artifact. `None` means that they are gone, which makes the artifact unusable because they
+    /// include its signature.
     pub(super) async fn turbo_headers(&self, target: &Target, artifact: Key) -> Result<Option<HeaderMap>, Error> {
         let id = target.id(headers_key(&artifact), Content::Named);
-        let Some(bytes) = self.cache.read(id, KEPT_MAX).await? else {
+        let Some(bytes) = self.cache.read(id, STORED_HEADERS_MAX).await? else {
             return Ok(None);
         };
-        let kept: Map<String, Value> = serde_json::from_slice(&bytes).unwrap_or_default();
+        let stored: Map<String, Value> = serde_json::from_slice(&bytes).unwrap_or_default();
         let mut headers = HeaderMap::new();
-        for name in &KEPT {
-            let value = kept.get(name.as_str()).and_then(Value::as_str);
+        for name in &STORED_HEADERS {
+            let value = stored.get(name.as_str()).and_then(Value::as_str);
             if let Some(value) = value.and_then(|value| HeaderValue::from_str(value).ok()) {
                 headers.insert(name.clone(), value);
             }
@@ -130,10 +131,12 @@ fn headers_key(artifact: &Key) -> Key {
 
 fn info(len: u64, headers: &HeaderMap) -> Value {
     let text = |name: &HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
-    let duration = text(&KEPT[1]).and_then(|value| value.parse::<u64>().ok()).unwrap_or(0);
+    let duration = text(&STORED_HEADERS[1])
+        .and_then(|value| value.parse::<u64>().ok())
+        .unwrap_or(0);
     let mut info = json!({ "size": len, "taskDurationMs": duration });
     // The specification allows a string or no field, but not null.
-    if let Some(tag) = text(&KEPT[0]) {
+    if let Some(tag) = text(&STORED_HEADERS[0]) {
         info["tag"] = tag.into();
     }
     info

@@ -11,7 +11,7 @@ use crate::access::Caller;
 use crate::body::{Body, BoxError};
 use crate::cache::{Coding, Incoming, Pace};
 use crate::error::Error;
-use crate::name::{Protocol, Target, What};
+use crate::name::{Protocol, Target, TargetKind};
 use crate::tier::Id;
 use crate::{action, parts};
 
@@ -31,12 +31,12 @@ impl Service {
     {
         let target = call.target;
         let headers = std::mem::take(call.request.headers_mut());
-        let mut got = 0;
+        let mut bytes_read = 0;
         let stored = match self.begin(call.caller, target, &headers, target.id(key, content)).await {
             Ok(mut incoming) => {
                 let received = self.receive(&mut call, &mut incoming).await;
-                got = incoming.received();
-                call.meter.bytes_in.inc_by(got);
+                bytes_read = incoming.received();
+                call.meter.bytes_in.inc_by(bytes_read);
                 match received {
                     Ok(()) => incoming.finish().await,
                     Err(error) => Err(error),
@@ -48,11 +48,11 @@ impl Service {
         };
         if let Err(error) = stored {
             let max = call.caller.check_read().map_or(DRAIN_MAX_UNAUTHORIZED, |()| DRAIN_MAX);
-            drain(self.cache.pace, call.start, got, max, call.request.into_body()).await;
+            drain(self.cache.pace, call.start, bytes_read, max, call.request.into_body()).await;
             return Err(error);
         }
         if target.protocol == Protocol::Turbo {
-            self.keep_turbo_headers(key, target, &headers).await?;
+            self.store_turbo_headers(key, target, &headers).await?;
         }
         call.meter.stored.inc();
         Ok(match target.protocol {
@@ -87,7 +87,7 @@ impl Service {
         B: http_body::Body<Data = Bytes> + Unpin,
         B::Error: Into<BoxError>,
     {
-        let is_action = matches!(call.target.what, What::Action(_));
+        let is_action = matches!(call.target.what, TargetKind::Action(_));
         let mut buffered = (is_action && !incoming.is_compressed()).then(Vec::new);
         while let Some(frame) = incoming
             .next(call.start, incoming.received(), call.request.body_mut().frame())
@@ -117,15 +117,15 @@ impl Service {
     }
 }
 
-/// Discards up to `max` more bytes of a body that began at `start` and has delivered `got` bytes.
-pub(super) async fn drain<B>(pace: Pace, start: MonoTime, mut got: u64, max: u64, mut body: B)
+/// Discards up to `max` more bytes of a body that began at `start` and has delivered `bytes_read` bytes.
+pub(super) async fn drain<B>(pace: Pace, start: MonoTime, mut bytes_read: u64, max: u64, mut body: B)
 where
     B: http_body::Body<Data = Bytes> + Unpin,
 {
-    let end = got.saturating_add(max);
-    while got <= end
-        && let Ok(Some(Ok(frame))) = pace.next(start, got, body.frame()).await
+    let end = bytes_read.saturating_add(max);
+    while bytes_read <= end
+        && let Ok(Some(Ok(frame))) = pace.next(start, bytes_read, body.frame()).await
     {
-        got += frame.data_ref().map_or(0, |bytes| bytes.len() as u64);
+        bytes_read += frame.data_ref().map_or(0, |bytes| bytes.len() as u64);
     }
 }

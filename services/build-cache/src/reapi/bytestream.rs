@@ -1,4 +1,4 @@
-//! Blobs as streams of pieces.
+//! The ByteStream service, which streams blobs in pieces.
 
 use std::pin::Pin;
 
@@ -24,7 +24,6 @@ use crate::proto::bytestream::{
 /// A zstd frame without content.
 const EMPTY_FRAME: &[u8] = &[0x28, 0xB5, 0x2F, 0xFD, 0x20, 0x00, 0x01, 0x00, 0x00];
 
-/// A blob, piece by piece.
 type ReadStream = Pin<Box<dyn Stream<Item = Result<ReadResponse, Status>> + Send>>;
 
 #[tonic::async_trait]
@@ -58,7 +57,7 @@ impl ByteStream for Reapi {
         let caller = caller(&request)?;
         caller.check_read()?;
         let resource = parse_write(&request.get_ref().resource_name)?;
-        let complete = self.is_there(&resource).await?;
+        let complete = self.is_stored(&resource).await?;
         let name = (caller.name().to_owned(), request.into_inner().resource_name);
         let committed = match complete {
             true => resource.len,
@@ -112,30 +111,30 @@ impl Reapi {
         if resource.coding == Coding::Zstd {
             meter.bytes_saved.inc_by(blob.len().saturating_sub(blob.zstd_len()));
         }
-        // From the middle of a compressed blob, how much comes is not known before.
+        // The length of a compressed read from a nonzero offset is not known in advance.
         let len = (is_whole || resource.coding == Coding::Identity).then_some(len);
         let pieces = body::stream(cursor, len, meter);
-        let answers = pieces.map(|piece| match piece {
+        let responses = pieces.map(|piece| match piece {
             Ok(data) => Ok(ReadResponse { data }),
             Err(error) => Err(Status::data_loss(error.to_string())),
         });
-        Ok(Box::pin(answers))
+        Ok(Box::pin(responses))
     }
 
-    /// Whether this server has it: what a tier has is not asked, since the client sends it anyway.
-    async fn is_there(&self, resource: &Resource) -> Result<bool, Error> {
-        let found = self.cache.renew_here(vec![resource.key]).await?;
+    /// Returns true if the blob is stored locally. Tiers are not queried, because the client is already sending it.
+    async fn is_stored(&self, resource: &Resource) -> Result<bool, Error> {
+        let found = self.cache.renew_local(vec![resource.key]).await?;
         Ok(found[0].is_some_and(|used| used.len == resource.len))
     }
 
     /// Ends an upload early, because the blob is already stored.
     async fn already_stored(&self, resource: &Resource) -> Result<WriteResponse, Status> {
         self.cache.settle().await?;
-        // On a task of its own, as at the end of an upload.
+        // Use a separate task, as in `Incoming::finish`.
         let (tiers, id) = (self.cache.tiers.clone(), resource.id().to_owned());
         let sent = tokio::spawn(async move { tiers.stored(id.as_id()).await });
         sent.await.expect("a panic ends the process");
-        // Somebody was faster: the client may stop at once. Of compressed uploads the size on the wire is not known.
+        // The client may stop sending. For a compressed upload, the size on the wire is unknown.
         self.meter(&resource.instance).stored.inc();
         Ok(WriteResponse {
             committed_size: match resource.coding {
@@ -145,8 +144,7 @@ impl Reapi {
         })
     }
 
-    /// Takes an upload whose first message is `first`; one that broke off goes on where it stopped. The committed size to answer: bytes
-    /// that came over the wire.
+    /// Receives or resumes an upload whose first message is `first`. The committed size in the response counts bytes on the wire.
     async fn receive(
         &self,
         caller: &Caller,
@@ -157,21 +155,21 @@ impl Reapi {
         parts: &mut Streaming<WriteRequest>,
     ) -> Result<WriteResponse, Status> {
         caller.check_write(&resource.instance)?;
-        if self.is_there(resource).await? {
+        if self.is_stored(resource).await? {
             return self.already_stored(resource).await;
         }
         let parked = self.parked.take(&name).filter(|_| first.write_offset != 0);
         let incoming = match (first.write_offset, parked) {
-            // What had come before is gone by now, and its place free.
+            // Any parked upload has been dropped by now, which freed its permit.
             (0, _) => self.cache.upload(resource.id(), Some(resource.len), resource.coding)?,
             (offset, Some(incoming)) if offset == incoming.received() as i64 => incoming,
             (_, parked) => {
-                // Back to where it was, for a client that asks how far it came.
+                // Park it again, so that the client can query its progress.
                 parked
                     .into_iter()
                     .for_each(|incoming| drop(Running::new(&self.parked, name.clone(), incoming)));
-                let told = "write_offset differs from the committed size; call QueryWriteStatus or start at 0";
-                return Err(Error::OutOfRange(told).into());
+                let message = "write_offset differs from the committed size; call QueryWriteStatus or start at 0";
+                return Err(Error::OutOfRange(message).into());
             }
         };
         let start = incoming.received();
@@ -189,17 +187,21 @@ impl Reapi {
             if part.finish_write {
                 break;
             }
-            let got = incoming.received() - start;
-            let next = incoming.next(begin, got, parts.message()).await??;
+            let bytes_read = incoming.received() - start;
+            let next = incoming.next(begin, bytes_read, parts.message()).await??;
             let Some(next) = next else {
                 // A client may close the stream without `finish_write` and continue in another call.
-                let committed_size = if incoming.can_go_on() { incoming.received() as i64 } else { 0 };
+                let committed_size = if incoming.is_resumable() {
+                    incoming.received() as i64
+                } else {
+                    0
+                };
                 return Ok(WriteResponse { committed_size });
             };
             if !next.resource_name.is_empty() && next.resource_name != resource_name {
                 return Err(Error::Malformed("resource_name differs from the first message of the stream").into());
             }
-            if !next.finish_write && self.is_there(resource).await? {
+            if !next.finish_write && self.is_stored(resource).await? {
                 drop(running.finish());
                 return self.already_stored(resource).await;
             }

@@ -1,4 +1,4 @@
-//! Content by digest: what is missing, batches, trees.
+//! The ContentAddressableStorage service: missing blobs, batches and trees.
 
 use std::pin::Pin;
 
@@ -23,12 +23,11 @@ use crate::proto::reapi::{
 use crate::proto::rpc;
 use crate::tier::Id;
 
-/// Directories in one message of a tree.
+/// The maximum number of directories in one `GetTree` page.
 const TREE_PAGE: usize = 1000;
 /// Bytes of directories in one message. The rest is for their tags and lengths, and for the page token.
 const TREE_PAGE_BYTES: usize = RESPONSE_MAX - 8 * TREE_PAGE;
 
-/// A tree, page by page.
 type TreeStream = Pin<Box<dyn Stream<Item = Result<GetTreeResponse, Status>> + Send>>;
 
 #[tonic::async_trait]
@@ -118,11 +117,11 @@ impl Reapi {
             return Err(Error::Malformed("the batch is larger than max_batch_total_size_bytes").into());
         }
         let meter = self.meter(&request.instance_name);
-        let takes_zstd = request.acceptable_compressors.contains(&(compressor::Value::Zstd as i32));
+        let accepts_zstd = request.acceptable_compressors.contains(&(compressor::Value::Zstd as i32));
         let mut responses = Vec::with_capacity(request.digests.len());
         for digest in request.digests {
             let read = self
-                .read_one(&request.instance_name, request.digest_function, &digest, takes_zstd)
+                .read_one(&request.instance_name, request.digest_function, &digest, accepts_zstd)
                 .await;
             meter.fail(read.as_ref().err().and_then(Error::failure));
             let status = Some(status_of(&read));
@@ -177,7 +176,7 @@ impl Reapi {
         Ok(())
     }
 
-    async fn read_one(&self, instance: &str, function: i32, digest: &Digest, takes_zstd: bool) -> Result<(Bytes, i32), Error> {
+    async fn read_one(&self, instance: &str, function: i32, digest: &Digest, accepts_zstd: bool) -> Result<(Bytes, i32), Error> {
         let (key, len, content) = Self::digest(Some(digest), function)?;
         let meter = self.meter(instance);
         if len == 0 && cache::is_empty_digest(&key) {
@@ -190,7 +189,7 @@ impl Reapi {
             return Err(Error::NotFound);
         };
         meter.hits.inc();
-        let is_zstd = takes_zstd && blob.form() == Form::Zstd;
+        let is_zstd = accepts_zstd && blob.form() == Form::Zstd;
         let saved = blob.len().saturating_sub(blob.zstd_len());
         let (data, compressor) = match is_zstd {
             false => (cache::read_whole(blob).await?, compressor::Value::Identity),

@@ -1,4 +1,4 @@
-//! The Remote Execution API as a cache speaks it, over gRPC.
+//! The cache services of the Remote Execution API, over gRPC.
 
 mod bytestream;
 mod cas;
@@ -42,15 +42,15 @@ const RESPONSE_MAX: usize = 4 << 20;
 const BATCH_BYTES_ADVERTISED: usize = RESPONSE_MAX / 2;
 /// The batch size that is enforced. Clients that do not read the capabilities assume it.
 const BATCH_BYTES_MAX: usize = 4 << 20;
-/// Largest message: a batch with its names, or an action's result.
+/// The size limit of a message, such as a batch with its digests or an action result.
 const MESSAGE_MAX: usize = 16 << 20;
 
 tokio::task_local! {
-    /// Which instance a call named, for the access log, which sees its path alone.
+    /// The instance of the current call, for the access log, which otherwise sees only the path.
     pub(crate) static INSTANCE: Cell<Option<String>>;
 }
 
-/// The services, over one cache.
+/// Implements all the gRPC services.
 #[derive(Clone)]
 pub struct Reapi {
     cache: Cache,
@@ -59,7 +59,7 @@ pub struct Reapi {
 }
 
 impl Reapi {
-    /// All services, ready to be called.
+    /// Returns the routes of all services.
     pub fn routes(cache: Cache, meters: Arc<Meters>) -> Routes {
         let parked = Parked::new(cache.pace.idle);
         let reapi = Reapi { cache, meters, parked };
@@ -82,7 +82,7 @@ impl Reapi {
         self.meters.of(Protocol::Reapi, instance)
     }
 
-    /// Does what an instance is asked for, and counts how long that took and how it failed.
+    /// Runs `work` and records its latency and outcome.
     async fn timed<T>(
         &self,
         instance: &str,
@@ -90,10 +90,10 @@ impl Reapi {
         work: impl Future<Output = Result<T, Status>>,
     ) -> Result<Response<T>, Status> {
         if instance.len() > INSTANCE_MAX {
-            // Before there is a meter for it, which would stay.
+            // Reject it before creating a meter, which is never freed.
             return Err(Error::Malformed("the instance name is longer than 200 bytes").into());
         }
-        let _without_log = INSTANCE.try_with(|named| named.set(Some(instance.to_owned())));
+        let _no_access_log = INSTANCE.try_with(|named| named.set(Some(instance.to_owned())));
         let start = MonoTime::now();
         let done = work.await;
         let failure = done.as_ref().err().and_then(|status| failure(status.code()));
@@ -101,7 +101,7 @@ impl Reapi {
         done.map(Response::new)
     }
 
-    /// What a digest of a request says.
+    /// Parses a digest into its key, length and digest function.
     fn digest(digest: Option<&Digest>, function: i32) -> Result<(Key, u64, Content), Error> {
         let digest = digest.ok_or(Error::Malformed("a digest is missing"))?;
         let function = action::function(function, &digest.hash)?;
@@ -110,7 +110,7 @@ impl Reapi {
     }
 }
 
-/// Under what the result of an action is kept.
+/// Returns the ID under which an action's result is stored.
 fn action_id<'a>(instance: &'a str, digest: &Key, function: Content) -> Id<'a> {
     Id {
         key: action_key(instance, digest, function),
@@ -119,7 +119,7 @@ fn action_id<'a>(instance: &'a str, digest: &Key, function: Content) -> Id<'a> {
     }
 }
 
-/// Who calls, as the listener found out.
+/// Returns the caller that the router authenticated.
 fn caller<T>(request: &Request<T>) -> Result<Caller, Error> {
     request.extensions().get::<Caller>().cloned().ok_or(Error::Unauthenticated)
 }
@@ -168,7 +168,7 @@ impl ActionCache for Reapi {
         let caller = caller(&request)?;
         let request = request.into_inner();
         let instance = request.instance_name.clone();
-        self.timed(&instance, Op::Put, self.keep_result(caller, request)).await
+        self.timed(&instance, Op::Put, self.store_result(caller, request)).await
     }
 }
 
@@ -193,7 +193,7 @@ impl Reapi {
         Ok(result)
     }
 
-    async fn keep_result(&self, caller: Caller, request: UpdateActionResultRequest) -> Result<ActionResult, Status> {
+    async fn store_result(&self, caller: Caller, request: UpdateActionResultRequest) -> Result<ActionResult, Status> {
         caller.check_write(&request.instance_name)?;
         let (digest, _, function) = Self::digest(request.action_digest.as_ref(), request.digest_function)?;
         let bytes = request.action_result.ok_or(Error::Malformed("action_result is missing"))?;
@@ -213,7 +213,7 @@ impl Reapi {
         Ok(result)
     }
 
-    /// The result of the action with this digest, with all its blobs there. One that cannot be read is as good as none.
+    /// Returns the result of an action if all its outputs are present. An undecodable result is a miss.
     async fn complete_result(&self, scope: action::Scope<'_>, digest: &Key) -> Result<Option<ActionResult>, Error> {
         let id = action_id(scope.instance, digest, scope.content);
         let Some(value) = self.cache.read(id, action::RESULT_MAX).await? else {

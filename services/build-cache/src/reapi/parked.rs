@@ -1,4 +1,4 @@
-//! Uploads that broke off, kept for a while so that their clients may go on where they stopped.
+//! Keeps interrupted uploads for a while, so that their clients can resume them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,17 +8,17 @@ use parking_lot::Mutex;
 
 use crate::cache::Incoming;
 
-/// Uploads kept at once: each holds what an upload holds. The oldest goes for a new one.
+/// The maximum number of parked uploads; the oldest is dropped first. Each keeps its resources.
 const PARKED_MAX: usize = 32;
 
-/// Who uploads what: the name of the caller and of the resource, which has an id that the client made up.
+/// The caller's name and the resource name, which contains a client-generated UUID.
 pub type Name = (String, String);
 
-/// What broke off, by name.
+/// Interrupted uploads by name.
 #[derive(Clone)]
 pub struct Parked {
     all: Arc<Mutex<BTreeMap<Name, Entry>>>,
-    life: Span,
+    ttl: Span,
 }
 
 struct Entry {
@@ -27,51 +27,51 @@ struct Entry {
 }
 
 impl Parked {
-    /// Keeps each for `life`.
-    pub fn new(life: Span) -> Parked {
+    /// Uploads are dropped after `ttl`.
+    pub fn new(ttl: Span) -> Parked {
         Parked {
             all: Arc::default(),
-            life,
+            ttl,
         }
     }
 
-    /// Bytes of the body that came before an upload broke off.
+    /// Returns the number of bytes received before the interruption.
     pub fn received(&self, name: &Name) -> Option<u64> {
         self.all.lock().get(name).map(|entry| entry.incoming.received())
     }
 
-    /// The upload, to go on with.
+    /// Removes an upload in order to resume it.
     pub fn take(&self, name: &Name) -> Option<Incoming> {
         self.all.lock().remove(name).map(|entry| entry.incoming)
     }
 
     fn park(&self, name: Name, incoming: Incoming) {
         let since = MonoTime::now();
-        let mut gone = Vec::new();
+        let mut removed = Vec::new();
         {
             let mut all = self.all.lock();
             let oldest = || all.iter().min_by_key(|(_, entry)| entry.since).map(|(name, _)| name.clone());
             if all.len() >= PARKED_MAX
                 && let Some(oldest) = oldest()
             {
-                gone.extend(all.remove(&oldest));
+                removed.extend(all.remove(&oldest));
             }
-            gone.extend(all.insert(name.clone(), Entry { incoming, since }));
+            removed.extend(all.insert(name.clone(), Entry { incoming, since }));
         }
-        drop(gone);
-        let (all, life) = (self.all.clone(), self.life);
+        drop(removed);
+        let (all, ttl) = (self.all.clone(), self.ttl);
         tokio::spawn(async move {
-            tokio::time::sleep(life.0).await;
+            tokio::time::sleep(ttl.0).await;
             let mut all = all.lock();
             let is_same = all.get(&name).is_some_and(|entry| entry.since == since);
-            let gone = if is_same { all.remove(&name) } else { None };
+            let removed = if is_same { all.remove(&name) } else { None };
             drop(all);
-            drop(gone);
+            drop(removed);
         });
     }
 }
 
-/// An upload under way. Dropped before it is finished, which is what happens when a connection breaks, it is parked.
+/// An active upload. It is parked if it is dropped unfinished, as happens when the connection breaks.
 pub struct Running {
     parked: Parked,
     name: Name,
@@ -91,7 +91,7 @@ impl Running {
         self.incoming.as_mut().expect("taken only at the end")
     }
 
-    /// For the end of the upload: nothing is parked any more.
+    /// Returns the upload without parking it.
     pub fn finish(mut self) -> Incoming {
         self.incoming.take().expect("taken only at the end")
     }
@@ -100,7 +100,7 @@ impl Running {
 impl Drop for Running {
     fn drop(&mut self) {
         let Some(incoming) = self.incoming.take() else { return };
-        if incoming.can_go_on() && incoming.received() > 0 {
+        if incoming.is_resumable() && incoming.received() > 0 {
             self.parked.park(std::mem::take(&mut self.name), incoming);
         }
     }

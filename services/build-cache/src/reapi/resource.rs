@@ -1,5 +1,5 @@
-//! Names of ByteStream resources: `[instance/]blobs/[function/]hash/size` for reading, `[instance/]uploads/uuid/blobs/..` for
-//! writing, with `compressed-blobs/zstd` where the bytes go over the wire compressed.
+//! ByteStream resource names: `[instance/]blobs/[function/]hash/size` for reads and `[instance/]uploads/uuid/blobs/..` for
+//! writes. Compressed transfers use `compressed-blobs/zstd` instead of `blobs`.
 
 use blob_store::{Content, Key};
 
@@ -7,7 +7,7 @@ use crate::cache::Coding;
 use crate::error::Error;
 use crate::tier::Id;
 
-/// What a resource name says.
+/// A parsed resource name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Resource {
     pub instance: String,
@@ -27,27 +27,27 @@ impl Resource {
     }
 }
 
-const WANTED_READ: Error =
+const INVALID_READ_NAME: Error =
     Error::Malformed("invalid resource name: expected [instance/]blobs/hash/size or [instance/]compressed-blobs/zstd/hash/size");
-const WANTED_WRITE: Error = Error::Malformed("invalid resource name: expected [instance/]uploads/uuid/blobs/hash/size");
+const INVALID_WRITE_NAME: Error = Error::Malformed("invalid resource name: expected [instance/]uploads/uuid/blobs/hash/size");
 
-/// Reads the name of a blob to read.
+/// Parses the resource name of a read.
 pub fn parse_read(name: &str) -> Result<Resource, Error> {
     let parts: Vec<&str> = name.split('/').collect();
-    // The instance may have parts with any name, so the last marker counts.
-    let marker = parts.iter().rposition(|part| is_blobs(part)).ok_or(WANTED_READ)?;
-    parse_blob(&parts[..marker], &parts[marker..]).ok_or(WANTED_READ)
+    // An instance name may contain any segment, so use the last marker.
+    let marker = parts.iter().rposition(|part| is_blobs(part)).ok_or(INVALID_READ_NAME)?;
+    parse_blob(&parts[..marker], &parts[marker..]).ok_or(INVALID_READ_NAME)
 }
 
-/// Reads the name of a blob to write; what follows the size is the client's own affair.
+/// Parses the resource name of a write. Client metadata after the size is ignored.
 pub fn parse_write(name: &str) -> Result<Resource, Error> {
     let parts: Vec<&str> = name.split('/').collect();
     for (at, part) in parts.iter().enumerate() {
         if *part == "uploads" && parts.get(at + 2).is_some_and(|part| is_blobs(part)) {
-            return parse_blob(&parts[..at], &parts[at + 2..]).ok_or(WANTED_WRITE);
+            return parse_blob(&parts[..at], &parts[at + 2..]).ok_or(INVALID_WRITE_NAME);
         }
     }
-    Err(WANTED_WRITE)
+    Err(INVALID_WRITE_NAME)
 }
 
 fn is_blobs(part: &str) -> bool {
@@ -82,7 +82,7 @@ mod tests {
     const HEX: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 
     #[test]
-    fn names_are_read() {
+    fn parses_valid_names() {
         for (name, instance, content, coding) in [
             (format!("blobs/{HEX}/3"), "", Content::Sha256, Coding::Identity),
             (format!("a/b/blobs/{HEX}/3"), "a/b", Content::Sha256, Coding::Identity),
@@ -95,24 +95,24 @@ mod tests {
                 Coding::Zstd,
             ),
         ] {
-            let wanted = Resource {
+            let expected = Resource {
                 instance: instance.into(),
                 key: Key::from_hex(HEX).expect("hex"),
                 len: 3,
                 content,
                 coding,
             };
-            assert_eq!(parse_read(&name).expect("a name"), wanted, "{name}");
+            assert_eq!(parse_read(&name).expect("a name"), expected, "{name}");
             let upload = match instance {
                 "" => format!("uploads/0-0/{name}/more/of/it"),
                 _ => format!("{instance}/uploads/0-0/{}", &name[instance.len() + 1..]),
             };
-            assert_eq!(parse_write(&upload).expect("a name"), wanted, "{upload}");
+            assert_eq!(parse_write(&upload).expect("a name"), expected, "{upload}");
         }
     }
 
     #[test]
-    fn what_is_no_name_is_refused() {
+    fn rejects_invalid_names() {
         for name in [
             "".to_owned(),
             "blobs".to_owned(),

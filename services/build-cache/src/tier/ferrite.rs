@@ -1,10 +1,12 @@
-//! A Ferrite cluster as a tier, through the project's own client: an index record a blob, small bodies in it, larger ones in chunks.
+//! A Ferrite cluster as a tier. Each blob has an index record. A small body is stored in the record, a larger one in chunks.
 //!
-//! Keys, where BASE is `PREFIX cas/`, `PREFIX cas-blake3/` or `PREFIX named/<hash of the instance>/`:
-//! `BASE i/<32 bytes of the key>` is the record: a [`Head`], then 0 and the body, or 1, the 16 bytes of an upload and the number of its
-//! chunks (4 bytes, big-endian); `BASE d/<16 bytes of the upload><number of the chunk, 4 bytes, big-endian>` is a chunk of [`CHUNK`]
-//! bytes, the last one shorter. Chunks are written before the record that names them and removed after it is gone; `sweep` removes those of
-//! servers that were killed between the two.
+//! BASE is `PREFIX cas/`, `PREFIX cas-blake3/` or `PREFIX named/<hash of the instance>/`. The keys are:
+//!
+//! - `BASE i/<32-byte key>`: the record. It is a [`Head`], followed either by 0 and the body, or by 1, a 16-byte upload ID and
+//!   the chunk count (4 bytes, big-endian).
+//! - `BASE d/<upload ID><chunk number, 4 bytes, big-endian>`: a chunk of [`CHUNK`] bytes. The last one may be shorter.
+//!
+//! Chunks are written before their record and removed after it. `sweep` removes the chunks that a crash leaves in between.
 
 mod sweep;
 
@@ -17,34 +19,34 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 
-use super::{Body, Error, Found, Head, Id, Life, Tier};
+use super::{Body, Error, Found, Head, Id, Tier, Ttl};
 use crate::config::FerriteConfig;
 
-/// Body bytes in one value of the store.
+/// The size of a chunk.
 const CHUNK: usize = 1 << 20;
-/// Bodies up to this lie in the record. Larger ones would make every look-up carry them.
+/// Bodies up to this size are stored in the record. Larger ones would slow down every lookup.
 const INLINE_MAX: u64 = 16 << 10;
-/// Chunks read ahead of the one that is waited for.
-const AHEAD: usize = 2;
-/// Records in one look-up.
+/// The number of chunks that are read concurrently.
+const READ_AHEAD: usize = 2;
+/// The number of records in one batch read.
 const LOOKUPS: usize = 256;
-/// Times that a record is written anew because another server was faster.
-const RACES_MAX: u32 = 4;
+/// Attempts to write a record that other servers change concurrently.
+const CAS_ATTEMPTS_MAX: u32 = 4;
 
 const INLINE: u8 = 0;
 const CHUNKED: u8 = 1;
 
-/// The part of a cluster that caches share.
+/// A key prefix in a cluster that cache servers share.
 pub struct Ferrite {
     cluster: Cluster,
     prefix: String,
-    life: Life,
+    ttl: Ttl,
     blob_max: u64,
 }
 
-/// Where the body of a record is.
+/// The location of a record's body.
 #[derive(Debug, PartialEq, Eq)]
-enum Place {
+enum BodyLocation {
     Inline(Bytes),
     Chunks { upload: [u8; 16], count: u32 },
 }
@@ -54,7 +56,7 @@ impl Ferrite {
         Ferrite {
             cluster: config.access().cluster(config.timeout.0),
             prefix: config.prefix.clone(),
-            life: Life(config.ttl.0),
+            ttl: Ttl(config.ttl.0),
             blob_max: config.blob_max.0,
         }
     }
@@ -92,14 +94,14 @@ impl Ferrite {
 
     async fn set(&self, key: Bytes, value: Bytes) -> Result<(), Error> {
         let client = self.client().await?;
-        match self.life.0.is_zero() {
+        match self.ttl.0.is_zero() {
             true => client.put(key, value).await?,
-            false => client.put_with_ttl(key, value, self.life.0).await?,
+            false => client.put_with_ttl(key, value, self.ttl.0).await?,
         }
         Ok(())
     }
 
-    /// Writes the chunks of a body under a name of their own; how many.
+    /// Writes the chunks of a body under the ID `upload`, and returns their number.
     async fn put_chunks(&self, id: Id<'_>, upload: [u8; 16], head: Head, mut body: Body) -> Result<u32, Error> {
         let count = u32::try_from(head.stored.div_ceil(CHUNK as u64)).map_err(|_| Error::TooLarge)?;
         let mut keys = self.chunk_keys(id, upload, count);
@@ -113,7 +115,7 @@ impl Ferrite {
                 if pending.len() == CHUNK {
                     let key = keys
                         .next()
-                        .ok_or(Error::Damaged("the body is longer than its header states"))?;
+                        .ok_or(Error::Corrupt("the body is longer than its header states"))?;
                     self.set(key, pending.split().freeze()).await?;
                     pending.reserve(CHUNK);
                 }
@@ -122,36 +124,39 @@ impl Ferrite {
         if !pending.is_empty() {
             let key = keys
                 .next()
-                .ok_or(Error::Damaged("the body is longer than its header states"))?;
+                .ok_or(Error::Corrupt("the body is longer than its header states"))?;
             self.set(key, pending.freeze()).await?;
         }
         match keys.next() {
             None => Ok(count),
-            Some(_) => Err(Error::Damaged("the body is shorter than its header states")),
+            Some(_) => Err(Error::Corrupt("the body is shorter than its header states")),
         }
     }
 
     async fn remove_chunks(&self, id: Id<'_>, record: &[u8]) -> Result<(), Error> {
-        if let Ok((_, Place::Chunks { upload, count })) = decode(&Bytes::copy_from_slice(record)) {
+        if let Ok((_, BodyLocation::Chunks { upload, count })) = decode(&Bytes::copy_from_slice(record)) {
             self.client().await?.batch_delete(self.chunk_keys(id, upload, count)).await?;
         }
         Ok(())
     }
 
-    /// Puts `record` in place of what is there, and removes the chunks of that unless they end by themselves and may still be read, as those of the
-    /// same content are. Whether it is in place; content that another server wrote meanwhile stays. Of two servers that write a name at once one follows the other, so no chunks are forgotten.
-    async fn replace(&self, id: Id<'_>, known: Option<Bytes>, record: Bytes) -> Result<bool, Error> {
+    /// Replaces the current record and removes its chunks. Returns false if `record` was not written, for example because another
+    /// server stored the same content first.
+    ///
+    /// With a TTL, old chunks of the same content are left to expire, because they may still be read. Without one,
+    /// compare-and-swap orders concurrent writers, so that no chunks leak.
+    async fn replace(&self, id: Id<'_>, current: Option<Bytes>, record: Bytes) -> Result<bool, Error> {
         let key = self.record_key(id);
-        if !self.life.0.is_zero() {
-            // Chunks that nobody names any more end by themselves.
+        if !self.ttl.0.is_zero() {
+            // Unreferenced chunks expire.
             self.set(key, record).await?;
-            if let (Content::Named, Some(old)) = (id.content, known) {
+            if let (Content::Named, Some(old)) = (id.content, current) {
                 self.remove_chunks(id, &old).await?;
             }
             return Ok(true);
         }
-        let mut expected = known;
-        for _ in 0..RACES_MAX {
+        let mut expected = current;
+        for _ in 0..CAS_ATTEMPTS_MAX {
             let swap = self
                 .client()
                 .await?
@@ -178,7 +183,7 @@ impl Tier for Ferrite {
         "ferrite"
     }
 
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         format!("{} {}", self.cluster.endpoints().join(","), self.prefix)
     }
 
@@ -187,27 +192,27 @@ impl Tier for Ferrite {
         let Some(record) = client.get(self.record_key(id)).await? else {
             return Ok(None);
         };
-        let (head, place) = decode(&record)?;
-        let body = match place {
-            Place::Inline(body) => futures::stream::iter([Ok(body)]).boxed(),
-            Place::Chunks { upload, count } => {
+        let (head, location) = decode(&record)?;
+        let body = match location {
+            BodyLocation::Inline(body) => futures::stream::iter([Ok(body)]).boxed(),
+            BodyLocation::Chunks { upload, count } => {
                 let (client, key) = (client.clone(), self.record_key(id));
                 let chunks = futures::stream::iter(self.chunk_keys(id, upload, count)).map(move |chunk| {
                     let (client, key, record) = (client.clone(), key.clone(), record.clone());
                     async move {
                         match client.get(chunk).await? {
                             Some(bytes) => Ok(bytes),
-                            // Another server may have put another record in its place, and taken the chunks of this one.
-                            None if client.get(key).await? == Some(record) => Err(Error::Damaged("a chunk is missing")),
+                            // Another server may have replaced the record and removed its chunks.
+                            None if client.get(key).await? == Some(record) => Err(Error::Corrupt("a chunk is missing")),
                             None => Err(Error::Changed),
                         }
                     }
                 });
-                chunks.buffered(AHEAD).boxed()
+                chunks.buffered(READ_AHEAD).boxed()
             }
         };
         Ok(Some(Found {
-            is_old: self.life.is_old(&head),
+            is_old: self.ttl.is_old(&head),
             head,
             body,
         }))
@@ -226,7 +231,7 @@ impl Tier for Ferrite {
                 .collect();
             for key in keys {
                 let head = pairs.get(&key).and_then(|record| Head::decode(record).ok());
-                found.push(head.filter(|head| self.life.is_lasting(head)).map(|head| head.len));
+                found.push(head.filter(|head| self.ttl.has_time_left(head)).map(|head| head.len));
             }
         }
         Ok(found)
@@ -236,12 +241,12 @@ impl Tier for Ferrite {
         if head.stored > self.blob_max {
             return Err(Error::TooLarge);
         }
-        let known = self.client().await?.get(self.record_key(id)).await?;
-        let is_there = known.as_ref().is_some_and(|record| {
-            let there = decode(record).map(|(head, _)| head);
-            there.is_ok_and(|there| there.len == head.len && there.check == head.check && !self.life.is_old(&there))
+        let current = self.client().await?.get(self.record_key(id)).await?;
+        let is_stored = current.as_ref().is_some_and(|record| {
+            let existing = decode(record).map(|(head, _)| head);
+            existing.is_ok_and(|existing| existing.len == head.len && existing.check == head.check && !self.ttl.is_old(&existing))
         });
-        if is_there {
+        if is_stored {
             return Ok(());
         }
         let mut record = BytesMut::from(&head.encode()[..]);
@@ -251,28 +256,28 @@ impl Tier for Ferrite {
                 record.put_slice(&bytes);
             }
             if record.len() as u64 != Head::LEN as u64 + 1 + head.stored {
-                return Err(Error::Damaged("the body length differs from its header"));
+                return Err(Error::Corrupt("the body length differs from its header"));
             }
-            self.replace(id, known, record.freeze()).await?;
+            self.replace(id, current, record.freeze()).await?;
             return Ok(());
         }
-        let upload = sweep::name(&id.key, WallTime::now().seconds(), SmallRng::from_os_rng().random());
+        let upload = sweep::upload_id(&id.key, WallTime::now().seconds(), SmallRng::from_os_rng().random());
         let written = self.put_chunks(id, upload, head, body).await;
-        let kept = match &written {
+        let replaced = match &written {
             Ok(count) => {
                 record.put_u8(CHUNKED);
                 record.put_slice(&upload);
                 record.put_u32(*count);
-                self.replace(id, known, record.freeze()).await
+                self.replace(id, current, record.freeze()).await
             }
             Err(_) => Ok(false),
         };
-        if !matches!(kept, Ok(true) | Err(Error::Ferrite(client::Error::Undetermined { .. }))) {
+        if !matches!(replaced, Ok(true) | Err(Error::Ferrite(client::Error::Undetermined { .. }))) {
             let count = u32::try_from(head.stored.div_ceil(CHUNK as u64)).unwrap_or(u32::MAX);
             let _best_effort = self.client().await?.batch_delete(self.chunk_keys(id, upload, count)).await;
         }
         written?;
-        kept.map(drop)
+        replaced.map(drop)
     }
 
     async fn remove(&self, id: Id<'_>) -> Result<(), Error> {
@@ -288,7 +293,7 @@ impl Tier for Ferrite {
     async fn remove_instance(&self, instance: &str) -> Result<(), Error> {
         let start = self.base(Content::Named, instance).into_bytes();
         let mut end = start.clone();
-        // The base ends with a slash: the byte behind it ends the range.
+        // The base ends with a slash, so incrementing that byte gives the end of the range.
         if let Some(last) = end.last_mut() {
             *last += 1;
         }
@@ -300,43 +305,42 @@ impl Tier for Ferrite {
     }
 
     async fn sweep(&self) -> Result<u64, Error> {
-        match self.life.0.is_zero() {
+        match self.ttl.0.is_zero() {
             true => self.sweep_older(sweep::AGE).await,
-            // What nobody names ends by itself.
+            // Unreferenced chunks expire.
             false => Ok(0),
         }
     }
 }
 
-/// Reads a record, for the fuzzer: its head, and the length of its body where it lies in the record.
+/// Decodes a record for the fuzzer. Returns its header and the length of an inline body.
 #[doc(hidden)]
 pub fn read_record(record: &[u8]) -> Result<(Head, Option<usize>), Error> {
-    let (head, place) = decode(&Bytes::copy_from_slice(record))?;
-    Ok(match place {
-        Place::Inline(body) => (head, Some(body.len())),
-        Place::Chunks { .. } => (head, None),
+    let (head, location) = decode(&Bytes::copy_from_slice(record))?;
+    Ok(match location {
+        BodyLocation::Inline(body) => (head, Some(body.len())),
+        BodyLocation::Chunks { .. } => (head, None),
     })
 }
 
-/// Reads a record.
-fn decode(record: &Bytes) -> Result<(Head, Place), Error> {
+fn decode(record: &Bytes) -> Result<(Head, BodyLocation), Error> {
     let head = Head::decode(record)?;
     let rest = record.slice(Head::LEN..);
-    let place = match rest.first() {
-        Some(&INLINE) if rest.len() as u64 - 1 == head.stored => Place::Inline(rest.slice(1..)),
+    let location = match rest.first() {
+        Some(&INLINE) if rest.len() as u64 - 1 == head.stored => BodyLocation::Inline(rest.slice(1..)),
         Some(&CHUNKED) if rest.len() == 21 => {
             let count = u32::from_be_bytes(rest[17..].try_into().expect("four bytes"));
             if u64::from(count) != head.stored.div_ceil(CHUNK as u64) {
-                return Err(Error::Damaged("the chunk count does not match the length"));
+                return Err(Error::Corrupt("the chunk count does not match the length"));
             }
-            Place::Chunks {
+            BodyLocation::Chunks {
                 upload: rest[1..17].try_into().expect("sixteen bytes"),
                 count,
             }
         }
-        _ => return Err(Error::Damaged("invalid blob record")),
+        _ => return Err(Error::Corrupt("invalid blob record")),
     };
-    Ok((head, place))
+    Ok((head, location))
 }
 
 #[cfg(test)]
@@ -355,11 +359,11 @@ mod tests {
     }
 
     #[test]
-    fn records_are_read_as_written_and_others_refused() {
+    fn decodes_valid_records_and_rejects_others() {
         let mut inline = head(3).encode().to_vec();
         inline.extend(b"\0abc");
-        let (_, place) = decode(&inline.clone().into()).expect("a record");
-        assert_eq!(place, Place::Inline(Bytes::from_static(b"abc")));
+        let (_, location) = decode(&inline.clone().into()).expect("a record");
+        assert_eq!(location, BodyLocation::Inline(Bytes::from_static(b"abc")));
         inline.push(b'd');
         assert!(decode(&inline.into()).is_err());
 
@@ -367,10 +371,10 @@ mod tests {
         chunked.push(CHUNKED);
         chunked.extend([9; 16]);
         chunked.extend(3u32.to_be_bytes());
-        let (_, place) = decode(&chunked.clone().into()).expect("a record");
+        let (_, location) = decode(&chunked.clone().into()).expect("a record");
         assert_eq!(
-            place,
-            Place::Chunks {
+            location,
+            BodyLocation::Chunks {
                 upload: [9; 16],
                 count: 3
             }

@@ -1,4 +1,4 @@
-//! One tier in use: how many requests run at once, how long they may take, what waits to be sent, and when to leave it alone.
+//! Wraps one tier with concurrency limits, timeouts, a send queue and a circuit breaker.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,52 +14,52 @@ use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 use super::queue::{Job, Queue};
-use super::{Body, Error, Found, Head, Id, Life, Tier};
+use super::{Body, Error, Found, Head, Id, Tier, Ttl};
 use crate::cache::{self, Cache, Coding};
 use crate::config::TierMode;
 use crate::metrics;
 
-/// Times that a blob is tried again before it is given up.
+/// Attempts to send a blob before it is dropped.
 const ATTEMPTS_MAX: u8 = 5;
-/// A transfer may take the time-out once more for each of these.
+/// A transfer gets one extra timeout for each multiple of this size.
 const BYTES_PER_TIMEOUT: u64 = 8 << 20;
-/// Blobs that are looked up within one time-out: a result may name ten thousand.
+/// The number of blobs that are looked up within one timeout. A result may reference 10,000.
 const LOOKUPS: usize = 256;
-/// Time-outs that a fetch waits for others to end.
+/// How many timeouts a fetch may wait for a free slot.
 const WAITS_MAX: u32 = 6;
-/// How long after the start what killed servers left is looked for, and how often then.
+/// The delay before the first sweep for abandoned uploads, and the interval between sweeps.
 const SWEEP_FIRST: Duration = Duration::from_mins(10);
 const SWEEP_EVERY: Duration = Duration::from_hours(6);
 
-/// What bounds the use of a tier.
+/// The limits of a tier.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     pub mode: TierMode,
-    /// Fetches at once, and as many sends.
+    /// The maximum number of concurrent fetches, and of concurrent sends.
     pub parallel: usize,
-    /// Blobs that wait to be sent; more are not sent.
+    /// The maximum number of queued blobs. Further blobs are not sent.
     pub queue_max: usize,
     pub timeout: Duration,
-    pub life: Life,
+    pub ttl: Ttl,
 }
 
-/// Figures of one tier.
+/// The statistics of one tier.
 #[derive(Clone, Debug, serde::Serialize)]
-pub struct Figures {
+pub struct TierStats {
     pub kind: &'static str,
     pub place: String,
     pub mode: TierMode,
-    /// Whether it is asked: false while it is left alone after failures.
+    /// False while the circuit breaker is open.
     pub up: bool,
     pub queued: usize,
     pub hits: u64,
     pub misses: u64,
     pub failed: u64,
-    /// Requests that were not made while the tier was left alone, or too many ran.
+    /// Requests that were skipped because of backoff or overload.
     pub skipped: u64,
     pub damaged: u64,
     pub sent: u64,
-    /// Blobs that were not sent: the queue was full, or the tier failed too often.
+    /// Blobs that were not sent because the queue was full or the tier failed too often.
     pub dropped: u64,
     pub bytes_in: u64,
     pub bytes_out: u64,
@@ -103,22 +103,21 @@ impl Meter {
     }
 }
 
-/// A tier with its bounds, queue and senders.
+/// A tier with its limits, queue and sender tasks.
 pub(super) struct Lane {
     tier: Arc<dyn Tier>,
     limits: Limits,
     store: Store,
     fetches: Semaphore,
-    rest: Mutex<CircuitBreaker>,
+    breaker: Mutex<CircuitBreaker>,
     queue: Mutex<Queue>,
-    /// Something was queued, or the last of it was sent.
-    moved: Notify,
+    /// Wakes a sender when a job may have become available.
+    wake_sender: Notify,
     meter: Meter,
 }
 
-/// Whether the tier is worth asking.
 impl Lane {
-    /// `folder`: where what waits is remembered.
+    /// The queue is persisted in `folder`.
     pub(super) fn start(tier: Arc<dyn Tier>, limits: Limits, store: Store, folder: &Path, stop: &CancellationToken) -> Arc<Lane> {
         let meter = Meter::new(tier.kind());
         meter.up.set(1);
@@ -126,7 +125,7 @@ impl Lane {
             TierMode::Read => Queue::default(),
             _ => Queue::open(
                 &folder.join(tier.kind()).with_extension("queue"),
-                &tier.place(),
+                &tier.location(),
                 limits.queue_max,
             ),
         };
@@ -136,30 +135,30 @@ impl Lane {
             limits,
             store,
             fetches: Semaphore::new(limits.parallel),
-            rest: Mutex::default(),
+            breaker: Mutex::default(),
             queue: Mutex::new(queue),
-            moved: Notify::new(),
+            wake_sender: Notify::new(),
             meter,
         });
         if limits.mode != TierMode::Read {
             for _ in 0..limits.parallel {
                 let lane = lane.clone();
-                until(stop, async move { lane.send_all().await });
+                spawn_until(stop, async move { lane.send_all().await });
             }
             let lane = lane.clone();
-            until(stop, async move { lane.sweep_all().await });
+            spawn_until(stop, async move { lane.sweep_all().await });
         }
         lane
     }
 
-    pub(super) fn figures(&self) -> Figures {
+    pub(super) fn stats(&self) -> TierStats {
         let meter = &self.meter;
         let queue = self.queue.lock();
-        Figures {
+        TierStats {
             kind: self.tier.kind(),
-            place: self.tier.place(),
+            place: self.tier.location(),
             mode: self.limits.mode,
-            up: self.rest.lock().is_up(),
+            up: self.breaker.lock().is_up(),
             queued: queue.len(),
             hits: meter.hits.get(),
             misses: meter.misses.get(),
@@ -173,28 +172,29 @@ impl Lane {
         }
     }
 
-    /// Brings a blob into the store; whether it is there now.
+    /// Copies a blob into the local store. Returns true on success.
     pub(super) async fn fetch(&self, cache: &Cache, id: Id<'_>) -> bool {
         if !self.allows_request() {
             return false;
         }
-        let was_up = self.rest.lock().is_up();
-        // A miss would belie the result that named a digest; where a name is asked for, whoever asks does better to go on without.
-        let patience = match id.content {
+        let was_up = self.breaker.lock().is_up();
+        // A miss on a digest would invalidate the result that references it, so wait longer. For a named entry, a quick miss is
+        // better.
+        let wait_max = match id.content {
             Content::Named => self.limits.timeout,
             Content::Sha256 | Content::Blake3 => self.limits.timeout * WAITS_MAX,
         };
-        let permit = tokio::time::timeout(patience, self.fetches.acquire()).await;
+        let permit = tokio::time::timeout(wait_max, self.fetches.acquire()).await;
         let Some(_permit) = permit
             .ok()
             .and_then(Result::ok)
-            .filter(|_| !was_up || self.rest.lock().is_up())
+            .filter(|_| !was_up || self.breaker.lock().is_up())
         else {
             self.meter.skipped.inc();
             return false;
         };
         let begin = MonoTime::now();
-        let outcome = match self.limited(0, self.tier.get(id)).await {
+        let outcome = match self.with_timeout(0, self.tier.get(id)).await {
             Ok(Some(found)) => self.receive(cache, id, found).await.map(Some),
             Ok(None) => Ok(None),
             Err(error) => Err(error),
@@ -203,17 +203,17 @@ impl Lane {
         match &outcome {
             Ok(Some(())) => self.meter.hits.inc(),
             Ok(None) => self.meter.misses.inc(),
-            Err(Error::Damaged(what)) => {
+            Err(Error::Corrupt(what)) => {
                 self.meter.damaged.inc();
                 tracing::warn!(tier = self.tier.kind(), key = %id.key, what, "corrupt blob in a tier");
                 self.remove(id).await;
             }
             Err(_) => {}
         }
-        self.note("fetch", outcome).is_some_and(|found| found.is_some())
+        self.record_outcome("fetch", outcome).is_some_and(|found| found.is_some())
     }
 
-    /// Takes a body into the store, which verifies it.
+    /// Streams a body into the store, which verifies it.
     async fn receive(&self, cache: &Cache, id: Id<'_>, found: Found) -> Result<(), Error> {
         let Found { head, mut body, is_old } = found;
         if head.len > cache.blob_max() {
@@ -223,18 +223,18 @@ impl Lane {
             Form::Raw => Coding::Identity,
             Form::Zstd => Coding::Zstd,
         };
-        let mut incoming = cache.copy(id, head.len, head.check, coding).map_err(Error::Own)?;
-        let mut got = 0;
-        while let Some(bytes) = self.limited(0, async { body.next().await.transpose() }).await? {
-            got += bytes.len() as u64;
+        let mut incoming = cache.copy(id, head.len, head.check, coding).map_err(Error::Local)?;
+        let mut received = 0;
+        while let Some(bytes) = self.with_timeout(0, async { body.next().await.transpose() }).await? {
+            received += bytes.len() as u64;
             self.meter.bytes_in.inc_by(bytes.len() as u64);
-            if got > head.stored {
-                return Err(Error::Damaged("the body is longer than its header states"));
+            if received > head.stored {
+                return Err(Error::Corrupt("the body is longer than its header states"));
             }
-            incoming.write(bytes).await.map_err(blame)?;
+            incoming.write(bytes).await.map_err(classify_copy_error)?;
         }
-        incoming.keep().await.map_err(blame)?;
-        // What stands under a name may be newer there by the time it is sent.
+        incoming.finish_local().await.map_err(classify_copy_error)?;
+        // A named entry is not resent, because the tier may have a newer value by then.
         if is_old && id.content != Content::Named {
             self.queue(id);
         }
@@ -247,8 +247,8 @@ impl Lane {
             if !self.allows_request() {
                 break;
             }
-            let looked = self.limited(0, self.tier.has(part)).await;
-            match self.note("look up", looked) {
+            let result = self.with_timeout(0, self.tier.has(part)).await;
+            match self.record_outcome("look up", result) {
                 Some(lens) => found.extend(lens),
                 None => break,
             }
@@ -257,13 +257,13 @@ impl Lane {
         found
     }
 
-    /// A blob was stored here.
+    /// Sends or queues a blob that was just stored locally.
     pub(super) async fn stored(&self, id: Id<'_>) {
         match self.limits.mode {
             TierMode::Read => {}
             TierMode::WriteBack => self.queue(id),
             TierMode::WriteThrough => {
-                // What does not get through now is tried again later, like any other.
+                // On failure, retry from the queue.
                 if !self.send_now(id).await {
                     self.queue(id);
                 }
@@ -271,26 +271,27 @@ impl Lane {
         }
     }
 
-    /// Sends a blob before its upload is answered; whether it got through.
+    /// Sends a blob before its upload is acknowledged. Returns true on success.
     async fn send_now(&self, id: Id<'_>) -> bool {
-        // Somebody who sends the same key just now may be sending what was there before: the queue comes after them.
+        // A concurrent send of the same key may carry the old value, so this one must be queued behind it.
         if !self.allows_request() || !self.queue.lock().hold(id.key) {
             return false;
         }
-        let busy = Busy { lane: self, key: id.key };
+        let guard = SendGuard { lane: self, key: id.key };
         let sent = self.send(id).await;
-        drop(busy);
+        drop(guard);
         sent.is_some()
     }
 
-    /// A blob that is here is used, and was last at `before`. What stands under a name may be newer in the tier, or purged there: it stays here.
+    /// Resends a local blob if its TTL is due for renewal. `before` is the time of its previous use. Named entries are never
+    /// resent, because the tier's value may be newer or purged.
     pub(super) fn used(&self, id: Id<'_>, before: u32) {
-        if id.content != Content::Named && self.limits.life.is_due(&id.key, before) {
+        if id.content != Content::Named && self.limits.ttl.is_due(&id.key, before) {
             self.queue(id);
         }
     }
 
-    /// Lines a blob up to be sent.
+    /// Queues a blob for sending.
     pub(super) fn queue(&self, id: Id<'_>) {
         if self.limits.mode == TierMode::Read {
             return;
@@ -303,24 +304,24 @@ impl Lane {
         if queue.push(id) {
             self.meter.queued.set(queue.waiting() as i64);
             drop(queue);
-            self.moved.notify_one();
+            self.wake_sender.notify_one();
         }
     }
 
-    /// Takes a blob out of the tier: not sent, if it was about to be, and not left, if it was.
+    /// Removes a blob from the queue and the tier, after waiting for a send in flight.
     pub(super) async fn remove(&self, id: Id<'_>) {
         if self.limits.mode == TierMode::Read {
             return;
         }
-        self.queue.lock().forget(id);
+        self.queue.lock().cancel(id);
         let free = async {
             while self.queue.lock().is_busy(&id.key) {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
         let _in_time = tokio::time::timeout(self.limits.timeout, free).await;
-        let removed = self.limited(0, self.tier.remove(id)).await;
-        self.note("remove", removed);
+        let removed = self.with_timeout(0, self.tier.remove(id)).await;
+        self.record_outcome("remove", removed);
     }
 
     pub(super) async fn remove_instance(&self, instance: &str) {
@@ -329,22 +330,24 @@ impl Lane {
         }
         let sending = {
             let mut queue = self.queue.lock();
-            queue.forget_instance(instance);
+            queue.cancel_instance(instance);
             queue.busy()
         };
-        // What is on its way would come after the purge. Whose it is need not be known: it is soon there.
+        // A send in flight would arrive after the purge. Wait for all of them, whatever their instance, since they finish soon.
         let arrived = async {
             while sending.iter().any(|key| self.queue.lock().is_busy(key)) {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
         let _in_time = tokio::time::timeout(self.limits.timeout, arrived).await;
-        // It may have to list what there is.
-        let removed = self.limited(u64::from(u32::MAX), self.tier.remove_instance(instance)).await;
-        self.note("remove an instance", removed);
+        // Allow a long timeout, because the tier may have to list its objects.
+        let removed = self
+            .with_timeout(u64::from(u32::MAX), self.tier.remove_instance(instance))
+            .await;
+        self.record_outcome("remove an instance", removed);
     }
 
-    /// Returns once nothing waits and nothing is being sent.
+    /// Waits until no blob is queued or being sent.
     pub(super) async fn drained(&self) {
         loop {
             if self.queue.lock().len() == 0 {
@@ -354,11 +357,11 @@ impl Lane {
         }
     }
 
-    /// One of the senders: sends what waits, one after the other.
+    /// The loop of one sender task.
     async fn send_all(&self) {
         loop {
             let Some(mut job) = self.next_job() else {
-                self.moved.notified().await;
+                self.wake_sender.notified().await;
                 continue;
             };
             while !self.may_try() {
@@ -367,11 +370,11 @@ impl Lane {
             let sent = self.send(job.id.as_id()).await;
             let mut queue = self.queue.lock();
             job.attempts += 1;
-            let is_over = sent.is_some() || job.attempts >= ATTEMPTS_MAX;
-            if is_over {
+            let is_finished = sent.is_some() || job.attempts >= ATTEMPTS_MAX;
+            if is_finished {
                 queue.done(&job);
             }
-            if sent.is_none() && (is_over || !queue.again(job)) {
+            if sent.is_none() && (is_finished || !queue.requeue(job)) {
                 self.meter.dropped.inc();
             }
         }
@@ -382,12 +385,12 @@ impl Lane {
         let job = queue.take()?;
         self.meter.queued.set(queue.waiting() as i64);
         if queue.waiting() > 0 {
-            self.moved.notify_one();
+            self.wake_sender.notify_one();
         }
         Some(job)
     }
 
-    /// Looks now and then for what killed servers left in the tier.
+    /// Periodically removes what crashed servers left in the tier.
     async fn sweep_all(&self) {
         tokio::time::sleep(SWEEP_FIRST).await;
         loop {
@@ -405,7 +408,7 @@ impl Lane {
         }
     }
 
-    /// Sends what the store has under a key. `None` if it is to be tried again.
+    /// Sends the local blob with this key. Returns `None` if it should be retried.
     async fn send(&self, id: Id<'_>) -> Option<()> {
         let (store, key) = (self.store.clone(), id.key);
         let found = cache::blocking(move || store.look(&key)).await;
@@ -414,26 +417,26 @@ impl Lane {
         };
         let head = Head::of(&blob);
         let begin = MonoTime::now();
-        let sent = self.limited(head.stored, self.tier.put(id, head, pieces(blob))).await;
+        let sent = self.with_timeout(head.stored, self.tier.put(id, head, pieces(blob))).await;
         self.meter.put_seconds.observe(MonoTime::now().since(begin).as_secs_f64());
         match sent {
             Ok(()) => {
                 self.meter.sent.inc();
                 self.meter.bytes_out.inc_by(head.stored);
-                self.note("send", Ok(()))
+                self.record_outcome("send", Ok(()))
             }
             Err(Error::TooLarge) => {
                 self.meter.dropped.inc();
-                self.note("send", Ok(()))
+                self.record_outcome("send", Ok(()))
             }
-            Err(error) => self.note("send", Err(error)),
+            Err(error) => self.record_outcome("send", Err(error)),
         }
     }
 
-    /// Runs a request within its time, which grows with the bytes that it moves.
-    async fn limited<T>(&self, bytes: u64, request: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-        let shares = u32::try_from(1 + bytes / BYTES_PER_TIMEOUT).unwrap_or(u32::MAX);
-        let limit = self.limits.timeout.saturating_mul(shares);
+    /// Runs a request with a timeout that grows with `bytes`.
+    async fn with_timeout<T>(&self, bytes: u64, request: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        let timeouts = u32::try_from(1 + bytes / BYTES_PER_TIMEOUT).unwrap_or(u32::MAX);
+        let limit = self.limits.timeout.saturating_mul(timeouts);
         tokio::time::timeout(limit, request).await.unwrap_or(Err(Error::Slow))
     }
 
@@ -446,18 +449,18 @@ impl Lane {
     }
 
     fn may_try(&self) -> bool {
-        self.rest.lock().allows_request(MonoTime::now(), self.limits.timeout)
+        self.breaker.lock().allows_request(MonoTime::now(), self.limits.timeout)
     }
 
-    /// Notes how a request went; what it gave, if it went well.
-    fn note<T>(&self, act: &'static str, outcome: Result<T, Error>) -> Option<T> {
-        let is_good = match &outcome {
-            Ok(_) | Err(Error::TooLarge | Error::Damaged(_) | Error::Changed | Error::Own(_)) => true,
+    /// Records the outcome of a request in the breaker, metrics and log. Returns its value on success.
+    fn record_outcome<T>(&self, act: &'static str, outcome: Result<T, Error>) -> Option<T> {
+        let is_healthy = match &outcome {
+            Ok(_) | Err(Error::TooLarge | Error::Corrupt(_) | Error::Changed | Error::Local(_)) => true,
             Err(Error::Slow | Error::Object(_) | Error::Ferrite(_)) => false,
         };
-        let changed = self.rest.lock().record(is_good, MonoTime::now());
+        let changed = self.breaker.lock().record(is_healthy, MonoTime::now());
         if changed {
-            self.meter.up.set(i64::from(is_good));
+            self.meter.up.set(i64::from(is_healthy));
         }
         match outcome {
             Ok(value) => {
@@ -467,15 +470,15 @@ impl Lane {
                 Some(value)
             }
             Err(error) => {
-                if !is_good {
+                if !is_healthy {
                     self.meter.failed.inc();
                 }
-                let told = base::log::chain(&error);
+                let message = base::log::chain(&error);
                 match changed {
                     true => {
-                        tracing::warn!(tier = self.tier.kind(), act, error = %told, "the tier failed; backing off")
+                        tracing::warn!(tier = self.tier.kind(), act, error = %message, "the tier failed; backing off")
                     }
-                    false => tracing::debug!(tier = self.tier.kind(), act, error = %told, "the tier failed"),
+                    false => tracing::debug!(tier = self.tier.kind(), act, error = %message, "the tier failed"),
                 }
                 None
             }
@@ -483,8 +486,8 @@ impl Lane {
     }
 }
 
-/// Runs a task until it ends or the server does.
-fn until(stop: &CancellationToken, task: impl Future<Output = ()> + Send + 'static) {
+/// Spawns a task that is cancelled by `stop`.
+fn spawn_until(stop: &CancellationToken, task: impl Future<Output = ()> + Send + 'static) {
     let stop = stop.clone();
     tokio::spawn(async move {
         tokio::select! {
@@ -494,32 +497,32 @@ fn until(stop: &CancellationToken, task: impl Future<Output = ()> + Send + 'stat
     });
 }
 
-/// A key that is being sent; not any more once this is dropped, which happens also where the upload's client goes away.
-struct Busy<'a> {
+/// Marks a key as being sent until it is dropped, which also happens if the client disconnects.
+struct SendGuard<'a> {
     lane: &'a Lane,
     key: Key,
 }
 
-impl Drop for Busy<'_> {
+impl Drop for SendGuard<'_> {
     fn drop(&mut self) {
         self.lane.queue.lock().release(&self.key);
-        self.lane.moved.notify_one();
+        self.lane.wake_sender.notify_one();
     }
 }
 
-/// Whose fault it is that a body could not be taken.
-fn blame(error: crate::error::Error) -> Error {
+/// Attributes a failed copy to the tier's data or to the local store.
+fn classify_copy_error(error: crate::error::Error) -> Error {
     use blob_store::Error as Store;
     match error {
-        crate::error::Error::Compression => Error::Damaged("the body is not zstd"),
-        crate::error::Error::Store(Store::Mismatch { .. }) => Error::Damaged("digest mismatch"),
-        crate::error::Error::Store(Store::Damaged) => Error::Damaged("checksum mismatch"),
-        crate::error::Error::Store(Store::Short { .. } | Store::TooLarge { .. }) => Error::Damaged("size mismatch"),
-        other => Error::Own(other),
+        crate::error::Error::Compression => Error::Corrupt("the body is not zstd"),
+        crate::error::Error::Store(Store::Mismatch { .. }) => Error::Corrupt("digest mismatch"),
+        crate::error::Error::Store(Store::Corrupt) => Error::Corrupt("checksum mismatch"),
+        crate::error::Error::Store(Store::Short { .. } | Store::TooLarge { .. }) => Error::Corrupt("size mismatch"),
+        other => Error::Local(other),
     }
 }
 
-/// The body of a blob as [`Head::of`] tells it.
+/// Streams the body of a blob in the form that [`Head::of`] describes.
 fn pieces(blob: Blob) -> Body {
     let blob = Arc::new(blob);
     let cursor = match blob.form() {
@@ -531,7 +534,7 @@ fn pieces(blob: Blob) -> Body {
             let step = cursor.next(true)?;
             Ok::<_, blob_store::Error>((cursor, step))
         };
-        let (cursor, step) = cache::blocking(read).await.map_err(Error::Own)?;
+        let (cursor, step) = cache::blocking(read).await.map_err(Error::Local)?;
         Ok(match step {
             Step::Data(bytes) => Some((bytes, cursor)),
             Step::Wait | Step::End => None,
@@ -545,7 +548,7 @@ mod tests {
     use super::*;
     use blob_store::Config;
 
-    /// Has everything, and time for a part of a long list.
+    /// A tier that has every blob, but times out on long lookups.
     struct Slow;
 
     #[tonic::async_trait]
@@ -554,7 +557,7 @@ mod tests {
             "slow"
         }
 
-        fn place(&self) -> String {
+        fn location(&self) -> String {
             String::new()
         }
 
@@ -583,7 +586,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_long_list_is_looked_up_in_parts_with_a_time_out_each() {
+    async fn long_lookup_is_split_into_batches() {
         let dir = tempfile::tempdir().expect("a folder");
         let store = Store::open(Config::new(dir.path().join("data"), 64 << 20)).expect("opens");
         let limits = Limits {
@@ -591,7 +594,7 @@ mod tests {
             parallel: 1,
             queue_max: 1,
             timeout: Duration::from_secs(10),
-            life: Life::default(),
+            ttl: Ttl::default(),
         };
         let lane = Lane::start(Arc::new(Slow), limits, store, dir.path(), &CancellationToken::new());
         let id = Id {

@@ -1,11 +1,15 @@
-//! Stores behind this one that several servers share: an object store, a Ferrite cluster.
+//! Tiers: stores that several cache servers share, either an object store (`object`) or a Ferrite cluster (`ferrite`).
 //!
-//! What is missing here is looked for there and kept here once it was verified ([`Tiers::fetch`]); what is stored here is sent there
-//! ([`Tiers::stored`]), at once or from a queue. A tier is a help, never a need: one that is down or slow or lies is a miss and a
-//! count. `lane` holds what bounds the use of one tier; `object` and `ferrite` are the two that there are.
+//! A local miss is fetched from the tiers ([`Tiers::fetch`]), and a new blob is sent to them at once or from a queue
+//! ([`Tiers::stored`]). Tiers are optional: one that is down, slow or corrupt only causes misses. `lane` limits the use of each
+//! tier.
 //!
-//! Invariants: nothing from a tier is served before it is whole in the store and has the digest of its key (or, under a name, the checksum
-//! it was sent with); every queue and every wait has a bound; entries under names are apart by instance.
+//! Invariants:
+//!
+//! - A fetched blob is served only after it is complete in the local store and matches its digest, or its checksum for a named
+//!   entry.
+//! - Every queue and every wait is bounded.
+//! - Named entries are separate for each instance.
 
 mod ferrite;
 mod lane;
@@ -24,26 +28,26 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 pub use ferrite::{Ferrite, read_record};
-pub use lane::{Figures, Limits};
+pub use lane::{Limits, TierStats};
 pub use object::Objects;
 
 use crate::cache::Cache;
 use crate::config::Config;
 use lane::Lane;
 
-/// Blobs that are fetched or wait for it at once, over all tiers; more are misses.
+/// The maximum number of running or waiting fetches over all tiers. Further fetches are misses.
 const FLIGHTS_MAX: usize = 4096;
 
-/// What a blob is asked for by.
+/// Identifies a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Id<'a> {
     pub key: Key,
     pub content: Content,
-    /// Who asks or stores. Names are apart by it, content is shared.
+    /// Named entries are separate for each instance, while content is shared.
     pub instance: &'a str,
 }
 
-/// An [`Id`] that waits in a queue.
+/// An owned [`Id`].
 #[derive(Clone, Debug)]
 pub struct OwnedId {
     pub key: Key,
@@ -71,46 +75,46 @@ impl OwnedId {
     }
 }
 
-/// Errors of a tier. They never reach a client.
+/// An error of a tier. It never reaches a client.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("timed out")]
     Slow,
-    /// More than the tier takes.
+    /// The blob exceeds the tier's size limit.
     #[error("too large for this tier")]
     TooLarge,
-    /// What the tier has is not what was sent.
+    /// The tier's data differs from what was sent.
     #[error("{0}")]
-    Damaged(&'static str),
-    /// It was written anew while it was read.
+    Corrupt(&'static str),
+    /// The blob was replaced during the read.
     #[error("the blob was replaced during the read")]
     Changed,
-    /// This server could not read or keep the blob; the tier is not to blame.
+    /// This server failed to read or store the blob. The tier is not at fault.
     #[error("local store")]
-    Own(#[source] crate::error::Error),
+    Local(#[source] crate::error::Error),
     #[error("object store")]
     Object(#[from] object_store::Error),
     #[error("ferrite cluster")]
     Ferrite(#[from] client::Error),
 }
 
-/// How long a tier keeps what it was sent; zero: for good.
+/// How long a tier keeps a blob. Zero means forever.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Life(pub Duration);
+pub struct Ttl(pub Duration);
 
-impl Life {
-    /// Whether more than an eighth of it is left: who is told that a blob is there means to use it.
-    fn is_lasting(self, head: &Head) -> bool {
+impl Ttl {
+    /// Returns true if more than an eighth of the TTL is left. A client that is told that a blob exists will want to use it.
+    fn has_time_left(self, head: &Head) -> bool {
         self.0.is_zero() || head.age() < self.0.as_secs() / 8 * 7
     }
 
-    /// Whether half of it is over: time to send the blob again.
+    /// Returns true if half of the TTL has passed, so that the blob should be resent.
     fn is_old(self, head: &Head) -> bool {
         !self.0.is_zero() && head.age() >= self.0.as_secs() / 2
     }
 
-    /// Whether a use now is the first in a quarter of a life, so that one that is used all along is looked at twice while it is old. `before`: the
-    /// last use, in seconds since 1970. The quarters of keys begin at different times, for the tier's sake.
+    /// Returns true if this is the first use in the current quarter of the TTL. A blob in constant use is thus checked twice
+    /// while it is old. `before` is the previous use in Unix seconds. The quarters are offset by key to spread the load.
     fn is_due(self, key: &Key, before: u32) -> bool {
         let quarter = self.0.as_secs() / 4;
         let begin = quarter * u64::from(key.0[0]) / 256;
@@ -119,41 +123,42 @@ impl Life {
     }
 }
 
-/// Body of a blob on its way to or from a tier: its bytes as they lie in the store, without the table of frames.
+/// A blob's body in transit to or from a tier: its stored bytes without the seek table.
 pub type Body = BoxStream<'static, Result<Bytes, Error>>;
 
-/// What a tier has of a blob.
+/// A blob found in a tier.
 pub struct Found {
     pub head: Head,
     pub body: Body,
-    /// It will soon be gone: send it again.
+    /// The blob expires soon and should be resent.
     pub is_old: bool,
 }
 
-/// A store that several servers share. Implementations keep no queue of their own and may be dropped at any await.
+/// A store that several servers share. Implementations have no queue of their own, and their futures may be cancelled at any
+/// await.
 #[tonic::async_trait]
 pub trait Tier: Send + Sync {
-    /// Label in metrics.
+    /// Returns the label for metrics.
     fn kind(&self) -> &'static str;
-    /// Where it is, for people, without secrets.
-    fn place(&self) -> String;
-    /// The blob, if it is there.
+    /// Returns a readable address without secrets.
+    fn location(&self) -> String;
+    /// Returns the blob, if it exists.
     async fn get(&self, id: Id<'_>) -> Result<Option<Found>, Error>;
-    /// Length of content of each that is there and will be for a while.
+    /// Returns the content length of each blob that exists and is not about to expire.
     async fn has(&self, ids: &[Id<'_>]) -> Result<Vec<Option<u64>>, Error>;
-    /// Keeps a blob; under a name, in place of what was there.
+    /// Stores a blob. A named entry replaces the previous value.
     async fn put(&self, id: Id<'_>, head: Head, body: Body) -> Result<(), Error>;
     async fn remove(&self, id: Id<'_>) -> Result<(), Error>;
-    /// Removes everything under names of this instance.
+    /// Removes all named entries of an instance.
     async fn remove_instance(&self, instance: &str) -> Result<(), Error>;
-    /// Removes what servers that were killed left behind; how many blobs' worth.
+    /// Removes the uploads that crashed servers abandoned, and returns their number.
     async fn sweep(&self) -> Result<u64, Error> {
         Ok(0)
     }
 }
 
-/// What is written before the body: how to read it, and what must come out. All numbers little-endian:
-/// magic (4 bytes), form (1), nothing (3), length of content (8), of the body (8), XXH3-64 of the content (8), seconds since 1970 (8).
+/// The header before a body. All numbers are little-endian: magic (4 bytes), form (1), reserved (3), content length (8), body
+/// length (8), XXH3-64 of the content (8), Unix seconds (8).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
     pub form: Form,
@@ -195,12 +200,12 @@ impl Head {
         bytes
     }
 
-    /// Reads the first bytes of what a tier has.
+    /// Decodes the header at the start of `bytes`.
     pub fn decode(bytes: &[u8]) -> Result<Head, Error> {
         let bytes: &[u8; Head::LEN] = bytes
             .get(..Head::LEN)
             .and_then(|bytes| bytes.try_into().ok())
-            .ok_or(Error::Damaged("the header is truncated"))?;
+            .ok_or(Error::Corrupt("the header is truncated"))?;
         let number = |at: usize| {
             let part = bytes[8 + 8 * at..16 + 8 * at].try_into().expect("eight bytes");
             u64::from_le_bytes(part)
@@ -208,7 +213,7 @@ impl Head {
         let form = match (bytes[..4] == Head::MAGIC, &bytes[4..8]) {
             (true, [0, 0, 0, 0]) => Form::Raw,
             (true, [1, 0, 0, 0]) => Form::Zstd,
-            _ => return Err(Error::Damaged("not written by a build cache")),
+            _ => return Err(Error::Corrupt("not written by a build cache")),
         };
         let head = Head {
             form,
@@ -218,7 +223,7 @@ impl Head {
             written: number(3),
         };
         match form == Form::Raw && head.len != head.stored {
-            true => Err(Error::Damaged("the header has inconsistent lengths")),
+            true => Err(Error::Corrupt("the header has inconsistent lengths")),
             false => Ok(head),
         }
     }
@@ -230,12 +235,12 @@ type Flights = BTreeMap<Key, watch::Receiver<Option<bool>>>;
 #[derive(Default)]
 pub struct Tiers {
     lanes: Vec<Arc<Lane>>,
-    /// What is being fetched, so that many who ask fetch once.
+    /// Fetches in flight, so that concurrent requests share one.
     flights: Mutex<Flights>,
 }
 
 impl Tiers {
-    /// The tiers that are configured; their queues are emptied on the runtime until `stop`. Nothing is dialled yet.
+    /// Starts the configured tiers, which send their queues until `stop` is cancelled. Does not connect yet.
     pub fn start(config: &Config, store: &Store, stop: &CancellationToken) -> anyhow::Result<Arc<Tiers>> {
         let mut tiers: Vec<(Arc<dyn Tier>, Limits)> = Vec::new();
         if !config.ferrite.endpoints.is_empty() {
@@ -258,7 +263,7 @@ impl Tiers {
         self.lanes.is_empty()
     }
 
-    /// Brings a blob here from the first tier that has it; whether it is here now.
+    /// Copies a blob from the first tier that has it. Returns true on success.
     pub async fn fetch(self: &Arc<Self>, cache: &Cache, id: Id<'_>) -> bool {
         if self.lanes.is_empty() {
             return false;
@@ -271,7 +276,7 @@ impl Tiers {
                 None => {
                     let (done, flight) = watch::channel(None);
                     flights.insert(id.key, flight.clone());
-                    // On a task of its own: whoever asked first may go away while others wait.
+                    // Use a separate task, because the first caller may disconnect while others wait.
                     let (tiers, cache, id) = (self.clone(), cache.clone(), id.to_owned());
                     tokio::spawn(async move {
                         let found = tiers.fetch_once(&cache, id.as_id()).await;
@@ -296,51 +301,52 @@ impl Tiers {
         false
     }
 
-    /// Length of each blob that a tier has.
+    /// Returns the length of each blob that some tier has.
     pub async fn has(&self, ids: &[Id<'_>]) -> Vec<Option<u64>> {
         let mut found = vec![None; ids.len()];
         for lane in &self.lanes {
-            let open: Vec<usize> = (0..ids.len()).filter(|at| found[*at].is_none()).collect();
-            if open.is_empty() {
+            let missing: Vec<usize> = (0..ids.len()).filter(|at| found[*at].is_none()).collect();
+            if missing.is_empty() {
                 break;
             }
-            let asked: Vec<Id<'_>> = open.iter().map(|at| ids[*at]).collect();
-            for (at, len) in open.iter().zip(lane.has(&asked).await) {
+            let missing_ids: Vec<Id<'_>> = missing.iter().map(|at| ids[*at]).collect();
+            for (at, len) in missing.iter().zip(lane.has(&missing_ids).await) {
                 found[*at] = len;
             }
         }
         found
     }
 
-    /// A blob was stored here: sends it on, as each tier is configured. Returns once it is where it must be before the answer.
+    /// Sends or queues a newly stored blob, depending on each tier's mode. Returns when the upload may be acknowledged.
     pub async fn stored(&self, id: Id<'_>) {
         for lane in &self.lanes {
             lane.stored(id).await;
         }
     }
 
-    /// A blob that is here is used, and was last at `before`: tiers that would forget its content are sent it again, since no client will do so.
+    /// Records the use of a local blob that was last used at `before`. Tiers where it would expire get it again, because no
+    /// client will upload it.
     pub fn used(&self, id: Id<'_>, before: u32) {
         for lane in &self.lanes {
             lane.used(id, before);
         }
     }
 
-    /// Removes a blob from every tier that is written to. Errors are counted and told in the log.
+    /// Removes a blob from every writable tier. Errors are only counted and logged.
     pub async fn remove(&self, id: Id<'_>) {
         for lane in &self.lanes {
             lane.remove(id).await;
         }
     }
 
-    /// Removes everything under names of an instance.
+    /// Removes all named entries of an instance.
     pub async fn remove_instance(&self, instance: &str) {
         for lane in &self.lanes {
             lane.remove_instance(instance).await;
         }
     }
 
-    /// Waits until the queues are empty, at most for `wait`; how many blobs were left.
+    /// Waits up to `wait` for the queues to empty. Returns the number of blobs left.
     pub async fn drain(&self, wait: Duration) -> usize {
         let all = async {
             for lane in &self.lanes {
@@ -348,12 +354,12 @@ impl Tiers {
             }
         };
         let _in_time = tokio::time::timeout(wait, all).await;
-        self.lanes.iter().map(|lane| lane.figures().queued).sum()
+        self.lanes.iter().map(|lane| lane.stats().queued).sum()
     }
 
-    /// Figures of each tier.
-    pub fn figures(&self) -> Vec<Figures> {
-        self.lanes.iter().map(|lane| lane.figures()).collect()
+    /// Returns the statistics of each tier.
+    pub fn stats(&self) -> Vec<TierStats> {
+        self.lanes.iter().map(|lane| lane.stats()).collect()
     }
 }
 
@@ -362,8 +368,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_soon_ends_is_sent_again_and_not_promised() {
-        let life = Life(Duration::from_secs(800));
+    fn expiring_blobs_are_resent_and_not_reported() {
+        let ttl = Ttl(Duration::from_secs(800));
         let now = base::WallTime::now().seconds();
         let aged = |seconds| Head {
             form: Form::Raw,
@@ -372,18 +378,18 @@ mod tests {
             check: 7,
             written: now - seconds,
         };
-        assert!(life.is_lasting(&aged(10)) && !life.is_old(&aged(10)));
-        assert!(life.is_lasting(&aged(500)) && life.is_old(&aged(500)));
-        assert!(!life.is_lasting(&aged(790)));
+        assert!(ttl.has_time_left(&aged(10)) && !ttl.is_old(&aged(10)));
+        assert!(ttl.has_time_left(&aged(500)) && ttl.is_old(&aged(500)));
+        assert!(!ttl.has_time_left(&aged(790)));
         for first in 0..=255 {
-            let due = |life: Life, before| life.is_due(&Key([first; 32]), before);
-            assert!(due(life, now as u32 - 200) && !due(life, u32::MAX));
-            assert!(!due(Life::default(), 0), "it stays for good");
+            let due = |ttl: Ttl, before| ttl.is_due(&Key([first; 32]), before);
+            assert!(due(ttl, now as u32 - 200) && !due(ttl, u32::MAX));
+            assert!(!due(Ttl::default(), 0), "it stays for good");
         }
     }
 
     #[test]
-    fn heads_round_trip_and_others_are_refused() {
+    fn header_round_trips_and_rejects_corruption() {
         let head = Head {
             form: Form::Zstd,
             len: 70_000,

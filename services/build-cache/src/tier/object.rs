@@ -1,7 +1,7 @@
-//! An object store as a tier: S3, Google, Azure, HTTP servers that take PUT, a folder.
+//! An object store as a tier: S3, Google Cloud Storage, Azure, an HTTP server that accepts PUT, or a directory.
 //!
-//! An object is a [`Head`] and the body behind it. Names: `PREFIX/cas/ab/<hex>`, `PREFIX/cas-blake3/ab/<hex>`, and for names
-//! `PREFIX/named/<hash of the instance>/ab/<hex>`; `docs/services/build-cache.md` tells them too.
+//! An object is a [`Head`] followed by the body. Its path is `PREFIX/cas/ab/<hex>`, `PREFIX/cas-blake3/ab/<hex>` or
+//! `PREFIX/named/<hash of the instance>/ab/<hex>`, as documented in `docs/services/build-cache.md`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,44 +21,44 @@ use object_store::{
 use tokio::runtime::Handle;
 use url::{Position, Url};
 
-use super::{Body, Error, Found, Head, Id, Life, Tier};
+use super::{Body, Error, Found, Head, Id, Tier, Ttl};
 use crate::config::UpstreamConfig;
 use crate::name::percent_decode;
 
-/// Larger bodies go in parts of this size. Stores want at least 5 MiB of all but the last.
+/// Larger bodies are uploaded in parts of this size. Stores require at least 5 MiB for every part but the last.
 const PART: usize = 8 << 20;
-/// How long a store may take to forget the parts of an upload that broke off.
+/// The timeout for aborting a multipart upload.
 const ABORT_MAX: Duration = Duration::from_mins(1);
-/// Larger content is looked for before it is sent.
-const WORTH_A_LOOK: u64 = 1 << 20;
-/// Look-ups at once for one request.
+/// Larger content is sent only after checking that the store lacks it.
+const CHECK_FIRST_MIN: u64 = 1 << 20;
+/// Concurrent lookups for one request.
 const LOOKUPS: usize = 32;
-/// Times that the client of the store tries again by itself, for what is over in a moment.
+/// Retries by the store's client, for transient errors.
 const RETRIES: usize = 1;
 
 /// An object store.
 pub struct Objects {
     store: Arc<dyn ObjectStore>,
     prefix: Path,
-    place: String,
-    life: Life,
+    location: String,
+    ttl: Ttl,
 }
 
 impl Objects {
-    /// As configured; nothing is dialled. Errors for a URL or an option that no store knows.
+    /// Does not connect yet. Fails for an unsupported URL or option.
     pub fn new(config: &UpstreamConfig) -> anyhow::Result<Objects> {
         let url = Url::parse(&config.url).context("upstream.url")?;
-        let mut place = url.clone();
-        // Credentials in a URL are not for the status page.
-        let _no_host = place.set_username("").and_then(|()| place.set_password(None));
-        place.set_query(None);
-        let (scheme, prefix) = ObjectStoreScheme::parse(&url).with_context(|| format!("upstream.url = {place}"))?;
+        let mut location = url.clone();
+        // Keep credentials off the status page.
+        let _no_host = location.set_username("").and_then(|()| location.set_password(None));
+        location.set_query(None);
+        let (scheme, prefix) = ObjectStoreScheme::parse(&url).with_context(|| format!("upstream.url = {location}"))?;
         let store = open(scheme, &url, config).context("upstream")?;
         Ok(Objects {
             store,
             prefix,
-            place: place.to_string(),
-            life: Life(config.ttl.0),
+            location: location.to_string(),
+            ttl: Ttl(config.ttl.0),
         })
     }
 
@@ -68,7 +68,7 @@ impl Objects {
             Content::Sha256 => prefix.clone().join("cas"),
             Content::Blake3 => prefix.clone().join("cas-blake3"),
             Content::Named => {
-                // Hashed, so that any name is a part of a path.
+                // Hash the instance, so that any name is a valid path segment.
                 let hash = Key::sha256(instance.as_bytes()).to_string();
                 prefix.clone().join("named").join(&hash[..16])
             }
@@ -99,8 +99,8 @@ impl Tier for Objects {
         "objects"
     }
 
-    fn place(&self) -> String {
-        self.place.clone()
+    fn location(&self) -> String {
+        self.location.clone()
     }
 
     async fn get(&self, id: Id<'_>) -> Result<Option<Found>, Error> {
@@ -119,7 +119,7 @@ impl Tier for Objects {
         let rest = Bytes::from(start).slice(Head::LEN..);
         let body = futures::stream::iter([Ok(rest)]).chain(stream.map_err(Error::from));
         Ok(Some(Found {
-            is_old: self.life.is_old(&head),
+            is_old: self.ttl.is_old(&head),
             head,
             body: body.boxed(),
         }))
@@ -127,17 +127,17 @@ impl Tier for Objects {
 
     async fn has(&self, ids: &[Id<'_>]) -> Result<Vec<Option<u64>>, Error> {
         let paths: Vec<Path> = ids.iter().map(|id| self.path(*id)).collect();
-        let looks = futures::stream::iter(paths).map(|path| self.head(path));
-        let heads: Vec<Option<Head>> = looks.buffered(LOOKUPS).try_collect().await?;
-        let len_of = |head: Option<Head>| head.filter(|head| self.life.is_lasting(head)).map(|head| head.len);
+        let lookups = futures::stream::iter(paths).map(|path| self.head(path));
+        let heads: Vec<Option<Head>> = lookups.buffered(LOOKUPS).try_collect().await?;
+        let len_of = |head: Option<Head>| head.filter(|head| self.ttl.has_time_left(head)).map(|head| head.len);
         Ok(heads.into_iter().map(len_of).collect())
     }
 
     async fn put(&self, id: Id<'_>, head: Head, body: Body) -> Result<(), Error> {
         let path = self.path(id);
-        if id.content != Content::Named && head.stored > WORTH_A_LOOK {
-            let there = self.head(path.clone()).await?;
-            if there.is_some_and(|there| there.len == head.len && !self.life.is_old(&there)) {
+        if id.content != Content::Named && head.stored > CHECK_FIRST_MIN {
+            let existing = self.head(path.clone()).await?;
+            if existing.is_some_and(|existing| existing.len == head.len && !self.ttl.is_old(&existing)) {
                 return Ok(());
             }
         }
@@ -146,7 +146,7 @@ impl Tier for Objects {
         if head.stored > PART as u64 {
             return match self.store.put_multipart(&path).await {
                 Ok(upload) => send_in_parts(upload, body).await,
-                // Plain HTTP servers take a body whole or not at all.
+                // Plain HTTP servers do not support multipart uploads.
                 Err(object_store::Error::NotImplemented { .. } | object_store::Error::NotSupported { .. }) => {
                     Err(Error::TooLarge)
                 }
@@ -174,7 +174,7 @@ impl Tier for Objects {
 }
 
 async fn send_in_parts(upload: Box<dyn MultipartUpload>, body: Body) -> Result<(), Error> {
-    let mut upload = Begun(Some(upload));
+    let mut upload = AbortOnDrop(Some(upload));
     let mut parts = std::pin::pin!(parts(body));
     while let Some(part) = parts.try_next().await? {
         upload.get().put_part(part).await?;
@@ -184,7 +184,7 @@ async fn send_in_parts(upload: Box<dyn MultipartUpload>, body: Body) -> Result<(
     Ok(())
 }
 
-/// Cuts a body into parts of exactly [`PART`] bytes, but for the last: some stores take no others.
+/// Splits a body into parts of exactly [`PART`] bytes, except for the last. Some stores require equal sizes.
 fn parts(body: Body) -> impl Stream<Item = Result<PutPayload, Error>> + Send {
     futures::stream::try_unfold((body.fuse(), Bytes::new()), |(mut body, mut rest)| async move {
         let (mut part, mut len) = (Vec::new(), 0);
@@ -201,17 +201,16 @@ fn parts(body: Body) -> impl Stream<Item = Result<PutPayload, Error>> + Send {
     })
 }
 
-/// An upload in parts that is not complete. Dropped, by an error or a time-out, it has the store forget them: else
-/// somebody pays for them.
-struct Begun(Option<Box<dyn MultipartUpload>>);
+/// Aborts an incomplete multipart upload when it is dropped after an error or a timeout. Otherwise its parts would be billed.
+struct AbortOnDrop(Option<Box<dyn MultipartUpload>>);
 
-impl Begun {
+impl AbortOnDrop {
     fn get(&mut self) -> &mut dyn MultipartUpload {
         self.0.as_deref_mut().expect("it is there until it is complete")
     }
 }
 
-impl Drop for Begun {
+impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         if let (Some(mut upload), Ok(runtime)) = (self.0.take(), Handle::try_current()) {
             runtime.spawn(async move { tokio::time::timeout(ABORT_MAX, upload.abort()).await });
@@ -226,7 +225,7 @@ fn open(scheme: ObjectStoreScheme, url: &Url, config: &UpstreamConfig) -> anyhow
         retry_timeout: config.timeout.0,
         ..RetryConfig::default()
     };
-    // Whole transfers have a time-out of ours, which grows with their size.
+    // The lane applies its own transfer timeout, which grows with the size.
     let mut client = ClientOptions::new()
         .with_timeout_disabled()
         .with_connect_timeout(config.timeout.0)
@@ -234,10 +233,10 @@ fn open(scheme: ObjectStoreScheme, url: &Url, config: &UpstreamConfig) -> anyhow
     if scheme == ObjectStoreScheme::Http {
         client = client.with_default_headers(credentials(url));
     }
-    // One builder for each, all with the same methods.
+    // The builders have the same methods but no common trait.
     macro_rules! cloud {
         ($builder:expr) => {{
-            use_our_tls();
+            install_tls_provider();
             let mut builder = $builder.with_retry(retry).with_client_options(client);
             for (name, value) in &config.options {
                 let key = name.to_ascii_lowercase().parse();
@@ -260,13 +259,13 @@ fn open(scheme: ObjectStoreScheme, url: &Url, config: &UpstreamConfig) -> anyhow
     })
 }
 
-/// User and password of a URL, if any, as the header that plain HTTP servers want: their client leaves them out.
+/// Converts the URL's user and password into an `Authorization` header, because the HTTP store's client omits them.
 fn credentials(url: &Url) -> HeaderMap {
     let plain = |text: &str| percent_decode(text).unwrap_or_else(|| text.into());
-    let given = [plain(url.username()), plain(url.password().unwrap_or_default())].join(&b':');
+    let user_info = [plain(url.username()), plain(url.password().unwrap_or_default())].join(&b':');
     let mut headers = HeaderMap::new();
-    if given != b":" {
-        let value = format!("Basic {}", STANDARD.encode(given));
+    if user_info != b":" {
+        let value = format!("Basic {}", STANDARD.encode(user_info));
         let mut value = HeaderValue::try_from(value).expect("base64 makes a header");
         value.set_sensitive(true);
         headers.insert(header::AUTHORIZATION, value);
@@ -274,8 +273,8 @@ fn credentials(url: &Url) -> HeaderMap {
     headers
 }
 
-/// The HTTP client takes the TLS provider of the process; that is the one that everything of ours uses.
-fn use_our_tls() {
+/// The HTTP client uses the process-wide TLS provider, so install the one that the rest of the server uses.
+fn install_tls_provider() {
     let _is_set_already = rustls::crypto::ring::default_provider().install_default();
 }
 
@@ -287,7 +286,7 @@ mod tests {
     use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
     #[derive(Debug, PartialEq)]
-    enum Told {
+    enum Event {
         Part(usize),
         Complete,
         Abort,
@@ -295,15 +294,15 @@ mod tests {
 
     #[derive(Debug)]
     struct Upload {
-        told: UnboundedSender<Told>,
-        /// Its parts never arrive.
+        events: UnboundedSender<Event>,
+        /// Its part uploads never finish.
         hangs: bool,
     }
 
     #[tonic::async_trait]
     impl MultipartUpload for Upload {
         fn put_part(&mut self, data: PutPayload) -> UploadPart {
-            self.told.send(Told::Part(data.content_length())).expect("is heard");
+            self.events.send(Event::Part(data.content_length())).expect("is heard");
             match self.hangs {
                 true => futures::future::pending().boxed(),
                 false => futures::future::ready(Ok(())).boxed(),
@@ -311,7 +310,7 @@ mod tests {
         }
 
         async fn complete(&mut self) -> object_store::Result<PutResult> {
-            self.told.send(Told::Complete).expect("is heard");
+            self.events.send(Event::Complete).expect("is heard");
             Err(object_store::Error::NotImplemented {
                 operation: String::new(),
                 implementer: String::new(),
@@ -319,33 +318,33 @@ mod tests {
         }
 
         async fn abort(&mut self) -> object_store::Result<()> {
-            self.told.send(Told::Abort).expect("is heard");
+            self.events.send(Event::Abort).expect("is heard");
             Ok(())
         }
     }
 
     #[tokio::test]
-    async fn parts_are_alike_and_none_is_left_where_an_upload_breaks_off() {
+    async fn multipart_upload_has_equal_parts_and_aborts_on_failure() {
         for hangs in [false, true] {
-            let (told, mut heard) = unbounded_channel();
+            let (events, mut receiver) = unbounded_channel();
             let piece = Bytes::from(vec![0; 3 * PART / 4]);
             let body = futures::stream::iter([Bytes::from_static(b"head"), piece.clone(), piece.clone(), piece]);
-            let sent = send_in_parts(Box::new(Upload { told, hangs }), body.map(Ok).boxed()).now_or_never();
+            let sent = send_in_parts(Box::new(Upload { events, hangs }), body.map(Ok).boxed()).now_or_never();
             assert_eq!(sent.is_none(), hangs);
             let mut all = Vec::new();
-            while let Some(told) = heard.recv().await {
-                all.push(told);
+            while let Some(event) = receiver.recv().await {
+                all.push(event);
             }
             match hangs {
-                true => assert_eq!(all, [Told::Part(PART), Told::Abort]),
+                true => assert_eq!(all, [Event::Part(PART), Event::Abort]),
                 false => assert_eq!(
                     all,
                     [
-                        Told::Part(PART),
-                        Told::Part(PART),
-                        Told::Part(PART / 4 + 4),
-                        Told::Complete,
-                        Told::Abort
+                        Event::Part(PART),
+                        Event::Part(PART),
+                        Event::Part(PART / 4 + 4),
+                        Event::Complete,
+                        Event::Abort
                     ]
                 ),
             }

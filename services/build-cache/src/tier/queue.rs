@@ -1,7 +1,7 @@
-//! Blobs that wait to be sent to a tier, each once, and a file that remembers their names over a kill.
+//! The deduplicated queue of blobs to send to a tier, with a log file that survives a crash.
 //!
-//! The file is a log: a record for each blob that came into the queue, one for each that left it. It is read at start and written anew when
-//! most of it is past. It is not forced to disk: what a power cut takes from it is sent when somebody uploads it once more.
+//! The log has one record for each blob that enters the queue and one for each that leaves it. It is read at startup and
+//! rewritten when most records are obsolete. It is not fsynced: a blob lost in a power failure is sent when it is uploaded again.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, File};
@@ -12,18 +12,18 @@ use blob_store::{Content, Key};
 
 use super::{Id, OwnedId};
 
-/// Records that may be past before the log is written anew.
-const PAST_MAX: usize = 4096;
-/// Of the checksum of a record.
-const SUM: usize = 4;
-/// Of a record without its instance: what happened, kind of content, key, length of the instance, checksum.
-const FIXED: usize = 1 + 1 + 32 + 2 + SUM;
+/// The number of obsolete records that triggers a rewrite of the log.
+const OBSOLETE_MAX: usize = 4096;
+/// The length of a record's checksum.
+const CHECKSUM_LEN: usize = 4;
+/// The length of a record without its instance name: operation, content kind, key, instance length and checksum.
+const FIXED_LEN: usize = 1 + 1 + 32 + 2 + CHECKSUM_LEN;
 
-const CAME: u8 = b'+';
-const LEFT: u8 = b'-';
-const PLACE: u8 = b'@';
+const ADDED: u8 = b'+';
+const REMOVED: u8 = b'-';
+const LOCATION: u8 = b'@';
 
-/// A blob that waits.
+/// A queued blob.
 pub(super) struct Job {
     pub id: OwnedId,
     pub attempts: u8,
@@ -33,61 +33,61 @@ pub(super) struct Job {
 #[derive(Default)]
 pub(super) struct Queue {
     waiting: VecDeque<Job>,
-    known: BTreeSet<Key>,
-    /// Being sent; those that were taken from what waits with their names.
+    queued_keys: BTreeSet<Key>,
+    /// Keys that are being sent. Those taken from the queue have their ID.
     busy: BTreeMap<Key, Option<OwnedId>>,
     log: Option<Log>,
 }
 
 impl Queue {
-    /// What the log at `path` remembers, if it is that of a tier at `place`: at most `max` blobs. Without a log what waits is forgotten by a
-    /// kill, and nothing else changes, so its failures are told and that is all.
-    pub fn open(path: &Path, place: &str, max: usize) -> Queue {
+    /// Restores at most `max` blobs from the log at `path`, if it belongs to the tier at `location`. Log errors only cause a
+    /// warning, because the queue works without persistence.
+    pub fn open(path: &Path, location: &str, max: usize) -> Queue {
         let mut queue = Queue::default();
-        for id in read(path, place).unwrap_or_default().into_iter().take(max) {
-            queue.known.insert(id.key);
+        for id in read(path, location).unwrap_or_default().into_iter().take(max) {
+            queue.queued_keys.insert(id.key);
             queue.waiting.push_back(Job { id, attempts: 0 });
         }
-        let log = Log::make(path, place, queue.waiting.iter().map(|job| job.id.as_id()));
+        let log = Log::create(path, location, queue.waiting.iter().map(|job| job.id.as_id()));
         queue.log = log
             .inspect_err(|error| tracing::warn!(path = %path.display(), %error, "failed to persist the write-back queue; a crash would lose it"))
             .ok();
         queue
     }
 
-    /// Blobs that wait or are being sent.
+    /// Returns the number of blobs that are queued or being sent.
     pub fn len(&self) -> usize {
         self.waiting.len() + self.busy.len()
     }
 
-    /// Blobs that wait.
+    /// Returns the number of queued blobs.
     pub fn waiting(&self) -> usize {
         self.waiting.len()
     }
 
-    /// Lines a blob up, if it is not there already; whether it was not.
+    /// Queues a blob. Returns false if it was already queued.
     pub fn push(&mut self, id: Id<'_>) -> bool {
-        let is_new = self.known.insert(id.key);
+        let is_new = self.queued_keys.insert(id.key);
         if is_new {
             self.waiting.push_back(Job {
                 id: id.to_owned(),
                 attempts: 0,
             });
-            self.note(CAME, id);
+            self.append_log(ADDED, id);
         }
         is_new
     }
 
-    /// The next one that may be sent: one of a key at a time, so that the last change wins.
+    /// Takes the next job whose key is not being sent, so that the latest value wins.
     pub fn take(&mut self) -> Option<Job> {
         let at = self.waiting.iter().position(|job| !self.is_busy(&job.id.key))?;
         let job = self.waiting.remove(at)?;
-        self.known.remove(&job.id.key);
+        self.queued_keys.remove(&job.id.key);
         self.busy.insert(job.id.key, Some(job.id.clone()));
         Some(job)
     }
 
-    /// Holds a key as if it had been taken; false if somebody does.
+    /// Marks a key as being sent. Returns false if it already is.
     pub fn hold(&mut self, key: Key) -> bool {
         let is_free = !self.is_busy(&key);
         if is_free {
@@ -96,12 +96,12 @@ impl Queue {
         is_free
     }
 
-    /// What was held or taken is not any more.
+    /// Marks a key as no longer being sent.
     pub fn release(&mut self, key: &Key) {
         self.busy.remove(key);
     }
 
-    /// Blobs that are being sent.
+    /// Returns the keys that are being sent.
     pub fn busy(&self) -> Vec<Key> {
         self.busy.keys().copied().collect()
     }
@@ -110,59 +110,60 @@ impl Queue {
         self.busy.contains_key(key)
     }
 
-    /// A blob that was taken is sent, or given up.
+    /// Finishes a job that was sent or abandoned.
     pub fn done(&mut self, job: &Job) {
         self.release(&job.id.key);
-        self.left(job.id.as_id());
+        self.log_removal(job.id.as_id());
     }
 
-    /// A blob that was taken waits once more; false if a later change of it does already.
-    pub fn again(&mut self, job: Job) -> bool {
+    /// Queues a failed job again. Returns false if a newer value is already queued.
+    pub fn requeue(&mut self, job: Job) -> bool {
         self.release(&job.id.key);
-        let is_due = self.known.insert(job.id.key);
-        if is_due {
+        let is_new = self.queued_keys.insert(job.id.key);
+        if is_new {
             self.waiting.push_back(job);
         }
-        is_due
+        is_new
     }
 
-    /// It shall not be sent any more.
-    pub fn forget(&mut self, id: Id<'_>) {
-        if self.known.remove(&id.key) {
+    /// Removes a blob from the queue.
+    pub fn cancel(&mut self, id: Id<'_>) {
+        if self.queued_keys.remove(&id.key) {
             self.waiting.retain(|job| job.id.key != id.key);
-            self.left(id);
+            self.log_removal(id);
         }
     }
 
-    /// The same for everything of an instance.
-    pub fn forget_instance(&mut self, instance: &str) {
-        let (gone, kept): (VecDeque<Job>, VecDeque<Job>) = self.waiting.drain(..).partition(|job| *job.id.instance == *instance);
-        self.waiting = kept;
-        for job in gone {
-            self.known.remove(&job.id.key);
-            self.left(job.id.as_id());
+    /// Removes all blobs of an instance from the queue.
+    pub fn cancel_instance(&mut self, instance: &str) {
+        let (cancelled, remaining): (VecDeque<Job>, VecDeque<Job>) =
+            self.waiting.drain(..).partition(|job| *job.id.instance == *instance);
+        self.waiting = remaining;
+        for job in cancelled {
+            self.queued_keys.remove(&job.id.key);
+            self.log_removal(job.id.as_id());
         }
     }
 
-    fn left(&mut self, id: Id<'_>) {
-        // A later change of the same blob may wait.
-        if !self.known.contains(&id.key) {
-            self.note(LEFT, id);
+    fn log_removal(&mut self, id: Id<'_>) {
+        // A newer value of the same blob may be queued.
+        if !self.queued_keys.contains(&id.key) {
+            self.append_log(REMOVED, id);
         }
     }
 
-    fn note(&mut self, what: u8, id: Id<'_>) {
+    fn append_log(&mut self, op: u8, id: Id<'_>) {
         let Some(log) = &mut self.log else { return };
-        let noted = log.write(what, id).and_then(|()| {
-            if log.records > PAST_MAX + 2 * (self.waiting.len() + self.busy.len()) {
-                // What is being sent may not arrive.
+        let result = log.write(op, id).and_then(|()| {
+            if log.records > OBSOLETE_MAX + 2 * (self.waiting.len() + self.busy.len()) {
+                // Keep the sends in flight, which may still fail.
                 let busy = self.busy.values().flatten();
-                let left = busy.chain(self.waiting.iter().map(|job| &job.id)).map(OwnedId::as_id);
-                *log = Log::make(&log.path, &log.place, left)?;
+                let pending = busy.chain(self.waiting.iter().map(|job| &job.id)).map(OwnedId::as_id);
+                *log = Log::create(&log.path, &log.location, pending)?;
             }
             Ok(())
         });
-        if let Err(error) = noted {
+        if let Err(error) = result {
             tracing::warn!(path = %log.path.display(), %error, "failed to persist the write-back queue; a crash would lose it");
             self.log = None;
         }
@@ -172,20 +173,20 @@ impl Queue {
 struct Log {
     file: File,
     path: PathBuf,
-    place: String,
+    location: String,
     records: usize,
 }
 
 impl Log {
-    /// A new log in place of the old one, with these blobs.
-    fn make<'a>(path: &Path, place: &str, waiting: impl Iterator<Item = Id<'a>>) -> io::Result<Log> {
+    /// Replaces the log with one that contains these blobs.
+    fn create<'a>(path: &Path, location: &str, waiting: impl Iterator<Item = Id<'a>>) -> io::Result<Log> {
         if let Some(folder) = path.parent() {
             fs::create_dir_all(folder)?;
         }
-        let mut bytes = encode(PLACE, place_id(place));
+        let mut bytes = encode(LOCATION, location_id(location));
         let mut records = 1;
         for id in waiting {
-            bytes.extend(encode(CAME, id));
+            bytes.extend(encode(ADDED, id));
             records += 1;
         }
         let new = path.with_extension("new");
@@ -195,32 +196,32 @@ impl Log {
         Ok(Log {
             file,
             path: path.to_owned(),
-            place: place.to_owned(),
+            location: location.to_owned(),
             records,
         })
     }
 
-    fn write(&mut self, what: u8, id: Id<'_>) -> io::Result<()> {
+    fn write(&mut self, op: u8, id: Id<'_>) -> io::Result<()> {
         self.records += 1;
-        self.file.write_all(&encode(what, id))
+        self.file.write_all(&encode(op, id))
     }
 }
 
-/// A log is that of one place: another tier has not got what this one waits for.
-fn place_id(place: &str) -> Id<'static> {
+/// Identifies the tier that a log belongs to, so that it is not replayed to another one.
+fn location_id(location: &str) -> Id<'static> {
     Id {
-        key: Key::sha256(place.as_bytes()),
+        key: Key::sha256(location.as_bytes()),
         content: Content::Named,
         instance: "",
     }
 }
 
-fn encode(what: u8, id: Id<'_>) -> Vec<u8> {
-    // Names of instances are far shorter, as requests are.
+fn encode(op: u8, id: Id<'_>) -> Vec<u8> {
+    // Real instance names are far shorter than this limit.
     let instance = id.instance.as_bytes();
     let instance = instance.get(..instance.len().min(usize::from(u16::MAX))).unwrap_or_default();
-    let mut bytes = Vec::with_capacity(FIXED + instance.len());
-    bytes.push(what);
+    let mut bytes = Vec::with_capacity(FIXED_LEN + instance.len());
+    bytes.push(op);
     bytes.push(match id.content {
         Content::Sha256 => 0,
         Content::Blake3 => 1,
@@ -230,19 +231,19 @@ fn encode(what: u8, id: Id<'_>) -> Vec<u8> {
     bytes.extend((instance.len() as u16).to_le_bytes());
     bytes.extend(instance);
     let sum = Key::sha256(&bytes).0;
-    bytes.extend(&sum[..SUM]);
+    bytes.extend(&sum[..CHECKSUM_LEN]);
     bytes
 }
 
-/// One record at the front of `bytes`; `None` where it is cut or damaged.
+/// Decodes the first record in `bytes`. Returns `None` if it is truncated or corrupt.
 fn decode(bytes: &[u8]) -> Option<(u8, OwnedId, usize)> {
-    let (&[what, content], rest) = bytes.split_first_chunk::<2>()?;
+    let (&[op, content], rest) = bytes.split_first_chunk::<2>()?;
     let (key, rest) = rest.split_first_chunk::<32>()?;
     let (len, rest) = rest.split_first_chunk::<2>()?;
     let (instance, rest) = rest.split_at_checked(usize::from(u16::from_le_bytes(*len)))?;
-    let sum = rest.first_chunk::<SUM>()?;
-    let end = FIXED - SUM + instance.len();
-    if Key::sha256(bytes.get(..end)?).0.first_chunk::<SUM>()? != sum {
+    let sum = rest.first_chunk::<CHECKSUM_LEN>()?;
+    let end = FIXED_LEN - CHECKSUM_LEN + instance.len();
+    if Key::sha256(bytes.get(..end)?).0.first_chunk::<CHECKSUM_LEN>()? != sum {
         return None;
     }
     let id = OwnedId {
@@ -255,19 +256,20 @@ fn decode(bytes: &[u8]) -> Option<(u8, OwnedId, usize)> {
         },
         instance: std::str::from_utf8(instance).ok()?.into(),
     };
-    Some((what, id, end + SUM))
+    Some((op, id, end + CHECKSUM_LEN))
 }
 
-/// What waited when the log ended, oldest first. `None` if there is none of this place. What follows damage is lost.
-fn read(path: &Path, place: &str) -> Option<Vec<OwnedId>> {
+/// Returns the blobs that were still queued, oldest first, or `None` if there is no log for this location. Records after a
+/// corrupt one are lost.
+fn read(path: &Path, location: &str) -> Option<Vec<OwnedId>> {
     let bytes = fs::read(path).ok()?;
-    let (what, id, mut at) = decode(&bytes)?;
-    if what != PLACE || id.key != place_id(place).key {
+    let (op, id, mut at) = decode(&bytes)?;
+    if op != LOCATION || id.key != location_id(location).key {
         return None;
     }
     let mut waiting: BTreeMap<Key, (usize, OwnedId)> = BTreeMap::new();
-    while let Some((what, id, len)) = decode(bytes.get(at..)?) {
-        if what == CAME {
+    while let Some((op, id, len)) = decode(bytes.get(at..)?) {
+        if op == ADDED {
             waiting.insert(id.key, (at, id));
         } else {
             waiting.remove(&id.key);
@@ -300,36 +302,36 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_is_remembered_and_what_was_sent_is_not() {
+    fn reopen_restores_only_unsent_blobs() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("tiers/a.queue");
-        let open = |place: &str, max| Queue::open(&path, place, max);
+        let open = |location: &str, max| Queue::open(&path, location, max);
         let mut queue = open("here", 100);
         (1..=6).for_each(|number| assert!(queue.push(id(number))));
         assert!(!queue.push(id(3)), "once");
         let (first, second) = (queue.take().expect("one"), queue.take().expect("another"));
-        // Sent while it changed once more, and sent; then one that failed, one that is purged, an instance that is.
+        // Blob 1 changes while it is sent, blob 2 fails, and blob 5 is purged.
         assert!(queue.push(id(1)));
         queue.done(&first);
-        assert!(queue.again(second));
-        queue.forget(id(5));
+        assert!(queue.requeue(second));
+        queue.cancel(id(5));
         assert_eq!(keys(&open("here", 100)), [2, 3, 4, 6, 1]);
         assert_eq!(keys(&open("here", 2)), [2, 3]);
         assert!(keys(&open("elsewhere", 100)).is_empty());
     }
 
     #[test]
-    fn a_purged_instance_is_not_remembered() {
+    fn purged_instance_is_not_restored() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("a.queue");
         let mut queue = Queue::open(&path, "here", 100);
         (1..=6).for_each(|number| assert!(queue.push(id(number))));
-        queue.forget_instance("ci/main");
+        queue.cancel_instance("ci/main");
         assert_eq!(keys(&Queue::open(&path, "here", 100)), [1, 3, 5]);
     }
 
     #[test]
-    fn a_log_that_is_cut_anywhere_gives_what_is_whole() {
+    fn truncated_log_yields_complete_records() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("a.queue");
         let mut queue = Queue::open(&path, "here", 100);
@@ -339,10 +341,10 @@ mod tests {
             fs::write(&path, &whole[..cut]).expect("writes");
             let found = read(&path, "here").unwrap_or_default().len();
             assert!(found <= 3 && (cut < whole.len() - 1 || found == 2), "{found} of {cut} bytes");
-            // A byte that is another: nothing is made up.
-            let mut damaged = whole.clone();
-            damaged[cut] ^= 1;
-            fs::write(&path, damaged).expect("writes");
+            // A corrupt byte must not produce extra entries.
+            let mut corrupt = whole.clone();
+            corrupt[cut] ^= 1;
+            fs::write(&path, corrupt).expect("writes");
             assert!(read(&path, "here").unwrap_or_default().len() <= 2, "byte {cut}");
         }
     }
@@ -353,13 +355,13 @@ mod tests {
         let path = dir.path().join("a.queue");
         let mut queue = Queue::open(&path, "here", 100);
         assert!(queue.push(id(9)));
-        for _ in 0..2 * PAST_MAX {
+        for _ in 0..2 * OBSOLETE_MAX {
             assert!(queue.push(id(1)));
-            queue.forget(id(1));
+            queue.cancel(id(1));
         }
         assert!(queue.push(id(2)));
         let len = fs::metadata(&path).expect("is there").len() as usize;
-        assert!(len < (PAST_MAX + 10) * (FIXED + 8), "{len} bytes");
+        assert!(len < (OBSOLETE_MAX + 10) * (FIXED_LEN + 8), "{len} bytes");
         assert_eq!(keys(&Queue::open(&path, "here", 100)), [9, 2]);
     }
 }

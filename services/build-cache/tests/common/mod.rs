@@ -1,4 +1,4 @@
-//! The binary as a process, and clients of it as simple as can be.
+//! Runs the binary as a process, and provides minimal clients for it.
 
 #![allow(dead_code)] // each test binary uses a part
 
@@ -18,8 +18,8 @@ use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 use tonic::transport::Channel;
 
-/// Generous: the machine may be busy. Nothing waits this long when all is well.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Generous, because the machine may be busy. Only a failing test waits this long.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The password `secret`, as `htpasswd` hashes it by default.
 pub const SECRET_HASH: &str = "$apr1$tM5.9dMm$gogghFDY.PQWi84kMqO8f0";
@@ -32,12 +32,12 @@ pub struct Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        let _gone = self.child.kill();
+        let _killed = self.child.kill();
         let _reaped = self.child.wait();
     }
 }
 
-/// A server with its data, and its log, in `dir`.
+/// Starts a server with its data and log in `dir`.
 pub fn start(dir: &Path, args: &[&str]) -> Server {
     spawn(
         dir,
@@ -65,7 +65,7 @@ pub fn spawn(dir: &Path, command: &mut Command) -> Server {
     Server { child, addr, log }
 }
 
-/// As [`start`], configured by a text.
+/// Like [`start`], with a TOML configuration.
 pub fn start_with(dir: &Path, config: &str) -> Server {
     std::fs::create_dir_all(dir).expect("a folder");
     let file = dir.join("config.toml");
@@ -80,20 +80,20 @@ pub fn fresh(config: &str) -> (tempfile::TempDir, Server) {
     (dir, server)
 }
 
-/// Polls a condition that somebody else brings about.
+/// Polls until `holds` returns true.
 pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = MonoTime::now() + PATIENCE;
+    let end = MonoTime::now() + TIMEOUT;
     while !holds() {
-        assert!(MonoTime::now() < end, "waited in vain: {what}");
+        assert!(MonoTime::now() < end, "timed out waiting until: {what}");
         std::thread::park_timeout(Duration::from_millis(20));
     }
 }
 
-/// Status, headers in lower case, body.
-pub type Answer = (u16, BTreeMap<String, String>, Vec<u8>);
+/// The status, the headers with lowercase names, and the body.
+pub type Response = (u16, BTreeMap<String, String>, Vec<u8>);
 
-/// One request on a connection of its own; `Err` if the server goes away meanwhile.
-pub fn try_call(addr: &str, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> std::io::Result<Answer> {
+/// Sends one request on a new connection. Fails if the server disconnects.
+pub fn try_call(addr: &str, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> std::io::Result<Response> {
     let mut io = TcpStream::connect(addr)?;
     let mut head = format!("{method} {path} HTTP/1.1\r\nconnection: close\r\n");
     if headers.iter().all(|(name, _)| *name != "host") {
@@ -123,7 +123,7 @@ pub fn try_call(addr: &str, method: &str, path: &str, headers: &[(&str, &str)], 
 }
 
 impl Server {
-    pub fn call(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Answer {
+    pub fn call(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Response {
         try_call(&self.addr, method, path, headers, body).unwrap_or_else(|error| panic!("{method} {path}: {error}"))
     }
 
@@ -131,12 +131,12 @@ impl Server {
         self.call(method, path, &[], body).0
     }
 
-    /// `must_put` and read again.
-    pub fn round_trip(&self, path: &str, wanted: u16, body: &[u8]) {
+    /// Checks a miss, a PUT with status `expected`, and then GET and HEAD.
+    pub fn round_trip(&self, path: &str, expected: u16, body: &[u8]) {
         assert_eq!(self.status("GET", path, b""), 404, "{path} before");
-        assert_eq!(self.status("PUT", path, body), wanted, "{path} put");
-        let (status, _, got) = self.call("GET", path, &[], b"");
-        assert_eq!((status, got.as_slice()), (200, body), "{path} got");
+        assert_eq!(self.status("PUT", path, body), expected, "{path} put");
+        let (status, _, received) = self.call("GET", path, &[], b"");
+        assert_eq!((status, received.as_slice()), (200, body), "{path} got");
         let (status, fields, _) = self.call("HEAD", path, &[], b"");
         assert_eq!(
             (status, fields["content-length"].as_str()),
@@ -166,12 +166,12 @@ impl Server {
         format!("http://{}", self.addr)
     }
 
-    /// The figures of `/status`.
-    pub fn figures(&self) -> serde_json::Value {
+    /// Returns the JSON of `/status`.
+    pub fn stats(&self) -> serde_json::Value {
         serde_json::from_slice(&self.call("GET", "/status", &[], b"").2).expect("JSON")
     }
 
-    /// What it has logged.
+    /// Returns the server's log.
     pub fn log(&self) -> String {
         std::fs::read_to_string(&self.log).expect("reads")
     }

@@ -44,7 +44,7 @@ async fn variables_alone_start_a_server_on_two_ports() {
             ("BAZEL_REMOTE_UNAUTHENTICATED_READS", "1"),
         ]);
     let server = spawn(dir.path(), &mut command);
-    assert_eq!(server.figures()["store"]["max_bytes"], 1 << 30);
+    assert_eq!(server.stats()["store"]["max_bytes"], 1 << 30);
     assert_eq!(server.status("PUT", "/dav/a", b""), 401);
     assert_eq!(server.status_as("ci:secret", "PUT", "/dav/a"), 201);
     let log = server.log();

@@ -1,4 +1,4 @@
-//! What the command line says when something is wrong: the reason and what to do, and nothing is left behind.
+//! Command-line errors state the cause and the fix, and leave no files behind.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -11,33 +11,33 @@ fn run(args: &[&str], dir: &Path) -> (Option<i32>, String) {
 }
 
 #[test]
-fn faults_of_a_start_are_told_and_leave_nothing() {
+fn startup_errors_are_reported_and_create_no_files() {
     let dir = tempfile::tempdir().expect("a folder");
     let data = dir.path().join("data");
     let taken = TcpListener::bind("127.0.0.1:0").expect("listens");
     let addr = taken.local_addr().expect("has one").to_string();
-    let (code, told) = run(&["serve", "--addr", &addr], &data);
-    assert_eq!(code, Some(2), "{told}");
-    assert!(told.contains(&format!("listen on {addr}: Address already in use")), "{told}");
-    let (code, told) = run(&["verify"], &data);
-    assert_eq!(code, Some(2), "{told}");
-    assert!(told.contains("no cache found in"), "{told}");
-    let (code, told) = run(&["serve", "--addr", "0.0.0.0:0"], &data);
-    assert_eq!(code, Some(2), "{told}");
+    let (code, stderr) = run(&["serve", "--addr", &addr], &data);
+    assert_eq!(code, Some(2), "{stderr}");
+    assert!(stderr.contains(&format!("listen on {addr}: Address already in use")), "{stderr}");
+    let (code, stderr) = run(&["verify"], &data);
+    assert_eq!(code, Some(2), "{stderr}");
+    assert!(stderr.contains("no cache found in"), "{stderr}");
+    let (code, stderr) = run(&["serve", "--addr", "0.0.0.0:0"], &data);
+    assert_eq!(code, Some(2), "{stderr}");
     assert!(
-        told.contains("anonymous writes") && told.contains("--allow-insecure"),
-        "{told}"
+        stderr.contains("anonymous writes") && stderr.contains("--allow-insecure"),
+        "{stderr}"
     );
     assert!(!data.exists());
 }
 
 #[test]
-fn a_store_that_runs_is_left_alone() {
+fn data_dir_in_use_is_rejected() {
     let dir = tempfile::tempdir().expect("a folder");
     let _server = crate::common::start(dir.path(), &[]);
     for args in [&["serve", "--addr", "127.0.0.1:0"][..], &["verify"]] {
-        let (code, told) = run(args, dir.path());
-        assert_eq!(code, Some(2), "{told}");
-        assert!(told.contains("is open in another process"), "{told}");
+        let (code, stderr) = run(args, dir.path());
+        assert_eq!(code, Some(2), "{stderr}");
+        assert!(stderr.contains("is open in another process"), "{stderr}");
     }
 }

@@ -1,4 +1,4 @@
-//! A real build tool; the others take long to install and run by `cargo xtask test --clients`.
+//! Tests with a real ccache. The other tools are slow to install, and run with `cargo xtask test --clients`.
 
 use std::process::Command;
 
@@ -9,12 +9,13 @@ fn ccache_gets_hits_and_survives_cache_faults() {
     if found.is_err() {
         return testkit::skip_missing("ccache");
     }
-    // Tests run in their package's folder. Where that was when this was compiled may be another checkout, whose target directory this is too.
+    // Use a relative path. Tests run in their package's directory, and the compile-time path may belong to another checkout that
+    // shares the target directory.
     let mut command = Command::new("tests/clients.sh");
     command
         .arg(env!("CARGO_BIN_EXE_ferrite-build-cache"))
         .arg(dir.path())
         .arg("ccache");
-    let told = String::from_utf8(command.output().expect("runs").stdout).expect("text");
-    assert!(told.contains("7 passed, 0 failed, 0 skipped"), "{told}");
+    let stdout = String::from_utf8(command.output().expect("runs").stdout).expect("text");
+    assert!(stdout.contains("7 passed, 0 failed, 0 skipped"), "{stdout}");
 }

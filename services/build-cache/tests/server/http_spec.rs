@@ -18,7 +18,7 @@ fn nx_keeps_the_upload_that_finishes_first() {
             "PUT {path} HTTP/1.1\r\nconnection: close\r\ncontent-length: {len}\r\n\r\n"
         )
         .expect("sends");
-        wait_until("the upload has started", || server.figures()["uploads"] == 1);
+        wait_until("the upload has started", || server.stats()["uploads"] == 1);
         assert_eq!(server.status("PUT", &path, b"first"), 200);
         slow.write_all(&body).expect("sends");
         let mut response = String::new();

@@ -311,7 +311,7 @@ async fn bytestream_checks_its_arguments_and_ends_a_redundant_upload() {
     let (sender, parts) = futures::channel::mpsc::unbounded();
     let write = tokio::spawn(async move { outcome(client.write(parts).await) });
     sender.unbounded_send(part("3", 0)).expect("sends");
-    wait_until("the upload has started", || server.figures()["protocols"][0]["bytes_in"] == 2);
+    wait_until("the upload has started", || server.stats()["protocols"][0]["bytes_in"] == 2);
     server.store(b"aaa");
     sender.unbounded_send(part("3", 1)).expect("sends");
     assert_eq!(write.await.expect("joins").expect("succeeds").committed_size, 3);

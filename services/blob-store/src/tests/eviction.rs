@@ -1,14 +1,15 @@
-//! What goes when room runs out, and that the limit holds meanwhile.
+//! Eviction, and that the size limit holds during it.
 
 use super::*;
 
-/// Bytes that were on disk at one moment for certain: of files that two looks saw. One look alone adds up what came to what went meanwhile.
+/// Returns a lower bound of the bytes on disk at one moment, from the files that two scans both saw. One scan alone would count
+/// both new and already deleted files.
 fn on_disk_between(before: &Sizes, after: &Sizes) -> u64 {
     let both = before.iter().filter_map(|(file, size)| Some(*size.min(after.get(file)?)));
     both.sum()
 }
 
-/// Ten times the limit from four threads while two read; the folder is measured all the time.
+/// Four threads write ten times the limit and read it back, while the directory is measured continuously.
 #[test]
 fn ten_times_the_limit_never_exceeds_it() {
     const MAX: u64 = 32 << 20;
@@ -46,7 +47,7 @@ fn ten_times_the_limit_never_exceeds_it() {
     assert!(store.verify().expect("verifies").is_clean());
 }
 
-/// Random content of both kinds until `bytes` were stored; a blob put is read again now and then.
+/// Stores `bytes` of small and large random blobs, and reads each one back.
 fn write_much(store: &Store, seed: u64, bytes: u64, written: &AtomicU64) {
     let mut rng = SmallRng::seed_from_u64(seed);
     let (mut sum, mut n) = (0, 0);
@@ -72,28 +73,28 @@ fn write_much(store: &Store, seed: u64, bytes: u64, written: &AtomicU64) {
 }
 
 #[test]
-fn above_the_limit_writes_are_refused_and_reads_go_on() {
+fn a_full_store_rejects_writes_and_serves_reads() {
     let dir = tempfile::tempdir().expect("a folder");
     let mut config = config(dir.path(), 16 << 20);
-    config.room_wait = Duration::from_millis(50);
+    config.space_wait = Duration::from_millis(50);
     let store = Store::open(config).expect("opens");
     let small = must_put(&store, b"something");
-    // An upload that never ends holds the room, and nothing that could go would make enough.
+    // An unfinished upload holds the space, and evicting everything else would not free enough.
     let mut hog = store.upload(Key([1; 32]), Content::Sha256, SpaceId(0), Some(13 << 20), 13 << 20);
-    hog.write(&[0]).expect("room is taken");
+    hog.write(&[0]).expect("reserves the space");
     let bytes = content(3, 3 << 20);
-    let refused = store.put(Key::sha256(&bytes), Content::Sha256, SpaceId(0), &bytes);
-    assert!(matches!(refused, Err(Error::Full)), "{refused:?}");
+    let rejected = store.put(Key::sha256(&bytes), Content::Sha256, SpaceId(0), &bytes);
+    assert!(matches!(rejected, Err(Error::Full)), "{rejected:?}");
     assert_eq!(must_read(&store, &small), b"something");
     drop(hog);
     store
         .put(Key::sha256(&bytes), Content::Sha256, SpaceId(0), &bytes)
-        .expect("room again");
+        .expect("the space is free again");
 }
 
-/// Below the soft limit nothing went by itself, so there never was as much room at once.
+/// Eviction to the soft limit alone would never free this much space at once.
 #[test]
-fn a_full_store_makes_room_for_a_large_blob() {
+fn a_full_store_evicts_for_a_large_blob() {
     const MAX: u64 = 64 << 20;
     let dir = tempfile::tempdir().expect("a folder");
     let store = Store::open(config(dir.path(), MAX)).expect("opens");
@@ -106,7 +107,7 @@ fn a_full_store_makes_room_for_a_large_blob() {
     });
     store.collect().expect("collects");
     let used = store.stats().used;
-    assert!(used > MAX / 10 * 8, "{used} bytes left: more went than had to");
+    assert!(used > MAX / 10 * 8, "{used} bytes left: too much was evicted");
 }
 
 #[test]
@@ -137,7 +138,7 @@ fn segments_with_few_live_bytes_are_emptied() {
     let keys: Vec<Key> = (0..700)
         .map(|n| must_put(&store, &content(2 * n + 1, 10_000 + n as usize)))
         .collect();
-    // Two of three go by hand, so that every segment is a third alive; then more comes than fits.
+    // Remove two of every three blobs, so that a third of each segment is live. Then add more than fits.
     for (n, key) in keys.iter().enumerate() {
         match n % 3 {
             0 => drop(must_read(&store, key)),
@@ -166,7 +167,7 @@ fn segments_with_few_live_bytes_are_emptied() {
 }
 
 #[test]
-fn old_blobs_go_by_age() {
+fn old_blobs_expire() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = open(dir.path());
     fill(&store, 0..20);
@@ -174,11 +175,11 @@ fn old_blobs_go_by_age() {
     drop(store);
     let mut config = config(dir.path(), 256 << 20);
     config.age_max = Duration::from_secs(1);
-    // One blob is used again and again, the others are not.
+    // One blob is used repeatedly, and the others are not.
     let store = Store::open(config).expect("opens");
-    let kept = must_put(&store, b"kept");
+    let cached = must_put(&store, b"kept");
     wait_until(|| {
-        assert!(store.renew(&kept).expect("looks").is_some());
+        assert!(store.renew(&cached).expect("looks").is_some());
         store.stats().blobs == 1
     });
 }

@@ -1,4 +1,4 @@
-//! Answers that go from files to the socket by themselves: the same bytes as those that pass through the process.
+//! Responses sent with `sendfile` must have the same bytes as ordinary ones.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -9,14 +9,14 @@ use blob_store::Key;
 
 use crate::common::{Server, noise, start, start_with, try_call};
 
-/// A connection that is kept, as build tools keep theirs.
-struct Kept(TcpStream);
+/// A keep-alive connection, as build tools use.
+struct Connection(TcpStream);
 
-impl Kept {
-    fn new(server: &Server) -> Kept {
+impl Connection {
+    fn new(server: &Server) -> Connection {
         let io = TcpStream::connect(&server.addr).expect("connects");
         io.set_read_timeout(Some(Duration::from_secs(20))).expect("is set");
-        Kept(io)
+        Connection(io)
     }
 
     fn send(&mut self, method: &str, path: &str, headers: &str, body: &[u8]) {
@@ -29,8 +29,8 @@ impl Kept {
         self.0.write_all(body).expect("sends");
     }
 
-    /// Status line and headers, and as much of a body as they say.
-    fn answer(&mut self) -> (String, Vec<u8>) {
+    /// Reads one response and returns its head and body.
+    fn read_response(&mut self) -> (String, Vec<u8>) {
         let mut head = Vec::new();
         while !head.ends_with(b"\r\n\r\n") {
             let mut byte = [0];
@@ -46,14 +46,14 @@ impl Kept {
 
     fn get(&mut self, path: &str, headers: &str) -> Vec<u8> {
         self.send("GET", path, headers, b"");
-        let (head, body) = self.answer();
+        let (head, body) = self.read_response();
         assert!(head.starts_with("http/1.1 20"), "{head}");
         body
     }
 }
 
-/// What the system has sent by itself so far.
-fn lent(server: &Server) -> u64 {
+/// Returns the number of bytes sent with `sendfile` so far.
+fn sendfile_bytes(server: &Server) -> u64 {
     let text = String::from_utf8(server.call("GET", "/metrics", &[], b"").2).expect("text");
     let line = text
         .lines()
@@ -62,20 +62,20 @@ fn lent(server: &Server) -> u64 {
 }
 
 #[test]
-fn one_connection_gets_every_form_and_range_whole() {
+fn one_connection_serves_every_encoding_and_range() {
     let dir = tempfile::tempdir().expect("a folder");
     let server = start(dir.path(), &[]);
-    let mut io = Kept::new(&server);
-    // Odd seeds are noise and lie as they came, even ones shrink.
+    let mut io = Connection::new(&server);
+    // Odd seeds are incompressible and stored raw; even seeds are compressed.
     for (seed, len) in [(1, 40_000), (2, 40_000), (3, 2_500_000), (4, 2_500_000)] {
         let body = noise(seed, len);
         let path = format!("/cas/{}", Key::sha256(&body));
         io.send("PUT", &path, "", &body);
-        assert!(io.answer().0.starts_with("http/1.1 200"));
-        let before = lent(&server);
+        assert!(io.read_response().0.starts_with("http/1.1 200"));
+        let before = sendfile_bytes(&server);
         for round in 0..4 {
             if round == 2 {
-                io = Kept::new(&server); // reads alone, which are served otherwise than after an upload
+                io = Connection::new(&server); // a connection without uploads is served differently
             }
             assert!(io.get(&path, "") == body, "{seed}, round {round}");
             let got = io.get(&path, "accept-encoding: zstd\r\n");
@@ -90,24 +90,25 @@ fn one_connection_gets_every_form_and_range_whole() {
                 );
             }
         }
-        // Of the noise all is lent; of what shrinks, what goes as zstd and what is in memory after the second read.
+        // `sendfile` covers all raw data. For compressed blobs, it covers zstd responses and content that is cached after the
+        // second read.
         if len > 1_000_000 {
             assert!(
-                lent(&server) - before > len as u64,
+                sendfile_bytes(&server) - before > len as u64,
                 "{seed}: {} bytes lent",
-                lent(&server) - before
+                sendfile_bytes(&server) - before
             );
         }
         io.send("HEAD", &path, "", b"");
         let mut head = [0; 12];
         io.0.read_exact(&mut head).expect("a head");
         assert_eq!(&head, b"HTTP/1.1 200");
-        io = Kept::new(&server);
+        io = Connection::new(&server);
     }
 }
 
 #[test]
-fn requests_that_come_together_are_answered_in_turn() {
+fn pipelined_requests_are_served_in_order() {
     let dir = tempfile::tempdir().expect("a folder");
     let server = start(dir.path(), &[]);
     let bodies: Vec<Vec<u8>> = (0..12).map(|n| noise(n, 30_000 * n as usize + 10)).collect();
@@ -116,33 +117,33 @@ fn requests_that_come_together_are_answered_in_turn() {
         assert_eq!(server.status("PUT", &path(body), body), 200);
     }
     for _ in 0..3 {
-        let mut io = Kept::new(&server);
+        let mut io = Connection::new(&server);
         for body in &bodies {
             io.send("GET", &path(body), "", b"");
         }
         for body in &bodies {
-            assert!(io.answer().1 == *body);
+            assert!(io.read_response().1 == *body);
         }
     }
-    assert!(lent(&server) > 100_000);
+    assert!(sendfile_bytes(&server) > 100_000);
 }
 
 #[test]
-fn a_slow_reader_gets_what_was_there_when_it_asked() {
+fn slow_reader_gets_the_original_content() {
     let dir = tempfile::tempdir().expect("a folder");
     let server = start_with(dir.path(), "[server]\nmemory-max = \"64MiB\"\n");
-    // More than the buffers of both sockets hold; the even one is in memory from its second read on.
+    // Larger than both socket buffers. The even seed is cached in memory from its second read on.
     for seed in [1, 2] {
         let (old, new) = (noise(seed, 24_000_000), noise(seed + 2, 24_000_000));
         let path = format!("/dav/{seed}");
         assert_eq!(server.status("PUT", &path, &old), 201);
         (0..3).for_each(|_| assert!(server.call("GET", &path, &[], b"").2 == old));
-        let before = lent(&server);
-        let mut io = Kept::new(&server);
+        let before = sendfile_bytes(&server);
+        let mut io = Connection::new(&server);
         io.send("GET", &path, "", b"");
         let mut first = vec![0; 1000];
         io.0.read_exact(&mut first).expect("begins");
-        // Replaced on disk, pushed out of memory, and gone.
+        // Replace it on disk, evict it from memory, and delete it.
         assert_eq!(server.status("PUT", &path, &new), 201);
         (0..3).for_each(|_| assert!(server.call("GET", &path, &[], b"").2 == new));
         let other = noise(seed + 4, 24_000_000);
@@ -155,12 +156,12 @@ fn a_slow_reader_gets_what_was_there_when_it_asked() {
         io.0.read_exact(&mut more).expect("goes on");
         rest.extend(more);
         assert!(rest[head..] == old, "{seed}");
-        assert!(lent(&server) - before > old.len() as u64, "{seed}");
+        assert!(sendfile_bytes(&server) - before > old.len() as u64, "{seed}");
     }
 }
 
 #[test]
-fn a_file_that_became_short_breaks_the_answer_and_is_a_miss_from_then_on() {
+fn truncated_file_aborts_the_response_and_becomes_a_miss() {
     let dir = tempfile::tempdir().expect("a folder");
     let server = start(dir.path(), &[]);
     let body = noise(5, 3_000_000);
@@ -182,7 +183,7 @@ fn only_file(folder: &Path) -> std::path::PathBuf {
 }
 
 #[test]
-fn after_a_power_cut_nothing_damaged_is_lent() {
+fn corrupt_blob_is_not_sent_after_a_power_failure() {
     let dir = tempfile::tempdir().expect("a folder");
     let (good, bad) = (noise(7, 1_000_000), noise(9, 1_000_000));
     let path = |body: &[u8]| format!("/cas/{}", Key::sha256(body));
@@ -190,14 +191,14 @@ fn after_a_power_cut_nothing_damaged_is_lent() {
     assert_eq!(server.status("PUT", &path(&bad), &bad), 200);
     let file = only_file(&dir.path().join("files"));
     assert_eq!(server.status("PUT", &path(&good), &good), 200);
-    drop(server); // killed, and the machine with it
+    drop(server); // the marker below turns this kill into a power failure
     std::fs::write(dir.path().join("marker"), "whole in-another-run\n").expect("writes");
     let mut bytes = std::fs::read(&file).expect("reads");
     bytes[500_000] ^= 1;
     std::fs::write(&file, bytes).expect("writes");
     let server = start(dir.path(), &[]);
     assert_eq!(server.status("GET", &path(&bad), b""), 404);
-    assert_eq!(lent(&server), 0);
+    assert_eq!(sendfile_bytes(&server), 0);
     assert!(server.call("GET", &path(&good), &[], b"").2 == good);
-    assert_eq!(lent(&server), good.len() as u64);
+    assert_eq!(sendfile_bytes(&server), good.len() as u64);
 }

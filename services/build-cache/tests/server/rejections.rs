@@ -1,4 +1,4 @@
-//! What is refused: how clients hear of it, and what the log tells beside the status.
+//! Rejected requests: what clients receive, and what the access log adds.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -16,19 +16,19 @@ use serde_json::{Value, json};
 use crate::common::{digest, noise, start, start_with, wait_until};
 
 #[tokio::test]
-async fn a_full_store_takes_no_uploads_and_serves_on() {
+async fn full_store_rejects_uploads_but_serves_reads() {
     let dir = tempfile::tempdir().expect("a folder");
     let server = start(dir.path(), &["--size-max", "16MiB"]);
     let small = noise(2, 1000);
     let path = format!("/cas/{}", Key::sha256(&small));
     assert_eq!(server.status("PUT", &path, &small), 200);
-    // An upload that never ends holds the room.
+    // An unfinished upload reserves the space.
     let mut hog = TcpStream::connect(&server.addr).expect("connects");
     let head = format!("PUT /dav/hog HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n", 13 << 20);
     hog.write_all(head.as_bytes()).expect("sends");
     hog.write_all(&noise(3, 300_000)).expect("sends");
     wait_until("it has the room", || {
-        server.figures()["store"]["used_bytes"].as_u64() > Some(13 << 20)
+        server.stats()["store"]["used_bytes"].as_u64() > Some(13 << 20)
     });
     let large = noise(5, 3 << 20);
     assert_eq!(server.status("PUT", "/dav/large", &large), 507);
@@ -41,15 +41,15 @@ async fn a_full_store_takes_no_uploads_and_serves_on() {
         ..Default::default()
     };
     let cas = ContentAddressableStorageClient::connect(server.url()).await;
-    let answer = cas.expect("connects").batch_update_blobs(update).await.expect("answers");
-    let status = answer.into_inner().responses.remove(0).status.expect("a status");
+    let response = cas.expect("connects").batch_update_blobs(update).await.expect("answers");
+    let status = response.into_inner().responses.remove(0).status.expect("a status");
     assert_eq!(status.code, tonic::Code::ResourceExhausted as i32);
     assert!(server.call("GET", &path, &[], b"").2 == small);
 }
 
-/// They take two bytes each on the way, and fifty times as much here.
+/// Each takes two bytes on the wire and fifty times as much in memory.
 #[tokio::test]
-async fn a_request_of_countless_empty_parts_is_refused() {
+async fn rejects_a_request_with_too_many_empty_fields() {
     let dir = tempfile::tempdir().expect("a folder");
     let server = start(dir.path(), &[]);
     let mut cas = ContentAddressableStorageClient::connect(server.url())
@@ -64,27 +64,27 @@ async fn a_request_of_countless_empty_parts_is_refused() {
         cas.batch_update_blobs(update).await
     };
     update(100).await.expect("each has a status of its own");
-    let refused = update(100_000).await.expect_err("is refused as a whole");
-    assert_eq!(refused.code(), tonic::Code::InvalidArgument);
+    let error = update(100_000).await.expect_err("is refused as a whole");
+    assert_eq!(error.code(), tonic::Code::InvalidArgument);
 }
 
-/// Else it would send for nothing what may be gigabytes.
+/// Otherwise the client might send gigabytes for nothing.
 #[test]
-fn who_asks_first_is_refused_before_it_sends_a_body() {
+fn expect_continue_is_rejected_before_the_body() {
     let dir = tempfile::tempdir().expect("a folder");
     let server = start_with(dir.path(), "[access]\nanonymous = \"read\"\n");
-    for (path, wanted) in [("/dav/a", "HTTP/1.1 401 "), ("/gradle/a", "HTTP/1.1 200 ")] {
+    for (path, expected) in [("/dav/a", "HTTP/1.1 401 "), ("/gradle/a", "HTTP/1.1 200 ")] {
         let mut io = TcpStream::connect(&server.addr).expect("connects");
         let head = format!("PUT {path} HTTP/1.1\r\nhost: x\r\nexpect: 100-continue\r\ncontent-length: 1000\r\n\r\n");
         io.write_all(head.as_bytes()).expect("asks");
-        let mut answer = String::new();
-        io.read_to_string(&mut answer).expect("is answered");
-        assert!(answer.starts_with(wanted), "{path}: {answer}");
+        let mut response = String::new();
+        io.read_to_string(&mut response).expect("is answered");
+        assert!(response.starts_with(expected), "{path}: {response}");
     }
 }
 
 #[tokio::test]
-async fn the_access_log_tells_what_statuses_do_not() {
+async fn access_log_records_the_real_outcome() {
     let dir = tempfile::tempdir().expect("a folder");
     let config = "[access]\nanonymous = \"read\"\n[log]\naccess = true\nformat = \"json\"\n";
     let server = start_with(dir.path(), config);
@@ -121,14 +121,14 @@ async fn the_access_log_tells_what_statuses_do_not() {
         let path = fields["path"].as_str().and_then(|path| path.rsplit('/').next());
         json!([path, fields["instance"], fields["status"], fields["code"]])
     });
-    let wanted = [
+    let expected = [
         json!(["FindMissingBlobs", "ci/main", 200, "Ok"]),
         json!(["GetActionResult", "ci/main", 200, "NotFound"]),
         json!(["UpdateActionResult", "ci/main", 200, "Unauthenticated"]),
         json!(["a", null, 200, "Unauthenticated"]),
         json!(["a", null, 401, null]),
     ];
-    assert_eq!(calls.collect::<Vec<_>>(), wanted);
+    assert_eq!(calls.collect::<Vec<_>>(), expected);
 }
 
 /// A stalled download would pin its blob on disk.
@@ -140,5 +140,5 @@ fn a_client_that_stops_reading_is_disconnected() {
     let mut io = TcpStream::connect(&server.addr).expect("connects");
     io.write_all(b"GET /dav/large HTTP/1.1\r\nhost: x\r\n\r\n").expect("asks");
     io.peek(&mut [0]).expect("is answered");
-    wait_until("it is disconnected", || server.figures()["connections"] == 1);
+    wait_until("it is disconnected", || server.stats()["connections"] == 1);
 }
