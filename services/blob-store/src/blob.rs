@@ -10,7 +10,7 @@ use rustix::io::{Errno, ReadWriteFlags};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::frames::{FRAME, Form, SMALL, Table, frame_len, frames_of, table_len, wrap_raw};
-use crate::hot::{AS_STORED, Frame, Cached, CachedFile};
+use crate::hot::{AS_STORED, Cached, CachedFile, Frame};
 use crate::index::{Entry, Place};
 use crate::loan::{LOAN_MIN, Lender, Loan};
 use crate::segments::SegmentFile;
@@ -179,9 +179,10 @@ impl Blob {
 
     /// Returns the offset where the zstd frames end and the seek table begins.
     fn frames_end(&self) -> u64 {
-        match self.has_table() {
-            true => self.entry.stored - table_len(frames_of(self.len())),
-            false => self.entry.stored,
+        if self.has_table() {
+            self.entry.stored - table_len(frames_of(self.len()))
+        } else {
+            self.entry.stored
         }
     }
 

@@ -138,11 +138,7 @@ mod tests {
         assert_eq!(round(&mut held, 602, 1000), 0);
         assert_eq!(round(&mut held, 603, 900), 100, "the shortage had ended");
         assert_eq!(round(&mut held, 663, 900), 0);
-        assert_eq!(
-            round(&mut held, 4_300, 950),
-            50,
-            "eviction resumes after the pause"
-        );
+        assert_eq!(round(&mut held, 4_300, 950), 50, "eviction resumes after the pause");
     }
 
     /// btrfs updates its free space every 30 seconds.

@@ -110,9 +110,10 @@ pub(crate) fn check_disk(inner: &Inner) -> Option<(Disk, u64)> {
 fn target_usage(inner: &Inner) -> u64 {
     let config = &inner.config;
     let used = inner.usage.used();
-    let soft = match used > config.size_soft {
-        true => config.size_soft - config.size_soft / 100,
-        false => config.size_soft,
+    let soft = if used > config.size_soft {
+        config.size_soft - config.size_soft / 100
+    } else {
+        config.size_soft
     };
     let Some((disk, free_min)) = check_disk(inner) else {
         return soft;
@@ -265,7 +266,13 @@ fn compact_segment(inner: &Inner, id: u32) -> Result<(), Error> {
 }
 
 /// Copies the live blobs of a segment. `moved` lists the completed copies, even after an error.
-fn copy(inner: &Inner, live: &[Entry], from: &SegmentFile, reservation: &mut Reservation, moved: &mut Vec<Moved>) -> Result<(), Error> {
+fn copy(
+    inner: &Inner,
+    live: &[Entry],
+    from: &SegmentFile,
+    reservation: &mut Reservation,
+    moved: &mut Vec<Moved>,
+) -> Result<(), Error> {
     let mut files = BTreeMap::new();
     for entry in live {
         let Place::Segment(_, offset) = entry.place() else { continue };
@@ -326,9 +333,10 @@ fn relocate(inner: &Inner, moved: &[Moved]) -> Result<(), Error> {
 
 fn maybe_compact_journal(inner: &Inner) -> Result<(), Error> {
     let snapshot = inner.state.lock().index.len() as u64 * RECORD;
-    match inner.journal.len() > LOG_MIN.max(2 * snapshot) {
-        true => compact_journal(inner),
-        false => Ok(()),
+    if inner.journal.len() > LOG_MIN.max(2 * snapshot) {
+        compact_journal(inner)
+    } else {
+        Ok(())
     }
 }
 

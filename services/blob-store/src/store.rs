@@ -172,9 +172,10 @@ impl Store {
         // A crashed run may have left files that its journal does not list, and the next run may crash before it journals any.
         // Ids that start at the current time in microseconds are above those of all such runs, so the sweep can distinguish their
         // files from ours. If the clock was set back, a later start deletes them.
-        let first_file = match was_clean {
-            true => loaded.next_file,
-            false => loaded.next_file.max(WallTime::now().0 * 1000),
+        let first_file = if was_clean {
+            loaded.next_file
+        } else {
+            loaded.next_file.max(WallTime::now().0 * 1000)
         };
         let state = loaded
             .into_state(&config, &usage, last == End::Lost)
@@ -250,9 +251,10 @@ impl Store {
         let Some((before, entry)) = touched else {
             return Ok(None);
         };
-        let len = match entry.is_suspect() {
-            true => self.look(key)?.map(|blob| blob.len()),
-            false => Some(entry.len),
+        let len = if entry.is_suspect() {
+            self.look(key)?.map(|blob| blob.len())
+        } else {
+            Some(entry.len)
         };
         let before = before.used_at;
         Ok(len.map(|len| Used { len, before }))
@@ -413,12 +415,11 @@ impl Store {
 impl Inner {
     fn find(self: &Arc<Self>, key: &Key, is_use: bool) -> Option<Found> {
         let mut state = self.state.lock();
-        let (before, entry) = match is_use {
-            true => state.touch(key)?,
-            false => {
-                let entry = *state.index.get(key)?;
-                (entry, entry)
-            }
+        let (before, entry) = if is_use {
+            state.touch(key)?
+        } else {
+            let entry = *state.index.get(key)?;
+            (entry, entry)
         };
         let source = match entry.place() {
             Place::Segment(id, offset) => {
@@ -479,9 +480,10 @@ impl Inner {
     }
 
     pub(crate) fn check_poison(&self) -> Result<(), Error> {
-        match self.poisoned.load(Ordering::Acquire) {
-            true => Err(Error::Poisoned),
-            false => Ok(()),
+        if self.poisoned.load(Ordering::Acquire) {
+            Err(Error::Poisoned)
+        } else {
+            Ok(())
         }
     }
 
@@ -503,9 +505,10 @@ impl Inner {
 
     /// Returns once all published blobs are as durable as the sync mode requires.
     pub(crate) fn flush_all(&self) -> Result<(), Error> {
-        match self.is_synced() {
-            true => self.flush(self.journal.last()),
-            false => Ok(()),
+        if self.is_synced() {
+            self.flush(self.journal.last())
+        } else {
+            Ok(())
         }
     }
 

@@ -602,9 +602,10 @@ fn unaligned_frames_are_recompressed() {
                 rng.random_range(1..2 * FRAME)
             };
             let (now, later) = rest.split_at(size.min(rest.len()));
-            match rng.random_bool(0.7) {
-                true => upload.write_frame(now, &zstd::bulk::compress(now, 3).expect("compresses")),
-                false => upload.write(now),
+            if rng.random_bool(0.7) {
+                upload.write_frame(now, &zstd::bulk::compress(now, 3).expect("compresses"))
+            } else {
+                upload.write(now)
             }
             .expect("takes");
             rest = later;

@@ -95,9 +95,10 @@ impl Upload {
 
     /// Makes writes fail immediately instead of waiting for space, for callers that must not block.
     pub fn set_nonblocking(&mut self, nonblocking: bool) {
-        self.timeout = match nonblocking {
-            true => Duration::ZERO,
-            false => self.store.config.space_wait,
+        self.timeout = if nonblocking {
+            Duration::ZERO
+        } else {
+            self.store.config.space_wait
         };
     }
 
@@ -352,12 +353,13 @@ impl Upload {
             .file()
             .and_then(|file| file.write_all_at(&bytes, u64::from(offset)))
             .map_err(Error::io("write a blob"))
-            .and_then(|()| match self.store.is_synced() {
-                true => {
+            .and_then(|()| {
+                if self.store.is_synced() {
                     metrics::SYNCS.inc();
                     self.store.guard(segment.sync())
+                } else {
+                    Ok(())
                 }
-                false => Ok(()),
             });
         if let Err(error) = written {
             self.store.state.lock().segments.abandon(id);

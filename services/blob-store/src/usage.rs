@@ -186,9 +186,10 @@ impl Reservation {
     /// Grows the reservation to `bytes`. Fails if there is no space within `timeout`.
     pub(crate) fn grow(&mut self, bytes: u64, timeout: Duration) -> Result<(), Error> {
         if bytes > self.bytes {
-            match timeout.is_zero() {
-                true => self.usage.try_reserve(bytes - self.bytes)?,
-                false => self.usage.reserve(bytes - self.bytes, timeout)?,
+            if timeout.is_zero() {
+                self.usage.try_reserve(bytes - self.bytes)?
+            } else {
+                self.usage.reserve(bytes - self.bytes, timeout)?
             }
             self.bytes = bytes;
         }
@@ -197,7 +198,11 @@ impl Reservation {
 
     /// Transfers `bytes` of the reservation to written data. They stay counted after the drop.
     pub(crate) fn commit(&mut self, bytes: u64) {
-        assert!(bytes <= self.bytes, "{bytes} bytes written into a reservation of {}", self.bytes);
+        assert!(
+            bytes <= self.bytes,
+            "{bytes} bytes written into a reservation of {}",
+            self.bytes
+        );
         self.bytes -= bytes;
     }
 }

@@ -57,9 +57,10 @@ impl Caller {
     pub fn check_write(&self, instance: &str) -> Result<(), Error> {
         self.check(Role::Write, "write")?;
         let allowed = &self.0.instances;
-        match allowed.is_empty() || allowed.iter().any(|pattern| matches(pattern, instance)) {
-            true => Ok(()),
-            false => Err(Error::Forbidden("write")),
+        if allowed.is_empty() || allowed.iter().any(|pattern| matches(pattern, instance)) {
+            Ok(())
+        } else {
+            Err(Error::Forbidden("write"))
         }
     }
 

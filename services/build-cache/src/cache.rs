@@ -93,9 +93,10 @@ impl Pace {
 
     fn check(&self, start: MonoTime, received: u64) -> Result<(), Error> {
         let elapsed = MonoTime::now().since(start);
-        match elapsed > self.idle.0 && received < elapsed.as_secs() * self.rate_min {
-            true => Err(Error::Slow),
-            false => Ok(()),
+        if elapsed > self.idle.0 && received < elapsed.as_secs() * self.rate_min {
+            Err(Error::Slow)
+        } else {
+            Ok(())
         }
     }
 
@@ -419,9 +420,10 @@ impl Incoming {
         self.pending.push(bytes);
         let is_busy = metrics::UPLOADS.get() > BUSY_UPLOADS;
         let batch = if is_busy { BATCH_WHEN_BUSY } else { BATCH };
-        match self.pending_bytes >= batch {
-            true => self.write_batch(is_busy).await,
-            false => Ok(()),
+        if self.pending_bytes >= batch {
+            self.write_batch(is_busy).await
+        } else {
+            Ok(())
         }
     }
 
@@ -508,9 +510,10 @@ impl Incoming {
 }
 
 fn commit(upload: Upload, is_write_once: bool) -> Result<u64, Error> {
-    match is_write_once {
-        true => upload.commit_if_absent()?.ok_or(Error::Exists),
-        false => Ok(upload.commit()?),
+    if is_write_once {
+        upload.commit_if_absent()?.ok_or(Error::Exists)
+    } else {
+        Ok(upload.commit()?)
     }
 }
 

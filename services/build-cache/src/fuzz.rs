@@ -16,15 +16,15 @@ pub fn http_path(data: &[u8]) {
     let (path, query) = text.split_once('?').unwrap_or((text, ""));
     let Ok(target) = name::parse(path, query) else { return };
     check_target(&target);
-    let escaped: String = match path.contains('%') {
-        true => return,
-        false => path
-            .bytes()
+    let escaped: String = if path.contains('%') {
+        return;
+    } else {
+        path.bytes()
             .map(|byte| match byte {
                 b'/' => "/".to_owned(),
                 other => format!("%{other:02x}"),
             })
-            .collect(),
+            .collect()
     };
     match name::parse(&escaped, query) {
         Ok(other) => assert_eq!(other, target, "escaped it means something else"),

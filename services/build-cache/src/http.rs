@@ -173,9 +173,10 @@ impl Service {
 
     async fn delete<B>(&self, call: &Call<'_, B>, id: Id<'_>) -> Result<Response<Body>, Error> {
         call.caller.check_write(&call.target.instance)?;
-        match self.cache.remove(id).await? {
-            true => Ok(status(StatusCode::NO_CONTENT)),
-            false => Err(Error::NotFound),
+        if self.cache.remove(id).await? {
+            Ok(status(StatusCode::NO_CONTENT))
+        } else {
+            Err(Error::NotFound)
         }
     }
 }

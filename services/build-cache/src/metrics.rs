@@ -233,9 +233,10 @@ impl Meters {
             return meter;
         }
         let mut all = self.all.write();
-        let label = match all.contains_key(instance) || all.len() < INSTANCES_MAX {
-            true => instance,
-            false => "other",
+        let label = if all.contains_key(instance) || all.len() < INSTANCES_MAX {
+            instance
+        } else {
+            "other"
         };
         let meters = all.entry(label.to_owned()).or_default();
         let meter = meters

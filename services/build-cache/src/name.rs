@@ -231,9 +231,10 @@ fn leaf(protocol: Protocol, instance: &str, rest: &[&str]) -> Option<TargetKind>
 }
 
 fn tree(protocol: Protocol, instance: &str, rest: &[&str], is_folder: bool) -> TargetKind {
-    match is_folder || rest.is_empty() {
-        true => TargetKind::Folder,
-        false => named(protocol, instance, rest.join("/")),
+    if is_folder || rest.is_empty() {
+        TargetKind::Folder
+    } else {
+        named(protocol, instance, rest.join("/"))
     }
 }
 

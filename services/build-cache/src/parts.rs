@@ -22,11 +22,12 @@ pub fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Error> {
 }
 
 fn check(message: &[u8]) -> Result<(), Error> {
-    match message.len() / 2 > TINY_MAX && count_tiny_fields(message) > TINY_MAX {
-        true => Err(Error::Malformed(
+    if message.len() / 2 > TINY_MAX && count_tiny_fields(message) > TINY_MAX {
+        Err(Error::Malformed(
             "the message has more than 65536 fields shorter than 32 bytes",
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 

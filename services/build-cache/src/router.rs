@@ -146,9 +146,12 @@ impl Router {
     async fn call_grpc(&self, request: Request) -> Response<Body> {
         // Uploads enforce their own timeouts, and release memory while they wait.
         let is_upload = request.uri().path().ends_with("ByteStream/Write");
-        let request = request.map(|body| match is_upload {
-            true => tonic::body::Body::new(body),
-            false => tonic::body::Body::new(body::paced(body, self.http.cache.pace)),
+        let request = request.map(|body| {
+            if is_upload {
+                tonic::body::Body::new(body)
+            } else {
+                tonic::body::Body::new(body::paced(body, self.http.cache.pace))
+            }
         });
         let Ok(response) = self.grpc.clone().call(request).await;
         response.map(Body::Grpc)

@@ -119,15 +119,17 @@ impl Wire {
         let mut slices = slices.iter().map(|slice| &**slice).filter(|slice| !slice.is_empty());
         let lent = self.loans.0.lock().front().map(|lent| (lent.loan.left(), lent.is_last));
         let first = slices.next().unwrap_or_default();
-        let placeholder = match is_placeholder(first) {
-            true => Some(first),
-            false => slices.find(|slice| is_placeholder(slice)),
+        let placeholder = if is_placeholder(first) {
+            Some(first)
+        } else {
+            slices.find(|slice| is_placeholder(slice))
         };
         match (lent, placeholder) {
             (None, None) => Ok(None),
-            (Some((left, is_last)), Some(placeholder)) if placeholder.len() == left => Ok(Some(match is_placeholder(first) {
-                true => Next::Lent { is_last },
-                false => Next::Bytes(first),
+            (Some((left, is_last)), Some(placeholder)) if placeholder.len() == left => Ok(Some(if is_placeholder(first) {
+                Next::Lent { is_last }
+            } else {
+                Next::Bytes(first)
             })),
             _ => Err(broken("the sendfile range does not match its placeholder")),
         }

@@ -13,12 +13,12 @@ mod common;
 mod compatibility;
 #[path = "server/http_spec.rs"]
 mod http_spec;
-#[path = "server/sendfile.rs"]
-mod sendfile;
 #[path = "server/reapi_spec.rs"]
 mod reapi_spec;
 #[path = "server/rejections.rs"]
 mod rejections;
+#[path = "server/sendfile.rs"]
+mod sendfile;
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -154,7 +154,10 @@ fn zstd_round_trips_and_bombs_are_rejected() {
     // 64 MiB of zeros in a few kilobytes, and a truncated frame.
     let bomb = zstd::bulk::compress(&vec![0; 64 << 20], 3).expect("compresses");
     assert_eq!(server.call("PUT", "/dav/bomb", &[zstd], &bomb).0, 413);
-    assert_eq!(server.call("PUT", "/dav/cut", &[zstd], &compressed[..compressed.len() / 2]).0, 400);
+    assert_eq!(
+        server.call("PUT", "/dav/cut", &[zstd], &compressed[..compressed.len() / 2]).0,
+        400
+    );
     assert_eq!(server.status("GET", "/dav/cut", b""), 404);
     assert_eq!(
         server.status("PUT", "/gradle/aa", &noise(3, 2 << 20)),

@@ -1,6 +1,7 @@
 //! Moves outputs between an action result and the CAS.
 //!
-//! A result may carry stdout, stderr and file contents inline. Clients may still fetch them by digest, so they must be in the CAS.
+//! A result may carry stdout, stderr and file contents inline. Clients may still fetch them by digest, so they must be in the
+//! CAS.
 
 use std::collections::BTreeSet;
 

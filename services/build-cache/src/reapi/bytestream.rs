@@ -59,10 +59,11 @@ impl ByteStream for Reapi {
         let resource = parse_write(&request.get_ref().resource_name)?;
         let complete = self.is_stored(&resource).await?;
         let name = (caller.name().to_owned(), request.into_inner().resource_name);
-        let committed = match complete {
-            true => resource.len,
+        let committed = if complete {
+            resource.len
+        } else {
             // The specification says NOT_FOUND for an unknown upload. Offset 0 lets the client start again instead of giving up.
-            false => self.parked.received(&name).unwrap_or(0),
+            self.parked.received(&name).unwrap_or(0)
         };
         Ok(Response::new(QueryWriteStatusResponse {
             committed_size: committed as i64,

@@ -191,20 +191,19 @@ impl Reapi {
         meter.hits.inc();
         let is_zstd = accepts_zstd && blob.form() == Form::Zstd;
         let saved = blob.len().saturating_sub(blob.zstd_len());
-        let (data, compressor) = match is_zstd {
-            false => (cache::read_whole(blob).await?, compressor::Value::Identity),
-            true => {
-                meter.bytes_saved.inc_by(saved);
-                let mut cursor = blob.from(0, Encoding::Zstd);
-                let read = move || {
-                    let mut all = Vec::new();
-                    while let Step::Data(piece) = cursor.next(true)? {
-                        all.extend_from_slice(&piece);
-                    }
-                    Ok(Bytes::from(all))
-                };
-                (cache::blocking::<_, Error>(read).await?, compressor::Value::Zstd)
-            }
+        let (data, compressor) = if is_zstd {
+            meter.bytes_saved.inc_by(saved);
+            let mut cursor = blob.from(0, Encoding::Zstd);
+            let read = move || {
+                let mut all = Vec::new();
+                while let Step::Data(piece) = cursor.next(true)? {
+                    all.extend_from_slice(&piece);
+                }
+                Ok(Bytes::from(all))
+            };
+            (cache::blocking::<_, Error>(read).await?, compressor::Value::Zstd)
+        } else {
+            (cache::read_whole(blob).await?, compressor::Value::Identity)
         };
         meter.bytes_out.inc_by(data.len() as u64);
         Ok((data, compressor as i32))
@@ -255,11 +254,12 @@ fn fit_batch(mut batch: BatchReadBlobsResponse) -> Result<BatchReadBlobsResponse
             *blob = omitted;
         }
     }
-    match len <= RESPONSE_MAX {
-        true => Ok(batch),
-        false => Err(Error::Malformed(
+    if len <= RESPONSE_MAX {
+        Ok(batch)
+    } else {
+        Err(Error::Malformed(
             "the batch has too many digests for a 4 MiB response; split it",
-        )),
+        ))
     }
 }
 

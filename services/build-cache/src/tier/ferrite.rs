@@ -94,9 +94,10 @@ impl Ferrite {
 
     async fn set(&self, key: Bytes, value: Bytes) -> Result<(), Error> {
         let client = self.client().await?;
-        match self.ttl.0.is_zero() {
-            true => client.put(key, value).await?,
-            false => client.put_with_ttl(key, value, self.ttl.0).await?,
+        if self.ttl.0.is_zero() {
+            client.put(key, value).await?
+        } else {
+            client.put_with_ttl(key, value, self.ttl.0).await?
         }
         Ok(())
     }
@@ -305,10 +306,11 @@ impl Tier for Ferrite {
     }
 
     async fn sweep(&self) -> Result<u64, Error> {
-        match self.ttl.0.is_zero() {
-            true => self.sweep_older(sweep::AGE).await,
+        if self.ttl.0.is_zero() {
+            self.sweep_older(sweep::AGE).await
+        } else {
             // Unreferenced chunks expire.
-            false => Ok(0),
+            Ok(0)
         }
     }
 }

@@ -474,11 +474,10 @@ impl Lane {
                     self.meter.failed.inc();
                 }
                 let message = base::log::chain(&error);
-                match changed {
-                    true => {
-                        tracing::warn!(tier = self.tier.kind(), act, error = %message, "the tier failed; backing off")
-                    }
-                    false => tracing::debug!(tier = self.tier.kind(), act, error = %message, "the tier failed"),
+                if changed {
+                    tracing::warn!(tier = self.tier.kind(), act, error = %message, "the tier failed; backing off")
+                } else {
+                    tracing::debug!(tier = self.tier.kind(), act, error = %message, "the tier failed")
                 }
                 None
             }
@@ -566,9 +565,10 @@ mod tests {
         }
 
         async fn has(&self, ids: &[Id<'_>]) -> Result<Vec<Option<u64>>, Error> {
-            match ids.len() <= LOOKUPS {
-                true => Ok(vec![Some(1); ids.len()]),
-                false => Err(Error::Slow),
+            if ids.len() <= LOOKUPS {
+                Ok(vec![Some(1); ids.len()])
+            } else {
+                Err(Error::Slow)
             }
         }
 

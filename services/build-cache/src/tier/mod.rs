@@ -222,9 +222,10 @@ impl Head {
             check: number(2),
             written: number(3),
         };
-        match form == Form::Raw && head.len != head.stored {
-            true => Err(Error::Corrupt("the header has inconsistent lengths")),
-            false => Ok(head),
+        if form == Form::Raw && head.len != head.stored {
+            Err(Error::Corrupt("the header has inconsistent lengths"))
+        } else {
+            Ok(head)
         }
     }
 }

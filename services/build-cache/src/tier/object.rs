@@ -303,9 +303,10 @@ mod tests {
     impl MultipartUpload for Upload {
         fn put_part(&mut self, data: PutPayload) -> UploadPart {
             self.events.send(Event::Part(data.content_length())).expect("is heard");
-            match self.hangs {
-                true => futures::future::pending().boxed(),
-                false => futures::future::ready(Ok(())).boxed(),
+            if self.hangs {
+                futures::future::pending().boxed()
+            } else {
+                futures::future::ready(Ok(())).boxed()
             }
         }
 
@@ -335,9 +336,10 @@ mod tests {
             while let Some(event) = receiver.recv().await {
                 all.push(event);
             }
-            match hangs {
-                true => assert_eq!(all, [Event::Part(PART), Event::Abort]),
-                false => assert_eq!(
+            if hangs {
+                assert_eq!(all, [Event::Part(PART), Event::Abort])
+            } else {
+                assert_eq!(
                     all,
                     [
                         Event::Part(PART),
@@ -346,7 +348,7 @@ mod tests {
                         Event::Complete,
                         Event::Abort
                     ]
-                ),
+                )
             }
         }
     }

@@ -18,7 +18,10 @@ fn startup_errors_are_reported_and_create_no_files() {
     let addr = taken.local_addr().expect("has one").to_string();
     let (code, stderr) = run(&["serve", "--addr", &addr], &data);
     assert_eq!(code, Some(2), "{stderr}");
-    assert!(stderr.contains(&format!("listen on {addr}: Address already in use")), "{stderr}");
+    assert!(
+        stderr.contains(&format!("listen on {addr}: Address already in use")),
+        "{stderr}"
+    );
     let (code, stderr) = run(&["verify"], &data);
     assert_eq!(code, Some(2), "{stderr}");
     assert!(stderr.contains("no cache found in"), "{stderr}");
