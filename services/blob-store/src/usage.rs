@@ -35,7 +35,7 @@ pub(crate) struct Usage {
     soft: u64,
     /// Set by the collector while the disk is almost full, regardless of `used`.
     tight: AtomicBool,
-    expected: Mutex<Demand>,
+    demand: Mutex<Demand>,
     wake: Condvar,
     freed: Condvar,
 }
@@ -47,7 +47,7 @@ impl Usage {
             max,
             soft,
             tight: AtomicBool::new(false),
-            expected: Mutex::default(),
+            demand: Mutex::default(),
             wake: Condvar::new(),
             freed: Condvar::new(),
         })
@@ -113,19 +113,19 @@ impl Usage {
             return tried;
         }
         let deadline = MonoTime::now() + timeout;
-        let mut expected = self.expected.lock();
-        expected.sizes.push(bytes);
+        let mut demand = self.demand.lock();
+        demand.sizes.push(bytes);
         loop {
-            expected.now = true;
+            demand.now = true;
             self.wake.notify_one();
             let left = deadline.since(MonoTime::now());
             // Space may have been freed before the lock was taken, so check again after a short wait.
-            self.freed.wait_for(&mut expected, left.min(Duration::from_millis(20)));
+            self.freed.wait_for(&mut demand, left.min(Duration::from_millis(20)));
             // Reserve under the lock, or the collector would free space for the same request again.
             let taken = self.take(bytes);
             if taken.is_some() || left.is_zero() {
-                let at = expected.sizes.iter().position(|size| *size == bytes);
-                expected.sizes.swap_remove(at.expect("it was put there"));
+                let at = demand.sizes.iter().position(|size| *size == bytes);
+                demand.sizes.swap_remove(at.expect("it was put there"));
                 return taken.map(drop).ok_or(Error::Full);
             }
         }
@@ -134,7 +134,7 @@ impl Usage {
     /// Returns the bytes to free so that at most `target` are used and the largest waiting upload fits. Ignores uploads that
     /// would not fit even if all `evictable` bytes were freed.
     pub(crate) fn over(&self, target: u64, evictable: u64) -> u64 {
-        let waiting = self.expected.lock();
+        let waiting = self.demand.lock();
         let used = self.used();
         let available_max = self.max.saturating_sub(used.saturating_sub(evictable));
         let largest = waiting.sizes.iter().filter(|size| **size <= available_max).max();
@@ -143,20 +143,20 @@ impl Usage {
 
     /// Wakes the collector.
     pub(crate) fn kick(&self) {
-        let mut expected = self.expected.lock();
-        if !expected.now {
-            expected.now = true;
+        let mut demand = self.demand.lock();
+        if !demand.now {
+            demand.now = true;
             self.wake.notify_one();
         }
     }
 
     /// Blocks the collector until it is woken or `longest` has passed.
     pub(crate) fn wait(&self, longest: Duration) {
-        let mut expected = self.expected.lock();
-        if !expected.now {
-            self.wake.wait_for(&mut expected, longest);
+        let mut demand = self.demand.lock();
+        if !demand.now {
+            self.wake.wait_for(&mut demand, longest);
         }
-        expected.now = false;
+        demand.now = false;
     }
 }
 
