@@ -88,6 +88,21 @@ enum Chaos {
         #[arg(long)]
         dev: bool,
     },
+    /// Run all features at once against a model, with kills, pauses, full disks and bit flips.
+    ///
+    /// Covers transactions, raw writes, imports, backups, restores, GC, compactions, splits, merges and moves.
+    /// Full disks require root and loop devices.
+    Everything {
+        /// How long, in seconds. API V1 and API V2 run at the same time.
+        #[arg(long, default_value_t = 1200)]
+        seconds: u32,
+        /// The seed of the operations and faults [default: random]. A failure prints its seed.
+        #[arg(long)]
+        seed: Option<u32>,
+        /// Use the debug build.
+        #[arg(long)]
+        dev: bool,
+    },
     /// Upgrade a cluster from release 0.1.0 to this checkout.
     ///
     /// Builds that release from git once, unless FERRITE_RELEASED is the path of its `ferrite` binary.
@@ -128,7 +143,7 @@ struct Common {
 pub fn run(args: &Args) -> Result<bool> {
     match args.chaos {
         Chaos::Network { .. } => system::ensure_with(needs::NETWORK)?,
-        Chaos::PowerCut { .. } | Chaos::DiskFull { .. } => system::ensure_with(needs::DISKS)?,
+        Chaos::PowerCut { .. } | Chaos::DiskFull { .. } | Chaos::Everything { .. } => system::ensure_with(needs::DISKS)?,
         _ => system::ensure()?,
     }
     let (name, dev, variables) = match &args.chaos {
@@ -164,6 +179,11 @@ pub fn run(args: &Args) -> Result<bool> {
                 vec![("FERRITE_CHAOS_QUIET_SECONDS", *quiet_seconds), data],
             )
         }
+        Chaos::Everything { seconds, seed, dev } => {
+            let seed = ("FERRITE_CHAOS_SEED", seed.unwrap_or_else(std::process::id));
+            let seconds = ("FERRITE_CHAOS_EVERYTHING_SECONDS", *seconds);
+            ("everything::api_v1 everything::api_v2", *dev, vec![seconds, seed])
+        }
         Chaos::Network { seconds, seed, dev } => {
             let seed = seed.map(|seed| ("FERRITE_CHAOS_SEED", seed));
             let seconds = ("FERRITE_CHAOS_NETWORK_SECONDS", *seconds);
@@ -180,7 +200,8 @@ pub fn run(args: &Args) -> Result<bool> {
         let config = workspace::root().join("crates/ferrite/tests/rocksdb.toml");
         test.args(["--features", "rocksdb"]).env("FERRITE_TEST_CONFIG", config);
     }
-    test.args(["--", "--exact", "--include-ignored", "--nocapture", name]);
+    test.args(["--", "--exact", "--include-ignored", "--nocapture"])
+        .args(name.split(' '));
     if let Some((_, mib)) = variables.iter().find(|(name, mib)| *name == PRELOAD && *mib > 0) {
         eprintln!("{mib} MiB are loaded first, which takes a while");
     }

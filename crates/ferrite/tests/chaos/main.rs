@@ -10,6 +10,7 @@ mod callers;
 mod common;
 mod disk;
 mod elastic;
+mod everything;
 mod load;
 mod network;
 mod process;
