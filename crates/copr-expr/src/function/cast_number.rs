@@ -66,7 +66,7 @@ pub fn to_int(ctx: &mut Context, row: &Row) -> Result<Value> {
         ValueRef::Real(value) => real_to_int(ctx, value, unsigned)?,
         ValueRef::Bytes(_) => text_to_int(ctx, row.text(0).trim(), unsigned)?,
         ValueRef::Json(_) => json_to_int(ctx, row.json(0), unsigned)?,
-        ValueRef::Time(time) => time.round(&ctx.zone, 0)?.to_number().to_scaled(0) as i64,
+        ValueRef::Time(time) => time.to_integer(&ctx.zone)?,
         ValueRef::Duration(duration) if row.call.result.tp == SqlType::Year => duration.today(ctx)?.fields().year,
         ValueRef::Duration(duration) => duration.round(0).to_number(0).to_scaled(0) as i64,
         ValueRef::Decimal(value) => {

@@ -96,6 +96,12 @@ impl Fields {
         self.gregorian_day() + i64::from((self.year, self.month) < (0, 3))
     }
 
+    /// Returns the number `YYYYMMDDhhmmss`.
+    pub fn digits(&self) -> i64 {
+        let fields = [self.month, self.day, self.hour, self.minute, self.second];
+        fields.into_iter().fold(self.year, |digits, field| digits * 100 + field)
+    }
+
     pub fn micros_of_day(&self) -> i64 {
         self.hour * HOUR + self.minute * MINUTE + self.second * SECOND + self.micro
     }

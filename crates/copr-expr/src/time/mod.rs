@@ -41,9 +41,10 @@ pub enum TimeKind {
 pub struct Time(u64);
 
 impl Time {
-    /// Each field must fit its bits.
+    /// The fields must be in range, or other functions could not read the value back.
     #[inline]
     pub(crate) fn new(f: Fields, kind: TimeKind, fsp: u8) -> Time {
+        assert!(f.is_in_range(), "the fields of a time are out of range");
         let bits = f.year << 50 | f.month << 46 | f.day << 41 | f.hour << 36 | f.minute << 30 | f.second << 24 | f.micro << 4;
         Time(bits as u64).with_type(kind, fsp)
     }
@@ -183,33 +184,42 @@ impl Time {
         }
     }
 
-    /// Rounds to `fsp` fractional digits. A carry follows the clock changes of `zone`.
+    /// Rounds to `fsp` fractional digits. Fails if that passes the end of the year 9999.
     pub(crate) fn round(self, zone: &TimeZone, fsp: u8) -> Result<Time> {
         if self.is_zero() {
             return Ok(self);
         }
-        let fields = self.fields();
-        let rounded = Fields {
-            micro: round_micros(fields.micro, fsp),
-            ..fields
+        match self.rounded_fields(zone, fsp)? {
+            fields if fields.is_in_range() => Ok(Time::new(fields, self.kind(), fsp)),
+            fields => Err(Error::wrong_datetime(&fields)),
         }
-        .carry_second(zone);
-        Ok(Time::new(
-            rounded.ok_or_else(|| Error::wrong_datetime(&self))?,
-            self.kind(),
-            fsp,
-        ))
+    }
+
+    /// A carry follows the clock changes of `zone`, and can reach the year 10000.
+    fn rounded_fields(self, zone: &TimeZone, fsp: u8) -> Result<Fields> {
+        let fields = self.fields();
+        let micro = round_micros(fields.micro, fsp);
+        let rounded = Fields { micro, ..fields }.carry_second(zone);
+        rounded.ok_or_else(|| Error::wrong_datetime(&self))
+    }
+
+    /// Rounds to seconds, and returns the number `YYYYMMDD` or `YYYYMMDDhhmmss`.
+    pub(crate) fn to_integer(self, zone: &TimeZone) -> Result<i64> {
+        let digits = self.rounded_fields(zone, 0)?.digits();
+        Ok(if self.kind() == TimeKind::Date {
+            digits / 1_000_000
+        } else {
+            digits
+        })
     }
 
     /// Returns the number `YYYYMMDD` or `YYYYMMDDhhmmss.ffffff`.
     pub(crate) fn to_number(self) -> Decimal {
         let f = self.fields();
-        let date = f.year * 10000 + f.month * 100 + f.day;
         if self.kind() == TimeKind::Date || self.is_zero() {
-            return date.into();
+            return (f.digits() / 1_000_000).into();
         }
-        let seconds = date * 1_000_000 + f.hour * 10000 + f.minute * 100 + f.second;
-        Decimal::from_scaled(i128::from(seconds) * i128::from(SECOND) + i128::from(f.micro), 6).truncate(self.fsp().into())
+        Decimal::from_scaled(i128::from(f.digits()) * i128::from(SECOND) + i128::from(f.micro), 6).truncate(self.fsp().into())
     }
 
     pub(crate) fn time_of_day(self) -> Duration {

@@ -178,3 +178,19 @@ fn short_decimals_round_trip_in_every_layout() {
         }
     }
 }
+
+#[test]
+fn rounding_beyond_the_year_9999_gives_null_and_a_warning() {
+    let mut ctx = select_context("UTC");
+    let precise = FieldType {
+        decimal: 6,
+        ..field_type(EvalType::Time)
+    };
+    let last = || Expr::call("CastStringAsTime", vec![string("9999-12-31 23:59:59.999999")], &precise).unwrap();
+    let document = call("CastTimeAsJson", [call("CastTimeAsTime", [last()])]);
+    assert_eq!(eval(&mut ctx, &call("JsonLengthSig", [document])), Ok(Value::Null));
+    assert_eq!(ctx.take_warnings().iter().map(Error::code).collect::<Vec<_>>(), [1292]);
+    // A number has no such limit.
+    let number = eval(&mut ctx, &call("CastTimeAsInt", [last()]));
+    assert_eq!(number, Ok(Value::Int(100_000_101_000_000)));
+}
