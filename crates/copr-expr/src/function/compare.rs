@@ -3,6 +3,7 @@
 use std::cmp::Ordering;
 
 use crate::expression::{Call, Operand, Row, zip};
+use crate::json::Json;
 use crate::value::compare_reals;
 use crate::{Column, Context, Decimal, EvalType, Result, Time, Value, ValueRef};
 
@@ -39,7 +40,7 @@ fn compare(call: Call, args: &[Operand], len: usize, outcomes: [i64; 3]) -> Resu
             for position in 0..len {
                 match (args[0].get(position), args[1].get(position)) {
                     (ValueRef::Null, _) | (_, ValueRef::Null) => results.push_null(),
-                    (a, b) => results.push_int(outcome(a.compare(b, call.result))?),
+                    (a, b) => results.push_int(outcome(order(call, (0, a), (1, b)))?),
                 }
             }
             Ok(results)
@@ -48,9 +49,11 @@ fn compare(call: Call, args: &[Operand], len: usize, outcomes: [i64; 3]) -> Resu
 }
 
 /// Compares two arguments, each given with its index. Integers can differ in signedness.
+#[inline]
 fn order(call: Call, (i, a): (usize, ValueRef), (j, b): (usize, ValueRef)) -> Ordering {
     match (a, b) {
         (ValueRef::Int(a), ValueRef::Int(b)) => call.arg_type(i).widen(a).cmp(&call.arg_type(j).widen(b)),
+        (ValueRef::Json(a), ValueRef::Json(b)) => Json::new(a).compare_loosely(Json::new(b)),
         _ => a.compare(b, call.result),
     }
 }
@@ -78,7 +81,10 @@ struct List {
 pub fn is_in(call: Call, args: &[Operand], len: usize) -> Result<Column> {
     let arg = |index: usize, position| (index, args[index].get(position));
     let list = call.args[0].prepared(|| {
-        let (mut constants, others): (Vec<_>, _) = (1..args.len()).partition(|&index| call.args[index].as_constant().is_some());
+        // The comparison of JSON values is not transitive, so they cannot be sorted.
+        let is_sortable = |value| !matches!(value, ValueRef::Json(_));
+        let (mut constants, others): (Vec<_>, _) =
+            (1..args.len()).partition(|&index| call.args[index].as_constant().is_some_and(is_sortable));
         constants.sort_unstable_by(|&a, &b| order(call, arg(a, 0), arg(b, 0)));
         Ok(List { constants, others })
     })?;

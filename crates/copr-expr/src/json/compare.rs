@@ -8,6 +8,8 @@ use crate::{Context, Result};
 
 /// The cost of visiting a value, relative to comparing a byte.
 pub(super) const VISIT_STEPS: usize = 8;
+/// In TiDB's predicates, an integer equals a double that differs from it by less than this.
+const TOLERANCE: f64 = 1e-8;
 
 impl Json<'_> {
     /// Represents any number so that pairs compare exactly: the nearest double, then the integer part.
@@ -20,7 +22,17 @@ impl Json<'_> {
         }
     }
 
+    /// Compares numbers exactly. This order is total, as sorting and grouping require.
     pub fn compare(self, other: Json) -> Ordering {
+        self.compare_with(other, false)
+    }
+
+    /// Compares as TiDB's predicates do, which convert an integer to meet a double. This equality is not transitive.
+    pub fn compare_loosely(self, other: Json) -> Ordering {
+        self.compare_with(other, true)
+    }
+
+    fn compare_with(self, other: Json, is_loose: bool) -> Ordering {
         self.rank_and_name()
             .0
             .cmp(&other.rank_and_name().0)
@@ -30,19 +42,23 @@ impl Json<'_> {
                 (Json::Time(a), Json::Time(b)) => a.cmp(&b),
                 (Json::Duration(a), Json::Duration(b)) => a.cmp(&b),
                 (Json::Array(a), Json::Array(b)) => {
-                    first_difference(a.values().zip(b.values()).map(|(a, b)| a.compare(b))).then(a.len().cmp(&b.len()))
+                    first_difference(a.values().zip(b.values()).map(|(a, b)| a.compare_with(b, is_loose)))
+                        .then(a.len().cmp(&b.len()))
                 }
                 (Json::Object(a), Json::Object(b)) => a.len().cmp(&b.len()).then_with(|| {
                     first_difference(
                         a.members()
                             .zip(b.members())
-                            .map(|(a, b)| a.0.cmp(b.0).then_with(|| a.1.compare(b.1))),
+                            .map(|(a, b)| a.0.cmp(b.0).then_with(|| a.1.compare_with(b.1, is_loose))),
                     )
                 }),
-                _ => self
-                    .number()
-                    .zip(other.number())
-                    .map_or(Ordering::Equal, |(a, b)| compare_reals(a.0, b.0).then(a.1.cmp(&b.1))),
+                _ => self.number().zip(other.number()).map_or(Ordering::Equal, |(a, b)| {
+                    let is_mixed = matches!(self, Json::Double(_)) != matches!(other, Json::Double(_));
+                    if is_loose && is_mixed && (a.0 - b.0).abs() < TOLERANCE {
+                        return Ordering::Equal;
+                    }
+                    compare_reals(a.0, b.0).then(a.1.cmp(&b.1))
+                }),
             })
     }
 
@@ -81,7 +97,7 @@ impl Json<'_> {
                 .map(|(key, value)| object.get(key).map_or(Ok(false), |own| own.contains(ctx, value)))),
             (Json::Array(_), Json::Array(required)) => all(required.values().map(|value| self.contains(ctx, value))),
             (Json::Array(array), _) => Ok(!all(array.values().map(|own| Ok(!own.contains(ctx, candidate)?)))?),
-            _ => Ok(self.compare(candidate).is_eq()),
+            _ => Ok(self.compare_loosely(candidate).is_eq()),
         }
     }
 }

@@ -194,3 +194,32 @@ fn rounding_beyond_the_year_9999_gives_null_and_a_warning() {
     let number = eval(&mut ctx, &call("CastTimeAsInt", [last()]));
     assert_eq!(number, Ok(Value::Int(100_000_101_000_000)));
 }
+
+#[test]
+fn predicates_compare_a_json_integer_with_a_double_as_tidb_does() {
+    let parsed = |text: &str| call("CastStringAsJson", [string(text)]);
+    let cases = [
+        ("1234567890123456789", "1.234567890123456789e18", 1),
+        ("[1]", "[1.000000001]", 1),
+        ("1", "1.0000001", 0),
+        ("1.0", "1.000000001", 0),
+        ("1234567890123456789", "1234567890123456788", 0),
+    ];
+    for (a, b, expected) in cases {
+        let calls = [
+            call("EQJson", [parsed(a), parsed(b)]),
+            call("NullEQJson", [parsed(b), parsed(a)]),
+            call("InJson", [parsed(a), parsed("0"), parsed(b)]),
+            call("JsonContainsSig", [parsed(a), parsed(b)]),
+            call("JsonMemberOfSig", [parsed(a), parsed(&format!("[{b}]"))]),
+        ];
+        for pb in calls {
+            assert_eq!(
+                eval(&mut Context::default(), &pb),
+                Ok(Value::Int(expected)),
+                "{a}, {b}: {}",
+                pb.sig
+            );
+        }
+    }
+}
