@@ -15,6 +15,8 @@ pub struct Context {
     pub max_warnings: usize,
     /// Size limit of a computed string. It cannot raise [`limits::VALUE_BYTES`].
     pub max_allowed_packet: usize,
+    /// Size limit of all prepared arguments and the intermediate results of one expression together.
+    pub memory_max: usize,
     /// Replaces the system clock, in microseconds since the Unix epoch.
     pub fixed_clock: Option<i64>,
     /// Polled during expensive batches. If it returns true, evaluation fails with error 1317.
@@ -26,6 +28,7 @@ pub struct Context {
     unpolled_steps: usize,
     /// Size of the intermediate results that the enclosing function calls hold.
     pub(crate) held_bytes: usize,
+    retained_bytes: usize,
 }
 
 impl Default for Context {
@@ -48,6 +51,7 @@ impl Context {
             div_precision_increment: 4,
             max_warnings: 64,
             max_allowed_packet: limits::VALUE_BYTES,
+            memory_max: usize::MAX,
             fixed_clock: None,
             should_stop: None,
             flags,
@@ -56,6 +60,7 @@ impl Context {
             row_steps: 0,
             unpolled_steps: 0,
             held_bytes: 0,
+            retained_bytes: 0,
         }
     }
 
@@ -73,6 +78,23 @@ impl Context {
 
     pub fn take_warnings(&mut self) -> Vec<Error> {
         std::mem::take(&mut self.warnings)
+    }
+
+    /// Counts memory that stays allocated until the request ends, such as a compiled pattern.
+    #[inline]
+    pub(crate) fn retain(&mut self, bytes: usize) -> Result<()> {
+        self.retained_bytes += bytes;
+        self.check_memory(0)
+    }
+
+    pub fn retained_bytes(&self) -> usize {
+        self.retained_bytes
+    }
+
+    /// Fails if the request cannot allocate `bytes` more.
+    #[inline]
+    pub(crate) fn check_memory(&self, bytes: usize) -> Result<()> {
+        limits::check_memory(bytes.saturating_add(self.retained_bytes + self.held_bytes), self.memory_max)
     }
 
     pub(crate) fn has_flag(&self, flag: u64) -> bool {
@@ -133,7 +155,7 @@ impl Context {
     pub(crate) fn spend(&mut self, steps: usize) -> Result<()> {
         self.row_steps = self.row_steps.saturating_add(steps);
         if self.row_steps > limits::STEPS {
-            return Err(Error::limit("a pattern or JSON function", limits::STEPS, "steps per row"));
+            return Err(too_many_steps());
         }
         self.poll(steps)
     }
@@ -151,7 +173,7 @@ impl Context {
         Ok(())
     }
 
-    /// Counts an intermediate result against [`limits::BATCH_BYTES`].
+    /// Counts an intermediate result against [`limits::BATCH_BYTES`] and [`Context::memory_max`].
     #[inline]
     pub(crate) fn hold(&mut self, bytes: usize) -> Result<()> {
         self.held_bytes += bytes;
@@ -162,6 +184,11 @@ impl Context {
                 "bytes per batch",
             ));
         }
+        self.check_memory(0)?;
         self.poll(bytes)
     }
+}
+
+pub(crate) fn too_many_steps() -> Error {
+    Error::limit("a pattern or JSON function", limits::STEPS, "steps per row")
 }

@@ -1,5 +1,7 @@
 //! SQL types, and the smaller set of types in which their values are computed.
 
+use std::sync::Arc;
+
 use crate::{Charset, Collation, Error, Result, TimeKind, tipb};
 
 /// A column type, numbered as in the MySQL protocol.
@@ -77,8 +79,8 @@ pub struct FieldType {
     /// For a function that compares strings, this is the collation of the comparison.
     pub collation: Collation,
     pub charset: Charset,
-    /// The members of an `ENUM` or a `SET`.
-    pub elems: Vec<String>,
+    /// The members of an `ENUM` or a `SET`. They are shared, because a plan can refer to one column many times.
+    pub elems: Arc<[String]>,
 }
 
 impl FieldType {
@@ -98,7 +100,7 @@ impl FieldType {
             decimal: -1,
             collation: Collation::Binary,
             charset: Charset::Binary,
-            elems: Vec::new(),
+            elems: Arc::default(),
         }
     }
 
@@ -111,7 +113,7 @@ impl FieldType {
             decimal: pb.decimal,
             collation,
             charset: Charset::from_name(&pb.charset).unwrap_or(collation.charset()),
-            elems: pb.elems.clone(),
+            elems: pb.elems.as_slice().into(),
         })
     }
 
@@ -123,7 +125,7 @@ impl FieldType {
             decimal: self.decimal,
             collate: -(self.collation as i32),
             charset: self.charset.name().to_owned(),
-            elems: self.elems.clone(),
+            elems: self.elems.to_vec(),
             array: false,
         }
     }

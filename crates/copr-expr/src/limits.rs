@@ -1,5 +1,7 @@
 //! Limits on the stack, memory and CPU time that an expression may use.
 
+use crate::{Error, Result};
+
 /// Nesting depth of an expression. Decoding, building and evaluating at this depth fit a stack of 2 MiB.
 pub const EXPRESSION_DEPTH: usize = 1000;
 /// Size of one computed string or JSON value. This is TiDB's default `max_allowed_packet`.
@@ -22,3 +24,16 @@ pub const REGEXP_BYTES: usize = 64 << 10;
 pub const REGEXP_COMPILED_BYTES: usize = 4 << 20;
 /// Number of elements in a vector, as in TiDB.
 pub const VECTOR_DIMENSIONS: usize = 16383;
+
+/// Fails if `bytes` exceeds `limit`, the memory of a request.
+#[inline]
+pub fn check_memory(bytes: usize, limit: usize) -> Result<()> {
+    if bytes > limit {
+        return Err(Error::limit(
+            "the memory of a request",
+            limit,
+            "bytes (read-pool.request-memory)",
+        ));
+    }
+    Ok(())
+}

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use base::MonoTime;
+pub(crate) use copr_expr::limits::check_memory;
 use prost::Message;
 
 use crate::scan::{Access, Pairs, Scan};
-use crate::{Error, Result, analyze, checksum, dag};
+use crate::{Error, Result, analyze, checksum, dag, footprint};
 
 /// Batches double from the first size to the largest, so that a small `LIMIT` reads little.
 const BATCH_ROWS_FIRST: usize = 32;
@@ -46,7 +47,7 @@ pub struct Paging {
 /// The settings of a job that are not part of the request's payload.
 pub struct Options {
     pub paging: Paging,
-    /// The job fails if its response and state exceed this many bytes.
+    /// The job fails if its plan, state and response exceed this many bytes.
     pub memory_max: usize,
     /// Seeds the sampling of `ANALYZE`.
     pub seed: u64,
@@ -91,7 +92,13 @@ pub(crate) trait Consumer: Send {
     /// Processes a batch, which took `read_time` to read.
     fn consume(&mut self, pairs: &Pairs, read_time: Duration) -> Result<()>;
 
+    /// Estimates the memory of the response and the state, which the end of a page releases.
     fn memory_bytes(&self) -> usize;
+
+    /// Estimates the memory of what the expressions have compiled.
+    fn compiled_bytes(&self) -> usize {
+        0
+    }
 
     /// Returns the encoded response.
     fn finish(&mut self) -> Result<Vec<u8>>;
@@ -107,6 +114,7 @@ pub struct Job {
     consumer: Box<dyn Consumer>,
     paging: Paging,
     memory_max: usize,
+    plan_bytes: usize,
     pairs: Pairs,
     batch_rows: usize,
     last_key: Vec<u8>,
@@ -123,6 +131,8 @@ impl Job {
             Paging::default()
         };
         let memory_max = options.memory_max;
+        let plan_bytes = footprint::estimate(data, memory_max);
+        check_memory(plan_bytes, memory_max)?;
         let consumer: Box<dyn Consumer> = match kind {
             Kind::Dag => Box::new(dag::Plan::new(&decode(data)?, options)?),
             Kind::Analyze => analyze::new(&decode(data)?, &options)?,
@@ -132,6 +142,7 @@ impl Job {
             consumer,
             paging,
             memory_max,
+            plan_bytes,
             pairs: Pairs::default(),
             batch_rows: BATCH_ROWS_FIRST,
             last_key: Vec::new(),
@@ -146,7 +157,12 @@ impl Job {
 
     /// Estimates the memory that the job holds between steps.
     pub fn memory_bytes(&self) -> usize {
-        self.consumer.memory_bytes() + self.pairs.bytes()
+        self.limited_bytes() + self.pairs.bytes()
+    }
+
+    /// Estimates the memory that counts towards `memory_max`.
+    fn limited_bytes(&self) -> usize {
+        self.plan_bytes + self.consumer.compiled_bytes() + self.consumer.memory_bytes()
     }
 
     /// Processes one batch. Returns the output after the last one.
@@ -178,7 +194,7 @@ impl Job {
         self.read_pairs += self.pairs.len() as u64;
         self.read_bytes += self.pairs.bytes() as u64;
         self.consumer.consume(&self.pairs, read_time)?;
-        check_memory(self.consumer.memory_bytes(), self.memory_max)?;
+        check_memory(self.limited_bytes(), self.memory_max)?;
         let last_key = match has_more && self.consumer.pairs_needed() > 0 {
             false => None,
             true if self.is_page_full() => Some(std::mem::take(&mut self.last_key)),
@@ -211,18 +227,6 @@ impl Job {
             read_bytes: self.read_bytes,
         }
     }
-}
-
-#[inline]
-pub(crate) fn check_memory(bytes: usize, limit: usize) -> Result<()> {
-    if bytes > limit {
-        return Err(Error::limit(
-            "the memory of a request",
-            limit,
-            "bytes (read-pool.request-memory)",
-        ));
-    }
-    Ok(())
 }
 
 fn decode<M: Message + Default>(data: &[u8]) -> Result<M> {

@@ -17,6 +17,7 @@ mod analyze;
 mod checksum;
 mod codec;
 mod dag;
+mod footprint;
 #[doc(hidden)]
 pub mod fuzz;
 mod job;

@@ -1,6 +1,6 @@
 //! Builds an [`Expression`] from its wire form. Everything unknown is rejected here, before a row is read.
 
-use std::sync::OnceLock;
+use std::cell::OnceCell;
 
 use prost::Message;
 
@@ -28,7 +28,7 @@ impl Expression {
         Expression {
             node,
             field_type,
-            prepared: OnceLock::new(),
+            prepared: OnceCell::new(),
         }
     }
 

@@ -7,21 +7,21 @@ mod row;
 
 use std::any::Any;
 use std::borrow::Cow;
-use std::sync::OnceLock;
+use std::cell::OnceCell;
 
 use crate::function::{Kernel, logic};
 use crate::{Column, Context, Data, FieldType, Result, ValueRef};
 pub(crate) use build::too_deep;
 use operand::Index;
 pub(crate) use operand::{Element, Operand, zip};
-pub(crate) use row::Row;
+pub(crate) use row::{Prepared, Row};
 
 /// A type-checked expression.
 pub struct Expression {
     node: Node,
     field_type: FieldType,
     /// What the calling function derived from this constant argument, such as a compiled pattern.
-    prepared: OnceLock<Box<dyn Any + Send + Sync>>,
+    prepared: OnceCell<Box<dyn Any + Send>>,
 }
 
 enum Node {
@@ -137,7 +137,7 @@ impl Expression {
     }
 
     /// Returns the value that `prepare` computed on the first successful call.
-    pub(crate) fn prepared<T: Any + Send + Sync>(&self, prepare: impl FnOnce() -> Result<T>) -> Result<&T> {
+    pub(crate) fn prepared<T: Any + Send>(&self, prepare: impl FnOnce() -> Result<T>) -> Result<&T> {
         let prepared = match self.prepared.get() {
             Some(prepared) => prepared,
             None => prepare().map(|value| self.prepared.get_or_init(|| Box::new(value)))?,

@@ -45,6 +45,11 @@ pub struct Row<'a> {
     pub values: &'a [ValueRef<'a>],
 }
 
+/// What a function derives from its arguments, such as a compiled pattern. It counts towards the memory of the request.
+pub trait Prepared: Any + Clone + Send {
+    fn heap_bytes(&self) -> usize;
+}
+
 macro_rules! getter {
     ($name:ident, $type:ty, $($variant:ident)|+) => {
         pub fn $name(&self, index: usize) -> $type {
@@ -96,19 +101,24 @@ impl<'a> Row<'a> {
     }
 
     /// Derives a value from the arguments at `inputs`. If they are constant or absent, this happens once per request.
-    pub fn prepared<T: Any + Clone + Send + Sync>(
+    pub fn prepared<T: Prepared>(
         &self,
+        ctx: &mut Context,
         inputs: &[usize],
-        prepare: impl FnOnce() -> Result<T>,
+        prepare: impl FnOnce(&mut Context) -> Result<T>,
     ) -> Result<Cow<'a, T>> {
         if inputs
             .iter()
             .filter_map(|&index| self.call.args.get(index))
             .all(|arg| arg.as_constant().is_some())
         {
-            self.call.args[inputs[0]].prepared(prepare).map(Cow::Borrowed)
+            let retained = self.call.args[inputs[0]].prepared(|| {
+                let value = prepare(ctx)?;
+                ctx.retain(size_of::<T>() + value.heap_bytes()).map(|()| value)
+            });
+            retained.map(Cow::Borrowed)
         } else {
-            prepare().map(Cow::Owned)
+            prepare(ctx).map(Cow::Owned)
         }
     }
 }

@@ -73,7 +73,7 @@ pub fn date_diff(ctx: &mut Context, row: &Row) -> Result<Value> {
 }
 
 pub fn timestamp_diff(ctx: &mut Context, row: &Row) -> Result<Value> {
-    let unit = Unit::of(row, 0)?;
+    let unit = Unit::of(ctx, row, 0)?;
     let (Some(from), Some(to)) = (complete(ctx, row, 1)?, complete(ctx, row, 2)?) else {
         return Ok(Value::Null);
     };

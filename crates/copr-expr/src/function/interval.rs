@@ -1,7 +1,7 @@
 //! `DATE_ADD` and `DATE_SUB`, for every type of start value and of interval.
 
 use crate::error::{code, excerpt};
-use crate::expression::Row;
+use crate::expression::{Prepared, Row};
 use crate::time::{DAY, Fields, HOUR, MINUTE, SECOND, days_in_month, is_date_only};
 use crate::{Context, Decimal, Duration, Error, EvalType, Result, Time, TimeKind, Value, ValueRef, text};
 
@@ -14,8 +14,8 @@ pub struct Unit {
 }
 
 impl Unit {
-    pub fn of(row: &Row, index: usize) -> Result<Unit> {
-        row.prepared(&[index], || Unit::parse(&row.text(index).to_ascii_uppercase()))
+    pub fn of(ctx: &mut Context, row: &Row, index: usize) -> Result<Unit> {
+        row.prepared(ctx, &[index], |_| Unit::parse(&row.text(index).to_ascii_uppercase()))
             .map(|unit| *unit)
     }
 
@@ -41,6 +41,12 @@ impl Unit {
 
     fn has_time_of_day(self) -> bool {
         !self.counts_months && self.sizes.iter().any(|&size| size < DAY)
+    }
+}
+
+impl Prepared for Unit {
+    fn heap_bytes(&self) -> usize {
+        0
     }
 }
 
@@ -152,7 +158,7 @@ fn apply(ctx: &mut Context, row: &Row, sign: i128) -> Result<Value> {
     if row.is_null(0) || row.is_null(2) {
         return Ok(Value::Null);
     }
-    let (unit, eval_type) = (Unit::of(row, 2)?, row.call.result.eval_type());
+    let (unit, eval_type) = (Unit::of(ctx, row, 2)?, row.call.result.eval_type());
     if eval_type == EvalType::Duration {
         return shift_duration(ctx, row, sign, unit);
     }

@@ -7,14 +7,14 @@ use crate::expression::Row;
 use crate::json::{self, Json, Path, edit};
 use crate::{Context, Error, Result, Value};
 
-fn path<'a>(row: &Row<'a>, index: usize) -> Result<Cow<'a, Path>> {
-    row.prepared(&[index], || Path::parse(&row.text(index)))
+fn path<'a>(ctx: &mut Context, row: &Row<'a>, index: usize) -> Result<Cow<'a, Path>> {
+    row.prepared(ctx, &[index], |_| Path::parse(&row.text(index)))
 }
 
 /// Returns the part of the first argument that an optional path selects.
-fn selected<'a>(row: &Row<'a>, index: usize) -> Result<Option<Json<'a>>> {
+fn selected<'a>(ctx: &mut Context, row: &Row<'a>, index: usize) -> Result<Option<Json<'a>>> {
     if index < row.len() {
-        path(row, index)?.find(row.json(0))
+        path(ctx, row, index)?.find(row.json(0))
     } else {
         Ok(Some(row.json(0)))
     }
@@ -27,7 +27,7 @@ fn built(document: Vec<u8>) -> Result<Value> {
 pub fn extract(ctx: &mut Context, row: &Row) -> Result<Value> {
     let mut found = Vec::new();
     for index in 1..row.len() {
-        let path = path(row, index)?;
+        let path = path(ctx, row, index)?;
         if row.len() == 2 && path.is_single() {
             return Ok(path.find(row.json(0))?.map(|value| Value::Json(value.encode())).into());
         }
@@ -51,7 +51,7 @@ pub fn is_valid(_: &mut Context, row: &Row) -> Result<Value> {
     Ok(json::is_valid(&row.text(0)).into())
 }
 
-pub fn length(_: &mut Context, row: &Row) -> Result<Value> {
+pub fn length(ctx: &mut Context, row: &Row) -> Result<Value> {
     let length = |value| {
         if let Json::Array(container) | Json::Object(container) = value {
             container.len() as i64
@@ -59,11 +59,11 @@ pub fn length(_: &mut Context, row: &Row) -> Result<Value> {
             1
         }
     };
-    Ok(selected(row, 1)?.map(length).into())
+    Ok(selected(ctx, row, 1)?.map(length).into())
 }
 
 pub fn contains(ctx: &mut Context, row: &Row) -> Result<Value> {
-    Ok(selected(row, 2)?
+    Ok(selected(ctx, row, 2)?
         .map(|value| value.contains(ctx, row.json(1)))
         .transpose()?
         .into())
@@ -99,12 +99,12 @@ fn fold(
     row: &Row,
     indexes: std::ops::Range<usize>,
     step: usize,
-    change: &dyn Fn(Json, usize) -> Result<Vec<u8>>,
+    change: &dyn Fn(&mut Context, Json, usize) -> Result<Vec<u8>>,
 ) -> Result<Vec<u8>> {
     let mut document = row.bytes(indexes.start).to_vec();
     for index in indexes.skip(1).step_by(step) {
         ctx.spend(document.len())?;
-        document = json::check_depth(change(Json::new(&document), index)?)?;
+        document = json::check_depth(change(ctx, Json::new(&document), index)?)?;
     }
     Ok(document)
 }
@@ -114,15 +114,15 @@ pub fn modify(ctx: &mut Context, row: &Row, edit: fn(Json, &Path, Json) -> Resul
     if row.is_null(0) || (1..row.len()).step_by(2).any(|index| row.is_null(index)) {
         return Ok(Value::Null);
     }
-    fold(ctx, row, 0..row.len(), 2, &|document, index| {
-        edit(document, &*path(row, index)?, row.json(index + 1))
+    fold(ctx, row, 0..row.len(), 2, &|ctx, document, index| {
+        edit(document, &*path(ctx, row, index)?, row.json(index + 1))
     })
     .map(Value::Json)
 }
 
 pub fn remove(ctx: &mut Context, row: &Row) -> Result<Value> {
-    fold(ctx, row, 0..row.len(), 1, &|document, index| {
-        edit::remove(document, &*path(row, index)?)
+    fold(ctx, row, 0..row.len(), 1, &|ctx, document, index| {
+        edit::remove(document, &*path(ctx, row, index)?)
     })
     .map(Value::Json)
 }
@@ -132,7 +132,7 @@ pub fn merge(ctx: &mut Context, row: &Row) -> Result<Value> {
     let is_object = |index| matches!(row.json(index), Json::Object(_));
     let (mut merged, mut start) = (Vec::new(), 0);
     for end in (1..=row.len()).filter(|&end| !is_object(end - 1) || !is_object(end)) {
-        let run = fold(ctx, row, start..end, 1, &|document, index| {
+        let run = fold(ctx, row, start..end, 1, &|_, document, index| {
             edit::merge(document, row.json(index))
         })?;
         ctx.spend(merged.len())?;
@@ -158,7 +158,7 @@ pub fn merge_patch(ctx: &mut Context, row: &Row) -> Result<Value> {
     if row.is_null(start) {
         return Ok(Value::Null);
     }
-    fold(ctx, row, start..row.len(), 1, &|document, index| {
+    fold(ctx, row, start..row.len(), 1, &|_, document, index| {
         edit::patch(document, row.json(index))
     })
     .map(Value::Json)

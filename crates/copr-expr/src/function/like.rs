@@ -5,11 +5,11 @@
 
 use memchr::memmem;
 
-use crate::expression::Row;
+use crate::expression::{Prepared, Row};
 use crate::{Collation, Context, Error, Result, Value, limits};
 
 pub fn like(ctx: &mut Context, row: &Row) -> Result<Value> {
-    let pattern = row.prepared(&[1, 2], || Pattern::new(row))?;
+    let pattern = row.prepared(ctx, &[1, 2], |_| Pattern::new(row))?;
     let is_match = match &pattern.literals {
         Some(literals) => match_literals(literals, row.bytes(0)),
         None => pattern.matches(ctx, &units(row, 0), row.call.result.collation)?,
@@ -102,6 +102,15 @@ impl Pattern {
             start += segment.len();
         }
         Ok(true)
+    }
+}
+
+impl Prepared for Pattern {
+    fn heap_bytes(&self) -> usize {
+        fn nested<T>(lists: &[Vec<T>]) -> usize {
+            size_of_val(lists) + lists.iter().map(|list| list.capacity() * size_of::<T>()).sum::<usize>()
+        }
+        nested(&self.segments) + self.literals.as_deref().map_or(0, nested)
     }
 }
 

@@ -12,6 +12,7 @@ mod json;
 mod like;
 pub(crate) mod logic;
 mod math;
+mod pattern;
 mod regexp;
 pub(crate) mod string;
 mod table;

@@ -1,29 +1,26 @@
 //! Regular expressions, in the syntax of Go's `regexp` package, which TiDB uses.
 
 use std::borrow::Cow;
-use std::fmt::Display;
 
-use regex::{Captures, Match, Regex, RegexBuilder};
-use regex_syntax::hir::{Hir, HirKind};
+use regex_automata::Match;
+use regex_automata::util::syntax;
 
-use crate::error::{code, excerpt};
+use super::pattern::{Pattern, Search, error};
 use crate::expression::Row;
 use crate::text::{self, split_digits};
 use crate::{Context, Error, Result, Value, limits};
 
 /// `REGEXP_LIKE(text, pattern, flags)`
 pub fn like(ctx: &mut Context, row: &Row) -> Result<Value> {
-    Ok(Pattern::for_row(ctx, row, 2)?.regex.is_match(&row.text(0)).into())
+    let pattern = pattern(ctx, row, 2, false)?;
+    Ok(Search::new(ctx, pattern, &row.text(0))?.is_match(ctx)?.into())
 }
 
 /// `REGEXP_SUBSTR(text, pattern, position, occurrence, flags)`
 pub fn substr(ctx: &mut Context, row: &Row) -> Result<Value> {
     let text = row.text(0);
     let (_, searched) = split_at_position(&text, row.int_or(2, 1))?;
-    Ok(Pattern::for_row(ctx, row, 4)?
-        .find(ctx, searched, row.int_or(3, 1))?
-        .map(|found| found.as_str())
-        .into())
+    Ok(find(ctx, row, searched, 4)?.map(|found| &searched[found.range()]).into())
 }
 
 /// `REGEXP_INSTR(text, pattern, position, occurrence, return_end, flags)`
@@ -33,8 +30,7 @@ pub fn instr(ctx: &mut Context, row: &Row) -> Result<Value> {
     if !matches!(return_end, 0 | 1) {
         return Err(error("Incorrect arguments to regexp_instr: return_option must be 1 or 0"));
     }
-    let found = Pattern::for_row(ctx, row, 5)?.find(ctx, searched, row.int_or(3, 1))?;
-    let offset = found.map(|found| if return_end == 1 { found.end() } else { found.start() });
+    let offset = find(ctx, row, searched, 5)?.map(|found| if return_end == 1 { found.end() } else { found.start() });
     Ok(offset
         .map_or(0, |offset| position + searched[..offset].chars().count() as i64)
         .into())
@@ -44,16 +40,28 @@ pub fn instr(ctx: &mut Context, row: &Row) -> Result<Value> {
 pub fn replace(ctx: &mut Context, row: &Row) -> Result<Value> {
     let (text, replacement, occurrence) = (row.text(0), row.text(2), row.int_or(4, 0));
     let (skipped, searched) = split_at_position(&text, row.int_or(3, 1))?;
-    let pattern = Pattern::for_row(ctx, row, 5)?;
+    let pattern = pattern(ctx, row, 5, true)?;
+    let mut search = Search::new(ctx, pattern, searched)?;
     let last = if occurrence == 0 { i64::MAX } else { occurrence.max(1) };
     let (mut out, mut copied) = (skipped.to_owned(), 0);
-    for (nth, captures) in (1..=last).zip(pattern.regex.captures_iter(searched)) {
-        ctx.poll(searched.len())?;
+    for nth in 1..=last {
+        let Some(found) = search.next_match(ctx)? else { break };
         if nth >= occurrence {
             ctx.spend(replacement.len())?;
-            out.push_str(&searched[copied..captures.get_match().start()]);
-            copied = captures.get_match().end();
-            expand(&replacement, &captures, &mut out)?;
+            out.push_str(&searched[copied..found.start()]);
+            copied = found.end();
+            let mut groups = None;
+            expand(&replacement, &mut out, |index| {
+                let groups = match &mut groups {
+                    _ if index == 0 => return Ok(&searched[found.range()]),
+                    Some(groups) => groups,
+                    absent => absent.insert(search.groups(ctx, found)?),
+                };
+                if index >= groups.group_len() {
+                    return Err(error("Substitution number is out of range"));
+                }
+                Ok(groups.get_group(index).map_or("", |span| &searched[span]))
+            })?;
             if !ctx.allows_string("regexp_replace", out.len() + searched.len() - copied)? {
                 return Ok(Value::Null);
             }
@@ -63,13 +71,12 @@ pub fn replace(ctx: &mut Context, row: &Row) -> Result<Value> {
 }
 
 /// Appends a replacement, in which `\0` to `\9` name groups. Stops once the size limit is exceeded.
-fn expand(replacement: &str, captures: &Captures, out: &mut String) -> Result<()> {
+fn expand<'t>(replacement: &str, out: &mut String, mut group: impl FnMut(usize) -> Result<&'t str>) -> Result<()> {
     let mut chars = replacement.chars();
     while let Some(c) = chars.next().filter(|_| out.len() <= limits::VALUE_BYTES) {
         let literal = if c == '\\' { chars.next() } else { Some(c) };
         match literal.filter(|_| c == '\\').and_then(|escaped| escaped.to_digit(10)) {
-            Some(group) if group as usize >= captures.len() => return Err(error("Substitution number is out of range")),
-            Some(group) => out.push_str(captures.get(group as usize).map_or("", |found| found.as_str())),
+            Some(index) => out.push_str(group(index as usize)?),
             None => out.extend(literal),
         }
     }
@@ -83,80 +90,42 @@ fn split_at_position(text: &str, position: i64) -> Result<(&str, &str)> {
     Ok(text.split_at(text::prefix_len(text.as_bytes(), position as usize - 1)))
 }
 
-fn error(reason: impl Display) -> Error {
-    // The library's syntax errors have several lines, and the reason is on the last.
-    let reason = excerpt(&reason.to_string().lines().last().unwrap_or_default());
-    Error::new(code::REGEXP, format!("Got error '{reason}' from regexp"))
-}
-
-#[derive(Clone)]
-struct Pattern {
-    regex: Regex,
-    /// A search takes at most this many steps per byte of text.
-    states: usize,
-}
-
-impl Pattern {
-    /// Returns the pattern of a row, and counts the worst case of one search against the limit.
-    fn for_row<'a>(ctx: &mut Context, row: &Row<'a>, flags: usize) -> Result<Cow<'a, Pattern>> {
-        let pattern = row.prepared(&[1, flags], || {
-            ctx.poll(limits::REGEXP_COMPILED_BYTES)?;
-            let flags = if row.is_null(flags) { b"" } else { row.bytes(flags) };
-            Pattern::compile(&row.text(1), flags, row.call.result.collation.ignores_case())
-        })?;
-        ctx.spend(pattern.states.saturating_mul(row.bytes(0).len()))?;
-        Ok(pattern)
+/// Returns the match that the `occurrence` argument selects. `flags` is the index of the flags argument.
+fn find(ctx: &mut Context, row: &Row, text: &str, flags: usize) -> Result<Option<Match>> {
+    let pattern = pattern(ctx, row, flags, false)?;
+    let mut search = Search::new(ctx, pattern, text)?;
+    for _ in 1..row.int_or(3, 1) {
+        if search.next_match(ctx)?.is_none() {
+            return Ok(None);
+        }
     }
+    search.next_match(ctx)
+}
 
-    fn compile(source: &str, flags: &[u8], ignores_case: bool) -> Result<Pattern> {
+/// Returns the compiled second argument. `flags` is the index of the flags argument.
+fn pattern<'a>(ctx: &mut Context, row: &Row<'a>, flags: usize, has_groups: bool) -> Result<Cow<'a, Pattern>> {
+    row.prepared(ctx, &[1, flags], |ctx| {
+        let source = row.text(1);
         if source.is_empty() {
             return Err(error("Empty pattern is invalid"));
         }
         if source.len() > limits::REGEXP_BYTES {
             return Err(Error::limit("a regular expression", limits::REGEXP_BYTES, "bytes"));
         }
-        let source = translate(source);
-        let mut builder = RegexBuilder::new(&source);
-        builder
-            .size_limit(limits::REGEXP_COMPILED_BYTES)
-            .case_insensitive(ignores_case);
-        for flag in flags {
-            match flag {
-                b'i' | b'c' => builder.case_insensitive(*flag == b'i'),
-                b'm' => builder.multi_line(true),
-                b's' => builder.dot_matches_new_line(true),
+        let mut syntax = syntax::Config::new().case_insensitive(row.call.result.collation.ignores_case());
+        for flag in if row.is_null(flags) { b"" } else { row.bytes(flags) } {
+            syntax = match flag {
+                b'i' | b'c' => syntax.case_insensitive(*flag == b'i'),
+                b'm' => syntax.multi_line(true),
+                b's' => syntax.dot_matches_new_line(true),
                 _ => return Err(error("Invalid match type")),
             };
         }
-        Ok(Pattern {
-            regex: builder.build().map_err(error)?,
-            states: states(&regex_syntax::parse(&source).map_err(error)?),
-        })
-    }
-
-    fn find<'t>(&self, ctx: &mut Context, text: &'t str, occurrence: i64) -> Result<Option<Match<'t>>> {
-        for (nth, found) in (1..).zip(self.regex.find_iter(text)) {
-            if nth >= occurrence {
-                return Ok(Some(found));
-            }
-            // Each further search can scan all the remaining text.
-            ctx.poll(text.len())?;
-        }
-        Ok(None)
-    }
+        Pattern::compile(ctx, translate(&source), syntax, has_groups)
+    })
 }
 
-/// Estimates the size of a pattern's automaton, in which counted repetitions are written out.
-fn states(pattern: &Hir) -> usize {
-    let inner = pattern.kind().subs().iter().map(states).fold(0, usize::saturating_add).max(1);
-    match pattern.kind() {
-        HirKind::Literal(literal) => literal.0.len(),
-        HirKind::Repetition(repetition) => inner.saturating_mul(repetition.max.unwrap_or(repetition.min).max(1) as usize),
-        _ => inner,
-    }
-}
-
-/// Rewrites what the `regex` crate reads differently. In Go, classes have no set operators and a stray brace is a literal.
+/// Rewrites what `regex-syntax` reads differently. In Go, classes have no set operators and a stray brace is a literal.
 fn translate(mut rest: &str) -> String {
     let mut out = String::new();
     let mut in_class = false;
@@ -218,7 +187,7 @@ fn translate_escape<'a>(text: &'a str, out: &mut String) -> &'a str {
         "<" | ">" => name.into(),
         "Q" => {
             (argument, rest) = rest.split_once(r"\E").unwrap_or((rest, ""));
-            regex::escape(argument).into()
+            regex_syntax::escape(argument).into()
         }
         "p" | "P" | "x" if rest.starts_with('{') => {
             (argument, rest) = rest.split_at(rest.find('}').unwrap_or(0));

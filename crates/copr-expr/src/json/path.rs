@@ -6,6 +6,7 @@ use std::ops::Range;
 use super::compare::VISIT_STEPS;
 use super::{Container, Json, unquote};
 use crate::error::code;
+use crate::expression::Prepared;
 use crate::text::split_digits;
 use crate::{Context, Error, Result, limits};
 
@@ -92,6 +93,16 @@ impl Path {
     pub fn find_all<'a>(&self, ctx: &mut Context, document: Json<'a>, found: &mut Vec<Json<'a>>) -> Result<()> {
         let visited = self.legs.contains(&Leg::Descendants).then(HashSet::new);
         Search { ctx, found, visited }.visit(document, 0, &self.legs)
+    }
+}
+
+impl Prepared for Path {
+    fn heap_bytes(&self) -> usize {
+        let keys = self
+            .legs
+            .iter()
+            .map(|leg| if let Leg::Key(key) = leg { key.len() } else { 0 });
+        size_of_val(self.legs.as_slice()) + keys.sum::<usize>()
     }
 }
 

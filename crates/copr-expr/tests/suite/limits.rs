@@ -78,12 +78,46 @@ fn string_sizes_are_limited() {
 fn expensive_patterns_are_limited() {
     let text = || string("a".repeat(1 << 20));
     assert_fails(call("RegexpLikeSig", [text(), string("((a{999}){999}){999}")]), "size limit");
-    assert_fails(call("RegexpLikeSig", [text(), string("[ab]*a[ab]{999}c")]), "steps per row");
+    let irregular: String = (0..1u32 << 15)
+        .map(|n| format!("{:032b}", n.wrapping_mul(0x9E37_79B9)))
+        .collect();
+    assert_fails(
+        call("RegexpLikeSig", [string(irregular), string("[01]*1[01]{999}x")]),
+        "steps per row",
+    );
     assert_fails(call("RegexpLikeSig", [text(), text()]), "a regular expression exceeds");
     assert_fails(
         call("LikeSig", [text(), string(format!("%{}b%", "_".repeat(9999))), int(92)]),
         "steps per row",
     );
+}
+
+#[test]
+fn a_cheap_search_of_a_long_text_succeeds() {
+    let words: Vec<_> = (0..200).map(|n| format!("w{n:03}(x|y)z")).collect();
+    let filler = "an ordinary line é\n".repeat(30_000);
+    let search = |name, extra: &[Expr]| {
+        let args = [string(format!("{filler}w007xz w123yz.")), string(words.join("|"))];
+        eval(&mut Context::default(), &call(name, [&args[..], extra].concat())).unwrap()
+    };
+    assert_eq!(search("RegexpLikeSig", &[]), Value::Int(1));
+    assert_eq!(search("RegexpSubstrSig", &[int(1), int(2)]), "w123yz".into());
+    assert_eq!(search("RegexpSubstrSig", &[int(1), int(3)]), Value::Null);
+    assert_eq!(search("RegexpInStrSig", &[]), Value::Int(19 * 30_000 + 1));
+    assert!(search("RegexpReplaceSig", &[string(r"<\8>")]) == format!("{filler}<x> <>.").into());
+}
+
+#[test]
+fn regular_expressions_check_their_memory_before_they_allocate_it() {
+    let fails = |pb: Expr| {
+        let mut ctx = Context::default();
+        ctx.memory_max = 16 << 20;
+        eval(&mut ctx, &pb).is_err_and(|error| error.message().contains("request-memory"))
+    };
+    let (text, groups) = (|| string("a"), || string("(a?)".repeat(10_000)));
+    assert!(fails(call("RegexpLikeSig", [text(), string(r"\pL".repeat(20_000))])));
+    assert!(fails(call("RegexpReplaceSig", [text(), groups(), text()])));
+    assert!(!fails(call("RegexpLikeSig", [text(), groups()])));
 }
 
 #[test]

@@ -180,6 +180,7 @@ fn operator(executor: &tipb::Executor, input: Input) -> Result<Built> {
 fn context(request: &tipb::DagRequest, options: Options) -> Result<Context> {
     let zone = TimeZone::from_request(&request.time_zone_name, request.time_zone_offset)?;
     let mut ctx = Context::new(request.flags, zone);
+    ctx.memory_max = options.memory_max;
     ctx.should_stop = options.should_stop;
     if let Some(increment) = request.div_precision_increment {
         ctx.div_precision_increment = increment.min(DIV_PRECISION_MAX) as u8;

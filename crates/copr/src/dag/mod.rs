@@ -177,6 +177,10 @@ impl Consumer for Plan {
         self.response.memory_bytes() + self.operators.iter().map(|operator| operator.memory_bytes()).sum::<usize>()
     }
 
+    fn compiled_bytes(&self) -> usize {
+        self.ctx.retained_bytes()
+    }
+
     fn finish(&mut self) -> Result<Vec<u8>> {
         for index in 0..self.operators.len() {
             let started = MonoTime::now();

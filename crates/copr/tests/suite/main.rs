@@ -4,4 +4,5 @@ mod analyze;
 mod fixture;
 mod formats;
 mod malformed;
+mod memory;
 mod plans;
