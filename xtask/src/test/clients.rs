@@ -1,4 +1,4 @@
-//! Suites that run third-party clients against Ferrite. Each starts its own servers.
+//! Suites that run third-party clients against Ferrite, each on its own servers, and the coprocessor's generated tests.
 
 use std::ffi::OsStr;
 use std::path::PathBuf;
@@ -10,6 +10,26 @@ use super::output;
 use crate::stage::{self, Outcome, Report};
 use crate::workspace::{self, Profile};
 use crate::{needs, system, tools};
+
+// The rounds of the coprocessor's generated tests. A doc comment would replace the help of `test`.
+#[derive(clap::Args)]
+pub struct Rounds {
+    /// With --functions or --tidb, run the generated tests for this long.
+    #[arg(long, requires = "generated")]
+    seconds: Option<u32>,
+    /// With --functions or --tidb, the seed of the first round [default: 0].
+    #[arg(long, requires = "generated")]
+    seed: Option<u32>,
+}
+
+impl Rounds {
+    fn variables(&self) -> impl Iterator<Item = (&'static str, String)> {
+        let variables = [("FERRITE_COPR_SECONDS", self.seconds), ("FERRITE_COPR_SEED", self.seed)];
+        variables
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, value?.to_string())))
+    }
+}
 
 /// Runs TiKV's clients for `languages`, or for all languages if it is empty.
 pub fn ecosystem(report: &mut Report, languages: &[String]) -> Result<()> {
@@ -47,7 +67,7 @@ pub fn go(report: &mut Report) {
 }
 
 /// Runs the tests in `tests/tidb` that match `filter`, a pytest `-k` expression.
-pub fn tidb(report: &mut Report, filter: &str) -> Result<()> {
+pub fn tidb(report: &mut Report, filter: &str, rounds: &Rounds) -> Result<()> {
     let path = std::env::var_os("TIDB_SERVER").context("set TIDB_SERVER to the path of a tidb-server binary")?;
     let server = std::fs::canonicalize(&path).with_context(|| format!("find TIDB_SERVER at {}", path.display()))?;
     build_server()?;
@@ -57,8 +77,17 @@ pub fn tidb(report: &mut Report, filter: &str) -> Result<()> {
     let mut pytest = python("tidb")?;
     pytest.env("GO_TPC", tools::cached("go-tpc", module, install)?.join("go-tpc"));
     pytest.args(["-m", "pytest", "-v", "-p", "no:cacheprovider", "-k", filter]);
+    // This also prints the output of the tests that passed, such as the seeds that they covered.
+    pytest.args(rounds.seconds.map(|_| "-rP")).envs(rounds.variables());
     report.command("TiDB", pytest.env("TIDB_SERVER", server));
     Ok(())
+}
+
+/// Calls every function of the coprocessor with boundary values.
+pub fn functions(report: &mut Report, rounds: &Rounds) {
+    let mut test = workspace::cargo(&["test", "--locked", "-p", "ferrite-copr", "-p", workspace::FEATURES]);
+    test.args(["--test", "suite", "boundary_values_never_panic", "--", "--show-output"]);
+    output::stage(report, "coprocessor functions", test.envs(rounds.variables()));
 }
 
 /// Runs real build tools against the build cache.

@@ -37,7 +37,11 @@ const RCLONE: &str = "rclone=1.73.3";
 /// As root on Debian or Ubuntu, missing system packages are installed. Otherwise the install
 /// command is printed. The summary lists skipped tests. A filter that matches no test fails.
 #[derive(clap::Args)]
-#[command(verbatim_doc_comment, group(clap::ArgGroup::new("suite")))]
+#[command(
+    verbatim_doc_comment,
+    group(clap::ArgGroup::new("suite")),
+    group(clap::ArgGroup::new("generated"))
+)]
 pub struct Args {
     /// Test the crates with uncommitted changes, or those of the last commit. Omits the chaos tests.
     #[arg(long, group = "suite")]
@@ -58,8 +62,13 @@ pub struct Args {
     #[arg(long, group = "suite", num_args = 0.., value_name = "LANGUAGE", value_parser = ["go", "java", "python"])]
     ecosystem: Option<Vec<String>>,
     /// Run SQL tests with TiDB on Ferrite. TIDB_SERVER must be the path of a tidb-server binary.
-    #[arg(long, group = "suite", num_args = 0..=1, value_name = "FILTER", default_missing_value = "")]
+    #[arg(long, groups = ["suite", "generated"], num_args = 0..=1, value_name = "FILTER", default_missing_value = "")]
     tidb: Option<String>,
+    /// Call every function of the coprocessor with boundary values.
+    #[arg(long, groups = ["suite", "generated"])]
+    functions: bool,
+    #[command(flatten)]
+    rounds: clients::Rounds,
     /// Test the optional rav1e AVIF encoder, with and without libaom.
     #[arg(long, group = "suite")]
     rav1e: bool,
@@ -78,7 +87,8 @@ pub fn run(args: &Args) -> Result<bool> {
         Args {
             ecosystem: Some(only), ..
         } => clients::ecosystem(&mut report, only)?,
-        Args { tidb: Some(filter), .. } => clients::tidb(&mut report, filter)?,
+        Args { tidb: Some(filter), .. } => clients::tidb(&mut report, filter, &args.rounds)?,
+        Args { functions: true, .. } => clients::functions(&mut report, &args.rounds),
         Args { rav1e: true, .. } => rav1e(&mut report)?,
         _ if args.cargo.is_empty() => everything(&mut report)?,
         _ => selection(&mut report, &args.cargo)?,
