@@ -2,20 +2,24 @@
 //!
 //! Decides; shells carry out. Holds no peer itself, so that shells may spread peers over threads.
 
+mod records;
+
 use std::sync::Arc;
 
-use base::{ClusterId, MonoTime, PeerId, RegionId, StoreId};
+use base::{MonoTime, PeerId, RegionId, StoreId};
 use engine::staging::Staging;
 use engine::{Batch, Cf, Engine, keys};
 use prost::Message;
-use proto::ferrite_raft::{ApplyState, RaftState, RegionState, StoreIdent, region_state};
+use proto::ferrite_raft::{ApplyState, RaftState, RegionState, region_state};
 use proto::metapb::{Peer as PeerMeta, Region, RegionEpoch};
 
+pub(crate) use self::records::{read, read_region_states};
+pub use self::records::{read_ident, write_ident, write_regions};
 use crate::apply::Applier;
 use crate::config::Config;
 use crate::log::{Found, RaftLog};
 use crate::merge::Merging;
-use crate::peer::{Peer, RaftWrite, Start};
+use crate::peer::{Peer, Start};
 use crate::registry::{Born, Grave, Registry};
 use crate::snapshot::{Key, Snapshots};
 use crate::storage::{LogCache, LogPosition};
@@ -70,107 +74,6 @@ pub struct Store {
     staging: Arc<dyn Staging>,
     seed: u64,
     registry: Arc<Registry>,
-}
-
-pub(crate) fn read<M: Message + Default>(engine: &dyn Engine, key: &[u8], what: &'static str) -> Result<Option<M>> {
-    let bytes = engine
-        .get(Cf::Local, key)
-        .map_err(|source| Error::Engine { act: "read", source })?;
-    bytes
-        .map(|bytes| M::decode(bytes).map_err(|source| Error::Decode { what, source }))
-        .transpose()
-}
-
-/// Reads who this store is; `None` on a fresh engine.
-pub fn read_ident(engine: &dyn Engine) -> Result<Option<StoreIdent>> {
-    let ident: Option<StoreIdent> = read(engine, keys::STORE_IDENT, "store identity")?;
-    match ident {
-        Some(ident) if ident.format != FORMAT => Err(Error::Format {
-            found: ident.format,
-            wanted: FORMAT,
-        }),
-        ident => Ok(ident),
-    }
-}
-
-/// Writes who this store is, durably, before anything else.
-pub fn write_ident(engine: &dyn Engine, cluster: ClusterId, store: StoreId) -> Result<()> {
-    let ident = StoreIdent {
-        cluster_id: cluster.0,
-        store_id: store.0,
-        format: FORMAT,
-    };
-    let mut batch = Batch::new();
-    batch.put(Cf::Local, keys::STORE_IDENT, ident.encode_to_vec());
-    engine
-        .write(batch)
-        .and_then(|()| engine.sync())
-        .map_err(|source| Error::Engine {
-            act: "write identity to",
-            source,
-        })
-}
-
-/// Writes fresh regions, each with its initial membership, durably: log first, since a region state without a log would be refused.
-pub fn write_regions(engine: &dyn Engine, log: &dyn RaftLog, store: StoreId, regions: &[Region]) -> Result<()> {
-    let state = RaftState {
-        term: INITIAL.term,
-        vote: 0,
-        commit: INITIAL.index,
-        truncated_index: INITIAL.index,
-        truncated_term: INITIAL.term,
-    };
-    let fresh = |region: &Region| RaftWrite {
-        region: RegionId(region.id),
-        state: Some(state),
-        ..RaftWrite::default()
-    };
-    let writes: Vec<_> = regions.iter().map(fresh).collect();
-    log.write(&writes, true).map_err(|source| Error::Log {
-        act: "write regions to",
-        source,
-    })?;
-    let mut batch = Batch::new();
-    for region in regions {
-        let me = region::peer_on(region, store).map_or(0, |peer| peer.id);
-        let state = RegionState {
-            state: region_state::State::Normal as i32,
-            region: Some(region.clone()),
-            peer_id: me,
-            since: region.region_epoch,
-            ..RegionState::default()
-        };
-        let applied = ApplyState {
-            applied_index: INITIAL.index,
-            applied_term: INITIAL.term,
-        };
-        batch.put(Cf::Local, keys::region_state(RegionId(region.id)), state.encode_to_vec());
-        batch.put(Cf::Local, keys::apply_state(RegionId(region.id)), applied.encode_to_vec());
-    }
-    engine
-        .write(batch)
-        .and_then(|()| engine.sync())
-        .map_err(|source| Error::Engine {
-            act: "write regions to",
-            source,
-        })
-}
-
-/// The states of all regions that the engine knows of, tombstones too.
-pub(crate) fn read_region_states(engine: &dyn Engine) -> Result<Vec<RegionState>> {
-    let failed = |source| Error::Engine { act: "scan", source };
-    let (start, end) = keys::REGION_LOCAL;
-    let mut cursor = engine.snapshot().cursor(Cf::Local, start, end).map_err(failed)?;
-    let mut states = Vec::new();
-    while let Some((key, value)) = cursor.next().map_err(failed)? {
-        if keys::parse_region_local(&key).is_some_and(|(_, what)| what == b'm') {
-            states.push(RegionState::decode(value).map_err(|source| Error::Decode {
-                what: "region state",
-                source,
-            })?);
-        }
-    }
-    Ok(states)
 }
 
 impl Store {
