@@ -15,7 +15,7 @@ use proto::ferrite_raft::{ApplyState, Ingest, RegionState, region_state};
 use proto::metapb::RegionEpoch;
 
 pub use dir::DirStaging;
-pub use format::{Encoder, Loaded, Summary, Value, load};
+pub use format::{Encoder, LoadError, Loaded, Summary, Value, load};
 pub use memory::MemStaging;
 
 use crate::{Cf, Engine, Error, Result, Snapshot, keys};
@@ -47,6 +47,7 @@ impl Pin {
 /// Where a store keeps the files. Every method may block.
 pub trait Staging: Send + Sync {
     fn create(&self) -> io::Result<Box<dyn Staged>>;
+    /// Opens a pinned file for loading. Fails with [`io::ErrorKind::StorageFull`] if its SSTs would not fit on the disk.
     fn open(&self, pin: Pin) -> io::Result<Box<dyn Source>>;
     fn pinned(&self) -> io::Result<Vec<Pin>>;
     /// Deletes a pinned file if it exists. [`remove_obsolete`] repeats a deletion that fails or is lost in a crash.

@@ -111,6 +111,11 @@ impl Node {
         store_port: Option<std::net::TcpListener>,
         status: &Status,
     ) -> anyhow::Result<Node> {
+        if store_port.is_some() {
+            // Before PD starts and raises its feature level: after a failure, the old release must be able to open both parts.
+            let (config, dir) = (config.clone(), data.path().join("store"));
+            blocking(move || store::upgrade(&config, &dir)).await?;
+        }
         let pd = match pd_port {
             Some(port) => Some(PdNode::start(config, security, &data.path().join("pd"), port, status).await?),
             None => None,

@@ -18,7 +18,7 @@ pub enum Error {
         path: PathBuf,
         source: std::io::Error,
     },
-    #[error("disk of {} is full: {free} free, startup requires {wanted}, a quarter of server.disk-reserve; free up space outside the data directory", .dir.display())]
+    #[error("disk of {} is full: {free} free, a new data directory requires {wanted}, a quarter of server.disk-reserve; free up space", .dir.display())]
     DiskFull {
         dir: PathBuf,
         free: base::ByteSize,
@@ -41,7 +41,8 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Makes `path` when missing and takes hold of it. Errors when another process holds it, or the disk has less than `reserve`.
+    /// Makes `path` when missing and takes hold of it. Errors when another process holds it, or if it is new and the disk has
+    /// less than a quarter of `reserve`. An existing directory opens on a full disk too, so that its data can be read.
     pub fn open(path: &Path, reserve: ByteSize) -> Result<DataDir, Error> {
         let fail = |act| {
             move |source| Error::Dir {
@@ -69,18 +70,20 @@ impl DataDir {
             outcome => outcome.map_err(|errno| fail("lock")(errno.into()))?,
         }
         let free = free_bytes(path).map_err(fail("read the free space of"))?;
-        // With less than all of it a store only takes what frees room, for which it must run.
+        let is_new = !["store", "pd"].iter().any(|part| path.join(part).exists());
         let wanted = ByteSize(reserve.0 / 4);
-        if free < wanted {
+        if is_new && free < wanted {
             return Err(Error::DiskFull {
                 dir: path.to_owned(),
                 free,
                 wanted,
             });
         }
-        lock.set_len(0)
-            .and_then(|()| writeln!(lock, "{}", std::process::id()))
-            .map_err(fail("write the lock file of"))?;
+        match lock.set_len(0).and_then(|()| writeln!(lock, "{}", std::process::id())) {
+            // Only error messages use the content.
+            Err(error) if engine::disk::is_full(&error) => {}
+            written => written.map_err(fail("write the lock file of"))?,
+        }
         Ok(DataDir {
             path: path.to_owned(),
             _lock: lock,
@@ -124,9 +127,11 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_without_room_is_refused() {
+    fn a_full_disk_rejects_only_a_new_directory() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let refused = DataDir::open(dir.path(), ByteSize(u64::MAX)).expect_err("no disk is that large");
         assert!(matches!(refused, Error::DiskFull { .. }), "{refused}");
+        std::fs::create_dir(dir.path().join("store")).expect("a directory");
+        DataDir::open(dir.path(), ByteSize(u64::MAX)).expect("existing data stays readable");
     }
 }

@@ -1,14 +1,19 @@
-//! Watches how much room the disk has left, so that a store stops to take data before it cannot write its log: that would end it.
+//! Watches a store's free disk space, so that it rejects new writes while those in flight still fit.
 
-use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
+mod guard;
+
+use std::path::Path;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use base::ByteSize;
+use engine::disk::Disk;
 use prometheus::IntGauge;
 use raftstore::shell::RaftStore;
-use tracing::{info, warn};
+use raftstore::space::DiskSpace;
+use tracing::{error, info, warn};
 
+pub use self::guard::SpaceGuard;
 use crate::data_dir::free_bytes;
 
 /// The bounds of the time between two checks.
@@ -16,6 +21,8 @@ const INTERVAL_MIN: Duration = Duration::from_millis(10);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// The fastest expected growth of a store per second, including its logs and compactions.
 const GROWTH_MAX: ByteSize = ByteSize::gib(2);
+/// With less free space, not counting what the ballast has released, a disk is completely full.
+const FREE_MIN: ByteSize = ByteSize::mib(2);
 
 static FREE: LazyLock<IntGauge> = LazyLock::new(|| {
     base::metrics::gauge(
@@ -40,7 +47,7 @@ pub struct Usage {
 
 /// Measures the store in `dir`. A nonzero `capacity` limits the sum of used and free space.
 pub fn usage(raft: &RaftStore, dir: &Path, capacity: ByteSize) -> std::io::Result<Usage> {
-    let used = ByteSize(raft.engine().disk_bytes() + raft.raft_log().disk_bytes());
+    let used = ByteSize(used_bytes(raft));
     let mut free = free_bytes(dir)?;
     if capacity.0 > 0 {
         free = free.min(ByteSize(capacity.0.saturating_sub(used.0)));
@@ -48,33 +55,102 @@ pub fn usage(raft: &RaftStore, dir: &Path, capacity: ByteSize) -> std::io::Resul
     Ok(Usage { used, free })
 }
 
-/// Tells the store whether its disk is almost full, until aborted. A reserve of zero never is.
-pub async fn watch(raft: RaftStore, dir: PathBuf, reserve: ByteSize, capacity: ByteSize) {
-    let mut was_full = false;
-    loop {
-        let free = match usage(&raft, &dir, capacity) {
-            Ok(Usage { free, .. }) => free,
-            Err(error) => {
-                warn!(dir = %dir.display(), %error, "failed to read the free disk space");
-                tokio::time::sleep(INTERVAL_MAX).await;
-                continue;
-            }
-        };
-        FREE.set(i64::try_from(free.0).unwrap_or(i64::MAX));
-        let is_full = is_full(free, reserve, was_full);
-        FULL.set(is_full.into());
-        if is_full != was_full {
-            was_full = is_full;
-            raft.set_disk_full(is_full);
-            match is_full {
-                true => {
-                    warn!(%free, disk_reserve = %reserve, "disk is almost full: rejecting writes that add data")
+/// The inputs of one check.
+struct Measured {
+    free: ByteSize,
+    /// The part of `free` that ingestions and Raft snapshots have reserved.
+    reserved: ByteSize,
+    /// The bytes that the ballast has released.
+    released: ByteSize,
+}
+
+impl Measured {
+    fn available(&self) -> ByteSize {
+        ByteSize(self.free.0.saturating_sub(self.reserved.0 + self.released.0))
+    }
+
+    fn classify(&self, reserve: ByteSize, before: DiskSpace) -> DiskSpace {
+        let free = ByteSize(self.free.0.saturating_sub(self.released.0));
+        if is_full(free, FREE_MIN, before == DiskSpace::Full) {
+            DiskSpace::Full
+        } else if is_full(self.available(), reserve, before != DiskSpace::Enough) {
+            DiskSpace::AlmostFull
+        } else {
+            DiskSpace::Enough
+        }
+    }
+}
+
+/// Keeps a store informed of the state of its disk.
+pub struct Watcher {
+    pub raft: RaftStore,
+    pub disk: Disk,
+    pub guard: Arc<SpaceGuard>,
+    /// `server.disk-reserve`.
+    pub reserve: ByteSize,
+    /// `server.capacity`.
+    pub capacity: ByteSize,
+}
+
+impl Watcher {
+    /// Runs until aborted.
+    pub async fn run(self) {
+        let mut space = DiskSpace::Enough;
+        loop {
+            let pause = match self.measure() {
+                Ok(measured) => {
+                    space = self.update(&measured, space);
+                    match space {
+                        DiskSpace::Enough => interval(measured.available(), self.reserve),
+                        DiskSpace::AlmostFull | DiskSpace::Full => INTERVAL_MAX,
+                    }
                 }
-                false => info!(%free, "disk has free space again: accepting all writes"),
+                Err(error) => {
+                    warn!(%error, "failed to read the free disk space");
+                    INTERVAL_MAX
+                }
+            };
+            let _elapsed = tokio::time::timeout(pause, self.guard.failed.notified()).await;
+        }
+    }
+
+    fn measure(&self) -> std::io::Result<Measured> {
+        let released = ByteSize(self.guard.refill());
+        let (free, unreserved) = (self.disk.free_bytes()?, self.disk.unreserved_bytes()?);
+        let mut reserved = free.saturating_sub(unreserved);
+        let mut usable = free;
+        if self.capacity.0 > 0 {
+            // Space beyond the capacity counts as reserved. The store can still use it for deletes.
+            usable = free.min(self.capacity.0.saturating_sub(used_bytes(&self.raft)));
+            reserved += free - usable;
+        }
+        FREE.set(i64::try_from(usable).unwrap_or(i64::MAX));
+        Ok(Measured {
+            free: ByteSize(free),
+            reserved: ByteSize(reserved),
+            released,
+        })
+    }
+
+    fn update(&self, measured: &Measured, before: DiskSpace) -> DiskSpace {
+        let (space, free) = (measured.classify(self.reserve, before), measured.available());
+        FULL.set((space != DiskSpace::Enough).into());
+        if space != before {
+            self.raft.set_disk_space(space);
+            match space {
+                DiskSpace::Enough => info!(%free, "disk has free space again: accepting all writes"),
+                DiskSpace::AlmostFull => {
+                    warn!(%free, disk_reserve = %self.reserve, "disk is almost full: rejecting writes that add data");
+                }
+                DiskSpace::Full => error!("disk is full: rejecting all writes; free up space outside the data directory"),
             }
         }
-        tokio::time::sleep(if is_full { INTERVAL_MAX } else { interval(free, reserve) }).await;
+        space
     }
+}
+
+fn used_bytes(raft: &RaftStore) -> u64 {
+    raft.engine().disk_bytes() + raft.raft_log().disk_bytes()
 }
 
 /// The time until the next check, in which writers cannot use more than a quarter of the reserve.
@@ -107,6 +183,24 @@ mod tests {
             assert!(free.0 > reserve.0 / 2, "{free} of {reserve}");
         }
         assert_eq!(interval(ByteSize::gib(10), ByteSize::mib(256)), INTERVAL_MAX);
+    }
+
+    #[test]
+    fn released_ballast_and_reserved_space_do_not_count_as_free() {
+        let check = |free, reserved, released, before| {
+            let [free, reserved, released] = [free, reserved, released].map(ByteSize::mib);
+            let measured = Measured {
+                free,
+                reserved,
+                released,
+            };
+            measured.classify(ByteSize::mib(32), before)
+        };
+        assert_eq!(check(33, 0, 0, DiskSpace::Enough), DiskSpace::Enough);
+        assert_eq!(check(33, 2, 0, DiskSpace::Enough), DiskSpace::AlmostFull);
+        assert_eq!(check(5, 9, 0, DiskSpace::Enough), DiskSpace::AlmostFull);
+        assert_eq!(check(5, 0, 4, DiskSpace::Enough), DiskSpace::Full);
+        assert_eq!(check(33, 0, 0, DiskSpace::Full), DiskSpace::AlmostFull);
     }
 
     #[test]

@@ -118,6 +118,18 @@ impl Replication for LeaderStores {
     fn propose(&self, ctx: &kv::Context, ingest: Ingest, reply: kv::Reply<()>) {
         self.raft.ingest(ctx.clone(), ingest, reply);
     }
+
+    fn tolerates_missing_files(&self, store: StoreId, deadline: MonoTime) -> BoxFuture<'_, bool> {
+        let tolerates = self.link.store(store, deadline).map(move |found| {
+            let tolerates = found.is_ok_and(|found| pd::upgrade::store_level(&found) >= pd::upgrade::STORE_LEVEL_REBUILD);
+            if !tolerates {
+                // It may have been upgraded since its description was cached.
+                self.link.forget_store(store);
+            }
+            tolerates
+        });
+        tolerates.boxed()
+    }
 }
 
 impl Leaders for LeaderStores {

@@ -231,3 +231,11 @@ pub enum Error {
     #[error("this version does not support the command at log index {index}: start a newer version")]
     UnknownCommand { index: u64 },
 }
+
+impl Error {
+    /// Whether the disk was full. The write can then be repeated, unlike after a failed sync.
+    pub fn is_disk_full(&self) -> bool {
+        use std::io::ErrorKind::{QuotaExceeded, StorageFull};
+        matches!(self, Error::Io { act, source, .. } if *act != "sync" && matches!(source.kind(), StorageFull | QuotaExceeded))
+    }
+}

@@ -438,6 +438,8 @@ impl<T: Transport> RaftThread<T> {
             self.inbox.term.store(self.group.term(), Ordering::Relaxed);
             events = match self.carry_out(step) {
                 Ok(events) => events,
+                // The member was stopped while it waited for space.
+                Err(e) if e.is_disk_full() => return,
                 Err(e) => {
                     self.inbox.close();
                     return (self.fatal)(&e);
@@ -524,11 +526,27 @@ impl<T: Transport> RaftThread<T> {
         // Of fewer than three voters the others are no majority.
         let is_dispensable = status.members.iter().filter(|member| !member.is_learner).count() >= 3;
         self.inbox.queue.lock().writing = is_dispensable.then_some(started);
-        self.log.write(write)?;
+        self.write_when_possible(write)?;
         metrics::LOG_SECONDS.observe(MonoTime::now().since(started).as_secs_f64());
         let mut queue = self.inbox.queue.lock();
         queue.writing = None;
         Ok(std::mem::take(&mut queue.has_stalled))
+    }
+
+    /// Repeats a write until the disk has space for it, or the member is stopped.
+    fn write_when_possible(&mut self, write: &log::Write) -> Result<(), log::Error> {
+        let mut has_waited = false;
+        loop {
+            match self.log.write(write) {
+                Err(error) if error.is_disk_full() && !self.inbox.queue.lock().closed => {
+                    if !std::mem::replace(&mut has_waited, true) {
+                        tracing::error!(error = %base::log::chain(&error), "the PD member is paused until its disk has space");
+                    }
+                    std::thread::park_timeout(TICK);
+                }
+                result => return result,
+            }
+        }
     }
 
     fn send(&mut self, messages: Vec<GroupMessage>) {

@@ -12,9 +12,29 @@
 
 use proto::ferrite_pd::command::Kind as Command;
 use proto::ferrite_pd::schedule::Kind as Schedule;
+use proto::metapb::{Store, StoreLabel};
 
 /// The highest level that this binary supports.
 pub const FEATURE_LEVEL: u32 = 1;
+
+/// Stores have levels of their own, which they register under this label. Releases 0.1.0 and 0.2.0 have level 0.
+const STORE_LEVEL_LABEL: &str = "store-level";
+/// From this level on, a store that lacks the files of an ingestion catches up by Raft snapshot.
+pub const STORE_LEVEL_REBUILD: u32 = 1;
+
+/// The label with which a store of this binary registers.
+pub fn store_level_label() -> StoreLabel {
+    StoreLabel {
+        key: STORE_LEVEL_LABEL.to_owned(),
+        value: STORE_LEVEL_REBUILD.to_string(),
+    }
+}
+
+/// The level with which a store has registered.
+pub fn store_level(store: &Store) -> u32 {
+    let label = store.labels.iter().find(|label| label.key == STORE_LEVEL_LABEL);
+    label.and_then(|label| label.value.parse().ok()).unwrap_or(0)
+}
 
 /// Returns `command` in a form that all members at `level` apply identically, or `None` if there is no such form.
 pub(crate) fn restrict(mut command: Command, level: u32) -> Option<Command> {

@@ -25,6 +25,7 @@ use crate::peer::AdminReply;
 use crate::planted::{self, Bug};
 use crate::registry::{Born, Registry};
 use crate::snapshot::{Generate, Key, Snapshots};
+use crate::space::{Need, Space};
 use crate::split::{self, Parts};
 use crate::storage::LogPosition;
 use crate::store::INITIAL;
@@ -60,14 +61,17 @@ pub enum ApplyTask {
     OnlyVoter {
         region: Region,
     },
-    /// The region that this one waits for may have come as far as it must, or be gone.
+    /// Try the waiting tasks again: a merge source may have caught up or be gone, or the files to ingest may be loadable.
     Resume,
 }
 
 impl ApplyTask {
-    /// Whether it deletes a range of keys or ingests files, which may take seconds.
+    /// Whether it may delete a range of keys or ingest files, which can take seconds.
     pub fn is_bulk(&self) -> bool {
-        matches!(self, ApplyTask::Entries(entries) if entries.iter().any(|entry| entry.context == command::RANGE_CONTEXT))
+        match self {
+            ApplyTask::Entries(entries) => entries.iter().any(|entry| entry.context == command::RANGE_CONTEXT),
+            task => matches!(task, ApplyTask::Resume),
+        }
     }
 }
 
@@ -130,6 +134,8 @@ pub struct Applied {
     pub put_keys: u64,
     /// Set after a raft snapshot was put in place.
     pub installed: Option<Region>,
+    /// The next entry ingests files that this store could not load.
+    pub is_ingest_paused: bool,
 }
 
 /// What came of a task.
@@ -175,12 +181,13 @@ pub struct Applier {
     snapshots: Arc<dyn Snapshots>,
     staging: Arc<dyn Staging>,
     registry: Arc<Registry>,
+    pub(crate) space: Space,
     batch: Batch,
     /// The epoch from which on this peer applied every change of the region itself.
     pub(crate) since: RegionEpoch,
     /// It stands still, to be merged.
     pub(crate) merging: Option<Merging>,
-    /// Tasks that wait for another region to come far enough; the first begins with the entry that takes it over.
+    /// Tasks that wait. The first begins with a merge whose source lags, or with an ingest entry whose files could not be loaded.
     pub(crate) waiting: Vec<ApplyTask>,
     /// Put since the peer was told last.
     put_bytes: u64,
@@ -211,6 +218,7 @@ impl Applier {
             snapshots,
             staging,
             registry,
+            space: Space::default(),
             batch: Batch::new(),
             since: RegionEpoch::default(),
             merging: None,
@@ -247,13 +255,16 @@ impl Applier {
                 let mut applied = Applied::default();
                 let mut entries = entries.into_iter();
                 while let Some(entry) = entries.next() {
-                    if let Some(wait) = self.must_wait(&entry)? {
-                        outcome.waits = Some(wait);
+                    outcome.waits = self.must_wait(&entry)?;
+                    let blocked = match outcome.waits {
+                        Some(_) => Some(entry),
+                        None => self.apply(entry, &mut applied, &mut outcome)?,
+                    };
+                    if let Some(entry) = blocked {
                         self.waiting
                             .push(ApplyTask::Entries(std::iter::once(entry).chain(entries).collect()));
                         break;
                     }
-                    self.apply(entry, &mut applied, &mut outcome)?;
                 }
                 self.write_batch()?;
                 applied.position = self.applied;
@@ -298,7 +309,8 @@ impl Applier {
         Ok(outcome)
     }
 
-    fn apply(&mut self, entry: Committed, applied: &mut Applied, outcome: &mut Outcome) -> Result<()> {
+    /// Returns the entry if it cannot be applied now.
+    fn apply(&mut self, entry: Committed, applied: &mut Applied, outcome: &mut Outcome) -> Result<Option<Committed>> {
         assert_eq!(
             entry.index,
             self.applied.index + 1,
@@ -314,7 +326,7 @@ impl Applier {
         if entry.changes_conf {
             admin_result = self.apply_conf_change(&entry, applied)?;
         } else if !entry.data.is_empty() {
-            let mut command = Command::decode(entry.data).map_err(|source| Error::Decode {
+            let mut command = Command::decode(entry.data.clone()).map_err(|source| Error::Decode {
                 what: "raft entry",
                 source,
             })?;
@@ -336,7 +348,12 @@ impl Applier {
                     .digests
                     .push(self.digest(position, digest::Wanted { number, safe_point })?);
             } else if let Some(ingest) = command.ingest {
-                result = self.apply_ingest(position, epoch, ingest)?;
+                let Some(ingested) = self.apply_ingest(position, epoch, ingest)? else {
+                    applied.is_ingest_paused = true;
+                    outcome.wakes = self.registry.set_paused(self.region_id(), true).or(outcome.wakes);
+                    return Ok(Some(entry));
+                };
+                result = ingested;
             } else if is_merge(&command) {
                 admin_result = self.apply_merge(position, command, applied, outcome)?;
             } else {
@@ -355,7 +372,7 @@ impl Applier {
         if self.batch.bytes() >= BATCH_BYTES {
             self.write_batch()?;
         }
-        Ok(())
+        Ok(None)
     }
 
     fn digest(&mut self, position: LogPosition, wanted: digest::Wanted) -> Result<digest::Job> {
@@ -376,7 +393,7 @@ impl Applier {
         self.siblings.clear();
         self.put_own_state(region);
         self.write_batch()?;
-        self.engine.sync().map_err(|source| Error::Engine { act: "sync", source })?;
+        self.sync()?;
         self.registry.on_region_changed(region);
         Ok(())
     }
@@ -426,7 +443,8 @@ impl Applier {
                 }
                 let end = if end.is_empty() { &self.region.end_key } else { &end };
                 let (start, end) = (keys::data_key(&start), keys::data_end_key(end));
-                self.engine.delete_range(cf, &start, &end).map_err(|source| Error::Engine {
+                let deleted = self.space.retry(Need::Urgent, || self.engine.delete_range(cf, &start, &end));
+                deleted.map_err(|source| Error::Engine {
                     act: "delete a range of",
                     source,
                 })?;
@@ -481,7 +499,7 @@ impl Applier {
             self.write_batch()
         });
         written?;
-        self.engine.sync().map_err(|source| Error::Engine { act: "sync", source })?;
+        self.sync()?;
         self.region = parts.region.clone();
         self.siblings.clone_from(&parts.children);
         outcome.born.extend(born);
@@ -527,22 +545,35 @@ impl Applier {
     fn write_batch(&mut self) -> Result<()> {
         self.put_apply_state(RegionId(self.region.id), self.applied);
         let batch = std::mem::take(&mut self.batch);
-        self.engine
-            .write(batch)
-            .map_err(|source| Error::Engine { act: "write", source })
+        let written = self.space.retry(Need::Bulk, || self.engine.write(batch.clone()));
+        written.map_err(|source| Error::Engine { act: "write", source })
+    }
+
+    fn sync(&self) -> Result<()> {
+        let synced = self.space.retry(Need::Urgent, || self.engine.sync());
+        synced.map_err(|source| Error::Engine { act: "sync", source })
+    }
+
+    /// Replaces the data in the region's range by that of a snapshot. It can be repeated after a failure.
+    fn replace_data(&self, key: Key, region: &Region) -> Result<()> {
+        let (start, end) = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));
+        for cf in Cf::DATA {
+            self.engine.delete_range(cf, &start, &end).map_err(|source| Error::Engine {
+                act: "clear a range of",
+                source,
+            })?;
+        }
+        self.snapshots.load(key, &*self.engine)
     }
 
     /// Puts a raft snapshot in place of all data of the region. The file stays until that is durable, and the raft log points
     /// behind what was applied before: a crash anywhere here is repaired at start by doing it again.
     fn install(&mut self, key: Key, region: &Region) -> Result<()> {
-        let engine = |act| move |source| Error::Engine { act, source };
-        let (start, end) = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));
-        for cf in Cf::DATA {
-            self.engine
-                .delete_range(cf, &start, &end)
-                .map_err(engine("clear a range of"))?;
+        // A duplicate of the snapshot that has just rebuilt this replica shares its file, which is gone by now.
+        if key.position != self.applied || self.snapshots.contains(key) {
+            self.space
+                .retry_if(Need::Bulk, Error::is_transient, || self.replace_data(key, region))?;
         }
-        self.snapshots.load(key, &*self.engine)?;
         self.region = region.clone();
         self.applied = key.position;
         self.siblings.clear();
@@ -558,7 +589,7 @@ impl Applier {
         if planted::on(Bug::SnapshotRemovedBeforeSync) {
             self.snapshots.remove(key);
         }
-        self.engine.sync().map_err(engine("sync"))?;
+        self.sync()?;
         self.snapshots.remove(key);
         Ok(())
     }

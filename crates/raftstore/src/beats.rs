@@ -3,17 +3,20 @@
 //! A region that hibernates sends nothing, so that its silence tells nothing. Instead stores tell each other, once for all their
 //! regions, that they live. When one falls silent, the regions with a peer there wake (`peer::hibernate`) and find out for themselves.
 //!
-//! The same messages report an almost full disk, because a store stops if it cannot append to its log. A leader withholds entries from
-//! such a follower while the other replicas form a majority, and otherwise rejects writes that add data.
+//! The same messages report a disk that is almost or completely full. A leader withholds entries from such a follower while the
+//! other replicas form a majority. Otherwise it rejects the writes that this disk should not take.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use base::{MonoTime, StoreId};
-use proto::metapb::{Peer, Region};
+use base::{MonoTime, PeerId, StoreId};
+use engine::Cf;
+use engine::kv::{Context, Modify};
+use proto::metapb::{Peer, PeerRole, Region};
 
 use crate::RaftMessage;
 use crate::config::Config;
+use crate::space::DiskSpace;
 
 /// Ticks between looks at which stores there are.
 const LOOK_TICKS: u64 = 10;
@@ -34,8 +37,8 @@ pub struct Beats {
     /// When each store that shares a region with this one was heard last; it counts from when it came to be known.
     heard: BTreeMap<StoreId, MonoTime>,
     silent: BTreeSet<StoreId>,
-    /// Stores that said so last; this one among them.
-    full: BTreeSet<StoreId>,
+    /// The stores whose disks are almost or completely full, including this one.
+    full: BTreeMap<StoreId, DiskSpace>,
 }
 
 impl Beats {
@@ -47,31 +50,83 @@ impl Beats {
             ticks: 0,
             heard: BTreeMap::new(),
             silent: BTreeSet::new(),
-            full: BTreeSet::new(),
+            full: BTreeMap::new(),
         }
     }
 
-    /// Whether this store's disk is almost full.
-    pub fn set_full(&mut self, is_full: bool) {
-        self.note_full(self.me, is_full);
+    /// Sets the state of this store's disk.
+    pub fn set_space(&mut self, space: DiskSpace) {
+        self.note_space(self.me, space);
     }
 
-    fn note_full(&mut self, store: StoreId, is_full: bool) {
-        match is_full {
-            true => self.full.insert(store),
-            false => self.full.remove(&store),
+    fn note_space(&mut self, store: StoreId, space: DiskSpace) {
+        match space {
+            DiskSpace::Enough => self.full.remove(&store),
+            _ => self.full.insert(store, space),
         };
     }
 
-    pub fn is_full(&self, store: StoreId) -> bool {
-        self.full.contains(&store)
+    /// The state of a store's disk, as it last reported it.
+    pub fn space(&self, store: StoreId) -> DiskSpace {
+        self.full.get(&store).copied().unwrap_or_default()
     }
 
-    /// Whether the voters that are reachable and have free space form a majority, in both halves of a joint configuration.
-    pub fn has_healthy_majority(&self, region: &Region) -> bool {
+    /// The store because of whose disk a region led by this store must reject a write.
+    pub fn rejects_write(&self, region: &Region, ctx: &Context, changes: &[Modify]) -> Option<StoreId> {
+        let is_restricted = !ctx.allow_almost_full && adds_data(changes);
+        self.blocking_store(
+            region,
+            if is_restricted {
+                DiskSpace::AlmostFull
+            } else {
+                DiskSpace::Full
+            },
+        )
+    }
+
+    /// Whether the leader of `region` must drop an append, because the region can commit it on stores with more space. Raft sends
+    /// the entries again later.
+    pub fn withholds(&self, region: &Region, message: &RaftMessage) -> bool {
+        let space = self.space(StoreId(message.to.map_or(0, |to| to.store_id)));
+        let has_entries = crate::message::is_append(message.kind) && !message.entries.is_empty();
+        has_entries && space != DiskSpace::Enough && self.has_majority_better_than(region, space)
+    }
+
+    /// A store whose disk is at least as full as `limit`, and without which a region led by this store cannot commit.
+    pub fn blocking_store(&self, region: &Region, limit: DiskSpace) -> Option<StoreId> {
+        if self.space(self.me) >= limit {
+            return Some(self.me);
+        }
+        let mut stores = region.peers.iter().map(|peer| StoreId(peer.store_id));
+        let full = stores.find(|store| self.space(*store) >= limit)?;
+        (!self.has_majority_better_than(region, limit)).then_some(full)
+    }
+
+    /// The voters that should lead `region` instead of this store, because its disk is full and the region can accept writes
+    /// without it.
+    pub fn successors(&self, region: &Region) -> Vec<PeerId> {
+        if self.space(self.me) != DiskSpace::Full || !self.has_majority_better_than(region, DiskSpace::AlmostFull) {
+            return Vec::new();
+        }
+        let has_space = |store| self.space(store) == DiskSpace::Enough && !self.is_silent(store);
+        let voters = region.peers.iter().filter(|peer| peer.role() == PeerRole::Voter);
+        voters
+            .filter(|peer| has_space(StoreId(peer.store_id)))
+            .map(|peer| PeerId(peer.id))
+            .collect()
+    }
+
+    /// The store of the peer `to`, if it must not receive the leadership because its disk is fuller than this store's.
+    pub fn rejects_transfer(&self, region: &Region, to: PeerId) -> Option<StoreId> {
+        let store = StoreId(crate::region::peer_of(region, to)?.store_id);
+        (self.space(store) > self.space(self.me)).then_some(store)
+    }
+
+    /// Whether the reachable voters with more space than `limit` form a majority, in both halves of a joint configuration.
+    fn has_majority_better_than(&self, region: &Region, limit: DiskSpace) -> bool {
         let is_healthy = |id: &&u64| {
-            let store = crate::region::peer_of(region, base::PeerId(**id)).map(|peer| StoreId(peer.store_id));
-            store.is_some_and(|store| !self.is_full(store) && !self.is_silent(store))
+            let store = crate::region::peer_of(region, PeerId(**id)).map(|peer| StoreId(peer.store_id));
+            store.is_some_and(|store| self.space(store) < limit && !self.is_silent(store))
         };
         let conf = crate::region::conf_state(region);
         [&conf.voters, &conf.voters_outgoing]
@@ -79,17 +134,7 @@ impl Beats {
             .all(|voters| voters.is_empty() || 2 * voters.iter().filter(is_healthy).count() > voters.len())
     }
 
-    /// The almost full store that prevents a region led by this store from accepting new data.
-    pub fn blocking_store(&self, region: &Region) -> Option<StoreId> {
-        if self.is_full(self.me) {
-            return Some(self.me);
-        }
-        let mut stores = region.peers.iter().map(|peer| StoreId(peer.store_id));
-        let full = stores.find(|store| self.is_full(*store))?;
-        (!self.has_healthy_majority(region)).then_some(full)
-    }
-
-    /// Whether any store is, this one among them.
+    /// Whether any store lacks space, including this one.
     pub fn is_any_full(&self) -> bool {
         !self.full.is_empty()
     }
@@ -103,7 +148,12 @@ impl Beats {
         if let Some(heard) = self.heard.get_mut(&store).filter(|_| to.store_id == self.me.0) {
             *heard = now;
             self.silent.remove(&store);
-            self.note_full(store, message.disk_full);
+            let space = match (message.disk_exhausted, message.disk_full) {
+                (true, _) => DiskSpace::Full,
+                (false, true) => DiskSpace::AlmostFull,
+                (false, false) => DiskSpace::Enough,
+            };
+            self.note_space(store, space);
         }
     }
 
@@ -113,15 +163,15 @@ impl Beats {
             let neighbours = neighbours();
             self.heard.retain(|store, _| neighbours.contains(store));
             self.silent.retain(|store| neighbours.contains(store));
-            self.full.retain(|store| *store == self.me || neighbours.contains(store));
+            self.full.retain(|store, _| *store == self.me || neighbours.contains(store));
             for store in neighbours.into_iter().filter(|store| *store != self.me) {
                 self.heard.entry(store).or_insert(now);
             }
         }
         let mut beat = Beat::default();
         if self.ticks.is_multiple_of(self.every) {
-            let is_full = self.is_full(self.me);
-            beat.send = self.heard.keys().map(|&to| message(self.me, to, is_full)).collect();
+            let space = self.space(self.me);
+            beat.send = self.heard.keys().map(|&to| message(self.me, to, space)).collect();
         }
         self.ticks += 1;
         for (&store, &heard) in &self.heard {
@@ -145,7 +195,19 @@ impl Beats {
     }
 }
 
-fn message(from: StoreId, to: StoreId, disk_full: bool) -> RaftMessage {
+/// Deletes add no data, and neither does a commit record that replaces a lock.
+fn adds_data(changes: &[Modify]) -> bool {
+    let unlocks = changes
+        .iter()
+        .any(|change| matches!(change, Modify::Delete { cf: Cf::Lock, .. }));
+    changes.iter().any(|change| match change {
+        Modify::Put { cf: Cf::Write, .. } => !unlocks,
+        Modify::Put { .. } => true,
+        Modify::Delete { .. } | Modify::DeleteRange { .. } => false,
+    })
+}
+
+fn message(from: StoreId, to: StoreId, space: DiskSpace) -> RaftMessage {
     let on = |store: StoreId| {
         Some(Peer {
             store_id: store.0,
@@ -156,7 +218,8 @@ fn message(from: StoreId, to: StoreId, disk_full: bool) -> RaftMessage {
         from: on(from),
         to: on(to),
         is_beat: true,
-        disk_full,
+        disk_full: space >= DiskSpace::AlmostFull,
+        disk_exhausted: space == DiskSpace::Full,
         ..RaftMessage::default()
     }
 }
@@ -212,8 +275,8 @@ mod tests {
         let sent = one.on_tick(START, two).send;
         let to: Vec<_> = sent.iter().filter_map(|message| message.to).map(|to| to.store_id).collect();
         assert_eq!(to, [2]);
-        one.on_message(&message(StoreId(3), StoreId(1), true), START);
-        one.on_message(&message(StoreId(2), StoreId(9), true), START + config.tick.0 * 100);
+        one.on_message(&message(StoreId(3), StoreId(1), DiskSpace::Full), START);
+        one.on_message(&message(StoreId(2), StoreId(9), DiskSpace::Full), START + config.tick.0 * 100);
         assert_eq!(one.on_tick(START + config.tick.0 * 100, two).silent, [StoreId(2)]);
         assert!(!one.is_any_full());
     }
@@ -229,15 +292,18 @@ mod tests {
                 tick(other, one, now);
             }
             let _beat = one.on_tick(now, two);
-            one.is_full(StoreId(2))
+            one.space(StoreId(2))
         };
-        assert!(!step(&mut one, Some(&mut other)));
-        for is_full in [true, false, true] {
-            other.set_full(is_full);
+        assert_eq!(step(&mut one, Some(&mut other)), DiskSpace::Enough);
+        for space in [DiskSpace::AlmostFull, DiskSpace::Enough, DiskSpace::Full] {
+            other.set_space(space);
             step(&mut one, Some(&mut other));
             step(&mut one, Some(&mut other));
-            assert_eq!(step(&mut one, Some(&mut other)), is_full);
+            assert_eq!(step(&mut one, Some(&mut other)), space);
         }
-        assert!((0..20).map(|_| step(&mut one, None)).any(|is_full| !is_full), "it is dead");
+        assert!(
+            (0..20).map(|_| step(&mut one, None)).any(|space| space == DiskSpace::Enough),
+            "it is dead"
+        );
     }
 }

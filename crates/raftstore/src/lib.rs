@@ -27,10 +27,12 @@ pub mod peer;
 pub mod planted;
 pub mod region;
 pub mod registry;
+pub mod repair;
 pub mod rescue;
 pub mod shell;
 pub mod size;
 pub mod snapshot;
+pub mod space;
 pub mod split;
 pub mod storage;
 pub mod store;
@@ -63,6 +65,17 @@ pub enum Error {
     WrongIdentity { found: String, wanted: String },
     #[error("data directory has format {found}, this version reads {wanted}")]
     Format { found: u32, wanted: u32 },
+}
+
+impl Error {
+    /// Whether the call can succeed later, when the disk has space or the process has file descriptors.
+    pub fn is_transient(&self) -> bool {
+        match self {
+            Error::Engine { source, .. } => source.is_transient(),
+            Error::Snapshot { source, .. } => engine::disk::is_transient(source),
+            _ => false,
+        }
+    }
 }
 
 pub type Result<T> = std::result::Result<T, Error>;

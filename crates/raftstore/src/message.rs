@@ -182,7 +182,12 @@ pub(crate) fn last_word(request: &wire::RaftMessage, applied: LogPosition) -> wi
 /// Whether a follower sends it only because a leader spoke to it.
 pub(crate) fn is_answer(message: &wire::RaftMessage) -> bool {
     use eraftpb::MessageType::{MsgAppendResponse, MsgHeartbeatResponse};
-    [MsgAppendResponse as u32, MsgHeartbeatResponse as u32].contains(&message.kind)
+    [MsgAppendResponse as u32, MsgHeartbeatResponse as u32].contains(&message.kind) && !is_snapshot_request(message)
+}
+
+/// Whether a follower asks its leader for a snapshot.
+pub(crate) fn is_snapshot_request(message: &wire::RaftMessage) -> bool {
+    message.kind == eraftpb::MessageType::MsgAppendResponse as u32 && message.reject && message.request_snapshot != 0
 }
 
 /// Whether a message of this kind brings entries.

@@ -34,6 +34,18 @@ pub(crate) static SILENT: LazyLock<IntGauge> = LazyLock::new(|| {
         "Stores that share regions with this one and have sent no message for an election timeout",
     )
 });
+pub(crate) static CORRUPT_REPLICAS: LazyLock<IntGauge> = LazyLock::new(|| {
+    base::metrics::gauge(
+        "ferrite_raftstore_corrupt_replicas",
+        "Replicas with corrupt data that have not been rebuilt from another store yet",
+    )
+});
+pub(crate) static CORRUPT_METADATA: LazyLock<IntGauge> = LazyLock::new(|| {
+    base::metrics::gauge(
+        "ferrite_raftstore_corrupt_metadata",
+        "1 if the store's own records are corrupt: the store must be replaced",
+    )
+});
 /// Writes of regions that shared one raft log write.
 pub(crate) static LOG_GROUP: LazyLock<Histogram> = LazyLock::new(|| {
     sizes(

@@ -44,6 +44,7 @@ mod merge;
 mod propose;
 mod read;
 mod ready;
+mod rebuild;
 mod rejection;
 mod remotes;
 mod report;
@@ -110,6 +111,7 @@ pub struct Peer {
     election: election::Election,
     remotes: remotes::Remotes,
     snapshots: snapshot::Snapshots,
+    rebuild: rebuild::Rebuild,
     compaction: compaction::Compaction,
     merge: merge::Merge,
     hibernation: hibernate::Hibernation,
@@ -168,6 +170,7 @@ impl Peer {
             election: election::Election::new(first_wait, votes_from),
             remotes: remotes::Remotes::default(),
             snapshots: snapshot::Snapshots::default(),
+            rebuild: rebuild::Rebuild::default(),
             compaction: compaction::Compaction::default(),
             merge: merge::Merge::default(),
             hibernation: hibernate::Hibernation::default(),
@@ -217,7 +220,8 @@ impl Peer {
             Event::Merge { epoch, target, reply } => self.on_merge(epoch, *target, reply, fx),
             Event::CatchUp { at } => self.on_catch_up(at),
             Event::Left => self.on_left(),
-            Event::SourceGone => self.on_source_gone(),
+            Event::SourceGone => self.rebuild.lacks_source = true,
+            Event::Corrupt(is_corrupt) => self.on_corrupt(now, is_corrupt, fx),
             Event::Begin(region) => self.on_begin(now, *region, fx),
             Event::TransferLeader { to, reply } => self.on_transfer_leader(now, to, reply, fx),
             Event::Rescue { order, reply } => self.on_rescue(order, reply, fx),
@@ -257,13 +261,14 @@ impl Peer {
         if asks_for_vote && self.must_withhold_vote(now) {
             return;
         }
-        if crate::message::starts_campaign(message.kind) && self.is_installing() {
+        if crate::message::starts_campaign(message.kind) && (self.is_installing() || self.needs_rebuild()) {
             return;
         }
         if crate::message::is_append(message.kind) && self.is_apply_backlog_full() {
             return;
         }
         let is_snapshot = crate::message::is_snapshot(&message);
+        let requests_snapshot = crate::message::is_snapshot_request(&message);
         let position = crate::message::snapshot_position(&message);
         if is_snapshot && !self.admit_snapshot(&mut message) {
             return self.refuse_snapshot(position, fx);
@@ -274,13 +279,21 @@ impl Peer {
         if raft.msg_type == raft::eraftpb::MessageType::MsgReadIndex && self.is_leader() {
             self.reads.number(&mut raft.entries[0].data);
         }
+        if requests_snapshot && raft.term == self.term() {
+            return self.on_rebuild_request(&raft);
+        }
         if !self.correct_rejection(&mut raft) {
             return;
         }
         let from = raft.from;
         self.spare_commit_message(raft.index);
+        if is_snapshot && self.is_rebuilt_by(position) {
+            // Otherwise the crate ignores a snapshot whose last entry is in the log.
+            self.node.raft.pending_request_snapshot = position.index;
+        }
         // An error means a message that raft does not take from this sender in this state: dropping it is what is wanted.
         let _dropped = self.node.step(raft);
+        self.node.raft.pending_request_snapshot = raft::INVALID_INDEX;
         if is_snapshot && self.forget_unwanted_snapshot() {
             self.refuse_snapshot(position, fx);
         } else if is_snapshot {

@@ -6,6 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use base::{PeerId, RegionId, StoreId};
+use bytes::Bytes;
+use engine::keys;
 use parking_lot::Mutex;
 use proto::metapb::{Peer, Region, RegionEpoch};
 
@@ -39,6 +41,10 @@ struct Held {
     is_ending: bool,
     /// A split gave its range to a peer that has yet to hear of it: a raft snapshot would come between.
     is_beginning: bool,
+    /// Its applier waits at an ingest entry.
+    is_paused: bool,
+    /// The merge target that waits for its applier.
+    awaited_by: Option<RegionId>,
 }
 
 impl Held {
@@ -54,6 +60,8 @@ impl Held {
             is_claimed: false,
             is_ending: false,
             is_beginning: false,
+            is_paused: false,
+            awaited_by: None,
         }
     }
 }
@@ -98,6 +106,8 @@ struct Inner {
     held: BTreeMap<RegionId, Held>,
     graves: BTreeMap<RegionId, Grave>,
     early: VecDeque<RaftMessage>,
+    /// Ranges of engine keys that belong to no region and are being deleted.
+    clearing: Vec<(Bytes, Bytes)>,
 }
 
 /// Shared by a store and its appliers. Its lock is taken last, and never held for long.
@@ -106,6 +116,15 @@ pub struct Registry(Mutex<Inner>);
 
 fn reaches(epoch: RegionEpoch, wanted: RegionEpoch) -> bool {
     epoch.version >= wanted.version && epoch.conf_ver >= wanted.conf_ver
+}
+
+/// A region's range in engine keys.
+fn engine_range(region: &Region) -> (Bytes, Bytes) {
+    (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key))
+}
+
+fn overlaps(range: &(Bytes, Bytes), start: &[u8], end: &[u8]) -> bool {
+    range.0[..] < *end && *start < range.1[..]
 }
 
 impl Inner {
@@ -117,6 +136,10 @@ impl Inner {
             .flat_map(|(_, held)| ranges(held))
             .flatten()
             .any(|other| region::overlap(&other, range))
+            || self
+                .clearing
+                .iter()
+                .any(|(start, end)| overlaps(&engine_range(range), start, end))
     }
 
     /// Whether the target of this merge has changed without the source, by what this store applied of the target's log itself. Had it
@@ -294,13 +317,66 @@ impl Registry {
         let mut inner = self.0.lock();
         match inner.held.get_mut(&id) {
             None => Source::Gone,
-            Some(held) if held.is_ending => Source::Gone,
+            // A source that has been merged elsewhere has no leader that could rebuild it.
+            Some(held) if held.is_ending || held.is_paused => Source::Gone,
             Some(held) if held.merging.as_ref().is_some_and(|merging| merging.at == at) => {
                 held.is_claimed = true;
                 Source::Ready
             }
             Some(_) => Source::Lags,
         }
+    }
+
+    /// Records that the merge target `target` is about to wait for `source`.
+    pub fn await_source(&self, source: RegionId, target: RegionId) {
+        if let Some(held) = self.0.lock().held.get_mut(&source) {
+            held.awaited_by = Some(target);
+        }
+    }
+
+    /// Records whether a region's applier waits at an ingest entry. Returns the merge target that may wait for that applier.
+    pub fn set_paused(&self, id: RegionId, is_paused: bool) -> Option<RegionId> {
+        let mut inner = self.0.lock();
+        let held = inner.held.get_mut(&id)?;
+        held.is_paused = is_paused;
+        held.awaited_by
+    }
+
+    /// The regions that hold any of the engine keys in `[start, end)`.
+    pub fn overlapping(&self, start: &[u8], end: &[u8]) -> Vec<RegionId> {
+        let inner = self.0.lock();
+        let regions = inner.held.values().filter_map(|held| held.region.as_ref());
+        let regions = regions.filter(|region| overlaps(&engine_range(region), start, end));
+        regions.map(|region| RegionId(region.id)).collect()
+    }
+
+    /// Calls `clear` with each part of the engine keys `[start, end)` that no region holds or has reserved. No region can take
+    /// these parts meanwhile. Only one thread may call this.
+    pub fn with_unowned<E>(
+        &self,
+        start: &Bytes,
+        end: &Bytes,
+        mut clear: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut inner = self.0.lock();
+        let regions = inner.held.values().flat_map(|held| held.region.iter().chain(&held.coming));
+        let mut owned: Vec<_> = regions
+            .map(engine_range)
+            .filter(|range| overlaps(range, start, end))
+            .collect();
+        owned.sort();
+        let (mut gaps, mut next) = (Vec::new(), start.clone());
+        for (owned_start, owned_end) in owned.into_iter().chain([(end.clone(), end.clone())]) {
+            if next < owned_start {
+                gaps.push((next.clone(), owned_start));
+            }
+            next = next.max(owned_end);
+        }
+        inner.clearing.clone_from(&gaps);
+        drop(inner);
+        let result = gaps.iter().try_for_each(|(start, end)| clear(start, end));
+        self.0.lock().clearing.clear();
+        result
     }
 
     /// Gives the range of a source that is [`Ready`](Source::Ready) to its target, which `whole` says. `write` makes that lasting; until
@@ -362,7 +438,7 @@ impl Registry {
         if let Some(held) = inner.held.get_mut(&RegionId(region.id)) {
             (held.since, held.merging) = (region::epoch(region), None);
             held.region = Some(region.clone());
-            held.coming = None;
+            (held.coming, held.is_paused) = (None, false);
         }
     }
 
@@ -577,6 +653,33 @@ mod tests {
         assert_eq!(registry.claim(RegionId(1), LogPosition::default()), Source::Gone);
         registry.free(RegionId(1));
         assert!(registry.let_in(PeerId(20), &other));
+    }
+
+    #[test]
+    fn only_unowned_parts_are_cleared_and_they_stay_taken_meanwhile() {
+        let registry = Registry::default();
+        registry.hold(RegionId(1), PeerId(10), Some(range(1, "c", "e", 1)));
+        registry.hold(RegionId(2), PeerId(20), None);
+        assert!(registry.reserve(&range(2, "g", "", 1), AT));
+        let (start, end, mut cleared) = (keys::data_key(b"a"), keys::data_key(b"k"), Vec::new());
+        assert_eq!(registry.overlapping(&start, &end), [RegionId(1)]);
+        let clear = |start: &[u8], end: &[u8]| {
+            assert!(registry.is_taken(&range(3, "e", "f", 1)));
+            cleared.push([start, end].concat());
+            Ok::<(), ()>(())
+        };
+        assert_eq!(registry.with_unowned(&start, &end, clear), Ok(()));
+        assert_eq!(cleared, [b"zazc", b"zezg"]);
+        assert!(!registry.is_taken(&range(3, "e", "f", 1)));
+    }
+
+    #[test]
+    fn a_merge_target_does_not_wait_for_a_paused_source() {
+        let registry = whole();
+        registry.await_source(RegionId(1), RegionId(2));
+        assert_eq!(registry.claim(RegionId(1), AT), Source::Lags);
+        assert_eq!(registry.set_paused(RegionId(1), true), Some(RegionId(2)));
+        assert_eq!(registry.claim(RegionId(1), AT), Source::Gone);
     }
 
     #[test]

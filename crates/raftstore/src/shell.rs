@@ -3,14 +3,16 @@
 //! Threads: `raft-n` step peers, `raft-log` makes their writes durable, many regions with one sync, `apply-n` apply what is committed,
 //! `apply-snapshot` and `apply-ranges` those of it that take long, `raft-control` creates and destroys peers, `raft-tick` ticks, `raft-back`
 //! does what may take long besides. Queues: a region's mailbox holds at most `raft.mailbox-max` requests (then `Busy`); what a store sends to
-//! itself is bounded by what is under way.
+//! itself is bounded by what is under way. `raft-repair` watches for corruption.
 
 mod background;
+mod ballast;
 mod control;
 mod full_disk;
 mod io;
 pub mod mailbox;
 mod poll;
+mod repair;
 mod stall;
 mod transitions;
 
@@ -31,6 +33,7 @@ use parking_lot::{Mutex, RwLock};
 use proto::ferrite_raft::Ingest;
 use proto::metapb;
 
+pub use self::ballast::Ballast;
 use self::mailbox::{Refused, Router};
 use crate::apply::{Applier, ApplyTask};
 use crate::beats::Beats;
@@ -38,11 +41,12 @@ use crate::command::ConfOne;
 use crate::config::Config;
 use crate::delegate::Delegate;
 use crate::digest::{self, Digest, Digests};
-use crate::log::RaftLog;
+use crate::log::{self, RaftLog};
 use crate::peer::{AdminReply, Effects, Event, Peer, Report, SplitWanted};
 use crate::registry::{Born, Registry};
 use crate::rescue::Order;
 use crate::snapshot::{FileSnapshots, Receiving};
+use crate::space::{DiskSpace, Space};
 use crate::split::SplitOne;
 use crate::store::{Decision, Store};
 use crate::{Error, RaftMessage, Result, Transport};
@@ -74,6 +78,7 @@ pub struct Parts {
     pub log: Arc<dyn RaftLog>,
     pub snapshots: Arc<FileSnapshots>,
     pub staging: Arc<dyn Staging>,
+    pub space: Space,
     pub transport: Arc<dyn Transport>,
     pub reporter: Arc<dyn Reporter>,
     pub answer: Answerer,
@@ -159,7 +164,8 @@ impl RaftStore {
             parts.snapshots.clone(),
             parts.staging,
             parts.seed,
-        );
+        )
+        .with_space(parts.space);
         let beats = Beats::new(parts.store, &config);
         let shared = Arc::new(Shared {
             store_id: parts.store,
@@ -198,6 +204,7 @@ impl RaftStore {
             control::start(shared.clone(), control_inbox, io.clone()),
             control::start_ticks(shared.clone()),
             background::start(shared.clone(), background_inbox),
+            repair::start(shared.clone()),
         ];
         for n in 0..shared.config.raft_threads {
             threads.push(poll::start_raft(n, shared.clone(), ready_peers.clone(), io.clone()));
@@ -239,9 +246,9 @@ impl RaftStore {
         self.shared.peers.count_hibernating()
     }
 
-    /// Sets whether this store's disk is almost full. See [`crate::beats`] for the effect.
-    pub fn set_disk_full(&self, is_full: bool) {
-        self.shared.with_beats(|beats| beats.set_full(is_full));
+    /// Sets the state of this store's disk. See [`crate::beats`] for the effect.
+    pub fn set_disk_space(&self, space: DiskSpace) {
+        self.shared.with_beats(|beats| beats.set_space(space));
     }
 
     /// Regions that this store leads.
@@ -322,7 +329,7 @@ impl RaftStore {
             .region
             .as_ref()
             .ok_or_else(|| invalid("the raft snapshot has no region"))?;
-        if self.shared.beats.lock().is_full(self.shared.store_id) {
+        if self.shared.disk_space() != DiskSpace::Enough {
             return Err(std_io::Error::new(
                 std_io::ErrorKind::StorageFull,
                 "the disk is almost full: rejecting raft snapshots",
@@ -335,9 +342,9 @@ impl RaftStore {
         self.shared.snapshots.receive(key, region)
     }
 
-    /// Ingests files into a region that this store leads. Every replica of `ctx.epoch` must have pinned them.
+    /// Ingests files into a region that this store leads. A majority of the voters of `ctx.epoch` must have pinned them.
     pub fn ingest(&self, ctx: Context, ingest: Ingest, reply: Reply<()>) {
-        self.shared.send_request(ctx.region, Event::Ingest { ctx, ingest, reply });
+        self.shared.send_change(ctx.region, Event::Ingest { ctx, ingest, reply });
     }
 
     /// Changes the membership of a region that this store leads.
@@ -347,18 +354,21 @@ impl RaftStore {
 
     /// Divides a region that this store leads, under this epoch. The parts are what [`split::split`](crate::split::split) says.
     pub fn split(&self, region: RegionId, epoch: metapb::RegionEpoch, parts: Vec<SplitOne>, reply: AdminReply) {
-        self.shared.send_request(region, Event::Split { epoch, parts, reply });
+        self.shared.send_change(region, Event::Split { epoch, parts, reply });
     }
 
     /// Merges a region that this store leads, under this epoch, into a neighbour. The answer tells that it stands still for that.
     pub fn merge(&self, region: RegionId, epoch: metapb::RegionEpoch, target: metapb::Region, reply: AdminReply) {
         let target = Box::new(target);
-        self.shared.send_request(region, Event::Merge { epoch, target, reply });
+        self.shared.send_change(region, Event::Merge { epoch, target, reply });
     }
 
     /// Hands leadership of a region to another of its peers.
     pub fn transfer_leader(&self, region: RegionId, to: PeerId, reply: AdminReply) {
-        self.shared.send_request(region, Event::TransferLeader { to, reply });
+        match self.shared.full_store_for_transfer(region, to) {
+            Some(store) => reply(Err(KvError::DiskFull { store: store.0 }.into())),
+            None => self.shared.send_request(region, Event::TransferLeader { to, reply }),
+        }
     }
 
     /// Lets this store's replica of a region go on whose voters are lost for good.
@@ -391,6 +401,12 @@ impl RaftStore {
         }
     }
 
+    /// Tells the threads to stop, without waiting for them. Call it before [`Parts::space`] stops waiting, so that the writes
+    /// that then fail are not fatal.
+    pub fn begin_stop(&self) {
+        self.shared.shutdown.stop();
+    }
+
     /// Stops all threads, then makes everything durable. Whoever still waits gets no answer but a closed channel.
     pub fn stop(&self) -> Result<()> {
         self.shared.shutdown.stop();
@@ -400,11 +416,15 @@ impl RaftStore {
         }
         self.shared.peers.clear();
         self.shared.appliers.clear();
-        self.shared
-            .engine
-            .sync()
-            .map_err(|source| Error::Engine { act: "sync", source })?;
-        self.shared.log.sync().map_err(|source| Error::Log { act: "sync", source })
+        // On a full disk the next start recovers as after a crash: everything that was acknowledged is in the synced log.
+        match self.shared.engine.sync() {
+            Err(source) if !source.is_transient() => return Err(Error::Engine { act: "sync", source }),
+            Ok(()) | Err(_) => {}
+        }
+        match self.shared.log.sync() {
+            Ok(()) | Err(log::Error::DiskFull { .. } | log::Error::Poisoned) => Ok(()),
+            Err(source) => Err(Error::Log { act: "sync", source }),
+        }
     }
 }
 
@@ -535,6 +555,14 @@ impl Shared {
             early.into_iter().for_each(|message| self.on_message(&mut store, message));
         }
         Ok(())
+    }
+
+    /// Sends a request that syncs the engine when it is applied, unless a full disk prevents that.
+    fn send_change(&self, region: RegionId, event: Event) {
+        match self.full_store_for_change(region) {
+            Some(store) => answer_error(event, KvError::DiskFull { store: store.0 }),
+            None => self.send_request(region, event),
+        }
     }
 
     /// Sends a request to a region; one that cannot be taken is answered here.

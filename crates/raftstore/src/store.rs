@@ -22,6 +22,7 @@ use crate::merge::Merging;
 use crate::peer::{Peer, Start};
 use crate::registry::{Born, Grave, Registry};
 use crate::snapshot::{Key, Snapshots};
+use crate::space::{Need, Space};
 use crate::storage::{LogCache, LogPosition};
 use crate::{Error, RaftMessage, Result, message, region};
 
@@ -72,6 +73,7 @@ pub struct Store {
     log: Arc<dyn RaftLog>,
     snapshots: Arc<dyn Snapshots>,
     staging: Arc<dyn Staging>,
+    space: Space,
     seed: u64,
     registry: Arc<Registry>,
 }
@@ -94,9 +96,19 @@ impl Store {
             log,
             snapshots,
             staging,
+            space: Space::default(),
             seed,
             registry: Arc::default(),
         }
+    }
+
+    /// Makes the store and its appliers wait for disk space instead of failing.
+    pub fn with_space(self, space: Space) -> Store {
+        Store { space, ..self }
+    }
+
+    pub(crate) fn engine(&self) -> &dyn Engine {
+        &*self.engine
     }
 
     pub fn id(&self) -> StoreId {
@@ -141,6 +153,7 @@ impl Store {
                     region: RegionId(region.id),
                     what: format!("it does not list this store's peer {}", state.peer_id),
                 })?;
+            self.finish_rebuild(RegionId(region.id), me)?;
             let past = Past {
                 since: state.since.unwrap_or_default(),
                 merging: merging_of(&state),
@@ -170,6 +183,19 @@ impl Store {
             }
         }
         Ok(peers)
+    }
+
+    /// Repeats an interrupted installation of a snapshot at the applied index, which may have deleted a part of the data. Only
+    /// the file shows that one was in progress. If none was, the snapshot equals the data, so installing it is harmless.
+    fn finish_rebuild(&self, id: RegionId, me: PeerMeta) -> Result<()> {
+        let key = Key {
+            region: id,
+            position: self.applied(id)?,
+        };
+        if self.snapshots.contains(key) && self.interrupted(id)?.is_some_and(|(logged, _)| logged == key) {
+            self.reinstall(key, me)?;
+        }
+        Ok(())
     }
 
     /// Makes peer and applier of a region whose records are on disk, if any.
@@ -254,7 +280,7 @@ impl Store {
     }
 
     fn applier(&self, me: PeerMeta, region: Region, applied: LogPosition) -> Applier {
-        Applier::new(
+        let mut applier = Applier::new(
             me,
             region,
             applied,
@@ -262,7 +288,9 @@ impl Store {
             self.snapshots.clone(),
             self.staging.clone(),
             self.registry.clone(),
-        )
+        );
+        applier.space = self.space.clone();
+        applier
     }
 
     /// Makes the peer of a region that a split made here, unless it waits here already and is only to be told.
@@ -566,9 +594,9 @@ impl Store {
         let mut batch = Batch::new();
         batch.put(Cf::Local, keys::region_state(id), state.encode_to_vec());
         batch.delete(Cf::Local, keys::apply_state(id));
-        self.engine
-            .write(batch)
-            .and_then(|()| self.engine.sync())
+        self.space
+            .retry(Need::Bulk, || self.engine.write(batch.clone()))
+            .and_then(|()| self.space.retry(Need::Urgent, || self.engine.sync()))
             .map_err(|source| Error::Engine { act: "write", source })
     }
 
@@ -576,7 +604,8 @@ impl Store {
         if !region.peers.is_empty() && !self.registry.is_taken(region) {
             let (start, end) = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));
             for cf in Cf::DATA {
-                self.engine.delete_range(cf, &start, &end).map_err(|source| Error::Engine {
+                let deleted = self.space.retry(Need::Urgent, || self.engine.delete_range(cf, &start, &end));
+                deleted.map_err(|source| Error::Engine {
                     act: "delete a range of",
                     source,
                 })?;

@@ -1,16 +1,19 @@
 //! Ingestion: loads sorted pairs into a region without sending them through the Raft log.
 //!
-//! 1. **Stage.** The client sends the same pairs to every replica's store, where a [`Writer`] puts them into a temporary file.
+//! 1. **Stage.** The client sends the same pairs to every replica that it can reach. A [`Writer`] puts them into a temporary
+//!    file.
 //! 2. **Pin.** The client calls [`Importer::ingest`] on the leader. The leader has every replica compare its file's checksum and
 //!    make the file durable, under a name that contains the region's epoch and the leader's term.
-//! 3. **Propose.** Only if all replicas succeed, the leader proposes an entry with those names, once and in that term.
-//! 4. **Apply.** A replica loads the files if the epoch is unchanged, syncs, and deletes them. An unchanged epoch means unchanged
-//!    members, so every replica that loads the files has pinned them.
+//! 3. **Propose.** If the leader and a majority of the voters succeed, the leader proposes an entry with those names, once and in
+//!    that term.
+//! 4. **Apply.** A replica loads the files if the epoch is unchanged, syncs, and deletes them. A replica without the files stops
+//!    before the entry, and catches up by Raft snapshot.
 //!
-//! Whatever a client does, no committed entry names a missing file. An attempt consumes the staged files, so the client stages them
-//! again after a failure. [`Importer::sweep`] deletes what failed attempts leave behind.
+//! An unchanged epoch means unchanged members, so every quorum has a replica that can apply the entry. An attempt consumes the
+//! staged files, so the client stages them again after a failure. [`Importer::sweep`] deletes what failed attempts leave behind.
 
 mod duplicates;
+mod quorum;
 mod writer;
 
 use std::collections::BTreeMap;
@@ -23,7 +26,7 @@ use base::{MonoTime, RegionId, StoreId, Ts};
 use bytes::Bytes;
 use engine::kv::{self, Kv, Reply, view};
 use engine::staging::{self, Pin, Staged, Staging, Summary};
-use futures::future::{BoxFuture, join_all};
+use futures::future::{self, BoxFuture, join_all};
 use parking_lot::Mutex;
 use proto::ferrite_raft::{Ingest, PinRequest, StagedFile};
 use proto::import_sstpb::SstMeta;
@@ -57,7 +60,7 @@ pub enum Error {
     Region { act: Act, source: kv::Error },
     #[error("invalid import request: {0}")]
     Invalid(&'static str),
-    #[error("the file is not staged, or differs from the leader's; write it to all replicas again")]
+    #[error("the file is not staged, or differs from the leader's; stage it again")]
     NotStaged,
     #[error("store {store} cannot ingest the files: {reason}")]
     Replica { store: StoreId, reason: String },
@@ -109,6 +112,10 @@ pub trait Replication: Send + Sync {
     fn pin(&self, request: PinRequest, deadline: MonoTime) -> BoxFuture<'_, std::result::Result<(), Status>>;
     /// Proposes the command, and replies once it is applied on this store.
     fn propose(&self, ctx: &kv::Context, ingest: Ingest, reply: Reply<()>);
+    /// Whether a store is known to catch up if it lacks a file. A store of release 0.2.0 exits instead.
+    fn tolerates_missing_files(&self, _store: StoreId, _deadline: MonoTime) -> BoxFuture<'_, bool> {
+        Box::pin(future::ready(true))
+    }
 }
 
 /// What ingestion runs on.
@@ -183,7 +190,7 @@ impl Importer {
             files,
             ..PinRequest::default()
         };
-        let result = match self.pin_on_replicas(&region, &request, call.deadline).await {
+        let result = match self.pin_on_quorum(&region, &request, call.deadline).await {
             Ok(()) => self.propose(&call, ingest).await,
             Err(error) => Err(error),
         };
@@ -191,7 +198,9 @@ impl Importer {
             runtime::reach("ingest_unpinned");
             request.unpin = true;
             // The sweep handles replicas that miss this.
-            drop(self.pin_on_replicas(&region, &request, runtime::now() + UNPIN_TIMEOUT).await);
+            let deadline = runtime::now() + UNPIN_TIMEOUT;
+            let stores = region.peers.iter().map(|peer| StoreId(peer.store_id));
+            drop(join_all(stores.map(|store| self.pin_on(store, request.clone(), deadline))).await);
         }
         result
     }
@@ -272,14 +281,6 @@ impl Importer {
             files.push(entry.describe(&meta.uuid));
         }
         Ok((files, commit_ts_max))
-    }
-
-    async fn pin_on_replicas(&self, region: &Region, request: &PinRequest, deadline: MonoTime) -> Result<()> {
-        let calls = region
-            .peers
-            .iter()
-            .map(|peer| self.pin_on(StoreId(peer.store_id), request.clone(), deadline));
-        join_all(calls).await.into_iter().collect()
     }
 
     async fn pin_on(&self, store: StoreId, mut request: PinRequest, deadline: MonoTime) -> Result<()> {

@@ -140,6 +140,7 @@ impl Disk {
             );
         }
         let held = hold(dir)?;
+        kv_server::migrate::upgrade(&data, &config.engine)?;
         let engine = engine::open(&data.join("engine"), &config.engine)?;
         kv_server::migrate::run(&*engine, &data)?;
         let log = Arc::new(EngineLog::open(

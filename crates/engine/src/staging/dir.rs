@@ -1,5 +1,6 @@
 //! [`Staging`] in a directory.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -7,95 +8,129 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use base::{ByteSize, RegionId};
+use parking_lot::Mutex;
 
 use super::{Pin, Source, Staged, Staging};
+use crate::disk::{Disk, Reservation};
 use crate::writeback;
 
 const STAGED: &str = "tmp";
 const PINNED: &str = ".ingest";
 
 pub struct DirStaging {
-    dir: Arc<Path>,
-    reserve: ByteSize,
+    shared: Arc<Shared>,
     next: AtomicU64,
 }
 
+struct Shared {
+    disk: Disk,
+    dir: PathBuf,
+    keep_free: ByteSize,
+    /// The space for the SSTs of each pinned file. A file and its SSTs exist at the same time.
+    reservations: Mutex<BTreeMap<Pin, Reservation>>,
+}
+
 struct DirFile {
-    dir: Arc<Path>,
+    shared: Arc<Shared>,
     path: PathBuf,
-    reserve: ByteSize,
     /// Closed when finished, because thousands of files can wait.
     file: Option<File>,
     bytes: u64,
+    reservation: Option<Reservation>,
 }
 
 impl DirStaging {
-    /// Opens the directory `ingest` of a store, and deletes the staged files of earlier processes. Writing and pinning fail with
-    /// [`io::ErrorKind::StorageFull`] if ingesting the file would leave less than `reserve` free.
-    pub fn open(store_dir: &Path, reserve: ByteSize) -> io::Result<DirStaging> {
+    /// Opens the directory `ingest` of a store, and deletes the staged files of earlier processes. Writing fails with
+    /// [`io::ErrorKind::StorageFull`] if ingesting all files would leave less than `keep_free`.
+    pub fn open(store_dir: &Path, keep_free: ByteSize) -> io::Result<DirStaging> {
+        DirStaging::open_on(&Disk::new(store_dir), store_dir, keep_free)
+    }
+
+    /// As [`DirStaging::open`], with the reservations on a `disk` that other parts of the store share.
+    pub fn open_on(disk: &Disk, store_dir: &Path, keep_free: ByteSize) -> io::Result<DirStaging> {
         let dir = store_dir.join("ingest");
         fs::create_dir_all(&dir)?;
         File::open(store_dir)?.sync_all()?;
+        let mut reservations = BTreeMap::new();
         for entry in fs::read_dir(&dir)? {
-            let path = entry?.path();
-            if path.extension().is_some_and(|extension| extension == STAGED) {
-                fs::remove_file(path)?;
+            let entry = entry?;
+            if entry.path().extension().is_some_and(|extension| extension == STAGED) {
+                fs::remove_file(entry.path())?;
+            } else if let Some(pin) = entry.file_name().to_str().and_then(parse) {
+                // The space is checked again before the file is loaded.
+                let reservation = disk.reserve(entry.metadata()?.len(), 0).ok();
+                reservations.extend(reservation.map(|reservation| (pin, reservation)));
             }
         }
-        let (dir, next) = (dir.into(), AtomicU64::new(0));
-        Ok(DirStaging { dir, reserve, next })
+        let shared = Arc::new(Shared {
+            disk: disk.clone(),
+            dir,
+            keep_free,
+            reservations: Mutex::new(reservations),
+        });
+        let next = AtomicU64::new(0);
+        Ok(DirStaging { shared, next })
     }
 }
 
 impl Staging for DirStaging {
     fn create(&self) -> io::Result<Box<dyn Staged>> {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
-        let path = self.dir.join(format!("{number}.{STAGED}"));
+        let path = self.shared.dir.join(format!("{number}.{STAGED}"));
         Ok(Box::new(DirFile {
-            file: Some(File::create_new(&path)?),
-            dir: self.dir.clone(),
+            file: Some(self.shared.disk.retry_open(|| File::create_new(&path))?),
+            shared: self.shared.clone(),
             path,
-            reserve: self.reserve,
             bytes: 0,
+            reservation: None,
         }))
     }
 
     fn open(&self, pin: Pin) -> io::Result<Box<dyn Source>> {
-        Ok(Box::new(File::open(self.dir.join(name(pin)))?))
+        let Shared {
+            disk, dir, keep_free, ..
+        } = &*self.shared;
+        let file = disk.retry_open(|| File::open(dir.join(name(pin))))?;
+        // A reservation does not bind other processes. The entry is committed, so it may use most of the store's reserve.
+        match disk.free_bytes()? < file.metadata()?.len().saturating_add(keep_free.0 / 4) {
+            true => Err(io::ErrorKind::StorageFull.into()),
+            false => Ok(Box::new(file)),
+        }
     }
 
     fn pinned(&self) -> io::Result<Vec<Pin>> {
         let mut pinned = Vec::new();
-        for entry in fs::read_dir(&self.dir)? {
+        for entry in fs::read_dir(&self.shared.dir)? {
             pinned.extend(entry?.file_name().to_str().and_then(parse));
         }
         Ok(pinned)
     }
 
     fn remove(&self, pin: Pin) {
-        remove(&self.dir.join(name(pin)));
+        remove(&self.shared.dir.join(name(pin)));
+        self.shared.reservations.lock().remove(&pin);
     }
 }
 
 impl DirFile {
-    /// The file and its SSTs exist at the same time.
-    fn check_space(&self) -> io::Result<()> {
-        let disk = rustix::fs::statvfs(&*self.dir)?;
-        match disk.f_bavail.saturating_mul(disk.f_frsize) < self.reserve.0.saturating_add(self.bytes) {
-            true => Err(io::ErrorKind::StorageFull.into()),
-            false => Ok(()),
-        }
+    /// Reserves space for the SSTs of the file after it has grown by `growth`.
+    fn reserve(&mut self, growth: u64) -> io::Result<()> {
+        self.reservation = None;
+        let keep_free = self.shared.keep_free.0.saturating_add(growth);
+        self.reservation = Some(self.shared.disk.reserve(self.bytes + growth, keep_free)?);
+        Ok(())
     }
 }
 
 impl Write for DirFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.check_space()?;
+        let len = bytes.len() as u64;
+        self.reserve(len)?;
         let file = self.file.as_mut().expect("a finished file is not written");
-        let written = file.write(bytes)?;
-        writeback::after_append(file, self.bytes..self.bytes + written as u64);
-        self.bytes += written as u64;
-        Ok(written)
+        self.shared.disk.write_all(file, bytes)?;
+        writeback::after_append(file, self.bytes..self.bytes + len);
+        self.bytes += len;
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -108,11 +143,16 @@ impl Staged for DirFile {
         self.file.take().map_or(Ok(()), |file| file.sync_data())
     }
 
-    fn pin(self: Box<Self>, pin: Pin) -> io::Result<()> {
+    fn pin(mut self: Box<Self>, pin: Pin) -> io::Result<()> {
         assert!(self.file.is_none(), "only a finished file is pinned");
-        self.check_space()?;
-        fs::rename(&self.path, self.dir.join(name(pin)))?;
-        File::open(&self.dir)?.sync_all()
+        // The disk may have filled since the file was written.
+        if self.shared.disk.unreserved_bytes()? < self.shared.keep_free.0 / 2 || self.shared.disk.free_bytes()? < self.bytes {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        fs::rename(&self.path, self.shared.dir.join(name(pin)))?;
+        let reservation = self.reservation.take().map(|reservation| (pin, reservation));
+        self.shared.reservations.lock().extend(reservation);
+        File::open(&self.shared.dir)?.sync_all()
     }
 }
 

@@ -8,8 +8,8 @@ use std::io::{self, SeekFrom};
 
 use bytes::{Buf, BufMut, Bytes};
 
-use super::{Pin, Source, Staged, Staging, dir, file_error};
-use crate::{Batch, Cf, Engine, KEY_BYTES_MAX, Result, keys};
+use super::{Pin, Source, Staged, Staging, dir};
+use crate::{Batch, Cf, Engine, Error, KEY_BYTES_MAX, keys};
 
 const MAGIC: &[u8; 8] = b"FRINGS01";
 const CHUNK_BYTES: usize = 256 << 10;
@@ -143,16 +143,24 @@ pub struct Loaded {
     pub bytes: u64,
 }
 
+/// Why a pinned file was not loaded, or only in part.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    /// The file is missing or corrupt, or its SSTs would not fit on the disk.
+    #[error("failed to read {name}")]
+    File { name: String, source: io::Error },
+    #[error(transparent)]
+    Engine(#[from] Error),
+}
+
 /// Loads a pinned file into the engine. TTLs count from `now_seconds`.
 ///
 /// This is idempotent but not atomic. Column families are loaded in the order of their numbers, so a reader never finds a commit
 /// record without its value.
-pub fn load(staging: &dyn Staging, pin: Pin, now_seconds: u64, engine: &dyn Engine) -> Result<Loaded> {
-    let unreadable = |error: io::Error| {
-        file_error(
-            "read a file to ingest",
-            &io::Error::other(format!("{}: {error}", dir::name(pin))),
-        )
+pub fn load(staging: &dyn Staging, pin: Pin, now_seconds: u64, engine: &dyn Engine) -> Result<Loaded, LoadError> {
+    let unreadable = |source| LoadError::File {
+        name: dir::name(pin),
+        source,
     };
     let mut source = staging.open(pin).map_err(unreadable)?;
     let mut loaded = Loaded::default();

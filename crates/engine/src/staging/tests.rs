@@ -151,3 +151,29 @@ fn a_pinned_file_stays_while_its_entry_can_be_applied() {
         assert_eq!(staging.open(PIN).is_ok(), removed == 0);
     }
 }
+
+#[test]
+fn files_reserve_the_space_for_their_ssts_until_they_are_removed() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let disk = crate::disk::Disk::new(dir.path());
+    let staging = DirStaging::open_on(&disk, dir.path(), ByteSize(1000)).expect("open");
+    let stage = || {
+        let mut file = staging.create()?;
+        file.write_all(&[0; 1000]).and_then(|()| file.finish()).map(|()| file)
+    };
+    let reserved = || disk.free_bytes().expect("free") - disk.unreserved_bytes().expect("unreserved");
+    disk.inject_free_bytes(Some(6000));
+    let (first, second) = (stage().expect("fits"), stage().expect("fits"));
+    assert_eq!(stage().err().map(|error| error.kind()), Some(io::ErrorKind::StorageFull));
+    first.pin(PIN).expect("pin");
+    drop(second);
+    assert_eq!(reserved(), 1000);
+
+    disk.inject_free_bytes(Some(1100));
+    assert_eq!(
+        staging.open(PIN).err().map(|error| error.kind()),
+        Some(io::ErrorKind::StorageFull)
+    );
+    staging.remove(PIN);
+    assert_eq!(reserved(), 0);
+}

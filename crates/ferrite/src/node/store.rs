@@ -44,6 +44,7 @@ use tokio::task::JoinHandle;
 use tracing::{info, warn};
 
 use self::adapters::{Cluster, ToPd, busy_limits, divide_busy, timestamps};
+pub(super) use self::disk::upgrade;
 use self::disk::{Disk, note_api_version};
 use super::{STORE, blocking, end_process, random_id, with_address};
 use crate::config::{ApiVersion, Config};
@@ -67,6 +68,7 @@ pub struct StoreNode {
     network: Network,
     listener: Listener,
     heart: Heart,
+    space: Arc<disk_space::SpaceGuard>,
     heartbeats: JoinHandle<()>,
     /// Background tasks that are aborted when the store stops.
     tasks: Vec<JoinHandle<()>>,
@@ -135,6 +137,7 @@ impl StoreNode {
             log: disk.log.clone(),
             snapshots: disk.snapshots.clone(),
             staging: disk.staging.clone(),
+            space: disk.guard.space(),
             transport: transport.clone(),
             reporter: Arc::new(ToPd {
                 link: link.clone(),
@@ -254,12 +257,14 @@ impl StoreNode {
             started: WallTime::now(),
         };
         let heartbeats = tokio::spawn(heart.clone().run());
-        let room = tokio::spawn(disk_space::watch(
-            raft.clone(),
-            disk.dir.clone(),
-            config.server.disk_reserve,
-            config.server.capacity,
-        ));
+        let watcher = disk_space::Watcher {
+            raft: raft.clone(),
+            disk: disk.files.clone(),
+            guard: disk.guard.clone(),
+            reserve: config.server.disk_reserve,
+            capacity: config.server.capacity,
+        };
+        let room = tokio::spawn(watcher.run());
         info!(store_id = id.0, %address, cluster_id = cluster.0, regions = raft.counts().0, "store started");
         let node = StoreNode {
             id,
@@ -268,6 +273,7 @@ impl StoreNode {
             network,
             listener,
             heart,
+            space: disk.guard.clone(),
             heartbeats,
             tasks: vec![room, collector, sweeper, divider, tokio::spawn(imports.sweep())],
         };
@@ -301,6 +307,8 @@ impl StoreNode {
         self.network.stop();
         let raft = self.running.raft;
         info!(leaders = raft.counts().1, "store is stopping");
+        raft.begin_stop();
+        self.space.close();
         blocking(move || Ok(raft.stop()?)).await.context("stop the store")
     }
 }
@@ -314,7 +322,10 @@ fn labels(config: &Config) -> Vec<StoreLabel> {
     let given = config.server.labels.iter().filter_map(|text| text.split_once('='));
     let labels = given.chain([(API_LABEL, config.server.api_version.name())]).map(label);
     labels
-        .chain([pd::lease_label(config.raft.lease.0, config.raft.lease_max())])
+        .chain([
+            pd::lease_label(config.raft.lease.0, config.raft.lease_max()),
+            pd::upgrade::store_level_label(),
+        ])
         .collect()
 }
 

@@ -19,7 +19,7 @@ mod value;
 use std::fs::File;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use base::MonoTime;
 use common::goal;
 use disk::Disk;
@@ -38,8 +38,8 @@ const DISK_MIB: u64 = 4096;
 const SMALL_DISK_MIB: u64 = 1024;
 /// What a disk that fills up has left: less than the load writes in a second.
 const ROOM_LEFT: u64 = 4 << 20;
-/// From a nearly full disk under load to the end of the process.
-const ENDS_WITHIN: Duration = Duration::from_secs(30);
+/// How long the disk is kept full.
+const FULL_FOR: Duration = Duration::from_secs(3);
 /// The most and the least that a disk is filled by at once.
 const FILL_CHUNK: u64 = 16 << 20;
 const FILL_BLOCK: u64 = 4 << 10;
@@ -98,7 +98,7 @@ impl Fault for PowerCut {
     }
 }
 
-/// The disk fills up. The store must end by itself, with one clear line, rather than acknowledge what it cannot keep.
+/// The disk fills up. The store must stay up, and must not acknowledge what it cannot keep. It is killed while the disk is full.
 struct DiskFull(Disk);
 
 impl Fault for DiskFull {
@@ -115,14 +115,8 @@ impl Fault for DiskFull {
         let filler = File::create(&path).context("create the filler")?;
         fill(&filler, ROOM_LEFT).context("fill the disk")?;
         // What compaction frees while the store goes on is taken as well: the load alone need not outgrow it.
-        let told = store.ends_by_itself(ENDS_WITHIN, || fill(&filler, 0).context("keep the disk full"))?;
-        let [line] = &told[..] else {
-            bail!("wanted one line that tells why, got {told:#?}");
-        };
-        ensure!(
-            line.contains("no space left on the disk"),
-            "the line does not tell of the disk: {line}"
-        );
+        store.keeps_running(FULL_FOR, || fill(&filler, 0).context("keep the disk full"))?;
+        store.kill()?;
         std::fs::remove_file(&path).context("make room again")
     }
 }

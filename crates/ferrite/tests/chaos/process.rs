@@ -96,28 +96,17 @@ impl Store {
         Ok(())
     }
 
-    /// Waits until the process ends on its own with exit code 2; the lines with which it says why.
-    pub fn ends_by_itself(&mut self, within: Duration, mut meanwhile: impl FnMut() -> Result<()>) -> Result<Vec<String>> {
-        let deadline = MonoTime::now() + within;
-        let status = loop {
-            if let Some(status) = self.child.try_wait().context("look after ferrite")? {
-                break status;
-            }
-            if MonoTime::now() >= deadline {
-                bail!("ferrite still runs after {within:?}\n{}", self.log());
-            }
+    /// Calls `meanwhile` repeatedly for `span`, and fails if the process exits.
+    pub fn keeps_running(&mut self, span: Duration, mut meanwhile: impl FnMut() -> Result<()>) -> Result<()> {
+        let deadline = MonoTime::now() + span;
+        while MonoTime::now() < deadline {
             meanwhile()?;
             std::thread::park_timeout(POLL);
-        };
-        if status.code() != Some(2) {
-            bail!("ferrite ended: {status}\n{}", self.log());
+            if let Some(status) = self.child.try_wait().context("look after ferrite")? {
+                bail!("ferrite ended: {status}\n{}", self.log());
+            }
         }
-        let log = std::fs::read_to_string(self.log.path()).context("read the log")?;
-        Ok(log
-            .lines()
-            .filter(|line| line.starts_with("ferrite: "))
-            .map(str::to_owned)
-            .collect())
+        Ok(())
     }
 
     fn log(&self) -> String {

@@ -1,77 +1,21 @@
 //! Members of the placement driver with a full disk, a lost one, and a removal at the worst moment.
 
-use std::io::Write;
-use std::path::{Path, PathBuf};
-use std::process::Command;
-
 use proto::etcdserverpb::PutRequest;
 use proto::etcdserverpb::kv_client::KvClient;
 
 use super::*;
+use crate::small_disk::SmallDisk;
 
 /// More than a start wants, and little enough to be filled at once.
 const DISK_MIB: u32 = 96;
 
-/// A small disk of its own in place of a directory, with all that was there. Unmounted when dropped.
-struct SmallDisk(PathBuf);
-
-impl SmallDisk {
-    /// None where the machine does not let this process mount.
-    fn under(dir: &Path) -> Option<SmallDisk> {
-        let kept = dir.with_extension("kept");
-        std::fs::rename(dir, &kept).expect("a directory can be renamed");
-        std::fs::create_dir(dir).expect("its place is free");
-        let size = format!("size={DISK_MIB}m");
-        let disk = must_run(
-            "mount",
-            &[
-                "-t".as_ref(),
-                "tmpfs".as_ref(),
-                "-o".as_ref(),
-                size.as_ref(),
-                "none".as_ref(),
-                dir,
-            ],
-        )
-        .then(|| SmallDisk(dir.to_owned()));
-        assert!(must_run("cp", &["-a".as_ref(), &kept.join("."), dir]), "its data is copied");
-        disk
-    }
-
-    fn fill(&self) {
-        let mut filler = std::fs::File::create(self.filler()).expect("there is room yet");
-        let full = std::iter::repeat_with(|| filler.write_all(&[1; 4096])).find_map(Result::err);
-        assert_eq!(full.expect("every disk has an end").kind(), std::io::ErrorKind::StorageFull);
-    }
-
-    fn filler(&self) -> PathBuf {
-        self.0.join("filler")
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        // Lazy: a process that still dies must not keep the mount for ever.
-        must_run("umount", &["--lazy".as_ref(), &self.0]);
-    }
-}
-
-/// Whether the command did what it is for; what it says goes to the test's own output.
-fn must_run(program: &str, args: &[&Path]) -> bool {
-    Command::new(program)
-        .args(args)
-        .status()
-        .expect("every Linux has it")
-        .success()
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_disk_is_full_says_so_and_the_others_go_on() {
+async fn a_leader_whose_disk_is_full_is_replaced_and_resumes_later() {
     let mut cluster = Cluster::six(&[]);
     let full = must_lead(&cluster, &[0, 1, 2]).await;
     let rest: Vec<usize> = (0..3).filter(|&node| node != full).collect();
     cluster.nodes[full].kill();
-    let Some(disk) = SmallDisk::under(cluster.nodes[full].data_dir()) else {
+    let Some(disk) = SmallDisk::under(cluster.nodes[full].data_dir(), DISK_MIB) else {
         return testkit::skip_unsupported("no disk can be mounted here");
     };
     cluster.nodes[full].start();
@@ -82,30 +26,22 @@ async fn a_leader_whose_disk_is_full_says_so_and_the_others_go_on() {
 
     let load = Load::start(&connect(&cluster).await);
     load.must_go_on(50).await;
-    disk.fill();
-    // More than what is left of the log's last page.
+    disk.fill(0);
+    // More than the member's ballast can make space for.
     let mut etcd = KvClient::connect(format!("http://{}", cluster.nodes[full].pd_addr))
         .await
         .expect("connect");
     let put = PutRequest {
         key: b"large".to_vec().into(),
-        value: vec![1; 64 << 10].into(),
+        value: vec![1; 1200 << 10].into(),
         ..PutRequest::default()
     };
     assert!(etcd.put(put).await.is_err(), "it acknowledges what it cannot keep");
-    assert_eq!(cluster.nodes[full].must_end().code(), Some(2));
-    let told = cluster.nodes[full].log();
-    let reason = told.lines().find(|line| line.starts_with("ferrite: ")).unwrap_or_default();
-    assert!(
-        reason.contains("/pd/log") && reason.contains("No space left on device"),
-        "{told}"
-    );
     must_lead(&cluster, &rest).await;
     load.must_go_on(50).await;
 
-    std::fs::remove_file(disk.filler()).expect("room can be made");
-    cluster.nodes[full].start();
-    cluster.nodes[full].must_be_ready();
+    disk.free();
+    must_vote(&cluster, &name);
     load.must_go_on(50).await;
     load.stop().await;
     cluster.nodes[full].kill();

@@ -7,6 +7,8 @@ mod loss;
 mod placement;
 mod relocate;
 mod rescue;
+#[path = "../common/small_disk.rs"]
+mod small_disk;
 mod tikv_commands;
 
 use std::time::Duration;

@@ -2,9 +2,15 @@
 
 mod addresses;
 mod command_line;
+#[path = "../common/mod.rs"]
+mod common;
 mod damage;
+mod full_disk;
 mod refusals;
+mod repair;
 mod running;
+#[path = "../common/small_disk.rs"]
+mod small_disk;
 mod tls;
 
 use std::io::{BufRead, BufReader, Read, Write};

@@ -18,6 +18,7 @@ struct Tool {
     context: Option<Box<Context>>,
     meta: SstMeta,
     stores: Vec<ImportSstClient<Channel>>,
+    store_ids: Vec<u64>,
 }
 
 impl Tool {
@@ -40,6 +41,7 @@ impl Tool {
             context: Some(context),
             meta,
             stores,
+            store_ids: replicas.peers.iter().map(|(peer, _)| peer.store_id).collect(),
         }
     }
 
@@ -164,11 +166,11 @@ async fn invalid_imports_are_rejected_and_change_nothing() {
         .expect("unsorted");
     assert!(unsorted.message.contains("ascending"), "{unsorted:?}");
     assert!(tool.ingest().await.expect_err("nothing is staged").stale_command.is_some());
-    for on_last_replica in [&[][..], &[put("a", "2")]] {
-        for (store, pairs) in [&pairs, &pairs, on_last_replica].into_iter().enumerate() {
+    for on_followers in [&[][..], &[put("a", "2")]] {
+        for (store, pairs) in [&pairs, on_followers, on_followers].into_iter().enumerate() {
             assert_eq!(tool.write(store, ts, pairs).await.error, None);
         }
-        let error = tool.ingest().await.expect_err("one replica lacks the file");
+        let error = tool.ingest().await.expect_err("a majority lacks the file");
         assert!(
             error.stale_command.is_some() && error.message.contains("not staged"),
             "{error:?}"
@@ -194,6 +196,29 @@ async fn invalid_imports_are_rejected_and_change_nothing() {
 
     Tool::connect(&setup).await.import(ts, &pairs).await.expect("ingested");
     must_be_equal_without_files(&setup).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_without_the_file_catches_up_by_snapshot() {
+    let mut setup = Setup::v1();
+    setup.spread_leaders().await;
+    let client = setup.own().await;
+    for (key, is_down) in [("a1", false), ("a2", true)] {
+        let mut tool = Tool::connect(&setup).await;
+        let (ts, absent) = (now(&client).await, setup.node_of(tool.store_ids[2]));
+        if is_down {
+            setup.cluster.nodes[absent].kill();
+        }
+        for store in 0..2 {
+            assert_eq!(tool.write(store, ts, &[put(key, "1")]).await.error, None);
+        }
+        tool.ingest().await.expect("a majority has the file");
+        assert_eq!(client.snapshot(ts).get(key).await.expect("get"), Some("1".into()));
+        if is_down {
+            setup.cluster.nodes[absent].start();
+        }
+        must_be_equal_without_files(&setup).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

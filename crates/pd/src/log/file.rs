@@ -9,6 +9,8 @@
 //! Each start writes the log anew. After a failed sync the system may show bytes that never reached the disk, and sync them no more: what is
 //! read must not count as durable for that alone.
 //!
+//! On a full disk the log continues in place instead of being written again, and appends use the space of a [`Ballast`] file.
+//!
 //! Data of format 1 is turned into format 2 when it is opened.
 
 use std::fs::{self, File, OpenOptions};
@@ -17,6 +19,7 @@ use std::path::{Path, PathBuf};
 
 use prost::Message;
 use proto::ferrite_pd::{self as record, LogWrite, MemberSnapshot};
+use raftstore::shell::Ballast;
 use raftstore::storage::LogPosition;
 
 use super::frame::{self, Frames, LOG_MAGIC, SNAPSHOT_MAGIC, corrupt, io_error, write_new};
@@ -24,6 +27,8 @@ use super::{Error, HardState, Identity, Snapshot, Stored, Write, old};
 use crate::MemberId;
 
 const FORMAT: u32 = 2;
+/// Enough for several hours of timestamp bounds, which reads depend on.
+const BALLAST_BYTES: u64 = 1 << 20;
 
 /// See the module.
 #[derive(Debug)]
@@ -34,6 +39,7 @@ pub struct FileLog {
     /// Writes in the file.
     writes: u64,
     stored: Stored,
+    ballast: Ballast,
     /// Held for as long as the log is open.
     _lock: File,
 }
@@ -41,9 +47,16 @@ pub struct FileLog {
 /// What a directory holds.
 enum Found {
     Nothing,
-    Log(Box<Stored>),
+    /// With the end of the log's file, if more writes can follow there.
+    Log(Box<Stored>, Option<End>),
     /// Data of format 1, as this format would have it.
     Old(Box<Stored>),
+}
+
+/// The end of the intact frames in a log's file.
+struct End {
+    writes: u64,
+    bytes: u64,
 }
 
 impl FileLog {
@@ -53,19 +66,27 @@ impl FileLog {
         fs::create_dir_all(dir).map_err(io_error("create", dir))?;
         let lock = frame::lock(&dir.join("lock"))?;
         let found = read(dir, member_if_new)?;
+        let mut writes = 1;
         match &found {
             Found::Nothing => {}
             Found::Old(stored) => write_whole(dir, stored)?,
-            Found::Log(stored) => write_log(dir, stored)?,
+            Found::Log(stored, end) => match (write_log(dir, stored), end) {
+                (Err(error), Some(end)) if error.is_disk_full() => {
+                    sync_in_place(&dir.join("log"), end.bytes)?;
+                    writes = end.writes;
+                }
+                (written, _) => written?,
+            },
         }
         let mut log = FileLog {
             dir: dir.to_owned(),
             file: None,
-            writes: 1,
+            writes,
+            ballast: Ballast::open(dir, BALLAST_BYTES).map_err(io_error("open the ballast file in", dir))?,
             stored: Stored::joining(member_if_new, 0, Vec::new()),
             _lock: lock,
         };
-        if let Found::Old(stored) | Found::Log(stored) = found {
+        if let Found::Old(stored) | Found::Log(stored, _) = found {
             log.stored = *stored;
             log.open_file()?;
         }
@@ -88,11 +109,25 @@ impl FileLog {
         self.rewrite()
     }
 
-    /// Makes a write durable.
+    /// Makes a write durable. If it fails because [the disk is full](Error::is_disk_full), only the same write may follow.
     pub fn write(&mut self, write: &Write) -> Result<(), Error> {
         self.stored.apply(write);
+        self.ballast.refill();
+        loop {
+            match self.persist(write) {
+                Err(error) if error.is_disk_full() && self.ballast.release() => {}
+                result => return result,
+            }
+        }
+    }
+
+    fn persist(&mut self, write: &Write) -> Result<(), Error> {
         if write.snapshot.is_some() {
-            return self.rewrite();
+            match self.rewrite() {
+                // The member's own snapshot only shortens the log, which is also valid without it.
+                Err(error) if error.is_disk_full() && !write.reset && !self.is_new() => {}
+                result => return result,
+            }
         }
         let frame = frame::frame(
             self.writes + 1,
@@ -100,7 +135,15 @@ impl FileLog {
         );
         let path = self.dir.join("log");
         let file = self.file.as_mut().expect("a member begins before it writes");
-        file.write_all(&frame).map_err(io_error("write", &path))?;
+        let length = |file: &File| file.metadata().map(|meta| meta.len()).map_err(io_error("inspect", &path));
+        let end = length(file)?;
+        if let Err(error) = file.write_all(&frame) {
+            // The next frame must not follow a partial one.
+            if length(file)? != end {
+                file.set_len(end).map_err(io_error("sync", &path))?;
+            }
+            return Err(io_error("write", &path)(error));
+        }
         file.sync_data().map_err(io_error("sync", &path))?;
         self.writes += 1;
         Ok(())
@@ -126,6 +169,13 @@ impl FileLog {
         self.file = Some(OpenOptions::new().append(true).open(&path).map_err(io_error("open", &path))?);
         Ok(())
     }
+}
+
+/// Cuts a torn end off the log, and syncs the rest.
+fn sync_in_place(path: &Path, bytes: u64) -> Result<(), Error> {
+    let file = OpenOptions::new().write(true).open(path).map_err(io_error("open", path))?;
+    file.set_len(bytes).map_err(io_error("truncate", path))?;
+    file.sync_all().map_err(io_error("sync", path))
 }
 
 /// Writes both files anew, the snapshot first.
@@ -273,12 +323,14 @@ fn read_log(path: &Path, bytes: &[u8], mut stored: Stored) -> Result<Found, Erro
     if frames.end < bytes.len() {
         tracing::info!(path = %path.display(), "truncated a torn write after a crash");
     }
-    fit_to_snapshot(&mut stored, after);
-    Ok(Found::Log(Box::new(stored)))
+    let bytes = frames.end as u64;
+    let end = fit_to_snapshot(&mut stored, after).then_some(End { writes, bytes });
+    Ok(Found::Log(Box::new(stored), end))
 }
 
 /// Drops entries that are in the snapshot, or all if they belong to another log than the snapshot: see the module.
-fn fit_to_snapshot(stored: &mut Stored, after: LogPosition) {
+/// Returns false in the second case.
+fn fit_to_snapshot(stored: &mut Stored, after: LogPosition) -> bool {
     let position = stored.snapshot.position;
     let at = stored.entries.iter().find(|entry| entry.index == position.index);
     let term = at
@@ -291,6 +343,7 @@ fn fit_to_snapshot(stored: &mut Stored, after: LogPosition) {
     let last = stored.entries.back().map_or(position.index, |entry| entry.index);
     stored.hard_state.commit = stored.hard_state.commit.clamp(position.index, last);
     stored.hard_state.term = stored.hard_state.term.max(position.term);
+    term == Some(position.term)
 }
 
 fn read_file(path: &Path) -> Result<Option<Vec<u8>>, Error> {

@@ -149,9 +149,11 @@ fn u32_at(bytes: &[u8], at: usize) -> u32 {
 pub(super) fn write_new(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), Error> {
     let (temporary, path) = (dir.join(format!("{name}.tmp")), dir.join(name));
     let mut file = File::create(&temporary).map_err(io_error("create", &temporary))?;
-    file.write_all(bytes)
-        .and_then(|()| file.sync_all())
-        .map_err(io_error("write", &temporary))?;
+    if let Err(error) = file.write_all(bytes).and_then(|()| file.sync_all()) {
+        // The partial file would only occupy space.
+        drop(fs::remove_file(&temporary));
+        return Err(io_error("write", &temporary)(error));
+    }
     fs::rename(&temporary, &path).map_err(io_error("replace", &path))?;
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(io_error("sync", dir))
 }

@@ -61,7 +61,7 @@ fn must_open(dir: &Path) -> Pd {
 
 /// Bytes that no disk took must not be acknowledged, nor be led on.
 #[test]
-fn a_member_whose_disk_is_full_says_so_and_answers_nobody() {
+fn a_member_waits_on_a_full_disk_and_can_be_stopped() {
     let dir = tempfile::tempdir().unwrap();
     drop(must_open(dir.path()));
     let mut log = FileLog::open(dir.path(), ME).unwrap();
@@ -69,12 +69,11 @@ fn a_member_whose_disk_is_full_says_so_and_answers_nobody() {
     let (sender, reasons) = mpsc::channel();
     let fatal = move |e: &log::Error| sender.send(base::log::chain(e).to_string()).unwrap();
     let pd = Pd::start(Handle::not_started(ME), log, options(), Nowhere, 3, Box::new(fatal));
-    let reason = reasons.recv_timeout(Duration::from_secs(30)).unwrap();
-    assert!(
-        reason.contains("write ") && reason.contains("No space left on device"),
-        "{reason}"
-    );
-    assert_eq!(pd.handle().ask(Request::Tso { count: 1 }), Err(Error::Stopped));
+    let leads = pd.handle().wait_for(MonoTime::now() + 5 * TICK, |status| status.leads());
+    assert!(!leads, "its vote is not durable");
+    assert_eq!(pd.handle().ask(Request::Tso { count: 1 }), Err(Error::NotLeader));
+    drop(pd);
+    assert_eq!(reasons.try_recv().ok(), None);
 }
 
 /// Found by reading: it named itself as the leader for as long as its disk hung.

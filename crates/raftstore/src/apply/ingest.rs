@@ -1,9 +1,12 @@
-//! Applies an ingest command. Its files were pinned on every replica before it was proposed.
+//! Applies an ingest command. A majority of the replicas pinned its files before it was proposed.
+//!
+//! A replica that cannot load the files stops before the entry. Its peer then retries, and requests a Raft snapshot.
 
 use engine::kv::Error as KvError;
-use engine::staging::{self, Pin};
+use engine::staging::{self, LoadError, Loaded, Pin};
 use proto::ferrite_raft::Ingest;
 use proto::metapb::RegionEpoch;
+use tracing::warn;
 
 use super::Applier;
 use crate::planted::{self, Bug};
@@ -11,36 +14,51 @@ use crate::storage::LogPosition;
 use crate::{Error, Result, region};
 
 impl Applier {
+    /// Returns the entry's result, or `None` if it cannot be applied now.
     pub(super) fn apply_ingest(
         &mut self,
         position: LogPosition,
         epoch: RegionEpoch,
         ingest: Ingest,
-    ) -> Result<std::result::Result<(), KvError>> {
+    ) -> Result<Option<std::result::Result<(), KvError>>> {
         let region = self.region_id();
         assert_eq!(position.term, ingest.term, "region {region}: files are pinned for one term");
-        // Both parts of the epoch count: a new range may exclude some keys, and a new replica lacks the files.
+        // Both parts of the epoch count: a new range may exclude some keys, and new members may all lack the files.
         if epoch != region::epoch(&self.region) && !planted::on(Bug::IngestOverEpoch) {
-            return Ok(Err(self.epoch_not_match()));
+            return Ok(Some(Err(self.epoch_not_match())));
         }
         if self.merging.is_some() {
-            return Ok(Err(KvError::Merging { region }));
+            return Ok(Some(Err(KvError::Merging { region })));
         }
-        let engine = |act| move |source| Error::Engine { act, source };
         // Earlier entries must not overwrite the files' pairs.
         self.write_batch()?;
-        for pin in Pin::all(region, epoch, ingest) {
-            let loaded = staging::load(&*self.staging, pin, ingest.now_seconds, &*self.engine).map_err(engine("ingest into"))?;
-            self.put_bytes += loaded.bytes;
-            self.put_keys += loaded.keys;
+        let load = |pin| staging::load(&*self.staging, pin, ingest.now_seconds, &*self.engine);
+        match Pin::all(region, epoch, ingest)
+            .map(load)
+            .collect::<std::result::Result<Vec<Loaded>, _>>()
+        {
+            Ok(files) => {
+                self.put_bytes += files.iter().map(|file| file.bytes).sum::<u64>();
+                self.put_keys += files.iter().map(|file| file.keys).sum::<u64>();
+            }
+            Err(LoadError::Engine(source)) if !source.is_transient() => {
+                let act = "ingest into";
+                return Err(Error::Engine { act, source });
+            }
+            Err(error) => {
+                let error = base::log::chain(&error);
+                warn!(region_id = region.0, index = position.index, %error, "cannot ingest; the replica will catch up later");
+                return Ok(None);
+            }
         }
+        self.registry.set_paused(region, false);
         // Until this is durable, a restart applies the entry again and needs the files.
         self.applied = position;
         self.write_batch()?;
         if !planted::on(Bug::IngestedFileRemovedBeforeSync) {
-            self.engine.sync().map_err(engine("sync"))?;
+            self.sync()?;
         }
         Pin::all(region, epoch, ingest).for_each(|pin| self.staging.remove(pin));
-        Ok(Ok(()))
+        Ok(Some(Ok(())))
     }
 }

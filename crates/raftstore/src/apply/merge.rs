@@ -77,6 +77,7 @@ impl Applier {
             return Ok(None);
         }
         let (id, at) = (RegionId(region.id), position(source));
+        self.registry.await_source(id, self.region_id());
         let is_gone = match self.registry.claim(id, at) {
             Source::Ready => return Ok(None),
             Source::Lags => false,
@@ -173,7 +174,7 @@ impl Applier {
             self.write_batch()
         });
         written.expect("a source that was found ready stays until it is taken over")?;
-        self.engine.sync().map_err(|source| Error::Engine { act: "sync", source })?;
+        self.sync()?;
         self.siblings.clear();
         outcome.merged = Some(id);
         outcome.leaves.extend(self.registry.left_by(id));

@@ -17,6 +17,7 @@ use super::files::{Fd, Files, OnFailedSync};
 use super::witness::Witness;
 use super::{Error, Found, RaftLog, Result};
 use crate::peer::RaftWrite;
+use crate::space::Space;
 use crate::storage::LogPosition;
 
 section! { "raft-log",
@@ -89,7 +90,12 @@ impl EngineLog {
     /// Opens the log, making it if need be; what it holds is durable then. An end that was never synced may be torn, and is cut
     /// off; one that was synced is not (`witness`). A sync that fails later is told to `on_failed_sync`, on the thread that wanted it.
     pub fn open(dir: &Path, config: &LogConfig, on_failed_sync: OnFailedSync) -> Result<EngineLog> {
-        EngineLog::open_with(dir, config, on_failed_sync, Handle::sync)
+        EngineLog::open_waiting(dir, config, on_failed_sync, Space::default())
+    }
+
+    /// As [`EngineLog::open`], but on a full disk the opening and all writes wait for `space` instead of failing.
+    pub fn open_waiting(dir: &Path, config: &LogConfig, on_failed_sync: OnFailedSync, space: Space) -> Result<EngineLog> {
+        EngineLog::open_with(dir, config, on_failed_sync, space, Handle::sync)
     }
 
     /// As [`EngineLog::open`], with another way to sync a file.
@@ -97,6 +103,7 @@ impl EngineLog {
         dir: &Path,
         config: &LogConfig,
         on_failed_sync: OnFailedSync,
+        space: Space,
         sync: fn(&Fd) -> io::Result<()>,
     ) -> Result<EngineLog> {
         std::fs::create_dir_all(dir).map_err(|e| describe(raft_engine::Error::Io(e), "make", dir))?;
@@ -126,6 +133,7 @@ impl EngineLog {
             sync,
             failed: Arc::new(failed),
             witness: Arc::new(witness),
+            space,
             has_started: AtomicBool::new(false),
         });
         let opened = Engine::open_with_file_system(options, files.clone()).map_err(|e| describe(e, "open", dir))?;

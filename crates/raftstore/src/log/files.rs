@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use raft_engine::env::{DefaultFileSystem, FileSystem, Handle, Permission, WriteExt};
 
 use super::witness::{Name, Witness};
+use crate::space::{Need, Space};
 
 /// An open file as the crate knows it.
 pub(super) type Fd = <DefaultFileSystem as FileSystem>::Handle;
@@ -24,6 +25,7 @@ pub(super) struct Files {
     pub sync: fn(&Fd) -> io::Result<()>,
     pub failed: Arc<dyn Fn(io::Error) -> io::Error + Send + Sync>,
     pub witness: Arc<Witness>,
+    pub space: Space,
     /// What earlier runs left was read.
     pub has_started: AtomicBool,
 }
@@ -85,14 +87,15 @@ impl Handle for Watched {
 impl FileSystem for Files {
     type Handle = Watched;
     type Reader = <DefaultFileSystem as FileSystem>::Reader;
-    type Writer = ZerosAhead<<DefaultFileSystem as FileSystem>::Writer>;
+    type Writer = ZerosAhead<Retrying<<DefaultFileSystem as FileSystem>::Writer>>;
 
     fn create<P: AsRef<Path>>(&self, path: P) -> io::Result<Watched> {
         let path = path.as_ref();
         if let Some(name) = self.newest_at_start(path) {
             self.witness.check_end(name, 0)?;
         }
-        DefaultFileSystem.create(path).map(|fd| self.watch(fd, path))
+        let fd = self.space.retry_io(Need::Urgent, || DefaultFileSystem.create(path))?;
+        Ok(self.watch(fd, path))
     }
 
     fn open<P: AsRef<Path>>(&self, path: P, permission: Permission) -> io::Result<Watched> {
@@ -102,7 +105,10 @@ impl FileSystem for Files {
             self.witness.check_end(name, path.metadata()?.len())?;
             engine::disk::renew(path)?;
         }
-        DefaultFileSystem.open(path, permission).map(|fd| self.watch(fd, path))
+        let fd = self
+            .space
+            .retry_io(Need::Urgent, || DefaultFileSystem.open(path, permission))?;
+        Ok(self.watch(fd, path))
     }
 
     fn delete<P: AsRef<Path>>(&self, path: P) -> io::Result<()> {
@@ -119,7 +125,44 @@ impl FileSystem for Files {
 
     fn new_writer(&self, handle: Arc<Watched>) -> io::Result<Self::Writer> {
         let file = DefaultFileSystem.new_writer(handle.fd.clone())?;
-        Ok(ZerosAhead::new(file, handle.end.clone()))
+        let space = self.space.clone();
+        Ok(ZerosAhead::new(Retrying { file, space }, handle.end.clone()))
+    }
+}
+
+/// Repeats a write until the disk has space for it.
+///
+/// The crate must not see a full disk. It would rotate to a new file for each failed write, and if that fails too, continue in a
+/// file that is no longer the newest.
+pub(super) struct Retrying<W> {
+    file: W,
+    space: Space,
+}
+
+impl<W: Write> Write for Retrying<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        // A write that fails does not move the position.
+        self.space.retry_io(Need::Urgent, || self.file.write(bytes))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}
+
+impl<W: Seek> Seek for Retrying<W> {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        self.file.seek(to)
+    }
+}
+
+impl<W: WriteExt> WriteExt for Retrying<W> {
+    fn truncate(&mut self, offset: usize) -> io::Result<()> {
+        self.file.truncate(offset)
+    }
+
+    fn allocate(&mut self, offset: usize, size: usize) -> io::Result<()> {
+        self.file.allocate(offset, size)
     }
 }
 

@@ -316,7 +316,7 @@ fn a_failed_sync_is_told_in_one_error_before_anything_else() {
         true => Err(std::io::Error::other("the disk is gone")),
         false => raft_engine::env::Handle::sync(fd),
     };
-    let log = EngineLog::open_with(dir.path(), &LogConfig::default(), on_failed_sync, sync).expect("open");
+    let log = EngineLog::open_with(dir.path(), &LogConfig::default(), on_failed_sync, Default::default(), sync).expect("open");
     log.write(&[append(1, &[entry(6, 5)])], true).expect("the disk works");
     assert!(told.try_recv().is_err(), "nothing failed yet");
     DISK_FAILS.set(true);

@@ -34,7 +34,7 @@ pub enum Event {
         deadline: MonoTime,
         reply: Reply<()>,
     },
-    /// Ingest files that every replica has pinned under `ctx.epoch`.
+    /// Ingest files that a majority of the replicas has pinned under `ctx.epoch`.
     Ingest {
         ctx: Context,
         ingest: proto::ferrite_raft::Ingest,
@@ -71,6 +71,8 @@ pub enum Event {
     Left,
     /// The source of a merge into this region is no longer on this store.
     SourceGone,
+    /// Whether the engine reports corruption in the region's range. See [`crate::repair`].
+    Corrupt(bool),
     /// A split on this store has created the region of this uninitialized peer.
     Begin(Box<metapb::Region>),
     /// The reply confirms only that the transfer has started.

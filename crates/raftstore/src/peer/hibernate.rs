@@ -226,7 +226,7 @@ impl Peer {
             && self.reads.is_empty()
             && self.merge.prepared.is_none()
             && self.snapshots.incoming.is_none()
-            && !self.merge.lacks_source
+            && !self.needs_rebuild()
     }
 
     /// What leader and followers tell each other about rest.

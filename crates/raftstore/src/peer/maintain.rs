@@ -30,6 +30,7 @@ impl Peer {
         self.tick_reads(fx);
         self.tick_size(fx);
         self.tick_merge(now, fx);
+        self.tick_rebuild(now, fx);
         self.tick_membership(fx);
         self.tick_generated();
         self.tick_proposals(now, fx);

@@ -35,8 +35,6 @@ pub(super) struct Merge {
     pub prepared: Option<Prepared>,
     /// Target: the last proposal to commit or abandon a merge.
     last_proposal: LogPosition,
-    /// Target: the source is no longer on this store, so only a Raft snapshot can bring its data.
-    pub lacks_source: bool,
 }
 
 impl Merge {
@@ -131,11 +129,14 @@ impl Peer {
         if !self.applied_in_term() || self.node.raft.has_pending_conf() {
             return Err(self.refused("a membership change may be in progress"));
         }
+        if self.needs_rebuild() {
+            return Err(self.refused("the leader's replica must be rebuilt first"));
+        }
         let last = self.last_index();
         let lags = |id: u64, progress: &raft::Progress| {
             let is_near =
                 progress.recent_active && progress.state == ProgressState::Replicate && progress.matched + LAG_MAX >= last;
-            id != self.me.id && !is_near
+            id != self.me.id && (!is_near || self.rebuild.is_requested_by(id))
         };
         if self.node.raft.prs().iter().any(|(&id, progress)| lags(id, progress)) {
             return Err(self.refused("a peer of the region to merge is unreachable or lagging"));
@@ -218,6 +219,7 @@ impl Peer {
                 fx.transitions.push(Transition::MergeCommitted);
                 self.siblings = Arc::default();
                 self.size.on_grown();
+                self.rebuild.lacks_source = false;
             }
             MergeStep::GivenUp => {}
             MergeStep::RolledBack => {
@@ -241,9 +243,6 @@ impl Peer {
     }
 
     pub(super) fn tick_merge(&mut self, now: MonoTime, fx: &mut Effects) {
-        if self.merge.lacks_source && self.ticks.is_multiple_of(REPEAT_TICKS) {
-            self.ask_for_snapshot();
-        }
         let Some(prepared) = &mut self.merge.prepared else { return };
         prepared.ticks += 1;
         if !prepared.ticks.is_multiple_of(REPEAT_TICKS) {
@@ -381,30 +380,5 @@ impl Peer {
         if log.committed < at.index && log.last_index() >= at.index && log.term(at.index).is_ok_and(|term| term == at.term) {
             log.commit_to(at.index);
         }
-    }
-
-    /// A region that this one is to take over is no more, here: only a raft snapshot brings its data.
-    pub(super) fn on_source_gone(&mut self) {
-        self.merge.lacks_source = true;
-        self.ask_for_snapshot();
-    }
-
-    fn ask_for_snapshot(&mut self) {
-        if self.is_leader() {
-            // Another peer has the data.
-            let others = self
-                .node
-                .raft
-                .prs()
-                .iter()
-                .filter(|(id, progress)| **id != self.me.id && progress.recent_active);
-            if let Some((&next, _)) = others.max_by_key(|(_, progress)| progress.matched) {
-                self.lease.revoke();
-                self.node.transfer_leader(next);
-            }
-            return;
-        }
-        // Refused without a leader: asked again at a later tick.
-        let _refused = self.node.request_snapshot();
     }
 }

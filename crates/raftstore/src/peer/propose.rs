@@ -237,7 +237,7 @@ impl Peer {
     ) {
         // What was gathered before goes before.
         self.flush_writes(now, fx);
-        match self.propose_conf_change(epoch, changes) {
+        match self.propose_conf_change(now, epoch, changes) {
             Ok(()) => self.note_proposal(now, Vec::new(), Some(reply)),
             Err(error) => {
                 self.reporting.retry_after = Some(self.config.tick.0);
@@ -246,7 +246,7 @@ impl Peer {
         }
     }
 
-    fn propose_conf_change(&mut self, epoch: RegionEpoch, changes: Vec<ConfOne>) -> Result<(), AdminError> {
+    fn propose_conf_change(&mut self, now: MonoTime, epoch: RegionEpoch, changes: Vec<ConfOne>) -> Result<(), AdminError> {
         let refused = |reason| AdminError::Refused {
             region: self.region_id(),
             reason,
@@ -255,7 +255,10 @@ impl Peer {
         if !self.applied_in_term() || self.node.raft.has_pending_conf() {
             return Err(refused("another membership change may be in progress"));
         }
-        command::apply_conf_change(&self.region, epoch, &changes)?;
+        let after = command::apply_conf_change(&self.region, epoch, &changes)?;
+        if self.removes_last_good_replica(now, &after) {
+            return Err(refused("the remaining replicas must be rebuilt first"));
+        }
         let (context, raft) = command::encode_conf_change(epoch, changes);
         self.node
             .propose_conf_change(context, raft)
@@ -306,6 +309,7 @@ impl Peer {
             Some(progress) if self.last_index().saturating_sub(progress.matched) > self.config.log_entries_max => {
                 return Err(refused("the peer is too far behind"));
             }
+            Some(_) if self.rebuild.is_requested_by(to.0) => return Err(refused("the peer's replica must be rebuilt first")),
             // Nothing could be written until it is clear that it does not take over.
             Some(_) if self.silence(now, to.0) >= self.config.election_timeout() / 2 => {
                 return Err(refused("the peer does not respond"));

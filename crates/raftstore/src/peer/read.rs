@@ -139,6 +139,9 @@ impl Peer {
             });
         }
         self.check_not_merging()?;
+        if self.needs_rebuild() {
+            return Err(self.not_leader());
+        }
         // Who brings the index asks no leader.
         if self.node.raft.leader_id == 0 && at.is_none() {
             return Err(Error::ReadIndexNotReady {

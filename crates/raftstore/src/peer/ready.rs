@@ -123,6 +123,7 @@ impl Peer {
                 .as_mut()
                 .filter(|incoming| incoming.position == position);
             incoming.expect("raft restores only a snapshot that was admitted").ready = Some(write.ready);
+            self.snapshots.is_replacing = true;
             self.compaction.log_bytes = 0;
             (write.reset, write.sync) = (true, true);
             // It does not tell whether it holds them.
@@ -308,11 +309,13 @@ impl Peer {
             let conf_state = region::conf_state(&region);
             self.region = Arc::new(region);
             self.siblings = Arc::default();
-            (self.merge.prepared, self.merge.lacks_source) = (None, false);
+            (self.merge.prepared, self.snapshots.is_replacing) = (None, false);
+            self.rebuild.on_installed();
             // It took the place of all that waited to be applied, maybe of the making of another.
             self.snapshots.is_generating = false;
             self.node.mut_store().set_conf_state(conf_state);
         }
+        self.set_ingest_paused(applied.is_ingest_paused);
         self.size.on_put(applied.put_bytes, applied.put_keys);
         for change in applied.changes {
             let conf = match change {
@@ -329,7 +332,8 @@ impl Peer {
             };
             self.region = Arc::new(conf.region);
             // A raft snapshot that came meanwhile has brought the crate a later membership.
-            if applied.position.index >= self.restored_index() {
+            let is_superseded = self.snapshots.is_replacing || self.node.raft.raft_log.unstable.snapshot.is_some();
+            if !is_superseded && applied.position.index >= self.restored_index() {
                 let state = self
                     .node
                     .apply_conf_change(&conf.raft)
@@ -463,6 +467,7 @@ impl Peer {
         {
             meta.region = Some(generated.region.clone());
             self.snapshots.catching_up.insert(peer.id);
+            self.on_rebuild_started(peer.id);
             return snapshots.push(wire);
         }
         // Its data is gone. The crate waits for the end of every snapshot it gave out, and sends nothing else meanwhile.

@@ -11,7 +11,7 @@ impl Peer {
     /// Raises a rejection's hint to the follower's match index. Returns false if the message is stale and must be dropped.
     pub(super) fn correct_rejection(&self, message: &mut Message) -> bool {
         let is_rejection = message.msg_type == MessageType::MsgAppendResponse && message.reject;
-        if !is_rejection || message.request_snapshot != raft::INVALID_INDEX || !self.is_leader() || message.term != self.term() {
+        if !is_rejection || !self.is_leader() || message.term != self.term() {
             return true;
         }
         let Some(progress) = self.node.raft.prs().get(message.from) else {

@@ -70,8 +70,8 @@ impl Peer {
             let progress = self.node.raft.prs().get(peer.id);
             Lacking {
                 peer: peer.id,
-                is_pending: progress
-                    .is_none_or(|p| p.matched < truncated || p.matched == 0 || p.state == ProgressState::Snapshot),
+                is_pending: self.rebuild.is_requested_by(peer.id)
+                    || progress.is_none_or(|p| p.matched < truncated || p.matched == 0 || p.state == ProgressState::Snapshot),
                 is_down: self.silence(now, peer.id) >= down_after,
             }
         });

@@ -18,6 +18,8 @@ const UNSENT_ELECTIONS: u64 = 3;
 #[derive(Default)]
 pub(super) struct Snapshots {
     pub incoming: Option<Incoming>,
+    /// A snapshot has replaced the log, but not the data yet. The indexes do not show this if it rebuilds an idle replica.
+    pub is_replacing: bool,
     /// The applier is generating a snapshot.
     pub is_generating: bool,
     /// The snapshot that is ready to send.
@@ -40,7 +42,7 @@ impl Peer {
     /// Whether a raft snapshot took the place of the log, but not of the data yet. Meanwhile the crate must not campaign: it would
     /// look for entries between the two.
     pub(super) fn is_installing(&self) -> bool {
-        self.applied.index < self.node.store().truncated().index
+        self.snapshots.is_replacing || self.applied.index < self.node.store().truncated().index
     }
 
     /// Takes in a raft snapshot's message if it fits; its file is on this store already.
@@ -60,13 +62,14 @@ impl Peer {
                 .incoming
                 .as_ref()
                 .is_some_and(|incoming| incoming.ready.is_some());
-        if region.id != self.region.id || !is_member || installing || meta.index <= self.applied.index {
-            return false;
-        }
         let position = LogPosition {
             index: meta.index,
             term: meta.term,
         };
+        let is_needed = position.index > self.applied.index || self.is_rebuilt_by(position);
+        if region.id != self.region.id || !is_member || installing || !is_needed {
+            return false;
+        }
         self.snapshots.incoming = Some(Incoming {
             position,
             region,
@@ -128,6 +131,7 @@ impl Peer {
             false => raft::SnapshotStatus::Failure,
         };
         self.node.report_snapshot(to.0, status);
+        self.on_rebuild_sent(to.0, ok);
         self.drop_generated();
     }
 

@@ -3,6 +3,7 @@
 mod found;
 mod hibernate;
 mod merge;
+mod rebuild;
 mod rejection;
 mod split;
 mod trim;

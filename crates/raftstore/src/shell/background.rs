@@ -15,6 +15,7 @@ use proto::metapb::Region;
 use super::Shared;
 use crate::peer::Event;
 use crate::size::{self, Limits, Measured};
+use crate::space::DiskSpace;
 use crate::{Error, Result, digest};
 
 /// Bytes on disk are compressed: below this share of the largest size a region is surely small.
@@ -95,7 +96,14 @@ fn flush(shared: &Shared, told: &mut HashMap<RegionId, u64>) -> Result<()> {
         .iter()
         .map(|(&region, &index)| (region, index))
         .collect();
-    shared.engine.sync().map_err(|source| Error::Engine { act: "sync", source })?;
+    // Compacting and purging the log write to it first. The next flush makes up for one that is skipped.
+    if shared.disk_space() == DiskSpace::Full {
+        return Ok(());
+    }
+    match shared.engine.sync() {
+        Err(source) if source.is_transient() => return Ok(()),
+        synced => synced.map_err(|source| Error::Engine { act: "sync", source })?,
+    }
     for (region, applied) in &applied {
         if told.get(region) != Some(applied) {
             let _gone = shared.peers.send(*region, Event::Durable { applied: *applied });

@@ -128,6 +128,7 @@ impl Shared {
         }
         if number.is_multiple_of(DOZE_TICKS) {
             crate::metrics::HIBERNATING.set(self.peers.count_hibernating() as i64);
+            self.yield_leaderships_if_full(number / DOZE_TICKS);
             // A few at a time, so that a placement driver does not hear of thousands of regions at once.
             let turns = (self.config.doze_ticks() / DOZE_TICKS).max(1);
             let turn = number / DOZE_TICKS % turns;

@@ -1,57 +1,73 @@
-//! Keeps writes from filling a disk that is almost full.
+//! Applies the policy of [`crate::beats`] for full disks to requests and messages.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use base::{RegionId, StoreId};
-use engine::Cf;
+use base::{PeerId, RegionId, StoreId};
 use engine::kv::{Context, Modify};
 use proto::metapb::Region;
 
 use super::Shared;
 use crate::RaftMessage;
+use crate::peer::{AdminReply, Event};
+use crate::space::DiskSpace;
 
 impl Shared {
-    /// The almost full store because of which this write must be rejected.
-    pub(super) fn full_store(&self, ctx: &Context, changes: &[Modify]) -> Option<StoreId> {
-        if !self.any_full.load(Ordering::Acquire) || ctx.allow_almost_full || !adds_data(changes) {
-            return None;
+    pub(super) fn disk_space(&self) -> DiskSpace {
+        match self.any_full.load(Ordering::Acquire) {
+            true => self.beats.lock().space(self.store_id),
+            false => DiskSpace::Enough,
         }
-        let region = self.led_region(ctx.region)?;
-        self.beats.lock().blocking_store(&region)
     }
 
-    /// Drops entries for almost full followers that their region can commit without. Raft resends them once there is space.
-    pub(super) fn withhold_from_full_stores(&self, messages: &mut Vec<RaftMessage>) {
-        if !self.any_full.load(Ordering::Acquire) {
+    /// The store because of whose disk this write must be rejected.
+    pub(super) fn full_store(&self, ctx: &Context, changes: &[Modify]) -> Option<StoreId> {
+        let region = self.led_region_if_any_full(ctx.region)?;
+        self.beats.lock().rejects_write(&region, ctx, changes)
+    }
+
+    /// The store because of whose disk a region must not split, merge or ingest. Their syncs would hold up the apply threads.
+    pub(super) fn full_store_for_change(&self, region: RegionId) -> Option<StoreId> {
+        let region = self.led_region_if_any_full(region)?;
+        self.beats.lock().blocking_store(&region, DiskSpace::Full)
+    }
+
+    pub(super) fn full_store_for_transfer(&self, region: RegionId, to: PeerId) -> Option<StoreId> {
+        let region = self.led_region_if_any_full(region)?;
+        self.beats.lock().rejects_transfer(&region, to)
+    }
+
+    /// Transfers leaderships away from a full disk. Each `attempt` tries another successor.
+    pub(super) fn yield_leaderships_if_full(&self, attempt: u64) {
+        if self.disk_space() != DiskSpace::Full {
             return;
         }
+        let led: Vec<_> = self
+            .delegates
+            .read()
+            .values()
+            .map(|delegate| delegate.region.clone())
+            .collect();
+        for region in led {
+            let successors = self.beats.lock().successors(&region);
+            if let Some(turn) = attempt.checked_rem(successors.len() as u64) {
+                let (to, reply): (_, AdminReply) = (successors[turn as usize], Box::new(drop));
+                self.send_request(RegionId(region.id), Event::TransferLeader { to, reply });
+            }
+        }
+    }
+
+    pub(super) fn withhold_from_full_stores(&self, messages: &mut Vec<RaftMessage>) {
         messages.retain(|message| {
-            let is_full = |store| self.beats.lock().is_full(StoreId(store));
-            if message.entries.is_empty() || !crate::message::is_append(message.kind) {
-                return true;
-            }
-            if !message.to.is_some_and(|to| is_full(to.store_id)) {
-                return true;
-            }
-            let region = self.led_region(RegionId(message.region_id));
-            !region.is_some_and(|region| self.beats.lock().has_healthy_majority(&region))
+            let region = self.led_region_if_any_full(RegionId(message.region_id));
+            !region.is_some_and(|region| self.beats.lock().withholds(&region, message))
         });
     }
 
-    fn led_region(&self, region: RegionId) -> Option<Arc<Region>> {
+    fn led_region_if_any_full(&self, region: RegionId) -> Option<Arc<Region>> {
+        if !self.any_full.load(Ordering::Acquire) {
+            return None;
+        }
         self.delegates.read().get(&region).map(|delegate| delegate.region.clone())
     }
-}
-
-/// Deletes add no data, and neither does a commit record that replaces a lock.
-fn adds_data(changes: &[Modify]) -> bool {
-    let unlocks = changes
-        .iter()
-        .any(|change| matches!(change, Modify::Delete { cf: Cf::Lock, .. }));
-    changes.iter().any(|change| match change {
-        Modify::Put { cf: Cf::Write, .. } => !unlocks,
-        Modify::Put { .. } => true,
-        Modify::Delete { .. } | Modify::DeleteRange { .. } => false,
-    })
 }

@@ -13,6 +13,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 
 use super::{Shared, background};
 use crate::peer::{Event, RaftWrite};
+use crate::space::DiskSpace;
 use crate::storage::Fetch;
 use crate::{Error, metrics};
 
@@ -66,7 +67,9 @@ impl Pace {
 /// Has this written: here, if no peer waits for the calling thread (`alone`), the log's thread has nothing of before, which must come first,
 /// and the disk is quick.
 pub(super) fn hand_over(shared: &Shared, thread: &Sender<Io>, io: Io, alone: bool) {
-    if alone && io.fetches.is_empty() && shared.pace.is_idle() && shared.pace.is_quick() {
+    // On a full disk a write can block for long, and the peers must continue to serve reads.
+    let is_quick = shared.pace.is_quick() && shared.disk_space() == DiskSpace::Enough;
+    if alone && io.fetches.is_empty() && shared.pace.is_idle() && is_quick {
         if let Err(error) = write(shared, io.writes) {
             shared.die(&error);
         }

@@ -121,6 +121,7 @@ fn start_store(net: &Arc<Net>, dir: &Path, id: u64, regions: &[Region]) -> RaftS
         log,
         snapshots: Arc::new(FileSnapshots::open(&dir.join("snap")).expect("open snapshots")),
         staging: Arc::<engine::staging::MemStaging>::default(),
+        space: Space::default(),
         transport: Arc::new(Link {
             net: net.clone(),
             from: id,

@@ -8,7 +8,8 @@ use std::io::{self, BufReader, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
-use base::RegionId;
+use base::{ByteSize, RegionId};
+use engine::disk::{Disk, Reservation};
 use engine::{Engine, Snapshot};
 use parking_lot::Mutex;
 use proto::metapb::Region;
@@ -22,6 +23,16 @@ pub struct FileSnapshots {
     dir: PathBuf,
     /// The newest of each region. Whoever wants it sent keeps it: the engine cannot let go of anything that was overwritten meanwhile.
     made: Mutex<HashMap<RegionId, (Key, Weak<Made>)>>,
+    space: Arc<Reservations>,
+}
+
+/// The disk space for installing received snapshots. A snapshot's file and its SSTs exist at the same time.
+#[derive(Debug)]
+struct Reservations {
+    disk: Disk,
+    keep_free: ByteSize,
+    /// By file name.
+    held: Mutex<HashMap<String, Reservation>>,
 }
 
 fn name(key: Key) -> String {
@@ -86,11 +97,19 @@ pub struct Receiving {
     key: Key,
     out: Option<BufWriter<Steady>>,
     checker: Checker,
+    space: Arc<Reservations>,
+    reservation: Option<Reservation>,
 }
 
 impl FileSnapshots {
     /// Opens the folder, making it if need be; removes what an earlier run left half done.
     pub fn open(dir: &Path) -> io::Result<FileSnapshots> {
+        FileSnapshots::open_on(&Disk::new(dir), dir, ByteSize(0))
+    }
+
+    /// As [`FileSnapshots::open`]. Receiving fails with [`io::ErrorKind::StorageFull`] if installing the snapshot would leave
+    /// less than `keep_free` on `disk`.
+    pub fn open_on(disk: &Disk, dir: &Path, keep_free: ByteSize) -> io::Result<FileSnapshots> {
         fs::create_dir_all(dir)?;
         for entry in fs::read_dir(dir)? {
             let path = entry?.path();
@@ -104,6 +123,11 @@ impl FileSnapshots {
         Ok(FileSnapshots {
             dir: dir.to_owned(),
             made: Mutex::default(),
+            space: Arc::new(Reservations {
+                disk: disk.clone(),
+                keep_free,
+                held: Mutex::default(),
+            }),
         })
     }
 
@@ -129,15 +153,20 @@ impl FileSnapshots {
             key,
             out: Some(out),
             checker: Checker::default(),
+            space: self.space.clone(),
+            reservation: None,
         })
     }
 
     fn open_got(&self, key: Key) -> Result<(Region, BufReader<File>)> {
-        open(&self.got(key)).map_err(|source| Error::Snapshot {
-            act: "open",
-            region: key.region,
-            source,
-        })
+        self.space
+            .disk
+            .retry_open(|| open(&self.got(key)))
+            .map_err(|source| Error::Snapshot {
+                act: "open",
+                region: key.region,
+                source,
+            })
     }
 }
 
@@ -192,6 +221,9 @@ impl Receiving {
     /// Takes the next part, checked.
     pub fn part(&mut self, part: &Part) -> io::Result<()> {
         self.checker.check(part)?;
+        // The new reservation replaces the old one.
+        self.reservation = None;
+        self.reservation = Some(self.space.disk.reserve(self.checker.bytes, self.space.keep_free.0)?);
         let out = self.out.as_mut().expect("only finish takes the file");
         super::write_part(part, out)
     }
@@ -207,7 +239,10 @@ impl Receiving {
             return Err(super::bad("the stream ended early"));
         }
         let out = self.out.take().expect("finish is called once");
-        publish(out, &self.temporary, &self.dir.join(name(self.key)), &self.dir)
+        publish(out, &self.temporary, &self.dir.join(name(self.key)), &self.dir)?;
+        let reservation = self.reservation.take().map(|reservation| (name(self.key), reservation));
+        self.space.held.lock().extend(reservation);
+        Ok(())
     }
 }
 
@@ -257,5 +292,6 @@ impl Snapshots for FileSnapshots {
     fn remove(&self, key: Key) {
         // What cannot be removed now only takes room.
         drop(fs::remove_file(self.got(key)));
+        self.space.held.lock().remove(&name(key));
     }
 }

@@ -1,5 +1,6 @@
 use super::*;
 use crate::log::MemLog;
+use crate::peer::RaftWrite;
 use crate::snapshot::MemSnapshots;
 use engine::MemEngine;
 
@@ -350,4 +351,29 @@ fn a_voter_that_was_removed_tells_the_one_that_is_left() {
         assert_eq!((answer.from, answer.to, answer.term), (request.to, request.from, 10));
         assert_eq!((answer.reject, answer.commit, answer.commit_term), (true, 27, 8));
     }
+}
+
+#[test]
+fn a_start_finishes_a_rebuild_at_the_applied_index() {
+    let (mut store, snapshots, key) = interrupted();
+    let region = snapshots.region(key).expect("memory reads");
+    store.recover(MonoTime(0)).expect("memory reads");
+    let mut batch = Batch::new();
+    batch.put(Cf::RawDefault, "zkey", "value");
+    store.engine.write(batch).expect("memory writes");
+    let data = store.engine.snapshot();
+    snapshots
+        .generate(&crate::snapshot::Generate { key, region, data })
+        .expect("memory writes");
+    snapshots.receive(key, snapshots.made(key).expect("just made"));
+    // The installation had cleared the range when the store stopped.
+    store.engine.delete_range(Cf::RawDefault, b"z", b"{").expect("memory writes");
+
+    store.registry = Arc::default();
+    assert_eq!(store.recover(MonoTime(0)).expect("memory reads").len(), 1);
+    assert_eq!(
+        store.engine.get(Cf::RawDefault, b"zkey").expect("memory reads"),
+        Some("value".into())
+    );
+    assert!(!snapshots.contains(key));
 }

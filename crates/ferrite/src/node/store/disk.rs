@@ -8,6 +8,7 @@ use base::{ClusterId, StoreId};
 use engine::Engine;
 use engine::staging::DirStaging;
 use kv_server::data_dir::{self};
+use kv_server::disk_space::SpaceGuard;
 use kv_server::pd_client::{PdLink, deadline};
 use raftstore::log::{EngineLog, RaftLog};
 use raftstore::snapshot::FileSnapshots;
@@ -24,6 +25,9 @@ const API_VERSION: &str = "api-version";
 /// What a store keeps on disk.
 pub struct Disk {
     pub dir: PathBuf,
+    /// The file layer, whose reservations all parts share.
+    pub files: engine::disk::Disk,
+    pub guard: Arc<SpaceGuard>,
     pub engine: Arc<dyn Engine>,
     pub log: Arc<dyn RaftLog>,
     pub snapshots: Arc<FileSnapshots>,
@@ -41,15 +45,18 @@ impl Disk {
                     source,
                 })
             })?;
-            check_api_version(&dir, config.server.api_version)?;
-            let engine = engine::open(&dir.join("engine"), &config.engine)?;
+            upgrade(&config, &dir)?;
+            let (files, reserve) = (engine::disk::Disk::new(&dir), config.server.disk_reserve);
+            let guard = SpaceGuard::open(&dir, reserve).context("open the ballast file")?;
+            let engine = engine::open_on(&files, &dir.join("engine"), &config.engine)?;
             kv_server::migrate::run(&*engine, &dir)?;
-            let log = Arc::new(EngineLog::open(
+            let log = Arc::new(EngineLog::open_waiting(
                 &dir.join("raft-log"),
                 &config.raft_log,
                 Box::new(|error| end_process(STORE, error)),
+                guard.space(),
             )?);
-            let snapshots = FileSnapshots::open(&dir.join("snapshots"));
+            let snapshots = FileSnapshots::open_on(&files, &dir.join("snapshots"), reserve);
             let snapshots = snapshots.map_err(|source| {
                 Failure::DataDir(data_dir::Error::Dir {
                     act: "open raft snapshots in",
@@ -57,9 +64,11 @@ impl Disk {
                     source,
                 })
             })?;
-            let staging = DirStaging::open(&dir, config.server.disk_reserve).context("open the ingestion directory")?;
+            let staging = DirStaging::open_on(&files, &dir, reserve).context("open the ingestion directory")?;
             Ok(Disk {
                 dir,
+                files,
+                guard,
                 engine,
                 log,
                 snapshots: Arc::new(snapshots),
@@ -90,6 +99,12 @@ impl Disk {
         info!(store_id = id.0, cluster_id = cluster.0, "new store");
         Ok(id)
     }
+}
+
+/// Upgrades the store in `dir` if an earlier release wrote it. A failure leaves the directory as it was.
+pub fn upgrade(config: &Config, dir: &Path) -> anyhow::Result<()> {
+    check_api_version(dir, config.server.api_version)?;
+    kv_server::migrate::upgrade(dir, &config.engine)
 }
 
 pub fn sync_dir(dir: &Path) -> std::io::Result<()> {

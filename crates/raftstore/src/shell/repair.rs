@@ -1,0 +1,74 @@
+//! The thread `raft-repair`, which runs [`Repair`] and reports its status.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use base::RegionId;
+use tracing::{error, info};
+
+use super::Shared;
+use crate::metrics;
+use crate::repair::{Repair, Status};
+
+const INTERVAL: Duration = Duration::from_millis(50);
+/// A log line names at most this many regions.
+const REGIONS_LOGGED_MAX: usize = 16;
+
+pub(super) fn start(shared: Arc<Shared>) -> JoinHandle<()> {
+    base::thread::spawn("raft-repair", move || {
+        let (store, mut repair) = (shared.store(), Repair::default());
+        let (mut status, mut affected) = (Status::default(), BTreeSet::new());
+        update_metrics(status, status);
+        for _ in crossbeam_channel::tick(INTERVAL)
+            .iter()
+            .take_while(|_| !shared.shutdown.is_stopped())
+        {
+            match repair.check(&store) {
+                // A region that is gone has taken its data with it.
+                Ok(events) => events
+                    .into_iter()
+                    .for_each(|(region, event)| drop(shared.peers.send(region, event))),
+                Err(error) => return shared.die(&error),
+            }
+            if repair.status() != status || *repair.affected() != affected {
+                log(status, &affected, &repair);
+                update_metrics(status, repair.status());
+                (status, affected) = (repair.status(), repair.affected().clone());
+            }
+        }
+        update_metrics(status, Status::default());
+    })
+}
+
+fn log(before: Status, affected_before: &BTreeSet<RegionId>, repair: &Repair) {
+    let status = repair.status();
+    let only_in = |set: &BTreeSet<RegionId>, other| -> Vec<u64> {
+        set.difference(other)
+            .take(REGIONS_LOGGED_MAX)
+            .map(|region| region.0)
+            .collect()
+    };
+    let regions = only_in(repair.affected(), affected_before);
+    if !regions.is_empty() {
+        error!(
+            ?regions,
+            total = status.replicas,
+            "replicas are corrupt and will be rebuilt from other stores; check the disk"
+        );
+    }
+    let regions = only_in(affected_before, repair.affected());
+    if !regions.is_empty() {
+        info!(?regions, remaining = status.replicas, "replicas are no longer corrupt");
+    }
+    if status.has_corrupt_metadata && !before.has_corrupt_metadata {
+        error!("the store's metadata is corrupt, and its next start may fail; replace the store");
+    }
+}
+
+/// Adds differences, because a process can run several stores.
+fn update_metrics(before: Status, after: Status) {
+    metrics::CORRUPT_REPLICAS.add(after.replicas as i64 - before.replicas as i64);
+    metrics::CORRUPT_METADATA.add(i64::from(after.has_corrupt_metadata) - i64::from(before.has_corrupt_metadata));
+}
