@@ -46,6 +46,11 @@ groups:
         for: 1h
         annotations:
           summary: "the disk of {{ $labels.instance }} will be full within a day"
+      - alert: FerriteCorruption
+        expr: ferrite_raftstore_corrupt_replicas + ferrite_raftstore_corrupt_metadata > 0
+        for: 10m
+        annotations:
+          summary: "{{ $labels.instance }} has corruption that it has not repaired: see `ferrite ctl status`"
       - alert: FerriteDiskSlow
         expr: histogram_quantile(0.99, rate(ferrite_raftstore_log_write_seconds_bucket[5m])) > 0.05
         for: 10m

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use self::Severity::{Critical, Notice, Warning};
 use crate::collector::{Cluster, FAILURES_MAX};
+use crate::sampler::Gauges;
 use crate::topology::Store;
 
 /// Matches the alert rules. PD starts to move replicas away at 15%.
@@ -130,7 +131,13 @@ impl Reasons {
 
 pub fn assess(cluster: &Cluster) -> Health {
     let mut reasons = Reasons::default();
-    for check in [check_pd, check_stores, check_regions, check_clocks_and_certificates] {
+    for check in [
+        check_pd,
+        check_stores,
+        check_corruption,
+        check_regions,
+        check_clocks_and_certificates,
+    ] {
         check(cluster, &mut reasons);
     }
     reasons.0.extend(cluster.topology.jobs.reasons());
@@ -215,6 +222,36 @@ fn check_stores(cluster: &Cluster, reasons: &mut Reasons) {
         stalled,
         "Check the disk, or add stores.",
     );
+}
+
+fn check_corruption(cluster: &Cluster, reasons: &mut Reasons) {
+    let stores = |has_problem: fn(&Gauges) -> bool| -> Vec<String> {
+        let matches = |store: &&Store| {
+            cluster
+                .report(&store.address)
+                .is_some_and(|report| has_problem(&report.gauges))
+        };
+        let matching = cluster.topology.stores.iter().filter(matches);
+        matching
+            .map(|store| format!("store {} ({})", store.id, store.address))
+            .collect()
+    };
+    let corrupt = stores(|gauges| gauges.corrupt_replicas > 0);
+    let severity = if corrupt.len() == cluster.topology.stores.len() {
+        Critical
+    } else {
+        Warning
+    };
+    let action = "They are rebuilt from good replicas. If this persists, start the stores that are down, or restore a backup.";
+    reasons.add_nodes(severity, "corrupt_replicas", "Corrupt replicas", corrupt, action);
+
+    let corrupt = stores(|gauges| gauges.has_corrupt_metadata);
+    let action = "Replace the store. Its next start may fail.";
+    reasons.add_nodes(Warning, "corrupt_metadata", "Corrupt store metadata", corrupt, action);
+
+    let repaired = stores(|gauges| gauges.corrupt_blocks > 0 && gauges.corrupt_replicas == 0 && !gauges.has_corrupt_metadata);
+    let action = "Check the disk, and replace it if this repeats.";
+    reasons.add_nodes(Notice, "corruption_repaired", "Corruption was repaired", repaired, action);
 }
 
 fn check_regions(cluster: &Cluster, reasons: &mut Reasons) {

@@ -91,6 +91,10 @@ impl Counters {
 #[serde(default)]
 pub struct Gauges {
     pub is_disk_full: bool,
+    pub corrupt_replicas: u64,
+    pub has_corrupt_metadata: bool,
+    /// Found since the process started, including those that have been repaired.
+    pub corrupt_blocks: u64,
     /// Seconds since the Unix epoch. `None` without TLS.
     pub certificate_expiry: Option<u64>,
     pub tso_ahead_seconds: u64,
@@ -114,6 +118,9 @@ pub fn read(families: &[MetricFamily]) -> (Counters, Gauges) {
                 "ferrite_server_request_errors_total" => counters.other_errors += count,
                 "ferrite_engine_stall_seconds" => counters.stall_seconds += metric.get_histogram().get_sample_sum(),
                 "ferrite_server_disk_full" => gauges.is_disk_full = level > 0.0,
+                "ferrite_raftstore_corrupt_replicas" => gauges.corrupt_replicas = level as u64,
+                "ferrite_raftstore_corrupt_metadata" => gauges.has_corrupt_metadata = level > 0.0,
+                "ferrite_engine_corrupt_blocks_total" => gauges.corrupt_blocks += count as u64,
                 "ferrite_server_certificate_end_timestamp_seconds" if level > 0.0 => {
                     gauges.certificate_expiry = Some(level as u64)
                 }

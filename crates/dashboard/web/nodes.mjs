@@ -6,7 +6,7 @@ import * as format from './format.mjs';
 import { profileLinks } from './profile.mjs';
 
 /** Labels that stores set for their own use. */
-const INTERNAL_LABELS = ['api-version', 'raft-lease-ms'];
+const INTERNAL_LABELS = ['api-version', 'raft-lease-ms', 'store-level'];
 
 /** @type {(store: Store) => string[]} */
 const labels = store =>

@@ -68,6 +68,13 @@ fn each_fault_gives_one_reason() {
         (c.is_leader_outdated, c.leader_failures) = (true, 9)
     });
     check(Degraded, "disk_low", |c| c.topology.stores[0].disk_used = 41);
+    check(Healthy, "corruption_repaired", |c| report(c).gauges.corrupt_blocks = 1);
+    check(Degraded, "corrupt_replicas", |c| report(c).gauges.corrupt_replicas = 1);
+    check(Degraded, "corrupt_metadata", |c| report(c).gauges.has_corrupt_metadata = true);
+    check(Critical, "corrupt_replicassingle_store", |c| {
+        c.topology.stores.truncate(1);
+        report(c).gauges.corrupt_replicas = 1;
+    });
     check(Degraded, "write_stall", |c| report(c).rates.stall_seconds = 0.5);
     check(Degraded, "regions_under_replicated", |c| c.topology.regions_lacking = 1);
     check(Degraded, "gc_stalled", |c| c.topology.gc_stall = Some(String::new()));
