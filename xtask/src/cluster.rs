@@ -45,7 +45,7 @@ enum Chaos {
         #[command(flatten)]
         common: Common,
     },
-    /// Fill a store's disk under load. It must report the error and recover once space is freed.
+    /// Fill a store's disk under load. It must stay up and lose no acknowledged write.
     ///
     /// Requires root and loop devices.
     DiskFull {
@@ -103,9 +103,9 @@ enum Chaos {
         #[arg(long)]
         dev: bool,
     },
-    /// Upgrade a cluster from release 0.1.0 to this checkout.
+    /// Upgrade a cluster from each release, 0.1.0 and 0.2.0, to this checkout.
     ///
-    /// Builds that release from git once, unless FERRITE_RELEASED is the path of its `ferrite` binary.
+    /// Builds the releases from git once. If FERRITE_RELEASED is the path of a `ferrite` binary, upgrades only from that.
     Upgrade,
     /// Inject partitions, packet loss, delays, throttling, pauses and kills into five stores and three PD members.
     ///
@@ -123,8 +123,8 @@ enum Chaos {
     },
 }
 
-/// The commit of release 0.1.0.
-const RELEASED_COMMIT: &str = "c9b6826";
+/// The releases and their commits.
+const RELEASES: [(&str, &str); 2] = [("0.1.0", "c9b6826"), ("0.2.0", "5c103c48")];
 /// Tells the tests how much to load.
 const PRELOAD: &str = "FERRITE_CHAOS_PRELOAD_MIB";
 /// Data with which a store must serve again within 2 s.
@@ -213,21 +213,30 @@ pub fn run(args: &Args) -> Result<bool> {
 
 fn upgrade(args: &Args) -> Result<bool> {
     ensure!(!args.rocksdb, "the upgrade test does not support --rocksdb");
-    let released = workspace::file_from_env("FERRITE_RELEASED")?.map_or_else(build_released, Ok)?;
-    let mut test = workspace::cargo(&["test", "--locked", "--package", "ferrite-server", "--test", "compat"]);
-    test.args(Profile::Dev.flags())
-        .args(["--", "--include-ignored", "--nocapture", "upgrade::"]);
     let mut report = Report::new("cluster");
-    output::stage(&mut report, "upgrade", test.env("FERRITE_RELEASED", released));
+    let mut upgrade_from = |stage: &str, binary: PathBuf| {
+        let mut test = workspace::cargo(&["test", "--locked", "--package", "ferrite-server", "--test", "compat"]);
+        test.args(Profile::Dev.flags())
+            .args(["--", "--include-ignored", "--nocapture", "upgrade::"]);
+        output::stage(&mut report, stage, test.env("FERRITE_RELEASED", binary));
+    };
+    match workspace::file_from_env("FERRITE_RELEASED")? {
+        Some(binary) => upgrade_from("upgrade", binary),
+        None => {
+            for (release, commit) in RELEASES {
+                upgrade_from(&format!("upgrade from {release}"), build_released(commit)?);
+            }
+        }
+    }
     Ok(report.finish())
 }
 
 /// Builds the released `ferrite` in the cache, where this checkout's cargo configuration does not apply.
-fn build_released() -> Result<PathBuf> {
-    let dir = tools::cached("ferrite-released", RELEASED_COMMIT, |dir| {
+fn build_released(commit: &str) -> Result<PathBuf> {
+    let dir = tools::cached(&format!("ferrite-released-{commit}"), commit, |dir| {
         let source = workspace::empty_dir(dir.join("source"))?;
         let archive = source.join("source.tar");
-        workspace::git(&["archive", "--output", &archive.to_string_lossy(), RELEASED_COMMIT])
+        workspace::git(&["archive", "--output", &archive.to_string_lossy(), commit])
             .context("export the release; fetch the full git history or set FERRITE_RELEASED")?;
         stage::must(Command::new("tar").arg("-xf").arg(archive).current_dir(&source))?;
         let mut build = workspace::cargo(&["build", "--locked", "--package", "ferrite-server"]);

@@ -1,4 +1,4 @@
-//! Data directories that the release wrote open with every value intact.
+//! Data directories that the releases wrote open with every value intact.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -37,10 +37,10 @@ fn expected(kind: &str) -> Vec<(Bytes, Bytes)> {
     latest.into_iter().filter_map(|(key, value)| Some((key, value?))).collect()
 }
 
-fn tar(flags: &str, version: &str, dir: &Path) {
+fn tar(flags: &str, release: &str, version: &str, dir: &Path) {
     let mut tar = Command::new("tar");
     tar.arg(flags)
-        .arg(fixture(&format!("{version}.tar.gz")))
+        .arg(fixture(&format!("{release}/{version}.tar.gz")))
         .arg("-C")
         .arg(dir)
         .arg(".");
@@ -50,6 +50,7 @@ fn tar(flags: &str, version: &str, dir: &Path) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "rewrites the fixtures with the released binary"]
 async fn write_fixtures() {
+    let release = std::env::var("FERRITE_RELEASE").expect("FERRITE_RELEASE is the version of FERRITE_RELEASED, such as 0.2.0");
     for version in ["v1", "v1ttl", "v2"] {
         let mut cluster = released_cluster(1, version);
         if version == "v2" {
@@ -75,7 +76,7 @@ async fn write_fixtures() {
             "v1" => kill_during_writes(&mut cluster, raw, txn).await,
             _ => cluster.nodes[0].stop(),
         }
-        tar("-czSf", version, cluster.nodes[0].data_dir());
+        tar("-czSf", &release, version, cluster.nodes[0].data_dir());
     }
 }
 
@@ -95,12 +96,18 @@ async fn kill_during_writes(cluster: &mut Cluster, raw: RawClient, txn: TxnClien
     writer.abort();
 }
 
-async fn check_fixture(version: &str) {
+async fn check_fixtures(version: &str) {
+    for release in ["0.1.0", "0.2.0"] {
+        check_fixture(release, version).await;
+    }
+}
+
+async fn check_fixture(release: &str, version: &str) {
     let config = fixture("small.toml");
     let args = ["--api-version", version, "--config", config.to_str().unwrap()];
     let mut cluster = Cluster::stopped(Host::on_loopback(1), &[Part::Both], &args);
     std::fs::create_dir(cluster.nodes[0].data_dir()).unwrap();
-    tar("-xzf", version, cluster.nodes[0].data_dir());
+    tar("-xzf", release, version, cluster.nodes[0].data_dir());
     // The second start reads what the migration wrote.
     for _start in 0..2 {
         cluster.start_all();
@@ -114,7 +121,7 @@ async fn check_fixture(version: &str) {
         let snapshot = txn.snapshot(txn.timestamp().await.unwrap());
         if version != "v1ttl" {
             let pairs: Vec<_> = snapshot.scan("k".."l", all()).try_collect().await.unwrap();
-            // Point reads consult prefix filters, which the released SSTs do not have.
+            // Point reads consult prefix filters, which the SSTs of 0.1.0 do not have.
             for (key, value) in &pairs {
                 assert_eq!(snapshot.get(key.clone()).await.unwrap().as_ref(), Some(value), "{key:?}");
             }
@@ -136,15 +143,60 @@ async fn check_fixture(version: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn v1_data_of_a_killed_server_opens() {
-    check_fixture("v1").await;
+    check_fixtures("v1").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn v1ttl_data_opens() {
-    check_fixture("v1ttl").await;
+    check_fixtures("v1ttl").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn v2_data_opens() {
-    check_fixture("v2").await;
+    check_fixtures("v2").await;
+}
+
+/// The contents of all files below `dir`.
+fn read_all(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let paths = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let read = |path: PathBuf| match path.is_dir() {
+        true => read_all(&path),
+        false => [(path.clone(), std::fs::read(path).unwrap())].into(),
+    };
+    paths.flat_map(read).collect()
+}
+
+#[test]
+fn an_upgrade_without_disk_space_changes_nothing() {
+    let mut cluster = Cluster::stopped(Host::on_loopback(1), &[Part::Both], &[]);
+    let dir = cluster.nodes[0].data_dir().to_owned();
+    let Some(disk) = small_disk::SmallDisk::under(&dir, 64) else {
+        return testkit::skip_unsupported("no disk can be mounted here");
+    };
+    tar("-xzf", "0.1.0", "v1", &dir);
+    let data = || ["pd", "store"].map(|part| read_all(&dir.join(part)));
+    let before = data();
+    let wal_bytes: usize = read_all(&dir.join("store/engine/log")).values().map(Vec::len).sum();
+    // The copy fails in the first case, and the migration in the second.
+    for free in [0, wal_bytes + (128 << 10)] {
+        disk.fill(free as u64);
+        cluster.nodes[0].start();
+        assert_eq!(cluster.nodes[0].must_end().code(), Some(2));
+        assert!(data() == before, "{}", cluster.logs());
+        disk.free();
+    }
+    cluster.start_all();
+}
+
+#[test]
+fn an_upgrade_that_was_killed_between_its_renames_starts_again() {
+    let mut cluster = Cluster::stopped(Host::on_loopback(1), &[Part::Both], &[]);
+    let dir = cluster.nodes[0].data_dir().to_owned();
+    std::fs::create_dir(&dir).unwrap();
+    tar("-xzf", "0.1.0", "v1", &dir);
+    std::fs::rename(dir.join("store/engine"), dir.join("store/engine.replaced")).unwrap();
+    std::fs::create_dir(dir.join("store/engine.upgrading")).unwrap();
+    cluster.start_all();
+    assert_eq!(cluster.nodes[0].regions(), 2);
+    assert!(!dir.join("store/engine.replaced").exists() && !dir.join("store/engine.upgrading").exists());
 }

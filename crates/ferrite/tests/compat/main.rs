@@ -1,10 +1,13 @@
-//! Compatibility with release 0.1.0 (commit c9b6826): its data, configuration files, servers and clients.
+//! Compatibility with releases 0.1.0 (commit c9b6826) and 0.2.0 (commit 5c103c48): their data, configuration files, servers and
+//! clients.
 //!
-//! The ignored tests need that release's `ferrite` binary in `FERRITE_RELEASED`.
+//! The ignored tests need the `ferrite` binary of a release in `FERRITE_RELEASED`.
 
 #[path = "../common/mod.rs"]
 mod common;
 mod data;
+#[path = "../common/small_disk.rs"]
+mod small_disk;
 mod upgrade;
 
 use std::io::Write;
@@ -17,11 +20,11 @@ use common::{Cluster, Host, PATIENCE, Part};
 const CURRENT: &str = env!("CARGO_BIN_EXE_ferrite");
 
 fn released() -> String {
-    std::env::var("FERRITE_RELEASED").expect("FERRITE_RELEASED names the ferrite binary of release 0.1.0")
+    std::env::var("FERRITE_RELEASED").expect("FERRITE_RELEASED names the ferrite binary of a release")
 }
 
-fn fixture(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compat/0.1.0").join(name)
+fn fixture(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compat").join(path)
 }
 
 /// Starts a cluster of the released binary, with small memtables and Raft logs, so that SSTs and Raft snapshots occur.
@@ -57,15 +60,20 @@ fn ctl(binary: &str, cluster: &Cluster, args: &[&str], input: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// The fixture is the release's `--print-config`, which sets every key.
+/// Each fixture is a release's `--print-config`, which sets every key.
 #[test]
 fn every_released_configuration_key_keeps_its_value() {
-    let path = fixture("all-keys.toml");
+    for release in ["0.1.0", "0.2.0"] {
+        check_configuration(fixture(&format!("{release}/all-keys.toml")));
+    }
+}
+
+fn check_configuration(path: PathBuf) {
     let config = server::config::Config::load(&path, None).unwrap();
     assert_eq!(config.validate(), [""; 0]);
     let released: toml::Table = std::fs::read_to_string(path).unwrap().parse().unwrap();
     let loaded: toml::Table = config.to_toml().parse().unwrap();
-    assert_eq!(released.len(), 8);
+    assert!(released.len() >= 8);
     for (section, keys) in &released {
         for (key, value) in keys.as_table().unwrap() {
             assert_eq!(&loaded[section][key], value, "{section}.{key}");
