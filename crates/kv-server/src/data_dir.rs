@@ -51,7 +51,7 @@ impl DataDir {
                 source,
             }
         };
-        std::fs::create_dir_all(path).map_err(fail("create directory"))?;
+        crate::private_dir::create(path).map_err(fail("create directory"))?;
         let lock_path = path.join(LOCK_FILE);
         let mut lock = OpenOptions::new()
             .create(true)
