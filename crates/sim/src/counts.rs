@@ -135,7 +135,16 @@ const MEMBERS: [&str; 14] = [
 const OPERATIONS: [&str; 2] = ["refused_stale_command", "merge_given_up"];
 
 /// Of transactions besides.
-const TRANSACTIONS: [&str; 18] = [
+const TRANSACTIONS: [&str; 27] = [
+    "request_replayed",
+    "request_replayed_to_new_leader",
+    "request_withheld",
+    "lock_requested_after_rollback",
+    "fair_lock_over_conflict",
+    "met_shared_lock",
+    "key_already_exists",
+    "flush_read_back",
+    "read_committed_conflict",
     "client_died",
     "operation_unknown",
     "met_lock",

@@ -13,7 +13,7 @@ use proto::pdpb::StoreStats;
 use raftstore::RaftMessage;
 use raftstore::peer::Report;
 use txn::lock::Locked;
-use txn::mvcc::ReadOptions;
+use txn::mvcc::{Found, ReadOptions};
 use txn::scheduler::{Deadlock, Detect};
 use txn::{Command, Key, Output};
 
@@ -236,6 +236,21 @@ pub enum TxnAct {
         key: Key,
         options: ReadOptions,
     },
+    /// A get that needs the commit timestamp.
+    GetVersion {
+        key: Key,
+        options: ReadOptions,
+    },
+    /// What a pipelined transaction has flushed to these keys.
+    GetFlushed {
+        keys: Vec<Key>,
+        start_ts: Ts,
+    },
+    /// `BroadcastTxnStatus`: the transaction can no longer commit below `floor`.
+    Broadcast {
+        start_ts: Ts,
+        floor: Ts,
+    },
     BatchGet {
         keys: Vec<Key>,
         options: ReadOptions,
@@ -265,6 +280,8 @@ pub type TxnResult = Result<TxnReply, Arc<txn::Error>>;
 pub enum TxnReply {
     Output(Output),
     Value(Option<Bytes>),
+    Version(Option<Found>),
+    Flushed(Vec<(Key, Bytes)>),
     Pairs(Vec<(Key, Bytes)>),
     Locks(Vec<Locked>),
 }

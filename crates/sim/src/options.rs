@@ -99,6 +99,16 @@ pub struct TxnOptions {
     pub in_memory: bool,
     /// Mean time between two rounds of collecting old versions.
     pub collects: Option<Duration>,
+    /// Share of optimistic transactions that flush their writes while they run.
+    pub pipelined: f64,
+    /// Share of pessimistic transactions that take shared locks on the keys that they only read.
+    pub shared_locks: f64,
+    /// Share of commands that the network delivers again later, or only later.
+    pub replays: f64,
+    /// Starts every key in the stores, such as the keyspace of API V2. Histories omit it.
+    pub key_prefix: &'static [u8],
+    /// Bytes that half of the transactions add to their values. Histories omit them.
+    pub value_padding: usize,
 }
 
 impl TxnOptions {
@@ -115,6 +125,11 @@ impl TxnOptions {
             deaths: 0.0,
             in_memory: true,
             collects: None,
+            pipelined: 0.1,
+            shared_locks: 0.5,
+            replays: 0.0,
+            key_prefix: b"",
+            value_padding: 0,
         }
     }
 
@@ -130,6 +145,11 @@ impl TxnOptions {
             deaths: *rng.pick(&[0.0, 0.02, 0.1]),
             in_memory: rng.chance(0.6),
             collects: None,
+            pipelined: *rng.pick(&[0.0, 0.0, 0.3]),
+            shared_locks: *rng.pick(&[0.0, 0.5, 1.0]),
+            replays: *rng.pick(&[0.0, 0.05, 0.3]),
+            key_prefix: b"",
+            value_padding: *rng.pick(&[0, 0, txn::SHORT_VALUE_MAX]),
         }
     }
 }
@@ -550,6 +570,8 @@ impl fmt::Display for Options {
         write!(f, " one_phase={} heartbeats={}", txn.one_phase, txn.heartbeats)?;
         write!(f, " linearizable={} in_memory={}", txn.linearizable, txn.in_memory)?;
         write!(f, " ttl={:?} pause={:?} deaths={}", txn.ttl, txn.pause, txn.deaths)?;
+        write!(f, " pipelined={} shared_locks={}", txn.pipelined, txn.shared_locks)?;
+        write!(f, " replays={} value_padding={}", txn.replays, txn.value_padding)?;
         write!(f, " members={} carries_out_orders={}", self.members, self.carries_out_orders)?;
         write!(f, " ingests={}", self.ingests)?;
         write!(f, " merge_after={:?} split_keys={}", self.merge_after, self.region_split_keys)

@@ -71,6 +71,12 @@ pub(crate) enum Event {
         client: u64,
     },
     Collect,
+    /// A late copy of a transaction's command arrives. `store` is where its client sent it.
+    Replay {
+        client: u64,
+        store: u64,
+        request: Box<crate::message::TxnRequest>,
+    },
     Fault(Fault),
 }
 
@@ -364,6 +370,7 @@ impl World {
             Event::ClientNext { client } if self.is_transactional() => self.begin_transaction(client)?,
             Event::ClientNext { client } => self.begin_operation(client),
             Event::Collect => self.collect()?,
+            Event::Replay { client, store, request } => self.replay(client, store, *request)?,
             Event::Fault(fault) => self.on_fault(fault)?,
         }
         Ok(())

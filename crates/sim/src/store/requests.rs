@@ -1,21 +1,25 @@
 //! Converts the simulator's requests to calls of the `storage` crate, and its results to responses, as `kv-server` does for gRPC.
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use base::Ts;
 use bytes::Bytes;
 use engine::kv;
 use proto::errorpb;
 use proto::ferrite_read::SafeTsResponse;
-use proto::kvrpcpb::{self, KvPair, LockInfo, Op, ReadIndexRequest, ReadIndexResponse};
+use proto::kvrpcpb::{self, IsolationLevel, KvPair, LockInfo, Op, ReadIndexRequest, ReadIndexResponse};
 use storage::call::{self, Call};
 use storage::raw::{self, Raw, Swap};
+use storage::trace::Trace;
 use storage::txn::read::Scan;
 use storage::txn::{Txn, wire};
+use txn::command::{PessimisticLock, Wait};
 use txn::lock::Locked;
-use txn::mvcc::ReadOptions;
-use txn::{Key, Lock, LockKind};
+use txn::mvcc::{Isolation, ReadOptions};
+use txn::{Command, Key, Lock, LockKind, Output, scheduler};
 
 use crate::client::LIST_SEPARATOR;
 use crate::message::{Act, TxnAct, TxnReply, TxnResult};
@@ -76,10 +80,30 @@ pub async fn transactional(txn: &Txn, call: &Call, act: TxnAct) -> TxnResult {
 
 async fn dispatch(txn: &Txn, call: &Call, act: TxnAct) -> storage::txn::Result<TxnReply> {
     Ok(match act {
+        TxnAct::Command(Command::PessimisticLock(request)) => TxnReply::Output(pessimistic_lock(txn, call, request).await?),
         TxnAct::Command(command) => TxnReply::Output(txn.run(call, command).await?),
         TxnAct::Get { key, options } => {
             let found = txn.get(call, key.user()?, read_options(call, &options)).await?;
             TxnReply::Value(found.map(|found| found.value))
+        }
+        TxnAct::GetVersion { key, options } => {
+            let mut options = read_options(call, &options);
+            options.require_commit_ts();
+            TxnReply::Version(txn.get(call, key.user()?, options).await?)
+        }
+        TxnAct::GetFlushed { keys, start_ts } => {
+            let keys = keys.iter().map(Key::user).collect::<txn::Result<_>>()?;
+            let pairs = txn.batch_get_flushed(call, keys, start_ts).await?;
+            TxnReply::Flushed(
+                pairs
+                    .into_iter()
+                    .map(|pair| (Key::from_user(&pair.key), pair.value))
+                    .collect(),
+            )
+        }
+        TxnAct::Broadcast { start_ts, floor } => {
+            txn.commit_floors().raise(start_ts, floor);
+            TxnReply::Output(Output::Done)
         }
         TxnAct::BatchGet { keys, options } => {
             let keys = keys.iter().map(Key::user).collect::<txn::Result<_>>()?;
@@ -101,6 +125,31 @@ async fn dispatch(txn: &Txn, call: &Call, act: TxnAct) -> storage::txn::Result<T
             TxnReply::Locks(locks.into_iter().map(locked).collect())
         }
     })
+}
+
+/// Asserts that the request does not spend its whole wait on an expired primary lock. A client could not tell that from a slow
+/// network, but the request's trace shows it.
+async fn pessimistic_lock(txn: &Txn, call: &Call, request: PessimisticLock) -> storage::txn::Result<Output> {
+    let (for_update_ts, mut limit) = (request.for_update_ts, scheduler::Config::default().lock_wait_max);
+    if let Wait::Millis(millis) = request.wait {
+        limit = limit.min(Duration::from_millis(millis));
+    }
+    let mut trace = Trace::default();
+    let result = trace.follow(pin!(txn.run(call, Command::PessimisticLock(request)))).await;
+    if let Err(storage::txn::Error::Txn(txn::Error::Locked(locked))) = &result {
+        let Locked { key, lock, age } = &**locked;
+        let timed_out = trace
+            .times(call.now)
+            .named()
+            .any(|(stage, time)| stage == "lock_wait" && time >= limit);
+        let was_expired = age.is_none() && key.is_of(&lock.primary) && lock.is_expired(for_update_ts);
+        assert!(
+            !(timed_out && was_expired),
+            "a request waited {limit:?} for the expired lock of {}",
+            lock.start_ts
+        );
+    }
+    result
 }
 
 pub async fn read_index(txn: &Txn, call: &Call, mut request: ReadIndexRequest) -> ReadIndexResponse {
@@ -135,6 +184,12 @@ fn read_options(call: &Call, options: &ReadOptions) -> ReadOptions {
     let list = |timestamps: &BTreeSet<Ts>| timestamps.iter().map(|ts| ts.0).collect();
     let mut context = kvrpcpb::Context {
         stale_read: call.stale,
+        isolation_level: match options.isolation {
+            Isolation::Snapshot => IsolationLevel::Si,
+            Isolation::ReadCommitted => IsolationLevel::Rc,
+            Isolation::ReadCommittedCheckTs => IsolationLevel::RcCheckTs,
+        }
+        .into(),
         resolved_locks: list(&options.bypass_locks),
         committed_locks: list(&options.access_locks),
         ..Default::default()

@@ -20,7 +20,7 @@ use crate::message::{Message, TxnAct, TxnReply};
 use crate::network::Node;
 
 /// What a transaction sent may be on its way, or wait in a store, for so long after its end.
-const LINGER: Duration = Duration::from_secs(6);
+pub(super) const LINGER: Duration = Duration::from_secs(6);
 /// A timestamp that was given reaches who asked for it within this time, or never.
 const TIMESTAMP_TRAVELS: Duration = Duration::from_millis(600);
 

@@ -1,10 +1,16 @@
 //! [`Script`]: what one transaction is to do, and [`Mode`]: which of the protocol's ways it takes.
 
 use base::Ts;
+use bytes::Bytes;
 use history::check::bank::{BALANCE, balance};
 use history::check::number;
 use history::{Read, Txn, Write};
-use txn::command::Wait;
+use txn::Key;
+use txn::command::{AssertionLevel, Wait};
+use txn::mvcc::Isolation;
+
+/// Fills a value up. No script writes it.
+const PADDING: char = '~';
 
 /// Reads keys, then writes what follows from what it read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,6 +21,8 @@ pub struct Script {
     pub lock_reads: bool,
     /// Reads the latest version rather than a snapshot. Only of a single key, without writing.
     pub latest: bool,
+    /// Only a script that does not write may use read committed.
+    pub isolation: Isolation,
 }
 
 /// `tag`s make values unique.
@@ -41,6 +49,22 @@ pub enum Plan {
         key: String,
         tag: u64,
     },
+    /// Changes the first key's row and its secondary index, as SQL does. The row's value starts with the position of its entry in
+    /// `index`. Index keys are never read or locked: the row's lock protects them.
+    Row {
+        change: RowChange,
+        index: [String; 2],
+        tag: u64,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RowChange {
+    /// Does not read the row. The store checks that it does not exist.
+    Insert,
+    /// Moves an existing row's entry to the other index key.
+    Update,
+    Delete,
 }
 
 impl Script {
@@ -53,6 +77,28 @@ impl Script {
         Txn {
             reads: self.reads.iter().map(read).collect(),
             ..Txn::default()
+        }
+    }
+
+    pub fn is_insert(&self) -> bool {
+        matches!(self.plan, Plan::Row { change, .. } if change == RowChange::Insert)
+    }
+
+    /// Returns true if the script writes nothing unless its key exists.
+    pub fn needs_existing_key(&self) -> bool {
+        matches!(self.plan, Plan::Row { change, .. } if change != RowChange::Insert)
+    }
+
+    pub fn is_index(&self, key: &String) -> bool {
+        matches!(&self.plan, Plan::Row { index, .. } if index.contains(key))
+    }
+
+    /// Returns true if the script never writes the key at this position of `reads`.
+    pub fn only_reads(&self, at: usize) -> bool {
+        match &self.plan {
+            Plan::Append(appends) => appends.iter().all(|(written, _)| *written != at),
+            Plan::Claim { .. } => at > 0,
+            _ => false,
         }
     }
 
@@ -94,6 +140,25 @@ impl Script {
                 key: key.clone(),
                 value: Some(format!("set #{tag}")),
             }],
+            Plan::Row { change, index, tag } => {
+                let old = found(0).and_then(number).map(|position| position as usize);
+                let new = match (change, old) {
+                    (RowChange::Insert, _) => Some(*tag as usize % 2),
+                    (RowChange::Update | RowChange::Delete, None) => return Vec::new(),
+                    (RowChange::Update, Some(old)) => Some(1 - old),
+                    (RowChange::Delete, Some(_)) => None,
+                };
+                let entry = |position: usize, value| Write {
+                    key: index[position].clone(),
+                    value,
+                };
+                let row = write(0, new.map(|new| format!("{new} #{tag}")));
+                let (removed, added) = (
+                    old.map(|old| entry(old, None)),
+                    new.map(|new| entry(new, Some(format!("#{tag}")))),
+                );
+                [row].into_iter().chain(removed).chain(added).collect()
+            }
         }
     }
 }
@@ -119,9 +184,40 @@ pub struct Mode {
     pub pause: std::time::Duration,
     /// Passes a lock whose transaction's fate is known without waiting until it is resolved.
     pub pass_locks: bool,
+    /// Optimistic: flushes provisional values, and replaces them before the commit.
+    pub pipelined: bool,
+    /// Pessimistic: takes shared locks on the keys that it only reads.
+    pub shared_locks: bool,
+    /// Pessimistic: does not lock a missing row that it would update or delete.
+    pub lock_only_if_exists: bool,
+    /// Pessimistic: rolls each lock back once and takes it again, as after a failed statement.
+    pub retries_statement: bool,
+    /// Pessimistic: loses a lock before the prewrite, and is slow to roll back.
+    pub loses_lock: bool,
+    /// Gets ask for the commit timestamp.
+    pub needs_commit_ts: bool,
+    pub assertion_level: AssertionLevel,
+    pub key_prefix: &'static [u8],
+    pub value_padding: usize,
+}
+
+/// A stored value as the history records it.
+pub fn unpadded(value: &[u8]) -> String {
+    String::from_utf8_lossy(value).trim_end_matches(PADDING).to_owned()
 }
 
 impl Mode {
+    /// The stored form of a script's key.
+    pub fn key(&self, name: &str) -> Key {
+        Key::from_user(&[self.key_prefix, name.as_bytes()].concat())
+    }
+
+    /// The stored form of a script's value.
+    pub fn value(&self, text: &str) -> Bytes {
+        let padded: String = text.chars().chain(std::iter::repeat_n(PADDING, self.value_padding)).collect();
+        padded.into()
+    }
+
     /// Bound of the commit timestamp.
     pub fn commit_bound(&self, start_ts: Ts) -> Ts {
         match self.commit_within_ms {
@@ -141,6 +237,7 @@ mod tests {
             plan,
             lock_reads: false,
             latest: false,
+            isolation: Isolation::Snapshot,
         }
     }
 
@@ -162,6 +259,20 @@ mod tests {
             [pair("am0", Some("7 #5.0")), pair("bm0", None)]
         );
         assert_eq!(written(&transfer, &[Some("2 #1.0"), None]), []);
+    }
+
+    #[test]
+    fn a_row_has_exactly_one_index_entry() {
+        let changed = |change, found| {
+            let index = ["bi0", "ci0"].map(String::from);
+            let writes = written(&script(&["ao0"], Plan::Row { change, index, tag: 4 }), &[found]);
+            let text = |(key, value): (String, Option<String>)| format!("{key}={}", value.unwrap_or_default());
+            writes.into_iter().map(text).collect::<Vec<_>>()
+        };
+        assert_eq!(changed(RowChange::Insert, None), ["ao0=0 #4", "bi0=#4"]);
+        assert_eq!(changed(RowChange::Update, Some("0 #2")), ["ao0=1 #4", "bi0=", "ci0=#4"]);
+        assert_eq!(changed(RowChange::Delete, Some("1 #2")), ["ao0=", "ci0="]);
+        assert!(changed(RowChange::Update, None).is_empty());
     }
 
     #[test]

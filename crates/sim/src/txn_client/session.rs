@@ -1,7 +1,7 @@
 //! [`Session`]: what a program knows of the cluster and how it asks it: finds the region, asks its leader, learns from refusals, asks
 //! again until its patience ends. Every request of a transaction may be asked twice, so an answer that was lost costs only time.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -12,6 +12,7 @@ use bytes::Bytes;
 use client::routing::Retry;
 use proto::metapb::Region;
 use txn::Key;
+use txn::mvcc::Isolation;
 
 use super::collect::{self, Pin, Pins};
 use super::program::{Port, join_all};
@@ -40,6 +41,8 @@ struct Inner {
     routes: RefCell<Routes>,
     patience: Patience,
     pins: Pins,
+    /// The latest timestamp that was pinned, and when.
+    last_held: Cell<Option<(Ts, MonoTime)>>,
 }
 
 /// Shared by all programs of a client; each copy with a deadline of its own.
@@ -67,6 +70,7 @@ impl Session {
             routes: RefCell::new(Routes::new(belief)),
             patience,
             pins,
+            last_held: Cell::default(),
         };
         Session {
             deadline: port.now(),
@@ -92,6 +96,13 @@ impl Session {
     /// Keeps what a reader at this timestamp sees from being collected, as long as this session or one made of it lives.
     pub fn hold(&mut self, ts: Ts) {
         self.pin = Some(self.inner.pins.hold(ts, &self.port));
+        self.inner.last_held.set(Some((ts, self.port.now())));
+    }
+
+    /// The timestamp of the client's previous transaction, if GC cannot have passed it.
+    pub fn previous_timestamp(&self) -> Option<Ts> {
+        let (ts, held_at) = self.inner.last_held.get()?;
+        (self.port.now().since(held_at) < collect::LINGER).then_some(ts)
     }
 
     /// One round of collecting old versions from these stores.
@@ -225,10 +236,16 @@ impl Session {
 
     /// Asks once. An error tells what to do then, and why.
     async fn attempt(&self, route: &Route, act: TxnAct) -> Result<TxnResult, (Step, String)> {
-        let is_read = matches!(act, TxnAct::Get { .. } | TxnAct::BatchGet { .. } | TxnAct::Scan { .. });
+        let isolation = match &act {
+            TxnAct::Get { options, .. }
+            | TxnAct::GetVersion { options, .. }
+            | TxnAct::BatchGet { options, .. }
+            | TxnAct::Scan { options, .. } => Some(options.isolation),
+            _ => None,
+        };
         let way = match self.draw(|rng| rng.unit()) {
-            draw if is_read && draw < AWAY => Way::Replica,
-            draw if is_read && draw < 2.0 * AWAY => Way::Stale,
+            draw if isolation.is_some() && draw < AWAY => Way::Replica,
+            draw if isolation == Some(Isolation::Snapshot) && draw < 2.0 * AWAY => Way::Stale,
             _ => Way::Leader,
         };
         let peer = match way {
@@ -257,10 +274,29 @@ impl Session {
     }
 }
 
-/// The first key at or after a region boundary. A boundary is an encoded key or one of the workload's letters.
+/// The first key whose encoding is at or after a region boundary, which may be any bytes.
 fn first_key_from(boundary: &Bytes) -> Key {
-    match boundary.len() {
-        1 => Key::from_user(boundary),
-        _ => Key::from_encoded(boundary.clone()),
+    let reaches = |user: &[u8]| Key::from_user(user).encoded() >= boundary;
+    let (bytes, greatest_suffix): (Vec<u8>, _) = ((0..=u8::MAX).collect(), vec![u8::MAX; boundary.len()]);
+    let mut user = Vec::new();
+    while !reaches(&user) {
+        let next = bytes.partition_point(|byte| !reaches(&[&user[..], &[*byte], &greatest_suffix].concat()));
+        user.push(bytes[next]);
+    }
+    Key::from_user(&user)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_boundary_has_a_first_key() {
+        let encoded = Key::from_user(b"am0.12345");
+        assert_eq!(first_key_from(encoded.encoded()), encoded);
+        let cases: [(&[u8], &[u8]); 3] = [(b"b", b"b"), (b"b\0", b"b"), (b"12345678\xffab", b"12345678ab")];
+        for (boundary, first) in cases {
+            assert_eq!(first_key_from(&Bytes::from_static(boundary)), Key::from_user(first));
+        }
     }
 }

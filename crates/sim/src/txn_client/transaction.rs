@@ -1,6 +1,8 @@
 //! One transaction from begin to outcome: timestamps, reads, locks, prewrite, commit, and the cleaning up after it.
 
 mod commit;
+mod lock;
+mod pipeline;
 mod read;
 
 use std::cell::{Cell, RefCell};
@@ -10,9 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::{MonoTime, Ts};
-use bytes::Bytes;
 use history::{Kind, Txn, Write};
-use txn::command::Op;
+use txn::command::{Assertion, CheckTxnStatus, Op};
+use txn::mvcc::Isolation;
 use txn::{Command, Error, Key, Output};
 
 use super::script::{Mode, Script};
@@ -33,6 +35,9 @@ pub struct Outcome {
     pub kind: Kind,
     pub why: String,
 }
+
+/// Mean time that a client waits to let other transactions and late requests act on its keys.
+const INTERLEAVE_MEAN: Duration = Duration::from_millis(200);
 
 /// Why a transaction does not commit, or may not have.
 #[derive(Debug)]
@@ -62,8 +67,15 @@ struct Transaction {
     primary: Option<Key>,
     /// What becomes of the keys at commit; a key only locked stays as it is.
     mutations: BTreeMap<Key, Op>,
+    /// Whether the written keys exist, as far as the transaction knows.
+    assertions: BTreeMap<Key, Assertion>,
     /// Keys locked pessimistically, or asked to be.
     locked: Vec<Key>,
+    /// The `for_update_ts` that each fair lock must still have at prewrite.
+    fair_locks: BTreeMap<Key, Ts>,
+    /// The number of the current flush. Zero unless the transaction is pipelined.
+    generation: u64,
+    is_primary_prewritten: Cell<bool>,
     /// Transactions whose locks reads pass: they commit later, or are rolled back.
     bypass: RefCell<BTreeSet<Ts>>,
     /// Transactions whose locks reads see through: they are committed.
@@ -92,7 +104,11 @@ pub async fn run(session: Session, mode: Mode, script: Script, progress: Rc<RefC
         for_update_ts: Ts(0),
         primary: None,
         mutations: BTreeMap::new(),
+        assertions: BTreeMap::new(),
         locked: Vec::new(),
+        fair_locks: BTreeMap::new(),
+        generation: 0,
+        is_primary_prewritten: Cell::new(false),
         bypass: RefCell::default(),
         access: RefCell::default(),
         heart: Rc::new(Cell::new(Heart::Beats)),
@@ -117,11 +133,14 @@ impl Transaction {
             return self.read_latest(&script.reads[0]).await;
         }
         self.start_ts = self.session.timestamp().await?;
-        self.session.hold(self.start_ts);
         self.progress.borrow_mut().txn.start_ts = Some(self.start_ts.0);
+        if script.isolation != Isolation::Snapshot {
+            return self.read_committed(script).await;
+        }
+        self.session.hold(self.start_ts);
         if self.mode.pessimistic && script.lock_reads {
             self.read_locking(script).await?;
-        } else {
+        } else if !script.is_insert() {
             self.read_snapshot(script).await?;
         }
         self.session.pause(self.mode.pause).await;
@@ -131,10 +150,33 @@ impl Transaction {
             return Ok(());
         }
         if self.mode.pessimistic {
-            self.lock_for_writes(&writes).await?;
+            self.lock_for_writes(script, &writes).await?;
+            self.maybe_lose_lock().await?;
         }
         self.note_writes(script, writes);
-        self.commit().await
+        self.commit().await?;
+        if script.is_insert() {
+            // The insert has succeeded, so the key did not exist. The checker verifies that like any other read.
+            self.progress.borrow_mut().txn.reads[0].ts.get_or_insert(self.start_ts.0);
+        }
+        Ok(())
+    }
+
+    /// Fails the run.
+    fn report_violation(&self, what: String) -> Stop {
+        self.session.port.broken(what.clone());
+        Stop::Failed(what)
+    }
+
+    /// Converts the error of a lock or prewrite at `ts`, and checks the errors that describe the data.
+    async fn fail(&self, error: &Error, ts: Ts) -> Stop {
+        match error {
+            Error::AssertionFailed { key, .. } => self.report_violation(format!("{key:?} is consistent, but: {error}")),
+            Error::AlreadyExists { key } if matches!(self.get(key.clone(), ts).await, Ok(None)) => {
+                self.report_violation(format!("{key:?} does not exist at {ts}, but: {error}"))
+            }
+            _ => Stop::Failed(error.to_string()),
+        }
     }
 
     fn note_writes(&mut self, script: &Script, writes: Vec<Write>) {
@@ -143,14 +185,27 @@ impl Transaction {
             .reads
             .iter()
             .filter(|_| script.lock_reads)
-            .map(|key| Key::from_user(key.as_bytes()));
+            .map(|key| self.mode.key(key));
         self.mutations = locked.chain(locks).map(|key| (key, Op::Lock)).collect();
         for write in &writes {
+            let (key, is_index) = (self.mode.key(&write.key), script.is_index(&write.key));
             let op = match &write.value {
-                Some(value) => Op::Put(Bytes::copy_from_slice(value.as_bytes())),
+                Some(value) if script.is_insert() && !is_index => Op::Insert(self.mode.value(value)),
+                Some(value) => Op::Put(self.mode.value(value)),
                 None => Op::Delete,
             };
-            self.mutations.insert(Key::from_user(write.key.as_bytes()), op);
+            let progress = self.progress.borrow();
+            let read = progress.txn.reads.iter().find(|read| read.key == write.key);
+            // An optimistic insert has not seen the row, so it knows nothing about the index.
+            let is_known_entry = is_index && (self.mode.pessimistic || !script.is_insert());
+            let exists = read
+                .map(|read| read.value.is_some())
+                .or(is_known_entry.then_some(op == Op::Delete));
+            if let Some(exists) = exists {
+                let assertion = if exists { Assertion::Exists } else { Assertion::NotExists };
+                self.assertions.insert(key.clone(), assertion);
+            }
+            self.mutations.insert(key, op);
         }
         self.progress.borrow_mut().txn.writes = writes;
     }
@@ -165,19 +220,34 @@ impl Transaction {
             return;
         }
         let (session, start_ts) = (self.session.afresh(), self.start_ts);
+        let has_only_locked = self.mutations.is_empty() && session.draw(|rng| rng.chance(0.5));
+        let delay = if self.mode.loses_lock {
+            INTERLEAVE_MEAN
+        } else {
+            Duration::ZERO
+        };
+        let prewritten_primary = self.primary.clone().filter(|_| self.is_primary_prewritten.get());
         self.session.port.spawn(async move {
+            session.pause(delay).await;
             let act = |keys: &[Key], _| {
                 let keys = keys.to_vec();
-                TxnAct::Command(Command::Rollback { keys, start_ts })
+                TxnAct::Command(match has_only_locked {
+                    true => pessimistic_rollback(keys, start_ts, Ts::MAX),
+                    false => Command::Rollback { keys, start_ts },
+                })
             };
-            for answered in session.call_all(keys, act).await.into_iter().flatten() {
-                if let Err(error) = answered.result
-                    && matches!(*error, Error::Committed { .. })
-                {
+            let Ok(answers) = session.call_all(keys, act).await else {
+                return;
+            };
+            for error in answers.into_iter().filter_map(|answered| answered.result.err()) {
+                if matches!(*error, Error::Committed { .. }) {
                     session
                         .port
                         .broken(format!("a transaction that failed is committed: {error}"));
                 }
+            }
+            if let Some(primary) = prewritten_primary {
+                check_rollback_is_kept(&session, primary, start_ts).await;
             }
         });
     }
@@ -211,6 +281,38 @@ impl Transaction {
                 }
             }
         });
+    }
+}
+
+/// Resolvers would wait for the TTL of every secondary lock if the primary key no longer showed the rollback.
+async fn check_rollback_is_kept(session: &Session, primary: Key, start_ts: Ts) {
+    session.pause(INTERLEAVE_MEAN).await;
+    let check = CheckTxnStatus {
+        primary: primary.clone(),
+        start_ts,
+        caller_start_ts: Ts(0),
+        current_ts: start_ts,
+        rollback_if_not_exist: false,
+        force_sync_commit: false,
+        resolving_pessimistic_lock: false,
+        verify_is_primary: true,
+    };
+    let act = || TxnAct::Command(Command::CheckTxnStatus(check.clone()));
+    if let Err(Trouble::Refused(error)) = session.call(&primary, act).await
+        && matches!(*error, Error::TxnNotFound { .. })
+    {
+        session
+            .port
+            .broken(format!("the rollback on {primary:?} was erased: {error}"));
+    }
+}
+
+fn pessimistic_rollback(keys: Vec<Key>, start_ts: Ts, for_update_ts: Ts) -> Command {
+    Command::PessimisticRollback {
+        keys,
+        start_ts,
+        for_update_ts,
+        scan: None,
     }
 }
 

@@ -1,16 +1,17 @@
 //! What transactional clients do next: scripts over few hot keys, so that they meet.
 //!
-//! Kinds of keys: `m` accounts of the bank, `t` lists, `n` counters, `f` groups of a long fork, `w` and `x` groups of write skew. A key
-//! begins with the letter of its place, so that groups lie across regions.
+//! Kinds of keys: `m` accounts of the bank, `t` lists, `n` counters, `f` groups of a long fork, `w` and `x` groups of write skew,
+//! `o` rows and `i` their index entries. A key begins with the letter of its place, so that groups lie across regions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use history::check::{bank, counter, fork, lists, skew};
+use txn::mvcc::Isolation;
 
 use super::LETTERS;
 use crate::options::Workload;
 use crate::rng::Rng;
-use crate::txn_client::script::{Plan, Script};
+use crate::txn_client::script::{Plan, RowChange, Script};
 
 /// Accounts of the bank: two under each letter.
 pub const ACCOUNTS: usize = 2 * LETTERS.len();
@@ -27,6 +28,7 @@ enum Theme {
     Fork,
     Counter,
     Skew,
+    Rows,
 }
 
 /// Makes scripts for all clients.
@@ -66,7 +68,14 @@ impl Group {
 
 impl TxnGenerator {
     pub fn new(workload: Workload, rng: &mut Rng, reads: f64, key_operations: u64) -> TxnGenerator {
-        let all = [Theme::Bank, Theme::Lists, Theme::Fork, Theme::Counter, Theme::Skew];
+        let all = [
+            Theme::Bank,
+            Theme::Lists,
+            Theme::Fork,
+            Theme::Counter,
+            Theme::Skew,
+            Theme::Rows,
+        ];
         let themes = match workload {
             Workload::Bank => vec![Theme::Bank],
             Workload::Lists => vec![Theme::Lists],
@@ -96,10 +105,13 @@ impl TxnGenerator {
             Theme::Fork => self.fork(rng),
             Theme::Counter => self.counter(rng),
             Theme::Skew => self.skew(rng),
+            Theme::Rows => self.rows(rng),
         };
         self.keys.extend(script.reads.iter().cloned());
-        if let Plan::Put { key, .. } = &script.plan {
-            self.keys.insert(key.clone());
+        match &script.plan {
+            Plan::Put { key, .. } => self.keys.extend([key.clone()]),
+            Plan::Row { index, .. } => self.keys.extend(index.clone()),
+            _ => {}
         }
         script
     }
@@ -154,12 +166,32 @@ impl TxnGenerator {
         let keys = self.hot_keys(rng, counter::KIND, 1);
         if rng.chance(self.reads) {
             return Script {
-                latest: rng.chance(0.5),
+                latest: rng.chance(0.4),
+                isolation: *rng.pick(&[Isolation::Snapshot, Isolation::ReadCommittedCheckTs]),
                 ..read(keys)
             };
         }
         let tag = self.tag();
         write(keys, Plan::Increment { tag })
+    }
+
+    /// One of two rows, whose index entries are in other regions.
+    fn rows(&mut self, rng: &mut Rng) -> Script {
+        let (row, generation) = (rng.below(2), self.operations / self.key_operations);
+        let key = |offset: usize, kind: char| format!("{}{kind}{generation}.{row}", LETTERS[(2 * row + offset) % LETTERS.len()]);
+        let (row, index) = (key(0, 'o'), [key(1, 'i'), key(2, 'i')]);
+        if rng.chance(self.reads) {
+            let isolation = match rng.below(5) {
+                0 => Isolation::ReadCommitted,
+                1 => Isolation::ReadCommittedCheckTs,
+                _ => Isolation::Snapshot,
+            };
+            let keys = [row].into_iter().chain(index).collect();
+            return Script { isolation, ..read(keys) };
+        }
+        let change = *rng.pick(&[RowChange::Insert, RowChange::Update, RowChange::Update, RowChange::Delete]);
+        let tag = self.tag();
+        write(vec![row], Plan::Row { change, index, tag })
     }
 
     fn fork(&mut self, rng: &mut Rng) -> Script {
@@ -221,6 +253,7 @@ fn read(reads: Vec<String>) -> Script {
         plan: Plan::Read,
         lock_reads: false,
         latest: false,
+        isolation: Isolation::Snapshot,
     }
 }
 

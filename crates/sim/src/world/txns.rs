@@ -1,14 +1,20 @@
 //! Transactional clients of the world: when they begin transactions, how they die, and what of it goes into the history.
 
+mod audit;
+mod replay;
+
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use history::{Kind, Op, Txn};
-use txn::command::Wait;
+use txn::Output;
+use txn::command::{AssertionLevel, Wait};
+use txn::error::ConflictReason;
 
+use self::audit::LockAudit;
 use super::{Event, Failure, World};
 use crate::client::Patience;
-use crate::message::Message;
+use crate::message::{Message, TxnReply};
 use crate::network::Node;
 use crate::options::TxnOptions;
 use crate::rng::Rng;
@@ -31,6 +37,7 @@ pub(super) struct TxnSlot {
     current: Option<Script>,
     /// Letters of which a transaction succeeded since the last [`World::expect_progress`].
     progress: u32,
+    audit: LockAudit,
 }
 
 enum Goal {
@@ -61,6 +68,7 @@ impl World {
                 goal: Goal::Work,
                 current: None,
                 progress: 0,
+                audit: LockAudit::default(),
             };
             self.txn_clients.push(slot);
             self.queue.push(self.queue.now(), Event::ClientNext { client: id });
@@ -128,10 +136,18 @@ impl World {
     }
 
     pub(super) fn txn_client_message(&mut self, id: u64, message: Message) -> Result<(), Failure> {
-        if let Message::TxnResponse(response) = &message
-            && let Err(error) = &response.result
-        {
-            self.counts.add(refusal(error));
+        if let Message::TxnResponse(response) = &message {
+            self.audit_response(id, response)?;
+            match &response.result {
+                Err(error) => self.counts.add(refusal(error)),
+                Ok(TxnReply::Flushed(_)) => self.counts.add("flush_read_back"),
+                Ok(TxnReply::Output(Output::PessimisticLocked(results)))
+                    if results.iter().any(|result| result.conflict_ts.is_some()) =>
+                {
+                    self.counts.add("fair_lock_over_conflict");
+                }
+                Ok(_) => {}
+            }
         }
         let (now, mut out) = (self.queue.now(), Out::default());
         self.txn_clients[id as usize].client.on_message(now, message, &mut out);
@@ -143,7 +159,10 @@ impl World {
             return Err(Failure::Promise { client: id, what });
         }
         for (to, message) in out.send {
-            self.send(Node::Client(id), to, message);
+            match (to, message) {
+                (Node::Store(store), Message::TxnRequest(request)) => self.send_txn_request(id, store, request),
+                (to, message) => self.send(Node::Client(id), to, message),
+            }
         }
         for (after, number) in out.wake {
             self.queue
@@ -252,10 +271,13 @@ fn draw_mode(options: &TxnOptions, script: &Script, rng: &mut Rng) -> Mode {
         _ => Wait::Millis(rng.between(10, 1_000)),
     };
     let pauses = rng.chance(0.5);
+    let pessimistic = rng.chance(options.pessimistic) && !reads_first && script.plan != Plan::Read;
+    let pipelined = rng.chance(options.pipelined) && !pessimistic;
     Mode {
-        pessimistic: rng.chance(options.pessimistic) && !reads_first && script.plan != Plan::Read,
-        async_commit: rng.chance(options.async_commit),
-        one_phase: rng.chance(options.one_phase),
+        pessimistic,
+        pipelined,
+        async_commit: rng.chance(options.async_commit) && !pipelined,
+        one_phase: rng.chance(options.one_phase) && !pipelined,
         primary_first: rng.chance(0.3),
         ttl_ms: options.ttl.as_millis() as u64,
         heartbeat: rng.chance(options.heartbeats),
@@ -265,6 +287,14 @@ fn draw_mode(options: &TxnOptions, script: &Script, rng: &mut Rng) -> Mode {
         wait,
         pause: if pauses { options.pause } else { Duration::ZERO },
         pass_locks: rng.chance(0.5),
+        shared_locks: rng.chance(options.shared_locks),
+        lock_only_if_exists: rng.chance(0.5),
+        retries_statement: rng.chance(0.05),
+        loses_lock: pessimistic && rng.chance(0.05),
+        needs_commit_ts: rng.chance(0.3),
+        assertion_level: *rng.pick(&[AssertionLevel::Off, AssertionLevel::Fast, AssertionLevel::Strict]),
+        key_prefix: options.key_prefix,
+        value_padding: *rng.pick(&[0, options.value_padding]),
     }
 }
 
@@ -272,7 +302,13 @@ fn draw_mode(options: &TxnOptions, script: &Script, rng: &mut Rng) -> Mode {
 fn refusal(error: &txn::Error) -> &'static str {
     use txn::Error;
     match error {
+        Error::Locked(locked) if locked.lock.is_shared => "met_shared_lock",
         Error::Locked(_) => "met_lock",
+        Error::AlreadyExists { .. } => "key_already_exists",
+        Error::WriteConflict {
+            reason: ConflictReason::RcCheckTs,
+            ..
+        } => "read_committed_conflict",
         Error::WriteConflict { .. } => "write_conflict",
         Error::Deadlock { .. } => "deadlock",
         Error::CommitTsExpired { .. } => "commit_ts_expired",

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use base::Ts;
 use bytes::Bytes;
 use proto::metapb::{Peer, RegionEpoch};
-use txn::command::{Prewritten, TxnStatus, Wait};
+use txn::command::{AssertionLevel, Prewritten, TxnStatus, Wait};
 use txn::lock::{Lock, LockKind, Locked};
+use txn::mvcc::Isolation;
 use txn::{Command, Error, Key, Output};
 
 use super::*;
@@ -43,6 +44,15 @@ fn mode() -> Mode {
         wait: Wait::No,
         pause: Duration::ZERO,
         pass_locks: false,
+        pipelined: false,
+        shared_locks: false,
+        lock_only_if_exists: false,
+        retries_statement: false,
+        loses_lock: false,
+        needs_commit_ts: false,
+        assertion_level: AssertionLevel::Off,
+        key_prefix: b"",
+        value_padding: 0,
     }
 }
 
@@ -52,6 +62,7 @@ fn script(reads: &[&str], plan: Plan) -> Script {
         plan,
         lock_reads: true,
         latest: false,
+        isolation: Isolation::Snapshot,
     }
 }
 

@@ -2,7 +2,7 @@
 
 use base::Ts;
 use bytes::Bytes;
-use txn::command::{Assertion, AssertionLevel, Commit, Mutation, PessimisticCheck, Prewrite, Prewritten};
+use txn::command::{Commit, Mutation, PessimisticCheck, Prewrite, Prewritten};
 use txn::{Command, Error, Key, Output};
 
 use super::{Heart, Stop, Transaction, output, unknown};
@@ -12,7 +12,7 @@ use crate::txn_client::session::{Session, Trouble};
 
 /// How this transaction commits.
 #[derive(Clone, Copy)]
-struct Way {
+pub(super) struct Way {
     async_commit: bool,
     one_phase: bool,
     floor: Ts,
@@ -31,17 +31,10 @@ impl Transaction {
         if self.locked.is_empty() {
             self.begin_heartbeats(primary.clone());
         }
-        let mut first = Vec::new();
-        if self.mode.primary_first && !way.one_phase {
-            first = self.prewrite(vec![primary.clone()], way).await?;
-        }
-        let others = keys
-            .iter()
-            .filter(|key| first.is_empty() || **key != primary)
-            .cloned()
-            .collect();
-        let mut answers = self.prewrite(others, way).await?;
-        answers.extend(first);
+        let answers = match self.mode.pipelined {
+            true => self.flush_all(way).await?,
+            false => self.prewrite_all(way).await?,
+        };
         let one_phase = answers
             .iter()
             .map(|answer| answer.one_phase_commit_ts)
@@ -77,6 +70,14 @@ impl Transaction {
         })
     }
 
+    pub(super) async fn prewrite_all(&self, way: Way) -> Result<Vec<Prewritten>, Stop> {
+        let goes_first = |key: &Key| self.mode.primary_first && !way.one_phase && self.primary.as_ref() == Some(key);
+        let (first, others) = self.mutations.keys().cloned().partition(goes_first);
+        let mut answers = self.prewrite(first, way).await?;
+        answers.extend(self.prewrite(others, way).await?);
+        Ok(answers)
+    }
+
     /// Prewrites these keys; what every region answered.
     async fn prewrite(&self, keys: Vec<Key>, way: Way) -> Result<Vec<Prewritten>, Stop> {
         let (mut left, mut done, mut failures) = (keys, Vec::new(), 0);
@@ -88,18 +89,30 @@ impl Transaction {
                 TxnAct::Command(Command::Prewrite(self.prewrite_command(keys, way, one_phase, is_retry)))
             };
             let answers = self.session.call_all(std::mem::take(&mut left), act).await;
-            let mut met = Vec::new();
+            let (mut met, mut failure) = (Vec::new(), None);
             for answered in answers.map_err(|trouble| self.stop_prewrite(trouble))? {
-                let reply = answered.result.map_err(|error| Stop::Failed(error.to_string()))?;
+                let reply = match answered.result {
+                    Ok(reply) => reply,
+                    Err(error) => {
+                        failure = Some(self.fail(&error, self.start_ts).await);
+                        continue;
+                    }
+                };
                 let Output::Prewritten(prewritten) = output(reply) else {
                     panic!("a prewrite was answered with something else");
                 };
                 if prewritten.locked.is_empty() {
+                    if self.primary.as_ref().is_some_and(|primary| answered.keys.contains(primary)) {
+                        self.is_primary_prewritten.set(true);
+                    }
                     done.push(prewritten);
                 } else {
                     left.extend(answered.keys);
                     met.extend(prewritten.locked);
                 }
+            }
+            if let Some(failure) = failure {
+                return Err(failure);
             }
             for locked in met {
                 failures += 1;
@@ -114,9 +127,9 @@ impl Transaction {
 
     /// Having sent prewrites that may come to be committed, giving up leaves the outcome open.
     fn stop_prewrite(&self, trouble: Trouble) -> Stop {
-        match self.progress.borrow().may_commit {
-            true => unknown(trouble),
-            false => trouble.into(),
+        match Stop::from(trouble) {
+            Stop::Failed(why) if self.progress.borrow().may_commit => Stop::Unknown(why),
+            stop => stop,
         }
     }
 
@@ -126,12 +139,12 @@ impl Transaction {
         let mutation = |key: &Key| Mutation {
             key: key.clone(),
             op: self.mutations[key].clone(),
-            assertion: Assertion::None,
+            assertion: self.assertions.get(key).copied().unwrap_or_default(),
             check: match self.locked.contains(key) {
                 true => PessimisticCheck::Locked,
                 false => PessimisticCheck::Skip,
             },
-            expected_for_update_ts: None,
+            expected_for_update_ts: self.fair_locks.get(key).copied(),
         };
         let others = || {
             self.mutations
@@ -161,8 +174,8 @@ impl Transaction {
             secondaries: way.async_commit.then_some(secondaries),
             one_phase,
             skip_constraint_check: false,
-            assertion_level: AssertionLevel::Off,
-            generation: 0,
+            assertion_level: self.mode.assertion_level,
+            generation: self.generation,
             is_retry,
         }
     }

@@ -1,18 +1,17 @@
-//! Reads of a transaction: of its snapshot, of the latest version, and by locking.
+//! Reads of a transaction: of its snapshot, of the latest version, and under read committed.
 
 use base::Ts;
 use bytes::Bytes;
-use history::{Read, Write};
-use txn::command::{LockKey, LockResult, PessimisticLock};
+use history::Read;
 use txn::lock::Locked;
-use txn::mvcc::ReadOptions;
-use txn::{Command, Error, Key, Output};
+use txn::mvcc::{Found, Isolation, ReadOptions};
+use txn::{Error, Key};
 
-use super::{Stop, Transaction, locked_error, output};
+use super::{Stop, Transaction, locked_error};
 use crate::message::{TxnAct, TxnReply};
 use crate::txn_client::program::join_all;
 use crate::txn_client::resolve::{Fate, carry_out, fate_of};
-use crate::txn_client::script::Script;
+use crate::txn_client::script::{Script, unpadded};
 use crate::txn_client::session::{Attempted, Trouble};
 
 /// A range is read at once rather than key by key from this many keys on.
@@ -27,15 +26,12 @@ impl Transaction {
         } else if many && self.session.draw(|rng| rng.chance(0.3)) {
             self.batch_get(&script.reads).await?
         } else if self.mode.pause.is_zero() {
-            let gets = script
-                .reads
-                .iter()
-                .map(|key| self.get(Key::from_user(key.as_bytes()), self.start_ts));
+            let gets = script.reads.iter().map(|key| self.get(self.mode.key(key), self.start_ts));
             join_all(gets).await.into_iter().collect::<Attempted<Vec<_>>>()?
         } else {
             let mut values = Vec::new();
             for key in &script.reads {
-                values.push(self.get(Key::from_user(key.as_bytes()), self.start_ts).await?);
+                values.push(self.get(self.mode.key(key), self.start_ts).await?);
                 self.session.pause(self.mode.pause).await;
             }
             values
@@ -48,8 +44,38 @@ impl Transaction {
 
     /// Reads one key's latest version, without a timestamp.
     pub(super) async fn read_latest(&self, key: &str) -> Result<(), Stop> {
-        let value = self.get(Key::from_user(key.as_bytes()), Ts::MAX).await?;
+        let value = self.get(self.mode.key(key), Ts::MAX).await?;
         note(&mut self.progress.borrow_mut().txn.reads[0], value.as_ref(), None);
+        Ok(())
+    }
+
+    /// Reads each key as a statement of a read committed transaction.
+    ///
+    /// `ReadCommittedCheckTs` first tries the previous transaction's timestamp, as TiDB does. It must fail if anything is newer.
+    /// Plain `ReadCommitted` ignores locks, so it promises only a version that is committed at the timestamp which it reports.
+    pub(super) async fn read_committed(&mut self, script: &Script) -> Result<(), Stop> {
+        let isolation = script.isolation;
+        let previous = self.session.previous_timestamp();
+        let ts = previous
+            .filter(|_| isolation == Isolation::ReadCommittedCheckTs)
+            .unwrap_or(self.start_ts);
+        self.session.hold(ts);
+        let options = ReadOptions {
+            isolation,
+            ..ReadOptions::snapshot(ts)
+        };
+        for (at, name) in script.reads.iter().enumerate() {
+            let key = self.mode.key(name);
+            let (value, valid_at) = match self.get_version(&key, &options).await {
+                Ok(found) if isolation == Isolation::ReadCommitted => found.map(|found| (found.value, found.commit_ts)).unzip(),
+                Ok(found) => (found.map(|found| found.value), Some(ts)),
+                Err(Trouble::Refused(error)) if matches!(*error, Error::WriteConflict { .. }) => {
+                    (self.get(key, self.start_ts).await?, Some(self.start_ts))
+                }
+                Err(trouble) => return Err(trouble.into()),
+            };
+            note(&mut self.progress.borrow_mut().txn.reads[at], value.as_ref(), valid_at);
+        }
         Ok(())
     }
 
@@ -61,20 +87,55 @@ impl Transaction {
         }
     }
 
-    async fn get(&self, key: Key, ts: Ts) -> Attempted<Option<Bytes>> {
+    pub(super) async fn get(&self, key: Key, ts: Ts) -> Attempted<Option<Bytes>> {
         let mut failures = 0;
         loop {
             let options = self.options(ts);
-            let act = || TxnAct::Get {
-                key: key.clone(),
-                options: options.clone(),
+            let result = match self.mode.needs_commit_ts {
+                true => self
+                    .get_version(&key, &options)
+                    .await
+                    .map(|found| found.map(|found| found.value)),
+                false => self.get_value(&key, &options).await,
             };
-            match self.session.call(&key, act).await {
-                Ok(TxnReply::Value(value)) => return Ok(value),
-                Ok(other) => panic!("a get was answered with {other:?}"),
+            match result {
+                Ok(value) => return Ok(value),
                 Err(trouble) => failures = self.get_past(trouble, ts, failures).await?,
             }
         }
+    }
+
+    async fn get_value(&self, key: &Key, options: &ReadOptions) -> Attempted<Option<Bytes>> {
+        let act = || TxnAct::Get {
+            key: key.clone(),
+            options: options.clone(),
+        };
+        match self.session.call(key, act).await? {
+            TxnReply::Value(value) => Ok(value),
+            other => panic!("a get was answered with {other:?}"),
+        }
+    }
+
+    /// Also checks that the version has a commit timestamp within the snapshot.
+    async fn get_version(&self, key: &Key, options: &ReadOptions) -> Attempted<Option<Found>> {
+        let act = || TxnAct::GetVersion {
+            key: key.clone(),
+            options: options.clone(),
+        };
+        let found = match self.session.call(key, act).await? {
+            TxnReply::Version(found) => found,
+            other => panic!("a get was answered with {other:?}"),
+        };
+        if let Some(Found { commit_ts, .. }) = &found
+            && !(Ts(1)..=options.ts).contains(commit_ts)
+        {
+            let what = format!(
+                "a read of {key:?} at {} returned the commit timestamp {commit_ts}",
+                options.ts
+            );
+            self.session.port.broken(what);
+        }
+        Ok(found)
     }
 
     /// Values of `keys` out of one scan over all of them, region by region.
@@ -82,8 +143,8 @@ impl Transaction {
         let Some(last) = keys.iter().max() else {
             return Ok(Vec::new());
         };
-        let end = Key::from_user(&[last.as_bytes(), &[0]].concat());
-        let keys: Vec<Key> = keys.iter().map(|key| Key::from_user(key.as_bytes())).collect();
+        let end = self.mode.key(&format!("{last}\0"));
+        let keys: Vec<Key> = keys.iter().map(|key| self.mode.key(key)).collect();
         let first = keys.iter().min().expect("as many as above");
         let (mut found, mut from, mut failures) = (Vec::new(), first.clone(), 0);
         while from < end {
@@ -102,12 +163,32 @@ impl Transaction {
                 Err(trouble) => failures = self.get_past(trouble, self.start_ts, failures).await?,
             }
         }
+        if self.session.draw(|rng| rng.chance(0.1)) {
+            self.scan_past_end(end, first).await?;
+        }
         Ok(values_of(&keys, &found))
+    }
+
+    /// Scans from a key that is after the end of the range, as a client does that pages one step too far.
+    async fn scan_past_end(&self, start: Key, end: &Key) -> Attempted<()> {
+        let act = || TxnAct::Scan {
+            start: start.clone(),
+            end: end.clone(),
+            options: self.options(self.start_ts),
+        };
+        match self.session.call(&start, act).await? {
+            TxnReply::Pairs(pairs) if pairs.is_empty() => {}
+            other => self
+                .session
+                .port
+                .broken(format!("a scan that starts after its end returned {other:?}")),
+        }
+        Ok(())
     }
 
     /// Values of `keys`, with one request per region.
     async fn batch_get(&self, keys: &[String]) -> Attempted<Vec<Option<Bytes>>> {
-        let keys: Vec<Key> = keys.iter().map(|key| Key::from_user(key.as_bytes())).collect();
+        let keys: Vec<Key> = keys.iter().map(|key| self.mode.key(key)).collect();
         let (mut found, mut left, mut failures) = (Vec::new(), keys.clone(), 0);
         while !left.is_empty() {
             let options = self.options(self.start_ts);
@@ -173,93 +254,6 @@ impl Transaction {
             fate => carry_out(&self.session, locked, fate).await,
         }
     }
-
-    /// Locks the script's keys one after the other, reading each as it is locked.
-    pub(super) async fn read_locking(&mut self, script: &Script) -> Result<(), Stop> {
-        for (at, key) in script.reads.iter().enumerate() {
-            let (found, ts) = self.lock(Key::from_user(key.as_bytes())).await?;
-            note(&mut self.progress.borrow_mut().txn.reads[at], found.value.as_ref(), Some(ts));
-            self.session.pause(self.mode.pause).await;
-        }
-        Ok(())
-    }
-
-    /// Locks what is to be written and was not locked before.
-    pub(super) async fn lock_for_writes(&mut self, writes: &[Write]) -> Result<(), Stop> {
-        for write in writes {
-            let key = Key::from_user(write.key.as_bytes());
-            if !self.locked.contains(&key) {
-                self.lock(key).await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Locks a key; what is found there, and the time as of which it is the latest.
-    async fn lock(&mut self, key: Key) -> Result<(LockResult, Ts), Stop> {
-        let is_first_lock = self.locked.is_empty();
-        self.locked.push(key.clone());
-        let primary = self.primary.get_or_insert_with(|| key.clone()).clone();
-        let mut for_update_ts = self.start_ts.max(self.for_update_ts);
-        let mut failures = 0;
-        loop {
-            let command = self.lock_command(&key, &primary, for_update_ts, is_first_lock)?;
-            let act = |_: &[Key], _: bool| TxnAct::Command(Command::PessimisticLock(command.clone()));
-            let answers = self.session.call_all(vec![key.clone()], act).await?;
-            let error = match answers.into_iter().next().expect("one key makes one request").result {
-                Ok(reply) => {
-                    let Output::PessimisticLocked(mut results) = output(reply) else {
-                        panic!("a pessimistic lock was answered with something else");
-                    };
-                    let found = results.pop().expect("one result for one key");
-                    let ts = for_update_ts.max(found.conflict_ts);
-                    self.for_update_ts = self.for_update_ts.max(ts);
-                    if is_first_lock {
-                        self.begin_heartbeats(primary);
-                    }
-                    // The record that overtook the lock may be of an async commit, one above what the placement driver gave. Built upon, the next
-                    // would be two above, and so on: above transactions yet to begin.
-                    if found.conflict_ts.is_some() {
-                        self.session.timestamp().await?;
-                    }
-                    return Ok((found, ts));
-                }
-                Err(error) => error,
-            };
-            failures += 1;
-            match &*error {
-                Error::WriteConflict { .. } => {
-                    self.session.back_off(0, "conflicts again and again").await?;
-                    for_update_ts = self.session.timestamp().await?;
-                }
-                Error::Locked(locked) => self.clear(locked, failures).await?,
-                _ => return Err(Stop::Failed(error.to_string())),
-            }
-        }
-    }
-
-    fn lock_command(&self, key: &Key, primary: &Key, for_update_ts: Ts, is_first_lock: bool) -> Result<PessimisticLock, Stop> {
-        let primary = primary.user().map_err(|error| Stop::Failed(error.to_string()))?;
-        Ok(PessimisticLock {
-            keys: vec![LockKey {
-                key: key.clone(),
-                should_not_exist: false,
-                is_shared: false,
-            }],
-            primary,
-            start_ts: self.start_ts,
-            ttl_ms: self.ttl_from_start(),
-            for_update_ts,
-            is_first_lock,
-            wait: self.mode.wait,
-            return_values: true,
-            check_existence: false,
-            lock_only_if_exists: false,
-            min_commit_ts: Ts(for_update_ts.0 + 1),
-            allow_conflict: self.mode.allow_conflict,
-            resource_group_tag: Bytes::new(),
-        })
-    }
 }
 
 fn values_of(keys: &[Key], found: &[(Key, Bytes)]) -> Vec<Option<Bytes>> {
@@ -267,7 +261,7 @@ fn values_of(keys: &[Key], found: &[(Key, Bytes)]) -> Vec<Option<Bytes>> {
     keys.iter().map(value).collect()
 }
 
-fn note(read: &mut Read, value: Option<&Bytes>, ts: Option<Ts>) {
-    read.value = value.map(|value| String::from_utf8_lossy(value).into_owned());
+pub(super) fn note(read: &mut Read, value: Option<&Bytes>, ts: Option<Ts>) {
+    read.value = value.map(|value| unpadded(value));
     read.ts = ts.map(|ts| ts.0);
 }

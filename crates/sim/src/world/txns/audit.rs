@@ -1,0 +1,95 @@
+//! Checks that a store never grants a pessimistic lock whose rollback it has acknowledged.
+//!
+//! A store remembers these rollbacks only in memory, so the check compares requests that one process handled between two
+//! restarts.
+
+use std::collections::BTreeMap;
+
+use base::Ts;
+use txn::{Command, Key};
+
+use crate::message::{TxnAct, TxnRequest, TxnResponse};
+use crate::world::{Failure, World};
+
+/// A store and the number of times that it has started.
+type Process = (u64, u64);
+
+/// One per client.
+#[derive(Default)]
+pub(super) struct LockAudit {
+    /// By request id.
+    pending: BTreeMap<u64, (Process, Pending)>,
+    /// The greatest acknowledged `for_update_ts`, by process, `start_ts` and key.
+    rolled_back: BTreeMap<(Process, Ts, Key), Ts>,
+}
+
+enum Pending {
+    Rollback {
+        keys: Vec<Key>,
+        start_ts: Ts,
+        for_update_ts: Ts,
+    },
+    LateLock {
+        key: Key,
+        start_ts: Ts,
+    },
+}
+
+impl World {
+    pub(super) fn audit_request(&mut self, client: u64, store: u64, request: &TxnRequest) {
+        let (TxnAct::Command(command), Some(slot)) = (&request.act, self.stores.get(&store)) else {
+            return;
+        };
+        let (process, audit) = ((store, slot.life), &mut self.txn_clients[client as usize].audit);
+        let pending = match command {
+            Command::PessimisticRollback {
+                keys,
+                start_ts,
+                for_update_ts,
+                ..
+            } => Pending::Rollback {
+                keys: keys.clone(),
+                start_ts: *start_ts,
+                for_update_ts: *for_update_ts,
+            },
+            Command::PessimisticLock(lock) => {
+                let start_ts = lock.start_ts;
+                let is_late = |key: &Key| audit.rolled_back.get(&(process, start_ts, key.clone())) >= Some(&lock.for_update_ts);
+                let Some(key) = command.keys().find(|key| is_late(key)).cloned() else {
+                    return;
+                };
+                self.counts.add("lock_requested_after_rollback");
+                Pending::LateLock { key, start_ts }
+            }
+            _ => return,
+        };
+        audit.pending.insert(request.id, (process, pending));
+    }
+
+    pub(super) fn audit_response(&mut self, client: u64, response: &TxnResponse) -> Result<(), Failure> {
+        let audit = &mut self.txn_clients[client as usize].audit;
+        let Some((process @ (store, life), pending)) = audit.pending.remove(&response.id) else {
+            return Ok(());
+        };
+        if response.result.is_err() || self.stores[&store].life != life {
+            return Ok(());
+        }
+        match pending {
+            Pending::Rollback {
+                keys,
+                start_ts,
+                for_update_ts,
+            } => {
+                for key in keys {
+                    let greatest = audit.rolled_back.entry((process, start_ts, key)).or_default();
+                    *greatest = for_update_ts.max(*greatest);
+                }
+                Ok(())
+            }
+            Pending::LateLock { key, start_ts } => Err(Failure::Promise {
+                client,
+                what: format!("store {store} locked {key:?} for transaction {start_ts} after the rollback of that lock"),
+            }),
+        }
+    }
+}
