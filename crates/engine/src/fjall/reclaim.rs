@@ -59,7 +59,9 @@ impl Skips {
 /// Watches the deletes in the active memtables from tick to tick.
 #[derive(Default)]
 pub struct Reclaimer {
-    deletes: u64,
+    /// The last flushed batch, which identifies the memtables, and their deletes.
+    seen: (u64, u64),
+    /// For how long a flush has been worthwhile.
     ticks: u32,
 }
 
@@ -78,10 +80,14 @@ impl Reclaimer {
 
     fn is_flush_due(&mut self, core: &Core) -> bool {
         let deletes = core.readers.memory().active.iter().map(|memtable| memtable.deletes()).sum();
-        let has_paused = std::mem::replace(&mut self.deletes, deletes) == deletes;
+        let current = (core.readers.version()[Cf::Default].flushed, deletes);
+        let has_paused = std::mem::replace(&mut self.seen, current) == current;
+        if has_paused {
+            return self.ticks > 0;
+        }
         let is_worthwhile = deletes >= FLUSH_DELETES || deleted_by_memtables(core) > core.config.memtable_size.0 / 16;
         self.ticks = if is_worthwhile { self.ticks + 1 } else { 0 };
-        is_worthwhile && (has_paused || self.ticks >= FLUSH_TICKS)
+        self.ticks >= FLUSH_TICKS
     }
 }
 
