@@ -45,6 +45,7 @@ mod memtable;
 mod merge;
 mod picker;
 mod prefix;
+mod puts;
 mod ranges;
 mod reclaim;
 mod record;

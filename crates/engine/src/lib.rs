@@ -216,6 +216,13 @@ pub struct Scrubbed {
 /// Longest key that an engine takes, in bytes. The empty key is not taken either: ours all begin with a prefix.
 pub const KEY_BYTES_MAX: usize = 65_000;
 
+/// The first byte of the commit records in [`Cf::Write`] that give a key a value. See [`Cursor::find_put`].
+pub const PUT_TAG: u8 = b'P';
+
+fn is_put(value: &[u8]) -> bool {
+    value.first() == Some(&PUT_TAG)
+}
+
 fn check_key(key: &[u8]) -> Result<()> {
     if (1..=KEY_BYTES_MAX).contains(&key.len()) {
         return Ok(());
@@ -396,6 +403,14 @@ pub trait Cursor: Send {
 
     /// A hint before the first move: the range is read once, forward, and should not displace other data from the block cache.
     fn bypass_cache(&mut self) {}
+
+    /// Searches [`Cf::Write`] from `key` on, in a direction, for a value that starts with [`PUT_TAG`]. Does not move the cursor.
+    ///
+    /// Returns `None` if the rest of the range has no such value. Otherwise there is none before the returned key, which need
+    /// not exist: an engine may give up at any point, or return `key` at once.
+    fn find_put(&self, key: &[u8], _forward: bool) -> Result<Option<Bytes>> {
+        Ok(Some(Bytes::copy_from_slice(key)))
+    }
 
     /// Repeats `next` or `prev` and lends each pair to `visit`, until it returns false or the range ends. An engine can do this
     /// without copying the pairs.

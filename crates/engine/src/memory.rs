@@ -430,6 +430,9 @@ impl Snapshot for MemSnapshot {
     }
 }
 
+/// The pairs that [`Cursor::find_put`] passes at most.
+const PUT_SEARCH_PAIRS: usize = 8;
+
 enum Place {
     Fresh,
     At(Bytes),
@@ -508,6 +511,28 @@ impl Cursor for MemCursor {
         };
         let found = self.find((Bound::Included(&self.start), upper), true)?;
         Ok(self.place(found))
+    }
+
+    /// Gives up early, so that tests cover both outcomes.
+    fn find_put(&self, key: &[u8], forward: bool) -> Result<Option<Bytes>> {
+        let mut probe = MemCursor {
+            view: self.view.clone(),
+            cf: self.cf,
+            start: self.start.clone(),
+            end: self.end.clone(),
+            place: Place::Fresh,
+        };
+        let mut pair = if forward {
+            probe.seek(key)?
+        } else {
+            probe.seek_for_prev(key)?
+        };
+        for _ in 0..PUT_SEARCH_PAIRS {
+            if pair.as_ref().is_some_and(|(_, value)| !crate::is_put(value)) {
+                pair = if forward { probe.next()? } else { probe.prev()? };
+            }
+        }
+        Ok(pair.map(|(key, _)| key))
     }
 }
 

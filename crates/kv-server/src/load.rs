@@ -370,6 +370,10 @@ impl Cursor for Walk {
         self.inner.bypass_cache();
     }
 
+    fn find_put(&self, key: &[u8], forward: bool) -> EngineResult<Option<Bytes>> {
+        self.inner.find_put(key, forward)
+    }
+
     fn walk(&mut self, forward: bool, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> EngineResult<()> {
         self.inner.walk(forward, &mut |key, value| {
             self.loads.note(self.region, key, key.len() + value.len(), true);

@@ -58,14 +58,7 @@ impl TreeCursor {
     /// Moves to the first pair from `from` on, in a direction.
     fn enter(&mut self, from: Bound<&[u8]>, forward: bool) -> Result<()> {
         self.at = At::Past;
-        let mut span = self.span.clone();
-        match (from, forward) {
-            (Bound::Unbounded, _) => {}
-            (Bound::Included(key), true) => span.start = span.start.max(Bytes::copy_from_slice(key)),
-            (Bound::Excluded(key), true) => span.start = span.start.max(successor(key)),
-            (Bound::Included(key), false) => span.end = span.end.min(successor(key)),
-            (Bound::Excluded(key), false) => span.end = span.end.min(Bytes::copy_from_slice(key)),
-        }
+        let span = self.span_from(from, forward);
         if !span.is_empty() {
             let access = if forward { self.forward_access } else { Access::Reverse };
             let mut merge = self.place.merge(self.cf, &span, access)?;
@@ -74,6 +67,19 @@ impl TreeCursor {
             }
         }
         Ok(())
+    }
+
+    /// The part of the range from `from` on, in a direction.
+    fn span_from(&self, from: Bound<&[u8]>, forward: bool) -> Span {
+        let mut span = self.span.clone();
+        match (from, forward) {
+            (Bound::Unbounded, _) => {}
+            (Bound::Included(key), true) => span.start = span.start.max(Bytes::copy_from_slice(key)),
+            (Bound::Excluded(key), true) => span.start = span.start.max(successor(key)),
+            (Bound::Included(key), false) => span.end = span.end.min(successor(key)),
+            (Bound::Excluded(key), false) => span.end = span.end.min(Bytes::copy_from_slice(key)),
+        }
+        span
     }
 
     /// Moves to the following pair in a direction.
@@ -151,6 +157,11 @@ impl Cursor for TreeCursor {
 
     fn bypass_cache(&mut self) {
         self.forward_access = Access::Uncached;
+    }
+
+    fn find_put(&self, key: &[u8], forward: bool) -> Result<Option<Bytes>> {
+        assert_eq!(self.cf, Cf::Write, "only the write column family has put records");
+        self.place.find_put(self.span_from(Bound::Included(key), forward), forward)
     }
 
     fn walk(&mut self, forward: bool, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> Result<()> {

@@ -3,7 +3,7 @@
 //! Keys are found by their hash, and put in order only for those who walk over them. Most copies of a region are never read, and
 //! most lookups are of one key: then a write is an append, and the keys are sorted once, all together, when they become a table.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{BuildHasher, Hasher};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::{Bytes, BytesMut};
 use hashbrown::HashTable;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::span::Span;
@@ -61,6 +61,8 @@ pub struct Memtable {
     /// The first so many slots, by their keys. Its lock is taken before the other.
     order: RwLock<BTreeMap<Bytes, u32>>,
     walks: AtomicU32,
+    /// The keys of the first so many `put_slots`, sorted when a search needs them. Its lock is taken before that of `entries`.
+    put_order: Mutex<(usize, BTreeSet<Bytes>)>,
 }
 
 #[derive(Default)]
@@ -73,6 +75,8 @@ struct Entries {
     deleted_slots: Vec<u32>,
     /// The size of the values in this memtable that were deleted again.
     deleted_bytes: u64,
+    /// The slots that got a [put record](crate::PUT_TAG) in the write column family.
+    put_slots: Vec<u32>,
     /// Hash of a key and its slot.
     by_hash: HashTable<(u32, u32)>,
     /// The hashes of the [prefixes](prefix) of the keys.
@@ -119,6 +123,7 @@ impl Default for Memtable {
             entries: RwLock::default(),
             order: RwLock::default(),
             walks: AtomicU32::new(0),
+            put_order: Mutex::default(),
         }
     }
 }
@@ -185,6 +190,22 @@ impl Memtable {
             .prefixes
             .find(spread(hash), |other| *other == hash)
             .is_some()
+    }
+
+    /// Returns the first key of `span`, in a direction, that has ever had a [put record](crate::PUT_TAG) in this memtable.
+    pub fn find_put(&self, span: &Span, forward: bool) -> Option<Bytes> {
+        if span.is_empty() {
+            return None;
+        }
+        let (sorted, order) = &mut *self.put_order.lock();
+        let entries = self.entries.read();
+        let new = entries.put_slots[*sorted..].iter();
+        let new: Vec<_> = new.map(|slot| entries.slots[*slot as usize].key.clone()).collect();
+        drop(entries);
+        *sorted += new.len();
+        order.extend(new);
+        let mut keys = order.range::<[u8], _>(<(_, _)>::from(span.bounds()));
+        if forward { keys.next() } else { keys.next_back() }.cloned()
     }
 
     /// Lends the last state of each key to `visit`, in key order. This blocks writers, so the memtable must be sealed.
@@ -297,6 +318,9 @@ impl Entries {
         let slot = self.find(hash, op.key());
         if value.is_none() {
             self.count_delete(slot);
+        }
+        if op.cf() == Cf::Write && value.as_deref().is_some_and(crate::is_put) {
+            self.put_slots.push(slot.unwrap_or(self.slots.len()) as u32);
         }
         let older = match slot {
             Some(slot) => Some(std::mem::replace(&mut self.slots[slot].newest, newest)),

@@ -12,7 +12,7 @@ use super::merge::Merge;
 use super::span::Span;
 use super::sst::{Access, key_hash};
 use super::version::Version;
-use super::{Core, prefix};
+use super::{Core, prefix, puts};
 use crate::{Cf, Cursor, Result, Snapshot};
 
 /// What a new reader gets. The lock is never held during I/O.
@@ -98,6 +98,11 @@ impl Place {
             rows.keep(family.generation, cf, key, &value);
             hand_out(&value)
         }))
+    }
+
+    /// See [`puts::find`].
+    pub fn find_put(&self, span: Span, forward: bool) -> Result<Option<Bytes>> {
+        puts::find(&self.data.memory, &self.data.version[Cf::Write], span, forward)
     }
 
     /// Starts reading `span`, which must not be empty.

@@ -162,6 +162,11 @@ impl Cursor for RegionCursor {
         self.inner.bypass_cache();
     }
 
+    fn find_put(&self, key: &[u8], forward: bool) -> EngineResult<Option<Bytes>> {
+        let found = keys::with_data_key(key, |key| self.inner.find_put(key, forward))?;
+        Ok(found.as_ref().map(keys::region_key))
+    }
+
     fn walk(&mut self, forward: bool, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> EngineResult<()> {
         self.inner.walk(forward, &mut |key, value| visit(&key[1..], value))
     }

@@ -10,7 +10,7 @@ use engine::kv::SnapshotRef;
 use engine::{Cf, Cursor};
 
 use super::reader::{self, Versions};
-use super::scan::NEAR;
+use super::scan::{EMPTY_KEYS_MAX, NEAR, skip_keys_without_put};
 use super::values::LongValues;
 use super::{ReadOptions, Scan};
 use crate::error::{Error, Result};
@@ -22,6 +22,8 @@ use crate::write::{Write, WriteKind};
 const STEPS_MAX: usize = 4096;
 /// The cost of opening a cursor or seeking, in steps.
 const SEEK_STEPS: usize = 16;
+/// The cost of a search for the next put record.
+const SKIP_STEPS: usize = 256;
 
 /// Receives a user key, its value and its commit timestamp. Returns false to pause the scan.
 ///
@@ -59,6 +61,8 @@ struct Resolver {
     /// The current key, encoded, and the number of its records so far.
     key: Vec<u8>,
     key_records: usize,
+    /// The keys that were started since the last pair or skip.
+    empty_keys: usize,
     /// The remaining records of the current key do not matter.
     is_resolved: bool,
     /// In a reverse scan, the commit timestamp of the newest version so far. Its record is in `candidate_record`.
@@ -84,6 +88,7 @@ impl BatchScanner {
             scan,
             key: Vec::new(),
             key_records: 0,
+            empty_keys: 0,
             is_resolved: false,
             candidate: None,
             candidate_record: Vec::new(),
@@ -132,6 +137,7 @@ impl OpenRange {
     fn new(start: &[u8], end: &[u8], resolver: &mut Resolver) -> Result<OpenRange> {
         resolver.spend(SEEK_STEPS);
         resolver.key.clear();
+        resolver.empty_keys = 0;
         resolver.values = LongValues::new(resolver.scan.reverse);
         let open = |cf| resolver.snapshot.cursor(cf, start, end);
         let mut range = OpenRange {
@@ -190,7 +196,8 @@ impl OpenRange {
         }
     }
 
-    /// Resolves the current key with a point lookup, and seeks past its records.
+    /// Resolves the current key with a point lookup, and seeks past its records. After many keys without a value, also
+    /// skips the following ones.
     fn skip_key(&mut self, resolver: &mut Resolver, visit: &mut Visit) -> Result<()> {
         resolver.spend(SEEK_STEPS);
         let key = resolver.current_key();
@@ -202,10 +209,15 @@ impl OpenRange {
                 resolver.emit_record(commit_ts, &write.encode(), visit)?;
             }
         }
-        let sought = match resolver.scan.reverse {
+        let mut sought = match resolver.scan.reverse {
             true => self.records.seek_for_prev(key.encoded())?,
             false => self.records.seek(&key.versions_end())?,
         };
+        if resolver.empty_keys > EMPTY_KEYS_MAX {
+            resolver.empty_keys = 0;
+            resolver.spend(SKIP_STEPS);
+            sought = skip_keys_without_put(&mut *self.records, sought, resolver.scan, &resolver.options)?;
+        }
         self.next_record = sought.map_or(NextRecord::None, |(versioned, record)| NextRecord::Pending(versioned, record));
         Ok(())
     }
@@ -266,13 +278,14 @@ impl Resolver {
                 self.emit_record(commit_ts, record, visit)?;
             }
         }
-        Ok(self.key_records > NEAR)
+        Ok(self.key_records > NEAR || self.empty_keys > EMPTY_KEYS_MAX)
     }
 
     #[inline]
     fn start_key(&mut self, key: &[u8]) {
         key.clone_into(&mut self.key);
         (self.key_records, self.is_resolved) = (0, false);
+        self.empty_keys += 1;
     }
 
     fn current_key(&self) -> Key {
@@ -320,7 +333,7 @@ impl Resolver {
     #[inline]
     fn emit(&mut self, value: &[u8], commit_ts: Ts, visit: &mut Visit) -> Result<()> {
         decode_key(&self.key, &mut self.scratch).ok_or(Error::Damaged { what: "key" })?;
-        self.has_emitted = true;
+        (self.has_emitted, self.empty_keys) = (true, 0);
         if !visit(&self.scratch, if self.scan.key_only { &[] } else { value }, commit_ts) {
             self.steps_left = 0;
         }
@@ -505,6 +518,23 @@ mod tests {
         let whole = vec![(Bytes::new(), Bytes::new())];
         let mut scanner = BatchScanner::new(snapshot(&deleted, &[]), whole, Scan::default(), ReadOptions::snapshot(Ts(9)));
         let mut read = || scanner.read(&mut |_, _, _| panic!("all keys are deleted")).expect("no locks");
-        assert_eq!([read(), read()], [true, false]);
+        assert!(read());
+        while read() {}
+        assert!(scanner.records() < STEPS_MAX as u64 / 2, "most keys are skipped");
+    }
+
+    #[test]
+    fn a_scanner_skips_most_keys_that_have_only_a_delete() {
+        let deleted: Vec<_> = (0..1_000).map(|number| (number, 5, 2, 1)).collect();
+        let snapshot = snapshot(&deleted, &[]);
+        for reverse in [false, true] {
+            let scan = Scan {
+                reverse,
+                key_only: false,
+            };
+            let mut scanner = Scanner::new(&*snapshot, b"", b"", scan, ReadOptions::snapshot(Ts(9))).expect("memory");
+            let visited = std::iter::from_fn(|| scanner.next().expect("memory")).count();
+            assert!(visited < 500, "{visited} keys");
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! [`Scanner`]: the keys of a range at one timestamp, in order.
 
-use base::Ts;
+use base::{Ts, codec};
 use bytes::Bytes;
 use engine::kv::RegionSnapshot;
 use engine::{Cf, Cursor};
@@ -25,6 +25,9 @@ pub struct Scan {
 /// So many unwanted records in a row are stepped over before a seek: an engine's seek costs as much as a few dozen steps.
 pub(super) const NEAR: usize = if cfg!(test) { 1 } else { 16 };
 
+/// After this many consecutive keys without a value, a scan asks the engine for the next key that may have one.
+pub(super) const EMPTY_KEYS_MAX: usize = if cfg!(test) { 1 } else { 32 };
+
 /// Walks the families lock and write side by side.
 pub struct Scanner<'a> {
     snapshot: &'a dyn RegionSnapshot,
@@ -38,6 +41,8 @@ pub struct Scanner<'a> {
     /// Where `locks` stands.
     lock: Option<(Key, Bytes)>,
     values: LongValues,
+    /// The consecutive keys without a value since the last skip.
+    empty_keys: usize,
 }
 
 struct Record {
@@ -68,6 +73,7 @@ impl<'a> Scanner<'a> {
             locks,
             lock: None,
             values: LongValues::new(scan.reverse),
+            empty_keys: 0,
         };
         scanner.step_record()?;
         scanner.step_lock()?;
@@ -75,6 +81,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// The next key of which anything is stored, with its value, if it has one: so callers can let others go between many deleted keys.
+    /// Keys without a value may be left out.
     /// `Error::Locked` in its place if a lock hides it; the scan may go on behind it.
     #[allow(clippy::should_implement_trait)] // Errors end it, but callers may want to stop at a locked key, so an iterator misleads.
     pub fn next(&mut self) -> Result<Option<(Key, Result<Option<Found>>)>> {
@@ -84,6 +91,16 @@ impl<'a> Scanner<'a> {
             found => found,
         };
         self.pass(&key)?;
+        self.empty_keys = if matches!(found, Ok(None)) { self.empty_keys + 1 } else { 0 };
+        if self.empty_keys > EMPTY_KEYS_MAX {
+            self.empty_keys = 0;
+            let at = self
+                .record
+                .take()
+                .map(|record| (record.key.at(record.commit_ts), record.bytes));
+            let next = skip_keys_without_put(&mut *self.records, at, self.scan, &self.options)?;
+            self.stand(next)?;
+        }
         Ok(Some((key, found)))
     }
 
@@ -226,6 +243,35 @@ impl<'a> Scanner<'a> {
         }
         Ok(())
     }
+}
+
+/// Moves `records` past keys that have no put record, and returns the record at which it is then. `at` is its current record,
+/// which must be the first of its key in the direction of the scan.
+pub(super) fn skip_keys_without_put(
+    records: &mut dyn Cursor,
+    at: Option<(Bytes, Bytes)>,
+    scan: Scan,
+    options: &ReadOptions,
+) -> Result<Option<(Bytes, Bytes)>> {
+    // A newer delete is a conflict at this isolation level.
+    let Some((versioned, _)) = at.as_ref().filter(|_| options.isolation != Isolation::ReadCommittedCheckTs) else {
+        return Ok(at);
+    };
+    let Some(found) = records.find_put(versioned, !scan.reverse)? else {
+        return Ok(None);
+    };
+    // The scan must see all records of the key that was found, because a delete can hide its put.
+    let target = match codec::encoded_prefix_len(&found).map(|len| found.slice(..len)) {
+        Some(key) if versioned.starts_with(&key) => return Ok(at),
+        Some(key) if scan.reverse => Key::from_encoded(key).versions_end(),
+        Some(key) => key,
+        None => found,
+    };
+    Ok(if scan.reverse {
+        records.seek_for_prev(&target)?
+    } else {
+        records.seek(&target)?
+    })
 }
 
 fn step(cursor: &mut dyn Cursor, reverse: bool) -> engine::Result<Option<(Bytes, Bytes)>> {

@@ -18,6 +18,7 @@ use lsm_tree::{CompressionType, Table};
 use super::block::{BlockCursor, Handle, Index};
 use super::file::{BlockFile, Window};
 use super::{PREFIX_PROPERTY, sst_error};
+use crate::fjall::puts::PutFreeRanges;
 use crate::fjall::span::Span;
 use crate::{Error, Result};
 
@@ -39,6 +40,7 @@ pub struct Sst {
     pub deleted_bytes: AtomicU64,
     /// This file's tombstones were added to the `deleted_bytes` of older files.
     pub has_counted_deletes: AtomicBool,
+    pub put_free: PutFreeRanges,
     pub(super) file: BlockFile,
     pub(super) metadata: Handle,
     pub(super) index: Root,
@@ -97,6 +99,7 @@ impl Sst {
             highest_seqno: table.get_highest_seqno(),
             deleted_bytes: AtomicU64::new(0),
             has_counted_deletes: AtomicBool::new(false),
+            put_free: PutFreeRanges::default(),
             file,
             metadata: handle(sections.metadata),
             index: root(sections.tli, index_compression, sections.index.is_some()),
@@ -121,6 +124,7 @@ impl Sst {
             highest_seqno: 0,
             deleted_bytes: AtomicU64::new(0),
             has_counted_deletes: AtomicBool::new(false),
+            put_free: PutFreeRanges::default(),
             file,
             metadata: Handle::default(),
             index: Root {
