@@ -93,7 +93,11 @@ async fn must_hold(cluster: &Cluster, wanted: std::ops::RangeInclusive<usize>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn answers_that_nobody_takes_have_a_bound() {
-    let cluster = Cluster::one(&[]);
+    // A split by load would invalidate the epoch in the requests.
+    let config = tempfile::NamedTempFile::new().expect("a temporary file");
+    let no_load_splits = "[server]\nsplit-qps = 0\nsplit-byte-rate = \"0B\"\nsplit-cpu = 0\n";
+    std::fs::write(config.path(), no_load_splits).expect("write");
+    let cluster = Cluster::one(&["--config", &config.path().display().to_string()]);
     let client = client_of(&cluster).await;
     let (address, scan) = fill(&client).await;
     let mut other = TikvClient::new(connect(&address).await).max_decoding_message_size(usize::MAX);
