@@ -176,7 +176,7 @@ pub async fn restore(global: &Args, out: &mut Output<impl Write>, args: &Restore
             ("resumed_files", plan.resumed_files.into()),
             ("new_keyspaces", plan.new_keyspaces.clone().into()),
             ("changed_rules", plan.changed_rules.clone().into()),
-            ("down", plan.down_stores.clone().into()),
+            ("down_stores", plan.down_stores.clone().into()),
             ("bytes_per_store", bytes(out, plan.bytes_per_store)),
         ]);
         print_plan(&plan);

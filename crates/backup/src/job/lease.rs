@@ -58,7 +58,7 @@ struct State {
 }
 
 impl<'a> Lease<'a> {
-    /// Runs `work` as a job on `spans`, and records its result. Fails with [`Error::Busy`] if a conflicting job keeps running.
+    /// Runs `work` as a job on `spans`, and records its result. Fails with [`Error::Busy`] if a conflicting job is running.
     pub async fn hold<T, E>(
         connections: &'a Connections,
         kind: &str,
@@ -163,7 +163,7 @@ impl<'a> Lease<'a> {
 
     /// Also takes an expired lease again, unless another job has taken the keys over.
     async fn acquire(&self, timeout: Duration) -> Result<()> {
-        let deadline = MonoTime::now() + timeout;
+        let (deadline, mut awaited) = (MonoTime::now() + timeout, None::<Job>);
         loop {
             let (job, has_begun) = {
                 let state = self.state.lock();
@@ -173,7 +173,13 @@ impl<'a> Lease<'a> {
             if has_begun && jobs.running.iter().chain(&jobs.unfinished).all(|other| other.id != job.id) {
                 return Err(Error::LeaseLost);
             }
-            match jobs.running.into_iter().find(|other| conflict(&job, other)) {
+            // Waiting is only for a killed command. Running right after a live one would replace the result that it reports.
+            let mut records = jobs.running.iter().chain(&jobs.succeeded);
+            if let Some(Job { kind, subject, .. }) = awaited.take_if(|old| records.any(|new| new.id == old.id && new != old)) {
+                return Err(Error::Busy { kind, subject });
+            }
+            awaited = jobs.running.into_iter().find(|other| conflict(&job, other));
+            match awaited.clone() {
                 Some(_) if has_begun => return Err(Error::LeaseLost),
                 Some(Job { kind, subject, .. }) if MonoTime::now() >= deadline => return Err(Error::Busy { kind, subject }),
                 Some(_) => {}
