@@ -14,9 +14,9 @@
 mod config;
 pub mod disk;
 mod filter;
-mod fjall;
 pub mod keys;
 pub mod kv;
+mod lsm;
 mod memory;
 mod metrics;
 pub mod nowait;
@@ -37,7 +37,7 @@ pub use self::rocksdb::RocksEngine;
 pub use config::{Compression, EngineConfig, Kind};
 use disk::Disk;
 pub use filter::{Filter, Pass};
-pub use fjall::FjallEngine;
+pub use lsm::FjallEngine;
 pub use memory::{Fault, MemEngine};
 
 /// Opens the engine that keeps the data in `dir`, or makes one of the kind that `config` names.
@@ -48,7 +48,7 @@ pub fn open(dir: &Path, config: &EngineConfig) -> Result<Arc<dyn Engine>> {
 /// As [`open`], on a disk that is shared with other writers. RocksDB does not use `disk`.
 pub fn open_on(disk: &Disk, dir: &Path, config: &EngineConfig) -> Result<Arc<dyn Engine>> {
     // The file in which RocksDB names its list of tables.
-    let kind = match (dir.join("CURRENT").exists(), dir.join(fjall::FORMAT_FILE).exists()) {
+    let kind = match (dir.join("CURRENT").exists(), dir.join(lsm::FORMAT_FILE).exists()) {
         (true, false) => Kind::RocksDb,
         (false, true) => Kind::Fjall,
         _ => config.kind,

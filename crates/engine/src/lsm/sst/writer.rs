@@ -14,7 +14,7 @@ use super::block::{BlockBuilder, Handle};
 use super::file::HEADER_BYTES;
 use super::{PREFIX_PROPERTY, key_hash};
 use crate::disk::Disk;
-use crate::fjall::prefix;
+use crate::lsm::prefix;
 use crate::writeback;
 
 /// The keys of a block between two that are stored without prefix compression. A lookup decodes half of them on average.

@@ -8,8 +8,8 @@ use std::sync::atomic::Ordering;
 
 use super::writer::Writer;
 use super::{Files, Sst, tables_dir};
-use crate::fjall::dir::Dir;
-use crate::fjall::prefix;
+use crate::lsm::dir::Dir;
+use crate::lsm::prefix;
 use crate::{Cf, Error, Result};
 
 /// An SST holds at most this many times its target size of uncompressed data, which limits the size of its Bloom filter.

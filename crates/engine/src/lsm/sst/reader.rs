@@ -18,8 +18,8 @@ use lsm_tree::{CompressionType, Table};
 use super::block::{BlockCursor, Handle, Index};
 use super::file::{BlockFile, Window};
 use super::{PREFIX_PROPERTY, sst_error};
-use crate::fjall::puts::PutFreeRanges;
-use crate::fjall::span::Span;
+use crate::lsm::puts::PutFreeRanges;
+use crate::lsm::span::Span;
 use crate::{Error, Result};
 
 /// A cursor reads ahead once it has passed this many blocks.
