@@ -1,4 +1,4 @@
-//! Many requests on one stream to a store (`BatchCommands`), matched to their answers by request id.
+//! Multiplexes requests over one `BatchCommands` stream to a store, and matches responses by request ID.
 
 use std::collections::{HashMap, VecDeque};
 use std::future::Future;
@@ -14,27 +14,28 @@ use tokio::sync::{mpsc, oneshot};
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use crate::error::{NeverSent, is_refusal};
+use crate::error::{NeverSent, is_rejection};
 
-/// Requests that wait to be put on the stream; further callers wait to be let in.
+/// The capacity of the send queue. Further callers wait for a slot.
 const WAITING_MAX: usize = 4096;
-/// Requests sent in one message. What came together leaves together; nothing waits for a clock.
+/// The maximum number of requests in one message. A batch takes what is already queued and never waits for a timer.
 const BATCH_MAX: usize = 128;
-/// And their bytes: well below what stores take in one message, 16 MiB. A request with more does not go on a stream, which it could end for all.
+/// The maximum size of one message, well below the stores' 16 MiB limit. A larger request is sent as a unary RPC, because it
+/// could end the stream for all callers.
 pub(crate) const BATCH_BYTES_MAX: usize = 4 << 20;
 
 type Command = batch_request::request::Cmd;
-type CommandAnswer = batch_response::response::Cmd;
-type Waiter = oneshot::Sender<Result<CommandAnswer, Status>>;
+type CommandResponse = batch_response::response::Cmd;
+type Waiter = oneshot::Sender<Result<CommandResponse, Status>>;
 
-/// A request on its way to the stream. Who waits for one that is dropped knows that it was never sent.
+/// A queued request. If it is dropped, its caller knows that it was never sent.
 struct Entry {
     command: Command,
     bytes: usize,
     waiter: Waiter,
 }
 
-/// Requests that were sent and have no answer yet; or why the stream is over: then all were told, and whoever is added is.
+/// The requests that await a response, or the status that ended the stream. All current and later waiters receive that status.
 struct InFlight(Mutex<Result<HashMap<u64, Waiter>, Status>>);
 
 impl InFlight {
@@ -57,21 +58,22 @@ impl InFlight {
         self.0.lock().as_mut().ok()?.remove(&id)
     }
 
-    /// What ended the stream may be one request that the store refuses, or one answer that is too large here. The others were served, or may be.
+    /// Fails all waiters. One rejected request or oversized response can end the stream, but the other requests may have been
+    /// executed, so they must not see a rejection.
     fn end(&self, status: Status) {
-        let ended = match is_refusal(&status) {
+        let ended = match is_rejection(&status) {
             true => Status::unavailable(format!("another request ended the stream: {}", status.message())),
             false => status.clone(),
         };
         let waiters = std::mem::replace(&mut *self.0.lock(), Err(ended.clone())).unwrap_or_default();
-        // One alone is the one that is meant.
-        let told = if waiters.len() == 1 { status } else { ended };
+        // A single waiter must be the cause.
+        let reported = if waiters.len() == 1 { status } else { ended };
         for waiter in waiters.into_values() {
-            drop(waiter.send(Err(told.clone())));
+            drop(waiter.send(Err(reported.clone())));
         }
     }
 
-    /// For whom was never sent.
+    /// Returns the error for a request that was never sent.
     fn never_sent(&self) -> Status {
         let ended = self.0.lock().as_ref().err().cloned();
         let ended = ended.unwrap_or_else(|| Status::unavailable("the stream of batched requests ended"));
@@ -81,7 +83,7 @@ impl InFlight {
     }
 }
 
-/// One stream. When it breaks every caller on it gets the error, and [`BatchStream::is_over`] says so from then on.
+/// A `BatchCommands` stream. When it breaks, every caller gets the error and [`BatchStream::is_over`] returns true.
 pub(crate) struct BatchStream {
     waiting: mpsc::Sender<Entry>,
     in_flight: Arc<InFlight>,
@@ -100,9 +102,10 @@ impl BatchStream {
         self.in_flight.0.lock().is_err()
     }
 
-    /// Sends a command that takes so many bytes. Unless too many wait, it does so too before this returns: what is awaited then is small.
-    pub fn call(self: Arc<Self>, command: Command, bytes: usize) -> impl Future<Output = Result<CommandAnswer, Status>> + Send {
-        let (waiter, answer) = oneshot::channel();
+    /// Sends a command of `bytes` bytes. Unless the queue is full, the command is queued before this returns, which keeps the
+    /// future small.
+    pub fn call(self: Arc<Self>, command: Command, bytes: usize) -> impl Future<Output = Result<CommandResponse, Status>> + Send {
+        let (waiter, response) = oneshot::channel();
         let entry = Entry { command, bytes, waiter };
         let outside = match self.waiting.try_send(entry) {
             Err(TrySendError::Full(entry)) => Some(Box::new(entry)),
@@ -110,10 +113,10 @@ impl BatchStream {
         };
         async move {
             if let Some(entry) = outside {
-                // Where nobody takes it, its answer ends too.
+                // If the queue is closed, the entry is dropped and the receiver below fails.
                 let _sent = Box::pin(self.waiting.send(*entry)).await;
             }
-            answer.await.unwrap_or_else(|_| Err(self.in_flight.never_sent()))
+            response.await.unwrap_or_else(|_| Err(self.in_flight.never_sent()))
         }
     }
 }
@@ -124,20 +127,20 @@ async fn run(mut client: TikvClient<Channel>, requests: mpsc::Receiver<Entry>, i
         Some((batch, outgoing))
     });
     let ended = match client.batch_commands(outgoing).await {
-        Ok(answers) => receive(answers.into_inner(), &in_flight).await,
+        Ok(responses) => receive(responses.into_inner(), &in_flight).await,
         Err(status) => status,
     };
     in_flight.end(ended);
 }
 
-/// What is sent. Polled by the connection whenever it can send, so that requests gather while it cannot.
+/// The sending half. The connection polls it when it can send, so requests accumulate under backpressure.
 struct Outgoing {
     requests: mpsc::Receiver<Entry>,
-    /// Taken from the queue and not sent yet. Kept, as room for many requests is more than what one costs.
+    /// Requests that were dequeued but not yet sent. The buffer is reused, because allocating it costs more than a request.
     taken: VecDeque<Entry>,
     in_flight: Arc<InFlight>,
     next_id: u64,
-    /// Whether the last request had company.
+    /// True if the last request was concurrent with others.
     is_busy: bool,
 }
 
@@ -170,7 +173,7 @@ impl Outgoing {
         batch.request_ids.reserve(self.taken.len());
         let mut bytes = 0;
         while let Some(entry) = self.taken.pop_front() {
-            // Who gave up meanwhile is not sent for.
+            // Skip requests that were cancelled.
             if entry.waiter.is_closed() {
                 continue;
             }
@@ -190,8 +193,8 @@ impl Outgoing {
     }
 }
 
-/// Goes behind the tasks that are ready to run. Callers that were answered together come again together, but the first of them wakes whoever
-/// sends, and that runs next. Unlike tokio's `yield_now` this makes no system call.
+/// Yields to the tasks that are ready to run. Callers whose responses arrived together send again together, but the first of them
+/// wakes the sender, which would run next with a batch of one. Unlike tokio's `yield_now`, this makes no system call.
 pub(crate) async fn let_others_run() {
     let mut has_yielded = false;
     let turn = std::future::poll_fn(|cx| {
@@ -204,15 +207,15 @@ pub(crate) async fn let_others_run() {
     turn.await;
 }
 
-/// Hands out answers until the stream ends; returns why it did.
-async fn receive(mut answers: Streaming<tikvpb::BatchCommandsResponse>, in_flight: &InFlight) -> Status {
+/// Delivers responses until the stream ends, and returns the reason.
+async fn receive(mut responses: Streaming<tikvpb::BatchCommandsResponse>, in_flight: &InFlight) -> Status {
     loop {
-        match answers.message().await {
+        match responses.message().await {
             Ok(Some(batch)) => {
-                for (id, answer) in batch.request_ids.into_iter().zip(batch.responses) {
+                for (id, response) in batch.request_ids.into_iter().zip(batch.responses) {
                     let Some(waiter) = in_flight.take(id) else { continue };
-                    let answer = answer.cmd.ok_or_else(|| Status::internal("an empty response"));
-                    drop(waiter.send(answer));
+                    let response = response.cmd.ok_or_else(|| Status::internal("an empty response"));
+                    drop(waiter.send(response));
                 }
             }
             Ok(None) => return Status::unavailable("the store ended the stream of batched requests"),
@@ -226,7 +229,7 @@ mod tests {
     use super::*;
     use crate::error::was_not_sent;
 
-    fn waiter() -> (Waiter, oneshot::Receiver<Result<CommandAnswer, Status>>) {
+    fn waiter() -> (Waiter, oneshot::Receiver<Result<CommandResponse, Status>>) {
         oneshot::channel()
     }
 
@@ -236,15 +239,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_waits_leaves_together_with_ids_in_order() {
+    async fn queued_requests_share_a_batch_with_ordered_ids() {
         let in_flight = InFlight::new();
         let (sender, requests) = mpsc::channel(8);
         let mut kept = Vec::new();
         for gives_up in [false, true, false] {
-            let (waiter, answer) = waiter();
+            let (waiter, response) = waiter();
             sender.send(entry(1, waiter)).await.expect("room");
             if !gives_up {
-                kept.push(answer);
+                kept.push(response);
             }
         }
         let mut outgoing = Outgoing::new(requests, in_flight);
@@ -261,9 +264,9 @@ mod tests {
         let (sender, requests) = mpsc::channel(8);
         let mut kept = Vec::new();
         for mib in [1, 2, 2, 5, 1] {
-            let (waiter, answer) = waiter();
+            let (waiter, response) = waiter();
             sender.send(entry(mib << 20, waiter)).await.expect("room");
-            kept.push(answer);
+            kept.push(response);
         }
         drop(sender);
         let mut outgoing = Outgoing::new(requests, in_flight);
@@ -275,27 +278,27 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_that_is_over_tells_everybody_then_and_later() {
+    async fn closed_stream_fails_current_and_later_waiters() {
         let in_flight = InFlight::new();
         let (early, early_answer) = waiter();
         let (other, other_answer) = waiter();
         in_flight.add(1, early);
         in_flight.add(2, other);
-        // One of them was refused, and nobody knows which.
+        // One request was rejected, but it is unknown which.
         in_flight.end(Status::out_of_range("too large"));
         let (late, late_answer) = waiter();
         in_flight.add(3, late);
-        for answer in [early_answer, other_answer, late_answer] {
-            let told = answer.await.expect("told").expect_err("over");
-            assert!(!is_refusal(&told) && !was_not_sent(&told), "{told}");
-            assert!(told.message().ends_with("too large"), "{told}");
+        for response in [early_answer, other_answer, late_answer] {
+            let reported = response.await.expect("told").expect_err("over");
+            assert!(!is_rejection(&reported) && !was_not_sent(&reported), "{reported}");
+            assert!(reported.message().ends_with("too large"), "{reported}");
         }
         assert!(was_not_sent(&in_flight.never_sent()));
         let in_flight = InFlight::new();
-        let (only, answer) = waiter();
+        let (only, response) = waiter();
         in_flight.add(1, only);
         in_flight.end(Status::out_of_range("too large"));
-        let told = answer.await.expect("told").expect_err("refused");
-        assert!(is_refusal(&told), "it can only be this one");
+        let reported = response.await.expect("told").expect_err("refused");
+        assert!(is_rejection(&reported), "it can only be this one");
     }
 }

@@ -1,7 +1,9 @@
-//! Which region holds a key, and which of its peers to ask: a plain value without I/O.
+//! The region cache, which maps a key to its region and to the replica to contact. It performs no I/O.
 //!
-//! Borders are in their border form (see `keys`), as PD and region errors tell them. Invariants: regions in the cache do not
-//! overlap; a region is only replaced by one that is not older, by epoch; each has a peer to ask, which is one of its own.
+//! Keys are encoded as region boundaries (see `keys`), as in PD responses and region errors.
+//!
+//! Invariants: cached regions do not overlap, a region is never replaced by one with an older epoch, and each region's target
+//! peer is one of its own peers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,14 +20,14 @@ pub struct Region {
     pub meta: metapb::Region,
     /// The presumed leader.
     pub peer: metapb::Peer,
-    /// How many peers were tried in turn since PD or a hint named one.
+    /// The number of peers tried since PD or a hint last named the leader.
     turns: usize,
 }
 
 impl Region {
-    /// `None` if it has no peers. A `leader` that is not one of them is replaced by the first.
+    /// Returns `None` if the region has no peers. Uses the first peer if `leader` is not one of them.
     pub fn new(mut meta: metapb::Region, leader: Option<metapb::Peer>) -> Option<Region> {
-        // Keys of a message hold on to all of it.
+        // Copy the keys, because a slice would keep the whole message allocated.
         for key in [&mut meta.start_key, &mut meta.end_key] {
             *key = Bytes::copy_from_slice(key);
         }
@@ -46,7 +48,7 @@ impl Region {
         &self.meta.start_key
     }
 
-    /// Exclusive; empty for no bound.
+    /// Returns the exclusive end key, which is empty if unbounded.
     pub fn end(&self) -> &Bytes {
         &self.meta.end_key
     }
@@ -56,7 +58,7 @@ impl Region {
         self.start() <= border && (self.end().is_empty() || border < self.end())
     }
 
-    /// `(version, conf_ver)`: range first, because it decides whether regions overlap.
+    /// Returns `(version, conf_ver)`. The version comes first, because it orders regions that overlap.
     fn epoch(&self) -> (u64, u64) {
         self.meta
             .region_epoch
@@ -110,7 +112,7 @@ impl RegionCache {
         region.contains(border).then(|| region.clone())
     }
 
-    /// The region that holds the last keys before `end`; an empty `end` has no bound.
+    /// Returns the region that contains the last keys before `end`. An empty `end` is unbounded.
     pub fn find_before(&self, end: &Bytes) -> Option<Arc<Region>> {
         let mut below = match end.is_empty() {
             true => self.by_start.range::<Bytes, _>(..),
@@ -128,7 +130,7 @@ impl RegionCache {
             return;
         }
         overlapped.iter().for_each(|old| self.remove(old.id()));
-        // The same region may have been known with another range.
+        // The same region may be cached with a different range.
         self.remove(region.id());
         self.starts.insert(region.id(), region.start().clone());
         self.by_start.insert(region.start().clone(), region);
@@ -164,7 +166,7 @@ impl RegionCache {
         held.is_some_and(|held| held.epoch() == region.epoch() && held.peer.id == region.peer.id)
     }
 
-    /// Asks `peer` from now on.
+    /// Directs the region's requests to `peer`.
     fn point_at(&mut self, region: &Region, peer: metapb::Peer, turns: usize) {
         if self.current(region) {
             self.by_start.insert(
@@ -208,7 +210,7 @@ impl RegionCache {
         if error.undetermined_result.is_some() {
             return Step::Undetermined;
         }
-        // Not over yet on that copy; the leader is asked next.
+        // The replica's resolved timestamp is too low. The retry goes to the leader.
         if error.data_is_not_ready.is_some() {
             return Step::Again;
         }
@@ -224,7 +226,7 @@ impl RegionCache {
             || error.region_not_initialized.is_some()
             || error.max_timestamp_not_synced.is_some();
         if !stays {
-            // Not here, not this store, not this peer, or an error that is newer than this code: PD knows.
+            // The region, store or peer does not match, or the error is unknown to this version. Reload from PD.
             self.forget(region);
         }
         pause(Cause::Stale)
@@ -236,7 +238,7 @@ impl RegionCache {
                 self.point_at(region, *hint, 0);
                 Step::Again
             }
-            // A leader that this region did not have when it was cached.
+            // The leader joined the region after it was cached.
             Some(_) => {
                 self.forget(region);
                 pause(Cause::Stale)
@@ -252,9 +254,9 @@ impl RegionCache {
         self.forget(region);
         let mut learned = false;
         for meta in current {
-            // The store that answered led the old region, so most likely it leads what became of it.
+            // The responding store led the old region, so it probably leads the new ones.
             let leader = meta.peers.iter().find(|peer| peer.store_id == region.peer.store_id).copied();
-            // A store may be behind what the client knows already.
+            // The store may have an older epoch than the client.
             if let Some(new) = Region::new(meta.clone(), leader).filter(|new| new.epoch() > region.epoch()) {
                 self.insert(new);
                 learned = true;

@@ -1,4 +1,4 @@
-//! One call of the API: its deadline, its tries, and what it will say if it fails.
+//! The state of one API call: its deadline, its attempts, and the error to report if it fails.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,25 +11,25 @@ use crate::Error;
 use crate::metrics::Counters;
 use crate::retry::{Cause, Retry};
 
-/// What must be left after a wait for another try.
+/// The minimum time that must remain after a backoff for another attempt.
 const TRY_MIN: Duration = Duration::from_millis(2);
 
-/// State of a call over all its tries.
+/// The state of a call across all its attempts.
 pub(crate) struct Call {
     retry: Retry,
     counters: Arc<Counters>,
     given: Duration,
-    /// A try of a write ended so that it is unknown whether it was done.
+    /// True if an attempt to write had an unknown outcome.
     undetermined: bool,
-    /// A request left, so that the next is a repetition.
+    /// True if a request was sent, so that the next one is a retry.
     sent: bool,
-    /// The last try ended with what it went by.
+    /// True if the last attempt's connection or stream broke.
     broke: bool,
-    /// Stores of others would take what it asks for as something else.
+    /// True if the request needs a Ferrite store, because TiKV would misinterpret it.
     pub for_ferrite: bool,
 }
 
-/// What all calls of a client share: seeds of the waits' jitter, so that no two calls wait alike, and what is counted.
+/// State shared by all calls of a client: the counters, and jitter seeds that give each call different backoffs.
 pub(crate) struct Seeds {
     next: AtomicU64,
     pub counters: Arc<Counters>,
@@ -49,7 +49,7 @@ impl Seeds {
 }
 
 impl Call {
-    /// Begins now and ends after `given`.
+    /// Starts a call whose deadline is `given` from now.
     pub fn begin(given: Duration, seeds: &Seeds) -> Call {
         Call {
             retry: Retry::new(MonoTime::now() + given, seeds.next()),
@@ -62,7 +62,7 @@ impl Call {
         }
     }
 
-    /// A part of this call that is tried by itself, under the same deadline. Its waits grow on from where they stand.
+    /// Forks a sub-call that retries independently. It keeps the deadline and continues from the current backoff.
     pub fn part(&self, seeds: &Seeds) -> Call {
         Call {
             retry: self.retry.fork(seeds.next()),
@@ -75,67 +75,67 @@ impl Call {
         }
     }
 
-    /// Takes over what another part of the call came to know of its writes.
+    /// Merges what another sub-call has recorded about its requests.
     pub fn inherit(&mut self, other: &Call) {
         self.undetermined |= other.undetermined;
         self.sent |= other.sent;
         self.broke |= other.broke;
     }
 
-    /// A try ended with the connection or the stream that it went by.
+    /// Records that an attempt's connection or stream broke.
     pub fn on_broken(&mut self) {
         self.broke = true;
     }
 
-    /// Whether the last try did; the next one begins.
+    /// Returns whether the last attempt's transport broke, and clears the flag.
     pub fn take_broken(&mut self) -> bool {
         std::mem::take(&mut self.broke)
     }
 
-    /// Counts a try.
+    /// Counts an attempt.
     pub fn on_try(&mut self) {
         self.retry.attempts += 1;
     }
 
-    /// Counts a try that leaves for a store; tells whether it repeats one.
+    /// Counts an attempt that is sent to a store. Returns true if it is a retry.
     pub fn on_send(&mut self) -> bool {
         self.on_try();
         std::mem::replace(&mut self.sent, true)
     }
 
-    /// Whether a request left for a store.
+    /// Returns true if a request was sent to a store.
     pub fn was_sent(&self) -> bool {
         self.sent
     }
 
-    /// One of so many, by chance; zero of none.
+    /// Returns a random number below `count`, or zero if `count` is zero.
     pub fn draw(&mut self, count: usize) -> usize {
         self.retry.draw(count)
     }
 
-    /// Whether it is unknown if a write was done.
+    /// Returns true if a write has an unknown outcome.
     pub fn is_undetermined(&self) -> bool {
         self.undetermined
     }
 
-    /// From now on it is unknown whether the write was done.
+    /// Records that a write has an unknown outcome.
     pub fn on_undetermined(&mut self) {
         self.undetermined = true;
     }
 
-    /// Time left.
+    /// Returns the time until the deadline.
     pub fn left(&self) -> Duration {
         self.retry.deadline.since(MonoTime::now())
     }
 
-    /// Goes on at once because of a hint. Errors when the time is over, with `last` as the cause.
+    /// Retries immediately after a hint. Fails with `last` as the cause if the deadline has passed.
     pub fn again(&mut self, last: Error) -> BoxFuture<'_, Result<(), Error>> {
         let wait = self.retry.again(MonoTime::now());
         self.counters.on_hint();
         Box::pin(self.sleep(wait, last))
     }
 
-    /// Waits before the next try. Errors when the time would be over, with `last` as the cause.
+    /// Backs off before the next attempt. Fails with `last` as the cause if the deadline would pass.
     pub fn pause(&mut self, cause: Cause, millis_min: u64, last: Error) -> BoxFuture<'_, Result<(), Error>> {
         let wait = self.retry.pause(MonoTime::now(), cause, millis_min);
         self.counters.on_retry(cause);
@@ -147,7 +147,7 @@ impl Call {
         tracing::debug!(?wait, attempts = self.retry.attempts, last = %base::log::chain(&last), "try again");
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;
-            // A try without time to be answered would only hide the cause.
+            // An attempt that has no time for a response would only hide the cause.
             if self.left() < TRY_MIN {
                 return Err(self.over(Some(last)));
             }
@@ -155,7 +155,7 @@ impl Call {
         Ok(())
     }
 
-    /// The call's failure by `error`, which tells of its last try alone.
+    /// Converts the last attempt's `error` into the call's error, which is undetermined if any attempt was.
     pub fn failed(&self, error: Error) -> Error {
         match self.undetermined && !matches!(error, Error::Undetermined { .. }) {
             true => self.over(Some(error)),
@@ -163,7 +163,7 @@ impl Call {
         }
     }
 
-    /// The call's failure once its time is over.
+    /// Returns the call's error after its deadline has passed.
     pub fn over(&self, last: Option<Error>) -> Error {
         let last = last.map(Box::new);
         match self.undetermined {

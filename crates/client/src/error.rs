@@ -1,4 +1,4 @@
-//! What can go wrong, and what a caller can do about it.
+//! The client's errors, and hints on how to handle them.
 
 use std::time::Duration;
 
@@ -64,7 +64,7 @@ pub enum Error {
     #[error("placement driver: {message}")]
     Pd { kind: PdError, message: String },
     /// An RPC failed at the transport or gRPC level.
-    #[error("call {address}: {}", told(.status))]
+    #[error("call {address}: {}", describe(.status))]
     Rpc { address: String, status: Box<tonic::Status> },
     /// The deadline passed, and the call had no effect.
     #[error("timed out after {deadline:?} and {attempts} attempts")]
@@ -147,7 +147,7 @@ pub enum PdError {
 }
 
 impl Error {
-    /// Where the time was over before anything was learnt, `last` tells what the call had waited for.
+    /// Sets `last` as the cause of a timeout or unknown outcome that has no cause yet.
     pub(crate) fn with_last(mut self, last: impl FnOnce() -> Error) -> Error {
         if let Error::DeadlineExceeded { last: known @ None, .. } | Error::Undetermined { last: known @ None } = &mut self {
             *known = Some(Box::new(last()));
@@ -173,7 +173,7 @@ impl Error {
                 kind: PdError::NotBootstrapped | PdError::RegionNotFound,
                 ..
             } => Hint::Retry,
-            Error::Rpc { status, .. } if is_refusal(status) => Hint::Refused,
+            Error::Rpc { status, .. } if is_rejection(status) => Hint::Refused,
             Error::Rpc { .. } => Hint::Retry,
             Error::Undetermined { .. } => Hint::Undetermined,
             Error::BadAddress { .. }
@@ -208,8 +208,8 @@ impl Error {
     }
 }
 
-/// A status in a few words; its `Display` tells the whole transport stack.
-fn told(status: &tonic::Status) -> &str {
+/// Returns a short description of a status. Its `Display` includes the whole transport stack.
+fn describe(status: &tonic::Status) -> &str {
     if status.message().is_empty() {
         status.code().description()
     } else {
@@ -217,13 +217,13 @@ fn told(status: &tonic::Status) -> &str {
     }
 }
 
-/// Whether the server looked at the request and will not serve it, now or later.
-pub(crate) fn is_refusal(status: &tonic::Status) -> bool {
+/// Returns true if the server rejected the request permanently.
+pub(crate) fn is_rejection(status: &tonic::Status) -> bool {
     use tonic::Code::*;
     match status.code() {
         InvalidArgument | FailedPrecondition | OutOfRange | Unimplemented | Unauthenticated | NotFound | AlreadyExists
         | DataLoss => true,
-        // Also what tonic makes of two ways in which HTTP/2 breaks off, whatever became of the request; those have a cause.
+        // tonic also maps two HTTP/2 resets to these codes. They have a source, and leave the outcome unknown.
         ResourceExhausted | PermissionDenied => std::error::Error::source(status).is_none(),
         Ok | Cancelled | Unknown | DeadlineExceeded | Aborted | Internal | Unavailable => false,
     }
@@ -234,7 +234,7 @@ pub(crate) fn is_refusal(status: &tonic::Status) -> bool {
 #[error("the request was not sent")]
 pub(crate) struct NeverSent(#[source] pub tonic::Status);
 
-/// Whether the request certainly never left: no connection could be made, or what it waited for ended.
+/// Returns true if the request was certainly not sent: connecting failed, or the stream ended while it was queued.
 pub(crate) fn was_not_sent(status: &tonic::Status) -> bool {
     let mut cause = std::error::Error::source(status);
     while let Some(error) = cause {
@@ -251,26 +251,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_connection_that_was_broken_off_is_no_refusal() {
+    fn connection_reset_is_not_a_rejection() {
         for reason in [h2::Reason::ENHANCE_YOUR_CALM, h2::Reason::INADEQUATE_SECURITY] {
             let broken = tonic::Status::from_error(Box::new(h2::Error::from(reason)));
-            assert!(!is_refusal(&broken), "{broken:?}");
-            assert!(is_refusal(&tonic::Status::new(broken.code(), "said by the store")));
+            assert!(!is_rejection(&broken), "{broken:?}");
+            assert!(is_rejection(&tonic::Status::new(broken.code(), "said by the store")));
         }
     }
 
     #[test]
-    fn what_was_waited_for_is_told_where_nothing_else_is_known() {
+    fn with_last_only_fills_a_missing_cause() {
         let over = |last| Error::DeadlineExceeded {
             deadline: Duration::from_secs(1),
             attempts: 0,
             last,
         };
         let refused = |message: &str| Error::Refused { message: message.into() };
-        let told = |error: Error| base::log::chain(&error).to_string();
-        assert!(told(over(None).with_last(|| refused("before"))).contains("before"));
+        let describe = |error: Error| base::log::chain(&error).to_string();
+        assert!(describe(over(None).with_last(|| refused("before"))).contains("before"));
         let known = over(Some(Box::new(refused("known"))));
-        assert!(told(known.with_last(|| refused("before"))).ends_with("known"));
-        assert!(!told(refused("other").with_last(|| refused("before"))).contains("before"));
+        assert!(describe(known.with_last(|| refused("before"))).ends_with("known"));
+        assert!(!describe(refused("other").with_last(|| refused("before"))).contains("before"));
     }
 }

@@ -1,10 +1,10 @@
-//! The three forms of a key: the caller's, the wire's, and the one region borders are written in.
+//! Converts between the three forms of a key: user key, wire key and region boundary (`border` in the API).
 //!
-//! | | on the wire | in region borders |
+//! | | On the wire | As a region boundary |
 //! |---|---|---|
-//! | V1, raw | as it is | as it is |
-//! | V1, transactions | as it is | memcomparable encoding |
-//! | V2 | `r` or for transactions `x`, keyspace id in three bytes big endian, the caller's key | memcomparable encoding of that |
+//! | V1, raw | Unchanged | Unchanged |
+//! | V1, transactions | Unchanged | Memcomparable encoding |
+//! | V2 | `r` (raw) or `x` (transactions), 3-byte big-endian keyspace ID, user key | Memcomparable encoding of the wire key |
 
 use std::ops;
 
@@ -63,18 +63,18 @@ impl From<ops::RangeFull> for KeyRange {
     }
 }
 
-/// What keys are used for.
+/// The API that the keys belong to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
     Raw,
     Txn,
 }
 
-/// Turns keys from one form into another.
+/// The key codec of one API version and keyspace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum KeyForm {
     V1(Mode),
-    /// The prefix of every key, and the first key past all that have it.
+    /// The keyspace's prefix, and the first key after the keyspace.
     V2 {
         prefix: [u8; 4],
         end: [u8; 4],
@@ -82,7 +82,7 @@ pub(crate) enum KeyForm {
 }
 
 impl KeyForm {
-    /// Keys of a keyspace. The id must fit three bytes.
+    /// Returns the codec of a keyspace. The ID must fit in three bytes.
     pub fn keyspace(mode: Mode, id: u32) -> Result<KeyForm, Error> {
         let [0, a, b, c] = id.to_be_bytes() else {
             return Err(Error::BadKeyspace { id });
@@ -98,7 +98,7 @@ impl KeyForm {
         })
     }
 
-    /// What the request's context says of the form.
+    /// Returns the API version for the request context.
     pub fn api_version(&self) -> kvrpcpb::ApiVersion {
         match self {
             KeyForm::V1(_) => kvrpcpb::ApiVersion::V1,
@@ -116,7 +116,7 @@ impl KeyForm {
         }
     }
 
-    /// Wire form of a caller's key.
+    /// Converts a user key to a wire key.
     pub fn wire(&self, key: Bytes) -> Bytes {
         match self {
             KeyForm::V1(_) => key,
@@ -129,7 +129,7 @@ impl KeyForm {
         }
     }
 
-    /// Wire form of a caller's range. In V2 an unbounded end is that of the keyspace.
+    /// Converts a user range to a wire range. In V2, an unbounded end becomes the end of the keyspace.
     pub fn wire_range(&self, range: KeyRange) -> KeyRange {
         let end = match self {
             KeyForm::V2 { end: keyspace_end, .. } if range.end.is_empty() => Bytes::copy_from_slice(keyspace_end),
@@ -142,7 +142,7 @@ impl KeyForm {
         }
     }
 
-    /// The caller's form of a wire key; shares the bytes. `None` for a key without the prefix.
+    /// Converts a wire key to a user key without copying. Returns `None` if it lacks the prefix.
     pub fn user(&self, wire: &Bytes) -> Option<Bytes> {
         match self {
             KeyForm::V1(_) => Some(wire.clone()),
@@ -150,7 +150,7 @@ impl KeyForm {
         }
     }
 
-    /// Border form of a wire key.
+    /// Encodes a wire key as a region boundary.
     pub fn border(&self, wire: &Bytes) -> Bytes {
         match self {
             KeyForm::V1(Mode::Raw) => wire.clone(),
@@ -158,9 +158,10 @@ impl KeyForm {
         }
     }
 
-    /// Wire form of a region's border. The empty ones of the first and the last region stay empty.
-    /// In API V1, a split among raw keys leaves a boundary that is not encoded; transactions then use the first key at or above it.
-    /// `None` in API V2 for such a boundary, which means that the cluster runs another API version.
+    /// Decodes a region boundary to a wire key. An empty boundary stays empty.
+    ///
+    /// In API V1, a split among raw keys leaves a boundary that is not encoded. Transactions then use the first key at or above
+    /// it. In API V2 such a boundary returns `None`, and means that the cluster runs another API version.
     pub fn wire_of_border(&self, border: &Bytes) -> Option<Bytes> {
         match self {
             KeyForm::V1(Mode::Raw) => Some(border.clone()),
@@ -171,7 +172,7 @@ impl KeyForm {
     }
 }
 
-/// The lower of two ends, of which an empty one has no bound.
+/// Returns the lower of two end keys. An empty one is unbounded.
 pub(crate) fn min_end(a: &Bytes, b: &Bytes) -> Bytes {
     match (a.is_empty(), b.is_empty()) {
         (true, _) => b.clone(),

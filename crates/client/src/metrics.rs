@@ -1,4 +1,4 @@
-//! What a client counts of itself: a handful of atomic additions a request, read as a [`Metrics`] whenever somebody asks.
+//! Client metrics. Each request costs a few atomic additions, and [`Metrics`] is a snapshot of the counters.
 
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -14,12 +14,12 @@ use crate::retry::Cause;
 pub(crate) struct Command(usize);
 
 impl Command {
-    /// All questions to the placement driver but those for timestamps.
+    /// All PD requests except timestamp requests.
     pub const PD: Command = Command::named("pd");
-    /// Waits for a timestamp, which share requests.
+    /// Waits for a timestamp. Several of them share one request.
     pub const TSO: Command = Command::named("tso");
 
-    /// At compile time: a name that is not in the list does not build.
+    /// Looks up a command at compile time. An unknown name fails the build.
     pub const fn named(name: &str) -> Command {
         let mut at = 0;
         while at < COMMANDS.len() {
@@ -84,7 +84,7 @@ impl RequestOutcome {
     }
 }
 
-/// Bounds of the latencies' buckets: 50 µs, doubling, to 6.5 s; what takes longer is in the last.
+/// The number of latency buckets. Their bounds double from 50 µs to 6.5 s, and the last is unbounded.
 const BUCKETS: usize = 19;
 
 fn bucket_of(latency: Duration) -> usize {
@@ -104,12 +104,12 @@ struct Counts {
     micros: AtomicU64,
 }
 
-/// What all handles of a client add to.
+/// The counters shared by all clones of a client.
 #[derive(Default)]
 pub(crate) struct Counters {
     commands: [Counts; COMMANDS.len()],
     retries: [AtomicU64; Cause::COUNT],
-    /// Tries that followed a hint without waiting.
+    /// Retries that followed a hint without a backoff.
     hints: AtomicU64,
     region_hits: AtomicU64,
     region_misses: AtomicU64,
@@ -119,7 +119,7 @@ pub(crate) struct Counters {
 }
 
 impl Counters {
-    /// Counts a try from now to [`Try::end`]; one that is dropped was cancelled.
+    /// Starts measuring an attempt, until [`Try::end`]. A dropped attempt counts as cancelled.
     pub fn begin(&self, command: Command) -> Try<'_> {
         self.in_flight.fetch_add(1, Ordering::Relaxed);
         Try {
@@ -143,8 +143,8 @@ impl Counters {
         counter.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts a read that any copy of its region is asked for.
-    pub fn on_read_away(&self, is_stale: bool) {
+    /// Counts a follower read or stale read.
+    pub fn on_replica_read(&self, is_stale: bool) {
         let counter = if is_stale { &self.stale_reads } else { &self.replica_reads };
         counter.fetch_add(1, Ordering::Relaxed);
     }
@@ -177,7 +177,7 @@ impl Counters {
     }
 }
 
-/// One try under way.
+/// An attempt in flight.
 pub(crate) struct Try<'a> {
     counters: &'a Counters,
     command: Command,
@@ -336,19 +336,19 @@ mod tests {
     }
 
     #[test]
-    fn what_ended_is_counted_and_told() {
+    fn completed_attempts_are_counted_and_exported() {
         let counters = Counters::default();
         counters.begin(Command::named("raw_get")).end(RequestOutcome::Ok);
         drop(counters.begin(Command::named("raw_get")));
         let open = counters.begin(Command::TSO);
         counters.on_retry(Cause::Busy);
         counters.on_region(true);
-        counters.on_read_away(true);
-        let told = counters.read();
-        assert_eq!(told.in_flight, 1);
-        let gets = told.command("raw_get").expect("was sent");
+        counters.on_replica_read(true);
+        let reported = counters.read();
+        assert_eq!(reported.in_flight, 1);
+        let gets = reported.command("raw_get").expect("was sent");
         assert_eq!((gets.total(), gets.count(RequestOutcome::Cancelled)), (2, 1));
-        assert_eq!(told.command("tso"), None, "it has not ended");
+        assert_eq!(reported.command("tso"), None, "it has not ended");
         open.end(RequestOutcome::Failed);
         let text = counters.read().to_string();
         for line in [
@@ -361,7 +361,7 @@ mod tests {
             "ferrite_client_reads_away_total{from=\"stale\"} 1",
             "ferrite_client_in_flight 0",
         ] {
-            assert!(text.lines().any(|told| told == line), "{line} in\n{text}");
+            assert!(text.lines().any(|reported| reported == line), "{line} in\n{text}");
         }
     }
 }

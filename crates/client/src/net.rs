@@ -1,4 +1,4 @@
-//! Connections: one form for addresses, one set of options.
+//! Parses addresses and opens connections to stores and PD.
 
 use std::io;
 use std::time::Duration;
@@ -10,25 +10,25 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::Error;
 
-/// Time to make a connection. A store that does not accept within it is treated as gone.
+/// The connect timeout. A store that exceeds it counts as unreachable.
 const CONNECT_MAX: Duration = Duration::from_secs(1);
-/// A connection that is silent for this long is asked for a sign of life, and cut if none comes. The two together are for how long a
-/// connection that died unnoticed, as when something on the way forgot it, keeps its requests waiting.
+/// An idle connection is pinged after this time, and closed if the ping times out. The sum of both limits how long requests wait
+/// on a dead connection, for example after a firewall dropped its state.
 const PING_EVERY: Duration = Duration::from_secs(1);
-const PING_ANSWER_MAX: Duration = Duration::from_millis(1500);
-/// The same for the placement driver, and only while it is asked something: PD closes a connection that is pinged more often than every five
-/// seconds, or without need.
+const PING_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The ping interval for PD, used only while a request is in flight. PD closes a connection that is pinged while idle, or more
+/// often than every five seconds.
 const PD_PING_EVERY: Duration = Duration::from_secs(6);
-/// Instead its idle connections are probed below HTTP/2, so often and with so many probes until they are given up.
+/// Idle PD connections use TCP keepalive instead, with this interval and number of probes.
 const PD_PROBE_EVERY: Duration = Duration::from_secs(1);
 const PD_PROBES: u32 = 2;
-/// Bytes under way per stream and per connection; loopback and data-centre links fill these.
+/// The HTTP/2 flow control windows. Loopback and data center links can fill them.
 const STREAM_WINDOW: u32 = 4 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 /// With the default of 16 KiB, a store must copy a large response again to send it in few system calls.
 const FRAME_BYTES_MAX: u32 = 256 << 10;
 
-/// `host:port` or a URL, as a URL.
+/// Converts `host:port` or a URL to a URL.
 pub(crate) fn url(dialer: &Dialer, address: &str) -> String {
     match address.contains("://") {
         true => address.trim_end_matches('/').to_owned(),
@@ -36,7 +36,7 @@ pub(crate) fn url(dialer: &Dialer, address: &str) -> String {
     }
 }
 
-/// `address` may be a URL of either scheme; but whoever writes `https` wants TLS.
+/// Builds an endpoint. `address` may use either scheme, but `https` requires TLS to be configured.
 fn endpoint(dialer: &Dialer, address: &str) -> Result<Endpoint, Error> {
     let bad = || Error::BadAddress {
         address: address.to_owned(),
@@ -54,19 +54,19 @@ fn endpoint(dialer: &Dialer, address: &str) -> Result<Endpoint, Error> {
     Ok(endpoint
         .tcp_nodelay(true)
         .connect_timeout(CONNECT_MAX)
-        .keep_alive_timeout(PING_ANSWER_MAX)
+        .keep_alive_timeout(PING_TIMEOUT)
         .max_frame_size(FRAME_BYTES_MAX)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW))
 }
 
-/// A connection to a store that is made when first used, and made again when it breaks. Errors only for an address that cannot be one.
+/// Returns a channel to a store that connects on first use and reconnects after failures. Fails only for an invalid address.
 pub(crate) fn to_store(dialer: &Dialer, address: &str) -> Result<Channel, Error> {
     let endpoint = endpoint(dialer, address)?.http2_keep_alive_interval(PING_EVERY);
     Ok(dialer.connect_lazy(endpoint.keep_alive_while_idle(true)))
 }
 
-/// The same to a member of the placement driver.
+/// Like [`to_store`], for a PD member.
 pub(crate) fn to_pd(dialer: &Dialer, address: &str) -> Result<Channel, Error> {
     let endpoint = endpoint(dialer, address)?
         .http2_keep_alive_interval(PD_PING_EVERY)
@@ -76,7 +76,7 @@ pub(crate) fn to_pd(dialer: &Dialer, address: &str) -> Result<Channel, Error> {
     Ok(dialer.connect_lazy(endpoint))
 }
 
-/// A connection to a member that is made now, for something else than gRPC.
+/// Connects to a PD member immediately, for a protocol other than gRPC.
 pub(crate) async fn stream_to_pd(dialer: &Dialer, address: &str) -> io::Result<Box<dyn Stream>> {
     let probe = |tcp: &TcpStream| {
         sockopt::set_socket_keepalive(tcp, true)?;
@@ -87,7 +87,7 @@ pub(crate) async fn stream_to_pd(dialer: &Dialer, address: &str) -> io::Result<B
     dialer.stream(address, probe).await
 }
 
-/// Whether a connection can be made now.
+/// Returns true if a connection can be established.
 pub(crate) async fn reachable(dialer: &Dialer, address: &str) -> bool {
     match endpoint(dialer, address) {
         Ok(endpoint) => dialer.connect(endpoint).await.is_ok(),
@@ -116,7 +116,7 @@ mod tests {
                 "{bad}"
             );
         }
-        let told = to_store(&Dialer::plain(), "https://127.0.0.1:2379").err();
-        assert!(matches!(told, Some(Error::Tls { .. })), "{told:?}");
+        let error = to_store(&Dialer::plain(), "https://127.0.0.1:2379").err();
+        assert!(matches!(error, Some(Error::Tls { .. })), "{error:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! The placement driver: who leads it, regions, stores, keyspaces, timestamps.
+//! The client of the placement driver (PD): leader discovery, regions, stores, keyspaces and timestamps.
 
 mod gc;
 
@@ -22,20 +22,21 @@ use tonic::transport::Channel;
 use tonic::{Response, Status};
 
 use crate::call::{Call, Seeds};
-use crate::error::{PdError, is_refusal};
+use crate::error::{PdError, is_rejection};
 use crate::metrics::{Command, Counters, Metrics, RequestOutcome};
 use crate::retry::Cause;
 use crate::tso::Tso;
 use crate::{Error, Hint, net};
 
-/// Time for members to say who leads.
+/// The timeout of a `GetMembers` request.
 const MEMBERS_MAX: Duration = Duration::from_secs(2);
-/// Time for the other endpoints to say whose they are, once one has: else chance would choose between two clusters.
+/// How long to wait for the other endpoints' cluster IDs after the first response. Without this check, a race would choose
+/// between two clusters.
 const OTHERS_MAX: Duration = Duration::from_millis(100);
-/// Who waits for an answer for so long looks whether another member leads by now: one that hangs or is cut off tells nobody.
-const LOOK_AFTER: Duration = Duration::from_millis(700);
-/// And looks again after as long as this, for all who wait.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// A request that is pending for this long checks for a new leader, because a hung or partitioned member returns no error.
+const LEADER_CHECK_AFTER: Duration = Duration::from_millis(700);
+/// The interval between such checks, which all pending requests share.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A client of the placement driver (PD). Clones share the connection.
 ///
@@ -47,23 +48,23 @@ pub struct Pd {
     tso: Tso,
 }
 
-/// What clones share.
+/// The state shared by all clones.
 pub(crate) struct Shared {
     seeds: Vec<String>,
     pub dialer: Dialer,
     deadline: Duration,
     cluster_id: u64,
     link: RwLock<Arc<Link>>,
-    /// Held while looking for the leader, so that one caller looks for all. When somebody looked last.
+    /// The time of the last leader check. The lock is held during discovery, so that only one caller performs it.
     looking: tokio::sync::Mutex<MonoTime>,
     jitter: Seeds,
 }
 
-/// Connection to the member that led when it was made.
+/// A connection to the member that was the leader when it was opened.
 pub(crate) struct Link {
     pub url: String,
     pub client: PdClient<Channel>,
-    /// Whether it says that it gives timestamps beside gRPC.
+    /// True if the member serves timestamps over plain frames in addition to gRPC.
     pub has_tso_frames: bool,
     keyspaces: KeyspaceClient<Channel>,
     members: Vec<String>,
@@ -106,9 +107,9 @@ impl Pd {
         let others = seeds.iter().filter(|seed| seeds.len() > 1 && **seed != link.url);
         let wait = OTHERS_MAX.min(call.left());
         let others = others.map(|seed| members_by(&dialer, seed, cluster_id, wait));
-        for told in join_all(others).await {
-            // One that begins does not know it yet.
-            if let Err(error @ Error::WrongCluster { actual: 1.., .. }) = told {
+        for reply in join_all(others).await {
+            // A member that is starting reports cluster ID 0.
+            if let Err(error @ Error::WrongCluster { actual: 1.., .. }) = reply {
                 return Err(error);
             }
         }
@@ -170,7 +171,7 @@ impl Pd {
     /// Returns the stores in ID order, optionally without removed ones.
     pub async fn stores(&self, leave_out_removed: bool) -> Result<Vec<metapb::Store>, Error> {
         let mut call = self.begin();
-        let answer = self.shared.ask(&mut call, |link, header| {
+        let response = self.shared.ask(&mut call, |link, header| {
             let mut client = link.client.clone();
             let request = pdpb::GetAllStoresRequest {
                 header: Some(header),
@@ -178,7 +179,7 @@ impl Pd {
             };
             async move { client.get_all_stores(request).await }
         });
-        let mut stores = answer.await?.stores;
+        let mut stores = response.await?.stores;
         stores.sort_by_key(|store| store.id);
         Ok(stores)
     }
@@ -189,7 +190,7 @@ impl Pd {
     }
 
     pub(crate) async fn store_within(&self, call: &mut Call, id: StoreId) -> Result<(metapb::Store, pdpb::StoreStats), Error> {
-        let answer = self.shared.ask(call, |link, header| {
+        let response = self.shared.ask(call, |link, header| {
             let mut client = link.client.clone();
             let request = pdpb::GetStoreRequest {
                 header: Some(header),
@@ -197,10 +198,10 @@ impl Pd {
             };
             async move { client.get_store(request).await }
         });
-        let answer = answer.await?;
-        let store = answer.store.filter(|store| store.id == id.0);
+        let response = response.await?;
+        let store = response.store.filter(|store| store.id == id.0);
         let store = store.ok_or_else(|| not_found(format!("store {id} does not exist")))?;
-        Ok((store, answer.stats.unwrap_or_default()))
+        Ok((store, response.stats.unwrap_or_default()))
     }
 
     /// Returns the region that contains `border`, a key encoded as a region boundary. Waits until the region has a leader.
@@ -222,14 +223,14 @@ impl Pd {
         }
     }
 
-    /// `None` if there is none now, or it has no leader.
+    /// Returns `None` if the region is currently unknown or has no leader.
     pub(crate) async fn region_now(
         &self,
         call: &mut Call,
         border: &Bytes,
         previous: bool,
     ) -> Result<Option<pdpb::Region>, Error> {
-        let answer = self.shared.ask(call, |link, header| {
+        let response = self.shared.ask(call, |link, header| {
             let mut client = link.client.clone();
             let request = pdpb::GetRegionRequest {
                 header: Some(header),
@@ -243,13 +244,13 @@ impl Pd {
                 }
             }
         });
-        answer.await.map(led_region)
+        response.await.map(led_region)
     }
 
     /// Returns a region even if it has no leader, or [`PdError::NotFound`].
     pub async fn region_by_id(&self, id: RegionId) -> Result<pdpb::Region, Error> {
         let mut call = self.begin();
-        let answer = self.shared.ask_once(&mut call, |link, header| {
+        let response = self.shared.ask_once(&mut call, |link, header| {
             let mut client = link.client.clone();
             let request = pdpb::GetRegionByIdRequest {
                 header: Some(header),
@@ -259,8 +260,8 @@ impl Pd {
             async move { client.get_region_by_id(request).await }
         });
         let missing = || not_found(format!("region {id} does not exist"));
-        match answer.await {
-            Ok(answer) => any_region(answer)
+        match response.await {
+            Ok(response) => any_region(response)
                 .filter(|region| region.region.is_some())
                 .ok_or_else(missing),
             Err(Error::Pd {
@@ -285,7 +286,7 @@ impl Pd {
         limit: usize,
     ) -> Result<Vec<pdpb::Region>, Error> {
         let limit = i32::try_from(limit).unwrap_or(i32::MAX);
-        let answer = self.shared.ask(call, |link, header| {
+        let response = self.shared.ask(call, |link, header| {
             let mut client = link.client.clone();
             let (start_key, end_key) = (start.clone(), end.clone());
             let request = pdpb::ScanRegionsRequest {
@@ -296,14 +297,14 @@ impl Pd {
             };
             async move { client.scan_regions(request).await }
         });
-        Ok(answer.await?.regions)
+        Ok(response.await?.regions)
     }
 
     /// Splits regions at `borders` and waits a few seconds. Returns the percentage completed and the regions that start at
     /// those keys.
     pub async fn split_regions(&self, borders: Vec<Bytes>) -> Result<(u64, Vec<RegionId>), Error> {
         let mut call = self.begin();
-        let answer = self.shared.ask(&mut call, |link, header| {
+        let response = self.shared.ask(&mut call, |link, header| {
             let mut client = link.client.clone();
             let request = pdpb::SplitRegionsRequest {
                 header: Some(header),
@@ -312,15 +313,15 @@ impl Pd {
             };
             async move { client.split_regions(request).await }
         });
-        let answer = answer.await?;
-        let ids = answer.regions_id.into_iter().map(RegionId).collect();
-        Ok((answer.finished_percentage, ids))
+        let response = response.await?;
+        let ids = response.regions_id.into_iter().map(RegionId).collect();
+        Ok((response.finished_percentage, ids))
     }
 
     /// Returns the ID of a keyspace, or [`PdError::NotFound`].
     pub async fn keyspace_id(&self, name: &str) -> Result<u32, Error> {
         let mut call = self.begin();
-        let answer = self.shared.ask(&mut call, |link, header| {
+        let response = self.shared.ask(&mut call, |link, header| {
             let mut client = link.keyspaces.clone();
             let request = keyspacepb::LoadKeyspaceRequest {
                 header: Some(header),
@@ -328,7 +329,7 @@ impl Pd {
             };
             async move { client.load_keyspace(request).await }
         });
-        let keyspace = answer
+        let keyspace = response
             .await?
             .keyspace
             .ok_or_else(|| not_found(format!("keyspace `{name}` does not exist")))?;
@@ -344,13 +345,13 @@ impl Pd {
         loop {
             call.on_try();
             let counted = self.shared.jitter.counters.begin(Command::TSO);
-            let answer = tokio::time::timeout(call.left(), self.tso.timestamp()).await;
-            counted.end(match &answer {
+            let response = tokio::time::timeout(call.left(), self.tso.timestamp()).await;
+            counted.end(match &response {
                 Ok(Ok(_)) => RequestOutcome::Ok,
                 Ok(Err(_)) => RequestOutcome::Failed,
                 Err(_) => RequestOutcome::Deadline,
             });
-            match answer {
+            match response {
                 Ok(Ok(ts)) => return Ok(ts),
                 Ok(Err(error)) => call.pause(Cause::Unreachable, 0, error).await?,
                 Err(_elapsed) => return Err(call.over(None)),
@@ -372,8 +373,8 @@ impl Shared {
         }
     }
 
-    /// Asks the leader until it answers without one of the errors that pass.
-    async fn ask<A: Answer, F, Fut>(&self, call: &mut Call, request: F) -> Result<A, Error>
+    /// Sends a request to the leader, and retries transport failures and transient PD errors.
+    async fn ask<A: PdResponse, F, Fut>(&self, call: &mut Call, request: F) -> Result<A, Error>
     where
         F: Fn(&Link, pdpb::RequestHeader) -> Fut,
         Fut: Future<Output = Result<Response<A>, Status>>,
@@ -391,8 +392,8 @@ impl Shared {
         }
     }
 
-    /// Asks the leader until it answers.
-    async fn ask_once<A: Answer, F, Fut>(&self, call: &mut Call, request: F) -> Result<A, Error>
+    /// Sends a request to the leader, and retries until there is a response.
+    async fn ask_once<A: PdResponse, F, Fut>(&self, call: &mut Call, request: F) -> Result<A, Error>
     where
         F: Fn(&Link, pdpb::RequestHeader) -> Fut,
         Fut: Future<Output = Result<Response<A>, Status>>,
@@ -401,23 +402,23 @@ impl Shared {
             let link = self.link();
             call.on_try();
             let counted = self.jitter.counters.begin(Command::PD);
-            let answer = tokio::time::timeout(call.left(), self.wait_while_leading(&link, request(&link, self.header()))).await;
-            counted.end(match &answer {
+            let response = tokio::time::timeout(call.left(), self.wait_while_leading(&link, request(&link, self.header()))).await;
+            counted.end(match &response {
                 Ok(Ok(_)) => RequestOutcome::Ok,
-                Ok(Err(status)) if is_refusal(status) => RequestOutcome::Refused,
+                Ok(Err(status)) if is_rejection(status) => RequestOutcome::Refused,
                 Ok(Err(_)) => RequestOutcome::Failed,
                 Err(_) => RequestOutcome::Deadline,
             });
-            let Ok(answer) = answer else { return Err(call.over(None)) };
-            match answer {
-                Ok(answer) => {
-                    let answer = answer.into_inner();
-                    return check_header(answer.header(), &link.url, self.cluster_id).map(|()| answer);
+            let Ok(response) = response else { return Err(call.over(None)) };
+            match response {
+                Ok(response) => {
+                    let response = response.into_inner();
+                    return check_header(response.header(), &link.url, self.cluster_id).map(|()| response);
                 }
                 Err(status) if status.code() == tonic::Code::ResourceExhausted => {
                     call.pause(Cause::Busy, 0, Error::rpc(&link.url, status)).await?;
                 }
-                Err(status) if is_refusal(&status) => return Err(Error::rpc(&link.url, status)),
+                Err(status) if is_rejection(&status) => return Err(Error::rpc(&link.url, status)),
                 Err(status) => {
                     call.pause(Cause::Unreachable, 0, Error::rpc(&link.url, status)).await?;
                     self.look_for_leader(&link, call.left()).await;
@@ -426,49 +427,49 @@ impl Shared {
         }
     }
 
-    /// Waits for an answer, but no longer than the member that was asked leads.
+    /// Waits for a response, and fails early if the member loses its leadership.
     pub async fn wait_while_leading<A>(
         &self,
         asked: &Arc<Link>,
-        answer: impl Future<Output = Result<A, Status>>,
+        response: impl Future<Output = Result<A, Status>>,
     ) -> Result<A, Status> {
-        let mut answer = pin!(answer);
-        if let Ok(answer) = tokio::time::timeout(LOOK_AFTER, &mut answer).await {
-            return answer;
+        let mut response = pin!(response);
+        if let Ok(response) = tokio::time::timeout(LEADER_CHECK_AFTER, &mut response).await {
+            return response;
         }
         let replaced = async {
             while !self.is_replaced(asked).await {
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
             }
         };
         tokio::select! {
-            answer = answer => answer,
+            response = response => response,
             () = replaced => Err(Status::unavailable("the PD leader changed")),
         }
     }
 
-    /// Whether another member leads than the one `asked`; it is the one to ask from then on.
+    /// Returns true if `asked` is no longer the leader, and switches to the new one.
     async fn is_replaced(&self, asked: &Arc<Link>) -> bool {
         let mut looked = self.looking.lock().await;
         if !Arc::ptr_eq(asked, &self.link()) {
             return true;
         }
-        if MonoTime::now().since(*looked) < LOOK_EVERY {
+        if MonoTime::now().since(*looked) < LEADER_CHECK_INTERVAL {
             return false;
         }
         let candidates = self.candidates(asked);
-        let mut answers: FuturesUnordered<_> = candidates
+        let mut responses: FuturesUnordered<_> = candidates
             .iter()
             .map(|address| async move { (address, members_by(&self.dialer, address, self.cluster_id, MEMBERS_MAX).await) })
             .collect();
         let mut without_news = 0;
-        // Those who do not answer are not waited for once most have nothing new to tell.
+        // Stop waiting for unresponsive members once a majority has reported no new leader.
         while without_news <= candidates.len() / 2
-            && let Some((address, told)) = answers.next().await
+            && let Some((address, reply)) = responses.next().await
         {
-            match told {
-                Ok(told) if leader_urls(&told).is_some_and(|urls| !urls.contains(&asked.url)) => {
-                    match link_by(&self.dialer, address, told).await {
+            match reply {
+                Ok(reply) if leader_urls(&reply).is_some_and(|urls| !urls.contains(&asked.url)) => {
+                    match link_by(&self.dialer, address, reply).await {
                         Ok((link, _)) if link.url != asked.url => {
                             *self.link.write() = Arc::new(link);
                             return true;
@@ -484,7 +485,7 @@ impl Shared {
         false
     }
 
-    /// Finds the leader anew unless another caller did so since `failed` was in use. On failure the old link stays.
+    /// Rediscovers the leader, unless another caller has already replaced `failed`. Keeps the old link on failure.
     pub async fn look_for_leader(&self, failed: &Arc<Link>, left: Duration) {
         let looked = async {
             let _looking = self.looking.lock().await;
@@ -496,18 +497,18 @@ impl Shared {
                 Err(error) => tracing::debug!(error = %base::log::chain(&error), "find the placement driver's leader"),
             }
         };
-        // Waiting for another caller counts too; the deadline is the caller's to report.
+        // The timeout includes the wait for the lock. The caller reports an expired deadline.
         let _in_time = tokio::time::timeout(left, looked).await;
     }
 
-    /// Where members may be.
+    /// Returns the addresses of known members and the configured endpoints.
     fn candidates<'a>(&'a self, known: &'a Link) -> BTreeSet<&'a String> {
         known.members.iter().chain(&self.seeds).collect()
     }
 }
 
-/// Asks all `candidates` who leads cluster `expected` (0 for any) and returns a connection there and the cluster's id, as the first says that
-/// knows.
+/// Asks all `candidates` for the leader of cluster `expected` (0 for any). Returns a connection to the leader and the cluster ID,
+/// from the first useful response.
 async fn find_leader<'a>(
     dialer: &Dialer,
     candidates: impl Iterator<Item = &'a String>,
@@ -522,10 +523,10 @@ async fn find_leader<'a>(
         kind: PdError::Other,
         message: "no endpoint was given".into(),
     };
-    while let Some(answer) = asked.next().await {
-        match answer {
+    while let Some(response) = asked.next().await {
+        match response {
             Ok(found) => return Ok(found),
-            // What will not pass is the better reason.
+            // Prefer a permanent error as the cause.
             Err(error) if last.hint() != Hint::Configuration => last = error,
             Err(_) => {}
         }
@@ -533,33 +534,33 @@ async fn find_leader<'a>(
     Err(last)
 }
 
-/// What one member tells of all.
+/// Fetches the member list from one member.
 async fn members_by(dialer: &Dialer, address: &str, expected: u64, time: Duration) -> Result<pdpb::GetMembersResponse, Error> {
     let mut client = PdClient::new(net::to_pd(dialer, address)?);
     let asked = client.get_members(pdpb::GetMembersRequest {
         header: Some(Default::default()),
     });
-    let answer = tokio::time::timeout(time, asked).await;
-    let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out while asking for the PD leader")));
-    let answer = answer.map_err(|status| Error::rpc(address, status))?.into_inner();
-    let cluster_id = answer.header.as_ref().map_or(0, |header| header.cluster_id);
+    let response = tokio::time::timeout(time, asked).await;
+    let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out while asking for the PD leader")));
+    let response = response.map_err(|status| Error::rpc(address, status))?.into_inner();
+    let cluster_id = response.header.as_ref().map_or(0, |header| header.cluster_id);
     check_header(
-        answer.header.as_ref(),
+        response.header.as_ref(),
         address,
         if expected == 0 { cluster_id } else { expected },
     )?;
-    Ok(answer)
+    Ok(response)
 }
 
-/// Where the leader is, if there is one.
-fn leader_urls(told: &pdpb::GetMembersResponse) -> Option<&Vec<String>> {
-    let leader = told.leader.as_ref()?;
+/// Returns the leader's URLs, if there is a leader.
+fn leader_urls(reply: &pdpb::GetMembersResponse) -> Option<&Vec<String>> {
+    let leader = reply.leader.as_ref()?;
     Some(&leader.client_urls).filter(|urls| !urls.is_empty())
 }
 
-/// A connection to the leader, and the cluster's id, as the member at `address` told.
-async fn link_by(dialer: &Dialer, address: &str, told: pdpb::GetMembersResponse) -> Result<(Link, u64), Error> {
-    let urls = leader_urls(&told).ok_or_else(|| Error::Pd {
+/// Connects to the leader named by the member at `address`, and returns the link and the cluster ID.
+async fn link_by(dialer: &Dialer, address: &str, reply: pdpb::GetMembersResponse) -> Result<(Link, u64), Error> {
+    let urls = leader_urls(&reply).ok_or_else(|| Error::Pd {
         kind: PdError::Other,
         message: "PD has no leader: a majority of its members must be up and connected".into(),
     })?;
@@ -568,14 +569,15 @@ async fn link_by(dialer: &Dialer, address: &str, told: pdpb::GetMembersResponse)
     let link = Link {
         url,
         client: PdClient::new(channel.clone()),
-        has_tso_frames: told.leader.is_some_and(|leader| leader.ferrite_tso_frames),
+        has_tso_frames: reply.leader.is_some_and(|leader| leader.ferrite_tso_frames),
         keyspaces: KeyspaceClient::new(channel),
-        members: told.members.into_iter().flat_map(|member| member.client_urls).collect(),
+        members: reply.members.into_iter().flat_map(|member| member.client_urls).collect(),
     };
-    Ok((link, told.header.map_or(0, |header| header.cluster_id)))
+    Ok((link, reply.header.map_or(0, |header| header.cluster_id)))
 }
 
-/// The first advertised URL that can be reached; else `answered`, which just was: a port may be forwarded from elsewhere.
+/// Returns the first reachable advertised URL. Falls back to `answered`, the address that just responded, which may be a
+/// forwarded port.
 async fn reachable_url(dialer: &Dialer, advertised: &[String], answered: &str) -> String {
     for url in advertised {
         if url == answered || net::reachable(dialer, url).await {
@@ -614,7 +616,7 @@ fn check_header(header: Option<&pdpb::ResponseHeader>, address: &str, expected: 
         pdpb::ErrorType::NotBootstrapped => PdError::NotBootstrapped,
         pdpb::ErrorType::RegionNotFound => PdError::RegionNotFound,
         pdpb::ErrorType::EntryNotFound | pdpb::ErrorType::StoreTombstone => PdError::NotFound,
-        // PD has no kind of its own for an unknown store; other clients go by this text too.
+        // PD has no error type for an unknown store. Other clients match this text too.
         _ if error.message.contains("invalid store ID") => PdError::NotFound,
         _ => PdError::Other,
     };
@@ -650,7 +652,7 @@ pub(crate) fn no_leader_yet() -> Error {
     }
 }
 
-fn any_region(answer: pdpb::GetRegionResponse) -> Option<pdpb::Region> {
+fn any_region(response: pdpb::GetRegionResponse) -> Option<pdpb::Region> {
     let pdpb::GetRegionResponse {
         region,
         leader,
@@ -658,7 +660,7 @@ fn any_region(answer: pdpb::GetRegionResponse) -> Option<pdpb::Region> {
         pending_peers,
         buckets,
         ..
-    } = answer;
+    } = response;
     Some(pdpb::Region {
         region,
         leader,
@@ -668,25 +670,25 @@ fn any_region(answer: pdpb::GetRegionResponse) -> Option<pdpb::Region> {
     })
 }
 
-fn led_region(answer: pdpb::GetRegionResponse) -> Option<pdpb::Region> {
-    any_region(answer).filter(|region| region.region.is_some() && region.leader.as_ref().is_some_and(|leader| leader.id != 0))
+fn led_region(response: pdpb::GetRegionResponse) -> Option<pdpb::Region> {
+    any_region(response).filter(|region| region.region.is_some() && region.leader.as_ref().is_some_and(|leader| leader.id != 0))
 }
 
-/// An answer of PD: always with a header.
-pub(crate) trait Answer {
+/// A PD response, which always has a header.
+pub(crate) trait PdResponse {
     fn header(&self) -> Option<&pdpb::ResponseHeader>;
 }
 
-macro_rules! answers {
+macro_rules! responses {
     ($($type:ty),* $(,)?) => {
-        $(impl Answer for $type {
+        $(impl PdResponse for $type {
             fn header(&self) -> Option<&pdpb::ResponseHeader> {
                 self.header.as_ref()
             }
         })*
     };
 }
-answers!(
+responses!(
     pdpb::GetMembersResponse,
     pdpb::GetAllStoresResponse,
     pdpb::UpdateServiceGcSafePointResponse,

@@ -23,9 +23,9 @@ use crate::{ClientOptions, Error, Metrics, ReadFrom};
 #[derive(Clone)]
 pub struct RawClient {
     router: Arc<Router>,
-    /// Of each call.
+    /// The time limit for each call.
     deadline: Duration,
-    /// Which copies serve gets and scans.
+    /// The replicas that serve gets and scans.
     from: ReadFrom,
 }
 
@@ -106,7 +106,7 @@ impl RawClient {
     /// Returns the value of `key`, or `None` if it does not exist.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
         let key = self.router.form.wire(key.into());
-        let answer = self
+        let response = self
             .router
             .single(
                 &mut self.begin(),
@@ -118,7 +118,7 @@ impl RawClient {
                 },
             )
             .await?;
-        Ok((!answer.not_found).then_some(answer.value))
+        Ok((!response.not_found).then_some(response.value))
     }
 
     /// Sets `key` to `value`.
@@ -161,10 +161,10 @@ impl RawClient {
         };
         let mut call = self.begin();
         let keys = self.wire_keys(keys);
-        let answers = self.router.many(&mut call, keys, |key| (key, key.len()), make).await?;
+        let responses = self.router.many(&mut call, keys, |key| (key, key.len()), make).await?;
         let mut pairs = self
             .router
-            .user_pairs(answers.into_iter().flat_map(|(_, answer)| answer.pairs))?;
+            .user_pairs(responses.into_iter().flat_map(|(_, response)| response.pairs))?;
         pairs.sort();
         pairs.dedup_by(|a, b| a.0 == b.0);
         Ok(pairs)
@@ -219,7 +219,7 @@ impl RawClient {
     ) -> Result<(), Error> {
         let form = &self.router.form;
         let wire = pairs.into_iter().map(|(key, value)| (form.wire(key.into()), value.into()));
-        // The last of each key: parts are under way together, and an older pair in another part could be done after it.
+        // Keep only the last value of each key. Batches run concurrently, so an earlier value could otherwise be applied last.
         let last: BTreeMap<Bytes, Bytes> = wire.collect();
         let pairs = last
             .into_iter()
@@ -269,7 +269,7 @@ impl RawClient {
     ) -> Result<Swap, Error> {
         let key = self.router.form.wire(key.into());
         let mut call = self.begin();
-        // TiKV does not know `delete`, and would store an empty value.
+        // TiKV ignores `delete`, and would store an empty value.
         call.for_ferrite = new.is_none();
         let request = kvrpcpb::RawCasRequest {
             key: key.clone(),
@@ -279,17 +279,17 @@ impl RawClient {
             previous_value: expected.unwrap_or_default(),
             ..Default::default()
         };
-        let answer = self.router.single(&mut call, &key, request).await?;
+        let response = self.router.single(&mut call, &key, request).await?;
         Ok(Swap {
-            done: answer.succeed,
-            previous: (!answer.previous_not_exist).then_some(answer.previous_value),
+            done: response.succeed,
+            previous: (!response.previous_not_exist).then_some(response.previous_value),
         })
     }
 
     /// Returns the remaining TTL of `key`, or `None` if it does not exist.
     pub async fn ttl(&self, key: impl Into<Bytes>) -> Result<Option<Ttl>, Error> {
         let key = self.router.form.wire(key.into());
-        let answer = self
+        let response = self
             .router
             .single(
                 &mut self.begin(),
@@ -300,7 +300,7 @@ impl RawClient {
                 },
             )
             .await?;
-        Ok(match (answer.not_found, answer.ttl) {
+        Ok(match (response.not_found, response.ttl) {
             (true, _) => None,
             (false, 0) => Some(Ttl::Forever),
             (false, seconds) => Some(Ttl::Left(Duration::from_secs(seconds))),
@@ -335,21 +335,21 @@ impl RawClient {
             ..Default::default()
         };
         let mut sum = Checksum::default();
-        let add = |answer: kvrpcpb::RawChecksumResponse| {
-            sum.crc64_xor ^= answer.checksum;
-            sum.pairs += answer.total_kvs;
-            sum.bytes += answer.total_bytes;
+        let add = |response: kvrpcpb::RawChecksumResponse| {
+            sum.crc64_xor ^= response.checksum;
+            sum.pairs += response.total_kvs;
+            sum.bytes += response.total_bytes;
         };
         self.each_region(range.into(), make, add).await?;
         Ok(sum)
     }
 
-    /// Serves a request about a range, one region after the other, each with its part.
+    /// Sends a range request to each region in turn, clipped to that region.
     async fn each_region<R: Request>(
         &self,
         range: KeyRange,
         make: impl Fn(KeyRange) -> R,
-        mut take: impl FnMut(R::Answer),
+        mut take: impl FnMut(R::Response),
     ) -> Result<(), Error> {
         let range = self.router.form.wire_range(range);
         let mut call = self.begin();
@@ -362,14 +362,14 @@ impl RawClient {
             };
             let request = make(part.clone());
             let effect = request.effect();
-            let Some(answer) = self.router.one_try(&mut call, &region, request).await? else {
+            let Some(response) = self.router.one_try(&mut call, &region, request).await? else {
                 continue;
             };
-            take(answer);
+            take(response);
             if part.end == range.end {
                 break;
             }
-            // A failure from here on leaves this part done.
+            // A later failure leaves this part applied.
             if effect == Effect::Write {
                 call.on_undetermined();
             }
@@ -399,18 +399,18 @@ impl Pages for RawClient {
             reverse: page.options.reverse,
             ..Default::default()
         };
-        let Some((part, answer)) = cursor.ask(&self.router, &mut call, make).await? else {
+        let Some((part, response)) = cursor.ask(&self.router, &mut call, make).await? else {
             return Ok(Vec::new());
         };
-        // A store that is asked for too much says so in a pair: the page is still to come.
-        if answer.kvs.iter().all(|pair| pair.error.is_none()) {
-            cursor.advance(part, &answer.kvs, true);
+        // A store reports an oversized page as an error in a pair. The cursor must then stay, so that the page is read again.
+        if response.kvs.iter().all(|pair| pair.error.is_none()) {
+            cursor.advance(part, &response.kvs, true);
         }
-        self.router.user_pairs(answer.kvs)
+        self.router.user_pairs(response.kvs)
     }
 }
 
-/// A TTL in the wire's seconds. Less than a second is one: zero would live for ever.
+/// Rounds a TTL up to whole seconds. The minimum is one, because zero means no expiry.
 fn whole_seconds(ttl: Duration) -> u64 {
     ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0 || ttl.is_zero())
 }

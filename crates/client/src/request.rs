@@ -1,4 +1,4 @@
-//! Requests that a store serves for one region, alike for the unary and the batched way.
+//! A common interface for single-region requests, whether they are sent as unary RPCs or in batches.
 
 use std::future::Future;
 
@@ -11,75 +11,75 @@ use tonic::transport::Channel;
 
 use crate::metrics::Command;
 
-/// What trying again may do.
+/// Classifies a request by whether it is safe to retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
-    /// Changes nothing, or nothing that anybody sees who does not ask for it.
+    /// Has no effect on the data that readers see.
     Read,
-    /// Doing it twice is as doing it once, unless somebody else wrote in between.
+    /// Idempotent, unless another client writes in between.
     Write,
-    /// Doing it twice gives another answer.
+    /// A retry would return a different result.
     WriteOnce,
-    /// A step of a transaction that may be what commits it. Doing it twice is as doing it once, whatever others did in between.
+    /// May be a transaction's commit point. Idempotent regardless of other clients' writes.
     Commit,
 }
 
 pub(crate) trait Request: Message + Clone + 'static {
-    type Answer: Answer;
+    type Response: Response;
 
     /// For metrics and traces.
     const COMMAND: Command;
 
     fn effect(&self) -> Effect;
 
-    /// What the caller wants of the context is set before; the rest is filled in for each try.
+    /// Returns the context. The caller sets its options once, and routing fills in the rest for each attempt.
     fn context_mut(&mut self) -> &mut Option<Box<kvrpcpb::Context>>;
 
-    /// Sends it on an HTTP/2 stream of its own.
-    fn send(self, client: TikvClient<Channel>) -> impl Future<Output = Result<Self::Answer, Status>> + Send;
+    /// Sends the request as a unary RPC.
+    fn send(self, client: TikvClient<Channel>) -> impl Future<Output = Result<Self::Response, Status>> + Send;
 
-    /// As an entry of a batch; the request itself if it cannot be one.
+    /// Converts the request to a batch entry, or returns it if it cannot be batched.
     fn into_command(self) -> Result<batch_request::request::Cmd, Self>;
 
-    /// From an entry of a batch's answer; `None` if it is of another kind.
-    fn from_command(answer: batch_response::response::Cmd) -> Option<Self::Answer>;
+    /// Converts a batch entry to the response. Returns `None` if it has a different type.
+    fn from_command(response: batch_response::response::Cmd) -> Option<Self::Response>;
 }
 
-pub(crate) trait Answer: Send + 'static {
+pub(crate) trait Response: Send + 'static {
     fn take_region_error(&mut self) -> Option<Box<errorpb::Error>>;
 
-    /// Why the store refused the request itself; empty if it did not.
+    /// Returns the store's reason for rejecting the request, or an empty string.
     fn error(&self) -> &str;
 }
 
 macro_rules! request {
-    // Sent in batches: the command's name is the same for request and answer.
-    ($request:ident -> $answer:ident, $effect:ident, $rpc:ident, command $command:ident) => {
-        request!(@request $request -> $answer, $effect, $rpc,
+    // A batchable request. Its request and response variants have the same name.
+    ($request:ident -> $response:ident, $effect:ident, $rpc:ident, command $command:ident) => {
+        request!(@request $request -> $response, $effect, $rpc,
             fn into_command(self) -> Result<batch_request::request::Cmd, Self> {
                 Ok(batch_request::request::Cmd::$command(self))
             }
-            fn from_command(answer: batch_response::response::Cmd) -> Option<Self::Answer> {
-                match answer {
-                    batch_response::response::Cmd::$command(answer) => Some(answer),
+            fn from_command(response: batch_response::response::Cmd) -> Option<Self::Response> {
+                match response {
+                    batch_response::response::Cmd::$command(response) => Some(response),
                     _ => None,
                 }
             }
         );
     };
-    ($request:ident -> $answer:ident, $effect:ident, $rpc:ident, unary) => {
-        request!(@request $request -> $answer, $effect, $rpc,
+    ($request:ident -> $response:ident, $effect:ident, $rpc:ident, unary) => {
+        request!(@request $request -> $response, $effect, $rpc,
             fn into_command(self) -> Result<batch_request::request::Cmd, Self> {
                 Err(self)
             }
-            fn from_command(_: batch_response::response::Cmd) -> Option<Self::Answer> {
+            fn from_command(_: batch_response::response::Cmd) -> Option<Self::Response> {
                 None
             }
         );
     };
-    (@request $request:ident -> $answer:ident, $effect:ident, $rpc:ident, $($batched:item)*) => {
+    (@request $request:ident -> $response:ident, $effect:ident, $rpc:ident, $($batched:item)*) => {
         impl Request for kvrpcpb::$request {
-            type Answer = kvrpcpb::$answer;
+            type Response = kvrpcpb::$response;
             const COMMAND: Command = Command::named(stringify!($rpc));
             fn effect(&self) -> Effect {
                 $effect(self)
@@ -87,7 +87,7 @@ macro_rules! request {
             fn context_mut(&mut self) -> &mut Option<Box<kvrpcpb::Context>> {
                 &mut self.context
             }
-            async fn send(self, mut client: TikvClient<Channel>) -> Result<Self::Answer, Status> {
+            async fn send(self, mut client: TikvClient<Channel>) -> Result<Self::Response, Status> {
                 Ok(client.$rpc(self).await?.into_inner())
             }
             $($batched)*
@@ -95,16 +95,16 @@ macro_rules! request {
     };
 }
 
-macro_rules! answer {
-    ($answer:ident) => {
-        answer!(@answer $answer, |answer| &answer.error);
+macro_rules! response {
+    ($response:ident) => {
+        response!(@response $response, |response| &response.error);
     };
-    // Answers whose only errors are those of the region, or whose others are for the caller to look at.
-    ($answer:ident, region error only) => {
-        answer!(@answer $answer, |_answer| "");
+    // Responses that have only region errors, or whose other errors the caller inspects.
+    ($response:ident, region error only) => {
+        response!(@response $response, |_answer| "");
     };
-    (@answer $answer:ident, |$this:ident| $error:expr $(, is_rejected: $is_rejected:expr)?) => {
-        impl Answer for kvrpcpb::$answer {
+    (@response $response:ident, |$this:ident| $error:expr $(, is_rejected: $is_rejected:expr)?) => {
+        impl Response for kvrpcpb::$response {
             fn take_region_error(&mut self) -> Option<Box<errorpb::Error>> {
                 $(let $this = &*self;
                 if $is_rejected {
@@ -136,7 +136,7 @@ fn commit<R>(_: &R) -> Effect {
     Effect::Commit
 }
 
-/// The first phase decides only where there is no second.
+/// A prewrite can be the commit point only in 1PC and async commit.
 fn prewrite(request: &kvrpcpb::PrewriteRequest) -> Effect {
     match request.try_one_pc || request.use_async_commit {
         true => Effect::Commit,
@@ -144,13 +144,13 @@ fn prewrite(request: &kvrpcpb::PrewriteRequest) -> Effect {
     }
 }
 
-/// All requests, and from them the names that tries are counted under.
+/// Implements [`Request`] for each entry, and lists the names for metrics.
 macro_rules! requests {
-    ($($request:ident -> $answer:ident, $effect:ident, $rpc:ident, $($way:ident)+;)*) => {
-        /// What is told apart: RPCs of stores by name, then the placement driver's.
+    ($($request:ident -> $response:ident, $effect:ident, $rpc:ident, $($way:ident)+;)*) => {
+        /// The metric labels: the store RPCs, followed by those of PD.
         pub(crate) const COMMANDS: &[&str] = &[$(stringify!($rpc),)* "pd", "tso"];
 
-        $(request!($request -> $answer, $effect, $rpc, $($way)+);)*
+        $(request!($request -> $response, $effect, $rpc, $($way)+);)*
     };
 }
 
@@ -181,33 +181,33 @@ requests! {
     ResolveLockRequest -> ResolveLockResponse, read, kv_resolve_lock, command ResolveLock;
 }
 
-answer!(RawGetResponse);
-answer!(RawPutResponse);
-answer!(RawBatchPutResponse);
-answer!(RawDeleteResponse);
-answer!(RawBatchDeleteResponse);
-answer!(RawDeleteRangeResponse);
-answer!(RawGetKeyTtlResponse);
-answer!(RawCasResponse);
-answer!(GetResponse, region error only);
-answer!(BatchGetResponse, region error only);
-answer!(ScanResponse, region error only);
-answer!(PrewriteResponse, region error only);
-answer!(CommitResponse, region error only);
-answer!(BatchRollbackResponse, region error only);
-answer!(PessimisticLockResponse, region error only);
-answer!(PessimisticRollbackResponse, region error only);
-answer!(TxnHeartBeatResponse, region error only);
-answer!(CheckTxnStatusResponse, region error only);
-answer!(ScanLockResponse, region error only);
-answer!(ResolveLockResponse, region error only);
+response!(RawGetResponse);
+response!(RawPutResponse);
+response!(RawBatchPutResponse);
+response!(RawDeleteResponse);
+response!(RawBatchDeleteResponse);
+response!(RawDeleteRangeResponse);
+response!(RawGetKeyTtlResponse);
+response!(RawCasResponse);
+response!(GetResponse, region error only);
+response!(BatchGetResponse, region error only);
+response!(ScanResponse, region error only);
+response!(PrewriteResponse, region error only);
+response!(CommitResponse, region error only);
+response!(BatchRollbackResponse, region error only);
+response!(PessimisticLockResponse, region error only);
+response!(PessimisticRollbackResponse, region error only);
+response!(TxnHeartBeatResponse, region error only);
+response!(CheckTxnStatusResponse, region error only);
+response!(ScanLockResponse, region error only);
+response!(ResolveLockResponse, region error only);
 
 // For clients that check no other field of these responses, Ferrite repeats a rejection as a region error. A retry would not
 // help.
-answer!(@answer RawBatchGetResponse, |_answer| "", is_rejected: has_error(&_answer.pairs));
-answer!(@answer RawScanResponse, |_answer| "", is_rejected: has_error(&_answer.kvs));
-answer!(@answer RawChecksumResponse, |answer| &answer.error, is_rejected: !answer.error.is_empty());
-answer!(@answer CheckSecondaryLocksResponse, |_answer| "", is_rejected: _answer.error.is_some());
+response!(@response RawBatchGetResponse, |_answer| "", is_rejected: has_error(&_answer.pairs));
+response!(@response RawScanResponse, |_answer| "", is_rejected: has_error(&_answer.kvs));
+response!(@response RawChecksumResponse, |response| &response.error, is_rejected: !response.error.is_empty());
+response!(@response CheckSecondaryLocksResponse, |_answer| "", is_rejected: _answer.error.is_some());
 
 fn has_error(pairs: &[kvrpcpb::KvPair]) -> bool {
     pairs.first().is_some_and(|pair| pair.error.is_some())

@@ -1,4 +1,4 @@
-//! How long to wait before a request is tried again, and when to give up: a plain value without clock.
+//! The backoff policy. It reads no clock: the caller passes the time.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ impl Cause {
         }
     }
 
-    /// First and longest wait, in milliseconds.
+    /// Returns the initial and maximum backoff in milliseconds.
     const fn waits(self) -> (u64, u64) {
         match self {
             Cause::Stale => (2, 200),
@@ -55,13 +55,13 @@ pub struct Retry {
     /// The number of attempts so far.
     pub attempts: u32,
     waited: [u32; Cause::COUNT],
-    /// Tries in a row that were repeated without waiting.
-    hasty: u32,
+    /// The number of consecutive retries without a backoff.
+    immediate_retries: u32,
     random: SmallRng,
 }
 
-/// Stores may point at each other in a circle while leadership moves; after so many hints in a row there is a wait.
-const HASTY_MAX: u32 = 3;
+/// Stores can redirect to each other in a cycle while leadership moves. The client backs off after this many consecutive hints.
+const IMMEDIATE_RETRIES_MAX: u32 = 3;
 
 impl Retry {
     pub fn new(deadline: MonoTime, seed: u64) -> Retry {
@@ -69,7 +69,7 @@ impl Retry {
             deadline,
             attempts: 0,
             waited: [0; Cause::COUNT],
-            hasty: 0,
+            immediate_retries: 0,
             random: SmallRng::seed_from_u64(seed),
         }
     }
@@ -87,8 +87,8 @@ impl Retry {
 
     /// Returns the delay before a retry with updated routing, or `None` if the deadline comes first.
     pub fn again(&mut self, now: MonoTime) -> Option<Duration> {
-        self.hasty += 1;
-        if self.hasty > HASTY_MAX {
+        self.immediate_retries += 1;
+        if self.immediate_retries > IMMEDIATE_RETRIES_MAX {
             return self.pause(now, Cause::Stale, 0);
         }
         (now < self.deadline).then_some(Duration::ZERO)
@@ -97,7 +97,7 @@ impl Retry {
     /// Returns a backoff of at least `millis_min` milliseconds, or `None` if the deadline comes first.
     /// Jitter picks between half and all of the cause's backoff, so that clients do not retry together.
     pub fn pause(&mut self, now: MonoTime, cause: Cause, millis_min: u64) -> Option<Duration> {
-        self.hasty = 0;
+        self.immediate_retries = 0;
         let (first, longest) = cause.waits();
         let times = &mut self.waited[cause as usize];
         let full = first.checked_shl(*times).unwrap_or(longest).min(longest);
@@ -122,11 +122,11 @@ mod tests {
     #[test]
     fn waits_double_up_to_the_longest() {
         let mut retry = Retry::new(START + millis(1_000_000), 7);
-        for wanted in [10, 20, 40, 80, 160, 200, 200, 200] {
+        for expected in [10, 20, 40, 80, 160, 200, 200, 200] {
             let wait = retry.pause(START, Cause::Election, 0).expect("far from the deadline");
             assert!(
-                wait >= millis(wanted) / 2 && wait <= millis(wanted),
-                "{wait:?} for {wanted} ms"
+                wait >= millis(expected) / 2 && wait <= millis(expected),
+                "{wait:?} for {expected} ms"
             );
         }
         let other = retry.pause(START, Cause::Stale, 0).expect("far from the deadline");
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn hints_in_a_circle_do_not_spin() {
+    fn cyclic_hints_back_off() {
         let mut retry = Retry::new(START + millis(10_000), 7);
         let waits: Vec<_> = (0..4).map(|_| retry.again(START).expect("far from the deadline")).collect();
         assert_eq!(waits[..3], [Duration::ZERO; 3]);

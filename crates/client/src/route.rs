@@ -1,4 +1,4 @@
-//! The way of a request: region, store, answer; and again, with better knowledge, when a region error says so.
+//! Routes requests to regions and stores. A region error updates the cache and causes a retry.
 
 mod attempt;
 
@@ -20,13 +20,13 @@ use crate::pd::{Pd, no_leader_yet};
 use crate::request::{Effect, Request};
 use crate::retry::Cause;
 use crate::scan::Pair;
-use crate::store::{PD_PATIENCE, Stores};
+use crate::store::{PD_REFRESH_TIMEOUT, Stores};
 use crate::{Api, ClientOptions, Error, Keyspace};
 
-/// Regions that are asked for at once when a range is learned.
+/// The number of regions in one request when the cache is warmed up.
 const REGIONS_AT_ONCE: usize = 1024;
 
-/// What all handles of a client share.
+/// The routing state shared by all clones of a client.
 pub(crate) struct Router {
     pub pd: Pd,
     pub form: KeyForm,
@@ -34,7 +34,7 @@ pub(crate) struct Router {
     pub jitter: Seeds,
     stores: Stores,
     cache: Mutex<RegionCache>,
-    /// Held by who asks whether a region is led elsewhere by now, for all who wait for it.
+    /// Held while asking PD for a region's new leader, so that waiting requests share the result.
     looking: tokio::sync::Mutex<()>,
 }
 
@@ -60,40 +60,40 @@ impl Router {
         })
     }
 
-    /// A call with the time of the options.
+    /// Starts a call with the default deadline.
     pub fn begin(&self) -> Call {
         Call::begin(self.options.deadline, &self.jitter)
     }
 
-    /// Region that holds a border key.
+    /// Returns the region that contains `border`, a key encoded as a region boundary.
     pub async fn region(&self, call: &mut Call, border: &Bytes) -> Result<Arc<Region>, Error> {
         let known = self.cache.lock().find(border);
         self.jitter.counters.on_region(known.is_some());
         if let Some(region) = known {
-            let region = self.sure(call, region).await;
+            let region = self.refresh_if_in_doubt(call, region).await;
             if region.contains(border) {
                 return Ok(region);
             }
         }
-        let told = Box::pin(self.pd.region_within(call, border.clone(), false)).await;
-        self.learn(told.map_err(|error| call.failed(error))?)
+        let reply = Box::pin(self.pd.region_within(call, border.clone(), false)).await;
+        self.learn(reply.map_err(|error| call.failed(error))?)
     }
 
-    /// The id of the region that holds a key, given in wire form, if it is known to be led by a store of Ferrite.
+    /// Returns the ID of the region that contains a wire key, if its cached leader is a Ferrite store.
     pub fn region_on_ferrite(&self, key: &Bytes) -> Option<u64> {
         let border = self.form.border(key);
         let region = self.cache.lock().find(&border)?;
         self.stores.is_ferrite(region.store()).then_some(region.meta.id)
     }
 
-    /// What the placement driver knows of a region that is in doubt; as it was if that does not say so soon.
-    async fn sure(&self, call: &mut Call, known: Arc<Region>) -> Arc<Region> {
+    /// Reloads a region from PD if all its replicas have failed. Keeps the cached entry if PD does not respond in time.
+    async fn refresh_if_in_doubt(&self, call: &mut Call, known: Arc<Region>) -> Arc<Region> {
         if !known.is_in_doubt() {
             return known;
         }
-        let patience = PD_PATIENCE.min(call.left() / 2);
-        let told = tokio::time::timeout(patience, Box::pin(self.pd.region_within(call, known.start().clone(), false))).await;
-        match told.map(|told| told.and_then(|told| self.learn(told))) {
+        let timeout = PD_REFRESH_TIMEOUT.min(call.left() / 2);
+        let reply = tokio::time::timeout(timeout, Box::pin(self.pd.region_within(call, known.start().clone(), false))).await;
+        match reply.map(|reply| reply.and_then(|reply| self.learn(reply))) {
             Ok(Ok(region)) => region,
             Ok(Err(_)) | Err(_) => {
                 let mut cache = self.cache.lock();
@@ -103,11 +103,11 @@ impl Router {
         }
     }
 
-    /// Region that holds the last keys before `end`, a border key or empty for no bound.
+    /// Returns the region that contains the last keys before the boundary `end`. An empty `end` is unbounded.
     pub async fn region_before(&self, call: &mut Call, end: &Bytes) -> Result<Arc<Region>, Error> {
         let known = self.cache.lock().find_before(end);
         if let Some(region) = known {
-            let region = self.sure(call, region).await;
+            let region = self.refresh_if_in_doubt(call, region).await;
             if region.reaches(end) {
                 return Ok(region);
             }
@@ -120,18 +120,18 @@ impl Router {
             if holds_end.start() < end {
                 return Ok(holds_end);
             }
-            let told = Box::pin(self.pd.region_now(call, end, true)).await?;
-            let before = told.map(|told| self.learn(told)).transpose()?;
+            let reply = Box::pin(self.pd.region_now(call, end, true)).await?;
+            let before = reply.map(|reply| self.learn(reply)).transpose()?;
             match before.filter(|before| before.reaches(end)) {
                 Some(before) => return Ok(before),
-                // What lies between may have been merged into the region that was known to begin there.
+                // The regions in between may have been merged into the cached one.
                 None => self.cache.lock().forget(&holds_end),
             }
             call.pause(Cause::Stale, 0, no_leader_yet()).await?;
         }
     }
 
-    /// PD has no question for the last region: begins far right and follows the ends.
+    /// Returns the last region. PD has no request for it, so this starts at a high key and follows the end keys.
     async fn last_region(&self, call: &mut Call) -> Result<Arc<Region>, Error> {
         let mut border = Bytes::from_static(&[0xff; 32]);
         loop {
@@ -143,7 +143,7 @@ impl Router {
         }
     }
 
-    /// Asks for the regions of a range, many at a time, and keeps those that have a leader. Returns how many.
+    /// Loads the regions of a range in pages, caches those that have a leader, and returns their number.
     pub async fn warm_up(&self, call: &mut Call, range: KeyRange, regions_max: usize) -> Result<usize, Error> {
         let range = self.form.wire_range(range);
         let mut start = self.form.border(&range.start);
@@ -154,13 +154,13 @@ impl Router {
         let mut learned = 0;
         while learned < regions_max {
             let page = REGIONS_AT_ONCE.min(regions_max - learned);
-            let told = self.pd.scan_regions_within(call, &start, &end, page).await?;
-            let full = told.len() >= page;
-            let last = told
+            let reply = self.pd.scan_regions_within(call, &start, &end, page).await?;
+            let full = reply.len() >= page;
+            let last = reply
                 .last()
-                .and_then(|told| told.region.as_ref())
+                .and_then(|reply| reply.region.as_ref())
                 .map(|region| region.end_key.clone());
-            for region in told.into_iter().filter(|told| told.leader.is_some()) {
+            for region in reply.into_iter().filter(|reply| reply.leader.is_some()) {
                 self.learn(region)?;
                 learned += 1;
             }
@@ -172,9 +172,9 @@ impl Router {
         Ok(learned)
     }
 
-    /// The region as it was told; the cache keeps it unless it knows newer ones.
-    fn learn(&self, told: pdpb::Region) -> Result<Arc<Region>, Error> {
-        let region = told.region.and_then(|meta| Region::new(meta, told.leader));
+    /// Converts a region from PD, and caches it unless the cache has a newer one.
+    fn learn(&self, reply: pdpb::Region) -> Result<Arc<Region>, Error> {
+        let region = reply.region.and_then(|meta| Region::new(meta, reply.leader));
         let protocol = || Error::Protocol {
             address: self.pd.leader_url(),
             what: "a region has no peers".into(),
@@ -184,7 +184,7 @@ impl Router {
         Ok(region)
     }
 
-    /// Wire form of a region's border.
+    /// Decodes a region boundary to a wire key.
     pub fn wire_of_border(&self, border: &Bytes) -> Result<Bytes, Error> {
         let protocol = || Error::Protocol {
             address: self.pd.leader_url(),
@@ -193,7 +193,7 @@ impl Router {
         self.form.wire_of_border(border).ok_or_else(protocol)
     }
 
-    /// The caller's form of pairs that were read.
+    /// Converts the pairs of a response to user keys.
     pub fn user_pairs(&self, pairs: impl IntoIterator<Item = kvrpcpb::KvPair>) -> Result<Vec<Pair>, Error> {
         let user = |pair: kvrpcpb::KvPair| match (pair.error, self.form.user(&pair.key)) {
             (None, Some(key)) => Ok((key, pair.value)),
@@ -208,56 +208,56 @@ impl Router {
         pairs.into_iter().map(user).collect()
     }
 
-    /// Serves a request about one key, given in wire form.
-    pub async fn single<R: Request>(&self, call: &mut Call, key: &Bytes, request: R) -> Result<R::Answer, Error> {
+    /// Executes a request for one wire key.
+    pub async fn single<R: Request>(&self, call: &mut Call, key: &Bytes, request: R) -> Result<R::Response, Error> {
         let border = self.form.border(key);
         loop {
             let region = self.region(call, &border).await?;
-            if let Some(answer) = self.one_try(call, &region, request.clone()).await? {
-                return Ok(answer);
+            if let Some(response) = self.one_try(call, &region, request.clone()).await? {
+                return Ok(response);
             }
         }
     }
 
-    /// Serves a request about many items, in parts by region and size, several at the same time. Answers come
-    /// in no order, each with the items it is about.
+    /// Splits `items` by region and size, and executes the requests concurrently. Returns each response with its items, in any
+    /// order.
     pub async fn many<I, R>(
         &self,
         call: &mut Call,
         items: Vec<I>,
         key: impl Fn(&I) -> (&Bytes, usize),
         make: impl Fn(&[I]) -> R,
-    ) -> Result<Vec<(Vec<I>, R::Answer)>, Error>
+    ) -> Result<Vec<(Vec<I>, R::Response)>, Error>
     where
         R: Request,
     {
         let mut unsent = self.parts(call, items, &key).await?;
-        // Mostly all lie in one region.
+        // Fast path: all items are in one region.
         while unsent.len() == 1
             && let Some((region, items)) = unsent.pop_front()
         {
             let request = make(&items);
             match self.one_try(call, &region, request).await? {
-                Some(answer) => return Ok(vec![(items, answer)]),
+                Some(response) => return Ok(vec![(items, response)]),
                 None => unsent = self.parts(call, items, &key).await?,
             }
         }
-        Box::pin(self.several(call, unsent, key, make)).await
+        Box::pin(self.execute_concurrently(call, unsent, key, make)).await
     }
 
-    async fn several<I, R>(
+    async fn execute_concurrently<I, R>(
         &self,
         call: &mut Call,
         parts: VecDeque<Part<I>>,
         key: impl Fn(&I) -> (&Bytes, usize),
         make: impl Fn(&[I]) -> R,
-    ) -> Result<Vec<(Vec<I>, R::Answer)>, Error>
+    ) -> Result<Vec<(Vec<I>, R::Response)>, Error>
     where
         R: Request,
     {
-        // Each with what became of its last try, if there was one.
+        // A part that is retried keeps the state of its last attempt.
         let mut unsent: VecDeque<(Part<I>, Option<Call>)> = parts.into_iter().map(|part| (part, None)).collect();
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         let mut tries = FuturesUnordered::new();
         let mut is_write = false;
         loop {
@@ -269,19 +269,19 @@ impl Router {
                 let request = make(&items);
                 is_write = request.effect() == Effect::Write;
                 tries.push(Box::pin(async move {
-                    let answer = self.one_try(&mut part, &region, request).await;
-                    (answer, part, items)
+                    let response = self.one_try(&mut part, &region, request).await;
+                    (response, part, items)
                 }));
             }
-            let Some((answer, mut part, items)) = tries.next().await else {
-                return Ok(answers);
+            let Some((response, mut part, items)) = tries.next().await else {
+                return Ok(responses);
             };
-            let parts = match answer {
-                Ok(Some(answer)) => {
-                    answers.push((items, answer));
+            let parts = match response {
+                Ok(Some(response)) => {
+                    responses.push((items, response));
                     continue;
                 }
-                // The region is not what it was: its items may now lie in several.
+                // The region has changed, so its items may now span several regions.
                 Ok(None) => {
                     call.inherit(&part);
                     self.parts(&mut part, items, &key).await
@@ -290,8 +290,8 @@ impl Router {
             };
             match parts {
                 Ok(parts) => unsent.extend(parts.into_iter().map(|again| (again, Some(part.part(&self.jitter))))),
-                // Other parts are done, or may be.
-                Err(error) if is_write && !(answers.is_empty() && tries.is_empty()) => {
+                // Other parts may have been applied.
+                Err(error) if is_write && !(responses.is_empty() && tries.is_empty()) => {
                     call.on_undetermined();
                     return Err(call.failed(error));
                 }
@@ -330,8 +330,8 @@ impl Router {
 /// Items of one region.
 type Part<I> = (Arc<Region>, Vec<I>);
 
-/// Bounds of one request: well below the 4 MiB that gRPC servers take by default, and short for the store's queues.
+/// The limits of one request. They are well below gRPC's default of 4 MiB, and keep the stores' queues moving.
 pub(crate) const PART_BYTES_MAX: usize = 1 << 20;
 pub(crate) const PART_ITEMS_MAX: usize = 1024;
-/// Requests of one call that are under way at the same time; the rest wait their turn.
+/// The maximum number of concurrent requests of one call.
 pub(crate) const PARTS_AT_ONCE: usize = 32;

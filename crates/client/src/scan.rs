@@ -1,4 +1,4 @@
-//! Scans page by page across regions: how they are asked for, and where one stands.
+//! Paginated scans across regions.
 
 use std::sync::Arc;
 
@@ -39,16 +39,16 @@ impl Default for ScanOptions {
     }
 }
 
-/// Whose pairs are scanned.
+/// A source of scan pages.
 pub(crate) trait Pages: Send + Sync + 'static {
-    /// The pairs where the cursor stands, which goes behind them.
+    /// Reads the page at the cursor and advances the cursor.
     fn next_page(&self, cursor: &mut Cursor) -> impl Future<Output = Result<Vec<Pair>, Error>> + Send;
 }
 
-/// Pairs of a scan, page by page as they are wanted. A page is read by a task of its own: who takes his time in the middle of it, or polls no
-/// more for a while, keeps nobody waiting for what the reading holds, and finds the page rather than its deadline.
+/// Streams a scan, and reads each page on demand. A separate task reads the page, so a consumer that stops polling neither blocks
+/// other callers nor makes the page miss its deadline.
 ///
-/// A failure that may pass is not the end: who asks on gets the page that failed, or its next failure.
+/// A retryable error does not end the stream. The next poll retries the same page.
 pub(crate) fn pairs(pages: impl Pages, cursor: Cursor) -> BoxStream<'static, Result<Pair, Error>> {
     let read = stream::unfold((Arc::new(pages), cursor), |(pages, cursor)| async move {
         if cursor.is_done() {
@@ -73,7 +73,7 @@ pub(crate) fn pairs(pages: impl Pages, cursor: Cursor) -> BoxStream<'static, Res
     read.try_flatten().boxed()
 }
 
-/// Values may be larger than those before, and more than a store answers at once: then fewer are asked for.
+/// Reads a page, and retries with fewer pairs if the response may have exceeded the store's size limit.
 async fn read_page(pages: &impl Pages, cursor: &mut Cursor) -> Result<Vec<Pair>, Error> {
     loop {
         match pages.next_page(cursor).await {
@@ -92,10 +92,10 @@ const PAGE_FIRST: usize = 256;
 const PAGE_BYTES: usize = 1 << 20;
 const PAGE_MAX: usize = 4096;
 
-/// Greater than any key that a store takes. Where a scan in reverse begins, TiKV takes an empty key for the least of all.
+/// Greater than any valid key. TiKV treats an empty start key of a reverse scan as the lowest key, not as unbounded.
 const ABOVE_ALL: &[u8] = &[0xff; (8 << 10) + 1];
 
-/// Where a scan stands. `range` is what is left of it, in wire form.
+/// The position of a scan. `range` is the remaining range, in wire form.
 #[derive(Clone)]
 pub(crate) struct Cursor {
     range: KeyRange,
@@ -105,7 +105,7 @@ pub(crate) struct Cursor {
     done: bool,
 }
 
-/// What to ask a region for, in the wire's terms: in reverse its start is the upper end.
+/// The parameters of one scan request. In a reverse scan, `start_key` is the upper bound.
 pub(crate) struct Page {
     pub start_key: Bytes,
     pub end_key: Bytes,
@@ -114,7 +114,7 @@ pub(crate) struct Page {
 }
 
 impl Cursor {
-    /// At the beginning of `range`, in wire form.
+    /// Creates a cursor at the start of a wire range.
     pub fn new(range: KeyRange, options: ScanOptions) -> Cursor {
         Cursor {
             range,
@@ -129,7 +129,7 @@ impl Cursor {
         self.done || self.left == 0
     }
 
-    /// Asks for much less from now on; false if it asks for one pair already.
+    /// Divides the page size by 16. Returns false if it was already one pair.
     fn shrink(&mut self) -> bool {
         let before = self.limit();
         self.page = before.div_ceil(16);
@@ -140,25 +140,24 @@ impl Cursor {
         self.page.min(self.left)
     }
 
-    /// Asks the region where the scan stands, until it answers; also returns the part of the range that it was asked for.
-    /// `None`, and the scan is done, if nothing is left of the range.
+    /// Requests the next page, with retries. Returns the requested range and the response, or `None` if the scan is complete.
     pub async fn ask<R: Request>(
         &mut self,
         router: &Router,
         call: &mut Call,
         make: impl Fn(Page) -> R,
-    ) -> Result<Option<(KeyRange, R::Answer)>, Error> {
+    ) -> Result<Option<(KeyRange, R::Response)>, Error> {
         while !is_empty(&self.range) {
             let (region, part) = self.next_part(router, call).await?;
-            if let Some(answer) = router.one_try(call, &region, make(self.page(&part))).await? {
-                return Ok(Some((part, answer)));
+            if let Some(response) = router.one_try(call, &region, make(self.page(&part))).await? {
+                return Ok(Some((part, response)));
             }
         }
         self.done = true;
         Ok(None)
     }
 
-    /// The region to ask now, and what part of the range lies in it.
+    /// Returns the next region and the part of the range that it contains.
     async fn next_part(&self, router: &Router, call: &mut Call) -> Result<(Arc<Region>, KeyRange), Error> {
         let form = &router.form;
         let mut region = match self.options.reverse {
@@ -189,15 +188,14 @@ impl Cursor {
         }
     }
 
-    /// Takes off the range what was given of `part`: all of it if `complete` and the pairs are fewer than were asked for, else
-    /// up to the last pair.
+    /// Advances past the last pair. Advances past all of `part` if the response is `complete` and shorter than the limit.
     pub fn advance(&mut self, part: KeyRange, pairs: &[kvrpcpb::KvPair], complete: bool) {
         let whole = complete && pairs.len() < self.limit();
         match (self.options.reverse, pairs.last().map(|pair| pair.key.clone())) {
             (_, None) if !whole => {}
             (false, Some(last)) if !whole => self.range.start = after(&last),
             (true, Some(last)) if !whole => {
-                // An end that is empty would be no bound.
+                // An empty end key would be unbounded.
                 self.done = last == self.range.start;
                 self.range.end = last;
             }
@@ -237,7 +235,7 @@ mod tests {
 
     use super::*;
 
-    /// One pair a page, `0`, `1` and so on; every other call fails, with its cursor already moved.
+    /// Returns one pair per page: `0`, `1` and so on. Every second call fails after it has advanced the cursor.
     #[derive(Default)]
     struct Flaky(AtomicUsize);
 
@@ -257,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scan_whose_runtime_is_gone_does_not_pass_for_complete() {
+    fn scan_fails_after_runtime_shutdown() {
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
         let handle = runtime.handle().clone();
         drop(runtime);
@@ -267,7 +265,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_scan_goes_on_where_it_failed() {
+    async fn scan_resumes_after_an_error() {
         let options = ScanOptions {
             limit: 3,
             ..Default::default()

@@ -22,26 +22,26 @@ use crate::pd::Pd;
 use crate::request::{Effect, Request};
 use crate::{ClientOptions, Error, net};
 
-/// Connections to one store at the address that PD told.
+/// The connections to one store, at the address reported by PD.
 pub(crate) struct Store {
     pub address: String,
     pub is_ferrite: bool,
-    lines: Vec<Line>,
-    /// Turns taken so far by reads, and by writes: see [`Store::line`].
+    connections: Vec<Connection>,
+    /// The round-robin counters for reads and for writes; see [`Store::connection`].
     turns: [AtomicUsize; 2],
     batched: bool,
     made: MonoTime,
-    /// When it answered last, as a [`MonoTime`].
+    /// The time of the last response, as a [`MonoTime`].
     answered: AtomicU64,
 }
 
-/// Calls may have less time than a new connection takes.
+/// The time that a new connection may need. A call's deadline can be shorter.
 const CONNECTS_WITHIN: Duration = Duration::from_millis(700);
 
 const TURN_BYTES: usize = 256 << 10;
 
-/// One connection, with its stream of batched requests once there was one.
-struct Line {
+/// One connection and its lazily opened batch stream.
+struct Connection {
     client: TikvClient<Channel>,
     batch: Mutex<Option<Arc<BatchStream>>>,
 }
@@ -49,18 +49,20 @@ struct Line {
 impl Store {
     fn new(meta: metapb::Store, options: &ClientOptions, dialer: &Dialer) -> Result<Store, Error> {
         let address = meta.address;
-        let line = |_| {
+        let connection = |_| {
             let client = TikvClient::new(net::to_store(dialer, &address)?).max_decoding_message_size(options.answer_bytes_max);
-            Ok(Line {
+            Ok(Connection {
                 client: client.max_encoding_message_size(usize::MAX),
                 batch: Mutex::default(),
             })
         };
-        let lines = (0..options.connections.max(1)).map(line).collect::<Result<_, Error>>()?;
+        let connections = (0..options.connections.max(1))
+            .map(connection)
+            .collect::<Result<_, Error>>()?;
         Ok(Store {
             address,
             is_ferrite: meta.labels.iter().any(|label| label.key == proto::API_LABEL),
-            lines,
+            connections,
             turns: Default::default(),
             batched: options.batch_commands,
             made: MonoTime::now(),
@@ -68,59 +70,62 @@ impl Store {
         })
     }
 
-    pub fn on_answer(&self) {
+    pub fn on_response(&self) {
         self.answered.store(MonoTime::now().0, Ordering::Relaxed);
     }
 
-    /// Whether a request that left then, and came to no answer, is a reason to ask where the store is: nobody had an answer since, and there was
-    /// time to connect.
-    pub fn is_silent(&self, since: MonoTime) -> bool {
+    /// Returns true if the store has sent no response after `since`, although there was time to connect. Its address should then
+    /// be reloaded.
+    pub fn is_unresponsive(&self, since: MonoTime) -> bool {
         self.answered.load(Ordering::Relaxed) <= since.0 && MonoTime::now().since(self.made) >= CONNECTS_WITHIN
     }
 
-    /// Connections take turns. Batched writes that follow each other keep to one for [`TURN_BYTES`]: they leave in one message then, and their
-    /// answers, which are small and ready at the same time, come in one. What reads bring is not known before.
-    fn line(&self, effect: Effect, bytes: usize) -> &Line {
+    /// Picks a connection round-robin. Consecutive batched writes stay on one connection for [`TURN_BYTES`], so that they share a
+    /// message, as do their small responses. Reads always rotate, because their response size is unknown.
+    fn connection(&self, effect: Effect, bytes: usize) -> &Connection {
         let turn = match self.batched && effect != Effect::Read {
             true => self.turns[1].fetch_add(bytes.min(TURN_BYTES), Ordering::Relaxed) / TURN_BYTES,
             false => self.turns[0].fetch_add(1, Ordering::Relaxed),
         };
-        &self.lines[turn % self.lines.len()]
+        &self.connections[turn % self.connections.len()]
     }
 
-    /// One try of a request, without deadline. Mostly it joins others, and is on its way before this returns: what is awaited then does not hold
-    /// it. `alone`, as a large one always, goes one that may have ended a stream for all others: it hears so itself then.
-    pub fn send<R: Request>(&self, request: R, alone: bool) -> impl Future<Output = Result<R::Answer, Status>> + Send + use<R> {
+    /// Sends a request once, without a deadline. A batched request is normally queued before this returns, so the future does not
+    /// hold it.
+    ///
+    /// A large request uses a unary RPC. So does one with `alone` set: it may have ended a batch stream, and then receives its
+    /// own error.
+    pub fn send<R: Request>(&self, request: R, alone: bool) -> impl Future<Output = Result<R::Response, Status>> + Send + use<R> {
         let bytes = request.encoded_len();
-        let line = self.line(request.effect(), bytes);
+        let connection = self.connection(request.effect(), bytes);
         let command = match self.batched && !alone && bytes <= BATCH_BYTES_MAX {
             true => request.into_command(),
             false => Err(request),
         };
-        // Boxed, here and in `route`, as what is rarely awaited: each call is as large as the largest of what it may await, and is moved.
-        let answer = match command {
-            Ok(command) => Either::Left(line.batch().call(command, bytes)),
+        // Rare paths are boxed here and in `route`, because a future is as large as its largest branch and is moved often.
+        let response = match command {
+            Ok(command) => Either::Left(connection.batch().call(command, bytes)),
             Err(unary) => {
                 let client = match unary.effect() {
-                    Effect::Read => line.client.clone(),
-                    // Is done when its answer comes, which therefore is taken whatever its size.
-                    _ => line.client.clone().max_decoding_message_size(usize::MAX),
+                    Effect::Read => connection.client.clone(),
+                    // The write is already applied when its response arrives, so accept a response of any size.
+                    _ => connection.client.clone().max_decoding_message_size(usize::MAX),
                 };
                 Either::Right(Box::pin(unary.send(client)))
             }
         };
         async move {
-            match answer {
-                Either::Left(answer) => {
-                    R::from_command(answer.await?).ok_or_else(|| Status::internal("an unexpected response type"))
+            match response {
+                Either::Left(response) => {
+                    R::from_command(response.await?).ok_or_else(|| Status::internal("an unexpected response type"))
                 }
-                Either::Right(answer) => answer.await,
+                Either::Right(response) => response.await,
             }
         }
     }
 }
 
-impl Line {
+impl Connection {
     fn batch(&self) -> Arc<BatchStream> {
         let mut held = self.batch.lock();
         match &*held {
@@ -130,15 +135,15 @@ impl Line {
     }
 }
 
-/// Whether PD says that there is no such store, or no more.
+/// Returns true if PD reports that the store is unknown or removed.
 pub(crate) fn is_removed(error: &Error) -> bool {
     matches!(error, Error::Pd { kind, .. } if *kind == PdError::NotFound)
 }
 
-/// Time for the placement driver to say what it knows newer of what is known already.
-pub(crate) const PD_PATIENCE: Duration = Duration::from_millis(500);
+/// The timeout for refreshing a cached entry from PD.
+pub(crate) const PD_REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// All stores that were asked so far.
+/// The cache of store connections.
 pub(crate) struct Stores {
     pd: Pd,
     options: Arc<ClientOptions>,
@@ -147,7 +152,7 @@ pub(crate) struct Stores {
 
 struct Known {
     store: Arc<Store>,
-    /// It may have another address by now.
+    /// True if the address must be reloaded.
     in_doubt: bool,
 }
 
@@ -166,10 +171,10 @@ impl Stores {
         }
     }
 
-    /// Errors with [`PdError::NotFound`] if PD does not know the store, or as one that was removed.
+    /// Returns a store's connections. Fails with [`PdError::NotFound`] if the store is unknown or removed.
     pub async fn get(&self, call: &mut Call, id: StoreId) -> Result<Arc<Store>, Error> {
         let doubted = match self.known.lock().get_mut(&id) {
-            // One caller asks for all; the others go on with what is known.
+            // One caller reloads the address. The others keep using the cached one.
             Some(known) if known.in_doubt => {
                 known.in_doubt = false;
                 Some(known.store.clone())
@@ -181,10 +186,10 @@ impl Stores {
             let store = Box::pin(self.look_up(call, id)).await?;
             return Ok(self.known.lock().entry(id).or_insert(store.into()).store.clone());
         };
-        let patience = PD_PATIENCE.min(call.left() / 2);
-        let told = tokio::time::timeout(patience, Box::pin(self.look_up(call, id))).await;
+        let timeout = PD_REFRESH_TIMEOUT.min(call.left() / 2);
+        let reply = tokio::time::timeout(timeout, Box::pin(self.look_up(call, id))).await;
         let mut known = self.known.lock();
-        match told {
+        match reply {
             Ok(Ok(store)) => {
                 known.insert(id, store.clone().into());
                 Ok(store)
@@ -193,7 +198,7 @@ impl Stores {
                 known.remove(&id);
                 Err(error)
             }
-            // The placement driver may be away, and the store where it was.
+            // PD may be down while the store is still at its old address.
             Ok(Err(_)) | Err(_) => Ok(doubted),
         }
     }
@@ -209,12 +214,12 @@ impl Stores {
         Store::new(meta, &self.options, self.pd.dialer()).map(Arc::new)
     }
 
-    /// False also of a store that was never asked.
+    /// Returns true if the store is cached and runs Ferrite.
     pub fn is_ferrite(&self, id: StoreId) -> bool {
         self.known.lock().get(&id).is_some_and(|known| known.store.is_ferrite)
     }
 
-    /// Lets PD be asked again for a store that does not answer, or not as it should. If PD does not know, it stays as it is.
+    /// Marks a store's address for reloading after a failure. The address stays if PD does not respond.
     pub fn doubt(&self, id: StoreId, store: &Arc<Store>) {
         if let Some(known) = self.known.lock().get_mut(&id) {
             known.in_doubt |= Arc::ptr_eq(&known.store, store);

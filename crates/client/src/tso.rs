@@ -1,4 +1,4 @@
-//! Timestamps: one stream to PD, one request for all callers that wait at the time.
+//! The timestamp client. It keeps one stream to PD, and batches all waiting callers into one request.
 
 mod line;
 
@@ -10,44 +10,44 @@ use proto::pdpb;
 use tokio::sync::{mpsc, oneshot};
 use tonic::Status;
 
-use self::line::Line;
+use self::line::TsoTransport;
 use crate::Error;
 use crate::batch::let_others_run;
 use crate::pd::{Link, Shared};
 
-/// Callers that may wait for their turn; further ones wait to be let in.
+/// The capacity of the queue. Further callers wait for a slot.
 const WAITING_MAX: usize = 4096;
 /// Callers served by one request. Well below the counter's 262,144 per millisecond.
 const BATCH_MAX: usize = 1024;
-/// A stream that stays silent for this long is dropped and made anew, though the member leads on.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+/// The stream is reopened if a response takes this long, even if the leader has not changed.
+const RESPONSE_TIME_MAX: Duration = Duration::from_secs(2);
 
 type Waiter = oneshot::Sender<Result<Ts, Error>>;
 
-/// Door to the task that holds the stream. The task ends with the last door.
+/// A handle to the task that owns the stream. The task ends when the last handle is dropped.
 #[derive(Clone)]
 pub(crate) struct Tso(mpsc::Sender<Waiter>);
 
 impl Tso {
     pub fn new(pd: Arc<Shared>) -> Tso {
-        let (doors, waiters) = mpsc::channel(WAITING_MAX);
+        let (sender, waiters) = mpsc::channel(WAITING_MAX);
         tokio::spawn(serve(pd, waiters));
-        Tso(doors)
+        Tso(sender)
     }
 
-    /// One try; errors when the stream breaks.
+    /// Requests a timestamp once. Fails if the stream breaks.
     pub async fn timestamp(&self) -> Result<Ts, Error> {
         let gone = || Error::rpc("placement driver", Status::unavailable("the runtime is shutting down"));
-        let (waiter, answer) = oneshot::channel();
+        let (waiter, response) = oneshot::channel();
         self.0.send(waiter).await.map_err(|_| gone())?;
-        answer.await.unwrap_or_else(|_| Err(gone()))
+        response.await.unwrap_or_else(|_| Err(gone()))
     }
 }
 
-/// A stream under way: at most one request on it is unanswered, so an answer belongs to the last request.
+/// An open stream. At most one request is in flight, so a response always belongs to the last request.
 struct TsoStream {
     link: Arc<Link>,
-    line: Line,
+    line: TsoTransport,
 }
 
 async fn serve(pd: Arc<Shared>, mut waiters: mpsc::Receiver<Waiter>) {
@@ -61,18 +61,18 @@ async fn serve(pd: Arc<Shared>, mut waiters: mpsc::Receiver<Waiter>) {
         }
         if is_busy {
             let_others_run().await;
-            let room = BATCH_MAX - batch.len();
-            batch.extend(std::iter::from_fn(|| waiters.try_recv().ok()).take(room));
+            let capacity = BATCH_MAX - batch.len();
+            batch.extend(std::iter::from_fn(|| waiters.try_recv().ok()).take(capacity));
         }
         is_busy = batch.len() > 1;
-        // Who gave up meanwhile needs no timestamp.
+        // Skip callers that were cancelled.
         batch.retain(|waiter| !waiter.is_closed());
         if batch.is_empty() {
             continue;
         }
         let link = pd.link();
-        let answer = pd.wait_while_leading(&link, ask(&pd, &link, &mut stream, batch.len() as u32));
-        match tokio::time::timeout(ANSWER_MAX, answer).await {
+        let response = pd.wait_while_leading(&link, ask(&pd, &link, &mut stream, batch.len() as u32));
+        match tokio::time::timeout(RESPONSE_TIME_MAX, response).await {
             Ok(Ok(last)) => {
                 let first = last.0 + 1 - batch.len() as u64;
                 batch
@@ -89,19 +89,19 @@ async fn serve(pd: Arc<Shared>, mut waiters: mpsc::Receiver<Waiter>) {
                 for waiter in batch.drain(..) {
                     drop(waiter.send(Err(Error::rpc(&link.url, status.clone()))));
                 }
-                pd.look_for_leader(&link, ANSWER_MAX).await;
+                pd.look_for_leader(&link, RESPONSE_TIME_MAX).await;
             }
         }
     }
 }
 
-/// The last of `count` fresh timestamps.
+/// Allocates `count` timestamps and returns the last.
 async fn ask(pd: &Shared, link: &Arc<Link>, stream: &mut Option<TsoStream>, count: u32) -> Result<Ts, Status> {
     let stream = match stream {
         Some(open) if Arc::ptr_eq(&open.link, link) => open,
         slot => slot.insert(TsoStream {
             link: link.clone(),
-            line: Box::pin(Line::open(&pd.dialer, link)).await,
+            line: Box::pin(TsoTransport::open(&pd.dialer, link)).await,
         }),
     };
     let request = pdpb::TsoRequest {
@@ -109,25 +109,25 @@ async fn ask(pd: &Shared, link: &Arc<Link>, stream: &mut Option<TsoStream>, coun
         count,
         ..Default::default()
     };
-    let answer = stream.line.ask(request).await?;
-    if let Some(error) = answer.header.and_then(|header| header.error) {
+    let response = stream.line.ask(request).await?;
+    if let Some(error) = response.header.and_then(|header| header.error) {
         return Err(Status::unavailable(error.message));
     }
-    last_timestamp(count, answer.count, answer.timestamp)
+    last_timestamp(count, response.count, response.timestamp)
 }
 
-/// Checks an answer to a request for `wanted` timestamps; it names the last of them.
-fn last_timestamp(wanted: u32, given: u32, timestamp: Option<pdpb::Timestamp>) -> Result<Ts, Status> {
+/// Validates the response to a request for `expected` timestamps, and returns the last of them.
+fn last_timestamp(expected: u32, given: u32, timestamp: Option<pdpb::Timestamp>) -> Result<Ts, Status> {
     let bad = |what: String| Status::data_loss(format!("placement driver: {what}"));
     let timestamp = timestamp.ok_or_else(|| bad("the response has no timestamp".into()))?;
-    if given != wanted {
-        return Err(bad(format!("received {given} timestamps, expected {wanted}")));
+    if given != expected {
+        return Err(bad(format!("received {given} timestamps, expected {expected}")));
     }
     let (physical, logical) = (timestamp.physical as u64, timestamp.logical as u64);
-    let fits = physical >> (64 - Ts::LOGICAL_BITS) == 0 && logical >> Ts::LOGICAL_BITS == 0 && logical + 1 >= wanted.into();
+    let fits = physical >> (64 - Ts::LOGICAL_BITS) == 0 && logical >> Ts::LOGICAL_BITS == 0 && logical + 1 >= expected.into();
     match fits {
         true => Ok(Ts::compose(physical, logical)),
-        false => Err(bad(format!("{wanted} timestamps up to {physical} ms, counter {logical}"))),
+        false => Err(bad(format!("{expected} timestamps up to {physical} ms, counter {logical}"))),
     }
 }
 
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_that_cannot_be_are_refused() {
+    fn invalid_responses_are_rejected() {
         let cases = [
             (64, 63, timestamp(1, 63)),
             (1, 1, None),
@@ -160,10 +160,10 @@ mod tests {
             (1, 1, timestamp(1, 1 << 18)),
             (1, 1, timestamp(1, -1)),
         ];
-        for (wanted, given, timestamp) in cases {
+        for (expected, given, timestamp) in cases {
             assert!(
-                last_timestamp(wanted, given, timestamp).is_err(),
-                "{wanted} {given} {timestamp:?}"
+                last_timestamp(expected, given, timestamp).is_err(),
+                "{expected} {given} {timestamp:?}"
             );
         }
     }

@@ -1,4 +1,4 @@
-//! The client against a cluster made of plain maps: every way of a request, and what it does when the cluster moves or breaks.
+//! Tests the raw client against the fake cluster, including region changes and failures.
 
 mod fake;
 
@@ -14,7 +14,7 @@ use futures::TryStreamExt;
 
 const KEYSPACE: u32 = 5;
 
-/// Both ways of sending, in both forms of keys.
+/// Returns the options for batched and unary requests in API V1 and V2.
 fn setups() -> [ClientOptions; 4] {
     let v2 = Api::V2(Keyspace::Id(KEYSPACE));
     let setup = |api: &Api, batch_commands| ClientOptions {
@@ -37,7 +37,7 @@ async fn start(options: ClientOptions) -> (Arc<Fake>, RawClient) {
 }
 
 #[tokio::test]
-async fn what_a_client_does_is_counted() {
+async fn metrics_count_requests() {
     for options in setups() {
         let (fake, client) = start(options.clone()).await;
         for number in 0..10 {
@@ -127,9 +127,9 @@ async fn batches_over_regions() {
     for options in setups() {
         let (fake, client) = filled(options).await;
         assert_eq!(fake.pairs().len(), 3000);
-        let wanted: Vec<String> = [2999, 5, 1500, 1499, 5].map(key).to_vec();
+        let expected: Vec<String> = [2999, 5, 1500, 1499, 5].map(key).to_vec();
         let found = client
-            .batch_get(wanted.into_iter().chain(["missing".to_string()]))
+            .batch_get(expected.into_iter().chain(["missing".to_string()]))
             .await
             .expect("batch get");
         assert_eq!(numbers(&found), [5, 1499, 1500, 2999]);
@@ -139,9 +139,9 @@ async fn batches_over_regions() {
     }
 }
 
-/// Its pairs go in parts that are under way together; the fake serves the last first.
+/// The batch is split into concurrent requests, and the fake serves the last one first.
 #[tokio::test]
-async fn of_a_key_that_is_twice_in_a_batch_the_last_value_counts() {
+async fn last_value_of_a_duplicate_key_wins() {
     for options in setups() {
         let (_fake, client) = start(options).await;
         let older = (0..1024).map(|n| (key(n), "older"));
@@ -154,7 +154,7 @@ async fn of_a_key_that_is_twice_in_a_batch_the_last_value_counts() {
 async fn a_reverse_scan_ends_with_the_empty_key() {
     for options in setups() {
         let (_fake, client) = start(options).await;
-        // As many as a first page has.
+        // Exactly one full first page.
         let keys = (1..256).map(key).chain([String::new()]);
         client.batch_put(keys.map(|key| (key, "v"))).await.expect("batch put");
         let reverse = ScanOptions {
@@ -219,7 +219,7 @@ async fn a_reverse_scan_sees_what_was_merged_into_the_region_after_it() {
             reverse: true,
             ..Default::default()
         };
-        // Regions before are left once, and none the other time.
+        // The first round leaves earlier regions, and the second leaves none.
         for merges in [1, 3] {
             let client = RawClient::connect(&[fake.endpoint()], options.clone())
                 .await
@@ -273,7 +273,7 @@ async fn ranges_are_removed_and_summed_over_regions() {
 }
 
 #[tokio::test]
-async fn compare_and_swap_tells_what_was_there() {
+async fn compare_and_swap_returns_the_previous_value() {
     let (_fake, client) = start(ClientOptions::default()).await;
     let cases = [
         (None, Some("1"), true, None),
@@ -290,7 +290,7 @@ async fn compare_and_swap_tells_what_was_there() {
 }
 
 #[tokio::test]
-async fn a_swap_is_told_however_large_the_value_before_it() {
+async fn compare_and_swap_ignores_the_response_size_limit() {
     let options = ClientOptions {
         answer_bytes_max: 1024,
         ..Default::default()
@@ -299,14 +299,14 @@ async fn a_swap_is_told_however_large_the_value_before_it() {
     let large = Some(Bytes::from(vec![b'v'; 4096]));
     client.put("k", large.clone().expect("some")).await.expect("put");
     let swap = client.compare_and_swap("k", large.clone(), Some("new".into())).await;
-    let wanted = Swap {
+    let expected = Swap {
         done: true,
         previous: large,
     };
-    assert_eq!(swap.expect("swap"), wanted);
+    assert_eq!(swap.expect("swap"), expected);
 }
 
-/// A refused page was passed over, and with it all keys of its region.
+/// The scan must retry a rejected page, not skip the rest of its region.
 #[tokio::test]
 async fn a_scan_of_large_values_misses_none() {
     for options in setups() {
@@ -325,9 +325,9 @@ async fn a_scan_of_large_values_misses_none() {
     }
 }
 
-/// They would store an empty value and say that it is done.
+/// TiKV would store an empty value and report success.
 #[tokio::test]
-async fn tikvs_own_stores_are_not_asked_to_remove_by_compare_and_swap() {
+async fn compare_and_delete_is_not_sent_to_tikv() {
     let (fake, client) = start(ClientOptions::default()).await;
     fake.is_tikv.store(true, Ordering::SeqCst);
     let none: Option<Bytes> = None;
@@ -344,13 +344,13 @@ async fn tikvs_own_stores_are_not_asked_to_remove_by_compare_and_swap() {
 }
 
 #[tokio::test]
-async fn a_range_of_which_a_part_is_removed_is_not_told_as_untouched() {
+async fn partial_range_deletion_is_undetermined() {
     let (fake, _) = filled(ClientOptions::default()).await;
     let client = RawClient::connect(&[fake.endpoint()], ClientOptions::default())
         .await
         .expect("connect");
     client.get(key(0)).await.expect("get");
-    // Where the other regions are is not told.
+    // The other regions cannot be looked up.
     fake.pd_follows.store(true, Ordering::SeqCst);
     let hurried = client.with_deadline(Duration::from_millis(500));
     let error = hurried.checksum(..).await.expect_err("regions are unknown");
@@ -380,12 +380,12 @@ async fn leaders_move_and_regions_split_while_clients_write() {
 }
 
 #[tokio::test]
-async fn a_mute_store_costs_no_more_than_the_deadline() {
+async fn hung_store_fails_at_the_deadline() {
     for options in setups() {
         let (fake, client) = start(options).await;
         client.put("k", "v").await.expect("put");
         let client = client.with_deadline(Duration::from_millis(300));
-        fake.mute.store(1, Ordering::SeqCst);
+        fake.hung_store.store(1, Ordering::SeqCst);
         let began = MonoTime::now();
         let read = client.get("k").await.expect_err("nobody answers");
         assert!(matches!(read, Error::DeadlineExceeded { .. }), "{read:?}");
@@ -398,16 +398,16 @@ async fn a_mute_store_costs_no_more_than_the_deadline() {
 }
 
 #[tokio::test]
-async fn stores_are_not_lost_while_the_placement_driver_is_away() {
+async fn stores_stay_cached_while_pd_is_down() {
     for options in setups() {
         let (fake, client) = filled(options.clone()).await;
         fake.pd_follows.store(true, Ordering::SeqCst);
-        // A stream of the fake that was mute stays so.
+        // A batch stream of the fake never recovers from hanging.
         if !options.batch_commands {
-            fake.mute.store(1, Ordering::SeqCst);
+            fake.hung_store.store(1, Ordering::SeqCst);
             let hurried = client.with_deadline(Duration::from_millis(50));
             hurried.get(key(0)).await.expect_err("it is late");
-            fake.mute.store(0, Ordering::SeqCst);
+            fake.hung_store.store(0, Ordering::SeqCst);
             client.get(key(0)).await.expect("get");
         }
         fake.break_after_write.store(1, Ordering::SeqCst);
@@ -416,11 +416,11 @@ async fn stores_are_not_lost_while_the_placement_driver_is_away() {
 }
 
 #[tokio::test]
-async fn a_mute_store_is_left_once_another_leads() {
+async fn requests_move_from_a_hung_store_to_the_new_leader() {
     for options in setups() {
         let (fake, client) = start(options).await;
         client.put("k", "v").await.expect("put");
-        fake.mute.store(1, Ordering::SeqCst);
+        fake.hung_store.store(1, Ordering::SeqCst);
         let began = MonoTime::now();
         let elect = async {
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -436,7 +436,7 @@ async fn a_mute_store_is_left_once_another_leads() {
 }
 
 #[tokio::test]
-async fn a_mute_placement_driver_is_left_once_another_leads() {
+async fn requests_move_from_a_hung_pd_to_the_new_leader() {
     let (fake, client) = start(ClientOptions::default()).await;
     let pd = client.pd();
     pd.timestamp().await.expect("a timestamp");
@@ -451,7 +451,7 @@ async fn a_mute_placement_driver_is_left_once_another_leads() {
 }
 
 #[tokio::test]
-async fn what_has_no_time_is_not_sent() {
+async fn expired_request_is_not_sent() {
     for options in setups() {
         let (fake, client) = start(options).await;
         client.put("k", "v").await.expect("put");
@@ -470,7 +470,7 @@ async fn what_has_no_time_is_not_sent() {
 }
 
 #[tokio::test]
-async fn a_broken_write_is_repeated_or_told_but_never_lost() {
+async fn interrupted_write_is_retried_or_undetermined() {
     for options in setups() {
         let (fake, client) = start(options.clone()).await;
         client.put("warm", "up").await.expect("put");
@@ -500,9 +500,10 @@ async fn a_broken_write_is_repeated_or_told_but_never_lost() {
     }
 }
 
-/// TiKV says so of what a raft snapshot brought to the store that was asked; Ferrite only of what was not done.
+/// TiKV returns `StaleCommand` for writes applied through a Raft snapshot. Ferrite returns it only for writes that were not
+/// applied.
 #[tokio::test]
-async fn tikvs_own_stores_may_have_done_what_they_call_stale() {
+async fn stale_command_from_tikv_is_undetermined() {
     for options in setups() {
         let careful = ClientOptions {
             retry_undetermined: false,
@@ -518,16 +519,16 @@ async fn tikvs_own_stores_may_have_done_what_they_call_stale() {
             let put = client.put("k", "v").await.err();
             fake.stale_after_write.store(true, Ordering::SeqCst);
             let swapped = client.compare_and_swap("k", Some("v".into()), Some("w".into())).await.err();
-            let told = is_tikv.then_some(Hint::Undetermined);
-            assert_eq!([put, swapped].map(|error| error.map(|error| error.hint())), [told; 2]);
+            let hint = is_tikv.then_some(Hint::Undetermined);
+            assert_eq!([put, swapped].map(|error| error.map(|error| error.hint())), [hint; 2]);
             assert_eq!(fake.writes.load(Ordering::SeqCst), writes, "of TiKV: {is_tikv}");
         }
     }
 }
 
-/// What the last answer says holds for the last try; one before may have come through.
+/// A rejection applies only to the last attempt. An earlier one may have succeeded.
 #[tokio::test]
-async fn a_refusal_after_a_lost_answer_is_not_told_as_one() {
+async fn rejection_after_a_lost_response_is_undetermined() {
     for options in setups() {
         let (fake, client) = start(options).await;
         fake.break_after_write.store(1, Ordering::SeqCst);
@@ -537,7 +538,7 @@ async fn a_refusal_after_a_lost_answer_is_not_told_as_one() {
 }
 
 #[tokio::test]
-async fn a_store_that_does_not_know_whether_it_swapped_is_believed() {
+async fn undetermined_swap_is_reported() {
     for options in setups() {
         let (_fake, client) = start(options).await;
         let swapped = client.compare_and_swap("unsure", None, Some("v".into())).await;
@@ -547,7 +548,7 @@ async fn a_store_that_does_not_know_whether_it_swapped_is_believed() {
 }
 
 #[tokio::test]
-async fn refusals_are_told_at_once() {
+async fn rejections_are_not_retried() {
     for options in setups() {
         let (fake, client) = start(options).await;
         let error = client.put("refused", "v").await.expect_err("refused");
@@ -598,7 +599,7 @@ async fn timestamps_are_unique_and_grow() {
 
 #[tokio::test]
 async fn a_placement_driver_that_does_not_lead_is_waited_for() {
-    // It holds for connecting and for the last get, too.
+    // The deadline also applies to connecting and to the last get.
     let given = Duration::from_secs(2);
     let options = ClientOptions {
         deadline: given,
@@ -616,7 +617,7 @@ async fn a_placement_driver_that_does_not_lead_is_waited_for() {
 }
 
 #[tokio::test]
-async fn wrong_addresses_are_told_apart() {
+async fn address_errors_are_distinguished() {
     let options = || ClientOptions {
         deadline: Duration::from_millis(200),
         ..Default::default()
@@ -625,9 +626,9 @@ async fn wrong_addresses_are_told_apart() {
     let connect = async |endpoints: &[String]| RawClient::connect(endpoints, options()).await.err().expect("cannot connect");
     let bad = connect(&["nowhere".into()]).await;
     assert_eq!(bad.hint(), Hint::Configuration, "{bad:?}");
-    let nobody = connect(&["127.0.0.1:1".into()]).await;
-    assert!(matches!(nobody, Error::PdUnreachable { .. }), "{nobody:?}");
-    // One dead endpoint among living ones does no harm.
+    let unreachable = connect(&["127.0.0.1:1".into()]).await;
+    assert!(matches!(unreachable, Error::PdUnreachable { .. }), "{unreachable:?}");
+    // One unreachable endpoint among working ones is harmless.
     RawClient::connect(&["127.0.0.1:1".into(), fake.endpoint()], ClientOptions::default())
         .await
         .expect("connect");
@@ -648,7 +649,7 @@ async fn wrong_addresses_are_told_apart() {
 #[tokio::test]
 async fn errors_of_the_placement_driver_have_kinds() {
     let (_fake, client) = start(ClientOptions::default()).await;
-    // The fake serves no look-up by id: what is UNIMPLEMENTED is refused, not repeated.
+    // The fake does not implement lookups by ID. `UNIMPLEMENTED` must not be retried.
     let error = client.pd().region_by_id(base::RegionId(7)).await.expect_err("unimplemented");
     assert_eq!(error.hint(), Hint::Refused, "{error:?}");
     assert_ne!(
@@ -662,7 +663,7 @@ async fn errors_of_the_placement_driver_have_kinds() {
 }
 
 #[tokio::test]
-async fn a_call_over_several_regions_waits_ever_longer_for_a_busy_store() {
+async fn multi_region_call_backs_off_exponentially() {
     let (fake, client) = start(ClientOptions::default()).await;
     fake.split(b"m", 2);
     fake.busy.store(2, Ordering::SeqCst);

@@ -1,12 +1,12 @@
-//! Transactions against a cluster made of plain maps: every way of a commit, others' locks, and what happens when something breaks.
+//! Tests transactions against the fake cluster: the commit protocols, lock resolution and failures.
 
+#[path = "txn/batched_commit.rs"]
+mod batched_commit;
 #[path = "txn/collection.rs"]
 mod collection;
-#[path = "txn/company.rs"]
-mod company;
 mod fake;
-#[path = "txn/heart.rs"]
-mod heart;
+#[path = "txn/heartbeat.rs"]
+mod heartbeat;
 #[path = "txn/locked.rs"]
 mod locked;
 
@@ -24,7 +24,7 @@ use proto::kvrpcpb::{self, Op};
 
 const KEYSPACE: u32 = 5;
 
-/// Both ways of sending, in both forms of keys.
+/// Returns the options for batched and unary requests in API V1, and for API V2.
 fn setups() -> [ClientOptions; 3] {
     let setup = |api: Api, batch_commands| ClientOptions {
         api,
@@ -39,7 +39,7 @@ fn setups() -> [ClientOptions; 3] {
 }
 
 async fn start(options: ClientOptions) -> (Arc<Fake>, TxnClient) {
-    // Borders of transactional regions are encoded in both versions.
+    // Transactional region boundaries are encoded in both API versions.
     let fake = Fake::start(true).await;
     for (key, store) in [("g", 2), ("p", 3)] {
         fake.split(&wire(&options, key), store);
@@ -52,7 +52,7 @@ async fn start_v1() -> (Arc<Fake>, TxnClient) {
     start(ClientOptions::default()).await
 }
 
-async fn start_hasty() -> (Arc<Fake>, TxnClient) {
+async fn start_with_short_deadline() -> (Arc<Fake>, TxnClient) {
     start(ClientOptions {
         deadline: Duration::from_secs(2),
         ..Default::default()
@@ -94,7 +94,7 @@ async fn now(client: &TxnClient) -> Ts {
     client.pd().timestamp().await.expect("timestamp")
 }
 
-/// What a client that died left: a first phase as it would have sent it, of `keys`, the first of which is the primary.
+/// Prewrites `keys` like a client that then crashed. The first key is the primary.
 fn leave_locks(fake: &Fake, keys: &[&'static str], ttl_ms: u64, is_async: bool) -> Ts {
     let start_ts = fake.timestamp();
     for key in keys {
@@ -125,11 +125,11 @@ fn leave_lock(fake: &Fake, keys: &[&'static str], key: &'static str, start_ts: u
 }
 
 #[tokio::test]
-async fn every_way_of_commit() {
+async fn all_commit_protocols() {
     for options in setups() {
         let (fake, client) = start(options.clone()).await;
-        let ways = [TxnOptions::default(), TxnOptions::two_phase(), TxnOptions::pessimistic()];
-        for (round, way) in ways.into_iter().enumerate() {
+        let variants = [TxnOptions::default(), TxnOptions::two_phase(), TxnOptions::pessimistic()];
+        for (round, txn_options) in variants.into_iter().enumerate() {
             let value = round.to_string();
             // One region, then all three.
             for written in [
@@ -137,7 +137,7 @@ async fn every_way_of_commit() {
                 vec![("a", &*value), ("h", &*value), ("z", &*value)],
             ] {
                 let before = now(&client).await;
-                let commit_ts = must_write(&client, way.clone(), &written).await;
+                let commit_ts = must_write(&client, txn_options.clone(), &written).await;
                 assert!(commit_ts > before);
                 let keys: Vec<_> = written
                     .iter()
@@ -165,7 +165,7 @@ async fn every_way_of_commit() {
 #[tokio::test]
 async fn the_primary_is_committed_first_and_alone_decides() {
     let (fake, client) = start_v1().await;
-    // There the other keys have requests of the same kind.
+    // On TiKV, secondaries also use commit requests.
     fake.is_tikv.store(true, Ordering::SeqCst);
     must_write(
         &client,
@@ -219,28 +219,28 @@ async fn own_writes_are_seen() {
         assert_eq!(txn.get("h").await.expect("get"), Some("2".into()));
         assert_eq!(txn.get("k").await.expect("get"), None);
         assert_eq!(txn.get("z").await.expect("get"), Some("1".into()));
-        let wanted = pairs(&[("a", "1"), ("b", "2"), ("h", "2"), ("z", "1")]);
+        let expected = pairs(&[("a", "1"), ("b", "2"), ("h", "2"), ("z", "1")]);
         assert_eq!(
             txn.batch_get(["z", "k", "h", "b", "a", "a"]).await.expect("batch get"),
-            wanted
+            expected
         );
         let scan = |options| txn.scan(.., options).try_collect::<Vec<_>>();
-        assert_eq!(scan(ScanOptions::default()).await.expect("scan"), wanted);
+        assert_eq!(scan(ScanOptions::default()).await.expect("scan"), expected);
         let limited = ScanOptions {
             limit: 3,
             ..Default::default()
         };
-        assert_eq!(scan(limited).await.expect("scan"), wanted[..3]);
+        assert_eq!(scan(limited).await.expect("scan"), expected[..3]);
         let reverse = ScanOptions {
             reverse: true,
             limit: 3,
             ..Default::default()
         };
-        let mut turned = wanted.clone();
+        let mut turned = expected.clone();
         turned.reverse();
         assert_eq!(scan(reverse).await.expect("scan"), turned[..3]);
         let part: Vec<_> = txn.scan("b".."z", ScanOptions::default()).try_collect().await.expect("scan");
-        assert_eq!(part, wanted[1..3]);
+        assert_eq!(part, expected[1..3]);
         let keys = ScanOptions {
             keys_only: true,
             ..Default::default()
@@ -283,9 +283,9 @@ async fn scans_go_over_regions_and_pages() {
 #[tokio::test]
 async fn the_first_to_commit_wins() {
     let (fake, client) = start_v1().await;
-    for way in [TxnOptions::default(), TxnOptions::two_phase()] {
-        let mut first = client.begin(way.clone());
-        let mut second = client.begin(way);
+    for txn_options in [TxnOptions::default(), TxnOptions::two_phase()] {
+        let mut first = client.begin(txn_options.clone());
+        let mut second = client.begin(txn_options);
         let start_ts = first.start_ts().await.expect("begins");
         let winner = second.start_ts().await.expect("begins");
         for txn in [&mut first, &mut second] {
@@ -296,7 +296,7 @@ async fn the_first_to_commit_wins() {
         let lost = first.commit().await.expect_err("somebody was faster");
         assert_eq!(lost.hint(), Hint::RetryTransaction);
         let Error::WriteConflict {
-            start_ts: told,
+            start_ts: reported,
             conflict_ts,
             conflict_commit_ts,
             ..
@@ -304,19 +304,19 @@ async fn the_first_to_commit_wins() {
         else {
             panic!("{lost:?}")
         };
-        assert_eq!((told, conflict_ts, conflict_commit_ts), (start_ts, winner, commit_ts));
+        assert_eq!((reported, conflict_ts, conflict_commit_ts), (start_ts, winner, commit_ts));
         client.settled().await;
         assert!(fake.mvcc().locks().is_empty());
         assert!(fake.mvcc().records(b"a").contains(&(start_ts.0, Record::Rollback)));
     }
 }
 
-/// A transaction that has neither read nor locked is in nobody's way, and takes one timestamp in all.
+/// A transaction takes its start timestamp lazily, so a blind write does not conflict with earlier commits.
 #[tokio::test]
-async fn a_transaction_begins_when_it_must() {
+async fn start_timestamp_is_lazy() {
     let (fake, client) = start_v1().await;
-    for way in [TxnOptions::default(), TxnOptions::two_phase()] {
-        let mut txn = client.begin(way.clone());
+    for txn_options in [TxnOptions::default(), TxnOptions::two_phase()] {
+        let mut txn = client.begin(txn_options.clone());
         txn.put("a", "blind").await.expect("put");
         txn.put("h", "blind").await.expect("put");
         assert_eq!(txn.get("a").await.expect("get"), Some("blind".into()), "its own");
@@ -325,8 +325,8 @@ async fn a_transaction_begins_when_it_must() {
         let committed = txn.commit().await.expect("nobody is in its way").expect("written");
         assert!(committed > seen && committed.0 > before);
         assert_eq!(must_get(&client, "a").await, Some("blind".into()));
-        // The next timestamp tells how many were taken: none in between, or that of the second phase.
-        let taken = if way.one_phase { 1 } else { 2 };
+        // Count the timestamps taken: the start timestamp, and in 2PC the commit timestamp.
+        let taken = if txn_options.one_phase { 1 } else { 2 };
         assert_eq!(fake.timestamp(), before + taken + 1);
     }
     let idle = client.begin(TxnOptions::default());
@@ -340,10 +340,10 @@ async fn a_transaction_begins_when_it_must() {
 async fn inserts_need_the_key_to_be_absent() {
     let (_fake, client) = start_v1().await;
     must_write(&client, TxnOptions::default(), &[("a", "1")]).await;
-    for way in [TxnOptions::default(), TxnOptions::pessimistic()] {
-        let mut txn = client.begin(way.clone());
+    for txn_options in [TxnOptions::default(), TxnOptions::pessimistic()] {
+        let mut txn = client.begin(txn_options.clone());
         let inserted = txn.insert("a", "2").await;
-        let error = match way.pessimistic {
+        let error = match txn_options.pessimistic {
             true => inserted.expect_err("is there"),
             false => txn.commit().await.expect_err("is there"),
         };
@@ -379,10 +379,10 @@ async fn a_reader_passes_a_living_transaction_by_pushing_it() {
     assert_eq!(must_get(&client, "h").await, Some("old".into()), "the latest, too");
 }
 
-/// A younger transaction that holds a lock gives way to an older one: its locks go, and only then it waits.
+/// A transaction that holds a lock and meets an older one releases its locks before it waits.
 #[tokio::test]
-async fn the_younger_gives_way() {
-    let (fake, client) = start_hasty().await;
+async fn younger_transaction_aborts() {
+    let (fake, client) = start_with_short_deadline().await;
     leave_locks(&fake, &["h"], 60_000, false);
     let mut txn = client.begin(TxnOptions::two_phase());
     for key in ["a", "h"] {
@@ -396,7 +396,7 @@ async fn the_younger_gives_way() {
     assert_eq!(left, ["h"], "only the older one's lock is left");
 }
 
-/// Optimistic transactions that want the same keys of different regions, at once: none waits for one that waits for it, until it is dead.
+/// Concurrent optimistic transactions on the same keys in different regions must not deadlock.
 #[tokio::test]
 async fn many_optimistic_transactions_on_few_keys() {
     let deadline = Duration::from_secs(30);
@@ -427,7 +427,7 @@ async fn many_optimistic_transactions_on_few_keys() {
     }
     client.settled().await;
     assert!(fake.mvcc().locks().is_empty());
-    // The fake's clock stands still and no lock outlives its time: who waited in a circle would do so until the deadline.
+    // The fake's clock is stopped, so locks never expire and a deadlock would last until the deadline.
     let took = base::MonoTime::now().since(begun);
     assert!(took < deadline / 2, "took {took:?}");
 }
@@ -442,7 +442,7 @@ async fn a_commit_that_was_pushed_takes_a_later_timestamp() {
 }
 
 #[tokio::test]
-async fn what_the_dead_left_is_ended_as_the_primary_says() {
+async fn orphaned_locks_follow_the_primary() {
     for options in setups().into_iter().filter(|options| options.api == Api::V1) {
         let (fake, client) = start(options).await;
         must_write(&client, TxnOptions::default(), &[("a", "old"), ("h", "old"), ("z", "old")]).await;
@@ -465,7 +465,7 @@ async fn what_the_dead_left_is_ended_as_the_primary_says() {
             .expect("scan");
         assert_eq!(scanned, pairs(&[("h", "dead"), ("z", "dead")]));
         assert!(fake.mvcc().locks().is_empty());
-        // Not committed, and outlived.
+        // Not committed, and expired.
         leave_locks(&fake, &["a", "h", "z"], 1000, false);
         fake.pass(1500);
         let snapshot = client.snapshot(now(&client).await);
@@ -475,15 +475,15 @@ async fn what_the_dead_left_is_ended_as_the_primary_says() {
     }
 }
 
-/// Whether the deadline came while a request was under way, which hides what the call had waited for.
+/// Returns true if the deadline passed during a request, which hides the cause of the wait.
 fn is_cut_short(error: &Error) -> bool {
     let is_in_try = |last: Option<&Error>| matches!(last, None | Some(Error::Rpc { .. }));
     matches!(error, Error::DeadlineExceeded { last, .. } | Error::Undetermined { last } if is_in_try(last.as_deref()))
 }
 
 #[tokio::test]
-async fn a_secondary_whose_primary_never_came_is_rolled_back_once_outlived() {
-    let (fake, client) = start_hasty().await;
+async fn expired_secondary_without_a_primary_is_rolled_back() {
+    let (fake, client) = start_with_short_deadline().await;
     let start_ts = fake.timestamp();
     leave_lock(&fake, &["a", "h"], "h", start_ts, 1000, false);
     let write = |client: TxnClient| async move {
@@ -492,7 +492,7 @@ async fn a_secondary_whose_primary_never_came_is_rolled_back_once_outlived() {
         txn.commit().await
     };
     let mut error = write(client.clone()).await.expect_err("its primary may be on its way");
-    // Mostly the deadline comes between two tries; the slower they are, the more often within one.
+    // The deadline usually passes between two attempts, but on a slow machine it can pass during one.
     for _ in 0..4 {
         if is_cut_short(&error) {
             error = write(client.clone()).await.expect_err("its primary may be on its way");
@@ -530,7 +530,7 @@ async fn an_async_commit_that_was_left_is_decided_by_all_its_keys() {
         commit_ts.iter().all(|ts| *ts == commit_ts[0]),
         "at one timestamp: {commit_ts:?}"
     );
-    // One key short.
+    // One key was not prewritten.
     let start_ts = fake.timestamp();
     for key in ["b", "i"] {
         leave_lock(&fake, &["b", "i", "y"], key, start_ts, 1000, true);
@@ -540,7 +540,7 @@ async fn an_async_commit_that_was_left_is_decided_by_all_its_keys() {
     assert_eq!(snapshot.get("i").await.expect("get"), None);
     assert!(fake.mvcc().locks().is_empty());
     assert_eq!(fake.mvcc().records(b"y"), [(start_ts, Record::Rollback)]);
-    // One key was written as an ordinary one: the primary alone decides, and it is outlived.
+    // One key fell back to 2PC, so the expired primary decides.
     let start_ts = fake.timestamp();
     leave_lock(&fake, &["c", "j"], "c", start_ts, 1000, true);
     leave_lock(&fake, &["c", "j"], "j", start_ts, 1000, false);
@@ -596,7 +596,7 @@ async fn pessimistic_locks_keep_others_out_and_read_the_latest() {
 }
 
 #[tokio::test]
-async fn locks_go_with_their_transaction() {
+async fn locks_are_released_with_their_transaction() {
     let (fake, client) = start_v1().await;
     let begin = || async {
         let mut txn = client.begin(TxnOptions::pessimistic());
@@ -609,7 +609,7 @@ async fn locks_go_with_their_transaction() {
     drop(begin().await);
     client.settled().await;
     assert!(fake.mvcc().locks().is_empty());
-    // A lock that cannot be had takes those back that were taken with it.
+    // A failed lock call releases the other locks that it acquired.
     let held = begin().await;
     let options = TxnOptions {
         lock_wait: LockWait::No,
@@ -625,7 +625,7 @@ async fn locks_go_with_their_transaction() {
 }
 
 #[tokio::test]
-async fn a_pessimistic_lock_that_was_left_is_taken_away() {
+async fn expired_pessimistic_lock_is_released() {
     let (fake, client) = start_v1().await;
     let start_ts = fake.timestamp();
     let lock = kvrpcpb::PessimisticLockRequest {
@@ -655,14 +655,14 @@ async fn a_pessimistic_lock_that_was_left_is_taken_away() {
 #[tokio::test]
 async fn a_lost_answer_does_not_lose_the_outcome() {
     let (fake, client) = start_v1().await;
-    for way in [TxnOptions::default(), TxnOptions::two_phase(), TxnOptions::pessimistic()] {
+    for txn_options in [TxnOptions::default(), TxnOptions::two_phase(), TxnOptions::pessimistic()] {
         for broken in [1, 2] {
             fake.break_after_write.store(broken, Ordering::SeqCst);
-            must_write(&client, way.clone(), &[("a", "1"), ("h", "1")]).await;
+            must_write(&client, txn_options.clone(), &[("a", "1"), ("h", "1")]).await;
             fake.break_after_write.store(0, Ordering::SeqCst);
         }
         fake.break_after_write.store(1, Ordering::SeqCst);
-        let commit_ts = must_write(&client, way, &[("b", "1")]).await;
+        let commit_ts = must_write(&client, txn_options, &[("b", "1")]).await;
         fake.break_after_write.store(0, Ordering::SeqCst);
         client.settled().await;
         let puts: Vec<_> = fake
@@ -676,18 +676,18 @@ async fn a_lost_answer_does_not_lose_the_outcome() {
     }
 }
 
-/// One phase came through, its answer did not, and the region is two when the client comes again.
+/// A 1PC request succeeds, its response is lost, and the region splits before the retry.
 #[tokio::test]
 async fn a_split_after_a_lost_answer_does_not_lose_the_outcome() {
     for is_async in [true, false] {
         let (fake, client) = start_v1().await;
-        let way = TxnOptions {
+        let txn_options = TxnOptions {
             async_commit: is_async,
             ..TxnOptions::default()
         };
         *fake.split_at_break.lock() = Some(b"b");
         fake.break_after_write.store(1, Ordering::SeqCst);
-        let commit_ts = must_write(&client, way, &[("a", "1"), ("c", "1")]).await;
+        let commit_ts = must_write(&client, txn_options, &[("a", "1"), ("c", "1")]).await;
         assert_eq!(*fake.split_at_break.lock(), None, "it was split");
         client.settled().await;
         for key in [b"a", b"c"] {
@@ -703,14 +703,14 @@ async fn a_split_after_a_lost_answer_does_not_lose_the_outcome() {
 }
 
 #[tokio::test]
-async fn an_unknown_outcome_is_told_as_such() {
-    let (fake, client) = start_hasty().await;
+async fn unknown_outcome_is_undetermined() {
+    let (fake, client) = start_with_short_deadline().await;
     must_write(&client, TxnOptions::default(), &[("a", "0"), ("h", "0")]).await;
-    fake.mute.store(2, Ordering::SeqCst);
-    let commit = |way: TxnOptions, keys: &'static [&'static str]| {
+    fake.hung_store.store(2, Ordering::SeqCst);
+    let commit = |txn_options: TxnOptions, keys: &'static [&'static str]| {
         let client = client.clone();
         async move {
-            let mut txn = client.begin(way);
+            let mut txn = client.begin(txn_options);
             txn.batch_put(keys.iter().map(|key| (*key, "1"))).await.expect("put");
             txn.commit().await.expect_err("a store is mute")
         }
@@ -745,10 +745,10 @@ async fn regions_that_split_and_move_on_the_way() {
 
 #[tokio::test]
 async fn no_increment_is_lost() {
-    for way in [TxnOptions::default(), TxnOptions::two_phase(), TxnOptions::pessimistic()] {
+    for txn_options in [TxnOptions::default(), TxnOptions::two_phase(), TxnOptions::pessimistic()] {
         let (fake, client) = start_v1().await;
-        let increment = |client: TxnClient, way: TxnOptions| async move {
-            let mut txn = client.begin(way);
+        let increment = |client: TxnClient, txn_options: TxnOptions| async move {
+            let mut txn = client.begin(txn_options);
             for key in ["a", "h"] {
                 let value = txn.get_for_update(key).await?;
                 let value: u64 = value.map_or(0, |value| String::from_utf8_lossy(&value).parse().expect("a number"));
@@ -757,11 +757,11 @@ async fn no_increment_is_lost() {
             txn.commit().await
         };
         let tasks = (0..8).map(|_| {
-            let (client, way) = (client.clone(), way.clone());
+            let (client, txn_options) = (client.clone(), txn_options.clone());
             tokio::spawn(async move {
                 for _ in 0..5 {
                     loop {
-                        match increment(client.clone(), way.clone()).await {
+                        match increment(client.clone(), txn_options.clone()).await {
                             Ok(_) => break,
                             Err(error) if error.hint() == Hint::RetryTransaction => continue,
                             Err(error) => panic!("{error:?}"),

@@ -1,4 +1,4 @@
-//! What transactions make of refusals, of locks that they wait for in vain, and of callers that stop waiting.
+//! Tests transactions with rejected requests, lock timeouts and cancelled calls.
 
 mod fake;
 
@@ -18,7 +18,7 @@ async fn start() -> (Arc<Fake>, TxnClient) {
 }
 
 #[tokio::test]
-async fn what_no_transaction_could_do_is_refused_at_once() {
+async fn invalid_write_is_not_retried() {
     let (fake, client) = start().await;
     let changes = vec![("refused".into(), Some("v".into()))];
     let error = client.write(changes, TxnOptions::default()).await.expect_err("refused");
@@ -33,7 +33,7 @@ async fn what_no_transaction_could_do_is_refused_at_once() {
 }
 
 #[tokio::test]
-async fn a_transaction_that_lost_its_lock_is_to_begin_anew() {
+async fn lost_lock_requires_a_new_transaction() {
     let (fake, client) = start().await;
     let mut txn = client.begin(TxnOptions::pessimistic());
     txn.put("a", "v").await.expect("put");
@@ -49,9 +49,9 @@ async fn a_transaction_that_lost_its_lock_is_to_begin_anew() {
     assert_eq!(error.hint(), Hint::RetryTransaction, "{error:?}");
 }
 
-/// Else a store that lets others wait would pass for one that does not answer.
+/// Otherwise, a store that is waiting for a lock would appear unreachable.
 #[tokio::test]
-async fn a_lock_is_waited_for_less_long_than_its_answer() {
+async fn lock_wait_ends_before_the_deadline() {
     let (fake, client) = start().await;
     let mut holder = client.begin(TxnOptions::pessimistic());
     holder.put("a", "held").await.expect("put");
@@ -66,7 +66,7 @@ async fn a_lock_is_waited_for_less_long_than_its_answer() {
     assert!(waits[0] > 0 && waits.iter().all(|wait| *wait <= 350), "{waits:?}");
 }
 
-/// The one that was given up may be held, so that the next can close a circle.
+/// The cancelled request may have acquired its lock, so the next one can deadlock.
 #[tokio::test]
 async fn a_lock_after_one_that_was_given_up_is_not_the_first() {
     let (fake, client) = start().await;
@@ -93,16 +93,16 @@ async fn a_deadline_of_its_own_holds_for_timestamps_and_collection() {
     let (fake, client) = start().await;
     let safe_point = client.timestamp().await.expect("a timestamp");
     let hurried = client.with_deadline(Duration::from_millis(50));
-    // The other member takes longer to be found.
+    // Discovering the new leader takes longer than the deadline.
     fake.pd_leads.store(1, Ordering::SeqCst);
     for outcome in [hurried.timestamp().await, hurried.gc(safe_point).await] {
         assert!(matches!(outcome, Err(Error::DeadlineExceeded { .. })), "{outcome:?}");
     }
 }
 
-/// A lock that was lost would come back, above what others wrote meanwhile.
+/// Locking again would replace a lost lock, and hide other transactions' writes in between.
 #[tokio::test]
-async fn what_is_locked_is_not_locked_again() {
+async fn locked_key_is_not_locked_again() {
     let (fake, client) = start().await;
     let mut txn = client.begin(TxnOptions::pessimistic());
     assert_eq!(txn.get_for_update("a").await.expect("lock"), None);

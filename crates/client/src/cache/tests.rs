@@ -48,7 +48,7 @@ fn finds_by_half_open_range() {
 }
 
 #[test]
-fn finds_what_lies_before_an_end() {
+fn finds_the_region_before_an_end_key() {
     let cache = cache(&[region(1, "", "b", 1), region(2, "b", "d", 1), region(4, "f", "", 1)]);
     let found: Vec<u64> = ["a", "b", "c", "d", "e", "f", "g", ""]
         .map(|end| before(&cache, end))
@@ -74,7 +74,7 @@ fn split_and_merge_replace_what_they_overlap() {
 }
 
 #[test]
-fn a_region_that_shrank_leaves_no_ghost() {
+fn shrunk_region_leaves_no_stale_entry() {
     let mut cache = cache(&[region(1, "", "", 1)]);
     cache.insert(region(1, "m", "", 2));
     assert_eq!((at(&cache, "a"), at(&cache, "n")), (0, 1));
@@ -106,7 +106,7 @@ fn hint_of_a_leader_is_followed_at_once() {
     assert_eq!(cache.on_error(&asked, &error), Step::Again);
     assert_eq!(cache.find(&"k".into()).expect("still known").peer, hint);
 
-    let stranger = metapb::Peer {
+    let unknown_peer = metapb::Peer {
         id: 99,
         store_id: 9,
         ..Default::default()
@@ -114,7 +114,7 @@ fn hint_of_a_leader_is_followed_at_once() {
     let error = errorpb::Error {
         not_leader: Some(errorpb::NotLeader {
             region_id: 1,
-            leader: Some(stranger),
+            leader: Some(unknown_peer),
         }),
         ..Default::default()
     };
@@ -145,7 +145,7 @@ fn without_a_hint_every_peer_is_asked_then_the_region_is_in_doubt() {
         ));
     }
     assert_eq!(stores, [1, 2, 3]);
-    // The placement driver is away: another round.
+    // PD is unavailable, so the client starts another round.
     let doubted = cache.find(&"k".into()).expect("is not forgotten");
     cache.believe(&doubted);
     let again = cache.find(&"k".into()).expect("is known");
@@ -172,7 +172,7 @@ fn late_errors_do_not_undo_newer_knowledge() {
 }
 
 #[test]
-fn regions_in_epoch_not_match_are_taken() {
+fn epoch_not_match_updates_the_cache() {
     let asked = Region {
         peer: region(1, "", "", 1).meta.peers[1],
         ..region(1, "", "", 1)

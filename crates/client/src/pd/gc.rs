@@ -14,12 +14,12 @@ impl Pd {
     /// Returns the GC safe point. Versions that are visible only to older snapshots may have been deleted.
     pub async fn gc_safe_point(&self) -> Result<Ts, Error> {
         let mut call = self.begin();
-        let answer = self.shared.ask(&mut call, |link, header| {
+        let response = self.shared.ask(&mut call, |link, header| {
             let mut client = link.client.clone();
             let request = pdpb::GetGcSafePointRequest { header: Some(header) };
             async move { client.get_gc_safe_point(request).await }
         });
-        Ok(Ts(answer.await?.safe_point))
+        Ok(Ts(response.await?.safe_point))
     }
 
     /// Advances the GC safe point towards `target` and returns its new value. It never moves backwards or past a service
@@ -29,11 +29,11 @@ impl Pd {
     }
 
     pub(crate) async fn update_gc_safe_point_within(&self, call: &mut Call, mut target: Ts) -> Result<Ts, Error> {
-        // Only Ferrite has these, and looks at what services hold on to by itself.
+        // Ferrite's PD enforces service safe points itself. With any other PD, the client must do so.
         if !self.is_ferrite() {
             target = target.min(self.update_global_service(call, "gc_worker", target, i64::MAX).await?);
         }
-        let answer = self.shared.ask(call, |link, header| {
+        let response = self.shared.ask(call, |link, header| {
             let mut client = link.client.clone();
             let request = pdpb::UpdateGcSafePointRequest {
                 header: Some(header),
@@ -41,7 +41,7 @@ impl Pd {
             };
             async move { client.update_gc_safe_point(request).await }
         });
-        Ok(Ts(answer.await?.new_safe_point))
+        Ok(Ts(response.await?.new_safe_point))
     }
 
     /// Keeps GC from passing `ts` for the next `ttl`, in one keyspace or, with `None`, outside keyspaces. A `ttl` below one
@@ -59,7 +59,7 @@ impl Pd {
         let Some(keyspace_id) = keyspace_id else {
             return self.update_global_service(&mut call, service, ts, ttl).await;
         };
-        let answer = self.shared.ask(&mut call, |link, header| {
+        let response = self.shared.ask(&mut call, |link, header| {
             let mut client = link.client.clone();
             let request = pdpb::UpdateServiceSafePointV2Request {
                 header: Some(header),
@@ -70,12 +70,12 @@ impl Pd {
             };
             async move { client.update_service_safe_point_v2(request).await }
         });
-        Ok(Ts(answer.await?.min_safe_point))
+        Ok(Ts(response.await?.min_safe_point))
     }
 
-    /// Advances the safe point of one keyspace and returns where it is.
+    /// Advances the safe point of one keyspace and returns its new value.
     pub(crate) async fn update_keyspace_safe_point(&self, call: &mut Call, keyspace_id: u32, target: Ts) -> Result<Ts, Error> {
-        let answer = self.shared.ask(call, |link, header| {
+        let response = self.shared.ask(call, |link, header| {
             let mut client = link.client.clone();
             let request = pdpb::UpdateGcSafePointV2Request {
                 header: Some(header),
@@ -84,18 +84,18 @@ impl Pd {
             };
             async move { client.update_gc_safe_point_v2(request).await }
         });
-        Ok(Ts(answer.await?.new_safe_point))
+        Ok(Ts(response.await?.new_safe_point))
     }
 
     /// The highest GC safe point of any keyspace. [`gc_safe_point`](Self::gc_safe_point) returns the one that holds for every key.
     pub async fn highest_gc_safe_point(&self) -> Result<Ts, Error> {
         let mut call = self.begin();
-        let answer = self.shared.ask(&mut call, |link, header| {
+        let response = self.shared.ask(&mut call, |link, header| {
             let mut client = link.client.clone();
             let request = pdpb::GetAllKeyspacesGcStatesRequest { header: Some(header) };
             async move { client.get_all_keyspaces_gc_states(request).await }
         });
-        let states = answer.await?.gc_states;
+        let states = response.await?.gc_states;
         Ok(Ts(states.iter().map(|state| state.gc_safe_point).max().unwrap_or(0)))
     }
 
@@ -106,7 +106,7 @@ impl Pd {
 
     /// Sets a service safe point outside keyspaces for `ttl` seconds, and returns the lowest one.
     async fn update_global_service(&self, call: &mut Call, service: &str, target: Ts, ttl: i64) -> Result<Ts, Error> {
-        let answer = self.shared.ask(call, |link, header| {
+        let response = self.shared.ask(call, |link, header| {
             let mut client = link.client.clone();
             let request = pdpb::UpdateServiceGcSafePointRequest {
                 header: Some(header),
@@ -116,6 +116,6 @@ impl Pd {
             };
             async move { client.update_service_gc_safe_point(request).await }
         });
-        Ok(Ts(answer.await?.min_safe_point))
+        Ok(Ts(response.await?.min_safe_point))
     }
 }

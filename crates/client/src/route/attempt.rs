@@ -1,6 +1,7 @@
-//! One try of a request on a region: which store is asked, for how long, and what follows from a failure.
+//! One attempt of a request on a region: replica selection, the timeout, and failure handling.
 //!
-//! Only sending depends on the kind of request. What is rare is boxed, so that it is compiled once and is no part of a call's size.
+//! Only sending is generic over the request type. Rare paths are boxed, so that they are compiled once and do not enlarge the
+//! call's future.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -16,31 +17,31 @@ use super::Router;
 use crate::Error;
 use crate::cache::{Region, Step};
 use crate::call::Call;
-use crate::error::{is_refusal, was_not_sent};
+use crate::error::{is_rejection, was_not_sent};
 use crate::metrics::{Command, RequestOutcome};
-use crate::request::{Answer, Effect, Request};
+use crate::request::{Effect, Request, Response};
 use crate::retry::Cause;
 use crate::store::{Store, is_removed};
 
-/// Who waits for an answer for so long looks whether the region has another leader by now. Less than an election takes.
-const LOOK_AFTER: Duration = Duration::from_millis(700);
-/// And looks again after as long as this.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// For one such look.
-const LOOK_MAX: Duration = Duration::from_secs(2);
-/// How a store's answer to a compare-and-swap begins that may or may not have been done. It has no other way to say so: clients repeat a
-/// request after an error of the region.
+/// A request that is pending for this long checks whether the region has a new leader. It is less than an election timeout.
+const LEADER_CHECK_AFTER: Duration = Duration::from_millis(700);
+/// The interval between such checks.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The timeout of one check.
+const LEADER_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// The prefix of the error for a compare-and-swap with an unknown outcome. A store cannot use a region error for this, because
+/// clients would retry.
 const UNDETERMINED: &str = "result is undetermined";
 
-/// A try that is about to leave, or has.
+/// An attempt whose target store has been chosen.
 struct Attempt {
     id: StoreId,
     store: Arc<Store>,
     effect: Effect,
-    /// Whether a copy is asked in the leader's place.
-    is_away: bool,
+    /// True for a follower read or stale read.
+    is_replica_read: bool,
     began: MonoTime,
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl Attempt {
@@ -53,20 +54,20 @@ impl Attempt {
         )
     }
 
-    /// How long it is awaited before anybody looks who leads.
-    fn patience_at_first(&self) -> Duration {
-        if self.is_away {
-            self.patience
+    /// Returns how long to wait before the first leader check.
+    fn initial_timeout(&self) -> Duration {
+        if self.is_replica_read {
+            self.timeout
         } else {
-            self.patience.min(LOOK_AFTER)
+            self.timeout.min(LEADER_CHECK_AFTER)
         }
     }
 }
 
-/// Why a try brought nothing.
+/// The reason that an attempt failed.
 enum Failure {
     Region(Box<errorpb::Error>),
-    /// The store's words on the request itself.
+    /// The store rejected the request with this message.
     Refused(String),
     Rpc(Status),
     Late,
@@ -77,7 +78,7 @@ impl Failure {
         match self {
             Failure::Region(_) => RequestOutcome::Region,
             Failure::Refused(_) => RequestOutcome::Refused,
-            Failure::Rpc(status) if is_refusal(status) => RequestOutcome::Refused,
+            Failure::Rpc(status) if is_rejection(status) => RequestOutcome::Refused,
             Failure::Rpc(_) => RequestOutcome::Failed,
             Failure::Late => RequestOutcome::Deadline,
         }
@@ -85,37 +86,37 @@ impl Failure {
 }
 
 impl Router {
-    /// One try on a region. `None` after a failure that is worth another try, once it is time for that.
+    /// Makes one attempt. After a retryable failure, backs off and returns `None`.
     pub async fn one_try<R: Request>(
         &self,
         call: &mut Call,
         region: &Arc<Region>,
         mut request: R,
-    ) -> Result<Option<R::Answer>, Error> {
+    ) -> Result<Option<R::Response>, Error> {
         let (effect, context) = (request.effect(), request.context_mut().get_or_insert_default());
-        let Some(attempt) = self.aim(call, region, effect, context).await? else {
+        let Some(attempt) = self.prepare_attempt(call, region, effect, context).await? else {
             return Ok(None);
         };
         let counted = self.jitter.counters.begin(R::COMMAND);
         let span = attempt.span(R::COMMAND, region);
         let mut sent = pin!(attempt.store.send(request, call.take_broken()).instrument(span));
-        let answer = match tokio::time::timeout(attempt.patience_at_first(), &mut sent).await {
-            Ok(answer) => answer.map_err(Failure::Rpc),
+        let response = match tokio::time::timeout(attempt.initial_timeout(), &mut sent).await {
+            Ok(response) => response.map_err(Failure::Rpc),
             Err(_elapsed) => tokio::select! {
                 biased;
-                answer = sent => answer.map_err(Failure::Rpc),
-                failure = self.lose_patience(region, &attempt) => Err(failure),
+                response = sent => response.map_err(Failure::Rpc),
+                failure = self.attempt_deadline(region, &attempt) => Err(failure),
             },
         };
-        let failure = match answer {
-            Ok(mut answer) => {
-                attempt.store.on_answer();
-                match answer.take_region_error() {
+        let failure = match response {
+            Ok(mut response) => {
+                attempt.store.on_response();
+                match response.take_region_error() {
                     Some(error) => Failure::Region(error),
-                    None if !answer.error().is_empty() => Failure::Refused(answer.error().to_owned()),
+                    None if !response.error().is_empty() => Failure::Refused(response.error().to_owned()),
                     None => {
                         counted.end(RequestOutcome::Ok);
-                        return Ok(Some(answer));
+                        return Ok(Some(response));
                     }
                 }
             }
@@ -125,15 +126,15 @@ impl Router {
         self.on_failure(call, region, &attempt, failure).await.map(|()| None)
     }
 
-    /// Chooses the store, and completes the context that the caller wished. `None` if the store is no more, once it is time for another try.
-    async fn aim(
+    /// Chooses the store and fills in the context. If the store was removed, backs off and returns `None`.
+    async fn prepare_attempt(
         &self,
         call: &mut Call,
         region: &Region,
         effect: Effect,
         context: &mut kvrpcpb::Context,
     ) -> Result<Option<Attempt>, Error> {
-        let (peer, is_away) = who_serves(call, region, context);
+        let (peer, is_replica_read) = choose_peer(call, region, context);
         let id = StoreId(peer.store_id);
         let store = match self.stores.get(call, id).await {
             Ok(store) => store,
@@ -145,41 +146,41 @@ impl Router {
             Err(error) => return Err(call.failed(error)),
         };
         if call.for_ferrite && !store.is_ferrite {
-            // It may be another by the next call.
+            // The store may be replaced before the next call.
             self.stores.doubt(id, &store);
             return Err(Error::Refused {
                 message: "only Ferrite stores support deleting a key with compare-and-swap".into(),
             });
         }
         let left = call.left();
-        // What has no time left is not sent: whether its answer still came would be chance.
+        // Do not send a request after the deadline, because its outcome would be unknown.
         if left.is_zero() {
             return Err(call.over(None));
         }
         self.complete(context, call, region, peer);
-        if is_away {
-            self.jitter.counters.on_read_away(context.stale_read);
+        if is_replica_read {
+            self.jitter.counters.on_replica_read(context.stale_read);
         }
         Ok(Some(Attempt {
             id,
             store,
             effect,
-            is_away,
+            is_replica_read,
             began: MonoTime::now(),
-            // A copy that hangs must leave time for the leader.
-            patience: if is_away { left / 2 } else { left },
+            // A hung follower must leave time for a retry on the leader.
+            timeout: if is_replica_read { left / 2 } else { left },
         }))
     }
 
-    /// Ends with the rest of a try's time, or once the region is no longer led from the store that was asked. One that hangs or is cut off tells
-    /// nobody; its regions have other leaders soon, of which the placement driver knows.
-    fn lose_patience<'a>(&'a self, asked: &'a Arc<Region>, attempt: &Attempt) -> BoxFuture<'a, Failure> {
-        let rest = attempt.patience - attempt.patience_at_first();
+    /// Completes when the attempt times out or the region's leader moves to another store. A hung or partitioned store returns no
+    /// error, but its regions soon elect new leaders, which PD reports.
+    fn attempt_deadline<'a>(&'a self, asked: &'a Arc<Region>, attempt: &Attempt) -> BoxFuture<'a, Failure> {
+        let rest = attempt.timeout - attempt.initial_timeout();
         let moved = async {
-            let mut seen = self.look_again(asked).await;
+            let mut seen = self.reload_region(asked).await;
             while seen.store() == asked.store() {
-                tokio::time::sleep(LOOK_EVERY).await;
-                seen = self.look_again(&seen).await;
+                tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+                seen = self.reload_region(&seen).await;
             }
         };
         Box::pin(async move {
@@ -190,7 +191,7 @@ impl Router {
         })
     }
 
-    /// Learns from it, and pauses if another try may follow.
+    /// Updates the caches after a failure, and backs off if it is retryable.
     fn on_failure<'a>(
         &'a self,
         call: &'a mut Call,
@@ -203,7 +204,7 @@ impl Router {
         Box::pin(async move {
             match failure {
                 Failure::Region(error) => {
-                    // Stores change addresses, and the placement driver knows the new ones.
+                    // The store's address may have changed. PD has the new one.
                     if error.store_not_match.is_some() {
                         self.stores.doubt(id, store);
                     }
@@ -215,19 +216,19 @@ impl Router {
                     }
                     Err(call.failed(Error::Refused { message }))
                 }
-                Failure::Rpc(status) if attempt.is_away && !is_refusal(&status) => {
-                    self.on_silent_copy(call, store, Some(id), status).await
+                Failure::Rpc(status) if attempt.is_replica_read && !is_rejection(&status) => {
+                    self.on_unreachable_replica(call, store, Some(id), status).await
                 }
                 Failure::Rpc(status) => self.on_rpc_error(call, region, store, effect, status).await,
-                Failure::Late if attempt.is_away => {
-                    let doubted = store.is_silent(attempt.began).then_some(id);
-                    self.on_silent_copy(call, store, doubted, late()).await
+                Failure::Late if attempt.is_replica_read => {
+                    let doubted = store.is_unresponsive(attempt.began).then_some(id);
+                    self.on_unreachable_replica(call, store, doubted, late()).await
                 }
                 Failure::Late => {
-                    if store.is_silent(attempt.began) {
+                    if store.is_unresponsive(attempt.began) {
                         self.stores.doubt(id, store);
-                        // Who had more time has looked who leads.
-                        if attempt.patience <= LOOK_AFTER {
+                        // A longer attempt has already asked PD for the leader.
+                        if attempt.timeout <= LEADER_CHECK_AFTER {
                             self.cache.lock().try_next_peer(region);
                         }
                     }
@@ -240,26 +241,26 @@ impl Router {
         })
     }
 
-    /// The region as the placement driver tells it now, or as another caller came to know it since it was `seen`.
-    async fn look_again(&self, seen: &Arc<Region>) -> Arc<Region> {
+    /// Reloads a region from PD, unless another caller has updated it since `seen`.
+    async fn reload_region(&self, seen: &Arc<Region>) -> Arc<Region> {
         let _looking = self.looking.lock().await;
         let known = self.cache.lock().find(seen.start());
         if let Some(known) = known.filter(|known| !Arc::ptr_eq(known, seen)) {
             return known;
         }
-        let mut call = Call::begin(LOOK_MAX, &self.jitter);
-        let told = self.pd.region_within(&mut call, seen.start().clone(), false).await;
-        let told = told.and_then(|told| self.learn(told));
-        // Who cannot be told otherwise waits on.
+        let mut call = Call::begin(LEADER_CHECK_TIMEOUT, &self.jitter);
+        let reply = self.pd.region_within(&mut call, seen.start().clone(), false).await;
+        let reply = reply.and_then(|reply| self.learn(reply));
+        // Without newer information, the caller keeps waiting.
         self.cache
             .lock()
             .find(seen.start())
-            .or(told.ok())
+            .or(reply.ok())
             .unwrap_or_else(|| seen.clone())
     }
 
-    /// A copy that was asked in the leader's place does not answer: what is known of the leader stays.
-    async fn on_silent_copy(
+    /// Handles a follower read or stale read that got no response. The cached leader stays unchanged.
+    async fn on_unreachable_replica(
         &self,
         call: &mut Call,
         store: &Arc<Store>,
@@ -273,7 +274,7 @@ impl Router {
         call.again(Error::rpc(&store.address, status)).await
     }
 
-    /// Adds what a try says of itself to what its caller wished.
+    /// Adds the attempt's routing fields to the caller's context.
     fn complete(&self, context: &mut kvrpcpb::Context, call: &mut Call, region: &Region, peer: metapb::Peer) {
         context.region_id = region.meta.id;
         context.region_epoch = region.meta.region_epoch;
@@ -298,8 +299,8 @@ impl Router {
             region: region.meta.id,
             message: describe(error),
         };
-        // What was proposed under the old leader may still come through under the new; TiKV also says so of what came through in a raft snapshot.
-        // Ferrite says it of writes that never will, and of those that met a full queue.
+        // A proposal of the old leader may still commit under the new one. TiKV also returns this error for writes applied
+        // through a Raft snapshot. Ferrite returns it for writes that will never apply, and when a queue is full.
         if error.stale_command.is_some() && (effect == Effect::Commit || !store.is_ferrite) {
             step = Step::Undetermined;
         }
@@ -324,7 +325,7 @@ impl Router {
     ) -> Result<(), Error> {
         call.on_broken();
         let not_sent = was_not_sent(&status);
-        let refused = is_refusal(&status);
+        let refused = is_rejection(&status);
         let last = Error::rpc(&store.address, status);
         if refused {
             return Err(call.failed(last));
@@ -337,7 +338,7 @@ impl Router {
         }
     }
 
-    /// A write may have been done: goes on only where doing it twice is harmless and wanted.
+    /// Handles an unknown outcome. Retries only if that is safe and the options allow it.
     async fn after_undetermined(&self, call: &mut Call, effect: Effect, cause: Cause, last: Error) -> Result<(), Error> {
         let repeat = match effect {
             Effect::Read => return call.pause(cause, 0, last).await,
@@ -353,10 +354,10 @@ impl Router {
     }
 }
 
-/// Which peer is asked, and whether it stands in for the leader: any copy for the first try of a read that wants so, the leader for all
-/// others, which then is a read as usual.
-fn who_serves(call: &mut Call, region: &Region, wished: &mut kvrpcpb::Context) -> (metapb::Peer, bool) {
-    if !(wished.replica_read || wished.stale_read) {
+/// Returns the peer to contact, and true if it acts in place of the leader. The first attempt of a follower read or stale read
+/// goes to a random replica. All other attempts are ordinary requests to the leader.
+fn choose_peer(call: &mut Call, region: &Region, context: &mut kvrpcpb::Context) -> (metapb::Peer, bool) {
+    if !(context.replica_read || context.stale_read) {
         return (region.peer, false);
     }
     let peers = &region.meta.peers;
@@ -365,11 +366,11 @@ fn who_serves(call: &mut Call, region: &Region, wished: &mut kvrpcpb::Context) -
     {
         return (*peer, true);
     }
-    (wished.replica_read, wished.stale_read) = (false, false);
+    (context.replica_read, context.stale_read) = (false, false);
     (region.peer, false)
 }
 
-/// A region error in words. Stores need not fill the text, so the kind is told.
+/// Describes a region error. The description includes its kind, because the message may be empty.
 fn describe(error: &errorpb::Error) -> String {
     let kinds = [
         (error.not_leader.is_some(), "the store is not the leader"),

@@ -1,4 +1,4 @@
-//! [`Background`]: work that must be finished although nobody waits for it. [`Unstoppable`]: the same once nobody waits any more.
+//! Runs work that must finish without a waiting caller: [`Background`] from the start, [`SpawnOnDrop`] after a cancellation.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -10,13 +10,13 @@ use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Pieces of work at the same time. When so many run, the next is for its caller.
+/// The maximum number of background jobs. Beyond it, the caller runs the job itself.
 const AT_ONCE: u32 = 1024;
 
-/// Time to clean up behind a transaction. What is not done by then others do when they meet the locks.
+/// The time limit for cleaning up after a transaction. Other clients resolve the locks that remain.
 pub(crate) const CLEAN_UP: Duration = Duration::from_secs(30);
 
-/// Held by a piece of work until it is done.
+/// A permit that a job holds until it finishes.
 pub(crate) type Slot = OwnedSemaphorePermit;
 
 pub(crate) struct Background(Arc<Semaphore>);
@@ -28,16 +28,16 @@ impl Default for Background {
 }
 
 impl Background {
-    /// Runs `work` to its end, whatever becomes of the caller; where too much is under way already the caller does it, for so long at most. It is
-    /// boxed, as a runtime moves what it is given several times.
-    pub async fn run(&self, work: BoxFuture<'static, ()>, patience: Duration) {
+    /// Runs `work` in the background. If no slot is free, the caller runs it for at most `timeout`. The future is boxed, because
+    /// the runtime moves it several times.
+    pub async fn run(&self, work: BoxFuture<'static, ()>, timeout: Duration) {
         if let Err(work) = self.try_run(work) {
-            // What is left of it others do when they meet the locks.
-            let _in_time = tokio::time::timeout(patience, work).await;
+            // Other clients resolve the locks that remain.
+            let _in_time = tokio::time::timeout(timeout, work).await;
         }
     }
 
-    /// Starts `work` if there is room, for callers that cannot wait. Returns it if there is none.
+    /// Starts `work` without waiting, or returns it if no slot is free.
     pub fn try_run(&self, work: BoxFuture<'static, ()>) -> Result<(), BoxFuture<'static, ()>> {
         let (Ok(runtime), Some(slot)) = (Handle::try_current(), self.slot()) else {
             return Err(work);
@@ -49,37 +49,37 @@ impl Background {
         Ok(())
     }
 
-    /// Room for a piece of work that the caller sees to, if there is any.
+    /// Reserves a slot for a job that the caller starts, if one is free.
     pub fn slot(&self) -> Option<Slot> {
         self.0.clone().try_acquire_owned().ok()
     }
 
-    /// Returns once all work that was begun before is done.
+    /// Waits for all jobs started so far.
     pub async fn settled(&self) {
         let all = self.0.acquire_many(AT_ONCE).await;
         drop(all.expect("the semaphore is never closed"));
     }
 }
 
-/// Runs as part of whoever waits for it. If they give up, the rest becomes a task; to make one of each from the beginning would cost
-/// more than what most have to do.
-pub(crate) struct Unstoppable<F: Future<Output: Send> + Send + 'static> {
+/// A future that runs inline, and continues as a task if it is dropped early. Spawning every such future would cost more than
+/// most of them do.
+pub(crate) struct SpawnOnDrop<F: Future<Output: Send> + Send + 'static> {
     /// `None` once it has ended.
     work: Option<Pin<Box<F>>>,
     runtime: Handle,
 }
 
-impl<F: Future<Output: Send> + Send + 'static> Unstoppable<F> {
-    /// Must be called on a runtime, which carries the rest.
-    pub fn new(work: F) -> Unstoppable<F> {
-        Unstoppable {
+impl<F: Future<Output: Send> + Send + 'static> SpawnOnDrop<F> {
+    /// Wraps `work`. Must be called within a tokio runtime.
+    pub fn new(work: F) -> SpawnOnDrop<F> {
+        SpawnOnDrop {
             work: Some(Box::pin(work)),
             runtime: Handle::current(),
         }
     }
 }
 
-impl<F: Future<Output: Send> + Send + 'static> Future for Unstoppable<F> {
+impl<F: Future<Output: Send> + Send + 'static> Future for SpawnOnDrop<F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
@@ -90,7 +90,7 @@ impl<F: Future<Output: Send> + Send + 'static> Future for Unstoppable<F> {
     }
 }
 
-impl<F: Future<Output: Send> + Send + 'static> Drop for Unstoppable<F> {
+impl<F: Future<Output: Send> + Send + 'static> Drop for SpawnOnDrop<F> {
     fn drop(&mut self) {
         if let Some(rest) = self.work.take() {
             self.runtime.spawn(rest);
@@ -106,16 +106,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_was_begun_ends_though_its_caller_left() {
+    async fn dropped_future_runs_to_completion() {
         let (go, gone) = oneshot::channel::<()>();
-        let (tell, told) = oneshot::channel();
-        let mut work = Unstoppable::new(async move {
+        let (done, finished) = oneshot::channel();
+        let mut work = SpawnOnDrop::new(async move {
             gone.await.expect("told to go on");
-            tell.send(()).expect("somebody listens");
+            done.send(()).expect("somebody listens");
         });
         assert!((&mut work).now_or_never().is_none(), "it waits");
         drop(work);
         go.send(()).expect("it still waits");
-        told.await.expect("it ended");
+        finished.await.expect("it ended");
     }
 }

@@ -1,4 +1,4 @@
-//! [`Buffer`]: what a transaction means to write: a plain value. Keys are in wire form.
+//! The write buffer of a transaction. Keys are in wire form.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,23 +8,23 @@ use proto::kvrpcpb;
 use crate::Error;
 use crate::keys::KeyRange;
 
-/// What is to be done with a key.
+/// The buffered operation on a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Op {
     Put(Bytes),
-    /// A put of a key that must not be there.
+    /// A put of a key that must not exist.
     Insert(Bytes),
     Delete,
-    /// Nothing, but no other transaction may write it.
+    /// Writes nothing, but conflicts with other transactions' writes.
     Lock,
-    /// Nothing, but it must not be there: inserted and deleted again.
+    /// Writes nothing, but the key must not exist. Results from an insert followed by a delete.
     CheckNotExists,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Buffer {
     ops: BTreeMap<Bytes, Op>,
-    /// No other transaction may write these, whatever becomes of them here.
+    /// Keys that stay locked regardless of later operations on them.
     locked: BTreeSet<Bytes>,
 }
 
@@ -37,7 +37,7 @@ impl Buffer {
         self.ops.insert(key, op);
     }
 
-    /// Errors if this transaction has put the key there itself; what others did shows at commit.
+    /// Fails if this transaction has already written the key. The commit detects other transactions' writes.
     pub fn insert(&mut self, key: Bytes, value: Bytes) -> Result<(), Error> {
         let op = match self.ops.get(&key) {
             Some(Op::Put(_) | Op::Insert(_)) => return Err(Error::AlreadyExists { key }),
@@ -61,8 +61,8 @@ impl Buffer {
         self.ops.entry(key).or_insert(Op::Lock);
     }
 
-    /// A check that a key is absent leaves no lock, and a key gets one or the other. Locks those that want both, and gives them to be checked
-    /// otherwise.
+    /// Converts existence checks on locked keys into locks, because a key has only one mutation and a check leaves no lock.
+    /// Returns those keys, which the caller must check separately.
     pub fn prefer_locks_to_checks(&mut self) -> BTreeSet<Bytes> {
         let is_checked = |key: &&Bytes| self.ops.get(*key) == Some(&Op::CheckNotExists);
         let both: BTreeSet<Bytes> = self.locked.iter().filter(is_checked).cloned().collect();
@@ -70,18 +70,18 @@ impl Buffer {
         both
     }
 
-    /// Undoes what came after `earlier`, but for locks.
+    /// Restores the state `earlier`, but keeps all locks.
     pub fn return_to(&mut self, earlier: &Buffer) {
         let locked = std::mem::replace(self, earlier.clone()).locked;
         locked.into_iter().for_each(|key| self.lock(key));
     }
 
-    /// What the transaction itself sees of a key; `None` if it must look at its snapshot.
+    /// Returns the buffered value of a key, or `None` if the caller must read the snapshot.
     pub fn get(&self, key: &Bytes) -> Option<Option<Bytes>> {
         self.ops.get(key).and_then(seen)
     }
 
-    /// What the transaction itself sees of a range, in order.
+    /// Returns the buffered values in a range, in key order.
     pub fn range(&self, range: &KeyRange) -> Vec<(Bytes, Option<Bytes>)> {
         let from = self.ops.range::<Bytes, _>(&range.start..);
         let within = from.take_while(|(key, _)| range.end.is_empty() || **key < range.end);
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn later_steps_keep_what_earlier_ones_demand() {
+    fn later_operations_keep_earlier_constraints() {
         let put = || Some(Op::Put("p".into()));
         let cases = [
             (&["lock", "put"][..], put()),
@@ -154,13 +154,13 @@ mod tests {
             (&["put", "insert"], None),
             (&["insert", "insert"], None),
         ];
-        for (steps, wanted) in cases {
-            assert_eq!(after(steps), wanted, "{steps:?}");
+        for (steps, expected) in cases {
+            assert_eq!(after(steps), expected, "{steps:?}");
         }
     }
 
     #[test]
-    fn locks_outlive_a_return_to_what_was_before() {
+    fn savepoint_rollback_keeps_locks() {
         let mut buffer = Buffer::default();
         buffer.put("a".into(), "1".into());
         let before = buffer.clone();

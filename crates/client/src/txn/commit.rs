@@ -1,4 +1,28 @@
-//! Carries out a [`Plan`].
+//! Commits a transaction with two-phase commit (2PC), async commit or one-phase commit (1PC).
+//!
+//! **Problem.** A transaction's keys span regions, and the client can crash between any two requests. There is no coordinator
+//! log, so any other client must be able to determine the outcome from the stores alone.
+//!
+//! **Rule.** The client first prewrites (locks) every key. Each lock names the primary key. Each protocol has one commit point:
+//!
+//! | Protocol | Commit point | Commit timestamp |
+//! |---|---|---|
+//! | 2PC | The primary's commit record is written | From PD, after all prewrites |
+//! | Async commit | The last prewrite succeeds | The highest `min_commit_ts` of all locks |
+//! | 1PC | The only prewrite succeeds, and writes commit records | Chosen by the store |
+//!
+//! A store may decline 1PC or async commit, and the client then falls back ([`Plan::next`]). The remaining locks are committed in
+//! the background. After a failure, the client rolls back only if the commit point was certainly not reached. Otherwise it
+//! returns [`Error::Undetermined`] and leaves the locks to `resolve`.
+//!
+//! **Why it is safe.** In 2PC, a commit and a rollback both need the primary's lock, so only one succeeds. In async commit, the
+//! primary's lock lists all secondaries. A resolver that finds them all locked computes the same commit timestamp. If a key is
+//! neither locked nor committed, the resolver writes a rollback record there, so a late prewrite fails. A store sets
+//! `min_commit_ts` above every read that it has served, so the commit changes no earlier snapshot.
+//!
+//! **Example.** An async commit with `start_ts` 10 prewrites `a` and `z`. The stores return `min_commit_ts` 14 and 17, and the
+//! client reports a commit at 17 and crashes. A reader finds the expired lock on `z`, reads the key list from `a`, sees both
+//! locks, and commits both at 17. If the prewrite of `z` had been lost, a reader of `a` would roll both back.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +34,7 @@ use proto::kvrpcpb::{self, LockInfo};
 use super::Core;
 use super::background::CLEAN_UP;
 use super::fault::{Fault, check, locked};
-use super::heart::{Life, OwnHeart};
+use super::heartbeat::{CommitHeartbeat, LockTtl};
 use super::plan::{Next, Plan, Step};
 use super::resolve::Purpose;
 use crate::Error;
@@ -18,12 +42,13 @@ use crate::call::Call;
 use crate::retry::Cause;
 use crate::route::{PART_BYTES_MAX, PART_ITEMS_MAX};
 
-/// Commits, and returns the commit timestamp. After an error other than [`Error::Undetermined`] it is not committed and never will be.
+/// Executes `plan` and returns the commit timestamp. After an error other than [`Error::Undetermined`], the transaction never
+/// commits.
 pub(crate) async fn commit(core: Arc<Core>, plan: Plan, begun: MonoTime, mut call: Call) -> Result<Ts, Error> {
-    let (heart, life) = (OwnHeart::new(), Life::new(begun, plan.parts()));
+    let (heartbeat, ttl) = (CommitHeartbeat::new(), LockTtl::new(begun, plan.parts()));
     let mut older = None;
     let decide = async {
-        match core.prewrite(&plan, life, &heart, &mut older, &mut call).await {
+        match core.prewrite(&plan, ttl, &heartbeat, &mut older, &mut call).await {
             Ok(Next::CommitPrimary) => Box::pin(core.commit_primary(&plan, &mut call)).await,
             Ok(Next::Committed(ts)) => Ok((ts, plan.keys().cloned().collect())),
             Ok(Next::Done(ts)) => Ok((ts, Vec::new())),
@@ -33,7 +58,7 @@ pub(crate) async fn commit(core: Arc<Core>, plan: Plan, begun: MonoTime, mut cal
     let decided = tokio::select! {
         biased;
         decided = decide => decided,
-        never = heart.beat(&core, &plan.primary, plan.start_ts, life) => match never {},
+        never = heartbeat.beat(&core, &plan.primary, plan.start_ts, ttl) => match never {},
     };
     match decided {
         Ok((commit_ts, rest)) => {
@@ -42,14 +67,14 @@ pub(crate) async fn commit(core: Arc<Core>, plan: Plan, begun: MonoTime, mut cal
         }
         Err(error) => {
             let error = match error {
-                // No store says so of a transaction that is committed.
+                // A store never returns these errors for a committed transaction.
                 Error::WriteConflict { .. } | Error::AlreadyExists { .. } | Error::RolledBack { .. } => error,
                 error => call.failed(error),
             };
             if !matches!(error, Error::Undetermined { .. }) {
                 Box::pin(core.roll_back_later(plan, call.left())).await;
             }
-            // Whoever tries again at once would only meet it again.
+            // An immediate retry of the transaction would hit the same lock.
             if let Some(older) = older {
                 Box::pin(core.await_lock(&mut call, older)).await;
             }
@@ -59,35 +84,36 @@ pub(crate) async fn commit(core: Arc<Core>, plan: Plan, begun: MonoTime, mut cal
 }
 
 impl Core {
-    /// The first phase: all keys, region by region, again where others' locks had to be resolved.
+    /// Prewrites all keys, and retries those that were blocked by other transactions' locks.
     ///
-    /// No store sees who waits for whom here, so that of those who wait in a circle all would wait until one outlives its time. An
-    /// optimistic transaction that holds locks itself therefore waits for younger ones only, and gives way to an `older` one (wait-die:
-    /// Rosenkrantz, Stearns and Lewis, TODS 1978). Little is lost: what the older one commits would be a conflict. Not all clients do
-    /// so; for their sake its heart stands still while it waits.
+    /// Stores do not detect deadlocks between prewrites, so a cycle would last until a lock expires. An optimistic transaction
+    /// that holds locks therefore waits only for younger ones. It aborts if it meets an older one, and stores that lock in
+    /// `older` (wait-die: Rosenkrantz, Stearns and Lewis, TODS 1978). This costs little, because the older transaction's commit
+    /// would conflict anyway. Other clients may not follow this rule, so heartbeats pause during a wait, which lets the locks
+    /// expire.
     async fn prewrite(
         self: &Arc<Self>,
         plan: &Plan,
-        life: Life,
-        heart: &OwnHeart,
+        ttl: LockTtl,
+        heartbeat: &CommitHeartbeat,
         older: &mut Option<LockInfo>,
         call: &mut Call,
     ) -> Result<Next, Error> {
         let (mut unlocked, mut later) = plan.order();
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         loop {
-            let make = |steps: &[Step]| plan.prewrite(steps, life.ttl_ms());
+            let make = |steps: &[Step]| plan.prewrite(steps, ttl.ttl_ms());
             let parts = self
                 .router
                 .many(call, unlocked, |step| (&step.mutation.key, step.bytes()), make)
                 .await?;
             let (mut again, mut locks) = (Vec::new(), Vec::new());
-            for (steps, mut answer) in parts {
-                if answer.errors.is_empty() {
-                    answers.push(answer);
+            for (steps, mut response) in parts {
+                if response.errors.is_empty() {
+                    responses.push(response);
                     continue;
                 }
-                for error in answer.errors.drain(..) {
+                for error in response.errors.drain(..) {
                     match Fault::of(error) {
                         Fault::Locked(lock) => locks.push(*lock),
                         fault => return self.after_fault(plan, call, fault),
@@ -96,16 +122,16 @@ impl Core {
                 again.extend(steps);
             }
             if again.is_empty() {
-                heart.set(true);
+                heartbeat.set(true);
                 if later.is_empty() {
-                    return Ok(plan.next(&answers));
+                    return Ok(plan.next(&responses));
                 }
                 unlocked = std::mem::take(&mut later);
                 continue;
             }
             let last = locked(&locks[0], &self.router.form);
             match Box::pin(self.resolve(call, locks, Purpose::Write)).await?.waiting {
-                Some(lock) if plan.gives_way_to(lock.lock_version, !answers.is_empty()) && !call.is_undetermined() => {
+                Some(lock) if plan.must_yield_to(lock.lock_version, !responses.is_empty()) && !call.is_undetermined() => {
                     let holder = lock.lock_version;
                     *older = Some(lock);
                     return Err(Error::Aborted {
@@ -114,7 +140,7 @@ impl Core {
                     });
                 }
                 Some(lock) => {
-                    heart.set(false);
+                    heartbeat.set(false);
                     call.pause(Cause::Locked, 0, locked(&lock, &self.router.form)).await?
                 }
                 None => call.again(last).await?,
@@ -123,7 +149,7 @@ impl Core {
         }
     }
 
-    /// Waits until a lock is gone, within the call's deadline. The caller holds no locks any more.
+    /// Waits until a lock is released or the deadline passes. The caller no longer needs its own locks.
     async fn await_lock(&self, call: &mut Call, lock: LockInfo) {
         let last = || locked(&lock, &self.router.form);
         loop {
@@ -137,7 +163,7 @@ impl Core {
         }
     }
 
-    /// A store will never prewrite a key: the transaction fails, unless that is because it is committed already.
+    /// Handles a permanent prewrite error. The transaction fails, unless the error shows that it is already committed.
     fn after_fault(&self, plan: &Plan, call: &Call, fault: Fault) -> Result<Next, Error> {
         if let Fault::Conflict(conflict) = &fault
             && conflict.conflict_ts == plan.start_ts.0
@@ -146,14 +172,14 @@ impl Core {
             return Ok(Next::Done(Ts(conflict.conflict_commit_ts)));
         }
         let error = fault.into_error(plan.start_ts, &self.router.form);
-        // A try in one phase whose answer was lost may have committed; what was tried after it met its traces.
+        // A 1PC attempt whose response was lost may have committed, and caused this error in the retry.
         match plan.one_phase && call.is_undetermined() {
             true => Err(call.over(Some(error))),
             false => Err(error),
         }
     }
 
-    /// The second phase for the primary and what lies in its region with it. Returns the keys that remain.
+    /// Commits the primary together with the keys in its region. Returns the commit timestamp and the remaining keys.
     async fn commit_primary(&self, plan: &Plan, call: &mut Call) -> Result<(Ts, Vec<Bytes>), Error> {
         if plan.keys().next().is_none() {
             return Ok((plan.commit_ts_min, Vec::new()));
@@ -173,23 +199,23 @@ impl Core {
                 primary_key: plan.primary.clone(),
                 ..Default::default()
             };
-            let Some(answer) = self.router.one_try(call, &region, request).await? else {
+            let Some(response) = self.router.one_try(call, &region, request).await? else {
                 continue;
             };
-            match check(answer.error) {
-                // It may lie elsewhere: a try in one phase had come through, its answer had not.
-                Ok(()) if answer.commit_version != 0 => return Ok((Ts(answer.commit_version), rest)),
+            match check(response.error) {
+                // The timestamp differs if an earlier 1PC attempt committed and its response was lost.
+                Ok(()) if response.commit_version != 0 => return Ok((Ts(response.commit_version), rest)),
                 Ok(()) => return Ok((commit_ts, rest)),
-                // A reader went by in the meantime.
+                // A reader has pushed `min_commit_ts` forward.
                 Err(Fault::CommitTsExpired) => commit_ts = self.router.pd.timestamp_within(call).await?,
                 Err(fault) => return Err(fault.into_error(plan.start_ts, &self.router.form)),
             }
         }
     }
 
-    /// The second phase for keys of a transaction that is committed.
-    async fn commit_later(self: &Arc<Self>, start_ts: Ts, commit_ts: Ts, keys: Vec<Bytes>, patience: Duration) {
-        if keys.is_empty() || self.commit_in_company(start_ts, commit_ts, &keys) {
+    /// Commits the remaining keys of a committed transaction in the background.
+    async fn commit_later(self: &Arc<Self>, start_ts: Ts, commit_ts: Ts, keys: Vec<Bytes>, timeout: Duration) {
+        if keys.is_empty() || self.enqueue_secondary_commit(start_ts, commit_ts, &keys) {
             return;
         }
         let core = self.clone();
@@ -203,18 +229,18 @@ impl Core {
             };
             let mut call = Call::begin(CLEAN_UP, &core.router.jitter);
             match core.router.many(&mut call, keys, |key| (key, key.len()), make).await {
-                Ok(answers) => {
-                    for fault in answers.into_iter().filter_map(|(_, answer)| check(answer.error).err()) {
+                Ok(responses) => {
+                    for fault in responses.into_iter().filter_map(|(_, response)| check(response.error).err()) {
                         tracing::error!(%start_ts, %commit_ts, ?fault, "commit a key of a committed transaction");
                     }
                 }
                 Err(error) => tracing::debug!(%start_ts, error = %base::log::chain(&error), "commit in the background"),
             }
         };
-        self.background.run(Box::pin(work), patience).await;
+        self.background.run(Box::pin(work), timeout).await;
     }
 
-    async fn roll_back_later(self: &Arc<Self>, plan: Plan, patience: Duration) {
+    async fn roll_back_later(self: &Arc<Self>, plan: Plan, timeout: Duration) {
         let core = self.clone();
         let work = async move {
             let make = |keys: &[Bytes]| kvrpcpb::BatchRollbackRequest {
@@ -225,8 +251,8 @@ impl Core {
             let mut call = Call::begin(CLEAN_UP, &core.router.jitter);
             let keys = plan.keys().cloned().collect();
             match core.router.many(&mut call, keys, |key| (key, key.len()), make).await {
-                Ok(answers) => {
-                    for fault in answers.into_iter().filter_map(|(_, answer)| check(answer.error).err()) {
+                Ok(responses) => {
+                    for fault in responses.into_iter().filter_map(|(_, response)| check(response.error).err()) {
                         tracing::warn!(start_ts = %plan.start_ts, ?fault, "roll back a failed transaction");
                     }
                 }
@@ -235,11 +261,11 @@ impl Core {
                 }
             }
         };
-        self.background.run(Box::pin(work), patience).await;
+        self.background.run(Box::pin(work), timeout).await;
     }
 }
 
-/// Keeps `near` short enough for one request, with the primary in it.
+/// Truncates `near` to the size of one request, keeps the primary in it, and returns the excess.
 fn split_off_excess(near: &mut Vec<Bytes>, primary: &Bytes) -> Vec<Bytes> {
     let mut bytes = 0;
     let fits = near.iter().take_while(|key| {
@@ -253,7 +279,7 @@ fn split_off_excess(near: &mut Vec<Bytes>, primary: &Bytes) -> Vec<Bytes> {
     let at = near
         .iter()
         .position(|key| key == primary)
-        .expect("the primary is near itself");
+        .expect("the primary is in its own region");
     near.swap(0, at);
     near.split_off(fits.max(1))
 }

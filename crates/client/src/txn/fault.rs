@@ -1,4 +1,4 @@
-//! [`Fault`]: why a store did not do what it was asked for a key, as far as the client acts on it.
+//! Classifies the key errors of stores.
 
 use base::Ts;
 use bytes::Bytes;
@@ -9,27 +9,27 @@ use crate::{Error, WaitFor};
 
 #[derive(Debug)]
 pub(crate) enum Fault {
-    /// Others' lock, to be resolved.
+    /// Another transaction's lock must be resolved.
     Locked(Box<kvrpcpb::LockInfo>),
     Conflict(kvrpcpb::WriteConflict),
     AlreadyExists(Bytes),
     Deadlock(kvrpcpb::Deadlock),
-    /// The commit must come at a later timestamp.
+    /// The commit needs a later timestamp.
     CommitTsExpired,
-    /// Neither lock nor record of the transaction asked about.
+    /// The transaction has neither a lock nor a commit record.
     TxnNotFound,
     /// The transaction's own lock is gone.
     LockNotFound,
-    /// The key asked about is not the primary.
+    /// The queried key is not the primary.
     PrimaryMismatch,
-    /// Ends this transaction, and not the next that does the same.
+    /// This transaction failed, but a retry may succeed.
     Aborted(String),
-    /// No transaction will be served so.
+    /// The request is invalid for any transaction.
     Refused(String),
 }
 
-/// Stores tell many faults in words alone. With one of these in them a lock of the transaction is gone, or it is too old.
-const ENDS_ONE: [&str; 3] = ["PessimisticLock", "LockTypeNotMatch", "begin anew"];
+/// Stores report many errors only as text. These substrings mean that the transaction lost a lock or is too old.
+const RETRYABLE_ABORTS: [&str; 3] = ["PessimisticLock", "LockTypeNotMatch", "begin anew"];
 
 impl Fault {
     pub fn of(error: kvrpcpb::KeyError) -> Fault {
@@ -54,7 +54,7 @@ impl Fault {
         if error.primary_mismatch.is_some() {
             return Fault::PrimaryMismatch;
         }
-        // Older stores say the latter in words only.
+        // Older stores report a missing lock only as a `retryable` message.
         if error.txn_lock_not_found.is_some() || !error.retryable.is_empty() {
             return Fault::LockNotFound;
         }
@@ -63,12 +63,12 @@ impl Fault {
         }
         match error.assertion_failed {
             Some(failed) => Fault::Aborted(format!("an assertion failed: {:?}", failed.assertion())),
-            None if ENDS_ONE.iter().any(|words| error.abort.contains(words)) => Fault::Aborted(error.abort),
+            None if RETRYABLE_ABORTS.iter().any(|words| error.abort.contains(words)) => Fault::Aborted(error.abort),
             None => Fault::Refused(error.abort),
         }
     }
 
-    /// What the user of transaction `start_ts` is told.
+    /// Converts the fault to the public error for transaction `start_ts`.
     pub fn into_error(self, start_ts: Ts, form: &KeyForm) -> Error {
         let user = |key: Bytes| form.user(&key).unwrap_or(key);
         match self {
@@ -109,7 +109,7 @@ fn aborted(start_ts: Ts, message: &str) -> Error {
     }
 }
 
-/// `lock` as what is in the way.
+/// Returns the error for being blocked by `lock`.
 pub(crate) fn locked(lock: &kvrpcpb::LockInfo, form: &KeyForm) -> Error {
     Error::Locked {
         key: form.user(&lock.key).unwrap_or_else(|| lock.key.clone()),
@@ -117,7 +117,7 @@ pub(crate) fn locked(lock: &kvrpcpb::LockInfo, form: &KeyForm) -> Error {
     }
 }
 
-/// Passes if a store found no fault.
+/// Converts an optional key error to a result.
 pub(crate) fn check(error: Option<Box<kvrpcpb::KeyError>>) -> Result<(), Fault> {
     error.map_or(Ok(()), |error| Err(Fault::of(*error)))
 }

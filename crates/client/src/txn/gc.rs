@@ -1,4 +1,4 @@
-//! Ends what was left behind before old versions may be collected.
+//! Resolves leftover locks, which is required before GC removes old versions.
 
 use base::Ts;
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use crate::call::Call;
 use crate::keys::{KeyForm, KeyRange, Mode, min_end};
 use crate::scan::{after, is_empty};
 
-/// Locks taken from a region at a time.
+/// The number of locks in one scan request.
 const LOCKS_MAX: u32 = 1024;
 
 /// Controls [`TxnClient::resolve_locks_for_gc`].
@@ -80,12 +80,12 @@ impl TxnClient {
                 limit,
                 ..Default::default()
             };
-            let Some(answer) = router.one_try(&mut call, &region, request).await? else {
+            let Some(response) = router.one_try(&mut call, &region, request).await? else {
                 // The region has changed: start again from its boundary.
                 start_key.clear();
                 continue;
             };
-            match check(answer.error) {
+            match check(response.error) {
                 // Locks with many secondary keys may exceed the store's limit for one response.
                 Err(Fault::Refused(_)) if limit > 1 => {
                     limit = limit.div_ceil(16);
@@ -93,12 +93,12 @@ impl TxnClient {
                 }
                 checked => checked.map_err(|fault| fault.into_error(up_to, &router.form))?,
             }
-            let next = answer.locks.get(limit as usize - 1).map(|lock| after(&lock.key));
+            let next = response.locks.get(limit as usize - 1).map(|lock| after(&lock.key));
             // The primary key's commit record must outlive the lock, even if it is in another keyspace.
             let is_due = |lock: &LockInfo| {
                 Ts(lock.lock_version) <= policy.safe_point(&lock.key).max(policy.safe_point(&lock.primary_lock))
             };
-            let locks: Vec<LockInfo> = answer.locks.into_iter().filter(is_due).collect();
+            let locks: Vec<LockInfo> = response.locks.into_iter().filter(is_due).collect();
             resolved += locks.len();
             self.resolve_or_skip(&mut call, locks, policy).await?;
             match next {
@@ -128,7 +128,7 @@ impl TxnClient {
     /// the resulting safe point, which differs if others protect older snapshots or have advanced it further.
     ///
     /// With API V2 this affects only the client's keyspace on Ferrite, and all keyspaces on TiKV. On Ferrite, the call pauses automatic
-    /// GC for the age of `safe_point` plus `pd.gc-life-time`.
+    /// GC for the age of `safe_point` plus `pd.gc-ttl-time`.
     pub async fn gc(&self, safe_point: Ts) -> Result<Ts, Error> {
         let (pd, form) = (&self.core.router.pd, &self.core.router.form);
         if matches!(form, KeyForm::V2 { .. }) && pd.is_ferrite() {
@@ -142,7 +142,7 @@ impl TxnClient {
     }
 }
 
-/// All keys of transactions that have their safe point in common with those of `form`, in wire form.
+/// Returns the wire range of all transactional keys that share a safe point with those of `form`.
 fn all_keyspaces(form: &KeyForm) -> KeyRange {
     let of = |id| {
         KeyForm::keyspace(Mode::Txn, id)
@@ -159,7 +159,7 @@ fn all_keyspaces(form: &KeyForm) -> KeyRange {
 }
 
 impl Core {
-    /// The first locks of a range, and where to go on, if anywhere.
+    /// Returns the first page of locks in a range, and the start of the next page if there is one.
     async fn scan_locks(
         &self,
         call: &mut Call,
@@ -176,15 +176,15 @@ impl Core {
                 end_key: end.clone(),
                 ..Default::default()
             };
-            let Some(answer) = self.router.one_try(call, &region, request).await? else {
+            let Some(response) = self.router.one_try(call, &region, request).await? else {
                 continue;
             };
-            check(answer.error).map_err(|fault| fault.into_error(up_to, &self.router.form))?;
-            let next = match answer.locks.last() {
-                Some(last) if answer.locks.len() >= LOCKS_MAX as usize => Some(after(&last.key)),
+            check(response.error).map_err(|fault| fault.into_error(up_to, &self.router.form))?;
+            let next = match response.locks.last() {
+                Some(last) if response.locks.len() >= LOCKS_MAX as usize => Some(after(&last.key)),
                 _ => (end != range.end).then_some(end),
             };
-            return Ok((answer.locks, next));
+            return Ok((response.locks, next));
         }
     }
 }
@@ -193,7 +193,7 @@ impl Core {
 mod tests {
     use super::*;
 
-    /// Else a commit of another keyspace that was cut short is undone once its primary's record is collected.
+    /// Otherwise, an interrupted commit in another keyspace would be rolled back after GC removes its primary's commit record.
     #[test]
     fn collection_looks_through_all_keyspaces() {
         let form = |mode, id| KeyForm::keyspace(mode, id).expect("fits");

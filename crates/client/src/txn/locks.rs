@@ -13,17 +13,18 @@ use bytes::Bytes;
 use proto::kvrpcpb::{self, LockInfo};
 
 use super::fault::{Fault, locked};
-use super::heart::{Heart, Life, TTL};
+use super::heartbeat::{LockTtl, TTL, TtlManager};
 use super::resolve::Purpose;
 use super::{Core, LockWait};
 use crate::Error;
 use crate::call::Call;
 use crate::retry::Cause;
 
-/// A store lets a request wait for so long at once.
+/// The maximum time that one request waits for a lock in a store.
 const WAIT_AT_ONCE: Duration = Duration::from_secs(1);
-/// And so much before the call's end, so that its answer is in time. Else it would pass for one that does not answer.
-const ANSWER_MAX: Duration = Duration::from_millis(50);
+/// A lock wait ends this long before the deadline, so that the response arrives in time and the store does not appear
+/// unreachable.
+const RESPONSE_TIME_MAX: Duration = Duration::from_millis(50);
 
 /// A call with more keys locks them in parallel even under contention.
 pub(super) const FAIR_KEYS_MAX: usize = 8;
@@ -35,38 +36,38 @@ pub(crate) struct Locks {
     pub primary: Option<Bytes>,
     pub for_update_ts: Ts,
     pub keys: BTreeSet<Bytes>,
-    /// Keys that are being locked, or were when the caller stopped waiting: they may be locked or not, and are released with the others.
+    /// Keys whose lock request is in flight or was cancelled. They may be locked, so they are released with the others.
     pub asked: BTreeSet<Bytes>,
     /// The `for_update_ts` of each fair lock. Prewrite checks it, because a delayed duplicate of the request could replace a
     /// lost lock after another transaction's commit.
     pub fair: BTreeMap<Bytes, Ts>,
-    pub heart: Option<Heart>,
+    pub heartbeat: Option<TtlManager>,
 }
 
-/// What is wanted of a lock.
+/// The options of a lock request.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Want {
+pub(crate) struct LockOptions {
     pub values: bool,
     pub must_not_exist: bool,
     pub wait: LockWait,
 }
 
-/// Values that were read with the locks, by key; `None` for keys that are not there.
+/// The values read while locking. `None` means that the key does not exist.
 pub(crate) type Values = BTreeMap<Bytes, Option<Bytes>>;
 
-/// One attempt to lock keys, and who makes it.
+/// One attempt of a transaction to lock keys.
 #[derive(Clone, Copy)]
 pub(crate) struct Attempt<'a> {
     pub core: &'a Arc<Core>,
     pub start_ts: Ts,
-    pub life: Life,
-    /// Whether the timestamp for updates was taken in this call.
+    pub ttl: LockTtl,
+    /// True if `for_update_ts` was obtained in this call.
     pub is_fresh: bool,
     /// Uses fair locking, which takes one key per request.
     pub is_fair: bool,
-    /// No lock is held yet, nor may be. A request for one key then cannot deadlock.
+    /// True if the transaction certainly holds no lock. A request for one key then cannot deadlock.
     pub is_first: bool,
-    pub want: Want,
+    pub options: LockOptions,
 }
 
 impl Locks {
@@ -76,9 +77,9 @@ impl Locks {
         let primary = self.primary.clone().unwrap_or_else(|| first.clone());
         let new: BTreeSet<Bytes> = keys.difference(&self.keys).cloned().collect();
         self.asked.extend(new.iter().cloned());
-        // Beats while others are waited for: those that are locked by then would end before.
-        let start = || Heart::start(attempt.core.clone(), primary.clone(), attempt.start_ts, attempt.life);
-        let heart = self.heart.is_none().then(start);
+        // Start heartbeats now, or the acquired locks could expire during the wait for the others.
+        let start = || TtlManager::start(attempt.core.clone(), primary.clone(), attempt.start_ts, attempt.ttl);
+        let heartbeat = self.heartbeat.is_none().then(start);
         let outcome = attempt.run(&mut call, &primary, self, &keys).await;
         self.asked.retain(|key| !new.contains(key));
         match outcome {
@@ -86,7 +87,7 @@ impl Locks {
                 if self.primary.is_none() {
                     self.primary = Some(primary);
                 }
-                self.heart = self.heart.take().or(heart);
+                self.heartbeat = self.heartbeat.take().or(heartbeat);
                 self.keys.extend(keys);
                 Ok(values)
             }
@@ -104,7 +105,7 @@ impl Locks {
 
 impl Attempt<'_> {
     async fn run(mut self, call: &mut Call, primary: &Bytes, locks: &mut Locks, keys: &BTreeSet<Bytes>) -> Result<Values, Error> {
-        let patience = match self.want.wait {
+        let timeout = match self.options.wait {
             LockWait::Deadline => call.left(),
             LockWait::No => Duration::ZERO,
             LockWait::For(time) => time.min(call.left()),
@@ -112,17 +113,17 @@ impl Attempt<'_> {
         let now = MonoTime::now();
         // On stores of release 0.2.0, a fair lock that meets a newer commit skips the check for existence.
         self.is_fair = keys.len() <= FAIR_KEYS_MAX
-            && !self.want.must_not_exist
+            && !self.options.must_not_exist
             && keys.iter().any(|key| self.core.contention.contains(key, now));
         if !self.is_fair {
             self.is_first &= keys.len() == 1;
             return self
-                .lock(call, primary, locks, keys.iter().cloned().collect(), now + patience)
+                .lock(call, primary, locks, keys.iter().cloned().collect(), now + timeout)
                 .await;
         }
         let mut values = Values::new();
         for key in keys {
-            values.extend(self.lock(call, primary, locks, vec![key.clone()], now + patience).await?);
+            values.extend(self.lock(call, primary, locks, vec![key.clone()], now + timeout).await?);
             (self.is_fresh, self.is_first) = (true, false);
         }
         Ok(values)
@@ -143,17 +144,18 @@ impl Attempt<'_> {
             if stale {
                 locks.for_update_ts = locks.for_update_ts.max(self.core.router.pd.timestamp_within(call).await?);
             }
-            let wait_until = give_up.min(MonoTime::now() + call.left().saturating_sub(ANSWER_MAX));
+            let wait_until = give_up.min(MonoTime::now() + call.left().saturating_sub(RESPONSE_TIME_MAX));
             let make = |keys: &[Bytes]| self.request(primary, locks, keys, wait_until);
             let parts = self.core.router.many(call, unlocked, |key| (key, key.len()), make).await?;
             let faults;
-            (unlocked, faults) = self.sort_out(parts, locks, &mut values)?;
+            (unlocked, faults) = self.process_responses(parts, locks, &mut values)?;
             if unlocked.is_empty() {
                 let is_late = MonoTime::now().since(begun) > TTL / 2;
                 if !(is_late && primary_waits) {
                     return Ok(values);
                 }
-                // While the primary was waited for nothing kept the others alive. Those that are held are told at once.
+                // Heartbeats need the primary lock, so the others may have expired during the wait for it. Lock all keys again.
+                // Locks that are still held return immediately.
                 (unlocked, stale, primary_waits) = (all.clone(), true, false);
                 values.clear();
                 continue;
@@ -164,8 +166,8 @@ impl Attempt<'_> {
             for fault in faults {
                 match fault {
                     Fault::Locked(lock) => blocking.push(*lock),
-                    // Somebody was faster: read what they wrote.
-                    Fault::Conflict(conflict) if is_worth_another_try(&conflict) => stale = true,
+                    // Another transaction committed first. Retry with a newer `for_update_ts`.
+                    Fault::Conflict(conflict) if is_retryable_conflict(&conflict) => stale = true,
                     fault => return Err(fault.into_error(self.start_ts, &self.core.router.form)),
                 }
             }
@@ -176,22 +178,22 @@ impl Attempt<'_> {
         }
     }
 
-    /// Takes the values out of answers; returns the keys that were not locked, and why.
-    fn sort_out(
+    /// Extracts the values from the responses. Returns the keys that were not locked, and the errors.
+    fn process_responses(
         &self,
         parts: Vec<(Vec<Bytes>, kvrpcpb::PessimisticLockResponse)>,
         locks: &mut Locks,
         values: &mut Values,
     ) -> Result<(Vec<Bytes>, Vec<Fault>), Error> {
         let (mut unlocked, mut faults) = (Vec::new(), Vec::new());
-        for (keys, answer) in parts {
-            if !answer.errors.is_empty() {
-                faults.extend(answer.errors.into_iter().map(Fault::of));
+        for (keys, response) in parts {
+            if !response.errors.is_empty() {
+                faults.extend(response.errors.into_iter().map(Fault::of));
                 if keys.len() <= FAIR_KEYS_MAX {
                     keys.iter().for_each(|key| self.core.contention.record(key, MonoTime::now()));
                 }
                 unlocked.extend(keys);
-            } else if let ([key], [result]) = (&keys[..], &answer.results[..]) {
+            } else if let ([key], [result]) = (&keys[..], &response.results[..]) {
                 if result.r#type() == kvrpcpb::PessimisticLockKeyResultType::LockResultFailed {
                     return Err(self.protocol_error("a lock request failed without an error"));
                 }
@@ -200,14 +202,14 @@ impl Attempt<'_> {
                 }
                 locks.for_update_ts = locks.for_update_ts.max(Ts(result.locked_with_conflict_ts));
                 locks.fair.insert(key.clone(), locks.for_update_ts);
-                if self.want.values {
+                if self.options.values {
                     values.insert(key.clone(), result.existence.then(|| result.value.clone()));
                 }
-            } else if self.want.values {
-                if answer.values.len() != keys.len() || answer.not_founds.len() != keys.len() {
+            } else if self.options.values {
+                if response.values.len() != keys.len() || response.not_founds.len() != keys.len() {
                     return Err(self.protocol_error("a lock response does not have one value per key"));
                 }
-                let found = answer.values.into_iter().zip(answer.not_founds);
+                let found = response.values.into_iter().zip(response.not_founds);
                 let found = found.map(|(value, not_found)| (!not_found).then_some(value));
                 values.extend(keys.into_iter().zip(found));
             }
@@ -224,8 +226,8 @@ impl Attempt<'_> {
 
     async fn wait_for(&self, call: &mut Call, blocking: Vec<LockInfo>, give_up: MonoTime) -> Result<(), Error> {
         let last = locked(&blocking[0], &self.core.router.form);
-        // Who waits as long as the call may is told by its pause that the deadline has passed.
-        let is_given_up = || !matches!(self.want.wait, LockWait::Deadline) && MonoTime::now() >= give_up;
+        // With `LockWait::Deadline`, the backoff reports the timeout instead.
+        let is_given_up = || !matches!(self.options.wait, LockWait::Deadline) && MonoTime::now() >= give_up;
         match self.core.resolve(call, blocking, Purpose::Write).await?.waiting {
             Some(lock) if is_given_up() => Err(locked(&lock, &self.core.router.form)),
             Some(lock) => call.pause(Cause::Locked, 0, locked(&lock, &self.core.router.form)).await,
@@ -234,7 +236,7 @@ impl Attempt<'_> {
     }
 
     fn request(&self, primary: &Bytes, locks: &Locks, keys: &[Bytes], wait_until: MonoTime) -> kvrpcpb::PessimisticLockRequest {
-        let assertion = match self.want.must_not_exist {
+        let assertion = match self.options.must_not_exist {
             true => kvrpcpb::Assertion::NotExist,
             false => kvrpcpb::Assertion::None,
         };
@@ -249,35 +251,35 @@ impl Attempt<'_> {
             mutations: keys.iter().map(mutation).collect(),
             primary_lock: primary.clone(),
             start_version: self.start_ts.0,
-            lock_ttl: self.life.ttl_ms(),
+            lock_ttl: self.ttl.ttl_ms(),
             for_update_ts: locks.for_update_ts.0,
             is_first_lock: self.is_first,
-            // Zero would be the store's own time, less than that is none.
+            // Zero selects the store's default, and a negative value means no wait.
             wait_timeout: if wait.is_zero() { -1 } else { wait.as_millis().max(1) as i64 },
             wake_up_mode: match self.is_fair {
                 true => kvrpcpb::PessimisticLockWakeUpMode::WakeUpModeForceLock.into(),
                 false => kvrpcpb::PessimisticLockWakeUpMode::WakeUpModeNormal.into(),
             },
-            return_values: self.want.values,
+            return_values: self.options.values,
             min_commit_ts: locks.for_update_ts.0 + 1,
             ..Default::default()
         }
     }
 }
 
-fn is_worth_another_try(conflict: &kvrpcpb::WriteConflict) -> bool {
+fn is_retryable_conflict(conflict: &kvrpcpb::WriteConflict) -> bool {
     use kvrpcpb::write_conflict::Reason;
     matches!(conflict.reason(), Reason::PessimisticRetry | Reason::Unknown)
 }
 
 impl Core {
-    /// Takes pessimistic locks away again, of which some may never have been taken.
-    async fn release_later(self: &Arc<Self>, keys: Vec<Bytes>, start_ts: Ts, for_update_ts: Ts, patience: Duration) {
+    /// Releases pessimistic locks in the background. Some of them may never have been acquired.
+    async fn release_later(self: &Arc<Self>, keys: Vec<Bytes>, start_ts: Ts, for_update_ts: Ts, timeout: Duration) {
         if keys.is_empty() {
             return;
         }
         let release = self.clone().release(keys, start_ts, for_update_ts);
-        self.background.run(Box::pin(release), patience).await;
+        self.background.run(Box::pin(release), timeout).await;
     }
 
     async fn release(self: Arc<Self>, keys: Vec<Bytes>, start_ts: Ts, for_update_ts: Ts) {
@@ -290,7 +292,7 @@ impl Core {
     /// Releases locks of a transaction that has ended, without waiting. A fair lock whose response was not read can have any
     /// `for_update_ts`.
     pub fn try_release(self: &Arc<Self>, keys: Vec<Bytes>, start_ts: Ts) {
-        // Without room for it the locks stay until their time is over.
+        // If no background slot is free, the locks stay until they expire.
         let _released = self
             .background
             .try_run(Box::pin(self.clone().release(keys, start_ts, Ts::MAX)));

@@ -1,4 +1,4 @@
-//! [`Merge`]: a scan as its transaction sees it.
+//! Merges a snapshot scan with a transaction's own writes.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -12,13 +12,14 @@ use super::Snapshot;
 use crate::scan::{Pair, ScanOptions};
 use crate::{Error, Hint};
 
-/// What a transaction sees in place of its snapshot, by keys as users see them; `None`: nothing.
+/// The values that override the snapshot, by user key. `None` hides the key.
 pub(super) type Own = BTreeMap<Bytes, Option<Bytes>>;
 
-/// Two ordered sequences of pairs as one; the transaction's own hide the stored ones.
+/// Merges two sorted sequences of pairs. The transaction's own pairs hide the stored ones.
 pub(super) struct Merge {
     own: Own,
-    /// Keys that are locked and not written, and where their latest values are read, which join `own` before the first pair.
+    /// Keys that are locked but not written, and the snapshot with their latest values. They are read into `own` before the first
+    /// pair.
     locked: Option<(Vec<Bytes>, Snapshot)>,
     stored: Peekable<BoxStream<'static, Result<Pair, Error>>>,
     options: ScanOptions,
@@ -40,7 +41,7 @@ impl Merge {
         }
     }
 
-    /// After a failure that may pass it goes on there; after another one it has ended.
+    /// Returns the next pair. The scan resumes after a retryable error, and ends after any other.
     pub async fn next(&mut self) -> Option<Result<Pair, Error>> {
         let next = self.try_next().await.transpose()?;
         if next.as_ref().is_err_and(|error| error.hint() != Hint::Retry) {

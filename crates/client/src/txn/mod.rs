@@ -1,10 +1,14 @@
-//! Transactions: Percolator as TiKV's clients speak it, with async and one-phase commit, optimistic and pessimistic.
+//! Optimistic and pessimistic transactions, using TiKV's variant of Percolator with async commit and 1PC.
 //!
-//! A [`Transaction`] reads through its [`Snapshot`], keeps writes in `buffer` and, if pessimistic, takes `locks`. To commit it becomes a
-//! `plan`, which `commit` carries out. Whoever meets others' locks goes to `resolve`, which acts on a `verdict`. `buffer`, `plan`,
-//! `fault` and `verdict` are plain values without I/O.
-//! Invariants: the primary is committed before any other key of an ordinary commit; a transaction is rolled back only if it certainly is
-//! not committed; work that was begun for others (commit of secondaries, roll-back) ends although nobody waits for it.
+//! A [`Transaction`] reads through its [`Snapshot`], keeps writes in `buffer` and, if pessimistic, takes `locks`. At commit it
+//! becomes a `plan`, which `commit` executes. `resolve` handles other transactions' locks according to a `verdict`. `buffer`,
+//! `plan`, `fault` and `verdict` perform no I/O.
+//!
+//! Invariants:
+//!
+//! - In 2PC, no key is committed before the primary.
+//! - A transaction is rolled back only if it is certainly not committed.
+//! - Secondary commits and rollbacks continue after the caller stops waiting.
 
 mod background;
 mod buffer;
@@ -12,7 +16,7 @@ mod commit;
 mod contention;
 mod fault;
 mod gc;
-mod heart;
+mod heartbeat;
 mod locks;
 mod merge;
 mod options;
@@ -49,14 +53,14 @@ use crate::{ClientOptions, Error, Hint, Metrics};
 #[derive(Clone)]
 pub struct TxnClient {
     core: Arc<Core>,
-    /// Of each call.
+    /// The time limit for each call.
     deadline: Duration,
 }
 
-/// What all transactions of a client share.
+/// The state shared by all transactions of a client.
 pub(crate) struct Core {
     router: Router,
-    fates: resolve::Fates,
+    statuses: resolve::TxnStatusCache,
     background: background::Background,
     outbox: outbox::Outbox,
     contention: contention::Contention,
@@ -69,7 +73,7 @@ impl TxnClient {
             deadline: options.deadline,
             core: Arc::new(Core {
                 router: Router::connect(endpoints, options, Mode::Txn).await?,
-                fates: Default::default(),
+                statuses: Default::default(),
                 background: Default::default(),
                 outbox: Default::default(),
                 contention: Default::default(),

@@ -1,4 +1,4 @@
-//! How a transaction is set up.
+//! Transaction options.
 
 use std::time::Duration;
 

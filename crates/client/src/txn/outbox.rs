@@ -1,6 +1,7 @@
-//! [`Outbox`]: the second phase of small transactions that are committed already, many of them to a request (RFC 10).
+//! Batches the secondary commits of small, already committed transactions (RFC 10).
 //!
-//! A region has one such request under way at most. The first key leaves at once; what comes meanwhile leaves together when that is answered.
+//! Each region has at most one such request in flight. The first key is sent immediately. Keys that arrive before its response
+//! form the next batch.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -15,18 +16,18 @@ use tokio::runtime::Handle;
 use super::Core;
 use super::background::{CLEAN_UP, Slot};
 use super::fault::check;
-use super::verdict::Fate;
+use super::verdict::TxnOutcome;
 use crate::call::Call;
 
-/// A transaction with more keys gains little from company, and would hold others up.
+/// A transaction with more keys gains little from batching, and would delay the others.
 const KEYS_MAX: usize = 16;
 
-/// What waits, for each region that has a request under way.
+/// The queued keys of each region that has a request in flight.
 #[derive(Default)]
-pub(crate) struct Outbox(Mutex<BTreeMap<u64, Vec<Due>>>);
+pub(crate) struct Outbox(Mutex<BTreeMap<u64, Vec<PendingCommit>>>);
 
-/// A key that is locked by a transaction that is committed.
-struct Due {
+/// A key that is still locked by a committed transaction.
+struct PendingCommit {
     key: Bytes,
     start_ts: Ts,
     commit_ts: Ts,
@@ -34,9 +35,9 @@ struct Due {
 }
 
 impl Core {
-    /// Has the keys committed together with those of others. Returns false, and does nothing, if they are many, if the background is full, or
-    /// if a store is not known to be one of Ferrite: others would search their regions for the locks.
-    pub(super) fn commit_in_company(self: &Arc<Self>, start_ts: Ts, commit_ts: Ts, keys: &[Bytes]) -> bool {
+    /// Queues the keys for a batched commit. Returns false without queueing if there are too many keys, no background slot is
+    /// free, or a store is not known to run Ferrite. TiKV would scan the whole region for the locks.
+    pub(super) fn enqueue_secondary_commit(self: &Arc<Self>, start_ts: Ts, commit_ts: Ts, keys: &[Bytes]) -> bool {
         if keys.len() > KEYS_MAX {
             return false;
         }
@@ -44,11 +45,11 @@ impl Core {
         let (Some(regions), Some(slot), Ok(runtime)) = (regions, self.background.slot(), Handle::try_current()) else {
             return false;
         };
-        // Who meets the locks here need not wait for their turn.
-        self.fates.put(start_ts.0, Fate::Committed(commit_ts));
+        // This client's readers can then resolve the locks without waiting for the batch.
+        self.statuses.put(start_ts.0, TxnOutcome::Committed(commit_ts));
         let slot = Arc::new(slot);
         for (key, region) in keys.iter().zip(regions) {
-            let due = Due {
+            let pending = PendingCommit {
                 key: key.clone(),
                 start_ts,
                 commit_ts,
@@ -56,32 +57,36 @@ impl Core {
             };
             match self.outbox.0.lock().entry(region) {
                 Entry::Occupied(mut waiting) => {
-                    waiting.get_mut().push(due);
+                    waiting.get_mut().push(pending);
                     continue;
                 }
-                Entry::Vacant(none) => none.insert(vec![due]),
+                Entry::Vacant(none) => none.insert(vec![pending]),
             };
             let (core, region) = (self.clone(), Some(region));
-            runtime.spawn(Carrier { core, region }.run());
+            runtime.spawn(RegionSender { core, region }.run());
         }
         true
     }
 
-    async fn commit_all(&self, due: Vec<Due>) {
-        let info = |due: &Due| TxnInfo {
-            txn: due.start_ts.0,
-            status: due.commit_ts.0,
-            ferrite_key: Some(due.key.clone()),
+    async fn commit_all(&self, pending: Vec<PendingCommit>) {
+        let info = |pending: &PendingCommit| TxnInfo {
+            txn: pending.start_ts.0,
+            status: pending.commit_ts.0,
+            ferrite_key: Some(pending.key.clone()),
             ..Default::default()
         };
-        let make = |due: &[Due]| ResolveLockRequest {
-            txn_infos: due.iter().map(info).collect(),
+        let make = |pending: &[PendingCommit]| ResolveLockRequest {
+            txn_infos: pending.iter().map(info).collect(),
             ..Default::default()
         };
         let mut call = Call::begin(CLEAN_UP, &self.router.jitter);
-        match self.router.many(&mut call, due, |due| (&due.key, due.key.len()), make).await {
-            Ok(answers) => {
-                for fault in answers.into_iter().filter_map(|(_, answer)| check(answer.error).err()) {
+        match self
+            .router
+            .many(&mut call, pending, |pending| (&pending.key, pending.key.len()), make)
+            .await
+        {
+            Ok(responses) => {
+                for fault in responses.into_iter().filter_map(|(_, response)| check(response.error).err()) {
                     tracing::error!(?fault, "commit keys of committed transactions");
                 }
             }
@@ -90,33 +95,33 @@ impl Core {
     }
 }
 
-/// Sends what waits for a region until nothing does.
-struct Carrier {
+/// Sends a region's queued keys until the queue is empty.
+struct RegionSender {
     core: Arc<Core>,
-    /// `None` once it has seen to all.
+    /// `None` after the queue has been drained.
     region: Option<u64>,
 }
 
-impl Carrier {
+impl RegionSender {
     async fn run(mut self) {
-        while let Some(due) = self.take() {
-            self.core.commit_all(due).await;
+        while let Some(pending) = self.take() {
+            self.core.commit_all(pending).await;
         }
     }
 
-    fn take(&mut self) -> Option<Vec<Due>> {
+    fn take(&mut self) -> Option<Vec<PendingCommit>> {
         let mut outbox = self.core.outbox.0.lock();
-        let due = std::mem::take(outbox.get_mut(&self.region?)?);
-        if due.is_empty() {
+        let pending = std::mem::take(outbox.get_mut(&self.region?)?);
+        if pending.is_empty() {
             outbox.remove(&self.region.take()?);
             return None;
         }
-        Some(due)
+        Some(pending)
     }
 }
 
-/// Its runtime may end before the client does. Others commit what is left when they meet the locks.
-impl Drop for Carrier {
+/// The runtime may shut down before the client. Other transactions then resolve the remaining locks.
+impl Drop for RegionSender {
     fn drop(&mut self) {
         if let Some(region) = self.region {
             self.core.outbox.0.lock().remove(&region);

@@ -1,7 +1,4 @@
-//! [`Plan`]: a transaction that is to be committed, and what is to be done next: a plain value.
-//!
-//! Ordinary: lock all keys, take a timestamp, commit the primary, which decides, then the others. Async commit: decided once all keys
-//! are locked, at the greatest of the timestamps that the stores named. One phase: one store commits all keys at once.
+//! Builds the requests of a commit and decides its next step, without I/O. `commit` explains the protocols.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,11 +9,11 @@ use proto::kvrpcpb::{self, prewrite_request::PessimisticAction};
 
 use crate::route::{PART_BYTES_MAX, PART_ITEMS_MAX};
 
-/// Bounds of async commit: all keys are named in the primary's lock.
+/// The limits of async commit, whose primary lock lists all keys.
 const ASYNC_KEYS_MAX: usize = 256;
 const ASYNC_KEY_BYTES_MAX: usize = 4096;
-/// A transaction that fills so many requests has locks that live as long as calls usually wait, or longer. Readers must be able to pass them,
-/// for which its primary must be locked, and not for an async commit.
+/// A transaction that fills this many requests has a lock TTL of at least the default deadline. Readers must be able to bypass
+/// its locks, which requires a primary lock that does not use async commit.
 const LARGE_PARTS: usize = 4;
 /// How far ahead of the current time an async commit or 1PC may commit.
 const COMMIT_WINDOW_MS: u64 = 2000;
@@ -26,13 +23,13 @@ pub(crate) struct Plan {
     pub start_ts: Ts,
     /// Above zero in pessimistic transactions.
     pub for_update_ts: Ts,
-    /// Its fate is the transaction's.
+    /// The key whose state decides the transaction's outcome.
     pub primary: Bytes,
     pub steps: Vec<Step>,
     pub async_commit: bool,
     pub one_phase: bool,
     pub commit_ts_max: Ts,
-    /// The least commit timestamp.
+    /// The minimum commit timestamp.
     pub commit_ts_min: Ts,
     /// The `for_update_ts` that each fair lock must still have.
     pub fair_locks: BTreeMap<Bytes, Ts>,
@@ -51,19 +48,20 @@ impl Step {
     }
 }
 
-/// What follows once all keys are prewritten.
+/// The next step after all keys are prewritten.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Next {
     /// Committed, and no lock is left.
     Done(Ts),
-    /// Committed; the locks are turned into records when there is time.
+    /// Committed by async commit. The locks become commit records in the background.
     Committed(Ts),
     /// Commit the primary, at a timestamp taken now.
     CommitPrimary,
 }
 
 impl Plan {
-    /// A plan for `mutations`, in order of key, and for the keys that were locked before; `None` if there are neither.
+    /// Creates a plan for `mutations`, which are in key order. `locked` holds the pessimistically locked keys. Returns `None` if
+    /// there is nothing to commit.
     pub fn new(
         start_ts: Ts,
         for_update_ts: Ts,
@@ -71,7 +69,7 @@ impl Plan {
         mut mutations: Vec<kvrpcpb::Mutation>,
         locked: &BTreeSet<Bytes>,
     ) -> Option<Plan> {
-        // Its lock must become a record, and that the key is not there was found when it was locked.
+        // A pessimistic lock must become a commit record. The key's absence was checked when it was locked.
         let is_locked = |mutation: &&mut kvrpcpb::Mutation| locked.contains(&mutation.key);
         for mutation in mutations.iter_mut().filter(is_locked) {
             if mutation.op() == kvrpcpb::Op::CheckNotExists {
@@ -115,7 +113,7 @@ impl Plan {
         Ts::compose(now_ms.max(self.commit_ts_min.physical_ms()) + COMMIT_WINDOW_MS, 0)
     }
 
-    /// Keys that get locks.
+    /// Returns the keys that the prewrite locks.
     pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
         let written = self
             .steps
@@ -124,14 +122,15 @@ impl Plan {
         written.map(|step| &step.mutation.key)
     }
 
-    /// How many requests its steps fill, by their bytes or by their number.
+    /// Returns the number of full requests that the steps need, by size or by count.
     pub fn parts(&self) -> usize {
         let bytes: usize = self.steps.iter().map(Step::bytes).sum();
         (bytes / PART_BYTES_MAX).max(self.steps.len() / PART_ITEMS_MAX)
     }
 
-    /// The steps that are prewritten first, and those that wait for them. The primary of a large transaction goes ahead alone: only its lock can be
-    /// kept alive, and as long as it has none, whoever meets another that has outlived its time ends the transaction.
+    /// Returns the steps to prewrite first, and those to prewrite afterwards. A large transaction prewrites its primary first,
+    /// because heartbeats extend only that lock. Without it, a client that finds an expired secondary would roll the transaction
+    /// back.
     pub fn order(&self) -> (Vec<Step>, Vec<Step>) {
         if self.parts() < LARGE_PARTS {
             return (self.steps.clone(), Vec::new());
@@ -139,14 +138,14 @@ impl Plan {
         self.steps.iter().cloned().partition(|step| step.mutation.key == self.primary)
     }
 
-    /// Whether it ends rather than wait for a lock of that transaction. `holds`: it has locks itself.
-    pub fn gives_way_to(&self, holder: u64, holds: bool) -> bool {
+    /// Returns true if the transaction must abort rather than wait for `holder`. `holds` is true if it already has locks.
+    pub fn must_yield_to(&self, holder: u64, holds: bool) -> bool {
         let optimistic = !self.for_update_ts.is_some();
         optimistic && holds && holder < self.start_ts.0
     }
 
-    /// Whether the keys are few and short enough for an async commit. Who finds its locks decides by them alone, so there may be no key that
-    /// must not exist and gets none.
+    /// Returns true if the keys are few and short enough for async commit. A resolver decides from the locks alone, so existence
+    /// checks, which leave no lock, rule it out.
     pub fn may_commit_async(&self) -> bool {
         let bytes: usize = self.keys().map(Bytes::len).sum();
         let all_are_locked = self.keys().count() == self.steps.len();
@@ -154,7 +153,7 @@ impl Plan {
         all_are_locked && is_small
     }
 
-    /// The first phase for `steps`, which are some of the plan's.
+    /// Builds the prewrite request for a subset of the steps.
     pub fn prewrite(&self, steps: &[Step], ttl_ms: u64) -> kvrpcpb::PrewriteRequest {
         let holds_primary = steps.iter().any(|step| step.mutation.key == self.primary);
         let secondaries = || self.keys().filter(|key| **key != self.primary).cloned().collect();
@@ -185,24 +184,24 @@ impl Plan {
             } else {
                 Vec::new()
             },
-            // Only where one store sees the whole.
+            // 1PC requires that one request contains all keys.
             try_one_pc: self.one_phase && steps.len() == self.steps.len(),
             ..Default::default()
         }
     }
 
-    /// What follows answers without error, one for each part of the steps.
-    pub fn next(&self, answers: &[kvrpcpb::PrewriteResponse]) -> Next {
-        if let [only] = answers
+    /// Returns the next step, given the successful responses of all prewrite requests.
+    pub fn next(&self, responses: &[kvrpcpb::PrewriteResponse]) -> Next {
+        if let [only] = responses
             && only.one_pc_commit_ts != 0
         {
             return Next::Done(Ts(only.one_pc_commit_ts));
         }
-        let lowest = answers.iter().map(|answer| answer.min_commit_ts).min().unwrap_or(0);
-        let highest = answers.iter().map(|answer| answer.min_commit_ts).max().unwrap_or(0);
+        let lowest = responses.iter().map(|response| response.min_commit_ts).min().unwrap_or(0);
+        let highest = responses.iter().map(|response| response.min_commit_ts).max().unwrap_or(0);
         match self.async_commit && lowest != 0 {
             true => Next::Committed(Ts(highest)),
-            // Any store may have found that it cannot be async.
+            // One store that declines async commit forces 2PC.
             false => Next::CommitPrimary,
         }
     }
@@ -230,7 +229,7 @@ mod tests {
         Plan::new(Ts(10), Ts(for_update_ts), None, mutations, &locked).expect("there are keys")
     }
 
-    fn answer(min_commit_ts: u64, one_pc_commit_ts: u64) -> kvrpcpb::PrewriteResponse {
+    fn response(min_commit_ts: u64, one_pc_commit_ts: u64) -> kvrpcpb::PrewriteResponse {
         kvrpcpb::PrewriteResponse {
             min_commit_ts,
             one_pc_commit_ts,
@@ -280,20 +279,20 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_the_first_phase() {
+    fn next_step_after_prewrite() {
         let mut plan = plan(0, &[]);
-        assert_eq!(plan.next(&[answer(0, 0), answer(0, 0)]), Next::CommitPrimary);
+        assert_eq!(plan.next(&[response(0, 0), response(0, 0)]), Next::CommitPrimary);
         plan.async_commit = true;
-        assert_eq!(plan.next(&[answer(15, 0), answer(17, 0)]), Next::Committed(Ts(17)));
+        assert_eq!(plan.next(&[response(15, 0), response(17, 0)]), Next::Committed(Ts(17)));
         assert_eq!(
-            plan.next(&[answer(15, 0), answer(0, 0)]),
+            plan.next(&[response(15, 0), response(0, 0)]),
             Next::CommitPrimary,
             "one store fell back"
         );
         plan.one_phase = true;
-        assert_eq!(plan.next(&[answer(0, 19)]), Next::Done(Ts(19)));
-        assert_eq!(plan.next(&[answer(15, 0)]), Next::Committed(Ts(15)), "fell back to async");
-        assert_eq!(plan.next(&[answer(0, 0)]), Next::CommitPrimary, "fell back to two phases");
+        assert_eq!(plan.next(&[response(0, 19)]), Next::Done(Ts(19)));
+        assert_eq!(plan.next(&[response(15, 0)]), Next::Committed(Ts(15)), "fell back to async");
+        assert_eq!(plan.next(&[response(0, 0)]), Next::CommitPrimary, "fell back to two phases");
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Gets others' locks out of the way: asks their primaries, then commits or rolls back what was left behind
-//! (Percolator, OSDI 2010, section 2.2; async commit asks all keys).
+//! Resolves other transactions' locks. It checks the primary's status, then commits or rolls back the leftover locks (Percolator,
+//! OSDI 2010, section 2.2). For async commit, it checks all keys.
 
 use std::collections::BTreeMap;
 
@@ -10,52 +10,52 @@ use parking_lot::Mutex;
 use proto::kvrpcpb::{self, LockInfo};
 
 use super::fault::{Fault, check, locked};
-use super::verdict::{Fate, Verdict, is_outlived, of_secondaries, of_status};
+use super::verdict::{TxnOutcome, Verdict, is_lock_expired, of_secondaries, of_status};
 use super::{Core, TxnClient};
 use crate::Error;
 use crate::call::Call;
 
-/// For what locks are resolved.
+/// The operation that a lock blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// A read at this time: living transactions are pushed above it.
+    /// A read at this timestamp, which pushes the commit timestamps of live transactions above it.
     Read(Ts),
-    /// A write: living transactions are waited for.
+    /// A write, which waits for live transactions.
     Write,
-    /// Nothing lives any more.
+    /// GC, which treats every lock as expired.
     Collect,
 }
 
-/// What became of locks.
+/// The result of resolving locks.
 #[derive(Debug, Default)]
 pub(crate) struct Resolved {
-    /// Transactions that will commit above the reader, so that it may pass their locks.
+    /// Transactions that will commit after the read timestamp, so that the reader may bypass their locks.
     pub pushed: Vec<Ts>,
-    /// Of the locks that stay, and may not be passed, one of the oldest transaction.
+    /// A lock of the oldest transaction that still blocks the caller.
     pub waiting: Option<LockInfo>,
 }
 
-/// A transaction of less keys in a region is resolved key by key, others by a search of the region.
+/// A transaction with fewer keys in a region is resolved key by key, and a larger one by a scan of the region.
 const LITE_MAX: u64 = 16;
 /// Transactions resolved at the same time.
 const AT_ONCE: usize = 16;
-/// Ended transactions that are remembered.
-const FATES_MAX: usize = 4096;
+/// The capacity of the transaction status cache.
+const STATUS_CACHE_MAX: usize = 4096;
 
-/// Ended transactions by `start_ts`; the oldest are forgotten first.
+/// The outcomes of finished transactions by `start_ts`. The oldest are evicted first.
 #[derive(Default)]
-pub(crate) struct Fates(Mutex<BTreeMap<u64, Fate>>);
+pub(crate) struct TxnStatusCache(Mutex<BTreeMap<u64, TxnOutcome>>);
 
-impl Fates {
-    fn get(&self, start_ts: u64) -> Option<Fate> {
+impl TxnStatusCache {
+    fn get(&self, start_ts: u64) -> Option<TxnOutcome> {
         self.0.lock().get(&start_ts).copied()
     }
 
-    pub fn put(&self, start_ts: u64, fate: Fate) {
-        let mut fates = self.0.lock();
-        fates.insert(start_ts, fate);
-        if fates.len() > FATES_MAX {
-            fates.pop_first();
+    pub fn put(&self, start_ts: u64, outcome: TxnOutcome) {
+        let mut statuses = self.0.lock();
+        statuses.insert(start_ts, outcome);
+        if statuses.len() > STATUS_CACHE_MAX {
+            statuses.pop_first();
         }
     }
 }
@@ -69,7 +69,7 @@ impl TxnClient {
 }
 
 impl Core {
-    /// Resolves locks as far as their transactions have ended, or can be ended as they outlived their time.
+    /// Resolves the locks of transactions that have finished or expired.
     pub async fn resolve(&self, call: &mut Call, locks: Vec<LockInfo>, purpose: Purpose) -> Result<Resolved, Error> {
         let mut txns: BTreeMap<u64, Vec<LockInfo>> = BTreeMap::new();
         for lock in locks {
@@ -79,7 +79,7 @@ impl Core {
         let settled = stream::iter(txns.into_values()).map(|locks| async move {
             let mut part = call.part(&self.router.jitter);
             let settled = self.settle(&mut part, &locks, purpose).await;
-            // It may have had no time for a try of its own.
+            // The deadline may have passed before the first attempt, which leaves no cause.
             let pushed = settled.map_err(|error| error.with_last(|| locked(&locks[0], &self.router.form)))?;
             Ok::<_, Error>((locks, pushed))
         });
@@ -98,13 +98,13 @@ impl Core {
         Ok(resolved)
     }
 
-    /// Resolves locks of one transaction. If it lives: whether it was pushed.
+    /// Resolves the locks of one transaction. If it is still alive, returns whether its commit timestamp was pushed.
     async fn settle(&self, call: &mut Call, locks: &[LockInfo], purpose: Purpose) -> Result<Option<bool>, Error> {
         let lock = locks.iter().find(|lock| !is_pessimistic(lock)).unwrap_or(&locks[0]);
         let mut force_sync = false;
         loop {
-            let verdict = match self.fates.get(lock.lock_version) {
-                Some(fate) => Verdict::Ended(fate),
+            let verdict = match self.statuses.get(lock.lock_version) {
+                Some(outcome) => Verdict::Ended(outcome),
                 None => self.ask_primary(call, lock, purpose, force_sync).await?,
             };
             match verdict {
@@ -113,16 +113,16 @@ impl Core {
                     self.release_pessimistic(call, locks).await?;
                     return Ok(None);
                 }
-                Verdict::Ended(fate) => {
-                    self.fates.put(lock.lock_version, fate);
-                    self.release_locks(call, locks, fate).await?;
+                Verdict::Ended(outcome) => {
+                    self.statuses.put(lock.lock_version, outcome);
+                    self.release_locks(call, locks, outcome).await?;
                     return Ok(None);
                 }
                 Verdict::AskSecondaries(primary) => match self.ask_secondaries(call, &primary).await? {
-                    Some(fate) => {
-                        self.release_async(call, &primary, fate).await?;
-                        // Only now: another who trusts this must not resolve the primary before the others.
-                        self.fates.put(lock.lock_version, fate);
+                    Some(outcome) => {
+                        self.release_async(call, &primary, outcome).await?;
+                        // Cache the outcome only now. A caller that uses it must not resolve the primary before the secondaries.
+                        self.statuses.put(lock.lock_version, outcome);
                         return Ok(None);
                     }
                     None => force_sync = true,
@@ -142,23 +142,23 @@ impl Core {
             lock_ts: lock.lock_version,
             caller_start_ts,
             current_ts: now.0,
-            // The primary may be on its way; it is not waited for longer than the lock itself says.
-            rollback_if_not_exist: is_outlived(lock.lock_version, lock.lock_ttl, now),
+            // The primary's prewrite may be in flight. Wait for it until this lock expires.
+            rollback_if_not_exist: is_lock_expired(lock.lock_version, lock.lock_ttl, now),
             force_sync_commit: force_sync,
             resolving_pessimistic_lock: is_pessimistic(lock),
             verify_is_primary: true,
             ..Default::default()
         };
-        let mut answer = self.router.single(call, &lock.primary_lock, request).await?;
-        match check(answer.error.take()) {
-            Ok(()) => Ok(of_status(answer, lock.lock_version, now, force_sync)),
+        let mut response = self.router.single(call, &lock.primary_lock, request).await?;
+        match check(response.error.take()) {
+            Ok(()) => Ok(of_status(response, lock.lock_version, now, force_sync)),
             Err(Fault::TxnNotFound) => Ok(Verdict::Alive { pushed: false }),
             Err(Fault::PrimaryMismatch) if is_pessimistic(lock) => Ok(Verdict::Release),
             Err(fault) => Err(fault.into_error(Ts(lock.lock_version), &self.router.form)),
         }
     }
 
-    async fn ask_secondaries(&self, call: &mut Call, primary: &LockInfo) -> Result<Option<Fate>, Error> {
+    async fn ask_secondaries(&self, call: &mut Call, primary: &LockInfo) -> Result<Option<TxnOutcome>, Error> {
         let make = |keys: &[Bytes]| kvrpcpb::CheckSecondaryLocksRequest {
             keys: keys.to_vec(),
             start_version: primary.lock_version,
@@ -168,23 +168,23 @@ impl Core {
             .router
             .many(call, primary.secondaries.clone(), |key| (key, key.len()), make)
             .await?;
-        let mut answers = Vec::with_capacity(asked.len());
-        for (keys, mut answer) in asked {
-            check(answer.error.take()).map_err(|fault| fault.into_error(Ts(primary.lock_version), &self.router.form))?;
-            answers.push((keys.len(), answer));
+        let mut responses = Vec::with_capacity(asked.len());
+        for (keys, mut response) in asked {
+            check(response.error.take()).map_err(|fault| fault.into_error(Ts(primary.lock_version), &self.router.form))?;
+            responses.push((keys.len(), response));
         }
-        Ok(of_secondaries(primary, &answers))
+        Ok(of_secondaries(primary, &responses))
     }
 
-    /// All keys of an async commit: the secondaries first, as the primary's lock is what names them.
-    async fn release_async(&self, call: &mut Call, primary: &LockInfo, fate: Fate) -> Result<(), Error> {
-        self.resolve_keys(call, primary.secondaries.clone(), primary.lock_version, fate, true)
+    /// Resolves all keys of an async commit. The primary is last, because its lock lists the secondaries.
+    async fn release_async(&self, call: &mut Call, primary: &LockInfo, outcome: TxnOutcome) -> Result<(), Error> {
+        self.resolve_keys(call, primary.secondaries.clone(), primary.lock_version, outcome, true)
             .await?;
-        self.resolve_keys(call, vec![primary.primary_lock.clone()], primary.lock_version, fate, true)
+        self.resolve_keys(call, vec![primary.primary_lock.clone()], primary.lock_version, outcome, true)
             .await
     }
 
-    async fn release_locks(&self, call: &mut Call, locks: &[LockInfo], fate: Fate) -> Result<(), Error> {
+    async fn release_locks(&self, call: &mut Call, locks: &[LockInfo], outcome: TxnOutcome) -> Result<(), Error> {
         let (pessimistic, written): (Vec<_>, Vec<_>) = locks.iter().cloned().partition(is_pessimistic);
         if !pessimistic.is_empty() {
             self.release_pessimistic(call, &pessimistic).await?;
@@ -195,7 +195,7 @@ impl Core {
         let lite = written.iter().all(|lock| lock.use_async_commit || lock.txn_size < LITE_MAX);
         let start_ts = written[0].lock_version;
         let keys = written.into_iter().map(|lock| lock.key).collect();
-        self.resolve_keys(call, keys, start_ts, fate, lite).await
+        self.resolve_keys(call, keys, start_ts, outcome, lite).await
     }
 
     async fn resolve_keys(
@@ -203,17 +203,17 @@ impl Core {
         call: &mut Call,
         keys: Vec<Bytes>,
         start_version: u64,
-        fate: Fate,
+        outcome: TxnOutcome,
         lite: bool,
     ) -> Result<(), Error> {
         let make = |keys: &[Bytes]| kvrpcpb::ResolveLockRequest {
             start_version,
-            commit_version: fate.commit_version(),
+            commit_version: outcome.commit_version(),
             keys: if lite { keys.to_vec() } else { Vec::new() },
             ..Default::default()
         };
-        for (_, answer) in self.router.many(call, keys, |key| (key, key.len()), make).await? {
-            check(answer.error).map_err(|fault| fault.into_error(Ts(start_version), &self.router.form))?;
+        for (_, response) in self.router.many(call, keys, |key| (key, key.len()), make).await? {
+            check(response.error).map_err(|fault| fault.into_error(Ts(start_version), &self.router.form))?;
         }
         Ok(())
     }
@@ -225,7 +225,7 @@ impl Core {
             .await
     }
 
-    /// Takes away pessimistic locks that transaction `start_ts` took up to `for_update_ts`.
+    /// Releases the pessimistic locks that transaction `start_ts` took up to `for_update_ts`.
     pub async fn pessimistic_rollback(
         &self,
         call: &mut Call,
@@ -239,8 +239,8 @@ impl Core {
             keys: keys.to_vec(),
             ..Default::default()
         };
-        for (_, answer) in self.router.many(call, keys, |key| (key, key.len()), make).await? {
-            let error = answer.errors.into_iter().next();
+        for (_, response) in self.router.many(call, keys, |key| (key, key.len()), make).await? {
+            let error = response.errors.into_iter().next();
             check(error.map(Box::new)).map_err(|fault| fault.into_error(start_ts, &self.router.form))?;
         }
         Ok(())

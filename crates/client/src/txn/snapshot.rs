@@ -1,4 +1,4 @@
-//! [`Snapshot`]: reads as of one time.
+//! Snapshot reads at one timestamp.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,11 +30,11 @@ pub struct Snapshot {
     ts: Ts,
     deadline: Duration,
     from: ReadFrom,
-    /// Transactions whose locks are passed, as they will commit later. At [`Ts::MAX`] that holds for one call only.
+    /// Transactions whose locks reads bypass, because they will commit later. At [`Ts::MAX`], this holds for one call only.
     passed: Arc<Mutex<BTreeSet<u64>>>,
 }
 
-/// Transactions that a snapshot remembers to pass; the oldest are asked again when met again.
+/// The maximum number of bypassed transactions. The oldest are evicted, and checked again if necessary.
 const PASSED_MAX: usize = 256;
 
 impl Snapshot {
@@ -73,9 +73,9 @@ impl Snapshot {
                 version: self.ts.0,
                 ..Default::default()
             };
-            let answer = self.core.router.single(call, &key, request).await?;
-            match answer.error {
-                None => return Ok((!answer.not_found).then_some(answer.value)),
+            let response = self.core.router.single(call, &key, request).await?;
+            match response.error {
+                None => return Ok((!response.not_found).then_some(response.value)),
                 Some(error) => {
                     let lock = self.lock(*error)?;
                     self.on_locks(call, vec![lock]).await?;
@@ -102,28 +102,28 @@ impl Snapshot {
                 ..Default::default()
             };
             let asked = keys.into_iter().collect();
-            let answers = self.core.router.many(call, asked, |key| (key, key.len()), make).await?;
-            (keys, found) = self.sort_out(call, answers, found).await?;
+            let responses = self.core.router.many(call, asked, |key| (key, key.len()), make).await?;
+            (keys, found) = self.process_responses(call, responses, found).await?;
         }
         found.sort_by(|a, b| a.key.cmp(&b.key));
         Ok(found)
     }
 
-    /// Adds to `found` what was read and returns the keys to be asked for again, once their locks are out of the way.
-    async fn sort_out(
+    /// Adds the values to `found` and resolves the reported locks. Returns the keys to read again.
+    async fn process_responses(
         &self,
         call: &mut Call,
-        answers: Vec<(Vec<Bytes>, kvrpcpb::BatchGetResponse)>,
+        responses: Vec<(Vec<Bytes>, kvrpcpb::BatchGetResponse)>,
         mut found: Vec<KvPair>,
     ) -> Result<(BTreeSet<Bytes>, Vec<KvPair>), Error> {
         let (mut again, mut locks) = (BTreeSet::new(), Vec::new());
-        for (asked, answer) in answers {
-            if let Some(error) = answer.error {
+        for (asked, response) in responses {
+            if let Some(error) = response.error {
                 locks.push(self.lock(*error)?);
                 again.extend(asked);
                 continue;
             }
-            for mut pair in answer.pairs {
+            for mut pair in response.pairs {
                 match pair.error.take() {
                     None => found.push(pair),
                     Some(error) => {
@@ -147,7 +147,7 @@ impl Snapshot {
     }
 
     fn begin(&self) -> Call {
-        // Whoever was passed in an earlier call may have committed since, and at no timestamp above this one.
+        // A transaction that an earlier call bypassed may have committed since, and is then visible at `Ts::MAX`.
         if self.ts == Ts::MAX {
             self.passed.lock().clear();
         }
@@ -161,7 +161,7 @@ impl Snapshot {
         }
     }
 
-    /// The lock that kept a read from its key; any other fault is the read's.
+    /// Returns the lock that blocked a read. Any other key error fails the read.
     fn lock(&self, error: kvrpcpb::KeyError) -> Result<LockInfo, Error> {
         match Fault::of(error) {
             Fault::Locked(lock) => Ok(*lock),
@@ -169,13 +169,13 @@ impl Snapshot {
         }
     }
 
-    /// Returns when the read is worth another try.
+    /// Resolves `locks`, and returns when the read should be retried.
     async fn on_locks(&self, call: &mut Call, locks: Vec<LockInfo>) -> Result<(), Error> {
         let last = locked(&locks[0], &self.core.router.form);
         let resolved = self.core.resolve(call, locks, Purpose::Read(self.ts)).await?;
         if !resolved.pushed.is_empty() {
             let mut passed = self.passed.lock();
-            // Not those that are in the way now, however old.
+            // Evict before inserting, so that the currently blocking transactions stay even if they are the oldest.
             while passed.len() + resolved.pushed.len() > PASSED_MAX && passed.pop_first().is_some() {}
             passed.extend(resolved.pushed.iter().map(|ts| ts.0));
         }
@@ -193,7 +193,7 @@ impl Pages for Snapshot {
 }
 
 impl Snapshot {
-    /// The pairs where the cursor stands, which goes behind them.
+    /// Reads the page at the cursor and advances the cursor.
     pub(crate) async fn page(&self, call: &mut Call, cursor: &mut Cursor) -> Result<Vec<Pair>, Error> {
         let router = &self.core.router;
         loop {
@@ -207,21 +207,21 @@ impl Snapshot {
                 reverse: page.options.reverse,
                 ..Default::default()
             };
-            let Some((part, mut answer)) = cursor.ask(router, call, make).await? else {
+            let Some((part, mut response)) = cursor.ask(router, call, make).await? else {
                 return Ok(Vec::new());
             };
-            let mut errors: Vec<_> = answer.error.take().into_iter().collect();
-            let readable = answer.pairs.iter().take_while(|pair| pair.error.is_none()).count();
-            errors.extend(answer.pairs.split_off(readable).into_iter().filter_map(|pair| pair.error));
+            let mut errors: Vec<_> = response.error.take().into_iter().collect();
+            let readable = response.pairs.iter().take_while(|pair| pair.error.is_none()).count();
+            errors.extend(response.pairs.split_off(readable).into_iter().filter_map(|pair| pair.error));
             if errors.is_empty() {
-                cursor.advance(part, &answer.pairs, true);
-                return router.user_pairs(answer.pairs);
+                cursor.advance(part, &response.pairs, true);
+                return router.user_pairs(response.pairs);
             }
             let locks: Result<Vec<_>, _> = errors.into_iter().map(|error| self.lock(*error)).collect();
             self.on_locks(call, locks?).await?;
-            if !answer.pairs.is_empty() {
-                cursor.advance(part, &answer.pairs, false);
-                return router.user_pairs(answer.pairs);
+            if !response.pairs.is_empty() {
+                cursor.advance(part, &response.pairs, false);
+                return router.user_pairs(response.pairs);
             }
         }
     }

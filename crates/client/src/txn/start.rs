@@ -1,4 +1,4 @@
-//! [`Start`]: when a transaction begins for others.
+//! Takes a transaction's start timestamp lazily.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::Error;
 use crate::call::Call;
 use crate::scan::{Cursor, Pages, Pair};
 
-/// Taken by the first call of a transaction that needs it: a read, a lock or the commit. Clones share it.
+/// The start timestamp, which the first read, lock or commit takes. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Start {
     core: Arc<Core>,
@@ -18,10 +18,10 @@ pub(crate) struct Start {
     begun: Arc<OnceLock<Begun>>,
 }
 
-/// What a transaction has once it has begun.
+/// The state of a transaction that has a start timestamp.
 pub(crate) struct Begun {
     pub snapshot: Snapshot,
-    /// When the timestamp was asked for: locks live from then on.
+    /// The time of the timestamp request. Lock TTLs count from it.
     pub at: MonoTime,
 }
 
@@ -34,17 +34,17 @@ impl Start {
         }
     }
 
-    /// `None` if no call needed it yet.
+    /// Returns `None` if no call has needed the timestamp yet.
     pub fn begun(&self) -> Option<&Begun> {
         self.begun.get()
     }
 
-    /// Begins now, unless it has.
+    /// Takes the start timestamp if there is none yet.
     pub async fn take(&self, call: &mut Call) -> Result<&Begun, Error> {
         if let Some(begun) = self.begun.get() {
             return Ok(begun);
         }
-        // Nothing is held while it is awaited: a caller that stops polling would keep the others waiting. Of several the first to know wins.
+        // Hold no lock across the await, because a caller that stops polling would block the others. The first response wins.
         let at = MonoTime::now();
         let ts = self.core.router.pd.timestamp_within(call).await?;
         Ok(self.begun.get_or_init(|| Begun {

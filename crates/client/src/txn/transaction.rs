@@ -1,4 +1,4 @@
-//! [`Transaction`]: reads at one time, writes that take effect together.
+//! The transaction API.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,11 +10,11 @@ use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use proto::kvrpcpb::KvPair;
 
-use super::background::Unstoppable;
+use super::background::SpawnOnDrop;
 use super::buffer::Buffer;
 use super::commit::commit;
-use super::heart::Life;
-use super::locks::{Attempt, FAIR_KEYS_MAX, Locks, Values, Want};
+use super::heartbeat::LockTtl;
+use super::locks::{Attempt, FAIR_KEYS_MAX, LockOptions, Locks, Values};
 use super::merge::{Merge, Own};
 use super::plan::Plan;
 use super::start::Start;
@@ -44,7 +44,7 @@ pub struct Transaction {
 }
 
 impl Transaction {
-    /// Each call may take so long.
+    /// Creates a transaction in which each call is limited to `deadline`.
     pub(crate) fn new(core: Arc<Core>, options: TxnOptions, deadline: Duration) -> Transaction {
         Transaction {
             start: Start::new(core.clone(), deadline),
@@ -96,7 +96,8 @@ impl Transaction {
         Ok(self.get(key).await?.is_some())
     }
 
-    /// Of keys that are locked this has the latest values: nobody has written them since, and this transaction is about to.
+    /// Returns a snapshot at `for_update_ts`. It has the latest values of the locked keys, because no other transaction can write
+    /// them.
     fn under_locks(&self) -> Snapshot {
         Snapshot::new(self.core.clone(), self.locks.for_update_ts, self.deadline)
     }
@@ -146,13 +147,13 @@ impl Transaction {
         let locked = self.locks.keys.range::<Bytes, _>(&wire_range.start..).take_while(is_within);
         let locked = locked.filter_map(|key| form.user(key)).filter(|key| !own.contains_key(key));
         let locked: Vec<Bytes> = locked.collect();
-        // A deleted pair must not count.
+        // Stored pairs that turn out to be deleted must not count towards the limit.
         let may_be_deleted = own.values().filter(|value| value.is_none()).count() + locked.len();
         let limit = options.limit.saturating_add(may_be_deleted);
         let stored = scan::pairs(self.start.clone(), Cursor::new(wire_range, ScanOptions { limit, ..options }));
         let locked = (!locked.is_empty()).then(|| (locked, self.under_locks()));
         let merge = Merge::new(own, locked, stored, options);
-        // A failure does not count: who asks on gets the rest.
+        // An error does not count towards the limit, because the scan can resume.
         stream::unfold((merge, options.limit), |(mut merge, left)| async move {
             let pair = if left > 0 { merge.next().await? } else { return None };
             let left = left - usize::from(pair.is_ok());
@@ -240,7 +241,7 @@ impl Transaction {
         let mut values = Values::new();
         let mut read = keys.clone();
         if self.options.pessimistic {
-            // Not those that are locked: a lock that was lost would be taken anew, over what others wrote meanwhile.
+            // Do not lock a key twice. That would silently replace a lost lock, and hide other transactions' writes in between.
             let free: BTreeSet<Bytes> = keys.difference(&self.locks.keys).cloned().collect();
             read.retain(|key| !free.contains(key));
             values = self.lock(free, true, false).await?;
@@ -275,19 +276,19 @@ impl Transaction {
         if self.buffer.len() == 0 && self.start.begun().is_none() {
             return Ok(None);
         }
-        Unstoppable::new(self.commit_to_its_end()).await
+        SpawnOnDrop::new(self.run_commit()).await
     }
 
-    async fn commit_to_its_end(mut self) -> Result<Option<Ts>, Error> {
+    async fn run_commit(mut self) -> Result<Option<Ts>, Error> {
         let mut call = self.begin();
-        // What begins with its commit commits above all that was there before.
+        // A start timestamp taken now is above all earlier commits, so `commit_ts_min` needs no second timestamp.
         let is_fresh = self.start.begun().is_none();
         let begun = self.start.take(&mut call).await?;
         let unproven = match self.options.pessimistic {
             true => BTreeSet::new(),
             false => self.buffer.prefer_locks_to_checks(),
         };
-        // What is absent from the snapshot, and locked, is absent.
+        // Check these keys in the snapshot. The prewrite then detects any later write.
         if !unproven.is_empty()
             && let Some(there) = Box::pin(begun.snapshot.batch_get_wire(&mut call, unproven)).await?.pop()
         {
@@ -297,7 +298,7 @@ impl Transaction {
         let (start_ts, begun) = (begun.snapshot.ts(), begun.at);
         let mut locks = std::mem::take(&mut self.locks);
         if !locks.asked.is_empty() {
-            // The caller gave up waiting for these.
+            // The lock requests for these keys were cancelled.
             let asked = std::mem::take(&mut locks.asked).into_iter().collect();
             self.core.try_release(asked, start_ts);
         }
@@ -320,11 +321,11 @@ impl Transaction {
             Some(bound) => bound,
             None => plan.default_commit_ts_max(MonoTime::now().since(begun)),
         };
-        // The heart of the locks beats until the commit's own does, and longer.
+        // `locks` stays alive, so its heartbeats overlap with those of the commit.
         commit(self.core.clone(), plan, begun, call).await.map(Some)
     }
 
-    /// Commits these changes. Whatever fails, nothing is left of it.
+    /// Applies `changes` and commits.
     pub(super) async fn write(mut self, changes: &[(Bytes, Option<Bytes>)]) -> Result<Option<Ts>, Error> {
         let is_small = changes.len() <= FAIR_KEYS_MAX;
         let keys: BTreeSet<Bytes> = changes
@@ -333,7 +334,7 @@ impl Transaction {
             .map(|(key, _)| self.wire(key.clone()))
             .collect();
         let (core, now) = (self.core.clone(), MonoTime::now());
-        // Of several optimistic writers one wins each round, and the others write a rollback and back off.
+        // Among optimistic writers, only one wins each round. The others write a rollback and back off.
         if !self.options.pessimistic && keys.iter().any(|key| core.contention.contains(key, now)) {
             (self.options.pessimistic, self.options.lock_wait) = (true, LockWait::Deadline);
             self.lock_to_write(keys.clone(), false).await?;
@@ -360,7 +361,7 @@ impl Transaction {
         let locks = std::mem::take(&mut self.locks);
         let keys = locks.keys.into_iter().chain(locks.asked).collect();
         let release = async move { core.pessimistic_rollback(&mut call, keys, start_ts, Ts::MAX).await };
-        Unstoppable::new(release).await
+        SpawnOnDrop::new(release).await
     }
 
     async fn lock_to_write(&mut self, mut keys: BTreeSet<Bytes>, must_not_exist: bool) -> Result<(), Error> {
@@ -382,18 +383,18 @@ impl Transaction {
         let attempt = Attempt {
             core: &self.core,
             start_ts,
-            life: Life::new(begun.at, 0),
+            ttl: LockTtl::new(begun.at, 0),
             is_fresh,
             is_fair: false,
             is_first: self.locks.primary.is_none() && self.locks.asked.is_empty(),
-            want: Want {
+            options: LockOptions {
                 values,
                 must_not_exist,
                 wait: self.options.lock_wait,
             },
         };
         let values = self.locks.acquire(attempt, keys.clone(), call).await?;
-        // Held keys are committed, whatever becomes of them.
+        // Every locked key is part of the commit, even if it is never written.
         keys.into_iter().for_each(|key| self.buffer.lock(key));
         Ok(values)
     }

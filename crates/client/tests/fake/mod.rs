@@ -1,5 +1,5 @@
-//! A cluster in this process that speaks the wire over loopback: a placement driver and stores over one map, without raft.
-//! Tests move leaders, split regions and break stores to see what the client does.
+//! An in-process fake cluster: PD and stores that serve gRPC on loopback from one map, without Raft. Tests move leaders, split
+//! regions and inject failures.
 
 #![allow(dead_code)] // each test binary uses its part
 
@@ -34,37 +34,37 @@ const STORES: u64 = 3;
 const PDS: usize = 2;
 
 pub struct Fake {
-    /// Whether borders are memcomparable (API V2).
+    /// True if region boundaries are memcomparable-encoded.
     encoded: bool,
     addresses: Vec<String>,
     pd_addresses: [String; PDS],
     state: Mutex<State>,
     /// A store that takes requests and never answers.
-    pub mute: AtomicU64,
-    /// A store that does the next write, then breaks the call.
+    pub hung_store: AtomicU64,
+    /// The store that applies the next write and then fails the RPC.
     pub break_after_write: AtomicU64,
-    /// The next write is done, and its answer is `StaleCommand`.
+    /// The next write is applied, but returns `StaleCommand`.
     pub stale_after_write: AtomicBool,
-    /// Where the region of this key is split when that call breaks.
+    /// The key at which to split a region when that RPC fails.
     pub split_at_break: Mutex<Option<&'static [u8]>>,
-    /// The member of the placement driver that leads, counted from zero. The others hang.
+    /// The index of the PD leader. The other members hang.
     pub pd_leads: AtomicUsize,
-    /// The placement driver says that it does not lead.
+    /// PD responds that it is not the leader.
     pub pd_follows: AtomicBool,
-    /// What the placement driver says of itself.
+    /// The cluster ID that PD reports.
     pub cluster: AtomicU64,
-    /// The stores are registered as TiKV's own.
+    /// The stores are registered as TiKV stores.
     pub is_tikv: AtomicBool,
     pub requests: AtomicU64,
     /// Puts and swaps that were carried out.
     pub writes: AtomicU64,
     pub batches: AtomicU64,
     ts: AtomicU64,
-    /// Where collection was moved to.
+    /// The GC safe point.
     pub safe_point: AtomicU64,
-    /// What a service holds on to. As PD does, the placement driver tells of it, and leaves it to collectors to keep to it.
+    /// A service safe point. Like TiKV's PD, the fake reports it but does not enforce it.
     pub held_by_service: AtomicU64,
-    /// A store that says of every request that it is busy.
+    /// The store that responds to every request with `ServerIsBusy`.
     pub busy: AtomicU64,
 }
 
@@ -115,7 +115,7 @@ impl Fake {
             addresses: stores,
             pd_addresses: addresses.try_into().expect("as many as there are members"),
             state: Mutex::new(state),
-            mute: AtomicU64::new(0),
+            hung_store: AtomicU64::new(0),
             break_after_write: AtomicU64::new(0),
             stale_after_write: AtomicBool::new(false),
             split_at_break: Mutex::new(None),
@@ -191,7 +191,7 @@ impl Fake {
         state.leaders.insert(id, store);
     }
 
-    /// Merges the region before the one that holds a wire key into that one. No client may know it.
+    /// Merges the preceding region into the one that contains a wire key. No client may have the source cached.
     pub fn merge_into(&self, key: &[u8]) {
         let border = self.border(key);
         let mut state = self.state.lock();
@@ -217,12 +217,12 @@ impl Fake {
         state.leaders.insert(id, store);
     }
 
-    /// Pairs as they are kept, by wire key.
+    /// Returns the stored pairs by wire key.
     pub fn pairs(&self) -> BTreeMap<Bytes, Bytes> {
         self.state.lock().pairs.clone()
     }
 
-    /// What transactions left in the stores.
+    /// Returns the transactional state.
     pub fn mvcc(&self) -> MappedMutexGuard<'_, txn::Mvcc> {
         MutexGuard::map(self.state.lock(), |state| &mut state.mvcc)
     }
@@ -232,7 +232,7 @@ impl Fake {
         self.ts.fetch_add(1, Ordering::SeqCst)
     }
 
-    /// Lets `millis` pass on the clock of timestamps.
+    /// Advances the timestamp oracle by `millis`.
     pub fn pass(&self, millis: u64) {
         self.ts.fetch_add(millis << base::Ts::LOGICAL_BITS, Ordering::SeqCst);
     }
@@ -265,7 +265,7 @@ struct FakeStore {
 type Checked<'a> = Result<parking_lot::MutexGuard<'a, State>, Box<errorpb::Error>>;
 
 impl FakeStore {
-    /// Passes if this store leads the region of the context at its epoch, and all `keys` (in wire form) lie in it.
+    /// Checks that this store leads the context's region at its epoch, and that the region contains all wire `keys`.
     fn enter(&self, context: &Option<Box<kvrpcpb::Context>>, keys: &[&Bytes]) -> Checked<'_> {
         let context = context.as_ref().expect("every request has a context");
         assert_eq!(context.cluster_id, CLUSTER);
@@ -336,7 +336,7 @@ impl FakeStore {
 
     async fn disturb(&self, writes: bool) -> Result<(), Status> {
         self.fake.requests.fetch_add(1, Ordering::SeqCst);
-        if self.fake.mute.load(Ordering::SeqCst) == self.id {
+        if self.fake.hung_store.load(Ordering::SeqCst) == self.id {
             tokio::time::sleep(Duration::from_secs(3600)).await;
         }
         if writes {
@@ -389,14 +389,14 @@ impl FakeStore {
         }
     }
 
-    /// What a write that was done is told in place of it.
+    /// Returns the injected error for a write that was applied, if any.
     fn maybe_stale(&self) -> Option<Box<errorpb::Error>> {
         let stale = errorpb::Error {
             stale_command: Some(Default::default()),
             ..Default::default()
         };
-        let is_wanted = self.fake.stale_after_write.swap(false, Ordering::SeqCst);
-        is_wanted.then(|| Box::new(stale))
+        let is_injected = self.fake.stale_after_write.swap(false, Ordering::SeqCst);
+        is_injected.then(|| Box::new(stale))
     }
 
     fn delete(&self, request: &kvrpcpb::RawDeleteRequest) -> kvrpcpb::RawDeleteResponse {
@@ -457,7 +457,7 @@ impl FakeStore {
             },
             Ok(mut pairs) => {
                 if request.reverse {
-                    // As in TiKV, an upper end that is empty is a bound too.
+                    // As in TiKV, an empty upper bound is not unbounded.
                     pairs.retain(|(key, _)| key < end);
                     pairs.reverse();
                 }
@@ -516,21 +516,21 @@ impl FakeStore {
     }
 }
 
-/// Values in one answer to a scan.
+/// The maximum size of the values in one scan response.
 const SCAN_BYTES_MAX: usize = 1 << 20;
 
-/// How a store says that it is asked for more than that: in a pair without key.
+/// Returns the response to an oversized scan: one pair with an error and no key.
 fn refused_scan() -> kvrpcpb::RawScanResponse {
     let error = kvrpcpb::KeyError {
         abort: "ask for less".into(),
         ..Default::default()
     };
-    let told = kvrpcpb::KvPair {
+    let rejection = kvrpcpb::KvPair {
         error: Some(error.into()),
         ..Default::default()
     };
     kvrpcpb::RawScanResponse {
-        kvs: vec![told],
+        kvs: vec![rejection],
         ..Default::default()
     }
 }

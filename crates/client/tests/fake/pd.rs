@@ -1,4 +1,4 @@
-//! The placement driver of the fake cluster: each of its members.
+//! The PD members of the fake cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,7 +18,7 @@ pub(super) struct FakePd {
 }
 
 impl FakePd {
-    /// Who does not lead does nothing at all.
+    /// Hangs if this member is not the leader.
     async fn maybe_hang(&self) {
         if self.fake.pd_leads.load(Ordering::SeqCst) != self.number {
             std::future::pending::<()>().await;
@@ -105,21 +105,21 @@ impl Pd for FakePd {
         request: Request<pdpb::ScanRegionsRequest>,
     ) -> Result<Response<pdpb::ScanRegionsResponse>, Status> {
         self.check(&request, |request| request.header.as_ref())?;
-        let wanted = request.into_inner();
+        let query = request.into_inner();
         let state = self.fake.state.lock();
         let within = |region: &&metapb::Region| {
-            (region.end_key.is_empty() || region.end_key > wanted.start_key)
-                && (wanted.end_key.is_empty() || region.start_key < wanted.end_key)
+            (region.end_key.is_empty() || region.end_key > query.start_key)
+                && (query.end_key.is_empty() || region.start_key < query.end_key)
         };
-        let told = |region: &metapb::Region| pdpb::Region {
+        let with_leader = |region: &metapb::Region| pdpb::Region {
             region: Some(region.clone()),
             leader: state.leader_of(region),
             ..Default::default()
         };
-        let regions = state.regions.iter().filter(within).take(wanted.limit as usize);
+        let regions = state.regions.iter().filter(within).take(query.limit as usize);
         Ok(Response::new(pdpb::ScanRegionsResponse {
             header: self.fake.header(),
-            regions: regions.map(told).collect(),
+            regions: regions.map(with_leader).collect(),
             ..Default::default()
         }))
     }
@@ -199,7 +199,7 @@ impl Pd for FakePd {
                 timestamp: Some(timestamp),
             })
         });
-        // As gRPC in Go: headers leave with the first answer.
+        // Like gRPC in Go, send the headers with the first response.
         let (first, rest) = answers.boxed().into_future().await;
         Ok(Response::new(Box::pin(futures::stream::iter(first).chain(rest))))
     }

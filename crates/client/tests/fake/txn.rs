@@ -1,5 +1,5 @@
-//! A small Percolator over a map: what the stores of the fake cluster do with transactions. Commands are all or nothing, and as
-//! strict as a real store; pessimistic locks do not wait.
+//! A small Percolator model for the fake stores. Commands are atomic and as strict as in a real store, but pessimistic locks do
+//! not wait.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,11 +19,11 @@ pub enum Record {
 
 #[derive(Default)]
 struct Cell {
-    /// With the value to be put.
+    /// The lock and its pending value.
     lock: Option<(LockInfo, Bytes)>,
     /// By commit timestamp, a rollback by its start timestamp.
     records: BTreeMap<u64, Record>,
-    /// Rollbacks at whose time another transaction was committed.
+    /// Rollbacks whose timestamp equals another transaction's commit timestamp.
     overlapped: BTreeSet<u64>,
 }
 
@@ -33,11 +33,11 @@ pub struct Mvcc {
     max_ts: u64,
     /// Requests for pessimistic locks, in order of arrival.
     pub lock_requests: Vec<kvrpcpb::PessimisticLockRequest>,
-    /// Commits with a role, in order of arrival: to see that the primary comes first.
+    /// The keys of each commit request in arrival order, and whether it had the primary role.
     pub commits: Vec<(Vec<Bytes>, bool)>,
-    /// Turns every async and one-phase commit into an ordinary one.
+    /// Makes every async commit and 1PC fall back to 2PC.
     pub falls_back: bool,
-    /// A reader passes by just before the next commit: its locks may not commit below this. Zero for none.
+    /// Simulates a reader that pushes the next commit's `min_commit_ts` to this value. Zero disables it.
     pub push_next_commit: u64,
 }
 
@@ -95,7 +95,7 @@ impl Cell {
         }
     }
 
-    /// Commits take the place of a rollback at their time.
+    /// Writes a commit record, which replaces a rollback record at the same timestamp.
     fn record(&mut self, commit_ts: u64, record: Record) {
         if self.records.insert(commit_ts, record) == Some(Record::Rollback) {
             self.overlapped.insert(commit_ts);
@@ -333,7 +333,7 @@ impl Mvcc {
         }
         match cell.record_of(start_ts) {
             Some((_, Record::Rollback)) => return Err(conflict(start_ts, key, start_ts, start_ts, Reason::SelfRolledBack)),
-            // Done before, in one phase or by one who resolved it.
+            // Already committed, by 1PC or by a resolver.
             Some(_) => return Ok(()),
             None => {}
         }
@@ -360,7 +360,7 @@ impl Mvcc {
         Ok(())
     }
 
-    /// Returns where the transaction stands.
+    /// Commits the keys and returns the actual commit timestamp.
     pub fn commit(&mut self, request: &kvrpcpb::CommitRequest) -> Result<u64, Fault> {
         self.commits
             .push((request.keys.clone(), request.commit_role() == kvrpcpb::CommitRole::Primary));
@@ -491,9 +491,9 @@ impl Mvcc {
         }
         let (lock, _) = cell.lock.as_mut().expect("is of the transaction");
         assert_eq!(lock.primary_lock, *key, "the key is not the primary");
-        let outlived = Ts(start_ts).physical_ms().saturating_add(lock.lock_ttl) < Ts(request.current_ts).physical_ms();
+        let is_expired = Ts(start_ts).physical_ms().saturating_add(lock.lock_ttl) < Ts(request.current_ts).physical_ms();
         let decides = !lock.use_async_commit || request.force_sync_commit;
-        if outlived && decides {
+        if is_expired && decides {
             if lock.lock_type() == Op::PessimisticLock && request.resolving_pessimistic_lock {
                 cell.lock = None;
                 answer.set_action(Action::TtlExpirePessimisticRollback);
@@ -538,7 +538,7 @@ impl Mvcc {
         answer
     }
 
-    /// Of `keys`, or of all between the bounds if there are none.
+    /// Resolves the request's keys, or all keys within `bounds` if it names none.
     pub fn resolve(&mut self, request: &kvrpcpb::ResolveLockRequest, bounds: (&Bytes, &Bytes)) -> Result<(), Fault> {
         let (start_ts, commit_ts) = (request.start_version, request.commit_version);
         for info in &request.txn_infos {

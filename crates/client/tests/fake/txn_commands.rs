@@ -1,4 +1,4 @@
-//! Transactional requests at a store of the fake cluster: regions first, then the model.
+//! The transactional commands of a fake store. Each checks the region and then runs on the model.
 
 use bytes::Bytes;
 use proto::kvrpcpb;
@@ -6,7 +6,7 @@ use proto::tikvpb::{batch_commands_request::request::Cmd, batch_commands_respons
 
 use super::{FakeStore, State};
 
-/// An answer with either the error of the region or what `$do` makes of the state.
+/// Returns a response with the region error, or evaluates `$do` on the state.
 macro_rules! within {
     ($store:ident, $request:ident, $keys:expr, $answer:ident, |$state:ident| $do:expr) => {
         match $store.enter(&$request.context, &$keys) {
@@ -185,7 +185,7 @@ impl FakeStore {
 
     fn check_within(&self, context: &Option<Box<kvrpcpb::Context>>, start: &Bytes, end: &Bytes) {
         let (low, high) = self.bounds(context);
-        // A region may have been split since the client looked; then its epoch tells.
+        // If the region has split since the client's lookup, the epoch check fails the request instead.
         let current = self.fake.state.lock().epoch_of(context);
         if context.as_ref().and_then(|context| context.region_epoch) == current {
             assert!(*start >= low, "{start:?} is left of the region");

@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn collection_ends_all_that_was_left_before_it() {
+async fn gc_resolves_locks_up_to_the_safe_point() {
     let (fake, client) = start_v1().await;
     leave_locks(&fake, &["a", "h"], 60_000, false);
     leave_locks(&fake, &["b", "i", "z"], 60_000, true);
@@ -23,7 +23,7 @@ async fn collection_ends_all_that_was_left_before_it() {
 }
 
 #[tokio::test]
-async fn it_stops_at_what_a_service_holds_on_to() {
+async fn gc_stops_at_a_service_safe_point() {
     let (fake, client) = start_v1().await;
     let held = now(&client).await;
     fake.held_by_service.store(held.0, Ordering::SeqCst);

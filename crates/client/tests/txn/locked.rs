@@ -1,4 +1,4 @@
-//! What is seen of locked keys, and what their locks keep out.
+//! Reads and constraints on locked keys.
 
 use super::*;
 

@@ -1,8 +1,8 @@
-//! Locks live as long as their transaction.
+//! Heartbeats keep the locks of a running transaction alive.
 
 use super::*;
 
-/// Until there is one lock, and then until it is given more time.
+/// Waits until a lock exists and its TTL is extended.
 async fn must_beat(fake: &Fake) {
     let ttl = || fake.mvcc().locks().first().map(|(_, lock)| lock.lock_ttl);
     let beaten = async {
@@ -13,11 +13,11 @@ async fn must_beat(fake: &Fake) {
         }
     };
     let beaten = tokio::time::timeout(Duration::from_secs(5), beaten).await;
-    beaten.expect("the heart beats");
+    beaten.expect("a heartbeat extends the TTL");
 }
 
 #[tokio::test]
-async fn it_beats_between_calls() {
+async fn heartbeats_run_between_calls() {
     let (fake, client) = start_v1().await;
     let mut txn = client.begin(TxnOptions::pessimistic());
     txn.put("a", "1").await.expect("put");
@@ -26,11 +26,11 @@ async fn it_beats_between_calls() {
 }
 
 #[tokio::test]
-async fn it_beats_while_a_commit_waits_for_a_store() {
+async fn heartbeats_run_during_a_blocked_commit() {
     let (fake, client) = start_v1().await;
     let mut txn = client.begin(TxnOptions::default());
     txn.batch_put([("a", "1"), ("h", "1")]).await.expect("put");
-    fake.mute.store(2, Ordering::SeqCst);
+    fake.hung_store.store(2, Ordering::SeqCst);
     tokio::select! {
         ended = txn.commit() => panic!("it ended with {ended:?}"),
         () = must_beat(&fake) => {}

@@ -1,10 +1,10 @@
-//! Second phases of many transactions in one request.
+//! Batched secondary commits.
 
 use super::*;
 
-/// A genuine TiKV would search its regions for the locks of each such request.
+/// TiKV would scan the whole region for each such request.
 #[tokio::test]
-async fn second_phases_share_requests_on_ferrite_alone() {
+async fn secondary_commits_are_batched_only_on_ferrite() {
     const COUNT: u64 = 40;
     for is_tikv in [false, true] {
         let (fake, client) = start_v1().await;
