@@ -61,9 +61,10 @@ impl InFlight {
     /// Fails all waiters. One rejected request or oversized response can end the stream, but the other requests may have been
     /// executed, so they must not see a rejection.
     fn end(&self, status: Status) {
-        let ended = match is_rejection(&status) {
-            true => Status::unavailable(format!("another request ended the stream: {}", status.message())),
-            false => status.clone(),
+        let ended = if is_rejection(&status) {
+            Status::unavailable(format!("another request ended the stream: {}", status.message()))
+        } else {
+            status.clone()
         };
         let waiters = std::mem::replace(&mut *self.0.lock(), Err(ended.clone())).unwrap_or_default();
         // A single waiter must be the cause.

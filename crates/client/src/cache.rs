@@ -114,9 +114,10 @@ impl RegionCache {
 
     /// Returns the region that contains the last keys before `end`. An empty `end` is unbounded.
     pub fn find_before(&self, end: &Bytes) -> Option<Arc<Region>> {
-        let mut below = match end.is_empty() {
-            true => self.by_start.range::<Bytes, _>(..),
-            false => self.by_start.range::<Bytes, _>(..end),
+        let mut below = if end.is_empty() {
+            self.by_start.range::<Bytes, _>(..)
+        } else {
+            self.by_start.range::<Bytes, _>(..end)
         };
         let (_, region) = below.next_back()?;
         region.reaches(end).then(|| region.clone())

@@ -157,22 +157,24 @@ impl Call {
 
     /// Converts the last attempt's `error` into the call's error, which is undetermined if any attempt was.
     pub fn failed(&self, error: Error) -> Error {
-        match self.undetermined && !matches!(error, Error::Undetermined { .. }) {
-            true => self.over(Some(error)),
-            false => error,
+        if self.undetermined && !matches!(error, Error::Undetermined { .. }) {
+            self.over(Some(error))
+        } else {
+            error
         }
     }
 
     /// Returns the call's error after its deadline has passed.
     pub fn over(&self, last: Option<Error>) -> Error {
         let last = last.map(Box::new);
-        match self.undetermined {
-            true => Error::Undetermined { last },
-            false => Error::DeadlineExceeded {
+        if self.undetermined {
+            Error::Undetermined { last }
+        } else {
+            Error::DeadlineExceeded {
                 deadline: self.given,
                 attempts: self.retry.attempts,
                 last,
-            },
+            }
         }
     }
 }

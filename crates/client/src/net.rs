@@ -30,9 +30,10 @@ const FRAME_BYTES_MAX: u32 = 256 << 10;
 
 /// Converts `host:port` or a URL to a URL.
 pub(crate) fn url(dialer: &Dialer, address: &str) -> String {
-    match address.contains("://") {
-        true => address.trim_end_matches('/').to_owned(),
-        false => dialer.url(address),
+    if address.contains("://") {
+        address.trim_end_matches('/').to_owned()
+    } else {
+        dialer.url(address)
     }
 }
 

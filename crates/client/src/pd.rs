@@ -238,9 +238,10 @@ impl Pd {
                 need_buckets: false,
             };
             async move {
-                match previous {
-                    true => client.get_prev_region(request).await,
-                    false => client.get_region(request).await,
+                if previous {
+                    client.get_prev_region(request).await
+                } else {
+                    client.get_region(request).await
                 }
             }
         });

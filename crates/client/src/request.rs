@@ -138,9 +138,10 @@ fn commit<R>(_: &R) -> Effect {
 
 /// A prewrite can be the commit point only in 1PC and async commit.
 fn prewrite(request: &kvrpcpb::PrewriteRequest) -> Effect {
-    match request.try_one_pc || request.use_async_commit {
-        true => Effect::Commit,
-        false => Effect::Read,
+    if request.try_one_pc || request.use_async_commit {
+        Effect::Commit
+    } else {
+        Effect::Read
     }
 }
 

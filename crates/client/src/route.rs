@@ -147,9 +147,10 @@ impl Router {
     pub async fn warm_up(&self, call: &mut Call, range: KeyRange, regions_max: usize) -> Result<usize, Error> {
         let range = self.form.wire_range(range);
         let mut start = self.form.border(&range.start);
-        let end = match range.end.is_empty() {
-            true => range.end,
-            false => self.form.border(&range.end),
+        let end = if range.end.is_empty() {
+            range.end
+        } else {
+            self.form.border(&range.end)
         };
         let mut learned = 0;
         while learned < regions_max {

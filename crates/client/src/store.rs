@@ -83,9 +83,10 @@ impl Store {
     /// Picks a connection round-robin. Consecutive batched writes stay on one connection for [`TURN_BYTES`], so that they share a
     /// message, as do their small responses. Reads always rotate, because their response size is unknown.
     fn connection(&self, effect: Effect, bytes: usize) -> &Connection {
-        let turn = match self.batched && effect != Effect::Read {
-            true => self.turns[1].fetch_add(bytes.min(TURN_BYTES), Ordering::Relaxed) / TURN_BYTES,
-            false => self.turns[0].fetch_add(1, Ordering::Relaxed),
+        let turn = if self.batched && effect != Effect::Read {
+            self.turns[1].fetch_add(bytes.min(TURN_BYTES), Ordering::Relaxed) / TURN_BYTES
+        } else {
+            self.turns[0].fetch_add(1, Ordering::Relaxed)
         };
         &self.connections[turn % self.connections.len()]
     }
@@ -98,9 +99,10 @@ impl Store {
     pub fn send<R: Request>(&self, request: R, alone: bool) -> impl Future<Output = Result<R::Response, Status>> + Send + use<R> {
         let bytes = request.encoded_len();
         let connection = self.connection(request.effect(), bytes);
-        let command = match self.batched && !alone && bytes <= BATCH_BYTES_MAX {
-            true => request.into_command(),
-            false => Err(request),
+        let command = if self.batched && !alone && bytes <= BATCH_BYTES_MAX {
+            request.into_command()
+        } else {
+            Err(request)
         };
         // Rare paths are boxed here and in `route`, because a future is as large as its largest branch and is moved often.
         let response = match command {

@@ -125,9 +125,10 @@ fn last_timestamp(expected: u32, given: u32, timestamp: Option<pdpb::Timestamp>)
     }
     let (physical, logical) = (timestamp.physical as u64, timestamp.logical as u64);
     let fits = physical >> (64 - Ts::LOGICAL_BITS) == 0 && logical >> Ts::LOGICAL_BITS == 0 && logical + 1 >= expected.into();
-    match fits {
-        true => Ok(Ts::compose(physical, logical)),
-        false => Err(bad(format!("{expected} timestamps up to {physical} ms, counter {logical}"))),
+    if fits {
+        Ok(Ts::compose(physical, logical))
+    } else {
+        Err(bad(format!("{expected} timestamps up to {physical} ms, counter {logical}")))
     }
 }
 

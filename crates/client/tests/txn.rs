@@ -343,9 +343,10 @@ async fn inserts_need_the_key_to_be_absent() {
     for txn_options in [TxnOptions::default(), TxnOptions::pessimistic()] {
         let mut txn = client.begin(txn_options.clone());
         let inserted = txn.insert("a", "2").await;
-        let error = match txn_options.pessimistic {
-            true => inserted.expect_err("is there"),
-            false => txn.commit().await.expect_err("is there"),
+        let error = if txn_options.pessimistic {
+            inserted.expect_err("is there")
+        } else {
+            txn.commit().await.expect_err("is there")
         };
         assert!(matches!(&error, Error::AlreadyExists { key } if key == "a"), "{error:?}");
     }

@@ -87,7 +87,8 @@ impl Pd {
         Ok(Ts(response.await?.new_safe_point))
     }
 
-    /// The highest GC safe point of any keyspace. [`gc_safe_point`](Self::gc_safe_point) returns the one that holds for every key.
+    /// The highest GC safe point of any keyspace. [`gc_safe_point`](Self::gc_safe_point) returns the one that holds for every
+    /// key.
     pub async fn highest_gc_safe_point(&self) -> Result<Ts, Error> {
         let mut call = self.begin();
         let response = self.shared.ask(&mut call, |link, header| {

@@ -184,9 +184,10 @@ impl Router {
             }
         };
         Box::pin(async move {
-            match !rest.is_zero() && tokio::time::timeout(rest, moved).await.is_ok() {
-                true => Failure::Rpc(Status::unavailable("the region's leader changed")),
-                false => Failure::Late,
+            if !rest.is_zero() && tokio::time::timeout(rest, moved).await.is_ok() {
+                Failure::Rpc(Status::unavailable("the region's leader changed"))
+            } else {
+                Failure::Late
             }
         })
     }
@@ -332,9 +333,10 @@ impl Router {
         }
         self.cache.lock().try_next_peer(region);
         self.stores.doubt(region.store(), store);
-        match not_sent || effect == Effect::Read {
-            true => call.pause(Cause::Unreachable, 0, last).await,
-            false => self.after_undetermined(call, effect, Cause::Unreachable, last).await,
+        if not_sent || effect == Effect::Read {
+            call.pause(Cause::Unreachable, 0, last).await
+        } else {
+            self.after_undetermined(call, effect, Cause::Unreachable, last).await
         }
     }
 
@@ -347,9 +349,10 @@ impl Router {
             Effect::WriteOnce => false,
         };
         call.on_undetermined();
-        match repeat {
-            true => call.pause(cause, 0, last).await,
-            false => Err(call.over(Some(last))),
+        if repeat {
+            call.pause(cause, 0, last).await
+        } else {
+            Err(call.over(Some(last)))
         }
     }
 }

@@ -75,8 +75,9 @@ async fn greet(dialer: &Dialer, address: &str) -> io::Result<Frames> {
     stream.flush().await?;
     let mut response = [0; PREFACE.len()];
     stream.read_exact(&mut response).await?;
-    match response == *PREFACE {
-        true => Ok(LengthDelimitedCodec::builder().max_frame_length(FRAME_MAX).new_framed(stream)),
-        false => Err(io::Error::other("the server did not respond as a PD member")),
+    if response == *PREFACE {
+        Ok(LengthDelimitedCodec::builder().max_frame_length(FRAME_MAX).new_framed(stream))
+    } else {
+        Err(io::Error::other("the server did not respond as a PD member"))
     }
 }

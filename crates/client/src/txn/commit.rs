@@ -173,9 +173,10 @@ impl Core {
         }
         let error = fault.into_error(plan.start_ts, &self.router.form);
         // A 1PC attempt whose response was lost may have committed, and caused this error in the retry.
-        match plan.one_phase && call.is_undetermined() {
-            true => Err(call.over(Some(error))),
-            false => Err(error),
+        if plan.one_phase && call.is_undetermined() {
+            Err(call.over(Some(error)))
+        } else {
+            Err(error)
         }
     }
 

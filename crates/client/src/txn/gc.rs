@@ -124,11 +124,11 @@ impl TxnClient {
         Ok(())
     }
 
-    /// Runs GC: resolves all locks up to `safe_point`, then lets stores drop versions that no snapshot at or after it sees. Returns
-    /// the resulting safe point, which differs if others protect older snapshots or have advanced it further.
+    /// Runs GC: resolves all locks up to `safe_point`, then lets stores drop versions that no snapshot at or after it sees.
+    /// Returns the resulting safe point, which differs if others protect older snapshots or have advanced it further.
     ///
-    /// With API V2 this affects only the client's keyspace on Ferrite, and all keyspaces on TiKV. On Ferrite, the call pauses automatic
-    /// GC for the age of `safe_point` plus `pd.gc-ttl-time`.
+    /// With API V2 this affects only the client's keyspace on Ferrite, and all keyspaces on TiKV. On Ferrite, the call pauses
+    /// automatic GC for the age of `safe_point` plus `pd.gc-ttl-time`.
     pub async fn gc(&self, safe_point: Ts) -> Result<Ts, Error> {
         let (pd, form) = (&self.core.router.pd, &self.core.router.form);
         if matches!(form, KeyForm::V2 { .. }) && pd.is_ferrite() {

@@ -236,9 +236,10 @@ impl Attempt<'_> {
     }
 
     fn request(&self, primary: &Bytes, locks: &Locks, keys: &[Bytes], wait_until: MonoTime) -> kvrpcpb::PessimisticLockRequest {
-        let assertion = match self.options.must_not_exist {
-            true => kvrpcpb::Assertion::NotExist,
-            false => kvrpcpb::Assertion::None,
+        let assertion = if self.options.must_not_exist {
+            kvrpcpb::Assertion::NotExist
+        } else {
+            kvrpcpb::Assertion::None
         };
         let mutation = |key: &Bytes| kvrpcpb::Mutation {
             op: kvrpcpb::Op::PessimisticLock.into(),
@@ -256,9 +257,10 @@ impl Attempt<'_> {
             is_first_lock: self.is_first,
             // Zero selects the store's default, and a negative value means no wait.
             wait_timeout: if wait.is_zero() { -1 } else { wait.as_millis().max(1) as i64 },
-            wake_up_mode: match self.is_fair {
-                true => kvrpcpb::PessimisticLockWakeUpMode::WakeUpModeForceLock.into(),
-                false => kvrpcpb::PessimisticLockWakeUpMode::WakeUpModeNormal.into(),
+            wake_up_mode: if self.is_fair {
+                kvrpcpb::PessimisticLockWakeUpMode::WakeUpModeForceLock.into()
+            } else {
+                kvrpcpb::PessimisticLockWakeUpMode::WakeUpModeNormal.into()
             },
             return_values: self.options.values,
             min_commit_ts: locks.for_update_ts.0 + 1,

@@ -157,9 +157,10 @@ impl Plan {
     pub fn prewrite(&self, steps: &[Step], ttl_ms: u64) -> kvrpcpb::PrewriteRequest {
         let holds_primary = steps.iter().any(|step| step.mutation.key == self.primary);
         let secondaries = || self.keys().filter(|key| **key != self.primary).cloned().collect();
-        let pessimistic_actions = match self.for_update_ts.is_some() {
-            true => steps.iter().map(|step| step.check.into()).collect(),
-            false => Vec::new(),
+        let pessimistic_actions = if self.for_update_ts.is_some() {
+            steps.iter().map(|step| step.check.into()).collect()
+        } else {
+            Vec::new()
         };
         let constraint = |(step, index): (&Step, u32)| {
             Some(kvrpcpb::prewrite_request::ForUpdateTsConstraint {
@@ -199,10 +200,11 @@ impl Plan {
         }
         let lowest = responses.iter().map(|response| response.min_commit_ts).min().unwrap_or(0);
         let highest = responses.iter().map(|response| response.min_commit_ts).max().unwrap_or(0);
-        match self.async_commit && lowest != 0 {
-            true => Next::Committed(Ts(highest)),
+        if self.async_commit && lowest != 0 {
+            Next::Committed(Ts(highest))
+        } else {
             // One store that declines async commit forces 2PC.
-            false => Next::CommitPrimary,
+            Next::CommitPrimary
         }
     }
 }

@@ -83,9 +83,10 @@ impl Transaction {
             None => {
                 let mut call = self.begin();
                 let begun = self.start.take(&mut call).await?;
-                match self.locks.keys.contains(&key) {
-                    true => self.under_locks().get_wire(&mut call, key).await,
-                    false => begun.snapshot.get_wire(&mut call, key).await,
+                if self.locks.keys.contains(&key) {
+                    self.under_locks().get_wire(&mut call, key).await
+                } else {
+                    begun.snapshot.get_wire(&mut call, key).await
                 }
             }
         }
@@ -189,16 +190,16 @@ impl Transaction {
     pub async fn insert(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<(), Error> {
         let key = self.wire(key);
         let must_not_exist = self.buffer.get(&key).is_none();
-        let is_there = match must_not_exist && self.locks.keys.contains(&key) {
-            true => !self.stored([key.clone()].into()).await?.is_empty(),
-            false => {
-                self.lock_to_write([key.clone()].into(), must_not_exist).await?;
-                false
-            }
+        let is_there = if must_not_exist && self.locks.keys.contains(&key) {
+            !self.stored([key.clone()].into()).await?.is_empty()
+        } else {
+            self.lock_to_write([key.clone()].into(), must_not_exist).await?;
+            false
         };
-        let inserted = match is_there {
-            true => Err(Error::AlreadyExists { key }),
-            false => self.buffer.insert(key, value.into()),
+        let inserted = if is_there {
+            Err(Error::AlreadyExists { key })
+        } else {
+            self.buffer.insert(key, value.into())
         };
         inserted.map_err(|error| match error {
             Error::AlreadyExists { key } => Error::AlreadyExists {
@@ -284,9 +285,10 @@ impl Transaction {
         // A start timestamp taken now is above all earlier commits, so `commit_ts_min` needs no second timestamp.
         let is_fresh = self.start.begun().is_none();
         let begun = self.start.take(&mut call).await?;
-        let unproven = match self.options.pessimistic {
-            true => BTreeSet::new(),
-            false => self.buffer.prefer_locks_to_checks(),
+        let unproven = if self.options.pessimistic {
+            BTreeSet::new()
+        } else {
+            self.buffer.prefer_locks_to_checks()
         };
         // Check these keys in the snapshot. The prewrite then detects any later write.
         if !unproven.is_empty()

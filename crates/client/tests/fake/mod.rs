@@ -163,9 +163,10 @@ impl Fake {
     }
 
     fn wire(&self, border: &Bytes) -> Bytes {
-        match self.encoded && !border.is_empty() {
-            true => codec::decode_bytes(border).expect("a border of ours").0.into(),
-            false => border.clone(),
+        if self.encoded && !border.is_empty() {
+            codec::decode_bytes(border).expect("a border of ours").0.into()
+        } else {
+            border.clone()
         }
     }
 
@@ -446,9 +447,10 @@ impl FakeStore {
     }
 
     fn scan(&self, request: &kvrpcpb::RawScanRequest) -> kvrpcpb::RawScanResponse {
-        let (start, end) = match request.reverse {
-            false => (&request.start_key, &request.end_key),
-            true => (&request.end_key, &request.start_key),
+        let (start, end) = if request.reverse {
+            (&request.end_key, &request.start_key)
+        } else {
+            (&request.start_key, &request.end_key)
         };
         match self.range(&request.context, start, end) {
             Err(error) => kvrpcpb::RawScanResponse {
@@ -465,9 +467,12 @@ impl FakeStore {
                 if !request.key_only && pairs.iter().map(|(_, value)| value.len()).sum::<usize>() > SCAN_BYTES_MAX {
                     return refused_scan();
                 }
-                let kvs = pairs.iter().map(|(key, value)| match request.key_only {
-                    true => pair((key, &Bytes::new())),
-                    false => pair((key, value)),
+                let kvs = pairs.iter().map(|(key, value)| {
+                    if request.key_only {
+                        pair((key, &Bytes::new()))
+                    } else {
+                        pair((key, value))
+                    }
                 });
                 kvrpcpb::RawScanResponse {
                     kvs: kvs.collect(),

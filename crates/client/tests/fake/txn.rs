@@ -50,9 +50,10 @@ impl Cell {
             Record::Put(start, _) | Record::Delete(start) | Record::Lock(start) => *start == start_ts,
             Record::Rollback => **commit_ts == start_ts,
         };
-        match self.overlapped.contains(&start_ts) {
-            true => Some((start_ts, &Record::Rollback)),
-            false => self.records.iter().find(own).map(|(commit_ts, record)| (*commit_ts, record)),
+        if self.overlapped.contains(&start_ts) {
+            Some((start_ts, &Record::Rollback))
+        } else {
+            self.records.iter().find(own).map(|(commit_ts, record)| (*commit_ts, record))
         }
     }
 
@@ -326,9 +327,10 @@ impl Mvcc {
             };
         };
         if let Some((lock, _)) = &cell.lock {
-            return match lock.lock_version == start_ts {
-                true => Ok(()),
-                false => Err(locked(lock)),
+            return if lock.lock_version == start_ts {
+                Ok(())
+            } else {
+                Err(locked(lock))
             };
         }
         match cell.record_of(start_ts) {
@@ -439,9 +441,10 @@ impl Mvcc {
             ));
         }
         let value = cell.value(u64::MAX);
-        match value.is_some() && mutation.assertion() == kvrpcpb::Assertion::NotExist {
-            true => Err(exists(key)),
-            false => Ok(value),
+        if value.is_some() && mutation.assertion() == kvrpcpb::Assertion::NotExist {
+            Err(exists(key))
+        } else {
+            Ok(value)
         }
     }
 
@@ -550,9 +553,12 @@ impl Mvcc {
             };
             self.resolve(&named, bounds)?;
         }
-        let within = |key: &Bytes| match request.keys.is_empty() {
-            true => key >= bounds.0 && (bounds.1.is_empty() || key < bounds.1),
-            false => request.keys.contains(key),
+        let within = |key: &Bytes| {
+            if request.keys.is_empty() {
+                key >= bounds.0 && (bounds.1.is_empty() || key < bounds.1)
+            } else {
+                request.keys.contains(key)
+            }
         };
         for (key, cell) in self.cells.iter_mut().filter(|(key, _)| within(key)) {
             if cell.lock_of(start_ts).is_some() {

@@ -144,9 +144,10 @@ impl FakeStore {
     }
 
     fn txn_scan(&self, request: &kvrpcpb::ScanRequest) -> kvrpcpb::ScanResponse {
-        let (start, end) = match request.reverse {
-            false => (&request.start_key, &request.end_key),
-            true => (&request.end_key, &request.start_key),
+        let (start, end) = if request.reverse {
+            (&request.end_key, &request.start_key)
+        } else {
+            (&request.start_key, &request.end_key)
         };
         self.check_within(&request.context, start, end);
         let passed = passed(&request.context);

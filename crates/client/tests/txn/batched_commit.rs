@@ -18,9 +18,10 @@ async fn secondary_commits_are_batched_only_on_ferrite() {
         assert!(fake.mvcc().locks().is_empty());
         let metrics = client.metrics();
         let sent = |name| metrics.command(name).map_or(0, |command| command.total());
-        match is_tikv {
-            true => assert_eq!((sent("kv_commit"), sent("kv_resolve_lock")), (2 * COUNT, 0)),
-            false => assert!(sent("kv_commit") == 0 && sent("kv_resolve_lock") < COUNT, "{metrics:?}"),
+        if is_tikv {
+            assert_eq!((sent("kv_commit"), sent("kv_resolve_lock")), (2 * COUNT, 0))
+        } else {
+            assert!(sent("kv_commit") == 0 && sent("kv_resolve_lock") < COUNT, "{metrics:?}")
         }
         for (number, commit_ts) in commits.into_iter().flatten().enumerate() {
             for (ts, is_there) in [(Ts(commit_ts.0 - 1), false), (commit_ts, true)] {
