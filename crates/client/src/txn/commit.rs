@@ -45,6 +45,7 @@ use crate::route::{PART_BYTES_MAX, PART_ITEMS_MAX};
 /// Executes `plan` and returns the commit timestamp. After an error other than [`Error::Undetermined`], the transaction never
 /// commits.
 pub(crate) async fn commit(core: Arc<Core>, plan: Plan, begun: MonoTime, mut call: Call) -> Result<Ts, Error> {
+    plan.assert_invariants();
     let (heartbeat, ttl) = (CommitHeartbeat::new(), LockTtl::new(begun, plan.parts()));
     let mut older = None;
     let decide = async {
@@ -101,6 +102,7 @@ impl Core {
     ) -> Result<Next, Error> {
         let (mut unlocked, mut later) = plan.order();
         let mut responses = Vec::new();
+        let mut prewritten = 0;
         loop {
             let make = |steps: &[Step]| plan.prewrite(steps, ttl.ttl_ms());
             let parts = self
@@ -110,6 +112,7 @@ impl Core {
             let (mut again, mut locks) = (Vec::new(), Vec::new());
             for (steps, mut response) in parts {
                 if response.errors.is_empty() {
+                    prewritten += steps.len();
                     responses.push(response);
                     continue;
                 }
@@ -124,6 +127,7 @@ impl Core {
             if again.is_empty() {
                 heartbeat.set(true);
                 if later.is_empty() {
+                    assert_eq!(prewritten, plan.steps.len(), "every key must be prewritten before the commit");
                     return Ok(plan.next(&responses));
                 }
                 unlocked = std::mem::take(&mut later);
@@ -192,6 +196,10 @@ impl Core {
             let is_near = |key: &Bytes| *key == plan.primary || region.contains(&self.router.form.border(key));
             let (mut near, mut rest): (Vec<_>, Vec<_>) = plan.keys().cloned().partition(is_near);
             rest.extend(split_off_excess(&mut near, &plan.primary));
+            assert!(
+                near.contains(&plan.primary),
+                "the first commit request must contain the primary"
+            );
             let request = kvrpcpb::CommitRequest {
                 start_version: plan.start_ts.0,
                 keys: near,

@@ -113,6 +113,23 @@ impl Plan {
         Ts::compose(now_ms.max(self.commit_ts_min.physical_ms()) + COMMIT_WINDOW_MS, 0)
     }
 
+    /// Panics if a resolver could not determine the transaction's outcome from the plan's locks.
+    pub fn assert_invariants(&self) {
+        let has_locks = self.keys().next().is_some();
+        assert!(
+            !has_locks || self.keys().any(|key| *key == self.primary),
+            "the primary must be locked"
+        );
+        assert!(
+            !self.async_commit || self.may_commit_async(),
+            "the primary lock must be able to list every key"
+        );
+        debug_assert!(
+            self.steps.is_sorted_by(|a, b| a.mutation.key < b.mutation.key),
+            "keys must be sorted and unique"
+        );
+    }
+
     /// Returns the keys that the prewrite locks.
     pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
         let written = self
