@@ -1,4 +1,4 @@
-//! Options of the engine.
+//! The engine's configuration.
 
 use base::{ByteSize, section};
 use serde::{Deserialize, Serialize};
@@ -20,7 +20,7 @@ section! { "engine",
     }
 }
 
-/// An engine on disk.
+/// The implementation of the on-disk engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
@@ -29,7 +29,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// What is said where RocksDB is wanted and was not built in.
+    /// The error for selecting RocksDB in a build without it.
     pub(crate) const NO_ROCKSDB: &str = "this build has no RocksDB: build `ferrite` with `--features rocksdb`";
 
     fn is_built(self) -> bool {
@@ -46,7 +46,7 @@ pub enum Compression {
 }
 
 impl EngineConfig {
-    /// Tells every fault at once, each with the option's name.
+    /// Returns all validation errors, each with the option's name.
     pub fn validate(&self) -> Vec<String> {
         let mut faults = Vec::new();
         if !self.kind.is_built() {
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn defaults_are_valid_and_faults_are_told_together() {
+    fn defaults_are_valid_and_all_errors_are_reported() {
         assert_eq!(EngineConfig::default().validate(), [] as [String; 0]);
         let bad = EngineConfig {
             cache_size: ByteSize(0),

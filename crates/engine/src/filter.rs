@@ -1,6 +1,6 @@
-//! Compaction filters: pairs that nobody needs any more go while their tables are rewritten anyway, at no cost of a write.
+//! Compaction filters, which drop obsolete pairs while a compaction rewrites them and so need no extra writes.
 //!
-//! What is needed is the affair of whoever sets a [`Filter`]; when and over which keys an engine compacts is the engine's.
+//! The [`Filter`] decides which pairs are obsolete. The engine decides when to compact, and which keys.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,22 +9,22 @@ use parking_lot::Mutex;
 
 use crate::{Cf, metrics};
 
-/// Goes over the pairs of one compaction and tells of each whether it is dropped.
+/// Visits the pairs of one compaction, and returns true to drop a pair.
 ///
-/// Keys ascend strictly, but any may be missing, because they are in other SSTs. Each pair was the current value of its key
-/// when the compaction began, so a pass may drop one pair because it has seen another. RocksDB does not guarantee this: its
-/// passes can also see pairs that were deleted or overwritten.
+/// Keys ascend strictly, but any may be missing, because they are in other SSTs. Each pair was the current value of its key when
+/// the compaction began, so a pass may drop one pair because it has seen another. RocksDB does not guarantee this: its passes can
+/// also see pairs that were deleted or overwritten.
 pub type Pass = Box<dyn FnMut(&[u8], &[u8]) -> bool + Send>;
 
 /// Makes a [`Pass`] for each compaction.
 pub type Filter = Arc<dyn Fn() -> Pass + Send + Sync>;
 
-/// The filters of all families at one time. Whoever holds it keeps later ones from coming into force.
+/// The filters of all column families at one moment. While it is held, later filters do not take effect.
 pub(crate) type Generation = Arc<[Option<Filter>; Cf::ALL.len()]>;
 
 /// The filters of an engine.
 pub(crate) struct Filters {
-    /// Oldest first, never empty. Those that nobody holds go with each change.
+    /// Oldest first, and never empty. Each change removes the generations that are not held.
     generations: Mutex<VecDeque<Generation>>,
 }
 
@@ -45,13 +45,13 @@ impl Filters {
         generations.push_back(Arc::new(next));
     }
 
-    /// For a snapshot that compactions reach into.
+    /// Pins the current generation, for a snapshot that compactions can affect.
     #[cfg(any(test, feature = "rocksdb"))]
     pub fn hold(&self) -> Generation {
         self.generations.lock().back().expect("never empty").clone()
     }
 
-    /// A pass for a compaction of `cf` that begins now.
+    /// Starts a pass for a compaction of `cf`.
     pub fn begin(&self, cf: Cf) -> Pass {
         self.maybe_begin(cf).unwrap_or_else(|| Box::new(|_, _| false))
     }
@@ -63,7 +63,7 @@ impl Filters {
         let filter = in_force.or(generations.back()).expect("never empty")[cf as usize].as_ref()?;
         let (mut pass, mut last) = (filter(), Vec::new());
         Some(Box::new(move |key, value| {
-            // Tables hold older values of a key for snapshots; they follow the newest.
+            // An SST can keep older values of a key for snapshots. They follow the newest one.
             if key == last {
                 return false;
             }

@@ -1,8 +1,10 @@
-//! Layout of engine keys. Drawn in `docs/reference/formats.md`.
+//! The layout of engine keys. See `docs/reference/formats.md`.
 //!
-//! Users' data in all other column families than local: `z` + region key, where the region key is what region borders
-//! speak of (raw V1: the user's key as it is; everything else: memcomparable, with a timestamp behind where versions are kept).
-//! The family local: `s` store identity; `r` + region id (big endian) + `m` region state, `a` apply state.
+//! - In the data column families, a key is `z` followed by the *region key*, the form in which region boundaries are expressed.
+//!   For raw V1 that is the user key. Otherwise it is the memcomparable encoding, followed by a timestamp if the key is
+//!   versioned.
+//! - In the local column family, `s` holds the store identity. `r`, a big-endian region ID, and `m` or `a` hold the region state
+//!   or the apply state.
 
 use base::RegionId;
 use bytes::Bytes;

@@ -1,15 +1,18 @@
-//! Storage behind one narrow door, and the trait [`Kv`](kv::Kv) through which everything above meets replication.
+//! The storage engine, and the [`Kv`](kv::Kv) trait through which the higher layers use replication.
 //!
-//! [`Engine`]: named column families, an atomic batch over several of them, consistent snapshots, cursors in both directions,
-//! delete range, ordered bulk ingest, compaction filters, approximate sizes, durability on demand. Three living implementations run
-//! one conformance suite: memory (the oracle), fjall (the default), RocksDB (feature `rocksdb`); those on disk one crash suite
-//! too. Data comes from `raftstore` (applied entries, raft snapshots) and goes back to it through snapshots.
+//! [`Engine`] provides column families, atomic batches across them, snapshots, bidirectional cursors, range deletion, sorted bulk
+//! ingestion, compaction filters, size estimates and explicit syncs. `raftstore` writes applied entries and Raft snapshots to it.
+//!
+//! Three implementations pass one conformance suite: memory (the test oracle), `lsm` (the default) and RocksDB (feature
+//! `rocksdb`). The two on disk also pass a crash suite.
 //!
 //! Invariants:
-//! - a batch is visible whole or not at all, and in the order of `write` calls;
-//! - after a crash or power cut the engine holds a prefix of the batches written, over all column families together, and at
-//!   least everything written before the last [`Engine::sync`] that returned;
-//! - nothing here knows of regions, transactions or clocks; no call but `sync`, `flush` and opening waits for the disk to sync.
+//!
+//! - Batches become visible atomically, in the order of the `write` calls.
+//! - After a crash or power cut, the engine holds a prefix of the batches across all column families. The prefix includes
+//!   everything written before the last completed [`Engine::sync`].
+//! - The engine has no notion of regions, transactions or timestamps.
+//! - A `write` does not sync. Opening, `sync`, large range deletions, large ingestions and manual compactions do.
 
 mod config;
 pub mod disk;
@@ -40,14 +43,14 @@ pub use filter::{Filter, Pass};
 pub use lsm::FjallEngine;
 pub use memory::{Fault, MemEngine};
 
-/// Opens the engine that keeps the data in `dir`, or makes one of the kind that `config` names.
+/// Opens the engine that wrote `dir`. For a new directory, creates the kind that `config` names.
 pub fn open(dir: &Path, config: &EngineConfig) -> Result<Arc<dyn Engine>> {
     open_on(&Disk::new(dir), dir, config)
 }
 
 /// As [`open`], on a disk that is shared with other writers. RocksDB does not use `disk`.
 pub fn open_on(disk: &Disk, dir: &Path, config: &EngineConfig) -> Result<Arc<dyn Engine>> {
-    // The file in which RocksDB names its list of tables.
+    // Only RocksDB creates a file named `CURRENT`.
     let kind = match (dir.join("CURRENT").exists(), dir.join(lsm::FORMAT_FILE).exists()) {
         (true, false) => Kind::RocksDb,
         (false, true) => Kind::Fjall,
@@ -75,7 +78,7 @@ pub enum Cf {
     Lock = 1,
     /// Commit records, with short values inlined.
     Write = 2,
-    /// The store's own: identity, region states, apply states. Never replicated.
+    /// The store's identity, region states and apply states. Never replicated.
     Local = 3,
     /// Raw pairs.
     RawDefault = 4,
@@ -140,7 +143,7 @@ impl Cf {
     }
 }
 
-/// Why the engine could not do what it was asked to.
+/// An engine error.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// Another process holds the directory.
@@ -149,7 +152,7 @@ pub enum Error {
     /// A checksum or structure on disk is not what was written.
     #[error("data is corrupt: {what}")]
     Corrupt { what: String },
-    /// The disk has no room left.
+    /// The disk has no free space.
     #[error("no space left on the disk of {dir}")]
     DiskFull { dir: String },
     /// The process cannot open another file.
@@ -158,7 +161,7 @@ pub enum Error {
     /// The data was written by a format this version does not read.
     #[error("data directory {dir} has format {found}, this version reads {wanted}")]
     Format { dir: String, found: String, wanted: String },
-    /// A write or sync failed before; the engine takes no more of them, the process must restart and recover.
+    /// An earlier write or sync failed. The engine rejects further ones until the process restarts and recovers.
     #[error("the engine stopped after a failed write or sync")]
     Poisoned,
     /// A read inside [`nowait::attempt`] needs the disk.
@@ -213,7 +216,7 @@ pub struct Scrubbed {
     pub is_pass_complete: bool,
 }
 
-/// Longest key that an engine takes, in bytes. The empty key is not taken either: ours all begin with a prefix.
+/// The maximum key length in bytes. The empty key is invalid too, because all our keys have a prefix.
 pub const KEY_BYTES_MAX: usize = 65_000;
 
 /// The first byte of the commit records in [`Cf::Write`] that give a key a value. See [`Cursor::find_put`].
@@ -270,7 +273,7 @@ impl Batch {
         Batch::default()
     }
 
-    /// Makes room for so many more changes.
+    /// Reserves capacity for more changes.
     pub fn reserve(&mut self, changes: usize) {
         self.ops.reserve(changes);
     }
@@ -309,15 +312,14 @@ impl Batch {
     }
 }
 
-/// The door. Shared by threads; every method takes `&self`. Ranges are half-open, and an empty end means "no end".
+/// A thread-safe storage engine. Ranges are half-open, and an empty end is unbounded.
 ///
-/// After a failed write or sync the engine is poisoned: what lies on disk is not known until the next opening reads it, so
-/// every later write and sync answers [`Error::Poisoned`]. The engine is not poisoned by a [transient](Error::is_transient)
-/// error, by a [`Corruption`], or by a key that is empty or over [`KEY_BYTES_MAX`]. A `write` that fails in one of these ways
-/// has changed nothing.
+/// A failed write or sync poisons the engine, because the state on disk is unknown until it is reopened. Every later write and
+/// sync returns [`Error::Poisoned`]. The engine is not poisoned by a [transient](Error::is_transient) error, by a [`Corruption`],
+/// or by a key that is empty or over [`KEY_BYTES_MAX`]. A `write` that fails in one of these ways has changed nothing.
 pub trait Engine: Send + Sync + fmt::Debug + 'static {
-    /// Makes `batch` visible, whole. Not durable until a later [`sync`](Engine::sync) returns. May wait until gathered writes
-    /// have room.
+    /// Applies `batch` atomically. It is not durable until a later [`sync`](Engine::sync) returns. May stall while the memtables
+    /// are full.
     fn write(&self, batch: Batch) -> Result<()>;
 
     /// Waits as [`write`](Engine::write) would, and returns the error that it would return. This lets a caller keep its batch
@@ -335,20 +337,20 @@ pub trait Engine: Send + Sync + fmt::Debug + 'static {
     /// A view of all column families that later writes do not change.
     fn snapshot(&self) -> Arc<dyn Snapshot>;
 
-    /// Deletes every key of `cf` in `[start, end)`. Not atomic: a reader or a crash may see a part of it done. Keys put by
-    /// writes that began after this call returned are untouched.
+    /// Deletes every key of `cf` in `[start, end)`. This is not atomic: a reader or a crash may see a partial deletion. Writes
+    /// that start after this call has returned are unaffected.
     fn delete_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<()>;
 
-    /// Loads pairs, in bounded memory; visible and durable after, at the latest, the next [`sync`](Engine::sync). Not atomic.
-    /// Panics when the keys do not ascend strictly.
+    /// Loads sorted pairs in bounded memory. They are visible and durable after the next [`sync`](Engine::sync) at the latest.
+    /// This is not atomic. Panics unless the keys ascend strictly.
     fn ingest(&self, cf: Cf, pairs: &mut dyn Iterator<Item = (Bytes, Bytes)>) -> Result<()>;
 
     /// Rewrites the keys of `cf` in `[start, end)` without their tombstones, overwritten values and filtered pairs, and returns
     /// when that is done. Engines also do this automatically. Snapshots keep the old files on disk until they are dropped.
     fn compact_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<()>;
 
-    /// Lets compactions of `cf` drop what `filter` tells, in place of the one before, until the engine is closed. A dropped pair is
-    /// gone as if it had been deleted. Snapshots that were taken before this call keep it; later ones may lose it at any time.
+    /// Replaces the compaction filter of `cf` until the engine is closed. Dropping a pair acts as a delete. Snapshots taken
+    /// before this call keep the pair, and later ones may lose it at any time.
     fn set_filter(&self, cf: Cf, filter: Filter);
 
     /// The corrupt ranges that reads, compactions and the scrub have found since the engine was opened, except for those
@@ -369,7 +371,7 @@ pub trait Engine: Send + Sync + fmt::Debug + 'static {
         })
     }
 
-    /// About how many bytes on disk and in memory the keys in `[start, end)` take. Reads no data.
+    /// Estimates the bytes that `[start, end)` takes on disk and in memory. Reads no data.
     fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<u64>;
 
     /// Bytes on disk of the whole engine, for reports.
@@ -379,8 +381,8 @@ pub trait Engine: Send + Sync + fmt::Debug + 'static {
     fn name(&self) -> &'static str;
 }
 
-/// A consistent view, but for what a [filter](Engine::set_filter) that is older than it drops. Cheap to share; keeps old versions alive
-/// while it lives.
+/// A consistent view, except that a [filter](Engine::set_filter) that was set before it may drop pairs. It is cheap to share, and
+/// keeps old versions alive until it is dropped.
 pub trait Snapshot: Send + Sync + 'static {
     fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>>;
 
@@ -388,17 +390,16 @@ pub trait Snapshot: Send + Sync + 'static {
     fn cursor(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<Box<dyn Cursor>>;
 }
 
-/// Walks a range in both directions. Every move returns the pair it stands on, or `None` past either end.
-/// After `None`, `next` and `prev` stay there; `seek` and `seek_for_prev` start anew. A cursor may be reused for many seeks,
-/// cheaply.
+/// A bidirectional cursor over a range. Every move returns the current pair, or `None` past either end. After `None`, `next` and
+/// `prev` keep returning `None` until the next seek. Reusing a cursor for many seeks is cheap.
 pub trait Cursor: Send {
-    /// To the first key `>= key`.
+    /// Moves to the first key `>= key`.
     fn seek(&mut self, key: &[u8]) -> Result<Option<(Bytes, Bytes)>>;
-    /// To the last key `<= key`.
+    /// Moves to the last key `<= key`.
     fn seek_for_prev(&mut self, key: &[u8]) -> Result<Option<(Bytes, Bytes)>>;
-    /// To the following key; to the range's first key on a fresh cursor.
+    /// Moves to the next key, or to the first key on a new cursor.
     fn next(&mut self) -> Result<Option<(Bytes, Bytes)>>;
-    /// To the preceding key; to the range's last key on a fresh cursor.
+    /// Moves to the previous key, or to the last key on a new cursor.
     fn prev(&mut self) -> Result<Option<(Bytes, Bytes)>>;
 
     /// A hint before the first move: the range is read once, forward, and should not displace other data from the block cache.
@@ -424,7 +425,7 @@ pub trait Cursor: Send {
     }
 }
 
-/// Passes pairs on while their keys ascend strictly, and panics when they do not: the caller's bug would silently lose writes.
+/// An iterator adapter that panics unless keys ascend strictly. Unsorted input would silently lose writes.
 struct Ascending<'a> {
     pairs: &'a mut dyn Iterator<Item = (Bytes, Bytes)>,
     last: Option<Bytes>,

@@ -78,25 +78,25 @@ use picker::Picker;
 use reclaim::Skips;
 use rows::Rows;
 use scrub::Scrub;
-use snapshot::{Place, Readers, View};
+use snapshot::{ReadState, Readers, View};
 use span::Span;
 use sst::Files;
 
 pub(crate) use format::FORMAT_FILE;
 
-/// Rows have one of so many parts of the cache, blocks the others.
+/// The row cache gets one in this many bytes of the cache. The block cache gets the rest.
 const ROWS_PART: u64 = 8;
 
-/// Readers get copies of shorter keys and values, and share longer ones with what holds them.
+/// Readers get copies of shorter keys and values. Longer ones share their buffer.
 const SHARE_FROM: usize = 1024;
 
-/// The engine on disk. Dropping it ends its threads; the directory is free once its snapshots are dropped too.
+/// The default on-disk engine. Dropping it stops its threads. The directory is unlocked once its snapshots are dropped too.
 pub struct FjallEngine {
     core: Arc<Core>,
     threads: Vec<JoinHandle<()>>,
 }
 
-/// What threads, snapshots and callers share.
+/// The state shared by background threads, snapshots and callers.
 struct Core {
     dir: PathBuf,
     config: EngineConfig,
@@ -118,13 +118,13 @@ struct Core {
     /// Taken before all other locks.
     ticks: Mutex<Ticks>,
     scrub: Mutex<Scrub>,
-    /// It has no threads: writers do their work (`inline`).
+    /// True if there are no background threads, and writers do their work (see `inline`).
     is_inline: bool,
     poisoned: AtomicBool,
     _lock: File,
 }
 
-/// What a writer needs.
+/// The state under the writer lock.
 struct Front {
     log: Writer,
     next_seqno: u64,
@@ -140,7 +140,7 @@ impl AsMut<Writer> for Front {
 }
 
 impl FjallEngine {
-    /// Opens the engine in `dir`, creating both when there are none. Returns once everything durable can be read.
+    /// Opens or creates the engine in `dir`. Returns once all durable data is readable.
     pub fn open(dir: &Path, config: &EngineConfig) -> Result<FjallEngine> {
         FjallEngine::open_on(&Disk::new(dir), dir, config)
     }
@@ -201,7 +201,7 @@ impl Core {
         };
         tracing::info!(dir = %dir.display(), last = found.last, flushed = found.flushed, replayed_bytes = bytes, "open engine");
         core.request_compaction();
-        core.tidy(found)?;
+        core.remove_replayed_segments(found)?;
         Ok(core)
     }
 }
@@ -210,7 +210,7 @@ impl Drop for FjallEngine {
     fn drop(&mut self) {
         self.core.background.stop();
         for thread in self.threads.drain(..) {
-            let _ = thread.join(); // its panic was told
+            let _ = thread.join(); // a panic was already logged
         }
         if !self.core.poisoned.load(Ordering::Acquire)
             && let Err(error) = self.core.front.lock().log.close()
@@ -237,7 +237,7 @@ impl Core {
         }
     }
 
-    /// After this error the engine takes no more writes, unless the error is transient.
+    /// Poisons the engine, unless the error is transient.
     fn fail(&self, error: Error) -> Error {
         if !error.is_transient() && !matches!(error, Error::Poisoned) && !self.poisoned.swap(true, Ordering::AcqRel) {
             metrics::POISONED.set(1);
@@ -248,7 +248,7 @@ impl Core {
     }
 
     fn write(&self, batch: &Batch) -> Result<()> {
-        self.background.wait_for_room(self)?;
+        self.background.wait_while_stalled(self)?;
         let mut front = self.front.lock();
         self.alive()?;
         let seqno = front.next_seqno;
@@ -277,7 +277,7 @@ impl Core {
     }
 }
 
-/// For a step that is repeated later if it fails.
+/// Ignores a transient error, for a step that is retried later.
 fn ignore_transient(outcome: Result<()>) -> Result<()> {
     outcome.or_else(|error| if error.is_transient() { Ok(()) } else { Err(error) })
 }
@@ -294,7 +294,7 @@ impl Engine for FjallEngine {
 
     fn check_writable(&self) -> Result<()> {
         self.core.alive()?;
-        self.core.background.wait_for_room(&self.core)
+        self.core.background.wait_while_stalled(&self.core)
     }
 
     fn sync(&self) -> Result<()> {
@@ -302,7 +302,7 @@ impl Engine for FjallEngine {
     }
 
     fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>> {
-        Place::new(&self.core).get(cf, key)
+        ReadState::new(&self.core).get(cf, key)
     }
 
     fn snapshot(&self) -> Arc<dyn Snapshot> {

@@ -1,8 +1,8 @@
-//! [`MemEngine`]: the engine in memory. The oracle that the others are tested against, and what the simulator runs on.
+//! [`MemEngine`], the in-memory engine. It is the test oracle for the other engines, and the simulator runs on it.
 //!
-//! Each family is an ordered map from key to its newest value and, only while a snapshot needs them, older ones. A snapshot is
-//! a sequence number, so taking one costs no copy. Crashes are part of it: what was written since the last sync can be undone
-//! batch by batch, see [`MemEngine::crash`]. No clock, no randomness, no thread: the same calls give the same answers.
+//! Each column family is an ordered map from a key to its newest value, plus older values while a snapshot needs them. A snapshot
+//! is only a sequence number. [`MemEngine::crash`] simulates a crash by undoing unsynced batches. The engine is deterministic: it
+//! uses no clock, randomness or threads.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -15,20 +15,20 @@ use parking_lot::Mutex;
 use crate::filter::Filters;
 use crate::{Batch, Cf, Cursor, Engine, Error, Filter, Op, Result, Snapshot};
 
-/// Deletes of a range and ingested pairs count as batches of this many changes, so that a crash may fall in between.
+/// Range deletions and ingestions are split into batches of this size, so that a crash can interrupt them.
 const CHUNK: usize = 64;
 
-/// Batches that a crash can undo. Older ones count as durable, as in an engine that flushed its memtable; it bounds memory.
+/// The maximum number of batches that a crash can undo, which bounds memory. Older ones count as durable, as after a flush.
 const UNSYNCED_MAX: usize = 64 * 1024;
 
-/// A fault to come, see [`MemEngine::inject`].
+/// A fault for [`MemEngine::inject`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// The next write answers [`Error::Io`], changes nothing, and the engine is poisoned.
+    /// The next write returns [`Error::Io`], changes nothing, and poisons the engine.
     Write,
-    /// The next write answers [`Error::DiskFull`] and changes nothing.
+    /// The next write returns [`Error::DiskFull`] and changes nothing.
     DiskFull,
-    /// The next sync answers [`Error::Io`], what it would have made durable is not, and the engine is poisoned.
+    /// The next sync returns [`Error::Io`], makes nothing durable, and poisons the engine.
     Sync,
 }
 
@@ -44,7 +44,7 @@ impl MemEngine {
         MemEngine::default()
     }
 
-    /// Batches written so far, in this life and those before: the mark that [`sync_to`](MemEngine::sync_to) takes.
+    /// Returns the number of batches written, including those before crashes. Pass it to [`sync_to`](MemEngine::sync_to).
     pub fn written(&self) -> u64 {
         self.state.lock().seq
     }
@@ -54,13 +54,13 @@ impl MemEngine {
         self.state.lock().undo_sizes.len()
     }
 
-    /// A sync that began when [`written`](MemEngine::written) was `mark`: makes the batches until then durable, no later ones.
+    /// Completes a sync that started when [`written`](MemEngine::written) was `mark`. Later batches stay unsynced.
     pub fn sync_to(&self, mark: u64) -> Result<()> {
         self.state.lock().sync_to(mark)
     }
 
-    /// Ends this life and begins the next with everything synced and the first `keep` of the batches that were not (all of
-    /// them if there are fewer). This engine, its clones and snapshots answer [`Error::Poisoned`] from now on.
+    /// Simulates a crash and returns the recovered engine, which has all synced batches and up to `keep` unsynced ones. This
+    /// engine, its clones and its snapshots return [`Error::Poisoned`] afterwards.
     pub fn crash(&self, keep: usize) -> MemEngine {
         let mut dead = self.state.lock();
         let mut state = std::mem::replace(
@@ -77,8 +77,8 @@ impl MemEngine {
         }
     }
 
-    /// Does what a compaction of tables with the keys that `takes` picks would: drops what the filter of `cf` tells, and says how many.
-    /// Nothing is compacted unasked.
+    /// Simulates a compaction of the keys that `takes` selects, and returns the number of pairs that the filter dropped. This
+    /// engine never compacts automatically.
     pub fn compact(&self, cf: Cf, mut takes: impl FnMut(&[u8]) -> bool) -> usize {
         let (mut state, mut drops) = (self.state.lock(), self.filters.begin(cf));
         let pairs = state.families[cf as usize].iter();
@@ -133,11 +133,11 @@ struct State {
     families: [Family; Cf::ALL.len()],
     /// Number of the last batch; a snapshot at `n` sees batches up to `n`.
     seq: u64,
-    /// Numbers of the living snapshots, with how many there are of each.
+    /// The number of live snapshots at each sequence number.
     live: BTreeMap<u64, usize>,
-    /// Keys with versions to drop once every snapshot is at the number or later; ascends.
+    /// Keys with versions to drop once all snapshots have reached the sequence number. In ascending order.
     garbage: VecDeque<(u64, Cf, Bytes)>,
-    /// What the keys of unsynced batches held before, in the order of writing; and how many of them belong to each batch.
+    /// The undo log: the previous values of unsynced changes in write order, and the number of changes in each batch.
     undo: VecDeque<(Cf, Bytes, Option<Bytes>)>,
     undo_sizes: VecDeque<usize>,
     fault: Option<Fault>,
@@ -291,7 +291,7 @@ impl State {
 
 type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
-/// Bounds of `[start, end)`, where an empty end means none; `None` when nothing lies between.
+/// Returns the bounds of `[start, end)`, or `None` if it is empty. An empty `end` is unbounded.
 fn bounds<'a>(start: &'a [u8], end: &'a [u8]) -> Option<Bounds<'a>> {
     if end.is_empty() {
         Some((Bound::Included(start), Bound::Unbounded))
@@ -392,7 +392,7 @@ impl Engine for MemEngine {
     }
 }
 
-/// A registered reader at a number; shared by a snapshot and its cursors.
+/// A registered reader at a sequence number, shared by a snapshot and its cursors.
 struct View {
     state: Arc<Mutex<State>>,
     seq: u64,
@@ -401,7 +401,7 @@ struct View {
 impl Drop for View {
     fn drop(&mut self) {
         let mut state = self.state.lock();
-        // After a crash the state is another one that never heard of this view.
+        // A crash replaces the state, and the new one does not have this view.
         let Some(count) = state.live.get_mut(&self.seq) else { return };
         *count -= 1;
         if *count == 0 {
@@ -439,7 +439,7 @@ enum Place {
     Past,
 }
 
-/// Remembers only the key it stands on: every move is one look-up, so no lock is held between moves.
+/// A cursor that stores only its current key. Every move is one lookup, so it holds no lock between moves.
 struct MemCursor {
     view: Arc<View>,
     cf: Cf,
@@ -564,8 +564,8 @@ mod tests {
             put(&engine, "a", "3");
             assert_eq!(engine.unsynced(), 3);
             let after = engine.crash(keep);
-            let wanted = [Some("0"), Some("1"), None, Some("3"), Some("3")][keep];
-            assert_eq!(get(&after, "a"), wanted.map(Bytes::from), "kept {keep}");
+            let expected = [Some("0"), Some("1"), None, Some("3"), Some("3")][keep];
+            assert_eq!(get(&after, "a"), expected.map(Bytes::from), "kept {keep}");
             assert_eq!(after.get(Cf::Local, b"l").unwrap().is_some(), keep >= 2, "kept {keep}");
             assert_eq!(after.unsynced(), 0);
             assert!(matches!(engine.get(Cf::Default, b"a"), Err(Error::Poisoned)));

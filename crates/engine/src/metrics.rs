@@ -5,7 +5,6 @@ use std::sync::LazyLock;
 use base::metrics::{counter, counters, gauge, latency};
 use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge};
 
-/// One sync of the log, for all callers that wait for it.
 pub static SYNC_SECONDS: LazyLock<Histogram> = LazyLock::new(|| {
     latency(
         "ferrite_engine_sync_seconds",
@@ -13,7 +12,6 @@ pub static SYNC_SECONDS: LazyLock<Histogram> = LazyLock::new(|| {
     )
 });
 
-/// Bytes of keys and values written.
 pub static WRITE_BYTES: LazyLock<IntCounter> = LazyLock::new(|| {
     counter(
         "ferrite_engine_write_bytes_total",
@@ -24,7 +22,6 @@ pub static WRITE_BYTES: LazyLock<IntCounter> = LazyLock::new(|| {
 pub static WRITE_BATCHES: LazyLock<IntCounter> =
     LazyLock::new(|| counter("ferrite_engine_write_batches_total", "Batches written to the engine"));
 
-/// How long a writer waited for room.
 pub static STALL_SECONDS: LazyLock<Histogram> = LazyLock::new(|| {
     latency(
         "ferrite_engine_stall_seconds",
@@ -42,7 +39,6 @@ pub fn begin_stall() -> prometheus::HistogramTimer {
     STALL_SECONDS.start_timer()
 }
 
-/// Memtables that became tables.
 pub static FLUSH_SECONDS: LazyLock<Histogram> =
     LazyLock::new(|| latency("ferrite_engine_flush_seconds", "Duration of memtable flushes"));
 
@@ -66,7 +62,6 @@ pub static CORRUPT_BLOCKS: LazyLock<IntCounter> =
 pub static SCRUBBED_BYTES: LazyLock<IntCounter> =
     LazyLock::new(|| counter("ferrite_engine_scrubbed_bytes_total", "Bytes of SSTs verified by the scrub"));
 
-/// 1 once the engine takes no more writes.
 pub static POISONED: LazyLock<IntGauge> = LazyLock::new(|| {
     gauge(
         "ferrite_engine_poisoned",
@@ -74,6 +69,5 @@ pub static POISONED: LazyLock<IntGauge> = LazyLock::new(|| {
     )
 });
 
-/// Bytes of batches that are not in tables yet.
 pub static MEMTABLE_BYTES: LazyLock<IntGauge> =
     LazyLock::new(|| gauge("ferrite_engine_memtable_bytes", "Bytes of writes buffered in memtables"));

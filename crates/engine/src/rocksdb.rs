@@ -1,11 +1,13 @@
-//! [`RocksEngine`]: RocksDB behind the same door, for those who want it (cargo feature `rocksdb`).
+//! [`RocksEngine`], an optional engine on RocksDB (Cargo feature `rocksdb`).
 //!
-//! Column families are RocksDB's own. Its log is written without syncing and synced on demand, where it shares one sync among
-//! callers itself. A crash leaves a prefix over all families: before a family's memtable becomes a table, RocksDB syncs the
-//! closed logs whenever there is more than one family, and it recovers to a point in time, refusing tables that are ahead of it.
-//! Unlike the default engine it cannot tell a damaged middle of the log from a lost tail; both end the recovery there.
+//! It uses RocksDB's column families. The WAL is synced only on demand, and RocksDB shares a sync among concurrent callers.
 //!
-//! What a compaction filter drops is gone from RocksDB's snapshots too, so each of ours holds later filters back while it lives.
+//! A crash leaves a prefix of the batches across all column families. With more than one column family, RocksDB syncs the closed
+//! WAL files before a flush. It recovers to a point in time, and rejects SSTs that are ahead of it. Unlike the default engine, it
+//! cannot distinguish corruption in the middle of the WAL from a lost tail. Both end the recovery.
+//!
+//! A compaction filter also removes pairs from RocksDB's snapshots, so each of our snapshots delays later filters until it is
+//! dropped.
 
 use std::ffi::CStr;
 use std::path::{Path, PathBuf};
@@ -26,21 +28,22 @@ use crate::{Ascending, Batch, Cf, Compression, Cursor, Engine, EngineConfig, Err
 
 /// An ingestion writes files of about this size.
 const INGEST_FILE_BYTES: usize = 64 << 20;
-/// What their names begin with, until RocksDB has given them its own.
+/// The name prefix of those files until RocksDB has ingested them.
 const INGEST_PREFIX: &str = "ingest-";
 
-/// Memtables' worth of log, beyond which families that hardly fill are flushed too: a start replays it all.
+/// The WAL's size limit, in memtables. Above it, rarely written column families are flushed too, because a start replays the
+/// whole WAL.
 const LOG_MEMTABLES: u64 = 4;
 
-/// A range of fewer keys is deleted key by key: each tombstone of a range slows the reads of its family until it is compacted away.
+/// A range with fewer keys is deleted key by key, because each range tombstone slows reads until it is compacted.
 const RANGE_KEYS_MIN: usize = 256;
 
 /// RocksDB as an engine.
 pub struct RocksEngine {
     core: Arc<Core>,
-    /// Of the tables that ingestions write.
+    /// The options for ingested SSTs.
     options: Options,
-    /// Names their files.
+    /// The counter for their file names.
     ingestions: AtomicU64,
 }
 
@@ -52,14 +55,14 @@ struct Core {
 }
 
 impl RocksEngine {
-    /// Opens the engine in `dir`, creating both when there are none.
+    /// Opens or creates the engine in `dir`.
     pub fn open(dir: &Path, config: &EngineConfig) -> Result<RocksEngine> {
         std::fs::create_dir_all(dir).map_err(|e| Error::from_io("create directory", dir, e))?;
         let options = options(config);
         let filters: Arc<Filters> = Arc::default();
         let families = Cf::ALL.map(|cf| {
             let mut options = options.clone();
-            options.set_compaction_filter_factory(OfFamily(filters.clone(), cf));
+            options.set_compaction_filter_factory(FilterFactory(filters.clone(), cf));
             ColumnFamilyDescriptor::new(cf.name(), options)
         });
         let db = DB::open_cf_descriptors(&options, dir, families).map_err(|e| error("open", dir, e))?;
@@ -78,7 +81,7 @@ impl RocksEngine {
     }
 }
 
-/// What a crash left may be a second name of a table that is in use: to write a new file under it would destroy that.
+/// Deletes leftover ingestion files. One may be a hard link to a live SST, which reusing the name would overwrite.
 fn remove_ingestions(dir: &Path) -> std::io::Result<()> {
     for file in std::fs::read_dir(dir)? {
         let file = file?;
@@ -93,8 +96,9 @@ fn options(config: &EngineConfig) -> Options {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(&Cache::new_lru_cache(config.cache_size.as_usize()));
     table.set_bloom_filter(10.0, false);
-    // No room is taken ahead, which a disk that is nearly full needs for others. A log tells how the one before it ended, so that a recovery stops
-    // at a lost end of that one too. The crate has no calls for these, and this one forgets what was set before it.
+    // Disable preallocation, which wastes space on a nearly full disk. Track the WAL files, so that recovery also stops at the
+    // lost tail of an earlier file. The crate has no setters for these options, and this call resets all others, so it comes
+    // first.
     let options = Options::default().get_options_from_string("allow_fallocate=false;track_and_verify_wals=true");
     let mut options = options.expect("RocksDB knows both since version 9.11");
     options.set_max_total_wal_size(LOG_MEMTABLES * config.memtable_size.0);
@@ -111,14 +115,14 @@ fn options(config: &EngineConfig) -> Options {
     options
 }
 
-/// [`Filters`] as RocksDB wants them.
-struct OfFamily(Arc<Filters>, Cf);
+/// Adapts [`Filters`] to RocksDB's filter factory.
+struct FilterFactory(Arc<Filters>, Cf);
 
-impl CompactionFilterFactory for OfFamily {
-    type Filter = OfCompaction;
+impl CompactionFilterFactory for FilterFactory {
+    type Filter = FilterAdapter;
 
-    fn create(&mut self, _: CompactionFilterContext) -> OfCompaction {
-        OfCompaction(self.0.begin(self.1))
+    fn create(&mut self, _: CompactionFilterContext) -> FilterAdapter {
+        FilterAdapter(self.0.begin(self.1))
     }
 
     fn name(&self) -> &CStr {
@@ -126,9 +130,9 @@ impl CompactionFilterFactory for OfFamily {
     }
 }
 
-struct OfCompaction(Pass);
+struct FilterAdapter(Pass);
 
-impl CompactionFilter for OfCompaction {
+impl CompactionFilter for FilterAdapter {
     fn filter(&mut self, _level: u32, key: &[u8], value: &[u8]) -> Decision {
         if (self.0)(key, value) {
             Decision::Remove
@@ -142,7 +146,7 @@ impl CompactionFilter for OfCompaction {
     }
 }
 
-/// RocksDB tells the kind of an error coarsely, and the rest in words.
+/// Converts a RocksDB error. Its kinds are coarse, so some cases must be matched by their text.
 fn error(act: &'static str, dir: &Path, error: rocksdb::Error) -> Error {
     let kind = error.kind();
     let message = error.into_string();
@@ -192,7 +196,7 @@ impl Core {
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
 
-    /// `end`, or for a range without one the key behind the family's last; empty if it has none.
+    /// Returns `end`, or the successor of the last key if `end` is unbounded. The result is empty for an empty column family.
     fn end_of(&self, cf: Cf, end: &[u8]) -> Result<Vec<u8>> {
         if !end.is_empty() {
             return Ok(end.to_vec());
@@ -203,7 +207,8 @@ impl Core {
         Ok(iterator.key().map_or_else(Vec::new, |last| [last, b"\0"].concat()))
     }
 
-    /// Of the pairs in `[start, end)` that are in no table yet. They are walked over, as the crate does not pass on RocksDB's estimate.
+    /// Returns the size of the unflushed pairs in `[start, end)`. It scans them, because the crate does not expose RocksDB's
+    /// estimate.
     fn bytes_in_memory(&self, cf: Cf, start: &[u8], end: &[u8]) -> u64 {
         let mut options = ReadOptions::default();
         options.set_read_tier(ReadTier::Memtable);
@@ -343,7 +348,7 @@ impl Engine for RocksEngine {
     }
 }
 
-/// A snapshot of RocksDB with the database that it points into. Fields are dropped in order: the snapshot first.
+/// A RocksDB snapshot and the database that it borrows. The field order drops the snapshot first.
 struct Pinned {
     snapshot: SnapshotWithThreadMode<'static, DB>,
     core: Arc<Core>,
@@ -354,8 +359,8 @@ impl Pinned {
     fn new(core: &Arc<Core>) -> Pinned {
         let filters = core.filters.hold();
         let snapshot = core.db.snapshot();
-        // SAFETY: the snapshot borrows `core.db`, which stays where it is inside its `Arc` for as long as `Pinned` holds that, and
-        // `Pinned` drops the snapshot before it lets go of it.
+        // SAFETY: the snapshot borrows `core.db`, which does not move while `Pinned` holds its `Arc`. `Pinned` drops the snapshot
+        // before the `Arc`.
         #[allow(unsafe_code)]
         let snapshot =
             unsafe { std::mem::transmute::<SnapshotWithThreadMode<'_, DB>, SnapshotWithThreadMode<'static, DB>>(snapshot) };
@@ -384,7 +389,7 @@ impl Snapshot for RocksSnapshot {
         let mut options = self.0.read_options();
         options.set_iterate_lower_bound(start);
         if !end.is_empty() {
-            // RocksDB wants an upper bound at or behind the lower.
+            // RocksDB requires that the upper bound is not below the lower one.
             options.set_iterate_upper_bound(end.max(start));
         }
         let core = &self.0.core;
@@ -407,7 +412,7 @@ enum At {
     Past,
 }
 
-/// Fields are dropped in order: the iterator before what it points into.
+/// The field order drops the iterator before the snapshot that it borrows.
 struct RocksCursor {
     iterator: DBRawIterator<'static>,
     pinned: Arc<Pinned>,
@@ -415,7 +420,7 @@ struct RocksCursor {
 }
 
 impl RocksCursor {
-    fn stand(&mut self) -> Result<Option<(Bytes, Bytes)>> {
+    fn current(&mut self) -> Result<Option<(Bytes, Bytes)>> {
         let pair = self
             .iterator
             .item()
@@ -431,12 +436,12 @@ impl RocksCursor {
 impl Cursor for RocksCursor {
     fn seek(&mut self, key: &[u8]) -> Result<Option<(Bytes, Bytes)>> {
         self.iterator.seek(key);
-        self.stand()
+        self.current()
     }
 
     fn seek_for_prev(&mut self, key: &[u8]) -> Result<Option<(Bytes, Bytes)>> {
         self.iterator.seek_for_prev(key);
-        self.stand()
+        self.current()
     }
 
     fn next(&mut self) -> Result<Option<(Bytes, Bytes)>> {
@@ -445,7 +450,7 @@ impl Cursor for RocksCursor {
             At::Pair => self.iterator.next(),
             At::Past => return Ok(None),
         }
-        self.stand()
+        self.current()
     }
 
     fn prev(&mut self) -> Result<Option<(Bytes, Bytes)>> {
@@ -454,6 +459,6 @@ impl Cursor for RocksCursor {
             At::Pair => self.iterator.prev(),
             At::Past => return Ok(None),
         }
-        self.stand()
+        self.current()
     }
 }

@@ -1,4 +1,4 @@
-//! What every engine behind the door must do. One suite, run by each.
+//! The conformance suite, which runs on every engine.
 
 mod common;
 
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use common::{Home, Kind, Model, assert_same, contents, walk};
+use common::{Fixture, Kind, Model, assert_same, contents, walk};
 use engine::{Batch, Cf, Engine, Error, KEY_BYTES_MAX, Snapshot};
 use proptest::prelude::*;
 
@@ -20,25 +20,25 @@ macro_rules! suite {
 }
 
 suite! {
-    batch_is_whole_and_later_changes_win
+    batch_is_atomic_and_later_changes_win
     snapshot_keeps_its_view
     gets_that_are_repeated_follow_the_changes
     cursor_moves_both_ways_within_bounds
     cursor_is_reused_for_many_seeks
     delete_range_spares_neighbours
-    borders_may_be_longer_than_keys
+    bounds_may_be_longer_than_keys
     ingest_few_and_many
-    ingest_refuses_disorder
+    ingest_rejects_unsorted_keys
     sizes_are_about_right
-    compactions_drop_what_the_filter_tells
+    compactions_apply_the_filter
     compact_range_applies_the_filter_and_keeps_live_pairs
     a_filter_spares_snapshots_that_are_older
-    empty_and_long_keys_are_refused
-    what_is_put_and_deleted_again_hides_older_values
+    empty_and_long_keys_are_rejected
+    put_then_delete_hides_older_values
     reopen_keeps_everything
     readers_see_batches_whole
     syncs_from_many_threads
-    like_a_model
+    random_operations_match_a_model
 }
 
 fn put(engine: &Arc<dyn Engine>, cf: Cf, key: &str, value: &str) {
@@ -66,9 +66,9 @@ fn key_of(pair: engine::Result<Option<(Bytes, Bytes)>>) -> Option<String> {
     pair.unwrap().map(|(key, _)| String::from_utf8(key.to_vec()).unwrap())
 }
 
-fn batch_is_whole_and_later_changes_win(kind: Kind) {
-    let home = Home::new(kind);
-    let engine = home.engine();
+fn batch_is_atomic_and_later_changes_win(kind: Kind) {
+    let fixture = Fixture::new(kind);
+    let engine = fixture.engine();
     put(engine, Cf::Lock, "gone", "x");
     let mut batch = Batch::new();
     batch.put(Cf::Default, "a", "first");
@@ -108,8 +108,8 @@ fn churn(engine: &Arc<dyn Engine>, value: &str) {
 }
 
 fn snapshot_keeps_its_view(kind: Kind) {
-    let home = Home::new(kind);
-    let engine = home.engine();
+    let fixture = Fixture::new(kind);
+    let engine = fixture.engine();
     churn(engine, "one");
     put(engine, Cf::Local, "l", "one");
     let first = engine.snapshot();
@@ -143,8 +143,8 @@ fn snapshot_keeps_its_view(kind: Kind) {
 }
 
 fn gets_that_are_repeated_follow_the_changes(kind: Kind) {
-    let home = Home::new(kind);
-    let engine = home.engine();
+    let fixture = Fixture::new(kind);
+    let engine = fixture.engine();
     let mut views = Vec::new();
     for value in ["one", "two", "three"] {
         put(engine, Cf::Default, "a", value);
@@ -160,8 +160,8 @@ fn gets_that_are_repeated_follow_the_changes(kind: Kind) {
 }
 
 fn cursor_moves_both_ways_within_bounds(kind: Kind) {
-    let home = Home::new(kind);
-    let engine = home.engine();
+    let fixture = Fixture::new(kind);
+    let engine = fixture.engine();
     for key in ["a", "b", "bb", "c", "d", "e"] {
         put(engine, Cf::Default, key, key);
     }
@@ -210,8 +210,8 @@ fn cursor_moves_both_ways_within_bounds(kind: Kind) {
 }
 
 fn cursor_is_reused_for_many_seeks(kind: Kind) {
-    let home = Home::new(kind);
-    let engine = home.engine();
+    let fixture = Fixture::new(kind);
+    let engine = fixture.engine();
     churn(engine, "v");
     let snapshot = engine.snapshot();
     let mut cursor = snapshot.cursor(Cf::Default, b"", b"").unwrap();
@@ -229,26 +229,26 @@ fn cursor_is_reused_for_many_seeks(kind: Kind) {
     }
 }
 
-fn borders_may_be_longer_than_keys(kind: Kind) {
-    let home = Home::new(kind);
-    let engine = home.engine();
+fn bounds_may_be_longer_than_keys(kind: Kind) {
+    let fixture = Fixture::new(kind);
+    let engine = fixture.engine();
     let longest = "k".repeat(KEY_BYTES_MAX);
     for key in ["a", "k", &longest, "l"] {
         put(engine, Cf::Default, key, "1");
     }
-    let border = longest.clone() + &"k".repeat(9000);
+    let long_bound = longest.clone() + &"k".repeat(9000);
     let snapshot = engine.snapshot();
-    assert_eq!(keys(&*snapshot, Cf::Default, &border, ""), ["l"]);
-    assert_eq!(keys(&*snapshot, Cf::Default, "", &border), ["a", "k", &longest]);
-    assert!(keys(&*snapshot, Cf::Default, &border, &format!("{border}k")).is_empty());
-    engine.approximate_size(Cf::Default, border.as_bytes(), b"").unwrap();
-    engine.delete_range(Cf::Default, b"k", border.as_bytes()).unwrap();
+    assert_eq!(keys(&*snapshot, Cf::Default, &long_bound, ""), ["l"]);
+    assert_eq!(keys(&*snapshot, Cf::Default, "", &long_bound), ["a", "k", &longest]);
+    assert!(keys(&*snapshot, Cf::Default, &long_bound, &format!("{long_bound}k")).is_empty());
+    engine.approximate_size(Cf::Default, long_bound.as_bytes(), b"").unwrap();
+    engine.delete_range(Cf::Default, b"k", long_bound.as_bytes()).unwrap();
     assert_eq!(keys(&*engine.snapshot(), Cf::Default, "", ""), ["a", "l"]);
 }
 
 fn delete_range_spares_neighbours(kind: Kind) {
-    let mut home = Home::new(kind);
-    let engine = home.engine();
+    let mut fixture = Fixture::new(kind);
+    let engine = fixture.engine();
     for number in 0..3000 {
         put(engine, Cf::Default, &format!("k{number:04}"), &"x".repeat(100));
     }
@@ -263,14 +263,14 @@ fn delete_range_spares_neighbours(kind: Kind) {
     assert_eq!(get(engine, Cf::Default, "k1500").as_deref(), Some("again"));
     assert_eq!(get(engine, Cf::Lock, "k1500").as_deref(), Some("other family"));
     engine.delete_range(Cf::Default, b"k2000", b"").unwrap();
-    home.reopen();
-    let left = keys(&*home.engine().snapshot(), Cf::Default, "", "");
+    fixture.reopen();
+    let left = keys(&*fixture.engine().snapshot(), Cf::Default, "", "");
     assert_eq!(left.len(), 1001);
 }
 
 fn ingest_few_and_many(kind: Kind) {
-    let mut home = Home::new(kind);
-    let engine = home.engine();
+    let mut fixture = Fixture::new(kind);
+    let engine = fixture.engine();
     put(engine, Cf::Default, "k00005", "old");
     put(engine, Cf::Default, "other", "kept");
     let before = engine.snapshot();
@@ -289,23 +289,23 @@ fn ingest_few_and_many(kind: Kind) {
     );
     assert_eq!(keys(&*before, Cf::Default, "", ""), ["k00005", "other"]);
     drop(before);
-    home.engine().sync().unwrap();
+    fixture.engine().sync().unwrap();
     for again in 0..2 {
-        let engine = home.engine();
+        let engine = fixture.engine();
         let found = contents(&*engine.snapshot(), Cf::Default);
         assert_eq!(found.len(), 20_001, "opened {again} times more");
         assert!(get(engine, Cf::Default, "k00006").unwrap().starts_with("many"));
         assert_eq!(get(engine, Cf::Default, "k00007").as_deref(), Some("newest"));
         assert_eq!(get(engine, Cf::Default, "other").as_deref(), Some("kept"));
-        home.reopen();
+        fixture.reopen();
     }
 }
 
-fn ingest_refuses_disorder(kind: Kind) {
+fn ingest_rejects_unsorted_keys(kind: Kind) {
     for first in ["b", "a"] {
-        let home = Home::new(kind);
+        let fixture = Fixture::new(kind);
         let pairs = [(Bytes::from(first), Bytes::new()), (Bytes::from("a"), Bytes::new())];
-        let engine = home.engine().clone();
+        let engine = fixture.engine().clone();
         let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(move || {
             engine.ingest(Cf::Default, &mut pairs.into_iter())
         }));
@@ -314,8 +314,8 @@ fn ingest_refuses_disorder(kind: Kind) {
 }
 
 fn sizes_are_about_right(kind: Kind) {
-    let home = Home::new(kind);
-    let engine = home.engine();
+    let fixture = Fixture::new(kind);
+    let engine = fixture.engine();
     let mut random = 1u64;
     let mut noise = || {
         let bytes = (0..1000).map(|_| {
@@ -375,9 +375,9 @@ fn sizes_are_about_right(kind: Kind) {
     }
 }
 
-fn empty_and_long_keys_are_refused(kind: Kind) {
-    let home = Home::new(kind);
-    let engine = home.engine();
+fn empty_and_long_keys_are_rejected(kind: Kind) {
+    let fixture = Fixture::new(kind);
+    let engine = fixture.engine();
     let mut batch = Batch::new();
     batch.put(Cf::Default, vec![b'k'; KEY_BYTES_MAX], "fits");
     engine.write(batch).unwrap();
@@ -399,7 +399,7 @@ fn empty_and_long_keys_are_refused(kind: Kind) {
 }
 
 fn reopen_keeps_everything(kind: Kind) {
-    let mut home = Home::new(kind);
+    let mut fixture = Fixture::new(kind);
     let mut model = Model::default();
     for round in 0..6u32 {
         for number in 0..200u32 {
@@ -415,23 +415,23 @@ fn reopen_keeps_everything(kind: Kind) {
                     batch.put(cf, key, value);
                 }
             }
-            home.engine().write(batch).unwrap();
+            fixture.engine().write(batch).unwrap();
         }
         if round.is_multiple_of(2) {
-            home.engine().sync().unwrap();
+            fixture.engine().sync().unwrap();
         }
-        home.reopen();
-        assert_same(&*home.engine().snapshot(), &model, &format!("round {round}"));
+        fixture.reopen();
+        assert_same(&*fixture.engine().snapshot(), &model, &format!("round {round}"));
     }
 }
 
 fn readers_see_batches_whole(kind: Kind) {
-    let home = Home::new(kind);
+    let fixture = Fixture::new(kind);
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
-                let engine = home.engine();
+                let engine = fixture.engine();
                 let number = |value: Option<Bytes>| value.map_or(0, |v| u64::from_be_bytes(v[..8].try_into().unwrap()));
                 let mut newest = 0;
                 while !done.load(Ordering::Relaxed) {
@@ -447,7 +447,7 @@ fn readers_see_batches_whole(kind: Kind) {
                 }
             });
         }
-        let engine = home.engine();
+        let engine = fixture.engine();
         for n in 1..=6000u64 {
             let mut batch = Batch::new();
             for cf in Cf::ALL {
@@ -461,11 +461,11 @@ fn readers_see_batches_whole(kind: Kind) {
 }
 
 fn syncs_from_many_threads(kind: Kind) {
-    let mut home = Home::new(kind);
+    let mut fixture = Fixture::new(kind);
     let synced = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for thread in 0..8 {
-            let (engine, synced) = (home.engine(), &synced);
+            let (engine, synced) = (fixture.engine(), &synced);
             scope.spawn(move || {
                 for number in 0..20 {
                     put(engine, Cf::Default, &format!("{thread}-{number}"), "v");
@@ -476,8 +476,8 @@ fn syncs_from_many_threads(kind: Kind) {
         }
     });
     assert_eq!(synced.into_inner(), 160);
-    home.reopen();
-    assert_eq!(contents(&*home.engine().snapshot(), Cf::Default).len(), 160);
+    fixture.reopen();
+    assert_eq!(contents(&*fixture.engine().snapshot(), Cf::Default).len(), 160);
 }
 
 #[derive(Clone, Debug)]
@@ -533,7 +533,7 @@ fn in_range(key: &[u8], start: &str, end: &str) -> bool {
     key >= start.as_bytes() && (end.is_empty() || key < end.as_bytes())
 }
 
-/// Where a walk over `pairs` stands: before the first, on one, or past an end.
+/// Applies `moves` to a model cursor over `pairs`, and returns each result.
 fn walk_model(pairs: &[(Vec<u8>, Vec<u8>)], moves: &[Move]) -> Vec<Option<(Bytes, Bytes)>> {
     let mut at: Option<Option<usize>> = None;
     let mut found = Vec::new();
@@ -589,11 +589,11 @@ fn run_walk(snapshot: &dyn Snapshot, model: &Model, cf: usize, start: &str, end:
 }
 
 fn run_acts(kind: Kind, acts: &[Act]) {
-    let mut home = Home::new(kind);
+    let mut fixture = Fixture::new(kind);
     let mut model = Model::default();
     let mut snapshots: Vec<(Arc<dyn Snapshot>, Model)> = Vec::new();
     for act in acts {
-        let engine = home.engine();
+        let engine = fixture.engine();
         match act {
             Act::Write(changes) => {
                 let mut batch = Batch::new();
@@ -625,8 +625,8 @@ fn run_acts(kind: Kind, acts: &[Act]) {
             Act::Sync => engine.sync().unwrap(),
             Act::Reopen => {
                 snapshots.clear();
-                home.reopen();
-                assert_same(&*home.engine().snapshot(), &model, "reopened");
+                fixture.reopen();
+                assert_same(&*fixture.engine().snapshot(), &model, "reopened");
             }
             Act::Walk(cf, start, end, moves) => {
                 run_walk(&*engine.snapshot(), &model, *cf, start, end, moves);
@@ -636,18 +636,18 @@ fn run_acts(kind: Kind, acts: &[Act]) {
             }
         }
     }
-    assert_same(&*home.engine().snapshot(), &model, "at the end");
+    assert_same(&*fixture.engine().snapshot(), &model, "at the end");
     for (snapshot, model) in &snapshots {
         assert_same(&**snapshot, model, "in a snapshot");
     }
     for cf in Cf::ALL {
         for (key, value) in &model[cf as usize] {
-            assert_eq!(home.engine().get(cf, key).unwrap().as_deref(), Some(value.as_slice()));
+            assert_eq!(fixture.engine().get(cf, key).unwrap().as_deref(), Some(value.as_slice()));
         }
     }
 }
 
-/// Pairs whose key ends in `0`, in tables of their own and over older values.
+/// Writes garbage under keys that end in `0`, in newer SSTs than those keys' older values.
 fn write_garbage(engine: &Arc<dyn Engine>) {
     for value in ["older", "garbage"] {
         for n in 0..200 {
@@ -659,7 +659,7 @@ fn write_garbage(engine: &Arc<dyn Engine>) {
     }
 }
 
-/// More than a memtable holds, all over the keys.
+/// Writes more than one memtable of data across the key range.
 fn write_between(engine: &Arc<dyn Engine>) {
     for n in 0..200 {
         for cf in [Cf::Write, Cf::Default] {
@@ -684,77 +684,80 @@ fn count_ending_in(snapshot: &dyn Snapshot, cf: Cf, digit: char) -> usize {
     keys(snapshot, cf, "", "").iter().filter(|key| key.ends_with(digit)).count()
 }
 
-fn write_until_garbage_is_gone(home: &Home) -> bool {
+fn write_until_garbage_is_gone(fixture: &Fixture) -> bool {
     (0..500).any(|_| {
-        write_between(home.engine());
-        home.let_compact(Cf::Write);
-        count_ending_in(&*home.engine().snapshot(), Cf::Write, '0') == 0
+        write_between(fixture.engine());
+        fixture.let_compact(Cf::Write);
+        count_ending_in(&*fixture.engine().snapshot(), Cf::Write, '0') == 0
     })
 }
 
-fn compactions_drop_what_the_filter_tells(kind: Kind) {
-    let mut home = Home::new(kind);
-    write_garbage(home.engine());
+fn compactions_apply_the_filter(kind: Kind) {
+    let mut fixture = Fixture::new(kind);
+    write_garbage(fixture.engine());
     let is_disordered = Arc::new(AtomicBool::new(false));
-    home.engine().set_filter(Cf::Write, garbage_filter(is_disordered.clone()));
-    assert!(write_until_garbage_is_gone(&home), "garbage stays, or older values came back");
+    fixture.engine().set_filter(Cf::Write, garbage_filter(is_disordered.clone()));
+    assert!(
+        write_until_garbage_is_gone(&fixture),
+        "garbage stays, or older values came back"
+    );
     assert!(!is_disordered.load(Ordering::Relaxed));
-    home.engine().sync().unwrap();
-    home.reopen();
-    let snapshot = home.engine().snapshot();
+    fixture.engine().sync().unwrap();
+    fixture.reopen();
+    let snapshot = fixture.engine().snapshot();
     let counts = |cf| ['0', '1'].map(|digit| count_ending_in(&*snapshot, cf, digit));
     assert_eq!((counts(Cf::Write), counts(Cf::Default)), ([0, 200], [200, 200]));
 }
 
 fn compact_range_applies_the_filter_and_keeps_live_pairs(kind: Kind) {
-    let home = Home::new(kind);
-    write_garbage(home.engine());
-    home.engine().set_filter(Cf::Write, garbage_filter(Arc::default()));
-    home.engine().compact_range(Cf::Write, b"", b"").unwrap();
-    let snapshot = home.engine().snapshot();
+    let fixture = Fixture::new(kind);
+    write_garbage(fixture.engine());
+    fixture.engine().set_filter(Cf::Write, garbage_filter(Arc::default()));
+    fixture.engine().compact_range(Cf::Write, b"", b"").unwrap();
+    let snapshot = fixture.engine().snapshot();
     let count = |digit| count_ending_in(&*snapshot, Cf::Write, digit);
     assert_eq!((count('0'), count('1')), (0, 200));
 }
 
-/// As locks are. Such changes need not reach the tables, unless these have the key.
-fn what_is_put_and_deleted_again_hides_older_values(kind: Kind) {
-    let mut home = Home::new(kind);
-    // Each is beyond what the memtables may hold while others are flushed.
+/// Locks follow this pattern. The flush may omit the tombstone only if no SST has the key.
+fn put_then_delete_hides_older_values(kind: Kind) {
+    let mut fixture = Fixture::new(kind);
+    // Writes more than the memtables can hold during a flush.
     let flush = |engine| (0..3).for_each(|_| write_between(engine));
-    put(home.engine(), Cf::Lock, "stored", "old");
-    flush(home.engine());
-    let before = home.engine().snapshot();
+    put(fixture.engine(), Cf::Lock, "stored", "old");
+    flush(fixture.engine());
+    let before = fixture.engine().snapshot();
     let mut batch = Batch::new();
     for key in ["stored", "new"] {
         batch.put(Cf::Lock, key, "short-lived");
         batch.delete(Cf::Lock, key);
     }
-    home.engine().write(batch).unwrap();
-    flush(home.engine());
+    fixture.engine().write(batch).unwrap();
+    flush(fixture.engine());
     assert_eq!(keys(&*before, Cf::Lock, "", ""), ["stored"]);
-    assert!(contents(&*home.engine().snapshot(), Cf::Lock).is_empty());
+    assert!(contents(&*fixture.engine().snapshot(), Cf::Lock).is_empty());
     drop(before);
-    home.engine().sync().unwrap();
-    home.reopen();
-    assert!(contents(&*home.engine().snapshot(), Cf::Lock).is_empty());
+    fixture.engine().sync().unwrap();
+    fixture.reopen();
+    assert!(contents(&*fixture.engine().snapshot(), Cf::Lock).is_empty());
 }
 
 fn a_filter_spares_snapshots_that_are_older(kind: Kind) {
-    let home = Home::new(kind);
-    write_garbage(home.engine());
-    let older = home.engine().snapshot();
-    home.engine().set_filter(Cf::Write, garbage_filter(Arc::default()));
+    let fixture = Fixture::new(kind);
+    write_garbage(fixture.engine());
+    let older = fixture.engine().snapshot();
+    fixture.engine().set_filter(Cf::Write, garbage_filter(Arc::default()));
     for _ in 0..30 {
-        write_between(home.engine());
-        home.let_compact(Cf::Write);
+        write_between(fixture.engine());
+        fixture.let_compact(Cf::Write);
     }
     let kept = contents(&*older, Cf::Write);
     assert_eq!(kept.values().filter(|value| *value == b"garbage").count(), 200);
     drop(older);
-    assert!(write_until_garbage_is_gone(&home));
+    assert!(write_until_garbage_is_gone(&fixture));
 }
 
-fn like_a_model(kind: Kind) {
+fn random_operations_match_a_model(kind: Kind) {
     let cases = if kind == Kind::Memory { 256 } else { 24 };
     let config = ProptestConfig {
         cases,

@@ -1,7 +1,7 @@
-//! Kills a process that writes, at random moments, and looks at what it left: exactly a prefix of its batches, and at least
-//! what its last answered sync covers.
+//! Kills a writing process at random moments. The directory must then hold a prefix of its batches that includes the last
+//! completed sync.
 //!
-//! The writer is this test binary itself, started with `FERRITE_CRASH_DIR` set. `FERRITE_CRASH_ROUNDS` asks for more rounds.
+//! The writer is this test binary, started with `FERRITE_CRASH_DIR` set. `FERRITE_CRASH_ROUNDS` sets the number of rounds.
 
 mod common;
 mod writer;
@@ -43,7 +43,7 @@ fn kill_leaves_a_prefix_in_rocksdb() {
 
 fn must_leave_a_prefix(kind: Kind) {
     let dir = tempfile::tempdir().unwrap();
-    // Whoever opens it from here on finds out which engine it is.
+    // Later opens detect the engine kind from the directory.
     drop(engine::open(dir.path(), &EngineConfig { kind, ..small() }).unwrap());
     let mut random = StdRng::seed_from_u64(7);
     let mut held = 0;

@@ -1,5 +1,5 @@
-//! Damage on disk: flipped bits in each kind of file, cut and missing files. Each must end in an error, or in a state that was
-//! true once and holds everything that nothing contradicts; never in a panic or a wrong answer.
+//! Bit flips in each kind of file, and truncated or missing files. Each must cause an error, or leave a valid earlier state if
+//! the loss is undetectable. None may cause a panic or a wrong result.
 
 mod common;
 mod writer;
@@ -55,7 +55,7 @@ fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to.join("log")).unwrap();
 }
 
-/// Opens and reads everything. `Ok` gives how many batches are there; anything but a prefix of true values panics.
+/// Opens the engine, reads everything and returns the number of batches. Panics unless they are a correct prefix.
 fn read_all(dir: &Path) -> engine::Result<u32> {
     let engine = FjallEngine::open(dir, &small())?;
     let snapshot = engine.snapshot();
@@ -78,7 +78,7 @@ fn read_all(dir: &Path) -> engine::Result<u32> {
     Ok(*counts.first_key_value().unwrap().0)
 }
 
-fn told(error: &Error) -> bool {
+fn is_corruption_error(error: &Error) -> bool {
     matches!(error, Error::Corrupt { .. } | Error::Format { .. })
 }
 
@@ -96,7 +96,7 @@ fn flipped_bits() {
             let dir = tempfile::tempdir().unwrap();
             copy(whole.path(), dir.path());
             let mut bytes = fs::read(&file).unwrap();
-            // Half of the flips at the end, where trailers stand.
+            // Half of the flips hit the trailer at the end of the file.
             let at = if random.random() {
                 random.random_range(0..len)
             } else {
@@ -113,25 +113,30 @@ fn flipped_bits() {
                 .to_owned();
             let seen = kinds.entry(kind).or_default();
             match outcome {
-                // The flip met bytes that mean nothing any more; or, in the log, a mark behind the last batch.
+                // The flip hit unused bytes, or a WAL mark after the last batch.
                 Ok(count) => {
-                    assert_eq!(count, KEYS, "{} byte {at}: batches are gone and nothing told", name.display());
+                    assert_eq!(
+                        count,
+                        KEYS,
+                        "{} byte {at}: batches were lost without an error",
+                        name.display()
+                    );
                     seen.1 += 1;
                 }
                 Err(error) => {
-                    assert!(told(&error), "{} byte {at}: {error:?}", name.display());
+                    assert!(is_corruption_error(&error), "{} byte {at}: {error:?}", name.display());
                     seen.0 += 1;
                 }
             }
         }
     }
     println!("kind: (refused, harmless) {kinds:?}");
-    let refused: u32 = kinds.values().map(|(refused, _)| refused).sum();
-    assert!(refused > 20, "{kinds:?}");
+    let detected: u32 = kinds.values().map(|(detected, _)| detected).sum();
+    assert!(detected > 20, "{kinds:?}");
 }
 
 #[test]
-fn cut_log() {
+fn truncated_wal() {
     let whole = tempfile::tempdir().unwrap();
     {
         let engine = FjallEngine::open(whole.path(), &Default::default()).unwrap();
@@ -160,7 +165,7 @@ fn cut_log() {
         let count = read_all(dir.path()).unwrap();
         let about = (u64::from(KEYS) * cut / len) as u32;
         assert!(count.abs_diff(about) <= 20, "cut to {cut} of {len}: {count} batches");
-        // What was cut stays gone, and the store goes on.
+        // The truncated batches stay lost, and new writes succeed.
         let engine = FjallEngine::open(dir.path(), &small()).unwrap();
         let mut batch = Batch::new();
         batch.put(Cf::Lock, "new", "batch");
@@ -181,19 +186,19 @@ fn missing_files() {
         copy(whole.path(), dir.path());
         fs::remove_file(dir.path().join(name)).unwrap();
         match read_all(dir.path()) {
-            // The newest segment of the log takes with it what would tell of it: that is like a cut.
+            // Nothing else refers to the newest WAL segment, so its loss looks like a truncation.
             Ok(count) => assert!(
                 count == KEYS || name.starts_with("log"),
                 "{} is missing: only {count} batches",
                 name.display()
             ),
-            Err(error) => assert!(told(&error), "{} is missing: {error:?}", name.display()),
+            Err(error) => assert!(is_corruption_error(&error), "{} is missing: {error:?}", name.display()),
         }
     }
 }
 
 #[test]
-fn other_formats_are_refused() {
+fn other_formats_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     store(dir.path());
     for text in ["ferrite engine 2 key 00000001\n", "", "something else"] {

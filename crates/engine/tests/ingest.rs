@@ -1,4 +1,4 @@
-//! What ingestions must not do to the log and the compactions of the default engine.
+//! The effect of ingestions on the default engine's WAL and compactions.
 
 mod common;
 
@@ -17,7 +17,7 @@ fn pair(number: u32, rng: &mut SmallRng) -> (Bytes, Bytes) {
     (number.to_be_bytes().to_vec().into(), value.into())
 }
 
-/// Spread over all numbers.
+/// Ingests pairs that are spread over the whole key range.
 fn ingest(engine: &FjallEngine, kib: u32, rng: &mut SmallRng) {
     let mut pairs = (0..kib).map(|at| pair(at * (u32::MAX / kib), rng));
     engine.ingest(Cf::Default, &mut pairs).expect("ingests");
@@ -32,7 +32,7 @@ fn write(engine: &FjallEngine, kib: u32, rng: &mut SmallRng) {
     engine.write(batch).expect("writes");
 }
 
-/// Found by reading: nothing could be compacted into the large table, and writers waited for room for ever.
+/// If nothing could be compacted into the large ingested run, writes would stall forever.
 #[test]
 fn writes_go_on_over_an_ingestion_far_larger_than_tables() {
     let (done, is_done) = mpsc::channel();
@@ -47,7 +47,7 @@ fn writes_go_on_over_an_ingestion_far_larger_than_tables() {
     is_done.recv_timeout(Duration::from_secs(180)).expect("the writer is done");
 }
 
-/// Found by reading: each ingestion emptied the memtable, whose size alone ends a segment of the log.
+/// Each ingestion empties the memtable, so WAL segments must be released even if it never fills.
 #[test]
 fn the_log_stays_short_between_ingestions() {
     let (dir, rng) = (tempfile::tempdir().expect("a directory"), &mut SmallRng::seed_from_u64(1));

@@ -1,4 +1,4 @@
-//! Opening a directory: which engine does, and what it finds and leaves there.
+//! Opening a directory: engine detection, locking and leftover files.
 
 use engine::{Batch, Cf, Engine, EngineConfig, Error, FjallEngine, Kind};
 
@@ -9,7 +9,7 @@ fn config(kind: Kind) -> EngineConfig {
     }
 }
 
-/// Opens `dir` as each kind in turn: the first makes it, and `name` must keep it.
+/// Opens one directory with each kind in turn. The first creates it, and the engine must be `name` both times.
 fn must_stay(kinds: [Kind; 2], name: &str) {
     let dir = tempfile::tempdir().expect("a directory");
     for (round, kind) in kinds.into_iter().enumerate() {
@@ -32,7 +32,7 @@ fn data_is_opened_by_the_engine_that_wrote_it() {
 
 #[cfg(not(feature = "rocksdb"))]
 #[test]
-fn who_lacks_rocksdb_is_told_how_to_get_it() {
+fn missing_rocksdb_error_names_the_feature() {
     let faults = config(Kind::RocksDb).validate();
     assert!(faults[0].contains("--features rocksdb"), "{faults:?}");
     let dir = tempfile::tempdir().expect("a directory");
@@ -62,12 +62,12 @@ fn a_table_of_rocksdb_that_a_crash_left_under_two_names_is_not_written_over() {
 }
 
 #[test]
-fn a_second_engine_is_refused() {
+fn a_second_engine_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let first = FjallEngine::open(dir.path(), &EngineConfig::default()).unwrap();
     let error = FjallEngine::open(dir.path(), &EngineConfig::default()).unwrap_err();
     assert!(
-        matches!(&error, Error::Locked { dir: told } if *told == dir.path().display().to_string()),
+        matches!(&error, Error::Locked { dir: reported } if *reported == dir.path().display().to_string()),
         "{error:?}"
     );
     let snapshot = first.snapshot();

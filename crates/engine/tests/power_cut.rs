@@ -1,7 +1,8 @@
-//! True power cuts: the engine lives on an ext4 image that is shut down without flushing its journal, as a disk that loses power
-//! leaves it, and mounted again. What was not synced is gone or torn; what was synced must be there.
+//! Real power cuts. The engine runs on an ext4 image, which is shut down without flushing its journal and then remounted.
+//! Unsynced data may be lost or torn, but synced data must survive.
 //!
-//! Needs root and loop devices, and says so when it has neither. `FERRITE_POWER_CUTS` asks for more cuts; without them the tests fail then.
+//! The tests need root and loop devices, and report a skip without them. Setting `FERRITE_POWER_CUTS` selects the number of cuts,
+//! and turns that skip into a failure.
 
 mod common;
 mod writer;
@@ -16,7 +17,7 @@ use common::small;
 use engine::{Batch, Cf, Engine, Error, FjallEngine};
 use rand::{Rng, RngCore, SeedableRng, rngs::StdRng};
 
-/// Asks for so many cuts.
+/// The environment variable with the number of cuts.
 const CUTS: &str = "FERRITE_POWER_CUTS";
 
 /// Not a test: the process whose disk loses power.
@@ -37,7 +38,7 @@ fn power_cut_leaves_a_prefix() {
     for cut in 0..cuts {
         let mut child = writer::start(&disk.data());
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        // What is heard after the cut proves nothing: ext4 answers a sync in flight with success although it has just aborted the
+        // Ignore acknowledgements after the cut, because ext4 reports success for an in-flight sync although it has aborted the
         // journal. A loop of `write` and `fdatasync` loses its last record in half of such cuts.
         let acknowledged = writer::acknowledged(&mut lines, random.random_range(1..120));
         disk.lose_power();
@@ -58,7 +59,7 @@ fn power_cut_leaves_a_prefix() {
 }
 
 #[test]
-fn full_disk_refuses_writes_until_there_is_room() {
+fn full_disk_rejects_writes_until_space_is_freed() {
     let Some(disk) = Disk::maybe_create() else { return };
     let ballast = disk.mount.join("ballast");
     let ballast_file = File::create(&ballast).unwrap();
@@ -155,7 +156,7 @@ fn run(program: &str, args: &[&std::ffi::OsStr]) -> bool {
 }
 
 impl Disk {
-    /// None, and says so, where this machine cannot have one: unless cuts were asked for by name.
+    /// Creates a disk, or reports a skip if the machine cannot. Panics instead if `FERRITE_POWER_CUTS` is set.
     fn maybe_create() -> Option<Disk> {
         let disk = Disk::create();
         if disk.is_none() {
@@ -192,7 +193,7 @@ impl Disk {
         run("umount", &[self.mount.as_os_str()])
     }
 
-    /// From now on nothing reaches the image any more, its journal neither.
+    /// Stops all further writes to the image, including those of the journal.
     #[allow(unsafe_code)]
     fn lose_power(&self) {
         unsafe extern "C" {

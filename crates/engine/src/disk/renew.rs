@@ -1,4 +1,4 @@
-//! What a start reads from a file is not always on disk.
+//! Makes a log file durable at startup, when its contents may exist only in the page cache.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -6,24 +6,25 @@ use std::path::Path;
 
 use super::is_full;
 
-/// Extension of a file that [`renew`] makes. One that a crash leaves is taken up by the next start, which renews the same file first.
+/// The extension of the temporary file of [`renew`]. If a crash leaves one, the next start renews the same file first and
+/// overwrites it.
 pub const NEW: &str = "new";
 
-/// Bytes that are copied at once.
+/// The size of the copy buffer.
 const PART_BYTES: usize = 1 << 20;
 
-/// Puts a new file with the same bytes in the place of this one, durably: for whoever takes what a log holds at start for durable.
+/// Durably replaces a file with a copy of itself. Call it before treating a recovered log as durable.
 ///
-/// After a failed sync the system may go on to show bytes that never reached the disk, and sync them no more. Nor is it safe to write them to the
-/// same place again, which the file system may believe to be in use already.
+/// After a failed sync, the page cache can keep returning bytes that never reached the disk, and later syncs skip them. Rewriting
+/// them in place is not safe either, because the file system may consider their blocks allocated already.
 ///
-/// Where the disk has no room for that, the old file is synced and stays: a store that could not start would make no room either.
+/// If the disk is too full for a copy, this syncs the old file and keeps it. A store that cannot start could not free any space.
 pub fn renew(path: &Path) -> io::Result<()> {
-    let beside = path.with_extension(NEW);
-    match copy(path, &beside).and_then(|()| fs::rename(&beside, path)) {
+    let temporary = path.with_extension(NEW);
+    match copy(path, &temporary).and_then(|()| fs::rename(&temporary, path)) {
         Ok(()) => File::open(path.parent().expect("a file is in a directory"))?.sync_all(),
         Err(error) => {
-            drop(fs::remove_file(&beside));
+            drop(fs::remove_file(&temporary));
             if !is_full(&error) {
                 return Err(error);
             }
@@ -36,7 +37,7 @@ pub fn renew(path: &Path) -> io::Result<()> {
 fn copy(from: &Path, to: &Path) -> io::Result<()> {
     let (mut old, mut new) = (File::open(from)?, File::create(to)?);
     let mut part = vec![0; PART_BYTES];
-    // Not by `io::copy`: some file systems would let both files share what lies on disk.
+    // Avoid `io::copy`, which on some file systems makes both files share their blocks.
     loop {
         match old.read(&mut part)? {
             0 => break,
@@ -66,7 +67,7 @@ mod tests {
         assert_eq!(fs::read_dir(dir.path()).expect("lists").count(), 1);
     }
 
-    /// A store on a full disk could not start, and each try left it fuller.
+    /// A store must start on a full disk, and must not leave a partial copy.
     #[test]
     #[cfg(target_os = "linux")]
     fn a_full_disk_keeps_the_old_file_alone() {

@@ -1,5 +1,5 @@
-//! [`MemKv`]: the trait [`Kv`] over one engine, without replication. Refuses what the replicated one refuses, with the same
-//! errors, and answers before the call returns. For tests of everything above replication.
+//! [`MemKv`] implements [`Kv`] on one engine without replication, for tests of the higher layers. It rejects the same requests
+//! with the same errors as the replicated implementation, and replies before the call returns.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,13 +11,13 @@ use proto::metapb::{Peer, Region, RegionEpoch};
 use super::{Context, Error, Kv, Modify, RegionView, Reply, SnapshotRef, view};
 use crate::{Batch, Engine, Error as EngineError, MemEngine, keys};
 
-/// Writes larger than this answer [`Error::EntryTooLarge`], as with replication.
+/// Larger writes fail with [`Error::EntryTooLarge`], as with replication.
 const ENTRY_BYTES_MAX: u64 = 8 << 20;
 
 /// Term of every snapshot: leadership never changes here.
 pub const TERM: u64 = 6;
 
-/// Regions of one store, kept in one engine and answered at once.
+/// The regions of one store, served synchronously from one engine.
 pub struct MemKv {
     engine: Arc<dyn Engine>,
     store: StoreId,
@@ -41,12 +41,12 @@ impl MemKv {
         MemKv::new(Arc::new(MemEngine::new()), StoreId(1), vec![region(1, b"", b"")])
     }
 
-    /// Serves other regions from now on, as after splits and moves.
+    /// Replaces the regions, to simulate splits and moves.
     pub fn set_regions(&self, regions: Vec<Region>) {
         *self.regions.write() = regions;
     }
 
-    /// Makes the next calls, one per failure, answer with them and do nothing.
+    /// Makes the next calls fail with these errors, one each, and have no effect.
     pub fn fail_next(&self, failures: impl IntoIterator<Item = Error>) {
         self.failures.lock().extend(failures);
     }
@@ -55,7 +55,7 @@ impl MemKv {
         &self.engine
     }
 
-    /// The region that the request means, if it may be served here.
+    /// Returns the request's region if this store may serve it.
     fn check(&self, ctx: &Context) -> Result<Region, Error> {
         if let Some(failure) = self.failures.lock().pop_front() {
             return Err(failure);
@@ -129,7 +129,7 @@ impl Kv for MemKv {
     }
 }
 
-/// What a request for a [`region`] with this id is marked with.
+/// Returns the context of a request for the [`region`] with this ID.
 pub fn context(id: u64) -> Context {
     Context {
         region: RegionId(id),
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_replication_refuses() {
+    fn rejects_the_same_requests_as_replication() {
         let kv = three();
         assert_eq!(
             write(&kv, &context(9), vec![]),

@@ -1,4 +1,4 @@
-//! [`RegionView`]: an engine snapshot seen through one region, and the checks of a request against a region.
+//! Restricts an engine snapshot to one region, and validates requests against a region.
 
 use std::sync::Arc;
 
@@ -11,13 +11,13 @@ use proto::metapb::Region;
 use super::{Context, Error, Modify, RegionSnapshot};
 use crate::{Cf, Cursor, Result as EngineResult, Snapshot, keys};
 
-/// Whether a region key lies in `region`.
+/// Returns true if `region` contains a region key.
 pub fn contains(region: &Region, key: &[u8]) -> bool {
-    // To compare with nothing is no shortcut: where the library's `memcmp` loads under a mask, a pointer that dangles costs it 150 ns.
+    // Skip comparisons with empty keys. A `memcmp` that uses masked loads takes 150 ns on the dangling pointer of an empty slice.
     (region.start_key.is_empty() || *key >= *region.start_key) && (region.end_key.is_empty() || *key < *region.end_key)
 }
 
-/// Checks that a region key lies in `region`.
+/// Checks that `region` contains a region key.
 pub fn check_key(region: &Region, key: &[u8]) -> Result<(), Error> {
     if contains(region, key) {
         return Ok(());
@@ -28,7 +28,7 @@ pub fn check_key(region: &Region, key: &[u8]) -> Result<(), Error> {
     })
 }
 
-/// Checks that a change touches `region` alone. An empty end of a range means the region's end.
+/// Checks that a change stays within `region`. An empty range end means the region's end.
 pub fn check_change(region: &Region, change: &Modify) -> Result<(), Error> {
     let (Modify::Put { key, .. } | Modify::Delete { key, .. } | Modify::DeleteRange { start: key, .. }) = change;
     check_key(region, key)?;
@@ -43,8 +43,7 @@ pub fn check_change(region: &Region, change: &Modify) -> Result<(), Error> {
     }
 }
 
-/// Checks that a request means `region` as it is now. Only the range's version counts: a change of members alone leaves
-/// requests valid, as clients expect.
+/// Checks the request's epoch. Only `version` counts, because clients expect requests to stay valid across membership changes.
 pub fn check_epoch(region: &Region, ctx: &Context) -> Result<(), Error> {
     let version = region.region_epoch.as_ref().map_or(0, |epoch| epoch.version);
     if ctx.epoch.version == version {
@@ -66,7 +65,7 @@ pub fn changes_bytes(changes: &[Modify]) -> u64 {
     changes.iter().map(bytes).sum::<usize>() as u64
 }
 
-/// An engine snapshot bounded by a region: keys go in and come out without the engine's prefix, and nothing outside is seen.
+/// An engine snapshot that is limited to one region. Its keys have no engine prefix.
 pub struct RegionView {
     snapshot: Arc<dyn Snapshot>,
     region: Arc<Region>,
@@ -119,7 +118,7 @@ impl RegionSnapshot for RegionView {
     }
 }
 
-/// Adds the engine's prefix to what is sought and takes it off what is found.
+/// Adds the engine prefix to seek keys, and removes it from results.
 struct RegionCursor {
     inner: Box<dyn Cursor>,
     buf: Vec<u8>,

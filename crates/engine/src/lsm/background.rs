@@ -18,17 +18,17 @@ use super::sst::Sst;
 use super::{Core, Front, ignore_transient, log};
 use crate::{Cf, Error, Result, metrics};
 
-/// Writers wait once the memtables hold this many times their size while the ones before are still being written to disk.
+/// Writes stall when the active memtables reach this multiple of their size while the sealed ones are still being flushed.
 const MEMTABLES_MAX: u64 = 3;
 
-/// Writers wait while a family has this many runs of tables that no compaction has touched: each slows every read. They do not wait
-/// for a compaction that the disk has no room for.
+/// Writes stall while a column family has this many level 0 runs, because each run slows every read. They do not wait for a
+/// compaction that lacks disk space.
 const RUNS_MAX: usize = 36;
 
 /// With this many runs and no space for a compaction, writes fail.
 const RUNS_END: usize = 200;
 
-/// Room on the disk that tables leave to the log and to others.
+/// The free space that new SSTs leave for the logs and other writers.
 const SPARE_BYTES: u64 = 4 << 20;
 
 /// The interval at which the compaction thread looks for deleted data.
@@ -42,24 +42,24 @@ pub struct Background {
     state: Mutex<State>,
     /// Wakes the threads.
     work: Condvar,
-    /// Wakes writers that wait for room.
-    room: Condvar,
+    /// Wakes stalled writers.
+    unstalled: Condvar,
     stopped: Condvar,
-    /// Writers look at this alone as long as all is well.
-    crowded: AtomicBool,
+    /// True if writes must stall. On the fast path, writers read only this flag.
+    stalled: AtomicBool,
 }
 
 #[derive(Default)]
 struct State {
-    /// Memtables that wait to become tables, or become them now: all of one moment.
+    /// The sealed memtables, which await their flush or are being flushed. All were sealed at the same moment.
     sealed: Option<Sealed>,
     /// The last batch of the last completed flush.
     flushed: u64,
-    /// Tables changed since the compacting thread looked.
+    /// True if the version has changed since the compaction thread last checked.
     uncompacted: bool,
-    /// Memtables are over their bound.
+    /// True if the memtables exceed their limit.
     memtables_full: bool,
-    /// Most runs that a family has.
+    /// The largest number of level 0 runs in any column family.
     runs: usize,
     /// Why the last compaction failed. The disk may still have plenty of space for writes.
     compaction_shortage: Option<Shortage>,
@@ -69,7 +69,7 @@ struct State {
 }
 
 impl State {
-    fn is_crowded(&self) -> bool {
+    fn is_stalled(&self) -> bool {
         self.memtables_full || (self.runs >= RUNS_MAX && self.compaction_shortage.is_none()) || self.runs >= RUNS_END
     }
 
@@ -120,14 +120,14 @@ pub struct Ticks {
     corruption_finds: u64,
 }
 
-/// The memtables up to a moment.
+/// A set of sealed memtables.
 #[derive(Clone, Copy)]
 struct Sealed {
-    /// Last batch in them.
+    /// The sequence number of their last batch.
     last: u64,
-    /// Last segment of the log that they need.
+    /// The last WAL segment that contains their batches.
     segment: u64,
-    /// Their size, and about that of the tables at most.
+    /// Their size, which is an approximate upper bound for that of their SSTs.
     bytes: u64,
 }
 
@@ -135,7 +135,7 @@ impl Background {
     pub fn stop(&self) {
         self.state.lock().stop = true;
         self.work.notify_all();
-        self.room.notify_all();
+        self.unstalled.notify_all();
         self.stopped.notify_all();
     }
 
@@ -149,12 +149,12 @@ impl Background {
     }
 
     pub fn wake_writers(&self) {
-        self.room.notify_all();
+        self.unstalled.notify_all();
     }
 
-    /// Returns once a write may go on.
-    pub fn wait_for_room(&self, core: &Core) -> Result<()> {
-        if !self.crowded.load(Ordering::Relaxed) {
+    /// Blocks until writes may proceed.
+    pub fn wait_while_stalled(&self, core: &Core) -> Result<()> {
+        if !self.stalled.load(Ordering::Relaxed) {
             return Ok(());
         }
         if core.is_inline {
@@ -162,13 +162,13 @@ impl Background {
         }
         let _timer = metrics::begin_stall();
         let mut state = self.state.lock();
-        while state.is_crowded() {
+        while state.is_stalled() {
             core.alive()?;
             // An inline engine has no thread to wait for.
             if let Some(shortage) = state.blocking_shortage().or(core.is_inline.then_some(Shortage::Space)) {
                 return Err(core.shortage_error(shortage));
             }
-            self.room.wait_for(&mut state, RETRY);
+            self.unstalled.wait_for(&mut state, RETRY);
         }
         Ok(())
     }
@@ -176,9 +176,9 @@ impl Background {
     fn update(&self, change: impl FnOnce(&mut State)) {
         let mut state = self.state.lock();
         change(&mut state);
-        self.crowded.store(state.is_crowded(), Ordering::Relaxed);
+        self.stalled.store(state.is_stalled(), Ordering::Relaxed);
         self.work.notify_all();
-        self.room.notify_all();
+        self.unstalled.notify_all();
     }
 
     /// Waits until a flush is needed. Returns false to stop.
@@ -219,9 +219,9 @@ pub fn start(core: &Arc<Core>) -> Vec<JoinHandle<()>> {
 }
 
 impl Core {
-    /// Lets go of the segments that a start found, at once or when what it replayed is in tables, so that restarts do not heap
-    /// them up.
-    pub(super) fn tidy(&self, found: log::Found) -> Result<()> {
+    /// Deletes the recovered WAL segments, so that restarts do not accumulate them. If they held unflushed batches, this starts
+    /// the flush that deletes them.
+    pub(super) fn remove_replayed_segments(&self, found: log::Found) -> Result<()> {
         let mut front = self.front.lock();
         if front.bytes > 0 {
             return self.maybe_seal(&mut front);
@@ -280,7 +280,7 @@ impl Core {
             match (state.stop, state.flush_shortage) {
                 (true, _) => return Err(Error::Poisoned),
                 (_, Some(shortage)) => return Err(self.shortage_error(shortage)),
-                _ if state.flushed == flushed => drop(self.background.room.wait_for(&mut state, RETRY)),
+                _ if state.flushed == flushed => drop(self.background.unstalled.wait_for(&mut state, RETRY)),
                 _ => {}
             }
         }
@@ -429,7 +429,7 @@ impl Core {
 
     /// Looks for work that no new version announces. `is_idle` permits a search that only frees space.
     pub(super) fn tick(&self, is_idle: bool) -> Result<()> {
-        let (ticks, finds) = (&mut *self.ticks.lock(), self.files.damage.finds());
+        let (ticks, finds) = (&mut *self.ticks.lock(), self.files.corruption.finds());
         let mut has_work = self.bursts.on_tick();
         has_work |= std::mem::replace(&mut ticks.corruption_finds, finds) != finds;
         has_work |= self.background.state.lock().compaction_shortage.is_some();
@@ -447,20 +447,20 @@ impl Core {
 mod tests {
     use super::*;
 
-    /// Nothing would ever wake them: with little room left, no compaction begins, and only writes of deletions could make more.
+    /// Writers would wait forever: no compaction starts on a nearly full disk, and only their deletes could free space.
     #[test]
-    fn writers_do_not_wait_for_a_compaction_without_room() {
+    fn writers_do_not_wait_for_a_compaction_without_space() {
         let background = Background::default();
-        let is_crowded = || background.crowded.load(Ordering::Relaxed);
+        let is_stalled = || background.stalled.load(Ordering::Relaxed);
         background.update(|state| state.runs = RUNS_MAX);
-        assert!(is_crowded());
+        assert!(is_stalled());
         background.update(|state| state.compaction_shortage = Some(Shortage::Space));
-        assert!(!is_crowded());
+        assert!(!is_stalled());
         background.update(|state| state.memtables_full = true);
-        assert!(is_crowded(), "memory stays bounded");
+        assert!(is_stalled(), "memory stays bounded");
         background.update(|state| (state.memtables_full, state.runs) = (false, RUNS_END));
         assert!(
-            is_crowded() && background.state.lock().blocking_shortage().is_some(),
+            is_stalled() && background.state.lock().blocking_shortage().is_some(),
             "the number of runs stays bounded"
         );
     }

@@ -1,12 +1,28 @@
-//! Runs compactions.
+//! Runs the compactions that `picker` chooses.
 //!
-//! A job merges its inputs in key order and commits after every few output files. Each commit replaces the inputs up to the
-//! current key, so finished input files are deleted while the job runs. A job of any size therefore needs little temporary
-//! space, and can stop at any commit without losing work. Between two steps, a long job merges the runs that were
-//! flushed meanwhile, so that they do not stall writes.
+//! **Problem.** Each flush adds a sorted run. Reads must search every run, and overwritten or deleted values take space until the
+//! runs are merged. A merge can be larger than the free disk space, and can run while flushes and range deletions change the same
+//! key range.
 //!
-//! A job that meets a corrupt block is abandoned. Later jobs are picked from a version without the block's key range, and
-//! leave that range unchanged in every run until it is deleted.
+//! **Rule.** A job merges its inputs in key order, keeps the newest entry of each key, and commits after every few output files.
+//! Each commit replaces the inputs up to the current key in one manifest change, so finished input files are deleted while the
+//! job runs. A job of any size therefore needs little temporary space, and can stop at any commit without losing work. Between
+//! two steps, a long job merges newly flushed runs, so that they do not stall writes.
+//!
+//! **Why it is safe.** A read takes a key's entry from the newest run that has one. Every commit preserves that result:
+//!
+//! - Entries only move to older runs, and never past an older entry for the same key.
+//! - A tombstone is dropped only if no run below the target may contain its key ([`OlderData`]).
+//! - A new SST that overlaps a running job goes to level 0, above the job's inputs.
+//! - A range that was deleted during the job is removed from its output too.
+//! - Output files are synced before the manifest lists them. Input files stay until no snapshot uses them.
+//!
+//! **Example.** Level 5 has `a=2`, a tombstone for `b`, and `y=2`. Level 6, the bottom, has `a=1`, `b=1` and `z=1`. A step that
+//! ends at `y` writes only `a=2`, and replaces `[a, y)` in both levels. After a crash at this point, `y` is still in level 5 and
+//! `z` in level 6. The tombstone and `b=1` have disappeared together, so `b` stays deleted.
+//!
+//! A job that meets a corrupt block is abandoned. Later jobs are picked from a version without the block's key range, and leave
+//! that range unchanged in every run until it is deleted.
 
 use bytes::Bytes;
 
@@ -48,7 +64,7 @@ impl Core {
     /// Runs the most urgent compaction, if any is needed.
     pub(super) fn compact_once(&self) -> Result<()> {
         let (picker, free_bytes) = (self.picker, self.unreserved_bytes()?);
-        let has_losses = self.files.damage.has_losses();
+        let has_losses = self.files.corruption.has_losses();
         let picks: [Pick<'_>; 5] = [
             (Scope::All, &|version| {
                 has_losses.then(|| picker::above_corruption(version))?
@@ -93,7 +109,7 @@ impl Core {
 
     fn run_locked(&self, scope: Scope, pick: impl FnOnce(&Version) -> Option<Job>) -> Result<Progress> {
         self.alive()?;
-        let finds = self.files.damage.finds();
+        let finds = self.files.corruption.finds();
         let Some((job, start)) = self.begin_job(scope, pick) else {
             return Ok(Progress::Idle);
         };
@@ -105,8 +121,9 @@ impl Core {
         self.files.delete_unused();
         match progress {
             Ok(_) => metrics::COMPACTIONS.with_label_values(&[job.cf.name()]).inc(),
-            // Without a new find the next job would fail in the same way: then the new files are corrupt, not the inputs.
-            Err(Error::Corrupt { .. }) if self.files.damage.finds() > finds => return self.on_corrupt_input(&job),
+            // If no new corruption was recorded, the output is corrupt and not the inputs, and a retry would fail in the same
+            // way.
+            Err(Error::Corrupt { .. }) if self.files.corruption.finds() > finds => return self.on_corrupt_input(&job),
             Err(_) => {}
         }
         progress

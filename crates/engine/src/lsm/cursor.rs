@@ -8,7 +8,7 @@ use bytes::{Bytes, BytesMut};
 use super::SHARE_FROM;
 use super::merge::Merge;
 use super::reclaim::Skipped;
-use super::snapshot::Place;
+use super::snapshot::ReadState;
 use super::span::{Span, successor};
 use super::sst::Access;
 use crate::{Cf, Cursor, Result, nowait};
@@ -26,7 +26,7 @@ const CHUNK_BYTES_MAX: usize = 4096;
 type Pair = (Bytes, Bytes);
 
 pub struct TreeCursor {
-    place: Arc<Place>,
+    state: Arc<ReadState>,
     cf: Cf,
     span: Span,
     forward_access: Access,
@@ -43,9 +43,9 @@ enum At {
 }
 
 impl TreeCursor {
-    pub fn new(place: Arc<Place>, cf: Cf, span: Span) -> TreeCursor {
+    pub fn new(state: Arc<ReadState>, cf: Cf, span: Span) -> TreeCursor {
         TreeCursor {
-            place,
+            state,
             cf,
             span,
             forward_access: Access::Forward,
@@ -61,8 +61,8 @@ impl TreeCursor {
         let span = self.span_from(from, forward);
         if !span.is_empty() {
             let access = if forward { self.forward_access } else { Access::Reverse };
-            let mut merge = self.place.merge(self.cf, &span, access)?;
-            if skip_tombstones(&mut merge, &self.place, self.cf)? {
+            let mut merge = self.state.merge(self.cf, &span, access)?;
+            if skip_tombstones(&mut merge, &self.state, self.cf)? {
                 self.at = At::Pair(merge);
             }
         }
@@ -88,7 +88,7 @@ impl TreeCursor {
         match &mut self.at {
             At::Pair(merge) if merge.is_forward() == forward => {
                 let found =
-                    (merge.advance()).and_then(|()| Ok(merge.value().is_some() || skip_tombstones(merge, &self.place, self.cf)?));
+                    (merge.advance()).and_then(|()| Ok(merge.value().is_some() || skip_tombstones(merge, &self.state, self.cf)?));
                 if !matches!(found, Ok(true)) {
                     self.at = At::Past;
                 }
@@ -161,7 +161,7 @@ impl Cursor for TreeCursor {
 
     fn find_put(&self, key: &[u8], forward: bool) -> Result<Option<Bytes>> {
         assert_eq!(self.cf, Cf::Write, "only the write column family has put records");
-        self.place.find_put(self.span_from(Bound::Included(key), forward), forward)
+        self.state.find_put(self.span_from(Bound::Included(key), forward), forward)
     }
 
     fn walk(&mut self, forward: bool, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> Result<()> {
@@ -180,7 +180,7 @@ impl Cursor for TreeCursor {
 }
 
 /// Advances to the next value, unless the merge is at one. Returns false at the end.
-fn skip_tombstones(merge: &mut Merge, place: &Place, cf: Cf) -> Result<bool> {
+fn skip_tombstones(merge: &mut Merge, state: &ReadState, cf: Cf) -> Result<bool> {
     let (mut count, mut first, mut last) = (0, Vec::new(), Vec::new());
     while let (Some(key), None) = (merge.key(), merge.value()) {
         count += 1;
@@ -194,7 +194,7 @@ fn skip_tombstones(merge: &mut Merge, place: &Place, cf: Cf) -> Result<bool> {
     }
     if count >= SKIPS_REPORTED {
         let span = Span::inclusive((&first).min(&last), (&first).max(&last));
-        place.core.skips.record(cf, Skipped { span, count });
+        state.core.skips.record(cf, Skipped { span, count });
     }
     Ok(merge.key().is_some())
 }

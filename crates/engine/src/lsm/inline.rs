@@ -1,4 +1,5 @@
-//! The engine for the simulator: without threads, so that the same calls give the same tables, and with power cuts on demand.
+//! The engine's mode for the simulator. It has no threads, so the same calls produce the same SSTs, and it can simulate power
+//! cuts.
 
 use std::fs::{self, File};
 use std::io;
@@ -12,7 +13,7 @@ use crate::disk::Disk;
 use crate::{Cf, EngineConfig, Error, Result};
 
 impl FjallEngine {
-    /// As [`FjallEngine::open`], but the write that fills the memtables makes tables of them, and compacts.
+    /// As [`FjallEngine::open`], but the write that fills the memtables flushes and compacts them itself.
     pub fn open_inline(dir: &Path, config: &EngineConfig) -> Result<FjallEngine> {
         FjallEngine::open_inline_on(&Disk::new(dir), dir, config)
     }
@@ -66,8 +67,8 @@ impl FjallEngine {
         Ok(true)
     }
 
-    /// Puts into `dir` what a power cut would leave of one that was [opened inline](FjallEngine::open_inline). `keep` is told how many bytes of
-    /// the log are not synced, and says how many of them reached the disk.
+    /// Copies an [inline](FjallEngine::open_inline) engine to `dir` as a power cut would leave it. `keep` receives the number of
+    /// unsynced WAL bytes, and returns how many of them survive.
     pub fn copy_as_cut(&self, dir: &Path, keep: impl FnOnce(u64) -> u64) -> Result<()> {
         let unsynced_end = self.core.front.lock().log.unsynced_end()?;
         let io = |e| Error::from_io("copy the engine", dir, e);

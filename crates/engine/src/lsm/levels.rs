@@ -133,7 +133,7 @@ impl Core {
     /// Returns the current version without its corrupt ranges, and those ranges.
     fn intact_version(&self) -> (Arc<Version>, [Vec<Span>; Cf::ALL.len()]) {
         let mut version = self.readers.version();
-        let corrupt = match self.files.damage.has_losses() {
+        let corrupt = match self.files.corruption.has_losses() {
             true => Arc::make_mut(&mut version).remove_corrupt_spans(),
             false => Default::default(),
         };

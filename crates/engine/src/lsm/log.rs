@@ -1,7 +1,7 @@
-//! The log: what makes batches durable until they are in tables, as segment files `log/<number>.log`.
+//! The write-ahead log (WAL), which makes batches durable until they are flushed. Its segments are the files `log/<number>.log`.
 //!
-//! [`Writer`] stands under the engine's writer lock and only copies into memory and hands full buffers to the system.
-//! [`Log::sync`] is a group commit: of the callers at a time one syncs, without the writer lock, for all of them.
+//! [`Writer`] runs under the engine's writer lock. It only appends to a buffer and writes full buffers to the file. [`Log::sync`]
+//! is a group commit: one caller syncs for all concurrent callers, without holding the writer lock.
 //!
 //! On a full disk, appended records stay in the buffer and syncs fail with a transient error. The limit on the memtables also
 //! limits the buffer.
@@ -15,28 +15,28 @@ use parking_lot::{Condvar, Mutex};
 
 use super::dir::{Dir, fatal};
 use super::ignore_transient;
-use super::record::{self, Head};
+use super::record::{self, Header};
 use crate::disk::{self, Disk};
 use crate::{Error, Op, Result, metrics};
 
-/// The buffer goes to the system when it holds this much. Nothing is durable before a sync anyway.
+/// The buffer is written to the file at this size. Nothing is durable before a sync in any case.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// The end of the log, where records are appended. Lives inside the engine's writer lock.
+/// Appends records to the WAL. It is protected by the engine's writer lock.
 pub struct Writer {
     disk: Disk,
     dir: Arc<Dir>,
-    /// Of the directory, see [`record`].
+    /// The directory's checksum key; see [`record`].
     key: u32,
     segment: Segment,
     buffer: Vec<u8>,
-    /// Files with records that no sync has covered yet, oldest first; without the current one.
+    /// Sealed segments with unsynced records, oldest first.
     unsynced: Vec<Arc<File>>,
     /// The directory has a new file whose name may not be durable.
     dir_unsynced: bool,
     /// Number of the last record.
     last: u64,
-    /// See [`Head`].
+    /// See [`Header`].
     synced: u64,
     flushed: u64,
 }
@@ -77,7 +77,7 @@ impl Segment {
 }
 
 impl Writer {
-    /// Continues behind what was found, in a new segment.
+    /// Continues after the recovered records, in a new segment.
     pub fn create(disk: &Disk, dir: &Path, key: u32, found: &Found) -> Result<Writer> {
         let mut segment = Segment::new(found.segment + 1);
         ignore_transient(segment.file(disk, dir).map(drop))?;
@@ -104,8 +104,8 @@ impl Writer {
 
     /// Appends a batch. An error is never transient.
     pub fn append(&mut self, seqno: u64, ops: &[Op]) -> Result<()> {
-        let head = Head::new(seqno, self.last, self.synced, self.flushed);
-        record::encode(self.key, head, ops, &mut self.buffer);
+        let header = Header::new(seqno, self.last, self.synced, self.flushed);
+        record::encode(self.key, header, ops, &mut self.buffer);
         self.last = seqno;
         if self.buffer.len() >= BUFFER_BYTES {
             ignore_transient(self.write_out().map(drop))?;
@@ -113,10 +113,10 @@ impl Writer {
         Ok(())
     }
 
-    /// Appends a mark: what is synced and flushed by now.
+    /// Appends a mark, which is a record with the current `synced` and `flushed` and no batch.
     fn mark(&mut self) {
-        let head = Head::new(self.last, self.last, self.synced, self.flushed);
-        record::encode(self.key, head, &[], &mut self.buffer);
+        let header = Header::new(self.last, self.last, self.synced, self.flushed);
+        record::encode(self.key, header, &[], &mut self.buffer);
     }
 
     /// Writes the buffer to the current segment, and returns its file. After a partial write, the next call continues the
@@ -130,7 +130,7 @@ impl Writer {
         Ok(file)
     }
 
-    /// Ends the current segment, whose number it returns, and begins the next.
+    /// Seals the current segment, starts the next one, and returns the number of the sealed one.
     pub fn seal(&mut self) -> Result<u64> {
         let file = self.write_out()?;
         let mut next = Segment::new(self.segment.number + 1);
@@ -141,14 +141,15 @@ impl Writer {
         Ok(std::mem::replace(&mut self.segment, next).number)
     }
 
-    /// Tells, once this is synced, that everything up to record `flushed` is in tables and its segments may go. They are synced all the same:
-    /// a power cut may bring them back, and a torn mark at the end of one would hide all later ones.
+    /// Records that all batches up to `flushed` are in SSTs. Their segments may be deleted once this mark is synced. Those
+    /// segments are still synced, because a power cut can undo their deletion, and a torn mark at the end of one would hide all
+    /// later records.
     pub fn set_flushed(&mut self, flushed: u64) {
         self.flushed = flushed;
         self.mark();
     }
 
-    /// Leaves what is known at a clean end to the next start.
+    /// Writes a final mark at a clean shutdown.
     pub fn close(&mut self) -> Result<()> {
         self.mark();
         self.write_out().map(drop)
@@ -161,7 +162,7 @@ impl Writer {
         Ok((segment.file.as_ref()).map(|_| (segment.path(&self.dir.path), segment.synced_len..segment.len)))
     }
 
-    /// What a sync has to cover.
+    /// Writes the buffer, and returns the files that a sync must cover.
     fn unsynced(&mut self) -> Result<Unsynced> {
         let mut files = self.unsynced.clone();
         files.push(self.write_out()?);
@@ -176,7 +177,7 @@ impl Writer {
     }
 
     fn set_synced(&mut self, done: &Unsynced) {
-        // The last one was still written to, and may have been sealed since.
+        // The last file may have grown and been sealed during the sync, so it must be synced again.
         let whole = done.files.split_last().map_or(&[][..], |(_, whole)| whole);
         self.unsynced
             .retain(|file| !whole.iter().any(|synced| Arc::ptr_eq(synced, file)));
@@ -185,7 +186,8 @@ impl Writer {
         }
         self.dir_unsynced &= done.new_name != Some(self.segment.number);
         if self.last == done.last && self.synced < done.last {
-            // No record tells of this sync yet. Best effort: without it, less damage can be told from a lost tail.
+            // No record reports this sync yet. The mark is best effort: it helps recovery distinguish corruption from a lost
+            // tail.
             self.synced = done.last;
             self.mark();
             let _ = self.write_out();
@@ -193,7 +195,7 @@ impl Writer {
         self.synced = self.synced.max(done.last);
     }
 
-    /// Makes everything durable under the writer lock: for the rare caller that must keep writers out.
+    /// Syncs while holding the writer lock, for the rare caller that must exclude writers.
     pub fn sync_locked(&mut self) -> Result<()> {
         let unsynced = self.unsynced()?;
         unsynced.sync()?;
@@ -202,7 +204,7 @@ impl Writer {
     }
 }
 
-/// Files that hold all records up to `last` which were not known to be durable.
+/// The files that contain all possibly unsynced records up to `last`.
 struct Unsynced {
     last: u64,
     /// The newest segment and its length.
@@ -237,7 +239,7 @@ struct SyncState {
     /// Every record up to this one is durable.
     synced: u64,
     syncing: bool,
-    /// A sync failed: what is on disk is unknown, and a second try could claim what the first one lost.
+    /// True after a failed sync. The state on disk is unknown, and a retry could report success for lost data.
     failed: bool,
 }
 
@@ -258,7 +260,7 @@ impl Log {
         self.sync_unless(|state| state.synced >= target, writer)
     }
 
-    /// Returns once everything written before is durable, marks too.
+    /// Returns once all earlier records are durable, including marks.
     pub fn sync_marks<W: AsMut<Writer>>(&self, writer: &Mutex<W>) -> Result<()> {
         self.sync_unless(|_| false, writer)
     }
@@ -291,7 +293,7 @@ impl Log {
     }
 }
 
-/// Makes everything written so far durable; returns the last record.
+/// Performs one group commit, and returns the last durable record.
 fn lead<W: AsMut<Writer>>(writer: &Mutex<W>) -> Result<u64> {
     let unsynced = writer.lock().as_mut().unsynced()?;
     unsynced.sync()?;
@@ -334,22 +336,22 @@ fn segments(dir: &Path) -> Result<Vec<(u64, PathBuf)>> {
     Ok(found)
 }
 
-/// What a start found in the log.
+/// The result of WAL recovery.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Found {
-    /// The last record of the chain, or of the tables when that is later.
+    /// The last record of the chain, or the last flushed one if that is later.
     pub last: u64,
-    /// Everything up to this one is in tables.
+    /// All batches up to this one are in SSTs.
     pub flushed: u64,
     /// The highest segment.
     pub segment: u64,
 }
 
-/// Reads the log and hands every batch that is not in tables to `apply`, in order.
+/// Reads the WAL, and passes every unflushed batch to `apply` in order.
 ///
-/// The chain of records ends where one is missing or damaged. That is what a crash does to records that no sync covered; but if
-/// any sound head tells that the disk once held more, acknowledged data is gone and the answer is [`Error::Corrupt`].
-/// An unreachable rest is cut off, so that it is never looked at again.
+/// The chain of records ends at the first one that is missing or corrupt. A crash can do that to unsynced records. If any valid
+/// header shows that later records were synced, acknowledged data is lost, and the result is [`Error::Corrupt`]. Otherwise the
+/// unreachable tail is truncated, so that it is never read again.
 pub fn replay(dir: &Path, key: u32, mut apply: impl FnMut(u64, Vec<Op>)) -> Result<Found> {
     let paths = segments(dir)?;
     let segment = paths
@@ -358,16 +360,16 @@ pub fn replay(dir: &Path, key: u32, mut apply: impl FnMut(u64, Vec<Op>)) -> Resu
             what: format!("{} contains no WAL", dir.display()),
         })?
         .0;
-    let (flushed, synced) = survey(dir, key, &paths)?;
+    let (flushed, synced) = scan_watermarks(dir, key, &paths)?;
     let mut last = flushed;
-    let mut rests = Vec::new();
+    let mut tails = Vec::new();
     for (_, path) in &paths {
         let bytes = read(dir, path)?;
         let mut at = 0;
-        while rests.is_empty()
+        while tails.is_empty()
             && let Some(record) = record::decode(key, &bytes[at..])
         {
-            let Head { seqno, prev, .. } = record.head;
+            let Header { seqno, prev, .. } = record.header;
             if !record.is_mark() && seqno > last {
                 if prev != last {
                     break;
@@ -381,42 +383,42 @@ pub fn replay(dir: &Path, key: u32, mut apply: impl FnMut(u64, Vec<Op>)) -> Resu
             at += record.len;
         }
         if at < bytes.len() {
-            rests.push((path, at as u64));
+            tails.push((path, at as u64));
         }
     }
     if last < synced {
-        let place = rests.first().map_or(String::new(), |(path, at)| {
+        let place = tails.first().map_or(String::new(), |(path, at)| {
             format!(", corrupt at byte {at} of {}", path.display())
         });
         return Err(Error::Corrupt {
             what: format!("WAL ends at record {last}, but {synced} records were synced{place}"),
         });
     }
-    for (path, at) in rests {
+    for (path, at) in tails {
         cut(dir, path, at)?;
     }
-    // From here on these records count as durable, but after a crash or a failed sync they may stand in the system's cache alone.
+    // These records now count as durable, but after a crash or a failed sync they may exist only in the page cache.
     for (_, path) in &paths {
         disk::renew(path).map_err(|e| Error::from_io("rewrite WAL", dir, e))?;
     }
     Ok(Found { last, flushed, segment })
 }
 
-/// The highest `flushed` and `synced` that any sound head tells. Bodies of sound records are stepped over.
-fn survey(dir: &Path, key: u32, paths: &[(u64, PathBuf)]) -> Result<(u64, u64)> {
+/// Returns the highest `flushed` and `synced` in any valid header. Skips the bodies of valid records.
+fn scan_watermarks(dir: &Path, key: u32, paths: &[(u64, PathBuf)]) -> Result<(u64, u64)> {
     let (mut flushed, mut synced) = (0, 0);
-    let mut note = |head: Head| {
-        flushed = flushed.max(head.flushed);
-        synced = synced.max(head.synced);
+    let mut note = |header: Header| {
+        flushed = flushed.max(header.flushed);
+        synced = synced.max(header.synced);
     };
     for (_, path) in paths {
         let bytes = read(dir, path)?;
         let mut rest = &bytes[..];
         while let Some(record) = record::decode(key, rest) {
-            note(record.head);
+            note(record.header);
             rest = &rest[record.len..];
         }
-        record::scan_heads(key, rest).for_each(&mut note);
+        record::scan_headers(key, rest).for_each(&mut note);
     }
     Ok((flushed, synced))
 }
@@ -436,7 +438,7 @@ fn cut(dir: &Path, path: &Path, len: u64) -> Result<()> {
 mod tests {
     use super::*;
 
-    /// What was written while a sync was under way, and then sealed, is covered by the next one.
+    /// The next sync must cover records that were written and sealed during a sync.
     #[test]
     fn a_segment_that_is_sealed_during_a_sync_is_synced_again() {
         let dir = tempfile::tempdir().expect("a folder");
@@ -469,9 +471,9 @@ mod tests {
         assert_eq!(writer.unsynced().expect("writes").files.len(), 2);
     }
 
-    /// What a failed sync left in the system's cache must not be taken for durable.
+    /// Data that a failed sync left in the page cache must not count as durable.
     #[test]
-    fn segments_that_a_start_reads_are_written_anew() {
+    fn recovery_rewrites_the_segments() {
         use std::os::unix::fs::MetadataExt;
         let dir = tempfile::tempdir().expect("a folder");
         let mut writer = Writer::create(&Disk::new(dir.path()), dir.path(), 7, &Found::default()).expect("creates");

@@ -1,7 +1,7 @@
-//! [`Memtable`]: what was written to a family and is in no table yet (RFC 9).
+//! A [`Memtable`] holds the unflushed writes of one column family (RFC 9).
 //!
-//! Keys are found by their hash, and put in order only for those who walk over them. Most copies of a region are never read, and
-//! most lookups are of one key: then a write is an append, and the keys are sorted once, all together, when they become a table.
+//! Keys are indexed by a hash table, and sorted only when a cursor needs them. Most replicas are never read, and most reads are
+//! point lookups. A write is then only an append, and the keys are sorted once, during the flush.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{BuildHasher, Hasher};
@@ -18,16 +18,17 @@ use super::span::Span;
 use super::{SHARE_FROM, prefix};
 use crate::{Cf, Op, Result};
 
-/// What a change counts for beside its key and value.
+/// The memory overhead of a change, in addition to its key and value.
 const CHANGE_BYTES: u64 = 64;
-/// Short keys and values lie one behind the other in pieces of this size.
+/// Short keys and values are packed into buffers of this size.
 const PIECE_BYTES: usize = 32 << 10;
-/// The first walks sort what came since the last one. From so many on the writer does, so that readers need not wait.
+/// The first cursors sort the new keys themselves. After this many, the writer keeps the keys sorted, so that readers do not
+/// wait.
 const WALKS_LAZY: u32 = 8;
-/// Keys that a walk takes at once: few at first, as most end soon.
+/// The number of keys that a cursor fetches at once. It starts small, because most scans are short.
 const STEP_MIN: usize = 2;
 const STEP_MAX: usize = 64;
-/// Keys that an estimate of size looks at.
+/// The number of keys sampled for a size estimate.
 const SAMPLE: usize = 4096;
 /// A memtable lists the keys of its first deletes, up to this many.
 pub const DELETES_LISTED: usize = 4096;
@@ -35,39 +36,39 @@ pub const DELETES_LISTED: usize = 4096;
 /// The memtables of all families at one moment.
 #[derive(Clone, Default)]
 pub struct Memory {
-    /// Take the writes.
+    /// The memtables that receive writes.
     pub active: [Arc<Memtable>; Cf::ALL.len()],
-    /// Older ones that are becoming tables.
+    /// The older memtables that are being flushed.
     pub sealed: [Option<Arc<Memtable>>; Cf::ALL.len()],
 }
 
 impl Memory {
-    /// Takes those changes of a batch that are of `cf`. Returns the bytes that they count for.
+    /// Inserts the changes of a batch that belong to `cf`, and returns their accounted size.
     pub fn insert(&self, cf: Cf, seqno: u64, ops: &[Op]) -> u64 {
         self.active[cf as usize].insert(seqno, ops.iter().filter(|op| op.cf() == cf))
     }
 
-    /// Those of a family, the newer first.
+    /// Returns the memtables of a column family, newest first.
     pub fn of(&self, cf: Cf) -> impl DoubleEndedIterator<Item = &Arc<Memtable>> {
         std::iter::once(&self.active[cf as usize]).chain(&self.sealed[cf as usize])
     }
 }
 
-/// One writer at a time, any number of readers. Nothing is ever taken out.
+/// An append-only table for one writer and any number of readers.
 pub struct Memtable {
-    /// Of hashes, so that nobody can choose keys that collide.
+    /// A random hash seed, which prevents collision attacks.
     seed: u64,
     entries: RwLock<Entries>,
-    /// The first so many slots, by their keys. Its lock is taken before the other.
+    /// A sorted index of a prefix of the slots. Its lock is taken before that of `entries`.
     order: RwLock<BTreeMap<Bytes, u32>>,
     walks: AtomicU32,
-    /// The keys of the first so many `put_slots`, sorted when a search needs them. Its lock is taken before that of `entries`.
+    /// The length and the sorted keys of a prefix of `put_slots`, extended on demand. Its lock is taken before that of `entries`.
     put_order: Mutex<(usize, BTreeSet<Bytes>)>,
 }
 
 #[derive(Default)]
 struct Entries {
-    /// One for each key, in the order in which they came.
+    /// One slot for each key, in insertion order.
     slots: Vec<Slot>,
     versions: Vec<Version>,
     deletes: u64,
@@ -81,7 +82,7 @@ struct Entries {
     by_hash: HashTable<(u32, u32)>,
     /// The hashes of the [prefixes](prefix) of the keys.
     prefixes: HashTable<u32>,
-    /// Apart from the values, so that sorting touches little memory.
+    /// Keys are stored separately from values, so that sorting touches little memory.
     key_piece: BytesMut,
     value_piece: BytesMut,
 }
@@ -111,14 +112,14 @@ pub struct Newest<'a> {
     pub key: &'a [u8],
     /// `None` if it is deleted.
     pub value: Option<&'a [u8]>,
-    /// The first change that this memtable has of the key is a put.
+    /// True if the key's first change in this memtable is a put.
     pub began_by_put: bool,
 }
 
 impl Default for Memtable {
     fn default() -> Memtable {
         Memtable {
-            // The standard library's hash seed is the system's randomness.
+            // The standard library seeds its hashers from the system's random source.
             seed: std::hash::RandomState::new().build_hasher().finish(),
             entries: RwLock::default(),
             order: RwLock::default(),
@@ -129,7 +130,7 @@ impl Default for Memtable {
 }
 
 impl Memtable {
-    /// Takes changes of one batch, whose number is not below any before. Returns the bytes that they count for.
+    /// Inserts the changes of one batch, and returns their accounted size. `seqno` must not decrease.
     fn insert<'a>(&self, seqno: u64, ops: impl Iterator<Item = &'a Op>) -> u64 {
         let mut ops = ops.peekable();
         if ops.peek().is_none() {
@@ -155,7 +156,7 @@ impl Memtable {
         bytes
     }
 
-    /// What the batches below `seqno` left of `key`; `None` if they did not touch it, `Some(None)` if they deleted it.
+    /// Looks up `key` in the batches below `seqno`. Returns `None` if they did not write it, and `Some(None)` if they deleted it.
     pub fn get(&self, key: &[u8], seqno: u64) -> Option<Option<Bytes>> {
         let hash = self.hash(key);
         let entries = self.entries.read();
@@ -163,9 +164,9 @@ impl Memtable {
         Some(entries.version(slot, seqno)?.value.as_ref().map(hand_out))
     }
 
-    /// What the batches below `seqno`, which are all here, left between two borders that are in order. Its keys and values hold
-    /// others in memory: [`hand_out`].
-    pub fn walk(self: &Arc<Self>, borders: [Bound<&[u8]>; 2], seqno: u64, forward: bool) -> Walk {
+    /// Iterates over the batches below `seqno`, which must be fully inserted, within ordered `bounds`. The keys and values share
+    /// their buffers with others; see [`hand_out`].
+    pub fn walk(self: &Arc<Self>, bounds: [Bound<&[u8]>; 2], seqno: u64, forward: bool) -> Walk {
         if self.walks.load(Ordering::Relaxed) < WALKS_LAZY {
             self.walks.fetch_add(1, Ordering::Relaxed);
         }
@@ -178,7 +179,7 @@ impl Memtable {
             taken: VecDeque::new(),
             step: STEP_MIN,
         };
-        walk.take_from(borders);
+        walk.take_from(bounds);
         walk
     }
 
@@ -221,7 +222,7 @@ impl Memtable {
         newest.into_iter().try_for_each(visit)
     }
 
-    /// The number of deletes that it has taken.
+    /// Returns the number of deletes.
     pub fn deletes(&self) -> u64 {
         self.entries.read().deletes
     }
@@ -241,11 +242,11 @@ impl Memtable {
         self.entries.read().slots.iter().any(|slot| span.contains(&slot.key))
     }
 
-    /// About the bytes of the pairs in `[start, end)`; an empty end is none.
+    /// Estimates the size of the pairs in `[start, end)`. An empty `end` is unbounded.
     pub fn bytes_in(&self, start: &[u8], end: &[u8]) -> u64 {
         let entries = self.entries.read();
         let (count, sample) = (entries.slots.len(), entries.slots.len().min(SAMPLE));
-        // Not at even distances, with which keys that take turns between ranges could keep step.
+        // Add jitter, because a fixed stride could align with writes that alternate between ranges.
         let draw = |number: usize| number * count / sample + (spread(number as u32) >> 32) as usize % (count / sample);
         let drawn = (0..sample).map(|number| &entries.slots[draw(number)]);
         let inside = drawn.filter(|slot| *slot.key >= *start && (end.is_empty() || *slot.key < *end));
@@ -258,7 +259,7 @@ impl Memtable {
         xxh3_64_with_seed(key, self.seed) as u32
     }
 
-    /// Brings all keys into `order`. Neither lookups nor a writer that does not sort wait for that.
+    /// Adds all new keys to `order`. This blocks neither lookups nor a writer that does not sort.
     fn sort(&self) {
         let count = self.entries.read().slots.len();
         if self.order.read().len() >= count {
@@ -277,12 +278,12 @@ impl Memtable {
     }
 }
 
-/// The table wants all 64 bits to differ.
+/// Spreads a hash over all 64 bits, as the hash table requires.
 fn spread(hash: u32) -> u64 {
     u64::from(hash).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-/// A key or value of a memtable for somebody who may keep it: a short one would hold its whole piece in memory.
+/// Returns bytes that the caller may keep. Short ones are copied, because they would keep their whole buffer allocated.
 pub fn hand_out(bytes: &Bytes) -> Bytes {
     match bytes.len() < SHARE_FROM {
         true => Bytes::copy_from_slice(bytes),
@@ -290,7 +291,7 @@ pub fn hand_out(bytes: &Bytes) -> Bytes {
     }
 }
 
-/// A copy: what is written is often part of a far larger message.
+/// Copies bytes into the memtable, because the input is often a slice of a much larger message.
 fn keep(piece: &mut BytesMut, bytes: &[u8]) -> Bytes {
     if bytes.len() >= SHARE_FROM {
         return Bytes::copy_from_slice(bytes);
@@ -349,7 +350,7 @@ impl Entries {
         self.deletes += 1;
     }
 
-    /// The newest below `seqno`.
+    /// Returns the newest version below `seqno`.
     fn version(&self, slot: &Slot, seqno: u64) -> Option<&Version> {
         let mut version = &self.versions[slot.newest as usize];
         while version.seqno >= seqno {
@@ -359,24 +360,24 @@ impl Entries {
     }
 }
 
-/// Goes over a range in one direction. Holds no lock between its steps.
+/// An iterator over a range in one direction. It holds no lock between steps.
 pub struct Walk {
     memtable: Arc<Memtable>,
     seqno: u64,
     forward: bool,
-    /// Borders of what was not taken yet, unless that is nothing.
+    /// The bounds of the range that has not been fetched, if any remains.
     rest: Option<[Bound<Bytes>; 2]>,
     taken: VecDeque<Entry>,
     step: usize,
 }
 
 impl Walk {
-    /// The key that comes next.
+    /// Returns the next key.
     pub fn peek(&mut self) -> Option<&Bytes> {
         if self.taken.is_empty()
             && let Some(rest) = self.rest.take()
         {
-            self.take_from(rest.each_ref().map(|border| border.as_ref().map(|key| &**key)));
+            self.take_from(rest.each_ref().map(|bound| bound.as_ref().map(|key| &**key)));
         }
         self.taken.front().map(|entry| &entry.key)
     }
@@ -437,7 +438,7 @@ mod tests {
     }
 
     proptest! {
-        /// Walks begin after some batches, so that keys are sorted by readers and by the writer, and end after all.
+        /// Cursors start between batches and are read after the last one, so both readers and the writer sort keys.
         #[test]
         fn readers_see_the_batches_below_their_number(
             batches in prop::collection::vec((prop::collection::vec((0..200u16, any::<bool>()), 1..20), any::<bool>()), 1..40),
@@ -445,7 +446,7 @@ mod tests {
         ) {
             let (memtable, mut model, mut readers) = (Arc::<Memtable>::default(), BTreeMap::new(), Vec::new());
             let (low, high) = (key(low), key(high));
-            let borders = [Bound::Excluded(&low[..]), Bound::Included(&high[..])];
+            let bounds = [Bound::Excluded(&low[..]), Bound::Included(&high[..])];
             for (seqno, (changes, is_read)) in (1..).zip(batches) {
                 let mut ops = Vec::new();
                 for (place, (number, is_put)) in changes.into_iter().enumerate() {
@@ -455,25 +456,25 @@ mod tests {
                 }
                 memtable.insert(seqno, ops.iter());
                 if is_read {
-                    readers.push((seqno + 1, memtable.walk(borders, seqno + 1, forward), model.clone()));
+                    readers.push((seqno + 1, memtable.walk(bounds, seqno + 1, forward), model.clone()));
                 }
             }
             for (seqno, walk, model) in readers {
                 for key in (0..200).map(key) {
                     prop_assert_eq!(memtable.get(&key, seqno), model.get(&key).cloned());
                 }
-                let is_inside = |key: &Bytes| RangeBounds::<[u8]>::contains(&(borders[0], borders[1]), &key[..]);
-                let mut wanted: Vec<_> = model.into_iter().filter(|(key, _)| is_inside(key)).collect();
+                let is_inside = |key: &Bytes| RangeBounds::<[u8]>::contains(&(bounds[0], bounds[1]), &key[..]);
+                let mut expected: Vec<_> = model.into_iter().filter(|(key, _)| is_inside(key)).collect();
                 if !forward {
-                    wanted.reverse();
+                    expected.reverse();
                 }
-                prop_assert_eq!(walk.map(|entry| (entry.key, entry.value)).collect::<Vec<_>>(), wanted);
+                prop_assert_eq!(walk.map(|entry| (entry.key, entry.value)).collect::<Vec<_>>(), expected);
             }
         }
     }
 
     #[test]
-    fn nothing_is_sorted_until_somebody_walks_and_the_writer_does_it_where_many_do() {
+    fn sorting_is_lazy_until_cursors_are_frequent() {
         let memtable = Arc::<Memtable>::default();
         for number in 0..WALKS_LAZY as u16 {
             memtable.insert(1, [op(number, None)].iter());
@@ -485,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_are_right_where_keys_take_turns_between_ranges() {
+    fn size_estimate_handles_interleaved_ranges() {
         let memtable = Memtable::default();
         assert_eq!(memtable.bytes_in(b"", b""), 0);
         let count = 4 * SAMPLE as u16;

@@ -1,37 +1,37 @@
-//! Bytes of the log: records one behind the other, each a head of 48 bytes and a body. Drawn in `docs/reference/formats.md`.
+//! The WAL's record format: a 48-byte header followed by a body. See `docs/reference/formats.md`.
 //!
-//! A record is found and trusted by its own checksums, so a reader can go on behind damage; whether it may be applied is told by
-//! the chain: `prev` is the number of the record before it. Heads' checksums begin with the directory's random key, so that no
-//! value that a user writes can pass for a head.
+//! Each record has its own checksums, so a reader can find valid records after a corrupt one. The records also form a chain, in
+//! which `prev` names the previous batch. Only an unbroken chain is applied. Header checksums are seeded with the directory's
+//! random key, so a user's value cannot be mistaken for a header.
 
 use bytes::Bytes;
 
 use crate::{Cf, Op};
 
 const MAGIC: [u8; 4] = *b"FLR1";
-pub const HEAD_BYTES: usize = 48;
+pub const RECORD_HEADER_BYTES: usize = 48;
 
-/// A body is a batch; more than this was never written.
+/// The maximum size of a body, which is one batch.
 const BODY_BYTES_MAX: usize = 1 << 30;
 
-/// The head of a record. Numbers are sequence numbers of batches; 0 stands for "none".
+/// A record header. The numbers are batch sequence numbers, and 0 means none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Head {
-    /// Number of the batch; that of the batch before when the body is empty (a mark).
+pub struct Header {
+    /// This batch. In a mark, which has an empty body, it is the previous batch.
     pub seqno: u64,
-    /// Number of the batch before this one; of a mark its own number.
+    /// The previous batch. In a mark, it equals `seqno`.
     pub prev: u64,
     /// Every batch up to this one was durable when the record was written.
     pub synced: u64,
-    /// Every batch up to this one was in tables when the record was written.
+    /// Every batch up to this one was in SSTs when the record was written.
     pub flushed: u64,
     body_len: u32,
     body_crc: u32,
 }
 
-impl Head {
-    pub fn new(seqno: u64, prev: u64, synced: u64, flushed: u64) -> Head {
-        Head {
+impl Header {
+    pub fn new(seqno: u64, prev: u64, synced: u64, flushed: u64) -> Header {
+        Header {
             seqno,
             prev,
             synced,
@@ -42,29 +42,32 @@ impl Head {
     }
 }
 
-fn head_crc(key: u32, head: &[u8]) -> u32 {
+fn header_crc(key: u32, header: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new_with_initial(key);
-    hasher.update(&head[8..HEAD_BYTES]);
+    hasher.update(&header[8..RECORD_HEADER_BYTES]);
     hasher.finalize()
 }
 
 /// Appends a record to `out`.
-pub fn encode(key: u32, head: Head, ops: &[Op], out: &mut Vec<u8>) {
+pub fn encode(key: u32, header: Header, ops: &[Op], out: &mut Vec<u8>) {
     let at = out.len();
-    out.resize(at + HEAD_BYTES, 0);
+    out.resize(at + RECORD_HEADER_BYTES, 0);
     for op in ops {
         encode_op(op, out);
     }
-    let body = &out[at + HEAD_BYTES..];
+    let body = &out[at + RECORD_HEADER_BYTES..];
     let (body_len, body_crc) = (body.len() as u32, crc32fast::hash(body));
-    let bytes = &mut out[at..at + HEAD_BYTES];
+    let bytes = &mut out[at..at + RECORD_HEADER_BYTES];
     bytes[..4].copy_from_slice(&MAGIC);
     bytes[8..12].copy_from_slice(&body_len.to_le_bytes());
     bytes[12..16].copy_from_slice(&body_crc.to_le_bytes());
-    for (field, number) in [head.seqno, head.prev, head.synced, head.flushed].into_iter().enumerate() {
+    for (field, number) in [header.seqno, header.prev, header.synced, header.flushed]
+        .into_iter()
+        .enumerate()
+    {
         bytes[16 + field * 8..24 + field * 8].copy_from_slice(&number.to_le_bytes());
     }
-    let crc = head_crc(key, bytes);
+    let crc = header_crc(key, bytes);
     bytes[4..8].copy_from_slice(&crc.to_le_bytes());
 }
 
@@ -87,7 +90,7 @@ fn encode_op(op: &Op, out: &mut Vec<u8>) {
 
 const DELETE: u8 = 0x80;
 
-/// Seven bits a byte, low ones first; the high bit says that more follow.
+/// Appends a varint: seven bits per byte, lowest first, with the high bit set if more follow.
 fn put_len(mut len: usize, out: &mut Vec<u8>) {
     while len >= 0x80 {
         out.push(len as u8 | 0x80);
@@ -108,21 +111,21 @@ fn take_len(bytes: &mut &[u8]) -> Option<usize> {
     None
 }
 
-/// A record found whole.
+/// A complete record with valid checksums.
 pub struct Record<'a> {
-    pub head: Head,
+    pub header: Header,
     body: &'a [u8],
-    /// Bytes of head and body.
+    /// The size of the header and the body.
     pub len: usize,
 }
 
 impl Record<'_> {
-    /// Whether it is a mark: a head without a batch.
+    /// Returns true for a mark, which is a header without a batch.
     pub fn is_mark(&self) -> bool {
         self.body.is_empty()
     }
 
-    /// The batch. `None` if the body is not what [`encode`] writes, which its checksum makes a bug, not damage.
+    /// Decodes the batch. The checksum was valid, so `None` indicates a bug rather than corruption.
     pub fn ops(&self) -> Option<Vec<Op>> {
         let mut ops = Vec::new();
         let mut rest = self.body;
@@ -152,16 +155,16 @@ fn decode_op(rest: &mut &[u8]) -> Option<Op> {
     })
 }
 
-/// The head at the front of `bytes`, if there is a sound one.
-pub fn decode_head(key: u32, bytes: &[u8]) -> Option<Head> {
-    let head = bytes.get(..HEAD_BYTES)?;
-    let word = |at: usize| u32::from_le_bytes(head[at..at + 4].try_into().expect("four bytes"));
-    let number = |field: usize| u64::from_le_bytes(head[16 + field * 8..24 + field * 8].try_into().expect("eight bytes"));
-    if head[..4] != MAGIC || word(4) != head_crc(key, head) {
+/// Decodes the header at the start of `bytes`, if it is valid.
+pub fn decode_header(key: u32, bytes: &[u8]) -> Option<Header> {
+    let header = bytes.get(..RECORD_HEADER_BYTES)?;
+    let word = |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().expect("four bytes"));
+    let number = |field: usize| u64::from_le_bytes(header[16 + field * 8..24 + field * 8].try_into().expect("eight bytes"));
+    if header[..4] != MAGIC || word(4) != header_crc(key, header) {
         return None;
     }
     let (seqno, prev, synced, flushed) = (number(0), number(1), number(2), number(3));
-    Some(Head {
+    Some(Header {
         seqno,
         prev,
         synced,
@@ -171,23 +174,23 @@ pub fn decode_head(key: u32, bytes: &[u8]) -> Option<Head> {
     })
 }
 
-/// The record at the front of `bytes`, if there is a whole and sound one.
+/// Decodes the record at the start of `bytes`, if it is complete and valid.
 pub fn decode(key: u32, bytes: &[u8]) -> Option<Record<'_>> {
-    let head = decode_head(key, bytes)?;
-    let body_len = head.body_len as usize;
-    let body = bytes.get(HEAD_BYTES..)?.get(..body_len)?;
-    let sound = body_len <= BODY_BYTES_MAX && crc32fast::hash(body) == head.body_crc;
-    sound.then_some(Record {
-        head,
+    let header = decode_header(key, bytes)?;
+    let body_len = header.body_len as usize;
+    let body = bytes.get(RECORD_HEADER_BYTES..)?.get(..body_len)?;
+    let is_valid = body_len <= BODY_BYTES_MAX && crc32fast::hash(body) == header.body_crc;
+    is_valid.then_some(Record {
+        header,
         body,
-        len: HEAD_BYTES + body_len,
+        len: RECORD_HEADER_BYTES + body_len,
     })
 }
 
-/// Every sound head in `bytes`, wherever it begins: what a damaged part of the log still tells.
-pub fn scan_heads(key: u32, bytes: &[u8]) -> impl Iterator<Item = Head> + '_ {
-    let starts = (0..bytes.len().saturating_sub(HEAD_BYTES - 1)).filter(|&at| bytes[at..at + 4] == MAGIC);
-    starts.filter_map(move |at| decode_head(key, &bytes[at..]))
+/// Finds the valid headers at any offset in a corrupt part of the WAL.
+pub fn scan_headers(key: u32, bytes: &[u8]) -> impl Iterator<Item = Header> + '_ {
+    let starts = (0..bytes.len().saturating_sub(RECORD_HEADER_BYTES - 1)).filter(|&at| bytes[at..at + 4] == MAGIC);
+    starts.filter_map(move |at| decode_header(key, &bytes[at..]))
 }
 
 #[cfg(test)]
@@ -222,20 +225,20 @@ mod tests {
     #[test]
     fn round_trip() {
         let mut bytes = b"before".to_vec();
-        encode(KEY, Head::new(9, 7, 5, 3), &ops(), &mut bytes);
-        encode(KEY, Head::new(9, 9, 9, 3), &[], &mut bytes);
+        encode(KEY, Header::new(9, 7, 5, 3), &ops(), &mut bytes);
+        encode(KEY, Header::new(9, 9, 9, 3), &[], &mut bytes);
         let record = decode(KEY, &bytes[6..]).expect("whole");
-        let head = record.head;
-        assert_eq!((head.seqno, head.prev, head.synced, head.flushed), (9, 7, 5, 3));
+        let header = record.header;
+        assert_eq!((header.seqno, header.prev, header.synced, header.flushed), (9, 7, 5, 3));
         assert_eq!(record.ops(), Some(ops()));
         assert!(!record.is_mark());
         let mark = decode(KEY, &bytes[6 + record.len..]).expect("whole");
-        assert!(mark.is_mark() && mark.head.synced == 9);
-        assert_eq!(scan_heads(KEY, &bytes).count(), 2);
+        assert!(mark.is_mark() && mark.header.synced == 9);
+        assert_eq!(scan_headers(KEY, &bytes).count(), 2);
         assert!(decode(KEY + 1, &bytes[6..]).is_none(), "another directory's record");
     }
 
-    /// Logs of released versions must stay readable: these bytes are drawn in `docs/reference/formats.md`.
+    /// The WALs of released versions must stay readable. `docs/reference/formats.md` shows these bytes.
     #[test]
     fn golden() {
         let mut bytes = Vec::new();
@@ -250,7 +253,7 @@ mod tests {
                 key: "l".into(),
             },
         ];
-        encode(KEY, Head::new(9, 7, 5, 3), &ops, &mut bytes);
+        encode(KEY, Header::new(9, 7, 5, 3), &ops, &mut bytes);
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(hex, GOLDEN);
     }
@@ -258,7 +261,7 @@ mod tests {
     #[test]
     fn every_flipped_bit_and_every_cut_is_seen() {
         let mut bytes = Vec::new();
-        encode(KEY, Head::new(9, 7, 5, 3), &ops(), &mut bytes);
+        encode(KEY, Header::new(9, 7, 5, 3), &ops(), &mut bytes);
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);

@@ -1,7 +1,8 @@
-//! [`Rows`]: a row cache, for what tables gave to lookups of one key.
+//! The row cache, which holds the results of point lookups in the SSTs.
 //!
-//! With all its blocks in memory such a lookup still asks a filter, an index and a block, which costs more than all else of a get. Nobody tells
-//! the cache of writes: those hide a row from the memtables, and a row holds only for readers of the very tables that it came from.
+//! Even with all blocks cached, a lookup probes a Bloom filter, an index and a data block, which dominates the cost of a get.
+//! Writes do not invalidate the cache. Readers check the memtables first, and a row is valid only for the generation of SSTs that
+//! it came from.
 
 use std::hash::{BuildHasher, Hasher};
 
@@ -13,11 +14,11 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::SHARE_FROM;
 use crate::Cf;
 
-/// What a row counts for beside its key and value.
+/// The memory overhead of a row, in addition to its key and value.
 const ROW_BYTES: u64 = 128;
 
 pub struct Rows {
-    /// Of hashes, so that nobody can choose keys that push each other out.
+    /// A random hash seed, so that clients cannot choose keys that evict each other.
     seed: u64,
     by_hash: Cache<u64, Row, ByBytes>,
 }
@@ -42,10 +43,10 @@ impl Weighter<u64, Row> for ByBytes {
 }
 
 impl Rows {
-    /// It grows up to so many bytes.
+    /// Creates a cache that grows up to `bytes`.
     pub fn new(bytes: u64) -> Rows {
         Rows {
-            // The standard library's hash seed is the system's randomness.
+            // The standard library seeds its hashers from the system's random source.
             seed: std::hash::RandomState::new().build_hasher().finish(),
             by_hash: Cache::with_weighter((bytes / (2 * ROW_BYTES)) as usize, bytes, ByBytes),
         }
@@ -61,7 +62,7 @@ impl Rows {
         Some(row.pair)
     }
 
-    /// Notes what those tables gave, unless it is long: then the lookup is the least of its cost.
+    /// Caches a lookup result. Long pairs are skipped, because the lookup is a small part of their cost.
     pub fn keep(&self, generation: u64, cf: Cf, key: &[u8], value: &[u8]) {
         if key.len() + value.len() < SHARE_FROM {
             let (key_len, pair) = (key.len() as u16, [key, value].concat().into());
@@ -89,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_holds_for_its_tables_family_and_key_alone() {
+    fn row_matches_only_its_generation_family_and_key() {
         let [cf, other, ..] = Cf::ALL;
         let rows = Rows::new(1 << 20);
         rows.keep(7, cf, b"ab", b"c");
@@ -100,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn it_keeps_to_its_size() {
+    fn cache_stays_within_its_size() {
         let (cf, rows) = (Cf::ALL[0], Rows::new(1 << 20));
         let keys = (0..100_000_u32).map(u32::to_be_bytes);
         keys.clone().for_each(|key| rows.keep(1, cf, &key, &[7; 124]));

@@ -74,7 +74,7 @@ impl Core {
 
     /// The known corruption that overlaps `span`.
     pub(super) fn corruptions(&self, cf: Cf, span: &Span) -> Vec<Corruption> {
-        if !self.files.damage.has_losses() {
+        if !self.files.corruption.has_losses() {
             return Vec::new();
         }
         let (version, mut found) = (self.readers.version(), Vec::new());

@@ -69,17 +69,17 @@ impl Readers {
 }
 
 /// The data that was visible at one moment. It keeps its memtables and SSTs alive.
-pub struct Place {
+pub struct ReadState {
     pub(super) core: Arc<Core>,
     /// It sees the batches of the memtables below this sequence number.
     seqno: u64,
     data: Arc<Current>,
 }
 
-impl Place {
-    pub fn new(core: &Arc<Core>) -> Place {
+impl ReadState {
+    pub fn new(core: &Arc<Core>) -> ReadState {
         let current = core.readers.current.lock();
-        Place {
+        ReadState {
             core: core.clone(),
             seqno: core.readers.visible.load(Ordering::Acquire),
             data: current.clone(),
@@ -125,12 +125,12 @@ impl Place {
     }
 }
 
-/// A snapshot, which shares its place with its cursors.
-pub struct View(Arc<Place>);
+/// A snapshot, which shares its read state with its cursors.
+pub struct View(Arc<ReadState>);
 
 impl View {
     pub fn new(core: &Arc<Core>) -> View {
-        View(Arc::new(Place::new(core)))
+        View(Arc::new(ReadState::new(core)))
     }
 }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::KEY_BYTES_MAX;
 
-/// Sorts after every valid key. It stands for a missing upper bound.
+/// Sorts after every valid key, and represents a missing upper bound.
 static AFTER_ALL_KEYS: [u8; KEY_BYTES_MAX + 1] = [0xff; KEY_BYTES_MAX + 1];
 
 /// The keys in `[start, end)`. It is empty if `start >= end`.

@@ -6,7 +6,7 @@
 //! whether a read would wait for the disk.
 
 mod block;
-mod damage;
+mod corruption;
 mod file;
 mod output;
 mod reader;
@@ -33,7 +33,7 @@ use super::dir::sync_dir;
 use super::span::Span;
 use crate::disk::Disk;
 use crate::{Cf, Compression, Error, Result};
-pub use damage::DamageCounts;
+pub use corruption::CorruptionCounts;
 use file::{BlockFile, Caches};
 pub use output::{Layout, Output};
 pub use reader::{Access, Sst, SstCursor};
@@ -53,7 +53,7 @@ pub fn key_hash(key: &[u8]) -> u64 {
 /// The SSTs of an engine's directory.
 pub struct Files {
     pub disk: Disk,
-    pub damage: Arc<DamageCounts>,
+    pub corruption: Arc<CorruptionCounts>,
     dir: PathBuf,
     compression: CompressionType,
     caches: Arc<Caches>,
@@ -68,7 +68,7 @@ impl Files {
     pub fn new(disk: &Disk, dir: &Path, compression: Compression, cache_bytes: u64) -> Files {
         Files {
             disk: disk.clone(),
-            damage: Arc::default(),
+            corruption: Arc::default(),
             dir: dir.to_owned(),
             compression: match compression {
                 Compression::None => CompressionType::None,
@@ -96,7 +96,7 @@ impl Files {
     pub fn open_unreadable(&self, cf: Cf, id: u64, span: Span, cause: &Error) -> Result<Arc<Sst>> {
         self.next_id.fetch_max(id + 1, Ordering::Relaxed);
         let sst = Arc::new(Sst::unreadable(id, self.block_file(self.path(cf, id))?, span));
-        sst.file.damage.record_lost(sst.span.clone(), cause);
+        sst.file.corruption.record_lost(sst.span.clone(), cause);
         self.keep([&sst]);
         Ok(sst)
     }
@@ -164,7 +164,7 @@ impl Files {
             self.disk.cache(file),
             bytes,
             self.caches.clone(),
-            self.damage.clone(),
+            self.corruption.clone(),
         ))
     }
 

@@ -1,4 +1,4 @@
-//! Engines for the suites: opened, closed and opened again in one place.
+//! Helpers that open, close and reopen each engine.
 #![allow(dead_code)] // each test binary uses a part
 
 use std::collections::BTreeMap;
@@ -28,23 +28,23 @@ pub enum Kind {
 }
 
 /// An engine that can be closed and opened again over the same data.
-pub struct Home {
+pub struct Fixture {
     kind: Kind,
     dir: TempDir,
     memory: MemEngine,
     engine: Option<Arc<dyn Engine>>,
 }
 
-impl Home {
-    pub fn new(kind: Kind) -> Home {
-        let mut home = Home {
+impl Fixture {
+    pub fn new(kind: Kind) -> Fixture {
+        let mut fixture = Fixture {
             kind,
             dir: tempfile::tempdir().unwrap(),
             memory: MemEngine::new(),
             engine: None,
         };
-        home.engine = Some(home.open());
-        home
+        fixture.engine = Some(fixture.open());
+        fixture
     }
 
     fn open(&self) -> Arc<dyn Engine> {
@@ -64,12 +64,12 @@ impl Home {
         self.dir.path()
     }
 
-    /// Lets the engine in memory compact; the others do so by themselves as they are written to.
+    /// Compacts the in-memory engine. The others compact automatically.
     pub fn let_compact(&self, cf: Cf) {
         self.memory.compact(cf, |_| true);
     }
 
-    /// Closes cleanly and opens again. Snapshots of before must be gone.
+    /// Closes the engine cleanly and reopens it. All snapshots must have been dropped.
     pub fn reopen(&mut self) {
         self.engine = None;
         self.memory = self.memory.crash(usize::MAX);
@@ -80,7 +80,7 @@ impl Home {
 /// All families as plain maps.
 pub type Model = [BTreeMap<Vec<u8>, Vec<u8>>; Cf::ALL.len()];
 
-/// Everything that a cursor over the whole family gives.
+/// Returns all pairs of a column family.
 pub fn contents(snapshot: &dyn Snapshot, cf: Cf) -> BTreeMap<Vec<u8>, Vec<u8>> {
     walk(&mut *snapshot.cursor(cf, b"", b"").unwrap())
         .into_iter()
@@ -95,20 +95,20 @@ pub fn walk(cursor: &mut dyn Cursor) -> Vec<(Bytes, Bytes)> {
 pub fn assert_same(snapshot: &dyn Snapshot, model: &Model, what: &str) {
     for cf in Cf::ALL {
         let found = contents(snapshot, cf);
-        let wanted = &model[cf as usize];
-        if found != *wanted {
-            let lost: Vec<_> = wanted
+        let expected = &model[cf as usize];
+        if found != *expected {
+            let lost: Vec<_> = expected
                 .iter()
                 .filter(|(k, v)| found.get(*k) != Some(v))
                 .map(|(k, _)| k)
                 .take(5)
                 .collect();
-            let extra: Vec<_> = found.keys().filter(|k| !wanted.contains_key(*k)).take(5).collect();
+            let extra: Vec<_> = found.keys().filter(|k| !expected.contains_key(*k)).take(5).collect();
             panic!(
-                "{what}: {} has {} keys, wanted {}; lost or wrong {lost:?}, extra {extra:?}",
+                "{what}: {} has {} keys, expected {}; lost or wrong {lost:?}, extra {extra:?}",
                 cf.name(),
                 found.len(),
-                wanted.len()
+                expected.len()
             );
         }
     }

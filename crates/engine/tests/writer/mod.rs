@@ -1,4 +1,4 @@
-//! The process that writes until it dies, and the state that it must have left.
+//! The writer process of the crash tests, and the check of the state that it leaves.
 #![allow(dead_code)] // each test binary uses a part
 
 use std::io::{BufRead, Lines, Write};
@@ -13,7 +13,7 @@ use crate::common::{Model, assert_same, contents, small};
 /// Key in the local family that each batch sets to its number.
 const NUMBER: &[u8] = b"number";
 
-/// The changes of batch `number`: over all families, some long, some deletes; follows from the number alone.
+/// Derives a batch from its `number`, with several column families, some long values and some deletes.
 fn changes(number: u64) -> Batch {
     let mut random = number;
     let mut next = |below: u64| {
@@ -35,11 +35,11 @@ fn changes(number: u64) -> Batch {
     batch
 }
 
-/// Behind every so many batches a range is deleted and loaded anew, as for a raft snapshot.
+/// After this many batches, a range is deleted and ingested again, as for a Raft snapshot.
 const LOAD_EVERY: u64 = 150;
 const LOADED: Cf = Cf::Default;
 
-/// What is loaded behind batch `number`: other keys each time, and by turns enough for tables of their own.
+/// Returns the pairs to ingest after batch `number`. The keys vary, and every second load is large enough for its own SSTs.
 fn load(number: u64) -> impl Iterator<Item = (Bytes, Bytes)> {
     let turn = number / LOAD_EVERY;
     let (count, bytes) = if turn % 2 == 1 { (1500, 2000) } else { (40, 10) };
@@ -52,7 +52,7 @@ fn load(number: u64) -> impl Iterator<Item = (Bytes, Bytes)> {
     (turn % 3..count).step_by(2).filter(move |_| turn > 0).map(pair)
 }
 
-fn load_anew(engine: &dyn Engine, number: u64) {
+fn reload(engine: &dyn Engine, number: u64) {
     engine.delete_range(LOADED, b"load", b"loae").unwrap();
     engine.ingest(LOADED, &mut load(number)).unwrap();
     engine.sync().unwrap();
@@ -65,15 +65,15 @@ fn number(engine: &dyn Engine) -> u64 {
         .map_or(0, |bytes| u64::from_be_bytes(bytes[..].try_into().unwrap()))
 }
 
-/// Goes on writing where the directory stands, and prints the number of each batch that a sync answered for.
+/// Continues writing after the last stored batch, and prints the batch number after each completed sync.
 pub fn write_forever(dir: &Path) {
     let engine = engine::open(dir, &small()).unwrap();
     let mut at = number(&*engine);
     println!("synced {at}");
     loop {
-        // Also after a start: it may have been cut short.
+        // Also after a restart, because the crash may have interrupted the load.
         if at.is_multiple_of(LOAD_EVERY) {
-            load_anew(&*engine, at);
+            reload(&*engine, at);
         }
         at += 1;
         engine.write(changes(at)).unwrap();
@@ -85,7 +85,7 @@ pub fn write_forever(dir: &Path) {
     }
 }
 
-/// Starts this binary as the writer over `dir`. It is silent: where its disk dies, it does too, loudly.
+/// Starts this binary as the writer on `dir`. Its stderr is discarded, because it panics when its disk fails.
 pub fn start(dir: &Path) -> Child {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command
@@ -104,7 +104,7 @@ pub fn acknowledged(lines: &mut Lines<impl BufRead>, count: usize) -> u64 {
     numbers.take(count).last().expect("the writer writes")
 }
 
-/// Reads what a dead writer still had printed.
+/// Returns the last acknowledgement in the remaining output of a killed writer.
 pub fn last_of(lines: Lines<impl BufRead>) -> u64 {
     lines
         .map_while(Result::ok)
@@ -113,7 +113,7 @@ pub fn last_of(lines: Lines<impl BufRead>) -> u64 {
         .unwrap_or(0)
 }
 
-/// The engine must hold exactly the batches up to the number it tells, and the last load; returns that.
+/// Checks that the engine holds exactly the batches up to its stored number, and the last load. Returns that number.
 pub fn check(engine: &dyn Engine, what: &str) -> u64 {
     let last = number(engine);
     let mut model = Model::default();
@@ -128,7 +128,7 @@ pub fn check(engine: &dyn Engine, what: &str) -> u64 {
     let loaded = last - last % LOAD_EVERY;
     let mut pairs: Vec<_> = load(loaded).map(|(key, value)| (key.to_vec(), value.to_vec())).collect();
     if last == loaded {
-        // Neither step is atomic: of the pairs before and after, any may be there, and no others.
+        // Neither step is atomic, so any subset of the old and new pairs is valid.
         let found = contents(&*engine.snapshot(), LOADED);
         let before = load(loaded.saturating_sub(LOAD_EVERY));
         pairs.extend(before.map(|(key, value)| (key.to_vec(), value.to_vec())));

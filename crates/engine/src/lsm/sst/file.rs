@@ -13,7 +13,7 @@ use quick_cache::{OptionsBuilder, Weighter};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::block::{Handle, u32_at};
-use super::damage::{Damage, DamageCounts};
+use super::corruption::{CorruptionCounts, FileCorruption};
 use super::{corrupt, read_error};
 use crate::disk::CachedFile;
 use crate::{Result, nowait};
@@ -82,7 +82,7 @@ impl Window {
 pub struct BlockFile {
     pub path: PathBuf,
     pub bytes: u64,
-    pub damage: Damage,
+    pub corruption: FileCorruption,
     /// Its number identifies the file in the block cache. The IDs of format 1 are unique only within a column family.
     descriptor: CachedFile,
     caches: Arc<Caches>,
@@ -90,11 +90,17 @@ pub struct BlockFile {
 }
 
 impl BlockFile {
-    pub fn new(path: PathBuf, descriptor: CachedFile, bytes: u64, caches: Arc<Caches>, damage: Arc<DamageCounts>) -> BlockFile {
+    pub fn new(
+        path: PathBuf,
+        descriptor: CachedFile,
+        bytes: u64,
+        caches: Arc<Caches>,
+        corruption: Arc<CorruptionCounts>,
+    ) -> BlockFile {
         BlockFile {
             path,
             bytes,
-            damage: Damage::new(damage),
+            corruption: FileCorruption::new(corruption),
             descriptor,
             caches,
             deletes_on_drop: AtomicBool::new(false),

@@ -113,7 +113,7 @@ impl Sst {
         })
     }
 
-    /// Stands for a file whose metadata is corrupt. Its index is an empty block, so every read fails.
+    /// Creates a placeholder for a file whose metadata is corrupt. Its index is an empty block, so every read fails.
     pub(super) fn unreadable(id: u64, file: BlockFile, span: Span) -> Sst {
         Sst {
             id,
@@ -151,12 +151,12 @@ impl Sst {
 
     /// The key ranges in which corruption was found.
     pub fn corrupt_spans(&self) -> Vec<Span> {
-        self.file.damage.lost()
+        self.file.corruption.lost()
     }
 
     /// Returns true if the file has corruption that a compaction can repair.
     pub fn needs_rewrite(&self) -> bool {
-        self.file.damage.needs_rewrite()
+        self.file.corruption.needs_rewrite()
     }
 
     /// Returns the newest entry for `key`: `Some(None)` is a tombstone. The value shares the memory of its block.
@@ -196,7 +196,7 @@ impl Sst {
         };
         match self.probe(filter, key, hash) {
             Err(error @ Error::Corrupt { .. }) => {
-                self.file.damage.record_recoverable(&error);
+                self.file.corruption.record_recoverable(&error);
                 Ok(true)
             }
             outcome => outcome,
@@ -269,7 +269,7 @@ impl Sst {
     #[cold]
     fn on_error(&self, error: Error, span: impl FnOnce() -> Span) -> Error {
         if matches!(error, Error::Corrupt { .. }) {
-            self.file.damage.record_lost(span(), &error);
+            self.file.corruption.record_lost(span(), &error);
         }
         error
     }

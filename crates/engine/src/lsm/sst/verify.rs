@@ -24,7 +24,7 @@ impl Sst {
         let mut bytes = 0;
         if from == BlockPosition::default() && self.is_readable() {
             match self.verify_metadata(&mut bytes) {
-                Err(error @ Error::Corrupt { .. }) => self.file.damage.record_recoverable(&error),
+                Err(error @ Error::Corrupt { .. }) => self.file.corruption.record_recoverable(&error),
                 outcome => outcome?,
             }
         }

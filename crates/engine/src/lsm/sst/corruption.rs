@@ -14,12 +14,12 @@ const LOST_SPANS_MAX: usize = 8;
 
 /// Totals over all SSTs of an engine.
 #[derive(Default)]
-pub struct DamageCounts {
+pub struct CorruptionCounts {
     finds: AtomicU64,
     files_with_losses: AtomicU64,
 }
 
-impl DamageCounts {
+impl CorruptionCounts {
     /// Increases whenever new corruption is found.
     pub fn finds(&self) -> u64 {
         self.finds.load(Acquire)
@@ -31,16 +31,16 @@ impl DamageCounts {
     }
 }
 
-pub struct Damage {
-    counts: Arc<DamageCounts>,
+pub struct FileCorruption {
+    counts: Arc<CorruptionCounts>,
     /// The key ranges that cannot be read. Sorted and disjoint.
     lost: Mutex<Vec<Span>>,
     needs_rewrite: AtomicBool,
 }
 
-impl Damage {
-    pub fn new(counts: Arc<DamageCounts>) -> Damage {
-        Damage {
+impl FileCorruption {
+    pub fn new(counts: Arc<CorruptionCounts>) -> FileCorruption {
+        FileCorruption {
             counts,
             lost: Mutex::default(),
             needs_rewrite: AtomicBool::new(false),
@@ -91,7 +91,7 @@ impl Damage {
     }
 }
 
-impl Drop for Damage {
+impl Drop for FileCorruption {
     fn drop(&mut self) {
         if !self.lost.get_mut().is_empty() {
             self.counts.files_with_losses.fetch_sub(1, AcqRel);
