@@ -1,7 +1,7 @@
 //! Files of sorted pairs that wait to be ingested. `storage::import` describes the protocol.
 //!
-//! A *staged* file is temporary: it disappears with its handle or its process. A *pinned* file is durable, and stays for as long as
-//! a Raft entry that names it can still be applied on this store.
+//! A *staged* file is temporary: it disappears with its handle or its process. A *pinned* file is durable, and stays for as long
+//! as a Raft entry that names it can still be applied on this store.
 
 mod dir;
 mod format;

@@ -61,9 +61,12 @@ fn directory_bytes(dir: &Path) -> u64 {
         let file = file.ok()?;
         Some((file.path(), file.metadata().ok()?))
     });
-    let size = |(path, metadata): (std::path::PathBuf, std::fs::Metadata)| match metadata.is_dir() {
-        true => directory_bytes(&path),
-        false => metadata.len(),
+    let size = |(path, metadata): (std::path::PathBuf, std::fs::Metadata)| {
+        if metadata.is_dir() {
+            directory_bytes(&path)
+        } else {
+            metadata.len()
+        }
     };
     files.map(size).sum()
 }
@@ -288,9 +291,12 @@ fn assert_same(snapshot: &dyn Snapshot, model: &Model, rng: &mut SmallRng, what:
 /// With `threads`, range deletions and ingestions race with compactions.
 fn random_operations(seed: u64, threads: bool) {
     let dir = tempfile::tempdir().unwrap();
-    let open = || match threads {
-        true => FjallEngine::open(dir.path(), &config(32)).unwrap(),
-        false => FjallEngine::open_inline(dir.path(), &config(32)).unwrap(),
+    let open = || {
+        if threads {
+            FjallEngine::open(dir.path(), &config(32)).unwrap()
+        } else {
+            FjallEngine::open_inline(dir.path(), &config(32)).unwrap()
+        }
     };
     let (mut engine, mut model, rng) = (open(), Model::new(), &mut SmallRng::seed_from_u64(seed));
     let mut earlier = None;

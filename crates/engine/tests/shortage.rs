@@ -55,9 +55,10 @@ fn retry(mut call: impl FnMut() -> engine::Result<()>) {
 }
 
 fn open(disk: &Disk, dir: &Path, has_threads: bool) -> FjallEngine {
-    match has_threads {
-        true => FjallEngine::open_on(disk, dir, &config()).unwrap(),
-        false => FjallEngine::open_inline_on(disk, dir, &config()).unwrap(),
+    if has_threads {
+        FjallEngine::open_on(disk, dir, &config()).unwrap()
+    } else {
+        FjallEngine::open_inline_on(disk, dir, &config()).unwrap()
     }
 }
 

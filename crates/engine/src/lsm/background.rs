@@ -349,9 +349,10 @@ impl Core {
 
     /// Fails unless SSTs of `bytes` fit into `available_bytes` and leave space for the logs.
     pub(super) fn check_space(&self, available_bytes: u64, bytes: u64) -> Result<()> {
-        match available_bytes >= bytes + SPARE_BYTES {
-            true => Ok(()),
-            false => Err(self.shortage_error(Shortage::Space)),
+        if available_bytes >= bytes + SPARE_BYTES {
+            Ok(())
+        } else {
+            Err(self.shortage_error(Shortage::Space))
         }
     }
 

@@ -133,9 +133,10 @@ impl Core {
     /// Returns the current version without its corrupt ranges, and those ranges.
     fn intact_version(&self) -> (Arc<Version>, [Vec<Span>; Cf::ALL.len()]) {
         let mut version = self.readers.version();
-        let corrupt = match self.files.corruption.has_losses() {
-            true => Arc::make_mut(&mut version).remove_corrupt_spans(),
-            false => Default::default(),
+        let corrupt = if self.files.corruption.has_losses() {
+            Arc::make_mut(&mut version).remove_corrupt_spans()
+        } else {
+            Default::default()
         };
         (version, corrupt)
     }

@@ -271,9 +271,10 @@ impl Memtable {
         let mut new: Vec<(Bytes, u32)> = unsorted.zip(order.len() as u32..).collect();
         drop(entries);
         new.sort_unstable_by(|a, b| a.0.cmp(&b.0));
-        match new.len() > order.len() / 8 {
-            true => order.append(&mut new.into_iter().collect()),
-            false => order.extend(new),
+        if new.len() > order.len() / 8 {
+            order.append(&mut new.into_iter().collect())
+        } else {
+            order.extend(new)
         }
     }
 }
@@ -285,9 +286,10 @@ fn spread(hash: u32) -> u64 {
 
 /// Returns bytes that the caller may keep. Short ones are copied, because they would keep their whole buffer allocated.
 pub fn hand_out(bytes: &Bytes) -> Bytes {
-    match bytes.len() < SHARE_FROM {
-        true => Bytes::copy_from_slice(bytes),
-        false => bytes.clone(),
+    if bytes.len() < SHARE_FROM {
+        Bytes::copy_from_slice(bytes)
+    } else {
+        bytes.clone()
     }
 }
 
@@ -393,15 +395,17 @@ impl Walk {
             })
         };
         let seen = order.range::<[u8], _>((low, high)).filter_map(entry);
-        match self.forward {
-            true => self.taken.extend(seen.take(self.step)),
-            false => self.taken.extend(seen.rev().take(self.step)),
+        if self.forward {
+            self.taken.extend(seen.take(self.step))
+        } else {
+            self.taken.extend(seen.rev().take(self.step))
         }
         if let Some(last) = self.taken.get(self.step - 1) {
             let passed = Bound::Excluded(last.key.clone());
-            self.rest = Some(match self.forward {
-                true => [passed, high.map(Bytes::copy_from_slice)],
-                false => [low.map(Bytes::copy_from_slice), passed],
+            self.rest = Some(if self.forward {
+                [passed, high.map(Bytes::copy_from_slice)]
+            } else {
+                [low.map(Bytes::copy_from_slice), passed]
             });
         }
         self.step = (self.step * 4).min(STEP_MAX);

@@ -55,9 +55,10 @@ pub fn find(memory: &Memory, family: &Family, mut span: Span, forward: bool) -> 
     let mut nearest = None;
     let mut narrow = |span: &mut Span, key: Option<Bytes>| {
         let Some(key) = key else { return };
-        match forward {
-            true => span.end = key.clone(),
-            false => span.start = successor(&key),
+        if forward {
+            span.end = key.clone()
+        } else {
+            span.start = successor(&key)
         }
         nearest = Some(key);
     };

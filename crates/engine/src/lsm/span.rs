@@ -36,9 +36,10 @@ pub fn coalesce(spans: &mut Vec<Span>) {
 impl Span {
     /// Converts a range of the [`Engine`](crate::Engine) trait, in which an empty `end` means no upper bound.
     pub fn new(start: &[u8], end: &[u8]) -> Span {
-        let end = match end.is_empty() {
-            true => Bytes::from_static(&AFTER_ALL_KEYS),
-            false => Bytes::copy_from_slice(end),
+        let end = if end.is_empty() {
+            Bytes::from_static(&AFTER_ALL_KEYS)
+        } else {
+            Bytes::copy_from_slice(end)
         };
         let start = Bytes::copy_from_slice(start);
         Span { start, end }

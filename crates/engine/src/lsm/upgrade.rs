@@ -27,9 +27,12 @@ struct Listed {
 /// Returns the manifest that is equivalent to the directory's lists. Changes nothing.
 pub fn convert(disk: &Disk, dir: &Path) -> Result<Manifest> {
     let files = Files::new(disk, dir, Compression::None, 0);
-    let family = |cf: Cf| match cf.is_raw() {
-        true => Ok(FamilyRecord::default()),
-        false => convert_family(dir, cf, &files),
+    let family = |cf: Cf| {
+        if cf.is_raw() {
+            Ok(FamilyRecord::default())
+        } else {
+            convert_family(dir, cf, &files)
+        }
     };
     Ok(Manifest {
         families: Cf::ALL.into_iter().map(family).collect::<Result<_>>()?,

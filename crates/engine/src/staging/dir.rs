@@ -92,9 +92,10 @@ impl Staging for DirStaging {
         } = &*self.shared;
         let file = disk.retry_open(|| File::open(dir.join(name(pin))))?;
         // A reservation does not bind other processes. The entry is committed, so it may use most of the store's reserve.
-        match disk.free_bytes()? < file.metadata()?.len().saturating_add(keep_free.0 / 4) {
-            true => Err(io::ErrorKind::StorageFull.into()),
-            false => Ok(Box::new(file)),
+        if disk.free_bytes()? < file.metadata()?.len().saturating_add(keep_free.0 / 4) {
+            Err(io::ErrorKind::StorageFull.into())
+        } else {
+            Ok(Box::new(file))
         }
     }
 

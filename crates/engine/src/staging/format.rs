@@ -24,8 +24,8 @@ const END: u8 = 0xff;
 #[derive(Clone, Copy, Debug)]
 pub enum Value<'a> {
     Put(&'a [u8]),
-    /// A put whose value has a TTL in seconds (8 bytes, big endian), `from_end` bytes before its end. Loading adds the time in the
-    /// Raft entry to it, so that all replicas store the same expiry.
+    /// A put whose value has a TTL in seconds (8 bytes, big endian), `from_end` bytes before its end. Loading adds the time in
+    /// the Raft entry to it, so that all replicas store the same expiry.
     PutWithTtl {
         value: &'a [u8],
         from_end: u8,

@@ -226,9 +226,10 @@ impl Sst {
     /// Returns the index block that lists the data block for `key`.
     fn index_for(&self, key: &[u8]) -> Result<Cow<'_, Bytes>> {
         let root = self.root_index()?;
-        match self.index.is_partitioned {
-            true => self.child(&root, key, self.index_compression).map(Cow::Owned),
-            false => Ok(root),
+        if self.index.is_partitioned {
+            self.child(&root, key, self.index_compression).map(Cow::Owned)
+        } else {
+            Ok(root)
         }
     }
 
