@@ -56,7 +56,8 @@ pub struct Policy {
 }
 
 impl Policy {
-    /// The permissions of a connection to a listener on `address`. `names` are the common names of its certificate, if it has one.
+    /// The permissions of a connection to a listener on `address`. `names` are the common names of its certificate, if it has
+    /// one.
     pub(crate) fn permissions(&self, address: IpAddr, names: Option<&[String]>) -> Permissions {
         let is_listed = |allowed: &[String]| names.unwrap_or_default().iter().any(|name| allowed.contains(name));
         let checks_host = names.is_none() && (address.to_canonical().is_loopback() || !self.allowed_hosts.is_empty());
@@ -87,9 +88,10 @@ impl Permissions {
 
     /// Returns the response to send if `request` is rejected.
     pub fn check<B>(&self, request: &Request<B>) -> Result<(), Response> {
-        match is_rpc_path(request.uri().path()) {
-            true => self.check_rpc(request),
-            false => self.check_route(request),
+        if is_rpc_path(request.uri().path()) {
+            self.check_rpc(request)
+        } else {
+            self.check_route(request)
         }
     }
 

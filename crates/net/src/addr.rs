@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-/// A placement driver and where it is dialled.
+/// The name and address of a PD member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NamedAddr {
     pub name: String,
@@ -11,7 +11,7 @@ pub struct NamedAddr {
 }
 
 impl NamedAddr {
-    /// Reads `name=host:port`; a scheme before the host is left out.
+    /// Parses `name=host:port`, and drops a scheme before the host.
     pub fn parse(text: &str) -> Option<NamedAddr> {
         let (name, addr) = text.split_once('=')?;
         let (name, addr) = (name.trim().to_owned(), strip_scheme(addr.trim()).to_owned());
@@ -19,15 +19,15 @@ impl NamedAddr {
     }
 }
 
-/// Reads an address to listen on: `127.0.0.1:20160`, `[::1]:20160`, `localhost:20160`. Errors tell what was wanted.
+/// Parses a listen address such as `127.0.0.1:20160`, `[::1]:20160` or `localhost:20160`. The error describes the expected form.
 pub fn listen_addr(addr: &str) -> Result<SocketAddr, &'static str> {
-    const WANTED: &str = "IP:port, such as \"127.0.0.1:20160\"";
+    const EXPECTED: &str = "IP:port, such as \"127.0.0.1:20160\"";
     let port = addr.strip_prefix("localhost:").map(|port| format!("127.0.0.1:{port}"));
-    // Names other than localhost are refused: what they stand for may change between this check and the listening.
-    port.as_deref().unwrap_or(addr).parse().map_err(|_| WANTED)
+    // Other host names are rejected, because they may resolve differently between this check and the bind.
+    port.as_deref().unwrap_or(addr).parse().map_err(|_| EXPECTED)
 }
 
-/// Reads the address of another process: a URL or `host:port`, as clients write it. Returns `host:port`.
+/// Converts a URL or `host:port` to `host:port`.
 pub fn strip_scheme(addr: &str) -> &str {
     addr.trim_start_matches("http://")
         .trim_start_matches("https://")

@@ -1,7 +1,7 @@
-//! [`at_once`]: a task that is woken while it runs goes on, where tokio would take it for one that yields.
+//! Polls a future again immediately if it wakes itself during a poll.
 //!
-//! tokio then wakes another of its threads to take the task over, which costs as much as a get. HTTP/2's streams and sets of futures wake their own task
-//! with nearly every message.
+//! tokio treats such a wake as a yield, and wakes another worker thread to steal the task, which costs as much as a get. HTTP/2
+//! streams and sets of futures wake their own task for nearly every message.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -10,14 +10,14 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use futures::task::AtomicWaker;
 
-/// Polls in a row, after which other tasks have their turn all the same.
+/// The maximum number of consecutive polls before the task yields.
 const POLLS_MAX: usize = 3;
 
 const ASLEEP: u8 = 0;
 const POLLED: u8 = 1;
 const WOKEN: u8 = 2;
 
-/// Stands between a future and its task.
+/// A waker that forwards a wake to the task only if the future is not being polled.
 #[derive(Default)]
 struct Relay {
     state: AtomicU8,
@@ -36,8 +36,8 @@ impl Wake for Relay {
     }
 }
 
-/// `work`, polled again at once when it was woken during a poll. `yield_now` and tokio's budget wake it afterwards, so others
-/// have their turn after `POLLS_MAX` polls at the latest.
+/// Wraps `work`, and polls it again immediately if it was woken during a poll. Other tasks still run after at most `POLLS_MAX`
+/// polls, also when `work` calls `yield_now` or exhausts tokio's budget.
 pub fn at_once<F: Future>(work: F) -> impl Future<Output = F::Output> {
     let (mut work, relay) = (Box::pin(work), Arc::<Relay>::default());
     let waker = Waker::from(relay.clone());
@@ -75,7 +75,7 @@ mod tests {
         }
     }
 
-    /// Polls `work` as a task would, for as long as that is woken; `between` runs after each poll. Returns how often it was woken.
+    /// Polls `work` to completion like a task, and runs `between` after each poll. Returns the number of task wakes.
     fn wakes(work: impl Future<Output = ()>, mut between: impl FnMut()) -> u8 {
         let (mut work, task) = (pin!(at_once(work)), Arc::<Task>::default());
         let (waker, mut polls) = (Waker::from(task.clone()), 0);
@@ -99,13 +99,13 @@ mod tests {
     }
 
     #[test]
-    fn who_wakes_itself_goes_on_but_not_for_ever() {
+    fn self_wakes_are_polled_inline_up_to_the_limit() {
         assert_eq!(wakes(waking_itself(POLLS_MAX - 1), || {}), 0);
         assert_eq!(wakes(waking_itself(2 * POLLS_MAX), || {}), 2);
     }
 
     #[test]
-    fn who_is_woken_later_wakes_its_task_each_time() {
+    fn later_wakes_reach_the_task() {
         let (send, mut receive) = tokio::sync::mpsc::channel(1);
         let work = async move {
             for _ in 0..3 {

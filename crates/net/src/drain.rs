@@ -4,19 +4,20 @@ use std::time::Duration;
 
 use base::MonoTime;
 
-/// How long one successor may take before the next is asked: a few round trips and syncs, on a busy machine.
-const PATIENCE: Duration = Duration::from_millis(700);
-/// Between two looks whether it took over.
-const PAUSE: Duration = Duration::from_millis(5);
+/// The timeout of one leader transfer before the next candidate is tried. It allows a few round trips and syncs on a busy
+/// machine.
+const TRANSFER_TIMEOUT: Duration = Duration::from_millis(700);
+/// The interval between checks.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Whether something comes true within the time that one transfer may take.
+/// Polls `is_true`, and returns false if it does not hold within the timeout of one transfer.
 pub async fn soon(is_true: impl Fn() -> bool) -> bool {
-    let deadline = MonoTime::now() + PATIENCE;
+    let deadline = MonoTime::now() + TRANSFER_TIMEOUT;
     while !is_true() {
         if MonoTime::now() >= deadline {
             return false;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     true
 }

@@ -1,5 +1,5 @@
-//! Bounds on what clients may ask at once, and what happens at each: one table, `docs/reference/limits.md`, which a test compares with
-//! the constants here. Also deadlines, and [`Admission`], the bound on requests in flight.
+//! Request limits, deadlines, and [`Admission`], which limits the requests in flight. A test compares the constants with the
+//! table in `docs/reference/limits.md`.
 
 mod answers;
 
@@ -10,7 +10,7 @@ use tonic::metadata::MetadataMap;
 
 pub use self::answers::{Room, Share, Turn, counted};
 
-/// Longest key, as the client sends it. Borders of ranges are bounded by the message alone.
+/// The maximum length of a key as the client sends it. Range bounds are limited only by the message size.
 pub const KEY_BYTES_MAX: usize = 8 << 10;
 /// Keys and values in one response: several times the default size of a region, and within protobuf's limit of 2 GiB. A larger
 /// response fails, because clients would take a truncated one for the end of the region.
@@ -20,48 +20,49 @@ pub const ANSWERS_BYTES_MAX: usize = 1 << 30;
 /// Reads that wait for that memory. More are rejected as busy, so that they cannot take all of [`REQUESTS_MAX`].
 pub const RESPONSES_WAITING_MAX: usize = 4096;
 pub const SMALL_ANSWER_BYTES: usize = 64 << 10;
-/// A message of a `BatchCommands` stream is closed once its answers take so much.
+/// A `BatchCommands` response message is sent once it reaches this size.
 pub const JOINED_ANSWERS_BYTES: usize = 1 << 20;
-/// Commands of one `BatchCommands` stream that are not answered yet. Beyond, the stream is not read on.
+/// The maximum number of pending commands on one `BatchCommands` stream. At the limit, the server stops reading the stream.
 pub const STREAM_COMMANDS_MAX: usize = 1024;
-/// Requests for pessimistic locks beside them, which may wait for a command behind them: the holder's.
+/// A separate limit for pessimistic lock requests, which may wait for the lock holder's later command on the same stream.
 pub const STREAM_LOCKS_MAX: usize = 8192;
-/// Requests in flight in the process. More wait, then are refused.
+/// The maximum number of requests in flight in the process. Further ones wait, and are then rejected.
 pub const REQUESTS_MAX: usize = 16_384;
-/// How long a request waits for its turn before it is refused.
+/// How long a request waits for admission before it is rejected.
 pub const REQUEST_WAIT_MAX: Duration = Duration::from_millis(500);
-/// How long a request that a full queue below refuses is tried again.
+/// How long the server retries a request that a full internal queue has rejected.
 pub const BUSY_WAIT_MAX: Duration = Duration::from_millis(500);
-/// The first pause before another try; each further one is twice as long.
+/// The first backoff of those retries. It doubles each time.
 pub const BUSY_PAUSE: Duration = Duration::from_millis(2);
-/// How long a request may take when the client sets no time itself, and the most that it may set.
+/// The default and the maximum request timeout.
 pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(10);
 pub const DEADLINE_MAX: Duration = Duration::from_secs(600);
 
-/// What a request has too much of.
+/// The limit that a request exceeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TooMuch {
     #[error("key of {0} bytes exceeds the limit of {max}", max = KEY_BYTES_MAX)]
     Key(usize),
     #[error("response exceeds the limit of {max} bytes: request less data", max = ANSWER_BYTES_MAX)]
     Answer,
-    /// Unlike the others it passes by itself: clients hear that the store is busy.
+    /// Unlike the others, this condition is transient. Clients receive `ServerIsBusy`.
     #[error("{ANSWERS_WAIT}")]
     Answers,
 }
 
-/// Why the store is busy, of [`TooMuch::Answers`].
+/// The reason in the `ServerIsBusy` error for [`TooMuch::Answers`].
 pub const ANSWERS_WAIT: &str = "too many large responses are in flight";
 
-/// Refuses a key that is too long.
+/// Rejects a key that is too long.
 pub fn check_key(key: &[u8]) -> Result<(), TooMuch> {
-    match key.len() <= KEY_BYTES_MAX {
-        true => Ok(()),
-        false => Err(TooMuch::Key(key.len())),
+    if key.len() <= KEY_BYTES_MAX {
+        Ok(())
+    } else {
+        Err(TooMuch::Key(key.len()))
     }
 }
 
-/// Time a request may take: what the call's metadata or the request's context say, whichever is shorter.
+/// Returns a request's timeout, which is the shorter of those in the gRPC metadata and the request context.
 pub fn time_allowed(timeout: Option<Duration>, max_execution_ms: u64) -> Duration {
     let context = (max_execution_ms != 0).then(|| Duration::from_millis(max_execution_ms));
     [timeout, context]
@@ -72,7 +73,7 @@ pub fn time_allowed(timeout: Option<Duration>, max_execution_ms: u64) -> Duratio
         .min(DEADLINE_MAX)
 }
 
-/// Reads the header `grpc-timeout`: up to eight digits and a unit. What is malformed counts as absent.
+/// Parses the `grpc-timeout` header: up to eight digits and a unit. A malformed value counts as absent.
 pub fn grpc_timeout(metadata: &MetadataMap) -> Option<Duration> {
     let text = metadata.get("grpc-timeout")?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
@@ -91,9 +92,9 @@ pub fn grpc_timeout(metadata: &MetadataMap) -> Option<Duration> {
     }
 }
 
-/// Bounds the requests in flight in the process; whoever comes beyond waits, in order of arrival, but not for long.
+/// Limits the requests in flight in the process. Further requests wait briefly, in arrival order.
 pub struct Admission {
-    places: Semaphore,
+    permits: Semaphore,
     wait: Duration,
 }
 
@@ -104,21 +105,21 @@ impl Default for Admission {
 }
 
 impl Admission {
-    pub fn new(places: usize, wait: Duration) -> Admission {
+    pub fn new(permits: usize, wait: Duration) -> Admission {
         Admission {
-            places: Semaphore::new(places),
+            permits: Semaphore::new(permits),
             wait,
         }
     }
 
-    /// Places for `requests` that run together, held while they do; `None` when they did not come free in time.
+    /// Acquires permits for `requests` requests that run together. Returns `None` if the wait times out.
     pub async fn enter(&self, requests: usize) -> Option<SemaphorePermit<'_>> {
-        let places = u32::try_from(requests).expect("a stream has a thousand commands at most");
-        if let Ok(held) = self.places.try_acquire_many(places) {
+        let permits = u32::try_from(requests).expect("a stream has a thousand commands at most");
+        if let Ok(held) = self.permits.try_acquire_many(permits) {
             return Some(held);
         }
-        // Boxed: it is rare, and every request would carry its size.
-        let held = Box::pin(tokio::time::timeout(self.wait, self.places.acquire_many(places)))
+        // Box the rare slow path, so that it does not enlarge every request's future.
+        let held = Box::pin(tokio::time::timeout(self.wait, self.permits.acquire_many(permits)))
             .await
             .ok()?;
         Some(held.expect("the semaphore is never closed"))
@@ -130,9 +131,9 @@ mod tests {
     use super::*;
     use crate::listen::MESSAGE_MAX;
 
-    /// Each row of the page begins with what it is about and its bound.
+    /// Each row of the table starts with the limit's name and value.
     #[test]
-    fn the_page_tells_the_constants() {
+    fn documented_limits_match_the_constants() {
         let page = include_str!("../../../docs/reference/limits.md");
         let rows = [
             ("Request message", format!("{} MiB", MESSAGE_MAX >> 20)),
@@ -202,7 +203,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn waits_for_a_place_and_then_refuses() {
+    async fn admission_waits_and_then_rejects() {
         let admission = Admission::new(1, Duration::from_millis(5));
         let held = admission.enter(1).await.expect("free");
         assert!(admission.enter(1).await.is_none(), "refused after the wait");
@@ -210,7 +211,7 @@ mod tests {
         assert!(admission.enter(1).await.is_some(), "free again");
         let patient = Admission::new(1, Duration::from_secs(60));
         let held = patient.enter(1).await.expect("free");
-        let (place, ()) = tokio::join!(patient.enter(1), async { drop(held) });
-        assert!(place.is_some(), "came free while waiting");
+        let (permit, ()) = tokio::join!(patient.enter(1), async { drop(held) });
+        assert!(permit.is_some(), "came free while waiting");
     }
 }

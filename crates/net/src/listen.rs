@@ -1,9 +1,10 @@
-//! Listening sockets, and how connections on them are served: HTTP/2 for gRPC, HTTP/1.1 beside it on the same port, all by TLS where it
-//! is configured.
+//! Listening sockets. One port serves both gRPC over HTTP/2 and HTTP/1.1, with TLS if it is configured.
 //!
-//! A listener serves a bounded number of connections, within the process's [`descriptors`](crate::descriptors). More wait, and
-//! neither silent connections nor idle clients keep other stores out (`slots`). A stop has three steps: the listener stops
-//! accepting, running requests finish (endless streams see the end of their input), and after a timeout the rest is cut off.
+//! A listener serves a bounded number of connections, within the process's [`descriptors`](crate::descriptors). Further
+//! connections wait, and neither stalled handshakes nor idle clients lock other stores out (see `slots`).
+//!
+//! Shutdown has three steps. The listener stops accepting. Running requests finish, and long-lived streams see the end of their
+//! input. After a timeout, the remaining connections are closed.
 
 mod coalesce;
 mod connection;
@@ -37,15 +38,15 @@ use crate::access::{Policy, Role};
 use crate::again;
 use crate::descriptors::Pools;
 
-/// Largest gRPC message in either direction: twice the largest raft entry of a default configuration. Services set it themselves.
+/// The maximum gRPC message size in either direction, which is twice the default limit of a Raft entry. Each service applies it.
 pub const MESSAGE_MAX: usize = 16 << 20;
 
-/// By this header a client names the store that a request is for, when it sends it to another.
+/// The header that names a request's target store when the client sends it through another store.
 pub const FORWARDED_HOST: HeaderName = HeaderName::from_static("tikv-forwarded-host");
 
-/// What is cut off has ended within microseconds; a stop that waited longer would wait for a fault.
-const CUT_MAX: Duration = Duration::from_secs(1);
-/// Wait after the system refused a connection for want of something (file descriptors), so as not to spin.
+/// How long to wait for aborted connections to end. That normally takes microseconds.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The backoff after `accept` fails for lack of a resource, such as file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Why a port cannot be bound.
@@ -73,13 +74,13 @@ pub fn bind(addr: SocketAddr, flag: &'static str) -> Result<std::net::TcpListene
     Ok(listener)
 }
 
-/// A protocol that is served beside HTTP: connections that begin with a byte which no request of HTTP begins with.
+/// A second protocol on an HTTP port. Its connections start with a byte that no HTTP request starts with.
 #[derive(Clone)]
 pub struct Protocol {
     pub first_byte: u8,
     /// The role that a connection must have.
     pub role: Role,
-    /// Serves one from its first byte on. Dropped when the listener stops.
+    /// Serves a connection, starting with its first byte. The future is dropped when the listener stops.
     pub serve: Arc<dyn Fn(Connection) -> BoxFuture<'static, ()> + Send + Sync>,
 }
 
@@ -87,7 +88,8 @@ pub struct Protocol {
 #[derive(Default)]
 pub struct Served {
     pub routes: Router,
-    /// Is called past `routes`: their layers would cost as much as a get. What has [`FORWARDED_HOST`] goes to `routes`.
+    /// The store's service, which bypasses `routes` because their layers would cost as much as a get. Requests with
+    /// [`FORWARDED_HOST`] still go to `routes`.
     pub tikv: Option<TikvServer>,
     pub beside: Option<Protocol>,
     pub policy: Policy,
@@ -102,7 +104,8 @@ impl From<Router> for Served {
     }
 }
 
-/// Serves on `listener`, at most `connections_max` connections of each protocol at once, by `tls` if it is given. Call it on the runtime.
+/// Serves at most `connections_max` connections of each protocol on `listener`, with `tls` if given. Must be called within a
+/// tokio runtime.
 pub fn serve(
     listener: std::net::TcpListener,
     served: impl Into<Served>,
@@ -121,22 +124,22 @@ pub fn serve_within(
     tls: Option<tls::Acceptor>,
 ) -> io::Result<Listener> {
     let (address, mut served) = (listener.local_addr()?, served.into());
-    // Makes its services now, not with each request.
+    // Build the router's services once, and not for each request.
     served.routes = served.routes.with_state(());
-    let (stop, cut) = (CancellationToken::new(), CancellationToken::new());
+    let (stop, abort) = (CancellationToken::new(), CancellationToken::new());
     let port = Port {
         address,
         served,
         slots: Slots::new(pools, connections_max),
         tls,
         stop: stop.clone(),
-        cut: cut.clone(),
+        abort: abort.clone(),
     };
     let task = tokio::spawn(Arc::new(port).run(TcpListener::from_std(listener)?));
     Ok(Listener {
         address,
         stop,
-        cut,
+        abort,
         task,
     })
 }
@@ -145,41 +148,41 @@ pub fn serve_within(
 pub struct Listener {
     pub address: SocketAddr,
     stop: CancellationToken,
-    /// Breaks every connection.
-    cut: CancellationToken,
+    /// Aborts every connection.
+    abort: CancellationToken,
     /// Ends after the last connection.
     task: JoinHandle<()>,
 }
 
 impl Listener {
-    /// Stops accepting, then waits for running requests, no longer than `drain`. Returns whether all of them ended; those that did not are
-    /// dropped with their connections.
+    /// Stops accepting, and waits up to `drain` for running requests. Returns true if all finished. The others are dropped with
+    /// their connections.
     pub async fn stop(mut self, drain: Duration) -> bool {
         self.stop.cancel();
         let drained = tokio::time::timeout(drain, &mut self.task).await.is_ok();
         if !drained {
             warn!(address = %self.address, "server.drain elapsed: closing connections with requests in flight");
-            self.cut.cancel();
-            let _ended = tokio::time::timeout(CUT_MAX, &mut self.task).await;
+            self.abort.cancel();
+            let _ended = tokio::time::timeout(ABORT_TIMEOUT, &mut self.task).await;
         }
         drained
     }
 }
 
-/// What connections of one listener have in common.
+/// The state shared by the connections of one listener.
 struct Port {
     address: SocketAddr,
     served: Served,
     slots: Slots,
     tls: Option<tls::Acceptor>,
-    /// Ends them: those of HTTP once their requests have ended, the others at once.
+    /// Closes HTTP connections after their requests finish, and other connections immediately.
     stop: CancellationToken,
-    /// Breaks them.
-    cut: CancellationToken,
+    /// Aborts all connections.
+    abort: CancellationToken,
 }
 
 impl Port {
-    /// Ends after the last connection.
+    /// Accepts connections until the listener stops, then waits for them to close.
     async fn run(self: Arc<Self>, listener: TcpListener) {
         let mut connections = JoinSet::new();
         loop {
@@ -191,18 +194,18 @@ impl Port {
             connections.spawn(self.clone().serve(io, pending));
             while connections.try_join_next().is_some() {}
         }
-        // Who calls now is refused, and tries elsewhere.
+        // New connections now fail immediately, so clients try another node.
         drop(listener);
         while connections.join_next().await.is_some() {}
     }
 
     async fn serve(self: Arc<Self>, io: TcpStream, pending: Slot) {
-        // A token of its own: all that wait for one share a mutex.
+        // Use a child token, because all waiters on one token share a mutex.
         let stop = self.stop.child_token();
         // Boxed, so that it can be dropped once the connection has its slot. It would otherwise absorb an eviction.
         let mut closed = Box::pin(stop.run_until_cancelled(self.slots.evicted()));
         let connection = tokio::select! {
-            begun = Connection::begin(io, self.tls.as_ref(), &self.cut) => begun,
+            begun = Connection::begin(io, self.tls.as_ref(), &self.abort) => begun,
             _ = &mut closed => return,
         };
         // `begin` has logged the reason.
@@ -215,7 +218,7 @@ impl Port {
                 }
                 let _slot = tokio::select! {
                     slot = self.slots.peer(), if beside.role == Role::Peer => slot,
-                    slot = self.slots.beside_client(), if beside.role != Role::Peer => slot,
+                    slot = self.slots.other_client(), if beside.role != Role::Peer => slot,
                     _ = closed => return,
                 };
                 drop(pending);
@@ -265,17 +268,17 @@ async fn accept(listener: &TcpListener) -> TcpStream {
     loop {
         match listener.accept().await {
             Ok((io, peer)) => {
-                // Without it small answers wait for the peer's delayed acknowledgement: 40 ms instead of 0.1.
+                // Without this, small responses wait for the peer's delayed ACK, and take 40 ms instead of 0.1 ms.
                 if let Err(error) = io.set_nodelay(true) {
                     debug!(%peer, %error, "set TCP_NODELAY");
                 }
-                // Who is gone without a word would keep its place for ever.
+                // Without this, a peer that vanished would hold its slot forever.
                 if let Err(error) = keep_alive(&io) {
                     debug!(%peer, %error, "set SO_KEEPALIVE");
                 }
                 return io;
             }
-            Err(error) if is_of_one_connection(&error) => debug!(%error, "connection closed before it was accepted"),
+            Err(error) if is_connection_error(&error) => debug!(%error, "connection closed before it was accepted"),
             Err(error) => {
                 warn!(%error, "accept a connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
@@ -284,8 +287,8 @@ async fn accept(listener: &TcpListener) -> TcpStream {
     }
 }
 
-/// After a minute without a byte the system asks for a sign of life. It ends the connection where none comes for another, or where
-/// nothing is taken of an answer for two.
+/// Enables TCP keepalive after one idle minute. The connection closes if the probes fail for another minute, or if the peer
+/// accepts no data for two minutes.
 fn keep_alive(io: &TcpStream) -> io::Result<()> {
     sockopt::set_socket_keepalive(io, true)?;
     sockopt::set_tcp_keepidle(io, Duration::from_secs(60))?;
@@ -295,7 +298,7 @@ fn keep_alive(io: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-fn is_of_one_connection(error: &io::Error) -> bool {
+fn is_connection_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset, Interrupted};
     matches!(
         error.kind(),

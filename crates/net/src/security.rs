@@ -1,4 +1,4 @@
-//! TLS of a process: what its listeners show and ask for, and how it dials others. All of a cluster speak it, or nobody.
+//! The TLS configuration of a process's listeners and outgoing connections. Either all processes of a cluster use TLS, or none.
 
 use std::path::PathBuf;
 use std::sync::LazyLock;
@@ -9,31 +9,33 @@ use prometheus::IntGauge;
 use tls::{Acceptor, ClientOptions, Clients, Dialer, Identity, Pem, ServerOptions};
 
 section! { "security",
-    /// Mutual TLS on every port. It is off if `ca-path`, `cert-path` and `key-path` are empty. Either all processes of a cluster use it, or none.
-    /// The files are PEM. They are reloaded when they change, and apply to new connections.
+    /// Mutual TLS on every port. It is off if `ca-path`, `cert-path` and `key-path` are empty. Either all processes of a cluster
+    /// use it, or none. The files are PEM. They are reloaded when they change, and apply to new connections.
     pub struct SecurityConfig {
         /// File with the CA certificates that sign server and client certificates.
         pub ca_path: PathBuf = PathBuf::new(),
-        /// File with this process's certificate chain, used as both server and client. It must name every host or IP address under which others
-        /// reach this process.
+        /// File with this process's certificate chain, used as both server and client. It must name every host or IP address
+        /// under which others reach this process.
         pub cert_path: PathBuf = PathBuf::new(),
         /// File with the certificate's private key, without a passphrase.
         pub key_path: PathBuf = PathBuf::new(),
-        /// Common names that may connect, including those of the cluster's own processes. Empty allows every certificate signed by the CA.
+        /// Common names that may connect, including those of the cluster's own processes. Empty allows every certificate signed
+        /// by the CA.
         pub cert_allowed_cn: Vec<String> = Vec::new(),
-        /// Common names that may act as a store or PD member: Raft traffic, heartbeats and joining. They also have the admin role. Empty allows
-        /// every certificate that may connect.
+        /// Common names that may act as a store or PD member: Raft traffic, heartbeats and joining. They also have the admin
+        /// role. Empty allows every certificate that may connect.
         pub peer_allowed_cn: Vec<String> = Vec::new(),
-        /// Common names that may administer the cluster: unsafe recovery, scheduling, cluster configuration, destroying ranges and profiling.
-        /// Empty allows every certificate that may connect.
+        /// Common names that may administer the cluster: unsafe recovery, scheduling, cluster configuration, destroying ranges
+        /// and profiling. Empty allows every certificate that may connect.
         pub admin_allowed_cn: Vec<String> = Vec::new(),
-        /// Require a client certificate on the status port. If false, anyone who reaches it can read metrics, configuration and profiles.
+        /// Require a client certificate on the status port. If false, anyone who reaches it can read metrics, configuration and
+        /// profiles.
         pub status_client_cert: bool = true,
     }
 }
 
 impl SecurityConfig {
-    /// Whether there is to be TLS.
+    /// Returns true if TLS is configured.
     pub fn is_on(&self) -> bool {
         [&self.ca_path, &self.cert_path, &self.key_path]
             .iter()
@@ -41,7 +43,7 @@ impl SecurityConfig {
     }
 }
 
-/// Protocols on every port: gRPC, and HTTP/1.1 for people beside it.
+/// The ALPN protocols of every port: HTTP/2 for gRPC, and HTTP/1.1.
 const PROTOCOLS: [&str; 2] = ["h2", "http/1.1"];
 
 static CERTIFICATE_END: LazyLock<IntGauge> = LazyLock::new(|| {
@@ -52,13 +54,13 @@ static CERTIFICATE_END: LazyLock<IntGauge> = LazyLock::new(|| {
 });
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// Time to renew a certificate.
+/// Warnings start this long before the certificate expires.
 const ENDS_SOON: Duration = DAY.saturating_mul(30);
 
-/// As configured; `Default` is without encryption. Clones look at the same files.
+/// The loaded TLS settings. The default is plaintext. Clones watch the same files.
 #[derive(Clone, Default)]
 pub struct Security {
-    /// For the ports of gRPC.
+    /// For the gRPC ports.
     pub acceptor: Option<Acceptor>,
     /// For the status port.
     pub status_acceptor: Option<Acceptor>,
@@ -68,7 +70,7 @@ pub struct Security {
 }
 
 impl Security {
-    /// Reads the files. Errors tell which cannot be used, and why.
+    /// Loads the certificate files. An error names the unusable file and the reason.
     pub fn open(config: &SecurityConfig) -> Result<Security, tls::Error> {
         if !config.is_on() {
             return Ok(Security {
@@ -89,9 +91,10 @@ impl Security {
             protocols: PROTOCOLS.to_vec(),
         };
         let required = || Clients::Required(authority.clone());
-        let of_status = match config.status_client_cert {
-            true => required(),
-            false => Clients::Anonymous,
+        let of_status = if config.status_client_cert {
+            required()
+        } else {
+            Clients::Anonymous
         };
         let client = ClientOptions {
             authority: authority.clone(),
@@ -105,19 +108,19 @@ impl Security {
         })
     }
 
-    /// Tells when the certificate in use ends, by a metric and each day of the last thirty in the log, until aborted.
+    /// Exports the certificate's expiry time as a metric, and logs a daily warning during its last 30 days. Runs until aborted.
     pub async fn watch(self) {
         let Some(acceptor) = self.acceptor else { return };
-        let mut looks = tokio::time::interval(Duration::from_secs(60));
-        let mut told = None;
+        let mut checks = tokio::time::interval(Duration::from_secs(60));
+        let mut last_warning = None;
         loop {
-            looks.tick().await;
+            checks.tick().await;
             let Some(end) = acceptor.certificate_end() else { continue };
             CERTIFICATE_END.set(end);
             let left = Duration::from_secs((end as u64).saturating_sub(WallTime::now().seconds()));
             let now = MonoTime::now();
-            if left < ENDS_SOON && told.is_none_or(|told| now.since(told) >= DAY) {
-                told = Some(now);
+            if left < ENDS_SOON && last_warning.is_none_or(|last_warning| now.since(last_warning) >= DAY) {
+                last_warning = Some(now);
                 let days = left.as_secs() / DAY.as_secs();
                 tracing::warn!(days, "the TLS certificate expires soon: renew it");
             }

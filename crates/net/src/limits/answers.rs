@@ -16,7 +16,7 @@ use tokio::sync::{Mutex, MutexGuard, Notify};
 
 use super::{ANSWER_BYTES_MAX, ANSWERS_BYTES_MAX, JOINED_ANSWERS_BYTES, RESPONSES_WAITING_MAX, SMALL_ANSWER_BYTES, TooMuch};
 
-/// Answers up to this size are not worth counting: a stream has a thousand at most.
+/// Responses up to this size are not counted, because a stream has at most about a thousand pending.
 const UNCOUNTED_BYTES: usize = 2 << 10;
 
 static PROCESS: LazyLock<Budget> = LazyLock::new(|| {
@@ -52,7 +52,7 @@ impl Budget {
         }
     }
 
-    fn has_room_for(&self, bytes: usize) -> bool {
+    fn has_capacity_for(&self, bytes: usize) -> bool {
         self.held.get() as usize + bytes <= self.bytes_max
     }
 
@@ -69,7 +69,7 @@ impl Budget {
         self.waiting.inc();
         let _waiting = Waiting(&self.waiting);
         let turn = self.turn.lock().await;
-        while !self.has_room_for(0) {
+        while !self.has_capacity_for(0) {
             self.freed.notified().await;
         }
         Ok(Turn { _guard: turn })
@@ -88,14 +88,14 @@ impl Turn {
     }
 }
 
-/// Bytes that count as held by answers until it is dropped.
+/// Bytes that count against the response budget until this is dropped.
 pub struct Share {
     budget: &'static Budget,
     bytes: usize,
 }
 
 impl Share {
-    /// Of an answer that is made.
+    /// Counts a finished response.
     pub fn of(bytes: usize) -> Share {
         let mut share = Share::empty(&PROCESS);
         if bytes > UNCOUNTED_BYTES {
@@ -123,7 +123,7 @@ impl Drop for Share {
     }
 }
 
-/// The same bytes, which count until the connection has sent the last of them, or has ended.
+/// Wraps `bytes`, so that they count against the budget until the connection has sent them or closed.
 pub fn counted(bytes: Bytes) -> Bytes {
     struct Counted {
         bytes: Bytes,
@@ -140,11 +140,11 @@ pub fn counted(bytes: Bytes) -> Bytes {
     }
 }
 
-/// What an answer that is being made may still take.
+/// The remaining size allowance of a response that is being built.
 pub struct Room {
     /// Bytes of keys and values.
     left: usize,
-    /// Memory that is not in the share yet: it grows in steps, and the first is taken whatever others hold.
+    /// Memory that is not in `share` yet. The share grows in steps, and the first step is allowed even if the budget is used up.
     uncounted: usize,
     step: usize,
     may_exceed_budget: bool,
@@ -158,7 +158,7 @@ impl Default for Room {
 }
 
 impl Room {
-    /// For so many bytes of keys and values.
+    /// Allows `bytes` of keys and values.
     pub fn of(bytes: usize) -> Room {
         Room {
             left: bytes,
@@ -169,7 +169,8 @@ impl Room {
         }
     }
 
-    /// For the answers of gets that came together: each is bounded by itself, and all pass for small while they fit one message.
+    /// Creates the allowance for a batch of gets. Each value has its own limit, and the batch counts as small while it fits in
+    /// one message.
     pub fn of_gets() -> Room {
         Room {
             step: JOINED_ANSWERS_BYTES,
@@ -185,12 +186,12 @@ impl Room {
         }
     }
 
-    /// Takes room for a pair of so many bytes. If there is none, nothing is taken.
+    /// Accounts for a pair of `bytes` bytes. A failure changes nothing.
     pub fn take(&mut self, bytes: usize) -> Result<(), TooMuch> {
         let left = self.left.checked_sub(bytes).ok_or(TooMuch::Answer)?;
         let mut uncounted = self.uncounted + size_of::<KvPair>() + bytes;
         if uncounted > self.step {
-            if !self.may_exceed_budget && !self.share.budget.has_room_for(uncounted) {
+            if !self.may_exceed_budget && !self.share.budget.has_capacity_for(uncounted) {
                 return Err(TooMuch::Answers);
             }
             self.share.grow(std::mem::take(&mut uncounted));

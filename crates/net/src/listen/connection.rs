@@ -1,4 +1,4 @@
-//! One connection: in the clear, or by TLS once its handshake is done.
+//! An accepted connection, in plaintext or after its TLS handshake.
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,27 +19,27 @@ use tracing::{debug, warn};
 
 use super::metrics::HANDSHAKES;
 
-/// For a handshake; a healthy one takes two round trips.
+/// The timeout of a TLS handshake, which normally takes two round trips.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
-/// How long a peer may take to say what it speaks. Clients say so when they connect.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// Whoever was refused may send on for so long, so that the reason reaches it before the connection breaks.
+/// How long a peer may take to send the bytes that identify its protocol. Clients send them when they connect.
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to keep reading from a rejected peer, so that it receives the reason before the connection is reset.
 const LINGER: Duration = Duration::from_secs(1);
-/// Between two warnings about refused connections; the others are told at debug.
+/// The minimum interval between warnings about rejected connections. The others are logged at debug level.
 const WARN_EVERY: Duration = Duration::from_secs(10);
 
-/// What HTTP/2 begins with. The server awaits the whole of it, or something else, without a bound in time.
+/// The HTTP/2 connection preface. hyper would wait for the rest of a partial preface without a timeout.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// What a listener hands to the server.
+/// A connection that is ready to be served.
 pub struct Connection {
     io: Box<dyn Stream>,
     /// The common names of the client certificate, if there is one.
     pub(super) names: Option<Vec<String>>,
-    /// What was read to tell what the peer speaks, and by nobody else yet.
+    /// The bytes that protocol detection has read. The next reads return them first.
     seen: Bytes,
-    /// Nothing is read after it.
-    cut: Pin<Box<WaitForCancellationFutureOwned>>,
+    /// Once this completes, a read fails instead of waiting.
+    abort: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -47,14 +47,14 @@ trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 impl Connection {
-    /// Waits for the TLS handshake, if any, and for the bytes that identify the protocol. Logs failures. `cut` breaks the
+    /// Waits for the TLS handshake, if any, and for the bytes that identify the protocol. Logs failures. `abort` breaks the
     /// connection, which ends all work for it.
-    pub async fn begin(io: TcpStream, tls: Option<&Acceptor>, cut: &CancellationToken) -> io::Result<Connection> {
+    pub async fn begin(io: TcpStream, tls: Option<&Acceptor>, abort: &CancellationToken) -> io::Result<Connection> {
         let peer = io.peer_addr().ok();
         let (mut io, names): (Box<dyn Stream>, _) = match tls {
             None => (Box::new(io), None),
             Some(tls) => {
-                let secure = shake_hands(io, tls, peer).await?;
+                let secure = handshake(io, tls, peer).await?;
                 let names = secure
                     .get_ref()
                     .1
@@ -64,15 +64,15 @@ impl Connection {
                 (Box::new(secure), names)
             }
         };
-        let seen = look(&mut io, SILENCE_MAX).await.inspect_err(|error| {
+        let seen = detect_protocol(&mut io, DETECTION_TIMEOUT).await.inspect_err(|error| {
             debug!(?peer, %error, "connection closed before its protocol was detected");
         })?;
         Ok(Connection {
             io,
             names,
             seen,
-            // A token of its own: all that wait for one share a mutex.
-            cut: Box::pin(cut.child_token().cancelled_owned()),
+            // Use a child token, because all waiters on one token share a mutex.
+            abort: Box::pin(abort.child_token().cancelled_owned()),
         })
     }
 
@@ -82,10 +82,10 @@ impl Connection {
     }
 }
 
-/// Reads until it is clear whether the peer speaks HTTP/2.
-async fn look(io: &mut (impl AsyncRead + Unpin), patience: Duration) -> io::Result<Bytes> {
+/// Reads enough bytes to determine whether the peer uses HTTP/2.
+async fn detect_protocol(io: &mut (impl AsyncRead + Unpin), timeout: Duration) -> io::Result<Bytes> {
     let mut seen = BytesMut::with_capacity(PREFACE.len());
-    let look = async {
+    let detect_protocol = async {
         while seen.len() < PREFACE.len() && PREFACE.starts_with(&seen) {
             if io.read_buf(&mut seen).await? == 0 {
                 return Err(io::Error::from(io::ErrorKind::UnexpectedEof));
@@ -93,11 +93,11 @@ async fn look(io: &mut (impl AsyncRead + Unpin), patience: Duration) -> io::Resu
         }
         Ok(())
     };
-    tokio::time::timeout(patience, look).await??;
+    tokio::time::timeout(timeout, detect_protocol).await??;
     Ok(seen.freeze())
 }
 
-async fn shake_hands(io: TcpStream, tls: &Acceptor, peer: Option<SocketAddr>) -> io::Result<TlsStream<TcpStream>> {
+async fn handshake(io: TcpStream, tls: &Acceptor, peer: Option<SocketAddr>) -> io::Result<TlsStream<TcpStream>> {
     let outcome = tokio::time::timeout(HANDSHAKE_MAX, tls.accept(io).into_fallible()).await;
     let (error, io) = match outcome {
         Ok(Ok(secure)) => {
@@ -108,27 +108,27 @@ async fn shake_hands(io: TcpStream, tls: &Acceptor, peer: Option<SocketAddr>) ->
         Err(late) => (late.into(), None),
     };
     HANDSHAKES.with_label_values(&["refused"]).inc();
-    tell(&error, peer);
+    log_handshake_failure(&error, peer);
     if let Some(io) = io {
         linger(io).await;
     }
     Err(error)
 }
 
-fn tell(error: &io::Error, peer: Option<SocketAddr>) {
+fn log_handshake_failure(error: &io::Error, peer: Option<SocketAddr>) {
     static WARNED: AtomicU64 = AtomicU64::new(0);
     let peer = peer.map(|addr| addr.to_string()).unwrap_or_default();
-    // Somebody who just went away is no news.
-    let is_news = matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::TimedOut);
+    // A plain disconnect does not deserve a warning.
+    let is_notable = matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::TimedOut);
     let (now, last) = (MonoTime::now(), MonoTime(WARNED.load(Ordering::Relaxed)));
-    if !is_news || (last.0 > 0 && now.since(last) < WARN_EVERY) {
+    if !is_notable || (last.0 > 0 && now.since(last) < WARN_EVERY) {
         return debug!(peer, %error, "connection rejected: TLS handshake failed");
     }
     WARNED.store(now.0, Ordering::Relaxed);
     warn!(peer, %error, "connection rejected: TLS handshake failed");
 }
 
-/// Lets the other side read why it was refused: a connection that is closed while it still sends loses what it was told.
+/// Drains a rejected connection. Closing it while the peer still sends would reset it, and discard the TLS alert.
 async fn linger(mut io: TcpStream) {
     let drain = async {
         io.shutdown().await?;
@@ -148,7 +148,7 @@ impl AsyncRead for Connection {
         }
         let read = Pin::new(&mut self.io).poll_read(cx, buf);
         if read.is_pending() {
-            ready!(self.cut.as_mut().poll(cx));
+            ready!(self.abort.as_mut().poll(cx));
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         read
@@ -182,20 +182,24 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_peer_that_does_not_say_what_it_speaks_is_left() {
-        for said in [&b""[..], b"P", &PREFACE[..23]] {
+    async fn protocol_detection_times_out() {
+        for sent in [&b""[..], b"P", &PREFACE[..23]] {
             let (mut peer, mut io) = tokio::io::duplex(100);
-            peer.write_all(said).await.expect("fits");
-            let looked = look(&mut io, Duration::ZERO).await;
-            assert_eq!(looked.map_err(|error| error.kind()), Err(io::ErrorKind::TimedOut), "{said:?}");
+            peer.write_all(sent).await.expect("fits");
+            let detected = detect_protocol(&mut io, Duration::ZERO).await;
+            assert_eq!(
+                detected.map_err(|error| error.kind()),
+                Err(io::ErrorKind::TimedOut),
+                "{sent:?}"
+            );
             drop(peer);
-            let looked = look(&mut io, Duration::MAX).await;
-            assert_eq!(looked.map_err(|error| error.kind()), Err(io::ErrorKind::UnexpectedEof));
+            let detected = detect_protocol(&mut io, Duration::MAX).await;
+            assert_eq!(detected.map_err(|error| error.kind()), Err(io::ErrorKind::UnexpectedEof));
         }
-        for said in [&b"G"[..], b"PUT", b"\xfe", PREFACE] {
+        for sent in [&b"G"[..], b"PUT", b"\xfe", PREFACE] {
             let (mut peer, mut io) = tokio::io::duplex(100);
-            peer.write_all(said).await.expect("fits");
-            assert_eq!(look(&mut io, Duration::ZERO).await.expect("it is clear"), said);
+            peer.write_all(sent).await.expect("fits");
+            assert_eq!(detect_protocol(&mut io, Duration::ZERO).await.expect("it is clear"), sent);
         }
     }
 }

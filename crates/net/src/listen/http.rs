@@ -1,6 +1,6 @@
-//! HTTP on one connection, by hyper: its bounds, who answers a request, and how it ends when the listener stops.
+//! Serves HTTP on one connection with hyper: its limits, request routing and graceful shutdown.
 //!
-//! Nothing here looks at `grpc-timeout`: a client that gives up resets its stream, which drops the call.
+//! This module ignores `grpc-timeout`. A client that times out resets its stream, which drops the call.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -29,21 +29,23 @@ use super::{Connection, FORWARDED_HOST};
 use crate::access::{Permissions, Role, rpc_role};
 use crate::{again, limits};
 
-/// Requests at once on one connection, as other servers of this wire allow; clients open several connections.
+/// The maximum number of concurrent requests on one connection, as in other servers of this protocol. Clients open several
+/// connections.
 const STREAMS_MAX: u32 = 1024;
 /// Bytes in flight on one stream: a batch of requests fits, and a stream that is not read holds no more than this.
 const STREAM_WINDOW: u32 = 2 << 20;
 /// Bytes in flight on one connection over all its streams.
 const CONNECTION_WINDOW: u32 = 16 << 20;
-/// Headers of one request; clients send a few hundred bytes.
+/// The maximum size of a request's headers. Clients send a few hundred bytes.
 const HEADERS_MAX: u32 = 64 << 10;
-/// Streams that are reset for the peer's faults before its connection is ended: they take memory while it does not read (RUSTSEC-2024-0003). Far
-/// above hyper's default, as they are counted over all of a connection's life, which may be months.
+/// The number of streams that may be reset for the peer's errors before its connection is closed. They use memory while the peer
+/// does not read (RUSTSEC-2024-0003). This is far above hyper's default, because the count covers a connection's whole life,
+/// which may be months.
 const RESETS_MAX: usize = 1 << 16;
-/// A silent peer is asked for a sign of life after this long, and dropped if none comes for twice that.
+/// An idle peer is pinged after this time, and disconnected if it does not respond within twice this time.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 
-/// RPCs whose client may keep its half of the stream open for ever: a stop ends that half for it.
+/// RPCs whose request stream may stay open indefinitely. Shutdown ends that stream on the client's behalf.
 const ENDLESS: [&str; 10] = [
     "/deadlock.Deadlock/Detect",
     "/etcdserverpb.Lease/LeaseKeepAlive",
@@ -57,7 +59,7 @@ const ENDLESS: [&str; 10] = [
     "/tsopb.TSO/Tso",
 ];
 
-/// What answers the requests of one listener.
+/// The request handler of one connection.
 pub(super) struct Http {
     pub routes: Router,
     pub tikv: Option<TikvServer>,
@@ -96,10 +98,10 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Spawn {
 }
 
 impl Http {
-    /// Until the peer closes the connection, or its requests have ended after `stop`.
+    /// Serves the connection until the peer closes it, or until its requests finish after `stop`.
     pub fn serve(self, connection: Connection, stop: CancellationToken) -> BoxFuture<'static, ()> {
         let mut builder = Builder::new(Spawn);
-        // With a timer, who sends half a head is left after half a minute.
+        // The timer enables hyper's 30 s timeout for incomplete request headers.
         builder.http1().timer(TokioTimer::new());
         builder
             .http2()
@@ -118,7 +120,7 @@ impl Http {
         });
         let (connection, output) = Coalesced::pair(connection);
         let mut served = Box::pin(builder.serve_connection(TokioIo::new(connection), answer).into_owned());
-        // Of an async block that held hyper's connection the compiler could not prove that it may be sent.
+        // Use `poll_fn`, because the compiler cannot prove that an async block with hyper's connection is `Send`.
         Box::pin(std::future::poll_fn(move |cx| {
             if stopped.take_if(|stopped| stopped.as_mut().poll(cx).is_ready()).is_some() {
                 served.as_mut().graceful_shutdown();
@@ -167,12 +169,11 @@ impl Http {
         request: Request<Incoming>,
         stop: &CancellationToken,
     ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
-        let mut request = match ENDLESS.contains(&request.uri().path()) {
-            true => {
-                let stop = Box::pin(stop.clone().cancelled_owned());
-                request.map(|body| Body::new(EndOnStop { body, stop }))
-            }
-            false => request.map(Body::new),
+        let mut request = if ENDLESS.contains(&request.uri().path()) {
+            let stop = Box::pin(stop.clone().cancelled_owned());
+            request.map(|body| Body::new(EndOnStop { body, stop }))
+        } else {
+            request.map(Body::new)
         };
         let is_for_store = request.uri().path().starts_with("/tikvpb.Tikv/") && !request.headers().contains_key(FORWARDED_HOST);
         match &self.tikv {
@@ -186,7 +187,7 @@ impl Http {
     }
 }
 
-/// Answers what no route matches: gRPC clients take UNIMPLEMENTED as a hint to fall back, browsers want a 404.
+/// Handles a request that matches no route. gRPC clients get `UNIMPLEMENTED`, which makes them fall back, and others get 404.
 pub async fn unknown_route(request: Request<axum::body::Body>) -> axum::response::Response {
     let content_type = request.headers().get(header::CONTENT_TYPE).map(|value| value.as_bytes());
     if content_type.is_some_and(|kind| kind.starts_with(b"application/grpc")) {
@@ -195,7 +196,8 @@ pub async fn unknown_route(request: Request<axum::body::Body>) -> axum::response
     (axum::http::StatusCode::NOT_FOUND, "no such endpoint\n").into_response()
 }
 
-/// An answer's body, whose memory counts until it has left: HTTP/2 takes a part whole, and keeps it for as long as the client's window is shut.
+/// A response body that counts against the response budget until it is sent. HTTP/2 buffers each whole chunk while the client's
+/// window is closed.
 struct Counted(Body);
 
 impl hyper::body::Body for Counted {
@@ -216,7 +218,7 @@ impl hyper::body::Body for Counted {
     }
 }
 
-/// A request body that ends when the listener stops: to the service it looks as if the client had said all it wanted to.
+/// A request body that ends when the listener stops, as if the client had closed its stream.
 struct EndOnStop {
     body: Incoming,
     stop: Pin<Box<WaitForCancellationFutureOwned>>,
@@ -227,7 +229,7 @@ impl hyper::body::Body for EndOnStop {
     type Error = hyper::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        // What has arrived is served; the end comes only in its place.
+        // Deliver the frames that have arrived before ending the stream.
         if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) {
             return Poll::Ready(frame);
         }

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use base::metrics::{counter, counters};
 use prometheus::{IntCounter, IntCounterVec};
 
-/// Handshakes of TLS by outcome: `ok`, `refused`.
+/// TLS handshakes by outcome: `ok` or `refused`.
 pub static HANDSHAKES: LazyLock<IntCounterVec> = LazyLock::new(|| {
     counters(
         "ferrite_server_tls_handshakes_total",

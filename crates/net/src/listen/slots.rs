@@ -26,7 +26,7 @@ pub(super) struct Slots {
     pending: Arc<Semaphore>,
     http: Arc<Semaphore>,
     /// For clients of the other protocol.
-    beside: Arc<Semaphore>,
+    other: Arc<Semaphore>,
     peers: Arc<Semaphore>,
 }
 
@@ -42,7 +42,7 @@ impl Slots {
             pools,
             pending: permits(PENDING_MAX),
             http: permits(connections_max),
-            beside: permits(connections_max),
+            other: permits(connections_max),
             peers: permits(connections_max),
         }
     }
@@ -81,8 +81,8 @@ impl Slots {
         acquire(&self.http, &self.pools.clients).await
     }
 
-    pub async fn beside_client(&self) -> Slot {
-        acquire(&self.beside, &self.pools.clients).await
+    pub async fn other_client(&self) -> Slot {
+        acquire(&self.other, &self.pools.clients).await
     }
 
     /// Takes a reserved descriptor only if none of the clients' is free.

@@ -1,4 +1,4 @@
-//! Who is silent keeps nobody out, a stop leaves nothing behind, and requests run where they should.
+//! Tests of connection slots and graceful shutdown.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -12,7 +12,6 @@ use tower::ServiceExt as _;
 
 use super::*;
 
-/// Runs in the task of its connection.
 const PUT: &str = "/tikvpb.Tikv/RawPut";
 const GET: &str = "/tikvpb.Tikv/RawGet";
 
@@ -28,7 +27,7 @@ fn post(path: &str) -> Request<Body> {
         .expect("a request")
 }
 
-/// A request that runs, counted as long as it does.
+/// A guard that counts a running request.
 struct Running(Arc<AtomicUsize>);
 
 impl Running {
@@ -44,12 +43,12 @@ impl Drop for Running {
     }
 }
 
-async fn must_run(count: &AtomicUsize, wanted: usize) {
+async fn must_run(count: &AtomicUsize, expected: usize) {
     let deadline = MonoTime::now() + Duration::from_secs(20);
-    while count.load(Ordering::SeqCst) != wanted {
+    while count.load(Ordering::SeqCst) != expected {
         assert!(
             MonoTime::now() < deadline,
-            "{} run, wanted {wanted}",
+            "{} requests are running, expected {expected}",
             count.load(Ordering::SeqCst)
         );
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -80,14 +79,14 @@ async fn connections_of_http_do_not_keep_the_other_protocol_out() {
 }
 
 #[tokio::test]
-async fn silent_connections_take_no_place() {
+async fn connections_without_a_protocol_take_no_slot() {
     let port = bind(([127, 0, 0, 1], 0).into(), "--addr").expect("a free port");
     let routes = Router::new().route("/", any(|| async { "here" }));
     let listener = serve(port, routes, 1, None).expect("a bound socket can be served");
     let mut connections = Vec::new();
-    for said in [&b""[..], b"PRI * HTTP/2.0\r\n", b"GET / HTTP/1.0\r\n\r\n"] {
+    for sent in [&b""[..], b"PRI * HTTP/2.0\r\n", b"GET / HTTP/1.0\r\n\r\n"] {
         let mut io = TcpStream::connect(listener.address).await.expect("connects");
-        io.write_all(said).await.expect("is taken");
+        io.write_all(sent).await.expect("is taken");
         connections.push(io);
     }
     let (mut answer, mut asked) = (String::new(), connections.pop().expect("three"));
@@ -125,13 +124,13 @@ async fn requests_that_outlast_the_drain_are_ended() {
 }
 
 #[tokio::test]
-async fn a_stop_waits_for_requests_but_not_for_those_that_were_given_up() {
+async fn shutdown_waits_only_for_uncancelled_requests() {
     let (count, go_on) = (Arc::new(AtomicUsize::new(0)), CancellationToken::new());
-    let (counted, told) = (count.clone(), go_on.clone());
+    let (counted, released) = (count.clone(), go_on.clone());
     let wait = any(move || {
         let running = Running::new(&counted);
         async move {
-            told.cancelled().await;
+            released.cancelled().await;
             drop(running);
         }
     });
