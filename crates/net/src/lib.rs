@@ -2,12 +2,13 @@
 
 pub mod access;
 pub mod addr;
-pub mod again;
 pub mod descriptors;
 pub mod drain;
 mod id;
+pub mod inline_wake;
 pub mod limits;
 pub mod listen;
 pub mod security;
 
 pub use id::random_id;
+pub use inline_wake as again;

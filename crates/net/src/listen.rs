@@ -35,8 +35,8 @@ pub use self::http::{ConnectionState, unknown_route};
 use self::http::{Gate, Http};
 use self::slots::{Slot, Slots};
 use crate::access::{Policy, Role};
-use crate::again;
 use crate::descriptors::Pools;
+use crate::inline_wake;
 
 /// The maximum gRPC message size in either direction, which is twice the default limit of a Raft entry. Each service applies it.
 pub const MESSAGE_MAX: usize = 16 << 20;
@@ -234,7 +234,7 @@ impl Port {
                     gate: gate.clone(),
                     state: ConnectionState::default(),
                 };
-                let mut served = pin!(again::at_once(http.serve(connection, stop.clone())));
+                let mut served = pin!(inline_wake::at_once(http.serve(connection, stop.clone())));
                 let _slot = match gate {
                     // Only its requests show whether it is a peer, so HTTP runs while it waits.
                     Some(gate) => tokio::select! {

@@ -27,7 +27,7 @@ use tracing::debug;
 use super::coalesce::Coalesced;
 use super::{Connection, FORWARDED_HOST};
 use crate::access::{Permissions, Role, rpc_role};
-use crate::{again, limits};
+use crate::{inline_wake, limits};
 
 /// The maximum number of concurrent requests on one connection, as in other servers of this protocol. Clients open several
 /// connections.
@@ -93,7 +93,7 @@ struct Spawn;
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Spawn {
     fn execute(&self, request: F) {
-        tokio::spawn(again::at_once(request));
+        tokio::spawn(inline_wake::at_once(request));
     }
 }
 
