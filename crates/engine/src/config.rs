@@ -6,8 +6,9 @@ use serde::{Deserialize, Serialize};
 section! { "engine",
     /// How a store keeps data on disk.
     pub struct EngineConfig {
-        /// `fjall`, or `rocksdb` in a build with `--features rocksdb`. Applies only to new data directories.
-        pub kind: Kind = Kind::Fjall,
+        /// `lsm`, or `rocksdb` in a build with `--features rocksdb`. `fjall` is an alias of `lsm`. Applies only to new data
+        /// directories.
+        pub kind: Kind = Kind::Lsm,
         /// Size of the block cache, an eighth of which caches single rows. At least 1MiB.
         pub cache_size: ByteSize = ByteSize::mib(256),
         /// Size at which memtables are flushed to SSTs. Larger values reduce write amplification and lengthen restarts. Memtables
@@ -24,6 +25,8 @@ section! { "engine",
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
+    Lsm,
+    /// The former name of `Lsm`. It is a separate variant so that a loaded configuration is printed as it was written.
     Fjall,
     RocksDb,
 }
@@ -33,7 +36,7 @@ impl Kind {
     pub(crate) const NO_ROCKSDB: &str = "this build has no RocksDB: build `ferrite` with `--features rocksdb`";
 
     fn is_built(self) -> bool {
-        self == Kind::Fjall || cfg!(feature = "rocksdb")
+        self != Kind::RocksDb || cfg!(feature = "rocksdb")
     }
 }
 

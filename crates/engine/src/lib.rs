@@ -53,11 +53,11 @@ pub fn open_on(disk: &Disk, dir: &Path, config: &EngineConfig) -> Result<Arc<dyn
     // Only RocksDB creates a file named `CURRENT`.
     let kind = match (dir.join("CURRENT").exists(), dir.join(lsm::FORMAT_FILE).exists()) {
         (true, false) => Kind::RocksDb,
-        (false, true) => Kind::Fjall,
+        (false, true) => Kind::Lsm,
         _ => config.kind,
     };
     match kind {
-        Kind::Fjall => Ok(Arc::new(FjallEngine::open_on(disk, dir, config)?)),
+        Kind::Lsm | Kind::Fjall => Ok(Arc::new(FjallEngine::open_on(disk, dir, config)?)),
         #[cfg(feature = "rocksdb")]
         Kind::RocksDb => Ok(Arc::new(RocksEngine::open(dir, config)?)),
         #[cfg(not(feature = "rocksdb"))]
@@ -377,7 +377,7 @@ pub trait Engine: Send + Sync + fmt::Debug + 'static {
     /// Bytes on disk of the whole engine, for reports.
     fn disk_bytes(&self) -> u64;
 
-    /// Name for logs and reports: `memory`, `fjall`, `rocksdb`.
+    /// Returns the name in status reports: `memory`, `rocksdb`, or `fjall` for the `lsm` engine, whose released name that is.
     fn name(&self) -> &'static str;
 }
 

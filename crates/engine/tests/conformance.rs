@@ -13,7 +13,7 @@ use proptest::prelude::*;
 macro_rules! suite {
     ($($test:ident)*) => {
         mod memory { $(#[test] fn $test() { super::$test(super::Kind::Memory); })* }
-        mod fjall { $(#[test] fn $test() { super::$test(super::Kind::Fjall); })* }
+        mod lsm { $(#[test] fn $test() { super::$test(super::Kind::Lsm); })* }
         #[cfg(feature = "rocksdb")]
         mod rocksdb { $(#[test] fn $test() { super::$test(super::Kind::RocksDb); })* }
     };

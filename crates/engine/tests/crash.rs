@@ -32,7 +32,7 @@ fn rounds(default: u64) -> u64 {
 
 #[test]
 fn kill_leaves_a_prefix() {
-    must_leave_a_prefix(Kind::Fjall);
+    must_leave_a_prefix(Kind::Lsm);
 }
 
 #[cfg(feature = "rocksdb")]

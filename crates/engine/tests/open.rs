@@ -25,9 +25,16 @@ fn must_stay(kinds: [Kind; 2], name: &str) {
 
 #[test]
 fn data_is_opened_by_the_engine_that_wrote_it() {
-    must_stay([Kind::Fjall, Kind::RocksDb], "fjall");
+    must_stay([Kind::Lsm, Kind::RocksDb], "fjall");
     #[cfg(feature = "rocksdb")]
-    must_stay([Kind::RocksDb, Kind::Fjall], "rocksdb");
+    must_stay([Kind::RocksDb, Kind::Lsm], "rocksdb");
+}
+
+#[test]
+fn fjall_is_an_alias_of_lsm() {
+    assert_eq!(config(Kind::Fjall).validate(), [""; 0]);
+    must_stay([Kind::Fjall, Kind::Lsm], "fjall");
+    must_stay([Kind::Lsm, Kind::Fjall], "fjall");
 }
 
 #[cfg(not(feature = "rocksdb"))]

@@ -22,7 +22,7 @@ pub fn small() -> EngineConfig {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Kind {
     Memory,
-    Fjall,
+    Lsm,
     #[cfg(feature = "rocksdb")]
     RocksDb,
 }
@@ -50,7 +50,7 @@ impl Fixture {
     fn open(&self) -> Arc<dyn Engine> {
         match self.kind {
             Kind::Memory => Arc::new(self.memory.clone()),
-            Kind::Fjall => Arc::new(FjallEngine::open(self.dir.path(), &small()).unwrap()),
+            Kind::Lsm => Arc::new(FjallEngine::open(self.dir.path(), &small()).unwrap()),
             #[cfg(feature = "rocksdb")]
             Kind::RocksDb => Arc::new(engine::RocksEngine::open(self.dir.path(), &small()).unwrap()),
         }
