@@ -113,6 +113,7 @@ impl Core {
             Scope::All => (self.readers.version(), Default::default()),
         };
         let job = pick(&version)?;
+        job.assert_invariants();
         let skipped = std::mem::take(&mut skipped[job.cf as usize]);
         running.push(Running {
             cf: job.cf,
@@ -155,6 +156,11 @@ impl Core {
     pub(super) fn commit_step(&self, job: &Job, done: &Span, ssts: &[Arc<Sst>], filtered: bool) -> Result<()> {
         let levels = self.levels.lock();
         let running = levels.last().expect("the job is running");
+        assert_eq!(running.cf, job.cf, "only the innermost job may commit");
+        assert!(
+            ssts.iter().all(|sst| done.covers(&sst.span)),
+            "a step must write only the range that it replaces"
+        );
         let mut version = Version::clone(&self.readers.version());
         let family = &mut version[job.cf];
         for (position, span) in &job.inputs {
@@ -184,6 +190,7 @@ impl Core {
     /// Makes `version` durable and current. The caller holds `levels`. `source` labels the metric of the new SSTs.
     fn commit(&self, version: Version, new: &[Arc<Sst>], source: &str) -> Result<()> {
         self.alive()?;
+        version.assert_follows(&self.readers.version());
         let dir = Manifest::of(&version)
             .prepare(&self.files.disk, &self.dir)
             .map_err(|e| self.fail(e))?;

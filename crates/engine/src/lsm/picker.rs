@@ -55,6 +55,19 @@ pub enum Kind {
 }
 
 impl Job {
+    /// Panics unless the job keeps the order of writes: the merge prefers earlier inputs, and data only moves to older runs.
+    pub fn assert_invariants(&self) {
+        let positions = || self.inputs.iter().map(|(position, _)| *position);
+        assert!(
+            positions().is_sorted_by(|a, b| a < b),
+            "the inputs must be distinct runs, newest first"
+        );
+        assert!(
+            positions().all(|position| position <= self.target),
+            "the target must not be newer than an input"
+        );
+    }
+
     /// The range in which the job reads and writes.
     pub fn span(&self) -> Span {
         let spans = self.inputs.iter().map(|(_, span)| span.clone());
