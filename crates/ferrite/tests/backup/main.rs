@@ -170,13 +170,6 @@ fn must_fail(cluster: &Cluster, args: &[&str], code: i32, expected: &str) -> Str
     message
 }
 
-/// Starts one node with these lines of configuration.
-fn one_node_with(config: &str, args: &[&str], directory: &Backups) -> Cluster {
-    let path = directory.at("ferrite.toml");
-    std::fs::write(&path, config).unwrap();
-    Cluster::one(&[&["--config", &path], args].concat())
-}
-
 /// Returns one field of every row of the output.
 #[track_caller]
 fn column(cluster: &Cluster, args: &[&str], field: &str) -> Vec<Value> {
