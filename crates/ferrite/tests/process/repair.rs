@@ -46,7 +46,7 @@ fn must_be_equal(cluster: &Cluster) {
     });
 }
 
-/// Flips a bit in the store's largest SST, and returns that file. A restart then starts a scrub with empty caches.
+/// Stops the store, flips a bit in its largest SST, and returns that file. A restart then starts a scrub with empty caches.
 fn corrupt(node: &mut Node) -> PathBuf {
     node.stop();
     let files = std::fs::read_dir(node.data_dir().join("store/engine/raw-default/tables")).expect("a directory");
@@ -80,11 +80,9 @@ async fn two_corrupt_replicas_wait_for_the_good_one_and_are_rebuilt_from_it() {
     for node in &mut cluster.nodes[1..3] {
         start(node);
     }
-    // Computing the digests reads all data.
-    must("both stores find the corruption", || {
-        let is_found = cluster.nodes[1..3].iter().all(|node| node.metric(CORRUPT_REPLICAS) > 0.0);
-        assert!(is_found || !cluster.ctl(&["region", "--compare", "--timeout", "2s"]).status.success());
-        is_found.then_some(())
+    let is_found = |node: &Node| node.metric(CORRUPT_REPLICAS) > 0.0;
+    must("both scrubs find the corruption", || {
+        cluster.nodes[1..3].iter().all(is_found).then_some(())
     });
     must_report(&cluster, "corrupt_replicas");
     client
