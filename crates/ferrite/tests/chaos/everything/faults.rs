@@ -161,10 +161,15 @@ impl Faults {
     }
 }
 
+/// Lists the SSTs of replicated data. The store's own records in `local` have no other copy from which to repair them.
 fn ssts(data_dir: &Path) -> Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     for family in fs::read_dir(data_dir.join("store/engine")).context("list the engine's files")? {
-        for entry in fs::read_dir(family?.path().join("tables")).into_iter().flatten() {
+        let family = family?;
+        if family.file_name() == "local" {
+            continue;
+        }
+        for entry in fs::read_dir(family.path().join("tables")).into_iter().flatten() {
             paths.push(entry?.path());
         }
     }
