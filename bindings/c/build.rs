@@ -1,4 +1,4 @@
-//! Gives the shared library its name, so that programs find it wherever it is installed.
+//! Sets the shared library's soname, so that programs find it wherever it is installed.
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");

@@ -1,4 +1,4 @@
-//! Lets the extension be loaded by Node.
+//! Sets the linker flags for a Node extension.
 
 fn main() {
     napi_build::setup();

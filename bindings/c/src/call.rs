@@ -1,4 +1,4 @@
-//! Calls: how they are started, cancelled and waited for.
+//! Starts, cancels and waits for calls.
 
 use std::ffi::c_void;
 use std::panic::AssertUnwindSafe;
@@ -15,65 +15,65 @@ pub type Done = Option<unsafe extern "C" fn(user: *mut c_void, result: *mut Resu
 /// A call in flight, which can be cancelled or waited for.
 pub struct CallHandle {
     call: Call,
-    /// The result of a call without callback, once it is there.
-    kept: Option<Attended>,
+    /// The pending result of a call that has no callback.
+    result: Option<Attended>,
 }
 
-/// The caller's pointer, which only the caller knows how to use.
+/// The opaque pointer that is passed to the callback.
 struct User(*mut c_void);
 
-// SAFETY: the library never looks at what it points to; the header says that it is handed over to another thread.
+// SAFETY: the library never dereferences the pointer, and the header states that it moves to another thread.
 unsafe impl Send for User {}
 
 impl User {
     /// # Safety
     /// `done` must be sound to call with this pointer.
-    unsafe fn tell(self, done: unsafe extern "C" fn(*mut c_void, *mut ResultHandle), outcome: Outcome) {
-        // SAFETY: the caller's promise; the result is handed over.
+    unsafe fn complete(self, done: unsafe extern "C" fn(*mut c_void, *mut ResultHandle), outcome: Outcome) {
+        // SAFETY: guaranteed by the caller. The callback takes ownership of the result.
         unsafe { done(self.0, ResultHandle::boxed(outcome)) }
     }
 }
 
-/// Starts what `make` makes. Its panics are failures of the call.
+/// Starts the future that `make` returns. A panic in either fails the call.
 ///
 /// # Safety
-/// `done` and `user` must fit each other; `call` must be NULL or point to where a handle may be written.
+/// `done` must be sound to call with `user`. `call` must be NULL or writable.
 pub(crate) unsafe fn launch<F>(done: Done, user: *mut c_void, call: *mut *mut CallHandle, make: impl FnOnce() -> F)
 where
     F: Future<Output = Outcome> + Send + 'static,
 {
     let user = User(user);
-    let tell = |started, kept| {
+    let publish = |started, result| {
         if !call.is_null() {
-            // SAFETY: not null, so it may be written, says the caller.
-            unsafe { *call = boxed(CallHandle { call: started, kept }) };
+            // SAFETY: the caller guarantees that a non-null `call` is writable.
+            unsafe { *call = boxed(CallHandle { call: started, result }) };
         }
     };
     match std::panic::catch_unwind(AssertUnwindSafe(make)) {
-        Ok(work) => begin(done, user, work, tell),
-        // Raised again where panics become failures.
-        Err(panic) => begin(done, user, async move { std::panic::resume_unwind(panic) }, tell),
+        Ok(work) => begin(done, user, work, publish),
+        // Resume the panic inside the task, which converts it to a failure.
+        Err(panic) => begin(done, user, async move { std::panic::resume_unwind(panic) }, publish),
     }
 }
 
-/// `tell` gets the call before its callback can run, which may use it, and free what holds it.
+/// Spawns `work`. `publish` receives the call first, because the callback may use the handle or free the memory that holds it.
 fn begin(
     done: Done,
     user: User,
     work: impl Future<Output = Outcome> + Send + 'static,
-    tell: impl FnOnce(Call, Option<Attended>),
+    publish: impl FnOnce(Call, Option<Attended>),
 ) {
     let Some(done) = done else {
-        let (started, kept) = binding::start_attended(work);
-        return tell(started, Some(kept));
+        let (started, result) = binding::start_attended(work);
+        return publish(started, Some(result));
     };
     let end = move |outcome| {
         let user = user;
-        // SAFETY: the promise of `launch`'s caller.
-        unsafe { user.tell(done, outcome) }
+        // SAFETY: guaranteed by the caller of `launch`.
+        unsafe { user.complete(done, outcome) }
     };
     let (started, run) = binding::prepare(work, end);
-    tell(started, None);
+    publish(started, None);
     binding::spawn(run);
 }
 
@@ -84,7 +84,7 @@ fn begin(
 /// `call` must be NULL or not freed yet.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_call_cancel(call: *const CallHandle) {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     if let Some(call) = unsafe { call.as_ref() } {
         call.call.cancel();
     }
@@ -97,10 +97,10 @@ pub unsafe extern "C" fn ferrite_call_cancel(call: *const CallHandle) {
 /// `call` must be NULL or not freed yet.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_call_wait(call: *mut CallHandle) -> *mut ResultHandle {
-    // SAFETY: the caller's promise.
-    let kept = unsafe { call.as_mut() }.and_then(|call| call.kept.take());
-    let Some(kept) = kept else { return std::ptr::null_mut() };
-    ResultHandle::boxed(kept.wait())
+    // SAFETY: guaranteed by the caller.
+    let result = unsafe { call.as_mut() }.and_then(|call| call.result.take());
+    let Some(result) = result else { return std::ptr::null_mut() };
+    ResultHandle::boxed(result.wait())
 }
 
 /// Frees the handle without cancelling the call.
@@ -109,6 +109,6 @@ pub unsafe extern "C" fn ferrite_call_wait(call: *mut CallHandle) -> *mut Result
 /// `call` must be NULL or not freed yet.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_call_free(call: *mut CallHandle) {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe { free(call) }
 }

@@ -1,13 +1,14 @@
-//! The C ABI of the client: `include/ferrite_client.h`, which a test makes out of these files.
+//! The client's C ABI. A test generates `include/ferrite_client.h` from these files.
 //!
-//! A call takes a handle, its arguments, and what to call at its end: `done(user, result)`, once, on a thread of the library, or nothing and then
-//! `ferrite_call_wait`. Arguments are copied before the function returns. Who allocates frees: results, handles and calls go back to the
-//! library. No panic and no Rust type crosses.
-//! Each function is written out, although many are alike: cbindgen reads the sources as they stand and expands no macros.
-//! Invariants: functions that give a call block nobody but `ferrite_call_wait`; a handle may be freed while its calls are under way; names and numbers of the
-//! header never change their meaning, [`ferrite_abi_version`] counts additions.
+//! A call takes a handle, its arguments and an optional callback. `done(user, result)` runs once, on a library thread. Without a
+//! callback, `ferrite_call_wait` returns the result; it is the only function that blocks. Arguments are copied before a function
+//! returns. The library frees what it allocated: results, handles and calls. A handle may be freed while its calls are in flight.
+//! No panic and no Rust type crosses the boundary.
+//!
+//! Names and numbers in the header never change their meaning, and [`ferrite_abi_version`] counts additions. Similar functions
+//! are written out, because cbindgen does not expand macros.
 
-// A foreign interface is pointers; each block says whose promise it rests on.
+// The ABI consists of raw pointers. Each block names the guarantee that it relies on.
 #![allow(unsafe_code)]
 
 mod call;

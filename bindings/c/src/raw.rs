@@ -1,4 +1,4 @@
-//! Keys without transactions.
+//! The raw (non-transactional) client.
 
 use std::ffi::{c_char, c_void};
 use std::time::Duration;
@@ -20,7 +20,7 @@ pub struct RawHandle(pub(crate) Raw);
 /// `raw` must be NULL or not freed yet.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_raw_free(raw: *mut RawHandle) {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe { free(raw) }
 }
 
@@ -39,7 +39,7 @@ pub unsafe extern "C" fn ferrite_raw_connect(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe {
         let texts = copy_text(endpoints).and_then(|endpoints| Ok((endpoints, copy_text(options)?)));
         launch(done, user, call, || async move {
@@ -55,7 +55,7 @@ pub unsafe extern "C" fn ferrite_raw_connect(
 /// `raw` must be NULL or not freed yet.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_raw_with_deadline(raw: *const RawHandle, milliseconds: u64) -> *mut RawHandle {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         derive(raw, |raw| {
             boxed(RawHandle(raw.0.with_deadline(Duration::from_millis(milliseconds))))
@@ -70,7 +70,7 @@ pub unsafe extern "C" fn ferrite_raw_with_deadline(raw: *const RawHandle, millis
 /// `raw` must be NULL or not freed yet.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_raw_with_replica_reads(raw: *const RawHandle) -> *mut RawHandle {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe { derive(raw, |raw| boxed(RawHandle(raw.0.with_replica_reads()))) }
 }
 
@@ -80,7 +80,7 @@ pub unsafe extern "C" fn ferrite_raw_with_replica_reads(raw: *const RawHandle) -
 /// `raw` must be NULL or not freed yet.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_raw_metrics(raw: *const RawHandle) -> *mut ResultHandle {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe { derive(raw, |raw| ResultHandle::boxed(Ok(Reply::Value(Some(raw.0.metrics().into()))))) }
 }
 
@@ -96,7 +96,7 @@ pub unsafe extern "C" fn ferrite_raw_get(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe { launch(done, user, call, || get(raw).0.get(key.copy())) }
 }
 
@@ -114,7 +114,7 @@ pub unsafe extern "C" fn ferrite_raw_put(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe { launch(done, user, call, || get(raw).0.put(key.copy(), value.copy(), ttl(ttl_ms))) }
 }
 
@@ -130,7 +130,7 @@ pub unsafe extern "C" fn ferrite_raw_delete(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe { launch(done, user, call, || get(raw).0.delete(key.copy())) }
 }
 
@@ -147,7 +147,7 @@ pub unsafe extern "C" fn ferrite_raw_batch_get(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe { launch(done, user, call, || get(raw).0.batch_get(copy_keys(keys, count))) }
 }
 
@@ -165,7 +165,7 @@ pub unsafe extern "C" fn ferrite_raw_batch_put(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe {
         launch(done, user, call, || {
             get(raw).0.batch_put(copy_pairs(pairs, count), ttl(ttl_ms))
@@ -186,7 +186,7 @@ pub unsafe extern "C" fn ferrite_raw_batch_delete(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe { launch(done, user, call, || get(raw).0.batch_delete(copy_keys(keys, count))) }
 }
 
@@ -203,7 +203,7 @@ pub unsafe extern "C" fn ferrite_raw_delete_range(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe { launch(done, user, call, || get(raw).0.delete_range(range(start.copy(), end.copy()))) }
 }
 
@@ -222,7 +222,7 @@ pub unsafe extern "C" fn ferrite_raw_compare_and_swap(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe {
         launch(done, user, call, || {
             get(raw)
@@ -244,7 +244,7 @@ pub unsafe extern "C" fn ferrite_raw_ttl(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe { launch(done, user, call, || get(raw).0.ttl(key.copy())) }
 }
 
@@ -261,7 +261,7 @@ pub unsafe extern "C" fn ferrite_raw_checksum(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe { launch(done, user, call, || get(raw).0.checksum(range(start.copy(), end.copy()))) }
 }
 
@@ -272,7 +272,7 @@ pub unsafe extern "C" fn ferrite_raw_checksum(
 /// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_raw_scan(raw: *const RawHandle, range: *const ScanRange) -> *mut ScanHandle {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     ScanHandle::boxed(|| unsafe { get(raw).0.scan(ScanRange::copy(range)) })
 }
 

@@ -1,4 +1,4 @@
-//! Results of calls, and how they are read.
+//! Results of calls, and their accessors.
 
 use std::ffi::{CString, c_char};
 use std::ptr::{null, null_mut};
@@ -76,7 +76,7 @@ pub struct ChecksumParts {
     pub bytes: u64,
 }
 
-// SAFETY: the pointers are into the handle's own bytes, which nobody changes and which move with it.
+// SAFETY: the pointers refer to immutable bytes that the handle owns.
 unsafe impl Send for ResultHandle {}
 
 impl ClassCode {
@@ -124,34 +124,36 @@ impl ResultHandle {
         })
     }
 
-    fn take(&mut self, wanted: impl Fn(&Reply) -> bool) -> Option<Reply> {
+    fn take(&mut self, is_expected: impl Fn(&Reply) -> bool) -> Option<Reply> {
         match &self.outcome {
-            Ok(reply) if wanted(reply) => std::mem::replace(&mut self.outcome, Ok(Reply::Done)).ok(),
+            Ok(reply) if is_expected(reply) => std::mem::replace(&mut self.outcome, Ok(Reply::Done)).ok(),
             _ => None,
         }
     }
 }
 
-/// A zero byte inside would cut the text off.
+/// Replaces zero bytes, which would truncate a C string.
 fn text(text: &str) -> CString {
     CString::new(text.replace('\0', "\u{fffd}")).expect("has no zero byte")
 }
 
-/// The result behind a pointer, which must not be NULL: asking nothing for an answer is a fault that must not go on.
+/// Returns the reply, or `None` if `result` is NULL or a failure.
 ///
 /// # Safety
 /// `result` must be NULL or not freed yet.
 unsafe fn reply<'a>(result: *const ResultHandle) -> Option<&'a Reply> {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe { result.as_ref() }.and_then(|result| result.outcome.as_ref().ok())
 }
 
+/// Writes `value` to an output parameter. Returns false if there is no value.
+///
 /// # Safety
 /// `to` must be NULL or writable.
-unsafe fn give<T>(to: *mut T, value: Option<T>) -> bool {
+unsafe fn write_output<T>(to: *mut T, value: Option<T>) -> bool {
     let Some(value) = value else { return false };
     if !to.is_null() {
-        // SAFETY: not null, so it may be written, says the caller.
+        // SAFETY: the caller guarantees that a non-null `to` is writable.
         unsafe { to.write(value) };
     }
     true
@@ -163,7 +165,7 @@ unsafe fn give<T>(to: *mut T, value: Option<T>) -> bool {
 /// `result` must be NULL or not freed yet.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_class(result: *const ResultHandle) -> ClassCode {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     match unsafe { result.as_ref() }.map(|result| &result.outcome) {
         Some(Ok(_)) => ClassCode::Ok,
         Some(Err(failure)) => ClassCode::of(failure.class),
@@ -177,7 +179,7 @@ pub unsafe extern "C" fn ferrite_result_class(result: *const ResultHandle) -> Cl
 /// `result` must be NULL or not freed yet.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_message(result: *const ResultHandle) -> *const c_char {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let message = unsafe { result.as_ref() }.and_then(|result| result.message.as_ref());
     message.map_or(null(), |message| message.as_ptr())
 }
@@ -188,7 +190,7 @@ pub unsafe extern "C" fn ferrite_result_message(result: *const ResultHandle) -> 
 /// `result` must be NULL or not freed yet.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_hint(result: *const ResultHandle) -> *const c_char {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let hint = unsafe { result.as_ref() }.and_then(|result| result.hint.as_ref());
     hint.map_or(null(), |hint| hint.as_ptr())
 }
@@ -199,7 +201,7 @@ pub unsafe extern "C" fn ferrite_result_hint(result: *const ResultHandle) -> *co
 /// `result` must be NULL or not freed yet.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_retryable(result: *const ResultHandle) -> bool {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let failure = unsafe { result.as_ref() }.and_then(|result| result.outcome.as_ref().err());
     failure.is_some_and(|failure| failure.retryable)
 }
@@ -210,11 +212,11 @@ pub unsafe extern "C" fn ferrite_result_retryable(result: *const ResultHandle) -
 /// `result` must be NULL or not freed yet; `key` NULL or writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_key(result: *const ResultHandle, key: *mut Slice) -> bool {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let failure = unsafe { result.as_ref() }.and_then(|result| result.outcome.as_ref().err());
     let found = failure.and_then(|failure| failure.key.as_deref()).map(Slice::of);
-    // SAFETY: the caller's promise.
-    unsafe { give(key, found) }
+    // SAFETY: guaranteed by the caller.
+    unsafe { write_output(key, found) }
 }
 
 /// Gets the value of a get, the previous value of a compare-and-swap, or the metrics text. Returns false if there is none.
@@ -223,14 +225,14 @@ pub unsafe extern "C" fn ferrite_result_key(result: *const ResultHandle, key: *m
 /// `result` must be NULL or not freed yet; `value` NULL or writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_value(result: *const ResultHandle, value: *mut Slice) -> bool {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let found = match unsafe { reply(result) } {
         Some(Reply::Value(value)) => value.as_deref(),
         Some(Reply::Swap(swap)) => swap.previous.as_deref(),
         _ => None,
     };
-    // SAFETY: the caller's promise.
-    unsafe { give(value, found.map(Slice::of)) }
+    // SAFETY: guaranteed by the caller.
+    unsafe { write_output(value, found.map(Slice::of)) }
 }
 
 /// Returns true if a compare-and-swap wrote its value.
@@ -239,7 +241,7 @@ pub unsafe extern "C" fn ferrite_result_value(result: *const ResultHandle, value
 /// `result` must be NULL or not freed yet.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_swapped(result: *const ResultHandle) -> bool {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     matches!(unsafe { reply(result) }, Some(Reply::Swap(swap)) if swap.done)
 }
 
@@ -249,10 +251,10 @@ pub unsafe extern "C" fn ferrite_result_swapped(result: *const ResultHandle) -> 
 /// `result` must be NULL or not freed yet; `count` NULL or writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_pairs(result: *const ResultHandle, count: *mut usize) -> *const Pair {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let pairs = unsafe { result.as_ref() }.map_or(&[][..], |result| &result.pairs);
-    // SAFETY: the caller's promise.
-    unsafe { give(count, Some(pairs.len())) };
+    // SAFETY: guaranteed by the caller.
+    unsafe { write_output(count, Some(pairs.len())) };
     pairs.as_ptr()
 }
 
@@ -262,13 +264,13 @@ pub unsafe extern "C" fn ferrite_result_pairs(result: *const ResultHandle, count
 /// `result` must be NULL or not freed yet; `seconds` NULL or writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_ttl(result: *const ResultHandle, seconds: *mut u64) -> TtlKind {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     match unsafe { reply(result) } {
         Some(Reply::Ttl(Some(ttl))) => match binding::ttl_seconds(*ttl) {
             None => TtlKind::Forever,
             left => {
-                // SAFETY: the caller's promise.
-                unsafe { give(seconds, left) };
+                // SAFETY: guaranteed by the caller.
+                unsafe { write_output(seconds, left) };
                 TtlKind::Seconds
             }
         },
@@ -282,14 +284,14 @@ pub unsafe extern "C" fn ferrite_result_ttl(result: *const ResultHandle, seconds
 /// `result` must be NULL or not freed yet; `number` NULL or writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_number(result: *const ResultHandle, number: *mut u64) -> bool {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let found = match unsafe { reply(result) } {
         Some(Reply::Ts(ts)) => *ts,
         Some(Reply::Count(count)) => Some(*count),
         _ => None,
     };
-    // SAFETY: the caller's promise.
-    unsafe { give(number, found) }
+    // SAFETY: guaranteed by the caller.
+    unsafe { write_output(number, found) }
 }
 
 /// Gets the result of `ferrite_raw_checksum`.
@@ -298,7 +300,7 @@ pub unsafe extern "C" fn ferrite_result_number(result: *const ResultHandle, numb
 /// `result` must be NULL or not freed yet; `checksum` NULL or writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_checksum(result: *const ResultHandle, checksum: *mut ChecksumParts) -> bool {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let found = match unsafe { reply(result) } {
         Some(Reply::Checksum(sum)) => Some(ChecksumParts {
             crc64_xor: sum.crc64_xor,
@@ -307,8 +309,8 @@ pub unsafe extern "C" fn ferrite_result_checksum(result: *const ResultHandle, ch
         }),
         _ => None,
     };
-    // SAFETY: the caller's promise.
-    unsafe { give(checksum, found) }
+    // SAFETY: guaranteed by the caller.
+    unsafe { write_output(checksum, found) }
 }
 
 /// Takes the client from a result of `ferrite_raw_connect`. Returns NULL on later calls and for other results. Free it with
@@ -318,7 +320,7 @@ pub unsafe extern "C" fn ferrite_result_checksum(result: *const ResultHandle, ch
 /// `result` must be NULL or not freed yet.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_take_raw(result: *mut ResultHandle) -> *mut RawHandle {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     match unsafe { result.as_mut() }.and_then(|result| result.take(|reply| matches!(reply, Reply::Raw(_)))) {
         Some(Reply::Raw(raw)) => boxed(RawHandle(raw)),
         _ => null_mut(),
@@ -332,7 +334,7 @@ pub unsafe extern "C" fn ferrite_result_take_raw(result: *mut ResultHandle) -> *
 /// `result` must be NULL or not freed yet.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_take_txns(result: *mut ResultHandle) -> *mut TxnsHandle {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     match unsafe { result.as_mut() }.and_then(|result| result.take(|reply| matches!(reply, Reply::Txns(_)))) {
         Some(Reply::Txns(txns)) => boxed(TxnsHandle(txns)),
         _ => null_mut(),
@@ -346,7 +348,7 @@ pub unsafe extern "C" fn ferrite_result_take_txns(result: *mut ResultHandle) -> 
 /// `result` must be NULL or not freed yet.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_take_txn(result: *mut ResultHandle) -> *mut TxnHandle {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     match unsafe { result.as_mut() }.and_then(|result| result.take(|reply| matches!(reply, Reply::Txn(_)))) {
         Some(Reply::Txn(txn)) => boxed(TxnHandle(txn)),
         _ => null_mut(),
@@ -359,7 +361,7 @@ pub unsafe extern "C" fn ferrite_result_take_txn(result: *mut ResultHandle) -> *
 /// `result` must be NULL or not freed yet.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_free(result: *mut ResultHandle) {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe { free(result) }
 }
 

@@ -14,7 +14,7 @@ pub struct ScanHandle(Scan);
 
 impl ScanHandle {
     pub(crate) fn boxed(make: impl FnOnce() -> Scan) -> *mut ScanHandle {
-        // Fails only for NULL where something was wanted.
+        // `make` unwinds only if a required argument is NULL.
         match std::panic::catch_unwind(AssertUnwindSafe(make)) {
             Ok(scan) => boxed(ScanHandle(scan)),
             Err(_panic) => null_mut(),
@@ -35,7 +35,7 @@ pub unsafe extern "C" fn ferrite_scan_next(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe { launch(done, user, call, || get(scan).0.next(pairs_max)) }
 }
 
@@ -45,6 +45,6 @@ pub unsafe extern "C" fn ferrite_scan_next(
 /// `scan` must be NULL or not freed yet.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_scan_free(scan: *mut ScanHandle) {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe { free(scan) }
 }

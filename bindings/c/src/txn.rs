@@ -21,7 +21,7 @@ pub struct TxnsHandle(pub(crate) Txns);
 /// `txns` must be NULL or not freed yet.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txns_free(txns: *mut TxnsHandle) {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe { free(txns) }
 }
 
@@ -34,7 +34,7 @@ pub struct SnapHandle(pub(crate) Snap);
 /// `snapshot` must be NULL or not freed yet.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_snapshot_free(snapshot: *mut SnapHandle) {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe { free(snapshot) }
 }
 
@@ -47,7 +47,7 @@ pub struct TxnHandle(pub(crate) Txn);
 /// `txn` must be NULL or not freed yet.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txn_free(txn: *mut TxnHandle) {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe { free(txn) }
 }
 
@@ -66,7 +66,7 @@ pub unsafe extern "C" fn ferrite_txns_connect(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe {
         let texts = copy_text(endpoints).and_then(|endpoints| Ok((endpoints, copy_text(options)?)));
         launch(done, user, call, || async move {
@@ -82,7 +82,7 @@ pub unsafe extern "C" fn ferrite_txns_connect(
 /// `txns` must be NULL or not freed yet.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txns_with_deadline(txns: *const TxnsHandle, milliseconds: u64) -> *mut TxnsHandle {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         derive(txns, |txns| {
             boxed(TxnsHandle(txns.0.with_deadline(Duration::from_millis(milliseconds))))
@@ -105,7 +105,7 @@ pub unsafe extern "C" fn ferrite_txns_begin(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe {
         let options = copy_text(options);
         launch(done, user, call, || {
@@ -126,7 +126,7 @@ pub unsafe extern "C" fn ferrite_txns_timestamp(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe { launch(done, user, call, || get(txns).0.timestamp()) }
 }
 
@@ -142,7 +142,7 @@ pub unsafe extern "C" fn ferrite_txns_gc(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe { launch(done, user, call, || get(txns).0.gc(safe_point)) }
 }
 
@@ -161,7 +161,7 @@ pub unsafe extern "C" fn ferrite_txns_resolve_locks(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe {
         launch(done, user, call, || {
             get(txns).0.resolve_locks(range(start.copy(), end.copy()), ts)
@@ -175,7 +175,7 @@ pub unsafe extern "C" fn ferrite_txns_resolve_locks(
 /// `txns` must be NULL or not freed yet.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txns_metrics(txns: *const TxnsHandle) -> *mut ResultHandle {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         derive(txns, |txns| {
             ResultHandle::boxed(Ok(Reply::Value(Some(txns.0.metrics().into()))))
@@ -202,7 +202,7 @@ pub enum ReadFromCode {
 /// `txns` must be NULL or not freed yet.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txns_snapshot(txns: *const TxnsHandle, ts: u64) -> *mut SnapHandle {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe { ferrite_txns_snapshot_from(txns, ts, ReadFromCode::Leader as u32) }
 }
 
@@ -216,14 +216,14 @@ pub unsafe extern "C" fn ferrite_txns_snapshot_from(txns: *const TxnsHandle, ts:
     const LEADER: u32 = ReadFromCode::Leader as u32;
     const REPLICA: u32 = ReadFromCode::Replica as u32;
     const STALE: u32 = ReadFromCode::Stale as u32;
-    // A number, as C may give any for an enum.
+    // The parameter is an integer, because C can pass any value for an enum.
     let from = match read_from {
         LEADER => ReadFrom::Leader,
         REPLICA => ReadFrom::Replica,
         STALE => ReadFrom::Stale,
         _ => return null_mut(),
     };
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe { derive(txns, |txns| boxed(SnapHandle(txns.0.snapshot(ts, from)))) }
 }
 
@@ -239,7 +239,7 @@ pub unsafe extern "C" fn ferrite_snapshot_get(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe { launch(done, user, call, || get(snapshot).0.get(key.copy())) }
 }
 
@@ -256,7 +256,7 @@ pub unsafe extern "C" fn ferrite_snapshot_batch_get(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe { launch(done, user, call, || get(snapshot).0.batch_get(copy_keys(keys, count))) }
 }
 
@@ -266,7 +266,7 @@ pub unsafe extern "C" fn ferrite_snapshot_batch_get(
 /// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_snapshot_scan(snapshot: *const SnapHandle, range: *const ScanRange) -> *mut ScanHandle {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     ScanHandle::boxed(|| unsafe { get(snapshot).0.scan(ScanRange::copy(range)) })
 }
 
@@ -276,7 +276,7 @@ pub unsafe extern "C" fn ferrite_snapshot_scan(snapshot: *const SnapHandle, rang
 /// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txn_start(txn: *const TxnHandle, done: Done, user: *mut c_void, call: *mut *mut CallHandle) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe { launch(done, user, call, || get(txn).0.start_ts()) }
 }
 
@@ -293,7 +293,7 @@ pub unsafe extern "C" fn ferrite_txn_get(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe { launch(done, user, call, || get(txn).0.get(key.copy())) }
 }
 
@@ -310,7 +310,7 @@ pub unsafe extern "C" fn ferrite_txn_batch_get(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe { launch(done, user, call, || get(txn).0.batch_get(copy_keys(keys, count))) }
 }
 
@@ -326,7 +326,7 @@ pub unsafe extern "C" fn ferrite_txn_get_for_update(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe { launch(done, user, call, || get(txn).0.get_for_update(key.copy())) }
 }
 
@@ -343,7 +343,7 @@ pub unsafe extern "C" fn ferrite_txn_batch_get_for_update(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe { launch(done, user, call, || get(txn).0.batch_get_for_update(copy_keys(keys, count))) }
 }
 
@@ -360,7 +360,7 @@ pub unsafe extern "C" fn ferrite_txn_put(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe { launch(done, user, call, || get(txn).0.put(key.copy(), value.copy())) }
 }
 
@@ -377,7 +377,7 @@ pub unsafe extern "C" fn ferrite_txn_batch_put(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe { launch(done, user, call, || get(txn).0.batch_put(copy_pairs(pairs, count))) }
 }
 
@@ -394,7 +394,7 @@ pub unsafe extern "C" fn ferrite_txn_insert(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe { launch(done, user, call, || get(txn).0.insert(key.copy(), value.copy())) }
 }
 
@@ -410,7 +410,7 @@ pub unsafe extern "C" fn ferrite_txn_delete(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe { launch(done, user, call, || get(txn).0.delete(key.copy())) }
 }
 
@@ -427,7 +427,7 @@ pub unsafe extern "C" fn ferrite_txn_lock_keys(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe { launch(done, user, call, || get(txn).0.lock_keys(copy_keys(keys, count))) }
 }
 
@@ -438,7 +438,7 @@ pub unsafe extern "C" fn ferrite_txn_lock_keys(
 /// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txn_scan(txn: *const TxnHandle, range: *const ScanRange) -> *mut ScanHandle {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     ScanHandle::boxed(|| unsafe { get(txn).0.scan(ScanRange::copy(range)) })
 }
 
@@ -448,7 +448,7 @@ pub unsafe extern "C" fn ferrite_txn_scan(txn: *const TxnHandle, range: *const S
 /// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txn_savepoint(txn: *const TxnHandle, done: Done, user: *mut c_void, call: *mut *mut CallHandle) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe { launch(done, user, call, || get(txn).0.savepoint()) }
 }
 
@@ -464,7 +464,7 @@ pub unsafe extern "C" fn ferrite_txn_rollback_to(
     user: *mut c_void,
     call: *mut *mut CallHandle,
 ) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe { launch(done, user, call, || get(txn).0.rollback_to(savepoint)) }
 }
 
@@ -476,7 +476,7 @@ pub unsafe extern "C" fn ferrite_txn_rollback_to(
 /// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txn_commit(txn: *const TxnHandle, done: Done, user: *mut c_void, call: *mut *mut CallHandle) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe { launch(done, user, call, || get(txn).0.commit()) }
 }
 
@@ -486,6 +486,6 @@ pub unsafe extern "C" fn ferrite_txn_commit(txn: *const TxnHandle, done: Done, u
 /// The rules at the top of this header apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_txn_rollback(txn: *const TxnHandle, done: Done, user: *mut c_void, call: *mut *mut CallHandle) {
-    // SAFETY: the caller keeps the rules at the top of the header.
+    // SAFETY: the caller follows the rules at the top of the header.
     unsafe { launch(done, user, call, || get(txn).0.rollback()) }
 }

@@ -1,8 +1,8 @@
-//! Bytes, ranges and texts as C sees them.
+//! The C representations of bytes, ranges and strings.
 
 use std::ffi::{CStr, c_char};
 
-use binding::{Ask, Bytes, Failure};
+use binding::{Bytes, Failure, ScanRequest};
 
 /// Borrowed bytes, which may contain zeros. `data` may be NULL if `len` is 0.
 #[repr(C)]
@@ -44,7 +44,7 @@ impl Slice {
         }
     }
 
-    /// A copy.
+    /// Copies the bytes.
     ///
     /// # Safety
     /// `data` must point to `len` bytes.
@@ -57,59 +57,59 @@ impl Slice {
             "the byte pointer is NULL, but its length is {}",
             self.len
         );
-        // SAFETY: not null, and the caller says that so many bytes are there.
+        // SAFETY: the pointer is not null, and the caller guarantees `len` bytes.
         Bytes::copy_from_slice(unsafe { std::slice::from_raw_parts(self.data, self.len) })
     }
 }
 
 impl ScanRange {
-    /// A copy.
+    /// Copies the range.
     ///
     /// # Safety
-    /// `range` must point to one, with borders that [`Slice::copy`] may read.
-    pub(crate) unsafe fn copy(range: *const ScanRange) -> Ask {
+    /// `range` must be NULL or valid, with bounds that [`Slice::copy`] may read.
+    pub(crate) unsafe fn copy(range: *const ScanRange) -> ScanRequest {
         assert!(!range.is_null(), "the range is NULL");
-        // SAFETY: not null, and the caller says that it points to a range.
+        // SAFETY: the pointer is not null, and the caller guarantees that it is valid.
         let range = unsafe { *range };
-        // SAFETY: the caller's promise for both borders.
+        // SAFETY: the caller guarantees that both bounds are readable.
         let (start, end) = unsafe { (range.start.copy(), range.end.copy()) };
-        Ask::new(start, end, range.limit, range.reverse, range.keys_only)
+        ScanRequest::new(start, end, range.limit, range.reverse, range.keys_only)
     }
 }
 
-/// Copies of `count` keys.
+/// Copies `count` keys.
 ///
 /// # Safety
-/// `keys` must point to so many, each of which [`Slice::copy`] may read.
+/// `keys` must point to `count` slices that [`Slice::copy`] may read.
 pub(crate) unsafe fn copy_keys(keys: *const Slice, count: usize) -> Vec<Bytes> {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let keys = unsafe { array(keys, count) };
-    // SAFETY: the caller's promise for each.
+    // SAFETY: the caller guarantees this for each item.
     keys.iter().map(|key| unsafe { key.copy() }).collect()
 }
 
-/// Copies of `count` pairs.
+/// Copies `count` pairs.
 ///
 /// # Safety
-/// `pairs` must point to so many, of which [`Slice::copy`] may read key and value.
+/// `pairs` must point to `count` pairs whose keys and values [`Slice::copy`] may read.
 pub(crate) unsafe fn copy_pairs(pairs: *const Pair, count: usize) -> Vec<(Bytes, Bytes)> {
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let pairs = unsafe { array(pairs, count) };
-    // SAFETY: the caller's promise for each.
+    // SAFETY: the caller guarantees this for each item.
     let copy = |pair: &Pair| unsafe { (pair.key.copy(), pair.value.copy()) };
     pairs.iter().map(copy).collect()
 }
 
-/// A copy of what `value` points to; none if it is NULL.
+/// Copies the value, or returns `None` if it is NULL.
 ///
 /// # Safety
 /// `value` must be NULL or point to bytes that [`Slice::copy`] may read.
 pub(crate) unsafe fn copy_optional(value: *const Slice) -> Option<Bytes> {
-    // SAFETY: NULL or valid, says the caller.
+    // SAFETY: the caller guarantees that the pointer is NULL or valid.
     unsafe { value.as_ref().map(|value| value.copy()) }
 }
 
-/// A copy of a text; an empty one for NULL.
+/// Copies a string. NULL is the empty string.
 ///
 /// # Safety
 /// `text` must be NULL or end with a zero byte.
@@ -117,19 +117,19 @@ pub(crate) unsafe fn copy_text(text: *const c_char) -> Result<String, Failure> {
     if text.is_null() {
         return Ok(String::new());
     }
-    // SAFETY: not null, and the caller says that it ends with a zero byte.
+    // SAFETY: the pointer is not null, and the caller guarantees the terminating zero.
     let text = unsafe { CStr::from_ptr(text) };
     let text = text.to_str().map(str::to_owned);
     text.map_err(|_| Failure::configuration("a string is not valid UTF-8".into()))
 }
 
 /// # Safety
-/// `items` must point to `count` of them.
+/// `items` must point to `count` items.
 unsafe fn array<'a, T>(items: *const T, count: usize) -> &'a [T] {
     if count == 0 {
         return &[];
     }
     assert!(!items.is_null(), "an array is NULL, but its length is {count}");
-    // SAFETY: not null, and the caller says that so many are there.
+    // SAFETY: the pointer is not null, and the caller guarantees `count` items.
     unsafe { std::slice::from_raw_parts(items, count) }
 }

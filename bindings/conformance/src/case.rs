@@ -1,4 +1,4 @@
-//! Cases as they stand in the files.
+//! The format of the case files.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -8,24 +8,23 @@ use anyhow::{Context, Result, bail};
 use base::Span;
 use serde::Deserialize;
 
-/// A file of cases.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct File {
     case: Vec<Case>,
 }
 
-/// One case: steps one after the other.
+/// A sequence of steps.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Case {
     pub name: String,
-    /// What it shows; told when it fails.
+    /// What the case checks. It is printed on failure.
     pub shows: String,
     pub steps: Vec<Step>,
 }
 
-/// One step: an operation, the end of an earlier one, a fault of the cluster or a wait. Exactly one of `do`, `await`, `fault`, `sleep` is there.
+/// An operation, a wait for an earlier one, a fault, or a sleep. Exactly one of `do`, `await`, `fault` and `sleep` is set.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Step {
@@ -33,11 +32,11 @@ pub struct Step {
     pub r#do: Option<String>,
     /// Waits for an operation that was started with `start`.
     pub r#await: Option<String>,
-    /// A fault of the cluster, or its end; see `cluster`.
+    /// Injects or heals a fault; see `Cluster::fault`.
     pub fault: Option<String>,
-    /// The operation goes on under this name, and the next step follows at once.
+    /// Runs the operation in the background under this name.
     pub start: Option<String>,
-    /// Time in which nothing is done: that of a fault, or of something that must not happen.
+    /// A pause, for the duration of a fault or to show that something does not happen.
     pub sleep: Option<Span>,
     /// Cancels the operation of this name.
     pub call: Option<String>,
@@ -47,14 +46,14 @@ pub struct Step {
     pub options: Option<String>,
     pub key: Option<String>,
     pub value: Option<String>,
-    /// A value of so many bytes instead.
+    /// Replaces `value` with a generated value of this size.
     pub value_bytes: Option<usize>,
     pub keys: Option<Vec<String>>,
     pub pairs: Option<Vec<(String, String)>>,
-    /// As many pairs `prefix00000 = value` instead.
+    /// Replaces `pairs` with generated pairs of the form `prefix00000 = value`.
     pub pairs_numbered: Option<Numbered>,
     pub start_key: Option<String>,
-    /// Absent: all keys of the case.
+    /// If absent, the range includes all remaining keys of the case.
     pub end_key: Option<String>,
     pub expected: Option<String>,
     pub new: Option<String>,
@@ -68,25 +67,25 @@ pub struct Step {
     /// A number, or the name of a saved one with `+n` or `-n`.
     pub ts: Option<String>,
     pub savepoint: Option<String>,
-    /// Which copies serve a snapshot.
+    /// The replicas that serve a snapshot.
     pub read_from: Option<String>,
 
-    /// The answer's value or pairs; `false` for no value.
+    /// The expected value or pairs, or `false` for no value.
     pub gives: Option<Gives>,
-    /// A line that is in the answer's value, a text.
+    /// A line that the returned text must contain.
     pub gives_line: Option<String>,
-    /// How many pairs the answer has, or tells of.
+    /// The expected number of pairs, or the expected count.
     pub gives_count: Option<usize>,
-    /// Class of the error that must come.
+    /// The expected error class.
     pub fails: Option<Fails>,
     pub retryable: Option<bool>,
     pub swapped: Option<bool>,
     pub ttl: Option<Lifetime>,
-    /// Name under which the answer's number is kept.
+    /// Saves the returned number under this name.
     pub save: Option<String>,
-    /// Time within which the answer must come.
+    /// The timeout for the response.
     pub within: Option<Span>,
-    /// Repeats the operation until it does as is wanted: others' work takes its time. Bounded by `within`.
+    /// Repeats the operation until it meets the expectation or `within` expires. Use it to wait for background work.
     #[serde(default)]
     pub until: bool,
 }
@@ -99,19 +98,19 @@ pub struct Numbered {
     pub value: String,
 }
 
-/// What an answer gives.
+/// An expected result.
 #[derive(Debug, Deserialize)]
 #[serde(untagged)]
 pub enum Gives {
     /// Always `false`: no value.
     Nothing(#[expect(dead_code, reason = "the variant says it all")] bool),
     Value(String),
-    /// The value that `value-bytes` stands for.
+    /// The generated value of this size.
     Bytes(usize),
     Pairs(Vec<(String, String)>),
 }
 
-/// Classes of errors, any of which will do.
+/// The acceptable error classes.
 #[derive(Debug, Deserialize)]
 #[serde(untagged)]
 pub enum Fails {
@@ -123,13 +122,12 @@ pub enum Fails {
 #[serde(untagged)]
 pub enum Lifetime {
     Word(String),
-    /// At most so many seconds, and more than none.
+    /// A positive number of seconds up to this limit.
     AtMost(u64),
 }
 
 impl Step {
-    /// Time for the answer.
-    pub fn patience(&self) -> Duration {
+    pub fn timeout(&self) -> Duration {
         self.within.map_or(Duration::from_secs(30), |within| within.0)
     }
 
@@ -141,16 +139,16 @@ impl Step {
             self.sleep.is_some(),
         ];
         if kinds.iter().filter(|kind| **kind).count() != 1 {
-            bail!("wanted one of do, await, fault, sleep in {self:?}");
+            bail!("expected one of do, await, fault, sleep in {self:?}");
         }
         if self.until && self.start.is_some() {
-            bail!("a step cannot both go on by itself and be repeated: {self:?}");
+            bail!("a step cannot have both `start` and `until`: {self:?}");
         }
         Ok(())
     }
 }
 
-/// All cases of a folder's files, in the order of their names.
+/// Loads the cases of all files in `folder`, in the order of the file names.
 pub fn load(folder: &Path) -> Result<Vec<Case>> {
     let entries = std::fs::read_dir(folder).with_context(|| format!("read {}", folder.display()))?;
     let mut paths = Vec::new();

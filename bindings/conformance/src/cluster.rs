@@ -1,4 +1,4 @@
-//! A placement driver and three stores, each a process, and what befalls them.
+//! A cluster of PD and three stores in separate processes, with fault injection.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -15,13 +15,13 @@ use rand::{Rng, SeedableRng, rngs::SmallRng};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-/// Generous: the machine may be busy. Nothing waits this long when all is well.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Allows for a busy machine. A healthy cluster is much faster.
+const TIMEOUT: Duration = Duration::from_secs(60);
 const STORES: usize = 3;
 
-/// All processes; killed when it is dropped.
+/// The processes of a cluster. They are killed on drop.
 pub struct Cluster {
-    /// The placement driver first.
+    /// PD, followed by the stores.
     nodes: Vec<Node>,
     pub endpoint: String,
     runtime: Runtime,
@@ -41,20 +41,20 @@ struct Node {
 }
 
 impl Cluster {
-    /// Starts it, with regions that are split at `split_keys`, and waits until each region is on all stores.
+    /// Starts a cluster whose regions are split at `split_keys`, and waits until every store has every region.
     pub fn start(binary: &Path, split_keys: &[String]) -> Result<Cluster> {
         let dir = tempfile::Builder::new().prefix("ferrite-conformance").tempdir()?;
         let ports = free_ports(2 * (STORES + 1))?;
         let config = dir.path().join("ferrite.toml");
-        // In API V2 all borders are encoded as those of transactions are; raw keys begin with `r`, keys of transactions with `x`.
+        // API V2 encodes all region boundaries like transactional ones. Raw keys start with `r`, and transactional keys with `x`.
         let border = |mode: char, key: &String| format!("{mode}\0\0\0{key}");
-        let borders: Vec<String> = ['r', 'x']
+        let boundaries: Vec<String> = ['r', 'x']
             .iter()
             .flat_map(|mode| split_keys.iter().map(|key| border(*mode, key)))
             .collect();
         std::fs::write(
             &config,
-            format!("[pd]\nsplit-txn-keys = {}\n", serde_json::to_string(&borders)?),
+            format!("[pd]\nsplit-txn-keys = {}\n", serde_json::to_string(&boundaries)?),
         )?;
         let endpoint = ports[0].to_string();
         let mut nodes: Vec<Node> = (0..=STORES)
@@ -68,7 +68,7 @@ impl Cluster {
                     0 => args.extend(["--role", "pd", "--pd-addr", &endpoint].map(str::to_owned)),
                     _ => args.extend(["--addr", &address.to_string(), "--join", &endpoint].map(str::to_owned)),
                 }
-                // The one version that has TTLs beside transactions.
+                // Only API V2 supports both TTLs and transactions.
                 args.extend(["--api-version".into(), "v2".into()]);
                 Node {
                     args,
@@ -108,19 +108,19 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// From now on leaders are not spread. That would follow each fault, and a client cannot find a store that is new to it while the
-    /// placement driver is gone.
+    /// Disables leader balancing. It would move leaders after each fault, and a client cannot discover a new store while PD is
+    /// down.
     pub fn keep_leaders(&self) -> Result<()> {
         let mut ctl = Command::new(&self.nodes[0].binary);
         ctl.args(["ctl", "--pd-addr", self.endpoint.as_str(), "--timeout", "30s"]);
         ctl.args(["scheduler", "remove", "balance-leader"]);
         let output = ctl.output().context("start ferrite ctl")?;
-        let told = String::from_utf8_lossy(&output.stderr);
-        anyhow::ensure!(output.status.success(), "remove balance-leader: {told}");
+        let message = String::from_utf8_lossy(&output.stderr);
+        anyhow::ensure!(output.status.success(), "remove balance-leader: {message}");
         Ok(())
     }
 
-    /// Lets a fault strike, or end. `key` is one that it shall concern.
+    /// Injects or heals a fault. Faults that affect a leader choose the region of `key`.
     pub fn fault(&mut self, fault: &str, key: &[u8]) -> Result<()> {
         match fault {
             "kill-leader" => {
@@ -144,17 +144,17 @@ impl Cluster {
         }
     }
 
-    /// Lets regions begin at these keys, both among raw ones and among those of transactions.
+    /// Splits regions at these keys, both in the raw and in the transactional key space.
     pub fn split_at(&self, keys: &[Vec<u8>]) -> Result<()> {
         let both = |key: &Vec<u8>| [self.client.border(key.clone()), self.txns.border(key.clone())];
-        let borders: Vec<Bytes> = keys.iter().flat_map(both).collect();
+        let boundaries: Vec<Bytes> = keys.iter().flat_map(both).collect();
         self.wait_until("regions begin at the keys", || {
-            let split = self.runtime.block_on(self.client.pd().split_regions(borders.clone()));
+            let split = self.runtime.block_on(self.client.pd().split_regions(boundaries.clone()));
             split.is_ok_and(|(hundredths, _)| hundredths == 100)
         })
     }
 
-    /// Leaves the lock of a prewrite on a key, of a transaction whose primary `is_committed` or not.
+    /// Leaves a prewrite lock on `key`. `is_committed` is the state of the transaction's primary.
     pub fn leave_prewrite(&self, key: &[u8], is_committed: bool) -> Result<()> {
         let start_ts = self.runtime.block_on(self.txns.pd().timestamp())?;
         self.wait_until("a transaction is half done", || {
@@ -163,7 +163,7 @@ impl Cluster {
         })
     }
 
-    /// Ends all faults and waits until every region has a leader that serves.
+    /// Heals all faults, and waits until every region serves reads.
     pub fn heal(&mut self) -> Result<()> {
         let mut healed = false;
         for node in &mut self.nodes {
@@ -187,14 +187,14 @@ impl Cluster {
         })
     }
 
-    /// Kills a store, lets it be away for a while and starts it again; all keys can be read then.
-    pub fn restart_store(&mut self, number: usize, away: Duration) -> Result<()> {
+    /// Kills a store, restarts it after `downtime`, and waits until every region serves reads.
+    pub fn restart_store(&mut self, number: usize, downtime: Duration) -> Result<()> {
         self.nodes[1 + number % STORES].kill();
-        std::thread::park_timeout(away);
+        std::thread::park_timeout(downtime);
         self.heal()
     }
 
-    /// The end of what every process logged.
+    /// Returns the last lines of each process's log.
     pub fn logs(&self) -> String {
         let tails = self.nodes.iter().map(|node| {
             let log = std::fs::read_to_string(&node.log).unwrap_or_default();
@@ -205,7 +205,7 @@ impl Cluster {
         tails.collect::<Vec<_>>().join("\n")
     }
 
-    /// The process whose store leads the region of `key`.
+    /// Returns the index of the process that leads the region of `key`.
     fn leader(&self, key: &[u8]) -> Result<usize> {
         let address = self.runtime.block_on(async {
             let pd = self.client.pd();
@@ -217,12 +217,12 @@ impl Cluster {
         at.with_context(|| format!("no process serves {address}"))
     }
 
-    /// Stops the leader until another one is elected.
+    /// Pauses the leader until another one is elected.
     fn move_leader(&mut self, key: &[u8]) -> Result<()> {
         let old = self.leader(key)?;
         self.nodes[old].signal("STOP")?;
         let moved = self.wait_until("another leader is elected", || {
-            // Somebody must want something of the region for its peers to wake up.
+            // A request wakes the region if it hibernates.
             drop(self.runtime.block_on(self.client.get(key.to_vec())));
             self.leader(key).is_ok_and(|leader| leader != old)
         });
@@ -239,11 +239,11 @@ impl Cluster {
         regions.is_ok_and(|regions| !regions.is_empty() && regions.iter().all(|region| voters(region) == STORES))
     }
 
-    fn wait_until(&self, what: &str, mut is_so: impl FnMut() -> bool) -> Result<()> {
-        let mut patience = Patience::new();
-        while !is_so() {
-            if !patience.wait(Duration::from_millis(50)) {
-                bail!("waited {PATIENCE:?} until {what}:\n{}", self.logs());
+    fn wait_until(&self, what: &str, mut condition: impl FnMut() -> bool) -> Result<()> {
+        let mut timeout = Timeout::new();
+        while !condition() {
+            if !timeout.wait(Duration::from_millis(50)) {
+                bail!("waited {TIMEOUT:?} until {what}:\n{}", self.logs());
             }
         }
         Ok(())
@@ -265,7 +265,7 @@ impl Node {
     }
 
     fn wait_ready(&mut self) -> Result<()> {
-        let mut patience = Patience::new();
+        let mut timeout = Timeout::new();
         while !is_ready(self.status) {
             let child = self.child.as_mut().context("the process was started")?;
             let log = || std::fs::read_to_string(&self.log).unwrap_or_default();
@@ -276,7 +276,7 @@ impl Node {
                     log()
                 );
             }
-            if !patience.wait(Duration::from_millis(10)) {
+            if !timeout.wait(Duration::from_millis(10)) {
                 bail!("is not ready: {}\n{}", self.args.join(" "), log());
             }
         }
@@ -297,16 +297,16 @@ impl Node {
         let status = Command::new("kill").args(["-s", name, &pid]).status().context("start kill")?;
         self.frozen = name == "STOP";
         anyhow::ensure!(status.success(), "signal {name} to process {pid} failed");
-        // Threads that were at work when the signal came may still answer a request or two.
-        let mut patience = Patience::new();
+        // Threads that were running when the signal arrived may still serve a request.
+        let mut timeout = Timeout::new();
         while self.frozen && !is_stopped(&pid)? {
-            anyhow::ensure!(patience.wait(Duration::from_millis(1)), "process {pid} does not stop");
+            anyhow::ensure!(timeout.wait(Duration::from_millis(1)), "process {pid} does not stop");
         }
         Ok(())
     }
 }
 
-/// Whether no thread of a process runs since SIGSTOP.
+/// Returns whether SIGSTOP has stopped every thread of a process.
 fn is_stopped(pid: &str) -> Result<bool> {
     for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
         let stat = std::fs::read_to_string(thread?.path().join("stat"))?;
@@ -323,23 +323,23 @@ impl Drop for Node {
     }
 }
 
-/// Runs out after [`PATIENCE`], but not while the whole machine stands still, and this process with it.
-struct Patience {
+/// Expires after [`TIMEOUT`]. Time during which the whole machine is suspended does not count.
+struct Timeout {
     left: Duration,
     seen: MonoTime,
 }
 
-impl Patience {
-    fn new() -> Patience {
-        Patience {
-            left: PATIENCE,
+impl Timeout {
+    fn new() -> Timeout {
+        Timeout {
+            left: TIMEOUT,
             seen: MonoTime::now(),
         }
     }
 
-    /// Waits a moment; whether there is patience left.
+    /// Sleeps for `pause`, and returns false once the timeout has expired.
     fn wait(&mut self, pause: Duration) -> bool {
-        /// No step between two of these takes longer by itself.
+        /// A longer interval between two calls means that the machine was suspended.
         const STEP_MAX: Duration = Duration::from_secs(5);
         std::thread::park_timeout(pause);
         let now = MonoTime::now();
@@ -349,7 +349,7 @@ impl Patience {
     }
 }
 
-/// Loopback addresses that nobody listens on, below those that the system gives to outgoing connections: a process may die and come back.
+/// Returns free loopback addresses. They are below the ephemeral port range, so that a restarted process can bind them again.
 fn free_ports(count: usize) -> Result<Vec<SocketAddr>> {
     let mut random = SmallRng::from_os_rng();
     let free = std::iter::repeat_with(|| TcpListener::bind(("127.0.0.1", random.random_range(10_000..32_000))).ok());
@@ -360,9 +360,8 @@ fn free_ports(count: usize) -> Result<Vec<SocketAddr>> {
     held.iter().map(|listener| Ok(listener.local_addr()?)).collect()
 }
 
-/// Whether the status port says so.
 fn is_ready(status: SocketAddr) -> bool {
-    let ask = || -> std::io::Result<String> {
+    let request = || -> std::io::Result<String> {
         let mut socket = TcpStream::connect_timeout(&status, Duration::from_millis(200))?;
         socket.set_read_timeout(Some(Duration::from_secs(2)))?;
         write!(socket, "GET /ready HTTP/1.1\r\nHost: {status}\r\nConnection: close\r\n\r\n")?;
@@ -370,5 +369,5 @@ fn is_ready(status: SocketAddr) -> bool {
         socket.read_to_string(&mut answer)?;
         Ok(answer)
     };
-    ask().is_ok_and(|answer| answer.split(' ').nth(1) == Some("200"))
+    request().is_ok_and(|answer| answer.split(' ').nth(1) == Some("200"))
 }

@@ -1,5 +1,6 @@
-//! The examples of all languages as their readers run them: against a database, in the clear and over TLS. What they left there is looked at by the
-//! Rust client, and what an earlier run would have left is there before, so that each can be run again.
+//! Runs the examples of all languages against a database, with and without TLS, and checks their results with the Rust client.
+//!
+//! The database starts with leftovers of an earlier run, because each example must be repeatable.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -16,35 +17,34 @@ use tokio::runtime::Runtime;
 use crate::playground::Playground;
 use crate::table::Table;
 
-/// How long an example may run. Generous: the machine may be busy.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How long an example may run. It allows for a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What is to be run.
 pub struct Setup {
-    /// The binary `ferrite`.
+    /// The `ferrite` binary.
     pub ferrite: PathBuf,
     pub programs: Vec<Program>,
 }
 
-/// An example in a language.
+/// One example in one language.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Program {
     pub language: String,
     pub example: String,
-    /// Words parted by spaces.
+    /// The command line, which is split at spaces.
     pub command: String,
 }
 
 impl std::str::FromStr for Program {
     type Err = anyhow::Error;
 
-    /// `language/example=command`.
+    /// Parses `language/example=command`.
     fn from_str(text: &str) -> Result<Program> {
         let parts = text.split_once('=').and_then(|(name, command)| {
             let (language, example) = name.split_once('/')?;
             Some([language, example, command].map(str::to_owned))
         });
-        let [language, example, command] = parts.with_context(|| format!("{text}: wanted LANGUAGE/EXAMPLE=COMMAND"))?;
+        let [language, example, command] = parts.with_context(|| format!("{text}: expected LANGUAGE/EXAMPLE=COMMAND"))?;
         Ok(Program {
             language,
             example,
@@ -53,12 +53,12 @@ impl std::str::FromStr for Program {
     }
 }
 
-/// What every language has an example of.
+/// An example that every language must have.
 struct Example {
     name: &'static str,
-    /// The first program takes the address alone, and is no more than a page's first lines; the others take flags, those of TLS among them.
+    /// `None` for the minimal example, which takes only an address. The others take these flags and those for TLS.
     arguments: Option<&'static [&'static str]>,
-    /// What an earlier run left behind: keys without transactions, and keys of transactions.
+    /// The raw and the transactional keys that an earlier run would have left.
     left_behind: [&'static [&'static str]; 2],
     check: fn(&Runtime, &Clients) -> Result<()>,
 }
@@ -92,7 +92,7 @@ static EXAMPLES: [Example; 4] = [
 
 type Row = BTreeMap<String, Option<String>>;
 
-/// Runs all and prints a table, example by language; whether every language has every example and all did what they say.
+/// Runs all examples and prints a table. Returns whether every language has every example and all passed.
 pub fn run(setup: &Setup) -> Result<bool> {
     ensure!(!setup.programs.is_empty(), "no program was given");
     let begun = MonoTime::now();
@@ -110,7 +110,7 @@ pub fn run(setup: &Setup) -> Result<bool> {
             let database = Playground::start(&setup.ferrite, if tls { &["--tls"] } else { &[] })?;
             let clients = runtime.block_on(Clients::connect(&database))?;
             for (example, row) in examples.iter().zip(&mut rows) {
-                let outcome = one(setup, &runtime, &database, &clients, language, example);
+                let outcome = run_example(setup, &runtime, &database, &clients, language, example);
                 row.insert(language.clone(), outcome.err().map(|error| format!("{error:#}")));
             }
         }
@@ -129,7 +129,7 @@ pub fn run(setup: &Setup) -> Result<bool> {
     Ok(table.all_green())
 }
 
-fn one(
+fn run_example(
     setup: &Setup,
     runtime: &Runtime,
     database: &Playground,
@@ -155,18 +155,18 @@ fn one(
     (example.check)(runtime, clients)
 }
 
-/// Runs a program to its end; told what it said if that is not a good one.
+/// Runs a program to completion. If it fails, the error includes its output.
 fn finish(command: &mut Command) -> Result<()> {
     let dir = tempfile::Builder::new().prefix("ferrite-example").tempdir()?;
-    let said = dir.path().join("said");
-    let output = File::create(&said)?;
+    let log = dir.path().join("said");
+    let output = File::create(&log)?;
     command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
     let mut process = Process(
         command
             .spawn()
             .with_context(|| format!("start {}", command.get_program().display()))?,
     );
-    let deadline = MonoTime::now() + PATIENCE;
+    let deadline = MonoTime::now() + TIMEOUT;
     let ended = loop {
         match process.0.try_wait()? {
             Some(status) => break Some(status),
@@ -174,11 +174,11 @@ fn finish(command: &mut Command) -> Result<()> {
             None => std::thread::park_timeout(Duration::from_millis(5)),
         }
     };
-    let text = || std::fs::read_to_string(&said).unwrap_or_default();
+    let text = || std::fs::read_to_string(&log).unwrap_or_default();
     match ended {
         Some(status) if status.success() => Ok(()),
         Some(status) => bail!("ended with {status}: {}", text()),
-        None => bail!("has not ended within {PATIENCE:?}: {}", text()),
+        None => bail!("has not ended within {TIMEOUT:?}: {}", text()),
     }
 }
 
@@ -192,7 +192,7 @@ impl Drop for Process {
     }
 }
 
-/// The flags by which programs are told of a database.
+/// Returns the flags that connect an example to `database`.
 fn flags(database: &Playground) -> Vec<&str> {
     let mut flags = vec!["--pd", database.pd()];
     if let Some([ca, cert, key]) = &database.tls {
@@ -201,7 +201,7 @@ fn flags(database: &Playground) -> Vec<&str> {
     flags
 }
 
-/// How the database is looked at.
+/// The clients that check the results.
 struct Clients {
     raw: RawClient,
     txns: TxnClient,
@@ -210,7 +210,7 @@ struct Clients {
 type Pairs = Vec<(String, String)>;
 
 impl Clients {
-    /// Over TLS one without a certificate must be refused, or nothing would be shown of those that have one.
+    /// With TLS, first checks that a client without a certificate is rejected. Otherwise the TLS runs would prove nothing.
     async fn connect(database: &Playground) -> Result<Clients> {
         let options = |tls, deadline| ClientOptions {
             tls,
@@ -264,14 +264,14 @@ fn has_greeted(runtime: &Runtime, clients: &Clients) -> Result<()> {
 
 fn has_loaded(runtime: &Runtime, clients: &Clients) -> Result<()> {
     let found = runtime.block_on(clients.raw_pairs("bulk/"))?;
-    let wanted = (0..3000).map(|number| (format!("bulk/{number:09}"), format!("value of {number}")));
-    are_same(&found, wanted.collect())
+    let expected = (0..3000).map(|number| (format!("bulk/{number:09}"), format!("value of {number}")));
+    check_equal(&found, expected.collect())
 }
 
 fn has_sold(runtime: &Runtime, clients: &Clients) -> Result<()> {
     let found = runtime.block_on(clients.txn_pairs("inventory/"))?;
     let (sold, left): (Pairs, Pairs) = found.into_iter().partition(|(key, _)| key.starts_with("inventory/sold/"));
-    // Twelve of twenty buyers are served; which, is chance.
+    // Any twelve of the twenty buyers are served.
     ensure!(sold.len() == 12, "{} sold of 12: {sold:?}", sold.len());
     for (key, value) in &sold {
         let buyer: u32 = key["inventory/sold/".len()..]
@@ -280,29 +280,29 @@ fn has_sold(runtime: &Runtime, clients: &Clients) -> Result<()> {
         ensure!(buyer < 20 && value == "one of each", "{key} is {value}");
     }
     let none_left = ["apples", "pears"].map(|item| (format!("inventory/{item}"), "0".to_owned()));
-    are_same(&left, none_left.into())
+    check_equal(&left, none_left.into())
 }
 
 fn has_worked(runtime: &Runtime, clients: &Clients) -> Result<()> {
     let found = runtime.block_on(clients.txn_pairs("queue/"))?;
-    // By whom, is chance.
+    // Any worker may have done a task.
     let results = found.into_iter().map(|(key, value)| match value.split_once(" by worker ") {
         Some((result, worker)) if worker.parse().is_ok_and(|worker: u32| worker < 6) => (key, result.to_owned()),
         _ => (key, value),
     });
-    let wanted = (0..60).map(|task: u32| (format!("queue/done/{task:06}"), task.pow(2).to_string()));
-    are_same(&results.collect::<Pairs>(), wanted.collect())
+    let expected = (0..60).map(|task: u32| (format!("queue/done/{task:06}"), task.pow(2).to_string()));
+    check_equal(&results.collect::<Pairs>(), expected.collect())
 }
 
-/// Tells the first difference.
-fn are_same(found: &[(String, String)], wanted: Pairs) -> Result<()> {
-    for at in 0..found.len().max(wanted.len()) {
+/// Fails with the first difference.
+fn check_equal(found: &[(String, String)], expected: Pairs) -> Result<()> {
+    for at in 0..found.len().max(expected.len()) {
         ensure!(
-            found.get(at) == wanted.get(at),
-            "pair {at} of {} is {:?}, wanted {:?}",
+            found.get(at) == expected.get(at),
+            "pair {at} of {} is {:?}, expected {:?}",
             found.len(),
             found.get(at),
-            wanted.get(at)
+            expected.get(at)
         );
     }
     Ok(())
@@ -323,18 +323,18 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_fails_or_says_why_is_told() {
+    fn failure_includes_program_output() {
         assert!(finish(&mut Command::new("true")).is_ok());
         let error = finish(Command::new("sh").args(["-c", "echo because; exit 3"])).expect_err("it fails");
         assert!(error.to_string().contains("because"), "{error:#}");
     }
 
     #[test]
-    fn the_first_difference_is_told() {
+    fn check_equal_finds_differences() {
         let pairs = |letters: &str| -> Pairs { letters.chars().map(|key| (key.to_string(), "v".to_owned())).collect() };
-        assert!(are_same(&pairs("ab"), pairs("ab")).is_ok());
-        for (found, wanted) in [("a", "ab"), ("ab", "a"), ("a", "b")] {
-            assert!(are_same(&pairs(found), pairs(wanted)).is_err());
+        assert!(check_equal(&pairs("ab"), pairs("ab")).is_ok());
+        for (found, expected) in [("a", "ab"), ("ab", "a"), ("a", "b")] {
+            assert!(check_equal(&pairs(found), pairs(expected)).is_err());
         }
     }
 }

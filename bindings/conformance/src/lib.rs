@@ -1,10 +1,11 @@
-//! One suite of cases for the clients of all languages.
+//! One conformance suite for the clients of all languages.
 //!
-//! Cases are data (`tests/conformance/*.toml`): operations, expected results, faults of the cluster. [`run`] starts a cluster of real processes and a
-//! runner per language, and takes all of them through each step together, each with keys of its own: a fault strikes once and
-//! all languages see it. A runner is a small program that knows its client and the lines of [`protocol`], and no case.
-//! Invariants: the expectation of a step is looked at here alone, so that all languages are judged alike; every process is killed at the end;
-//! a runner that does not answer in time fails its case and the others go on.
+//! Cases are data (`tests/conformance/*.toml`): operations, expected results and faults. [`run`] starts a cluster of real
+//! processes and one runner per language. All runners execute each step together, on separate keys, so a fault is injected once
+//! and every language sees it. A runner is a small program that translates [`protocol`] to its client, and contains no cases.
+//!
+//! Only this crate checks expectations, so all languages are held to the same standard. A runner that times out fails its case,
+//! and the others continue. Every process is killed at the end.
 
 mod case;
 mod cluster;

@@ -1,13 +1,15 @@
-//! Load out of one process: what `cargo xtask bench clients` measures and `cargo xtask bindings soak` checks. This is Rust's; every language has
-//! the same as `load` among its tests.
+//! The Rust load generator for `cargo xtask bench clients` and `cargo xtask bindings soak`. Every other language has an
+//! equivalent `load` program among its tests.
 //!
-//! `load ENDPOINTS KEYSPACE MODE IN_FLIGHT AMOUNT PREFIX`; the keyspace `-` is none. Modes:
-//! - `get`, `put` (values of 100 bytes, 10,000 keys `PREFIX/k/000000`), `txn` (begin, put two keys, commit): IN_FLIGHT loops of calls, measured for AMOUNT
-//!   milliseconds after a warm-up of half of that. One line of JSON at the end: operations, seconds, CPU seconds of the process, p50, p99, failures.
-//!   With one loop Python and Java make blocking calls, as a program does that makes one after the other.
-//! - `soak`: AMOUNT operations in all, in IN_FLIGHT loops with keys of their own: of 50 there are 45 gets, four puts and a transaction that reads and counts
-//!   up two keys. Each answer must be what the loop's own past says. After an undetermined write its keys are given up; errors that may be tried again
-//!   mean that nothing was done. Prints `progress N` every second, and counts at the end; exit code 1 at the first wrong answer.
+//! The command line is `load ENDPOINTS KEYSPACE MODE IN_FLIGHT AMOUNT PREFIX`. The keyspace `-` selects API V1. The modes are:
+//! - `get` and `put` use 10,000 keys `PREFIX/k/000000` with values of 100 bytes, and `txn` puts two keys and commits. IN_FLIGHT
+//!   loops run for AMOUNT milliseconds, after a warm-up of half that time. The output is one line of JSON: operations, seconds,
+//!   the process's CPU seconds, p50, p99 and failures. With one loop, Python and Java make blocking calls, as a sequential
+//!   program would.
+//! - `soak` runs AMOUNT operations in IN_FLIGHT loops with separate keys. Of 50 operations, 45 are gets, four are puts, and one
+//!   is a transaction that increments two keys. Each result must match the loop's earlier writes. Keys are abandoned after an
+//!   undetermined write, and a retryable error means that nothing was written. It prints `progress N` every second and the counts
+//!   at the end, and exits with 1 at the first wrong result.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
@@ -21,12 +23,12 @@ use tokio::task::JoinSet;
 
 const KEYS: u32 = 10_000;
 const SLOTS: u64 = 8;
-/// What a soak does: of each round of operations the first are gets, up to `PUTS_END` puts, the others transactions.
+/// Each round of a soak test consists of gets, then puts up to `PUTS_END`, then transactions.
 const ROUND: u64 = 50;
 const GETS: u64 = 45;
 const PUTS_END: u64 = GETS + 4;
 
-/// What a bench does; `tikv-client` has its own.
+/// The operation to measure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Mode {
     Get,
@@ -35,7 +37,7 @@ pub enum Mode {
     Soak,
 }
 
-/// Arguments, as of the programs of all languages.
+/// The arguments, which are the same in all languages.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
     pub endpoints: String,
@@ -52,12 +54,12 @@ struct Clients {
     txns: TxnClient,
 }
 
-/// What carries the load: one thread, as in the clients of the other languages.
+/// Builds a runtime with one thread, like that of the other languages' clients.
 pub fn runtime() -> std::io::Result<Runtime> {
     Builder::new_multi_thread().worker_threads(1).enable_all().build()
 }
 
-/// Connects, loads, prints.
+/// Runs the load and prints the result.
 pub fn run(args: Args) -> Result<()> {
     runtime()?.block_on(load(args))
 }
@@ -88,17 +90,16 @@ async fn load(args: Args) -> Result<()> {
     Ok(())
 }
 
-/// The key of a get or a put.
+/// Returns the key for a get or a put.
 pub fn key(prefix: &str, random: u32) -> String {
     format!("{prefix}/k/{:06}", random % KEYS)
 }
 
-/// The keys of a transaction.
+/// Returns the two keys of a transaction.
 pub fn pair(prefix: &str, worker: usize, random: u32) -> [String; 2] {
     ["a", "b"].map(|half| format!("{prefix}/t/{worker}/{}/{half}", random % 100))
 }
 
-/// A value.
 pub fn value() -> Vec<u8> {
     vec![b'v'; 100]
 }
@@ -119,7 +120,7 @@ impl Clients {
     }
 }
 
-/// Loops of `call(worker, random)`, measured; gives the line of JSON. A call tells whether it went well.
+/// Measures `in_flight` loops of `call(worker, random)`, which returns whether it succeeded. Returns the result as JSON.
 pub async fn bench<F, C>(in_flight: usize, span: Duration, call: F) -> Result<String>
 where
     F: Fn(usize, u32) -> C + Clone + Send + Sync + 'static,
@@ -136,14 +137,14 @@ where
             while !over.load(Relaxed) {
                 number = number.wrapping_mul(1_103_515_245).wrapping_add(12345) & 0x7fff_ffff;
                 let begun = MonoTime::now();
-                let is_well = call(worker, number >> 8).await;
+                let is_ok = call(worker, number >> 8).await;
                 let now = epoch.load(Relaxed);
                 if seen != now {
                     (seen, failures) = (now, 0);
                     latencies.clear();
                 }
                 latencies.push(MonoTime::now().since(begun).as_secs_f64() * 1e6);
-                failures += u64::from(!is_well);
+                failures += u64::from(!is_ok);
             }
             (latencies, failures)
         });
@@ -162,19 +163,19 @@ where
     }
     latencies.sort_by(f64::total_cmp);
     let at = |share: usize| latencies.get(latencies.len() * share / 100).copied();
-    let told = serde_json::json!({
+    let summary = serde_json::json!({
         "operations": latencies.len(), "seconds": seconds, "cpu_seconds": cpu, "p50_us": at(50), "p99_us": at(99), "failures": failures,
     });
-    Ok(told.to_string())
+    Ok(summary.to_string())
 }
 
-/// Processor seconds of this process so far, in user and kernel.
+/// Returns the user and system CPU time of this process, in seconds.
 fn cpu() -> Result<f64> {
-    let stat = std::fs::read_to_string("/proc/self/stat").context("read one's own processor time")?;
-    // The name of the program may hold spaces; what follows it does not. Fields 14 and 15, in hundredths of a second on all of Linux.
+    let stat = std::fs::read_to_string("/proc/self/stat").context("read the CPU time")?;
+    // Skip the program name, which may contain spaces. Fields 14 and 15 are in hundredths of a second.
     let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
     let ticks: Vec<f64> = fields.skip(11).take(2).map_while(|field| field.parse().ok()).collect();
-    ensure!(ticks.len() == 2, "/proc/self/stat is not as it should be: {stat}");
+    ensure!(ticks.len() == 2, "/proc/self/stat is malformed: {stat}");
     Ok((ticks[0] + ticks[1]) / 100.0)
 }
 
@@ -224,7 +225,7 @@ async fn soak_worker(clients: Clients, counts: Arc<Counts>, own: String, worker:
             0..GETS => match clients.raw.get(key.clone()).await {
                 Ok(found) => {
                     let found = found.map(|found| found.to_vec());
-                    ensure!(found == expected[slot], "{key} is {found:?}, wanted {:?}", expected[slot]);
+                    ensure!(found == expected[slot], "{key} is {found:?}, expected {:?}", expected[slot]);
                     Ok(())
                 }
                 Err(error) => Err(error),
@@ -245,7 +246,7 @@ async fn soak_worker(clients: Clients, counts: Arc<Counts>, own: String, worker:
         };
         match done {
             Ok(()) => {}
-            // A write that may still come: its keys are not looked at again.
+            // The write may still take effect, so its keys are abandoned.
             Err(Error::Undetermined { .. }) => {
                 counts.undetermined.fetch_add(1, Relaxed);
                 if kind < PUTS_END {
@@ -265,7 +266,7 @@ async fn soak_worker(clients: Clients, counts: Arc<Counts>, own: String, worker:
     }
 }
 
-/// Adds one to both keys of a pair in a transaction. The outer error is a wrong answer.
+/// Increments both keys of a pair in a transaction. The outer error reports a wrong result.
 async fn count_up(txns: &TxnClient, pair: &str, count: u64) -> Result<Result<(), Error>> {
     let mut txn = txns.begin(TxnOptions::default());
     for half in ["a", "b"] {
@@ -274,10 +275,10 @@ async fn count_up(txns: &TxnClient, pair: &str, count: u64) -> Result<Result<(),
             Ok(found) => found,
             Err(error) => return Ok(Err(error)),
         };
-        let wanted = (count > 0).then(|| count.to_string());
+        let expected = (count > 0).then(|| count.to_string());
         ensure!(
-            found.as_deref() == wanted.as_deref().map(str::as_bytes),
-            "{key} counts {found:?}, wanted {wanted:?}"
+            found.as_deref() == expected.as_deref().map(str::as_bytes),
+            "{key} counts {found:?}, expected {expected:?}"
         );
         if let Err(error) = txn.put(key, (count + 1).to_string()).await {
             return Ok(Err(error));

@@ -1,4 +1,4 @@
-//! `ferrite-conformance`: the suite, and the programs that it starts.
+//! `ferrite-conformance`: the suite and its helper programs.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -7,7 +7,7 @@ use anyhow::Context;
 use clap::{Parser, Subcommand};
 use conformance::Setup;
 
-/// Conformance of the clients of all languages.
+/// Test the clients of all languages.
 #[derive(Parser)]
 #[command(name = "ferrite-conformance", max_term_width = 110)]
 struct Cli {
@@ -17,55 +17,54 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Run the cases against a cluster of real processes and print a table, case by language. Exit code 1 if it is not all green.
+    /// Run the cases against a cluster of real processes, and print the results by language. Exits with 1 if any fails.
     Run {
-        /// The binary of the server.
+        /// The server binary.
         #[arg(long, env = "FERRITE_BIN")]
         ferrite: PathBuf,
-        /// Folder of the cases.
+        /// The directory of the cases.
         #[arg(long, default_value = "tests/conformance")]
         cases: PathBuf,
-        /// A language and the command of its runner, as `python=python3 runner.py`; `rust` is built in.
+        /// A language and its runner's command, such as `python=python3 runner.py`. `rust` is built in.
         #[arg(long = "runner", value_name = "LANGUAGE=COMMAND")]
         runners: Vec<String>,
-        /// Only cases whose name holds this.
+        /// Run only the cases whose name contains this text.
         #[arg(long)]
         only: Option<String>,
     },
-    /// Be the runner of Rust: operations come on standard input.
+    /// Act as the Rust runner, which reads operations from standard input.
     Rust,
-    /// Long load on the clients of all languages, one after the other, while stores are killed and started again: no wrong answer, no hang, no
-    /// leak. Exit code 1 if there was one.
+    /// Load the clients of all languages while stores are killed and restarted. Exits with 1 after a wrong result, a hang or a
+    /// memory leak.
     Soak {
-        /// The binary of the server.
+        /// The server binary.
         #[arg(long, env = "FERRITE_BIN")]
         ferrite: PathBuf,
-        /// A language and the command of its load; `rust` is built in.
+        /// A language and its load generator's command. `rust` is built in.
         #[arg(long = "runner", value_name = "LANGUAGE=COMMAND")]
         runners: Vec<String>,
-        /// Only these languages; a long soak can so be run in pieces.
+        /// Run only these languages.
         #[arg(long, value_name = "LANGUAGE")]
         only: Vec<String>,
-        /// Of each language.
+        /// Operations per language.
         #[arg(long)]
         operations: u64,
-        /// From one restart of a store to the next.
+        /// The interval between store restarts.
         #[arg(long, default_value = "30s")]
         restart_every: base::Span,
     },
-    /// Run the examples of all languages against a database, in the clear and over TLS, look at what they did and print a table. Exit code 1 if it is
-    /// not all green.
+    /// Run the examples of all languages with and without TLS, and check their results. Exits with 1 if any fails.
     Examples {
-        /// The binary of the server.
+        /// The server binary.
         #[arg(long, env = "FERRITE_BIN")]
         ferrite: PathBuf,
-        /// An example and its command, as `python/task_queue=python3 task_queue.py`.
+        /// An example and its command, such as `python/task_queue=python3 task_queue.py`.
         #[arg(long = "program", value_name = "LANGUAGE/EXAMPLE=COMMAND")]
         programs: Vec<conformance::examples::Program>,
     },
-    /// Be the load of Rust.
+    /// Act as the Rust load generator.
     Load(conformance::load::Args),
-    /// Be a client that locks keys and waits to be killed.
+    /// Act as a client that locks keys and waits to be killed.
     #[command(hide = true)]
     Victim { endpoint: String, keys: String },
 }
@@ -108,7 +107,7 @@ fn run(verb: Verb) -> anyhow::Result<bool> {
             operations,
             restart_every: restart_every.0,
         }),
-        // These two have runtimes of their own.
+        // These two commands build their own runtimes.
         Verb::Examples { ferrite, programs } => {
             drop(runtime);
             conformance::examples::run(&conformance::examples::Setup { ferrite, programs })
@@ -125,7 +124,7 @@ fn run(verb: Verb) -> anyhow::Result<bool> {
     }
 }
 
-/// Those of `only`, or all if it is empty.
+/// Keeps the commands of the languages in `only`, or all if it is empty.
 fn chosen(mut commands: Vec<(String, String)>, only: &[String]) -> anyhow::Result<Vec<(String, String)>> {
     if let Some(unknown) = only
         .iter()
@@ -137,14 +136,14 @@ fn chosen(mut commands: Vec<(String, String)>, only: &[String]) -> anyhow::Resul
     Ok(commands)
 }
 
-/// Languages and their commands: Rust's, which this binary is with `verb`, and those that were given.
+/// Returns the languages and their commands. Rust's command is this binary with `verb`.
 fn commands(verb: &str, runners: &[String]) -> anyhow::Result<Vec<(String, String)>> {
     let itself = std::env::current_exe()?;
     let mut commands = vec![("rust".to_owned(), format!("{} {verb}", itself.display()))];
     for runner in runners {
         let (language, command) = runner
             .split_once('=')
-            .with_context(|| format!("{runner}: wanted LANGUAGE=COMMAND"))?;
+            .with_context(|| format!("{runner}: expected LANGUAGE=COMMAND"))?;
         commands.push((language.to_owned(), command.to_owned()));
     }
     Ok(commands)

@@ -1,4 +1,4 @@
-//! A database for whoever tests or measures a client: `ferrite playground`, with one store, in a process of its own.
+//! A database for client tests and benchmarks: a `ferrite playground` process with one store.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
@@ -10,16 +10,16 @@ use tempfile::TempDir;
 /// Killed when dropped.
 pub struct Playground {
     process: Child,
-    /// Its placement drivers, `HOST:PORT`; one unless the flags say more.
+    /// The PD addresses, as `HOST:PORT`. There is one unless the flags ask for more.
     pub pds: Vec<String>,
-    /// Paths of the authority, of a client's certificate and of its key, with the flag `--tls`.
+    /// With `--tls`, the paths of the CA certificate, a client certificate and its key.
     pub tls: Option<[String; 3]>,
-    /// Goes after the process.
+    /// Declared last, so that it is deleted after the process has ended.
     _data: Option<TempDir>,
 }
 
 impl Playground {
-    /// Starts the binary `ferrite` with more flags and waits until it serves. Its data goes with it.
+    /// Starts `ferrite` with additional flags and a temporary directory, and waits until it serves.
     pub fn start(ferrite: &Path, flags: &[&str]) -> Result<Playground> {
         let data = tempfile::Builder::new().prefix("ferrite-playground").tempdir()?;
         let mut playground = Playground::start_in(&data.path().join("data"), ferrite, flags)?;
@@ -27,7 +27,7 @@ impl Playground {
         Ok(playground)
     }
 
-    /// The same over the data in `dir`, which stays: the next one finds what this one was told.
+    /// Like [`Playground::start`], but keeps the data in `dir`.
     pub fn start_in(dir: &Path, ferrite: &Path, flags: &[&str]) -> Result<Playground> {
         let mut command = Command::new(ferrite);
         command.args([
@@ -54,29 +54,30 @@ impl Playground {
         };
         let mut line = String::new();
         BufReader::new(out).read_line(&mut line)?;
-        let told: serde_json::Value = serde_json::from_str(&line).with_context(|| format!("not where it listens: {line:?}"))?;
+        let addresses: serde_json::Value =
+            serde_json::from_str(&line).with_context(|| format!("expected the playground's addresses: {line:?}"))?;
         let text = |value: &serde_json::Value| value.as_str().map(str::to_owned).context("a text");
-        playground.pds = told["pds"]
+        playground.pds = addresses["pds"]
             .as_array()
             .context("a list")?
             .iter()
             .map(text)
             .collect::<Result<_>>()?;
         ensure!(!playground.pds.is_empty(), "it has no placement driver");
-        if let Some(files) = told.get("tls") {
+        if let Some(files) = addresses.get("tls") {
             playground.tls = Some([text(&files["ca"])?, text(&files["cert"])?, text(&files["key"])?]);
         }
         Ok(playground)
     }
 
-    /// Its first placement driver.
+    /// Returns the first PD address.
     pub fn pd(&self) -> &str {
         &self.pds[0]
     }
 
-    /// Ends it as a crash does.
+    /// Kills the process with SIGKILL.
     pub fn kill(&mut self) {
-        // It may have ended by itself.
+        // It may have exited already.
         drop(self.process.kill());
         drop(self.process.wait());
     }
@@ -88,10 +89,10 @@ impl Drop for Playground {
     }
 }
 
-/// The binary `ferrite` for tests: the one that `FERRITE_BIN` names, else that of the same build.
+/// Returns the `ferrite` binary for tests: `FERRITE_BIN` if set, or else that of the same build.
 pub fn ferrite() -> Result<PathBuf> {
     let test = std::env::current_exe()?;
-    let build = test.ancestors().nth(2).context("tests lie in <target>/<profile>/deps")?;
+    let build = test.ancestors().nth(2).context("tests are in <target>/<profile>/deps")?;
     let binary = std::env::var_os("FERRITE_BIN").map_or_else(|| build.join("ferrite"), PathBuf::from);
     ensure!(
         binary.is_file(),

@@ -1,10 +1,11 @@
-//! The lines that runners read and write.
+//! The line protocol between the suite and its runners.
 //!
-//! A line is words parted by single spaces: `<id> <operation> <name>=<value> ...`. Bytes are hexadecimal, pairs `key:value`, lists parted by commas,
-//! numbers decimal, texts as they are (they hold no space). Operations run side by side; each answers when it ends, `<id> ok ...` or
-//! `<id> error class=... retryable=... hint=... message=...` (texts of errors hexadecimal). Operations:
+//! A request is `<id> <operation> <name>=<value> ...`, separated by single spaces. Bytes are hexadecimal, pairs are `key:value`,
+//! lists are separated by commas, numbers are decimal, and text is literal and has no spaces. Operations run concurrently. Each
+//! responds on completion with `<id> ok ...` or `<id> error class=... retryable=... hint=... message=...`, where the hint and the
+//! message are hexadecimal.
 //!
-//! | | |
+//! | Operation | Arguments |
 //! |---|---|
 //! | `raw.connect`, `txns.connect` | `as endpoints options` |
 //! | `raw.with_replica_reads` | `on as` |
@@ -14,32 +15,36 @@
 //! | `raw.batch_get`, `raw.batch_delete` | `on keys` |
 //! | `raw.batch_put` | `on pairs [ttl_ms]` |
 //! | `raw.delete_range`, `raw.checksum` | `on start end` |
-//! | `raw.compare_and_swap` | `on key [expected] [new]`, absent for "not there" |
-//! | `raw.scan`, `snapshot.scan`, `txn.scan` | `on start end [limit] [reverse] [keys_only] [stop] [leave]`: read to the end, or until `stop` pairs came. Where a loop over a scan may be left for another, as in C++ and Python, that is done after `leave` pairs |
-//! | `raw.metrics`, `txns.metrics` | `on`: answers its text as a value |
+//! | `raw.compare_and_swap` | `on key [expected] [new]`; an omitted value means an absent key |
+//! | `raw.scan`, `snapshot.scan`, `txn.scan` | `on start end [limit] [reverse] [keys_only] [stop] [leave]` |
+//! | `raw.metrics`, `txns.metrics` | `on`; returns the text as a value |
 //! | `txns.begin` | `on as options` |
 //! | `txns.timestamp` | `on` |
-//! | `txns.gc` | `on ts`: answers the safe point as its number |
-//! | `txns.resolve_locks` | `on start end ts`: answers the number of locks |
-//! | `txns.snapshot` | `on as [ts] [read_from]`, `replica` or `stale`; without `ts` it takes its own |
+//! | `txns.gc` | `on ts`; returns the safe point as a number |
+//! | `txns.resolve_locks` | `on start end ts`; returns the number of locks |
+//! | `txns.snapshot` | `on as [ts] [read_from]`, with `replica` or `stale`; without `ts` it gets a new timestamp |
 //! | `snapshot.get`, `snapshot.batch_get`, `txn.get`, `txn.batch_get` | `on key`, `on keys` |
 //! | `txn.get_for_update`, `txn.batch_get_for_update`, `txn.delete`, `txn.lock_keys` | `on key`, `on keys` |
 //! | `txn.put`, `txn.insert` | `on key value` |
 //! | `txn.batch_put` | `on pairs` |
-//! | `txn.start_ts`, `txn.savepoint` | `on`: answers its number |
+//! | `txn.start_ts`, `txn.savepoint` | `on`; returns a number |
 //! | `txn.rollback_to` | `on savepoint` |
 //! | `txn.commit`, `txn.rollback` | `on` |
-//! | `drop` | `on`: lets the handle go |
-//! | `cancel` | `call`: the id of an operation under way; answers `ok` at once |
+//! | `drop` | `on`; frees the handle |
+//! | `cancel` | `call`, the ID of an operation in flight; responds immediately |
 //!
-//! Answers: `value` (absent: not there), `pairs`, `swapped`, `ttl` (`missing`, `forever` or seconds), `number`.
+//! A scan reads to the end, or until it has `stop` pairs. Languages that can continue a scan in a second loop, such as C++ and
+//! Python, break out of the first one after `leave` pairs.
+//!
+//! A response can have `value` (omitted for an absent key), `pairs`, `swapped`, `ttl` (`missing`, `forever` or seconds) and
+//! `number`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use anyhow::{Context, Result, bail, ensure};
 
-/// A line in parts: what it is about, and its names.
+/// A parsed request or response. `what` is the operation, `ok` or `error`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Line {
     pub id: u64,
@@ -56,7 +61,7 @@ impl Line {
         }
     }
 
-    /// With one more part.
+    /// Adds a `name=value` part.
     pub fn with(mut self, name: &str, value: impl Into<String>) -> Line {
         self.parts.insert(name.to_owned(), value.into());
         self
@@ -78,7 +83,7 @@ impl Line {
         Ok(Line { id, what, parts })
     }
 
-    /// The text of a part; empty if it is absent.
+    /// Returns a part's text, which is empty if the part is absent.
     pub fn text(&self, name: &str) -> &str {
         self.parts.get(name).map_or("", String::as_str)
     }
@@ -91,7 +96,7 @@ impl Line {
         self.parts.get(name).map(|text| unhex(text)).transpose()
     }
 
-    /// A number; 0 if it is absent.
+    /// Returns a part's number, which is 0 if the part is absent.
     pub fn number(&self, name: &str) -> Result<u64> {
         match self.text(name) {
             "" => Ok(0),
@@ -130,12 +135,12 @@ fn list(text: &str) -> impl Iterator<Item = &str> {
 pub fn hex(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(2 * bytes.len());
     for byte in bytes {
-        write!(text, "{byte:02x}").expect("a string takes all");
+        write!(text, "{byte:02x}").expect("writing to a string cannot fail");
     }
     text
 }
 
-/// `key:value` parted by commas.
+/// Formats pairs as a comma-separated list of `key:value`.
 pub fn hex_pairs<'a>(pairs: impl IntoIterator<Item = (&'a [u8], &'a [u8])>) -> String {
     let pairs: Vec<String> = pairs
         .into_iter()
@@ -159,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_read_as_they_are_written() {
+    fn lines_round_trip() {
         let line = Line::new(7, "raw.put")
             .with("key", hex(&[0, 255]))
             .with("pairs", hex_pairs([(&b"a"[..], &b""[..]), (b"b", b"2")]))
@@ -173,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn faulty_lines_are_told() {
+    fn malformed_lines_are_rejected() {
         for text in ["", "x ok", "1", "1 ok word"] {
             assert!(Line::parse(text).is_err(), "{text}");
         }

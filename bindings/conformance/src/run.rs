@@ -1,4 +1,4 @@
-//! Takes all runners through all cases, step by step.
+//! Executes every case in all runners, one step at a time.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
@@ -15,31 +15,30 @@ use crate::protocol::{Line, hex, hex_pairs, unhex};
 use crate::runner::Runner;
 use crate::table::Table;
 
-/// What is to be run.
 pub struct Setup {
-    /// The binary `ferrite`.
+    /// The `ferrite` binary.
     pub ferrite: PathBuf,
-    /// Folder of the cases.
+    /// The directory of the cases.
     pub cases: PathBuf,
     /// Languages and the commands of their runners.
     pub runners: Vec<(String, String)>,
-    /// Only cases whose name holds this.
+    /// Runs only the cases whose name contains this text.
     pub only: Option<String>,
-    /// The binary that can be a client which dies: `<it> victim <endpoint> <keys>`.
+    /// The binary that acts as a crashing client when run as `BINARY victim ENDPOINT KEYS`.
     pub victim: PathBuf,
 }
 
-/// A runner within a case.
-struct Player {
+/// A runner and its state in the current case.
+struct Participant {
     runner: Runner,
-    /// Of all its keys in this case.
+    /// The prefix of all its keys in this case.
     prefix: String,
     saved: BTreeMap<String, u64>,
     started: BTreeMap<String, (u64, MonoTime)>,
     fault: Option<String>,
 }
 
-/// Runs the suite and prints the table; whether all is green.
+/// Runs the suite and prints the results. Returns whether everything passed.
 pub fn run(setup: &Setup) -> Result<bool> {
     let mut cases = load(&setup.cases)?;
     if let Some(only) = &setup.only {
@@ -48,17 +47,17 @@ pub fn run(setup: &Setup) -> Result<bool> {
     ensure!(!cases.is_empty(), "no case in {}", setup.cases.display());
     ensure!(!setup.runners.is_empty(), "no runner was given");
     let begun = MonoTime::now();
-    // Each language's keys of a case that spans regions lie on both sides of a border.
+    // In a case that spans regions, each language has keys on both sides of a region boundary.
     let spans = |case: &&Case| case.name.contains("spans-regions");
-    let borders = cases
+    let boundaries = cases
         .iter()
         .filter(spans)
         .flat_map(|case| setup.runners.iter().map(|(language, _)| prefix(case, language) + "m"));
-    let mut cluster = Cluster::start(&setup.ferrite, &borders.collect::<Vec<_>>())?;
+    let mut cluster = Cluster::start(&setup.ferrite, &boundaries.collect::<Vec<_>>())?;
     cluster.keep_leaders()?;
-    let mut players = Vec::new();
+    let mut participants = Vec::new();
     for (language, command) in &setup.runners {
-        players.push(Player {
+        participants.push(Participant {
             runner: Runner::start(language, command)?,
             prefix: String::new(),
             saved: BTreeMap::new(),
@@ -68,17 +67,17 @@ pub fn run(setup: &Setup) -> Result<bool> {
     }
     let mut table = Table::new(setup.runners.iter().map(|(language, _)| language.clone()));
     for case in &cases {
-        let outcomes = play(setup, &mut cluster, &mut players, case)?;
+        let outcomes = run_case(setup, &mut cluster, &mut participants, case)?;
         let failed = outcomes.values().flatten().count();
         match failed {
             0 => eprintln!("ok   {}", case.name),
-            _ => eprintln!("FAIL {}: not so: {}", case.name, case.shows),
+            _ => eprintln!("FAIL {}: expected: {}", case.name, case.shows),
         }
         table.add(&case.name, outcomes);
     }
     let mut ended = true;
-    for player in players {
-        if let Err(error) = player.runner.stop(Duration::from_secs(20)) {
+    for participant in participants {
+        if let Err(error) = participant.runner.stop(Duration::from_secs(20)) {
             eprintln!("{error:#}");
             ended = false;
         }
@@ -99,33 +98,41 @@ fn prefix(case: &Case, language: &str) -> String {
     format!("{}/{language}/", case.name)
 }
 
-/// One case in all languages; what went wrong in each.
-fn play(setup: &Setup, cluster: &mut Cluster, players: &mut [Player], case: &Case) -> Result<BTreeMap<String, Option<String>>> {
-    for player in players.iter_mut() {
-        player.prefix = prefix(case, &player.runner.language);
-        player.saved.clear();
-        player.started.clear();
-        player.fault = None;
+/// Runs one case in all languages, and returns each language's failure, if any.
+fn run_case(
+    setup: &Setup,
+    cluster: &mut Cluster,
+    participants: &mut [Participant],
+    case: &Case,
+) -> Result<BTreeMap<String, Option<String>>> {
+    for participant in participants.iter_mut() {
+        participant.prefix = prefix(case, &participant.runner.language);
+        participant.saved.clear();
+        participant.started.clear();
+        participant.fault = None;
     }
     for (number, step) in case.steps.iter().enumerate() {
         if let Some(fault) = &step.fault {
-            strike(setup, cluster, players, fault, step).with_context(|| format!("step {number} of {}", case.name))?;
+            inject_fault(setup, cluster, participants, fault, step).with_context(|| format!("step {number} of {}", case.name))?;
         } else if let Some(time) = step.sleep {
             std::thread::park_timeout(time.0);
         } else {
-            take(cluster, players, step, number);
+            run_step(cluster, participants, step, number);
         }
     }
     cluster.heal()?;
-    let outcomes = players
+    let outcomes = participants
         .iter_mut()
-        .map(|player| (player.runner.language.clone(), player.fault.take()));
+        .map(|participant| (participant.runner.language.clone(), participant.fault.take()));
     Ok(outcomes.collect())
 }
 
-fn strike(setup: &Setup, cluster: &mut Cluster, players: &[Player], fault: &str, step: &Step) -> Result<()> {
+fn inject_fault(setup: &Setup, cluster: &mut Cluster, participants: &[Participant], fault: &str, step: &Step) -> Result<()> {
     let key = step.key.as_deref().unwrap_or("");
-    let keys = players.iter().map(|player| player.key(key)).collect::<Result<Vec<_>>>()?;
+    let keys = participants
+        .iter()
+        .map(|participant| participant.key(key))
+        .collect::<Result<Vec<_>>>()?;
     match fault {
         "dead-client" => leave_locks(setup, cluster, &keys),
         "dead-before-commit" => keys.iter().try_for_each(|key| cluster.leave_prewrite(key, false)),
@@ -135,15 +142,15 @@ fn strike(setup: &Setup, cluster: &mut Cluster, players: &[Player], fault: &str,
     }
 }
 
-/// A client locks keys and is killed.
+/// Starts a client that locks `keys`, and kills it.
 fn leave_locks(setup: &Setup, cluster: &Cluster, keys: &[Vec<u8>]) -> Result<()> {
     let keys: Vec<String> = keys.iter().map(|key| hex(key)).collect();
     let mut victim = Command::new(&setup.victim);
     victim.args(["victim", &cluster.endpoint, &keys.join(",")]);
     let mut victim = Victim(victim.stdout(Stdio::piped()).spawn()?);
-    let mut told = String::new();
-    BufReader::new(victim.0.stdout.take().context("standard output is a pipe")?).read_line(&mut told)?;
-    ensure!(told == "locked\n", "the client that is to die took no lock: {told}");
+    let mut reported = String::new();
+    BufReader::new(victim.0.stdout.take().context("standard output is a pipe")?).read_line(&mut reported)?;
+    ensure!(reported == "locked\n", "the crashing client took no lock: {reported}");
     Ok(())
 }
 
@@ -157,62 +164,62 @@ impl Drop for Victim {
     }
 }
 
-/// A step of all languages that have not failed yet: first it is sent to all, then the answers are looked at.
-fn take(cluster: &Cluster, players: &mut [Player], step: &Step, number: usize) {
+/// Sends a step to every runner that has not failed yet, and then checks their responses.
+fn run_step(cluster: &Cluster, participants: &mut [Participant], step: &Step, number: usize) {
     let mut sent = Vec::new();
-    for player in players.iter_mut().filter(|player| player.fault.is_none()) {
-        match begin(cluster, player, step) {
-            Ok(call) => sent.push((player, call)),
-            Err(error) => player.fault = Some(format!("step {number}: {error:#}")),
+    for participant in participants.iter_mut().filter(|participant| participant.fault.is_none()) {
+        match begin(cluster, participant, step) {
+            Ok(call) => sent.push((participant, call)),
+            Err(error) => participant.fault = Some(format!("step {number}: {error:#}")),
         }
     }
-    for (player, (id, at)) in sent {
-        if let Err(error) = finish(cluster, player, step, id, at) {
-            player.fault = Some(format!("step {number}: {error:#}"));
+    for (participant, (id, at)) in sent {
+        if let Err(error) = finish(cluster, participant, step, id, at) {
+            participant.fault = Some(format!("step {number}: {error:#}"));
         }
     }
 }
 
-/// Sends the step's operation; the id of that whose answer is wanted, and since when.
-fn begin(cluster: &Cluster, player: &mut Player, step: &Step) -> Result<(u64, MonoTime)> {
+/// Sends the step's operation. Returns the ID to wait for and the time when it was sent.
+fn begin(cluster: &Cluster, participant: &mut Participant, step: &Step) -> Result<(u64, MonoTime)> {
     if let Some(name) = &step.r#await {
-        return player
+        return participant
             .started
             .remove(name)
             .with_context(|| format!("`{name}` was not started"));
     }
-    let line = line(cluster, player, step)?;
+    let line = line(cluster, participant, step)?;
     let at = MonoTime::now();
-    Ok((player.runner.send(line)?, at))
+    Ok((participant.runner.send(line)?, at))
 }
 
-fn finish(cluster: &Cluster, player: &mut Player, step: &Step, mut id: u64, begun: MonoTime) -> Result<()> {
+fn finish(cluster: &Cluster, participant: &mut Participant, step: &Step, mut id: u64, begun: MonoTime) -> Result<()> {
     if let Some(name) = &step.start {
-        player.started.insert(name.clone(), (id, begun));
+        participant.started.insert(name.clone(), (id, begun));
         return Ok(());
     }
     loop {
-        // The runner may be slower than the client under it; that an answer came too late is told below.
-        let patience = step.patience() + Duration::from_secs(30);
-        let (at, answer) = player.runner.answer(id, patience)?;
+        // Wait beyond the step's timeout, so that a late response is reported with its content.
+        let timeout = step.timeout() + Duration::from_secs(30);
+        let (at, answer) = participant.runner.answer(id, timeout)?;
         let took = at.since(begun);
         ensure!(
-            took <= step.patience(),
-            "took {took:.1?}, wanted {:?}: {answer}",
-            step.patience()
+            took <= step.timeout(),
+            "took {took:.1?}, expected {:?}: {answer}",
+            step.timeout()
         );
-        match check(player, step, &answer) {
-            Err(_) if step.until && took < step.patience() => {
+        match check(participant, step, &answer) {
+            Err(_) if step.until && took < step.timeout() => {
                 std::thread::park_timeout(Duration::from_millis(20));
-                id = player.runner.send(line(cluster, player, step)?)?;
+                id = participant.runner.send(line(cluster, participant, step)?)?;
             }
             outcome => return outcome,
         }
     }
 }
 
-/// The line of a step's operation.
-fn line(cluster: &Cluster, player: &Player, step: &Step) -> Result<Line> {
+/// Builds the request for a step.
+fn line(cluster: &Cluster, participant: &Participant, step: &Step) -> Result<Line> {
     let operation = step.r#do.as_deref().context("not an operation")?;
     let mut line = Line::new(0, operation);
     let mut set = |name: &str, value: Option<String>| {
@@ -220,7 +227,7 @@ fn line(cluster: &Cluster, player: &Player, step: &Step) -> Result<Line> {
             line.parts.insert(name.to_owned(), value);
         }
     };
-    let key = |key: &String| player.key(key).map(|key| hex(&key));
+    let key = |key: &String| participant.key(key).map(|key| hex(&key));
     set("on", step.on.clone());
     set("as", step.r#as.clone());
     set("options", step.options.clone());
@@ -233,10 +240,10 @@ fn line(cluster: &Cluster, player: &Player, step: &Step) -> Result<Line> {
         let keys: Result<Vec<String>> = keys.iter().map(key).collect();
         set("keys", Some(keys?.join(",")));
     }
-    if let Some(wanted) = pairs(player, step)? {
+    if let Some(expected) = pairs(participant, step)? {
         set(
             "pairs",
-            Some(hex_pairs(wanted.iter().map(|(key, value)| (&key[..], &value[..])))),
+            Some(hex_pairs(expected.iter().map(|(key, value)| (&key[..], &value[..])))),
         );
     }
     set("limit", step.limit.map(|limit| limit.to_string()));
@@ -250,23 +257,23 @@ fn line(cluster: &Cluster, player: &Player, step: &Step) -> Result<Line> {
         "ts",
         step.ts
             .as_ref()
-            .map(|ts| player.number(ts).map(|ts| ts.to_string()))
+            .map(|ts| participant.number(ts).map(|ts| ts.to_string()))
             .transpose()?,
     );
     let savepoint = step
         .savepoint
         .as_ref()
-        .map(|name| player.number(name).map(|number| number.to_string()));
+        .map(|name| participant.number(name).map(|number| number.to_string()));
     set("savepoint", savepoint.transpose()?);
     if let Some(name) = &step.call {
-        let (call, _) = player
+        let (call, _) = participant
             .started
             .get(name)
             .with_context(|| format!("`{name}` was not started"))?;
         set("call", Some(call.to_string()));
     }
     if operation.ends_with(".connect") {
-        // All keys lie in a keyspace: the cluster runs API V2.
+        // The cluster runs API V2, so a keyspace is required.
         let options = [step.options.as_deref(), Some("keyspace=DEFAULT")];
         set("options", Some(options.into_iter().flatten().collect::<Vec<_>>().join(",")));
         set(
@@ -278,18 +285,18 @@ fn line(cluster: &Cluster, player: &Player, step: &Step) -> Result<Line> {
         .iter()
         .any(|about| operation.ends_with(about))
     {
-        set("start", Some(hex(&player.key(step.start_key.as_deref().unwrap_or(""))?)));
+        set("start", Some(hex(&participant.key(step.start_key.as_deref().unwrap_or(""))?)));
         let end = match &step.end_key {
-            Some(end) => player.key(end)?,
-            // The prefix ends with a slash, and nothing else of the case begins with what follows it.
-            None => [&player.prefix.as_bytes()[..player.prefix.len() - 1], b"0"].concat(),
+            Some(end) => participant.key(end)?,
+            // The prefix ends with `/`, and `0` is the next byte.
+            None => [&participant.prefix.as_bytes()[..participant.prefix.len() - 1], b"0"].concat(),
         };
         set("end", Some(hex(&end)));
     }
     Ok(line)
 }
 
-/// So many bytes, hexadecimal.
+/// Returns a value of `bytes` bytes, in hexadecimal.
 fn long_value(bytes: usize) -> String {
     "2a".repeat(bytes)
 }
@@ -298,108 +305,108 @@ fn hexed(value: &Option<String>) -> Result<Option<String>> {
     value.as_ref().map(|value| bytes(value).map(|value| hex(&value))).transpose()
 }
 
-/// Keys with their values.
 type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
-fn pairs(player: &Player, step: &Step) -> Result<Option<Pairs>> {
+fn pairs(participant: &Participant, step: &Step) -> Result<Option<Pairs>> {
     if let Some(numbered) = &step.pairs_numbered {
         let pair = |number| {
-            let key = player.key(&format!("{}{number:05}", numbered.prefix))?;
+            let key = participant.key(&format!("{}{number:05}", numbered.prefix))?;
             Ok((key, bytes(&numbered.value)?))
         };
         return (0..numbered.count).map(pair).collect::<Result<_>>().map(Some);
     }
     let Some(pairs) = &step.pairs else { return Ok(None) };
-    player.pairs(pairs).map(Some)
+    participant.pairs(pairs).map(Some)
 }
 
-/// Whether an answer is what the step wants.
-fn check(player: &mut Player, step: &Step, answer: &Line) -> Result<()> {
+/// Checks a response against the step's expectations.
+fn check(participant: &mut Participant, step: &Step, answer: &Line) -> Result<()> {
     let failed = answer.what == "error";
     let class = answer.text("class");
-    let told = || -> Result<String> {
+    let reported = || -> Result<String> {
         let message = String::from_utf8_lossy(&answer.bytes("message")?).into_owned();
         Ok(format!("{class}: {message}"))
     };
-    let wanted = match &step.fails {
-        None if failed => bail!("failed with {}", told()?),
+    let expected = match &step.fails {
+        None if failed => bail!("failed with {}", reported()?),
         None => None,
         Some(Fails::One(class)) => Some(vec![class.clone()]),
         Some(Fails::Any(classes)) => Some(classes.clone()),
     };
-    if let Some(wanted) = wanted {
-        ensure!(failed, "wanted it to fail with {}, but: {answer}", wanted.join(" or "));
+    if let Some(expected) = expected {
+        ensure!(failed, "expected it to fail with {}, but: {answer}", expected.join(" or "));
         ensure!(
-            wanted.iter().any(|wanted| wanted == class),
-            "failed with {}, wanted {}",
-            told()?,
-            wanted.join(" or ")
+            expected.iter().any(|expected| expected == class),
+            "failed with {}, expected {}",
+            reported()?,
+            expected.join(" or ")
         );
-        // These a language may tell in a way of its own.
+        // A language may report these classes in its own idiom, without a hint.
         let is_ours = !["cancelled", "closed"].contains(&class);
         ensure!(!is_ours || !answer.bytes("hint")?.is_empty(), "it has no hint: {answer}");
         if let Some(retryable) = step.retryable {
             ensure!(
                 answer.flag("retryable") == retryable,
-                "wanted retryable={retryable}: {answer}"
+                "expected retryable={retryable}: {answer}"
             );
         }
         return Ok(());
     }
     match &step.gives {
         None => {}
-        Some(Gives::Nothing(_)) => ensure!(!answer.parts.contains_key("value"), "wanted no value: {answer}"),
+        Some(Gives::Nothing(_)) => ensure!(!answer.parts.contains_key("value"), "expected no value: {answer}"),
         Some(Gives::Value(value)) => {
             let value = hex(&bytes(value)?);
-            ensure!(answer.parts.get("value") == Some(&value), "wanted value={value}: {answer}");
+            ensure!(answer.parts.get("value") == Some(&value), "expected value={value}: {answer}");
         }
         Some(Gives::Bytes(bytes)) => ensure!(
             answer.text("value") == long_value(*bytes),
             "the value of {bytes} bytes is not as it was put"
         ),
         Some(Gives::Pairs(pairs)) => {
-            let pairs = player.pairs(pairs)?;
+            let pairs = participant.pairs(pairs)?;
             let pairs = hex_pairs(pairs.iter().map(|(key, value)| (&key[..], &value[..])));
-            ensure!(answer.text("pairs") == pairs, "wanted pairs={pairs}: {answer}");
+            ensure!(answer.text("pairs") == pairs, "expected pairs={pairs}: {answer}");
         }
     }
-    if let Some(wanted) = &step.gives_line {
+    if let Some(expected) = &step.gives_line {
         let text = String::from_utf8_lossy(&answer.bytes("value")?).into_owned();
         ensure!(
-            text.lines().any(|line| line == wanted),
-            "wanted the line {wanted} in:\n{text}"
+            text.lines().any(|line| line == expected),
+            "expected the line {expected} in:\n{text}"
         );
     }
     if let Some(count) = step.gives_count {
-        let found = match answer.parts.contains_key("number") {
-            true => answer.number("number")? as usize,
-            false => answer.pairs("pairs")?.len(),
+        let found = if answer.parts.contains_key("number") {
+            answer.number("number")? as usize
+        } else {
+            answer.pairs("pairs")?.len()
         };
-        ensure!(found == count, "gave {found}, wanted {count}");
+        ensure!(found == count, "gave {found}, expected {count}");
     }
     if let Some(swapped) = step.swapped {
         ensure!(
             answer.text("swapped") == swapped.to_string(),
-            "wanted swapped={swapped}: {answer}"
+            "expected swapped={swapped}: {answer}"
         );
     }
     match (&step.ttl, answer.text("ttl")) {
         (None, _) => {}
-        (Some(Lifetime::Word(word)), told) => ensure!(told == word, "wanted ttl={word}: {answer}"),
-        (Some(Lifetime::AtMost(most)), told) => {
-            let left: u64 = told.parse().with_context(|| format!("wanted seconds: {answer}"))?;
-            ensure!((1..=*most).contains(&left), "wanted 1 to {most} seconds: {answer}");
+        (Some(Lifetime::Word(word)), reported) => ensure!(reported == word, "expected ttl={word}: {answer}"),
+        (Some(Lifetime::AtMost(most)), reported) => {
+            let left: u64 = reported.parse().with_context(|| format!("expected seconds: {answer}"))?;
+            ensure!((1..=*most).contains(&left), "expected 1 to {most} seconds: {answer}");
         }
     }
     if let Some(name) = &step.save {
-        ensure!(answer.parts.contains_key("number"), "wanted a number: {answer}");
-        player.saved.insert(name.clone(), answer.number("number")?);
+        ensure!(answer.parts.contains_key("number"), "expected a number: {answer}");
+        participant.saved.insert(name.clone(), answer.number("number")?);
     }
     Ok(())
 }
 
-impl Player {
-    /// A key of the case as this language has it.
+impl Participant {
+    /// Adds this language's prefix to a key of the case.
     fn key(&self, key: &str) -> Result<Vec<u8>> {
         Ok([self.prefix.as_bytes(), &bytes(key)?].concat())
     }
@@ -408,7 +415,7 @@ impl Player {
         pairs.iter().map(|(key, value)| Ok((self.key(key)?, bytes(value)?))).collect()
     }
 
-    /// `max`, a number, or a saved one with a distance: `committed-1`.
+    /// Parses `max`, a number, or a saved number with an offset, such as `committed-1`.
     fn number(&self, text: &str) -> Result<u64> {
         if text == "max" {
             return Ok(u64::MAX);
@@ -431,7 +438,7 @@ impl Player {
     }
 }
 
-/// `hex:00ff` stands for bytes, all else for itself.
+/// Decodes `hex:00ff` as bytes, and anything else as literal text.
 fn bytes(text: &str) -> Result<Vec<u8>> {
     match text.strip_prefix("hex:") {
         Some(digits) => unhex(digits),

@@ -1,4 +1,4 @@
-//! A runner's process, as the suite sees it.
+//! A runner's process and its pipes.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -11,10 +11,10 @@ use base::MonoTime;
 
 use crate::protocol::Line;
 
-/// Answers that wait to be looked at; the runner is slowed beyond them.
+/// The limit of unread responses, above which the runner blocks.
 const ANSWERS_MAX: usize = 1024;
 
-/// One language's.
+/// The runner of one language.
 pub struct Runner {
     pub language: String,
     process: Child,
@@ -25,7 +25,7 @@ pub struct Runner {
 }
 
 impl Runner {
-    /// Starts `command`, words parted by spaces.
+    /// Starts `command`, which is split at spaces.
     pub fn start(language: &str, command: &str) -> Result<Runner> {
         let mut words = command.split_whitespace();
         let program = words.next().with_context(|| format!("the command of {language} is empty"))?;
@@ -53,7 +53,7 @@ impl Runner {
         })
     }
 
-    /// Sends an operation; returns its id.
+    /// Sends an operation and returns its ID.
     pub fn send(&mut self, line: Line) -> Result<u64> {
         self.last += 1;
         let line = Line { id: self.last, ..line };
@@ -63,9 +63,9 @@ impl Runner {
         Ok(self.last)
     }
 
-    /// The answer to an operation and when it came.
-    pub fn answer(&mut self, id: u64, patience: Duration) -> Result<(MonoTime, Line)> {
-        let deadline = MonoTime::now() + patience;
+    /// Waits for an operation's response, and returns it with its arrival time.
+    pub fn answer(&mut self, id: u64, timeout: Duration) -> Result<(MonoTime, Line)> {
+        let deadline = MonoTime::now() + timeout;
         loop {
             if let Some(answer) = self.early.remove(&id) {
                 return Ok(answer);
@@ -76,7 +76,7 @@ impl Runner {
                     let line = line?;
                     self.early.insert(line.id, (at, line));
                 }
-                Err(std::sync::mpsc::RecvTimeoutError::Timeout) => bail!("no answer within {patience:?}"),
+                Err(std::sync::mpsc::RecvTimeoutError::Timeout) => bail!("no answer within {timeout:?}"),
                 Err(std::sync::mpsc::RecvTimeoutError::Disconnected) => {
                     bail!("the runner ended with {:?}", self.process.wait()?)
                 }
@@ -84,10 +84,10 @@ impl Runner {
         }
     }
 
-    /// Lets it end by itself, which it does when its input ends; told if it does not, or not well.
-    pub fn stop(mut self, patience: Duration) -> Result<()> {
+    /// Closes the runner's input, and fails unless it then exits successfully.
+    pub fn stop(mut self, timeout: Duration) -> Result<()> {
         drop(self.input.take());
-        let deadline = MonoTime::now() + patience;
+        let deadline = MonoTime::now() + timeout;
         while MonoTime::now() < deadline {
             if let Some(status) = self.process.try_wait()? {
                 if status.success() {
@@ -98,7 +98,7 @@ impl Runner {
             std::thread::park_timeout(Duration::from_millis(10));
         }
         bail!(
-            "the runner of {} does not end within {patience:?} although its input has",
+            "the runner of {} does not end within {timeout:?} although its input has",
             self.language
         )
     }

@@ -1,4 +1,4 @@
-//! The runner of Rust: `client` itself, without a binding.
+//! The Rust runner, which uses `client` without a binding.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -37,7 +37,7 @@ struct State {
     calls: Mutex<BTreeMap<u64, AbortHandle>>,
 }
 
-/// Why an operation failed: by the client, or a fault of the case.
+/// A client error, the use of a finished transaction, or a mistake in the case.
 enum Failure {
     Client(Error),
     Used,
@@ -65,7 +65,7 @@ pub fn run(runtime: &Runtime) -> Result<()> {
             if let Some(call) = state.calls.lock().unwrap().remove(&line.number("call")?) {
                 call.abort();
             }
-            say(&Line::new(line.id, "ok"));
+            respond(&Line::new(line.id, "ok"));
             continue;
         }
         let (abort, registration) = AbortHandle::new_pair();
@@ -75,9 +75,9 @@ pub fn run(runtime: &Runtime) -> Result<()> {
             let id = line.id;
             let done = Abortable::new(operate(&state, &line), registration).await;
             state.calls.lock().unwrap().remove(&id);
-            say(&match done {
+            respond(&match done {
                 Ok(Ok(answer)) => answer,
-                Ok(Err(failure)) => told(id, failure),
+                Ok(Err(failure)) => error_line(id, failure),
                 Err(_aborted) => Line::new(id, "error").with("class", "cancelled").with("retryable", "false"),
             });
         });
@@ -85,11 +85,11 @@ pub fn run(runtime: &Runtime) -> Result<()> {
     Ok(())
 }
 
-fn say(line: &Line) {
+fn respond(line: &Line) {
     println!("{line}");
 }
 
-fn told(id: u64, failure: Failure) -> Line {
+fn error_line(id: u64, failure: Failure) -> Line {
     let line = Line::new(id, "error");
     match failure {
         Failure::Client(error) => line
@@ -108,7 +108,7 @@ fn told(id: u64, failure: Failure) -> Line {
     }
 }
 
-/// The words of the bindings for the kinds of Rust's errors, as a user of the crate would match them.
+/// Maps an error to the bindings' class name, using only the crate's public API.
 fn class(error: &Error) -> &'static str {
     match error {
         Error::DeadlineExceeded { .. } => "deadline",
@@ -286,7 +286,7 @@ async fn transact(open: &tokio::sync::Mutex<Option<Open>>, verb: &str, line: &Li
     Ok(Line::new(line.id, "ok"))
 }
 
-/// Reads a scan to its end, or until as many pairs came as the case wants.
+/// Reads a scan to its end, or until it has `stop` pairs.
 async fn read(line: &Line, mut scan: BoxStream<'static, Result<Pair, Error>>) -> Result<Line, Failure> {
     let stop = line.number("stop")? as usize;
     let mut found = Vec::new();
@@ -348,7 +348,7 @@ fn endpoints(line: &Line) -> Vec<String> {
     line.text("endpoints").split(',').map(str::to_owned).collect()
 }
 
-/// The cases use few options; those of the bindings' texts that Rust has no text for.
+/// Parses the few options that the cases use. The Rust client has no text form for them.
 fn client_options(line: &Line) -> Result<ClientOptions, Failure> {
     let mut options = ClientOptions::default();
     for (name, value) in named(line) {
@@ -356,7 +356,7 @@ fn client_options(line: &Line) -> Result<ClientOptions, Failure> {
             "deadline" => options.deadline = span(value)?,
             "retry-undetermined" => options.retry_undetermined = value == "true",
             "keyspace" => options.api = Api::V2(client::Keyspace::Name(value.to_owned())),
-            // What is a wrong name in a text is one that does not compile in Rust.
+            // An unknown option would not compile in Rust, so report a configuration error in its place.
             _ => {
                 return Err(Failure::Client(Error::BadAddress {
                     address: name.to_owned(),

@@ -1,4 +1,4 @@
-//! Long load on the clients of all languages at once, on one cluster whose stores are killed and started again, one after the other.
+//! The soak test: loads the clients of all languages at once, while the stores are killed and restarted in turn.
 
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
@@ -13,41 +13,39 @@ use base::MonoTime;
 
 use crate::cluster::Cluster;
 
-/// How often the loads are looked at.
-const TURN: Duration = Duration::from_secs(1);
-/// A client that gets no further for so many turns hangs: its calls have a deadline of 20 s. Turns and not time, as the whole machine may have
-/// stood still.
-const STILL_MAX: u32 = 60;
-/// Turns from one line about how far all are to the next.
-const TELL_EVERY: u32 = 30;
-/// How long a killed store stays away.
-const AWAY: Duration = Duration::from_secs(2);
+/// The interval between checks of the load generators.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A client hangs if it makes no progress for this many checks; its calls time out after 20 s. Counting checks instead of time
+/// tolerates a suspended machine.
+const STALLED_CHECKS_MAX: u32 = 60;
+/// Checks between two progress lines.
+const CHECKS_PER_REPORT: u32 = 30;
+const DOWNTIME: Duration = Duration::from_secs(2);
 const IN_FLIGHT: usize = 64;
-/// Memory is looked at from this share of the operations on, so that caches, heaps and compiled code are in place.
+/// The fraction of operations that warm up caches, heaps and JIT compilers before memory is sampled.
 const WARM: f64 = 0.25;
-/// By how much it may grow from there to the end.
+/// The factor by which memory may grow after the warm-up.
 const GROWTH_MAX: f64 = 1.05;
-/// Share of the operations that may fail or stay undetermined: one that fails cannot be wrong, and so would hide it.
+/// The fraction of operations that may fail or stay undetermined. Failures could otherwise hide wrong results.
 const FAILED_MAX: f64 = 0.001;
 
-/// What is to be run.
 pub struct Setup {
-    /// The binary `ferrite`.
+    /// The `ferrite` binary.
     pub ferrite: PathBuf,
-    /// Languages and the commands of their loads.
+    /// The languages and their load generators' commands.
     pub runners: Vec<(String, String)>,
-    /// Of each language.
+    /// Operations per language.
     pub operations: u64,
-    /// From one restart of a store to the next.
+    /// The interval between store restarts.
     pub restart_every: Duration,
 }
 
-/// Runs all languages and prints a table; whether none was wrong, hung or grew.
+/// Runs all languages and prints a table. Returns false after a wrong result, a hang or memory growth.
 pub fn run(setup: &Setup) -> Result<bool> {
     let mut cluster = Cluster::start(&setup.ferrite, &[])?;
     let start = |(language, command): &(String, String)| Load::start(setup, &cluster.endpoint, language, command);
     let mut loads = setup.runners.iter().map(start).collect::<Result<Vec<_>>>()?;
-    let restarts = disturb(setup, &mut cluster, &mut loads).with_context(|| cluster.logs())?;
+    let restarts = restart_stores(setup, &mut cluster, &mut loads).with_context(|| cluster.logs())?;
 
     println!("| language | operations | seconds | undetermined | failed, nothing done | MiB, warm | MiB, end | growth |");
     println!("|---|---:|---:|---:|---:|---:|---:|---:|");
@@ -71,46 +69,50 @@ pub fn run(setup: &Setup) -> Result<bool> {
     for (goal, is_met) in &goals {
         println!("goal soak_{goal}: {}", if *is_met { "met" } else { "missed" });
     }
-    let is_well = goals.iter().all(|(_, is_met)| *is_met);
-    if !is_well {
+    let has_passed = goals.iter().all(|(_, is_met)| *is_met);
+    if !has_passed {
         eprintln!("{}", cluster.logs());
     }
-    Ok(is_well)
+    Ok(has_passed)
 }
 
-/// Restarts one store after the other until all loads have ended, and tells how far they are. Gives how often.
-fn disturb(setup: &Setup, cluster: &mut Cluster, loads: &mut [Load]) -> Result<usize> {
-    let (mut restarts, mut turns) = (0, 0);
+/// Restarts the stores in turn until all load generators have finished, and returns the number of restarts.
+fn restart_stores(setup: &Setup, cluster: &mut Cluster, loads: &mut [Load]) -> Result<usize> {
+    let (mut restarts, mut checks) = (0, 0);
     let mut next_kill = MonoTime::now() + setup.restart_every;
     loop {
-        std::thread::park_timeout(TURN);
-        turns += 1;
-        let under_way = loads.iter_mut().map(Load::look).filter(|goes_on| *goes_on).count();
-        if under_way == 0 {
+        std::thread::park_timeout(CHECK_INTERVAL);
+        checks += 1;
+        let running = loads.iter_mut().map(Load::poll).filter(|is_running| *is_running).count();
+        if running == 0 {
             return Ok(restarts);
         }
-        if turns % TELL_EVERY == 0 {
-            let told: Vec<String> = loads.iter().map(Load::progress).collect();
-            eprintln!("{restarts} restarts; of {} operations: {}", setup.operations, told.join(", "));
+        if checks % CHECKS_PER_REPORT == 0 {
+            let counts: Vec<String> = loads.iter().map(Load::progress).collect();
+            eprintln!(
+                "{restarts} restarts; of {} operations: {}",
+                setup.operations,
+                counts.join(", ")
+            );
         }
         if MonoTime::now() >= next_kill {
-            cluster.restart_store(restarts, AWAY)?;
+            cluster.restart_store(restarts, DOWNTIME)?;
             restarts += 1;
             next_kill = (next_kill + setup.restart_every).max(MonoTime::now());
         }
     }
 }
 
-/// The process that loads one language's client; killed when dropped.
+/// The load generator of one language. It is killed on drop.
 struct Load {
     language: String,
     process: Child,
-    /// Operations that were begun, as it tells every second.
+    /// The number of started operations, which the process reports every second.
     begun: Arc<AtomicU64>,
     reader: Option<JoinHandle<Result<Outcome>>>,
-    /// What `begun` was when it was looked at, and for how many turns.
+    /// The value of `begun` at the last check, and the number of checks for which it has not changed.
     seen: u64,
-    still: u32,
+    stalled_checks: u32,
 }
 
 impl Drop for Load {
@@ -139,20 +141,20 @@ impl Load {
             begun,
             reader: Some(reader),
             seen: 0,
-            still: 0,
+            stalled_checks: 0,
         })
     }
 
-    /// Whether it goes on. One that hangs is killed.
-    fn look(&mut self) -> bool {
+    /// Returns whether the process is still running, and kills it if it hangs.
+    fn poll(&mut self) -> bool {
         if self.reader.as_ref().is_none_or(JoinHandle::is_finished) {
             return false;
         }
         let begun = self.begun.load(Relaxed);
-        self.still = if begun == self.seen { self.still + 1 } else { 0 };
+        self.stalled_checks = if begun == self.seen { self.stalled_checks + 1 } else { 0 };
         self.seen = begun;
-        if self.still == STILL_MAX {
-            // Its output ends with it.
+        if self.stalled_checks == STALLED_CHECKS_MAX {
+            // This closes its output, which ends the reader.
             drop(self.process.kill());
         }
         true
@@ -163,9 +165,9 @@ impl Load {
         format!("{} {}{memory}", self.language, self.begun.load(Relaxed))
     }
 
-    /// What it came to, once it has ended.
+    /// Returns the result after the process has finished.
     fn end(mut self) -> Result<Outcome> {
-        ensure!(self.still < STILL_MAX, "hung at {} operations", self.seen);
+        ensure!(self.stalled_checks < STALLED_CHECKS_MAX, "hung at {} operations", self.seen);
         let status = self.process.wait()?;
         ensure!(status.success(), "ended with {status} at {} operations", self.seen);
         let reader = self.reader.take().context("it ends once")?;
@@ -173,16 +175,16 @@ impl Load {
     }
 }
 
-/// What one language came to.
+/// The result of one language.
 struct Outcome {
-    told: serde_json::Value,
+    counts: serde_json::Value,
     took: Duration,
-    /// Resident memory once a second, from when it was warm.
+    /// Resident memory, sampled every second after the warm-up.
     rss_mib: Vec<f64>,
 }
 
 impl Outcome {
-    /// The means of the first and of the last tenth.
+    /// Returns the mean memory in the first and in the last tenth of the samples.
     fn memory(&self) -> [f64; 2] {
         let tenth = self.rss_mib.len().div_ceil(10);
         let mean = |samples: &[f64]| samples.iter().sum::<f64>() / samples.len() as f64;
@@ -197,20 +199,20 @@ impl Outcome {
         end / warm
     }
 
-    /// Share of the operations that came to no answer.
+    /// Returns the fraction of operations that failed or stayed undetermined.
     fn failed(&self) -> f64 {
-        let told = |name: &str| self.told[name].as_f64().unwrap_or(f64::NAN);
-        (told("undetermined") + told("failed")) / told("operations")
+        let counts = |name: &str| self.counts[name].as_f64().unwrap_or(f64::NAN);
+        (counts("undetermined") + counts("failed")) / counts("operations")
     }
 
     fn cells(&self) -> Vec<String> {
         let [warm, end] = self.memory();
-        let told = |name: &str| self.told[name].to_string();
+        let counts = |name: &str| self.counts[name].to_string();
         vec![
-            told("operations"),
+            counts("operations"),
             format!("{:.0}", self.took.as_secs_f64()),
-            told("undetermined"),
-            told("failed"),
+            counts("undetermined"),
+            counts("failed"),
             format!("{warm:.1}"),
             format!("{end:.1}"),
             format!("{:+.1}%", (self.growth() - 1.0) * 100.0),
@@ -218,14 +220,14 @@ impl Outcome {
     }
 }
 
-/// Follows what a load says to its end.
+/// Reads a load generator's output until it exits.
 fn read(output: ChildStdout, pid: u32, warm: u64, begun: &AtomicU64) -> Result<Outcome> {
     let start = MonoTime::now();
-    let (mut told, mut samples) = (None, Vec::new());
+    let (mut counts, mut samples) = (None, Vec::new());
     for line in BufReader::new(output).lines() {
         let line = line?;
         let Some(progress) = line.strip_prefix("progress ") else {
-            told = Some(serde_json::from_str(&line).with_context(|| format!("not its counts: {line}"))?);
+            counts = Some(serde_json::from_str(&line).with_context(|| format!("expected counts: {line}"))?);
             continue;
         };
         let progress: u64 = progress.parse().with_context(|| format!("not a number: {line}"))?;
@@ -236,10 +238,10 @@ fn read(output: ChildStdout, pid: u32, warm: u64, begun: &AtomicU64) -> Result<O
     }
     ensure!(
         !samples.is_empty(),
-        "it was over before its memory was looked at: more --operations"
+        "it finished before its memory was sampled: raise --operations"
     );
     Ok(Outcome {
-        told: told.context("it did not tell its counts")?,
+        counts: counts.context("it printed no counts")?,
         took: MonoTime::now().since(start),
         rss_mib: samples,
     })

@@ -1,9 +1,8 @@
-//! The table: cases by languages.
+//! The table of results, by case and language.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-/// Outcomes so far.
 #[derive(Default)]
 pub struct Table {
     rows: Vec<(String, BTreeMap<String, Option<String>>)>,
@@ -18,7 +17,7 @@ impl Table {
         }
     }
 
-    /// Adds a case with what went wrong in each language; those that are absent did not run it.
+    /// Adds a case with each language's failure, if any. A missing language did not run it.
     pub fn add(&mut self, case: &str, outcomes: BTreeMap<String, Option<String>>) {
         self.rows.push((case.to_owned(), outcomes));
     }
@@ -30,7 +29,7 @@ impl Table {
             .all(|(_, row)| self.languages.iter().all(|language| row.get(language) == Some(&None)))
     }
 
-    /// How many of the cells passed, and of how many.
+    /// Returns the number of passed cells and of all cells.
     pub fn counts(&self) -> (usize, usize) {
         let passed = self
             .rows

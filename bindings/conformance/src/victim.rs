@@ -1,4 +1,4 @@
-//! A client that dies: with pessimistic locks, as a process that waits to be killed, or in the middle of its commit.
+//! A client that crashes, either while it holds pessimistic locks or in the middle of a commit.
 
 use anyhow::{Context, Result, ensure};
 use base::{StoreId, Ts};
@@ -9,7 +9,7 @@ use proto::tikvpb::tikv_client::TikvClient;
 
 const VALUE: &str = "of the dead";
 
-/// Locks and writes `keys` in a pessimistic transaction, says so, and never ends.
+/// Locks and writes `keys` in a pessimistic transaction, prints `locked`, and waits to be killed.
 pub async fn run(endpoint: &str, keys: Vec<Vec<u8>>) -> Result<()> {
     let options = ClientOptions {
         api: Api::V2(Keyspace::Id(0)),
@@ -23,12 +23,12 @@ pub async fn run(endpoint: &str, keys: Vec<Vec<u8>>) -> Result<()> {
     std::future::pending().await
 }
 
-/// Does on the wire what a client gets done of a commit of two phases, which no client of ours can be stopped in: prewrites `key` and a primary
-/// beside it, and `commits` the primary or not. After an error it may be done again.
+/// Performs half of a 2PC with plain RPCs, because our client cannot be stopped there. Prewrites `key` and an adjacent primary,
+/// and commits the primary if `commits` is set. It can be retried after an error.
 pub async fn die_in_commit(client: &TxnClient, key: &[u8], start_ts: Ts, commits: bool) -> Result<()> {
     let pd = client.pd();
-    let told = pd.region(client.border(key.to_vec())).await?;
-    let (region, leader) = told.region.zip(told.leader).context("the region has no leader")?;
+    let found = pd.region(client.border(key.to_vec())).await?;
+    let (region, leader) = found.region.zip(found.leader).context("the region has no leader")?;
     let address = pd.store(StoreId(leader.store_id)).await?.0.address;
     let mut store = TikvClient::connect(format!("http://{address}")).await?;
     let context = Some(Box::new(kvrpcpb::Context {

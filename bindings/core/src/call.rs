@@ -1,4 +1,4 @@
-//! Runs calls: one runtime for the process, cancellation, and no panic that gets out.
+//! Runs calls on one runtime per process, with cancellation and panic isolation.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::OnceLock;
@@ -9,102 +9,102 @@ use futures::FutureExt;
 use futures::future::{AbortHandle, Abortable};
 use tokio::sync::oneshot;
 
-use crate::carrier::Carrier;
+use crate::executor::Executor;
 use crate::{Failure, Outcome};
 
-/// How many threads carry all clients of the process. One makes 100,000 calls a second and more, and each of them for half the processor time that it
-/// costs where threads wake each other for every step of a call.
+/// Sets the number of threads that all clients of the process share. One thread handles over 100,000 calls per second, at half
+/// the CPU time per call of a pool whose threads wake each other.
 const THREADS: &str = "FERRITE_CLIENT_THREADS";
 const THREADS_MAX: usize = 64;
 
-/// With so many calls under way others are likely to end now too, and to wait for them costs less than to wake somebody for each.
-const MANY_UNDER_WAY: usize = 4;
+/// With this many calls in flight, others probably complete at the same time, and one wake-up for all of them is cheaper.
+const MANY_IN_FLIGHT: usize = 4;
 
-/// A call under way. Dropping it changes nothing.
+/// A call in flight. Dropping it does not cancel it.
 #[derive(Clone, Debug)]
 pub struct Call(AbortHandle);
 
 impl Call {
-    /// Ends the call with [`crate::Class::Cancelled`] unless it has ended, and frees what it held. A request that was sent may be done
-    /// nevertheless.
+    /// Completes the call with [`crate::Class::Cancelled`] and frees its resources, unless it has completed. A request that was
+    /// already sent may still take effect.
     pub fn cancel(&self) {
         self.0.abort();
     }
 }
 
-/// Started by the first call. A forked process has none of the threads, and so gets a carrier of its own.
-#[allow(unsafe_code)] // the standard library does not tell of forks
-fn carrier() -> &'static Carrier {
-    static FIRST: OnceLock<&Carrier> = OnceLock::new();
-    static CURRENT: AtomicPtr<OnceLock<&Carrier>> = AtomicPtr::new((&raw const FIRST).cast_mut());
+/// Returns the process's executor, which starts on first use. A forked process has none of its threads, and gets a new one.
+#[allow(unsafe_code)] // the standard library has no fork handlers
+fn executor() -> &'static Executor {
+    static FIRST: OnceLock<&Executor> = OnceLock::new();
+    static CURRENT: AtomicPtr<OnceLock<&Executor>> = AtomicPtr::new((&raw const FIRST).cast_mut());
     extern "C" fn renew() {
         CURRENT.store(Box::leak(Box::default()), Ordering::Release);
     }
-    // SAFETY: what it points to lives as long as the process, and is only shared.
+    // SAFETY: the target is never freed, and is only accessed through shared references.
     let current = unsafe { &*CURRENT.load(Ordering::Acquire) };
     current.get_or_init(|| {
-        // Forked processes inherit it.
+        // Forked processes inherit the handler.
         if std::ptr::eq(current, &FIRST) {
-            // SAFETY: `renew` lives as long as the library, and all that it needs works in a forked process.
+            // SAFETY: `renew` lives as long as the library, and uses only operations that work in a forked process.
             unsafe { libc::pthread_atfork(None, None, Some(renew)) };
         }
-        Carrier::start(threads(std::env::var(THREADS).ok().as_deref()))
+        Executor::start(threads(std::env::var(THREADS).ok().as_deref()))
     })
 }
 
-fn threads(wanted: Option<&str>) -> usize {
-    let Some(wanted) = wanted else { return 1 };
-    let threads = wanted.parse().ok().filter(|threads| (1..=THREADS_MAX).contains(threads));
+fn threads(setting: Option<&str>) -> usize {
+    let Some(setting) = setting else { return 1 };
+    let threads = setting.parse().ok().filter(|threads| (1..=THREADS_MAX).contains(threads));
     threads.unwrap_or_else(|| {
-        tracing::warn!("{THREADS} is {wanted:?}, expected a number from 1 to {THREADS_MAX}; using one thread");
+        tracing::warn!("{THREADS} is {setting:?}, expected a number from 1 to {THREADS_MAX}; using one thread");
         1
     })
 }
 
-/// Runs `drop`, of what may have something to do in the background at its end.
-pub(crate) fn inside<T>(drop: impl FnOnce() -> T) -> T {
-    let _entered = carrier().runtime().enter();
+/// Runs `drop` in the runtime's context, for values whose destructor spawns tasks.
+pub(crate) fn in_runtime<T>(drop: impl FnOnce() -> T) -> T {
+    let _entered = executor().runtime().enter();
     drop()
 }
 
-/// Starts `work`; `done` is called once with its outcome, on a thread of the library, and must not block for long.
+/// Starts `work`. `done` is called once with the outcome, on a library thread, and must not block for long.
 pub fn start(work: impl Future<Output = Outcome> + Send + 'static, done: impl FnOnce(Outcome) + Send + 'static) -> Call {
     let (call, run) = prepare(work, done);
-    carrier().spawn(run);
+    executor().spawn(run);
     call
 }
 
-/// The same for a call whose outcome a thread will wait for.
+/// Starts a call whose outcome a thread will wait for.
 pub fn start_attended(work: impl Future<Output = Outcome> + Send + 'static) -> (Call, Attended) {
     let (sender, outcome) = oneshot::channel();
-    // Nobody may want to know any more.
+    // The receiver may have been dropped.
     let (call, run) = prepare(work, |outcome| drop(sender.send(outcome)));
     spawn_attended(run);
     (call, Attended(outcome))
 }
 
-/// The outcome of a call under way.
+/// The pending outcome of a call.
 pub struct Attended(oneshot::Receiver<Outcome>);
 
 impl Attended {
-    /// Waits for it on the caller's thread, which must not be one of the library's.
+    /// Blocks until the call completes. Must not be called on a library thread.
     pub fn wait(self) -> Outcome {
         wait(async { self.0.await.expect("every call ends") })
     }
 }
 
-/// Waits on the caller's thread, which must not be one of the library's, for what calls under way will do.
+/// Blocks until calls in flight trigger `event`. Must not be called on a library thread.
 pub(crate) fn watch<T>(event: impl Future<Output = T>) -> T {
-    carrier().wait(event)
+    executor().wait(event)
 }
 
-/// As [`start`], but not started yet: the future is for [`spawn`] or [`start_together`].
+/// Like [`start`], but returns the future for [`spawn`] or [`start_together`] to run.
 pub fn prepare<D>(work: impl Future<Output = Outcome> + Send, done: D) -> (Call, impl Future<Output = ()> + Send)
 where
     D: FnOnce(Outcome) + Send,
 {
     let (handle, registration) = AbortHandle::new_pair();
-    // A call's state takes kilobytes, and is moved a few times until it runs: that was a fifth of a get's time.
+    // The future is several kilobytes large and is moved a few times. Without the box, that takes a fifth of a get's time.
     let work = Box::pin(work);
     let run = async move {
         let work = AssertUnwindSafe(Abortable::new(work, registration)).catch_unwind();
@@ -113,7 +113,7 @@ where
             Ok(Err(_aborted)) => Err(Failure::cancelled()),
             Err(panic) => Err(Failure::panicked(&*panic)),
         };
-        // A panic of the binding's own end must not cross into its language either; the process goes on.
+        // A panic in the binding's callback must not unwind into the host language either.
         if std::panic::catch_unwind(AssertUnwindSafe(|| done(outcome))).is_err() {
             tracing::error!("a binding panicked while completing a call");
         }
@@ -121,64 +121,65 @@ where
     (Call(handle), run)
 }
 
-/// Starts what was prepared.
+/// Starts a prepared call.
 pub fn spawn(run: impl Future<Output = ()> + Send + 'static) {
-    carrier().spawn(run);
+    executor().spawn(run);
 }
 
-/// The same for a call that a thread waits for soon.
+/// Starts a prepared call that a thread is about to wait for.
 pub(crate) fn spawn_attended(run: impl Future<Output = ()> + Send + 'static) {
-    carrier().runtime().spawn(run);
+    executor().runtime().spawn(run);
 }
 
-/// The same of many, from within: their requests gather and leave together, where each started from outside would wake a thread and leave alone.
+/// Starts many prepared calls from inside the runtime, so that their requests are batched. Each call that starts from outside
+/// would wake a thread and be sent alone.
 pub fn start_together<R>(runs: Vec<R>)
 where
     R: Future<Output = ()> + Send + 'static,
 {
-    let all = |runs: Vec<R>| runs.into_iter().for_each(|run| carrier().spawn(run));
+    let all = |runs: Vec<R>| runs.into_iter().for_each(|run| executor().spawn(run));
     match runs.len() {
         0 | 1 => all(runs),
-        _ => carrier().spawn(async move { all(runs) }),
+        _ => executor().spawn(async move { all(runs) }),
     }
 }
 
-/// Tries a call on the caller's thread, once: for what has mostly nothing to wait for, such as a write of an optimistic transaction. If it has not ended
-/// so, it goes on where it stands by [`start`] or [`wait`].
-pub fn at_once<F: Future<Output = Outcome> + Unpin>(work: &mut F) -> Option<Outcome> {
-    let _entered = carrier().runtime().enter();
-    // A panic leaves the future in an unknown state, but it is not polled again then.
+/// Polls a call once on the caller's thread. This suits calls that rarely wait, such as a write in an optimistic transaction. If
+/// it returns `None`, continue the call with [`start`] or [`wait`].
+pub fn poll_once<F: Future<Output = Outcome> + Unpin>(work: &mut F) -> Option<Outcome> {
+    let _entered = executor().runtime().enter();
+    // After a panic, the future is never polled again.
     let ended = std::panic::catch_unwind(AssertUnwindSafe(|| work.now_or_never()));
     ended.unwrap_or_else(|panic| Some(Err(Failure::panicked(&*panic))))
 }
 
-/// Wakes whoever fetches ends of calls, at the first of them. If many calls are under way that is done behind those that are ending now, so that all of
-/// them are found: stores answer many requests in one message.
-pub fn wake_for_ends(under_way: usize, wake: impl FnOnce() + Send + 'static) {
-    if under_way < MANY_UNDER_WAY {
+/// Calls `wake` to announce the first pending completion. With many calls in flight, it waits for those that are completing now,
+/// because stores return many responses in one message.
+pub fn wake_for_completions(in_flight: usize, wake: impl FnOnce() + Send + 'static) {
+    if in_flight < MANY_IN_FLIGHT {
         wake();
         return;
     }
-    carrier().runtime().spawn(async move {
-        // Goes on only when its thread has nothing else to do.
+    executor().runtime().spawn(async move {
+        // This resumes once the thread has no other ready task.
         tokio::task::yield_now().await;
         wake();
     });
 }
 
-/// Runs `work` to its end on the caller's thread, which must not be one of the library's.
+/// Runs `work` to completion on the caller's thread, which must not be a library thread.
 pub fn wait(work: impl Future<Output = Outcome>) -> Outcome {
-    match std::panic::catch_unwind(AssertUnwindSafe(|| carrier().wait(work))) {
+    match std::panic::catch_unwind(AssertUnwindSafe(|| executor().wait(work))) {
         Ok(outcome) => outcome,
         Err(panic) => Err(Failure::panicked(&*panic)),
     }
 }
 
-/// The same for a while; `None` if it has not ended by then, and it may be waited for again.
-pub fn wait_for<F: Future<Output = Outcome> + Unpin>(work: &mut F, patience: Duration) -> Option<Outcome> {
-    // A panic leaves the future in an unknown state, but it is not polled again then.
+/// Like [`wait`], but returns `None` after `timeout`. The call can then be waited for again.
+pub fn wait_for<F: Future<Output = Outcome> + Unpin>(work: &mut F, timeout: Duration) -> Option<Outcome> {
+    // After a panic, the future is never polled again.
     let ended = std::panic::catch_unwind(AssertUnwindSafe(|| {
-        carrier().wait(async { tokio::time::timeout(patience, work).await.ok() })
+        executor().wait(async { tokio::time::timeout(timeout, work).await.ok() })
     }));
     ended.unwrap_or_else(|panic| Some(Err(Failure::panicked(&*panic))))
 }
@@ -191,7 +192,7 @@ mod tests {
     use crate::{Class, Reply};
 
     #[test]
-    fn threads_are_one_unless_a_sane_number_is_wanted() {
+    fn invalid_thread_count_falls_back_to_one() {
         assert_eq!(
             [None, Some("8"), Some("0"), Some("many"), Some("65")].map(threads),
             [1, 8, 1, 1, 1]
@@ -200,7 +201,7 @@ mod tests {
 
     fn outcome_of(work: impl Future<Output = Outcome> + Send + 'static, cancel: bool) -> Outcome {
         let (sender, outcome) = sync_channel(1);
-        let call = start(work, move |outcome| sender.send(outcome).expect("somebody waits"));
+        let call = start(work, move |outcome| sender.send(outcome).expect("the receiver is alive"));
         if cancel {
             call.cancel();
             call.cancel();
@@ -209,46 +210,50 @@ mod tests {
     }
 
     #[test]
-    fn the_end_is_called_whatever_happens() {
+    fn callback_runs_after_success_cancellation_and_panic() {
         assert!(matches!(outcome_of(async { Ok(Reply::Done) }, false), Ok(Reply::Done)));
         let cancelled = outcome_of(std::future::pending(), true).err().expect("cancelled");
         assert_eq!(cancelled.class, Class::Cancelled);
-        let panicked = outcome_of(async { panic!("planted") }, false).err().expect("panicked");
+        let panicked = outcome_of(async { panic!("injected") }, false).err().expect("panicked");
         assert_eq!(panicked.class, Class::Internal);
-        assert!(panicked.message.contains("planted"), "{}", panicked.message);
+        assert!(panicked.message.contains("injected"), "{}", panicked.message);
     }
 
     #[test]
-    fn what_has_not_ended_at_once_goes_on() {
+    fn pending_call_continues_after_first_poll() {
         assert!(matches!(
-            at_once(&mut async { Ok(Reply::Done) }.boxed()),
+            poll_once(&mut async { Ok(Reply::Done) }.boxed()),
             Some(Ok(Reply::Done))
         ));
-        let panicked = at_once(&mut async { panic!("planted") }.boxed());
+        let panicked = poll_once(&mut async { panic!("injected") }.boxed());
         assert!(matches!(panicked, Some(Err(failure)) if failure.class == Class::Internal));
         let mut later = async {
             tokio::time::sleep(Duration::from_millis(1)).await;
             Ok(Reply::Count(7))
         }
         .boxed();
-        assert!(at_once(&mut later).is_none());
+        assert!(poll_once(&mut later).is_none());
         assert!(matches!(outcome_of(later, false), Ok(Reply::Count(7))));
     }
 
     #[test]
-    fn a_wait_on_the_librarys_thread_fails() {
-        let (sender, told) = sync_channel(1);
+    fn waiting_on_library_thread_fails() {
+        let (sender, receiver) = sync_channel(1);
         start(async { Ok(Reply::Done) }, move |_| {
             let (_, attended) = start_attended(async { Ok(Reply::Done) });
-            sender.send(attended.wait()).expect("somebody waits");
+            sender.send(attended.wait()).expect("the receiver is alive");
         });
-        let failure = told.recv().expect("called once").err().expect("it cannot wait for itself");
+        let failure = receiver
+            .recv()
+            .expect("called once")
+            .err()
+            .expect("it cannot wait for itself");
         assert_eq!(failure.class, Class::Internal);
     }
 
     #[test]
-    fn a_panic_at_the_end_leaves_the_library_alive() {
-        start(async { Ok(Reply::Done) }, |_| panic!("planted"));
+    fn panic_in_callback_is_contained() {
+        start(async { Ok(Reply::Done) }, |_| panic!("injected"));
         assert!(matches!(wait(async { Ok(Reply::Done) }), Ok(Reply::Done)));
     }
 }

@@ -1,4 +1,4 @@
-//! Failures in the form in which they cross into other languages.
+//! Errors, in the form that other languages receive.
 
 use std::any::Any;
 use std::fmt;
@@ -6,37 +6,37 @@ use std::fmt;
 use bytes::Bytes;
 use client::{Error, Hint, PdError};
 
-/// Kind of a failure. Numbers and names are the same in every language and never change.
+/// The kind of a failure. Numbers and names are the same in every language, and never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Class {
-    /// The cluster could not serve the call now.
+    /// The cluster is temporarily unable to serve the call.
     Retryable = 1,
-    /// The time of the call is over, and it has not been done.
+    /// The deadline expired before the call took effect.
     Deadline = 2,
     /// Another transaction wrote a key of this one.
     Conflict = 3,
-    /// Another transaction holds a lock that was not waited for.
+    /// Another transaction holds a lock, and the call did not wait for it.
     Locked = 4,
-    /// Waiting for a lock would have closed a circle.
+    /// Waiting for a lock would have caused a deadlock.
     Deadlock = 5,
-    /// The transaction was rolled back by others.
+    /// Another client rolled the transaction back.
     Aborted = 6,
-    /// A key that was to be inserted is there.
+    /// An inserted key already exists.
     Exists = 7,
-    /// It is unknown whether a write was done.
+    /// It is unknown whether a write was applied.
     Undetermined = 8,
-    /// An entry that was named does not exist, such as a keyspace.
+    /// A named object, such as a keyspace, does not exist.
     NotFound = 9,
-    /// Addresses, options or the form of keys are wrong.
+    /// An address, option or key format is invalid.
     Configuration = 10,
-    /// The cluster refuses the request as it stands.
+    /// The cluster rejects the request in this form.
     Refused = 11,
     /// The caller cancelled the call.
     Cancelled = 12,
-    /// The transaction was used after its end.
+    /// The transaction was used after commit or rollback.
     Closed = 13,
-    /// A fault of the library.
+    /// A bug in the library.
     Internal = 14,
 }
 
@@ -48,14 +48,14 @@ pub struct Failure {
     pub message: String,
     /// What to do about it.
     pub hint: &'static str,
-    /// Whether all of it, for a transaction from its begin, may be tried again.
+    /// Whether the call can be retried. A transaction must be retried from its start.
     pub retryable: bool,
-    /// The key it is about, if it is about one.
+    /// The key that caused the failure, if any.
     pub key: Option<Bytes>,
 }
 
 impl Class {
-    /// All of them, in the order of their numbers.
+    /// All classes, in numeric order.
     pub const ALL: [Class; 14] = [
         Class::Retryable,
         Class::Deadline,
@@ -73,7 +73,7 @@ impl Class {
         Class::Internal,
     ];
 
-    /// One word, lower case.
+    /// Returns the lowercase name.
     pub fn name(self) -> &'static str {
         match self {
             Class::Retryable => "retryable",
@@ -95,7 +95,7 @@ impl Class {
 }
 
 impl Failure {
-    /// An option or an argument that cannot be used.
+    /// Reports an invalid option or argument.
     pub fn configuration(message: String) -> Failure {
         Failure {
             class: Class::Configuration,
@@ -179,7 +179,7 @@ impl From<Error> for Failure {
     }
 }
 
-/// Exhaustive, so that a new error does not compile until somebody decides what other languages see.
+/// The match is exhaustive, so that each new error forces a decision about its class.
 fn class(error: &Error) -> Class {
     match error {
         Error::DeadlineExceeded { .. } => Class::Deadline,

@@ -1,13 +1,14 @@
-//! What all bindings to other languages share, so that each is only idiom: handles, one form for calls, answers and failures.
+//! The core of all language bindings: handles, and one representation of calls, replies and failures.
 //!
-//! A binding makes a future by a method of a handle ([`Raw`], [`Txns`], [`Txn`], [`Snap`], [`Scan`]), gives it to [`start`] with what shall happen at its
-//! end, and turns the [`Reply`] or the [`Failure`] into values of its language. Options cross as text ([`options`]), so that a new one
-//! changes no signature. What a call does, its retries and its deadline are `client`'s.
-//! Invariants: what a call was started with is called exactly once, also if it is cancelled or panics; no panic leaves [`start`];
-//! a handle may be used from any thread and freed while its calls are under way.
+//! A binding gets a future from a handle ([`Raw`], [`Txns`], [`Txn`], [`Snap`], [`Scan`]), passes it to [`start`] with a
+//! callback, and converts the [`Reply`] or [`Failure`] to its language's values. Options are text ([`options`]), so a new option
+//! changes no signature. Semantics, retries and deadlines belong to `client`.
+//!
+//! A call's callback runs exactly once, even if the call is cancelled or panics. No panic escapes [`start`]. A handle may be used
+//! from any thread, and may be freed while its calls are in flight.
 
 mod call;
-mod carrier;
+mod executor;
 mod failure;
 pub mod options;
 pub mod packed;
@@ -17,12 +18,14 @@ mod scan;
 mod txn;
 
 pub use bytes::Bytes;
-pub use call::{Attended, Call, at_once, prepare, spawn, start, start_attended, start_together, wait, wait_for, wake_for_ends};
+pub use call::{
+    Attended, Call, poll_once, prepare, spawn, start, start_attended, start_together, wait, wait_for, wake_for_completions,
+};
 pub use client::ReadFrom;
 pub use failure::{Class, Failure};
 pub use raw::Raw;
 pub use reply::{Outcome, Reply, ttl_seconds};
-pub use scan::{Ask, Scan};
+pub use scan::{Scan, ScanRequest};
 pub use txn::{Snap, Txn, Txns};
 
 /// The half-open range from `start` to `end` (empty: no bound).

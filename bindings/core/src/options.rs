@@ -1,4 +1,4 @@
-//! Options as text, `name=value` parted by commas: a new option changes no signature, and every language tells the same faults.
+//! Parses options from comma-separated `name=value` text, so that all languages accept the same ones and report the same errors.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -8,8 +8,8 @@ use client::{Api, ClientOptions, Keyspace, LockWait, ReadFrom, ScanOptions, TlsO
 
 use crate::Failure;
 
-/// Options of a client: `deadline=500ms,keyspace=orders`. See the fields of [`ClientOptions`] for what they mean; `keyspace` and
-/// `keyspace-id` choose API V2; `ca`, `cert` and `key` are TLS, each the path of a PEM file (without a comma) or PEM text itself.
+/// Parses [`ClientOptions`], such as `deadline=500ms,keyspace=orders`. `keyspace` and `keyspace-id` select API V2. `ca`, `cert`
+/// and `key` enable TLS; each is PEM text, or the path of a PEM file without a comma.
 pub fn client(text: &str) -> Result<ClientOptions, Failure> {
     let mut options = ClientOptions::default();
     let [mut ca, mut cert, mut key] = [""; 3];
@@ -38,7 +38,7 @@ pub fn client(text: &str) -> Result<ClientOptions, Failure> {
     Ok(options)
 }
 
-/// Options of a transaction: `pessimistic,lock-wait=no`. See the fields of [`TxnOptions`].
+/// Parses [`TxnOptions`], such as `pessimistic,lock-wait=no`.
 pub fn txn(text: &str) -> Result<TxnOptions, Failure> {
     let mut options = TxnOptions::default();
     for (name, value) in pairs(text)? {
@@ -66,7 +66,7 @@ pub fn txn(text: &str) -> Result<TxnOptions, Failure> {
     Ok(options)
 }
 
-/// Which copies serve a snapshot: `leader`, `replica` or `stale`; see [`ReadFrom`].
+/// Parses a [`ReadFrom`]: `leader`, `replica` or `stale`.
 pub fn read_from(text: &str) -> Result<ReadFrom, Failure> {
     match text {
         "leader" => Ok(ReadFrom::Leader),
@@ -78,7 +78,7 @@ pub fn read_from(text: &str) -> Result<ReadFrom, Failure> {
     }
 }
 
-/// How a scan goes; a limit of 0 is none.
+/// Builds scan options. A limit of 0 means no limit.
 pub fn scan(limit: u64, reverse: bool, keys_only: bool) -> ScanOptions {
     let limit = match usize::try_from(limit) {
         Ok(0) | Err(_) => usize::MAX,
@@ -91,22 +91,23 @@ pub fn scan(limit: u64, reverse: bool, keys_only: bool) -> ScanOptions {
     }
 }
 
-/// Endpoints parted by commas.
+/// Parses comma-separated endpoints.
 pub fn endpoints(text: &str) -> Result<Vec<String>, Failure> {
     let endpoints: Vec<String> = text
         .split(',')
         .map(|endpoint| endpoint.trim().to_owned())
         .filter(|endpoint| !endpoint.is_empty())
         .collect();
-    match endpoints.is_empty() {
-        true => Err(Failure::configuration(
+    if endpoints.is_empty() {
+        Err(Failure::configuration(
             "no endpoint was given: expected placement driver addresses, such as 127.0.0.1:2379".into(),
-        )),
-        false => Ok(endpoints),
+        ))
+    } else {
+        Ok(endpoints)
     }
 }
 
-/// A name alone stands for `name=true`.
+/// A name without a value means `name=true`.
 fn pairs(text: &str) -> Result<Vec<(&str, &str)>, Failure> {
     let entries = text.split(',').map(str::trim).filter(|entry| !entry.is_empty());
     let pairs: Vec<(&str, &str)> = entries
@@ -121,10 +122,10 @@ fn pairs(text: &str) -> Result<Vec<(&str, &str)>, Failure> {
     }
 }
 
-fn parse<T: FromStr>(name: &str, value: &str, wanted: &str) -> Result<T, Failure> {
+fn parse<T: FromStr>(name: &str, value: &str, expected: &str) -> Result<T, Failure> {
     value
         .parse()
-        .map_err(|_| Failure::configuration(format!("{name}={value}: expected {wanted}")))
+        .map_err(|_| Failure::configuration(format!("{name}={value}: expected {expected}")))
 }
 
 fn flag(name: &str, value: &str) -> Result<bool, Failure> {
@@ -179,18 +180,18 @@ mod tests {
         );
         assert_eq!(client("deadline=1s").expect("good").tls, None);
         for (text, missing) in [("ca=c,cert=a", "must be set together"), ("cert=a,key=b", "require ca")] {
-            let told = client(text).expect_err(text).message;
-            assert!(told.contains(missing), "{told}");
+            let message = client(text).expect_err(text).message;
+            assert!(message.contains(missing), "{message}");
         }
     }
 
     #[test]
-    fn faults_name_the_option_and_what_was_wanted() {
-        let told = |text| client(text).expect_err(text).message;
-        assert!(told("speed=high").contains("unknown option `speed`"));
-        assert!(told("deadline=soon").contains("500ms"));
-        assert!(told("connections=0").contains("1 to 64"));
-        assert!(told("deadline=1s,deadline=2s").contains("twice"));
+    fn errors_name_the_option_and_the_expected_value() {
+        let message = |text| client(text).expect_err(text).message;
+        assert!(message("speed=high").contains("unknown option `speed`"));
+        assert!(message("deadline=soon").contains("500ms"));
+        assert!(message("connections=0").contains("1 to 64"));
+        assert!(message("deadline=1s,deadline=2s").contains("twice"));
         assert!(read_from("afar").expect_err("bad").message.contains("replica"));
         assert!(txn("pessimistic=maybe").expect_err("bad").message.contains("true or false"));
         assert!(endpoints(" , ").is_err());

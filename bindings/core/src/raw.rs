@@ -5,36 +5,36 @@ use std::time::Duration;
 use bytes::Bytes;
 use client::{KeyRange, Pair, RawClient};
 
-use crate::{Ask, Outcome, Reply, Scan, options};
+use crate::{Outcome, Reply, Scan, ScanRequest, options};
 
-/// Keys without transactions. Cheap to clone.
+/// A raw (non-transactional) client. Cheap to clone.
 #[derive(Clone)]
 pub struct Raw(RawClient);
 
 impl Raw {
-    /// Connects; see [`options`] for the texts. Answers [`Reply::Raw`].
+    /// Connects with the text forms of [`options`]. Returns [`Reply::Raw`].
     pub async fn connect(endpoints: String, options: String) -> Outcome {
         let client = RawClient::connect(&options::endpoints(&endpoints)?, options::client(&options)?).await?;
         Ok(Reply::Raw(Raw(client)))
     }
 
-    /// The same client, whose calls may take so long.
+    /// Returns a clone with a different deadline per call.
     pub fn with_deadline(&self, deadline: Duration) -> Raw {
         Raw(self.0.with_deadline(deadline))
     }
 
-    /// The same client, whose gets and scans are spread over all copies.
+    /// Returns a clone that spreads gets and scans over all replicas.
     pub fn with_replica_reads(&self) -> Raw {
         Raw(self.0.with_replica_reads())
     }
 
-    /// Answers [`Reply::Value`].
+    /// Returns [`Reply::Value`].
     pub fn get(&self, key: Bytes) -> impl Future<Output = Outcome> + Send + use<> {
         let client = self.0.clone();
         async move { Ok(Reply::Value(client.get(key).await?)) }
     }
 
-    /// Lives for ever without a `ttl`. Answers [`Reply::Done`].
+    /// Without a `ttl`, the key never expires. Returns [`Reply::Done`].
     pub fn put(&self, key: Bytes, value: Bytes, ttl: Option<Duration>) -> impl Future<Output = Outcome> + Send + use<> {
         let client = self.0.clone();
         async move {
@@ -46,19 +46,19 @@ impl Raw {
         }
     }
 
-    /// Answers [`Reply::Done`].
+    /// Returns [`Reply::Done`].
     pub fn delete(&self, key: Bytes) -> impl Future<Output = Outcome> + Send + use<> {
         let client = self.0.clone();
         async move { Ok(client.delete(key).await.map(|()| Reply::Done)?) }
     }
 
-    /// Answers [`Reply::Pairs`].
+    /// Returns [`Reply::Pairs`].
     pub fn batch_get(&self, keys: Vec<Bytes>) -> impl Future<Output = Outcome> + Send + use<> {
         let client = self.0.clone();
         async move { Ok(Reply::Pairs(client.batch_get(keys).await?)) }
     }
 
-    /// Answers [`Reply::Done`].
+    /// Returns [`Reply::Done`].
     pub fn batch_put(&self, pairs: Vec<Pair>, ttl: Option<Duration>) -> impl Future<Output = Outcome> + Send + use<> {
         let client = self.0.clone();
         async move {
@@ -70,19 +70,19 @@ impl Raw {
         }
     }
 
-    /// Answers [`Reply::Done`].
+    /// Returns [`Reply::Done`].
     pub fn batch_delete(&self, keys: Vec<Bytes>) -> impl Future<Output = Outcome> + Send + use<> {
         let client = self.0.clone();
         async move { Ok(client.batch_delete(keys).await.map(|()| Reply::Done)?) }
     }
 
-    /// Answers [`Reply::Done`].
+    /// Returns [`Reply::Done`].
     pub fn delete_range(&self, range: KeyRange) -> impl Future<Output = Outcome> + Send + use<> {
         let client = self.0.clone();
         async move { Ok(client.delete_range(range).await.map(|()| Reply::Done)?) }
     }
 
-    /// Answers [`Reply::Swap`].
+    /// Returns [`Reply::Swap`].
     pub fn compare_and_swap(
         &self,
         key: Bytes,
@@ -93,25 +93,25 @@ impl Raw {
         async move { Ok(Reply::Swap(client.compare_and_swap(key, expected, new).await?)) }
     }
 
-    /// Answers [`Reply::Ttl`].
+    /// Returns [`Reply::Ttl`].
     pub fn ttl(&self, key: Bytes) -> impl Future<Output = Outcome> + Send + use<> {
         let client = self.0.clone();
         async move { Ok(Reply::Ttl(client.ttl(key).await?)) }
     }
 
-    /// Answers [`Reply::Checksum`].
+    /// Returns [`Reply::Checksum`].
     pub fn checksum(&self, range: KeyRange) -> impl Future<Output = Outcome> + Send + use<> {
         let client = self.0.clone();
         async move { Ok(Reply::Checksum(client.checksum(range).await?)) }
     }
 
-    /// What the client has done since it was connected, as the text that Prometheus reads.
+    /// Returns the client's metrics in the Prometheus text format.
     pub fn metrics(&self) -> String {
         self.0.metrics().to_string()
     }
 
-    /// Begins when its first page is asked for.
-    pub fn scan(&self, ask: Ask) -> Scan {
-        Scan::ready(self.0.scan(ask.range, ask.options))
+    /// Creates a scan, which starts when its first page is read.
+    pub fn scan(&self, request: ScanRequest) -> Scan {
+        Scan::ready(self.0.scan(request.range, request.options))
     }
 }

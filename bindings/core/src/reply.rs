@@ -1,37 +1,35 @@
-//! What calls answer.
+//! The results of calls.
 
 use bytes::Bytes;
 use client::{Checksum, Pair, Swap, Ttl};
 
 use crate::{Failure, Raw, Txn, Txns};
 
-/// How a call ended.
 pub type Outcome = Result<Reply, Failure>;
 
-/// Answer of a call; which one is told at each method.
+/// A successful result. Each method documents which variant it returns.
 pub enum Reply {
-    /// Done, with nothing to tell.
+    /// Success without a value.
     Done,
-    /// A value, if the key is there.
+    /// The value, if the key exists.
     Value(Option<Bytes>),
-    /// Pairs by key.
+    /// Pairs in key order.
     Pairs(Vec<Pair>),
-    /// The next pairs of a scan; none are left if it is empty.
+    /// The next pairs of a scan. An empty page ends the scan.
     Page(Vec<Pair>),
     Swap(Swap),
-    /// How long a key will live, if it is there.
+    /// The remaining TTL, if the key exists.
     Ttl(Option<Ttl>),
     Checksum(Checksum),
     /// A timestamp; `None` for the commit of a transaction that wrote nothing.
     Ts(Option<u64>),
-    /// A number of things.
     Count(u64),
     Raw(Raw),
     Txns(Txns),
     Txn(Txn),
 }
 
-/// Seconds that a key will live; `None` for ever.
+/// Returns the remaining seconds, or `None` if the key never expires.
 pub fn ttl_seconds(ttl: Ttl) -> Option<u64> {
     match ttl {
         Ttl::Forever => None,

@@ -12,47 +12,47 @@ use crate::{Failure, Outcome, Reply, options};
 
 type Pairs = BoxStream<'static, Result<Pair, Error>>;
 
-/// Bytes of a page, about.
+/// The approximate size of a page.
 const PAGE_BYTES: usize = 1 << 20;
 
-/// What a scan shall give.
+/// The range and options of a scan.
 #[derive(Clone, Debug)]
-pub struct Ask {
+pub struct ScanRequest {
     pub range: KeyRange,
     pub options: ScanOptions,
 }
 
-impl Ask {
+impl ScanRequest {
     /// The half-open range from `start` to `end` (empty: no bound), at most `limit` pairs (0: all).
-    pub fn new(start: crate::Bytes, end: crate::Bytes, limit: u64, reverse: bool, keys_only: bool) -> Ask {
-        Ask {
+    pub fn new(start: crate::Bytes, end: crate::Bytes, limit: u64, reverse: bool, keys_only: bool) -> ScanRequest {
+        ScanRequest {
             range: KeyRange { start, end },
             options: options::scan(limit, reverse, keys_only),
         }
     }
 }
 
-/// A scan under way. One page is given at a time; further callers wait for theirs.
+/// A scan in progress. Concurrent calls read their pages one after another.
 #[derive(Clone)]
 pub struct Scan {
     state: Arc<Mutex<State>>,
-    /// What it reads from, if that may be let go before it. A call for a page keeps it, as any call does.
+    /// The transaction that it reads from, which may be freed first. A call for a page keeps it alive, like any other call.
     owner: Option<Weak<dyn Send + Sync>>,
 }
 
 struct State {
     source: Source,
-    /// Read, but not given: pairs of a page whose call was cancelled.
+    /// Pairs that were read but not returned, for example because the call was cancelled.
     kept: Vec<Pair>,
-    /// What came after them; told once they are given. The scan goes on there.
+    /// A failure that followed `kept`, and is reported after it. The scan then resumes at that position.
     failed: Option<Failure>,
 }
 
 type Open = Box<dyn Fn() -> BoxFuture<'static, Result<Pairs, Failure>> + Send + Sync>;
 
 enum Source {
-    /// Opens the stream when the first page is asked for: a transaction may be busy now. Each call begins anew: one that was cancelled must not
-    /// stand in line for the transaction any more.
+    /// Opens the stream at the first read, because the transaction may be busy when the scan is created. Each call opens it
+    /// again, so that a cancelled call does not stay queued for the transaction's lock.
     Unopened(Open),
     Open(Pairs),
     Ended,
@@ -81,8 +81,8 @@ impl Scan {
         Scan { state, owner: None }
     }
 
-    /// Up to `pairs_max` pairs (0: as many as fit a page of about 1 MiB). Answers [`Reply::Page`], an empty one at the end. After a
-    /// failure the next call goes on where it was; cancelled, nothing is lost.
+    /// Returns a [`Reply::Page`] of up to `pairs_max` pairs, or about 1 MiB if that is 0. The page is empty at the end. After a
+    /// failure or cancellation, the next call resumes at the same position.
     pub fn next(&self, pairs_max: usize) -> impl Future<Output = Outcome> + Send + use<> {
         let (state, owner) = (self.state.clone(), self.owner.as_ref().and_then(Weak::upgrade));
         async move {
@@ -113,7 +113,7 @@ impl State {
         }
     }
 
-    /// Waits for a first pair and takes those that are there as well.
+    /// Waits for one pair, and adds those that are available without waiting.
     async fn fill(&mut self, pairs_max: usize) {
         let Source::Open(pairs) = &mut self.source else { return };
         let mut bytes = 0;
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn pairs_before_a_failure_are_given_first_and_those_behind_it_later() {
+    fn failure_is_reported_in_order_and_scan_resumes() {
         let failed = || Err(Error::Refused { message: "no".into() });
         let scan = Scan::ready(stream::iter([pair("a"), failed(), failed(), pair("b")]).boxed());
         assert_eq!(page(&scan, 0).expect("read"), ["a"]);

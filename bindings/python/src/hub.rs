@@ -1,4 +1,4 @@
-//! Brings ends of calls to an event loop.
+//! Delivers completed calls to an event loop.
 
 use std::io::{ErrorKind, Read, Write};
 use std::os::fd::AsRawFd;
@@ -13,49 +13,50 @@ use pyo3::prelude::*;
 
 use crate::values;
 
-/// Ends of calls of one event loop, which watches `fileno` and calls `drain`, and `hand_over` behind all that this sets off.
+/// The completions for one event loop. The loop watches `fileno` and calls `drain`. After the callbacks that this triggers, it
+/// calls `hand_over`.
 #[pyclass(frozen, module = "ferrite_client._native")]
 pub struct Hub {
-    ends: Arc<Ends>,
+    completions: Arc<Completions>,
     reader: UnixStream,
-    /// Calls that were begun at the ends of others, from `drain` to `hand_over`; in between nothing gathers.
-    gathered: Mutex<Option<Vec<BoxFuture<'static, ()>>>>,
+    /// Calls that were started between `drain` and `hand_over`. It is `None` at other times, when calls start immediately.
+    batch: Mutex<Option<Vec<BoxFuture<'static, ()>>>>,
 }
 
-/// Ends that wait, bounded by the calls in flight.
-struct Ends {
+/// Queued completions. The calls in flight bound their number.
+struct Completions {
     waiting: Mutex<Vec<(Py<PyAny>, Outcome)>>,
-    /// Calls that were started and have not ended.
-    under_way: AtomicUsize,
+    /// Calls that were started and have not completed.
+    in_flight: AtomicUsize,
     writer: UnixStream,
 }
 
-impl Ends {
-    /// Without the interpreter's lock, on a thread of the library.
-    fn add(self: Arc<Ends>, future: Py<PyAny>, outcome: Outcome) {
-        let under_way = self.under_way.fetch_sub(1, Ordering::Relaxed) - 1;
-        let mut waiting = self.waiting.lock().expect("nobody panics inside");
+impl Completions {
+    /// Queues a completion. This runs on a library thread, without the GIL.
+    fn add(self: Arc<Completions>, future: Py<PyAny>, outcome: Outcome) {
+        let in_flight = self.in_flight.fetch_sub(1, Ordering::Relaxed) - 1;
+        let mut waiting = self.waiting.lock().expect("the lock is not poisoned");
         waiting.push((future, outcome));
         let is_first = waiting.len() == 1;
         drop(waiting);
         if is_first {
-            // It does not block; if the socket is full or closed there is a wake-up under way or nobody to wake.
-            binding::wake_for_ends(under_way, move || drop((&self.writer).write(&[1])));
+            // The socket is non-blocking. If it is full, a wake-up is already pending; if it is closed, the loop is gone.
+            binding::wake_for_completions(in_flight, move || drop((&self.writer).write(&[1])));
         }
     }
 }
 
 impl Hub {
-    /// Begins a call, now or with others; its end goes to `future`.
+    /// Starts a call, either now or in the next batch. `future` receives its outcome.
     pub fn start(&self, work: BoxFuture<'static, Outcome>, future: Py<PyAny>) -> Call {
-        let ends = self.ends.clone();
-        ends.under_way.fetch_add(1, Ordering::Relaxed);
-        let done = move |outcome| ends.add(future, outcome);
-        match &mut *self.gathered.lock().expect("nobody panics inside") {
+        let completions = self.completions.clone();
+        completions.in_flight.fetch_add(1, Ordering::Relaxed);
+        let done = move |outcome| completions.add(future, outcome);
+        match &mut *self.batch.lock().expect("the lock is not poisoned") {
             None => binding::start(work, done),
-            Some(gathered) => {
+            Some(batch) => {
                 let (call, run) = binding::prepare(work, done);
-                gathered.push(run.boxed());
+                batch.push(run.boxed());
                 call
             }
         }
@@ -71,43 +72,43 @@ impl Hub {
         writer.set_nonblocking(true)?;
         let waiting = Mutex::default();
         Ok(Hub {
-            ends: Arc::new(Ends {
+            completions: Arc::new(Completions {
                 waiting,
-                under_way: AtomicUsize::new(0),
+                in_flight: AtomicUsize::new(0),
                 writer,
             }),
             reader,
-            gathered: Mutex::default(),
+            batch: Mutex::default(),
         })
     }
 
-    /// What the event loop shall watch.
+    /// Returns the descriptor that the event loop must watch.
     fn fileno(&self) -> i32 {
         self.reader.as_raw_fd()
     }
 
-    /// Starts the calls that were begun since `drain`, together.
+    /// Starts the calls that were batched since `drain`.
     fn hand_over(&self) {
-        let gathered = self.gathered.lock().expect("nobody panics inside").take();
-        if let Some(gathered) = gathered.filter(|gathered| !gathered.is_empty()) {
-            binding::start_together(gathered);
+        let batch = self.batch.lock().expect("the lock is not poisoned").take();
+        if let Some(batch) = batch.filter(|batch| !batch.is_empty()) {
+            binding::start_together(batch);
         }
     }
 
-    /// Hands the ends that have come to their futures.
+    /// Sets the result of each completed call's future.
     fn drain(&self, py: Python<'_>) -> PyResult<()> {
-        self.gathered.lock().expect("nobody panics inside").get_or_insert_default();
+        self.batch.lock().expect("the lock is not poisoned").get_or_insert_default();
         let mut bytes = [0; 64];
         while let Err(error) = (&self.reader).read(&mut bytes) {
             if error.kind() != ErrorKind::Interrupted {
                 break;
             }
         }
-        let ends = std::mem::take(&mut *self.ends.waiting.lock().expect("nobody panics inside"));
-        for (future, outcome) in ends {
+        let completions = std::mem::take(&mut *self.completions.waiting.lock().expect("the lock is not poisoned"));
+        for (future, outcome) in completions {
             let future = future.bind(py);
             if future.call_method0("done")?.is_truthy()? {
-                // Cancelled: nobody wants to know.
+                // The future was cancelled.
                 continue;
             }
             match values::from_outcome(py, outcome) {

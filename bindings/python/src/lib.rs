@@ -1,8 +1,8 @@
-//! The extension under the package `ferrite_client`: calls of the client as lazy operations, and their ends brought to event loops.
+//! The native part of `ferrite_client`.
 //!
-//! A method makes an `operation::Operation`, which does nothing until Python awaits it or waits for it. The package's Python part gives it its idiom
-//! and types. Ends come to an event loop through a socket that it watches (`hub::Hub`), so that no thread of the library ever
-//! needs the interpreter's lock.
+//! Each method returns an `operation::Operation`, which does nothing until Python awaits it or blocks on it. The package's Python
+//! part adds the idiomatic API and its types. Completions reach an event loop through a socket that it watches (`hub::Hub`), so
+//! no library thread ever needs the GIL.
 
 mod hub;
 mod objects;

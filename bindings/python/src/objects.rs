@@ -1,8 +1,8 @@
-//! The handles of the client as classes. Each method makes an operation; what it does is said in the Python part.
+//! The client's handles as Python classes. Each method creates an operation, and is documented in the Python part.
 
 use std::time::Duration;
 
-use binding::{Ask, Bytes};
+use binding::{Bytes, ScanRequest};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
@@ -19,7 +19,7 @@ pub fn connect_txns(endpoints: String, options: String) -> Operation {
     Operation::new(binding::Txns::connect(endpoints, options))
 }
 
-/// Keys without transactions.
+/// A raw (non-transactional) client.
 #[pyclass(frozen, module = "ferrite_client._native")]
 pub struct Raw(pub binding::Raw);
 
@@ -84,7 +84,7 @@ impl Raw {
     }
 
     fn scan(&self, start: Blob, end: Blob, limit: u64, reverse: bool, keys_only: bool) -> Scan {
-        Scan(self.0.scan(Ask::new(start.0, end.0, limit, reverse, keys_only)))
+        Scan(self.0.scan(ScanRequest::new(start.0, end.0, limit, reverse, keys_only)))
     }
 }
 
@@ -187,11 +187,11 @@ impl Txn {
     }
 
     fn scan(&self, start: Blob, end: Blob, limit: u64, reverse: bool, keys_only: bool) -> Scan {
-        Scan(self.0.scan(Ask::new(start.0, end.0, limit, reverse, keys_only)))
+        Scan(self.0.scan(ScanRequest::new(start.0, end.0, limit, reverse, keys_only)))
     }
 }
 
-/// Reads as of one time.
+/// A read-only snapshot.
 #[pyclass(frozen, module = "ferrite_client._native")]
 pub struct Snapshot(pub binding::Snap);
 
@@ -206,11 +206,11 @@ impl Snapshot {
     }
 
     fn scan(&self, start: Blob, end: Blob, limit: u64, reverse: bool, keys_only: bool) -> Scan {
-        Scan(self.0.scan(Ask::new(start.0, end.0, limit, reverse, keys_only)))
+        Scan(self.0.scan(ScanRequest::new(start.0, end.0, limit, reverse, keys_only)))
     }
 }
 
-/// A scan under way.
+/// A scan in progress.
 #[pyclass(frozen, module = "ferrite_client._native")]
 pub struct Scan(pub binding::Scan);
 

@@ -1,4 +1,4 @@
-//! Calls that Python may await or wait for.
+//! Calls that Python can await or block on.
 
 use std::ffi::CStr;
 use std::sync::Mutex;
@@ -13,20 +13,20 @@ use pyo3::prelude::*;
 use crate::hub::Hub;
 use crate::values;
 
-/// How often a blocking call looks whether Ctrl-C was pressed.
+/// How often a blocking call checks for Ctrl-C.
 const SIGNALS_EVERY: Duration = Duration::from_millis(100);
 
 const FORGOTTEN: &CStr = c"the call was dropped before it started and was not executed";
 
-/// A call that has not begun.
+/// A call that has not started.
 #[pyclass(frozen, module = "ferrite_client._native")]
 pub struct Operation {
     work: Mutex<Option<BoxFuture<'static, Outcome>>>,
-    /// Whether it has mostly nothing to wait for.
+    /// Whether it usually completes without waiting.
     is_quick: bool,
 }
 
-/// A call under way.
+/// A call in flight.
 #[pyclass(frozen, module = "ferrite_client._native")]
 pub struct Started(Call);
 
@@ -38,7 +38,7 @@ impl Operation {
         }
     }
 
-    /// One that has mostly nothing to wait for.
+    /// Creates an operation that usually completes without waiting.
     pub fn quick(work: impl Future<Output = Outcome> + Send + 'static) -> Operation {
         let mut operation = Operation::new(work);
         operation.is_quick = true;
@@ -46,13 +46,13 @@ impl Operation {
     }
 
     fn take(&self) -> PyResult<BoxFuture<'static, Outcome>> {
-        let work = self.work.lock().expect("nobody panics inside").take();
+        let work = self.work.lock().expect("the lock is not poisoned").take();
         work.ok_or_else(|| PyRuntimeError::new_err("a call can be awaited or waited for only once"))
     }
 }
 
 impl Drop for Operation {
-    /// A write that was forgotten would be lost without a word.
+    /// Warns about a call that was never awaited, because its write would be lost unnoticed.
     fn drop(&mut self) {
         if self.work.get_mut().is_ok_and(|work| work.is_some()) {
             Python::try_attach(warn_of_forgotten);
@@ -61,7 +61,7 @@ impl Drop for Operation {
 }
 
 fn warn_of_forgotten(py: Python<'_>) {
-    // It may be dropped because of an error on its way.
+    // An exception may be propagating, and must be preserved.
     let pending = PyErr::take(py);
     let warned = PyErr::warn(py, &py.get_type::<PyRuntimeWarning>(), FORGOTTEN, 1);
     if let Err(error) = warned {
@@ -74,11 +74,11 @@ fn warn_of_forgotten(py: Python<'_>) {
 
 #[pymethods]
 impl Operation {
-    /// What the call gives, if it ends at once; else Ellipsis.
+    /// Returns the result if the call completes immediately, or else `Ellipsis`.
     fn now(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         if self.is_quick {
-            let mut work = self.work.lock().expect("nobody panics inside");
-            if let Some(outcome) = work.as_mut().and_then(binding::at_once) {
+            let mut work = self.work.lock().expect("the lock is not poisoned");
+            if let Some(outcome) = work.as_mut().and_then(binding::poll_once) {
                 *work = None;
                 return values::from_outcome(py, outcome);
             }
@@ -86,12 +86,12 @@ impl Operation {
         Ok(py.Ellipsis())
     }
 
-    /// Begins; the end goes to `future` through the event loop's `hub`.
+    /// Starts the call. `future` receives the result through the event loop's `hub`.
     fn start(&self, hub: &Hub, future: Py<PyAny>) -> PyResult<Started> {
         Ok(Started(hub.start(self.take()?, future)))
     }
 
-    /// Runs it to its end on this thread, without the interpreter's lock.
+    /// Runs the call to completion on this thread, with the GIL released.
     fn wait(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         let mut work = self.take()?;
         loop {
@@ -105,7 +105,7 @@ impl Operation {
 
 #[pymethods]
 impl Started {
-    /// Ends it as cancelled, unless it has ended.
+    /// Cancels the call, unless it has completed.
     fn cancel(&self) {
         self.0.cancel();
     }

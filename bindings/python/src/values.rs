@@ -1,4 +1,4 @@
-//! Values of Rust as values of Python, and the other way round.
+//! Conversions between Rust and Python values.
 
 use binding::{Bytes, Failure, Outcome, Reply};
 use pyo3::prelude::*;
@@ -8,7 +8,7 @@ use pyo3::types::{PyBytes, PyList, PyTuple};
 
 use crate::objects::{Raw, Txn, Txns};
 
-/// From this size on the bytes of Python are shared; below it a copy costs less.
+/// Python's bytes are shared from this size on. Copying smaller ones is cheaper.
 const SHARED_BYTES: usize = 4096;
 
 /// `bytes` or `bytearray`.
@@ -19,14 +19,15 @@ impl<'py> FromPyObject<'_, 'py> for Blob {
 
     fn extract(object: Borrowed<'_, 'py, PyAny>) -> PyResult<Blob> {
         let backed: PyBackedBytes = object.extract()?;
-        Ok(Blob(match backed.len() < SHARED_BYTES {
-            true => Bytes::copy_from_slice(&backed),
-            false => Bytes::from_owner(backed),
+        Ok(Blob(if backed.len() < SHARED_BYTES {
+            Bytes::copy_from_slice(&backed)
+        } else {
+            Bytes::from_owner(backed)
         }))
     }
 }
 
-/// What Python's call gives or raises.
+/// Converts an outcome to a return value or an exception.
 pub fn from_outcome(py: Python<'_>, outcome: Outcome) -> PyResult<Py<PyAny>> {
     match outcome {
         Ok(reply) => from_reply(py, reply),
@@ -34,13 +35,13 @@ pub fn from_outcome(py: Python<'_>, outcome: Outcome) -> PyResult<Py<PyAny>> {
     }
 }
 
-/// What Python's call raises.
+/// Converts a failure to an exception.
 pub fn error(py: Python<'_>, failure: Failure) -> PyErr {
     static MAKE: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
     let make = MAKE.get_or_try_init(py, || py.import("ferrite_client.errors")?.getattr("_make").map(Bound::unbind));
     let key = failure.key.map(|key| PyBytes::new(py, &key));
-    let told = (failure.class.name(), failure.message, failure.hint, failure.retryable, key);
-    make.and_then(|make| make.bind(py).call1(told))
+    let arguments = (failure.class.name(), failure.message, failure.hint, failure.retryable, key);
+    make.and_then(|make| make.bind(py).call1(arguments))
         .map_or_else(|error| error, PyErr::from_value)
 }
 

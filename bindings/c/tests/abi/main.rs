@@ -1,4 +1,4 @@
-//! The ABI as C sees it: the header is what the sources say, and a C program runs against a database.
+//! Checks that the header matches the sources, and runs a C program against a database.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -6,16 +6,16 @@ use std::sync::LazyLock;
 
 use conformance::playground::{self, Playground};
 
-/// The package's folder: told at run time, as checkouts may share a target directory.
-fn here() -> &'static Path {
-    static HERE: LazyLock<PathBuf> = LazyLock::new(|| std::env::current_dir().expect("a folder"));
-    &HERE
+/// Returns the package's directory. It is read at run time, because checkouts may share a target directory.
+fn package_dir() -> &'static Path {
+    static DIR: LazyLock<PathBuf> = LazyLock::new(|| std::env::current_dir().expect("a folder"));
+    &DIR
 }
 
-/// The folder of this build's binaries.
+/// Returns the directory of this build's binaries.
 fn built() -> PathBuf {
     let test = std::env::current_exe().expect("this binary");
-    test.ancestors().nth(2).expect("lies in <target>/<profile>/deps").to_owned()
+    test.ancestors().nth(2).expect("is in <target>/<profile>/deps").to_owned()
 }
 
 fn compile(dir: &Path, libraries: &[&str]) -> PathBuf {
@@ -23,8 +23,8 @@ fn compile(dir: &Path, libraries: &[&str]) -> PathBuf {
     let mut command = Command::new(std::env::var_os("CC").unwrap_or_else(|| "cc".into()));
     command.args(["-std=c11", "-Wall", "-Wextra", "-Werror", "-O1", "-I"]);
     command
-        .arg(here().join("include"))
-        .arg(here().join("tests/abi.c"))
+        .arg(package_dir().join("include"))
+        .arg(package_dir().join("tests/abi.c"))
         .arg("-o")
         .arg(&program);
     command.args(libraries).arg("-lpthread");
@@ -39,12 +39,12 @@ fn compile(dir: &Path, libraries: &[&str]) -> PathBuf {
 fn a_c_program_uses_the_whole_interface() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let ferrite = playground::ferrite().expect("is built");
-    // Where cargo puts what a test depends on.
+    // Cargo puts a test's dependencies here.
     let built = built().join("deps");
     let dynamic = built.join("libferrite_client.so").display().to_string();
-    let fixed = built.join("libferrite_client.a").display().to_string();
-    for libraries in [&[dynamic.as_str()][..], &[&fixed, "-lm", "-ldl"]] {
-        // Each its own: the program counts on an empty one.
+    let archive = built.join("libferrite_client.a").display().to_string();
+    for libraries in [&[dynamic.as_str()][..], &[&archive, "-lm", "-ldl"]] {
+        // The program expects an empty database.
         let database = Playground::start(&ferrite, &["--api-version", "v2"]).expect("starts");
         let mut command = Command::new(compile(dir.path(), libraries));
         command.arg(database.pd()).env("LD_LIBRARY_PATH", &built);
@@ -55,11 +55,14 @@ fn a_c_program_uses_the_whole_interface() {
 
 #[test]
 fn the_header_is_fresh() {
-    let config = cbindgen::Config::from_file(here().join("cbindgen.toml")).expect("the configuration can be read");
-    let bindings = cbindgen::Builder::new().with_config(config).with_crate(here()).generate();
+    let config = cbindgen::Config::from_file(package_dir().join("cbindgen.toml")).expect("the configuration can be read");
+    let bindings = cbindgen::Builder::new()
+        .with_config(config)
+        .with_crate(package_dir())
+        .generate();
     let mut fresh = Vec::new();
     bindings.expect("the sources can be read").write(&mut fresh);
-    let path = here().join("include/ferrite_client.h");
+    let path = package_dir().join("include/ferrite_client.h");
     if std::env::var_os("BLESS").is_some() {
         std::fs::write(&path, &fresh).expect("the header can be written");
     }

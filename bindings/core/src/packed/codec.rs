@@ -1,15 +1,18 @@
-//! Bytes of arguments and of frames. All numbers are little-endian.
+//! The encoding of arguments and result frames. All numbers are little-endian.
 //!
-//! Arguments: bytes and texts are `length: u32` and the bytes; optional ones begin with a byte 0 or 1; lists with `count: u32`.
-//! A frame: `length: u32` of what follows, `id: u64`, `status: u8`. Status 0: `kind: u8` and what [`Writer::reply`] says. Else the class of the failure:
-//! `message: text, hint: text, retryable: u8, key: optional bytes`.
+//! In arguments, bytes and text are a `length: u32` and the bytes. An optional value starts with a byte 0 or 1, and a list with
+//! `count: u32`.
+//!
+//! A frame starts with the `length: u32` of the rest, `id: u64` and `status: u8`. Status 0 is followed by `kind: u8` and the
+//! fields that [`Writer::reply`] lists. Any other status is a failure class, and is followed by `message: text, hint: text,
+//! retryable: u8, key: optional bytes`.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use client::{KeyRange, Pair};
 
-use crate::{Ask, Failure, Reply};
+use crate::{Failure, Reply, ScanRequest};
 
 /// Reads arguments.
 pub(crate) struct Reader<'a>(&'a [u8]);
@@ -19,14 +22,14 @@ impl<'a> Reader<'a> {
         Reader(bytes)
     }
 
-    fn some(&mut self, count: usize) -> Result<&'a [u8], Failure> {
-        let (some, rest) = self.0.split_at_checked(count).ok_or_else(faulty)?;
+    fn take(&mut self, count: usize) -> Result<&'a [u8], Failure> {
+        let (take, rest) = self.0.split_at_checked(count).ok_or_else(malformed)?;
         self.0 = rest;
-        Ok(some)
+        Ok(take)
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], Failure> {
-        Ok(self.some(N)?.try_into().expect("as many as were asked for"))
+        Ok(self.take(N)?.try_into().expect("as many as were asked for"))
     }
 
     pub fn u8(&mut self) -> Result<u8, Failure> {
@@ -43,7 +46,7 @@ impl<'a> Reader<'a> {
 
     fn slice(&mut self) -> Result<&'a [u8], Failure> {
         let length = self.u32()? as usize;
-        self.some(length)
+        self.take(length)
     }
 
     pub fn bytes(&mut self) -> Result<Bytes, Failure> {
@@ -58,7 +61,7 @@ impl<'a> Reader<'a> {
     }
 
     pub fn text(&mut self) -> Result<String, Failure> {
-        let text = std::str::from_utf8(self.slice()?).map_err(|_| faulty())?;
+        let text = std::str::from_utf8(self.slice()?).map_err(|_| malformed())?;
         Ok(text.to_owned())
     }
 
@@ -74,38 +77,38 @@ impl<'a> Reader<'a> {
         Ok(crate::range(self.bytes()?, self.bytes()?))
     }
 
-    pub fn ask(&mut self) -> Result<Ask, Failure> {
+    pub fn request(&mut self) -> Result<ScanRequest, Failure> {
         let (start, end, limit) = (self.bytes()?, self.bytes()?, self.u64()?);
-        Ok(Ask::new(start, end, limit, self.u8()? != 0, self.u8()? != 0))
+        Ok(ScanRequest::new(start, end, limit, self.u8()? != 0, self.u8()? != 0))
     }
 
     pub fn time(&mut self) -> Result<Duration, Failure> {
         self.u64().map(Duration::from_millis)
     }
 
-    /// Handle, number, id and arguments of an operation among others.
+    /// Reads the handle, operation number, call ID and arguments of one operation in a batch.
     pub fn operation(&mut self) -> Result<(u64, u8, u64, &'a [u8]), Failure> {
         Ok((self.u64()?, self.u8()?, self.u64()?, self.slice()?))
     }
 
-    /// `None` for 0.
+    /// Reads a duration, where 0 means `None`.
     pub fn optional_time(&mut self) -> Result<Option<Duration>, Failure> {
         Ok(Some(self.time()?).filter(|time| !time.is_zero()))
     }
 
-    /// Fails if something is left.
+    /// Fails if bytes remain.
     pub fn end(&self) -> Result<(), Failure> {
-        if self.0.is_empty() { Ok(()) } else { Err(faulty()) }
+        if self.0.is_empty() { Ok(()) } else { Err(malformed()) }
     }
 }
 
-fn faulty() -> Failure {
+fn malformed() -> Failure {
     Failure::configuration(
         "invalid arguments for the operation: check that the library and the binding have the same version".into(),
     )
 }
 
-/// Id and length of the first of these frames.
+/// Returns the call ID and the length of the first frame.
 pub(crate) fn first(frames: &[u8]) -> (u64, usize) {
     let mut read = Reader::new(frames);
     let length = read.u32().expect("a frame has a length");
@@ -115,7 +118,7 @@ pub(crate) fn first(frames: &[u8]) -> (u64, usize) {
 /// Writes one frame.
 pub(crate) struct Writer<'a> {
     frames: &'a mut Vec<u8>,
-    /// Where its length goes.
+    /// The offset of the frame's length.
     at: usize,
 }
 
@@ -160,15 +163,21 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Kind 7: `handle: u64, start_ts: u64` (0 unless a transaction).
+    /// Writes a reply of kind 7: `handle: u64`.
     pub fn handle(&mut self, handle: u64) {
         self.u8(0);
         self.u8(7);
         self.u64(handle);
     }
 
-    /// Kinds: 0 done, 1 `value: optional`, 2 `pairs`, 3 `done: u8, previous: optional`, 4 `kind: u8 (0 missing, 1 for ever, 2 seconds), seconds: u64`,
-    /// 5 `crc: u64, pairs: u64, bytes: u64`, 6 `there: u8, number: u64`.
+    /// Writes a reply. The kinds are:
+    /// - 0: no result
+    /// - 1: `value: optional`
+    /// - 2: `pairs`
+    /// - 3: `swapped: u8, previous: optional`
+    /// - 4: `kind: u8` (0 missing, 1 no expiry, 2 expiring), `seconds: u64`
+    /// - 5: `crc: u64, pairs: u64, bytes: u64`
+    /// - 6: `is_present: u8, number: u64`
     pub fn reply(&mut self, reply: Reply) {
         self.u8(0);
         match reply {

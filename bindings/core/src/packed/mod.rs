@@ -1,10 +1,10 @@
-//! Calls as bytes, for languages whose own interface to native code is slow or narrow: one function starts every call, and the ends of many calls
-//! are fetched at once.
+//! Calls encoded as bytes, for languages whose native interface is slow or limited. One function starts every call, and many
+//! completions are fetched at once.
 //!
-//! [`Hub::submit`] takes the number of an operation ([`op`]) and its arguments in the form of `codec`; ends collect in the hub as frames until [`Hub::take`]
-//! or [`Hub::wait`] fetches them. Handles are numbers, so that one that was freed is told rather than followed.
-//! Invariants: each submitted call gives exactly one frame; frames that wait are bounded by the calls in flight; bytes that are not what an operation
-//! wants are a failure of the call.
+//! [`Hub::submit`] takes an operation number ([`op`]) and arguments in the encoding of `codec`. Completions queue as frames until
+//! [`Hub::take`] or [`Hub::wait`] fetches them. Handles are numbers, so using a freed one is an error instead of a crash.
+//!
+//! Each submitted call produces exactly one frame, so the calls in flight bound the queue. Malformed arguments fail the call.
 
 mod codec;
 pub mod op;
@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 use crate::{Call, Failure, Outcome, Raw, Reply, Scan, Snap, Txn, Txns, options};
 use codec::{Reader, Writer};
 
-/// What a number stands for.
+/// The object behind a handle number.
 #[derive(Clone)]
 enum Handle {
     Raw(Raw),
@@ -30,25 +30,25 @@ enum Handle {
     Scan(Scan),
 }
 
-/// Handles, calls under way and ends that wait, of one program.
+/// One program's handles, calls in flight and queued completions.
 pub struct Hub {
     handles: RwLock<HashMap<u64, Handle>>,
     calls: Mutex<HashMap<u64, Call>>,
     last: AtomicU64,
-    /// Calls that were submitted and have not ended.
-    under_way: AtomicUsize,
+    /// Calls that were submitted and have not completed.
+    in_flight: AtomicUsize,
     done: Mutex<Vec<u8>>,
-    /// A call began when none was under way, or the first end after a fetch has come.
-    news: Condvar,
-    /// The first end after a fetch has come.
+    /// Signaled when a call starts on an idle hub, or the first completion is queued.
+    changed: Condvar,
+    /// Notified when the first completion is queued.
     arrived: Notify,
-    /// Called when it has, unless a thread waits in [`Hub::wait`].
+    /// Called when the first completion is queued. `None` if a thread waits in [`Hub::wait`] instead.
     wake: Option<Box<dyn Fn() + Send + Sync>>,
 }
 
 impl Hub {
-    /// For a language whose thread comes to [`Hub::take`] when `wake` was called, on threads of the library, as there is something to fetch after nothing
-    /// was.
+    /// Creates a hub that calls `wake`, on a library thread, when its queue becomes non-empty. The language then calls
+    /// [`Hub::take`].
     pub fn woken(wake: impl Fn() + Send + Sync + 'static) -> Hub {
         Hub {
             wake: Some(Box::new(wake)),
@@ -56,27 +56,28 @@ impl Hub {
         }
     }
 
-    /// For a language with a thread that always comes back to [`Hub::wait`]. It carries the calls out while it waits there, so that no thread wakes
-    /// another for one call after the other.
+    /// Creates a hub for a language with a thread that loops on [`Hub::wait`]. That thread drives the runtime while it waits,
+    /// which saves thread wake-ups for sequential calls.
     pub fn awaited() -> Hub {
         Hub {
             handles: RwLock::default(),
             calls: Mutex::default(),
             last: AtomicU64::new(0),
-            under_way: AtomicUsize::new(0),
+            in_flight: AtomicUsize::new(0),
             done: Mutex::default(),
-            news: Condvar::new(),
+            changed: Condvar::new(),
             arrived: Notify::new(),
             wake: None,
         }
     }
 
-    /// Starts an operation on a handle (0 if it needs none); its frame will carry `id`. What ends at once gives its frame here, and none later.
+    /// Starts an operation on a handle, which is 0 if none is needed. If it completes immediately, this returns its frame.
+    /// Otherwise the frame is queued later, with `id`.
     pub fn submit(&'static self, handle: u64, operation: u8, id: u64, arguments: &[u8]) -> Option<Vec<u8>> {
         let found = self.find(handle);
         let is_quick = found.as_ref().is_some_and(|handle| is_quick(handle, operation));
         let mut work = self.work(found, operation, arguments);
-        if is_quick && let Some(outcome) = crate::at_once(&mut work) {
+        if is_quick && let Some(outcome) = crate::poll_once(&mut work) {
             let mut frame = Vec::new();
             self.write(&mut frame, id, outcome);
             return Some(frame);
@@ -85,8 +86,8 @@ impl Hub {
         None
     }
 
-    /// Starts many operations at once: `handle: u64, operation: u8, id: u64, length: u32`, and so many bytes of
-    /// arguments, one after the other. What cannot be read is left out, and ends nowhere.
+    /// Starts a batch of operations. Each is `handle: u64, operation: u8, id: u64, length: u32` and `length` bytes of arguments.
+    /// A truncated operation is ignored, and produces no frame.
     pub fn submit_all(&'static self, operations: &[u8]) {
         let mut read = Reader::new(operations);
         let mut runs = Vec::new();
@@ -96,7 +97,7 @@ impl Hub {
         }
         match self.wake {
             Some(_) => crate::start_together(runs),
-            // From within, so that one wake-up does for all.
+            // Spawn from inside the runtime, so that one wake-up serves all calls.
             None => crate::call::spawn_attended(async move { runs.into_iter().for_each(|run| drop(tokio::spawn(run))) }),
         }
     }
@@ -109,22 +110,22 @@ impl Hub {
     }
 
     fn prepare(&'static self, work: BoxFuture<'static, Outcome>, id: u64) -> impl Future<Output = ()> + Send + use<> {
-        if self.under_way.fetch_add(1, Ordering::Relaxed) == 0 {
-            // Under the lock, so that who is about to wait does not miss it.
-            let _done = self.done.lock().expect("nobody panics inside");
-            self.news.notify_one();
+        if self.in_flight.fetch_add(1, Ordering::Relaxed) == 0 {
+            // Hold the lock, so that a thread that is about to wait does not miss the signal.
+            let _done = self.done.lock().expect("the lock is not poisoned");
+            self.changed.notify_one();
         }
         let (call, run) = crate::call::prepare(work, move |outcome| {
-            self.calls.lock().expect("nobody panics inside").remove(&id);
+            self.calls.lock().expect("the lock is not poisoned").remove(&id);
             self.end(id, outcome);
-            self.under_way.fetch_sub(1, Ordering::Relaxed);
+            self.in_flight.fetch_sub(1, Ordering::Relaxed);
         });
-        // Before it is started, so that its end cannot come before.
-        self.calls.lock().expect("nobody panics inside").insert(id, call);
+        // Register the call before it starts, because its completion removes it.
+        self.calls.lock().expect("the lock is not poisoned").insert(id, call);
         run
     }
 
-    /// Runs an operation to its end on the caller's thread; returns its frame.
+    /// Runs an operation to completion on the caller's thread, and returns its frame.
     pub fn call(&'static self, handle: u64, operation: u8, arguments: &[u8]) -> Vec<u8> {
         let outcome = crate::wait(self.work(self.find(handle), operation, arguments));
         let mut frames = Vec::new();
@@ -132,45 +133,51 @@ impl Hub {
         frames
     }
 
-    /// Cancels a call that has not ended.
+    /// Cancels a call, unless it has completed.
     pub fn cancel(&self, id: u64) {
-        // Not under the lock: an end takes it.
-        let call = self.calls.lock().expect("nobody panics inside").get(&id).cloned();
+        // Release the lock first, because the completion takes it.
+        let call = self.calls.lock().expect("the lock is not poisoned").get(&id).cloned();
         if let Some(call) = call {
             call.cancel();
         }
     }
 
-    /// Lets a handle go; a transaction that has not ended is rolled back.
+    /// Frees a handle. An unfinished transaction is rolled back.
     pub fn free(&self, handle: u64) {
-        let freed = self.handles.write().expect("nobody panics inside").remove(&handle);
+        let freed = self.handles.write().expect("the lock is not poisoned").remove(&handle);
         drop(freed);
     }
 
-    /// Cancels all calls and lets all handles go: their program has ended, and the process goes on.
+    /// Cancels all calls and frees all handles, for a program that ends while its process continues.
     pub fn clear(&self) {
-        let calls: Vec<Call> = self.calls.lock().expect("nobody panics inside").values().cloned().collect();
+        let calls: Vec<Call> = self
+            .calls
+            .lock()
+            .expect("the lock is not poisoned")
+            .values()
+            .cloned()
+            .collect();
         calls.iter().for_each(Call::cancel);
-        let handles = std::mem::take(&mut *self.handles.write().expect("nobody panics inside"));
+        let handles = std::mem::take(&mut *self.handles.write().expect("the lock is not poisoned"));
         drop(handles);
     }
 
-    /// Handles that are not freed.
+    /// Returns the number of live handles.
     pub fn handles(&self) -> usize {
-        self.handles.read().expect("nobody panics inside").len()
+        self.handles.read().expect("the lock is not poisoned").len()
     }
 
-    /// The frames of all calls that have ended since the last fetch.
+    /// Takes the frames of all calls that have completed since the last fetch.
     pub fn take(&self) -> Vec<u8> {
-        std::mem::take(&mut *self.done.lock().expect("nobody panics inside"))
+        std::mem::take(&mut *self.done.lock().expect("the lock is not poisoned"))
     }
 
-    /// The same, and waits for the first.
+    /// Like [`Hub::take`], but waits for at least one frame.
     pub fn wait(&self) -> Vec<u8> {
         loop {
-            let done = self.done.lock().expect("nobody panics inside");
-            let idle = |done: &mut Vec<u8>| done.is_empty() && self.under_way.load(Ordering::Relaxed) == 0;
-            let mut done = self.news.wait_while(done, idle).expect("nobody panics inside");
+            let done = self.done.lock().expect("the lock is not poisoned");
+            let idle = |done: &mut Vec<u8>| done.is_empty() && self.in_flight.load(Ordering::Relaxed) == 0;
+            let mut done = self.changed.wait_while(done, idle).expect("the lock is not poisoned");
             if !done.is_empty() {
                 return std::mem::take(&mut *done);
             }
@@ -179,28 +186,29 @@ impl Hub {
         }
     }
 
-    /// As [`Hub::wait`], for a language that may lack the memory: `give` gets all frames, where it fails the first alone, and then a failure in its
-    /// place. What was not given stays for the next time.
-    pub fn wait_to_give<T, E>(&self, mut give: impl FnMut(&[u8]) -> Result<T, E>) -> Result<T, E> {
+    /// Like [`Hub::wait`], for a language that may run out of memory. `deliver` first receives all frames. If it fails, it
+    /// receives only the first, and if that fails too, an out-of-memory failure in its place. Undelivered frames stay queued.
+    pub fn wait_and_deliver<T, E>(&self, mut deliver: impl FnMut(&[u8]) -> Result<T, E>) -> Result<T, E> {
         let frames = self.wait();
-        if let Ok(given) = give(&frames) {
-            return Ok(given);
+        if let Ok(delivered) = deliver(&frames) {
+            return Ok(delivered);
         }
         let (id, first) = codec::first(&frames);
-        let given = give(&frames[..first]).or_else(|_| {
-            let mut told = Vec::new();
-            self.write(&mut told, id, Err(Failure::no_memory(first)));
-            give(&told)
+        let delivered = deliver(&frames[..first]).or_else(|_| {
+            let mut failure = Vec::new();
+            self.write(&mut failure, id, Err(Failure::no_memory(first)));
+            deliver(&failure)
         });
-        let left = if given.is_ok() { first } else { 0 };
-        let mut done = self.done.lock().expect("nobody panics inside");
+        let left = if delivered.is_ok() { first } else { 0 };
+        let mut done = self.done.lock().expect("the lock is not poisoned");
         done.splice(..0, frames[left..].iter().copied());
-        given
+        delivered
     }
 
-    /// As [`Hub::take`], into a page that the caller uses again and again. Gives how many bytes there are; if the page is too small they stay for [`Hub::take`].
+    /// Like [`Hub::take`], but copies into a reusable buffer. Returns the length of the frames. If they do not fit, they stay
+    /// queued.
     pub fn take_into(&self, page: &mut [u8]) -> usize {
-        let mut done = self.done.lock().expect("nobody panics inside");
+        let mut done = self.done.lock().expect("the lock is not poisoned");
         let length = done.len();
         if let Some(page) = page.get_mut(..length) {
             page.copy_from_slice(&done);
@@ -210,23 +218,23 @@ impl Hub {
     }
 
     fn end(&'static self, id: u64, outcome: Outcome) {
-        let mut done = self.done.lock().expect("nobody panics inside");
+        let mut done = self.done.lock().expect("the lock is not poisoned");
         let is_first = done.is_empty();
         self.write(&mut done, id, outcome);
         drop(done);
         if !is_first {
             return;
         }
-        crate::wake_for_ends(self.under_way.load(Ordering::Relaxed), move || match &self.wake {
+        crate::wake_for_completions(self.in_flight.load(Ordering::Relaxed), move || match &self.wake {
             Some(wake) => wake(),
             None => {
-                self.news.notify_one();
+                self.changed.notify_one();
                 self.arrived.notify_one();
             }
         });
     }
 
-    /// Adds the frame of a call's end.
+    /// Appends the frame for a call's outcome.
     fn write(&self, frames: &mut Vec<u8>, id: u64, outcome: Outcome) {
         let mut writer = Writer::begin(frames, id);
         match outcome {
@@ -247,12 +255,12 @@ impl Hub {
 
     fn keep(&self, handle: Handle) -> u64 {
         let number = self.last.fetch_add(1, Ordering::Relaxed) + 1;
-        self.handles.write().expect("nobody panics inside").insert(number, handle);
+        self.handles.write().expect("the lock is not poisoned").insert(number, handle);
         number
     }
 
     fn find(&self, handle: u64) -> Option<Handle> {
-        self.handles.read().expect("nobody panics inside").get(&handle).cloned()
+        self.handles.read().expect("the lock is not poisoned").get(&handle).cloned()
     }
 
     fn work(&'static self, handle: Option<Handle>, operation: u8, arguments: &[u8]) -> BoxFuture<'static, Outcome> {
@@ -262,7 +270,7 @@ impl Hub {
         }
     }
 
-    /// What an operation does. A table: the arguments are read in the order in which [`op`] lists them.
+    /// Dispatches an operation. Arguments are read in the order that [`op`] lists.
     fn operate(
         &'static self,
         handle: Option<Handle>,
@@ -304,9 +312,9 @@ impl Hub {
             }
             (op::TTL, Some(Handle::Raw(raw))) => raw.ttl(read.bytes()?).boxed(),
             (op::CHECKSUM, Some(Handle::Raw(raw))) => raw.checksum(read.range()?).boxed(),
-            (op::SCAN, Some(Handle::Raw(raw))) => self.keep_scan(raw.scan(read.ask()?)),
-            (op::SCAN, Some(Handle::Snap(snap))) => self.keep_scan(snap.scan(read.ask()?)),
-            (op::SCAN, Some(Handle::Txn(txn))) => self.keep_scan(txn.scan(read.ask()?)),
+            (op::SCAN, Some(Handle::Raw(raw))) => self.keep_scan(raw.scan(read.request()?)),
+            (op::SCAN, Some(Handle::Snap(snap))) => self.keep_scan(snap.scan(read.request()?)),
+            (op::SCAN, Some(Handle::Txn(txn))) => self.keep_scan(txn.scan(read.request()?)),
             (op::NEXT, Some(Handle::Scan(scan))) => scan.next(read.u32()? as usize).boxed(),
             (op::BEGIN, Some(Handle::Txns(txns))) => txns.begin(read.text()?).boxed(),
             (op::TIMESTAMP, Some(Handle::Txns(txns))) => txns.timestamp().boxed(),
@@ -344,7 +352,7 @@ impl Hub {
     }
 }
 
-/// Whether an operation has mostly nothing to wait for. The locks of a pessimistic transaction are the exception.
+/// Returns whether an operation usually completes without waiting. Writes of pessimistic transactions do wait for locks.
 fn is_quick(handle: &Handle, operation: u8) -> bool {
     match operation {
         op::PUT | op::DELETE | op::BATCH_PUT | op::INSERT | op::LOCK_KEYS | op::SAVEPOINT | op::ROLLBACK_TO => {
@@ -355,7 +363,7 @@ fn is_quick(handle: &Handle, operation: u8) -> bool {
     }
 }
 
-/// An answer that is there at once.
+/// Returns an immediate reply.
 fn text(text: String) -> BoxFuture<'static, Outcome> {
     futures::future::ready(Ok(Reply::Value(Some(text.into())))).boxed()
 }
@@ -369,7 +377,7 @@ mod tests {
         Box::leak(Box::new(Hub::awaited()))
     }
 
-    /// Id and status of each frame.
+    /// Returns the call ID and status of each frame.
     fn frames(mut bytes: &[u8]) -> Vec<(u64, u8)> {
         let mut frames = Vec::new();
         while !bytes.is_empty() {
@@ -386,45 +394,48 @@ mod tests {
     }
 
     #[test]
-    fn every_call_ends_with_one_frame() {
+    fn every_call_produces_one_frame() {
         let hub = hub();
         let connect = [text("nonsense"), text("")].concat();
-        let mut ends = Vec::new();
+        let mut completions = Vec::new();
         for id in 0..100 {
             assert!(hub.submit(0, op::RAW_CONNECT, id, &connect).is_none());
             hub.cancel(id);
         }
-        while ends.len() < 100 {
-            ends.extend(frames(&hub.wait()));
+        while completions.len() < 100 {
+            completions.extend(frames(&hub.wait()));
         }
-        ends.sort();
-        assert!(ends.iter().map(|(id, _)| *id).eq(0..100), "{ends:?}");
+        completions.sort();
+        assert!(completions.iter().map(|(id, _)| *id).eq(0..100), "{completions:?}");
         let classes = [Class::Configuration as u8, Class::Cancelled as u8];
-        assert!(ends.iter().all(|(_, status)| classes.contains(status)), "{ends:?}");
+        assert!(
+            completions.iter().all(|(_, status)| classes.contains(status)),
+            "{completions:?}"
+        );
         assert!(hub.take().is_empty() && hub.calls.lock().expect("no panic").is_empty());
     }
 
     #[test]
-    fn ends_that_do_not_fit_together_are_given_one_by_one() {
+    fn oversized_completions_are_delivered_separately() {
         let hub = hub();
         let sizes = [10, 5000, 20];
         for (id, size) in (0..).zip(sizes) {
             hub.end(id, Ok(Reply::Value(Some(vec![0; size].into()))));
         }
-        let give = |room| hub.wait_to_give(|bytes| if bytes.len() <= room { Ok(frames(bytes)) } else { Err(()) });
-        assert_eq!(give(0), Err(()));
-        assert_eq!(give(1000), Ok(vec![(0, 0)]), "nothing was lost");
+        let deliver = |capacity| hub.wait_and_deliver(|bytes| if bytes.len() <= capacity { Ok(frames(bytes)) } else { Err(()) });
+        assert_eq!(deliver(0), Err(()));
+        assert_eq!(deliver(1000), Ok(vec![(0, 0)]), "nothing was lost");
         assert_eq!(
-            give(1000),
+            deliver(1000),
             Ok(vec![(1, Class::Internal as u8)]),
             "in place of what is too large"
         );
-        assert_eq!(give(1000), Ok(vec![(2, 0)]));
+        assert_eq!(deliver(1000), Ok(vec![(2, 0)]));
         assert!(hub.take().is_empty());
     }
 
     #[test]
-    fn many_are_submitted_at_once() {
+    fn batch_submits_every_complete_operation() {
         let hub = hub();
         let connect = [text("nonsense"), text("")].concat();
         let mut operations = Vec::new();
@@ -437,29 +448,29 @@ mod tests {
         }
         // The last one is cut off.
         hub.submit_all(&operations[..operations.len() - 1]);
-        let mut ends = Vec::new();
-        while ends.len() < 49 {
-            ends.extend(frames(&hub.wait()));
+        let mut completions = Vec::new();
+        while completions.len() < 49 {
+            completions.extend(frames(&hub.wait()));
         }
-        ends.sort();
-        assert!(ends.iter().map(|(id, _)| *id).eq(0..49), "{ends:?}");
+        completions.sort();
+        assert!(completions.iter().map(|(id, _)| *id).eq(0..49), "{completions:?}");
         assert!(
-            ends.iter().all(|(_, status)| *status == Class::Configuration as u8),
-            "{ends:?}"
+            completions.iter().all(|(_, status)| *status == Class::Configuration as u8),
+            "{completions:?}"
         );
-        assert_eq!(hub.under_way.load(Ordering::Relaxed), 0);
+        assert_eq!(hub.in_flight.load(Ordering::Relaxed), 0);
     }
 
     #[test]
-    fn faulty_bytes_are_a_failure_of_the_call() {
+    fn malformed_arguments_fail_the_call() {
         let hub = hub();
-        let told = |handle, operation, arguments: &[u8]| frames(&hub.call(handle, operation, arguments))[0].1;
+        let status = |handle, operation, arguments: &[u8]| frames(&hub.call(handle, operation, arguments))[0].1;
         let cut = &text("127.0.0.1:1")[..7];
         for arguments in [cut, &[0xff; 4][..], &[]] {
-            assert_eq!(told(0, op::RAW_CONNECT, arguments), Class::Configuration as u8);
+            assert_eq!(status(0, op::RAW_CONNECT, arguments), Class::Configuration as u8);
         }
         let more = [text("nonsense"), text(""), vec![1]].concat();
-        assert_eq!(told(0, op::RAW_CONNECT, &more), Class::Configuration as u8);
-        assert_eq!(told(7, op::GET, &text("k")), Class::Closed as u8);
+        assert_eq!(status(0, op::RAW_CONNECT, &more), Class::Configuration as u8);
+        assert_eq!(status(7, op::GET, &text("k")), Class::Closed as u8);
     }
 }

@@ -1,20 +1,20 @@
-//! Numbers of operations, with their arguments in order. They never change their meaning.
+//! Operation numbers, each with its arguments in order. A number never changes its meaning.
 
-/// `endpoints: text, options: text` without a handle; gives a handle.
+/// `endpoints: text, options: text`. Takes no handle, and returns one.
 pub const RAW_CONNECT: u8 = 1;
-/// `endpoints: text, options: text` without a handle; gives a handle.
+/// `endpoints: text, options: text`. Takes no handle, and returns one.
 pub const TXNS_CONNECT: u8 = 2;
-/// `milliseconds: u64`; gives a handle. Of both clients.
+/// `milliseconds: u64`, on either client. Returns a handle.
 pub const WITH_DEADLINE: u8 = 3;
-/// `key`. Of the raw client, snapshots and transactions.
+/// `key`, on a raw client, snapshot or transaction.
 pub const GET: u8 = 4;
-/// `key, value`, of the raw client also `ttl milliseconds: u64` (0: for ever).
+/// `key, value`. On a raw client also `ttl_ms: u64`, where 0 means no expiry.
 pub const PUT: u8 = 5;
 /// `key`.
 pub const DELETE: u8 = 6;
 /// `keys`.
 pub const BATCH_GET: u8 = 7;
-/// `pairs`, of the raw client also `ttl milliseconds: u64`.
+/// `pairs`. On a raw client also `ttl_ms: u64`.
 pub const BATCH_PUT: u8 = 8;
 /// `keys`.
 pub const BATCH_DELETE: u8 = 9;
@@ -26,21 +26,22 @@ pub const COMPARE_AND_SWAP: u8 = 11;
 pub const TTL: u8 = 12;
 /// `start, end`.
 pub const CHECKSUM: u8 = 13;
-/// `start, end, limit: u64 (0: all), reverse: u8, keys only: u8`; gives the number of a handle. Of the raw client, snapshots and transactions.
+/// `start, end, limit: u64, reverse: u8, keys_only: u8`, on a raw client, snapshot or transaction. A limit of 0 means no limit.
+/// Returns a handle as a number.
 pub const SCAN: u8 = 14;
-/// `most pairs: u32 (0: a page)`. Of scans.
+/// `pairs_max: u32`, on a scan. 0 means one page.
 pub const NEXT: u8 = 15;
-/// `options: text`; gives a handle. Of the client for transactions, as the next ones.
+/// `options: text`. Returns a handle. This and the next four apply to a transactional client.
 pub const BEGIN: u8 = 16;
-/// Nothing.
+/// No arguments.
 pub const TIMESTAMP: u8 = 17;
-/// `ts: u64 (0: the first read takes one), read from: text`; gives the number of a handle.
+/// `ts: u64, read_from: text`. With 0, the first read gets the timestamp. Returns a handle as a number.
 pub const SNAPSHOT: u8 = 18;
-/// `safe point: u64`.
+/// `safe_point: u64`.
 pub const GC: u8 = 19;
 /// `start, end, ts: u64`.
 pub const RESOLVE_LOCKS: u8 = 20;
-/// `key`. Of transactions, as the next ones.
+/// `key`. This and the next seven apply to a transaction.
 pub const GET_FOR_UPDATE: u8 = 21;
 /// `keys`.
 pub const BATCH_GET_FOR_UPDATE: u8 = 22;
@@ -48,17 +49,17 @@ pub const BATCH_GET_FOR_UPDATE: u8 = 22;
 pub const INSERT: u8 = 23;
 /// `keys`.
 pub const LOCK_KEYS: u8 = 24;
-/// Nothing.
+/// No arguments.
 pub const SAVEPOINT: u8 = 25;
 /// `savepoint: u64`.
 pub const ROLLBACK_TO: u8 = 26;
-/// Nothing.
+/// No arguments.
 pub const COMMIT: u8 = 27;
-/// Nothing.
+/// No arguments.
 pub const ROLLBACK: u8 = 28;
-/// Nothing; gives a text as a value. Of both clients.
+/// No arguments, on either client. Returns the text as a value.
 pub const METRICS: u8 = 29;
-/// Nothing; gives a handle. Of the raw client.
+/// No arguments, on a raw client. Returns a handle.
 pub const WITH_REPLICA_READS: u8 = 30;
-/// Nothing. Of transactions.
+/// No arguments, on a transaction.
 pub const START_TS: u8 = 31;

@@ -1,9 +1,10 @@
-//! The native part of the package `io.ferrite.client`: a handful of functions that carry calls and their ends as bytes (`binding::packed`).
+//! The native part of `io.ferrite.client`: a few functions that pass calls and completions as bytes (`binding::packed`).
 //!
-//! Arguments come in direct buffers, without a copy on Java's heap. A thread of Java waits for ends, carries the calls out meanwhile and fetches all ends that
-//! have come at once, so no thread of the library enters Java, and no reference to a Java object outlives the function that got it.
+//! Arguments arrive in direct buffers, without a copy on the Java heap. A Java thread waits for completions, drives the runtime
+//! while it waits, and fetches all of them at once. No library thread enters the JVM, and no reference to a Java object is kept
+//! after a function returns.
 
-// A foreign interface is pointers; each block says whose promise it rests on.
+// JNI consists of raw pointers. Each block names the guarantee that it relies on.
 #![allow(unsafe_code)]
 
 use std::sync::OnceLock;
@@ -14,24 +15,25 @@ use jni::objects::{JByteArray, JByteBuffer, JClass};
 use jni::sys::{jbyte, jint, jlong};
 use jni::{Env, EnvUnowned};
 
-/// One for each copy of the library, and each class loader has its own.
+/// There is one hub per loaded copy of the library, and so per class loader.
 fn hub() -> &'static Hub {
     static HUB: OnceLock<Hub> = OnceLock::new();
     HUB.get_or_init(Hub::awaited)
 }
 
-/// Lets `work` see the first `length` bytes of a direct buffer.
+/// Calls `work` with the first `length` bytes of a direct buffer.
 fn with_bytes<T>(env: &Env<'_>, buffer: &JByteBuffer<'_>, length: jint, work: impl FnOnce(&[u8]) -> T) -> jni::errors::Result<T> {
     let length = usize::try_from(length).unwrap_or(0);
     let capacity = env.get_direct_buffer_capacity(buffer)?;
     let address = env.get_direct_buffer_address(buffer)?;
-    // SAFETY: the buffer is direct and held by the caller's frame; nobody writes to it before the function returns, as the Java part takes it
-    // from its own thread's.
+    // SAFETY: the buffer is direct, and the caller's frame keeps it alive. It belongs to the calling thread, so it is not written
+    // before this function returns.
     let bytes = unsafe { std::slice::from_raw_parts(address, length.min(capacity)) };
     Ok(work(bytes))
 }
 
-/// Gives the frame of what ends at once, else null. `static native byte[] submit(long handle, byte operation, long id, ByteBuffer arguments, int length)`
+/// `static native byte[] submit(long handle, byte operation, long id, ByteBuffer arguments, int length)`: returns the frame if
+/// the operation completes immediately, or else null.
 #[unsafe(no_mangle)]
 pub extern "system" fn Java_io_ferrite_client_Native_submit<'a>(
     mut env: EnvUnowned<'a>,
@@ -54,7 +56,7 @@ pub extern "system" fn Java_io_ferrite_client_Native_submit<'a>(
     .resolve::<ThrowRuntimeExAndDefault>()
 }
 
-/// `static native void submitAll(ByteBuffer operations, int length)`: many together, in the form of [`Hub::submit_all`].
+/// `static native void submitAll(ByteBuffer operations, int length)`: see [`Hub::submit_all`].
 #[unsafe(no_mangle)]
 pub extern "system" fn Java_io_ferrite_client_Native_submitAll<'a>(
     mut env: EnvUnowned<'a>,
@@ -85,12 +87,12 @@ pub extern "system" fn Java_io_ferrite_client_Native_call<'a>(
     .resolve::<ThrowRuntimeExAndDefault>()
 }
 
-/// `static native byte[] poll()`: waits for ends.
+/// `static native byte[] poll()`: waits for completions.
 #[unsafe(no_mangle)]
 pub extern "system" fn Java_io_ferrite_client_Native_poll<'a>(mut env: EnvUnowned<'a>, _class: JClass<'a>) -> JByteArray<'a> {
     env.with_env(|env| {
-        hub().wait_to_give(|frames| {
-            // Of what did not fit before.
+        hub().wait_and_deliver(|frames| {
+            // Clear the `OutOfMemoryError` of the previous attempt.
             env.exception_clear();
             env.byte_array_from_slice(frames)
         })
@@ -118,7 +120,7 @@ pub extern "system" fn Java_io_ferrite_client_Native_free<'a>(mut env: EnvUnowne
     .resolve::<ThrowRuntimeExAndDefault>()
 }
 
-/// `static native long handles()`: those that are not freed.
+/// `static native long handles()`: returns the number of live handles.
 #[unsafe(no_mangle)]
 pub extern "system" fn Java_io_ferrite_client_Native_handles<'a>(mut env: EnvUnowned<'a>, _class: JClass<'a>) -> jlong {
     env.with_env(|_| -> jni::errors::Result<jlong> { Ok(hub().handles() as jlong) })

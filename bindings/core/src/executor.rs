@@ -1,8 +1,10 @@
-//! Who carries calls out: reads sockets, looks at clocks and runs the tasks of the clients.
+//! Decides which thread drives the runtime, and with it the clients' sockets, timers and tasks.
 //!
-//! A thread of the library does, unless one thread after the other waits for a call and nothing else is under way: then the one that waits does it itself,
-//! and no thread wakes another for a call. Should such callers stay away, the library's thread takes over again within [`LOOK`].
-//! Invariants: at most one thread drives the runtime; calls whose ends nobody waits for end on the library's thread only.
+//! Normally the library's own thread does. If the program makes one blocking call at a time, the calling thread drives the
+//! runtime itself, which saves two thread wake-ups per call. When such calls stop, the library thread resumes within
+//! [`POLL_INTERVAL`].
+//!
+//! At most one thread drives the runtime at a time. Calls with a callback complete only on the library thread.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -17,20 +19,20 @@ use futures::task::AtomicWaker;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
 
-/// So many calls in a row that were alone, and callers drive.
-const LONE: u32 = 16;
-/// How often the library's thread looks whether callers still drive: the longest that anything waits for them.
-const LOOK: Duration = Duration::from_millis(10);
+/// After this many consecutive calls without concurrency, callers drive the runtime.
+const SEQUENTIAL_CALLS_MIN: u32 = 16;
+/// How often the library thread checks that callers still drive the runtime. Background tasks are delayed by at most this.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-pub(crate) struct Carrier {
+pub(crate) struct Executor {
     runtime: Runtime,
-    /// Whether the runtime has threads that drive it, and nobody else has to.
+    /// Whether the runtime has worker threads, so that no other thread needs to drive it.
     drives_itself: bool,
     state: Mutex<State>,
     changed: Condvar,
-    /// Gets the library's thread out of the runtime.
-    rest: Notify,
-    /// Gets a caller out of it, who looks at `is_relieved` then.
+    /// Makes the library thread stop driving.
+    stop_driving: Notify,
+    /// Wakes the driving caller, which then checks `is_relieved`.
     relieve: AtomicWaker,
     is_relieved: AtomicBool,
 }
@@ -38,10 +40,9 @@ pub(crate) struct Carrier {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Driver {
     #[default]
-    Nobody,
-    /// The library's thread.
+    Idle,
     Library,
-    /// One that waits for a call.
+    /// A thread that waits for a call.
     Caller,
 }
 
@@ -50,23 +51,23 @@ struct State {
     driver: Driver,
     /// Threads that wait for a call.
     waiting: usize,
-    /// Calls under way that nobody waits for.
+    /// Calls in flight that no thread waits for.
     unattended: usize,
-    /// Calls since another one was under way at the same time.
-    lone: u32,
-    /// Times that a caller began to drive.
+    /// Consecutive calls that had no concurrent call.
+    sequential_calls: u32,
+    /// How often a caller has started to drive.
     turns: u64,
-    /// The library's thread shall drive.
-    is_summoned: bool,
-    /// It shall rest.
-    is_dismissed: bool,
-    /// What waits for it to drive.
-    early: Vec<BoxFuture<'static, ()>>,
+    /// The library thread must start driving.
+    must_drive: bool,
+    /// The library thread must stop driving.
+    must_stop: bool,
+    /// Calls that wait for the library thread to start driving.
+    queued: Vec<BoxFuture<'static, ()>>,
 }
 
-impl Carrier {
-    /// Lives as long as the process. With several threads they are the runtime's own.
-    pub fn start(threads: usize) -> &'static Carrier {
+impl Executor {
+    /// Starts an executor that lives as long as the process. Several threads are the runtime's own workers.
+    pub fn start(threads: usize) -> &'static Executor {
         let mut builder = match threads {
             1 => Builder::new_current_thread(),
             _ => Builder::new_multi_thread(),
@@ -76,20 +77,20 @@ impl Carrier {
             .thread_name("ferrite-client")
             .enable_all()
             .build();
-        let carrier: &'static Carrier = Box::leak(Box::new(Carrier {
-            runtime: runtime.expect("the system refuses another thread"),
+        let executor: &'static Executor = Box::leak(Box::new(Executor {
+            runtime: runtime.expect("a thread can be started"),
             drives_itself: threads > 1,
             state: Mutex::default(),
             changed: Condvar::new(),
-            rest: Notify::new(),
+            stop_driving: Notify::new(),
             relieve: AtomicWaker::new(),
             is_relieved: AtomicBool::new(false),
         }));
         if threads == 1 {
             let thread = std::thread::Builder::new().name("ferrite-client".into());
-            thread.spawn(|| carrier.serve()).expect("the system refuses another thread");
+            thread.spawn(|| executor.serve()).expect("a thread can be started");
         }
-        carrier
+        executor
     }
 
     pub fn runtime(&self) -> &Runtime {
@@ -97,10 +98,10 @@ impl Carrier {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("nobody panics inside")
+        self.state.lock().expect("the lock is not poisoned")
     }
 
-    /// Runs a call that nobody waits for.
+    /// Runs a call that no thread waits for.
     pub fn spawn(&'static self, run: impl Future<Output = ()> + Send + 'static) {
         if self.drives_itself {
             self.runtime.spawn(run);
@@ -109,16 +110,16 @@ impl Carrier {
         let run = run.map(|()| self.state().unattended -= 1);
         let mut state = self.state();
         state.unattended += 1;
-        self.summon(&mut state);
+        self.request_library_thread(&mut state);
         if state.driver == Driver::Library {
             drop(state);
             self.runtime.spawn(run);
         } else {
-            state.early.push(run.boxed());
+            state.queued.push(run.boxed());
         }
     }
 
-    /// Runs `work` to its end on this thread, which must not be the library's.
+    /// Runs `work` to completion on this thread, which must not be the library thread.
     pub fn wait<F: Future>(&self, work: F) -> F::Output {
         if self.drives_itself {
             return self.runtime.block_on(work);
@@ -126,7 +127,7 @@ impl Carrier {
         let mut work = pin!(work);
         let mut waiting = Waiting {
             drives: self.enter(),
-            carrier: self,
+            executor: self,
         };
         if waiting.drives {
             let ended = self.runtime.block_on(poll_fn(|context| {
@@ -145,25 +146,25 @@ impl Carrier {
         self.runtime.handle().block_on(work)
     }
 
-    /// Whether a thread that begins to wait drives.
+    /// Registers a waiting thread, and returns whether it drives the runtime.
     fn enter(&self) -> bool {
         let mut state = self.state();
         state.waiting += 1;
         if state.waiting > 1 || state.unattended > 0 {
-            self.summon(&mut state);
+            self.request_library_thread(&mut state);
             return false;
         }
         if state.driver == Driver::Library {
-            state.lone += 1;
-            if state.lone < LONE {
+            state.sequential_calls += 1;
+            if state.sequential_calls < SEQUENTIAL_CALLS_MIN {
                 return false;
             }
-            state.is_dismissed = true;
-            self.rest.notify_one();
-            let left = self.changed.wait_while(state, |state| state.is_dismissed);
-            state = left.expect("nobody panics inside");
+            state.must_stop = true;
+            self.stop_driving.notify_one();
+            let left = self.changed.wait_while(state, |state| state.must_stop);
+            state = left.expect("the lock is not poisoned");
         }
-        if state.driver != Driver::Nobody || state.is_summoned {
+        if state.driver != Driver::Idle || state.must_drive {
             return false;
         }
         state.driver = Driver::Caller;
@@ -172,67 +173,69 @@ impl Carrier {
         true
     }
 
-    /// Several calls are under way, or one that nobody waits for: work for the library's thread.
-    fn summon(&self, state: &mut State) {
-        state.lone = 0;
-        let is_news = match state.driver {
-            Driver::Library => std::mem::take(&mut state.is_dismissed),
-            _ => !std::mem::replace(&mut state.is_summoned, true),
+    /// Makes the library thread drive, because calls are concurrent or have a callback.
+    fn request_library_thread(&self, state: &mut State) {
+        state.sequential_calls = 0;
+        let has_changed = match state.driver {
+            Driver::Library => std::mem::take(&mut state.must_stop),
+            _ => !std::mem::replace(&mut state.must_drive, true),
         };
-        if is_news {
+        if has_changed {
             self.changed.notify_all();
         }
-        if is_news && state.driver == Driver::Caller {
+        if has_changed && state.driver == Driver::Caller {
             self.is_relieved.store(true, Ordering::Release);
             self.relieve.wake();
         }
     }
 
-    /// The library's thread.
+    /// The main loop of the library thread.
     fn serve(&self) {
         let mut state = self.state();
         loop {
-            // Rests as long as callers drive.
+            // Sleep as long as callers drive.
             let mut turns = None;
-            while !state.is_summoned && (state.driver == Driver::Caller || turns != Some(state.turns)) {
+            while !state.must_drive && (state.driver == Driver::Caller || turns != Some(state.turns)) {
                 turns = Some(state.turns);
-                let looked = self.changed.wait_timeout_while(state, LOOK, |state| !state.is_summoned);
-                state = looked.expect("nobody panics inside").0;
+                let looked = self
+                    .changed
+                    .wait_timeout_while(state, POLL_INTERVAL, |state| !state.must_drive);
+                state = looked.expect("the lock is not poisoned").0;
             }
             let free = self.changed.wait_while(state, |state| state.driver == Driver::Caller);
-            state = free.expect("nobody panics inside");
+            state = free.expect("the lock is not poisoned");
             state.driver = Driver::Library;
-            state.is_summoned = false;
-            while !state.is_dismissed {
-                let early = std::mem::take(&mut state.early);
+            state.must_drive = false;
+            while !state.must_stop {
+                let queued = std::mem::take(&mut state.queued);
                 drop(state);
                 self.runtime.block_on(async {
-                    early.into_iter().for_each(|run| drop(tokio::spawn(run)));
-                    self.rest.notified().await;
+                    queued.into_iter().for_each(|run| drop(tokio::spawn(run)));
+                    self.stop_driving.notified().await;
                 });
                 state = self.state();
             }
-            state.driver = Driver::Nobody;
-            state.is_dismissed = false;
-            state.lone = 0;
+            state.driver = Driver::Idle;
+            state.must_stop = false;
+            state.sequential_calls = 0;
             self.changed.notify_all();
         }
     }
 }
 
-/// A thread that waits for a call, until it is dropped.
+/// Guards the registration of a waiting thread.
 struct Waiting<'a> {
-    carrier: &'a Carrier,
+    executor: &'a Executor,
     drives: bool,
 }
 
 impl Waiting<'_> {
-    /// Leaves the runtime to others, if this thread drives it.
+    /// Stops driving the runtime, if this thread does.
     fn leave(&mut self, state: &mut State) {
         if std::mem::take(&mut self.drives) {
-            state.driver = Driver::Nobody;
-            if state.is_summoned {
-                self.carrier.changed.notify_all();
+            state.driver = Driver::Idle;
+            if state.must_drive {
+                self.executor.changed.notify_all();
             }
         }
     }
@@ -240,7 +243,7 @@ impl Waiting<'_> {
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        let mut state = self.carrier.state();
+        let mut state = self.executor.state();
         self.leave(&mut state);
         state.waiting -= 1;
     }
@@ -253,40 +256,42 @@ mod tests {
 
     use super::*;
 
-    /// The thread on which tasks run while this one waits.
-    fn driver(carrier: &Carrier) -> ThreadId {
-        carrier.wait(async { tokio::spawn(async { current().id() }).await.expect("no panic") })
+    /// Returns the thread that runs tasks while this one waits.
+    fn driver(executor: &Executor) -> ThreadId {
+        executor.wait(async { tokio::spawn(async { current().id() }).await.expect("no panic") })
     }
 
-    /// Waits until callers drive.
-    fn lone(carrier: &Carrier) {
-        let drives = (0..10 * LONE).any(|_| driver(carrier) == current().id());
-        assert!(drives, "the library's thread drives for ever");
+    /// Makes sequential calls until the caller drives.
+    fn sequential_calls(executor: &Executor) {
+        let drives = (0..10 * SEQUENTIAL_CALLS_MIN).any(|_| driver(executor) == current().id());
+        assert!(drives, "the caller never drives");
     }
 
     #[test]
-    fn one_caller_after_the_other_drives() {
-        let carrier = Carrier::start(1);
-        lone(carrier);
+    fn sequential_callers_drive_the_runtime() {
+        let executor = Executor::start(1);
+        sequential_calls(executor);
         std::thread::scope(|scope| {
-            let other = scope.spawn(|| (0..10 * LONE).any(|_| driver(carrier) == current().id()));
+            let other = scope.spawn(|| (0..10 * SEQUENTIAL_CALLS_MIN).any(|_| driver(executor) == current().id()));
             assert!(other.join().expect("no panic"));
         });
     }
 
     #[test]
-    fn what_nobody_waits_for_ends_on_the_librarys_thread_while_a_caller_waits() {
-        let carrier = Carrier::start(1);
+    fn callbacks_run_on_library_thread_while_a_caller_waits() {
+        let executor = Executor::start(1);
         for _ in 0..20 {
-            lone(carrier);
+            sequential_calls(executor);
             let (sender, ended) = channel();
             let (goal, waited) = tokio::sync::oneshot::channel();
             std::thread::scope(|scope| {
-                let caller = scope.spawn(|| carrier.wait(waited).expect("sent"));
-                carrier.spawn(async move {
-                    sender.send(current().name().map(str::to_owned)).expect("somebody listens");
+                let caller = scope.spawn(|| executor.wait(waited).expect("sent"));
+                executor.spawn(async move {
+                    sender
+                        .send(current().name().map(str::to_owned))
+                        .expect("the receiver is alive");
                     tokio::time::sleep(Duration::from_millis(1)).await;
-                    goal.send(7).expect("somebody waits");
+                    goal.send(7).expect("the receiver is alive");
                 });
                 assert_eq!(ended.recv().expect("runs").as_deref(), Some("ferrite-client"));
                 assert_eq!(caller.join().expect("no panic"), 7);
@@ -295,29 +300,29 @@ mod tests {
     }
 
     #[test]
-    fn what_was_left_behind_goes_on_without_callers() {
-        let carrier = Carrier::start(1);
-        lone(carrier);
+    fn background_tasks_continue_without_callers() {
+        let executor = Executor::start(1);
+        sequential_calls(executor);
         let (sender, ended) = channel();
-        carrier.wait(async {
+        executor.wait(async {
             let _left = tokio::spawn(async move {
                 tokio::time::sleep(Duration::from_millis(1)).await;
-                sender.send(()).expect("somebody listens");
+                sender.send(()).expect("the receiver is alive");
             });
         });
         ended.recv_timeout(Duration::from_secs(20)).expect("goes on");
     }
 
     #[test]
-    fn many_callers_all_get_their_answers() {
+    fn concurrent_callers_get_their_results() {
         for threads in [1, 2] {
-            let carrier = Carrier::start(threads);
+            let executor = Executor::start(threads);
             std::thread::scope(|scope| {
                 for caller in 0..8u64 {
                     scope.spawn(move || {
                         for number in 0..500 {
                             let wait = Duration::from_micros((caller * number) % 50);
-                            let answer = carrier.wait(async move {
+                            let answer = executor.wait(async move {
                                 let answer = tokio::spawn(async move {
                                     tokio::time::sleep(wait).await;
                                     number
