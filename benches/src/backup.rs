@@ -237,9 +237,10 @@ impl Node<'_> {
                 loop {
                     let (key, value) = pair(random.random_range(0..batches * PAIRS_PER_BATCH));
                     let started = MonoTime::now();
-                    match random.random() {
-                        true => drop(self.client.get(key).await?),
-                        false => self.client.put(key, value).await?,
+                    if random.random() {
+                        drop(self.client.get(key).await?)
+                    } else {
+                        self.client.put(key, value).await?
                     }
                     latencies.push(MonoTime::now().since(started));
                     tokio::time::sleep(Duration::from_millis(1)).await;

@@ -1,7 +1,7 @@
-//! `ferrite-bench engine`: each engine alone, behind its door: loads, synced batches, reads, memory, disk.
+//! `ferrite-bench engine`: loads, synced batches, reads, memory and disk use of each engine, through the `Engine` trait.
 //!
-//! Keys are 16 random bytes, values 128 bytes of which half is random. Every engine runs in a process of its own, so that its
-//! memory can be told from the others'. Reads are random over all keys, by one thread.
+//! Keys are 16 random bytes, and values are 128 bytes, half of them random. Each engine runs in a separate process, so that its
+//! memory can be measured. One thread reads uniformly random keys.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ pub struct Args {
     alone: Option<Kind>,
 }
 
-/// Rows of the table, in order: key of the figure, how it is told.
+/// The rows of the table: each figure's JSON key and label.
 const FIGURES: [(&str, &str); 13] = [
     ("load", "load, pairs/s (batches of 100)"),
     ("load_synced", "same, including the final sync"),
@@ -86,9 +86,9 @@ pub fn run(args: &Args) -> Result<bool> {
         columns.push(name.leak()); // a handful of names, once
     }
     let mut table = Table::new(&columns);
-    for (key, told) in FIGURES {
+    for (key, label) in FIGURES {
         let cells = results.iter().map(|result| figure(result[key].as_f64()));
-        table.row(std::iter::once(told.to_owned()).chain(cells).collect());
+        table.row(std::iter::once(label.to_owned()).chain(cells).collect());
     }
     print!("{}", table.markdown());
     Ok(true)
@@ -124,7 +124,7 @@ fn open(kind: Kind, dir: &Path) -> Result<Arc<dyn Engine>> {
     })
 }
 
-/// Key of a number: scattered over the whole range, so that loads come in random order.
+/// Maps a number to a pseudo-random key, so that loads are not sequential.
 fn key(number: u64) -> Bytes {
     let mut random = SmallRng::seed_from_u64(number);
     let mut key = [0; 16];
@@ -138,7 +138,7 @@ fn value(random: &mut SmallRng) -> Bytes {
     Bytes::copy_from_slice(&value)
 }
 
-/// How often a second `act` can be done, `times` times.
+/// Calls `act` `times` times, and returns the calls per second.
 fn per_second(times: u64, mut act: impl FnMut(u64) -> Result<()>) -> Result<f64> {
     let start = MonoTime::now();
     for time in 0..times {
@@ -247,7 +247,7 @@ fn load(engine: &dyn Engine, count: u64, random: &mut SmallRng, figures: &mut Ma
     Ok(())
 }
 
-/// Batches of 16 puts a second, each durable before the thread's next, and the 99th percentile of their time in milliseconds.
+/// Writes and syncs batches of 16 puts. Returns the batches per second and their p99 latency in milliseconds.
 fn synced(engine: &dyn Engine, threads: u64, batches: u64) -> Result<(f64, f64)> {
     let start = MonoTime::now();
     let one = |thread: u64| -> Result<Vec<Duration>> {
@@ -278,7 +278,7 @@ fn synced(engine: &dyn Engine, threads: u64, batches: u64) -> Result<(f64, f64)>
     Ok((rate, times[times.len() * 99 / 100].as_secs_f64() * 1000.0))
 }
 
-/// Reads a tenth of the keys: caches fill as they would in use, and compactions behind the load come to an end.
+/// Reads a tenth of the keys, which fills the caches and lets the load's compactions finish.
 fn warm_up(engine: &dyn Engine, count: u64) -> Result<()> {
     per_second(count / 10, |number| {
         let _: () = drop(engine.get(Cf::Default, &key(number * 10))?);

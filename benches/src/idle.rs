@@ -1,4 +1,4 @@
-//! What thousands of regions cost a store while nobody uses them, and how soon it answers after a restart.
+//! The cost of thousands of idle regions, and the time to serve again after a restart.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -13,14 +13,14 @@ use client::{ClientOptions, RawClient};
 use crate::kv::process::{Server, free_ports, wait_for};
 use crate::report::{Goal, Origin};
 
-/// Regions for which there are goals.
+/// The number of regions to which the goals apply.
 const GOAL_REGIONS: usize = 10_000;
-/// Share of one core, in percent.
+/// In percent of one core.
 const CPU_MAX: f64 = 2.0;
 const REGION_KIB_MAX: f64 = 16.0;
 const RESTART_MS_MAX: f64 = 5_000.0;
-/// Until all regions came to rest.
-const PATIENCE: Duration = Duration::from_secs(300);
+/// The time limit for starting, and for all regions to hibernate.
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -38,18 +38,18 @@ pub struct Args {
     ferrite: PathBuf,
 }
 
-/// What one number of regions cost.
+/// The results for one number of regions.
 struct Cost {
     regions: usize,
     start_ms: f64,
-    /// From the first answer until all hibernated.
-    rest_s: f64,
+    /// The time from the first response until all regions hibernate.
+    hibernate_s: f64,
     cpu_percent: f64,
     rss_bytes: u64,
     restart_ms: f64,
 }
 
-/// Measures and prints; whether the goals were met.
+/// Runs the benchmark, and returns whether every goal was met.
 pub fn run(args: &Args) -> Result<bool> {
     ensure!(
         !args.regions.is_empty() && args.seconds > 0,
@@ -67,21 +67,21 @@ pub fn run(args: &Args) -> Result<bool> {
             "{:>6} regions: first response after {:.0} ms, all hibernated {:.0} s later, {:.2}% of a core, {:.1} MiB in memory ({each:.1} KiB per additional region), responds {:.0} ms after a restart",
             cost.regions,
             cost.start_ms,
-            cost.rest_s,
+            cost.hibernate_s,
             cost.cpu_percent,
             cost.rss_bytes as f64 / 1048576.0,
             cost.restart_ms,
         );
         costs.push(cost);
     }
-    let Some((base, wanted)) = costs.first().zip(costs.iter().find(|cost| cost.regions == GOAL_REGIONS)) else {
+    let Some((base, at_goal_size)) = costs.first().zip(costs.iter().find(|cost| cost.regions == GOAL_REGIONS)) else {
         println!("no goal: --regions does not include {GOAL_REGIONS}");
         return Ok(true);
     };
     let goals = [
-        Goal::at_most("idle_cpu_percent_10000", wanted.cpu_percent, CPU_MAX),
-        Goal::at_most("idle_kib_per_region_10000", kib_each(base, wanted), REGION_KIB_MAX),
-        Goal::at_most("restart_ms_10000", wanted.restart_ms, RESTART_MS_MAX),
+        Goal::at_most("idle_cpu_percent_10000", at_goal_size.cpu_percent, CPU_MAX),
+        Goal::at_most("idle_kib_per_region_10000", kib_each(base, at_goal_size), REGION_KIB_MAX),
+        Goal::at_most("restart_ms_10000", at_goal_size.restart_ms, RESTART_MS_MAX),
     ];
     goals.iter().for_each(|goal| println!("{}", goal.line()));
     Ok(goals.iter().all(Goal::is_met))
@@ -95,17 +95,17 @@ fn kib_each(base: &Cost, cost: &Cost) -> f64 {
 async fn measure(args: &Args, dir: &Path, regions: usize) -> Result<Cost> {
     let keys: Vec<String> = (1..regions).map(|at| format!("\"{}\"", key(at))).collect();
     let config = dir.join("ferrite.toml");
-    // Neighbours as empty as these would become one within the hour.
+    // Disable merges, which would combine these empty regions.
     std::fs::write(
         &config,
         format!("[pd]\nmerge-after = \"0s\"\nsplit-keys = [{}]\n", keys.join(",")),
     )?;
     let begin = MonoTime::now();
     let mut server = start(args, dir, &config)?;
-    answer(&mut server, regions, true).await?;
+    wait_until_serving(&mut server, regions, true).await?;
     let start_ms = millis_since(begin);
     let begin = MonoTime::now();
-    wait_for("all regions to hibernate", PATIENCE, async || {
+    wait_for("all regions to hibernate", TIMEOUT, async || {
         server.process.check_alive()?;
         tokio::time::sleep(Duration::from_millis(100)).await;
         let (all, hibernating) = counts(&server.status)?;
@@ -113,7 +113,7 @@ async fn measure(args: &Args, dir: &Path, regions: usize) -> Result<Cost> {
         Ok(())
     })
     .await?;
-    let rest_s = millis_since(begin) / 1e3;
+    let hibernate_s = millis_since(begin) / 1e3;
     let before = server.process.cpu();
     tokio::time::sleep(Duration::from_secs(args.seconds)).await;
     let used = server.process.cpu() - before;
@@ -121,11 +121,11 @@ async fn measure(args: &Args, dir: &Path, regions: usize) -> Result<Cost> {
     server.process.kill();
     let begin = MonoTime::now();
     let mut server = start(args, dir, &config)?;
-    answer(&mut server, regions, false).await?;
+    wait_until_serving(&mut server, regions, false).await?;
     Ok(Cost {
         regions,
         start_ms,
-        rest_s,
+        hibernate_s,
         cpu_percent: 100.0 * used.as_secs_f64() / args.seconds as f64,
         rss_bytes,
         restart_ms: millis_since(begin),
@@ -136,7 +136,7 @@ fn millis_since(begin: MonoTime) -> f64 {
     MonoTime::now().since(begin).as_secs_f64() * 1e3
 }
 
-/// First key of a region.
+/// Returns the first key of a region.
 fn key(region: usize) -> String {
     format!("idle/{region:08}")
 }
@@ -163,17 +163,18 @@ fn start(args: &Args, dir: &Path, config: &Path) -> Result<Started> {
     })
 }
 
-/// Writes to the first, the middle and the last region, or reads what was written there.
-async fn answer(server: &mut Started, regions: usize, write: bool) -> Result<()> {
+/// Waits until the first, middle and last region accept a write, or return what was written.
+async fn wait_until_serving(server: &mut Started, regions: usize, write: bool) -> Result<()> {
     let Started { process, pd, .. } = server;
-    wait_for("the first answer", PATIENCE, async || {
+    wait_for("the first answer", TIMEOUT, async || {
         process.check_alive()?;
         let client = RawClient::connect(&[pd.as_str()], ClientOptions::default()).await?;
         for region in [0, regions / 2, regions - 1] {
             let key = key(region);
-            match write {
-                true => client.put(key, "value").await?,
-                false => ensure!(client.get(key.clone()).await?.is_some(), "{key} is lost"),
+            if write {
+                client.put(key, "value").await?
+            } else {
+                ensure!(client.get(key.clone()).await?.is_some(), "{key} is lost")
             }
         }
         Ok(())
@@ -181,7 +182,7 @@ async fn answer(server: &mut Started, regions: usize, write: bool) -> Result<()>
     .await
 }
 
-/// How many regions the store has, and how many of them hibernate.
+/// Returns the number of regions on the store, and of those that hibernate.
 fn counts(status: &str) -> Result<(u64, u64)> {
     let mut stream = TcpStream::connect(status)?;
     stream.write_all(b"GET /status HTTP/1.0\r\nHost: localhost\r\n\r\n")?;

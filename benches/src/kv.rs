@@ -1,9 +1,9 @@
-//! `ferrite-bench kv`: what users feel of the key-value store, beside what the machine could do at best and beside etcd.
+//! `ferrite-bench kv`: the latency and throughput of the key-value API, compared with the machine's limits and with etcd.
 //!
-//! In one run, interleaved round by round so that a slow minute of the machine hits all alike: the disk's own append +
-//! fdatasync; a bare tonic echo of the same messages; three members of etcd; a placement driver and three stores of
-//! `ferrite`, all with real fsync on the same disk. Figures are medians of the rounds. Beside wall-clock figures stands the
-//! servers' processor time per operation, which other work on the machine does not touch.
+//! One run measures the disk's append and fdatasync, a bare tonic echo server, three etcd members, and PD with three stores. All
+//! of them sync to the same disk. They alternate within each round, so that a slow period of the machine affects them alike, and
+//! figures are medians of the rounds. The servers' CPU time per operation is also reported, because background load does not
+//! affect it.
 
 pub mod caller;
 pub mod echo;
@@ -98,7 +98,7 @@ pub struct Args {
 }
 
 impl Args {
-    fn wants(&self, part: Part) -> bool {
+    fn is_selected(&self, part: Part) -> bool {
         self.only.is_empty() || self.only.contains(&part)
     }
 
@@ -123,8 +123,8 @@ impl Args {
     }
 
     fn ferrite(&self) -> Result<PathBuf> {
-        let beside = || Ok::<_, anyhow::Error>(std::env::current_exe()?.with_file_name("ferrite"));
-        let binary = self.ferrite.clone().map_or_else(beside, Ok)?;
+        let sibling_binary = || Ok::<_, anyhow::Error>(std::env::current_exe()?.with_file_name("ferrite"));
+        let binary = self.ferrite.clone().map_or_else(sibling_binary, Ok)?;
         ensure!(
             binary.exists(),
             "{} does not exist: run `cargo build --release`, or pass --ferrite",
@@ -134,7 +134,7 @@ impl Args {
     }
 }
 
-/// Runs the benchmark; `true` if every goal was met.
+/// Runs the benchmark, and returns whether every goal was met.
 pub fn run(args: &Args) -> Result<bool> {
     ensure!(
         !args.clients().contains(&0) && args.rounds > 0 && args.connections > 0,
@@ -168,7 +168,7 @@ pub fn run(args: &Args) -> Result<bool> {
 
 async fn measure(args: &Args, dir: &Path) -> Result<Results> {
     let mut results = Results::default();
-    if args.wants(Part::Single) {
+    if args.is_selected(Part::Single) {
         let idle = if args.quick { 1.0 } else { args.idle_seconds };
         let single_dir = sub_dir(dir, "single")?;
         results.single = Some(single::measure(&args.ferrite()?, &single_dir, Duration::from_secs_f64(idle)).await?);
@@ -181,7 +181,7 @@ async fn measure(args: &Args, dir: &Path) -> Result<Results> {
     });
     let mut systems = Systems::start(args, dir, &keys).await?;
     for round in 0..args.rounds() {
-        if args.wants(Part::Floor) {
+        if args.is_selected(Part::Floor) {
             for floor in floor::FLOORS {
                 results
                     .floor
@@ -204,7 +204,7 @@ async fn measure(args: &Args, dir: &Path) -> Result<Results> {
             results.load.entry(cell).or_default().push(sample);
         }
     }
-    if args.wants(Part::Failover) {
+    if args.is_selected(Part::Failover) {
         let kills = if args.quick { 1 } else { args.kills };
         let cluster = match &mut systems.ferrite {
             Some((cluster, _, _)) => cluster,
@@ -215,7 +215,7 @@ async fn measure(args: &Args, dir: &Path) -> Result<Results> {
     Ok(results)
 }
 
-/// Everything under load, all running through the whole of the run.
+/// The systems under test, which all run for the whole benchmark.
 struct Systems {
     echo: Option<(Server, Connections)>,
     etcd: Option<etcd::Etcd>,
@@ -223,23 +223,23 @@ struct Systems {
 }
 
 impl Systems {
-    /// Starts what is wanted and writes every key once.
+    /// Starts the selected systems, and writes every key once.
     async fn start(args: &Args, dir: &Path, keys: &Arc<Keys>) -> Result<Self> {
         let mut systems = Self {
             echo: None,
             etcd: None,
             ferrite: None,
         };
-        if args.wants(Part::Echo) {
+        if args.is_selected(Part::Echo) {
             systems.echo = Some(start_echo(dir, args).await?);
         }
-        if args.wants(Part::Etcd) {
+        if args.is_selected(Part::Etcd) {
             let etcd = etcd::Etcd::start(&sub_dir(dir, "etcd")?, args.connections).await?;
             eprintln!("etcd {}: three members", etcd.version);
             load::fill(etcd.callers(64), keys).await.context("fill etcd")?;
             systems.etcd = Some(etcd);
         }
-        if args.wants(Part::Ferrite) {
+        if args.is_selected(Part::Ferrite) {
             let cluster = Cluster::start(&args.ferrite()?, &sub_dir(dir, "ferrite")?).await?;
             let route = cluster.route().await?;
             let connections = Connections::open(&route.address, args.connections).await?;
@@ -251,7 +251,7 @@ impl Systems {
         Ok(systems)
     }
 
-    /// What is measured in each round, in its order: systems next to each other under the same load.
+    /// Returns the cells of a round, ordered so that the systems are measured consecutively under each load.
     fn cells(&self, args: &Args) -> Vec<Cell> {
         let mut cells = Vec::new();
         for &op in &args.ops {
@@ -297,7 +297,7 @@ impl Systems {
     }
 }
 
-/// The echo runs in a process of its own, as every other server does: this binary, started again.
+/// Starts the echo server in a separate process, like the other servers, by running this binary again.
 async fn start_echo(dir: &Path, args: &Args) -> Result<(Server, Connections)> {
     let address = format!("127.0.0.1:{}", free_ports(1)?[0]);
     let mut command = Command::new(std::env::current_exe()?);

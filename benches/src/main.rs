@@ -43,10 +43,10 @@ enum Bench {
     /// Measure backup and restore, compared with zstd and batch puts.
     Backup(backup::Args),
     Demo(demo::Args),
-    /// The bare echo server that `kv` measures against: answers raw gets and puts at once.
+    /// Serve raw gets and puts without doing any work, as a baseline for `kv`.
     #[command(hide = true)]
     Echo(kv::echo::Args),
-    /// The load of `tikv-client` that `clients` measures.
+    /// Generate the load of `tikv-client` for `clients`.
     #[command(hide = true)]
     TikvClientLoad(conformance::load::Args),
 }

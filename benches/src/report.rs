@@ -1,4 +1,4 @@
-//! What a benchmark prints and leaves behind: goals, tables, and where and from what they were measured.
+//! The output of benchmarks: goals, tables, and a description of the machine and build.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -6,15 +6,15 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-/// One wanted figure.
+/// A measured figure and its target.
 pub struct Goal {
     pub name: String,
     pub value: f64,
-    pub wanted: Wanted,
+    pub target: Target,
 }
 
 #[derive(Clone, Copy)]
-pub enum Wanted {
+pub enum Target {
     AtLeast(f64),
     AtMost(f64),
 }
@@ -24,7 +24,7 @@ impl Goal {
         Self {
             name: name.into(),
             value,
-            wanted: Wanted::AtLeast(least),
+            target: Target::AtLeast(least),
         }
     }
 
@@ -32,38 +32,38 @@ impl Goal {
         Self {
             name: name.into(),
             value,
-            wanted: Wanted::AtMost(most),
+            target: Target::AtMost(most),
         }
     }
 
-    /// A figure that is no number is a goal missed.
+    /// NaN misses every goal.
     pub fn is_met(&self) -> bool {
-        match self.wanted {
-            Wanted::AtLeast(least) => self.value >= least,
-            Wanted::AtMost(most) => self.value <= most,
+        match self.target {
+            Target::AtLeast(least) => self.value >= least,
+            Target::AtMost(most) => self.value <= most,
         }
     }
 
     /// `goal put_vs_etcd_64: 3.40 (wanted >= 3): met`
     pub fn line(&self) -> String {
-        let (sign, bound) = match self.wanted {
-            Wanted::AtLeast(least) => (">=", least),
-            Wanted::AtMost(most) => ("<=", most),
+        let (sign, bound) = match self.target {
+            Target::AtLeast(least) => (">=", least),
+            Target::AtMost(most) => ("<=", most),
         };
         let verdict = if self.is_met() { "met" } else { "missed" };
         format!("goal {}: {:.2} (wanted {sign} {bound}): {verdict}", self.name, self.value)
     }
 
     pub fn json(&self) -> Value {
-        let (least, most) = match self.wanted {
-            Wanted::AtLeast(least) => (Some(least), None),
-            Wanted::AtMost(most) => (None, Some(most)),
+        let (least, most) = match self.target {
+            Target::AtLeast(least) => (Some(least), None),
+            Target::AtMost(most) => (None, Some(most)),
         };
         json!({ "name": self.name, "value": self.value, "at_least": least, "at_most": most, "met": self.is_met() })
     }
 }
 
-/// What a goal's figure would be if the rest cost no more than something else that was measured in the same run: how far it can come.
+/// An estimate of the best achievable value for a goal, from other measurements of the same run.
 #[derive(Debug, PartialEq)]
 pub struct Bound {
     pub name: &'static str,
@@ -78,7 +78,7 @@ impl Bound {
     }
 }
 
-/// Where and from what a figure comes: without this it says nothing.
+/// The machine and build on which figures were measured.
 pub struct Origin {
     pub commit: String,
     pub build: &'static str,
@@ -90,7 +90,7 @@ pub struct Origin {
 }
 
 impl Origin {
-    /// Of this machine, this build, and the disk under `data`.
+    /// Describes this machine, this build, and the file system of `data`.
     pub fn of(data: &Path) -> Self {
         let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let after_colon = |text: &str, name: &str| {
@@ -142,7 +142,7 @@ fn commit() -> Option<String> {
     Some(git(&["rev-parse", "--short", "HEAD"])? + if changed { "+" } else { "" })
 }
 
-/// Type of the file system that holds `path`: the longest mount point above it.
+/// Returns the type of the file system with the longest mount point that contains `path`.
 fn file_system(path: &Path) -> Option<String> {
     let path = path.canonicalize().ok()?;
     let mounts = std::fs::read_to_string("/proc/mounts").ok()?;
@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn goals_read_as_house_style_wants() {
+    fn goal_lines_keep_their_format() {
         assert_eq!(
             Goal::at_least("put_vs_etcd_64", 3.4, 3.0).line(),
             "goal put_vs_etcd_64: 3.40 (wanted >= 3): met"

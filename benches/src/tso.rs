@@ -1,4 +1,4 @@
-//! Timestamps: how many a second one placement driver, and three of which one leads, give to clients that ask for many at a time.
+//! The timestamp throughput of one PD member and of three, for batched and for single requests.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::report::{Goal, Origin};
 
-/// Wanted of either.
+/// The goal for both cluster sizes.
 const PER_SECOND_MIN: f64 = 500_000.0;
 
 #[derive(clap::Args)]
@@ -33,7 +33,7 @@ pub struct Args {
     ferrite: PathBuf,
 }
 
-/// Measures and prints; whether the goals were met.
+/// Runs the benchmark, and returns whether every goal was met.
 pub fn run(args: &Args) -> Result<bool> {
     ensure!(
         args.streams > 0 && args.seconds > 0 && args.batch > 0,
@@ -60,7 +60,7 @@ pub fn run(args: &Args) -> Result<bool> {
     Ok(goals.iter().all(Goal::is_met))
 }
 
-/// Streams with one request of many timestamps under way each.
+/// Measures streams that each keep one request for many timestamps in flight.
 async fn over_streams(args: &Args, pds: &[String]) -> Result<f64> {
     let client = RawClient::connect(pds, ClientOptions::default()).await?;
     let (url, cluster_id) = (client.pd().leader_url(), client.pd().cluster_id());
@@ -70,14 +70,14 @@ async fn over_streams(args: &Args, pds: &[String]) -> Result<f64> {
     for _ in 0..args.streams {
         streams.push(tokio::spawn(stream(url.clone(), cluster_id, args.batch, begin, end)));
     }
-    let mut given = 0;
+    let mut received = 0;
     for stream in streams {
-        given += stream.await??;
+        received += stream.await??;
     }
-    Ok(given as f64 / args.seconds as f64)
+    Ok(received as f64 / args.seconds as f64)
 }
 
-/// Timestamps that one stream was given between `begin` and `end`.
+/// Returns the number of timestamps that one stream receives between `begin` and `end`.
 async fn stream(url: String, cluster_id: u64, count: u32, begin: MonoTime, end: MonoTime) -> Result<u64> {
     let mut client = PdClient::connect(url).await?;
     let (sender, receiver) = mpsc::channel(1);
@@ -90,11 +90,11 @@ async fn stream(url: String, cluster_id: u64, count: u32, begin: MonoTime, end: 
         ..TsoRequest::default()
     };
     sender.send(request()).await?;
-    let mut answers = client.tso(ReceiverStream::new(receiver)).await?.into_inner();
-    let (mut given, mut last) = (0, 0);
+    let mut responses = client.tso(ReceiverStream::new(receiver)).await?.into_inner();
+    let (mut received, mut last) = (0, 0);
     loop {
-        let answer = answers.message().await?.context("the stream ended")?;
-        let ts = answer.timestamp.context("an answer without timestamp")?;
+        let response = responses.message().await?.context("the stream ended")?;
+        let ts = response.timestamp.context("the response has no timestamp")?;
         let ts_now = ((ts.physical as u64) << 18) + ts.logical as u64;
         ensure!(
             ts_now >= last + u64::from(count),
@@ -103,16 +103,16 @@ async fn stream(url: String, cluster_id: u64, count: u32, begin: MonoTime, end: 
         last = ts_now;
         let now = MonoTime::now();
         if now >= end {
-            return Ok(given);
+            return Ok(received);
         }
         if now >= begin {
-            given += u64::from(answer.count);
+            received += u64::from(response.count);
         }
         sender.send(request()).await?;
     }
 }
 
-/// Callers of the client that ask for one timestamp at a time; the client gathers them.
+/// Measures callers that request one timestamp at a time, which the client batches.
 async fn over_client(args: &Args, pds: &[String]) -> Result<f64> {
     let client = RawClient::connect(pds, ClientOptions::default()).await?;
     let end = MonoTime::now() + Duration::from_secs(args.seconds);
@@ -120,18 +120,18 @@ async fn over_client(args: &Args, pds: &[String]) -> Result<f64> {
         .map(|_| {
             let pd = client.pd().clone();
             tokio::spawn(async move {
-                let mut given = 0_u64;
+                let mut received = 0_u64;
                 while MonoTime::now() < end {
                     pd.timestamp().await?;
-                    given += 1;
+                    received += 1;
                 }
-                anyhow::Ok(given)
+                anyhow::Ok(received)
             })
         })
         .collect();
-    let mut given = 0;
+    let mut received = 0;
     for caller in callers {
-        given += caller.await??;
+        received += caller.await??;
     }
-    Ok(given as f64 / args.seconds as f64)
+    Ok(received as f64 / args.seconds as f64)
 }

@@ -1,8 +1,8 @@
-//! `ferrite-bench txn`: transactions of one key and of two keys in two regions, in each way of committing, beside raw puts and beside
-//! etcd's `Txn` on the same work in the same run.
+//! `ferrite-bench txn`: transactions of one or two keys with each commit protocol, compared with raw puts and etcd's `Txn`.
 //!
-//! A transaction here writes its keys blindly, in one call as etcd's does (`TxnClient::write`), or locks them first. One that meets a conflict
-//! is run again until it is committed, and all of that is its latency. The driver is our own client, with requests of all clients on shared streams.
+//! A transaction either writes its keys blindly in one call, as etcd's does (`TxnClient::write`), or locks them first. After a
+//! conflict it is retried until it commits, and its latency includes all attempts. The load generator uses our own client, whose
+//! streams all workers share.
 
 mod table;
 mod worker;
@@ -17,8 +17,8 @@ use client::{ClientOptions, RawClient, TxnClient};
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 
-use self::table::{Cell, InTurns, Results};
-use self::worker::{Target, TxnWorker, Way, Work};
+use self::table::{Alternating, Cell, Results};
+use self::worker::{Method, Target, TxnWorker, Work};
 use crate::kv::etcd::Etcd;
 use crate::kv::ferrite::{Cluster, STORES};
 use crate::kv::load::{self, Plan, Sample, Worker as _};
@@ -26,7 +26,7 @@ use crate::kv::process::{stolen, wait_for};
 use crate::kv::sub_dir;
 use crate::report::{Goal, Origin};
 
-/// Times that one sample is taken again.
+/// How often a disturbed measurement is repeated.
 const RETAKES_MAX: usize = 4;
 
 #[derive(clap::Args)]
@@ -69,9 +69,10 @@ pub struct Args {
 
 impl Args {
     fn plan(&self) -> Plan {
-        let (warm_up, span) = match self.quick {
-            true => (0.1, 0.3),
-            false => (self.warm_up_seconds, self.seconds),
+        let (warm_up, span) = if self.quick {
+            (0.1, 0.3)
+        } else {
+            (self.warm_up_seconds, self.seconds)
         };
         Plan {
             warm_up: Duration::from_secs_f64(warm_up),
@@ -80,7 +81,7 @@ impl Args {
     }
 }
 
-/// Runs the benchmark; `true` if every goal was met.
+/// Runs the benchmark, and returns whether every goal was met.
 pub fn run(args: &Args) -> Result<bool> {
     ensure!(
         !args.clients.contains(&0) && args.rounds > 0,
@@ -116,9 +117,10 @@ pub fn run(args: &Args) -> Result<bool> {
 
 async fn measure(args: &Args, dir: &Path) -> Result<Results> {
     let systems = Systems::start(args, dir).await?;
-    let (rounds, clients) = match args.quick {
-        true => (1, &[1, 16][..]),
-        false => (args.rounds, &args.clients[..]),
+    let (rounds, clients) = if args.quick {
+        (1, &[1, 16][..])
+    } else {
+        (args.rounds, &args.clients[..])
     };
     let mut results = Results::default();
     for round in 0..rounds {
@@ -132,12 +134,12 @@ async fn measure(args: &Args, dir: &Path) -> Result<Results> {
         }
     }
     if results.cells.contains_key(&Cell::LONE_ONE_PHASE) {
-        results.in_turns = Some(systems.in_turns(args, rounds as u32).await?);
+        results.alternating = Some(systems.alternating(args, rounds as u32).await?);
     }
     Ok(results)
 }
 
-/// Everything under load, running through the whole of the run.
+/// The systems under test, which all run for the whole benchmark.
 struct Systems {
     cluster: Cluster,
     txn: TxnClient,
@@ -147,8 +149,8 @@ struct Systems {
 
 impl Systems {
     async fn start(args: &Args, dir: &Path) -> Result<Systems> {
-        let beside = || Ok::<_, anyhow::Error>(std::env::current_exe()?.with_file_name("ferrite"));
-        let binary = args.ferrite.clone().map_or_else(beside, Ok)?;
+        let sibling_binary = || Ok::<_, anyhow::Error>(std::env::current_exe()?.with_file_name("ferrite"));
+        let binary = args.ferrite.clone().map_or_else(sibling_binary, Ok)?;
         ensure!(
             binary.exists(),
             "{} does not exist: run `cargo build --release`, or pass --ferrite",
@@ -156,7 +158,7 @@ impl Systems {
         );
         let dir_of = |name| sub_dir(dir, name);
         let config = dir.join("config.toml");
-        std::fs::write(&config, format!("[pd]\nsplit-txn-keys = [\"{}\"]\n", worker::BORDER))?;
+        std::fs::write(&config, format!("[pd]\nsplit-txn-keys = [\"{}\"]\n", worker::SPLIT_KEY))?;
         let config = ["--config".to_owned(), config.display().to_string()];
         let cluster = Cluster::start_with(&binary, &dir_of("ferrite")?, &config).await?;
         let options = ClientOptions {
@@ -171,11 +173,11 @@ impl Systems {
             Duration::from_secs(60),
             async || {
                 let regions = txn.pd().scan_regions(Bytes::new(), Bytes::new(), 0).await?;
-                let copies = regions
+                let replicas = regions
                     .iter()
                     .map(|region| region.region.as_ref().map_or(0, |region| region.peers.len()));
                 ensure!(
-                    regions.len() == 2 && copies.min() == Some(STORES),
+                    regions.len() == 2 && replicas.min() == Some(STORES),
                     "{} regions",
                     regions.len()
                 );
@@ -183,21 +185,22 @@ impl Systems {
             },
         )
         .await?;
-        let etcd = match args.no_etcd {
-            true => None,
-            false => Some(Etcd::start(&dir_of("etcd")?, args.connections).await?),
+        let etcd = if args.no_etcd {
+            None
+        } else {
+            Some(Etcd::start(&dir_of("etcd")?, args.connections).await?)
         };
         Ok(Systems { cluster, txn, raw, etcd })
     }
 
-    /// One client's latencies, where the ways take turns every few milliseconds: they differ by less than the machine does from one second to
-    /// the next.
-    async fn in_turns(&self, args: &Args, rounds: u32) -> Result<InTurns> {
+    /// Measures one client that switches between protocols every few milliseconds. Their latencies differ by less than the
+    /// machine varies from second to second.
+    async fn alternating(&self, args: &Args, rounds: u32) -> Result<Alternating> {
         const TURN: usize = 32;
         let targets = [
             Target::Raw(self.raw.clone()),
             Target::Stamped(self.raw.clone()),
-            Target::Txn(self.txn.clone(), Way::OnePhase.options()),
+            Target::Txn(self.txn.clone(), Method::OnePhase.options()),
         ];
         let mut workers = targets.map(|target| TxnWorker {
             target,
@@ -205,15 +208,15 @@ impl Systems {
             value: Bytes::from(vec![b'v'; args.value_bytes]),
         });
         let end = MonoTime::now() + args.plan().span * rounds * workers.len() as u32;
-        // A task, as the clients of all other cells are.
+        // Run as a task, like the clients of the other cells.
         let measured = tokio::spawn(async move {
-            let mut chance = SmallRng::seed_from_u64(end.0);
+            let mut rng = SmallRng::seed_from_u64(end.0);
             let mut latencies = [(); 3].map(|()| Vec::new());
             while latencies[0].is_empty() || MonoTime::now() < end {
                 for (worker, latencies) in workers.iter_mut().zip(&mut latencies) {
                     for _ in 0..TURN {
                         let begun = MonoTime::now();
-                        worker.work(&mut chance).await?;
+                        worker.work(&mut rng).await?;
                         latencies.push(MonoTime::now().since(begun).as_micros() as u32);
                     }
                 }
@@ -222,7 +225,7 @@ impl Systems {
                 all.sort_unstable();
                 all[all.len() / 2]
             });
-            Ok(InTurns {
+            Ok(Alternating {
                 raw_put,
                 stamped_put,
                 one_phase,
@@ -231,8 +234,7 @@ impl Systems {
         measured.await?
     }
 
-    /// A cell that a goal is judged by is measured again, a few times at most, where a host took more than a twentieth of the processors
-    /// meanwhile. What was measured has no say in that.
+    /// Measures a cell. If a goal depends on it and CPU steal time exceeded 5%, the measurement is repeated, whatever its result.
     async fn undisturbed(&self, cell: Cell, args: &Args) -> Result<Sample> {
         for _ in 0..if cell.is_judged() && !args.quick { RETAKES_MAX } else { 0 } {
             let (begun, before) = (MonoTime::now(), stolen());
@@ -254,23 +256,23 @@ impl Systems {
             value: value.clone(),
         };
         let own = |target: Target| (0..cell.clients).map(|_| worker(target.clone())).collect();
-        let workers = match (cell.way, &self.etcd) {
-            (Way::RawPut, _) => own(Target::Raw(self.raw.clone())),
-            (Way::StampedPut, _) => own(Target::Stamped(self.raw.clone())),
-            (Way::Etcd, Some(etcd)) => etcd
+        let workers = match (cell.method, &self.etcd) {
+            (Method::RawPut, _) => own(Target::Raw(self.raw.clone())),
+            (Method::StampedPut, _) => own(Target::Stamped(self.raw.clone())),
+            (Method::Etcd, Some(etcd)) => etcd
                 .clients(cell.clients)
                 .into_iter()
                 .map(|client| worker(Target::Etcd(client)))
                 .collect(),
-            (Way::Etcd, None) => unreachable!("its cells are only made if it runs"),
-            (way, _) => own(Target::Txn(self.txn.clone(), way.options())),
+            (Method::Etcd, None) => unreachable!("its cells are only made if it runs"),
+            (method, _) => own(Target::Txn(self.txn.clone(), method.options())),
         };
         let cpu = || match &self.etcd {
-            Some(etcd) if cell.way == Way::Etcd => etcd.cpu(),
+            Some(etcd) if cell.method == Method::Etcd => etcd.cpu(),
             _ => self.cluster.cpu(),
         };
         let sample = load::measure_workers(workers, args.plan(), cpu).await;
-        // What a cell left in the background must not weigh on the next.
+        // Wait for background commits, so that they do not slow down the next cell.
         self.txn.settled().await;
         sample
     }

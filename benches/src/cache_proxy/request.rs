@@ -110,7 +110,8 @@ impl Exchange {
         }
     }
 
-    /// Checks `bytes`, which were received after `offset` bytes of the replies. An error reply or a miss must not count as a result.
+    /// Checks `bytes`, which were received after `offset` bytes of the replies. An error reply or a miss must not count as a
+    /// result.
     pub fn check(&self, offset: usize, bytes: &[u8]) -> anyhow::Result<()> {
         anyhow::ensure!(!bytes.is_empty(), "the connection was closed");
         anyhow::ensure!(

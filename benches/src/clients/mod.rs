@@ -1,11 +1,11 @@
-//! `ferrite-bench clients`: what a call costs in each language beside the Rust core, and the Rust core beside the registry's `tikv-client`, all on
-//! the same cluster in the same run.
+//! `ferrite-bench clients`: the cost of a call in each language compared with the Rust client, and the Rust client compared with
+//! the `tikv-client` crate, on one cluster.
 //!
-//! Every client is a process of its own that tells what it did and how much processor time it took (`bindings/conformance/src/load.rs`). Each is measured
-//! right behind the core and compared with that run of it, round by round, so that what else the machine does strikes both alike.
+//! Each client is a separate process that reports its operations and CPU time (`bindings/conformance/src/load.rs`). In every
+//! round it runs directly after the Rust client and is compared with that run, so that background load affects both alike.
 //!
-//! One write after the other goes at the pace of the stores, whoever asks for it. There the clients are compared by the rest as well: the time of a
-//! call outside of the stores, which tell how long each request stayed with them.
+//! Sequential writes are limited by the stores, whichever client sends them. They are therefore also compared by the time spent
+//! outside the stores, which is derived from the stores' request metrics.
 
 mod peer;
 
@@ -22,14 +22,14 @@ use crate::kv::sub_dir;
 use crate::report::{Goal, Origin, Table};
 
 const MODES: [&str; 3] = ["get", "put", "txn"];
-/// The Rust core, and the client that it is compared with.
+/// The Rust client, and the crate that it is compared with.
 const CORE: &str = "rust";
 const PEER: &str = "tikv-client";
-/// Most microseconds of processor time that a call may cost on top of the core's.
+/// The CPU microseconds that a binding may add to a call.
 const ADDED_US_MAX: [(&str, f64); 5] = [("c", 5.0), ("cpp", 5.0), ("python", 25.0), ("node", 25.0), ("java", 15.0)];
 const KEYS: usize = 10_000;
-/// The keys stay in one region however busy it is, so that all clients meet the same; `tikv-client` 0.4 may panic when a region is divided under it.
-const WHOLE: &str = "[server]\nsplit-qps = 0\nsplit-byte-rate = 0\nsplit-cpu = 0\n";
+/// Disables load-based splits, so that all clients use the same region. `tikv-client` 0.4 can panic during a split.
+const NO_SPLITS: &str = "[server]\nsplit-qps = 0\nsplit-byte-rate = 0\nsplit-cpu = 0\n";
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -62,19 +62,19 @@ pub struct Args {
     ferrite: Option<PathBuf>,
 }
 
-/// What one process told.
+/// The results of one process.
 #[derive(Clone, Copy, Debug)]
 struct Sample {
     per_second: f64,
     cpu_us: f64,
     p50_us: f64,
     p99_us: f64,
-    /// Mean time that a request stayed in a store; a call of a bench is one request.
+    /// The mean time that a request spent in a store. Each call is one request.
     store_us: f64,
     failures: f64,
 }
 
-/// What a client told, and what the core had told right before.
+/// A client's results, and those of the Rust client directly before it.
 struct Pair {
     core: Sample,
     own: Sample,
@@ -84,7 +84,7 @@ struct Pair {
 type Cell = (&'static str, usize, String);
 type Cells = BTreeMap<Cell, Vec<Pair>>;
 
-/// Runs the benchmark; `true` if every goal was met.
+/// Runs the benchmark, and returns whether every goal was met.
 pub fn run(args: &Args) -> Result<bool> {
     ensure!(
         !args.in_flight.contains(&0) && args.rounds > 0,
@@ -95,11 +95,11 @@ pub fn run(args: &Args) -> Result<bool> {
     let dir = tempfile::tempdir_in(&args.dir)?;
     let origin = Origin::of(dir.path());
     eprintln!("{}", origin.line());
-    let beside = || Ok::<_, anyhow::Error>(std::env::current_exe()?.with_file_name("ferrite"));
-    let binary = args.ferrite.clone().map_or_else(beside, Ok)?;
+    let sibling_binary = || Ok::<_, anyhow::Error>(std::env::current_exe()?.with_file_name("ferrite"));
+    let binary = args.ferrite.clone().map_or_else(sibling_binary, Ok)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let config = dir.path().join("config.toml");
-    std::fs::write(&config, WHOLE)?;
+    std::fs::write(&config, NO_SPLITS)?;
     let config = ["--config".to_owned(), config.display().to_string()];
     let cluster = runtime.block_on(Cluster::start_with(&binary, &sub_dir(dir.path(), "ferrite")?, &config))?;
     runtime.block_on(fill(&cluster.pd_address))?;
@@ -118,7 +118,7 @@ pub fn run(args: &Args) -> Result<bool> {
     Ok(goals.iter().all(Goal::is_met))
 }
 
-/// Keys for those who read.
+/// Writes the keys that the gets read.
 async fn fill(pd_address: &str) -> Result<()> {
     let client = RawClient::connect(&[pd_address], ClientOptions::default()).await?;
     let value = bytes::Bytes::from(vec![b'v'; 100]);
@@ -182,7 +182,7 @@ fn measure(args: &Args, cluster: &Cluster) -> Result<Cells> {
     Ok(cells)
 }
 
-/// Runs one client's load to its end.
+/// Runs one client's load generator.
 fn load(command: &str, cluster: &Cluster, mode: &str, in_flight: usize, milliseconds: u64) -> Result<Sample> {
     let before = cluster.served()?;
     let mut words = command.split_whitespace();
@@ -200,8 +200,12 @@ fn load(command: &str, cluster: &Cluster, mode: &str, in_flight: usize, millisec
         bail!("ended with {}", output.status);
     }
     let after = cluster.served()?;
-    let told: serde_json::Value = serde_json::from_slice(&output.stdout).context("its figures")?;
-    let figure = |name: &str| told[name].as_f64().with_context(|| format!("no {name} in {told}"));
+    let output_json: serde_json::Value = serde_json::from_slice(&output.stdout).context("its figures")?;
+    let figure = |name: &str| {
+        output_json[name]
+            .as_f64()
+            .with_context(|| format!("no {name} in {output_json}"))
+    };
     let operations = figure("operations")?;
     Ok(Sample {
         per_second: operations / figure("seconds")?,
@@ -213,14 +217,14 @@ fn load(command: &str, cluster: &Cluster, mode: &str, in_flight: usize, millisec
     })
 }
 
-/// The median of a figure over the rounds.
+/// Returns the median of a figure over the rounds.
 fn median(pairs: &[Pair], figure: impl Fn(&Pair) -> f64) -> f64 {
     let mut figures: Vec<f64> = pairs.iter().map(figure).collect();
     figures.sort_by(f64::total_cmp);
     figures[figures.len() / 2]
 }
 
-/// Microseconds of processor time.
+/// Returns the CPU microseconds per call that a client adds to the Rust client's.
 fn added_us(pairs: &[Pair]) -> f64 {
     median(pairs, |pair| pair.own.cpu_us - pair.core.cpu_us)
 }
@@ -267,7 +271,6 @@ fn json_of((mode, in_flight, client): &Cell, pairs: &[Pair]) -> serde_json::Valu
     })
 }
 
-/// What was measured against what is wanted.
 fn goals(cells: &Cells) -> Vec<Goal> {
     let mut goals = Vec::new();
     for ((mode, in_flight, client), pairs) in cells {
@@ -278,14 +281,14 @@ fn goals(cells: &Cells) -> Vec<Goal> {
             goals.push(Goal::at_most(name, added_us(pairs) / calls, *most));
         }
         if client == PEER {
-            goals.extend(beside_peer(mode, *in_flight, pairs));
+            goals.extend(goals_against_peer(mode, *in_flight, pairs));
         }
     }
     goals
 }
 
-/// What the core is to have over its peer.
-fn beside_peer(mode: &str, in_flight: usize, pairs: &[Pair]) -> Vec<Goal> {
+/// Returns the Rust client's goals relative to `tikv-client`.
+fn goals_against_peer(mode: &str, in_flight: usize, pairs: &[Pair]) -> Vec<Goal> {
     let faster = median(pairs, |pair| pair.core.per_second / pair.own.per_second);
     let p99 = median(pairs, |pair| pair.core.p99_us / pair.own.p99_us);
     let mut goals = vec![

@@ -1,4 +1,4 @@
-//! The load of the registry's `tikv-client`: the same calls on the same keys as the loads of our clients.
+//! The load generator for the `tikv-client` crate, with the same calls and keys as those of our clients.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,10 +7,10 @@ use anyhow::{Result, bail};
 use conformance::load::{self, Args, Mode};
 use tikv_client::{CheckLevel, Config, RawClient, TransactionClient, TransactionOptions};
 
-/// Connects, loads, prints.
+/// Runs the load and prints the result.
 pub fn load(args: &Args) -> Result<()> {
-    let told = load::runtime()?.block_on(run(args))?;
-    println!("{told}");
+    let summary = load::runtime()?.block_on(run(args))?;
+    println!("{summary}");
     Ok(())
 }
 
@@ -50,7 +50,7 @@ async fn run(args: &Args) -> Result<String> {
     }
 }
 
-/// In the ways of committing that ours takes without being asked.
+/// Commits with async commit and 1PC, which our client uses by default.
 async fn commit(txns: &TransactionClient, keys: [String; 2]) -> Result<(), tikv_client::Error> {
     let options = TransactionOptions::new_optimistic()
         .use_async_commit()

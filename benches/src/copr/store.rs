@@ -100,9 +100,10 @@ impl Store {
     async fn query_region(&self, plan: &DagRequest, start: &Bytes, end: &Bytes) -> Result<(Bytes, u64)> {
         let found = self.client.pd().region(self.client.border(start.clone())).await?;
         let region = found.region.context("PD knows no region")?;
-        let end = match region.end_key.is_empty() {
-            true => end.clone(),
-            false => end.clone().min(codec::decode_bytes(&region.end_key)?.0.into()),
+        let end = if region.end_key.is_empty() {
+            end.clone()
+        } else {
+            end.clone().min(codec::decode_bytes(&region.end_key)?.0.into())
         };
         let context = Context {
             region_id: region.id,

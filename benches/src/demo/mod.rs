@@ -1,4 +1,4 @@
-//! The demo: three stores, real data, one store killed, every record read again.
+//! The demo: loads real data into three stores, kills one, and verifies every record.
 
 mod records;
 
@@ -17,14 +17,14 @@ use records::Record;
 
 /// Records written by one request.
 const BATCH: usize = 64;
-/// Requests under way at once.
+/// Concurrent requests.
 const WRITES_AT_ONCE: usize = 16;
 const READS_AT_ONCE: usize = 64;
-/// A read waits at most this long for a new leader; far more than an election takes.
-const PATIENCE: Duration = Duration::from_secs(20);
-/// Where every Linux machine has files.
+/// The deadline of a request. It is far longer than an election.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// Directories that have files on every Linux machine.
 const ROOTS: [&str; 2] = ["/etc", "/usr"];
-/// Share of the second reading after which the store is killed.
+/// The store is killed after one part in this many of the records has been read.
 const KILL_AFTER: usize = 4;
 
 /// Load records into three stores, verify them, kill a store, and verify them again.
@@ -69,7 +69,7 @@ async fn show(args: &Args) -> Result<()> {
 
 async fn drive(cluster: &mut Cluster, dir: &Path, records: &Arc<Vec<Record>>) -> Result<()> {
     let options = ClientOptions {
-        deadline: PATIENCE,
+        deadline: TIMEOUT,
         ..ClientOptions::default()
     };
     let client = RawClient::connect(&[&cluster.pd_address], options)
@@ -99,7 +99,7 @@ async fn drive(cluster: &mut Cluster, dir: &Path, records: &Arc<Vec<Record>>) ->
     let read = read_all(&client, &fresh, || Ok(())).await.context("read with two stores")?;
     println!("read   {}; all values verified", read.line(fresh.len(), 1));
 
-    // The store that was away now counts: without it there is no majority, so it must have caught up with all it missed.
+    // The next kill leaves no majority without the restarted store, so it must have caught up.
     cluster.restart(&victim)?;
     println!("restarted the killed store with its existing data");
     let other = leader(cluster).await?;
@@ -123,18 +123,18 @@ async fn read_while_one_dies(cluster: &mut Cluster, client: &RawClient, records:
     Ok(())
 }
 
-/// Address of the store that leads.
+/// Returns the address of the leader's store.
 async fn leader(cluster: &Cluster) -> Result<String> {
     Ok(cluster.route().await?.address)
 }
 
-fn collect(wanted: usize) -> Result<Vec<Record>> {
+fn collect(count: usize) -> Result<Vec<Record>> {
     let roots = ROOTS.map(Path::new);
     let begin = MonoTime::now();
-    let records = records::collect(&roots, wanted);
+    let records = records::collect(&roots, count);
     ensure!(
-        records.len() >= wanted,
-        "the files below {ROOTS:?} yield only {} records, expected {wanted}",
+        records.len() >= count,
+        "the files below {ROOTS:?} yield only {} records, expected {count}",
         records.len()
     );
     let took = MonoTime::now().since(begin).as_secs_f64();
@@ -154,32 +154,32 @@ async fn start(binary: &Path, dir: &Path) -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// What a pass over all records took.
+/// The timing of one pass over all records.
 struct Pass {
     took: Duration,
-    /// Of single requests, ascending.
-    waits: Vec<Duration>,
+    /// Request latencies, in ascending order.
+    latencies: Vec<Duration>,
 }
 
 impl Pass {
-    fn new(begin: MonoTime, mut waits: Vec<Duration>) -> Pass {
-        waits.sort_unstable();
+    fn new(begin: MonoTime, mut latencies: Vec<Duration>) -> Pass {
+        latencies.sort_unstable();
         Pass {
             took: MonoTime::now().since(begin),
-            waits,
+            latencies,
         }
     }
 
     fn longest(&self) -> Duration {
-        self.waits.last().copied().unwrap_or_default()
+        self.latencies.last().copied().unwrap_or_default()
     }
 
     fn line(&self, records: usize, batch: usize) -> String {
         let rate = records as f64 / self.took.as_secs_f64();
         let millis = |percent| {
-            self.waits
-                .get(self.waits.len() * percent / 100)
-                .map_or(0.0, |wait: &Duration| wait.as_secs_f64() * 1000.0)
+            self.latencies
+                .get(self.latencies.len() * percent / 100)
+                .map_or(0.0, |latency: &Duration| latency.as_secs_f64() * 1000.0)
         };
         let unit = if batch == 1 {
             "a get".to_owned()
@@ -200,29 +200,29 @@ async fn write_all(client: &RawClient, records: &Arc<Vec<Record>>) -> Result<Pas
     let batches = futures::stream::iter((0..records.len()).step_by(BATCH)).map(|first| {
         let (client, records) = (client.clone(), records.clone());
         async move {
-            let asked = MonoTime::now();
+            let sent = MonoTime::now();
             let batch = &records[first..records.len().min(first + BATCH)];
             client
                 .batch_put(batch.iter().map(|record| (record.key.clone(), record.value.clone())))
                 .await?;
-            anyhow::Ok(MonoTime::now().since(asked))
+            anyhow::Ok(MonoTime::now().since(sent))
         }
     });
-    let mut answers = batches.buffer_unordered(WRITES_AT_ONCE);
-    let mut waits = Vec::new();
-    while let Some(wait) = answers.next().await {
-        waits.push(wait?);
+    let mut results = batches.buffer_unordered(WRITES_AT_ONCE);
+    let mut latencies = Vec::new();
+    while let Some(latency) = results.next().await {
+        latencies.push(latency?);
     }
-    Ok(Pass::new(begin, waits))
+    Ok(Pass::new(begin, latencies))
 }
 
-/// Reads and compares every record; calls `midway` once, after a part of them.
+/// Reads and verifies every record. Calls `midway` once, part of the way through.
 async fn read_all(client: &RawClient, records: &Arc<Vec<Record>>, midway: impl FnOnce() -> Result<()>) -> Result<Pass> {
     let begin = MonoTime::now();
     let reads = futures::stream::iter(0..records.len()).map(|index| {
         let (client, records) = (client.clone(), records.clone());
         async move {
-            let asked = MonoTime::now();
+            let sent = MonoTime::now();
             let record = &records[index];
             let found = client.get(record.key.clone()).await?;
             let name = String::from_utf8_lossy(&record.key);
@@ -230,29 +230,29 @@ async fn read_all(client: &RawClient, records: &Arc<Vec<Record>>, midway: impl F
                 found.as_ref() == Some(&record.value),
                 "{name}: the value read differs from the value written"
             );
-            Ok(MonoTime::now().since(asked))
+            Ok(MonoTime::now().since(sent))
         }
     });
-    let mut answers = reads.buffer_unordered(READS_AT_ONCE);
-    let (mut waits, mut midway) = (Vec::new(), Some(midway));
-    while let Some(wait) = answers.next().await {
-        waits.push(wait?);
-        if waits.len() * KILL_AFTER >= records.len()
+    let mut results = reads.buffer_unordered(READS_AT_ONCE);
+    let (mut latencies, mut midway) = (Vec::new(), Some(midway));
+    while let Some(latency) = results.next().await {
+        latencies.push(latency?);
+        if latencies.len() * KILL_AFTER >= records.len()
             && let Some(midway) = midway.take()
         {
             midway()?;
         }
     }
-    Ok(Pass::new(begin, waits))
+    Ok(Pass::new(begin, latencies))
 }
 
-/// A tenth of the records with other values, to see that what is read is what was written last.
+/// Returns every tenth record with a new value, to check that reads return the latest write.
 fn changed(records: &[Record]) -> Vec<Record> {
-    let turned = |record: &Record| Record {
+    let reversed = |record: &Record| Record {
         key: record.key.clone(),
         value: record.value.iter().rev().copied().collect(),
     };
-    records.iter().step_by(10).map(turned).collect()
+    records.iter().step_by(10).map(reversed).collect()
 }
 
 fn bytes_of(records: &[Record]) -> u64 {

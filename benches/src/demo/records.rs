@@ -1,9 +1,8 @@
-//! Real records from files that every Linux machine has.
+//! Builds realistic records from the files of a Linux machine.
 //!
-//! Three kinds, taken in turn so that a machine poor in one still gives enough: a *file* (its size and first bytes), a *line* of a
-//! text file, a *part* of a large file. Keys are readable (`file:/usr/bin/env`, `line:/etc/services:14`, `part:/usr/lib/x.so:4096`)
-//! and unique; the order and content depend on the files alone, so two runs on one machine load the same data. Only files that
-//! everybody may read are used.
+//! There are three kinds, so that any machine yields enough: a *file* (its size and first bytes), a *line* of a text file, and a
+//! *part* of a large file. Keys are readable and unique: `file:/usr/bin/env`, `line:/etc/services:14`, `part:/usr/lib/x.so:4096`.
+//! Two runs on one machine produce the same records. Only world-readable files are used.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -12,29 +11,28 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-/// Bytes of a file that its record keeps, and bytes of a part.
+/// The size of a part, and of the start of a file that its record keeps.
 const HEAD_BYTES: usize = 256;
-/// Lines longer than this are cut.
+/// Longer lines are truncated.
 const LINE_BYTES: usize = 1024;
-/// Text files beyond this give no lines: they are logs and tables, all alike.
+/// Larger text files yield no lines, because they are usually repetitive logs or tables.
 const TEXT_BYTES: u64 = 512 * 1024;
-/// Files from this size on give parts.
+/// Files of at least this size yield parts.
 const PARTS_FROM_BYTES: u64 = 64 * 1024;
 
-/// A key with its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     pub key: Bytes,
     pub value: Bytes,
 }
 
-/// At least `wanted` records if the files below `roots` hold as many, never many more.
+/// Returns `count` records, or fewer if the files below `roots` do not yield enough.
 ///
-/// At most two fifths are files and two fifths lines; parts fill the rest.
-pub fn collect(roots: &[&Path], wanted: usize) -> Vec<Record> {
-    // With so many files there are more than enough lines and parts in them, so the walk ends there.
-    let files = walk(roots, wanted);
-    let share = wanted * 2 / 5;
+/// Up to two fifths are files and two fifths are lines. Parts make up the rest.
+pub fn collect(roots: &[&Path], count: usize) -> Vec<Record> {
+    // `count` files contain more than enough lines and parts.
+    let files = walk(roots, count);
+    let share = count * 2 / 5;
     let mut records: Vec<Record> = files.iter().filter_map(head).take(share).collect();
     records.extend(
         files
@@ -43,7 +41,7 @@ pub fn collect(roots: &[&Path], wanted: usize) -> Vec<Record> {
             .flat_map(lines)
             .take(share),
     );
-    let missing = wanted.saturating_sub(records.len());
+    let missing = count.saturating_sub(records.len());
     records.extend(
         files
             .iter()
@@ -54,7 +52,7 @@ pub fn collect(roots: &[&Path], wanted: usize) -> Vec<Record> {
     records
 }
 
-/// A regular file that everybody may read.
+/// A world-readable regular file.
 struct Found {
     path: PathBuf,
     bytes: u64,
@@ -74,10 +72,10 @@ impl Found {
     }
 }
 
-/// Files below `roots`, at most `most`, each directory sorted by name, links not followed, what cannot be read left out.
+/// Returns up to `most` files below `roots`, sorted by name within each directory. Skips links and unreadable entries.
 fn walk(roots: &[&Path], most: usize) -> Vec<Found> {
     let mut found = Vec::new();
-    // A stack of what is still open, last first: push in reverse order to visit in order.
+    // Entries are pushed in reverse, so that they are popped in order.
     let mut open: Vec<PathBuf> = roots.iter().rev().map(|root| root.to_path_buf()).collect();
     while let Some(path) = open.pop()
         && found.len() < most
@@ -98,7 +96,7 @@ fn walk(roots: &[&Path], most: usize) -> Vec<Found> {
     found
 }
 
-/// The record of a file: its size in text, then its first bytes as they are.
+/// Returns a file's record: its size as text, followed by its first bytes.
 fn head(file: &Found) -> Option<Record> {
     let mut value = format!("{} bytes\n", file.bytes).into_bytes();
     File::open(&file.path)
@@ -109,7 +107,7 @@ fn head(file: &Found) -> Option<Record> {
     Some(file.record("file", None, value))
 }
 
-/// A record for each line of a text file, numbered from 1. Empty lines and files that are not text give none.
+/// Returns a record for each non-empty line of a text file, numbered from 1.
 fn lines(file: &Found) -> Vec<Record> {
     let Some(text) = fs::read(&file.path).ok().and_then(|bytes| String::from_utf8(bytes).ok()) else {
         return vec![];
@@ -120,7 +118,7 @@ fn lines(file: &Found) -> Vec<Record> {
         .collect()
 }
 
-/// A record for each part of a large file, by offset.
+/// Returns a record for each part of a large file, keyed by offset.
 fn parts(file: &Found) -> Vec<Record> {
     let Ok(bytes) = fs::read(&file.path) else { return vec![] };
     let offsets = (0u64..).step_by(HEAD_BYTES);

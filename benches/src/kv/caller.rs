@@ -1,7 +1,6 @@
-//! One client of a system under load: how it asks, and where.
+//! One client of a system under test.
 //!
-//! All systems are driven by the same code over the same number of connections, so that the client's share of the processor is the
-//! same for each.
+//! The same code and the same number of connections drive every system, so that the clients use the same share of the CPU.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -12,8 +11,8 @@ use bytes::Bytes;
 use proto::errorpb;
 use proto::etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeResponse};
 use proto::kvrpcpb::{Context, RawGetRequest, RawGetResponse, RawPutRequest, RawPutResponse};
-use proto::tikvpb::batch_commands_request::{Request as Ask, request::Cmd as Asked};
-use proto::tikvpb::batch_commands_response::{Response as Answer, response::Cmd as Told};
+use proto::tikvpb::batch_commands_request::{Request as BatchRequest, request::Cmd as RequestCmd};
+use proto::tikvpb::batch_commands_response::{Response as BatchResponse, response::Cmd as ResponseCmd};
 use proto::tikvpb::tikv_client::TikvClient;
 use proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use tokio::sync::{mpsc, oneshot};
@@ -48,28 +47,28 @@ pub enum Caller {
 }
 
 impl Caller {
-    /// `Ok` once the server has answered the operation; a get must find its key.
+    /// Performs one operation. A get fails if its key does not exist.
     pub async fn call(&mut self, op: Op, key: Bytes, value: &Bytes) -> Result<()> {
         match self {
             Caller::Unary { client, context } => match op {
                 Op::Put => {
-                    let answer: RawPutResponse = client.call("/tikvpb.Tikv/RawPut", &put(context, key, value)).await?;
-                    check(answer.region_error.as_deref(), &answer.error, false)
+                    let response: RawPutResponse = client.call("/tikvpb.Tikv/RawPut", &put(context, key, value)).await?;
+                    check(response.region_error.as_deref(), &response.error, false)
                 }
                 Op::Get => {
-                    let answer: RawGetResponse = client.call("/tikvpb.Tikv/RawGet", &get(context, key)).await?;
-                    check(answer.region_error.as_deref(), &answer.error, answer.not_found)
+                    let response: RawGetResponse = client.call("/tikvpb.Tikv/RawGet", &get(context, key)).await?;
+                    check(response.region_error.as_deref(), &response.error, response.not_found)
                 }
             },
             Caller::Batch { batcher, context } => {
-                let asked = match op {
-                    Op::Put => Asked::RawPut(put(context, key, value)),
-                    Op::Get => Asked::RawGet(get(context, key)),
+                let command = match op {
+                    Op::Put => RequestCmd::RawPut(put(context, key, value)),
+                    Op::Get => RequestCmd::RawGet(get(context, key)),
                 };
-                match batcher.call(asked).await?.cmd.context("an answer without a command")? {
-                    Told::RawPut(answer) => check(answer.region_error.as_deref(), &answer.error, false),
-                    Told::RawGet(answer) => check(answer.region_error.as_deref(), &answer.error, answer.not_found),
-                    other => bail!("an answer of another kind: {other:?}"),
+                match batcher.call(command).await?.cmd.context("a response without a command")? {
+                    ResponseCmd::RawPut(response) => check(response.region_error.as_deref(), &response.error, false),
+                    ResponseCmd::RawGet(response) => check(response.region_error.as_deref(), &response.error, response.not_found),
+                    other => bail!("a response of another kind: {other:?}"),
                 }
             }
             Caller::Etcd { client } => match op {
@@ -87,8 +86,8 @@ impl Caller {
                         key,
                         ..RangeRequest::default()
                     };
-                    let answer: RangeResponse = client.call("/etcdserverpb.KV/Range", &request).await?;
-                    ensure!(answer.count == 1, "key not found");
+                    let response: RangeResponse = client.call("/etcdserverpb.KV/Range", &request).await?;
+                    ensure!(response.count == 1, "key not found");
                     Ok(())
                 }
             },
@@ -122,7 +121,7 @@ fn check(region_error: Option<&errorpb::Error>, error: &str, not_found: bool) ->
     Ok(())
 }
 
-/// A store's refusal, kept whole so that a caller can follow its hint.
+/// A region error, which is kept whole so that the caller can follow its leader hint.
 #[derive(Debug)]
 pub struct RegionError(pub Box<errorpb::Error>);
 
@@ -172,16 +171,16 @@ impl Connections {
     }
 }
 
-/// One `BatchCommands` stream: requests that wait while a message is being sent go out together in the next.
+/// One `BatchCommands` stream. Requests that queue while a message is being sent form the next batch.
 pub struct Batcher {
-    requests: mpsc::Sender<(Asked, oneshot::Sender<Answer>)>,
+    requests: mpsc::Sender<(RequestCmd, oneshot::Sender<BatchResponse>)>,
 }
 
-type Waiting = Mutex<HashMap<u64, oneshot::Sender<Answer>>>;
+type Waiting = Mutex<HashMap<u64, oneshot::Sender<BatchResponse>>>;
 
-/// Requests under way or waiting on one stream; more wait in their callers.
+/// The number of queued requests per stream, above which callers block.
 const QUEUE: usize = 1024;
-/// What Go clients put into one message at most.
+/// The largest batch that TiKV's Go client sends.
 const BATCH: usize = 128;
 
 impl Batcher {
@@ -190,28 +189,28 @@ impl Batcher {
         let (batches, outgoing) = mpsc::channel(4);
         let waiting = Arc::new(Waiting::default());
         tokio::spawn(send_batches(queue, batches, waiting.clone()));
-        // Some servers send headers only with the first answer, so nobody waits for them here.
+        // Some servers send their headers only with the first response, so do not wait for them here.
         tokio::spawn(async move {
             let mut client = TikvClient::new(channel);
-            if let Ok(answers) = client.batch_commands(ReceiverStream::new(outgoing)).await {
-                receive_answers(answers.into_inner(), waiting).await;
+            if let Ok(responses) = client.batch_commands(ReceiverStream::new(outgoing)).await {
+                receive_responses(responses.into_inner(), waiting).await;
             }
         });
         Ok(Arc::new(Self { requests }))
     }
 
-    async fn call(&self, asked: Asked) -> Result<Answer> {
-        let (answer, told) = oneshot::channel();
+    async fn call(&self, command: RequestCmd) -> Result<BatchResponse> {
+        let (response, receiver) = oneshot::channel();
         self.requests
-            .send((asked, answer))
+            .send((command, response))
             .await
             .map_err(|_| anyhow!("the stream is closed"))?;
-        told.await.context("the stream ended before the answer")
+        receiver.await.context("the stream ended before the response")
     }
 }
 
 async fn send_batches(
-    mut queue: mpsc::Receiver<(Asked, oneshot::Sender<Answer>)>,
+    mut queue: mpsc::Receiver<(RequestCmd, oneshot::Sender<BatchResponse>)>,
     batches: mpsc::Sender<BatchCommandsRequest>,
     waiting: Arc<Waiting>,
 ) {
@@ -221,10 +220,10 @@ async fn send_batches(
         let mut batch = BatchCommandsRequest::default();
         {
             let mut waiting = waiting.lock().expect("no holder panics");
-            for (asked, answer) in ready.drain(..) {
+            for (command, response) in ready.drain(..) {
                 next_id += 1;
-                waiting.insert(next_id, answer);
-                batch.requests.push(Ask { cmd: Some(asked) });
+                waiting.insert(next_id, response);
+                batch.requests.push(BatchRequest { cmd: Some(command) });
                 batch.request_ids.push(next_id);
             }
         }
@@ -234,16 +233,16 @@ async fn send_batches(
     }
 }
 
-async fn receive_answers(mut answers: Streaming<BatchCommandsResponse>, waiting: Arc<Waiting>) {
-    while let Ok(Some(batch)) = answers.message().await {
+async fn receive_responses(mut responses: Streaming<BatchCommandsResponse>, waiting: Arc<Waiting>) {
+    while let Ok(Some(batch)) = responses.message().await {
         let mut waiting = waiting.lock().expect("no holder panics");
-        for (answer, id) in batch.responses.into_iter().zip(batch.request_ids) {
-            // A caller may have given up.
+        for (response, id) in batch.responses.into_iter().zip(batch.request_ids) {
+            // The caller may have timed out.
             if let Some(caller) = waiting.remove(&id) {
-                let _ = caller.send(answer);
+                let _ = caller.send(response);
             }
         }
     }
-    // Whoever still waits learns it by their sender being dropped.
+    // Dropping the senders fails the remaining calls.
     waiting.lock().expect("no holder panics").clear();
 }

@@ -1,12 +1,12 @@
-//! A bare tonic server of the same messages: what any server of this protocol costs on this machine before it does anything.
+//! A bare tonic server for the same messages. It shows the minimum cost of the protocol on this machine.
 
 use std::net::SocketAddr;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use proto::kvrpcpb::{RawGetRequest, RawGetResponse, RawPutRequest, RawPutResponse};
-use proto::tikvpb::batch_commands_request::request::Cmd as Ask;
-use proto::tikvpb::batch_commands_response::{Response as Answer, response::Cmd as Told};
+use proto::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use proto::tikvpb::batch_commands_response::{Response as BatchResponse, response::Cmd as ResponseCmd};
 use proto::tikvpb::tikv_server::{Tikv, TikvServer};
 use proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use tokio_stream::StreamExt;
@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status, Streaming};
 pub struct Args {
     #[arg(long)]
     addr: SocketAddr,
-    /// Length of the value that every get answers.
+    /// The size of the value that every get returns.
     #[arg(long)]
     value_bytes: usize,
 }
@@ -29,7 +29,7 @@ pub fn serve(args: &Args) -> Result<()> {
     runtime.block_on(served).context("serve the echo")
 }
 
-/// Answers every get with a value of this length.
+/// Builds a server that returns a value of this size for every get.
 pub fn router(value_bytes: usize) -> Router {
     let value = Bytes::from(vec![b'v'; value_bytes]);
     Server::builder()
@@ -65,18 +65,18 @@ impl Tikv for Echo {
         request: Request<Streaming<BatchCommandsRequest>>,
     ) -> Result<Response<BoxStream<BatchCommandsResponse>>, Status> {
         let get = self.get();
-        let answer = move |ask: &Option<Ask>| match ask {
-            Some(Ask::RawGet(_)) => Some(Told::RawGet(get.clone())),
-            Some(Ask::RawPut(_)) => Some(Told::RawPut(RawPutResponse::default())),
+        let respond = move |command: &Option<RequestCmd>| match command {
+            Some(RequestCmd::RawGet(_)) => Some(ResponseCmd::RawGet(get.clone())),
+            Some(RequestCmd::RawPut(_)) => Some(ResponseCmd::RawPut(RawPutResponse::default())),
             _ => None,
         };
-        let answers = request.into_inner().map(move |batch| {
+        let batches = request.into_inner().map(move |batch| {
             let batch = batch?;
             let responses = batch
                 .requests
                 .iter()
-                .map(|request| Answer {
-                    cmd: answer(&request.cmd),
+                .map(|request| BatchResponse {
+                    cmd: respond(&request.cmd),
                 })
                 .collect();
             Ok(BatchCommandsResponse {
@@ -85,6 +85,6 @@ impl Tikv for Echo {
                 ..BatchCommandsResponse::default()
             })
         });
-        Ok(Response::new(Box::pin(answers)))
+        Ok(Response::new(Box::pin(batches)))
     }
 }

@@ -16,7 +16,7 @@ use super::unary::Unary;
 
 pub struct Etcd {
     members: Vec<Server>,
-    /// Connections to the member that leads, as a store's clients talk to the leader of a region.
+    /// Connections to the leader, because Ferrite's clients also connect to a region's leader.
     channels: Vec<Channel>,
     unaries: Vec<Unary>,
     pub version: String,
@@ -74,7 +74,7 @@ impl Etcd {
         })
     }
 
-    /// Clients of its key-value service, spread over the connections.
+    /// Returns key-value clients that are spread over the connections.
     pub fn clients(&self, count: usize) -> Vec<KvClient<Channel>> {
         (0..count)
             .map(|n| KvClient::new(self.channels[n % self.channels.len()].clone()))
@@ -91,7 +91,7 @@ impl Etcd {
     }
 }
 
-/// Address of the member that leads, and its version.
+/// Returns the leader's address and version.
 async fn find_leader(ports: &[u16]) -> Result<(String, String)> {
     let mut led = None;
     for port in ports {

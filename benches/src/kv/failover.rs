@@ -1,4 +1,4 @@
-//! Fail-over: how long no write is acknowledged when the process that leads is killed under load.
+//! Failover: how long no write is acknowledged after the leader is killed under load.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,10 +17,10 @@ use super::process::wait_for;
 use super::unary::Unary;
 
 const WRITERS: u64 = 16;
-/// A write that takes longer is asked again.
+/// A slower write is retried.
 const DEADLINE: Duration = Duration::from_millis(500);
-/// Longer than this without a write and the cluster has failed.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The benchmark fails if no write succeeds for this long.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Kills the leader `kills` times; returns the longest gap between two acknowledged writes around each kill.
 pub async fn measure(cluster: &mut Cluster, keys: &Arc<Keys>, kills: usize) -> Result<Vec<Duration>> {
@@ -52,15 +52,15 @@ async fn kill_once(cluster: &mut Cluster, keys: &Arc<Keys>) -> Result<Duration> 
         .collect();
 
     let begin = MonoTime::now();
-    wait_for("writes before the kill", PATIENCE, async || {
+    wait_for("writes before the kill", TIMEOUT, async || {
         ensure!(load.last().since(begin) > Duration::from_millis(500), "no steady writes");
         Ok(())
     })
     .await?;
     let killed = MonoTime::now();
     cluster.store_at(&route.address)?.server.kill();
-    let resumed = wait_for("writes after the kill", PATIENCE, async || {
-        // Writes on their way when the process died may still count as acknowledged; a second of writes is a recovery.
+    let resumed = wait_for("writes after the kill", TIMEOUT, async || {
+        // Writes that were in flight at the kill may still be acknowledged, so require one that is a second later.
         ensure!(load.last().since(killed) > Duration::from_secs(1), "nothing acknowledged");
         ensure!(finder.moved().await, "the old leader still answers");
         Ok(())
@@ -75,7 +75,7 @@ async fn kill_once(cluster: &mut Cluster, keys: &Arc<Keys>) -> Result<Duration> 
     resumed?;
 
     cluster.restart(&route.address)?;
-    cluster.wait_for_copies(PATIENCE).await?;
+    cluster.wait_for_replicas(TIMEOUT).await?;
     acknowledged.sort_unstable();
     let around = acknowledged.windows(2).filter(|pair| pair[1] > killed);
     around
@@ -96,7 +96,7 @@ impl Load {
     }
 }
 
-/// Writes until told to stop; returns when each write was acknowledged.
+/// Writes until `stop` is set, and returns the time of each acknowledgement.
 async fn writer(finder: Arc<Finder>, load: Arc<Load>, keys: Arc<Keys>, n: u64) -> Vec<MonoTime> {
     let mut acknowledged = Vec::new();
     for turn in 0.. {
@@ -123,7 +123,7 @@ fn hint(error: &anyhow::Error) -> Option<Peer> {
     error.not_leader.as_ref()?.leader
 }
 
-/// Finds who leads as clients do: by the hint of whoever refuses, else by trying the peers in turn.
+/// Finds the leader as clients do: by following hints, or else by trying each peer in turn.
 struct Finder {
     region: Region,
     addresses: BTreeMap<u64, String>,
@@ -131,7 +131,7 @@ struct Finder {
 }
 
 struct At {
-    /// Counts moves, so that many writers failing together move once.
+    /// Counts target changes, so that writers that fail together change it only once.
     round: u64,
     first: Peer,
     peer: Peer,
@@ -184,7 +184,7 @@ impl Finder {
         let peer = hint.unwrap_or(peers[(here + 1) % peers.len()]);
         at.round += 1;
         at.peer = peer;
-        // If it does not answer, the next call on the old connection fails and we are here again.
+        // If this fails, the next call fails on the old connection and tries another peer.
         if let Some(address) = self.addresses.get(&peer.store_id)
             && let Ok(client) = Unary::connect(address).await
         {

@@ -1,4 +1,4 @@
-//! `ferrite` processes on loopback: a placement driver and three stores, or one fresh server that is both.
+//! `ferrite` processes on loopback: PD and three stores, or one server that is both.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -16,7 +16,6 @@ use proto::pdpb::{GetMembersRequest, GetRegionRequest, GetRegionResponse, GetSto
 use super::caller::connect;
 use super::process::{Server, free_ports, wait_for};
 
-/// Stores whose copies make a write durable before it is answered.
 pub const STORES: usize = 3;
 
 pub struct Store {
@@ -29,7 +28,7 @@ pub struct Store {
 pub struct Cluster {
     binary: PathBuf,
     dir: PathBuf,
-    /// Of every process, besides what each needs.
+    /// Additional arguments for every process.
     args: Vec<String>,
     pd: Server,
     pub pd_address: String,
@@ -37,12 +36,12 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts everything and waits until the one region has a copy on every store.
+    /// Starts the cluster, and waits until its only region has a replica on every store.
     pub async fn start(binary: &Path, dir: &Path) -> Result<Self> {
         Self::start_with(binary, dir, &[]).await
     }
 
-    /// The same with further arguments for every process.
+    /// Like [`Cluster::start`], with additional arguments for every process.
     pub async fn start_with(binary: &Path, dir: &Path, args: &[String]) -> Result<Self> {
         let ports = free_ports(1 + 2 * STORES)?;
         let addresses: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
@@ -68,7 +67,7 @@ impl Cluster {
                 name,
             });
         }
-        cluster.wait_for_copies(Duration::from_secs(60)).await?;
+        cluster.wait_for_replicas(Duration::from_secs(60)).await?;
         Ok(cluster)
     }
 
@@ -79,10 +78,10 @@ impl Cluster {
         Server::start(&format!("ferrite-{name}"), &mut command, &self.dir)
     }
 
-    /// Until the region has a voter on every store, none of them down or behind.
-    pub async fn wait_for_copies(&mut self, patience: Duration) -> Result<()> {
+    /// Waits until the region has a voter on every store, and none is down or lagging.
+    pub async fn wait_for_replicas(&mut self, timeout: Duration) -> Result<()> {
         let pd_address = self.pd_address.clone();
-        wait_for("a replica of the region on every store", patience, async || {
+        wait_for("a replica of the region on every store", timeout, async || {
             self.pd.check_alive()?;
             self.stores.iter_mut().try_for_each(|store| store.server.check_alive())?;
             let found = find_region(&pd_address).await?;
@@ -108,7 +107,7 @@ impl Cluster {
         store.with_context(|| format!("no store listens on {address}"))
     }
 
-    /// Starts the store at `address` again, on its old data.
+    /// Restarts the store at `address` with its existing data.
     pub fn restart(&mut self, address: &str) -> Result<()> {
         let store = self.store_at(address)?;
         let (name, status) = (store.name.clone(), store.status.clone());
@@ -117,12 +116,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// Processor time of all stores and the placement driver.
+    /// Returns the CPU time of all stores and PD.
     pub fn cpu(&self) -> Duration {
         self.stores.iter().map(|store| store.server.cpu()).sum::<Duration>() + self.pd.cpu()
     }
 
-    /// Requests that clients had answered by all stores so far, and the seconds from their arrival to their answer.
+    /// Returns the number of requests that all stores have served, and their total duration.
     pub fn served(&self) -> Result<Served> {
         let mut served = Served::default();
         for store in &self.stores {
@@ -153,7 +152,7 @@ fn metrics(status: &str) -> Result<String> {
     Ok(page)
 }
 
-/// A server whose status port is at `status`; it has none if that is empty.
+/// Builds a server's command line. An empty `status` disables the status port.
 fn command(binary: &Path, data: &Path, status: &str) -> Command {
     let mut command = Command::new(binary);
     command
@@ -163,7 +162,7 @@ fn command(binary: &Path, data: &Path, status: &str) -> Command {
     command
 }
 
-/// A fresh server that is a whole database, in `dir`: the process, its placement driver's address.
+/// Starts a single-process database in `dir`, and returns it with its PD address.
 pub fn start_single(binary: &Path, dir: &Path) -> Result<(Server, String)> {
     let ports = free_ports(2)?;
     let pd_address = format!("127.0.0.1:{}", ports[0]);
@@ -172,7 +171,7 @@ pub fn start_single(binary: &Path, dir: &Path) -> Result<(Server, String)> {
     Ok((Server::start("ferrite", &mut command, dir)?, pd_address))
 }
 
-/// Where the region of the benchmark's keys is led, and what its requests must say.
+/// The leader of the benchmark's region, and the context for requests to it.
 #[derive(Clone, Debug)]
 pub struct Route {
     pub context: Context,
@@ -203,7 +202,7 @@ pub fn context_of(region: &metapb::Region, peer: metapb::Peer) -> Context {
     }
 }
 
-/// A context as a store of three would want it, for servers that do not look.
+/// Returns a context of realistic size, for servers that ignore it.
 pub fn some_context() -> Context {
     let epoch = metapb::RegionEpoch { conf_ver: 5, version: 1 };
     let region = metapb::Region {
@@ -224,7 +223,7 @@ pub fn some_context() -> Context {
 async fn pd(address: &str) -> Result<(PdClient<tonic::transport::Channel>, RequestHeader)> {
     let mut client = PdClient::new(connect(address).await?);
     let members = client.get_members(GetMembersRequest::default()).await?.into_inner();
-    let cluster_id = members.header.context("an answer of PD without header")?.cluster_id;
+    let cluster_id = members.header.context("PD's response has no header")?.cluster_id;
     Ok((
         client,
         RequestHeader {
@@ -234,7 +233,7 @@ async fn pd(address: &str) -> Result<(PdClient<tonic::transport::Channel>, Reque
     ))
 }
 
-/// The region of the key `bench`; the benchmark's keys are right behind it, so one region must hold them all.
+/// Returns the region of the key `bench`, and checks that it contains all of the benchmark's keys.
 async fn find_region(pd_address: &str) -> Result<GetRegionResponse> {
     let (mut client, header) = pd(pd_address).await?;
     let request = GetRegionRequest {

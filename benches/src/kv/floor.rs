@@ -1,4 +1,4 @@
-//! The floor of any durable write: append to a file and `fdatasync`, one thread, nothing else.
+//! The minimum cost of a durable write: one thread that appends to a file and calls `fdatasync`.
 
 use std::fmt;
 use std::fs::File;
@@ -14,8 +14,8 @@ use super::load::{Sample, Window};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Floor {
     pub record_bytes: usize,
-    /// Into a file that was written in full before, as logs with recycled files do: the file system has only data to sync. Else
-    /// into a growing file, where each sync also commits its new length.
+    /// Overwrites an existing file, like a log that recycles its files, so that only data is synced. Otherwise the file grows,
+    /// and each sync also commits its new length.
     pub recycled: bool,
 }
 
@@ -52,7 +52,7 @@ impl fmt::Display for Floor {
 const RECYCLED_BYTES: u64 = 32 << 20;
 
 impl Floor {
-    /// Writes records in `dir`, syncing each, for `span`. An operation is one record durable.
+    /// Writes and syncs records in `dir` for `span`. Each durable record is one operation.
     pub fn measure(self, dir: &Path, span: Duration) -> Result<Sample> {
         let path = dir.join("floor");
         let file = File::create(&path)?;

@@ -1,4 +1,4 @@
-//! The load: closed-loop clients, each with one operation under way, and what became of it.
+//! The load generator: closed-loop clients with one operation in flight each.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ impl Op {
     }
 }
 
-/// Keys `0..count`, as text of `key_bytes` bytes; values of one length.
+/// The keys `0..count` as text of `key_bytes` bytes, and their common value.
 pub struct Keys {
     pub count: u64,
     pub key_bytes: usize,
@@ -36,7 +36,7 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// `bench/00…0n`. No key is shorter than its prefix and number need.
+    /// Returns `bench/00…0n`, which exceeds `key_bytes` if the number needs more digits.
     pub fn key(&self, n: u64) -> Bytes {
         let width = self.key_bytes.saturating_sub(PREFIX.len());
         Bytes::from(format!("{PREFIX}{n:0width$}"))
@@ -45,27 +45,27 @@ impl Keys {
 
 const PREFIX: &str = "bench/";
 
-/// How one cell of the table is measured.
+/// The durations of one measurement.
 #[derive(Clone, Copy)]
 pub struct Plan {
     pub warm_up: Duration,
     pub span: Duration,
 }
 
-/// What was measured around a sample.
+/// The duration and server cost of a measurement.
 pub struct Window {
     pub span: Duration,
-    /// Processor time of the servers in that span.
+    /// The servers' CPU time during the span.
     pub cpu: Duration,
 }
 
-/// One measured span.
+/// The result of one measurement.
 #[derive(Clone, Debug)]
 pub struct Sample {
     pub per_second: f64,
     pub p50_us: u32,
     pub p99_us: u32,
-    /// Processor time of the servers per operation.
+    /// The servers' CPU time per operation.
     pub cpu_us: f64,
     pub errors: u64,
 }
@@ -87,7 +87,7 @@ impl Sample {
         }
     }
 
-    /// The median of each figure by itself; errors add up.
+    /// Returns the median of each figure separately, and the sum of the errors.
     pub fn median(samples: &[Sample]) -> Sample {
         let median = |figure: fn(&Sample) -> f64| {
             let mut figures: Vec<_> = samples.iter().map(figure).collect();
@@ -104,8 +104,8 @@ impl Sample {
     }
 }
 
-/// Where clients run: on half of the cores. For one, tokio's simpler scheduler does, under which requests that are ready together leave together;
-/// the other one sends each by a system call of its own.
+/// Builds the clients' runtime on half of the cores. For one core it uses tokio's current-thread scheduler, which sends requests
+/// that are ready together in one system call.
 pub fn runtime() -> std::io::Result<Runtime> {
     match std::thread::available_parallelism()?.get() / 2 {
         0 | 1 => Builder::new_current_thread().enable_all().build(),
@@ -115,34 +115,34 @@ pub fn runtime() -> std::io::Result<Runtime> {
 
 /// One closed-loop client.
 pub trait Worker: Send + 'static {
-    /// One operation, which ends when it is answered.
-    fn work(&mut self, chance: &mut SmallRng) -> impl Future<Output = Result<()>> + Send;
+    /// Performs one operation and waits for its response.
+    fn work(&mut self, rng: &mut SmallRng) -> impl Future<Output = Result<()>> + Send;
 }
 
-/// Runs every caller in a loop of its own and measures what ends within the span. `cpu` reads the servers' processor time.
+/// Runs every caller in a loop, and measures the operations that complete within the span. `cpu` returns the servers' CPU time.
 pub async fn measure(callers: Vec<Caller>, op: Op, keys: &Arc<Keys>, plan: Plan, cpu: impl Fn() -> Duration) -> Result<Sample> {
-    let asker = |caller| Asker {
+    let worker = |caller| KvWorker {
         caller,
         op,
         keys: keys.clone(),
     };
-    measure_workers(callers.into_iter().map(asker).collect(), plan, cpu).await
+    measure_workers(callers.into_iter().map(worker).collect(), plan, cpu).await
 }
 
-struct Asker {
+struct KvWorker {
     caller: Caller,
     op: Op,
     keys: Arc<Keys>,
 }
 
-impl Worker for Asker {
-    async fn work(&mut self, chance: &mut SmallRng) -> Result<()> {
-        let key = self.keys.key(chance.random_range(0..self.keys.count));
+impl Worker for KvWorker {
+    async fn work(&mut self, rng: &mut SmallRng) -> Result<()> {
+        let key = self.keys.key(rng.random_range(0..self.keys.count));
         self.caller.call(self.op, key, &self.keys.value).await
     }
 }
 
-/// The same for workers of any kind.
+/// Like [`measure`], for any kind of worker.
 pub async fn measure_workers(workers: Vec<impl Worker>, plan: Plan, cpu: impl Fn() -> Duration) -> Result<Sample> {
     let begin = MonoTime::now() + plan.warm_up;
     let end = begin + plan.span;
@@ -183,21 +183,23 @@ struct Outcome {
 }
 
 async fn client(mut worker: impl Worker, seed: u64, begin: MonoTime, end: MonoTime) -> Outcome {
-    let mut chance = SmallRng::seed_from_u64(seed);
+    let mut rng = SmallRng::seed_from_u64(seed);
     let mut outcome = Outcome {
         latencies_us: Vec::new(),
         errors: 0,
         last_error: None,
     };
     loop {
-        let asked = MonoTime::now();
-        if asked >= end {
+        let sent = MonoTime::now();
+        if sent >= end {
             return outcome;
         }
-        let answer = worker.work(&mut chance).await;
-        let answered = MonoTime::now();
-        match answer {
-            Ok(()) if answered >= begin && answered < end => outcome.latencies_us.push(answered.since(asked).as_micros() as u32),
+        let result = worker.work(&mut rng).await;
+        let completed = MonoTime::now();
+        match result {
+            Ok(()) if completed >= begin && completed < end => {
+                outcome.latencies_us.push(completed.since(sent).as_micros() as u32)
+            }
             Ok(()) => {}
             Err(error) => {
                 outcome.errors += 1;

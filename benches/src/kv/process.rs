@@ -1,4 +1,4 @@
-//! Server processes: started, watched through /proc, killed.
+//! Starts, measures and kills server processes.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -39,7 +39,7 @@ impl Server {
         self.child.id()
     }
 
-    /// An error with the end of its log if the process is gone.
+    /// Fails with the end of the log if the process has exited.
     pub fn check_alive(&mut self) -> Result<()> {
         let Some(status) = self.child.try_wait()? else { return Ok(()) };
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
@@ -51,14 +51,14 @@ impl Server {
         )
     }
 
-    /// SIGKILL, and gone when this returns.
+    /// Kills the process with SIGKILL, and waits for it to exit.
     pub fn kill(&mut self) {
         // Fails only if the process is gone already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// Processor time used so far, by all threads, in user and kernel.
+    /// Returns the user and system CPU time of all threads.
     pub fn cpu(&self) -> Duration {
         cpu(self.pid()).unwrap_or_default()
     }
@@ -87,7 +87,7 @@ pub fn cpu(pid: u32) -> Option<Duration> {
 }
 
 fn cpu_of_stat(stat: &str) -> Option<Duration> {
-    // The second field is the name in brackets and may hold anything, so count from its end.
+    // The second field is the program name in parentheses, which may contain anything.
     let (_, rest) = stat.rsplit_once(')')?;
     let ticks: u64 = rest
         .split_whitespace()
@@ -98,7 +98,7 @@ fn cpu_of_stat(stat: &str) -> Option<Duration> {
     Some(Duration::from_millis(ticks * 10))
 }
 
-/// For how long a host of this virtual machine has given each of its processors to others, on average: field 9 of `/proc/stat`, `steal`.
+/// Returns the mean steal time per CPU, which the hypervisor gave to other guests: field 9 of `/proc/stat`.
 pub fn stolen() -> Duration {
     let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
     let ticks = stat.split_whitespace().nth(8).and_then(|ticks| ticks.parse::<u64>().ok());
@@ -106,7 +106,7 @@ pub fn stolen() -> Duration {
     Duration::from_millis(ticks.unwrap_or(0) * 10) / processors.max(1) as u32
 }
 
-/// `count` different ports on loopback that were free a moment ago.
+/// Returns `count` different loopback ports that were just free.
 pub fn free_ports(count: usize) -> Result<Vec<u16>> {
     let listeners: Vec<_> = (0..count)
         .map(|_| TcpListener::bind("127.0.0.1:0"))
@@ -114,7 +114,7 @@ pub fn free_ports(count: usize) -> Result<Vec<u16>> {
     listeners.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
 }
 
-/// Bytes that the files under `dir` take on disk: allocated blocks, not lengths, so that a preallocated file counts in full.
+/// Returns the allocated size of the files under `dir`, so a preallocated file counts in full.
 pub fn disk_bytes(dir: &Path) -> Result<u64> {
     use std::os::unix::fs::MetadataExt;
     let mut sum = 0;
@@ -130,14 +130,14 @@ pub fn disk_bytes(dir: &Path) -> Result<u64> {
     Ok(sum)
 }
 
-/// Calls `done` every few milliseconds until it gives a value; an error after `patience`, with the last error of `done`.
-pub async fn wait_for<T>(what: &str, patience: Duration, mut done: impl AsyncFnMut() -> Result<T>) -> Result<T> {
-    let end = MonoTime::now() + patience;
+/// Calls `done` every few milliseconds until it succeeds. After `timeout`, fails with its last error.
+pub async fn wait_for<T>(what: &str, timeout: Duration, mut done: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+    let end = MonoTime::now() + timeout;
     loop {
         match done().await {
             Ok(value) => return Ok(value),
             Err(error) if MonoTime::now() > end => {
-                return Err(error).with_context(|| format!("timed out after {patience:?}: {what}"));
+                return Err(error).with_context(|| format!("timed out after {timeout:?}: {what}"));
             }
             Err(_) => tokio::time::sleep(Duration::from_millis(2)).await,
         }

@@ -1,4 +1,4 @@
-//! One fresh server: how soon it answers, and what it takes while nobody asks.
+//! The start time and idle footprint of a new server.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,13 +13,13 @@ use super::load::Op;
 use super::process::{disk_bytes, wait_for};
 
 pub struct Single {
-    /// From the start of the process to the answer of the first put and of a get that reads it.
+    /// The time from starting the process until a put and a get of the same key have succeeded.
     pub start_ms: f64,
     pub idle_rss_bytes: u64,
     pub disk_bytes: u64,
 }
 
-/// Starts `binary` on an empty directory, asks, leaves it alone for `idle`, measures.
+/// Starts `binary` on an empty directory, and measures it after it has been idle for `idle`.
 pub async fn measure(binary: &Path, dir: &Path, idle: Duration) -> Result<Single> {
     let begin = MonoTime::now();
     let (mut server, pd_address) = start_single(binary, dir)?;

@@ -1,4 +1,4 @@
-//! What the run found: cells, tables, goals.
+//! The results as tables and goals.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,7 +29,7 @@ impl System {
     }
 }
 
-/// One figure of the table. Their order is the table's.
+/// Identifies one measurement. Cells sort in the order of the table.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Cell {
     pub op: Op,
@@ -63,7 +63,7 @@ pub struct Results {
 const MIB: f64 = (1 << 20) as f64;
 
 impl Results {
-    /// The goals of what was measured.
+    /// Returns the goals for which there are measurements.
     pub fn goals(&self) -> Vec<Goal> {
         let mut goals = Vec::new();
         if let Some(single) = &self.single {
@@ -72,17 +72,17 @@ impl Results {
             goals.push(Goal::at_most("first_start_disk_mib", single.disk_bytes as f64 / MIB, 20.0));
         }
         for (cell, ferrite) in self.medians().filter(|(cell, _)| cell.system == System::Ferrite) {
-            let beside = |system, form| {
+            let other_system = |system, form| {
                 let samples = self.load.get(&Cell { system, form, ..*cell });
                 samples.map(|samples| Sample::median(samples))
             };
             let form = cell.form.name();
-            if let (Op::Get, Some(echo)) = (cell.op, beside(System::Echo, cell.form)) {
+            if let (Op::Get, Some(echo)) = (cell.op, other_system(System::Echo, cell.form)) {
                 let name = format!("get_{form}_vs_echo_{}", cell.clients);
                 goals.push(Goal::at_least(name, ferrite.per_second / echo.per_second, 0.7));
             }
-            // Etcd's protocol has no batches of requests.
-            if let (Op::Put, 64, Some(etcd)) = (cell.op, cell.clients, beside(System::Etcd, Form::Unary)) {
+            // etcd's protocol has no request batching.
+            if let (Op::Put, 64, Some(etcd)) = (cell.op, cell.clients, other_system(System::Etcd, Form::Unary)) {
                 let name = format!("put_{form}_vs_etcd_64");
                 goals.push(Goal::at_least(name, ferrite.per_second / etcd.per_second, 3.0));
                 let name = format!("put_{form}_p99_vs_etcd_64");
@@ -95,7 +95,7 @@ impl Results {
         goals
     }
 
-    /// What single puts would come to beside etcd's if only their requests cost more than those of a batch do, and no more than an echo's.
+    /// Estimates the best ratio of unary puts to etcd's, from the cost of a unary echo plus the replication cost of batched puts.
     pub fn bound(&self) -> Option<Bound> {
         let seconds = |op, form, system| {
             let clients = 64;
@@ -224,7 +224,7 @@ impl Results {
     }
 }
 
-/// Half the distance between the slowest and the fastest round, as a share of the median.
+/// Returns half the difference between the fastest and the slowest round, as a fraction of the median.
 pub fn spread(samples: &[Sample]) -> f64 {
     let rates = || samples.iter().map(|sample| sample.per_second);
     let (least, most) = (rates().fold(f64::INFINITY, f64::min), rates().fold(0.0, f64::max));
@@ -277,12 +277,12 @@ mod tests {
     #[test]
     fn goals_compare_systems_under_the_same_load() {
         let lines: Vec<_> = results(3000.0, 1000.0).goals().iter().map(Goal::line).collect();
-        let wanted = [
+        let expected = [
             "goal put_unary_vs_etcd_64: 3.00 (wanted >= 3): met",
             "goal put_unary_p99_vs_etcd_64: 0.33 (wanted <= 0.5): met",
             "goal get_unary_vs_echo_64: 3.00 (wanted >= 0.7): met",
         ];
-        assert_eq!(lines, wanted);
+        assert_eq!(lines, expected);
         assert!(results(600.0, 1000.0).goals().iter().all(|goal| !goal.is_met()));
     }
 
@@ -306,13 +306,13 @@ mod tests {
         add(Form::Batch, System::Ferrite, 5000.0);
         add(Form::Batch, System::Echo, 10_000.0);
         add(Form::Unary, System::Echo, 2500.0);
-        // 0.4 ms of an echo and 0.1 ms of replication, where etcd takes 1 ms.
+        // The echo takes 0.4 ms and replication 0.1 ms, and etcd takes 1 ms.
         let bound = results.bound().expect("all is there");
         assert!((bound.value - 2.0).abs() < 1e-9, "{bound:?}");
     }
 
     #[test]
-    fn nothing_measured_is_no_goal_met_by_chance() {
+    fn unmeasured_goals_are_not_reported_as_met() {
         assert!(Results::default().goals().is_empty());
         let gaps = vec![Duration::from_millis(300), Duration::from_millis(2500)];
         assert!(

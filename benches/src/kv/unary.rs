@@ -1,7 +1,7 @@
-//! Unary gRPC calls straight over HTTP/2, as the load sends them to every system.
+//! Unary gRPC calls directly over HTTP/2, which the load generator uses for every system.
 //!
-//! The load shares the machine with what it measures. Through tonic's channel (a queue, a task that serves it, hyper's queue behind that, and
-//! reconnection) a call cost it as much as the server that answers, so that the faster a server was, the more of the figure was the load's own.
+//! The load generator shares the machine with the servers. Through tonic's channel, with its queues, task and reconnection, a
+//! call costs the client as much as the server. That would hide the differences between fast servers.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::{Buf as _, BufMut as _, Bytes};
@@ -13,9 +13,9 @@ use prost::Message;
 use tokio::net::TcpStream;
 use tonic::Status;
 
-/// Bytes in front of a message: whether it is compressed, and its length, big-endian.
+/// The size of a message's prefix: a compression flag and a big-endian length.
 const PREFIX: usize = 5;
-/// Bytes of answers in flight, on a stream and on the connection: tonic's.
+/// The flow control windows, which equal tonic's.
 const STREAM_WINDOW: u32 = 2 << 20;
 const CONNECTION_WINDOW: u32 = 5 << 20;
 
@@ -38,27 +38,27 @@ impl Unary {
             .enable_push(false)
             .handshake(socket)
             .await?;
-        // Its error reaches the calls.
+        // The calls report the connection's errors.
         tokio::spawn(connection);
         let authority = address.parse()?;
         Ok(Unary { requests, authority })
     }
 
-    /// The answer of the RPC at `path`. A status other than OK is an error.
+    /// Calls the RPC at `path`. A status other than OK is an error.
     pub async fn call<A: Message + Default>(&mut self, path: &'static str, request: &impl Message) -> Result<A> {
         let length = request.encoded_len();
         let mut framed = Vec::with_capacity(PREFIX + length);
         framed.put_u8(0);
         framed.put_u32(length.try_into()?);
         request.encode(&mut framed)?;
-        let mut answer = self.exchange(path, framed.into()).await?;
-        ensure!(answer.len() >= PREFIX, "an answer without a message");
-        let (compressed, length) = (answer.get_u8(), answer.get_u32() as usize);
-        ensure!(compressed == 0 && length == answer.len(), "not one plain message");
-        Ok(A::decode(answer)?)
+        let mut response = self.exchange(path, framed.into()).await?;
+        ensure!(response.len() >= PREFIX, "a response without a message");
+        let (compressed, length) = (response.get_u8(), response.get_u32() as usize);
+        ensure!(compressed == 0 && length == response.len(), "not one plain message");
+        Ok(A::decode(response)?)
     }
 
-    /// Sends a body, and gives the answer's.
+    /// Sends a request body, and returns the response body.
     async fn exchange(&mut self, path: &'static str, body: Bytes) -> Result<Bytes> {
         let uri = Uri::builder().scheme(Scheme::HTTP).authority(self.authority.clone());
         let request = Request::builder()
@@ -69,17 +69,17 @@ impl Unary {
             .header(TE, HeaderValue::from_static("trailers"))
             .body(())?;
         std::future::poll_fn(|context| self.requests.poll_ready(context)).await?;
-        let (answer, mut sent) = self.requests.send_request(request, false)?;
+        let (response, mut sent) = self.requests.send_request(request, false)?;
         sent.send_data(body, true)?;
         drop(sent);
 
-        let (head, mut parts) = answer.await?.into_parts();
+        let (head, mut parts) = response.await?.into_parts();
         let mut body = Bytes::new();
         while let Some(part) = parts.data().await.transpose()? {
             parts.flow_control().release_capacity(part.len())?;
             body = if body.is_empty() { part } else { [body, part].concat().into() };
         }
-        // An answer without a message has its status in the headers.
+        // A response without a message has its status in the headers.
         check(&parts.trailers().await?.unwrap_or(head.headers))?;
         Ok(body)
     }
@@ -90,7 +90,7 @@ fn check(trailers: &HeaderMap) -> Result<()> {
         Some(code) if code == "0" => Ok(()),
         _ => match Status::from_header_map(trailers) {
             Some(status) => Err(status.into()),
-            None => bail!("an answer without a status"),
+            None => bail!("a response without a status"),
         },
     }
 }
@@ -111,21 +111,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn answers_of_many_frames_come_whole_beyond_the_connections_window() {
+    async fn large_responses_exceed_the_connection_window() {
         let length = 1 << 20;
         let mut unary = connect_to_echo(length).await;
         for _ in 0..2 * CONNECTION_WINDOW as usize / length {
-            let answer = unary.call("/tikvpb.Tikv/RawGet", &RawGetRequest::default()).await;
-            let answer: RawGetResponse = answer.expect("it is served");
-            assert_eq!(answer.value.len(), length);
+            let response = unary.call("/tikvpb.Tikv/RawGet", &RawGetRequest::default()).await;
+            let response: RawGetResponse = response.expect("it is served");
+            assert_eq!(response.value.len(), length);
         }
     }
 
     #[tokio::test]
-    async fn a_refusal_is_no_answer() {
+    async fn error_status_fails_the_call() {
         let mut unary = connect_to_echo(1).await;
-        let answer: Result<RawGetResponse> = unary.call("/tikvpb.Tikv/RawScan", &RawGetRequest::default()).await;
-        let status: Status = answer.expect_err("it is not served").downcast().expect("a status");
+        let response: Result<RawGetResponse> = unary.call("/tikvpb.Tikv/RawScan", &RawGetRequest::default()).await;
+        let status: Status = response.expect_err("it is not served").downcast().expect("a status");
         assert_eq!(status.code(), tonic::Code::Unimplemented);
     }
 }

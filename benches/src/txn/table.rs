@@ -1,43 +1,44 @@
-//! What the run found: cells, table, goals.
+//! The results as a table and goals.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use serde_json::{Value, json};
 
-use super::worker::{Way, Work};
+use super::worker::{Method, Work};
 use crate::kv::load::Sample;
 use crate::report::{Bound, Goal, Table};
 
-/// One figure of the table. Their order is the table's.
+/// Identifies one measurement. Cells sort in the order of the table.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Cell {
     pub work: Work,
     pub clients: usize,
-    pub way: Way,
+    pub method: Method,
 }
 
 impl Cell {
     pub const LONE_ONE_PHASE: Cell = Cell {
         work: Work::OneKey,
         clients: 1,
-        way: Way::OnePhase,
+        method: Method::OnePhase,
     };
 
-    /// Whether a goal of throughput is judged by it.
+    /// Returns whether a throughput goal depends on this cell.
     pub fn is_judged(self) -> bool {
-        let is_beside_etcd = |&(_, work, way): &(&str, Work, Way)| self.work == work && [way, Way::Etcd].contains(&self.way);
-        self.clients == 64 && BESIDE_ETCD.iter().any(is_beside_etcd)
+        let is_compared =
+            |&(_, work, method): &(&str, Work, Method)| self.work == work && [method, Method::Etcd].contains(&self.method);
+        self.clients == 64 && ETCD_GOALS.iter().any(is_compared)
     }
 }
 
 impl fmt::Display for Cell {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} × {}, {}", self.work.name(), self.clients, self.way.name())
+        write!(f, "{} × {}, {}", self.work.name(), self.clients, self.method.name())
     }
 }
 
-/// What is measured in each round: ways next to each other under the same load.
+/// Returns the cells of a round, ordered so that the protocols are measured consecutively under each load.
 pub fn cells(clients: &[usize], etcd: bool) -> Vec<Cell> {
     let mut cells = Vec::new();
     for work in [
@@ -47,23 +48,29 @@ pub fn cells(clients: &[usize], etcd: bool) -> Vec<Cell> {
         Work::TwoRegions,
         Work::TwoRegionsContended,
     ] {
-        let ways: &[Way] = match work {
+        let methods: &[Method] = match work {
             Work::OneKey => &[
-                Way::RawPut,
-                Way::StampedPut,
-                Way::OnePhase,
-                Way::Async,
-                Way::TwoPhase,
-                Way::Etcd,
+                Method::RawPut,
+                Method::StampedPut,
+                Method::OnePhase,
+                Method::Async,
+                Method::TwoPhase,
+                Method::Etcd,
             ],
-            Work::TwoKeys => &[Way::OnePhase, Way::Etcd],
-            Work::OneKeyContended => &[Way::OnePhase, Way::Async, Way::TwoPhase, Way::Pessimistic, Way::Etcd],
-            Work::TwoRegions => &[Way::Async, Way::TwoPhase, Way::Etcd],
-            Work::TwoRegionsContended => &[Way::Async, Way::TwoPhase, Way::Pessimistic, Way::Etcd],
+            Work::TwoKeys => &[Method::OnePhase, Method::Etcd],
+            Work::OneKeyContended => &[
+                Method::OnePhase,
+                Method::Async,
+                Method::TwoPhase,
+                Method::Pessimistic,
+                Method::Etcd,
+            ],
+            Work::TwoRegions => &[Method::Async, Method::TwoPhase, Method::Etcd],
+            Work::TwoRegionsContended => &[Method::Async, Method::TwoPhase, Method::Pessimistic, Method::Etcd],
         };
         for &clients in clients {
-            let wanted = ways.iter().filter(|way| etcd || **way != Way::Etcd);
-            cells.extend(wanted.map(|&way| Cell { work, clients, way }));
+            let selected = methods.iter().filter(|method| etcd || **method != Method::Etcd);
+            cells.extend(selected.map(|&method| Cell { work, clients, method }));
         }
     }
     cells
@@ -75,22 +82,22 @@ const GOALS: [&str; 3] = [
     "txn_one_phase_p50_vs_raw_put_1",
 ];
 
-/// Goals of throughput, with the way in which our client commits such work unless told otherwise.
-const BESIDE_ETCD: [(&str, Work, Way); 2] = [
-    (GOALS[0], Work::TwoKeys, Way::OnePhase),
-    (GOALS[1], Work::TwoRegions, Way::Async),
+/// The throughput goals, each with the protocol that our client uses for that work by default.
+const ETCD_GOALS: [(&str, Work, Method); 2] = [
+    (GOALS[0], Work::TwoKeys, Method::OnePhase),
+    (GOALS[1], Work::TwoRegions, Method::Async),
 ];
 
-/// Medians in µs of one client that writes one key, in ways that took short turns.
+/// The median latencies in µs of one client that writes one key and alternates between protocols.
 #[derive(Clone, Copy)]
-pub struct InTurns {
+pub struct Alternating {
     pub raw_put: u32,
     pub stamped_put: u32,
     pub one_phase: u32,
 }
 
-impl InTurns {
-    fn beside_raw_put(self, micros: u32) -> f64 {
+impl Alternating {
+    fn ratio_to_raw_put(self, micros: u32) -> f64 {
         f64::from(micros) / f64::from(self.raw_put)
     }
 }
@@ -98,31 +105,31 @@ impl InTurns {
 #[derive(Default)]
 pub struct Results {
     pub cells: BTreeMap<Cell, Vec<Sample>>,
-    pub in_turns: Option<InTurns>,
+    pub alternating: Option<Alternating>,
 }
 
 impl Results {
-    fn median(&self, work: Work, clients: usize, way: Way) -> Option<Sample> {
+    fn median(&self, work: Work, clients: usize, method: Method) -> Option<Sample> {
         self.cells
-            .get(&Cell { work, clients, way })
+            .get(&Cell { work, clients, method })
             .map(|samples| Sample::median(samples))
     }
 
-    /// The goals of what was measured; what was left out is not judged, and [`Results::unmeasured`] says so.
+    /// Returns the goals for which there are measurements. [`Results::unmeasured`] lists the others.
     pub fn goals(&self) -> Vec<Goal> {
         let mut goals = Vec::new();
-        for (name, work, way) in BESIDE_ETCD {
-            if let (Some(ours), Some(etcd)) = (self.median(work, 64, way), self.median(work, 64, Way::Etcd)) {
+        for (name, work, method) in ETCD_GOALS {
+            if let (Some(ours), Some(etcd)) = (self.median(work, 64, method), self.median(work, 64, Method::Etcd)) {
                 goals.push(Goal::at_least(name, ours.per_second / etcd.per_second, 2.0));
             }
         }
-        if let Some(turns) = self.in_turns {
-            goals.push(Goal::at_most(GOALS[2], turns.beside_raw_put(turns.one_phase), 1.3));
+        if let Some(turns) = self.alternating {
+            goals.push(Goal::at_most(GOALS[2], turns.ratio_to_raw_put(turns.one_phase), 1.3));
         }
         goals
     }
 
-    /// What the same figures would be if all but replication and timestamps were for nothing.
+    /// Estimates the best values for the goals, if only replication and timestamps had a cost.
     pub fn bounds(&self) -> Vec<Bound> {
         let bound = |name, value| Bound {
             name,
@@ -131,20 +138,20 @@ impl Results {
         };
         let mut bounds = Vec::new();
         let (put, etcd) = (
-            self.median(Work::OneKey, 64, Way::RawPut),
-            self.median(Work::TwoRegions, 64, Way::Etcd),
+            self.median(Work::OneKey, 64, Method::RawPut),
+            self.median(Work::TwoRegions, 64, Method::Etcd),
         );
         if let (Some(put), Some(etcd)) = (put, etcd) {
-            // A lock and a record in each region.
+            // Each of two regions writes a lock and a commit record.
             bounds.push(bound(GOALS[1], put.per_second / 4.0 / etcd.per_second));
         }
-        if let Some(turns) = self.in_turns {
-            bounds.push(bound(GOALS[2], turns.beside_raw_put(turns.stamped_put)));
+        if let Some(turns) = self.alternating {
+            bounds.push(bound(GOALS[2], turns.ratio_to_raw_put(turns.stamped_put)));
         }
         bounds
     }
 
-    /// Goals that no cell of this run speaks of.
+    /// Returns the goals that this run did not measure.
     pub fn unmeasured(&self) -> Vec<&'static str> {
         let measured = self.goals();
         let is_missing = |name: &&str| !measured.iter().any(|goal| goal.name == *name);
@@ -168,7 +175,7 @@ impl Results {
             table.row(vec![
                 cell.work.name().to_owned(),
                 cell.clients.to_string(),
-                cell.way.name().to_owned(),
+                cell.method.name().to_owned(),
                 format!("{:.0}", sample.per_second),
                 sample.p50_us.to_string(),
                 sample.p99_us.to_string(),
@@ -176,20 +183,20 @@ impl Results {
                 format!("±{:.0} %", spread(samples) * 100.0),
             ]);
         }
-        let in_turns = self.in_turns.map(|turns| {
+        let alternating = self.alternating.map(|turns| {
             format!(
                 "\np50 µs of one client that alternates between them: raw put {}; timestamp and raw put {}; 1PC {}.\n",
                 turns.raw_put, turns.stamped_put, turns.one_phase
             )
         });
-        table.markdown() + &in_turns.unwrap_or_default()
+        table.markdown() + &alternating.unwrap_or_default()
     }
 
     pub fn json(&self) -> Value {
         let cells = self.cells.iter().map(|(cell, samples)| {
             let sample = Sample::median(samples);
             json!({
-                "work": cell.work.name(), "way": cell.way.name(), "clients": cell.clients, "per_second": sample.per_second,
+                "work": cell.work.name(), "way": cell.method.name(), "clients": cell.clients, "per_second": sample.per_second,
                 "p50_us": sample.p50_us, "p99_us": sample.p99_us, "cpu_us": sample.cpu_us, "errors": sample.errors,
                 "rounds": samples.len(), "spread": spread(samples),
             })
@@ -215,29 +222,29 @@ mod tests {
                 errors: 0,
             }]
         };
-        let cell = |work, clients, way| Cell { work, clients, way };
+        let cell = |work, clients, method| Cell { work, clients, method };
         let results = |one_phase| Results {
-            in_turns: Some(InTurns {
+            alternating: Some(Alternating {
                 raw_put: 100,
                 stamped_put: 110,
                 one_phase,
             }),
             cells: [
-                (cell(Work::TwoKeys, 64, Way::OnePhase), sample(3000.0, 1)),
-                (cell(Work::TwoKeys, 64, Way::Etcd), sample(1000.0, 1)),
-                (cell(Work::OneKey, 64, Way::RawPut), sample(10000.0, 1)),
-                (cell(Work::TwoRegions, 64, Way::Async), sample(2000.0, 1)),
-                (cell(Work::TwoRegions, 64, Way::Etcd), sample(1000.0, 1)),
+                (cell(Work::TwoKeys, 64, Method::OnePhase), sample(3000.0, 1)),
+                (cell(Work::TwoKeys, 64, Method::Etcd), sample(1000.0, 1)),
+                (cell(Work::OneKey, 64, Method::RawPut), sample(10000.0, 1)),
+                (cell(Work::TwoRegions, 64, Method::Async), sample(2000.0, 1)),
+                (cell(Work::TwoRegions, 64, Method::Etcd), sample(1000.0, 1)),
             ]
             .into(),
         };
         let lines: Vec<_> = results(140).goals().iter().map(Goal::line).collect();
-        let wanted = [
+        let expected = [
             "goal txn_two_keys_vs_etcd_64: 3.00 (wanted >= 2): met",
             "goal txn_two_regions_vs_etcd_64: 2.00 (wanted >= 2): met",
             "goal txn_one_phase_p50_vs_raw_put_1: 1.40 (wanted <= 1.3): missed",
         ];
-        assert_eq!(lines, wanted);
+        assert_eq!(lines, expected);
         assert!(results(120).goals().iter().all(Goal::is_met));
         assert!(results(120).unmeasured().is_empty());
         let bounds = results(120).bounds();

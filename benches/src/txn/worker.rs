@@ -1,4 +1,4 @@
-//! One client of the benchmark: what it writes, and through what.
+//! One client of the benchmark.
 
 use std::time::Duration;
 
@@ -13,23 +13,23 @@ use tonic::transport::Channel;
 
 use crate::kv::load::Worker;
 
-/// Where the second region begins.
-pub const BORDER: &str = "txn/b";
-/// Keys of each region, written with equal chance.
+/// The start of the second region.
+pub const SPLIT_KEY: &str = "txn/b";
+/// The number of keys per region, which are chosen uniformly.
 const KEYS: u64 = 10_000;
-/// The same where all clients want the same few.
+/// The number of keys per region under contention.
 const HOT_KEYS: u64 = 16;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Work {
     OneKey,
-    /// One of few keys.
+    /// One of a few hot keys.
     OneKeyContended,
-    /// Two keys of one region, as all are in a small database, and in etcd.
+    /// Two keys in one region, as in a small database or in etcd.
     TwoKeys,
     /// A key in each of two regions.
     TwoRegions,
-    /// The same, of few keys.
+    /// A hot key in each of two regions.
     TwoRegionsContended,
 }
 
@@ -48,9 +48,9 @@ impl Work {
         matches!(self, Work::OneKeyContended | Work::TwoRegionsContended)
     }
 
-    fn keys(self, chance: &mut SmallRng) -> Vec<Bytes> {
+    fn keys(self, rng: &mut SmallRng) -> Vec<Bytes> {
         let count = if self.is_contended() { HOT_KEYS } else { KEYS };
-        let mut key = |region: &str| Bytes::from(format!("txn/{region}{:08}", chance.random_range(0..count)));
+        let mut key = |region: &str| Bytes::from(format!("txn/{region}{:08}", rng.random_range(0..count)));
         match self {
             Work::OneKey | Work::OneKeyContended => vec![key("a")],
             Work::TwoKeys => vec![key("a"), key("a/")],
@@ -60,51 +60,51 @@ impl Work {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Way {
-    /// No transaction: the floor.
+pub enum Method {
+    /// No transaction, as a lower bound.
     RawPut,
-    /// A timestamp, then a raw put: the floor of what needs a timestamp.
+    /// A timestamp and then a raw put, as a lower bound for anything that needs a timestamp.
     StampedPut,
     OnePhase,
     Async,
     TwoPhase,
-    /// Locks first, then commits in as few rounds as it can: what to use where many want the same keys.
+    /// Locks first, and then commits in as few round trips as possible. It suits hot keys.
     Pessimistic,
     Etcd,
 }
 
-impl Way {
+impl Method {
     pub fn name(self) -> &'static str {
         match self {
-            Way::RawPut => "raw put",
-            Way::StampedPut => "timestamp, raw put",
-            Way::OnePhase => "1PC",
-            Way::Async => "async commit",
-            Way::TwoPhase => "2PC",
-            Way::Pessimistic => "pessimistic",
-            Way::Etcd => "etcd Txn",
+            Method::RawPut => "raw put",
+            Method::StampedPut => "timestamp, raw put",
+            Method::OnePhase => "1PC",
+            Method::Async => "async commit",
+            Method::TwoPhase => "2PC",
+            Method::Pessimistic => "pessimistic",
+            Method::Etcd => "etcd Txn",
         }
     }
 
     pub fn options(self) -> TxnOptions {
         let options = match self {
-            Way::OnePhase => TxnOptions::default(),
-            Way::Async => TxnOptions {
+            Method::OnePhase => TxnOptions::default(),
+            Method::Async => TxnOptions {
                 one_phase: false,
                 ..TxnOptions::default()
             },
-            Way::Pessimistic => TxnOptions::pessimistic(),
+            Method::Pessimistic => TxnOptions::pessimistic(),
             _ => TxnOptions::two_phase(),
         };
         TxnOptions {
-            // Who loses conflicts for seconds, as under contention on a slow machine, is a figure and no reason to end the run.
+            // Under contention on a slow machine, a client can lose conflicts for seconds. That is a result, not a failure.
             deadline: Some(Duration::from_secs(60)),
             ..options
         }
     }
 }
 
-/// Through what a client writes.
+/// The API through which a client writes.
 #[derive(Clone)]
 pub enum Target {
     Raw(RawClient),
@@ -120,8 +120,8 @@ pub struct TxnWorker {
 }
 
 impl Worker for TxnWorker {
-    async fn work(&mut self, chance: &mut SmallRng) -> Result<()> {
-        let keys = self.work.keys(chance);
+    async fn work(&mut self, rng: &mut SmallRng) -> Result<()> {
+        let keys = self.work.keys(rng);
         if let Target::Stamped(client) = &self.target {
             client.pd().timestamp().await?;
         }
@@ -145,15 +145,15 @@ impl Worker for TxnWorker {
                     success: keys.into_iter().map(put).collect(),
                     ..TxnRequest::default()
                 };
-                let answer = client.txn(request).await?.into_inner();
-                ensure!(answer.succeeded, "a transaction without condition failed");
+                let response = client.txn(request).await?.into_inner();
+                ensure!(response.succeeded, "a transaction without condition failed");
                 Ok(())
             }
         }
     }
 }
 
-/// Until it is committed.
+/// Retries the transaction until it commits.
 async fn commit(client: &TxnClient, options: &TxnOptions, keys: &[Bytes], value: &Bytes) -> Result<()> {
     if !options.pessimistic {
         let changes = keys.iter().map(|key| (key.clone(), Some(value.clone()))).collect();
@@ -162,7 +162,7 @@ async fn commit(client: &TxnClient, options: &TxnOptions, keys: &[Bytes], value:
     }
     loop {
         let mut txn = client.begin(options.clone());
-        // Locks are taken here: one of two that wait for each other is told to begin again.
+        // This takes the locks. In a deadlock, one transaction gets an error and restarts.
         let wrote = txn.batch_put(keys.iter().map(|key| (key.clone(), value.clone()))).await;
         let ended = match wrote {
             Ok(()) => txn.commit().await.map(drop),

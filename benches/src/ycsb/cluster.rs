@@ -61,9 +61,10 @@ impl Cluster {
                 .arg(config)
                 .arg("--data-dir")
                 .arg(dir.path().join("data"));
-            match cluster.nodes.is_empty() {
-                true => command.args(["--pd-addr", &cluster.pd]),
-                false => command.args(["--role", "store", "--join", &cluster.pd]),
+            if cluster.nodes.is_empty() {
+                command.args(["--pd-addr", &cluster.pd])
+            } else {
+                command.args(["--role", "store", "--join", &cluster.pd])
             };
             cluster.nodes.push(Node { command, address, dir });
         }
@@ -132,7 +133,8 @@ impl Cluster {
         });
     }
 
-    /// Waits until the servers have used under a sixth of a core for `idle` in total. Returns how long they were busier than that.
+    /// Waits until the servers have used under a sixth of a core for `idle` in total. Returns how long they were busier than
+    /// that.
     pub async fn wait_until_idle(&self, idle: Duration, timeout: Duration) -> Duration {
         let start = MonoTime::now();
         let mut busy = Duration::ZERO;

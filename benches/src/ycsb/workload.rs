@@ -74,9 +74,10 @@ impl Client {
             retry_undetermined: true,
             ..ClientOptions::default()
         };
-        Ok(match is_txn {
-            true => Client::Txn(TxnClient::connect(&[pd], options).await?),
-            false => Client::Raw(RawClient::connect(&[pd], options).await?),
+        Ok(if is_txn {
+            Client::Txn(TxnClient::connect(&[pd], options).await?)
+        } else {
+            Client::Raw(RawClient::connect(&[pd], options).await?)
         })
     }
 
