@@ -1,8 +1,9 @@
-//! Memcomparable encoding: keys of any length whose encoded order equals their plain order, and that never are a prefix of each other.
+//! Memcomparable encoding: encoded keys sort like the original keys, and none is a prefix of another.
 //!
-//! Eight-byte groups, each followed by a marker `255 - pad`: a full group has marker 255 and another group follows; the last
-//! group is padded with zeros (0 to 7 data bytes, so an exact multiple of eight ends with an all-zero group of marker 247).
-//! Timestamps are appended as big-endian bits turned over, so that newer versions sort first. Drawn in `docs/reference/formats.md`.
+//! A key is split into groups of eight bytes, each followed by the marker `255 - padding`. A full group has marker 255 and is
+//! followed by another group. The last group has 0 to 7 data bytes and is padded with zeros, so a key whose length is a multiple
+//! of eight ends with an all-zero group and marker 247. Timestamps are appended big-endian and inverted, so that newer versions
+//! sort first. `docs/reference/formats.md` has a diagram.
 
 use crate::Ts;
 
@@ -22,7 +23,7 @@ pub enum Error {
     BadGroup { at: usize },
 }
 
-/// Length of `key` once encoded.
+/// Returns the encoded length of a key of `key_len` bytes.
 pub fn encoded_len(key_len: usize) -> usize {
     (key_len / GROUP + 1) * (GROUP + 1)
 }
@@ -41,14 +42,13 @@ pub fn encode_bytes_to(key: &[u8], out: &mut Vec<u8>) {
     out.push(MARKER_FULL - (GROUP - rest.len()) as u8);
 }
 
-/// Encodes `key`.
 pub fn encode_bytes(key: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     encode_bytes_to(key, &mut out);
     out
 }
 
-/// Decodes one encoded key at the front of `bytes`; returns it and how many bytes it took.
+/// Decodes the key at the start of `bytes`, and returns it with its encoded length.
 pub fn decode_bytes(bytes: &[u8]) -> Result<(Vec<u8>, usize), Error> {
     let mut key = Vec::with_capacity(bytes.len() / (GROUP + 1) * GROUP);
     for (number, group) in bytes.chunks(GROUP + 1).enumerate() {
@@ -114,13 +114,13 @@ pub fn encode_ts_desc(ts: Ts, out: &mut Vec<u8>) {
     out.extend_from_slice(&(!ts.0).to_be_bytes());
 }
 
-/// Reads the timestamp that [`encode_ts_desc`] wrote at the end of `bytes`; returns it and what stands before.
+/// Splits off the timestamp that [`encode_ts_desc`] appended.
 pub fn decode_ts_desc(bytes: &[u8]) -> Result<(&[u8], Ts), Error> {
     let (rest, ts) = bytes.split_last_chunk::<8>().ok_or(Error::Short { len: bytes.len() })?;
     Ok((rest, Ts(!u64::from_be_bytes(*ts))))
 }
 
-/// The first key after every key that starts with `prefix`, or `None` when `prefix` is all 255 (then nothing follows).
+/// Returns the first key after all keys that start with `prefix`, or `None` if `prefix` consists of 255s.
 pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|&b| b != 255)?;
     let mut end = prefix[..=last].to_vec();

@@ -1,4 +1,4 @@
-//! Ids of the cluster's parts. Zero is never a valid id: it stands for "unknown" on the wire.
+//! Typed IDs. Zero is never a valid ID, and means "unknown" on the wire.
 
 use std::fmt;
 
@@ -15,7 +15,7 @@ macro_rules! id {
         }
 
         impl $name {
-            /// Whether the id names something.
+            /// Returns true unless the ID is zero.
             pub fn is_some(self) -> bool {
                 self.0 != 0
             }
@@ -23,19 +23,19 @@ macro_rules! id {
     };
 }
 
-id!(/** One cluster; drawn at bootstrap, checked on every request. */ ClusterId);
+id!(/** A cluster. It is chosen at random at bootstrap, and checked on every request. */ ClusterId);
 id!(/** One key range `[start, end)`. */ RegionId);
-id!(/** One copy of a region. Never reused, so an id outlives its peer. */ PeerId);
+id!(/** One replica of a region. An ID is never reused. */ PeerId);
 id!(/** One server process with its data. */ StoreId);
 id!(/** A timestamp of the TSO: 46 bits of milliseconds since 1970, 18 bits of counter. */ Ts);
 
 impl Ts {
     /// The greatest timestamp. Reads at it see the latest versions.
     pub const MAX: Ts = Ts(u64::MAX);
-    /// Bits of the counter below the milliseconds.
+    /// The width of the logical counter.
     pub const LOGICAL_BITS: u32 = 18;
 
-    /// Joins milliseconds and counter.
+    /// Builds a timestamp from its physical and logical parts.
     pub fn compose(physical_ms: u64, logical: u64) -> Ts {
         assert!(
             logical < 1 << Self::LOGICAL_BITS,

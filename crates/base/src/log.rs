@@ -1,4 +1,4 @@
-//! Structured logs to standard error, and how errors and keys stand in them.
+//! Structured logging to standard error, and the formatting of error chains.
 
 mod throttle;
 
@@ -20,19 +20,19 @@ static FILTER: OnceLock<(reload::Handle<Targets, Registry>, Mutex<String>)> = On
 /// These log only warnings and errors, unless the filter names them.
 const LIBRARIES: [&str; 3] = ["lsm_tree", "raft_engine", "pprof"];
 
-/// How a log line looks.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LogFormat {
-    /// For people.
+    /// Plain text.
     #[default]
     Text,
-    /// For programs: one JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// Sends `tracing` events at `level` (`"info"`, or a filter such as `"info,raftstore=debug"`) to standard error.
-/// Errors when the filter cannot be read. A second call does nothing, so that tests may all call it.
+/// Logs `tracing` events to standard error. `level` is a level, or a filter such as `info,raftstore=debug`. Fails if it is
+/// invalid. A second call does nothing, so every test may call it.
 pub fn init(level: &str, format: LogFormat) -> Result<(), String> {
     let subscriber = tracing_subscriber::registry().with(reloadable(level)?);
     let subscriber = subscriber.with(crate::log_buffer::Recorder);
@@ -69,12 +69,12 @@ pub fn set_filter(filter: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether [`init`] would take `filter`; errors tell why not.
+/// Validates a filter for [`init`].
 pub fn check_filter(filter: &str) -> Result<(), String> {
     read_filter(filter).map(drop)
 }
 
-/// Parts between commas: a level for all (else `info`), or `module=level` for what is logged in and below a module.
+/// Parses comma-separated parts: a default level (`info` if absent), or `module=level` for a module and its children.
 fn read_filter(filter: &str) -> Result<Targets, String> {
     let level = |word: &str| {
         word.parse::<LevelFilter>()
@@ -82,12 +82,13 @@ fn read_filter(filter: &str) -> Result<Targets, String> {
     };
     let is_module = |name: &str| name.chars().all(|letter| letter.is_alphanumeric() || "_:".contains(letter));
     let mut parts = filter.split(',').map(str::trim);
-    // At every start that module calls the room which was allocated behind the raft log a corruption. The log itself refuses real damage.
-    let unless_told = Targets::new()
+    // At every start, `pipe_builder` reports the Raft log's preallocated tail as corruption. Our log detects real corruption
+    // itself.
+    let defaults = Targets::new()
         .with_default(LevelFilter::INFO)
         .with_targets(LIBRARIES.map(|library| (library, LevelFilter::WARN)))
         .with_target("raft_engine::file_pipe_log::pipe_builder", LevelFilter::ERROR);
-    parts.try_fold(unless_told, |targets, part| match part.split_once('=') {
+    parts.try_fold(defaults, |targets, part| match part.split_once('=') {
         None => {
             let level = level(part)?;
             let library_levels = LIBRARIES.map(|library| (library, level.min(LevelFilter::WARN)));
@@ -101,7 +102,7 @@ fn read_filter(filter: &str) -> Result<Targets, String> {
     })
 }
 
-/// Prints an error with all that caused it: `write raft log: no space left on device`.
+/// Formats an error with its causes: `write raft log: no space left on device`.
 pub fn chain<'a>(error: &'a (dyn Error + 'a)) -> impl fmt::Display + 'a {
     struct Chain<'a>(&'a (dyn Error + 'a));
     impl fmt::Display for Chain<'_> {
@@ -125,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_path_of_a_module_decides() {
+    fn longest_module_path_wins() {
         let filter = read_filter("warn, raftstore=debug,raftstore::log=error").expect("is a filter");
         assert!(filter.would_enable("raftstore::peer", &Level::DEBUG));
         assert!(!filter.would_enable("raftstore::log::engine", &Level::WARN));
@@ -146,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slip_is_refused_and_silences_nothing() {
+    fn misspelled_filter_is_rejected() {
         for (filter, word) in [("inof", "`inof`"), ("info,pd=degub", "`degub`"), ("[span]=debug", "`[span]`")] {
             assert!(check_filter(filter).expect_err(filter).starts_with(word));
         }

@@ -2,7 +2,7 @@
 
 use prometheus::{Encoder, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, TextEncoder};
 
-/// Buckets from 50 µs to 6.5 s, doubling: for every latency in seconds.
+/// Returns the buckets for latencies in seconds, which double from 50 µs to 6.5 s.
 pub fn latency_buckets() -> Vec<f64> {
     prometheus::exponential_buckets(50e-6, 2.0, 18).expect("start, factor and count are positive constants")
 }
@@ -18,7 +18,7 @@ pub fn counter(name: &str, help: &str) -> IntCounter {
     register(IntCounter::new(name, help))
 }
 
-/// Registers counters told apart by `labels`.
+/// Registers a counter with labels.
 pub fn counters(name: &str, help: &str, labels: &[&str]) -> IntCounterVec {
     register(IntCounterVec::new(Opts::new(name, help), labels))
 }
@@ -28,7 +28,7 @@ pub fn gauge(name: &str, help: &str) -> IntGauge {
     register(IntGauge::new(name, help))
 }
 
-/// Registers a histogram with buckets of its own.
+/// Registers a histogram with custom buckets.
 pub fn histogram(name: &str, help: &str, buckets: Vec<f64>) -> Histogram {
     register(Histogram::with_opts(HistogramOpts::new(name, help).buckets(buckets)))
 }
@@ -40,7 +40,7 @@ pub fn latency(name: &str, help: &str) -> Histogram {
     ))
 }
 
-/// Registers histograms of seconds told apart by `labels`.
+/// Registers a histogram of seconds with labels.
 pub fn latencies(name: &str, help: &str, labels: &[&str]) -> HistogramVec {
     register(HistogramVec::new(
         HistogramOpts::new(name, help).buckets(latency_buckets()),
@@ -48,7 +48,7 @@ pub fn latencies(name: &str, help: &str, labels: &[&str]) -> HistogramVec {
     ))
 }
 
-/// Every metric of the process in the text form that Prometheus scrapes.
+/// Renders all metrics of the process in the Prometheus text format.
 pub fn render() -> String {
     let mut out = Vec::new();
     TextEncoder::new()

@@ -1,21 +1,21 @@
-//! [`section!`](crate::section) declares a section of the configuration once: struct, defaults and what users read about it.
+//! [`section!`](crate::section) declares a configuration section's struct, defaults and documentation in one place.
 
 /// One option: its key and the lines of its doc comment.
 #[derive(Clone, Copy, Debug)]
 pub struct OptionDoc {
-    /// Name of the struct's field; the key in TOML has `-` for `_`.
+    /// The name of the struct's field.
     pub field: &'static str,
     pub lines: &'static [&'static str],
 }
 
 impl OptionDoc {
-    /// The key as users write it.
+    /// Returns the kebab-case key in TOML.
     pub fn key(&self) -> String {
         self.field.replace('_', "-")
     }
 }
 
-/// A section of the configuration file as documented.
+/// The documentation of a configuration section.
 #[derive(Clone, Copy, Debug)]
 pub struct SectionDoc {
     pub name: &'static str,
@@ -24,8 +24,9 @@ pub struct SectionDoc {
 }
 
 /// Declares a section: `section! { "raft", /// doc… pub struct Config { /// doc… pub field: Type = default, } }`.
-/// Keys are kebab-case, unknown ones are refused, and `DOC` holds the comments for the reference page and the example file.
-/// The calling crate needs `serde`.
+///
+/// Keys are kebab-case, and unknown ones are rejected. `DOC` holds the comments for the reference page and the example file. The
+/// calling crate must depend on `serde`.
 #[macro_export]
 macro_rules! section {
     ($section:literal, $(#[doc = $doc:literal])* pub struct $name:ident {
@@ -45,7 +46,7 @@ macro_rules! section {
         }
 
         impl $name {
-            /// The section as documented, options in the order of declaration.
+            /// The section's documentation, with options in declaration order.
             pub const DOC: $crate::options::SectionDoc = $crate::options::SectionDoc {
                 name: $section,
                 lines: &[$($doc),*],

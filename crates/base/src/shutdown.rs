@@ -1,19 +1,19 @@
-//! One switch that tells every part of a process to stop.
+//! A process-wide shutdown flag.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Shared by clones; once told to stop it stays so.
+/// A flag that is shared by its clones and is never reset.
 #[derive(Clone, Debug, Default)]
 pub struct Shutdown(Arc<AtomicBool>);
 
 impl Shutdown {
-    /// Tells everybody to stop.
+    /// Requests the shutdown.
     pub fn stop(&self) {
         self.0.store(true, Ordering::Release);
     }
 
-    /// Whether to stop.
+    /// Returns whether a shutdown was requested.
     pub fn is_stopped(&self) -> bool {
         self.0.load(Ordering::Acquire)
     }

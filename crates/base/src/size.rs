@@ -1,4 +1,4 @@
-//! Sizes and spans of time as users write them in configuration: `"64MiB"`, `"100ms"`.
+//! Sizes and durations as they appear in configuration files: `"64MiB"`, `"100ms"`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ByteSize(pub u64);
 
-/// A span of time, written with its unit: `"100ms"`, `"1.5s"`, `"1h30m"`, `"7d"`.
+/// A duration with a unit: `"100ms"`, `"1.5s"`, `"1h30m"`, `"7d"`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Span(pub Duration);
 
@@ -75,7 +75,7 @@ impl FromStr for ByteSize {
     type Err = String;
     fn from_str(text: &str) -> Result<ByteSize, String> {
         let (number, unit) = split_unit(text);
-        let wanted = match unit {
+        let canonical = match unit {
             "" => "B",
             "KB" | "K" | "k" => "KiB",
             "MB" | "M" => "MiB",
@@ -83,7 +83,7 @@ impl FromStr for ByteSize {
             "TB" | "T" => "TiB",
             other => other,
         };
-        let factor = SIZE_UNITS.iter().find(|(name, _)| *name == wanted);
+        let factor = SIZE_UNITS.iter().find(|(name, _)| *name == canonical);
         let (_, factor) = factor.ok_or_else(|| format!("`{text}`: expected a size such as 512, 4KiB, 64MiB or 1GiB"))?;
         scale(text, number, *factor).map(ByteSize)
     }
@@ -137,7 +137,7 @@ impl fmt::Display for Span {
 }
 
 macro_rules! as_text {
-    ($type:ty, $wanted:literal) => {
+    ($type:ty, $expected:literal) => {
         impl Serialize for $type {
             fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
                 to.collect_str(self)
@@ -149,7 +149,7 @@ macro_rules! as_text {
                 impl serde::de::Visitor<'_> for Visitor {
                     type Value = $type;
                     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                        f.write_str($wanted)
+                        f.write_str($expected)
                     }
                     fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<$type, E> {
                         text.parse().map_err(E::custom)
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_it_cannot_read() {
+    fn invalid_text_is_rejected() {
         for text in [
             "",
             "x",

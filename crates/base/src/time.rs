@@ -4,8 +4,7 @@ use std::ops::{Add, Sub};
 use std::sync::OnceLock;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Nanoseconds on a clock that never goes back; its zero is arbitrary (process start, or the simulation's begin).
-/// For leases, deadlines and ticks.
+/// Nanoseconds on a monotonic clock, for leases, deadlines and ticks. Its origin is the start of the process or simulation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MonoTime(pub u64);
 
@@ -14,11 +13,11 @@ impl MonoTime {
     pub fn now() -> MonoTime {
         static START: OnceLock<Duration> = OnceLock::new();
         let start = *START.get_or_init(|| read(STEADY));
-        // One second ahead of zero, so that `now - short` never meets the floor.
+        // Start at one second, so that subtracting a short duration does not saturate.
         MonoTime(read(STEADY).saturating_sub(start).as_nanos() as u64 + 1_000_000_000)
     }
 
-    /// Time since `earlier`, zero if that lies ahead.
+    /// Returns the time since `earlier`, or zero if that is later.
     pub fn since(self, earlier: MonoTime) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
@@ -38,13 +37,13 @@ impl Sub<Duration> for MonoTime {
     }
 }
 
-/// Goes on while the machine is suspended, unlike that of [`std::time::Instant`]: leases end meanwhile.
+/// Unlike [`std::time::Instant`], this clock advances while the machine is suspended, so leases expire during a suspension.
 #[cfg(target_os = "linux")]
 const STEADY: libc::clockid_t = libc::CLOCK_BOOTTIME;
 #[cfg(not(target_os = "linux"))]
 const STEADY: libc::clockid_t = libc::CLOCK_MONOTONIC;
 
-/// Processor time that the calling thread has used so far. Only for shells.
+/// Returns the CPU time that the calling thread has used. Only for shells.
 pub fn thread_time() -> Duration {
     read(libc::CLOCK_THREAD_CPUTIME_ID)
 }
@@ -52,13 +51,13 @@ pub fn thread_time() -> Duration {
 #[allow(unsafe_code)] // the standard library does not read these clocks
 fn read(clock: libc::clockid_t) -> Duration {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the call writes to `time` alone, which lives past it.
+    // SAFETY: the call writes only to `time`, which is a valid `timespec`.
     let outcome = unsafe { libc::clock_gettime(clock, &mut time) };
     assert_eq!(outcome, 0, "the system has this clock");
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
-/// Milliseconds since 1970 by the machine's clock, which may jump. Feeds the TSO and key expiry, never a lease.
+/// Milliseconds since 1970 on the wall clock, which may jump. It is used for the TSO and TTLs, never for leases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WallTime(pub u64);
 
