@@ -1,5 +1,5 @@
-//! Compiles every file of `proto/` to Rust: messages by prost, services by the macros of `src/rpc`, parsing by protox, so no
-//! `protoc` is needed.
+//! Compiles `proto/` to Rust without `protoc`: protox parses it, prost generates messages, and `src/rpc`'s macros generate
+//! services.
 
 use std::error::Error;
 use std::fs;
@@ -9,9 +9,9 @@ use prost::Message;
 use prost_build::{Config, Method, Service, ServiceGenerator};
 use prost_types::field_descriptor_proto::Label;
 
-/// Errors and their parts are rare, and with all their kinds inline more than a thousand bytes; details are mostly left out.
-/// Boxed, the usual answer and the usual pair of a scan are small to hold and to move. So is a request without its context, of which
-/// each layer that awaits holds a copy, and a raft message without what few of them carry.
+/// Types whose fields are boxed to keep common messages cheap to move. Errors take over a thousand bytes inline, and execution
+/// details are usually absent. Every layer that awaits a request holds a copy of it, context included. Few Raft messages carry
+/// merge or snapshot data.
 const BOXED: [&str; 8] = [
     ".ferrite_raft.MergeMessage",
     ".ferrite_raft.SnapshotMeta",
@@ -23,7 +23,7 @@ const BOXED: [&str; 8] = [
     ".kvrpcpb.ExecDetailsV2",
 ];
 
-/// Packages whose service is only called from here. Nobody would use the code of a server, and compiling it takes its time.
+/// Packages that Ferrite only calls. Omitting their servers saves compile time.
 const NOT_SERVED: [&str; 2] = ["routerpb", "tsopb"];
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -36,7 +36,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     let descriptors = protox::compile(files, ["proto"])?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
-    // Comments are for the reader of the .proto files; tests read the rest.
+    // Strip the comments. Only tests read the descriptors.
     let mut bare = descriptors.clone();
     bare.file.iter_mut().for_each(|file| file.source_code_info = None);
     fs::write(out.join("descriptors.bin"), bare.encode_to_vec())?;
@@ -51,7 +51,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     write_modules(&bare, &out.join("modules.rs"))
 }
 
-/// Writes two modules for each service, `x_server` and `x_client`, by the macros of `src/rpc`.
+/// Generates the modules `x_server` and `x_client` for each service, as invocations of `src/rpc`'s macros.
 struct Services;
 
 impl ServiceGenerator for Services {
@@ -69,17 +69,19 @@ fn write_server(service: &Service, code: &mut String) {
     service.comments.append_with_indent(0, code);
     *code += &format!("\"{}.{}\" as {name}, {name}Server {{\n", service.package, service.proto_name);
     for method in &service.methods {
-        let (request, answer) = (&method.input_type, &method.output_type);
-        let received = match method.client_streaming {
-            true => format!("receive_stream(tonic::Streaming<super::{request}>)"),
-            false => format!("receive_message(super::{request})"),
+        let (request, response) = (&method.input_type, &method.output_type);
+        let received = if method.client_streaming {
+            format!("receive_stream(tonic::Streaming<super::{request}>)")
+        } else {
+            format!("receive_message(super::{request})")
         };
-        let answered = match method.server_streaming {
-            true => format!("answer_stream(tonic::codegen::BoxStream<super::{answer}>)"),
-            false => format!("answer_message(super::{answer})"),
+        let sent = if method.server_streaming {
+            format!("respond_with_stream(tonic::codegen::BoxStream<super::{response}>)")
+        } else {
+            format!("respond_with_message(super::{response})")
         };
         method.comments.append_with_indent(0, code);
-        *code += &format!("{:?} => {}: {received} -> {answered};\n", path(service, method), method.name);
+        *code += &format!("{:?} => {}: {received} -> {sent};\n", path(service, method), method.name);
     }
     *code += "}\n}\n}\n";
 }
@@ -90,14 +92,14 @@ fn write_client(service: &Service, code: &mut String) {
     service.comments.append_with_indent(0, code);
     *code += &format!("{name}Client {{\n");
     for method in &service.methods {
-        let (request, answer) = (&method.input_type, &method.output_type);
+        let (request, response) = (&method.input_type, &method.output_type);
         let one = format!("impl tonic::IntoRequest<super::{request}>");
         let many = format!("impl tonic::IntoStreamingRequest<Message = super::{request}>");
         let call = match (method.client_streaming, method.server_streaming) {
-            (false, false) => format!("unary({one}) -> super::{answer}"),
-            (true, false) => format!("client_streaming({many}) -> super::{answer}"),
-            (false, true) => format!("server_streaming({one}) -> tonic::Streaming<super::{answer}>"),
-            (true, true) => format!("streaming({many}) -> tonic::Streaming<super::{answer}>"),
+            (false, false) => format!("unary({one}) -> super::{response}"),
+            (true, false) => format!("client_streaming({many}) -> super::{response}"),
+            (false, true) => format!("server_streaming({one}) -> tonic::Streaming<super::{response}>"),
+            (true, true) => format!("streaming({many}) -> tonic::Streaming<super::{response}>"),
         };
         method.comments.append_with_indent(0, code);
         *code += &format!("{:?} => {}: {call};\n", path(service, method), method.name);
@@ -120,14 +122,14 @@ fn snake_case(name: &str) -> String {
     snake
 }
 
-/// One module per package: `pub mod metapb { include!(..) }`.
+/// Writes one module per package: `pub mod metapb { include!(..) }`.
 fn write_modules(descriptors: &prost_types::FileDescriptorSet, path: &Path) -> Result<(), Box<dyn Error>> {
     let mut packages: Vec<&str> = descriptors.file.iter().map(|file| file.package()).collect();
     packages.sort_unstable();
     packages.dedup();
     let modules: String = packages
         .iter()
-        // Made by prost: its style is its own.
+        // Generated code is exempt from lints.
         .map(|package| {
             format!("#[allow(clippy::all)]\npub mod {package} {{ include!(concat!(env!(\"OUT_DIR\"), \"/{package}.rs\")); }}\n")
         })
@@ -135,7 +137,7 @@ fn write_modules(descriptors: &prost_types::FileDescriptorSet, path: &Path) -> R
     Ok(fs::write(path, modules)?)
 }
 
-/// Paths of the singular fields whose type is one of `types`, in top-level messages, which is where all of them are.
+/// Returns the paths of all singular fields whose type is in `types`. They occur only in top-level messages.
 fn fields_of_types(descriptors: &prost_types::FileDescriptorSet, types: &[&str]) -> Vec<String> {
     let messages = descriptors
         .file

@@ -1,9 +1,9 @@
-//! The wire: messages and services of TiKV, PD and the part of etcd that their clients call, and Ferrite's own between stores.
+//! The wire protocol: the messages and services of TiKV and PD, the part of etcd that their clients use, and Ferrite's own.
 //!
-//! One module per package of `proto/*.proto`: messages as prost structs, `x_client` and `x_server` for each service. Every
-//! `bytes` field is [`bytes::Bytes`], sliced out of the received buffer without copying. Not here: any meaning of a message.
-//! Invariants: names and numbers are those of the wire and are never changed or reused; an RPC that a server does not
-//! implement answers UNIMPLEMENTED; a server's streaming answers are `tonic::codegen::BoxStream`.
+//! Each package of `proto/*.proto` is a module, with prost structs for its messages and `x_client` and `x_server` for each
+//! service. Every `bytes` field is a [`bytes::Bytes`] that shares the receive buffer. This crate does not interpret messages.
+//!
+//! Names and field numbers are never changed or reused. An RPC that a server does not implement returns UNIMPLEMENTED.
 
 pub mod jobs;
 mod rpc;
@@ -13,7 +13,7 @@ include!(concat!(env!("OUT_DIR"), "/modules.rs"));
 /// All compiled files as a serialized `google.protobuf.FileDescriptorSet`, without comments.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
-/// Label by which Ferrite's stores tell the API version of their data, as `metapb::Store` has it. TiKV's have none of that name.
+/// The `metapb::Store` label that holds a Ferrite store's API version. TiKV's stores do not have it.
 pub const API_LABEL: &str = "api-version";
 
 /// `RequestHeader.caller_component` of Ferrite's clients.
@@ -24,14 +24,16 @@ pub const CLIENT_COMPONENT: &str = "ferrite-client";
 /// purpose.
 pub const TXN_VIEW_ROLE: i32 = 100;
 
-/// The keyspace id that stands for "no keyspace" in PD's GC calls.
+/// The keyspace ID that means "no keyspace" in PD's GC calls.
 pub const NULL_KEYSPACE: u32 = u32::MAX;
 
-/// Timestamps beside gRPC, for members that tell of it (RFC 12). A client sends the preface and the member sends it back. Then each
-/// `TsoRequest` gets a `TsoResponse`, both behind four bytes of length (big-endian); one whose header has an error is the last.
+/// A timestamp protocol without gRPC, for members that advertise it (RFC 12).
+///
+/// The client sends the preface, and the member echoes it. Each `TsoRequest` then gets a `TsoResponse`. Both have a four-byte
+/// big-endian length prefix. A response with an error in its header is the last one.
 pub mod tso_frames {
-    /// No request of HTTP begins with a small letter, and the zero makes what reads only HTTP refuse it at once.
+    /// No HTTP request starts with a lowercase letter, and the zero byte makes an HTTP server reject it immediately.
     pub const PREFACE: &[u8; 8] = b"fertso1\0";
-    /// Bytes of a frame at most.
+    /// The maximum size of a frame, in bytes.
     pub const FRAME_MAX: usize = 1024;
 }

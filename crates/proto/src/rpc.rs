@@ -1,10 +1,10 @@
-//! gRPC for our services and their clients: all that is the same for every RPC, and therefore compiled once, here.
+//! The gRPC code that all RPCs share, so that it is compiled once instead of per method.
 //!
-//! `build.rs` writes a [`server::service!`] and a [`client::client!`] for each service of `proto/*.proto`. Connections and stream
-//! decoding are tonic's. On the wire each message stands behind five bytes (whether it is compressed, and its length), and the outcome
-//! comes last, in the trailers. Messages may come compressed by gzip, with which clients save traffic between zones; ours go as they
-//! are. Invariant: but for the words of errors, both sides hear what tonic's own code would say
-//! (`tests/rpc.rs` has it beside ours).
+//! `build.rs` invokes [`server::service!`] and [`client::client!`] for each service. tonic provides connections and stream
+//! decoding. On the wire, each message has a five-byte prefix, and the status follows in the trailers. Incoming messages may be
+//! compressed with gzip, which clients use between zones. Outgoing ones are never compressed.
+//!
+//! Apart from error texts, the behavior equals that of tonic's generated code. `tests/rpc.rs` compares them.
 
 pub mod client;
 mod fields;
@@ -24,10 +24,10 @@ use tonic::Status;
 use tonic::codec::{CompressionEncoding, DecodeBuf, Decoder};
 use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap, MetadataValue};
 
-/// Bytes in front of a message: whether it is compressed, and its length, big-endian.
+/// The size of a message's prefix: a compression flag and a big-endian length.
 const PREFIX: usize = 5;
 
-/// Names that are the protocol's: metadata may not set them.
+/// Headers of the protocol itself, which metadata must not set.
 const RESERVED: [HeaderName; 5] = [
     HeaderName::from_static("te"),
     CONTENT_TYPE,
@@ -36,11 +36,11 @@ const RESERVED: [HeaderName; 5] = [
     HeaderName::from_static("grpc-status"),
 ];
 
-/// How long one message may be, also once it is inflated.
+/// Size limits for one message, after decompression.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     pub received_bytes: usize,
-    /// As received, but on a stream, if its messages join requests.
+    /// Replaces `received_bytes` on streams whose messages are batches of requests.
     pub joined_bytes: Option<usize>,
     pub sent_bytes: usize,
 }
@@ -55,7 +55,7 @@ impl Default for Limits {
     }
 }
 
-/// A body that is there as a whole: one message with its prefix, and trailers if it is an answer.
+/// A complete body: one prefixed message, followed by trailers in a response.
 struct Whole {
     framed: Option<Bytes>,
     trailers: Option<HeaderMap>,
@@ -76,7 +76,7 @@ impl Body for Whole {
     }
 }
 
-/// `message` behind its prefix, in a buffer of exactly their length.
+/// Encodes `message` and its prefix into a buffer of exactly that size.
 fn encode(message: &impl Message, bytes_max: usize) -> Result<Bytes, Status> {
     let mut framed = Vec::new();
     encode_to(message, bytes_max, &mut framed)?;
@@ -106,11 +106,12 @@ fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
 }
 
 fn check_length(length: usize, bytes_max: usize) -> Result<(), Status> {
-    match length <= bytes_max {
-        true => Ok(()),
-        false => Err(Status::out_of_range(format!(
+    if length <= bytes_max {
+        Ok(())
+    } else {
+        Err(Status::out_of_range(format!(
             "a message of {length} bytes is too long: at most {bytes_max} are allowed"
-        ))),
+        )))
     }
 }
 
@@ -123,7 +124,7 @@ fn headers(metadata: MetadataMap) -> HeaderMap {
     headers
 }
 
-/// How the other side compresses messages: by gzip or not at all. One that has another way hears of these.
+/// Returns the peer's compression, which must be gzip or none. The error for any other lists the accepted ones.
 fn encoding(headers: &HeaderMap) -> Result<Option<CompressionEncoding>, Status> {
     match headers.get("grpc-encoding").map(HeaderValue::as_bytes) {
         None | Some(b"identity") => Ok(None),
@@ -141,7 +142,7 @@ fn encoding(headers: &HeaderMap) -> Result<Option<CompressionEncoding>, Status> 
     }
 }
 
-/// Takes messages as they came, but inflated.
+/// Decompresses messages without decoding them.
 struct Undecoded;
 
 impl Decoder for Undecoded {

@@ -1,4 +1,4 @@
-//! Rules that every .proto file keeps, read from the compiled descriptors.
+//! Checks the rules for all .proto files on the compiled descriptors.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -12,7 +12,7 @@ fn files() -> Vec<FileDescriptorProto> {
         .file
 }
 
-/// Every message with its full name, nested ones too, without the entries that stand for maps.
+/// Returns all messages by full name, including nested ones but not map entries.
 fn messages() -> BTreeMap<String, DescriptorProto> {
     fn walk(scope: &str, message: &DescriptorProto, found: &mut BTreeMap<String, DescriptorProto>) {
         let name = format!("{scope}.{}", message.name());
@@ -82,7 +82,7 @@ fn enums_start_at_zero_without_aliases() {
     }
 }
 
-/// A request and its answer in BatchCommands go by one number and name, and by the messages of the unary RPC.
+/// In BatchCommands, a request and its response have the same field number and name, and matching message types.
 #[test]
 fn batch_commands_mirror_each_other() {
     let messages = messages();
@@ -108,9 +108,9 @@ fn batch_commands_mirror_each_other() {
     }
 }
 
-/// Clients unwrap the header of whatever PD answers. The global configuration alone has none, or has it elsewhere.
+/// Clients unwrap the header of every PD response. Only the global configuration RPCs differ.
 #[test]
-fn answers_of_pd_begin_with_their_header() {
+fn pd_messages_begin_with_a_header() {
     let messages = messages();
     for method in methods("pdpb", "PD")
         .iter()
@@ -136,9 +136,9 @@ fn methods(package: &str, service: &str) -> Vec<MethodDescriptorProto> {
     file.service.into_iter().find(|s| s.name() == service).expect(service).method
 }
 
-/// `rpcs.txt` tells a reader which paths exist; it is written by hand so that a change of a path is seen in review.
+/// `rpcs.txt` lists all paths. It is not generated, so that a changed path shows up in review.
 #[test]
-fn rpcs_are_those_of_the_list() {
+fn rpcs_match_the_list() {
     let stream = |yes: bool| if yes { "stream " } else { "" };
     let mut actual = BTreeSet::new();
     for file in files() {

@@ -1,4 +1,4 @@
-//! Our way of answering a call beside tonic's: whatever a client sends, and wherever the network cuts it, both say the same.
+//! Compares our gRPC server with tonic's, for valid and invalid requests and for every way to split them into frames.
 
 use std::collections::BTreeMap;
 use std::future::{Ready, ready};
@@ -22,9 +22,9 @@ use tonic::{Code, Request, Response, Status};
 use tonic_prost::{ProstCodec, ProstEncoder};
 
 const REQUEST_BYTES_MAX: usize = 100;
-const ANSWER_BYTES_MAX: usize = 200;
+const RESPONSE_BYTES_MAX: usize = 200;
 
-/// Answers with the key, as often as the metadata `times` says; with an error if that is what the key says.
+/// Returns the key, repeated as often as the metadata `times` says. The key `error` returns an error.
 fn answer(request: Request<RawGetRequest>) -> Result<Response<RawGetResponse>, Status> {
     let times = request
         .metadata()
@@ -110,16 +110,16 @@ impl Sent {
     }
 }
 
-/// What the client hears.
+/// What the client receives.
 #[derive(Debug, PartialEq)]
-struct Heard {
+struct Received {
     headers: BTreeMap<String, String>,
     data: Vec<u8>,
     trailers: Option<BTreeMap<String, String>>,
 }
 
-impl Heard {
-    async fn all(response: HttpResponse<Body>) -> Heard {
+impl Received {
+    async fn all(response: HttpResponse<Body>) -> Received {
         assert_eq!(response.status(), 200);
         let text = |headers: &HeaderMap| -> BTreeMap<String, String> {
             let entries = headers.iter();
@@ -131,10 +131,10 @@ impl Heard {
         let body = response.into_body().collect().await.expect("a body has no errors");
         let trailers = body.trailers().map(text);
         let data = body.to_bytes().to_vec();
-        Heard { headers, data, trailers }
+        Received { headers, data, trailers }
     }
 
-    /// What gRPC itself says about the outcome, wherever it stands and whatever the words.
+    /// Returns the gRPC headers and trailers, except the message text.
     fn outcome(mut self) -> BTreeMap<String, String> {
         self.headers.extend(self.trailers.unwrap_or_default());
         self.headers
@@ -143,20 +143,20 @@ impl Heard {
     }
 }
 
-fn ours(sent: &Sent) -> Heard {
+fn ours(sent: &Sent) -> Received {
     let mut server = TikvServer::new(Ours)
         .max_decoding_message_size(REQUEST_BYTES_MAX)
-        .max_encoding_message_size(ANSWER_BYTES_MAX);
+        .max_encoding_message_size(RESPONSE_BYTES_MAX);
     let Ok(response) = block_on(server.call(sent.request()));
-    block_on(Heard::all(response))
+    block_on(Received::all(response))
 }
 
-fn theirs(sent: &Sent) -> Heard {
+fn theirs(sent: &Sent) -> Received {
     let codec = ProstCodec::<RawGetResponse, RawGetRequest>::default();
     let mut server = Grpc::new(codec)
         .accept_compressed(CompressionEncoding::Gzip)
-        .apply_max_message_size_config(Some(REQUEST_BYTES_MAX), Some(ANSWER_BYTES_MAX));
-    block_on(async { Heard::all(server.unary(Theirs, sent.request()).await).await })
+        .apply_max_message_size_config(Some(REQUEST_BYTES_MAX), Some(RESPONSE_BYTES_MAX));
+    block_on(async { Received::all(server.unary(Theirs, sent.request()).await).await })
 }
 
 fn framed(flag: u8, announced: usize, message: &[u8]) -> Vec<u8> {
@@ -166,12 +166,12 @@ fn framed(flag: u8, announced: usize, message: &[u8]) -> Vec<u8> {
     framed
 }
 
-/// `asking("greeting")` without its prefix, by gzip.
+/// The gzip compression of `get_request("greeting")` without its prefix.
 const GREETING: &[u8] = b"\x1f\x8b\x08\0\0\0\0\0\x02\xff\x13\xe2H/JM-\xc9\xccK\x07\0y\xe0\xc8X\x0a\0\0\0";
-/// Zeros, one more than a request may have.
+/// The gzip compression of one more zero than a request may have.
 const ZEROS: &[u8] = b"\x1f\x8b\x08\0\0\0\0\0\x02\xffc`\xa0\x03\0\0\xe5L*\xa9e\0\0\0";
 
-/// Compressed in the way that `encoding` names, or so it says.
+/// Marks `message` as compressed with `encoding`.
 fn compressed(encoding: &'static str, message: &[u8]) -> Sent {
     Sent {
         headers: vec![("grpc-encoding", encoding)],
@@ -179,7 +179,7 @@ fn compressed(encoding: &'static str, message: &[u8]) -> Sent {
     }
 }
 
-fn asking(key: &'static str) -> Vec<u8> {
+fn get_request(key: &'static str) -> Vec<u8> {
     let key = key.into();
     let message = RawGetRequest {
         key,
@@ -190,21 +190,21 @@ fn asking(key: &'static str) -> Vec<u8> {
 }
 
 #[test]
-fn answers_are_those_of_tonic() {
-    let plain = Sent::frames([asking("greeting")]);
-    let heard = ours(&plain);
+fn responses_match_tonic() {
+    let plain = Sent::frames([get_request("greeting")]);
+    let received = ours(&plain);
     let answer = RawGetResponse {
         value: "greeting".into(),
         ..Default::default()
     }
     .encode_to_vec();
-    assert_eq!(heard.data, framed(0, answer.len(), &answer));
+    assert_eq!(received.data, framed(0, answer.len(), &answer));
 
     let [headers, trailers] = [("times", "3"); 2];
     let cases = [
         ("plain", plain.clone()),
         ("empty", Sent::frames([framed(0, 0, b"")])),
-        ("an error of the method", Sent::frames([asking("error")])),
+        ("an error of the method", Sent::frames([get_request("error")])),
         (
             "metadata",
             Sent {
@@ -219,17 +219,23 @@ fn answers_are_those_of_tonic() {
                 ..plain.clone()
             },
         ),
-        ("a second message", Sent::frames([asking("first"), asking("second")])),
-        ("two in a frame", Sent::frames([[asking("first"), asking("second")].concat()])),
+        (
+            "a second message",
+            Sent::frames([get_request("first"), get_request("second")]),
+        ),
+        (
+            "two in a frame",
+            Sent::frames([[get_request("first"), get_request("second")].concat()]),
+        ),
         ("compressed", compressed("gzip", GREETING)),
     ];
     for (case, sent) in cases {
         assert_eq!(ours(&sent), theirs(&sent), "{case}");
     }
-    assert_eq!(ours(&compressed("gzip", GREETING)), heard);
+    assert_eq!(ours(&compressed("gzip", GREETING)), received);
 }
 
-/// Each byte stands for 500 messages of that size, and zero for an error.
+/// Returns 500 messages of each size. Size zero is an error.
 fn responses(sizes: Bytes) -> BoxStream<coprocessor::Response> {
     let response = |size: u8| match size {
         0 => Err(Status::aborted("an error")),
@@ -256,10 +262,10 @@ fn streaming_responses_match_tonic() {
         *request.uri_mut() = "/tikvpb.Tikv/CoprocessorStream".parse().unwrap();
         let Ok(response) = block_on(
             TikvServer::new(Ours)
-                .max_encoding_message_size(ANSWER_BYTES_MAX)
+                .max_encoding_message_size(RESPONSE_BYTES_MAX)
                 .call(request),
         );
-        block_on(Heard::all(response))
+        block_on(Received::all(response))
     };
     for sizes in [&[][..], &[0], &[1, 0], &[1, 150, 2]] {
         let body = EncodeBody::new_server(
@@ -269,7 +275,7 @@ fn streaming_responses_match_tonic() {
             Default::default(),
             None,
         );
-        let (ours, theirs) = (ours(sizes), block_on(Heard::all(HttpResponse::new(Body::new(body)))));
+        let (ours, theirs) = (ours(sizes), block_on(Received::all(HttpResponse::new(Body::new(body)))));
         assert_eq!((ours.data, ours.trailers), (theirs.data, theirs.trailers));
     }
     let too_long = ours(&[1, 255, 1]);
@@ -279,20 +285,20 @@ fn streaming_responses_match_tonic() {
 
 #[test]
 fn a_message_may_be_cut_anywhere() {
-    let whole = asking("greeting");
-    let heard = ours(&Sent::frames([whole.clone()]));
+    let whole = get_request("greeting");
+    let received = ours(&Sent::frames([whole.clone()]));
     for first in 0..=whole.len() {
         for second in first..=whole.len() {
             let parts = [&whole[..first], &whole[first..second], &whole[second..]];
             let cut = Sent::frames(parts.map(<[u8]>::to_vec));
-            assert_eq!(ours(&cut), heard, "cut at {first} and {second}");
+            assert_eq!(ours(&cut), received, "cut at {first} and {second}");
         }
     }
 }
 
 #[test]
-fn faults_have_the_codes_of_tonic() {
-    let whole = asking("greeting");
+fn error_codes_match_tonic() {
+    let whole = get_request("greeting");
     let long = |length: usize| framed(0, length, &vec![0; length]);
     let repeated = |times| Sent {
         headers: vec![("times", times)],
@@ -350,9 +356,9 @@ fn faults_have_the_codes_of_tonic() {
 }
 
 #[test]
-fn what_is_not_there_is_unimplemented() {
+fn unknown_rpcs_are_unimplemented() {
     for path in ["/tikvpb.Tikv/RawPut", "/tikvpb.Tikv/NoSuch"] {
-        let mut request = Sent::frames([asking("greeting")]).request();
+        let mut request = Sent::frames([get_request("greeting")]).request();
         *request.uri_mut() = path.parse().expect("a path");
         let Ok(response) = block_on(TikvServer::new(Ours).call(request));
         assert_eq!(response.headers()["grpc-status"], "12", "{path}");

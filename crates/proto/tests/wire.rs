@@ -1,6 +1,6 @@
-//! Golden bytes: messages as other programs of the TiKV world put them on the wire.
+//! Golden bytes: messages as TiKV, PD and their clients encode them.
 //!
-//! The bytes were made from the upstream definitions by protobuf's own library, not by this crate.
+//! The bytes were generated from the upstream definitions with the reference protobuf library, not with this crate.
 
 use bytes::Bytes;
 use prost::Message;
@@ -394,9 +394,9 @@ fn coprocessor_and_batches() {
     );
 }
 
-/// Answers are moved several times on their way out; with errors inline each would be over a kilobyte.
+/// Responses are moved several times before they are sent. With inline errors, each would exceed a kilobyte.
 #[test]
-fn usual_answers_are_small_to_move() {
+fn common_responses_are_small() {
     let sizes = [
         ("RawGetResponse", size_of::<kvrpcpb::RawGetResponse>(), 80),
         ("RawPutResponse", size_of::<kvrpcpb::RawPutResponse>(), 32),
@@ -409,10 +409,10 @@ fn usual_answers_are_small_to_move() {
         ("a batch's request", size_of::<Request>(), 800),
         ("KvPair", size_of::<kvrpcpb::KvPair>(), 96),
     ];
-    for (name, size, wanted) in sizes {
+    for (name, size, limit) in sizes {
         assert!(
-            size <= wanted,
-            "{name} takes {size} bytes, wanted at most {wanted}; all: {sizes:?}"
+            size <= limit,
+            "{name} takes {size} bytes, expected at most {limit}; all: {sizes:?}"
         );
     }
 }

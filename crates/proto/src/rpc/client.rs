@@ -1,4 +1,4 @@
-//! How a client calls: all that is the same for every RPC. Calls that stream are left to tonic: they are few, and live long.
+//! The client side of all RPCs. Streaming calls are few and long-lived, so they use tonic's implementation.
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -18,7 +18,7 @@ use tonic_prost::ProstCodec;
 
 use super::{Limits, Undecoded, Whole, decode, encode, encoding, headers};
 
-/// Makes the client of a service, in a module of its own.
+/// Generates a service's client. Invoke it in a separate module.
 macro_rules! client {
     ($(#[$client_doc:meta])* $client:ident {
         $($(#[$doc:meta])* $path:literal => $method:ident: $call:ident($request:ty) -> $response:ty;)*
@@ -41,19 +41,19 @@ macro_rules! client {
                 Self { channel, limits }
             }
 
-            /// Connects to a URL, in the clear.
+            /// Connects to a URL without TLS.
             pub async fn connect(url: String) -> Result<Self, Error> {
                 Ok(Self::new(Endpoint::from_shared(url)?.connect().await?))
             }
 
-            /// The longest answer that is taken. Default 4 MiB.
+            /// Sets the maximum response size. The default is 4 MiB.
             #[must_use]
             pub fn max_decoding_message_size(mut self, bytes: usize) -> Self {
                 self.limits.received_bytes = bytes;
                 self
             }
 
-            /// The longest request that is sent. Default: any.
+            /// Sets the maximum request size. The default is unlimited.
             #[must_use]
             pub fn max_encoding_message_size(mut self, bytes: usize) -> Self {
                 self.limits.sent_bytes = bytes;
@@ -77,10 +77,10 @@ pub async fn unary<Q: Message, A: Message + Default>(
 ) -> Result<Response<A>, Status> {
     let (metadata, extensions, message) = request.into_request().into_parts();
     let request = Request::from_parts(metadata, extensions, encode(&message, limits.sent_bytes)?);
-    // It is on its way as bytes: what waits for the answer need not hold it twice.
+    // The request is encoded, so free it before waiting for the response.
     drop(message);
-    let answer = exchange(channel, path, request, limits.received_bytes).await?;
-    let (metadata, message, extensions) = answer.into_parts();
+    let response = exchange(channel, path, request, limits.received_bytes).await?;
+    let (metadata, message, extensions) = response.into_parts();
     Ok(Response::from_parts(metadata, decode(message)?, extensions))
 }
 
@@ -129,7 +129,7 @@ fn not_ready(error: Error) -> Status {
     Status::unknown(format!("the connection is not ready for requests: {error}"))
 }
 
-/// Sends a framed message and waits for the one that answers it. Boxed, so that callers do not have it compiled into them.
+/// Sends a framed message and waits for the response. The future is boxed, so that it is not compiled into every caller.
 fn exchange<'a>(
     channel: &'a mut Channel,
     path: &'static str,
@@ -138,11 +138,11 @@ fn exchange<'a>(
 ) -> Pin<Box<dyn Future<Output = Result<Response<Bytes>, Status>> + Send + 'a>> {
     Box::pin(async move {
         poll_fn(|context| channel.poll_ready(context)).await.map_err(not_ready)?;
-        let answer = channel.call(to_http(request, path)).await;
-        let answer = answer.map_err(|error| Status::from_error(Box::new(error)))?;
-        let encoding = encoding(answer.headers())?;
-        let (mut head, body) = answer.into_parts();
-        // An answer without a message has its outcome in the headers.
+        let response = channel.call(to_http(request, path)).await;
+        let response = response.map_err(|error| Status::from_error(Box::new(error)))?;
+        let encoding = encoding(response.headers())?;
+        let (mut head, body) = response.into_parts();
+        // A response without a message has its status in the headers.
         match Status::from_header_map(&head.headers) {
             Some(status) if status.code() == Code::Ok => return Err(no_message()),
             Some(status) => return Err(status),

@@ -1,22 +1,22 @@
-//! How many fields a message has, told before it is decoded: an empty entry of a list takes two bytes on the wire, and up to two hundred
+//! Limits the number of fields in a message before it is decoded. An empty list entry takes two bytes on the wire, but up to 200
 //! in memory.
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use tonic::Status;
 
-/// Fields that every message may have, entries of lists among them. Messages that are too short for more are not looked at.
+/// The number of fields, including list entries, that any message may have. Messages too short to exceed it are not scanned.
 const FIELDS_MAX: usize = 1 << 18;
-/// So many bytes of a message allow one more: keys that are not tiny come in any number.
+/// Each this many bytes allow one more field, so the number of keys of ordinary size is unlimited.
 const FIELD_BYTES: usize = 16;
-/// Requests that a message may join, their ids counted.
+/// The limit of requests and request IDs in one batch.
 const JOINED_MAX: usize = 1 << 16;
 
-/// Refuses a request that would take far more memory than it has bytes.
+/// Rejects a request that would take far more memory than its encoded size.
 pub fn check(message: &[u8]) -> Result<(), Status> {
     check_depth(message, 1)
 }
 
-/// The same of a message that joins requests: it has a field for each, where the request is a field again, that of its kind.
+/// Like [`check`] for a batch, in which each request is nested two levels deep.
 pub fn check_joined(message: &[u8]) -> Result<(), Status> {
     match Fields(message).nth(JOINED_MAX) {
         Some(_) => Err(too_many(JOINED_MAX, message)),
@@ -26,9 +26,10 @@ pub fn check_joined(message: &[u8]) -> Result<(), Status> {
 
 fn check_depth(message: &[u8], depth: usize) -> Result<(), Status> {
     let fields_max = FIELDS_MAX + message.len() / FIELD_BYTES;
-    match message.len() / 2 > fields_max && count(message, depth) > fields_max {
-        true => Err(too_many(fields_max, message)),
-        false => Ok(()),
+    if message.len() / 2 > fields_max && count(message, depth) > fields_max {
+        Err(too_many(fields_max, message))
+    } else {
+        Ok(())
     }
 }
 
@@ -39,7 +40,7 @@ fn too_many(fields_max: usize, message: &[u8]) -> Status {
     ))
 }
 
-/// Fields of a message, and of those that are messages themselves, down to `depth`. Text that looks like a message counts as one.
+/// Counts fields down to `depth` levels of nested messages. A string that parses as a message counts as one.
 fn count(message: &[u8], depth: usize) -> usize {
     match depth {
         1 => Fields(message).count(),
@@ -47,7 +48,7 @@ fn count(message: &[u8], depth: usize) -> usize {
     }
 }
 
-/// What the fields of a message hold, numbers left out. It ends where the message is broken, as decoding does.
+/// Iterates over the contents of a message's fields, which are empty for numbers. It stops at malformed data, as decoding does.
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Iterator for Fields<'a> {
@@ -94,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_of_tiny_parts_are_refused() {
+    fn messages_with_too_many_fields_are_rejected() {
         let code = |checked: Result<(), Status>| checked.map_err(|status| status.code());
         let (tiny, usual) = (put(FIELDS_MAX * 2, b""), put(FIELDS_MAX * 2, b"a value of a usual length"));
         assert_eq!(code(check(&tiny.encode_to_vec())), Err(Code::OutOfRange));

@@ -1,7 +1,7 @@
-//! How a service answers: all that is the same for every RPC.
+//! The server side of all RPCs.
 //!
-//! A call comes from tonic's router as an HTTP request; `receive_x` makes of it what the method takes, `answer_x` makes of what
-//! it returns the HTTP response.
+//! tonic's router passes an HTTP request. `receive_*` converts it to the method's argument, and `respond_with_*` converts the
+//! result to an HTTP response.
 
 use bytes::{Buf, Bytes, BytesMut};
 use http::{HeaderMap, HeaderValue, Request as HttpRequest, Response as HttpResponse};
@@ -18,13 +18,13 @@ use tonic_prost::ProstDecoder;
 use super::stream::StreamBody;
 use super::{Limits, PREFIX, Undecoded, Whole, check_length, decode, encode, encoding, fields, headers};
 
-/// Longest message that joins requests once it is inflated: what was sent may have been a thousand times shorter.
+/// The limit for a batch after decompression, which can multiply its size by a thousand.
 const INFLATED_MAX: usize = 64 << 20;
 
-/// Makes the trait of a service, with a body for every RPC, and the server that calls it: in a module of its own.
+/// Generates a service's trait, with a default for every RPC, and its server. Invoke it in a separate module.
 macro_rules! service {
     ($(#[$service_doc:meta])* $name:literal as $service:ident, $server:ident {
-        $($(#[$doc:meta])* $path:literal => $method:ident: $receive:ident($request:ty) -> $answer:ident($response:ty);)*
+        $($(#[$doc:meta])* $path:literal => $method:ident: $receive:ident($request:ty) -> $result:ident($response:ty);)*
     }) => {
         use std::convert::Infallible;
         use std::sync::Arc;
@@ -60,21 +60,21 @@ macro_rules! service {
                 Self { service, limits }
             }
 
-            /// The longest request that is taken. Default 4 MiB.
+            /// Sets the maximum request size. The default is 4 MiB.
             #[must_use]
             pub fn max_decoding_message_size(mut self, bytes: usize) -> Self {
                 self.limits.received_bytes = bytes;
                 self
             }
 
-            /// The longest message that is taken on streams whose messages join requests, each in a field. Default: as a request.
+            /// Sets the maximum message size on streams that carry batches of requests. The default is that of a request.
             #[must_use]
             pub fn max_joined_message_size(mut self, bytes: usize) -> Self {
                 self.limits.joined_bytes = Some(bytes);
                 self
             }
 
-            /// The longest answer that is sent. Default: any.
+            /// Sets the maximum response size. The default is unlimited.
             #[must_use]
             pub fn max_encoding_message_size(mut self, bytes: usize) -> Self {
                 self.limits.sent_bytes = bytes;
@@ -99,11 +99,11 @@ macro_rules! service {
                 let (service, limits) = (self.service.clone(), self.limits);
                 match request.uri().path() {
                     $($path => Box::pin(async move {
-                        let answer = match server::$receive(request, limits).await {
+                        let result = match server::$receive(request, limits).await {
                             Ok(request) => service.$method(request).await,
                             Err(status) => Err(status),
                         };
-                        Ok(server::$answer(answer, limits))
+                        Ok(server::$result(result, limits))
                     }),)*
                     _ => Box::pin(async { Ok(server::unknown($name)) }),
                 }
@@ -113,14 +113,14 @@ macro_rules! service {
 }
 pub(crate) use service;
 
-/// A request of one message.
+/// Receives a unary request.
 pub async fn receive_message<Q: Message + Default>(request: HttpRequest<Body>, limits: Limits) -> Result<Request<Q>, Status> {
     let (metadata, extensions, message) = receive(request, limits.received_bytes).await?.into_parts();
     fields::check(&message)?;
     Ok(Request::from_parts(metadata, extensions, decode(message)?))
 }
 
-/// A request of many messages, which come while the method runs.
+/// Receives a streaming request, whose messages arrive while the method runs.
 pub async fn receive_stream<Q: Message + Default + 'static>(
     request: HttpRequest<Body>,
     limits: Limits,
@@ -152,38 +152,41 @@ impl<Q: Message + Default> Decoder for Checked<Q> {
     type Error = Status;
 
     fn decode(&mut self, message: &mut DecodeBuf<'_>) -> Result<Option<Q>, Status> {
-        // The message lies in one piece.
+        // The buffer is contiguous.
         (self.check)(message.chunk())?;
         self.decoder.decode(message)
     }
 }
 
-/// An answer of one message: encoded at once, into a buffer of its length.
-pub fn answer_message<A: Message>(answer: Result<Response<A>, Status>, limits: Limits) -> HttpResponse<Body> {
-    respond(answer.and_then(|answer| {
-        let (metadata, message, extensions) = answer.into_parts();
+/// Encodes a unary response into a buffer of its exact size.
+pub fn respond_with_message<A: Message>(result: Result<Response<A>, Status>, limits: Limits) -> HttpResponse<Body> {
+    respond(result.and_then(|result| {
+        let (metadata, message, extensions) = result.into_parts();
         let body = whole(encode(&message, limits.sent_bytes)?);
         Ok(Response::from_parts(metadata, body, extensions))
     }))
 }
 
-/// An answer of many messages.
-pub fn answer_stream<A: Message + 'static>(answer: Result<Response<BoxStream<A>>, Status>, limits: Limits) -> HttpResponse<Body> {
+/// Builds a streaming response.
+pub fn respond_with_stream<A: Message + 'static>(
+    result: Result<Response<BoxStream<A>>, Status>,
+    limits: Limits,
+) -> HttpResponse<Body> {
     let bytes_max = limits.sent_bytes;
-    respond(answer.map(|answer| answer.map(|stream| Body::new(StreamBody::Messages { stream, bytes_max }))))
+    respond(result.map(|result| result.map(|stream| Body::new(StreamBody::Messages { stream, bytes_max }))))
 }
 
-/// The answer to an RPC that the service does not have.
+/// Builds the response to an unknown RPC.
 pub fn unknown(service: &str) -> HttpResponse<Body> {
     Status::unimplemented(format!("{service} has no such RPC")).into_http()
 }
 
-/// The one message of a request, not decoded yet. What a client sends behind it is read to its end, and not used.
+/// Receives the encoded message of a unary request. Further messages are read and discarded.
 async fn receive(request: HttpRequest<Body>, bytes_max: usize) -> Result<Request<Bytes>, Status> {
     let (mut head, body) = request.into_parts();
     let (message, trailers) = match encoding(&head.headers)? {
-        None => as_is(body, bytes_max).await?,
-        Some(encoding) => Box::pin(inflated(body, encoding, bytes_max)).await?,
+        None => read_uncompressed(body, bytes_max).await?,
+        Some(encoding) => Box::pin(read_compressed(body, encoding, bytes_max)).await?,
     };
     head.headers.extend(trailers);
     Ok(Request::from_parts(
@@ -193,11 +196,11 @@ async fn receive(request: HttpRequest<Body>, bytes_max: usize) -> Result<Request
     ))
 }
 
-/// The first message, and the trailers.
-async fn as_is(body: Body, bytes_max: usize) -> Result<(Bytes, HeaderMap), Status> {
+/// Returns the first message of an uncompressed body, and the trailers.
+async fn read_uncompressed(body: Body, bytes_max: usize) -> Result<(Bytes, HeaderMap), Status> {
     let mut messages = Messages {
         body,
-        came: BytesMut::new(),
+        buffer: BytesMut::new(),
         trailers: HeaderMap::new(),
         bytes_max,
     };
@@ -206,8 +209,8 @@ async fn as_is(body: Body, bytes_max: usize) -> Result<(Bytes, HeaderMap), Statu
     Ok((message, messages.trailers))
 }
 
-/// The same of a client that compresses.
-async fn inflated(body: Body, encoding: CompressionEncoding, bytes_max: usize) -> Result<(Bytes, HeaderMap), Status> {
+/// Returns the first message of a compressed body, and the trailers.
+async fn read_compressed(body: Body, encoding: CompressionEncoding, bytes_max: usize) -> Result<(Bytes, HeaderMap), Status> {
     let mut messages = Streaming::new_request(Undecoded, body, Some(encoding), Some(bytes_max));
     let message = messages.message().await?.ok_or_else(no_message)?;
     let trailers = messages.trailers().await?.unwrap_or_default();
@@ -218,11 +221,11 @@ fn no_message() -> Status {
     Status::internal("the request ended before its message")
 }
 
-/// The messages of a body, whose data frames may cut them anywhere.
+/// Reassembles the messages of a body, which data frames may split anywhere.
 struct Messages {
     body: Body,
-    /// What came and was not taken yet.
-    came: BytesMut,
+    /// Received bytes that were not consumed yet.
+    buffer: BytesMut,
     /// Complete once there is no further message.
     trailers: HeaderMap,
     bytes_max: usize,
@@ -230,24 +233,24 @@ struct Messages {
 
 impl Messages {
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        if !self.wait_for(PREFIX).await? && self.came.is_empty() {
+        if !self.wait_for(PREFIX).await? && self.buffer.is_empty() {
             return Ok(None);
         }
-        let length = message_length(&self.came, self.bytes_max)?;
-        // A long message comes in many frames: room for all of them, rather than growing with each.
-        self.came.reserve((PREFIX + length).saturating_sub(self.came.len()));
+        let length = message_length(&self.buffer, self.bytes_max)?;
+        // Allocate once for a long message, which arrives in many frames.
+        self.buffer.reserve((PREFIX + length).saturating_sub(self.buffer.len()));
         if !self.wait_for(PREFIX + length).await? {
             return Err(cut_short());
         }
-        self.came.advance(PREFIX);
-        Ok(Some(self.came.split_to(length).freeze()))
+        self.buffer.advance(PREFIX);
+        Ok(Some(self.buffer.split_to(length).freeze()))
     }
 
-    /// Reads until at least so many bytes are there; false if the body ends before.
+    /// Reads until `bytes` bytes are buffered. Returns false if the body ends first.
     async fn wait_for(&mut self, bytes: usize) -> Result<bool, Status> {
-        while self.came.len() < bytes {
+        while self.buffer.len() < bytes {
             match self.body.frame().await.transpose()?.map(Frame::into_data) {
-                Some(Ok(data)) => self.came.extend_from_slice(&data),
+                Some(Ok(data)) => self.buffer.extend_from_slice(&data),
                 Some(Err(last)) => {
                     self.trailers = last.into_trailers().unwrap_or_default();
                     return Ok(false);
@@ -259,7 +262,7 @@ impl Messages {
     }
 }
 
-/// Length of the message that `prefix` stands in front of.
+/// Parses the message length from a prefix.
 fn message_length(mut prefix: &[u8], bytes_max: usize) -> Result<usize, Status> {
     if prefix.len() < PREFIX {
         return Err(cut_short());
@@ -281,7 +284,7 @@ fn cut_short() -> Status {
     Status::internal("the request ended in the middle of a message")
 }
 
-/// The body of an answer that went well.
+/// Builds the body of a successful response.
 fn whole(framed: Bytes) -> Body {
     let mut trailers = HeaderMap::with_capacity(1);
     trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
@@ -291,9 +294,9 @@ fn whole(framed: Bytes) -> Body {
     })
 }
 
-fn respond(answer: Result<Response<Body>, Status>) -> HttpResponse<Body> {
-    let (metadata, body, extensions) = match answer {
-        Ok(answer) => answer.into_parts(),
+fn respond(result: Result<Response<Body>, Status>) -> HttpResponse<Body> {
+    let (metadata, body, extensions) = match result {
+        Ok(result) => result.into_parts(),
         Err(status) => return status.into_http(),
     };
     let mut response = HttpResponse::new(body);
