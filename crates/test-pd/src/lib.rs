@@ -22,7 +22,7 @@ use tonic::transport::Channel;
 /// The id of the test cluster.
 pub const CLUSTER: u64 = 4242;
 
-/// A placement driver on a loopback port. Dropping it stops all of it.
+/// PD on a loopback port. Dropping it stops it.
 pub struct TestPd {
     pub address: SocketAddr,
     pub dir: Arc<tempfile::TempDir>,
@@ -63,7 +63,7 @@ impl TestPd {
             .expect("the test PD works")
     }
 
-    /// Cuts all connections; waits until the address is free again.
+    /// Closes all connections, and waits until the address is free.
     pub async fn stop(self) -> (Arc<tempfile::TempDir>, SocketAddr) {
         self.server.abort();
         let _cancelled = self.server.await;
@@ -77,7 +77,7 @@ impl pd::Transport for Nowhere {
     fn send(&self, _: MemberId, _: &str, _: Vec<GroupMessage>) {}
 }
 
-/// A placement driver of one member, once it leads.
+/// Starts a one-member PD, and waits until it leads.
 pub fn open_alone(dir: &Path, url: String) -> Pd {
     let id = MemberId(9);
     let options = Options {
