@@ -1,4 +1,4 @@
-//! `bench`: figures of the whole system, from optimised builds.
+//! `bench`: whole-system benchmarks of release builds.
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -99,12 +99,13 @@ fn replace_section(page: &str, name: &str, section: &str) -> Option<String> {
     Some(format!("{before}{begin}\n{section}\n{end}{}", rest.split_once(&end)?.1))
 }
 
-/// RocksDB is built only for who asks, which takes long (docs/design/engine.md).
+/// Builds RocksDB only on request, because it is slow to compile (docs/design/engine.md).
 fn engine(arguments: &[String]) -> Result<Outcome> {
     let (rocksdb, arguments): (Vec<_>, Vec<_>) = arguments.iter().cloned().partition(|word| word == "--rocksdb");
-    stage::must(&mut match rocksdb.is_empty() {
-        true => workspace::build(Profile::Release, PACKAGES),
-        false => workspace::cargo(&[
+    stage::must(&mut if rocksdb.is_empty() {
+        workspace::build(Profile::Release, PACKAGES)
+    } else {
+        workspace::cargo(&[
             "build",
             "--locked",
             "--release",
@@ -112,12 +113,12 @@ fn engine(arguments: &[String]) -> Result<Outcome> {
             "ferrite-bench",
             "--features",
             "rocksdb",
-        ]),
+        ])
     })?;
     bench(&arguments)
 }
 
-/// Clients are programs of their own, which `ferrite-bench` is told how to start.
+/// Passes `ferrite-bench` the command that starts each client's load generator.
 fn clients(mut report: Report, arguments: &[String]) -> Result<bool> {
     let is_built = bindings::build(&mut report, Profile::Release, &Language::ALL)?;
     let core = workspace::binary(Profile::Release, "ferrite-conformance");
@@ -130,7 +131,7 @@ fn clients(mut report: Report, arguments: &[String]) -> Result<bool> {
     Ok(report.finish())
 }
 
-/// The placement driver alone, over a world of stores: an example of its crate, so that nothing else has to be built.
+/// Runs PD against simulated stores. It is an example of the `pd` crate, so nothing else is built.
 fn placement(arguments: &[String]) -> Result<Outcome> {
     let mut command = workspace::cargo(&[
         "run",
@@ -161,10 +162,11 @@ fn bench(arguments: &[String]) -> Result<Outcome> {
     stage::run(&mut without_pacing(command)?)
 }
 
-/// The congestion control that sockets begin with.
+/// The kernel's default congestion control.
 const CONGESTION: &str = "/proc/sys/net/ipv4/tcp_congestion_control";
 
-/// The same command in a network of its own where this machine's sockets pace (BBR): rates fall by it, and CPU is told of the wrong process.
+/// Wraps the command in its own network namespace if this machine uses BBR, whose pacing lowers throughput and charges CPU time
+/// to the wrong process.
 fn without_pacing(command: Command) -> Result<Command> {
     let paces = std::fs::read_to_string(CONGESTION).is_ok_and(|name| name.trim() == "bbr");
     if !paces {
@@ -183,31 +185,31 @@ fn without_pacing(command: Command) -> Result<Command> {
     Ok(wrapped)
 }
 
-/// Benches of services drive processes of others and read their CPU time: scripts, which get the path of our binary.
+/// Services whose benchmarks are scripts, because they drive third-party programs. A script receives the path of our binary.
 const SERVICES: [&str; 2] = ["build-cache", "thumbnails"];
 
 fn script(service: &str, arguments: &[String]) -> Result<Outcome> {
     let package = format!("ferrite-{service}");
-    let is_of_allocators = service == "thumbnails" && arguments.iter().any(|part| part == "allocators");
-    let mimalloc = is_of_allocators.then(|| with_mimalloc(&package)).transpose()?;
+    let compares_allocators = service == "thumbnails" && arguments.iter().any(|part| part == "allocators");
+    let mimalloc = compares_allocators.then(|| with_mimalloc(&package)).transpose()?;
     stage::must(&mut workspace::build(Profile::Release, &[&package]))?;
     let mut command = Command::new("python3");
     command.arg(workspace::root().join("services").join(service).join("bench.py"));
     command.arg(workspace::binary(Profile::Release, &package)).args(arguments);
     if service == "thumbnails" {
-        command.envs(rivals_of_thumbnails()?);
+        command.envs(thumbnail_peers()?);
     }
     if let Some(binary) = mimalloc {
         command.env("MIMALLOC_BIN", binary);
     }
-    // The build cache's takes such a network in any case, since its answers are large, or the machine's, to show the difference.
+    // The build cache's script creates its own namespace, and can also measure without one.
     if service != "build-cache" {
         command = without_pacing(command)?;
     }
     stage::run(&mut command)
 }
 
-/// A build with the other allocator, kept under a name of its own.
+/// Builds the package with mimalloc, and keeps the binary under a separate name.
 fn with_mimalloc(package: &str) -> Result<PathBuf> {
     stage::must(workspace::build(Profile::Release, &[package]).args(["--features", "mimalloc"]))?;
     let (built, kept) = (workspace::binary(Profile::Release, package), format!("{package}-mimalloc"));
@@ -216,16 +218,16 @@ fn with_mimalloc(package: &str) -> Result<PathBuf> {
     Ok(kept)
 }
 
-/// Brings what registries have and Debian has not; the variables that tell where it is.
-fn rivals_of_thumbnails() -> Result<Vec<(String, String)>> {
+/// Installs the peers that Debian does not package, and returns the environment variables that locate them.
+fn thumbnail_peers() -> Result<Vec<(String, String)>> {
     let mut command = Command::new(workspace::root().join("services/thumbnails/bench-install.sh"));
     let got = command
         .arg(workspace::cache().join("tools/thumbnails"))
         .stderr(Stdio::inherit())
         .output()?;
     ensure!(got.status.success(), "services/thumbnails/bench-install.sh failed: see above");
-    let told = String::from_utf8(got.stdout)?;
-    let pairs = told.lines().filter_map(|line| line.split_once('='));
+    let variables = String::from_utf8(got.stdout)?;
+    let pairs = variables.lines().filter_map(|line| line.split_once('='));
     Ok(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
 }
 

@@ -1,4 +1,4 @@
-//! `check`: everything that reads the code without running it.
+//! `check`: all static checks.
 
 use crate::stage::{Outcome, Report};
 use crate::{codegen, deny, lint, needs, system, tidy, workspace};

@@ -1,4 +1,4 @@
-//! `fuzz`: runs the targets of `fuzz/` guided by coverage, with the compiler that everything else is built with.
+//! `fuzz`: runs the targets in `fuzz/` with coverage guidance, on the project's stable compiler.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -32,8 +32,7 @@ pub struct Args {
     input: Option<PathBuf>,
 }
 
-/// What makes the compiler count the edges that an input takes, in places that libFuzzer finds; the comparisons it makes are told too.
-/// Assertions and checks of overflow stay on: they are what finds faults.
+/// Instruments edges and comparisons for libFuzzer. Assertions and overflow checks stay on, because they detect the bugs.
 const FLAGS: &[&str] = &[
     "-Cpasses=sancov-module",
     "-Cllvm-args=-sanitizer-coverage-level=4",
@@ -60,30 +59,30 @@ pub fn run(args: &Args) -> Result<bool> {
             .for_each(|target| println!("{:28} {}", target.name, target.feature));
         return Ok(true);
     }
-    let is_wanted = |target: &&Target| {
+    let is_selected = |target: &&Target| {
         let feature = target.feature.replace('-', "_");
         args.targets
             .iter()
             .any(|word| target.name.starts_with(word) || feature.starts_with(word))
     };
-    let wanted: Vec<&Target> = all.iter().filter(is_wanted).collect();
-    if wanted.is_empty() {
+    let selected: Vec<&Target> = all.iter().filter(is_selected).collect();
+    if selected.is_empty() {
         bail!(
             "no target begins with {}: `cargo xtask fuzz` lists them",
             args.targets.join(" or ")
         );
     }
     let mut report = Report::new("fuzz");
-    report.stage("build", || build(&wanted));
+    report.stage("build", || build(&selected));
     if !report.has_failed() {
-        for target in wanted {
+        for target in selected {
             report.stage(&target.name, || fuzz(args, target));
         }
     }
     Ok(report.finish())
 }
 
-/// Reads names and features of targets from their manifest.
+/// Parses the targets' names and features from their manifest.
 fn targets(manifest: &str) -> Vec<Target> {
     let value = |part: &str, name: &str| {
         let line = part
@@ -102,21 +101,21 @@ fn targets(manifest: &str) -> Vec<Target> {
         .collect()
 }
 
-/// The triple of this machine. Named, so that build scripts and macros are built apart, without the flags.
+/// Returns this machine's target triple. Passing it explicitly keeps the fuzzing flags away from build scripts and macros.
 fn host() -> Result<String> {
-    let told = Command::new("rustc").arg("-vV").output().context("start rustc")?;
-    let text = String::from_utf8(told.stdout).context("read what rustc says")?;
+    let output = Command::new("rustc").arg("-vV").output().context("start rustc")?;
+    let text = String::from_utf8(output.stdout).context("read what rustc says")?;
     let host = text.lines().find_map(|line| line.strip_prefix("host: "));
-    Ok(host.context("rustc does not tell its host")?.to_owned())
+    Ok(host.context("rustc did not print its host")?.to_owned())
 }
 
-fn build(wanted: &[&Target]) -> Result<Outcome> {
+fn build(selected: &[&Target]) -> Result<Outcome> {
     let folder = workspace::root().join("fuzz");
-    // The versions that everything else is built with, so far as they are the same crates.
+    // Start from the workspace's dependency versions.
     if !folder.join("Cargo.lock").exists() {
         fs::copy(workspace::root().join("Cargo.lock"), folder.join("Cargo.lock"))?;
     }
-    let mut features: Vec<&str> = wanted.iter().map(|target| target.feature.as_str()).collect();
+    let mut features: Vec<&str> = selected.iter().map(|target| target.feature.as_str()).collect();
     features.dedup();
     let mut command = workspace::cargo(&[
         "build",
@@ -127,7 +126,7 @@ fn build(wanted: &[&Target]) -> Result<Outcome> {
     ]);
     command.current_dir(&folder).env("RUSTFLAGS", FLAGS.join(" "));
     command.args(["--target", &host()?]).env("CARGO_TARGET_DIR", target_dir());
-    for target in wanted {
+    for target in selected {
         command.args(["--bin", &target.name]);
     }
     stage::run(&mut command)
@@ -159,7 +158,7 @@ fn fuzz(args: &Args, target: &Target) -> Result<Outcome> {
         format!("-max_total_time={}", args.seconds),
         format!("-max_len={}", args.bytes),
         slash(&artifacts),
-        // An input that hangs or takes much memory is a fault as well.
+        // An input that hangs or uses too much memory is also a bug.
         "-timeout=10".into(),
         "-rss_limit_mb=2048".into(),
         "-print_final_stats=1".into(),
@@ -177,7 +176,7 @@ mod tests {
         let manifest = fs::read_to_string(workspace::root().join("fuzz/Cargo.toml")).expect("reads");
         let mut found: Vec<String> = targets(&manifest).into_iter().map(|target| target.name).collect();
         let files = fs::read_dir(workspace::root().join("fuzz/fuzz_targets")).expect("is there");
-        let mut wanted: Vec<String> = files
+        let mut expected: Vec<String> = files
             .map(|file| {
                 file.expect("a file")
                     .path()
@@ -188,7 +187,7 @@ mod tests {
             })
             .collect();
         found.sort();
-        wanted.sort();
-        assert_eq!(found, wanted);
+        expected.sort();
+        assert_eq!(found, expected);
     }
 }

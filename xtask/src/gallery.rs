@@ -1,4 +1,4 @@
-//! `gallery`: results that a person can look at.
+//! `gallery`: sample output for visual review.
 
 use anyhow::{Result, bail};
 

@@ -1,6 +1,7 @@
 //! `cargo xtask`: the development commands, shared by developers and CI.
 //!
-//! Each command is a list of stages ([`stage::Report`]). The crate has few dependencies, so that it builds quickly on a fresh machine.
+//! Each command is a list of stages ([`stage::Report`]). The crate has few dependencies, so that it builds quickly on a fresh
+//! machine.
 
 mod bench;
 mod bindings;

@@ -1,4 +1,5 @@
-//! Stages of a verb: each says what it runs, how it ended and how long it took; all of them run, so one look tells every fault.
+//! The stages of a command. Each reports what it ran, its outcome and its duration. All stages run, so that one run shows every
+//! failure.
 
 use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
@@ -12,20 +13,21 @@ use crate::workspace;
 pub enum Outcome {
     Passed,
     Failed,
-    /// Not run, and why. Never silent: the summary repeats it.
+    /// The stage did not run, for this reason. The summary repeats it.
     Skipped(String),
 }
 
 impl Outcome {
     /// The outcome of a stage whose tools could not be installed: a failure in CI, and otherwise a skip.
     pub fn missing(error: anyhow::Error) -> Result<Outcome> {
-        match workspace::in_ci() {
-            true => Err(error),
-            false => Ok(Outcome::Skipped(format!("{error:#}"))),
+        if workspace::in_ci() {
+            Err(error)
+        } else {
+            Ok(Outcome::Skipped(format!("{error:#}")))
         }
     }
 
-    /// By its exit code.
+    /// Derives the outcome from an exit status.
     pub fn of(status: ExitStatus) -> Outcome {
         if status.success() { Outcome::Passed } else { Outcome::Failed }
     }
@@ -48,7 +50,7 @@ impl Report {
         }
     }
 
-    /// Runs `body` as a stage. An error is printed and counts as failed; later stages run all the same.
+    /// Runs `body` as a stage. An error is printed and counts as a failure. Later stages still run.
     pub fn stage(&mut self, name: &str, body: impl FnOnce() -> Result<Outcome>) {
         eprintln!("== {name}");
         let begin = now();
@@ -64,12 +66,12 @@ impl Report {
         self.stage(name, || run(command));
     }
 
-    /// Whether a stage failed, for verbs whose later stages would make no sense then.
+    /// Returns whether a stage has failed, for commands whose later stages depend on it.
     pub fn has_failed(&self) -> bool {
         self.stages.iter().any(|(_, outcome, _)| *outcome == Outcome::Failed)
     }
 
-    /// Prints the summary. True if nothing failed.
+    /// Prints the summary, and returns true if nothing failed.
     pub fn finish(self) -> bool {
         eprintln!("== {} summary", self.verb);
         for (name, outcome, took) in &self.stages {
@@ -89,7 +91,7 @@ impl Report {
     }
 }
 
-/// Runs `command` with our output; its exit code decides.
+/// Runs `command` with inherited output. Its exit code is the outcome.
 pub fn run(command: &mut Command) -> Result<Outcome> {
     eprintln!("$ {}", line_of(command));
     let status = command
@@ -98,7 +100,7 @@ pub fn run(command: &mut Command) -> Result<Outcome> {
     Ok(Outcome::of(status))
 }
 
-/// Runs `command`; anything but success is an error that names it.
+/// Runs `command`, and fails with its command line unless it succeeds.
 pub fn must(command: &mut Command) -> Result<()> {
     match run(command)? {
         Outcome::Passed => Ok(()),
@@ -116,7 +118,7 @@ pub fn output(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// The command as one would type it.
+/// Formats a command line for display.
 pub fn line_of(command: &Command) -> String {
     let program = std::path::Path::new(command.get_program());
     let program = program.file_name().unwrap_or(program.as_os_str());
@@ -124,7 +126,6 @@ pub fn line_of(command: &Command) -> String {
     words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ")
 }
 
-/// Reads the clock, to say how long a stage took.
 #[allow(clippy::disallowed_methods)] // a tool outside the database, kept free of its crates so that it builds in seconds
 fn now() -> Instant {
     Instant::now()

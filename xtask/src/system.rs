@@ -8,7 +8,8 @@ use anyhow::{Context, Result, bail};
 use crate::needs::{self, Need};
 use crate::{stage, workspace};
 
-/// How each family of systems installs packages: program that tells the family, command line, what brings a C compiler and make.
+/// For each family of distributions: the program that identifies it, its install command, and its packages for a C compiler and
+/// make.
 const INSTALLERS: &[(&str, &str, &str)] = &[
     ("apt-get", "apt-get install -y", "build-essential"),
     ("dnf", "dnf install -y", "gcc gcc-c++ make"),
@@ -25,7 +26,8 @@ pub fn ensure() -> Result<()> {
     ensure_with(&[])
 }
 
-/// Like [`ensure`], plus `needs`. Installs what is missing if it runs as root with apt, and otherwise fails with the command to run.
+/// Like [`ensure`], plus `needs`. Installs what is missing if it runs as root with apt, and otherwise fails with the command to
+/// run.
 pub fn ensure_with(needs: &[Need]) -> Result<()> {
     let installer = INSTALLERS.iter().find(|(program, ..)| has(program));
     let compiler = installer.map_or("gcc make", |(.., packages)| packages);
@@ -85,7 +87,7 @@ pub fn is_root() -> bool {
         .is_ok_and(|output| output.stdout.trim_ascii() == b"0")
 }
 
-/// Whether `program` is on the path, or where servers and tools of the system lie, which is not on every user's.
+/// Returns whether `program` is on `PATH`, or in a system directory that an ordinary user's `PATH` may lack.
 pub fn has(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let system = ["/usr/sbin", "/usr/local/sbin", "/sbin"].map(PathBuf::from);
@@ -93,7 +95,7 @@ pub fn has(program: &str) -> bool {
     dirs.any(|dir| dir.join(program).is_file())
 }
 
-/// A compiler without headers or linker is a common half-installation, so a program is really built.
+/// Builds a real program, because a compiler is often installed without headers or a linker.
 fn compiles() -> bool {
     let dir = workspace::target().join("xtask-probe");
     let probe = || -> Result<bool> {

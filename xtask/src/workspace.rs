@@ -1,4 +1,4 @@
-//! Where things are: the checkout, the target directory, our cache, the binaries we build.
+//! The paths of the checkout, the target directory, the cache and the built binaries.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -19,13 +19,13 @@ pub fn programs() -> impl Iterator<Item = &'static str> {
     std::iter::once("ferrite").chain(SERVICES)
 }
 
-/// Root of the checkout. `xtask` is a member, so its manifest's parent is the root. Cargo tells at run time where that is: checkouts
-/// may share a target directory, and then the binary was compiled in any of them.
+/// Returns the root of the checkout, which is the parent of xtask's directory. It is read at run time, because checkouts may
+/// share a target directory and therefore this binary.
 pub fn root() -> &'static Path {
     static ROOT: OnceLock<PathBuf> = OnceLock::new();
     ROOT.get_or_init(|| {
         let manifest = env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
-        Path::new(&manifest).parent().expect("xtask lies in the workspace").to_owned()
+        Path::new(&manifest).parent().expect("xtask is in the workspace").to_owned()
     })
 }
 
@@ -34,7 +34,7 @@ pub fn in_ci() -> bool {
     env::var("CI").is_ok_and(|value| value == "true" || value == "1")
 }
 
-/// What outlives a checkout: tools and, in continuous integration, the target directory.
+/// Returns the cache that all checkouts share. It holds tools and, in CI, the target directory.
 pub fn cache() -> PathBuf {
     let base = env::var_os("XDG_CACHE_HOME")
         .map(PathBuf::from)
@@ -43,7 +43,7 @@ pub fn cache() -> PathBuf {
     base.unwrap_or_else(env::temp_dir).join("ferrite")
 }
 
-/// Where cargo puts what it builds.
+/// Returns cargo's target directory.
 pub fn target() -> PathBuf {
     match env::var_os("CARGO_TARGET_DIR") {
         Some(dir) => root().join(dir),
@@ -110,7 +110,7 @@ impl Profile {
     }
 }
 
-/// Path of a binary of ours once built.
+/// Returns the path of one of our built binaries.
 pub fn binary(profile: Profile, name: &str) -> PathBuf {
     let folder = match profile {
         Profile::Dev => "debug",

@@ -1,4 +1,4 @@
-//! A database in a process of its own, for programs that want one.
+//! A database process for the bindings' test programs.
 
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 
 use crate::workspace::{self, Profile};
 
-/// Gone when dropped, with its data.
+/// The process is killed and its data is deleted on drop.
 pub struct Database {
     process: Child,
     pub endpoint: String,
@@ -16,7 +16,7 @@ pub struct Database {
 }
 
 impl Database {
-    /// Starts the binary of a build.
+    /// Starts the `ferrite` binary of a build profile.
     pub fn start(profile: Profile) -> Result<Database> {
         let mut command = Command::new(workspace::binary(profile, "ferrite"));
         let name = format!("bindings/database-{}", std::process::id());
@@ -27,7 +27,7 @@ impl Database {
         let out = process.stdout.take().context("standard output is a pipe")?;
         let mut line = String::new();
         BufReader::new(out).read_line(&mut line)?;
-        // `"pd":"127.0.0.1:2379"`: the one thing that is wanted of the line.
+        // The line contains `"pd":"127.0.0.1:2379"`.
         let endpoint = line.split("\"pd\":\"").nth(1).and_then(|rest| rest.split('"').next());
         let endpoint = endpoint
             .with_context(|| format!("no address of a placement driver in: {line}"))?

@@ -1,4 +1,4 @@
-//! The examples of each language: built, and run by `ferrite-conformance examples`, which looks at what they did.
+//! Builds each language's examples, and runs them with `ferrite-conformance examples`, which checks their results.
 
 use std::path::{Path, PathBuf};
 
@@ -19,7 +19,7 @@ pub fn run(profile: Profile, languages: &[Language]) -> Result<Outcome> {
     stage::run(&mut command)
 }
 
-/// Builds the examples of a language; names and commands.
+/// Builds a language's examples, and returns their names and commands.
 fn commands(profile: Profile, language: Language) -> Result<Vec<(String, String)>> {
     let folder = folder(language);
     let built = languages::out(profile).join(language.name());
@@ -29,7 +29,7 @@ fn commands(profile: Profile, language: Language) -> Result<Vec<(String, String)
             let jar = built.join("ferrite-client.jar");
             languages::javac(&[&folder], &jar, &to)?;
         }
-        // A package is found by its name in the folders above the program.
+        // Node looks for packages in the `node_modules` directories above a program.
         Language::Node => languages::node_package(profile, &to.join("node_modules/ferrite-client"))?,
         _ => {}
     }
@@ -61,23 +61,23 @@ fn commands(profile: Profile, language: Language) -> Result<Vec<(String, String)
     Ok(commands)
 }
 
-/// Where a language's examples lie.
+/// Returns the directory of a language's examples.
 pub fn folder(language: Language) -> PathBuf {
     workspace::root().join("bindings").join(language.name()).join("examples")
 }
 
-/// Files that are programs; beside them may lie what they share.
+/// Returns the example programs, without shared files such as headers.
 fn sources(folder: &Path, language: Language) -> Result<Vec<PathBuf>> {
     let mut sources = Vec::new();
     for entry in std::fs::read_dir(folder).with_context(|| format!("read {}", folder.display()))? {
         sources.push(entry?.path());
     }
-    sources.retain(|path| path.extension().is_some_and(|ending| ending == language.ending()));
+    sources.retain(|path| path.extension().is_some_and(|extension| extension == language.extension()));
     sources.sort();
     Ok(sources)
 }
 
-/// One name for an example whatever the habits of its language: `TaskQueue` is `task_queue`.
+/// Normalizes an example's name across languages: `TaskQueue` becomes `task_queue`.
 fn snake_case(stem: &str) -> String {
     let mut name = String::new();
     for letter in stem.chars() {

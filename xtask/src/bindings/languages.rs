@@ -1,4 +1,4 @@
-//! How the client of each language is built for tests: into `target/bindings/<profile>/<language>`, with the programs that test it.
+//! Builds each language's client and test programs in `target/bindings/<profile>/<language>`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -31,8 +31,8 @@ impl Language {
         }
     }
 
-    /// How the names of its programs end.
-    pub fn ending(self) -> &'static str {
+    /// Returns the file extension of its programs.
+    pub fn extension(self) -> &'static str {
         match self {
             Language::C => "c",
             Language::Cpp => "cpp",
@@ -42,7 +42,7 @@ impl Language {
         }
     }
 
-    /// Programs that must be there to build and run it, with Debian's packages that bring them.
+    /// Returns the system packages for building and running it.
     fn needs(self) -> &'static [Need] {
         match self {
             Language::C => &[],
@@ -53,7 +53,7 @@ impl Language {
         }
     }
 
-    /// And to check its types and to make its package.
+    /// Returns the additional system packages for type checks and packaging.
     fn needs_of_packages(self) -> &'static [Need] {
         match self {
             Language::Java => &[],
@@ -63,13 +63,13 @@ impl Language {
         }
     }
 
-    /// Makes sure that the machine has what building and running these wants; all that is missing is named at once.
+    /// Ensures that the system packages for building and running `languages` are installed.
     pub fn require(languages: &[Language]) -> Result<()> {
         let needs: Vec<Need> = languages.iter().flat_map(|language| language.needs()).copied().collect();
         system::ensure_with(&needs)
     }
 
-    /// The same for checks of their types and for their packages.
+    /// Like [`Language::require`], plus the packages for type checks and packaging.
     pub fn require_all(languages: &[Language]) -> Result<()> {
         let needs = languages
             .iter()
@@ -77,7 +77,7 @@ impl Language {
         system::ensure_with(&needs.collect::<Vec<_>>())
     }
 
-    /// The command of one of its programs under `tests`: `conformance` or `load`.
+    /// Returns the command for one of its test programs: `conformance` or `load`.
     pub fn command(self, profile: Profile, program: &str) -> String {
         let built = out(profile).join(self.name()).display().to_string();
         match self {
@@ -85,18 +85,18 @@ impl Language {
             Language::Python => format!("python3 {built}/{program}.py"),
             Language::Java => {
                 let class = program[..1].to_uppercase() + &program[1..];
-                // A heap that is whole from the beginning: what grows then is not it taking what it may.
+                // A fixed, pre-touched heap keeps normal heap growth from looking like a leak.
                 format!(
                     "java -Xms64m -Xmx64m -XX:+AlwaysPreTouch -cp {built}/ferrite-client.jar:{built}/tests io.ferrite.client.{class}"
                 )
             }
-            // Bounded for the same reason.
+            // The heap is limited for the same reason.
             Language::Node => format!("node --max-old-space-size=64 --max-semi-space-size=4 {built}/tests/{program}.js"),
         }
     }
 }
 
-/// Where all that is built lies.
+/// Returns the output directory of a profile.
 pub fn out(profile: Profile) -> PathBuf {
     workspace::target().join("bindings").join(match profile {
         Profile::Dev => "debug",
@@ -118,8 +118,8 @@ pub fn build(profile: Profile, languages: &[Language]) -> Result<()> {
     Ok(())
 }
 
-/// Builds the server, the conformance runner and every native library, plus the benchmark in release mode. The selection is always
-/// the same, because a different one would resolve features differently and recompile dependencies.
+/// Builds the server, the conformance runner and every native library, plus the benchmark in release mode. The selection is
+/// always the same, because a different one would resolve features differently and recompile dependencies.
 pub fn native(profile: Profile) -> Result<()> {
     let mut packages = vec!["ferrite-server", "ferrite-conformance"];
     packages.extend(["ferrite-client-python", "ferrite-client-java", "ferrite-client-node"]);
@@ -131,15 +131,15 @@ pub fn native(profile: Profile) -> Result<()> {
         Profile::Release => {
             packages.push("ferrite-bench");
             stage::must(&mut workspace::build(profile, &packages))?;
-            // Without its form for Rust, which only its test wants: that one would need another kind of code of all that it depends on, and could not be
-            // optimised as a whole.
+            // Omit the rlib, which only the crate's test needs. It would require different code for all dependencies, and prevent
+            // whole-program optimization.
             let library = ["rustc", "--locked", "--release", "--package", "ferrite-client-c", "--lib"];
             stage::must(workspace::cargo(&library).args(["--crate-type", "cdylib,staticlib"]))
         }
     }
 }
 
-/// A library that cargo built.
+/// Returns the path of a shared library that cargo built.
 pub fn library(profile: Profile, name: &str) -> PathBuf {
     workspace::binary(profile, &format!("lib{name}.so"))
 }
@@ -155,27 +155,27 @@ fn programs(profile: Profile, language: Language) -> Result<()> {
     Ok(())
 }
 
-/// Compiles a program of C or C++.
+/// Compiles a C or C++ program.
 pub fn compile(profile: Profile, language: Language, source: &Path, program: &Path) -> Result<()> {
     let (bindings, library) = (workspace::root().join("bindings"), library(profile, "ferrite_client"));
-    let libraries = library.parent().context("a library lies in a folder")?.display().to_string();
+    let libraries = library.parent().context("a library has a directory")?.display().to_string();
     let (compiler, standard) = match language {
         Language::C => ("cc", "-std=c11"),
         _ => ("g++", "-std=c++20"),
     };
     let mut command = Command::new(compiler);
     command.args([standard, "-O2", "-Wall", "-Wextra", "-Werror"]);
-    // GCC 12 sees the destructor of what is in an empty `optional`, where there is nothing to destroy.
+    // GCC 12 wrongly warns about the destructor of an empty `optional`.
     command.arg("-Wno-maybe-uninitialized");
     for include in ["c/include", "cpp/include"] {
         command.arg("-I").arg(bindings.join(include));
     }
     command.arg(source).arg("-o").arg(program).arg(&library).arg("-pthread");
-    // With old tags, as the new ones give way to LD_LIBRARY_PATH, by which cargo leads whatever it runs to development builds.
+    // Use RPATH instead of RUNPATH, which `LD_LIBRARY_PATH` would override. Cargo points that variable at debug builds.
     stage::must(command.arg(format!("-Wl,--disable-new-dtags,-rpath,{libraries}")))
 }
 
-/// Lays the extension into the package.
+/// Assembles the Python package with its extension.
 fn python(profile: Profile) -> Result<()> {
     let (from, to) = (workspace::root().join("bindings/python"), fresh(profile, "python")?);
     let package = to.join("ferrite_client");
@@ -184,7 +184,7 @@ fn python(profile: Profile) -> Result<()> {
     copy_folder(&from.join("tests"), &to)
 }
 
-/// Makes the jar with the library inside, and compiles the programs.
+/// Builds the jar, which contains the native library, and compiles the test programs.
 fn java(profile: Profile) -> Result<()> {
     let to = fresh(profile, "java")?;
     jar(profile, &to)?;
@@ -192,7 +192,7 @@ fn java(profile: Profile) -> Result<()> {
     javac(&[&tests], &to.join("ferrite-client.jar"), &to.join("tests"))
 }
 
-/// What Maven calls the jar, so that `mvn install:install-file` needs to be told nothing else.
+/// The jar's Maven coordinates, so that `mvn install:install-file` needs no further arguments.
 const POM: &str = concat!(
     "<project xmlns=\"http://maven.apache.org/POM/4.0.0\">\n  <modelVersion>4.0.0</modelVersion>\n",
     "  <groupId>io.ferrite</groupId>\n  <artifactId>ferrite-client</artifactId>\n  <version>",
@@ -200,7 +200,7 @@ const POM: &str = concat!(
     "</version>\n</project>\n"
 );
 
-/// Makes `ferrite-client.jar` in a folder.
+/// Builds `ferrite-client.jar` in `to`.
 pub fn jar(profile: Profile, to: &Path) -> Result<()> {
     let classes = to.join("classes");
     let sources = workspace::root().join("bindings/java/src/main/java/io/ferrite/client");
@@ -216,7 +216,7 @@ pub fn jar(profile: Profile, to: &Path) -> Result<()> {
     stage::must(jar.arg("-C").arg(&classes).arg("."))
 }
 
-/// Compiles all files of some folders.
+/// Compiles all Java files in `folders`.
 pub fn javac(folders: &[&Path], class_path: &Path, to: &Path) -> Result<()> {
     std::fs::create_dir_all(to)?;
     let mut command = Command::new("javac");
@@ -232,14 +232,14 @@ pub fn javac(folders: &[&Path], class_path: &Path, to: &Path) -> Result<()> {
     stage::must(&mut command)
 }
 
-/// Lays the extension into the package.
+/// Assembles the Node package with its extension and tests.
 fn node(profile: Profile) -> Result<()> {
     let to = fresh(profile, "node")?;
     node_package(profile, &to)?;
     copy_folder(&workspace::root().join("bindings/node/tests"), &to.join("tests"))
 }
 
-/// The package as npm wants it, in a folder.
+/// Assembles the npm package in `to`.
 pub fn node_package(profile: Profile, to: &Path) -> Result<()> {
     let from = workspace::root().join("bindings/node");
     copy_folder(&from.join("lib"), &to.join("lib"))?;
@@ -249,19 +249,19 @@ pub fn node_package(profile: Profile, to: &Path) -> Result<()> {
     copy_library(profile, "ferrite_client_node", &to.join("ferrite.node"))
 }
 
-/// A library that cargo built; optimised ones without what only debuggers read, which is most of them.
+/// Copies a library that cargo built. Release builds are stripped, which removes most of their size.
 fn copy_library(profile: Profile, name: &str, to: &Path) -> Result<()> {
     copy(&library(profile, name), to)?;
     if profile == Profile::Release { strip(to) } else { Ok(()) }
 }
 
-/// Takes out of a library what only debuggers and link-time optimisation read. Functions keep their names.
+/// Removes debug information and LTO bitcode from a library. Symbols stay.
 pub fn strip(library: &Path) -> Result<()> {
     let sections = ["--remove-section=.llvmbc", "--remove-section=.llvmcmd"];
     stage::must(Command::new("strip").arg("--strip-debug").args(sections).arg(library))
 }
 
-/// An empty folder for what is built.
+/// Returns an empty output directory.
 pub fn fresh(profile: Profile, name: &str) -> Result<PathBuf> {
     workspace::empty_dir(out(profile).join(name))
 }
@@ -271,7 +271,7 @@ pub fn copy(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The files of a folder, without those below it.
+/// Copies the files of a directory, but not its subdirectories.
 pub fn copy_folder(from: &Path, to: &Path) -> Result<()> {
     std::fs::create_dir_all(to)?;
     for entry in std::fs::read_dir(from).with_context(|| format!("read {}", from.display()))? {

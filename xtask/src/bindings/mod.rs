@@ -1,4 +1,4 @@
-//! `bindings`: the clients of all languages, built, taken through one suite, and packed for users.
+//! `bindings`: builds, tests and packages the clients of all languages.
 
 mod database;
 mod examples;
@@ -14,7 +14,7 @@ use crate::stage::{self, Outcome, Report};
 use crate::tools;
 use crate::workspace::{self, Profile};
 
-/// Calls after which a leak of Java's would show.
+/// The number of calls after which a leak in the Java client would show.
 const LEAKS_CALLS: u32 = 1_000_000;
 
 /// Build, test and package the C, C++, Python, Java and Node clients.
@@ -83,9 +83,10 @@ struct Which {
 
 impl Which {
     fn languages(&self) -> &[Language] {
-        match self.languages.is_empty() {
-            true => &Language::ALL,
-            false => &self.languages,
+        if self.languages.is_empty() {
+            &Language::ALL
+        } else {
+            &self.languages
         }
     }
 }
@@ -141,7 +142,7 @@ pub fn run(args: &Args) -> Result<bool> {
     Ok(report.finish())
 }
 
-/// Builds the server, the suite and the clients of `languages` with their programs; whether all could be built.
+/// Builds the server, the conformance suite, and the clients of `languages` with their test programs. Returns true on success.
 pub fn build(report: &mut Report, profile: Profile, languages: &[Language]) -> Result<bool> {
     Language::require(languages)?;
     languages::native(profile)?;
@@ -187,7 +188,7 @@ fn test(report: &mut Report, profile: Profile, languages: &[Language], case: Opt
     }
 }
 
-/// Whether Java's heap and the handles that it holds are as they were, after so many calls.
+/// Checks that Java's heap and handle count have not grown after `calls` calls.
 fn leaks(profile: Profile, calls: u32) -> Result<Outcome> {
     let built = languages::out(profile).join("java");
     let database = Database::start(profile)?;
@@ -203,7 +204,7 @@ fn leaks(profile: Profile, calls: u32) -> Result<Outcome> {
     stage::run(&mut command)
 }
 
-/// What is a language's own, such as Python's forks and Node's workers.
+/// Tests language-specific behavior, such as Python's forks and Node's workers.
 fn idiom(profile: Profile, language: Language) -> Result<Outcome> {
     let (interpreter, program) = match language {
         Language::Node => ("node", "node/tests/idiom.js"),
@@ -214,7 +215,7 @@ fn idiom(profile: Profile, language: Language) -> Result<Outcome> {
     stage::run(command.arg(languages::out(profile).join(program)).arg(&database.endpoint))
 }
 
-/// Arguments that tell a program of ours how to start `program` of each language: `--runner python=python3 …`.
+/// Returns the arguments that name each language's `program`: `--runner python=python3 …`.
 pub fn runners(profile: Profile, languages: &[Language], program: &str) -> Vec<String> {
     let runner = |language: &Language| format!("{}={}", language.name(), language.command(profile, program));
     languages
@@ -241,7 +242,7 @@ fn soak(profile: Profile, languages: &[Language], only: &[String], operations: u
     stage::run(&mut command)
 }
 
-/// The program that drives runners against a cluster of real processes.
+/// Returns a `ferrite-conformance` command.
 fn suite(profile: Profile, verb: &str) -> std::process::Command {
     let mut command = std::process::Command::new(workspace::binary(profile, "ferrite-conformance"));
     command.current_dir(workspace::root()).arg(verb);
@@ -249,7 +250,7 @@ fn suite(profile: Profile, verb: &str) -> std::process::Command {
     command
 }
 
-/// Type stubs by the checkers of their languages. Without a network these cannot be had: then it is said.
+/// Runs a language's type checkers. The stage is skipped if they cannot be installed, except in CI.
 fn types(report: &mut Report, profile: Profile, language: Language) {
     let mypy_program = |name| tools::python("mypy", tools::MYPY).map(|bin| bin.join(name));
     match language {

@@ -1,4 +1,4 @@
-//! What users install: built in release, then installed in an empty folder and tried there against a database.
+//! Builds the packages that users install, and tests each in an empty directory against a database.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,35 +12,35 @@ use crate::stage::{self, Outcome};
 use crate::tools;
 use crate::workspace::{self, Profile};
 
-/// Makes the package of a language in `target/bindings/packages`, and tries it.
+/// Builds and tests a language's package in `target/bindings/packages`.
 pub fn make_and_try(profile: Profile, language: Language) -> Result<Outcome> {
     languages::native(profile)?;
     let packages = workspace::target().join("bindings/packages");
     let to = workspace::empty_dir(packages.join(language.name()))?;
-    let away = workspace::empty_dir(workspace::target().join("bindings/tried").join(language.name()))?;
+    let sandbox = workspace::empty_dir(workspace::target().join("bindings/tried").join(language.name()))?;
     let mut first = match language {
-        Language::C => c(profile, &to, &away)?,
-        Language::Cpp => cpp(profile, &to, &away)?,
-        Language::Python => python(profile, &to, &away)?,
-        Language::Java => java(profile, &to, &away)?,
-        Language::Node => node(profile, &to, &away)?,
+        Language::C => c(profile, &to, &sandbox)?,
+        Language::Cpp => cpp(profile, &to, &sandbox)?,
+        Language::Python => python(profile, &to, &sandbox)?,
+        Language::Java => java(profile, &to, &sandbox)?,
+        Language::Node => node(profile, &to, &sandbox)?,
     };
     let database = Database::start(profile)?;
     // Cargo adds the target directory to this path, which would hide a library that the package lacks.
     first.env_remove("LD_LIBRARY_PATH");
-    let output = stage::output(first.current_dir(&away).arg(&database.endpoint))?;
+    let output = stage::output(first.current_dir(&sandbox).arg(&database.endpoint))?;
     ensure!(output.contains("hello"), "the example did not read back its value: {output}");
     eprintln!("the package is in {}", to.display());
     Ok(Outcome::Passed)
 }
 
-/// The first program of a language's page, which the examples hold.
+/// Returns the minimal example, which the language's manual page shows.
 fn first(language: Language) -> PathBuf {
-    examples::folder(language).join("first").with_extension(language.ending())
+    examples::folder(language).join("first").with_extension(language.extension())
 }
 
-/// The archive of C and C++: headers, libraries and the CMake package, in a folder that may lie anywhere. Gives that folder, unpacked in `away`.
-fn archive(profile: Profile, to: &Path, away: &Path) -> Result<PathBuf> {
+/// Builds the relocatable archive for C and C++, with headers, libraries and the CMake package. Returns it unpacked in `sandbox`.
+fn archive(profile: Profile, to: &Path, sandbox: &Path) -> Result<PathBuf> {
     let name = format!(
         "ferrite-client-{}-linux-{}",
         env!("CARGO_PKG_VERSION"),
@@ -66,14 +66,14 @@ fn archive(profile: Profile, to: &Path, away: &Path) -> Result<PathBuf> {
             .arg(&staged)
             .arg(&name),
     )?;
-    stage::must(Command::new("tar").arg("-xzf").arg(&archive).arg("-C").arg(away))?;
-    Ok(away.join(name))
+    stage::must(Command::new("tar").arg("-xzf").arg(&archive).arg("-C").arg(sandbox))?;
+    Ok(sandbox.join(name))
 }
 
-/// Without CMake, and with the static library.
-fn c(profile: Profile, to: &Path, away: &Path) -> Result<Command> {
-    let unpacked = archive(profile, to, away)?;
-    let program = away.join("first");
+/// Links the static library, without CMake.
+fn c(profile: Profile, to: &Path, sandbox: &Path) -> Result<Command> {
+    let unpacked = archive(profile, to, sandbox)?;
+    let program = sandbox.join("first");
     let mut compile = Command::new("cc");
     compile.arg("-I").arg(unpacked.join("include"));
     compile.arg(first(Language::C)).arg("-o").arg(&program);
@@ -84,26 +84,26 @@ fn c(profile: Profile, to: &Path, away: &Path) -> Result<Command> {
     Ok(Command::new(program))
 }
 
-/// Found by `find_package`.
-fn cpp(profile: Profile, to: &Path, away: &Path) -> Result<Command> {
-    let unpacked = archive(profile, to, away)?;
-    languages::copy(&first(Language::Cpp), &away.join("first.cpp"))?;
-    std::fs::write(away.join("CMakeLists.txt"), CMAKE)?;
+/// Uses the package through `find_package`.
+fn cpp(profile: Profile, to: &Path, sandbox: &Path) -> Result<Command> {
+    let unpacked = archive(profile, to, sandbox)?;
+    languages::copy(&first(Language::Cpp), &sandbox.join("first.cpp"))?;
+    std::fs::write(sandbox.join("CMakeLists.txt"), CMAKE)?;
     let mut configure = Command::new("cmake");
     configure
         .args(["-S", ".", "-B", "build"])
         .arg(format!("-DCMAKE_PREFIX_PATH={}", unpacked.display()));
-    stage::must(configure.current_dir(away))?;
-    stage::must(Command::new("cmake").args(["--build", "build"]).current_dir(away))?;
-    Ok(Command::new(away.join("build/first")))
+    stage::must(configure.current_dir(sandbox))?;
+    stage::must(Command::new("cmake").args(["--build", "build"]).current_dir(sandbox))?;
+    Ok(Command::new(sandbox.join("build/first")))
 }
 
-/// What a user's project says.
+/// A user's minimal CMake project.
 const CMAKE: &str = "cmake_minimum_required(VERSION 3.20)\nproject(first LANGUAGES CXX)\nfind_package(ferrite-client REQUIRED)\n\
                      add_executable(first first.cpp)\ntarget_link_libraries(first ferrite::client)\n";
 
-/// The wheel, by maturin, installed into an environment of its own.
-fn python(profile: Profile, to: &Path, away: &Path) -> Result<Command> {
+/// Builds the wheel with maturin, and installs it in a new virtual environment.
+fn python(profile: Profile, to: &Path, sandbox: &Path) -> Result<Command> {
     let mut maturin = Command::new(tools::python("maturin", tools::MATURIN)?.join("maturin"));
     maturin.args(["build", "--locked", "--out"]).arg(to);
     if profile == Profile::Release {
@@ -111,7 +111,7 @@ fn python(profile: Profile, to: &Path, away: &Path) -> Result<Command> {
     }
     workspace::configure(&mut maturin);
     stage::must(maturin.current_dir(workspace::root().join("bindings/python")))?;
-    let environment = away.join("venv");
+    let environment = sandbox.join("venv");
     stage::must(Command::new("python3").args(["-m", "venv"]).arg(&environment))?;
     let mut install = Command::new(environment.join("bin/pip"));
     install.args(["install", "--quiet", "--no-index", "--disable-pip-version-check"]);
@@ -121,9 +121,9 @@ fn python(profile: Profile, to: &Path, away: &Path) -> Result<Command> {
     Ok(command)
 }
 
-/// The jar, with the library inside.
-fn java(profile: Profile, to: &Path, away: &Path) -> Result<Command> {
-    let built = workspace::empty_dir(away.join("build"))?;
+/// Builds the jar, which contains the native library.
+fn java(profile: Profile, to: &Path, sandbox: &Path) -> Result<Command> {
+    let built = workspace::empty_dir(sandbox.join("build"))?;
     languages::jar(profile, &built)?;
     let jar = to.join("ferrite-client.jar");
     languages::copy(&built.join("ferrite-client.jar"), &jar)?;
@@ -132,9 +132,9 @@ fn java(profile: Profile, to: &Path, away: &Path) -> Result<Command> {
     Ok(command)
 }
 
-/// The archive that npm installs.
-fn node(profile: Profile, to: &Path, away: &Path) -> Result<Command> {
-    let built = workspace::empty_dir(away.join("build"))?;
+/// Builds the npm archive, and installs it in a new project.
+fn node(profile: Profile, to: &Path, sandbox: &Path) -> Result<Command> {
+    let built = workspace::empty_dir(sandbox.join("build"))?;
     languages::node_package(profile, &built)?;
     stage::must(
         Command::new("npm")
@@ -142,7 +142,7 @@ fn node(profile: Profile, to: &Path, away: &Path) -> Result<Command> {
             .arg(to)
             .current_dir(&built),
     )?;
-    let project = workspace::empty_dir(away.join("project"))?;
+    let project = workspace::empty_dir(sandbox.join("project"))?;
     std::fs::write(project.join("package.json"), "{ \"private\": true }\n")?;
     let mut install = Command::new("npm");
     install.args(["install", "--offline", "--no-audit", "--no-fund", "--loglevel", "error"]);

@@ -9,7 +9,7 @@ use super::languages;
 use crate::stage;
 use crate::workspace::{self, Profile};
 
-/// The folder `node_modules` with the compiler of TypeScript and the types of Node, as the package's lock file names them.
+/// Returns a `node_modules` directory with TypeScript and Node's types, in the versions of the package's lock file.
 pub fn node() -> Result<PathBuf> {
     let (from, folder) = (workspace::root().join("bindings/node"), workspace::cache().join("tools/node"));
     let is_fresh = |file: &str| -> bool {
@@ -28,7 +28,7 @@ pub fn node() -> Result<PathBuf> {
     Ok(modules)
 }
 
-/// Checks the types of the package that was built, and a program in TypeScript against them.
+/// Type-checks the built package and a TypeScript program that uses it.
 pub fn tsc(modules: &Path, profile: Profile) -> Command {
     let mut command = Command::new("node");
     command.arg(modules.join("typescript/bin/tsc"));
@@ -40,7 +40,7 @@ pub fn tsc(modules: &Path, profile: Profile) -> Command {
     command
 }
 
-/// Compares the stubs of Python's extension with the one that was built.
+/// Compares the stubs of the Python extension with the built extension.
 pub fn stubtest(program: &Path, profile: Profile) -> Command {
     let (mut command, built) = (Command::new(program), languages::out(profile).join("python"));
     command

@@ -113,7 +113,8 @@ fn resolve(selection: &[&str]) -> Result<Features> {
 fn parse(tree: &str) -> Option<Features> {
     const INDENT: usize = 4;
     let mut resolved = Features::new();
-    // For each ancestor of the current line: whether it is built for the host, and whether its build dependencies are being listed.
+    // For each ancestor of the current line: whether it is built for the host, and whether its build dependencies are being
+    // listed.
     let mut ancestors: Vec<(bool, bool)> = Vec::new();
     for line in tree.lines().filter(|line| !line.is_empty()) {
         let Some((indent, entry)) = line.split_once('@') else {

@@ -52,7 +52,8 @@ fn registered(source: &str) -> Result<BTreeMap<String, String>> {
     Ok(rows)
 }
 
-/// Splits the text after a metric's name into its help and the rest. The help is a literal, or a variable `help` defined `before`.
+/// Splits the text after a metric's name into its help and the rest. The help is a literal, or a variable `help` defined
+/// `before`.
 fn help_argument<'a>(before: &'a str, after: &'a str) -> Option<(&'a str, &'a str)> {
     let argument = after.strip_prefix(',')?.trim_start();
     match argument.strip_prefix("help") {

@@ -37,7 +37,7 @@ struct Service {
 struct Rpc {
     name: String,
     request: String,
-    answer: String,
+    response: String,
 }
 
 fn services() -> Result<Vec<Service>> {
@@ -56,7 +56,7 @@ fn services() -> Result<Vec<Service>> {
     Ok(found)
 }
 
-/// Reads services from the text of a .proto file, as our own files are laid out: comments on `//`, an `rpc` ends with `;` or `{}`.
+/// Parses the services of a .proto file. It supports only our own layout: `//` comments, and an `rpc` that ends with `;` or `{}`.
 fn parse(file: &str, text: &str) -> Vec<Service> {
     let code: String = text
         .lines()
@@ -83,17 +83,17 @@ fn parse(file: &str, text: &str) -> Vec<Service> {
     services
 }
 
-/// `Name(stream Request) returns (Answer)`.
+/// Parses `Name(stream Request) returns (Response)`.
 fn parse_rpc(text: &str) -> Option<Rpc> {
     let (name, rest) = text.split_once('(')?;
     let (request, rest) = rest.split_once(')')?;
     let (_, rest) = rest.split_once('(')?;
-    let (answer, _) = rest.split_once(')')?;
+    let (response, _) = rest.split_once(')')?;
     let clean = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
     Some(Rpc {
         name: clean(name),
         request: clean(request),
-        answer: clean(answer),
+        response: clean(response),
     })
 }
 
@@ -132,7 +132,7 @@ fn section(service: &Service, sources: &[&str]) -> String {
         } else {
             "no"
         };
-        text += &format!("| {} | {served} | {} | {} |\n", rpc.name, rpc.request, rpc.answer);
+        text += &format!("| {} | {served} | {} | {} |\n", rpc.name, rpc.request, rpc.response);
     }
     text
 }
@@ -147,10 +147,10 @@ mod tests {
     #[test]
     fn services_and_streams_are_read() {
         let found = parse("demo.proto", PROTO);
-        let rpc = |name: &str, request: &str, answer: &str| Rpc {
+        let rpc = |name: &str, request: &str, response: &str| Rpc {
             name: name.into(),
             request: request.into(),
-            answer: answer.into(),
+            response: response.into(),
         };
         let rpcs = vec![rpc("Get", "GetRequest", "GetResponse"), rpc("Watch", "stream W", "stream V")];
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Rules over manifests: the order of the crates, and versions that live once.
+//! Rules for manifests: the layering of crates, and versions that are declared once.
 
 use super::{Fault, File, Rule};
 
@@ -94,7 +94,7 @@ fn one_version(file: &File) -> Vec<Fault> {
         .collect()
 }
 
-/// Entries of the given tables: line, name, whole line.
+/// Returns the line number, name and text of each entry in `tables`.
 fn dependencies<'a>(file: &'a File, tables: &'a [&str]) -> impl Iterator<Item = (usize, &'a str, &'a str)> {
     let mut inside = false;
     file.lines().filter_map(move |(line, text)| {
@@ -102,7 +102,7 @@ fn dependencies<'a>(file: &'a File, tables: &'a [&str]) -> impl Iterator<Item = 
             let table = text.trim_matches(['[', ']']);
             inside = tables
                 .iter()
-                .any(|wanted| table == *wanted || (table.starts_with("target.") && table.ends_with(&format!(".{wanted}"))));
+                .any(|name| table == *name || (table.starts_with("target.") && table.ends_with(&format!(".{name}"))));
             return None;
         }
         let name = text.split(['.', '=', ' ']).next().unwrap_or_default();

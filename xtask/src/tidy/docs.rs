@@ -1,4 +1,4 @@
-//! Rules over every text: no places that only exist on one machine, no dead links, clean ends of lines.
+//! Rules for all text files: no machine-specific paths or hosts, no dead links, and clean line endings.
 
 use std::path::Path;
 
@@ -35,7 +35,7 @@ pub fn rules() -> Vec<Rule> {
     ]
 }
 
-/// Home directories. Spelt in parts, so that this file passes its own rule.
+/// Finds home directories. The patterns are split, so that this file passes its own rule.
 fn machine_path(file: &File) -> Vec<Fault> {
     let homes = [concat!("/ro", "ot/"), concat!("/ho", "me/"), concat!("/Us", "ers/")];
     file.lines()

@@ -1,7 +1,7 @@
-//! House rules as code. A rule says what it found, where, and why we care: a review remark worth making twice belongs here.
+//! The project's own lint rules. Add one when a review comment comes up twice.
 //!
-//! Rules read text, not syntax: they are cheap, they know nothing of types, and each can be told by a comment in the right
-//! place that the case is another one. What needs types is clippy's.
+//! Rules match text, not syntax, so they are fast and know nothing of types. Several accept an exception that a comment explains.
+//! Checks that need types belong to clippy.
 
 mod crates;
 mod docs;
@@ -24,11 +24,10 @@ pub struct Args {
     list: bool,
 }
 
-/// A rule of the house.
 pub struct Rule {
     pub name: &'static str,
     pub reason: &'static str,
-    /// Faults of one file.
+    /// Returns the violations in one file.
     pub find: fn(&File) -> Vec<Fault>,
 }
 
@@ -39,7 +38,7 @@ pub struct File {
     pub text: String,
 }
 
-/// Where a rule is broken (line from 1), and how.
+/// A violation, with its one-based line number.
 pub struct Fault {
     pub line: usize,
     pub what: String,
@@ -50,12 +49,12 @@ impl File {
         self.path.ends_with(".rs")
     }
 
-    /// Made by a tool from another file that people edit.
+    /// Returns whether a tool generates the file.
     pub fn is_generated(&self) -> bool {
         self.path.contains("/generated/")
     }
 
-    /// Lines with their numbers from 1.
+    /// Returns the lines with their one-based numbers.
     pub fn lines(&self) -> impl Iterator<Item = (usize, &str)> {
         self.text.lines().enumerate().map(|(index, line)| (index + 1, line))
     }
@@ -71,7 +70,7 @@ pub fn run(args: &Args) -> Result<bool> {
     check()
 }
 
-/// Applies every rule to every file. True if none is broken.
+/// Applies every rule to every file, and returns true if none is violated.
 pub fn check() -> Result<bool> {
     let files = files()?;
     let mut clean = true;
@@ -98,26 +97,27 @@ fn rules() -> Vec<Rule> {
         .collect()
 }
 
-/// Every text file that git tracks or would track.
+/// Returns every text file that git tracks or would track.
 pub fn files() -> Result<Vec<File>> {
     let mut list = Command::new("git");
     list.args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"])
         .current_dir(workspace::root());
     let output = list.output().context("run git to list the files")?;
-    let mut paths: Vec<String> = match output.status.success() {
-        true => String::from_utf8_lossy(&output.stdout)
+    let mut paths: Vec<String> = if output.status.success() {
+        String::from_utf8_lossy(&output.stdout)
             .split('\0')
             .filter(|path| !path.is_empty())
             .map(Into::into)
-            .collect(),
-        // An exported tree without .git: everything but what builds leave behind.
-        false => walk(workspace::root(), "")?,
+            .collect()
+    } else {
+        // An exported tree has no .git, so list everything except build output.
+        walk(workspace::root(), "")?
     };
     paths.sort();
     paths.dedup();
     let mut files = Vec::new();
     for path in paths {
-        // Gone in the work tree but still tracked, or not text: no rule reads it.
+        // Skip binary files, and tracked files that were deleted.
         if let Ok(text) = std::fs::read_to_string(workspace::root().join(&path)) {
             files.push(File { path, text });
         }
@@ -134,9 +134,10 @@ fn walk(dir: &Path, prefix: &str) -> Result<Vec<String>> {
             continue;
         }
         let path = format!("{prefix}{name}");
-        match entry.file_type()?.is_dir() {
-            true => found.extend(walk(&entry.path(), &format!("{path}/"))?),
-            false => found.push(path),
+        if entry.file_type()?.is_dir() {
+            found.extend(walk(&entry.path(), &format!("{path}/"))?)
+        } else {
+            found.push(path)
         }
     }
     Ok(found)
@@ -146,7 +147,7 @@ fn walk(dir: &Path, prefix: &str) -> Result<Vec<String>> {
 pub mod tests {
     use super::*;
 
-    /// Lines at which `rule` of `rules` finds a fault.
+    /// Returns the lines at which `rule` finds a violation.
     pub fn must_find(rules: Vec<Rule>, rule: &str, path: &str, text: &str) -> Vec<usize> {
         let rule = rules
             .into_iter()

@@ -2,13 +2,12 @@
 
 use super::{Fault, File, Rule};
 
-/// Beyond this, a file holds a second idea.
+/// A longer file usually has more than one job.
 const LINES_MAX: usize = 800;
-/// Tests that stand in a file of their own may be longer: a row of cases is read one by one.
+/// Test files may be longer, because their cases are independent.
 const TEST_LINES_MAX: usize = 1000;
 
-/// Markers of work left undone, and macros that end a process where a feature should be. Spelt in parts, so that this file
-/// passes its own rule.
+/// Markers of unfinished work. They are split, so that this file passes its own rule.
 const OPEN_ENDS: [&str; 6] = [
     concat!("TO", "DO"),
     concat!("FIX", "ME"),
@@ -18,7 +17,7 @@ const OPEN_ENDS: [&str; 6] = [
     concat!("unimple", "mented!("),
 ];
 
-/// Where state machines and their simulator live. A new file there is one unless [`SHELLS`] names it.
+/// The directories of state machines and the simulator. Every file there must be pure, unless [`SHELLS`] lists it.
 const MACHINES: &[&str] = &[
     "crates/raftstore/src/",
     "crates/txn/src/",
@@ -30,7 +29,7 @@ const MACHINES: &[&str] = &[
     "crates/history/src/check",
 ];
 
-/// What gives them threads and files, and the one hash map, which cannot be walked.
+/// The files that give the machines threads and I/O, and the one hash map, which does not allow iteration.
 const SHELLS: &[&str] = &[
     "crates/raftstore/src/shell",
     "crates/raftstore/src/log/engine.rs",
@@ -46,7 +45,7 @@ const SHELLS: &[&str] = &[
     "crates/sim/src/store/data.rs",
 ];
 
-/// By these a run would depend on more than its seed.
+/// Names whose use would make a run depend on more than its seed.
 const IMPURE: [&str; 20] = [
     "std::fs",
     "fs::",
@@ -148,24 +147,26 @@ fn file_size(file: &File) -> Vec<Fault> {
     } else {
         LINES_MAX
     };
-    match file.is_rust() && lines > max {
-        true => vec![Fault {
+    if file.is_rust() && lines > max {
+        vec![Fault {
             line: lines,
             what: format!("{lines} lines, the limit is {max}"),
-        }],
-        false => vec![],
+        }]
+    } else {
+        vec![]
     }
 }
 
 fn module_doc(file: &File) -> Vec<Fault> {
     let is_module =
         file.is_rust() && file.path.contains("src/") && !file.path.ends_with("tests.rs") && !file.path.contains("/tests/");
-    match is_module && !file.text.starts_with("//!") {
-        true => vec![Fault {
+    if is_module && !file.text.starts_with("//!") {
+        vec![Fault {
             line: 1,
             what: "does not open with `//!`".into(),
-        }],
-        false => vec![],
+        }]
+    } else {
+        vec![]
     }
 }
 
@@ -181,7 +182,7 @@ fn open_end(file: &File) -> Vec<Fault> {
     })
 }
 
-/// Only what ships: tests may unwrap. A poisoned lock means a panic elsewhere, which already ends the process.
+/// Checks production code only. A poisoned lock means a panic elsewhere, which already stops the process.
 fn unwrap(file: &File) -> Vec<Fault> {
     let poison = [
         ".lock().unwrap()",
@@ -283,7 +284,7 @@ fn print(file: &File) -> Vec<Fault> {
 }
 
 fn glossary(file: &File) -> Vec<Fault> {
-    // There the word is of Redis Cluster's wire.
+    // Redis Cluster's protocol uses the word.
     if !file.is_rust() || file.path.starts_with("services/cache-proxy/") {
         return vec![];
     }
@@ -296,7 +297,7 @@ fn glossary(file: &File) -> Vec<Fault> {
     })
 }
 
-/// Code that ends up in a binary of ours.
+/// Returns whether the file is production code.
 fn ships(file: &File) -> bool {
     let test = file.path.contains("/tests/") || file.path.ends_with("tests.rs") || file.path.contains("/examples/");
     file.is_rust()
@@ -305,7 +306,7 @@ fn ships(file: &File) -> bool {
         && !test
 }
 
-/// Lines before the unit tests, which stand at the end of a file.
+/// Returns the lines before the unit tests, which are at the end of a file.
 fn shipped_lines(file: &File) -> impl Iterator<Item = (usize, &str)> {
     file.lines()
         .take_while(|(_, line)| !line.starts_with("mod tests {") && !line.starts_with("pub mod tests {"))
@@ -315,14 +316,14 @@ fn is_comment(line: &str) -> bool {
     line.trim_start().starts_with("//")
 }
 
-/// A fault wherever `judge` finds something to say about a line.
+/// Returns a violation for each line for which `judge` returns a message.
 fn faults(file: &File, judge: impl Fn(&str) -> Option<String>) -> Vec<Fault> {
     file.lines()
         .filter_map(|(line, text)| judge(text).map(|what| Fault { line, what }))
         .collect()
 }
 
-/// A fault at each shipped line that `matches` and has none of `words` on it or in the four lines above.
+/// Returns a violation for each production line that `matches`, unless one of `words` is on it or in the four lines above.
 fn commented(file: &File, matches: impl Fn(&str) -> bool, words: &[&str], what: &str) -> Vec<Fault> {
     let lines: Vec<&str> = file.text.lines().collect();
     let mut found = vec![];
