@@ -319,6 +319,10 @@ impl Engine for RocksEngine {
         self.core.filters.set(cf, filter);
     }
 
+    fn filters_only_live_pairs(&self) -> bool {
+        false
+    }
+
     fn compact_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<()> {
         self.core.alive()?;
         let end = Some(end).filter(|end| !end.is_empty());

@@ -52,7 +52,10 @@ impl Sieve {
 
 /// Lets the compactions of `engine` drop garbage up to `safe_point`. Its store must refuse older reads by then.
 pub fn filter(engine: &dyn Engine, safe_point: SafePoints) {
-    engine.set_filter(Cf::Write, std::sync::Arc::new(move || garbage_records(safe_point.clone())));
+    // A deleted version would make the filter drop an older one that was restored. The worker then collects everything.
+    if engine.filters_only_live_pairs() {
+        engine.set_filter(Cf::Write, std::sync::Arc::new(move || garbage_records(safe_point.clone())));
+    }
 }
 
 /// Tells, of pairs of `cf` under their keys in the engine, those that a copy may drop by itself: copies are equal but for them.
