@@ -1,4 +1,4 @@
-//! `certificates`: what `[security]` asks for, from an authority of the cluster's own.
+//! `certificates`: issues the certificates that `[security]` requires, from the cluster's own CA.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -12,10 +12,10 @@ use tls::authority::{self, Authority, Files};
 
 use super::output::Output;
 
-/// In certificates this and its key tell an authority from others, so it stays.
+/// The CA's name. Certificates identify their issuer by this name and its key, so it must not change.
 const AUTHORITY: &str = "ferrite authority";
 
-/// Hosts that each certificate is for.
+/// Every certificate is valid for these hosts.
 const ALWAYS: [&str; 2] = ["localhost", "127.0.0.1"];
 
 const EXAMPLES: &str = "\
@@ -46,7 +46,7 @@ pub struct CertificatesArgs {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Holder {
     name: String,
-    /// The name first. If it is alone, a certificate that is renewed keeps its hosts.
+    /// Starts with the name. If there are no other hosts, a renewed certificate keeps its previous ones.
     hosts: Vec<String>,
 }
 

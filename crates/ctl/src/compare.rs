@@ -1,5 +1,7 @@
-//! `region --compare`: whether the replicas of regions hold the same, while they serve. Each computes a digest at one and the same entry of its region's
-//! log, so writes meanwhile do no harm. Garbage up to the gc safe point is left out: each drops it in its own time.
+//! `region --compare`: checks that the replicas of each region have the same data, while they serve requests.
+//!
+//! All replicas compute a digest at the same Raft log entry, so concurrent writes do not matter. Garbage up to the GC safe
+//! point is excluded, because each replica removes it at a different time.
 
 use std::collections::HashMap;
 use std::io::Write;
@@ -19,15 +21,15 @@ use super::inspect::found;
 use super::output::Output;
 use super::unsafe_recovery::dial;
 
-/// For one region: it may have to elect a leader first, and read all its data.
+/// The timeout for one region, which may have to elect a leader and then read all its data.
 const PATIENCE: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(20);
-/// Comparisons of one region, while the safe point moves on during each.
+/// How often a region is compared if the safe point advances during each comparison.
 const TRIES: usize = 3;
-/// Between two words on how far the work is.
+/// The interval between progress messages.
 const NEWS: Duration = Duration::from_secs(5);
 
-/// Compares the replicas of each region; whether all answered and are equal.
+/// Compares the replicas of each region. Returns true if all have responded and are equal.
 pub async fn run(client: &RawClient, out: &mut Output<impl Write>, regions: Vec<pdpb::Region>) -> anyhow::Result<bool> {
     let stores = client.pd().stores(true).await?;
     let mut work = Work {
@@ -45,7 +47,7 @@ pub async fn run(client: &RawClient, out: &mut Output<impl Write>, regions: Vec<
         let id = region.region.as_ref().map_or(0, |region| region.id);
         let peers = region.region.iter().flat_map(|region| &region.peers);
         let all: Vec<u64> = peers.map(|peer| peer.store_id).collect();
-        // What one region has in the way must not hide in what others differ.
+        // An error in one region must not hide differences in the others.
         let verdict = match work.compare(region).await {
             Ok(Some(verdict)) => verdict,
             Ok(None) => {
@@ -76,13 +78,13 @@ pub async fn run(client: &RawClient, out: &mut Output<impl Write>, regions: Vec<
     Ok(all_equal)
 }
 
-/// What the stores with a replica said, beside the one that leads.
+/// The leader's digest, and the other stores grouped by how their replica compares with it.
 #[derive(Default)]
 struct Verdict {
     leader: DigestAnswer,
     equal: Vec<u64>,
     differ: Vec<u64>,
-    /// They are down, or their replica is too far behind.
+    /// These stores are down, or their replica is too far behind.
     silent: Vec<u64>,
 }
 
@@ -93,12 +95,12 @@ struct Work<'a> {
 }
 
 impl Work<'_> {
-    /// `None` if the region is gone by now.
+    /// Returns `None` if the region no longer exists.
     async fn compare(&mut self, region: pdpb::Region) -> anyhow::Result<Option<Verdict>> {
         for _ in 1..TRIES {
             let safe_point = self.client.pd().highest_gc_safe_point().await?;
             if !safe_point.is_some() {
-                // A placement driver that was made anew does not know how far stores have collected.
+                // A rebuilt PD does not know how far GC has advanced on the stores.
                 break;
             }
             let verdict = self.compare_at(region.clone(), safe_point).await?;
@@ -107,16 +109,16 @@ impl Work<'_> {
                 return Ok(verdict);
             }
         }
-        // Without all that any safe point lets go.
+        // Exclude every version that GC could remove at any safe point.
         self.compare_at(region, Ts::MAX).await
     }
 
-    /// Copies may seem to differ if one has collected beyond `safe_point` meanwhile.
+    /// Replicas may appear to differ if GC passes `safe_point` on one of them during the comparison.
     async fn compare_at(&mut self, mut region: pdpb::Region, safe_point: Ts) -> anyhow::Result<Option<Verdict>> {
         let until = MonoTime::now() + PATIENCE;
         let id = region.region.as_ref().map_or(0, |region| region.id);
         let (request, first) = loop {
-            // An entry that may have been written without an answer must not be taken for the next one.
+            // An earlier request may have been applied without a response. Its digest must not be mistaken for this one.
             let request = DigestRequest {
                 cluster_id: self.client.pd().cluster_id(),
                 region_id: id,
@@ -161,7 +163,7 @@ impl Work<'_> {
         Ok(Some(verdict))
     }
 
-    /// A store's digest once it is there; `None` if the store does not answer or time is up.
+    /// Waits for a store's digest. Returns `None` if the store does not respond or the deadline passes.
     async fn digest(&mut self, store: u64, request: DigestRequest, until: MonoTime) -> Option<DigestAnswer> {
         loop {
             match self.ask(store, request).await {

@@ -17,7 +17,7 @@ use proto::pdpb::{
 
 use super::output::{Field, Output, time};
 
-/// Each TiDB server reports its oldest transaction below this etcd prefix, which in a keyspace follows `TIDB_KEYSPACES` and the id.
+/// Each TiDB server reports its oldest transaction below this etcd prefix. In a keyspace, `TIDB_KEYSPACES` and the id precede it.
 const TIDB_READERS: &str = "/tidb/server/minstartts/";
 const TIDB_KEYSPACES: &str = "/keyspaces/tidb/";
 

@@ -1,4 +1,4 @@
-//! `store`, `region`, `tso`: what the placement driver knows.
+//! `store`, `region`, `tso`: shows PD's view of the cluster.
 
 use std::io::Write;
 
@@ -13,7 +13,7 @@ use super::compare;
 use super::output::{Field, Output, size};
 use super::text::Form;
 
-/// Regions that the placement driver is asked for at a time.
+/// The number of regions per request to PD.
 pub const PAGE: usize = 1000;
 
 /// List, show or split regions, or compare their replicas.
@@ -80,7 +80,7 @@ pub async fn store(client: &RawClient, out: &mut Output<impl Write>, id: u64) ->
     Ok(true)
 }
 
-/// `border` makes a region's border of a key.
+/// Runs `region`. `border` encodes a key as a region boundary.
 pub async fn regions(
     client: &RawClient,
     out: &mut Output<impl Write>,
@@ -117,7 +117,7 @@ pub async fn regions(
     Ok(true)
 }
 
-/// The first regions, at most so many.
+/// Returns the first regions, up to the limit.
 pub(super) async fn list(client: &RawClient, limit: usize) -> anyhow::Result<Vec<pdpb::Region>> {
     let (mut regions, mut from) = (Vec::new(), Bytes::new());
     while regions.len() < limit {
@@ -133,7 +133,7 @@ pub(super) async fn list(client: &RawClient, limit: usize) -> anyhow::Result<Vec
     Ok(regions)
 }
 
-/// Prints the regions that begin at the borders; whether all do.
+/// Splits at the boundaries, and prints the regions that start at them. Returns true if every boundary starts a region.
 async fn split(client: &RawClient, out: &mut Output<impl Write>, borders: Vec<Bytes>) -> anyhow::Result<bool> {
     let (hundredths, ids) = client.pd().split_regions(borders).await?;
     let mut regions = Vec::with_capacity(ids.len());
@@ -157,7 +157,7 @@ pub async fn tso(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::Re
     Ok(true)
 }
 
-/// What does not exist is a no, not an error.
+/// Turns a not-found error into `None`, which is a negative result.
 pub(super) fn found<T>(answer: Result<T, Error>) -> anyhow::Result<Option<T>> {
     match answer {
         Ok(found) => Ok(Some(found)),

@@ -1,4 +1,4 @@
-//! `keyspace`: names for parts of the keys of API V2.
+//! `keyspace`: lists and creates the named keyspaces of API V2.
 
 use std::io::Write;
 

@@ -1,6 +1,6 @@
-//! `ferrite ctl`: data access and a look into a running cluster from the command line, over the public wire.
+//! `ferrite ctl`: reads and writes data, and inspects and administers a cluster through its public protocol.
 //!
-//! Data goes to standard output, a line each, for people or (`--json`) for programs; talk goes to standard error.
+//! Results go to standard output, as text or (`--json`) as one object per line. Diagnostics go to standard error.
 
 mod backups;
 mod certificates;
@@ -60,7 +60,7 @@ const EXAMPLES: &str = r#"Examples:
 Each command has its own --help. For troubleshooting, see docs/how-to/monitor.md.
 Exit codes: 0 done, 1 no (not found), 2 error."#;
 
-/// For stores that are asked past the client.
+/// For direct connections to stores, which bypass the client.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Read and write data, and inspect and administer a cluster.
@@ -171,7 +171,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// Whether borders of regions are made of keys of transactions.
+    /// Returns true if the command's region boundaries are given as transactional keys.
     fn names_txn_keys(&self) -> bool {
         match self {
             Command::Region(region) => region.txn,
@@ -181,7 +181,7 @@ impl Command {
     }
 }
 
-/// Runs one command: data to standard output, talk to standard error. The exit code tells 0 done, 1 no; an error becomes 2.
+/// Runs one command. The exit code is 0 for success and 1 for a negative result. The caller turns an error into 2.
 pub async fn run(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
     let mut out = Output::new(io::BufWriter::new(io::stdout()), args.json, Form::new(args.hex));
     if args.plain_json {
@@ -265,7 +265,7 @@ pub async fn run(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
     finish(done, out)
 }
 
-/// A reader that went away (`| head`) wants no more, which is no error.
+/// Flushes the output and returns the exit code. A closed pipe (`| head`) is not an error.
 fn finish(done: anyhow::Result<bool>, mut out: Output<impl Write>) -> anyhow::Result<ExitCode> {
     let done = done.and_then(|yes| Ok(out.flush().map(|()| yes)?));
     match done {
@@ -322,7 +322,7 @@ async fn connect_txn(args: &Args) -> anyhow::Result<TxnClient> {
         .map_err(|error| advise(error.into()))
 }
 
-/// Puts what to do before an error that does not say so itself.
+/// Adds advice to an error that does not include any.
 fn advise(error: anyhow::Error) -> anyhow::Error {
     let Some(failed) = error.downcast_ref::<client::Error>() else {
         return error;

@@ -1,4 +1,5 @@
-//! `mvcc`, `locks`: what transactions left on keys, and who waits for whom. Asked of the stores themselves, past the client.
+//! `mvcc`, `locks`: shows the versions, locks and lock waits of transactions. It calls the stores directly, bypassing the
+//! client.
 
 use std::io::Write;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use tonic::transport::Channel;
 use super::output::{Field, Output};
 use super::text::Form;
 
-/// How long a region is asked again that has moved on.
+/// How long a request is retried after region errors.
 const PATIENCE: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -35,7 +36,7 @@ pub struct LocksArgs {
     limit: u32,
 }
 
-/// Every version and lock of a key, newest first: the lock, then commit records, then values too long for a record.
+/// Prints a key's lock, then its commit records, then the values that are too long for a record, each newest first.
 pub async fn mvcc(client: &TxnClient, out: &mut Output<impl Write>, key: &str) -> anyhow::Result<bool> {
     let border = client.border(out.form.parse(key)?);
     let ask = async |mut store: TikvClient<Channel>, context| {
@@ -59,7 +60,7 @@ pub async fn mvcc(client: &TxnClient, out: &mut Output<impl Write>, key: &str) -
 
 pub async fn locks(client: &TxnClient, out: &mut Output<impl Write>, args: &LocksArgs) -> anyhow::Result<bool> {
     let prefix = wire_key(&client.border(Bytes::new()));
-    // Where the keyspace ends. Without one, keys have no end.
+    // The end of the keyspace. Without a keyspace, the range is unbounded.
     let end = match prefix.first_chunk() {
         Some(keyspace) => Bytes::copy_from_slice(&(u32::from_be_bytes(*keyspace) + 1).to_be_bytes()),
         None => Bytes::new(),
@@ -87,7 +88,7 @@ pub async fn locks(client: &TxnClient, out: &mut Output<impl Write>, args: &Lock
         if region.end_key.is_empty() || (!end.is_empty() && region.end_key >= border(&end)) {
             break;
         }
-        // An empty start is the region's own.
+        // An empty start key means the start of the region.
         (from, start) = (region.end_key, Bytes::new());
     }
     let rows: Vec<_> = found.iter().map(|lock| lock_row(lock, &prefix, out.form)).collect();
@@ -99,8 +100,8 @@ pub async fn locks(client: &TxnClient, out: &mut Output<impl Write>, args: &Lock
     Ok(true)
 }
 
-/// Asks the store that leads the region of a border, and again for a while if that has moved or split: the placement driver hears of it a
-/// moment later. `ask` tells why the region did not serve, if so, beside the answer.
+/// Calls the leader of the region that contains `border`. Retries for a while if the region has moved or split, because PD
+/// learns of that a moment later. `ask` returns the region error, if there is one, and the response.
 async fn ask_leader<A>(
     client: &TxnClient,
     border: &Bytes,
@@ -123,7 +124,7 @@ async fn waits(client: &TxnClient, out: &mut Output<impl Write>, prefix: &Bytes)
     for store in client.pd().stores(true).await? {
         let answer = match waits_of(client, &store.address).await {
             Ok(answer) => answer,
-            // Locks are looked at most when something is down.
+            // Operators often inspect locks while a store is down, so this is not an error.
             Err(error) => {
                 eprintln!("the list of lock waiters on store {} is not known: {error:#}", store.id);
                 continue;
@@ -156,7 +157,7 @@ async fn waits_of(client: &TxnClient, address: &str) -> anyhow::Result<kvrpcpb::
     Ok(answer)
 }
 
-/// The key as the wire has it: borders of transactions' keys are its encoded form.
+/// Decodes a transactional region boundary into the key that requests use.
 fn wire_key(border: &[u8]) -> Bytes {
     let (key, _) = codec::decode_bytes(border).expect("the client has encoded it");
     key.into()

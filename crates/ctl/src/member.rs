@@ -1,4 +1,4 @@
-//! `member`: who the members of the placement driver are, and changes of them.
+//! `member`: lists and changes PD's members.
 
 use std::io::Write;
 use std::time::Duration;
@@ -16,9 +16,9 @@ use tonic::transport::Channel;
 
 use super::output::Output;
 
-/// Between two looks at who leads.
+/// The interval between checks of the leader.
 const PAUSE: Duration = Duration::from_millis(100);
-/// For a member that lives, to lead after it was asked to.
+/// How long a live member may take to become the leader after a transfer.
 const TAKES_OVER: Duration = Duration::from_secs(3);
 
 /// List or change PD members.
@@ -49,7 +49,7 @@ enum Act {
     },
 }
 
-/// Runs the command; `time` bounds a change.
+/// Runs the command. `time` is the timeout of a change.
 pub async fn run(client: &RawClient, out: &mut Output<impl Write>, args: &MemberArgs, time: Duration) -> anyhow::Result<bool> {
     let deadline = MonoTime::now() + time;
     match &args.act {
@@ -97,7 +97,7 @@ async fn list(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::Resul
     Ok(true)
 }
 
-/// Ids of members that do not vote yet, as the leader knows; none while nobody leads.
+/// Returns the IDs of the members that do not vote yet. The list is empty while there is no leader.
 async fn learners(client: &RawClient) -> anyhow::Result<Vec<u64>> {
     let cluster_id = client.pd().cluster_id();
     let Some((mut link, _)) = leader(client).await? else {
@@ -108,13 +108,13 @@ async fn learners(client: &RawClient) -> anyhow::Result<Vec<u64>> {
             let learners = answer.into_inner().members.into_iter().filter(|member| member.is_learner);
             Ok(learners.map(|member| member.id).collect())
         }
-        // A leader of an earlier version does not tell.
+        // A leader of an earlier version does not report learners.
         Err(status) if matches!(status.code(), Code::Unimplemented | Code::Unavailable) => Ok(Vec::new()),
         Err(status) => bail!("{}", status.message()),
     }
 }
 
-/// The member of a name or an id; what does not exist is a no, not an error.
+/// Finds a member by name or ID. A missing member is a negative result, not an error.
 fn find(members: &GetMembersResponse, wanted: &str) -> Option<Member> {
     let is_it = |member: &&Member| member.name == wanted || member.member_id.to_string() == wanted;
     let found = members.members.iter().find(is_it).cloned();
@@ -124,7 +124,7 @@ fn find(members: &GetMembersResponse, wanted: &str) -> Option<Member> {
     found
 }
 
-/// A link to the leader, and its id.
+/// Returns a connection to the leader, and its ID.
 pub(super) async fn leader(client: &RawClient) -> anyhow::Result<Option<(PdPeersClient<Channel>, u64)>> {
     let Some(leader) = client.pd().members().await?.leader else {
         return Ok(None);
@@ -144,7 +144,7 @@ async fn transfer(client: &RawClient, to: &Member, deadline: MonoTime) -> anyhow
             if leads == to.member_id {
                 return Ok(());
             }
-            // Once to each leader: the same one is given time.
+            // Ask each leader only once, so that its transfer has time to finish.
             if leads != asked {
                 let member_id = to.member_id;
                 let answer = link.transfer_leader(TransferLeaderRequest { cluster_id, member_id }).await;
@@ -158,7 +158,7 @@ async fn transfer(client: &RawClient, to: &Member, deadline: MonoTime) -> anyhow
     bail!("{} is not the leader yet; see `ferrite ctl member`", to.name)
 }
 
-/// Ends when the leader says that nobody needs the member any more: that it is gone from the list does not tell.
+/// Returns when the leader confirms that the member is no longer needed. Its absence from the list does not prove that.
 async fn remove(client: &RawClient, member: &Member, deadline: MonoTime) -> anyhow::Result<()> {
     let (cluster_id, member_id) = (client.pd().cluster_id(), member.member_id);
     while MonoTime::now() < deadline {
@@ -178,7 +178,7 @@ async fn remove(client: &RawClient, member: &Member, deadline: MonoTime) -> anyh
     bail!("{} is still a member; see `ferrite ctl member`", member.name)
 }
 
-/// Has another member lead in place of this one: whoever can, since some may be down.
+/// Transfers leadership away from a member. Tries the other voters in turn, because some may be down.
 async fn relieve(client: &RawClient, member_id: u64, deadline: MonoTime) -> anyhow::Result<()> {
     let cluster_id = client.pd().cluster_id();
     let learners = learners(client).await?;
@@ -204,7 +204,7 @@ async fn relieve(client: &RawClient, member_id: u64, deadline: MonoTime) -> anyh
     Ok(())
 }
 
-/// Whether it was done; not yet, if another member leads by now. Other refusals are errors.
+/// Returns true if the request succeeded, and false if the leader has changed. Other rejections are errors.
 pub(super) fn passes<T>(answer: Result<T, tonic::Status>) -> anyhow::Result<bool> {
     match answer {
         Ok(_) => Ok(true),

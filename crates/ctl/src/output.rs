@@ -1,4 +1,4 @@
-//! Standard output: a table for people, or an object a line for programs.
+//! Formats results as a table for people, or as one JSON object per line.
 
 use std::io::{self, Write};
 
@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 
 use super::text::Form;
 
-/// A named value of a row. The name is the column's head and the JSON key.
+/// A named value of a row. The name is the column header and the JSON key.
 pub type Field = (&'static str, Value);
 
 /// The largest integer that JavaScript and `jq` represent exactly.
@@ -63,7 +63,7 @@ impl<W: Write> Output<W> {
         }
     }
 
-    /// One row at once: fields parted by tabs, or an object.
+    /// Prints one row immediately, as tab-separated fields or as an object.
     pub fn row(&mut self, mut fields: Vec<Field>) -> io::Result<()> {
         if self.plain_json {
             fields.iter_mut().for_each(|(name, value)| quote_ids(name, value));
@@ -78,7 +78,7 @@ impl<W: Write> Output<W> {
         writeln!(self.to, "{line}")
     }
 
-    /// Rows of the same columns, for people under a head and aligned.
+    /// Prints rows that have the same columns. Text output has a header and is aligned.
     pub fn table(&mut self, rows: Vec<Vec<Field>>) -> io::Result<()> {
         if self.json {
             return rows.into_iter().try_for_each(|row| self.row(row));
@@ -100,7 +100,7 @@ impl<W: Write> Output<W> {
         Ok(())
     }
 
-    /// The fields of one thing, for people a line each.
+    /// Prints the fields of one item. Text output has one line per field.
     pub fn card(&mut self, fields: Vec<Field>) -> io::Result<()> {
         if self.json {
             return self.row(fields);
@@ -111,7 +111,7 @@ impl<W: Write> Output<W> {
             .try_for_each(|(name, value)| writeln!(self.to, "{name:width$}  {}", cell(value)))
     }
 
-    /// Hands everything on.
+    /// Writes all buffered output.
     pub fn flush(&mut self) -> io::Result<()> {
         self.to.flush()
     }
@@ -150,7 +150,7 @@ fn quote_ids(name: &str, value: &mut Value) {
     }
 }
 
-/// A value as people read it: text without quotes, lists parted by commas, `-` for nothing.
+/// Formats a value for text output: strings without quotes, lists separated by commas, and `-` for nothing.
 fn cell(value: &Value) -> String {
     match value {
         Value::Null => "-".into(),

@@ -1,4 +1,4 @@
-//! `rule`: how many copies of which kind the regions of a range have, and on which stores.
+//! `rule`: manages placement rules, which set the number, role and location of the replicas of a key range.
 
 use std::io::Write;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use super::output::Output;
 use super::schedule::{asked, change, settings};
 use super::text::Form;
 
-/// Regions looked at with one question, and faults printed.
+/// The number of regions checked per request, and the most violations that are printed.
 const LOOK: u32 = 5000;
 const FAULTS_MAX: usize = 1000;
 
@@ -114,7 +114,7 @@ impl RoleName {
     }
 }
 
-/// Reads a constraint.
+/// Parses a label constraint.
 pub(super) fn constraint(text: &str) -> Result<LabelConstraint, String> {
     let values = |values: &str| values.split(',').map(str::to_owned).collect::<Vec<_>>();
     let (key, op, values) = match (text.split_once("!="), text.split_once('='), text.strip_prefix('!')) {
@@ -133,7 +133,7 @@ pub(super) fn constraint(text: &str) -> Result<LabelConstraint, String> {
     })
 }
 
-/// The text of which [`constraint`] makes it.
+/// Formats a constraint in the syntax that [`constraint`] parses.
 pub(super) fn constraint_text(constraint: &LabelConstraint) -> String {
     let (key, values) = (&constraint.key, constraint.values.join(","));
     match constraint.op() {
@@ -151,7 +151,7 @@ fn name(text: &str) -> anyhow::Result<(String, String)> {
     Ok((group.to_owned(), id.to_owned()))
 }
 
-/// Runs `rule`; `border` makes a region's border of a key, `time` bounds a change.
+/// Runs `rule`. `border` encodes a key as a region boundary, and `time` is the timeout of a change.
 pub async fn run(
     client: &RawClient,
     out: &mut Output<impl Write>,
@@ -179,8 +179,8 @@ pub async fn run(
     }
 }
 
-/// Errors if regions would have fewer copies that vote once `new` takes the place of the rule called `name`, and fewer than by default: they
-/// are deleted at once, though the next command may ask for them again.
+/// Fails if replacing the rule `name` with `new` would leave regions with fewer voters than now and than the default. PD
+/// deletes the surplus replicas at once, even if the next command requires them again.
 async fn check_copies(client: &RawClient, form: Form, name: &str, new: Option<&PlacementRule>) -> anyhow::Result<()> {
     let name_of = |rule: &PlacementRule| format!("{}/{}", rule.group, rule.id);
     let mut rules = settings(client).await?.rules;
@@ -240,7 +240,7 @@ async fn list(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::Resul
     Ok(true)
 }
 
-/// Looks at all regions, some thousands at a time, as the placement driver has others to serve.
+/// Checks all regions, one page per request, so that PD can serve other requests in between.
 async fn check(client: &RawClient, out: &mut Output<impl Write>, strict: bool) -> anyhow::Result<bool> {
     // Removed stores count, so that a cluster that has lost its other stores does not pass.
     let is_standalone = !strict && client.pd().stores(false).await?.len() == 1;

@@ -1,4 +1,4 @@
-//! `scheduler`, `operator`, `hot`, `store drain`: how regions are spread over stores.
+//! `scheduler`, `operator`, `hot`, `store drain`: controls how regions are distributed across stores.
 
 use std::future::Future;
 use std::io::Write;
@@ -21,7 +21,7 @@ use tonic::{Response, Status};
 use super::member::{leader, passes};
 use super::output::Output;
 
-/// Between two tries while no member leads.
+/// The interval between attempts while PD has no leader.
 const PAUSE: Duration = Duration::from_millis(100);
 
 const STORE_EXAMPLES: &str = "\
@@ -168,7 +168,7 @@ pub enum Name {
 }
 
 impl Name {
-    /// The scheduler that can be switched; none for those of one store.
+    /// Returns the scheduler to turn on or off, or `None` for those that apply to one store.
     fn scheduler(self) -> Option<Scheduler> {
         match self {
             Name::BalanceLeader => Some(Scheduler::BalanceLeader),
@@ -182,7 +182,7 @@ impl Name {
     }
 }
 
-/// As `ctl` prints it, and takes it.
+/// Returns the name that `ctl` prints and accepts.
 fn scheduler_name(scheduler: Scheduler) -> String {
     scheduler.as_str_name().to_lowercase().replace('_', "-")
 }
@@ -216,7 +216,7 @@ fn pause(name: Name, for_seconds: u64) -> anyhow::Result<Kind> {
 }
 
 impl SchedulerAct {
-    /// What it changes; `None` if it only asks.
+    /// Returns the change to make, or `None` for a command that only reads.
     fn change(&self) -> anyhow::Result<Option<Kind>> {
         Ok(Some(match self {
             SchedulerAct::List => return Ok(None),
@@ -270,7 +270,7 @@ pub async fn scheduler(
     Ok(true)
 }
 
-/// Asks the leader once.
+/// Sends one request to PD's leader.
 pub(super) async fn asked<A, F>(client: &RawClient, ask: impl FnOnce(PdPeersClient<Channel>) -> F) -> anyhow::Result<A>
 where
     F: Future<Output = Result<Response<A>, Status>>,
@@ -284,14 +284,14 @@ where
     }
 }
 
-/// How regions are spread now.
+/// Returns the current scheduling settings.
 pub(super) async fn settings(client: &RawClient) -> anyhow::Result<SchedulingAnswer> {
     let cluster_id = client.pd().cluster_id();
     let ask = |mut link: PdPeersClient<Channel>| async move { link.get_scheduling(SchedulingRequest { cluster_id }).await };
     asked(client, ask).await
 }
 
-/// Makes a change of scheduling, within `time`.
+/// Applies a scheduling change, with the timeout `time`.
 pub async fn change(client: &RawClient, kind: Kind, time: Duration) -> anyhow::Result<bool> {
     let (cluster_id, deadline) = (client.pd().cluster_id(), MonoTime::now() + time);
     while MonoTime::now() < deadline {
@@ -384,7 +384,7 @@ pub async fn operator(client: &RawClient, out: &mut Output<impl Write>, args: &O
     }
 }
 
-/// Lists the orders to regions that stand.
+/// Lists the running operators.
 async fn operators(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::Result<bool> {
     let cluster_id = client.pd().cluster_id();
     let answer = asked(client, |mut link| async move {

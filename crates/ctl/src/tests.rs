@@ -16,7 +16,7 @@ fn bytes_print_as_they_are_typed() {
 }
 
 #[test]
-fn bad_escapes_are_told() {
+fn bad_escapes_are_reported() {
     for (form, text) in [
         (Form::Plain, r"a\q"),
         (Form::Plain, r"a\"),
@@ -133,7 +133,7 @@ fn command_lines() {
 }
 
 #[test]
-fn a_reader_that_went_away_is_no_error() {
+fn a_closed_pipe_is_not_an_error() {
     let out = || Output::new(Vec::new(), false, Form::Plain);
     let broken = io::Error::from(io::ErrorKind::BrokenPipe);
     assert_eq!(finish(Err(broken.into()), out()).expect("no error"), ExitCode::SUCCESS);

@@ -1,4 +1,4 @@
-//! Bytes as text: with escapes for what is not printable, or as hexadecimal. What is printed can be typed.
+//! Converts bytes to text and back, with escapes for unprintable bytes or as hexadecimal. Printed text is valid input.
 
 use std::fmt::Write;
 
@@ -13,7 +13,7 @@ const EXCERPT_BYTES_MAX: usize = 60;
 pub enum Form {
     /// Printable ASCII as it is; `\n`, `\r`, `\t`, `\\` and `\xNN` for the rest.
     Plain,
-    /// Two digits a byte.
+    /// Two digits per byte.
     Hex,
     /// Like `Plain`, except that [`Form::value`] does not escape.
     Utf8,
@@ -49,7 +49,7 @@ impl Form {
         text
     }
 
-    /// Reads what `print` writes. Other characters than ASCII stand for their UTF-8 bytes.
+    /// Parses the output of `print`. Non-ASCII characters stand for their UTF-8 bytes.
     pub fn parse(self, text: &str) -> anyhow::Result<Bytes> {
         let bytes = match self {
             Form::Plain | Form::Utf8 => unescape(text.as_bytes()),

@@ -1,4 +1,4 @@
-//! `txn`: one transaction after the other, command by command, from a person or a script.
+//! `txn`: runs transactions one command at a time, interactively or from a script.
 
 use std::io::{self, BufRead, IsTerminal, Write};
 
@@ -52,8 +52,8 @@ enum Line {
 
 const SCAN_LIMIT: usize = 100;
 
-/// Serves commands from standard input. A person is told of an error and goes on; a script ends with it. `false`: the input ended
-/// before a transaction did.
+/// Runs commands from standard input. An error ends a script, but not an interactive session. Returns false if the input ends
+/// within a transaction.
 pub async fn run(client: &TxnClient, out: &mut Output<impl Write>) -> anyhow::Result<bool> {
     let mut session = Session { client, txn: None };
     let outcome = serve_input(&mut session, out).await;
@@ -94,7 +94,7 @@ async fn serve_input(session: &mut Session<'_>, out: &mut Output<impl Write>) ->
     Ok(())
 }
 
-/// Lines of standard input, read on a thread of their own: locks are kept alive while a person thinks. One line is read ahead.
+/// Reads standard input on its own thread, one line ahead, so that locks are kept alive while the session waits for input.
 fn read_lines() -> io::Result<mpsc::Receiver<io::Result<String>>> {
     let (sender, lines) = mpsc::channel(1);
     base::thread::spawn("ctl-input", move || {
@@ -113,7 +113,7 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
-    /// Whether to go on.
+    /// Returns false if the session should end.
     async fn serve(&mut self, line: Line, out: &mut Output<impl Write>) -> anyhow::Result<bool> {
         match line {
             Line::Nothing => {}
@@ -153,7 +153,7 @@ impl Session<'_> {
     }
 }
 
-/// A command inside of a transaction.
+/// Runs a command within a transaction.
 async fn serve_within(txn: &mut Transaction, line: Line, out: &mut Output<impl Write>) -> anyhow::Result<()> {
     match line {
         Line::Get(key) => match txn.get(key).await? {

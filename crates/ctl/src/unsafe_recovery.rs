@@ -1,5 +1,7 @@
-//! `unsafe-recover`: regions that lost most of their voters go on, in a cluster that runs. Asks every store that is left, decides here, and
-//! tells the stores; nothing is kept anywhere, so that it can be broken off and repeated.
+//! `unsafe-recover`: recovers regions that have lost a majority of their voters, in a running cluster.
+//!
+//! The command queries every surviving store, makes a plan, and sends it to the stores. It keeps no state, so it can be
+//! interrupted and repeated.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -21,9 +23,9 @@ use super::offline::recover::{Loss, row, tell};
 use super::output::Output;
 use super::schedule;
 
-/// Between two looks.
+/// The interval between queries of the stores.
 const PAUSE: Duration = Duration::from_millis(500);
-/// A look without anything new is repeated for so long: a region may have to notice first that its leader is gone.
+/// How long the command retries without progress. A region may first have to notice that its leader is gone.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Recover regions that have permanently lost a majority of their replicas, while the other stores run.
@@ -36,7 +38,7 @@ pub struct RescueArgs {
     loss: Loss,
 }
 
-/// Runs the command; whether nothing is left to do.
+/// Runs the command. Returns true if nothing is left to do.
 pub async fn run(client: &RawClient, out: &mut Output<impl Write>, args: &RescueArgs, time: Duration) -> anyhow::Result<bool> {
     let work = Work { client, args, time };
     let first = work.plan().await?;
@@ -70,7 +72,7 @@ pub async fn run(client: &RawClient, out: &mut Output<impl Write>, args: &Rescue
     }
 }
 
-/// Connects to a store's service for operators.
+/// Connects to a store's recovery service.
 pub async fn dial(client: &RawClient, store: &Store) -> anyhow::Result<RescueClient<Channel>> {
     let dialer = client.pd().dialer();
     let endpoint = dialer.endpoint(&store.address)?.connect_timeout(super::CONNECT_TIMEOUT);
@@ -84,7 +86,7 @@ struct Work<'a> {
 }
 
 impl Work<'_> {
-    /// Removes the lost stores for good; those that were removed before are fine.
+    /// Removes the lost stores permanently. A store that is already removed is not an error.
     async fn remove_lost(&self) -> anyhow::Result<()> {
         let known = self.client.pd().stores(false).await?;
         for store in self.args.loss.stores() {
@@ -99,7 +101,7 @@ impl Work<'_> {
         Ok(())
     }
 
-    /// What is to be done, by what all stores tell that are left.
+    /// Makes a plan from the reports of all surviving stores.
     async fn plan(&self) -> anyhow::Result<Plan> {
         let lost = self.args.loss.stores();
         let all = self.client.pd().stores(true).await?;
@@ -138,7 +140,7 @@ impl Work<'_> {
         }
     }
 
-    /// Gives the orders of a plan; whether anything is new. What was refused is told once, and kept in `told`.
+    /// Sends the steps of a plan. Returns true if anything has changed. Each rejection is printed once, and recorded in `told`.
     async fn carry_out(&self, plan: &Plan, told: &mut BTreeMap<RegionId, String>) -> anyhow::Result<bool> {
         let all = self.client.pd().stores(true).await?;
         let waits = plan.steps.iter().any(|step| matches!(step.choice, Choice::ApplyLog { .. }));
@@ -147,7 +149,7 @@ impl Work<'_> {
             let id = step.best.id();
             let outcome = match &step.choice {
                 Choice::Refused(reason) => Err(reason.clone()),
-                // A log may divide a region: how regions lie is known only once all logs are applied.
+                // A log may contain a split, so the regions' ranges are known only after all logs are applied.
                 Choice::OnlyVoter { .. } if waits => continue,
                 Choice::ApplyLog { store } | Choice::OnlyVoter { store, .. } => {
                     let store = all

@@ -1,4 +1,4 @@
-//! `found-pd`: a placement driver for a cluster that lost all of its own, made of what a store knows.
+//! `found-pd`: rebuilds PD from a store's data, after all PD members are lost.
 
 use std::path::{Path, PathBuf};
 
@@ -23,7 +23,7 @@ pub struct FoundArgs {
     yes: bool,
 }
 
-/// Runs the command. Regions are to have `replicas` copies.
+/// Runs the command. `replicas` becomes the cluster's replica count.
 pub fn found(args: &FoundArgs, open: impl Fn(&Path) -> anyhow::Result<Disk>, replicas: usize) -> anyhow::Result<bool> {
     let (disk, dir) = (open(&args.data_dir)?, args.data_dir.join("pd"));
     let member = MemberId(random_id());
@@ -63,13 +63,13 @@ pub fn found(args: &FoundArgs, open: impl Fn(&Path) -> anyhow::Result<Disk>, rep
     Ok(true)
 }
 
-/// Of regions, peers and stores.
+/// Returns the region, peer and store IDs that a replica knows.
 fn ids(facts: &Facts) -> impl Iterator<Item = u64> + '_ {
     let peers = facts.known.peers.iter().flat_map(|peer| [peer.id, peer.store_id]);
     peers.chain([facts.region.id, facts.peer.0, facts.store.0])
 }
 
-/// The last keyspace that has keys, by its id. In a cluster of API V1, which needs none, it may be any number.
+/// Returns the highest ID of a keyspace that has keys. In API V1, which has no keyspaces, the result is arbitrary.
 fn last_keyspace(engine: &dyn Engine) -> anyhow::Result<u32> {
     let (snapshot, mut last) = (engine.snapshot(), 0);
     for (mode, cf) in [(b'r', Cf::RawDefault), (b'x', Cf::Write)] {
@@ -83,7 +83,7 @@ fn last_keyspace(engine: &dyn Engine) -> anyhow::Result<u32> {
     Ok(last)
 }
 
-/// The highest timestamp of a transaction that ended. Clocks may have been behind it.
+/// Returns the highest timestamp of a finished transaction. The clocks may be behind it.
 fn newest(engine: &dyn Engine) -> anyhow::Result<Ts> {
     let snapshot = engine.snapshot();
     let mut versions = snapshot.cursor(Cf::Write, &keys::data_key(b""), &keys::data_end_key(b""))?;

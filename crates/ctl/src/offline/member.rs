@@ -1,4 +1,4 @@
-//! `unsafe-recover-pd`: a member of the placement driver goes on alone.
+//! `unsafe-recover-pd`: makes one PD member the only member.
 
 use std::io::Write;
 use std::path::PathBuf;

@@ -1,5 +1,5 @@
-//! `offline`: the data directory of a store that does not run. Shows its regions, checks and compares them, and lets regions go on that
-//! lost most of their voters for good ([`raftstore::rescue`]), and the placement driver ([`pd::rescue`]).
+//! `offline`: works on the data directory of a stopped store. It shows, checks and compares regions. It also recovers regions
+//! that have permanently lost a majority of their voters ([`raftstore::rescue`]), and recovers PD ([`pd::rescue`]).
 
 mod found;
 mod member;
@@ -118,7 +118,7 @@ pub fn run(out: &mut Output<impl Write>, args: &OfflineArgs, load: LoadSettings)
     }
 }
 
-/// What a store keeps on disk, held so that the store cannot start meanwhile.
+/// A store's data on disk. The directory is locked, so the store cannot start meanwhile.
 pub(super) struct Disk {
     cluster: ClusterId,
     id: StoreId,
@@ -126,7 +126,7 @@ pub(super) struct Disk {
     log: Arc<EngineLog>,
     snapshots: Arc<FileSnapshots>,
     staging: Arc<DirStaging>,
-    /// Given up last.
+    /// Declared last, so that the lock is released last.
     _held: DataDir,
 }
 
@@ -176,7 +176,7 @@ impl Disk {
     }
 }
 
-/// Takes hold of a data directory whose process does not run.
+/// Locks the data directory of a stopped process.
 fn hold(dir: &Path) -> anyhow::Result<DataDir> {
     belongs_to(rustix::process::geteuid().as_raw(), dir)?;
     DataDir::open(dir, ByteSize(0)).map_err(|failure| match failure {
@@ -185,7 +185,7 @@ fn hold(dir: &Path) -> anyhow::Result<DataDir> {
     })
 }
 
-/// Files that another user than the server's leaves in its directory are out of the server's reach afterwards.
+/// Files that another user creates in the directory would be inaccessible to the server.
 fn belongs_to(user: u32, dir: &Path) -> anyhow::Result<()> {
     let owner = std::fs::metadata(dir)
         .with_context(|| format!("read the owner of {}", dir.display()))?
@@ -199,7 +199,7 @@ fn belongs_to(user: u32, dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What a failed sync has written is not known: the next start finds out.
+/// Exits, because the result of a failed sync is unknown. The next start finds out what was written.
 fn end_process(error: &raftstore::log::Error) {
     eprintln!("ferrite: {}", base::log::chain(error));
     std::process::exit(2);
@@ -209,7 +209,7 @@ fn border(form: Form, key: &[u8]) -> Value {
     if key.is_empty() { Value::Null } else { form.value(key) }
 }
 
-/// The stores of some peers.
+/// Returns the store IDs of `peers`.
 fn stores<'a>(peers: impl Iterator<Item = &'a proto::metapb::Peer>) -> Value {
     json!(peers.map(|peer| peer.store_id).collect::<Vec<_>>())
 }

@@ -1,5 +1,5 @@
-//! `offline unsafe-recover`: regions that lost most of their voters go on with one replica that is left; and what is left to do by hand
-//! where that does not help.
+//! `offline unsafe-recover`: regions that have lost a majority of their voters continue from one surviving replica. Also the
+//! manual repairs for regions that this cannot recover.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -19,7 +19,8 @@ use super::{Disk, border};
 use crate::output::{Field, Output};
 use crate::text::Form;
 
-/// Looks at the disks after each change: more than this are not needed, as each region applies its log once and changes once.
+/// The disks are read again after each change. This many rounds suffice, because each region applies its log once and changes
+/// once.
 const ROUNDS_MAX: usize = 16;
 
 /// Recover regions that have permanently lost a majority of their replicas.
@@ -38,7 +39,7 @@ pub struct RecoverArgs {
     data_dirs: Vec<PathBuf>,
 }
 
-/// Who is lost, and what is done about it: on the disks of stores that do not run as in a cluster that runs.
+/// The lost stores and the recovery options, for both offline and online recovery.
 #[derive(Debug, clap::Args)]
 pub struct Loss {
     /// Ids of the permanently lost stores. In a running cluster they must have been unreachable for 20 s.
@@ -61,7 +62,7 @@ impl Loss {
         self.lost_stores.iter().copied().map(StoreId).collect()
     }
 
-    /// What is to be done, by what the stores that are left tell.
+    /// Makes a plan from the reports of the surviving stores.
     pub fn plan(&self, left: &[(StoreId, Vec<Facts>)]) -> anyhow::Result<Plan> {
         let mut plan = plan(left, &self.stores(), self.give_up_merges)?;
         plan.steps.retain(|step| !self.leave_out.contains(&step.best.region.id));
@@ -96,7 +97,7 @@ pub struct CreateArgs {
     yes: bool,
 }
 
-/// All that is left, here and on other machines.
+/// The surviving stores, on this machine and on others.
 struct Survivors {
     here: Vec<Disk>,
     elsewhere: Vec<(StoreId, Vec<Facts>)>,
@@ -140,7 +141,7 @@ impl Survivors {
     }
 }
 
-/// Runs `unsafe-recover`; whether nothing is left to do.
+/// Runs `unsafe-recover`. Returns true if nothing is left to do.
 pub fn recover(
     out: &mut Output<impl Write>,
     args: &RecoverArgs,
@@ -162,7 +163,7 @@ pub fn recover(
         let mut plan = survivors.plan(args)?;
         plan.steps.retain(|step| !failed.contains(&step.best.id()));
         let waits = plan.steps.iter().any(|step| matches!(step.choice, Choice::ApplyLog { .. }));
-        // A log may divide a region: how regions lie is known only once all logs are applied.
+        // A log may contain a split, so the regions' ranges are known only after all logs are applied.
         plan.steps
             .retain(|step| !waits || matches!(step.choice, Choice::ApplyLog { .. }));
         if !carry_out(&survivors, &plan, &mut failed)? {
@@ -172,7 +173,7 @@ pub fn recover(
     bail!("not finished after {ROUNDS_MAX} rounds; run `ferrite ctl offline check`")
 }
 
-/// Does what the plan wants of the stores that are here; whether anything was done.
+/// Applies the plan's steps to the stores on this machine. Returns true if anything has changed.
 fn carry_out(survivors: &Survivors, plan: &Plan, failed: &mut BTreeSet<RegionId>) -> anyhow::Result<bool> {
     let mut changed = false;
     for disk in &survivors.here {
@@ -242,7 +243,7 @@ pub(crate) fn row(step: &Step, form: Form) -> Vec<Field> {
     ]
 }
 
-/// What the table does not say.
+/// Prints the parts of the plan that the table does not show.
 pub(crate) fn tell(plan: &Plan, form: Form) {
     eprintln!(
         "{} regions keep a majority of their voters, {} do not",
@@ -264,7 +265,7 @@ pub(crate) fn tell(plan: &Plan, form: Form) {
     }
 }
 
-/// What is left once nothing more can be done here; whether that is nothing.
+/// Reports the steps that cannot be done on this machine. Returns true if there are none.
 fn farewell(left: &Plan, form: Form) -> bool {
     for step in &left.steps {
         let what = match &step.choice {
@@ -318,7 +319,7 @@ pub fn destroy(args: &DestroyArgs, open: impl Fn(&Path) -> anyhow::Result<Disk>)
     Ok(true)
 }
 
-/// An id beyond all that the placement driver gives out, which counts from 1, and within what a browser's numbers hold (53 bits).
+/// Returns an ID above all that PD allocates, which count from 1. It fits the 53 bits of a JavaScript number.
 fn fresh_id() -> u64 {
     (1 << 52) | (random_id() >> 12)
 }
@@ -331,7 +332,7 @@ pub fn create(form: Form, args: &CreateArgs, open: impl Fn(&Path) -> anyhow::Res
         start_key: form.parse(&args.start)?,
         end_key: form.parse(&args.end)?,
         peers: vec![Peer {
-            // The placement driver gave this number out once, so no other peer of the region will ever have it.
+            // PD has already allocated this ID, so no other peer of the region can get it.
             id: disk.id.0,
             store_id: disk.id.0,
             ..Peer::default()

@@ -1,4 +1,4 @@
-//! What a store's disk tells of its regions, as a file that is carried to other machines.
+//! The state of a store's regions, as a file that can be copied to other machines.
 
 use std::io::Write;
 use std::path::Path;
@@ -14,12 +14,12 @@ use serde::{Deserialize, Serialize};
 use super::Disk;
 use crate::text::Form;
 
-/// Of the file; another one is refused.
+/// The version of the file format. Other versions are rejected.
 const FORMAT: u32 = 1;
-/// A report larger than this is none: a region takes about 400 bytes.
+/// Larger files are rejected. A region takes about 400 bytes.
 const BYTES_MAX: u64 = 1 << 30;
 
-/// The file.
+/// The content of the file.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Report {
@@ -34,9 +34,9 @@ pub struct Report {
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 struct One {
     region: Range,
-    /// With all changes of membership that are known to be committed.
+    /// The region after all membership changes that are known to be committed.
     known: Range,
-    /// The store's.
+    /// The ID of this store's peer.
     peer: u64,
     state: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -44,7 +44,7 @@ struct One {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     merge_at: Option<(u64, u64)>,
     since: (u64, u64),
-    /// Index and term, as everywhere here.
+    /// Index and term, like the other log positions.
     applied: (u64, u64),
     truncated: (u64, u64),
     last: (u64, u64),
@@ -53,16 +53,16 @@ struct One {
     commit: u64,
 }
 
-/// Keys in hexadecimal.
+/// A region, with hexadecimal keys.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 struct Range {
     id: u64,
     start: String,
     end: String,
-    /// Membership, range.
+    /// The membership version and the range version.
     epoch: (u64, u64),
-    /// Id, store and role's number of each peer.
+    /// The ID, store ID and role number of each peer.
     peers: Vec<(u64, u64, i32)>,
 }
 
@@ -164,7 +164,7 @@ impl One {
     }
 }
 
-/// Those of a store's facts that a report has.
+/// Keeps only the facts that a report contains.
 pub fn told(facts: Vec<Facts>) -> Vec<Facts> {
     facts.into_iter().filter(|facts| facts.state.holds_range()).collect()
 }
@@ -203,7 +203,7 @@ impl Report {
     }
 }
 
-/// Prints the report, whatever form is asked for: it is for programs.
+/// Prints the report. It is read by programs, so the output flags do not apply.
 pub fn print(disk: &Disk) -> anyhow::Result<bool> {
     let report = Report::of(disk)?;
     let mut out = std::io::stdout().lock();

@@ -1,4 +1,4 @@
-//! What is on a stopped store's disk, for people and programs; changes nothing.
+//! Shows the data of a stopped store, without changing it.
 
 use std::io::Write;
 
@@ -15,7 +15,7 @@ use super::{Disk, border, stores};
 use crate::output::{Field, Output};
 use crate::text::Form;
 
-/// Only the placement driver knows how far stores may have collected: copies are compared without what any safe point lets them drop.
+/// Only PD knows how far GC may have advanced, so comparisons exclude every version that GC could remove at any safe point.
 const ANY_SAFE_POINT: Ts = Ts::MAX;
 
 pub fn regions(disk: &Disk, out: &mut Output<impl Write>) -> anyhow::Result<bool> {
@@ -121,7 +121,7 @@ pub fn check(disk: &Disk, out: &mut Output<impl Write>) -> anyhow::Result<bool> 
     Ok(is_good)
 }
 
-/// Those that hold data, or the one that is asked for.
+/// Returns the regions that hold data, or the requested one.
 fn wanted(disk: &Disk, region: Option<RegionId>) -> anyhow::Result<Vec<Facts>> {
     let mut all = disk.facts()?;
     all.retain(|facts| facts.state.holds_range() && region.is_none_or(|id| facts.id() == id));
@@ -176,7 +176,7 @@ pub fn compare(disk: &Disk, other: &Disk, out: &mut Output<impl Write>, region: 
     Ok(same)
 }
 
-/// The first place at which two stores differ, in the form of region keys.
+/// Returns the first difference between two stores, as region keys.
 fn first_difference(one: &dyn Engine, other: &dyn Engine, region: &Region) -> anyhow::Result<Option<(Cf, Bytes)>> {
     let (start, end) = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));
     let open = |engine: &dyn Engine, cf| -> engine::Result<_> {
