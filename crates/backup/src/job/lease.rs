@@ -3,12 +3,12 @@
 //! A job goes through these steps:
 //!
 //! 1. **Acquire.** One etcd transaction adds the job to the running ones, unless another job was added since they were listed.
-//! 2. **Begin.** Before its first change to the data, the job records itself as unfinished. It also invalidates the checkpoints of
-//!    earlier jobs on the same keys.
+//! 2. **Begin.** Before its first change to the data, the job records itself as unfinished. It also invalidates the checkpoints
+//!    of earlier jobs on the same keys.
 //! 3. **End.** Success deletes the unfinished record. After a failure or a crash, `ferrite ctl status` reports it.
 //!
-//! The lease does not block clients, and stores do not check it. A job calls [`Lease::check`] before each change, so that it stops
-//! after a long pause, and it ends by verifying its result.
+//! The lease does not block clients, and stores do not check it. A job calls [`Lease::check`] before each change, so that it
+//! stops after a long pause, and it ends by verifying its result.
 
 use std::time::Duration;
 

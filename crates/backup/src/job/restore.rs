@@ -4,7 +4,8 @@
 //! 2. **Act** (`ingest`) clears the target range and ingests the files.
 //! 3. **Verify** (`verify`) compares the range with the backup, by checksums that the stores compute.
 //!
-//! The job holds a [`Lease`] on the range throughout. No step depends on the backup's format: they all work on a `source::Source`.
+//! The job holds a [`Lease`] on the range throughout. No step depends on the backup's format: they all work on a
+//! `source::Source`.
 
 mod ingest;
 mod plan;

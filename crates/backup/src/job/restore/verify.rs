@@ -1,7 +1,7 @@
 //! Compares the target range with the backup, one segment at a time.
 //!
-//! A segment's expected checksum is usually known from staging, so the comparison costs one scan on the leaders. The files are read
-//! again only if an increment overlaps them, if an earlier run has ingested them, or if the checksums differ. The last case
+//! A segment's expected checksum is usually known from staging, so the comparison costs one scan on the leaders. The files are
+//! read again only if an increment overlaps them, if an earlier run has ingested them, or if the checksums differ. The last case
 //! includes raw pairs that have expired in the meantime, which the second comparison leaves out on both sides.
 
 use std::collections::BTreeSet;
