@@ -49,6 +49,9 @@ pub struct Args {
     /// With --quick, test the crates changed since this revision.
     #[arg(long, requires = "quick", value_name = "REVISION")]
     since: Option<String>,
+    /// Install the prerequisites and build all tests, but run none.
+    #[arg(long, group = "suite")]
+    build: bool,
     /// Run the commands in these pages [default: the README and the tutorials].
     #[arg(long, group = "suite", num_args = 0.., value_name = "PAGE")]
     docs: Option<Vec<String>>,
@@ -81,6 +84,7 @@ pub fn run(args: &Args) -> Result<bool> {
     let mut report = Report::new("test");
     match args {
         Args { quick: true, .. } => quick(&mut report, args.since.as_deref())?,
+        Args { build: true, .. } => build(&mut report)?,
         Args { docs: Some(pages), .. } => docs::build_and_run(&mut report, pages)?,
         Args { dashboard: true, .. } => dashboard::build_and_run(&mut report)?,
         Args { clients: true, .. } => clients::build_tools(&mut report)?,
@@ -96,9 +100,14 @@ pub fn run(args: &Args) -> Result<bool> {
     Ok(report.finish())
 }
 
-fn everything(report: &mut Report) -> Result<()> {
+fn build(report: &mut Report) -> Result<()> {
     install_prerequisites(&packages::all()?)?;
     report.command("build", &mut workspace::build_all());
+    Ok(())
+}
+
+fn everything(report: &mut Report) -> Result<()> {
+    build(report)?;
     if report.has_failed() {
         return Ok(());
     }
