@@ -171,7 +171,8 @@ impl Backup {
         Backup::read(Directory::open(location.clone())?).await
     }
 
-    async fn read(directory: Directory) -> Result<Backup> {
+    /// Like [`Backup::open`], with the connections of `directory`.
+    pub async fn read(directory: Directory) -> Result<Backup> {
         let location = directory.location.to_string();
         let (mut manifest, manifest_file) = match directory.read_message::<Manifest>(MANIFEST).await {
             Err(Error::Missing { .. }) if directory.exists(STARTED).await? => return Err(Error::Incomplete { location }),

@@ -114,7 +114,7 @@ async fn run(job: &Job<'_>, is_resumed: bool, report: Report<'_>) -> Result<Summ
         Some(time) => barrier.hold(snapshot_ts, time).await?,
         None => barrier.release().await,
     }
-    Ok(Backup::open(&options.to).await?.summary())
+    Ok(Backup::read(job.directory.clone()).await?.summary())
 }
 
 impl<'a> Job<'a> {

@@ -29,6 +29,8 @@ const REQUEST_TIMEOUT: &str = "120s";
 /// A request is repeated for this long while it fails with a transient error.
 pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(5);
+/// More than fit into [`RETRY_TIMEOUT`].
+const RETRIES_MAX: usize = 10_000;
 const CLIENTS_MAX: usize = 8;
 
 /// The clients of the latest buckets, with their open connections and temporary credentials.
@@ -56,7 +58,7 @@ macro_rules! builder {
         }
         let retry = RetryConfig {
             retry_timeout: RETRY_TIMEOUT,
-            max_retries: usize::MAX,
+            max_retries: RETRIES_MAX,
             backoff: BackoffConfig {
                 max_backoff: BACKOFF_MAX,
                 ..BackoffConfig::default()

@@ -94,5 +94,5 @@ fn local_paths_are_confined() {
     must_fail(&cluster, &["backup", "create", "--to", &outside], 2, "backup.local-dir");
     must_succeed(&cluster, &["backup", "create", "--to", &inside]);
     fs::rename(&inside, &outside).unwrap();
-    must_fail(&cluster, &["restore", "--from", &outside], 2, "backup.local-dir");
+    must_fail(&cluster, &["restore", "--from", &outside, "--yes"], 2, "backup.local-dir");
 }
