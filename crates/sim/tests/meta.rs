@@ -235,3 +235,48 @@ fn ingest_over_epoch_is_caught() {
 fn ingested_file_removed_before_sync_is_caught() {
     must_catch("ingested-file-removed-before-sync");
 }
+
+#[test]
+fn late_prewrite_locks_again_is_caught() {
+    must_catch("late-prewrite-locks-again");
+}
+
+#[test]
+fn lock_granted_after_rollback_is_caught() {
+    must_catch("lock-granted-after-rollback");
+}
+
+#[test]
+fn fair_insert_unchecked_is_caught() {
+    must_catch("fair-insert-unchecked");
+}
+
+#[test]
+fn fair_lock_not_taken_is_caught() {
+    must_catch("fair-lock-not-taken");
+}
+
+#[test]
+fn commit_ts_missing_is_caught() {
+    must_catch("commit-ts-missing");
+}
+
+#[test]
+fn primary_rollback_erased_is_caught() {
+    must_catch("primary-rollback-erased");
+}
+
+#[test]
+fn lost_lock_fails_assertion_is_caught() {
+    must_catch("lost-lock-fails-assertion");
+}
+
+#[test]
+fn expired_lock_awaited_is_caught() {
+    must_catch("expired-lock-awaited");
+}
+
+#[test]
+fn inverted_scan_fails_is_caught() {
+    must_catch("inverted-scan-fails");
+}

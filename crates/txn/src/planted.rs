@@ -23,8 +23,6 @@ base::planted_bugs! {
         LatePrewriteLocksAgain = "late-prewrite-locks-again",
         /// A pessimistic lock is granted after its own rollback.
         LockGrantedAfterRollback = "lock-granted-after-rollback",
-        /// An async commit or 1PC that has lost a lock fails without a rollback record, so a duplicate can still commit it.
-        FailedPrewriteNotFinal = "failed-prewrite-not-final",
         /// A fair lock that meets a newer record skips the must-not-exist check.
         FairInsertUnchecked = "fair-insert-unchecked",
         /// A fair lock on a deleted key is reported although `lock_only_if_exists` left it unlocked.

@@ -171,7 +171,7 @@ impl Action<'_> {
                 }
         );
         let is_written = mutation.op != Op::CheckNotExists;
-        if is_transient && is_written && prewrite.may_commit() && !planted::on(Bug::FailedPrewriteNotFinal) {
+        if is_transient && is_written && prewrite.may_commit() {
             match self.rollback_key(&mutation.key, prewrite.start_ts, Protect::Yes) {
                 Ok(()) => self.writes_on_failure = true,
                 Err(other) => return other,

@@ -1,12 +1,16 @@
-//! Checks that a store never grants a pessimistic lock whose rollback it has acknowledged.
+//! Checks that late requests leave no locks. Resolvers usually remove such a lock before a reader gets a wrong result from it, so
+//! the history alone rarely shows one.
 //!
-//! A store remembers these rollbacks only in memory, so the check compares requests that one process handled between two
-//! restarts.
+//! - A prewrite never locks a key on which its transaction has ended.
+//! - A store never grants a pessimistic lock whose rollback it has acknowledged. It remembers rollbacks only in memory, so this
+//!   check compares requests that one process handled between two restarts.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use base::Ts;
-use txn::{Command, Key};
+use engine::kv::RegionView;
+use txn::{Command, Key, mvcc};
 
 use crate::message::{TxnAct, TxnRequest, TxnResponse};
 use crate::world::{Failure, World};
@@ -24,6 +28,10 @@ pub(super) struct LockAudit {
 }
 
 enum Pending {
+    Prewrite {
+        keys: Vec<Key>,
+        start_ts: Ts,
+    },
     Rollback {
         keys: Vec<Key>,
         start_ts: Ts,
@@ -42,6 +50,10 @@ impl World {
         };
         let (process, audit) = ((store, slot.life), &mut self.txn_clients[client as usize].audit);
         let pending = match command {
+            Command::Prewrite(prewrite) => Pending::Prewrite {
+                keys: command.keys().cloned().collect(),
+                start_ts: prewrite.start_ts,
+            },
             Command::PessimisticRollback {
                 keys,
                 start_ts,
@@ -75,6 +87,12 @@ impl World {
             return Ok(());
         }
         match pending {
+            Pending::Prewrite { keys, start_ts } => match keys.iter().find(|key| self.is_locked_again(store, key, start_ts)) {
+                None => Ok(()),
+                Some(key) => Err(Failure::Records {
+                    what: format!("store {store} has both a lock and a record of transaction {start_ts} on {key:?}"),
+                }),
+            },
             Pending::Rollback {
                 keys,
                 start_ts,
@@ -91,5 +109,16 @@ impl World {
                 what: format!("store {store} locked {key:?} for transaction {start_ts} after the rollback of that lock"),
             }),
         }
+    }
+
+    /// Returns false if the store cannot read the key, which an injected fault may cause.
+    fn is_locked_again(&self, store: u64, key: &Key, start_ts: Ts) -> bool {
+        let Some(running) = self.running(store) else { return false };
+        let view = RegionView::new(running.data().engine.snapshot(), Arc::default(), 0);
+        let Ok(Some(history)) = mvcc::history(&view, key, usize::MAX) else {
+            return false;
+        };
+        let has_record = history.writes.iter().any(|(_, write)| write.start_ts == start_ts);
+        has_record && history.lock.is_some_and(|lock| lock.start_ts == start_ts)
     }
 }
