@@ -6,6 +6,7 @@ pub type Need = (&'static str, &'static str);
 /// Debian ships Python without this module, so the interpreter's presence is not enough.
 pub const VENV: Need = ("python3 -m venv", "python3-venv");
 pub const ETCD: Need = ("etcd", "etcd-server");
+pub const ROCKSDB: Need = ("ldb", "rocksdb-tools");
 pub const HEIF: Need = ("heif-enc", "libheif-examples");
 /// Newer distributions ship libheif's codecs separately. On older ones, this apt pattern matches nothing.
 pub const HEIF_PLUGINS: &str = "?name(^libheif-plugin-libde265$)|?name(^libheif-plugin-x265$)";
@@ -16,6 +17,7 @@ pub const BROWSER: &[Need] = &[("chromium", "chromium")];
 pub const DISKS: &[Need] = &[("mkfs.ext4", "e2fsprogs"), ("mount", "mount")];
 
 const CURL: Need = ("curl", "curl");
+const OPENSSL: Need = ("openssl", "openssl");
 const CCACHE: Need = ("ccache", "ccache");
 const PYTHON: Need = ("python3", "python3");
 const CACHE_SERVERS: &[Need] = &[
@@ -53,7 +55,13 @@ pub const BUILD_TOOLS: &[Need] = &[
 pub fn of_tests(package: &str) -> Vec<Need> {
     match package {
         "ferrite-engine" => DISKS.to_vec(),
-        "ferrite-server" => [DISKS, NETWORK, &[ETCD, ("etcdctl", "etcd-client"), ("kill", "procps")]].concat(),
+        "ferrite-rocksdb-table" => vec![ROCKSDB],
+        "ferrite-server" => [
+            DISKS,
+            NETWORK,
+            &[ETCD, ROCKSDB, OPENSSL, ("etcdctl", "etcd-client"), ("kill", "procps")],
+        ]
+        .concat(),
         "ferrite-build-cache" => vec![CCACHE, CURL, PYTHON, ("kill", "procps")],
         "ferrite-cache-proxy" => [CACHE_SERVERS, CACHE_PROXY_TESTS].concat(),
         "ferrite-thumbnails" => [CODECS, IMAGE_TOOLS].concat(),
