@@ -65,11 +65,7 @@ impl Writer {
 
     /// Adds a committed version of a transactional key. `None` is a delete. The versions of one key go from new to old.
     pub fn put_txn(&mut self, key: &[u8], value: Option<&[u8]>, start_ts: Ts, commit_ts: Ts) -> Result<()> {
-        Keys::containing(self.api, key)?.check(key)?;
-        if start_ts == Ts(0) || commit_ts < start_ts {
-            return Err(Error::Invalid("a version requires 0 < start_ts <= commit_ts"));
-        }
-        self.commit_ts_max = self.commit_ts_max.max(commit_ts);
+        self.admit_version(key, start_ts, commit_ts)?;
         let record = match value {
             None => Write::new(WriteKind::Delete, start_ts, None),
             Some(value) if value.len() <= SHORT_VALUE_MAX => {
@@ -82,6 +78,25 @@ impl Writer {
         };
         self.count(key, value);
         self.add_version(Cf::Write, key, commit_ts, &record.encode())
+    }
+
+    /// Adds a put without its value, which [`Writer::put_txn_value`] adds to another file of the same ingestion.
+    pub fn put_txn_record(&mut self, key: &[u8], start_ts: Ts, commit_ts: Ts) -> Result<()> {
+        self.admit_version(key, start_ts, commit_ts)?;
+        self.count(key, None);
+        self.add_version(
+            Cf::Write,
+            key,
+            commit_ts,
+            &Write::new(WriteKind::Put, start_ts, None).encode(),
+        )
+    }
+
+    /// Adds the value of a put that [`Writer::put_txn_record`] adds.
+    pub fn put_txn_value(&mut self, key: &[u8], value: &[u8], start_ts: Ts) -> Result<()> {
+        Keys::containing(self.api, key)?.check(key)?;
+        self.meta.total_bytes += value.len() as u64;
+        self.add_version(Cf::Default, key, start_ts, value)
     }
 
     /// Adds a raw pair as a client sends it. `None` is a delete. A `ttl` in seconds counts from the ingestion; zero means none.
@@ -133,6 +148,15 @@ impl Writer {
             .lock()
             .insert((RegionId(meta.region_id), meta.uuid.clone()), entry);
         Ok(Some(meta))
+    }
+
+    fn admit_version(&mut self, key: &[u8], start_ts: Ts, commit_ts: Ts) -> Result<()> {
+        Keys::containing(self.api, key)?.check(key)?;
+        if start_ts == Ts(0) || commit_ts < start_ts {
+            return Err(Error::Invalid("a version requires 0 < start_ts <= commit_ts"));
+        }
+        self.commit_ts_max = self.commit_ts_max.max(commit_ts);
+        Ok(())
     }
 
     fn count(&mut self, key: &[u8], value: Option<&[u8]>) {
