@@ -10,13 +10,14 @@ use storage::ApiVersion;
 use crate::data_file::Decoder;
 use crate::directory::{Directory, unblock};
 use crate::error::Defect;
-use crate::{Coverage, Error, Location, Progress, Report, Result, span};
+use crate::tikv::TikvBackup;
+use crate::{Coverage, Error, Location, Progress, ReadOptions, Report, Result, span};
 
 /// Written last. A backup without it is incomplete.
 pub(crate) const MANIFEST: &str = "MANIFEST";
 /// Written first: the manifest without its pieces.
 pub(crate) const STARTED: &str = "STARTED";
-/// The index of a backup that BR coordinated.
+/// Replaces the manifest in TiKV's format.
 pub(crate) const BR_INDEX: &str = "backupmeta";
 const FILES_AT_ONCE: usize = 4;
 
@@ -24,6 +25,9 @@ const FILES_AT_ONCE: usize = 4;
 #[derive(Clone, Debug, Default)]
 pub struct Summary {
     pub location: String,
+    /// `ferrite`, `tikv-raw`, `tikv-txn` or `tidb`.
+    pub format: &'static str,
+    /// Zero in a raw backup of BR.
     pub snapshot_ts: Ts,
     pub api_version: String,
     /// The location of the base, for an incremental backup.
@@ -42,7 +46,7 @@ pub struct Entry {
     /// Why the backup cannot be restored, although its manifest is valid: it or one of its bases lacks a file.
     pub broken: Option<Error>,
     pub(crate) directory: Directory,
-    /// The manifest without its pieces. An incomplete backup has one too.
+    /// The manifest without its pieces. An incomplete backup has one too, and a finished one in TiKV's format has none.
     pub(crate) header: Option<Manifest>,
 }
 
@@ -64,13 +68,15 @@ pub(crate) struct Backup {
 }
 
 /// Describes the backup at `location`, or else those directly below it, oldest first. Reads no data file.
-pub async fn list(location: &Location) -> Result<Vec<Entry>> {
+pub async fn list(location: &Location, options: &ReadOptions) -> Result<Vec<Entry>> {
     let parent = Directory::open(location.clone())?;
     let children = parent.list().await?.directories;
-    let mut entries = Vec::from_iter(Entry::read(parent.clone()).await);
+    let mut entries = Vec::from_iter(Entry::read(parent.clone(), options).await);
     if entries.is_empty() {
         let children = children.iter().map(|name| parent.join(name)).collect::<Result<Vec<_>>>()?;
-        let read = stream::iter(children).map(Entry::read).buffered(FILES_AT_ONCE);
+        let read = stream::iter(children)
+            .map(|child| Entry::read(child, options))
+            .buffered(FILES_AT_ONCE);
         entries = read.flat_map(stream::iter).collect().await;
     }
     entries.sort_by_key(|entry| entry.summary.as_ref().map_or(Ts::MAX, |summary| summary.snapshot_ts));
@@ -94,17 +100,41 @@ pub async fn list(location: &Location) -> Result<Vec<Entry>> {
 }
 
 /// Reads every pair of a backup and of its bases. Returns a summary with the totals of all of them, and the bad files.
-pub async fn verify(location: &Location, report: Report<'_>) -> Result<(Summary, Vec<Error>)> {
-    let chain = Backup::open_chain(location).await?;
-    let files = || {
-        chain
-            .iter()
-            .flat_map(|backup| backup.files().map(move |(span, file)| (backup, span, file)))
+pub async fn verify(location: &Location, options: &ReadOptions, report: Report<'_>) -> Result<(Summary, Vec<Error>)> {
+    let chain = match Backup::open_chain(location).await {
+        Err(Error::WrittenByBr { .. }) => {
+            let backup = TikvBackup::read(Directory::open(location.clone())?, options).await?;
+            let checks = backup.files().map(|(_, file)| (file.bytes, backup.verify_file(file)));
+            return run_checks(backup.summary(), checks, report).await;
+        }
+        chain => chain?,
     };
-    let totals = Totals::of(files().map(|(_, _, file)| file));
-    let mut progress = Progress::start("verify", totals.bytes, report);
-    let mut checks = stream::iter(files())
-        .map(async |(backup, span, file)| (file.bytes, backup.verify_file(span, file).await))
+    let checks = chain.iter().flat_map(|backup| {
+        backup
+            .files()
+            .map(move |(span, file)| (file.bytes, backup.verify_file(span, file)))
+    });
+    let totals = Totals::of(chain.iter().flat_map(Backup::files).map(|(_, file)| file));
+    run_checks(
+        Summary {
+            totals,
+            ..chain[0].summary()
+        },
+        checks,
+        report,
+    )
+    .await
+}
+
+/// Each check comes with the size of its keys and values.
+async fn run_checks(
+    summary: Summary,
+    checks: impl Iterator<Item = (u64, impl Future<Output = Result<()>>)>,
+    report: Report<'_>,
+) -> Result<(Summary, Vec<Error>)> {
+    let mut progress = Progress::start("verify", summary.totals.bytes, report);
+    let mut checks = stream::iter(checks)
+        .map(|(bytes, check)| async move { (bytes, check.await) })
         .buffered(FILES_AT_ONCE);
     let mut bad_files = Vec::new();
     while let Some((bytes, outcome)) = checks.next().await {
@@ -114,24 +144,22 @@ pub async fn verify(location: &Location, report: Report<'_>) -> Result<(Summary,
         }
         progress.advance(bytes, bytes, report);
     }
-    Ok((
-        Summary {
-            totals,
-            ..chain[0].summary()
-        },
-        bad_files,
-    ))
+    Ok((summary, bad_files))
 }
 
 impl Entry {
     /// Returns `None` if the directory has no backup.
-    async fn read(directory: Directory) -> Option<Entry> {
+    async fn read(directory: Directory, options: &ReadOptions) -> Option<Entry> {
         let (summary, broken, header) = match Backup::read(directory.clone()).await {
             Err(Error::Missing { .. }) => return None,
             Err(error @ Error::Incomplete { .. }) => {
                 let started = directory.read_message(STARTED).await;
                 (Err(error), None, started.ok().map(|(header, _)| header))
             }
+            Err(Error::WrittenByBr { .. }) => match TikvBackup::read(directory.clone(), options).await {
+                Ok(backup) => (Ok(backup.summary()), backup.check_files_exist().await.err(), None),
+                Err(error) => (Err(error), None, None),
+            },
             Err(error) => (Err(error), None, None),
             Ok(backup) => {
                 let (summary, broken, pieces) = (backup.summary(), backup.check_files_exist().await.err(), Vec::new());
@@ -175,8 +203,8 @@ impl Backup {
     pub async fn read(directory: Directory) -> Result<Backup> {
         let location = directory.location.to_string();
         let (mut manifest, manifest_file) = match directory.read_message::<Manifest>(MANIFEST).await {
-            Err(Error::Missing { .. }) if directory.exists(STARTED).await? => return Err(Error::Incomplete { location }),
             Err(Error::Missing { .. }) if directory.exists(BR_INDEX).await? => return Err(Error::WrittenByBr { location }),
+            Err(Error::Missing { .. }) if directory.exists(STARTED).await? => return Err(Error::Incomplete { location }),
             read => read?,
         };
         let pieces = manifest.pieces.len();
@@ -243,6 +271,7 @@ impl Backup {
         let is_v2 = self.manifest.api_version == ApiVersion::V2.name();
         Summary {
             location: location.to_string(),
+            format: "ferrite",
             snapshot_ts: Ts(self.manifest.snapshot_ts),
             api_version: self.manifest.api_version.clone(),
             base: self.manifest.base.as_ref().map(|base| location.join(&base.path).to_string()),

@@ -15,6 +15,14 @@ const BLOCK_BYTES: usize = 248 << 10;
 const BLOCK_BYTES_MAX: usize = 128 << 20;
 const ZSTD_LEVEL: i32 = 1;
 
+/// The name and size of each stored file that `file` stands for, in either format.
+pub fn stored_files(file: &DataFile) -> Vec<(&str, u64)> {
+    match &file.tikv {
+        Some(described) => described.files.iter().map(|file| (file.name.as_str(), file.size)).collect(),
+        None => vec![(file.name.as_str(), file.size)],
+    }
+}
+
 /// Builds a file in memory.
 pub struct Encoder {
     family: Family,
@@ -93,6 +101,7 @@ impl Encoder {
             checksum,
             pairs: self.pairs,
             bytes: self.bytes,
+            tikv: None,
         };
         (self.pairs > 0).then(|| (file, self.file.into()))
     }

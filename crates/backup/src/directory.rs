@@ -161,18 +161,22 @@ impl Directory {
         })
     }
 
-    /// Writes a file unless a different one has that name.
+    /// Like [`Directory::create`], for a message with a header and a checksum.
     pub async fn create_message(&self, name: &str, message: &impl Message) -> Result<()> {
         let mut content = envelope::begin();
         message.encode(&mut content).expect("a vector grows");
-        let checksum = envelope::seal(&mut content);
-        let content = Bytes::from(content);
+        envelope::seal(&mut content);
+        self.create(name, content.into()).await
+    }
+
+    /// Writes a file unless a different one has that name.
+    pub async fn create(&self, name: &str, content: Bytes) -> Result<()> {
         if self.put(name, content.clone(), PutMode::Create.into()).await.is_ok() {
             return Ok(());
         }
-        match self.read(name).await {
+        match self.download(name).await {
             // Only the response was lost.
-            Ok((_, found)) if found.checksum == checksum => Ok(()),
+            Ok(found) if found == content => Ok(()),
             Ok(_) => Err(Error::Exists {
                 location: self.location.to_string(),
             }),

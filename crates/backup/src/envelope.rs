@@ -1,4 +1,4 @@
-//! What all files of a backup share: a magic number, the format version, and a trailing checksum.
+//! What all files in Ferrite's format share: a magic number, the format version, and a trailing checksum.
 
 use crc_fast::CrcAlgorithm::Crc64Xz;
 
@@ -6,8 +6,6 @@ use crate::error::Defect;
 
 const MAGIC: &[u8; 8] = b"FRBACKUP";
 const VERSION: u32 = 1;
-/// The last eight bytes of a RocksDB block-based table.
-const ROCKSDB_MAGIC: u64 = 0x88e2_41b7_85f4_cff7;
 
 /// Starts a file. The caller appends the body and calls [`seal`].
 pub fn begin() -> Vec<u8> {
@@ -21,15 +19,16 @@ pub fn seal(file: &mut Vec<u8>) -> u64 {
     checksum
 }
 
+pub fn has_header(file: &[u8]) -> bool {
+    file.starts_with(MAGIC)
+}
+
 /// Verifies a file, and returns its body and checksum.
 pub fn open(file: &[u8]) -> Result<(&[u8], u64), Defect> {
     let (content, checksum) = file.split_last_chunk().ok_or(Defect::Corrupt("it is too short"))?;
     let checksum = u64::from_le_bytes(*checksum);
     let Some((version, body)) = content.strip_prefix(MAGIC).and_then(<[u8]>::split_first_chunk) else {
-        return Err(match checksum {
-            ROCKSDB_MAGIC => Defect::Tikv,
-            _ => Defect::Corrupt("it has no backup header"),
-        });
+        return Err(Defect::Corrupt("it has no backup header"));
     };
     if crc_fast::checksum(Crc64Xz, content) != checksum {
         return Err(Defect::Corrupt("checksum mismatch"));
@@ -58,10 +57,9 @@ mod tests {
     }
 
     #[test]
-    fn other_formats_are_named() {
+    fn a_newer_version_is_named() {
         let mut newer = b"FRBACKUP\x02\0\0\0".to_vec();
         seal(&mut newer);
         assert_eq!(open(&newer), Err(Defect::Version(2)));
-        assert_eq!(open(b"blocks\xf7\xcf\xf4\x85\xb7\x41\xe2\x88"), Err(Defect::Tikv));
     }
 }

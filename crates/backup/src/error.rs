@@ -25,11 +25,21 @@ pub enum Error {
     File { path: String, defect: Defect },
     #[error("{location}/MANIFEST is missing: the backup is incomplete; repeat `ferrite ctl backup create` to finish it")]
     Incomplete { location: String },
-    #[error(
-        "{location} was written by BR; Ferrite cannot read TiKV's backups, so copy the data from a running TiKV cluster with \
-         `ferrite ctl migrate`; if TiDB on Ferrite wrote it, use TiDB's RESTORE statement"
-    )]
+    #[error("{location} is in TiKV's format, which cannot be the base of an incremental backup")]
     WrittenByBr { location: String },
+    #[error("{location} is a backup of TiDB's tables; restore it with TiDB's RESTORE statement")]
+    WrittenByTidb { location: String },
+    #[error("cannot decode {path}: it is corrupt, or {advice}")]
+    Undecodable { path: String, advice: &'static str },
+    #[error("invalid encryption key: {0}")]
+    Key(&'static str),
+    #[error(
+        "found both raw and transactional data in {0}, but a backup in TiKV's format holds only one kind; take one backup with \
+         --raw and another with --txn"
+    )]
+    MixedKinds(Coverage),
+    #[error("store {0} runs a release that cannot write TiKV's format; finish the upgrade, and repeat the command")]
+    OldStore(u64),
     #[error("{location} already contains a backup; choose a new location")]
     Exists { location: String },
     #[error("cannot resume the unfinished backup in {location}: {reason}; delete it or choose a new location")]
@@ -76,10 +86,17 @@ pub enum Defect {
     Corrupt(&'static str),
     #[error("has format version {0}, which requires a newer version of Ferrite")]
     Version(u32),
-    #[error(
-        "was written by TiKV, whose backups Ferrite cannot read; copy the data from a running TiKV with `ferrite ctl migrate`"
-    )]
-    Tikv,
+    #[error("uses {0}, which is not supported")]
+    Unsupported(&'static str),
+}
+
+impl From<rocksdb_table::Error> for Defect {
+    fn from(error: rocksdb_table::Error) -> Defect {
+        match error {
+            rocksdb_table::Error::Corrupt(reason) => Defect::Corrupt(reason),
+            rocksdb_table::Error::Unsupported(feature) => Defect::Unsupported(feature),
+        }
+    }
 }
 
 impl Error {
@@ -87,7 +104,12 @@ impl Error {
     pub fn is_bad_backup(&self) -> bool {
         matches!(
             self,
-            Error::Missing { .. } | Error::File { .. } | Error::Incomplete { .. } | Error::Base { .. }
+            Error::Missing { .. }
+                | Error::File { .. }
+                | Error::Incomplete { .. }
+                | Error::Base { .. }
+                | Error::WrittenByBr { .. }
+                | Error::Undecodable { .. }
         )
     }
 

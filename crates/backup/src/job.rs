@@ -4,6 +4,7 @@ mod barrier;
 mod cluster;
 mod connections;
 mod create;
+mod kind;
 mod layout;
 pub mod lease;
 mod metadata;
@@ -14,6 +15,7 @@ mod selection;
 pub use cluster::Cluster;
 pub use connections::Connections;
 pub use create::{CreateOptions, create};
+pub use kind::Kind;
 pub use restore::{Destination, Plan, RestoreOptions, plan_restore, restore};
 pub use selection::Selection;
 

@@ -9,7 +9,8 @@
 //!   target range. For each file and region, the replicas stage the pairs, and one Raft entry ingests them. Finally, the stores
 //!   compare the range with the backup.
 //!
-//! TiDB's BR is another coordinator for the same code in the stores. `docs/reference/formats.md` describes the files.
+//! TiDB's BR is another coordinator for the same code in the stores. It uses TiKV's format, which the jobs can also read and
+//! write. `docs/reference/formats.md` describes the files.
 
 pub mod catalog;
 mod checksum;
@@ -26,11 +27,13 @@ pub mod prune;
 mod rewrite;
 mod span;
 pub mod store;
+mod tikv;
 
 pub use config::BackupConfig;
 pub use coverage::Coverage;
 pub use error::{Error, Result};
 pub use location::{Location, redact_urls};
+pub use tikv::{EncryptionKey, ReadOptions};
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

@@ -10,7 +10,7 @@ use proto::ferrite_backup::Manifest;
 use crate::catalog::{self, Entry, MANIFEST, STARTED};
 use crate::directory::unblock;
 use crate::error::Defect;
-use crate::{Error, Location, Result};
+use crate::{Error, Location, ReadOptions, Result};
 
 /// An incomplete backup may still be running, so it is kept for at least this long.
 const INCOMPLETE_AGE_MIN: Duration = Duration::from_secs(24 * 3600);
@@ -25,6 +25,8 @@ pub enum Verdict {
     /// A kept backup depends on it.
     KeepBase,
     KeepUnreadable,
+    /// BR does not record which backup an increment is based on, so backups in TiKV's format are never deleted.
+    KeepTikv,
 }
 
 /// A backup, and what [`plan`] has decided about it.
@@ -37,7 +39,7 @@ pub struct Decision {
 /// Decides about each backup directly below `location`. Returns them oldest first.
 pub async fn plan(location: &Location, keep: Duration, now: WallTime) -> Result<Vec<Decision>> {
     let mut decisions = Vec::new();
-    for entry in catalog::list(location).await? {
+    for entry in catalog::list(location, &ReadOptions::default()).await? {
         let snapshot_ts = entry.header.as_ref().map(|header| Ts(header.snapshot_ts));
         let age = |ts: Ts| Duration::from_millis(now.0.saturating_sub(ts.physical_ms()));
         let keep = if entry.summary.is_ok() {
@@ -46,6 +48,7 @@ pub async fn plan(location: &Location, keep: Duration, now: WallTime) -> Result<
             keep.max(INCOMPLETE_AGE_MIN)
         };
         let verdict = match snapshot_ts {
+            None if entry.summary.is_ok() => Verdict::KeepTikv,
             None => Verdict::KeepUnreadable,
             Some(ts) if age(ts) < keep => Verdict::KeepRecent,
             Some(_) => Verdict::Delete,

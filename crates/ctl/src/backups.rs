@@ -2,15 +2,18 @@
 
 use std::cell::RefCell;
 use std::io::Write;
+use std::path::PathBuf;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use backup::catalog::{self, Summary};
-use backup::job::{self, Cluster, CreateOptions, Destination, Outcome, Plan, RestoreOptions, Selection};
+use backup::job::{self, Cluster, CreateOptions, Destination, Kind, Outcome, Plan, RestoreOptions, Selection};
 use backup::prune::{self, Verdict};
-use backup::{BackupConfig, Error, Location, Report};
-use base::{ByteSize, MonoTime, Span, WallTime};
+use backup::{BackupConfig, EncryptionKey, Error, Location, ReadOptions, Report};
+use base::{ByteSize, MonoTime, Span, Ts, WallTime};
 use client::{Api, Keyspace};
+use proto::ferrite_backup::Format;
 use serde_json::Value;
+use storage::ApiVersion;
 
 use super::output::{Field, Output, size, time};
 use super::progress::Progress;
@@ -21,6 +24,7 @@ Examples:
   ferrite ctl backup create --to /mnt/backups/mon
   ferrite ctl backup create --to /mnt/backups/tue --base /mnt/backups/mon
   ferrite ctl backup create --to s3://bucket/shop --keyspace shop
+  ferrite ctl backup create --to /mnt/backups/for-tikv --format tikv
   ferrite ctl backup list /mnt/backups
   ferrite ctl backup verify /mnt/backups/tue
   ferrite ctl backup prune /mnt/backups --keep 14d --yes
@@ -44,10 +48,14 @@ enum Act {
     /// Describe a backup, or the backups in a directory; exit code 1 if there are none. Needs no cluster.
     List {
         url: String,
+        #[command(flatten)]
+        read: ReadArgs,
     },
     /// Check every file of a backup and of its bases; exit code 1 if one is bad. Needs no cluster.
     Verify {
         url: String,
+        #[command(flatten)]
+        read: ReadArgs,
     },
     Prune(PruneArgs),
 }
@@ -77,6 +85,15 @@ struct CreateArgs {
     /// Where to write the backup: a shared directory, or s3://, gs:// or azure://BUCKET/PATH.
     #[arg(long, value_name = "URL")]
     to: String,
+    /// The file format.
+    #[arg(long, value_enum, default_value_t = FormatArg::Ferrite)]
+    format: FormatArg,
+    /// With --format tikv, write only the raw data [default: the only kind of data that the selected keys have].
+    #[arg(long, conflicts_with = "txn")]
+    raw: bool,
+    /// With --format tikv, write only the transactional data.
+    #[arg(long)]
+    txn: bool,
     /// Write only the transactional changes since this backup. Raw data is always copied in full.
     #[arg(long, value_name = "URL")]
     base: Option<String>,
@@ -93,14 +110,24 @@ struct CreateArgs {
     allow_empty: bool,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum FormatArg {
+    /// Raw and transactional data, keyspaces and placement rules.
+    Ferrite,
+    /// BR's format, with either raw or transactional data.
+    Tikv,
+}
+
 /// Restore a backup, or a keyspace or key range of it.
 ///
 /// The command first checks that it can finish, and ends by comparing the restored keys with the backup.
 #[derive(Debug, clap::Args)]
 pub struct RestoreArgs {
-    /// The backup. An incremental one is restored together with its bases.
+    /// The backup, which may be a raw or transactional one of BR. An incremental one is restored together with its bases.
     #[arg(long, value_name = "URL")]
     from: String,
+    #[command(flatten)]
+    read: ReadArgs,
     #[command(flatten)]
     keys: SelectionArgs,
     /// Restore into this existing keyspace, next to the live data. --keyspace selects the backup's keyspace.
@@ -133,6 +160,16 @@ pub struct RestoreArgs {
 }
 
 #[derive(Debug, clap::Args)]
+struct ReadArgs {
+    /// For an encrypted backup of BR, the file with its AES key in hexadecimal.
+    #[arg(long, value_name = "FILE")]
+    encryption_key_file: Option<PathBuf>,
+    /// For a backup of BR, the API version of the cluster that it was taken from [default: the one that the backup states].
+    #[arg(long, value_enum, value_name = "VERSION")]
+    source_api_version: Option<ApiVersion>,
+}
+
+#[derive(Debug, clap::Args)]
 struct SelectionArgs {
     /// First key [default: unbounded].
     #[arg(long, value_name = "KEY")]
@@ -148,8 +185,8 @@ struct SelectionArgs {
 pub async fn backup(global: &Args, out: &mut Output<impl Write>, args: &BackupArgs) -> Result<bool> {
     match &args.act {
         Act::Create(args) => create(global, out, args).await,
-        Act::List { url } => list(out, &Location::parse(url)?).await,
-        Act::Verify { url } => verify(out, &Location::parse(url)?).await,
+        Act::List { url, read } => list(out, &Location::parse(url)?, &read.load()?).await,
+        Act::Verify { url, read } => verify(out, &Location::parse(url)?, &read.load()?).await,
         Act::Prune(args) => prune(out, args).await,
     }
 }
@@ -157,6 +194,7 @@ pub async fn backup(global: &Args, out: &mut Output<impl Write>, args: &BackupAr
 pub async fn restore(global: &Args, out: &mut Output<impl Write>, args: &RestoreArgs) -> Result<bool> {
     let options = RestoreOptions {
         from: Location::parse(&args.from)?,
+        read: args.read.load()?,
         selection: args.keys.parse(global, out)?,
         destination: args.destination(out)?,
         replace: args.yes,
@@ -190,8 +228,18 @@ pub async fn restore(global: &Args, out: &mut Output<impl Write>, args: &Restore
 }
 
 async fn create(global: &Args, out: &mut Output<impl Write>, args: &CreateArgs) -> Result<bool> {
+    let kind = args.raw.then_some(Kind::Raw).or(args.txn.then_some(Kind::Txn));
+    ensure!(
+        kind.is_none() || args.format == FormatArg::Tikv,
+        "--raw and --txn require --format tikv"
+    );
     let options = CreateOptions {
         to: Location::parse(&args.to)?,
+        format: match args.format {
+            FormatArg::Ferrite => Format::Ferrite,
+            FormatArg::Tikv => Format::Tikv,
+        },
+        kind,
         base: args.base.as_deref().map(Location::parse).transpose()?,
         selection: args.keys.parse(global, out)?,
         rate_limit: args.rate_limit,
@@ -221,8 +269,8 @@ async fn run_job(
     Ok(true)
 }
 
-async fn list(out: &mut Output<impl Write>, location: &Location) -> Result<bool> {
-    let found = catalog::list(location).await?;
+async fn list(out: &mut Output<impl Write>, location: &Location, options: &ReadOptions) -> Result<bool> {
+    let found = catalog::list(location, options).await?;
     if found.is_empty() {
         eprintln!("no backups in {location}");
         return Ok(false);
@@ -267,6 +315,7 @@ async fn prune(out: &mut Output<impl Write>, args: &PruneArgs) -> Result<bool> {
             Verdict::KeepLatest => ("keep", "latest"),
             Verdict::KeepBase => ("keep", "base"),
             Verdict::KeepUnreadable => ("keep", "unreadable"),
+            Verdict::KeepTikv => ("keep", "tikv-format"),
         };
         vec![
             ("location", decision.entry.location.to_string().into()),
@@ -292,8 +341,8 @@ async fn prune(out: &mut Output<impl Write>, args: &PruneArgs) -> Result<bool> {
     Ok(true)
 }
 
-async fn verify(out: &mut Output<impl Write>, location: &Location) -> Result<bool> {
-    let verified = catalog::verify(location, &progress_bars()).await;
+async fn verify(out: &mut Output<impl Write>, location: &Location, options: &ReadOptions) -> Result<bool> {
+    let verified = catalog::verify(location, options, &progress_bars()).await;
     let (mut fields, errors) = match verified {
         Ok((summary, errors)) => (fields(out, &summary), errors),
         Err(error) if error.is_bad_backup() => (vec![("location", location.to_string().into())], vec![error]),
@@ -310,7 +359,7 @@ fn print_plan(plan: &Plan) {
     eprintln!(
         "plan for {}, taken at {}:",
         plan.summary.location,
-        time(plan.summary.snapshot_ts)
+        snapshot_time(&plan.summary).as_deref().unwrap_or("an unknown time")
     );
     if plan.regions_with_data > 0 {
         eprintln!("  DELETE {target}; regions with data: {}", plan.regions_with_data);
@@ -342,6 +391,19 @@ impl RestoreArgs {
             new_prefix: parse(self.into_prefix.as_deref())?,
         };
         Ok((self.into_keyspace.is_some() || self.into_prefix.is_some()).then_some(destination))
+    }
+}
+
+impl ReadArgs {
+    fn load(&self) -> Result<ReadOptions> {
+        let read_key = |path: &PathBuf| -> Result<EncryptionKey> {
+            let text = std::fs::read(path).with_context(|| format!("cannot read the key file {}", path.display()))?;
+            Ok(EncryptionKey::from_hex(&String::from_utf8_lossy(&text))?)
+        };
+        Ok(ReadOptions {
+            key: self.encryption_key_file.as_ref().map(read_key).transpose()?,
+            api_version: self.source_api_version,
+        })
     }
 }
 
@@ -382,7 +444,7 @@ fn bytes(out: &Output<impl Write>, bytes: u64) -> Value {
 fn fields(out: &Output<impl Write>, summary: &Summary) -> Vec<Field> {
     vec![
         ("location", summary.location.clone().into()),
-        ("time", time(summary.snapshot_ts).into()),
+        ("time", snapshot_time(summary).into()),
         ("snapshot_ts", summary.snapshot_ts.0.into()),
         ("api_version", summary.api_version.clone().into()),
         ("base", summary.base.clone().into()),
@@ -393,7 +455,13 @@ fn fields(out: &Output<impl Write>, summary: &Summary) -> Vec<Field> {
         ("cluster_id", summary.cluster_id.into()),
         ("range", summary.coverage.to_string().into()),
         ("keyspaces", summary.keyspaces.clone().into()),
+        ("format", summary.format.into()),
     ]
+}
+
+/// BR's raw backups have no timestamp.
+fn snapshot_time(summary: &Summary) -> Option<String> {
+    (summary.snapshot_ts != Ts(0)).then(|| time(summary.snapshot_ts))
 }
 
 /// Shows one bar for each phase that has work to do.

@@ -71,7 +71,7 @@ pub fn tidb(report: &mut Report, filter: &str, rounds: &Rounds) -> Result<()> {
     let path = std::env::var_os("TIDB_SERVER").context("set TIDB_SERVER to the path of a tidb-server binary")?;
     let server = std::fs::canonicalize(&path).with_context(|| format!("find TIDB_SERVER at {}", path.display()))?;
     build_server()?;
-    system::ensure_with(&[("sysbench", "sysbench")])?;
+    system::ensure_with(&[("sysbench", "sysbench"), needs::ROCKSDB])?;
     let module = "github.com/pingcap/go-tpc/cmd/go-tpc@v1.0.7";
     let install = |dir: &std::path::Path| stage::must(Command::new(tools::go()?).args(["install", module]).env("GOBIN", dir));
     let mut pytest = python("tidb")?;

@@ -7,17 +7,20 @@ use base::Ts;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
-use proto::ferrite_backup::{BackupCheckpoint, Base, ExportRequest, Manifest, Piece, Span};
+use proto::ferrite_backup::{BackupCheckpoint, Base, ExportRequest, Format, Manifest, Piece, Span};
 use tokio::sync::Notify;
 
 use super::barrier::Barrier;
 use super::cluster::Route;
+use super::kind::{self, Kind};
 use super::lease::{self, Lease};
 use super::metadata::Metadata;
 use super::{Cluster, Outcome, Selection};
 use crate::catalog::{BR_INDEX, Backup, MANIFEST, STARTED, Summary};
+use crate::data_file::stored_files;
 use crate::directory::Directory;
-use crate::{Coverage, Error, Location, Progress, Report, Result, random_id, span};
+use crate::tikv::{self, TikvBackup};
+use crate::{Coverage, Error, Location, Progress, ReadOptions, Report, Result, random_id, span};
 
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 const CHECKPOINT_SUFFIX: &str = ".checkpoint";
@@ -25,6 +28,9 @@ const REQUESTS_AT_ONCE: usize = 16;
 
 pub struct CreateOptions {
     pub to: Location,
+    pub format: Format,
+    /// The data to write in TiKV's format. The default is the only kind that the selected keys have.
+    pub kind: Option<Kind>,
     /// Makes the backup incremental.
     pub base: Option<Location>,
     /// An incremental backup inherits its base's selection.
@@ -51,7 +57,7 @@ struct Job<'a> {
 pub async fn create(cluster: &Cluster, options: &CreateOptions, report: Report<'_>) -> Result<Outcome> {
     let directory = Directory::open(options.to.clone())?;
     let files = directory.list().await?.files;
-    if files.contains_key(MANIFEST) || files.contains_key(BR_INDEX) {
+    if is_finished(&files) {
         return Err(Error::Exists {
             location: options.to.to_string(),
         });
@@ -114,7 +120,12 @@ async fn run(job: &Job<'_>, is_resumed: bool, report: Report<'_>) -> Result<Summ
         Some(time) => barrier.hold(snapshot_ts, time).await?,
         None => barrier.release().await,
     }
-    Ok(Backup::read(job.directory.clone()).await?.summary())
+    Ok(match options.format {
+        Format::Ferrite => Backup::read(job.directory.clone()).await?.summary(),
+        Format::Tikv => TikvBackup::read(job.directory.clone(), &ReadOptions::default())
+            .await?
+            .summary(),
+    })
 }
 
 impl<'a> Job<'a> {
@@ -122,6 +133,12 @@ impl<'a> Job<'a> {
         let snapshot_ts = cluster.pd().timestamp().await?.0;
         let mut metadata = Metadata::of_cluster(cluster).await?;
         let mut spans = options.selection.spans(cluster.api, &metadata.keyspaces)?;
+        if options.format == Format::Tikv {
+            if options.base.is_some() {
+                return Err(Error::Unsupported("an incremental backup in TiKV's format"));
+            }
+            spans = kind::narrow(cluster, spans, options.kind).await?;
+        }
         let (mut base, mut link) = (None, None);
         if let Some(location) = &options.base {
             let base = base.insert(Backup::open(location).await?);
@@ -154,6 +171,7 @@ impl<'a> Job<'a> {
             keyspaces: metadata.keyspaces,
             rules: metadata.rules,
             rule_groups: metadata.rule_groups,
+            format: options.format.into(),
         };
         Ok(Job {
             cluster,
@@ -168,6 +186,9 @@ impl<'a> Job<'a> {
     /// Adopts the snapshot and the pieces of an interrupted run. Returns the number of files that it had finished.
     async fn resume(&mut self, files: &BTreeMap<String, u64>) -> Result<u64> {
         let (started, _) = self.directory.read_message::<Manifest>(STARTED).await?;
+        if started.format != self.header.format {
+            return Err(self.cannot_resume("it has another format".to_owned()));
+        }
         if started.cluster_id != self.header.cluster_id || started.spans != self.header.spans || started.base != self.header.base
         {
             return Err(self.cannot_resume("it has another cluster, key range or base".to_owned()));
@@ -254,10 +275,14 @@ impl<'a> Job<'a> {
                 base_ts: self.base_ts().unwrap_or_default().0,
                 bypass_locks: bypass_locks.clone(),
                 rate_limit: self.options.rate_limit,
+                format: self.header.format,
             };
             let call = async |channel| BackupStoreClient::new(channel).export(request).await;
             let response = self.cluster.call_store(route.leader.store_id, call).await?;
             if let Some(piece) = response.piece {
+                if self.options.format == Format::Tikv && piece.file.as_ref().is_some_and(|file| file.tikv.is_none()) {
+                    return Err(Error::OldStore(route.leader.store_id));
+                }
                 return Ok(piece);
             }
             if response.locks == previous_locks {
@@ -314,7 +339,7 @@ impl<'a> Job<'a> {
                 path: self.directory.show(name),
             });
         }
-        if files.contains_key(MANIFEST) {
+        if is_finished(&files) {
             return Err(Error::Exists {
                 location: self.options.to.to_string(),
             });
@@ -323,13 +348,21 @@ impl<'a> Job<'a> {
             pieces,
             ..self.header.clone()
         };
-        self.directory.create_message(MANIFEST, &manifest).await?;
+        match self.options.format {
+            Format::Ferrite => self.directory.create_message(MANIFEST, &manifest).await?,
+            Format::Tikv => {
+                let index = tikv::encode_index(self.cluster.api, &manifest);
+                self.directory.create(BR_INDEX, index).await?;
+            }
+        }
         let used: BTreeSet<_> = manifest
             .pieces
             .iter()
-            .filter_map(|piece| Some(&piece.file.as_ref()?.name))
+            .filter_map(|piece| piece.file.as_ref())
+            .flat_map(stored_files)
+            .map(|(name, _)| name)
             .collect();
-        self.clean_up(files.keys().filter(|name| !used.contains(name))).await;
+        self.clean_up(files.keys().filter(|name| !used.contains(name.as_str()))).await;
         Ok(())
     }
 
@@ -338,7 +371,7 @@ impl<'a> Job<'a> {
         if let Ok((started, _)) = self.directory.read_message::<Manifest>(STARTED).await
             && started.id == self.header.id
             && let Ok(listing) = self.directory.list().await
-            && !listing.files.contains_key(MANIFEST)
+            && !is_finished(&listing.files)
         {
             self.clean_up(listing.files.keys()).await;
         }
@@ -382,10 +415,14 @@ async fn check_base(base: &Backup, linked: Directory) -> Result<()> {
     }
 }
 
-/// The name of the piece's file, if `files` does not list it with its full size.
+fn is_finished(files: &BTreeMap<String, u64>) -> bool {
+    files.contains_key(MANIFEST) || files.contains_key(BR_INDEX)
+}
+
+/// The name of a file of the piece that `files` does not list with its full size.
 fn missing_file<'a>(piece: &'a Piece, files: &BTreeMap<String, u64>) -> Option<&'a str> {
-    let file = piece.file.as_ref()?;
-    (files.get(&file.name) != Some(&file.size)).then_some(&file.name)
+    let mut stored = stored_files(piece.file.as_ref()?).into_iter();
+    stored.find_map(|(name, size)| (files.get(name) != Some(&size)).then_some(name))
 }
 
 fn bad_base(base: &Backup, reason: impl Into<String>) -> Error {

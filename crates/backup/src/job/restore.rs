@@ -23,10 +23,11 @@ use self::work::Work;
 use super::lease::{self, Lease};
 use super::metadata::raise_tso;
 use super::{Cluster, Outcome, Selection};
-use crate::{Error, Location, Report, Result};
+use crate::{Error, Location, ReadOptions, Report, Result};
 
 pub struct RestoreOptions {
     pub from: Location,
+    pub read: ReadOptions,
     pub selection: Selection,
     /// Restores the keys under other names.
     pub destination: Option<Destination>,
@@ -53,7 +54,7 @@ pub struct Destination {
 
 /// Runs all checks of [`restore`], and returns what it would do.
 pub async fn plan_restore(cluster: &Cluster, options: &RestoreOptions, report: Report<'_>) -> Result<Plan> {
-    let work = Work::select(cluster, options, Source::open(&options.from).await?).await?;
+    let work = Work::select(cluster, options, Source::open(&options.from, &options.read).await?).await?;
     let earlier = lease::unfinished(cluster, &work.spans).await?;
     let resumed_files = files_done(&work, &earlier).filter(|_| !options.restart);
     let (plan, _) = plan::make(cluster, options, &work, resumed_files).await?;
@@ -68,7 +69,7 @@ pub async fn restore(
     report: Report<'_>,
     announce: &dyn Fn(&Plan),
 ) -> Result<Outcome> {
-    let work = Work::select(cluster, options, Source::open(&options.from).await?).await?;
+    let work = Work::select(cluster, options, Source::open(&options.from, &options.read).await?).await?;
     let (subject, spans) = (options.from.to_string(), work.spans.clone());
     Lease::hold(cluster, proto::jobs::RESTORE, subject, spans, async |lease| {
         lease.set_snapshot_ts(work.summary.snapshot_ts);

@@ -1,19 +1,20 @@
 //! `backup.Backup` and `ImportSST.Download`, which TiDB's `BACKUP` and `RESTORE` statements call through BR.
 //!
-//! BR writes its own index and treats data files as opaque, so they have Ferrite's format. It sends the same ranges to all stores,
-//! resolves the locks that they report, and repeats whatever no store has covered.
+//! The stores write tables in TiKV's format, and BR writes the index. It sends the same ranges to all stores, resolves the locks
+//! that they report, and repeats whatever no store has covered. To restore, it has every replica stage each `write` and
+//! `default` table separately, and then ingests them together.
 
 use base::{Ts, codec};
 use bytes::Bytes;
-use crc_fast::{CrcAlgorithm, Digest};
 use futures::{StreamExt, stream};
 use proto::backup::backup_server::{Backup, BackupServer};
 use proto::backup::error::Detail;
 use proto::backup::{self as brpb, BackupRequest, BackupResponse, CipherInfo, ClusterIdError, File};
-use proto::ferrite_backup::{ExportRequest, Family, RegionSpan, Span};
-use proto::import_sstpb::{DownloadRequest, DownloadRequestType, DownloadResponse, Range};
+use proto::ferrite_backup::{ExportRequest, Family, Format, RegionSpan, Span};
+use proto::import_sstpb::{DownloadRequest, DownloadRequestType, DownloadResponse, Range, RewriteRule, SstMeta};
 use proto::kvrpcpb::KeyError;
 use storage::error::WireError;
+use storage::import::Writer;
 use storage::txn::keys::border;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -23,18 +24,27 @@ use txn::Key;
 
 use super::export::Exported;
 use super::service::reply;
-use super::source::Source;
+use super::source::READ;
 use super::{BackupService, Served, describe, import_error};
-use crate::data_file::Decoder;
-use crate::error::Defect;
-use crate::{Error, Location, envelope, random_id, span};
+use crate::tikv::{Change, DEFAULT_CF, EncryptionKey, Table};
+use crate::{Error, Location, random_id, span};
 
 /// BR creates this file before it calls any store.
 const LOCK_FILE: &str = "backup.lock";
 /// A request lists the ranges of all tables and indexes.
 const REQUEST_BYTES_MAX: usize = 64 << 20;
 const RESPONSES_QUEUED: usize = 16;
-const PLAINTEXT: i32 = 1;
+
+/// Selects and rewrites the keys of a downloaded table.
+struct Rewriter<'a> {
+    table: &'a Table,
+    rule: &'a RewriteRule,
+    /// In rewritten user keys.
+    range: Range,
+    /// The first and the last selected key, with their timestamps.
+    first: Option<(Vec<u8>, Ts)>,
+    last: Option<(Vec<u8>, Ts)>,
+}
 
 #[tonic::async_trait]
 impl Backup for BackupService {
@@ -72,14 +82,16 @@ impl BackupService {
             });
             return drop(sender.send(error_response("cluster id mismatch".into(), Some(detail))).await);
         }
-        if let Err(error) = self.check_request(request).await {
-            return drop(sender.send(failed(error)).await);
-        }
+        let key = match self.check_request(request).await {
+            Ok(key) => key,
+            Err(error) => return drop(sender.send(failed(error)).await),
+        };
+        let key = &key;
         let back_up = |mut source: RegionSpan| async move {
             while source.span.is_some() {
                 let responses;
                 (responses, source.span) = self
-                    .back_up_piece(request, &source)
+                    .back_up_piece(request, &source, key.clone())
                     .await
                     .unwrap_or_else(|error| (vec![failed(error)], None));
                 for response in responses {
@@ -92,8 +104,9 @@ impl BackupService {
             .await;
     }
 
-    async fn check_request(&self, request: &BackupRequest) -> Served<()> {
-        check_mode(request.is_raw_kv, request.cipher_info)?;
+    /// Returns the key with which to encrypt the tables.
+    async fn check_request(&self, request: &BackupRequest) -> Served<Option<EncryptionKey>> {
+        let key = check_mode(request.is_raw_kv, request.cipher_info.as_ref())?;
         let directory = self
             .open(&self.slot().await?, request.storage_backend.clone(), LOCK_FILE)
             .await?;
@@ -103,7 +116,7 @@ impl BackupService {
             }
             .into());
         }
-        Ok(())
+        Ok(key)
     }
 
     fn led_parts(&self, request: &BackupRequest) -> Vec<RegionSpan> {
@@ -139,7 +152,12 @@ impl BackupService {
     }
 
     /// Returns the responses for the first piece of `source`, and the span to continue with.
-    async fn back_up_piece(&self, request: &BackupRequest, source: &RegionSpan) -> Served<(Vec<BackupResponse>, Option<Span>)> {
+    async fn back_up_piece(
+        &self,
+        request: &BackupRequest,
+        source: &RegionSpan,
+        key: Option<EncryptionKey>,
+    ) -> Served<(Vec<BackupResponse>, Option<Span>)> {
         let export = ExportRequest {
             source: Some(source.clone()),
             storage: request.storage_backend.clone(),
@@ -151,13 +169,13 @@ impl BackupService {
                 .flat_map(|context| context.resolved_locks.clone())
                 .collect(),
             rate_limit: Some(request.rate_limit).filter(|limit| *limit > 0),
+            format: Format::Tikv.into(),
             ..ExportRequest::default()
         };
-        // BR derives the column family from this suffix.
-        let name = format!("{}_{}_write.sst", source.region_id, random_id());
+        let stem = format!("{}_{}", source.region_id, random_id());
         let slot = self.slot().await?;
-        let (covered, content) = match self.export_file(&slot, export, name.clone()).await? {
-            Exported::Piece(piece, content) => (span::of(&piece), content),
+        let (covered, written) = match self.export_file(&slot, export, stem, key).await? {
+            Exported::Piece(piece) => (span::of(&piece), piece.file.and_then(|file| file.tikv).unwrap_or_default()),
             Exported::Locked(locks) => {
                 let errors = locks.into_iter().map(|lock| KeyError {
                     locked: Some(Box::new(lock)),
@@ -172,23 +190,13 @@ impl BackupService {
         if start_key == end_key && !covered.end.is_empty() {
             return Ok((Vec::new(), rest));
         }
-        let mut files = Vec::new();
-        if let Some(content) = content {
-            let measured = slot.run(move || measure(&content)).await;
-            let measured = measured.map_err(|defect| Error::File {
-                path: name.clone(),
-                defect,
-            })?;
-            files.push(File {
-                name,
-                start_key: start_key.clone(),
-                end_key: end_key.clone(),
-                start_version: request.start_version,
-                end_version: request.end_version,
-                cf: "write".to_owned(),
-                ..measured
-            });
-        }
+        let files = Vec::from_iter(written.files.into_iter().map(|file| File {
+            start_key: start_key.clone(),
+            end_key: end_key.clone(),
+            start_version: request.start_version,
+            end_version: request.end_version,
+            ..file
+        }));
         let api_version = storage::raw::api::wire_version(self.parts.api).into();
         Ok((
             vec![BackupResponse {
@@ -203,90 +211,95 @@ impl BackupService {
     }
 
     async fn stage_rewritten(&self, request: DownloadRequest) -> Served<DownloadResponse> {
-        check_mode(request.is_raw_kv, request.cipher_info)?;
+        let key = check_mode(request.is_raw_kv, request.cipher_info.as_ref())?;
         if request.request_type() != DownloadRequestType::Keyspace {
             return Err(Error::Unsupported("the legacy download request of old BR versions").into());
         }
         let (meta, rule) = (request.sst.unwrap_or_default(), request.rewrite_rule.unwrap_or_default());
+        if rule.ignore_after_timestamp != 0 || rule.ignore_before_timestamp != 0 {
+            return Err(Error::Unsupported("restoring a log backup").into());
+        }
         let (slot, importer) = (self.slot().await?, self.parts.importer.clone());
         let directory = self.open(&slot, request.storage_backend, &request.name).await?;
         let content = self.downloads.get(&directory, &request.name, true).await?;
-        let source = Source {
-            body: directory.unseal(&request.name, content).await?.0,
-            directory,
-            name: request.name,
-        };
+        let path = directory.show(&request.name);
         slot.run(move || {
-            let range = meta.range.clone().unwrap_or_default();
-            let rewrite_ts = |ts| if rule.new_timestamp == 0 { ts } else { Ts(rule.new_timestamp) };
-            let (mut first, mut last) = (None, None);
-            let staged = source.stage(
-                importer.writer(&meta).map_err(import_error)?,
-                Family::Txn,
-                |writer, version| {
-                    let mut key = source.user_key(version.key)?;
-                    if !key.starts_with(&rule.old_key_prefix) {
-                        return Err(source
-                            .directory
-                            .defective(&source.name, Defect::Corrupt("it holds keys of another table"))
-                            .into());
-                    }
-                    key.splice(..rule.old_key_prefix.len(), rule.new_key_prefix.iter().copied());
-                    // The end is always exclusive: BR passes the region's end, which sorts before all versions of that key.
-                    if key >= range.start && span::is_before(&key, &range.end) {
-                        let commit_ts = rewrite_ts(version.commit_ts);
-                        writer
-                            .put_txn(&key, version.value, rewrite_ts(version.start_ts), commit_ts)
-                            .map_err(import_error)?;
-                        first.get_or_insert_with(|| (key.clone(), commit_ts));
-                        last = Some((key, commit_ts));
-                    }
-                    Ok(())
-                },
-            )?;
-            let [start, end] = [first, last].map(|bound| bound.map(|(key, ts)| Key::from_user(&key).at(ts)).unwrap_or_default());
-            let (crc32, length) = staged.as_ref().map_or((0, 0), |staged| (staged.crc32, staged.length));
-            Ok(DownloadResponse {
-                range: Some(Range { start, end }),
-                is_empty: staged.is_none(),
-                error: None,
-                crc32,
-                length,
-            })
+            let table = Table::new(path, content, key.as_ref(), &meta.cipher_iv)?;
+            stage_table(&table, &meta, &rule, importer.writer(&meta).map_err(import_error)?)
         })
         .await
     }
 }
 
-fn check_mode(is_raw_kv: bool, cipher: Option<CipherInfo>) -> Result<(), Error> {
-    match cipher {
-        _ if is_raw_kv => Err(Error::Unsupported(
-            "BR without TiDB (use `ferrite ctl backup` or `ferrite ctl migrate`)",
-        )),
-        Some(cipher) if cipher.cipher_type > PLAINTEXT => Err(Error::Unsupported("client-side encryption of backups")),
-        _ => Ok(()),
+impl Rewriter<'_> {
+    /// Returns the new user key, or `None` if it is outside the range.
+    fn select(&mut self, region_key: &[u8], ts: Ts) -> Result<Option<&[u8]>, Error> {
+        let (old_prefix, mut key) = (&self.rule.old_key_prefix, codec::first_key_from(region_key));
+        if !key.starts_with(old_prefix) {
+            return Err(self.table.corrupt("it holds keys of another table"));
+        }
+        key.splice(..old_prefix.len(), self.rule.new_key_prefix.iter().copied());
+        // The end is always exclusive: BR passes the region's end, which sorts before all versions of that key.
+        if key < self.range.start || !span::is_before(&key, &self.range.end) {
+            return Ok(None);
+        }
+        self.first.get_or_insert_with(|| (key.clone(), ts));
+        Ok(Some(self.last.insert((key, ts)).0.as_slice()))
     }
 }
 
-/// Computes the sums that BR compares with the result of `ADMIN CHECKSUM`.
-fn measure(content: &[u8]) -> Result<File, Defect> {
-    let mut file = File {
-        sha256: Bytes::copy_from_slice(ring::digest::digest(&ring::digest::SHA256, content).as_ref()),
-        size: content.len() as u64,
-        ..File::default()
+/// Blocks.
+fn stage_table(table: &Table, meta: &SstMeta, rule: &RewriteRule, mut writer: Writer) -> Served<DownloadResponse> {
+    let rewrite_ts = |ts: Ts| if rule.new_timestamp == 0 { ts } else { Ts(rule.new_timestamp) };
+    let mut rewriter = Rewriter {
+        table,
+        rule,
+        range: meta.range.clone().unwrap_or_default(),
+        first: None,
+        last: None,
     };
-    let mut decoder = Decoder::new(envelope::open(content)?.0, Family::Txn)?;
-    let mut crc = Digest::new(CrcAlgorithm::Crc64Xz);
-    while let Some(version) = decoder.read()? {
-        let (key, _) = codec::decode_bytes(version.key).map_err(|_| Defect::Corrupt("invalid key"))?;
-        let value = version.value.unwrap_or_default();
-        crc.update(&key);
-        crc.update(value);
-        file.crc64xor ^= crc.finalize_reset();
-        file.total_kvs += 1;
-        file.total_bytes += (key.len() + value.len()) as u64;
+    if meta.cf_name == DEFAULT_CF {
+        table.for_each_newest::<WireError>(|key, start_ts, value| {
+            let start_ts = rewrite_ts(start_ts);
+            match rewriter.select(key, start_ts)? {
+                Some(key) => writer.put_txn_value(key, value, start_ts).map_err(import_error),
+                None => Ok(()),
+            }
+        })?;
+    } else {
+        table.for_each_commit::<WireError>(|commit| {
+            let (start_ts, commit_ts) = (rewrite_ts(commit.start_ts), rewrite_ts(commit.commit_ts));
+            let written = match (rewriter.select(commit.key, commit_ts)?, commit.change) {
+                (None, _) => Ok(()),
+                (Some(key), Change::Put(value)) => writer.put_txn(key, Some(value), start_ts, commit_ts),
+                (Some(key), Change::PutLong) => writer.put_txn_record(key, start_ts, commit_ts),
+                (Some(key), Change::Delete) => writer.put_txn(key, None, start_ts, commit_ts),
+            };
+            written.map_err(import_error)
+        })?;
     }
-    Ok(file)
+    READ.inc_by(table.size());
+    let staged = writer.finish().map_err(import_error)?;
+    let [start, end] =
+        [rewriter.first, rewriter.last].map(|bound| bound.map(|(key, ts)| Key::from_user(&key).at(ts)).unwrap_or_default());
+    let (crc32, length) = staged.as_ref().map_or((0, 0), |staged| (staged.crc32, staged.length));
+    Ok(DownloadResponse {
+        range: Some(Range { start, end }),
+        is_empty: staged.is_none(),
+        error: None,
+        crc32,
+        length,
+    })
+}
+
+/// Returns the request's encryption key. BR also sets `is_raw_kv` to restore transactional data without TiDB.
+fn check_mode(is_raw_kv: bool, cipher: Option<&CipherInfo>) -> Result<Option<EncryptionKey>, Error> {
+    if is_raw_kv {
+        return Err(Error::Unsupported(
+            "BR without TiDB (use `ferrite ctl backup create --format tikv` and `ferrite ctl restore`)",
+        ));
+    }
+    EncryptionKey::from_wire(cipher)
 }
 
 /// BR retries an error with a region or key detail indefinitely.

@@ -1,4 +1,4 @@
-//! Writes the beginning of a span to one data file.
+//! Writes the beginning of a span to one data file, or to its tables in TiKV's format.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use engine::Cf;
 use engine::kv::{RegionSnapshot, SnapshotRef};
 use prometheus::IntCounter;
-use proto::ferrite_backup::{ExportRequest, Family, Piece, Span};
+use proto::ferrite_backup::{DataFile, ExportRequest, Family, Format, Piece, Span};
 use proto::kvrpcpb::{KeyRange, LockInfo};
 use storage::call::{self, Call};
 use storage::error::WireError;
@@ -19,7 +19,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::pace::Pacer;
 use super::{BackupService, Served, Slot, check_within, raw_cf, read_error, region_error};
-use crate::data_file::Encoder;
+use crate::data_file::{self, stored_files};
+use crate::tikv::{self, EncryptionKey};
 
 /// A file ends at this size before compression, or after this time. That bounds memory, and the work that a failure loses.
 const FILE_BYTES: u64 = 32 << 20;
@@ -35,9 +36,13 @@ static WRITTEN: LazyLock<IntCounter> =
     LazyLock::new(|| base::metrics::counter("ferrite_backup_written_bytes_total", "Compressed bytes written to backups."));
 
 pub enum Exported {
-    /// With the content of the piece's file, if it has one.
-    Piece(Piece, Option<Bytes>),
+    Piece(Piece),
     Locked(Vec<LockInfo>),
+}
+
+enum Encoder {
+    Ferrite(data_file::Encoder),
+    Tikv(tikv::Encoder),
 }
 
 struct FileSink {
@@ -51,8 +56,15 @@ struct FileSink {
 }
 
 impl BackupService {
-    pub(super) async fn export_file(&self, slot: &Slot, request: ExportRequest, name: String) -> Served<Exported> {
-        let (base_ts, ts) = (Ts(request.base_ts), Ts(request.snapshot_ts));
+    /// The names of the files start with `stem`. Only TiKV's format uses `key`.
+    pub(super) async fn export_file(
+        &self,
+        slot: &Slot,
+        request: ExportRequest,
+        stem: String,
+        key: Option<EncryptionKey>,
+    ) -> Served<Exported> {
+        let (base_ts, ts, format) = (Ts(request.base_ts), Ts(request.snapshot_ts), request.format());
         if base_ts >= ts || ts == Ts::MAX {
             return Err(WireError::Text(format!(
                 "invalid backup timestamp {ts}: expected one from PD, after {base_ts}"
@@ -63,7 +75,10 @@ impl BackupService {
         options.bypass_locks.extend(request.bypass_locks.into_iter().map(Ts));
         let snapshot = self.view(&call, &span, &mut options, base_ts).await?;
         let sink = FileSink {
-            encoder: Encoder::new(span.family()),
+            encoder: match format {
+                Format::Ferrite => Encoder::Ferrite(data_file::Encoder::new(span.family())),
+                Format::Tikv => Encoder::Tikv(tikv::Encoder::new(self.parts.api, span.family(), key)),
+            },
             piece: Piece {
                 starts_region: span.start == snapshot.region().start_key,
                 ..Piece::default()
@@ -74,19 +89,18 @@ impl BackupService {
             paid_bytes: 0,
             deadline: MonoTime::now() + FILE_TIME,
         };
-        let file_name = name.clone();
         let scan = slot.run(move || {
             // On Linux, this affects only the calling thread.
             let _best_effort = rustix::process::nice(NICENESS);
-            sink.fill(&*snapshot, span, &options, base_ts, file_name)
+            sink.fill(&*snapshot, span, &options, base_ts, &stem)
         });
-        let exported = scan.await.map_err(read_error)?;
-        if let Exported::Piece(_, Some(content)) = &exported {
-            self.open(slot, request.storage, &name)
-                .await?
-                .write(&name, content.clone())
-                .await?;
-            WRITTEN.inc_by(content.len() as u64);
+        let (exported, contents) = scan.await.map_err(read_error)?;
+        if let Exported::Piece(Piece { file: Some(file), .. }) = &exported {
+            for ((name, size), content) in stored_files(file).into_iter().zip(contents) {
+                let directory = self.open(slot, request.storage.clone(), name).await?;
+                directory.write(name, content).await?;
+                WRITTEN.inc_by(size);
+            }
         }
         Ok(exported)
     }
@@ -105,38 +119,64 @@ impl BackupService {
     }
 }
 
+impl Encoder {
+    #[inline]
+    fn bytes(&self) -> u64 {
+        match self {
+            Encoder::Ferrite(encoder) => encoder.bytes(),
+            Encoder::Tikv(encoder) => encoder.bytes(),
+        }
+    }
+
+    #[inline]
+    fn push(&mut self, version: Version) {
+        match self {
+            Encoder::Ferrite(encoder) => encoder.push(version),
+            Encoder::Tikv(encoder) => encoder.push(version),
+        }
+    }
+
+    fn finish(self, stem: &str) -> Option<(DataFile, Vec<Bytes>)> {
+        match self {
+            Encoder::Ferrite(encoder) => encoder
+                .finish(format!("{stem}.data"))
+                .map(|(file, content)| (file, vec![content])),
+            Encoder::Tikv(encoder) => encoder.finish(stem),
+        }
+    }
+}
+
 impl FileSink {
+    /// Also returns the content of each of the piece's files.
     fn fill(
         mut self,
         snapshot: &dyn RegionSnapshot,
         span: Span,
         options: &ReadOptions,
         base_ts: Ts,
-        name: String,
-    ) -> txn::Result<Exported> {
+        stem: &str,
+    ) -> txn::Result<(Exported, Vec<Bytes>)> {
         let stopped_at = if let Some(cf) = raw_cf(span.family()) {
             self.scan_raw(snapshot, cf, &span)?
         } else {
             let locks = blocking_locks(snapshot, &span, options)?;
             if !locks.is_empty() {
-                return Ok(Exported::Locked(locks));
+                return Ok((Exported::Locked(locks), Vec::new()));
             }
             mvcc::scan_changes(snapshot, (&span.start, &span.end), (base_ts, options.ts), &mut self)?
         };
         self.pay();
-        let (file, content) = self.encoder.finish(name).unzip();
+        let (file, contents) = self.encoder.finish(stem).unzip();
         let span = Some(Span {
             end: stopped_at.unwrap_or(span.end),
             ..span
         });
-        Ok(Exported::Piece(
-            Piece {
-                span,
-                file,
-                ..self.piece
-            },
-            content,
-        ))
+        let piece = Piece {
+            span,
+            file,
+            ..self.piece
+        };
+        Ok((Exported::Piece(piece), contents.unwrap_or_default()))
     }
 
     /// Values are copied in their stored form, which includes the expiry.

@@ -10,7 +10,8 @@ use tonic::{Request, Response, Status};
 
 use super::export::Exported;
 use super::{BackupService, Served, describe, import_error};
-use crate::catalog::{MANIFEST, STARTED};
+use crate::catalog::{BR_INDEX, MANIFEST, STARTED};
+use crate::data_file::stored_files;
 use crate::{Error, Location, random_id};
 
 type Reply<T> = Result<Response<T>, Status>;
@@ -23,14 +24,16 @@ impl BackupService {
     async fn check(&self, request: CheckFileRequest) -> Served<Done> {
         let (slot, file) = (self.slot().await?, request.file.unwrap_or_default());
         // The caller has just read these itself.
-        let must_exist = [STARTED, MANIFEST].contains(&file.name.as_str());
+        let must_exist = stored_files(&file)
+            .iter()
+            .any(|(name, _)| [STARTED, MANIFEST, BR_INDEX].contains(name));
         let is_local = Location::from_wire(request.storage.clone())?.local_path().is_some();
         let stored = StoredFile {
             storage: request.storage,
             file: Some(file),
         };
         match self.load(&slot, stored, false).await {
-            Ok(_) => Ok(Done {}),
+            Ok(source) => Ok(slot.run(move || source.check()).await.map(|()| Done {})?),
             Err(Error::Missing { path }) if must_exist && is_local => Err(Error::NotShared { path }.into()),
             Err(error) => Err(error.into()),
         }
@@ -53,9 +56,9 @@ impl BackupService {
             return Err(WireError::Text("the backup id must be hexadecimal".into()));
         }
         // A retry gets a new name, so a late write never replaces a file that the manifest lists.
-        let name = format!("{}_{}.data", request.backup_id, random_id());
-        let (piece, locks) = match self.export_file(&self.slot().await?, request, name).await? {
-            Exported::Piece(piece, _) => (Some(piece), Vec::new()),
+        let stem = format!("{}_{}", request.backup_id, random_id());
+        let (piece, locks) = match self.export_file(&self.slot().await?, request, stem, None).await? {
+            Exported::Piece(piece) => (Some(piece), Vec::new()),
             Exported::Locked(locks) => (None, locks),
         };
         Ok(ExportResponse { piece, locks })

@@ -12,20 +12,27 @@ use storage::import::Writer;
 use txn::mvcc::Version;
 
 use super::{BackupService, Served, Slot, import_error};
-use crate::data_file::Decoder;
+use crate::data_file::{Decoder, stored_files};
 use crate::directory::Directory;
 use crate::error::Defect;
 use crate::rewrite::Prefixes;
+use crate::tikv::Tables;
 use crate::{Error, span};
 
-static READ: LazyLock<IntCounter> =
+pub static READ: LazyLock<IntCounter> =
     LazyLock::new(|| base::metrics::counter("ferrite_backup_restored_bytes_total", "Compressed bytes staged from backups."));
 
 /// A data file whose checksum has been verified.
 pub struct Source {
-    pub directory: Directory,
-    pub name: String,
-    pub body: Bytes,
+    directory: Directory,
+    name: String,
+    content: Content,
+}
+
+enum Content {
+    /// The body of the file.
+    Ferrite(Bytes),
+    Tikv(Tables),
 }
 
 /// The pairs of a file that a restore uses, and their keys in the target.
@@ -40,13 +47,29 @@ pub struct Filter {
 impl BackupService {
     /// Downloads and verifies a file. With `keep`, the next request for it needs no download.
     pub(super) async fn load(&self, slot: &Slot, stored: StoredFile, keep: bool) -> Result<Source, Error> {
-        let file = stored.file.unwrap_or_default();
-        let directory = self.open(slot, stored.storage, &file.name).await?;
-        let content = self.downloads.get(&directory, &file.name, keep).await?;
+        let mut file = stored.file.unwrap_or_default();
+        let names = Vec::from_iter(stored_files(&file).into_iter().map(|(name, _)| name.to_owned()));
+        let (mut opened, mut contents) = (None, Vec::new());
+        for name in names.iter().take(Tables::FILES_MAX) {
+            // Opening checks the access to each name.
+            let directory = self.open(slot, stored.storage.clone(), name).await?;
+            contents.push(self.downloads.get(&directory, name, keep).await?);
+            opened = Some(directory);
+        }
+        let Some(directory) = opened.filter(|_| contents.len() == names.len()) else {
+            return Err(Error::Unsupported("a span with no table or more than two"));
+        };
+        let content = match file.tikv.take() {
+            None => Content::Ferrite(directory.unseal_expected(&file, contents.remove(0)).await?),
+            Some(described) => {
+                let (api, directory) = (self.parts.api, directory.clone());
+                Content::Tikv(slot.run(move || Tables::new(api, &directory, described, contents)).await?)
+            }
+        };
         Ok(Source {
-            body: directory.unseal_expected(&file, content).await?,
             directory,
-            name: file.name,
+            name: names[0].clone(),
+            content,
         })
     }
 }
@@ -54,28 +77,32 @@ impl BackupService {
 impl Source {
     /// Passes each pair to `visit`, in key order, with its region key and stored value. Blocks.
     pub fn for_each(&self, family: Family, mut visit: impl FnMut(Version) -> Served<()>) -> Served<()> {
+        let body = match &self.content {
+            Content::Ferrite(body) => body,
+            Content::Tikv(tables) => return tables.for_each(family, visit),
+        };
         let defective = |defect| self.directory.defective(&self.name, defect);
-        let mut decoder = Decoder::new(&self.body, family).map_err(defective)?;
+        let mut decoder = Decoder::new(body, family).map_err(defective)?;
         while let Some(version) = decoder.read().map_err(defective)? {
             visit(version)?;
         }
         Ok(())
     }
 
-    /// Passes each pair to `put`, and stages what that has written. Blocks.
-    pub fn stage(
-        &self,
-        mut writer: Writer,
-        family: Family,
-        mut put: impl FnMut(&mut Writer, Version) -> Served<()>,
-    ) -> Served<Option<SstMeta>> {
-        self.for_each(family, |version| put(&mut writer, version))?;
-        self.finish(writer)
+    /// Checks that the pairs can be read, unless the checksum proves it. Blocks.
+    pub fn check(&self) -> Result<(), Error> {
+        match &self.content {
+            Content::Ferrite(_) => Ok(()),
+            Content::Tikv(tables) => tables.check(),
+        }
     }
 
     /// Stages the pairs of this file that were added to `writer`. Blocks.
     pub fn finish(&self, writer: Writer) -> Served<Option<SstMeta>> {
-        READ.inc_by(self.body.len() as u64);
+        READ.inc_by(match &self.content {
+            Content::Ferrite(body) => body.len() as u64,
+            Content::Tikv(tables) => tables.stored_bytes(),
+        });
         writer.finish().map_err(import_error)
     }
 

@@ -2,12 +2,13 @@
 
 use proto::backup::backup_client::BackupClient;
 use proto::backup::error::Detail;
-use proto::backup::{BackupRequest, BackupResponse, Local, StorageBackend, storage_backend};
+use proto::backup::{BackupRequest, BackupResponse, CipherInfo, Local, StorageBackend, storage_backend};
 use proto::import_sstpb::import_sst_client::ImportSstClient;
 use proto::import_sstpb::{DownloadRequest, DownloadRequestType, MultiIngestRequest, Range, RewriteRule, SstMeta};
 use proto::kvrpcpb::{Context, Mutation, PrewriteRequest};
 use proto::tikvpb::tikv_client::TikvClient;
 
+use super::oracle::{self, Forge, commit_record, versioned};
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -68,18 +69,15 @@ async fn a_range_is_backed_up_and_restored_under_another_prefix() {
         3
     );
     let file = back_up().await.files.remove(0);
+    // On release 0.2.0, this call wrote the same bytes as `ferrite ctl` does.
+    std::fs::copy(&files(backups.at("own"), ".data")[0], backups.at("released_write.sst")).unwrap();
     assert_eq!((&file.start_key, &file.end_key), (&request.start_key, &request.end_key));
     clients.raw.batch_put(clients.txn_pairs().await).await.unwrap();
     let sums = clients.raw.checksum(..).await.unwrap();
     assert_eq!((file.crc64xor, file.total_kvs, file.total_bytes), (sums.crc64_xor, 3, 12));
 
-    let range = Some(Range {
-        start: "t22b".into(),
-        end: "t22c".into(),
-    });
     let sst = SstMeta {
         uuid: vec![1; 16].into(),
-        range,
         region_id,
         region_epoch,
         ..SstMeta::default()
@@ -90,8 +88,8 @@ async fn a_range_is_backed_up_and_restored_under_another_prefix() {
         name: name.to_owned(),
         rewrite_rule: Some(RewriteRule {
             old_key_prefix: "t1".into(),
-            new_key_prefix: "t22".into(),
             new_timestamp,
+            ..RewriteRule::default()
         }),
         storage_backend: request.storage_backend.clone(),
         request_type: DownloadRequestType::Keyspace.into(),
@@ -99,18 +97,117 @@ async fn a_range_is_backed_up_and_restored_under_another_prefix() {
     };
     let mut import = ImportSstClient::new(channel);
     std::fs::write(backups.at("tikv.sst"), b"blocks\xf7\xcf\xf4\x85\xb7\x41\xe2\x88").unwrap();
-    for (name, expected) in [("tikv.sst", "ferrite ctl migrate"), ("own/../tikv.sst", "permission denied")] {
+    for (name, expected) in [("tikv.sst", "is corrupt"), ("own/../tikv.sst", "permission denied")] {
         let error = import.download(download(name)).await.unwrap_err();
         assert!(error.message().contains(expected), "{error:?}");
     }
-    assert_eq!(import.download(download(&file.name)).await.unwrap().into_inner().error, None);
-    let ingested = import
-        .multi_ingest(MultiIngestRequest {
-            context,
-            ssts: vec![sst],
-        })
-        .await;
-    assert_eq!(ingested.unwrap().into_inner().error, None);
-    assert_eq!(clients.txn_pairs().await[3..], pairs(&[("t22b", "b")]));
+    let mut filtered = download(&file.name);
+    filtered.rewrite_rule.as_mut().unwrap().ignore_after_timestamp = 1;
+    assert!(import.download(filtered).await.unwrap_err().message().contains("log backup"));
+    for (name, prefix) in [(file.name.as_str(), "t22"), ("released_write.sst", "t23")] {
+        let mut request = download(name);
+        request.rewrite_rule.as_mut().unwrap().new_key_prefix = prefix.into();
+        request.sst.as_mut().unwrap().range = Some(Range {
+            start: format!("{prefix}b").into(),
+            end: format!("{prefix}c").into(),
+        });
+        assert_eq!(import.download(request).await.unwrap().into_inner().error, None);
+        let ingest = MultiIngestRequest {
+            context: context.clone(),
+            ssts: vec![sst.clone()],
+        };
+        assert_eq!(import.multi_ingest(ingest).await.unwrap().into_inner().error, None);
+    }
+    assert_eq!(clients.txn_pairs().await[3..], pairs(&[("t22b", "b"), ("t23b", "b")]));
     assert_eq!(clients.txn_pairs_at(Ts(new_timestamp - 1)).await.len(), 3);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn encrypted_tables_are_exchanged_with_rocksdb() {
+    if !oracle::is_installed() {
+        return;
+    }
+    let (cluster, backups) = (Cluster::one(&[]), Backups::new());
+    let (clients, long) = (Clients::of(&cluster).await, "long".repeat(100));
+    let pd = clients.txn.pd();
+    let address = pd.stores(true).await.unwrap().remove(0).address;
+    let channel = pd.dialer().connect_lazy(pd.dialer().endpoint(&address).unwrap());
+    assert!(clients.txn_pairs().await.is_empty());
+    let found = pd.region(clients.txn.border("t1")).await.unwrap();
+    let (region_id, region_epoch) = found.region.map(|region| (region.id, region.region_epoch)).unwrap();
+    let storage_backend = Some(StorageBackend {
+        backend: Some(storage_backend::Backend::Local(Local { path: backups.at("") })),
+    });
+    let cipher_info = Some(CipherInfo {
+        cipher_type: 4,
+        cipher_key: vec![7; 32].into(),
+    });
+    let tables = |prefix: &str| {
+        let records = vec![
+            (versioned(&format!("{prefix}a"), 300), commit_record(b'P', 200, b"v\x01a")),
+            (versioned(&format!("{prefix}b"), 500), commit_record(b'P', 400, b"")),
+        ];
+        [
+            records,
+            vec![(versioned(&format!("{prefix}b"), 400), long.clone().into_bytes())],
+        ]
+    };
+
+    let forge = Forge {
+        url: backups.at(""),
+        is_encrypted: true,
+    };
+    let (mut import, mut ssts) = (ImportSstClient::new(channel.clone()), Vec::new());
+    for (name, entries) in ["1/2_write.sst", "1/2_default.sst"].into_iter().zip(tables("t1")) {
+        let file = forge.table(name, &entries);
+        let sst = SstMeta {
+            uuid: bytes(name),
+            cf_name: file.cf,
+            cipher_iv: file.cipher_iv,
+            region_id,
+            region_epoch,
+            ..SstMeta::default()
+        };
+        let request = DownloadRequest {
+            sst: Some(sst.clone()),
+            name: file.name,
+            rewrite_rule: Some(RewriteRule {
+                old_key_prefix: "t1".into(),
+                new_key_prefix: "t22".into(),
+                ..RewriteRule::default()
+            }),
+            storage_backend: storage_backend.clone(),
+            cipher_info: cipher_info.clone(),
+            request_type: DownloadRequestType::Keyspace.into(),
+            is_raw_kv: false,
+        };
+        assert!(!import.download(request).await.unwrap().into_inner().is_empty);
+        ssts.push(sst);
+    }
+    let context = Some(Box::new(Context {
+        region_id,
+        region_epoch,
+        peer: found.leader,
+        ..Context::default()
+    }));
+    let ingested = import.multi_ingest(MultiIngestRequest { context, ssts }).await;
+    assert_eq!(ingested.unwrap().into_inner().error, None);
+    assert_eq!(clients.txn_pairs().await, pairs(&[("t22a", "a"), ("t22b", &long)]));
+
+    std::fs::write(backups.at("backup.lock"), "").unwrap();
+    let request = BackupRequest {
+        cluster_id: pd.cluster_id(),
+        end_version: pd.timestamp().await.unwrap().0,
+        storage_backend,
+        cipher_info,
+        ..BackupRequest::default()
+    };
+    let responses = BackupClient::new(channel).backup(request).await.unwrap();
+    let response = responses.into_inner().message().await.unwrap().unwrap();
+    assert_eq!(response.files.len(), 2, "{response:?}");
+    for (file, expected) in response.files.iter().zip(tables("t22")) {
+        let stored = std::fs::read(backups.at(&file.name)).unwrap();
+        assert_eq!(file.sha256, oracle::sha256(&stored));
+        oracle::must_ingest_as(&oracle::aes_ctr(&file.cipher_iv, &stored), &expected);
+    }
 }

@@ -9,9 +9,11 @@ mod daily;
 mod fixture;
 mod kills;
 mod leases;
+mod oracle;
 mod plan;
 mod rejections;
 mod s3;
+mod tikv;
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};

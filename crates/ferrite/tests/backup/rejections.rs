@@ -37,7 +37,7 @@ async fn a_bad_file_is_named_and_nothing_is_changed() {
         &cluster,
         &["restore", "--from", &backups.at("tikv")],
         2,
-        "ferrite ctl migrate",
+        "backupmeta: it is corrupt",
     );
     clients.must_both_be(&[("key", "3")]).await;
 

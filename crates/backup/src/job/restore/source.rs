@@ -3,8 +3,10 @@
 use proto::ferrite_backup::{DataFile, Family, Span, StoredFile};
 
 use crate::catalog::{Backup, Summary};
+use crate::directory::Directory;
 use crate::job::metadata::Metadata;
-use crate::{Location, Result};
+use crate::tikv::TikvBackup;
+use crate::{Error, Location, ReadOptions, Result};
 
 pub struct Source {
     /// Identifies the backup in a checkpoint.
@@ -31,8 +33,33 @@ pub struct Part {
 }
 
 impl Source {
-    pub async fn open(location: &Location) -> Result<Source> {
-        Ok(Source::of_chain(&Backup::open_chain(location).await?))
+    pub async fn open(location: &Location, options: &ReadOptions) -> Result<Source> {
+        match Backup::open_chain(location).await {
+            Err(Error::WrittenByBr { .. }) => {
+                Source::of_tikv(&TikvBackup::read(Directory::open(location.clone())?, options).await?)
+            }
+            chain => Ok(Source::of_chain(&chain?)),
+        }
+    }
+
+    fn of_tikv(backup: &TikvBackup) -> Result<Source> {
+        backup.check_self_contained()?;
+        let location = &backup.directory.location;
+        let parts = backup.files().map(|(span, file)| Part {
+            layer: 0,
+            location: location.clone(),
+            file: file.clone(),
+            span,
+            starts_region: false,
+        });
+        Ok(Source {
+            id: backup.id.clone(),
+            summary: backup.summary(),
+            spans: backup.spans.clone(),
+            metadata: Metadata::default(),
+            probes: vec![(location.clone(), backup.index_file.clone())],
+            parts: parts.collect(),
+        })
     }
 
     /// `chain` starts with the newest backup. Every backup has all raw data, so only that one's is used.
