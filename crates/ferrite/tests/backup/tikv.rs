@@ -47,7 +47,7 @@ async fn an_encrypted_transactional_backup_of_br_is_restored() {
     ];
     let values = vec![(versioned("b", ts + 2), long.clone().into_bytes())];
     let last = vec![(versioned("x", ts + 1), commit_record(b'P', ts, b"v\x01x"))];
-    let data_files = vec![
+    let data_files = [
         with_range(forge.table("4/9_1_ab_17_write.sst", &last), "m", ""),
         with_range(forge.table("1/2_1_cd_17_default.sst", &values), "", "m"),
         with_range(forge.table("1/2_1_cd_17_write.sst", &records), "", "m"),
@@ -77,7 +77,7 @@ async fn an_encrypted_transactional_backup_of_br_is_restored() {
 
     clients.put_both("live", "1").await;
     clients.split("b").await;
-    write_index(&[data_files[2].clone()]);
+    write_index(&data_files[2..]);
     must_fail(&cluster, &restore, 2, "a long value is missing");
     write_index(&[with_range(data_files[0].clone(), "m", "n")]);
     must_fail(&cluster, &restore, 2, "outside its range");
