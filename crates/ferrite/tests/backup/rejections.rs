@@ -37,7 +37,7 @@ async fn a_bad_file_is_named_and_nothing_is_changed() {
         &cluster,
         &["restore", "--from", &backups.at("tikv")],
         2,
-        "ferrite ctl migrate",
+        "backupmeta: it is corrupt",
     );
     clients.must_both_be(&[("key", "3")]).await;
 
@@ -94,5 +94,5 @@ fn local_paths_are_confined() {
     must_fail(&cluster, &["backup", "create", "--to", &outside], 2, "backup.local-dir");
     must_succeed(&cluster, &["backup", "create", "--to", &inside]);
     fs::rename(&inside, &outside).unwrap();
-    must_fail(&cluster, &["restore", "--from", &outside], 2, "backup.local-dir");
+    must_fail(&cluster, &["restore", "--from", &outside, "--yes"], 2, "backup.local-dir");
 }
