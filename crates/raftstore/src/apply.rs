@@ -1,7 +1,7 @@
-//! Applies committed entries of one region to the engine, in order, each once.
+//! Applies a region's committed entries to the engine, in order and exactly once.
 //!
-//! Every engine batch holds the data together with the apply state, so that the two agree after any crash. Applying depends on
-//! nothing but the entries and what was applied before: an entry that is refused here is refused on every peer.
+//! Every engine batch includes the apply state, so the data and the applied index agree after any crash. Applying is
+//! deterministic: it depends only on the log, so an entry that one peer rejects is rejected by all.
 
 mod ingest;
 mod merge;
@@ -31,7 +31,7 @@ use crate::storage::LogPosition;
 use crate::store::INITIAL;
 use crate::{Error, Result, digest, region};
 
-/// A committed entry, with those who wait for it.
+/// A committed entry and the callbacks that wait for it.
 #[derive(Default)]
 pub struct Committed {
     pub index: u64,
@@ -43,21 +43,21 @@ pub struct Committed {
     pub admin: Option<AdminReply>,
 }
 
-/// Work for a region's applier, in order.
+/// A task for a region's applier. Tasks run in order.
 pub enum ApplyTask {
     Entries(Vec<Committed>),
-    /// Replace all data by the raft snapshot of this key.
+    /// Replace the region's data with this Raft snapshot.
     Install {
         key: Key,
         region: Region,
     },
-    /// Make a raft snapshot of what is applied now.
+    /// Generate a Raft snapshot at the applied index.
     Generate,
-    /// A split made this region, whose peer waited here without its range: its data is in place.
+    /// Initialize the applier of a peer that waited for a split. The data is already in the engine.
     Begin {
         region: Region,
     },
-    /// Make this store's peer the only voter, as this region lists it: all of its log is applied.
+    /// Make this store's peer the only voter, as `region` lists it. The whole log must be applied.
     OnlyVoter {
         region: Region,
     },
@@ -66,7 +66,7 @@ pub enum ApplyTask {
 }
 
 impl ApplyTask {
-    /// Whether it may delete a range of keys or ingest files, which can take seconds.
+    /// Returns true if the task may delete a range or ingest files, which can take seconds.
     pub fn is_bulk(&self) -> bool {
         match self {
             ApplyTask::Entries(entries) => entries.iter().any(|entry| entry.context == command::RANGE_CONTEXT),
@@ -75,24 +75,24 @@ impl ApplyTask {
     }
 }
 
-/// A change of membership that took place.
+/// An applied membership change.
 #[derive(Debug)]
 pub struct ConfApplied {
     pub region: Region,
     pub raft: ConfChangeV2,
 }
 
-/// A change of the region that took place.
+/// An applied change of the region.
 #[derive(Debug)]
 pub enum Change {
     Conf(ConfApplied),
     Split(Parts),
     Merge(MergeApplied),
-    /// The region goes on with this store's peer alone, by an operator's order.
+    /// Unsafe recovery has made this store's peer the only voter.
     OnlyVoter(Region),
 }
 
-/// A step of a merge that took place.
+/// An applied merge step.
 #[derive(Debug)]
 pub struct MergeApplied {
     pub region: Region,
@@ -101,18 +101,18 @@ pub struct MergeApplied {
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum MergeStep {
-    /// The region stands still. `left`: its target has changed already, and will not take it over.
+    /// The source has prepared the merge. `left` is true if the target's epoch has already changed, so that it cannot commit.
     Prepared { merging: Merging, left: bool },
-    /// It took this region over.
+    /// The target has absorbed this source region.
     Committed(RegionId),
-    /// It will not take over what was prepared under its epoch.
+    /// The target has aborted the merges that were prepared under its epoch.
     GivenUp,
-    /// It goes on.
+    /// The source has rolled back and serves requests again.
     RolledBack,
 }
 
 impl Change {
-    /// The region after it.
+    /// Returns the region after the change.
     pub fn region(&self) -> &Region {
         match self {
             Change::Conf(conf) => &conf.region,
@@ -123,47 +123,47 @@ impl Change {
     }
 }
 
-/// What the peer is told once a task is done.
+/// The result of a task that is reported to the peer.
 #[derive(Debug, Default)]
 pub struct Applied {
     pub position: LogPosition,
-    /// In the order in which they took place.
+    /// The region's changes, in log order.
     pub changes: Vec<Change>,
-    /// What was put, for the region's size.
+    /// The amount written, for the region's size estimate.
     pub put_bytes: u64,
     pub put_keys: u64,
-    /// Set after a raft snapshot was put in place.
+    /// The region of the Raft snapshot that was installed, if any.
     pub installed: Option<Region>,
     /// The next entry ingests files that this store could not load.
     pub is_ingest_paused: bool,
 }
 
-/// What came of a task.
+/// The work that the shell must do after a task.
 #[must_use]
 #[derive(Default)]
 pub struct Outcome {
     pub applied: Option<Applied>,
     pub answers: Vec<(Reply<()>, std::result::Result<(), KvError>)>,
     pub admin_answers: Vec<(AdminReply, std::result::Result<(), AdminError>)>,
-    /// A raft snapshot to be made; the peer is told.
+    /// A Raft snapshot to generate and report to the peer.
     pub generate: Option<Generate>,
-    /// Digests to be computed, off this thread.
+    /// Digests to compute on another thread.
     pub digests: Vec<digest::Job>,
-    /// New regions whose peers are to be made, before the region's own peer hears of the split.
+    /// The new regions of a split. Their peers must be created before the parent's peer learns of the split.
     pub born: Vec<Born>,
-    /// A region that was taken over: its peer is to be ended, and its log. Its data has another owner now.
+    /// The source of a committed merge. Its peer and log must be destroyed, but its data now belongs to the target.
     pub merged: Option<RegionId>,
-    /// A region that may wait for this one: its applier is to [resume](ApplyTask::Resume).
+    /// A region that may be waiting for this one. Its applier must [resume](ApplyTask::Resume).
     pub wakes: Option<RegionId>,
-    /// Nothing more is applied here until another region has come far enough, whose peer is to be told.
+    /// The merge source for which this applier waits. The source's peer must be notified.
     pub waits: Option<Wait>,
-    /// Regions here that stand still for this one, which went on without them: their peers are to be told.
+    /// Merge sources on this store whose merge into this region can no longer commit. Their peers must be notified.
     pub leaves: Vec<RegionId>,
-    /// To be run next, in this order, before all other tasks of the region.
+    /// Tasks to run next, in this order, before any other task of the region.
     pub resumed: Vec<ApplyTask>,
 }
 
-/// A region that is to be taken over lags behind, or is gone: then only a raft snapshot helps.
+/// A merge source that has not applied its prepare entry. If it is gone, the target needs a Raft snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Wait {
     pub source: RegionId,
@@ -174,7 +174,7 @@ pub struct Wait {
 pub struct Applier {
     me: Peer,
     region: Region,
-    /// What the last split took from the region: told to those who still believe in the old range.
+    /// The regions that the last split created. Requests with a stale epoch learn of them.
     siblings: Vec<Region>,
     applied: LogPosition,
     engine: Arc<dyn Engine>,
@@ -183,16 +183,16 @@ pub struct Applier {
     registry: Arc<Registry>,
     pub(crate) space: Space,
     batch: Batch,
-    /// The epoch from which on this peer applied every change of the region itself.
+    /// The epoch since which this peer has applied every change of the region from the log, without a snapshot.
     pub(crate) since: RegionEpoch,
-    /// It stands still, to be merged.
+    /// Set while the region is the source of a prepared merge.
     pub(crate) merging: Option<Merging>,
-    /// Tasks that wait. The first begins with a merge whose source lags, or with an ingest entry whose files could not be loaded.
+    /// Blocked tasks. The first starts with a merge whose source lags, or with an ingest entry whose files could not be loaded.
     pub(crate) waiting: Vec<ApplyTask>,
-    /// Put since the peer was told last.
+    /// The amount written since the last report to the peer.
     put_bytes: u64,
     put_keys: u64,
-    /// What the planted bug applies a second time.
+    /// The changes that the injected bug `ApplyTwiceAfterSnapshot` repeats.
     replay: Vec<Modify>,
 }
 
@@ -237,12 +237,12 @@ impl Applier {
         self.applied
     }
 
-    /// The region as last applied; its peer hears of changes a little later.
+    /// Returns the region as of the applied index. The peer learns of changes slightly later.
     pub fn region(&self) -> &Region {
         &self.region
     }
 
-    /// Does a task. An error is local to this store: applying must stop, or peers part ways.
+    /// Runs a task. An error is local to this store, which must then stop applying, or the replicas would diverge.
     pub fn run(&mut self, task: ApplyTask) -> Result<Outcome> {
         let mut outcome = Outcome::default();
         if self.holds_back(&task) {
@@ -340,7 +340,7 @@ impl Applier {
                         self.split(position, parts, applied, outcome)?;
                         Ok(())
                     }
-                    Err(refused) => Err(refused),
+                    Err(error) => Err(error),
                 };
             } else if command.digest != 0 {
                 let (number, safe_point) = (command.digest, Ts(command.digest_safe_point));
@@ -385,7 +385,7 @@ impl Applier {
         })
     }
 
-    /// Durable before the peer hears of it: it votes for itself then.
+    /// Records this peer as the only voter. That must be durable before the peer learns of it and elects itself.
     fn only_voter(&mut self, region: &Region) -> Result<()> {
         self.merging = None;
         self.registry.set_merging(RegionId(region.id), None);
@@ -415,7 +415,7 @@ impl Applier {
             self.replay.extend(changes.iter().cloned());
             self.replay.drain(..self.replay.len().saturating_sub(8));
         }
-        // With the apply state.
+        // One more for the apply state.
         self.batch.reserve(changes.len() + 1);
         for change in changes {
             self.apply_change(change)?;
@@ -437,7 +437,7 @@ impl Applier {
             }
             Modify::Delete { cf, key } => self.batch.delete(cf, keys::data_key(&key)),
             Modify::DeleteRange { cf, start, end } => {
-                // Not part of the batch: what came before it must be there first, and it is redone whole after a crash.
+                // A range deletion is not part of the batch, so earlier changes must be written first. A crash repeats all of it.
                 if !self.batch.is_empty() {
                     self.write_batch()?;
                 }
@@ -455,7 +455,7 @@ impl Applier {
 
     fn apply_conf_change(&mut self, entry: &Committed, applied: &mut Applied) -> Result<std::result::Result<(), AdminError>> {
         let (next, raft) = if entry.context.is_empty() {
-            // The crate's own entry that leaves a joint state.
+            // The crate proposes this entry itself, to leave a joint configuration.
             (command::leave_joint(&self.region), ConfChangeV2::default())
         } else {
             let command = Command::decode(entry.context.clone()).map_err(|source| Error::Decode {
@@ -463,12 +463,12 @@ impl Applier {
                 source,
             })?;
             let changes = command.conf_change.unwrap_or_default().changes;
-            if let Err(refused) = self.unless_merging() {
-                return Ok(Err(refused));
+            if let Err(error) = self.unless_merging() {
+                return Ok(Err(error));
             }
             match command::apply_conf_change(&self.region, command.epoch.unwrap_or_default(), &changes) {
                 Ok(next) => (next, command::raft_conf_change(&changes)),
-                Err(refused) => return Ok(Err(refused)),
+                Err(error) => return Ok(Err(error)),
             }
         };
         self.region = next.clone();
@@ -477,11 +477,12 @@ impl Applier {
         Ok(Ok(()))
     }
 
-    /// Divides the region, in one batch. That is made durable before any of the new regions can log or promise anything: a log must never
-    /// tell of a region that a crash took back.
+    /// Applies a split in one batch. The batch is synced before a new region can write to its log or vote, so that a crash never
+    /// leaves a log for a region that does not exist.
     fn split(&mut self, position: LogPosition, parts: Parts, applied: &mut Applied, outcome: &mut Outcome) -> Result<()> {
         let (registry, me) = (self.registry.clone(), self.me);
-        // A busy engine makes writers wait for room: not while the registry is held, which all peers and messages need.
+        // A busy engine stalls writers. Wait for that now, not while holding the registry lock, which all peers and messages
+        // need.
         self.write_batch()?;
         self.put_own_state(&parts.region);
         self.applied = position;
@@ -507,7 +508,7 @@ impl Applier {
         Ok(())
     }
 
-    /// The state of the region that this is of. Entries that come behind the removal of this peer must not bring it back.
+    /// Adds this region's state to the batch. A removed peer stays a tombstone even if later entries are applied.
     pub(crate) fn put_own_state(&mut self, region: &Region) {
         let stays = region::peer_of(region, PeerId(self.me.id)).is_some();
         let state = match stays {
@@ -541,7 +542,7 @@ impl Applier {
         self.batch.put(Cf::Local, keys::apply_state(region), state.encode_to_vec());
     }
 
-    /// Writes what is gathered, with the apply state of the last entry in it.
+    /// Writes the batch together with the apply state of its last entry.
     fn write_batch(&mut self) -> Result<()> {
         self.put_apply_state(RegionId(self.region.id), self.applied);
         let batch = std::mem::take(&mut self.batch);
@@ -566,8 +567,8 @@ impl Applier {
         self.snapshots.load(key, &*self.engine)
     }
 
-    /// Puts a raft snapshot in place of all data of the region. The file stays until that is durable, and the raft log points
-    /// behind what was applied before: a crash anywhere here is repaired at start by doing it again.
+    /// Replaces the region's data with a Raft snapshot. The file stays until the data is durable, and the log already starts
+    /// after the old applied index, so recovery repeats the installation after a crash.
     fn install(&mut self, key: Key, region: &Region) -> Result<()> {
         // A duplicate of the snapshot that has just rebuilt this replica shares its file, which is gone by now.
         if key.position != self.applied || self.snapshots.contains(key) {

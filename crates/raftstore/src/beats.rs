@@ -1,9 +1,9 @@
-//! Which other stores live, and which have no room left.
+//! Store heartbeats: which other stores are reachable, and which are short of disk space.
 //!
-//! A region that hibernates sends nothing, so that its silence tells nothing. Instead stores tell each other, once for all their
-//! regions, that they live. When one falls silent, the regions with a peer there wake (`peer::hibernate`) and find out for themselves.
+//! A hibernated region sends no messages, so it cannot detect a failed peer. Stores therefore exchange one heartbeat for all
+//! their regions. When a store becomes unreachable, the regions with a peer on it wake up (`peer::hibernate`).
 //!
-//! The same messages report a disk that is almost or completely full. A leader withholds entries from such a follower while the
+//! The heartbeats also report a disk that is almost or completely full. A leader withholds entries from such a follower while the
 //! other replicas form a majority. Otherwise it rejects the writes that this disk should not take.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,24 +18,24 @@ use crate::RaftMessage;
 use crate::config::Config;
 use crate::space::DiskSpace;
 
-/// Ticks between looks at which stores there are.
-const LOOK_TICKS: u64 = 10;
+/// The ticks between refreshes of the set of stores.
+const REFRESH_TICKS: u64 = 10;
 
-/// What a tick asks of a shell.
+/// The work that the shell must do after a tick.
 #[derive(Debug, Default)]
 pub struct Beat {
     pub send: Vec<RaftMessage>,
-    /// Stores that fell silent just now.
+    /// The stores that became unreachable in this tick.
     pub silent: Vec<StoreId>,
 }
 
 pub struct Beats {
     me: StoreId,
-    every: u64,
-    silence_max: Duration,
+    interval_ticks: u64,
+    timeout: Duration,
     ticks: u64,
-    /// When each store that shares a region with this one was heard last; it counts from when it came to be known.
-    heard: BTreeMap<StoreId, MonoTime>,
+    /// The time of the last heartbeat from each store that shares a region with this one. It starts when the store is discovered.
+    last_heartbeat: BTreeMap<StoreId, MonoTime>,
     silent: BTreeSet<StoreId>,
     /// The stores whose disks are almost or completely full, including this one.
     full: BTreeMap<StoreId, DiskSpace>,
@@ -45,10 +45,10 @@ impl Beats {
     pub fn new(me: StoreId, config: &Config) -> Beats {
         Beats {
             me,
-            every: u64::from(config.heartbeat_ticks),
-            silence_max: config.election_timeout(),
+            interval_ticks: u64::from(config.heartbeat_ticks),
+            timeout: config.election_timeout(),
             ticks: 0,
-            heard: BTreeMap::new(),
+            last_heartbeat: BTreeMap::new(),
             silent: BTreeSet::new(),
             full: BTreeMap::new(),
         }
@@ -139,14 +139,14 @@ impl Beats {
         !self.full.is_empty()
     }
 
-    /// A message of this store's, if it is one of those that [`Beats::on_tick`] sends.
+    /// Handles another store's heartbeat, as [`Beats::on_tick`] produces it.
     pub fn on_message(&mut self, message: &RaftMessage, now: MonoTime) {
         let (Some(from), Some(to)) = (&message.from, &message.to) else {
             return;
         };
         let store = StoreId(from.store_id);
-        if let Some(heard) = self.heard.get_mut(&store).filter(|_| to.store_id == self.me.0) {
-            *heard = now;
+        if let Some(last_heartbeat) = self.last_heartbeat.get_mut(&store).filter(|_| to.store_id == self.me.0) {
+            *last_heartbeat = now;
             self.silent.remove(&store);
             let space = match (message.disk_exhausted, message.disk_full) {
                 (true, _) => DiskSpace::Full,
@@ -157,39 +157,39 @@ impl Beats {
         }
     }
 
-    /// A tick passed. `neighbours` are the stores with a peer of a region that has one here.
+    /// Advances by one tick. `neighbours` returns the stores that share a region with this one.
     pub fn on_tick(&mut self, now: MonoTime, neighbours: impl FnOnce() -> BTreeSet<StoreId>) -> Beat {
-        if self.ticks.is_multiple_of(LOOK_TICKS) {
+        if self.ticks.is_multiple_of(REFRESH_TICKS) {
             let neighbours = neighbours();
-            self.heard.retain(|store, _| neighbours.contains(store));
+            self.last_heartbeat.retain(|store, _| neighbours.contains(store));
             self.silent.retain(|store| neighbours.contains(store));
             self.full.retain(|store, _| *store == self.me || neighbours.contains(store));
             for store in neighbours.into_iter().filter(|store| *store != self.me) {
-                self.heard.entry(store).or_insert(now);
+                self.last_heartbeat.entry(store).or_insert(now);
             }
         }
         let mut beat = Beat::default();
-        if self.ticks.is_multiple_of(self.every) {
+        if self.ticks.is_multiple_of(self.interval_ticks) {
             let space = self.space(self.me);
-            beat.send = self.heard.keys().map(|&to| message(self.me, to, space)).collect();
+            beat.send = self.last_heartbeat.keys().map(|&to| message(self.me, to, space)).collect();
         }
         self.ticks += 1;
-        for (&store, &heard) in &self.heard {
-            if now.since(heard) >= self.silence_max && self.silent.insert(store) {
+        for (&store, &last_heartbeat) in &self.last_heartbeat {
+            if now.since(last_heartbeat) >= self.timeout && self.silent.insert(store) {
                 beat.silent.push(store);
-                // The dead take no writes anyhow.
+                // An unreachable store accepts no writes, so its disk does not matter.
                 self.full.remove(&store);
             }
         }
         beat
     }
 
-    /// How many stores have not been heard for an election timeout.
+    /// Returns the number of stores that have sent no heartbeat for an election timeout.
     pub fn silent(&self) -> usize {
         self.silent.len()
     }
 
-    /// Whether the store has not been heard for an election timeout.
+    /// Returns true if the store has sent no heartbeat for an election timeout.
     pub fn is_silent(&self, store: StoreId) -> bool {
         self.silent.contains(&store)
     }
@@ -234,7 +234,7 @@ mod tests {
         [StoreId(1), StoreId(2)].into()
     }
 
-    /// Ticks `of`, and `to` hears what it sends.
+    /// Ticks `of` and delivers its heartbeats to `to`.
     fn tick(of: &mut Beats, to: &mut Beats, now: MonoTime) -> Vec<StoreId> {
         let beat = of.on_tick(now, two);
         beat.send.iter().for_each(|message| to.on_message(message, now));
@@ -257,15 +257,18 @@ mod tests {
             assert_eq!(step(&mut one, Some(&mut two)), []);
         }
         let silent: Vec<_> = (0..30).map(|_| step(&mut one, None)).collect();
-        let told: Vec<_> = silent.iter().enumerate().filter(|(_, stores)| !stores.is_empty()).collect();
-        assert!(matches!(told[..], [(8..=10, stores)] if *stores == [StoreId(2)]), "{told:?}");
+        let reported: Vec<_> = silent.iter().enumerate().filter(|(_, stores)| !stores.is_empty()).collect();
+        assert!(
+            matches!(reported[..], [(8..=10, stores)] if *stores == [StoreId(2)]),
+            "{reported:?}"
+        );
         assert!(one.is_silent(StoreId(2)) && one.silent() == 1);
         for _ in 0..5 {
             assert_eq!(step(&mut one, Some(&mut two)), []);
         }
         assert!(!one.is_silent(StoreId(2)) && one.silent() == 0);
-        let told: usize = (0..30).map(|_| step(&mut one, None).len()).sum();
-        assert_eq!(told, 1);
+        let reported: usize = (0..30).map(|_| step(&mut one, None).len()).sum();
+        assert_eq!(reported, 1);
     }
 
     #[test]
@@ -303,7 +306,7 @@ mod tests {
         }
         assert!(
             (0..20).map(|_| step(&mut one, None)).any(|space| space == DiskSpace::Enough),
-            "it is dead"
+            "an unreachable store does not count as full"
         );
     }
 }

@@ -1,7 +1,7 @@
-//! What raft entries carry: [`Command`], a batch of changes or a change of membership.
+//! The payload of Raft entries: a [`Command`], such as a batch of changes or a membership change.
 //!
-//! A change of membership stands in the entry's context in our own encoding; the crate's own form of it in the entry's data is
-//! written by the crate and never parsed by us.
+//! A membership change is stored in the entry's context, in our own encoding. The `raft` crate writes its own form to the entry's
+//! data, which we never parse.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ use crate::{digest, legacy};
 
 pub use conf_change::{Kind as ConfKind, One as ConfOne};
 
-/// Why an administrative request was not carried out.
+/// The reason why an administrative request failed.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum AdminError {
     #[error(transparent)]
@@ -26,7 +26,7 @@ pub enum AdminError {
     Refused { region: base::RegionId, reason: &'static str },
 }
 
-/// Bytes that a change takes in an entry, a little overestimated.
+/// Returns a slight overestimate of a change's encoded size.
 pub fn weight(change: &Modify) -> usize {
     let (key, value) = match change {
         Modify::Put { key, value, .. } => (key.len(), value.len()),
@@ -36,7 +36,7 @@ pub fn weight(change: &Modify) -> usize {
     key + value + 24
 }
 
-/// The data family of this number; families of the store's own are never replicated.
+/// Returns the data column family with this number. Store-local column families are never replicated.
 pub(crate) fn cf_from_number(number: u32) -> Option<Cf> {
     Cf::DATA.into_iter().find(|cf| *cf as u32 == number)
 }
@@ -62,7 +62,7 @@ fn change_to_wire(change: Modify) -> Change {
     }
 }
 
-/// Turns a stored change back, or `None` if no version of ours wrote it.
+/// Decodes a change. Returns `None` for an unknown kind or column family.
 fn change_from_wire(change: Change) -> Option<Modify> {
     let cf = cf_from_wire(change.cf, change.raw)?;
     Some(match change::Kind::try_from(change.kind).ok()? {
@@ -80,7 +80,7 @@ fn change_from_wire(change: Change) -> Option<Modify> {
     })
 }
 
-/// The changes of a command, or `None` if no version of ours wrote one of them.
+/// Decodes a command's changes. Returns `None` if one has an unknown kind or column family.
 pub(crate) fn changes_of(command: Command) -> Option<Vec<Modify>> {
     let changes: Vec<Modify> = command.changes.into_iter().map(change_from_wire).collect::<Option<_>>()?;
     Some(match command.marks_raw {
@@ -92,12 +92,12 @@ pub(crate) fn changes_of(command: Command) -> Option<Vec<Modify>> {
 /// The context of an entry that only deletes ranges or ingests files. It routes the entry to its own thread without decoding it.
 pub const RANGE_CONTEXT: &[u8] = b"range";
 
-/// Whether these changes do nothing but delete ranges.
+/// Returns true if the changes consist only of range deletions.
 pub fn is_of_ranges(changes: &[Modify]) -> bool {
     !changes.is_empty() && changes.iter().all(|change| matches!(change, Modify::DeleteRange { .. }))
 }
 
-/// The context that an entry with these changes has.
+/// Returns the context for an entry with these changes.
 pub fn context_of(changes: &[Modify]) -> Vec<u8> {
     match is_of_ranges(changes) {
         true => RANGE_CONTEXT.to_vec(),
@@ -105,7 +105,7 @@ pub fn context_of(changes: &[Modify]) -> Vec<u8> {
     }
 }
 
-/// Encodes a batch of changes made under `epoch`. Goes with their [context](context_of).
+/// Encodes a batch of changes that were checked under `epoch`. Propose it with their [context](context_of).
 pub fn encode_changes(epoch: RegionEpoch, changes: Vec<Modify>) -> Vec<u8> {
     let changes = changes.into_iter().map(change_to_wire).collect();
     Command {
@@ -117,7 +117,7 @@ pub fn encode_changes(epoch: RegionEpoch, changes: Vec<Modify>) -> Vec<u8> {
     .encode_to_vec()
 }
 
-/// Encodes an ingest command. Goes with [`RANGE_CONTEXT`].
+/// Encodes an ingest command. Propose it with [`RANGE_CONTEXT`].
 pub fn encode_ingest(epoch: RegionEpoch, ingest: Ingest) -> Vec<u8> {
     Command {
         epoch: Some(epoch),
@@ -127,7 +127,7 @@ pub fn encode_ingest(epoch: RegionEpoch, ingest: Ingest) -> Vec<u8> {
     .encode_to_vec()
 }
 
-/// Encodes the wish for a digest at the entry that holds it.
+/// Encodes a command that makes every replica compute a digest at this entry.
 pub fn encode_digest(wanted: digest::Wanted) -> Vec<u8> {
     Command {
         digest: wanted.number,
@@ -137,7 +137,7 @@ pub fn encode_digest(wanted: digest::Wanted) -> Vec<u8> {
     .encode_to_vec()
 }
 
-/// A change of membership as proposed: the entry's context, and what raft is told.
+/// Encodes a membership change. Returns the entry's context and the change in the `raft` crate's form.
 pub fn encode_conf_change(epoch: RegionEpoch, changes: Vec<ConfOne>) -> (Vec<u8>, ConfChangeV2) {
     let raft = raft_conf_change(&changes);
     let command = Command {
@@ -148,7 +148,7 @@ pub fn encode_conf_change(epoch: RegionEpoch, changes: Vec<ConfOne>) -> (Vec<u8>
     (command.encode_to_vec(), raft)
 }
 
-/// What raft is told of a change of membership. One change is simple, several are joint and leave the joint state by themselves.
+/// Converts a membership change to the `raft` crate's form. Several changes use joint consensus, which is left automatically.
 pub(crate) fn raft_conf_change(changes: &[ConfOne]) -> ConfChangeV2 {
     let mut raft = ConfChangeV2::default();
     if changes.len() > 1 {
@@ -167,10 +167,10 @@ pub(crate) fn raft_conf_change(changes: &[ConfOne]) -> ConfChangeV2 {
     raft
 }
 
-/// The region after a change of membership made under `epoch`, or why it is refused. Depends on nothing but its arguments, so that
-/// proposing (leader) and applying (every peer) agree. Joint consensus: Ongaro's thesis, section 4.3.
+/// Validates a membership change that was proposed under `epoch` and returns the resulting region. The result depends only on the
+/// arguments, so the proposing leader and every applier agree. For joint consensus, see Ongaro's thesis, section 4.3.
 pub fn apply_conf_change(region: &Region, epoch: RegionEpoch, changes: &[ConfOne]) -> Result<Region, AdminError> {
-    let refuse = |reason| {
+    let reject = |reason| {
         Err(AdminError::Refused {
             region: base::RegionId(region.id),
             reason,
@@ -183,10 +183,10 @@ pub fn apply_conf_change(region: &Region, epoch: RegionEpoch, changes: &[ConfOne
         .into());
     }
     if changes.is_empty() {
-        return refuse("it changes nothing");
+        return reject("it changes nothing");
     }
     if crate::region::is_joint(region) {
-        return refuse("the previous change has not left its joint state yet");
+        return reject("the previous change has not left its joint state yet");
     }
     let stores: BTreeSet<u64> = changes
         .iter()
@@ -194,34 +194,34 @@ pub fn apply_conf_change(region: &Region, epoch: RegionEpoch, changes: &[ConfOne
         .map(|peer| peer.store_id)
         .collect();
     if stores.len() != changes.len() {
-        return refuse("it lists a store twice, or has a change without a peer");
+        return reject("it lists a store twice, or has a change without a peer");
     }
     let joint = changes.len() > 1;
     let mut next = region.clone();
     for one in changes {
         let Some(peer) = &one.peer else {
-            return refuse("a change has no peer");
+            return reject("a change has no peer");
         };
         let at = next.peers.iter().position(|p| p.store_id == peer.store_id);
         match at {
-            Some(at) if next.peers[at].id != peer.id => return refuse("the store holds another peer of the region"),
-            None if one.kind() == ConfKind::Remove => return refuse("the peer to remove does not exist"),
-            None if peer.id == 0 || peer.store_id == 0 => return refuse("a peer requires a peer id and a store id"),
+            Some(at) if next.peers[at].id != peer.id => return reject("the store holds another peer of the region"),
+            None if one.kind() == ConfKind::Remove => return reject("the peer to remove does not exist"),
+            None if peer.id == 0 || peer.store_id == 0 => return reject("a peer requires a peer id and a store id"),
             _ => {}
         }
         let role_now = at.map(|at| next.peers[at].role());
         let role_next = match (one.kind(), role_now) {
-            (ConfKind::AddVoter, Some(PeerRole::Voter)) => return refuse("the peer is already a voter"),
+            (ConfKind::AddVoter, Some(PeerRole::Voter)) => return reject("the peer is already a voter"),
             (ConfKind::AddVoter, _) if joint => PeerRole::IncomingVoter,
             (ConfKind::AddVoter, _) => PeerRole::Voter,
-            (ConfKind::AddLearner, Some(PeerRole::Learner)) => return refuse("the peer is already a learner"),
+            (ConfKind::AddLearner, Some(PeerRole::Learner)) => return reject("the peer is already a learner"),
             (ConfKind::AddLearner, Some(_)) if joint => PeerRole::DemotingVoter,
             (ConfKind::AddLearner, _) => PeerRole::Learner,
             (ConfKind::Remove, _) if !joint || role_now == Some(PeerRole::Learner) => {
                 next.peers.remove(at.expect("checked above: the peer to remove is there"));
                 continue;
             }
-            (ConfKind::Remove, _) => return refuse("a joint change must demote a voter to learner before it is removed"),
+            (ConfKind::Remove, _) => return reject("a joint change must demote a voter to learner before it is removed"),
         };
         match at {
             Some(at) => next.peers[at].set_role(role_next),
@@ -237,16 +237,16 @@ pub fn apply_conf_change(region: &Region, epoch: RegionEpoch, changes: &[ConfOne
         .iter()
         .any(|p| matches!(p.role(), PeerRole::Voter | PeerRole::IncomingVoter))
     {
-        return refuse("no voter would be left");
+        return reject("no voter would be left");
     }
     if joint && !crate::region::is_joint(&next) {
-        return refuse("learners must be changed one at a time");
+        return reject("learners must be changed one at a time");
     }
     bump_conf_ver(&mut next, changes.len() as u64);
     Ok(next)
 }
 
-/// The region once it leaves its joint state.
+/// Returns the region after it leaves its joint configuration.
 pub fn leave_joint(region: &Region) -> Region {
     let mut next = region.clone();
     let mut changed = 0;
@@ -403,7 +403,7 @@ mod tests {
             vec![one(ConfKind::AddVoter, 0)],
             vec![one(ConfKind::Remove, 1), one(ConfKind::AddVoter, 4)],
             vec![one(ConfKind::AddVoter, 4), one(ConfKind::AddVoter, 4)],
-            // Raft would enter a joint state of which the region tells nothing.
+            // Raft would enter a joint configuration that the peers' roles do not show.
             vec![one(ConfKind::AddLearner, 4), one(ConfKind::Remove, 3)],
             vec![moved],
         ] {

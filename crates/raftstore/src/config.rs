@@ -1,4 +1,4 @@
-//! Options of replication.
+//! The configuration of replication.
 
 use std::time::Duration;
 
@@ -56,12 +56,12 @@ section! { "raft",
 }
 
 impl Config {
-    /// Ticks without a leader after which a peer stands for election: each draws from these.
+    /// Returns the range of randomized election timeouts, in ticks.
     pub fn election_range(&self) -> std::ops::Range<u32> {
         self.election_ticks..self.election_ticks + self.election_ticks / 2 + 1
     }
 
-    /// How the crate `raft` is set up for the peer `id`, which has applied its log up to `applied`.
+    /// Returns the `raft` crate's configuration for the peer `id`, which has applied its log up to `applied`.
     pub fn of_raft(&self, id: u64, applied: u64) -> raft::Config {
         raft::Config {
             id,
@@ -74,8 +74,8 @@ impl Config {
             max_inflight_msgs: self.inflight_max as usize,
             check_quorum: true,
             pre_vote: true,
-            // The crate's own batching would join entries to an empty probe for another place of the log, whose answer then
-            // acknowledges entries that the follower never got.
+            // The crate's batching can add entries to an empty probe for a different log position. The response would then
+            // acknowledge entries that the follower never received.
             batch_append: false,
             max_uncommitted_size: 8 * self.entry_max.0,
             max_committed_size_per_ready: 16 << 20,
@@ -83,28 +83,28 @@ impl Config {
         }
     }
 
-    /// The least silence of a leader after which others stand for election.
+    /// Returns the minimum election timeout.
     pub fn election_timeout(&self) -> Duration {
         self.tick.0 * self.election_ticks
     }
 
-    /// The longest lease of a leader that peers here surely wait out before they vote for another.
+    /// Returns the longest lease that is guaranteed to expire before a peer on this store votes for another leader.
     pub fn lease_max(&self) -> Duration {
         self.tick.0 * self.election_ticks.saturating_sub(2)
     }
 
-    /// Ticks between two looks around of a peer that hibernates.
+    /// Returns the ticks between two periodic events of a hibernated peer.
     pub fn doze_ticks(&self) -> u64 {
         let ticks = self.region_heartbeat.0.as_nanos() / self.tick.0.as_nanos();
         ticks.try_into().unwrap_or(u64::MAX).max(1)
     }
 
-    /// Every fault of the options, each naming its option, its value and what was wanted.
+    /// Returns all configuration errors. Each names the option, its value and the expected values.
     pub fn validate(&self) -> Vec<String> {
-        let mut faults = Vec::new();
-        let mut check = |ok: bool, fault: String| {
+        let mut errors = Vec::new();
+        let mut check = |ok: bool, error: String| {
             if !ok {
-                faults.push(fault);
+                errors.push(error);
             }
         };
         let tick = self.tick.0;
@@ -181,7 +181,7 @@ impl Config {
                 format!("raft.{name} = {value}: expected 1 to {max}"),
             );
         }
-        faults
+        errors
     }
 }
 
@@ -201,14 +201,14 @@ mod tests {
             raft_threads: 0,
             ..Config::default()
         };
-        let faults = config.validate();
+        let errors = config.validate();
         assert!(
-            faults
+            errors
                 .iter()
                 .any(|f| f == "raft.election-ticks = 1: expected more than raft.heartbeat-ticks (2)"),
-            "{faults:?}"
+            "{errors:?}"
         );
-        assert!(faults.iter().any(|f| f.starts_with("raft.lease")), "{faults:?}");
-        assert!(faults.iter().any(|f| f.starts_with("raft.raft-threads = 0")), "{faults:?}");
+        assert!(errors.iter().any(|f| f.starts_with("raft.lease")), "{errors:?}");
+        assert!(errors.iter().any(|f| f.starts_with("raft.raft-threads = 0")), "{errors:?}");
     }
 }

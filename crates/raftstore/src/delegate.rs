@@ -1,4 +1,4 @@
-//! Reads that need no turn of the region's peer: any thread may serve them while the leader's lease holds.
+//! Local reads: any thread can serve a read without involving the region's peer, while the leader's lease is valid.
 
 use std::sync::Arc;
 
@@ -8,11 +8,11 @@ use proto::metapb::Region;
 
 use crate::lease::LeaseEnd;
 
-/// What a leader that applied an entry of its own term lends to readers.
+/// The state that a leader publishes to readers once it has applied an entry of its own term.
 #[derive(Clone, Debug)]
 pub struct Delegate {
     pub region: Arc<Region>,
-    /// What the last split took from the region.
+    /// The regions that the last split created.
     pub siblings: Arc<Vec<Region>>,
     pub peer: PeerId,
     pub term: u64,
@@ -20,8 +20,10 @@ pub struct Delegate {
 }
 
 impl Delegate {
-    /// Whether a read that arrived before `now` was read may be served from the engine as it is after this call: then every
-    /// write acknowledged before the read arrived is in it. `None`: the peer must say.
+    /// Decides whether a read can be served locally. Returns `None` if it must go to the peer.
+    ///
+    /// Read `now` after the request has arrived, and take the engine snapshot after this call. The snapshot then includes every
+    /// write that was acknowledged before the request.
     pub fn try_read(&self, ctx: &Context, now: MonoTime) -> Option<Result<(), Error>> {
         if !self.lease.holds(now) || !self.lease.is_current() || ctx.term > self.term {
             return None;

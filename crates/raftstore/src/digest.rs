@@ -1,6 +1,7 @@
-//! Digests of regions' data, which tell whether replicas are equal. Those of running stores are comparable because an entry of the region's log
-//! asks for them: each replica computes its own of what it held there. Garbage is left out, since each store's compactions drop it in their own
-//! time; what that is, whoever runs the store knows ([`Garbage`]).
+//! Checksums of a region's data, for comparing replicas.
+//!
+//! A log entry requests the digest, so every replica computes it at the same index, even under load. Versions that GC may have
+//! dropped are excluded, because each store compacts on its own schedule. The caller defines them ([`Garbage`]).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,37 +13,38 @@ use proto::metapb::Region;
 
 use crate::{Error, Result};
 
-/// Digests kept until somebody asks for them.
+/// The number of computed digests that are kept.
 const KEPT_MAX: usize = 256;
 
-/// Tells the pairs of a family that compactions may have dropped up to a safe point.
+/// Returns a filter for the pairs of a column family that compactions may have dropped at a safe point.
 pub type Garbage = fn(Cf, Ts) -> Pass;
 
-/// Where all is to count.
+/// A filter that excludes nothing.
 pub const NO_GARBAGE: Garbage = |_, _| Box::new(|_, _| false);
 
-/// What a digest is asked for with.
+/// A request for a digest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Wanted {
-    /// It is kept under this, which is not zero.
+    /// The nonzero ID under which the result is kept.
     pub number: u64,
-    /// No store has collected beyond it.
+    /// A timestamp at or above the GC safe point of every store.
     pub safe_point: Ts,
 }
 
-/// What a region's data in one column family comes to.
+/// The digest of a region's data in one column family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FamilyDigest {
     pub cf: Cf,
     pub keys: u64,
     pub bytes: u64,
-    /// CRC-64/XZ over keys and values in order, each behind its length.
+    /// CRC-64/XZ over the length-prefixed keys and values, in key order.
     pub crc: u64,
 }
 
 const CRC: crc::Crc<u64> = crc::Crc::<u64>::new(&crc::CRC_64_XZ);
 
-/// Digests of the families that are replicated. Equal at the same applied index on every store, whatever its engine.
+/// Computes the digests of the replicated column families. They are equal on all stores at the same applied index, with any
+/// engine.
 pub fn digest(data: &dyn Snapshot, region: &Region, garbage: Garbage, safe_point: Ts) -> Result<Vec<FamilyDigest>> {
     let failed = |source| Error::Engine { act: "scan", source };
     let (start, end) = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));
@@ -69,7 +71,7 @@ pub fn digest(data: &dyn Snapshot, region: &Region, garbage: Garbage, safe_point
     Ok(families)
 }
 
-/// One figure for all families of a region.
+/// Combines the digests of a region's column families into one checksum.
 pub fn sum(families: &[FamilyDigest]) -> u64 {
     let mut hasher = CRC.digest();
     // Empty raw column families are left out, so that replicas without raw data agree with those of store format 1.
@@ -81,7 +83,7 @@ pub fn sum(families: &[FamilyDigest]) -> u64 {
     hasher.finalize()
 }
 
-/// A digest to be computed. Long work: not for a thread that others wait for.
+/// A digest to compute. This scans the region, so run it on a background thread.
 pub struct Job {
     pub wanted: Wanted,
     pub index: u64,
@@ -89,14 +91,14 @@ pub struct Job {
     pub data: Arc<dyn Snapshot>,
 }
 
-/// A replica's data at one entry of its region's log.
+/// The digest of a replica at one log index.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Digest {
     pub index: u64,
     pub families: Vec<FamilyDigest>,
 }
 
-/// The newest digests that were asked for, by region and number.
+/// The most recent digests, by region and request number.
 #[derive(Default)]
 pub(crate) struct Digests(Mutex<VecDeque<(RegionId, u64, Digest)>>);
 

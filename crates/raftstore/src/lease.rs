@@ -1,9 +1,29 @@
-//! The leader's lease: until when it may answer reads without asking a quorum (Ongaro's thesis, section 6.4.1).
+//! The leader lease, which lets a leader serve reads without contacting a quorum (Ongaro's thesis, section 6.4.1).
 //!
-//! It counts from the moment *before* a quorum was asked (an entry proposed, a read index begun), once the quorum answered, and is
-//! shorter than the time for which followers that heard the leader refuse to vote for another. A leader transfer breaks that
-//! rule (its vote request goes through any lease), and the message that starts it may arrive late: so a leader that ever began a
-//! transfer holds no lease again in that term.
+//! # Problem
+//!
+//! A deposed leader may not know that it was replaced, and would return stale data. Confirming the leadership with a quorum
+//! prevents that, but costs a round trip per read.
+//!
+//! # Rule
+//!
+//! When a quorum acknowledges a proposal or a read index request, the lease extends to `raft.lease` after the time at which the
+//! leader *issued* it. A leader that starts a leader transfer holds no lease for the rest of its term.
+//!
+//! # Why this is safe
+//!
+//! - A follower neither votes nor campaigns for an election timeout after a message from its leader, even if it restarts
+//!   (`peer::election`). It received the message after the leader issued it, and the lease is shorter than that timeout. Every
+//!   electing majority includes such a follower, so no other leader exists during the lease. This assumes that clocks run at
+//!   similar rates; they need not agree.
+//! - The vote request of a leader transfer bypasses that protection, and the message that triggers it can arrive arbitrarily
+//!   late. The lease therefore stays revoked even if the transfer is aborted.
+//! - A read also waits until the leader has applied every committed entry, which a follower may already have served.
+//!
+//! # Example
+//!
+//! The lease is 800 ms and the election timeout 1 s. The leader proposes at 0 ms, a follower receives the entry at 10 ms, and it
+//! commits at 20 ms. The lease ends at 800 ms. The follower's tenth tick, which lets it vote, comes after 910 ms.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,19 +31,19 @@ use std::time::Duration;
 
 use base::MonoTime;
 
-/// When a lease ends, shared with readers on other threads. Zero: no lease.
+/// The expiry time of a lease, shared with readers on other threads. Zero means that there is no lease.
 #[derive(Clone, Debug, Default)]
 pub struct LeaseEnd {
     end: Arc<AtomicU64>,
-    /// Set while entries are committed that this leader has not applied. A follower may have, and may have shown them to a reader:
-    /// who reads here after that must find them too.
+    /// Set while the leader has committed entries that it has not applied. A follower may already have served them, so a later
+    /// read from the leader must see them too.
     behind: Arc<AtomicBool>,
-    /// Time of the last tick: what the planted bug takes for now.
+    /// The time of the last tick. Only the injected bug `LeaseOverPause` uses it, in place of the current time.
     ticked: Arc<AtomicU64>,
 }
 
 impl LeaseEnd {
-    /// Whether the lease holds at `now`, which must be read after the request arrived.
+    /// Returns true if the lease is valid at `now`. The caller must read the clock after the request has arrived.
     pub fn holds(&self, now: MonoTime) -> bool {
         let stale_clock = crate::planted::on(crate::planted::Bug::LeaseOverPause);
         let now = if stale_clock {
@@ -34,12 +54,12 @@ impl LeaseEnd {
         now < self.end.load(Ordering::Acquire)
     }
 
-    /// Whether the leader has applied all that it knows to be committed, so that what the engine holds is the latest.
+    /// Returns true if the leader has applied every entry that it knows to be committed.
     pub fn is_current(&self) -> bool {
         !self.behind.load(Ordering::Acquire) || crate::planted::on(crate::planted::Bug::LeaseOverSplit)
     }
 
-    /// Whether this was taken back for good, or no quorum has answered yet.
+    /// Returns true if the lease was revoked, or if no quorum has granted it yet.
     pub fn is_over(&self) -> bool {
         self.end.load(Ordering::Acquire) == 0
     }
@@ -56,7 +76,7 @@ impl LeaseEnd {
 #[derive(Debug)]
 pub(crate) struct Lease {
     span: Duration,
-    /// Set while this leader may hold a lease in its term.
+    /// Whether the leader may hold a lease in its current term.
     allowed: bool,
     end: LeaseEnd,
 }
@@ -74,7 +94,7 @@ impl Lease {
         &self.end
     }
 
-    /// The range is another one: takes the lease back from everybody who holds it for the old one, and gives it out anew.
+    /// Revokes the handles that readers hold for the region's old range, and continues the lease under a new handle.
     pub fn renew_readers(&mut self) {
         if crate::planted::on(crate::planted::Bug::LeaseOverSplit) {
             return;
@@ -84,23 +104,23 @@ impl Lease {
         self.end = LeaseEnd::default();
         self.end.end.store(end, Ordering::Release);
         self.end.ticked.store(ticked, Ordering::Release);
-        // Until the step that does this ends.
+        // The end of the current step sets the real value.
         self.end.set_behind(true);
     }
 
-    /// A term as leader begins; there is no lease before a quorum answers in it.
+    /// Starts a term as leader. There is no lease until a quorum responds in this term.
     pub fn begin(&mut self) {
         self.allowed = true;
         self.end.end.store(0, Ordering::Release);
     }
 
-    /// Leadership ends, or a transfer of it begins.
+    /// Revokes the lease for the rest of the term, because the leadership ends or a transfer starts.
     pub fn revoke(&mut self) {
         self.allowed = false;
         self.end.end.store(0, Ordering::Release);
     }
 
-    /// A quorum answered what was sent to it at or after `asked`.
+    /// Extends the lease after a quorum has acknowledged a message that was sent at or after `asked`.
     pub fn renew(&mut self, asked: MonoTime) {
         if self.allowed && !self.span.is_zero() {
             self.end.end.fetch_max((asked + self.span).0, Ordering::AcqRel);
@@ -124,7 +144,10 @@ mod tests {
         assert!(lease.end().holds(MonoTime(1799 * MS)));
         assert!(!lease.end().holds(MonoTime(1800 * MS)));
         lease.renew(MonoTime(500 * MS));
-        assert!(lease.end().holds(MonoTime(1799 * MS)), "an older answer does not shorten it");
+        assert!(
+            lease.end().holds(MonoTime(1799 * MS)),
+            "an older acknowledgement must not shorten the lease"
+        );
     }
 
     #[test]

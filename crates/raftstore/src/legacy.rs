@@ -68,8 +68,8 @@ fn read_ident(engine: &dyn Engine) -> Result<Option<StoreIdent>> {
     Ok(ident.filter(|ident| ident.format == FORMAT))
 }
 
-/// Moves the raw pairs between two engine keys to the raw column families, and returns their number. Nothing else may write to the
-/// range meanwhile.
+/// Moves the raw pairs between two engine keys to the raw column families, and returns their number. Nothing else may write to
+/// the range during the call.
 pub(crate) fn separate_range(engine: &dyn Engine, start: &[u8], end: &[u8]) -> Result<u64> {
     let snapshot = engine.snapshot();
     let (mut batch, mut moved) = (Batch::new(), 0);

@@ -1,14 +1,23 @@
-//! Replicates regions: key ranges `[start, end)`, each held by peers on several stores.
+//! Replicates regions with Raft. A region is a key range `[start, end)` with peers on several stores.
 //!
-//! Batches come from above through [`Kv::write`](engine::kv::Kv::write), messages from other stores through [`Transport`].
-//! A [`Peer`](peer::Peer) turns both into raft entries; these go to the [`RaftLog`](log::RaftLog) (one fsync for many regions),
-//! and once a quorum holds them, through an [`Applier`](apply::Applier) into the engine; answers return by their callbacks.
-//! [`shell`] runs peers on threads; `sim` runs the same objects under virtual time. Not here: transactions, clocks, sockets.
+//! Writes arrive through [`Kv::write`](engine::kv::Kv::write), and stores exchange messages through a [`Transport`]. A
+//! [`Peer`](peer::Peer) turns both into Raft entries, which go to the [`RaftLog`](log::RaftLog) with one sync for many regions.
+//! Once a quorum has an entry, an [`Applier`](apply::Applier) writes it to the engine and calls the writer's callback. [`shell`]
+//! runs the peers on threads, and the `sim` crate runs the same objects in virtual time. Transactions, clocks and sockets are in
+//! other crates.
 //!
-//! Invariants: `applied <= committed <= last_index`; `applied` never goes back, even over a restart;
-//! a vote or an append is answered only once durable; no two live regions of a store overlap;
-//! raft log is compacted only up to what the engine holds durably;
-//! the `raft` crate's message types stay inside this crate and `pd::group` (its parser never sees bytes from outside).
+//! # Invariants
+//!
+//! - `applied <= committed <= last_index`, and `applied` never decreases, even across a restart.
+//! - A vote or an append is acknowledged only once it is durable.
+//! - The live regions of a store never overlap.
+//! - The Raft log is compacted only up to what the engine has synced.
+//! - The `raft` crate's message types stay inside this crate and PD's Raft group. Its parser never sees external bytes.
+//!
+//! # Safety arguments
+//!
+//! [`lease`], [`split`], [`merge`], [`snapshot`], `peer::compaction`, `peer::hibernate` and `peer::rebuild` each start with their
+//! rules and the reasons why they are safe.
 
 pub mod apply;
 pub mod beats;
@@ -43,7 +52,7 @@ pub use config::Config;
 pub use metrics::log_writes;
 pub use proto::ferrite_raft::RaftMessage;
 
-/// What a store cannot go on after: these end the process, or refuse its start.
+/// A fatal error, which ends the process or prevents the store from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("{act} the engine")]
@@ -56,7 +65,7 @@ pub enum Error {
         region: RegionId,
         source: std::io::Error,
     },
-    /// Records that contradict each other: neither may be believed.
+    /// Stored records contradict each other, so none of them can be trusted.
     #[error("region {region}: {what}")]
     Inconsistent { region: RegionId, what: String },
     #[error("stored {what} cannot be read")]
@@ -80,15 +89,15 @@ impl Error {
 
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// Carries messages to other stores. Lossy and unordered: raft repairs. Never blocks.
+/// Sends messages to other stores. It never blocks, and may lose or reorder messages, which Raft tolerates.
 pub trait Transport: Send + Sync {
-    /// Sends raft messages; each names its destination in `to.store_id`.
+    /// Sends each Raft message to the store in its `to.store_id`.
     fn send(&self, messages: Vec<RaftMessage>);
 
-    /// Streams a raft snapshot: `message` first, then the parts of its file in [`snapshot::Snapshots`].
-    /// `done` is called once, with whether the receiver has it whole.
+    /// Streams a Raft snapshot: first `message`, then the parts from [`snapshot::Snapshots`]. Calls `done` once, with whether the
+    /// receiver has the complete snapshot.
     fn send_snapshot(&self, message: RaftMessage, key: snapshot::Key, done: Box<dyn FnOnce(bool) + Send>);
 
-    /// The link to `store` seems dead, or alive again: hint for the next sends. Default: nothing.
+    /// Hints that the connection to `store` has failed or recovered. The default does nothing.
     fn forget(&self, _store: StoreId) {}
 }

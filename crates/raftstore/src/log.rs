@@ -1,7 +1,7 @@
-//! The raft log of a store: entries and raft states of all its regions, one sync for many of them.
+//! A store's Raft log: the entries and Raft states of all its regions, with one sync for many of them.
 //!
-//! A narrow door with two implementations: [`EngineLog`] on files, [`MemLog`] for the simulator. Writes become visible in order; after a
-//! crash the log holds a prefix of the writes, and at least all that came before the last sync that returned.
+//! [`EngineLog`] implements [`RaftLog`] on files, and [`MemLog`] in memory for the simulator. Writes become visible in order.
+//! After a crash the log holds a prefix of the writes, which includes everything before the last completed sync.
 
 mod engine;
 mod files;
@@ -21,7 +21,7 @@ pub use self::memory::MemLog;
 use crate::peer::RaftWrite;
 use crate::storage::LogPosition;
 
-/// Why the raft log could not do what it was asked to.
+/// An error of the Raft log.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("{act} in {dir}: {message}")]
@@ -34,39 +34,40 @@ pub enum Error {
     DiskFull { dir: PathBuf },
     #[error("raft log in {dir} is corrupt: {message}")]
     Corrupt { dir: PathBuf, message: String },
-    /// What was written may be lost: stop, restart, recover.
+    /// Written data may be lost. The store must restart and recover.
     #[error("sync in {dir} failed: {message}")]
     Sync { dir: PathBuf, message: String },
-    /// A sync failed before: nothing more is taken.
+    /// An earlier sync failed, so the log accepts no more writes.
     #[error("the raft log stopped after a failed sync")]
     Poisoned,
 }
 
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// A region's log as found at start.
+/// The state of a region's log at startup.
 #[derive(Debug, Default)]
 pub struct Found {
     pub state: RaftState,
-    /// Index of the last entry; of what lies before the log if it is empty. No gap behind `state.truncated_index`.
+    /// The index of the last entry, or the truncated index if the log is empty. Entries are contiguous after
+    /// `state.truncated_index`.
     pub last_index: u64,
-    /// First entry of each run of equal terms, ascending.
+    /// The first entry of each term, in ascending order.
     pub term_runs: Vec<LogPosition>,
 }
 
-/// The door.
+/// The storage for the Raft logs of all regions on a store.
 pub trait RaftLog: Send + Sync {
-    /// Appends the writes of many regions, in order. With `sync`, all of them and all before are durable once this returns.
-    /// After a failure nothing more is taken.
+    /// Appends the writes of many regions in order. With `sync`, these and all earlier writes are durable when this returns.
+    /// After a failure, the log accepts no more writes.
     fn write(&self, writes: &[RaftWrite], sync: bool) -> Result<()>;
 
-    /// Makes every write that returned durable.
+    /// Makes all completed writes durable.
     fn sync(&self) -> Result<()>;
 
-    /// Regions that have a log.
+    /// Returns the regions that have a log.
     fn regions(&self) -> Vec<RegionId>;
 
-    /// State and extent of a region's log; `None` if it has none.
+    /// Returns the state and extent of a region's log, or `None` if it has no log.
     fn find(&self, region: RegionId) -> Result<Option<Found>>;
 
     /// A region's state and last index, for reports. Unlike [`find`](RaftLog::find), it tolerates concurrent writes and repairs nothing.
@@ -74,16 +75,16 @@ pub trait RaftLog: Send + Sync {
         self.find(region).ok()?.map(|found| (found.state, found.last_index))
     }
 
-    /// Entries `[low, high)`, about `bytes_max` of them, at least one. Empty if they were compacted away.
+    /// Returns entries of `[low, high)`: at least one, and up to about `bytes_max`. Returns none if they were compacted.
     fn entries(&self, region: RegionId, low: u64, high: u64, bytes_max: u64) -> Result<Vec<Entry>>;
 
-    /// Drops all of a region.
+    /// Deletes a region's entries and state.
     fn remove(&self, region: RegionId) -> Result<()>;
 
-    /// Gives back the room of compacted entries. Long work: for a thread in the background.
+    /// Reclaims the disk space of compacted entries. This is slow, so call it from a background thread.
     fn purge(&self) -> Result<()>;
 
-    /// Bytes on disk, for reports.
+    /// Returns the size on disk, for reports.
     fn disk_bytes(&self) -> u64;
 }
 

@@ -1,10 +1,30 @@
-//! One region takes over its neighbour: what both become, as pure functions of regions and requests.
+//! Region merges: the state transitions, as pure functions of regions and requests.
 //!
-//! The source stands still once it has applied its `prepare`. When every peer of it holds that entry, its leader asks the target's to
-//! `commit`: each store then applies the rest of the source's log, and one entry in the target's log gives it the range. The target's log
-//! decides: a commit names the epoch under which the merge was prepared, so that whatever changes the target first is the end of the
-//! merge. A store learns from its own copy of the target that this has happened, as it would have lost its copy of the source otherwise;
-//! then the source's leader rolls back.
+//! # Problem
+//!
+//! A merge moves the range of a source region to an adjacent target region on the same stores. The two have separate Raft logs,
+//! yet every store must agree on whether the merge happened, and each key must have one owner at all times.
+//!
+//! # Rule
+//!
+//! 1. The source applies `prepare`, which records the target's epoch. From then on it serves no requests.
+//! 2. When every source peer has that entry, the source's leader asks the target's leader to propose `commit`. If a peer stays
+//!    unreachable, it asks for `give_up`, which only increments the target's epoch.
+//! 3. To apply `commit`, a store first applies the source's log up to `prepare`. One engine batch then extends the target and
+//!    writes the source's tombstone. The entry is rejected if the target's epoch differs from the recorded one.
+//! 4. If a store applies a change of the target's epoch and still has the source, the source's leader proposes a rollback.
+//!
+//! # Why this is safe
+//!
+//! - Only the target's log decides. Epochs never repeat, so after any other epoch change the commit fails on every store.
+//! - A store that had applied the commit would no longer have the source. A rollback therefore never follows a commit. An epoch
+//!   change that arrived in a snapshot proves nothing, because the snapshot may include the commit.
+//! - Every source peer has the log up to `prepare`, so each store can finish the merge without the source's leader.
+//!
+//! # Example
+//!
+//! Source `[m, z)` and target `[a, m)` both have version 4. `prepare` gives the source version 5, and `commit` makes the target
+//! `[a, z)` with version 6. If the target splits first, the commit fails, and the source rolls back to serve `[m, z)` again.
 
 use std::collections::BTreeSet;
 
@@ -18,16 +38,16 @@ use crate::planted::{self, Bug};
 use crate::region;
 use crate::storage::LogPosition;
 
-/// What a source waits for.
+/// The state of a source region that has prepared a merge.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Merging {
-    /// The neighbour as it was when the merge was prepared.
+    /// The target region at the time of the prepare.
     pub target: Region,
-    /// The entry that made the source stand still.
+    /// The position of the prepare entry.
     pub at: LogPosition,
 }
 
-/// Encodes what makes a region of this epoch stand still, to be merged into `target`.
+/// Encodes the command that prepares a region with this epoch to merge into `target`.
 pub fn encode_prepare(epoch: RegionEpoch, target: Region) -> Vec<u8> {
     let prepare_merge = Some(target);
     encode(Command {
@@ -36,10 +56,10 @@ pub fn encode_prepare(epoch: RegionEpoch, target: Region) -> Vec<u8> {
     })
 }
 
-/// Context of an entry that takes a region over: tells it from the others before they are read.
+/// The context of a commit entry. It identifies the entry without decoding it.
 pub const COMMIT_CONTEXT: &[u8] = b"merge";
 
-/// Encodes what makes the target, if it is of this epoch still, take over `source`. Goes with [`COMMIT_CONTEXT`].
+/// Encodes the command that merges `source` into a target that still has this epoch. Propose it with [`COMMIT_CONTEXT`].
 pub fn encode_commit(epoch: RegionEpoch, source: MergeSource) -> Vec<u8> {
     let commit_merge = Some(source);
     encode(Command {
@@ -48,7 +68,7 @@ pub fn encode_commit(epoch: RegionEpoch, source: MergeSource) -> Vec<u8> {
     })
 }
 
-/// Encodes what ends all merges into a target of this epoch.
+/// Encodes the command that aborts all merges into a target with this epoch.
 pub fn encode_give_up(epoch: RegionEpoch) -> Vec<u8> {
     encode(Command {
         give_up_merge: true,
@@ -56,7 +76,7 @@ pub fn encode_give_up(epoch: RegionEpoch) -> Vec<u8> {
     })
 }
 
-/// Encodes what lets a source of this epoch go on.
+/// Encodes the command that rolls back the prepare of a source with this epoch.
 pub fn encode_rollback(epoch: RegionEpoch) -> Vec<u8> {
     encode(Command {
         rollback_merge: true,
@@ -83,7 +103,7 @@ fn check_epoch(region: &Region, epoch: RegionEpoch) -> Result<(), AdminError> {
     Err(Error::EpochNotMatch { current }.into())
 }
 
-/// Why `source` cannot be merged into `target`, if it cannot.
+/// Checks that `source` can be merged into `target`.
 fn check_pair(source: &Region, target: &Region) -> Result<(), AdminError> {
     let refuse = |reason| {
         let region = base::RegionId(source.id);
@@ -113,14 +133,14 @@ fn next_version(region: &Region, version: u64) -> Region {
     next
 }
 
-/// The source once it stands still: clients that believe in it come again, to whoever holds its range then.
+/// Returns the source after the prepare. Its new version makes clients look up the range's owner again.
 pub fn prepare(source: &Region, epoch: RegionEpoch, target: &Region) -> Result<Region, AdminError> {
     check_epoch(source, epoch)?;
     check_pair(source, target)?;
     Ok(next_version(source, epoch.version + 1))
 }
 
-/// The target with the range of `source`, which stands still.
+/// Returns the target extended by the range of the prepared `source`.
 pub fn commit(target: &Region, epoch: RegionEpoch, source: &Region) -> Result<Region, AdminError> {
     check_epoch(target, epoch)?;
     check_pair(source, target)?;
@@ -133,13 +153,13 @@ pub fn commit(target: &Region, epoch: RegionEpoch, source: &Region) -> Result<Re
     Ok(next)
 }
 
-/// The target, or the source, once what was prepared will not take place.
+/// Returns the target after an abort, or the source after a rollback.
 pub fn give_up(region: &Region, epoch: RegionEpoch) -> Result<Region, AdminError> {
     check_epoch(region, epoch)?;
     Ok(next_version(region, epoch.version + 1))
 }
 
-/// Whether a region that was of the epoch `then` has changed since, given that it is of the epoch `now`.
+/// Returns true if the epoch `now` is later than `then`.
 pub fn has_moved_on(now: RegionEpoch, then: RegionEpoch) -> bool {
     now != then && now.version >= then.version && now.conf_ver >= then.conf_ver
 }
@@ -205,7 +225,7 @@ mod tests {
                 "{source:?}"
             );
         }
-        // Both have no end and no start: they do not touch there.
+        // An empty end key equals an empty start key, but the regions are not adjacent.
         assert!(prepare(&region(2, "m", "", &[1]), NOW, &region(1, "", "f", &[1])).is_err());
     }
 

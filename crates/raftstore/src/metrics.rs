@@ -10,7 +10,6 @@ fn sizes(name: &str, help: &str) -> Histogram {
     base::metrics::histogram(name, help, buckets)
 }
 
-/// Events that a peer was stepped with at once.
 pub(crate) static EVENTS: LazyLock<Histogram> =
     LazyLock::new(|| sizes("ferrite_raftstore_step_events", "Events processed in one step of a peer"));
 pub(crate) static TRANSITIONS: LazyLock<IntCounterVec> = LazyLock::new(|| {
@@ -20,14 +19,12 @@ pub(crate) static TRANSITIONS: LazyLock<IntCounterVec> = LazyLock::new(|| {
         &["kind"],
     )
 });
-/// Regions that cost no tick.
 pub(crate) static HIBERNATING: LazyLock<IntGauge> = LazyLock::new(|| {
     base::metrics::gauge(
         "ferrite_raftstore_hibernating_regions",
         "Regions that are hibernating because they are idle",
     )
 });
-/// Stores that share regions with this one and do not speak.
 pub(crate) static SILENT: LazyLock<IntGauge> = LazyLock::new(|| {
     base::metrics::gauge(
         "ferrite_raftstore_silent_stores",
@@ -46,14 +43,12 @@ pub(crate) static CORRUPT_METADATA: LazyLock<IntGauge> = LazyLock::new(|| {
         "1 if the store's own records are corrupt: the store must be replaced",
     )
 });
-/// Writes of regions that shared one raft log write.
 pub(crate) static LOG_GROUP: LazyLock<Histogram> = LazyLock::new(|| {
     sizes(
         "ferrite_raftstore_log_group_writes",
         "Region writes batched into one raft log write",
     )
 });
-/// A write of the raft log, with its sync.
 pub(crate) static LOG_WRITE: LazyLock<Histogram> = LazyLock::new(|| {
     base::metrics::latency(
         "ferrite_raftstore_log_write_seconds",
@@ -61,19 +56,18 @@ pub(crate) static LOG_WRITE: LazyLock<Histogram> = LazyLock::new(|| {
     )
 });
 
-/// How many writes of the raft log there were since this process began, and the time that they took together.
+/// Returns the number and total duration of Raft log writes since the process started.
 pub fn log_writes() -> (u64, Duration) {
     let took = Duration::from_secs_f64(LOG_WRITE.get_sample_sum());
     (LOG_WRITE.get_sample_count(), took)
 }
 
-/// How long a region served nobody, on each store that held it.
+/// Observed on each store that held the source region.
 pub(crate) static MERGE: LazyLock<Histogram> = LazyLock::new(|| {
     base::metrics::latency(
         "ferrite_raftstore_merge_seconds",
         "Time that a source region was paused until its merge committed",
     )
 });
-/// Applying a task's entries.
 pub(crate) static APPLY: LazyLock<Histogram> =
     LazyLock::new(|| base::metrics::latency("ferrite_raftstore_apply_seconds", "Time to apply a batch of entries"));

@@ -1,5 +1,5 @@
-//! What a store's disk tells of its regions, and whether its records agree with each other. Reads alone; a store that runs is asked only
-//! when its regions are to be rescued.
+//! Reads the state of a store's regions from its disk, and checks that the records are consistent. It changes no data. A running
+//! store uses it only for unsafe recovery.
 
 use std::collections::BTreeSet;
 
@@ -15,17 +15,17 @@ use crate::storage::LogPosition;
 use crate::store::{self, INITIAL};
 use crate::{Error, Result, region, rescue};
 
-/// What this store's peer of a region is.
+/// The state of this store's peer of a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
     Normal,
-    /// It stands still, to be merged into a neighbour.
+    /// The region is the source of a prepared merge.
     Merging,
-    /// A raft snapshot took the place of its log, but not of its data yet: the next start finishes that.
+    /// A Raft snapshot has replaced the log but not the data. The next start finishes the installation.
     Applying,
-    /// It has votes to keep, but no data yet.
+    /// The peer is uninitialized: it may have voted, but has no data.
     Empty,
-    /// It is gone.
+    /// The peer was destroyed.
     Tombstone,
 }
 
@@ -40,40 +40,40 @@ impl State {
         }
     }
 
-    /// Whether the range is held, or about to be.
+    /// Returns true if the peer owns its range, or will after installing its snapshot.
     pub fn holds_range(self) -> bool {
         matches!(self, State::Normal | State::Merging | State::Applying)
     }
 }
 
-/// The raft log of a region as it lies on disk.
+/// The state of a region's Raft log on disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogFacts {
-    /// Highest term the peer heard of, and whom it voted for in it.
+    /// The peer's current term. `vote` is its vote in that term.
     pub term: u64,
     pub vote: u64,
-    /// As written last: it may lie below what is applied, as it is not written alone.
+    /// The stored commit index. It can be below the applied index, because it is written only together with other changes.
     pub commit: u64,
-    /// What lies before the log.
+    /// The position just before the first entry.
     pub truncated: LogPosition,
     pub last: LogPosition,
 }
 
-/// What a store's disk tells of one region.
+/// The state of one region on a store's disk.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Facts {
     pub store: StoreId,
-    /// As last applied; without peers if [`State::Empty`], or once nothing is left of a tombstone.
+    /// The region as of the applied index. It has no peers for [`State::Empty`], or for a tombstone whose data is deleted.
     pub region: Region,
-    /// The same with all changes of membership that are known to be committed: after a crash the engine may be far behind the log.
+    /// The region with all committed membership changes in the log. After a crash, the engine can be far behind the log.
     pub known: Region,
-    /// This store's.
+    /// The ID of this store's peer.
     pub peer: PeerId,
     pub state: State,
     pub merging: Option<Merging>,
-    /// Of a tombstone: the region that took the range over.
+    /// For the tombstone of a merge source, the target region.
     pub merged_into: RegionId,
-    /// From this epoch on the peer applied every change of the region itself.
+    /// The epoch since which the peer has applied every change from the log.
     pub since: RegionEpoch,
     pub applied: LogPosition,
     pub log: LogFacts,
@@ -84,23 +84,23 @@ impl Facts {
         RegionId(self.region.id)
     }
 
-    /// This store's peer as the region lists it.
+    /// Returns this store's peer as the region lists it.
     pub fn me(&self) -> Option<&Peer> {
         region::peer_of(&self.region, self.peer)
     }
 
-    /// Whether a committed change of membership removed this store's peer: its next start destroys what lies here.
+    /// Returns true if a committed membership change has removed this store's peer. The next start destroys it.
     pub fn is_removed(&self) -> bool {
         self.state.holds_range() && self.me().is_some() && region::peer_of(&self.known, self.peer).is_none()
     }
 
-    /// The commit index that a start would begin with.
+    /// Returns the commit index with which the peer would start.
     pub fn commit(&self) -> u64 {
         self.log.commit.max(self.applied.index).min(self.log.last.index)
     }
 }
 
-/// Everything that is on disk of a store, in the order of the regions' ids.
+/// Reads the state of all regions on a store, ordered by region ID.
 pub fn read(store: StoreId, engine: &dyn Engine, log: &dyn RaftLog) -> Result<Vec<Facts>> {
     let mut all = Vec::new();
     let mut seen = BTreeSet::new();
@@ -161,12 +161,11 @@ pub fn read(store: StoreId, engine: &dyn Engine, log: &dyn RaftLog) -> Result<Ve
     Ok(all)
 }
 
-/// The region after the changes of membership in the entries behind `applied`, up to and with `commit`. A log that has a gap there is
-/// followed to the gap.
+/// Applies the membership changes in the entries `(applied, commit]` to `region`. It stops at a gap in the log.
 fn with_members(mut region: Region, applied: u64, commit: u64, log: &dyn RaftLog) -> Result<Region> {
     let mut done = applied;
     while done < commit {
-        let entries = log.entries(RegionId(region.id), done + 1, commit + 1, LOOK_BYTES);
+        let entries = log.entries(RegionId(region.id), done + 1, commit + 1, READ_BYTES);
         let entries = entries.map_err(|source| Error::Log { act: "read", source })?;
         if entries.first().is_none_or(|first| first.index != done + 1) {
             break;
@@ -181,14 +180,14 @@ fn with_members(mut region: Region, applied: u64, commit: u64, log: &dyn RaftLog
     Ok(region)
 }
 
-/// Looks at a log that seems damaged.
-const FIND_AGAIN: u32 = 3;
+/// The number of retries for a log that appears corrupt.
+const FIND_RETRIES: u32 = 3;
 
-/// A region's log as a start finds it; `applied` tells whether a split has just made it.
+/// Returns a region's log as recovery would see it. `applied` identifies a region that a split has just created.
 pub(crate) fn find(log: &dyn RaftLog, id: RegionId, applied: LogPosition) -> Result<Found> {
     let mut found = log.find(id);
-    // A store that runs may compact a log while it is looked at.
-    for _ in 0..FIND_AGAIN {
+    // A running store may compact the log concurrently.
+    for _ in 0..FIND_RETRIES {
         if found.is_err() {
             found = log.find(id);
         }
@@ -225,10 +224,10 @@ pub(crate) fn last_position(found: &Found) -> LogPosition {
     }
 }
 
-/// Bytes of entries that are looked at together.
-const LOOK_BYTES: u64 = 8 << 20;
+/// The size of the entries that are read at once.
+const READ_BYTES: u64 = 8 << 20;
 
-/// What is wrong with a store, each fault with the region it is of.
+/// Returns a store's inconsistencies, each with its region.
 pub fn check(all: &[Facts], log: &dyn RaftLog, snapshots: &dyn Snapshots) -> Result<Vec<(RegionId, String)>> {
     let mut faults = Vec::new();
     for facts in all {
@@ -252,7 +251,7 @@ pub fn check(all: &[Facts], log: &dyn RaftLog, snapshots: &dyn Snapshots) -> Res
     Ok(faults)
 }
 
-/// What a region's own records tell against each other.
+/// Checks a region's records against each other.
 fn check_one(facts: &Facts) -> Vec<String> {
     let (log, region, mut faults) = (&facts.log, &facts.region, Vec::new());
     if log.commit > log.last.index {
@@ -293,14 +292,14 @@ fn check_one(facts: &Facts) -> Vec<String> {
     faults
 }
 
-/// Whether the log is whole, and holds the entry that was applied last.
+/// Checks that the log is contiguous and matches the last applied entry.
 fn check_entries(facts: &Facts, log: &dyn RaftLog) -> Result<Vec<String>> {
     let (truncated, last) = (facts.log.truncated, facts.log.last);
     let mut faults = Vec::new();
     let (mut before, mut of_applied) = (truncated, (facts.applied.index == truncated.index).then_some(truncated.term));
     while before.index < last.index {
         let entries = log
-            .entries(facts.id(), before.index + 1, last.index + 1, LOOK_BYTES)
+            .entries(facts.id(), before.index + 1, last.index + 1, READ_BYTES)
             .map_err(|source| Error::Log { act: "read", source })?;
         if entries.is_empty() {
             faults.push(format!("its log is missing entry {}", before.index + 1));
@@ -336,18 +335,18 @@ fn overlaps(all: &[Facts]) -> Vec<(RegionId, String)> {
     let mut held: Vec<&Facts> = all.iter().filter(|facts| facts.state.holds_range()).collect();
     held.sort_by(|a, b| a.region.start_key.cmp(&b.region.start_key));
     let mut faults = Vec::new();
-    // The one that reaches farthest so far.
-    let mut reaches: Option<&Facts> = None;
+    // The region with the highest end key so far.
+    let mut furthest: Option<&Facts> = None;
     for facts in held {
-        if let Some(before) = reaches.filter(|before| region::overlap(&before.region, &facts.region)) {
+        if let Some(before) = furthest.filter(|before| region::overlap(&before.region, &facts.region)) {
             faults.push((facts.id(), format!("region {} overlaps its range", before.id())));
         }
         let ends_later = |before: &Facts| {
             let (a, b) = (&facts.region.end_key, &before.region.end_key);
             !b.is_empty() && (a.is_empty() || a > b)
         };
-        if reaches.is_none_or(ends_later) {
-            reaches = Some(facts);
+        if furthest.is_none_or(ends_later) {
+            furthest = Some(facts);
         }
     }
     faults

@@ -185,7 +185,7 @@ impl Peer {
         let mut fx = Effects::default();
         for event in events {
             self.on_event(now, event, &mut fx);
-            // At once: what is proposed next must come behind the entry with which a leader begins its term.
+            // Do this after each event, so that later proposals follow the empty entry with which a leader starts its term.
             self.observe_role(now, &mut fx);
             self.maybe_finish_merge_probe(now, &mut fx);
         }
@@ -193,7 +193,7 @@ impl Peer {
         self.flush_reads(now, &mut fx);
         self.collect_ready(now, &mut fx);
         self.pace_applier(now, &mut fx);
-        // Before followers can hear of what this step committed.
+        // Block local reads before followers can learn what this step committed.
         self.lease.end().set_behind(self.is_behind());
         self.check_invariants(before, &fx);
         fx
@@ -201,7 +201,7 @@ impl Peer {
 
     fn on_event(&mut self, now: MonoTime, event: Event, fx: &mut Effects) {
         if self.is_destroyed() {
-            return refuse(event, self.region_id(), fx);
+            return reject(event, self.region_id(), fx);
         }
         self.wake_for(now, &event, fx);
         match event {
@@ -250,7 +250,7 @@ impl Peer {
         if let Some(hibernate) = message.hibernate {
             return self.on_hibernate(now, &message, hibernate.agreed, fx);
         }
-        // It woke the leader, which speaks from now on.
+        // The query has woken the leader, whose heartbeats will answer it.
         if message.asks_membership {
             return;
         }
@@ -291,13 +291,13 @@ impl Peer {
             // Otherwise the crate ignores a snapshot whose last entry is in the log.
             self.node.raft.pending_request_snapshot = position.index;
         }
-        // An error means a message that raft does not take from this sender in this state: dropping it is what is wanted.
+        // Raft rejects messages that are invalid for this sender or state. Dropping them is correct.
         let _dropped = self.node.step(raft);
         self.node.raft.pending_request_snapshot = raft::INVALID_INDEX;
         if is_snapshot && self.forget_unwanted_snapshot() {
             self.refuse_snapshot(position, fx);
         } else if is_snapshot {
-            // Another may have been refused in this step.
+            // An earlier snapshot may have been rejected in the same step.
             fx.snapshot_refused = false;
             fx.snapshots_unwanted.retain(|unwanted| *unwanted != position);
         }
@@ -314,7 +314,7 @@ impl Peer {
         PeerId(self.me.id)
     }
 
-    /// The region as last applied.
+    /// Returns the region as of the applied index.
     pub fn region(&self) -> &Arc<metapb::Region> {
         &self.region
     }
@@ -331,7 +331,7 @@ impl Peer {
         self.applied
     }
 
-    /// First index the log still holds, for tests and reports.
+    /// Returns the first index in the log, for tests and reports.
     pub fn first_index(&self) -> u64 {
         self.node.store().truncated().index + 1
     }
@@ -344,7 +344,7 @@ impl Peer {
         self.node.raft.raft_log.committed
     }
 
-    /// The peer that leads, as far as this one knows.
+    /// Returns the leader, if this peer knows it.
     pub fn leader(&self) -> Option<metapb::Peer> {
         let id = self.node.raft.leader_id;
         if id == self.me.id {
@@ -353,7 +353,7 @@ impl Peer {
         crate::region::peer_of(&self.region, PeerId(id)).cloned()
     }
 
-    /// Whether it has its first data: before, it knows neither its range nor its fellow peers.
+    /// Returns true if the peer has received its initial data. Until then it knows neither its range nor the other peers.
     pub fn is_initialized(&self) -> bool {
         !self.region.peers.is_empty()
     }
@@ -374,19 +374,20 @@ impl Peer {
         }
     }
 
-    /// Whether entries are committed that are not applied here.
+    /// Returns true if there are committed entries that this peer has not applied.
     fn is_behind(&self) -> bool {
         self.applied.index < self.committed_index()
     }
 
-    /// Whether this leader applied an entry of its own term, and so all that was acknowledged before it.
+    /// Returns true if this leader has applied an entry of its own term, and therefore every write that earlier leaders
+    /// acknowledged.
     fn applied_in_term(&self) -> bool {
         self.applied.term == self.term()
     }
 }
 
-/// Answers an event that reached a peer that is gone. Whether a write took place is answered by `RegionNotFound`: it was not proposed.
-fn refuse(event: Event, region: RegionId, fx: &mut Effects) {
+/// Rejects an event that reached a destroyed peer. `RegionNotFound` guarantees that a write was not proposed.
+fn reject(event: Event, region: RegionId, fx: &mut Effects) {
     let error = Error::RegionNotFound { region };
     match event {
         Event::Write { reply, .. } | Event::Ingest { reply, .. } => fx.answers.push((reply, Err(error))),

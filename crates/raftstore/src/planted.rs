@@ -1,29 +1,29 @@
-//! Bugs that can be planted here ([`base::planted`]).
+//! The bugs that the simulator can inject into replication ([`base::planted`]).
 
 base::planted_bugs! {
-    /// A fault that replication could have.
+    /// An injectable bug.
     pub enum Bug {
-        /// A follower's answer to an append leaves before its entries are durable.
+        /// A follower acknowledges an append before its entries are durable.
         AckBeforeFsync = "ack-before-fsync",
-        /// A vote leaves before it is durable.
+        /// A vote is sent before it is durable.
         VoteBeforePersist = "vote-before-persist",
         /// The leader checks its lease against the time of its last tick instead of now.
         LeaseOverPause = "lease-over-pause",
-        /// Requests are served whatever epoch, term and range they carry.
+        /// Requests are served without checking their epoch, term and range.
         NoEpochCheck = "no-epoch-check",
         /// Entries already covered by a raft snapshot are applied again on top of it.
         ApplyTwiceAfterSnapshot = "apply-twice-after-snapshot",
-        /// The file of a raft snapshot goes before its data is durable: shows only if the store ends within that step.
+        /// A snapshot's file is deleted before its data is durable. This shows only if the store crashes within that step.
         SnapshotRemovedBeforeSync = "snapshot-removed-before-sync",
         /// A read index is answered without asking a quorum.
         ReadIndexWithoutQuorum = "read-index-without-quorum",
-        /// A write that was proposed before a split is applied after it, wherever its keys lie now.
+        /// A write that was proposed before a split is applied after it, even if its keys now belong to another region.
         WriteOverSplit = "write-over-split",
-        /// A leader answers reads under its lease although what is committed, a split say, is not applied yet.
+        /// A leader serves lease reads while committed entries, such as a split, are unapplied.
         LeaseOverSplit = "lease-over-split",
-        /// A source asks to be taken over before all its peers hold its log.
+        /// A source requests the merge commit before all its peers have its log.
         MergeWithoutAll = "merge-without-all",
-        /// A target takes a region over whatever happened to it since that was prepared.
+        /// A target commits a merge although its epoch has changed since the prepare.
         MergeOverEpoch = "merge-over-epoch",
         /// Files are ingested although the region's range or members changed after they were pinned.
         IngestOverEpoch = "ingest-over-epoch",

@@ -1,4 +1,4 @@
-//! What a region is, and whether a request or a message fits it.
+//! Helpers for region metadata, and checks of requests against it.
 
 use std::collections::BTreeSet;
 
@@ -7,28 +7,28 @@ use engine::kv::{Context, Error, Modify};
 use proto::metapb::{Peer, PeerRole, Region, RegionEpoch};
 use raft::eraftpb::ConfState;
 
-/// The region's epoch; a region without one counts as the oldest.
+/// Returns the region's epoch, or the zero epoch if it has none.
 pub fn epoch(region: &Region) -> RegionEpoch {
     region.region_epoch.unwrap_or_default()
 }
 
-/// The region's peer on `store`.
+/// Returns the region's peer on `store`.
 pub fn peer_on(region: &Region, store: StoreId) -> Option<&Peer> {
     region.peers.iter().find(|peer| peer.store_id == store.0)
 }
 
-/// The region's peer of this id.
+/// Returns the region's peer with this ID.
 pub fn peer_of(region: &Region, id: PeerId) -> Option<&Peer> {
     region.peers.iter().find(|peer| peer.id == id.0)
 }
 
-/// Whether two regions share a key.
+/// Returns true if the regions' ranges overlap.
 pub fn overlap(a: &Region, b: &Region) -> bool {
     let before = |x: &Region, y: &Region| !x.end_key.is_empty() && x.end_key <= y.start_key;
     !before(a, b) && !before(b, a)
 }
 
-/// Checks what a client believes of the region. A changed membership does not matter to reads and writes, a changed range does.
+/// Checks a request's context against the region. Reads and writes tolerate a changed membership, but not a changed range.
 pub fn check_context(region: &Region, me: PeerId, ctx: &Context) -> Result<(), Error> {
     if crate::planted::on(crate::planted::Bug::NoEpochCheck) {
         return Ok(());
@@ -42,7 +42,7 @@ pub fn check_context(region: &Region, me: PeerId, ctx: &Context) -> Result<(), E
     engine::kv::view::check_epoch(region, ctx)
 }
 
-/// Adds what the last split took from the region to an answer for somebody who believes in an older range.
+/// Adds the regions that the last split created to an `EpochNotMatch` error.
 pub fn with_siblings(mut error: Error, siblings: &[Region]) -> Error {
     if let Error::EpochNotMatch { current } = &mut error {
         current.extend_from_slice(siblings);
@@ -50,7 +50,7 @@ pub fn with_siblings(mut error: Error, siblings: &[Region]) -> Error {
     error
 }
 
-/// Checks that changes touch the region alone.
+/// Checks that all changes are within the region's range.
 pub fn check_changes(region: &Region, changes: &[Modify]) -> Result<(), Error> {
     if crate::planted::on(crate::planted::Bug::NoEpochCheck) {
         return Ok(());
@@ -64,13 +64,13 @@ fn role(peer: &Peer) -> PeerRole {
     PeerRole::try_from(peer.role).unwrap_or(PeerRole::Voter)
 }
 
-/// Whether a change of several peers at once is under way: old and new voters decide together.
+/// Returns true if the region is in a joint configuration, where both the old and the new voters must agree.
 pub fn is_joint(region: &Region) -> bool {
     let changes = |peer: &Peer| matches!(role(peer), PeerRole::IncomingVoter | PeerRole::DemotingVoter);
     region.peers.iter().any(changes)
 }
 
-/// Raft's view of the region's membership.
+/// Returns the region's membership in the `raft` crate's form.
 pub fn conf_state(region: &Region) -> ConfState {
     let joint = is_joint(region);
     let mut state = ConfState {
@@ -96,7 +96,7 @@ pub fn conf_state(region: &Region) -> ConfState {
     state
 }
 
-/// Whether two memberships are the same, whatever order they list their peers in.
+/// Returns true if two memberships are equal, ignoring the order of their peers.
 pub fn same_members(a: &ConfState, b: &ConfState) -> bool {
     let sorted = |ids: &[u64]| -> BTreeSet<u64> { ids.iter().copied().collect() };
     sorted(&a.voters) == sorted(&b.voters)

@@ -1,7 +1,7 @@
-//! Which regions a store holds, and which ranges are taken: what messages, raft snapshots and splits must agree on before a peer is
-//! made or data replaced.
+//! Tracks which regions and key ranges a store holds. Messages, Raft snapshots and splits consult the registry before they create
+//! a peer or replace data.
 //!
-//! Invariant: no two ranges of different regions overlap, neither held nor on their way in as a raft snapshot.
+//! Invariant: the ranges of different regions never overlap, including ranges that are reserved for incoming snapshots.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -16,101 +16,102 @@ use crate::split::Parts;
 use crate::storage::LogPosition;
 use crate::{RaftMessage, region};
 
-/// Messages kept for peers that a split will make; the oldest give way. Each is a vote request or an empty heartbeat.
+/// The limit on messages buffered for peers that a split will create. The oldest are dropped. Each is a vote request or an empty
+/// heartbeat.
 const EARLY_MAX: usize = 256;
 
-/// What is known of a region here without asking its peer.
+/// The registry's record of a region on this store.
 #[derive(Clone, Debug)]
-struct Held {
+struct RegionEntry {
     peer: PeerId,
-    /// Set once the peer has its range.
+    /// Set once the peer is initialized.
     region: Option<Region>,
-    /// Of a raft snapshot that is on its way in.
-    coming: Option<Region>,
-    /// The last entry that it holds.
-    coming_at: LogPosition,
-    /// The epoch from which on this peer applied every change itself.
+    /// The region of an incoming Raft snapshot.
+    incoming: Option<Region>,
+    /// The log position of that snapshot.
+    incoming_at: LogPosition,
+    /// The epoch since which this peer has applied every change from the log, without a snapshot.
     since: RegionEpoch,
-    /// It stands still, to be merged.
+    /// Set while the region is the source of a prepared merge.
     merging: Option<Merging>,
-    /// Other stores say that the region was merged away.
-    is_dead: bool,
-    /// Its target is about to take it over: it must stay until then.
+    /// Other stores have reported that the region was merged into its target.
+    is_merged_away: bool,
+    /// The target is about to commit the merge, so the region must not be destroyed.
     is_claimed: bool,
-    /// Its peer is gone, but not all of its data and log.
+    /// The peer is destroyed, but some of its data or log remains.
     is_ending: bool,
-    /// A split gave its range to a peer that has yet to hear of it: a raft snapshot would come between.
-    is_beginning: bool,
+    /// A split has initialized the region, but its peer has not been notified. A snapshot must not be accepted in between.
+    is_initializing: bool,
     /// Its applier waits at an ingest entry.
     is_paused: bool,
     /// The merge target that waits for its applier.
     awaited_by: Option<RegionId>,
 }
 
-impl Held {
-    fn new(peer: PeerId, region: Option<Region>) -> Held {
-        Held {
+impl RegionEntry {
+    fn new(peer: PeerId, region: Option<Region>) -> RegionEntry {
+        RegionEntry {
             peer,
             since: region.as_ref().map(region::epoch).unwrap_or_default(),
             region,
-            coming: None,
-            coming_at: LogPosition::default(),
+            incoming: None,
+            incoming_at: LogPosition::default(),
             merging: None,
-            is_dead: false,
+            is_merged_away: false,
             is_claimed: false,
             is_ending: false,
-            is_beginning: false,
+            is_initializing: false,
             is_paused: false,
             awaited_by: None,
         }
     }
 }
 
-/// A peer that was here.
+/// The record of a destroyed peer.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Grave {
-    /// Highest id of such peers.
+    /// The highest ID among the region's destroyed peers.
     pub peer: PeerId,
-    /// Of the region at the end, and since when its peer had applied every change.
+    /// The region's last epoch. `since` is the epoch since which the peer had applied every change from the log.
     pub epoch: RegionEpoch,
     pub since: RegionEpoch,
-    /// The region that took the range over; none: the peer was removed.
+    /// The merge target, or zero if the peer was removed by a membership change.
     pub merged_into: RegionId,
-    /// From this version on that region's range holds this one's; zero if unknown.
+    /// The target's version after the merge, or zero if it is unknown.
     pub merged_version: u64,
-    /// What the peer had applied when it was removed, and so knew to be committed.
+    /// The peer's applied position at its removal, which is known to be committed.
     pub applied: LogPosition,
 }
 
-/// How far a source has come that its target wants to take over.
+/// The state of a merge source, as its target sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
-    /// It applied all that the target takes over.
+    /// The source has applied its prepare entry.
     Ready,
     Lags,
-    /// Its data is no more: others finished the merge, and it made room for the target's raft snapshot.
+    /// The source's data is gone. Other stores finished the merge, and it was destroyed to accept the target's snapshot.
     Gone,
 }
 
-/// A new region's peer, to be made on this store.
+/// The peer of a new region that a split creates on this store.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Born {
     pub region: Region,
     pub me: Peer,
-    /// Another store's message made a peer already, which waits for its range.
+    /// A message from another store has already created the peer, which is uninitialized.
     pub was_waiting: bool,
 }
 
 #[derive(Default)]
 struct Inner {
-    held: BTreeMap<RegionId, Held>,
-    graves: BTreeMap<RegionId, Grave>,
+    held: BTreeMap<RegionId, RegionEntry>,
+    tombstones: BTreeMap<RegionId, Grave>,
     early: VecDeque<RaftMessage>,
     /// Ranges of engine keys that belong to no region and are being deleted.
     clearing: Vec<(Bytes, Bytes)>,
 }
 
-/// Shared by a store and its appliers. Its lock is taken last, and never held for long.
+/// Shared by a store and its appliers. Its lock is acquired last and held briefly.
 #[derive(Default)]
 pub struct Registry(Mutex<Inner>);
 
@@ -128,9 +129,9 @@ fn overlaps(range: &(Bytes, Bytes), start: &[u8], end: &[u8]) -> bool {
 }
 
 impl Inner {
-    /// Whether another region holds part of the range, or is about to.
+    /// Returns true if another region holds or has reserved part of the range.
     fn is_taken(&self, range: &Region) -> bool {
-        let ranges = |held: &Held| [held.region.clone(), held.coming.clone()];
+        let ranges = |held: &RegionEntry| [held.region.clone(), held.incoming.clone()];
         let others = self.held.iter().filter(|(id, _)| id.0 != range.id);
         others
             .flat_map(|(_, held)| ranges(held))
@@ -142,14 +143,14 @@ impl Inner {
                 .any(|(start, end)| overlaps(&engine_range(range), start, end))
     }
 
-    /// Whether the target of this merge has changed without the source, by what this store applied of the target's log itself. Had it
-    /// taken the source over, then here too, and the source were no more.
-    fn went_on(&self, merging: &Merging) -> bool {
+    /// Returns true if the target's log, as applied on this store, proves that the merge cannot commit. If the target had
+    /// committed it, this store would have applied that entry and would no longer have the source.
+    fn is_merge_aborted_by_target(&self, merging: &Merging) -> bool {
         let id = RegionId(merging.target.id);
         let then = region::epoch(&merging.target);
-        let (now, since, is_over) = match (self.held.get(&id), self.graves.get(&id)) {
+        let (now, since, is_over) = match (self.held.get(&id), self.tombstones.get(&id)) {
             (Some(held), _) => (held.region.as_ref().map(region::epoch).unwrap_or_default(), held.since, false),
-            // It stood still itself when it was taken over, and took nobody over in that epoch, its last.
+            // A target that was itself merged away committed no merge in its last epoch.
             (None, Some(grave)) => (grave.epoch, grave.since, grave.merged_into.is_some() && grave.epoch == then),
             (None, None) => return false,
         };
@@ -158,7 +159,7 @@ impl Inner {
 }
 
 impl Registry {
-    /// Stores with a peer of a region that has one here, and of these regions this one.
+    /// Returns the stores that share a region with this one, including this one.
     pub fn stores(&self) -> BTreeSet<StoreId> {
         let inner = self.0.lock();
         let regions = inner.held.values().filter_map(|held| held.region.as_ref());
@@ -172,64 +173,64 @@ impl Registry {
         self.0.lock().held.keys().copied().collect()
     }
 
-    /// The peer that is held of a region, and its range if it knows it.
+    /// Returns a region's peer ID, and the region if the peer is initialized.
     pub fn held(&self, id: RegionId) -> Option<(PeerId, Option<Region>)> {
         let inner = self.0.lock();
         let held = inner.held.get(&id)?;
         Some((held.peer, held.region.clone()))
     }
 
-    /// Whether this peer is held of a region.
+    /// Returns true if this is the store's current peer of the region.
     pub fn holds(&self, id: RegionId, peer: PeerId) -> bool {
         self.0.lock().held.get(&id).is_some_and(|held| held.peer == peer)
     }
 
     pub fn hold(&self, id: RegionId, peer: PeerId, region: Option<Region>) {
         let mut inner = self.0.lock();
-        let mut held = Held::new(peer, region);
+        let mut held = RegionEntry::new(peer, region);
         if let Some(before) = inner.held.remove(&id) {
-            (held.coming, held.coming_at) = (before.coming, before.coming_at);
+            (held.incoming, held.incoming_at) = (before.incoming, before.incoming_at);
         }
         inner.held.insert(id, held);
     }
 
-    /// Holds the range's region, without data yet, unless it is held by now or others hold part of the range.
+    /// Registers an uninitialized peer. Returns false if the region is already registered, or if part of the range is taken.
     pub fn let_in(&self, peer: PeerId, range: &Region) -> bool {
         let mut inner = self.0.lock();
         let id = RegionId(range.id);
         let is_free = !inner.held.contains_key(&id) && !inner.is_taken(range);
         if is_free {
-            inner.held.insert(id, Held::new(peer, None));
+            inner.held.insert(id, RegionEntry::new(peer, None));
         }
         is_free
     }
 
-    /// What a restart found out about a region that is held.
+    /// Restores the state of a registered region after a restart.
     pub fn recall(&self, id: RegionId, since: RegionEpoch, merging: Option<Merging>) {
         if let Some(held) = self.0.lock().held.get_mut(&id) {
             (held.since, held.merging) = (since, merging);
         }
     }
 
-    /// The peer that was here and is gone.
+    /// Returns the tombstone of the region's destroyed peer.
     pub fn grave(&self, id: RegionId) -> Option<Grave> {
-        self.0.lock().graves.get(&id).cloned()
+        self.0.lock().tombstones.get(&id).cloned()
     }
 
-    /// Notes a peer that was gone before this start.
+    /// Restores a tombstone after a restart.
     pub fn restore_grave(&self, id: RegionId, grave: Grave) {
-        self.0.lock().graves.insert(id, grave);
+        self.0.lock().tombstones.insert(id, grave);
     }
 
-    /// Notes that a peer is gone for good, and what it had applied; gives its grave and its range as last known, which
-    /// stays taken until it is [free](Registry::free). `None`: its target takes over what it held.
+    /// Marks a peer as destroyed and records its applied position. Returns its tombstone and its last known region, whose range
+    /// stays taken until [`free`](Registry::free). Returns `None` if a merge target takes its data.
     pub fn bury(&self, id: RegionId, peer: PeerId, applied: LogPosition) -> Option<(Grave, Option<Region>)> {
         let inner = &mut *self.0.lock();
         let held = inner.held.get_mut(&id);
         if held.as_ref().is_some_and(|held| held.is_claimed) {
             return None;
         }
-        let grave = inner.graves.entry(id).or_default();
+        let grave = inner.tombstones.entry(id).or_default();
         if grave.merged_into.is_some() {
             return None;
         }
@@ -245,74 +246,78 @@ impl Registry {
         Some((grave.clone(), known))
     }
 
-    /// Whether the region's peer is gone, but not all of its data and log: until then there can be no other.
+    /// Returns true while a destroyed peer's data or log is being deleted. No new peer of the region can be created until then.
     pub fn is_ending(&self, id: RegionId) -> bool {
         self.0.lock().held.get(&id).is_some_and(|held| held.is_ending)
     }
 
-    /// Nothing is left of a peer that was [buried](Registry::bury).
+    /// Releases the range of a [destroyed](Registry::bury) peer whose data has been deleted.
     pub fn free(&self, id: RegionId) {
         self.0.lock().held.remove(&id);
     }
 
-    /// Others say that the region is no more: its target took it over, which made that the target's `version`. Until that happens here, or the target
-    /// needs its room, it stays: the target's log may lead there, and needs its data then. Returns whether it may go now, as it has none, no
-    /// peer of that target is here, or a raft snapshot took that one past the merge.
+    /// Records another store's report that the region was merged into `merged_into`, which then had `version`.
+    ///
+    /// The replica normally stays until this store applies the merge, which needs its data, or until the target's snapshot needs
+    /// its range. Returns true if it can be destroyed now: it has no data, the target has no peer here, or a snapshot has moved
+    /// the target past the merge.
     pub fn on_dead(&self, id: RegionId, merged_into: RegionId, version: u64) -> bool {
         let mut inner = self.0.lock();
         let Some(held) = inner.held.get_mut(&id) else { return false };
-        held.is_dead = true;
-        let is_empty = held.region.is_none() && held.coming.is_none();
-        let is_past = |target: &Held| {
+        held.is_merged_away = true;
+        let is_empty = held.region.is_none() && held.incoming.is_none();
+        let is_past = |target: &RegionEntry| {
             let reached = target.region.as_ref().map_or(0, |region| region::epoch(region).version);
             version > 0 && reached >= version
         };
         is_empty || inner.held.get(&merged_into).is_none_or(is_past)
     }
 
-    /// The regions that stand in the way of a raft snapshot of this range, if all of them are dead.
+    /// Returns the regions that block a snapshot of this range, provided that all of them have been merged away.
     pub fn dead_in(&self, range: &Region) -> Vec<RegionId> {
         let inner = self.0.lock();
         let others = inner.held.iter().filter(|(id, held)| {
             let overlaps = |other: &Region| region::overlap(other, range);
-            id.0 != range.id && (held.region.as_ref().is_some_and(overlaps) || held.coming.as_ref().is_some_and(overlaps))
+            id.0 != range.id && (held.region.as_ref().is_some_and(overlaps) || held.incoming.as_ref().is_some_and(overlaps))
         });
-        let others: Vec<_> = others.map(|(id, held)| (*id, held.is_dead)).collect();
-        match others.iter().all(|(_, is_dead)| *is_dead) {
+        let others: Vec<_> = others.map(|(id, held)| (*id, held.is_merged_away)).collect();
+        match others.iter().all(|(_, is_merged_away)| *is_merged_away) {
             true => others.into_iter().map(|(id, _)| id).collect(),
             false => Vec::new(),
         }
     }
 
-    /// The region stands still from here on, or goes on. Returns whether its target went on without it already.
+    /// Sets or clears a region's prepared merge. Returns true if the target has already aborted it.
     pub fn set_merging(&self, id: RegionId, merging: Option<Merging>) -> bool {
         let mut inner = self.0.lock();
-        let went_on = merging.as_ref().is_some_and(|merging| inner.went_on(merging));
+        let is_merge_aborted_by_target = merging
+            .as_ref()
+            .is_some_and(|merging| inner.is_merge_aborted_by_target(merging));
         if let Some(held) = inner.held.get_mut(&id) {
             held.merging = merging;
         }
-        went_on
+        is_merge_aborted_by_target
     }
 
-    /// Regions that stand still for a target that went on without them.
+    /// Returns the sources whose prepared merge into `target` can no longer commit.
     pub fn left_by(&self, target: RegionId) -> Vec<RegionId> {
         let inner = self.0.lock();
-        let waits = |held: &Held| {
+        let waits = |held: &RegionEntry| {
             held.merging
                 .as_ref()
-                .is_some_and(|merging| merging.target.id == target.0 && inner.went_on(merging))
+                .is_some_and(|merging| merging.target.id == target.0 && inner.is_merge_aborted_by_target(merging))
         };
         inner.held.iter().filter(|(_, held)| waits(held)).map(|(id, _)| *id).collect()
     }
 
-    /// Whether the target of a region that stands still went on without it.
+    /// Returns true if the region's prepared merge can no longer commit.
     pub fn is_left(&self, id: RegionId) -> bool {
         let inner = self.0.lock();
         let merging = inner.held.get(&id).and_then(|held| held.merging.as_ref());
-        merging.is_some_and(|merging| inner.went_on(merging))
+        merging.is_some_and(|merging| inner.is_merge_aborted_by_target(merging))
     }
 
-    /// How far the source has come that stood still with the entry `at`. One that is ready stays until it is taken over.
+    /// Returns the state of the source whose prepare entry is at `at`. A ready source stays registered until the merge commits.
     pub fn claim(&self, id: RegionId, at: LogPosition) -> Source {
         let mut inner = self.0.lock();
         match inner.held.get_mut(&id) {
@@ -351,7 +356,7 @@ impl Registry {
     }
 
     /// Calls `clear` with each part of the engine keys `[start, end)` that no region holds or has reserved. No region can take
-    /// these parts meanwhile. Only one thread may call this.
+    /// these parts during the call. Only one thread may call this.
     pub fn with_unowned<E>(
         &self,
         start: &Bytes,
@@ -359,7 +364,7 @@ impl Registry {
         mut clear: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut inner = self.0.lock();
-        let regions = inner.held.values().flat_map(|held| held.region.iter().chain(&held.coming));
+        let regions = inner.held.values().flat_map(|held| held.region.iter().chain(&held.incoming));
         let mut owned: Vec<_> = regions
             .map(engine_range)
             .filter(|range| overlaps(range, start, end))
@@ -379,8 +384,8 @@ impl Registry {
         result
     }
 
-    /// Gives the range of a source that is [`Ready`](Source::Ready) to its target, which `whole` says. `write` makes that lasting; until
-    /// it returns no peer comes or goes. Gives its peer, or none if it is gone meanwhile.
+    /// Moves the range of a [`Ready`](Source::Ready) source to its target, which becomes `whole`. `write` gets the source's peer
+    /// ID and persists the change. No peer is created or destroyed until it returns. Returns `None` if the source is gone.
     pub fn merge<T>(&self, source: RegionId, whole: &Region, write: impl FnOnce(PeerId) -> T) -> Option<T> {
         let mut inner = self.0.lock();
         let gone = inner.held.remove(&source)?;
@@ -392,72 +397,76 @@ impl Registry {
             merged_version: region::epoch(whole).version,
             applied: LogPosition::default(),
         };
-        inner.graves.insert(source, grave);
+        inner.tombstones.insert(source, grave);
         if let Some(held) = inner.held.get_mut(&RegionId(whole.id)) {
             held.region = Some(whole.clone());
         }
         Some(write(gone.peer))
     }
 
-    /// Whether another region than the range's own holds part of it, or is about to.
+    /// Returns true if another region holds or has reserved part of the range.
     pub fn is_taken(&self, range: &Region) -> bool {
         self.0.lock().is_taken(range)
     }
 
-    /// Reserves the range of the raft snapshot of the log up to `at` for its region until it is in place, or [`release`](Registry::release)d; `false`
-    /// if others hold part of it.
+    /// Reserves the range for the snapshot at `at`, until it is installed or [released](Registry::release). Returns false if part
+    /// of the range is taken.
     pub fn reserve(&self, range: &Region, at: LogPosition) -> bool {
         let mut inner = self.0.lock();
         if inner.is_taken(range) {
             return false;
         }
         if let Some(held) = inner.held.get_mut(&RegionId(range.id)) {
-            if held.is_beginning {
+            if held.is_initializing {
                 return false;
             }
-            let borders = |region: &Region| (region.start_key.clone(), region.end_key.clone());
-            // One with other borders is on its way into place: what it covers must stay taken.
-            if held.coming.as_ref().is_some_and(|coming| borders(coming) != borders(range)) {
+            let boundaries = |region: &Region| (region.start_key.clone(), region.end_key.clone());
+            // A snapshot with different boundaries is being installed, and its range must stay reserved.
+            if held
+                .incoming
+                .as_ref()
+                .is_some_and(|incoming| boundaries(incoming) != boundaries(range))
+            {
                 return false;
             }
-            (held.coming, held.coming_at) = (Some(range.clone()), at);
+            (held.incoming, held.incoming_at) = (Some(range.clone()), at);
         }
         true
     }
 
-    /// The raft snapshot up to `at` that was let in will not be put in place. Another may have come since.
+    /// Releases the reservation of the rejected snapshot at `at`, unless a later snapshot has replaced it.
     pub fn release(&self, id: RegionId, at: LogPosition) {
         if let Some(held) = self.0.lock().held.get_mut(&id) {
-            held.coming.take_if(|_| held.coming_at == at);
+            held.incoming.take_if(|_| held.incoming_at == at);
         }
     }
 
-    /// A raft snapshot was put in place: what led to it is not known here.
+    /// Records an installed snapshot. This store has not seen the changes that led to it.
     pub fn on_installed(&self, region: &Region) {
         let mut inner = self.0.lock();
         if let Some(held) = inner.held.get_mut(&RegionId(region.id)) {
             (held.since, held.merging) = (region::epoch(region), None);
             held.region = Some(region.clone());
-            (held.coming, held.is_paused) = (None, false);
+            (held.incoming, held.is_paused) = (None, false);
         }
     }
 
-    /// Notes a region's range and membership after they changed. News may come late: an older one changes nothing.
+    /// Records a region's new range and membership. A late update with an older epoch is ignored.
     pub fn on_region_changed(&self, region: &Region) {
         let mut inner = self.0.lock();
         let Some(held) = inner.held.get_mut(&RegionId(region.id)) else {
             return;
         };
-        held.is_beginning = false;
+        held.is_initializing = false;
         let epoch = region::epoch(region);
         if held.region.as_ref().is_none_or(|known| reaches(epoch, region::epoch(known))) {
             held.region = Some(region.clone());
         }
-        held.coming.take_if(|coming| reaches(epoch, region::epoch(coming)));
+        held.incoming.take_if(|incoming| reaches(epoch, region::epoch(incoming)));
     }
 
-    /// Divides a held range as a split says, and tells which of the new regions get a peer here: those whose peer is not gone again
-    /// or replaced by another already. `write` makes that lasting; until it returns no peer comes or goes.
+    /// Registers a split, and returns the peers to create. It omits those that have already been destroyed or replaced. `write`
+    /// persists the change. No peer is created or destroyed until it returns.
     pub fn split<T>(&self, parts: &Parts, me: &Peer, write: impl FnOnce(&[Born]) -> T) -> (Vec<Born>, T) {
         let mut inner = self.0.lock();
         if let Some(held) = inner.held.get_mut(&RegionId(parts.region.id)) {
@@ -469,7 +478,7 @@ impl Registry {
             let Some(peer) = child.peers.iter().find(|peer| peer.store_id == me.store_id) else {
                 continue;
             };
-            let is_gone = inner.graves.get(&id).is_some_and(|gone| peer.id <= gone.peer.0);
+            let is_gone = inner.tombstones.get(&id).is_some_and(|gone| peer.id <= gone.peer.0);
             let other = inner.held.get(&id);
             if is_gone || other.is_some_and(|held| held.peer.0 != peer.id) {
                 continue;
@@ -478,9 +487,9 @@ impl Registry {
                 panic!("a split creates region {id}, but its peer already holds {range:?}");
             }
             let was_waiting = other.is_some();
-            let held = Held {
-                is_beginning: was_waiting,
-                ..Held::new(PeerId(peer.id), Some(child.clone()))
+            let held = RegionEntry {
+                is_initializing: was_waiting,
+                ..RegionEntry::new(PeerId(peer.id), Some(child.clone()))
             };
             inner.held.insert(id, held);
             born.push(Born {
@@ -493,7 +502,7 @@ impl Registry {
         (born, written)
     }
 
-    /// Keeps a message that came before the split that makes its receiver; of one sender the newest.
+    /// Buffers a message for a peer that a split has not created yet. Only the newest message per sender is kept.
     pub fn keep_early(&self, message: RaftMessage) {
         let mut inner = self.0.lock();
         let key = |message: &RaftMessage| (message.region_id, message.from.map(|from| from.id));
@@ -504,7 +513,7 @@ impl Registry {
         }
     }
 
-    /// What came early for a peer that is there now.
+    /// Takes the buffered messages of a region.
     pub fn take_early(&self, id: RegionId) -> Vec<RaftMessage> {
         let mut inner = self.0.lock();
         let (taken, left) = std::mem::take(&mut inner.early)
@@ -578,8 +587,7 @@ mod tests {
         assert!(registry.is_taken(&range(9, "e", "g", 1)));
     }
 
-    /// Found by the simulator, seed 1077e of regions that move: a raft snapshot had taken the target past the merge, and past a split that parted it from
-    /// the source's range.
+    /// A snapshot can move the target past the merge, and past a later split that separates it from the source's range.
     #[test]
     fn a_dead_region_stays_until_its_target_needs_nothing_of_it() {
         let (source, target) = (RegionId(2), RegionId(1));
@@ -618,7 +626,7 @@ mod tests {
         registry.hold(RegionId(2), PeerId(20), None);
         assert!(registry.reserve(&range(1, "", "", 1), AT));
         assert!(!registry.reserve(&range(2, "", "f", 2), AT));
-        // The next one came while the first was being refused.
+        // The next snapshot arrives while the first is being rejected.
         let next = LogPosition { index: 9, term: 5 };
         assert!(registry.reserve(&range(1, "", "", 1), next));
         registry.release(RegionId(1), AT);
@@ -639,7 +647,7 @@ mod tests {
         assert_eq!(registry.held(RegionId(3)), Some((PeerId(35), None)));
     }
 
-    /// Its data is deleted key by key, while messages come and other regions change.
+    /// The data is deleted key by key, while messages arrive and other regions change.
     #[test]
     fn what_a_destroyed_peer_held_stays_taken_until_nothing_is_left() {
         let registry = whole();

@@ -1,12 +1,13 @@
-//! Unsafe recovery: a region most of whose voters are gone for good goes on with one replica that is left.
+//! Unsafe recovery: restores a region that has permanently lost a majority of its voters, from one surviving replica.
 //!
-//! [`plan`] decides from what the disks of all stores that are left tell; [`Rescue`] carries out one store's part on its disk, while the
-//! store does not run. First the chosen replica applies all of its log, as if all of it were committed: nobody is left who could say
-//! otherwise, and what was acknowledged stands in the log of each voter that acknowledged it. Then it becomes the region's only voter,
-//! under an epoch and a term that are higher than any that the lost peers may have reached. At its next start it elects itself; other
-//! peers of the region that are left learn from it that they were removed, and the placement driver adds fresh ones.
+//! [`plan`] chooses the replica from the state of all surviving stores. [`Rescue`] executes one store's part while it is stopped.
 //!
-//! What is lost: writes that only the lost peers held. What may appear: writes that were never acknowledged.
+//! 1. The replica applies its whole log as if it were committed. No quorum remains to decide otherwise, and an acknowledged write
+//!    is in the log of every voter that acknowledged it.
+//! 2. It becomes the only voter, with an epoch and a term above any that the lost peers can have reached.
+//! 3. It elects itself at its next start. The other surviving peers learn that they were removed, and PD adds new ones.
+//!
+//! Writes that only the lost peers had are lost. Writes that were never acknowledged may appear.
 
 mod plan;
 
@@ -34,24 +35,24 @@ use crate::storage::LogPosition;
 use crate::store::{self, INITIAL, Store};
 use crate::{Error, region};
 
-/// How far epoch and term are raised over what is known. The lost peers may have changed membership, range and leaders without this one
-/// hearing of it, and the placement driver believes no region with a lower epoch or term than it heard of. Regions change a few times
-/// an hour at most; the counters have 64 bits.
+/// The amount by which recovery raises the epoch and the term. The lost peers may have changed the membership, range or leader
+/// without this replica, and PD rejects a region with a lower epoch or term than it has seen. Regions change at most a few times
+/// per hour, and the counters have 64 bits.
 pub const RAISE: u64 = 1 << 16;
 
-/// What a store that runs is told to do with its replica of a region.
+/// A recovery step for a replica on a running store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
-    /// All of its log counts as committed, and is applied.
+    /// Treat the whole log as committed and apply it.
     ApplyLog,
-    /// It becomes the only voter, under an epoch higher than `above`; one that stands still to be merged goes on if `rolls_back`.
+    /// Become the only voter, with an epoch higher than `above`. If `rolls_back` is set, roll back a prepared merge.
     OnlyVoter { above: RegionEpoch, rolls_back: bool },
 }
 
-/// Bytes of entries that are applied together.
+/// The size of the entries that are applied at once.
 const APPLY_BYTES: u64 = 8 << 20;
 
-/// Why a replica cannot be made a region's only voter.
+/// An error of unsafe recovery.
 #[derive(Debug, thiserror::Error)]
 pub enum RescueError {
     #[error("region {region}: {reason}")]
@@ -62,12 +63,12 @@ pub enum RescueError {
 
 type Result<T> = std::result::Result<T, RescueError>;
 
-fn refused<T>(region: RegionId, reason: impl Into<String>) -> Result<T> {
+fn reject<T>(region: RegionId, reason: impl Into<String>) -> Result<T> {
     let reason = reason.into();
     Err(RescueError::Refused { region, reason })
 }
 
-/// A store that does not run, opened to be changed. Opening it finishes what a crash interrupted, as a start does.
+/// A stopped store, opened for unsafe recovery. Opening it finishes any work that a crash interrupted, as a normal start does.
 pub struct Rescue {
     store: Store,
     engine: Arc<dyn Engine>,
@@ -103,24 +104,24 @@ impl Rescue {
             peers: BTreeMap::new(),
         };
         for (peer, applier) in found {
-            rescue.take_in(peer.peer_id(), applier);
+            rescue.register(peer.peer_id(), applier);
         }
         Ok(rescue)
     }
 
-    fn take_in(&mut self, peer: PeerId, applier: Applier) {
+    fn register(&mut self, peer: PeerId, applier: Applier) {
         self.peers.insert(applier.region_id(), peer);
         self.appliers.insert(applier.region_id(), applier);
     }
 
-    /// Applies all of a region's log, which counts as committed from here on; gives the index of its last entry. May make the regions
-    /// that the log divides it into, and may take over a neighbour that stands still here. To repeat it changes nothing.
+    /// Commits and applies a region's whole log, and returns its last index. This can split the region, or merge a prepared
+    /// neighbour into it. The call is idempotent.
     pub fn apply_log(&mut self, id: RegionId) -> Result<u64> {
         let Some(applier) = self.appliers.get(&id) else {
-            return refused(id, "this store has no data for the region");
+            return reject(id, "this store has no data for the region");
         };
         let found = find(&*self.log, id, applier.applied())?;
-        self.refuse_own_removal(id, applier.applied().index, found.last_index)?;
+        self.check_not_removed(id, applier.applied().index, found.last_index)?;
         let state = RaftState {
             commit: found.last_index,
             ..found.state
@@ -131,27 +132,27 @@ impl Rescue {
         Ok(found.last_index)
     }
 
-    /// Makes this store's replica the only voter of its region, once it has applied all of its log. The region's epoch becomes higher
-    /// than its own and `above`. With `rolls_back` a region that stands still to be merged goes on. Gives the region as it is then.
+    /// Applies the whole log, makes this store's replica the only voter, and returns the resulting region. Its epoch exceeds both
+    /// the current one and `above`. If `rolls_back` is set, a prepared merge is rolled back.
     pub fn make_only_voter(&mut self, id: RegionId, above: RegionEpoch, rolls_back: bool) -> Result<Region> {
         self.apply_log(id)?;
-        // Its log may have told that a neighbour took it over.
+        // Applying the log may have merged the region into a neighbour.
         let (Some(applier), Some(&peer)) = (self.appliers.get(&id), self.peers.get(&id)) else {
-            return refused(id, "another region now owns its range");
+            return reject(id, "another region now owns its range");
         };
         if let Some(merging) = applier.merging.as_ref().filter(|_| !rolls_back) {
             let target = merging.target.id;
-            return refused(id, format!("it is merging into region {target}: recover that region first"));
+            return reject(id, format!("it is merging into region {target}: recover that region first"));
         }
         let Some(me) = region::peer_of(applier.region(), peer) else {
-            return refused(id, format!("it does not list this store's peer {peer}"));
+            return reject(id, format!("it does not list this store's peer {peer}"));
         };
         let region = only_voter(applier.region(), me, above);
         let found = find(&*self.log, id, applier.applied())?;
         let last = last_position(&found);
         if applier.applied() != last {
             let applied = applier.applied();
-            return refused(id, format!("{applied:?} is applied, but its log ends at {last:?}"));
+            return reject(id, format!("{applied:?} is applied, but its log ends at {last:?}"));
         }
         let record = RegionState {
             state: region_state::State::Normal as i32,
@@ -160,7 +161,7 @@ impl Rescue {
             since: Some(applier.since),
             ..RegionState::default()
         };
-        // The log first: a term alone is no harm, and a region whose log were lost would be.
+        // Write the log first. A higher term alone is harmless, but a recovered region without its log state is not.
         let state = RaftState {
             term: found.state.term.max(last.term) + RAISE,
             vote: 0,
@@ -176,7 +177,7 @@ impl Rescue {
         self.sync()?;
         self.store.on_region_changed(&region);
         self.store.registry().set_merging(id, None);
-        // What is in memory of it is of the past; the next start reads it anew.
+        // The applier's state is stale. The next start loads the region again.
         self.appliers.remove(&id);
         Ok(region)
     }
@@ -187,25 +188,25 @@ impl Rescue {
         Ok(self.store.destroy(&facts.region, facts.peer)?)
     }
 
-    /// Makes an empty region of one peer, which is on this store, under an epoch and a term above all that the store knows: `all` it holds.
-    /// For a range whose data is gone. What was removed from its region there, and not destroyed yet, is destroyed first.
+    /// Creates an empty region with one peer on this store, for a range whose data is lost. Its epoch and term exceed those in
+    /// `all`, which lists the store's regions. Removed replicas that overlap it are destroyed first.
     pub fn create(&mut self, region: Region, all: &[Facts]) -> Result<Region> {
         let id = RegionId(region.id);
         if !region.end_key.is_empty() && region.start_key >= region.end_key {
-            return refused(id, "its end key precedes its start key");
+            return reject(id, "its end key precedes its start key");
         }
         let Some(me) = region::peer_on(&region, self.store.id()).filter(|me| me.id != 0 && region.peers.len() == 1) else {
-            return refused(id, "its only peer must be on this store");
+            return reject(id, "its only peer must be on this store");
         };
         let overlaps = |facts: &&Facts| facts.id() == id || region::overlap(&facts.region, &region);
         for removed in all.iter().filter(|facts| facts.is_removed()).filter(overlaps) {
             self.destroy(removed)?;
         }
         if !id.is_some() || self.appliers.contains_key(&id) {
-            return refused(id, "it must have an id that does not exist on this store");
+            return reject(id, "it must have an id that does not exist on this store");
         }
         if self.store.registry().is_taken(&region) {
-            return refused(id, "another region on this store overlaps its range");
+            return reject(id, "another region on this store overlaps its range");
         }
         let highest = |of: fn(&Facts) -> u64| all.iter().map(of).max().unwrap_or_default();
         let above = RegionEpoch {
@@ -226,7 +227,7 @@ impl Rescue {
         Ok(made)
     }
 
-    /// What is left in a range that no region holds, of a region that was here once.
+    /// Deletes any log and data that an earlier region left in this unowned range.
     fn clear(&self, region: &Region) -> Result<()> {
         let log = self.log.remove(RegionId(region.id));
         log.map_err(|source| Error::Log { act: "write", source })?;
@@ -241,14 +242,14 @@ impl Rescue {
         Ok(())
     }
 
-    /// A replica whose log ends its own membership would be destroyed by applying that.
-    fn refuse_own_removal(&self, id: RegionId, applied: u64, last: u64) -> Result<()> {
+    /// Fails if the log removes this store's peer, because applying it would destroy the replica.
+    fn check_not_removed(&self, id: RegionId, applied: u64, last: u64) -> Result<()> {
         let peer = self.peers.get(&id).map_or(0, |peer| peer.0);
         self.each_chunk(id, applied, last, |entries| {
             for entry in entries {
                 if removes(entry, peer) {
                     let index = entry.index;
-                    return refused(
+                    return reject(
                         id,
                         format!("entry {index} of its log removes this store's peer {peer}: use another replica"),
                     );
@@ -258,7 +259,7 @@ impl Rescue {
         })
     }
 
-    /// Calls `f` with the entries behind `applied`, up to and with `last`, some at a time.
+    /// Calls `f` with the entries `(applied, last]`, in chunks.
     fn each_chunk(&self, id: RegionId, applied: u64, last: u64, mut f: impl FnMut(&[Entry]) -> Result<()>) -> Result<()> {
         let mut done = applied;
         while done < last {
@@ -274,11 +275,11 @@ impl Rescue {
         let entries = entries.map_err(|source| Error::Log { act: "read", source })?;
         match entries.first().is_some_and(|first| first.index == low) {
             true => Ok(entries),
-            false => refused(id, format!("its log is missing entry {low}")),
+            false => reject(id, format!("its log is missing entry {low}")),
         }
     }
 
-    /// Applies entries of a region up to and with the index `last`.
+    /// Applies a region's entries up to and including `last`.
     fn apply_to(&mut self, id: RegionId, last: u64) -> Result<()> {
         while let Some(applied) = self
             .appliers
@@ -293,13 +294,13 @@ impl Rescue {
         Ok(())
     }
 
-    /// Runs a task of a region's applier to its end, with all that others must do for it.
+    /// Runs an apply task to completion, including any work that it needs from other regions.
     fn run(&mut self, id: RegionId, task: ApplyTask) -> Result<()> {
         let mut tasks = std::collections::VecDeque::from([task]);
         while let Some(task) = tasks.pop_front() {
             let applier = self.appliers.get_mut(&id).expect("asked for by the caller");
             let outcome = applier.run(task)?;
-            let waits = self.follow(&outcome)?;
+            let waits = self.handle_outcome(&outcome)?;
             if let Some(wait) = waits {
                 self.catch_up(id, wait)?;
                 tasks.push_front(ApplyTask::Resume);
@@ -311,11 +312,11 @@ impl Rescue {
         Ok(())
     }
 
-    /// Takes in the regions that were born, ends one that was taken over; tells whether the region waits for another.
-    fn follow(&mut self, outcome: &Outcome) -> Result<Option<Wait>> {
+    /// Loads the regions that a split created and destroys a merged source. Returns the merge source to wait for, if any.
+    fn handle_outcome(&mut self, outcome: &Outcome) -> Result<Option<Wait>> {
         for born in &outcome.born {
             if let Some((peer, applier)) = self.store.bear(born, MonoTime::default())? {
-                self.take_in(peer.peer_id(), applier);
+                self.register(peer.peer_id(), applier);
             }
         }
         if let Some(merged) = outcome.merged {
@@ -325,11 +326,11 @@ impl Rescue {
         Ok(outcome.waits)
     }
 
-    /// Applies the rest of a neighbour that `id` takes over: the entry that does so says that it was committed.
+    /// Applies the log of a source that merges into `id`. The target's commit entry proves that those entries are committed.
     fn catch_up(&mut self, id: RegionId, wait: Wait) -> Result<()> {
         let source = wait.source;
         let Some(applier) = self.appliers.get(&source).filter(|_| !wait.is_gone) else {
-            return refused(
+            return reject(
                 id,
                 format!("its log commits a merge of region {source}, which no longer exists on this store: use another replica"),
             );
@@ -338,12 +339,12 @@ impl Rescue {
         let applied = applier.applied();
         let holds = found.last_index >= wait.at.index && self.term_at(source, wait.at.index)? == wait.at.term;
         if !holds {
-            return refused(
+            return reject(
                 id,
                 format!("its log commits a merge of region {source}, whose log on this store is too short"),
             );
         }
-        self.refuse_own_removal(source, applied.index, wait.at.index)?;
+        self.check_not_removed(source, applied.index, wait.at.index)?;
         self.apply_to(source, wait.at.index)
     }
 
@@ -366,7 +367,7 @@ impl Rescue {
     }
 }
 
-/// The region with `me` as its only voter, under an epoch above its own and `above`.
+/// Returns the region with `me` as its only voter, and an epoch above both its own and `above`.
 pub fn only_voter(region: &Region, me: &Peer, above: RegionEpoch) -> Region {
     let known = region::epoch(region);
     let mut me = *me;
@@ -396,7 +397,7 @@ fn committed(entry: Entry) -> Committed {
     }
 }
 
-/// Peers that a change of membership removes.
+/// Returns the IDs of the peers that a membership change removes.
 fn removed_by(entry: &Entry) -> Result<Vec<u64>> {
     let command = Command::decode(Bytes::clone(&entry.context)).map_err(|source| Error::Decode {
         what: "raft entry",
@@ -407,7 +408,7 @@ fn removed_by(entry: &Entry) -> Result<Vec<u64>> {
     Ok(removals.filter_map(|one| Some(one.peer?.id)).collect())
 }
 
-/// The region after an entry, if that changes its membership.
+/// Returns the region after `entry`, if the entry changes its membership.
 pub(crate) fn members_after(region: &Region, entry: &Entry) -> std::result::Result<Option<Region>, Error> {
     if !changes_conf(entry) {
         return Ok(None);
@@ -423,12 +424,12 @@ pub(crate) fn members_after(region: &Region, entry: &Entry) -> std::result::Resu
     Ok(command::apply_conf_change(region, command.epoch.unwrap_or_default(), &changes).ok())
 }
 
-/// Whether an entry removes a peer, or may: one that cannot be read is not to be applied.
+/// Returns true if the entry removes `peer`, or is a membership change that cannot be decoded.
 pub(crate) fn removes(entry: &Entry, peer: u64) -> bool {
     changes_conf(entry) && removed_by(entry).map_or(true, |peers| peers.contains(&peer))
 }
 
-/// The higher of two logs' ends, by raft's order.
+/// Returns a key that orders logs by Raft's up-to-date rule.
 pub(crate) fn log_order(last: LogPosition) -> (u64, u64) {
     (last.term, last.index)
 }

@@ -1,9 +1,18 @@
-//! Runs a store's peers on threads: what `sim` does under virtual time, done for real.
+//! Runs a store's peers on threads. The `sim` crate does the same in virtual time.
 //!
-//! Threads: `raft-n` step peers, `raft-log` makes their writes durable, many regions with one sync, `apply-n` apply what is committed,
-//! `apply-snapshot` and `apply-ranges` those of it that take long, `raft-control` creates and destroys peers, `raft-tick` ticks, `raft-back`
-//! does what may take long besides. Queues: a region's mailbox holds at most `raft.mailbox-max` requests (then `Busy`); what a store sends to
-//! itself is bounded by what is under way. `raft-repair` watches for corruption.
+//! | Thread | Work |
+//! |---|---|
+//! | `raft-N` | Steps peers |
+//! | `raft-log` | Writes the Raft log, with one sync for many regions |
+//! | `apply-N` | Applies committed entries |
+//! | `apply-snapshot`, `apply-ranges` | Run the slow apply tasks: snapshots, range deletions and ingestions |
+//! | `raft-control` | Destroys peers |
+//! | `raft-tick` | Sends ticks and store heartbeats |
+//! | `raft-back` | Scans regions, syncs the engine and purges the log |
+//! | `raft-repair` | Watches for corruption |
+//!
+//! A region's mailbox holds at most `raft.mailbox-max` requests, and rejects more with `Busy`. The store's internal events are
+//! bounded by the work in flight.
 
 mod background;
 mod ballast;
@@ -51,25 +60,24 @@ use crate::split::SplitOne;
 use crate::store::{Decision, Store};
 use crate::{Error, RaftMessage, Result, Transport};
 
-/// Tells the placement driver of regions. Never blocks.
+/// Reports regions to PD. Its methods never block.
 pub trait Reporter: Send + Sync {
     fn report(&self, report: Report);
-    /// A region that is led here should be divided.
+    /// Requests a split of a region that this store leads.
     fn split_wanted(&self, wanted: SplitWanted);
-    /// The region is no longer here.
+    /// Drops the state of a region that has left this store.
     fn forget(&self, region: RegionId);
-    /// A peer here wants to know whether it is a member, and nobody whom it knows answers: see [`Effects::ask_placement`].
+    /// Sends a membership query that no known peer has answered. See [`Effects::ask_placement`].
     fn ask_membership(&self, question: RaftMessage);
 }
 
-/// Answers of several requests, to be given by calling it.
+/// A closure that completes several requests.
 pub type Answers = Box<dyn FnOnce() + Send>;
 
-/// Runs [`Answers`], best on the threads where those wait who asked: to wake them one by one from a thread of the store costs a
-/// system call each.
+/// Runs [`Answers`], ideally on the threads where the callers wait. Waking each from a store thread costs a system call.
 pub type Answerer = Box<dyn Fn(Answers) + Send + Sync>;
 
-/// What a store runs on.
+/// The dependencies of a store.
 pub struct Parts {
     pub store: StoreId,
     pub cluster: ClusterId,
@@ -83,14 +91,14 @@ pub struct Parts {
     pub reporter: Arc<dyn Reporter>,
     pub answer: Answerer,
     pub garbage: digest::Garbage,
-    /// Differs at each start.
+    /// Must differ at each start.
     pub seed: u64,
-    /// Called with what the store cannot go on after; must not return control to the store for long: it ends the process.
+    /// Called with a fatal error. It must end the process promptly.
     pub fatal: Box<dyn Fn(&Error) + Send + Sync>,
 }
 
-/// How long a message for a region that is new here waits while the store is at work, as on a peer that it makes:
-/// those behind it come late too, and whoever sent it comes again.
+/// How long a message for an unknown region waits for the store lock, which is held while a peer is created. Waiting longer would
+/// delay the messages after it, and the sender retries anyway.
 const STORE_WAIT: Duration = Duration::from_millis(10);
 
 pub(crate) type PeerRouter = Arc<Router<Peer, Event>>;
@@ -109,7 +117,7 @@ pub(crate) struct Shared {
     fatal: Box<dyn Fn(&Error) + Send + Sync>,
     store: Mutex<Store>,
     beats: Mutex<Beats>,
-    /// Whether `beats` knows of a store without room: looked at with each write.
+    /// Whether `beats` knows of a store that lacks disk space. Every write checks this.
     any_full: AtomicBool,
     registry: Arc<Registry>,
     peers: PeerRouter,
@@ -128,7 +136,7 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    /// Stops the store for a reason that leaves no way on.
+    /// Stops the store after a fatal error.
     fn die(&self, error: &Error) {
         if !self.shutdown.is_stopped() {
             self.shutdown.stop();
@@ -153,9 +161,9 @@ impl RaftStore {
         let config = Arc::new(parts.config);
         let (peers, ready_peers) = Router::new(config.mailbox_max as usize);
         let (appliers, ready_appliers) = Router::new(usize::MAX);
-        let (control, control_inbox) = crossbeam_channel::unbounded(); // at most an event a region and peer lost
+        let (control, control_inbox) = crossbeam_channel::unbounded(); // Bounded by the peers to destroy.
         let (background, background_inbox) = crossbeam_channel::bounded(64);
-        let (io, io_inbox) = crossbeam_channel::bounded(1024); // full: raft threads wait for the disk
+        let (io, io_inbox) = crossbeam_channel::bounded(1024); // When it is full, Raft threads wait for the disk.
         let store = Store::new(
             parts.store,
             config.clone(),
@@ -209,7 +217,7 @@ impl RaftStore {
         for n in 0..shared.config.raft_threads {
             threads.push(poll::start_raft(n, shared.clone(), ready_peers.clone(), io.clone()));
         }
-        // To put a raft snapshot in place or to delete a range takes seconds; other regions are not to wait for that.
+        // Installing a snapshot or deleting a range takes seconds, which must not delay other regions.
         let (ready_appliers, installing) = ready_appliers.part(|task| matches!(task, ApplyTask::Install { .. }));
         let (ready_appliers, bulk) = ready_appliers.part(ApplyTask::is_bulk);
         threads.push(poll::start_apply("apply-snapshot", shared.clone(), installing));
@@ -236,12 +244,12 @@ impl RaftStore {
         self.shared.cluster
     }
 
-    /// How many regions have a peer here, and how many of these lead and have applied an entry of their term.
+    /// Returns the number of peers on this store, and the number of leaders that have applied an entry of their term.
     pub fn counts(&self) -> (usize, usize) {
         (self.shared.peers.count(), self.shared.delegates.read().len())
     }
 
-    /// How many regions hibernate.
+    /// Returns the number of hibernated regions.
     pub fn hibernating(&self) -> usize {
         self.shared.peers.count_hibernating()
     }
@@ -251,7 +259,7 @@ impl RaftStore {
         self.shared.with_beats(|beats| beats.set_space(space));
     }
 
-    /// Regions that this store leads.
+    /// Returns the regions that this store leads.
     pub fn led_regions(&self) -> Vec<Arc<metapb::Region>> {
         self.shared
             .delegates
@@ -261,12 +269,12 @@ impl RaftStore {
             .collect()
     }
 
-    /// Index up to which a region's log is applied here, as it was a moment ago. To ask wakes nobody.
+    /// Returns a recent applied index of the region, without waking it.
     pub fn applied(&self, region: RegionId) -> u64 {
         self.shared.applied.lock().get(&region).copied().unwrap_or_default()
     }
 
-    /// A region that this store leads.
+    /// Returns the region if this store leads it.
     pub fn led(&self, region: RegionId) -> Option<Arc<metapb::Region>> {
         self.shared
             .delegates
@@ -275,14 +283,14 @@ impl RaftStore {
             .map(|delegate| delegate.region.clone())
     }
 
-    /// The region with the first key and the term in which this store leads it, if it does.
+    /// Returns the first region of the key space and its term, if this store leads it.
     pub fn led_first(&self) -> Option<(RegionId, u64)> {
         let delegates = self.shared.delegates.read();
         let first = delegates.iter().find(|(_, delegate)| delegate.region.start_key.is_empty());
         first.map(|(id, delegate)| (*id, delegate.term))
     }
 
-    /// Regions with a peer here.
+    /// Returns the regions that have a peer on this store.
     pub fn regions(&self) -> Vec<RegionId> {
         self.shared.store.lock().regions()
     }
@@ -299,9 +307,9 @@ impl RaftStore {
         &self.shared.snapshots
     }
 
-    /// Takes messages that another store sent.
+    /// Handles messages from another store.
     pub fn on_messages(&self, messages: Vec<RaftMessage>) {
-        let mut patience = STORE_WAIT;
+        let mut lock_timeout = STORE_WAIT;
         for message in messages {
             if self.shared.is_for_peer(&message) {
                 self.shared.deliver(RegionId(message.region_id), message);
@@ -309,15 +317,15 @@ impl RaftStore {
                 self.shared.with_beats(|beats| beats.on_message(&message, MonoTime::now()));
             } else if crate::message::is_snapshot(&message) || self.shared.is_first_vote(&message) {
                 self.shared.on_message(&mut self.shared.store.lock(), message);
-            } else if let Some(mut store) = self.shared.store.try_lock_for(patience) {
+            } else if let Some(mut store) = self.shared.store.try_lock_for(lock_timeout) {
                 self.shared.on_message(&mut store, message);
             } else {
-                patience = Duration::ZERO;
+                lock_timeout = Duration::ZERO;
             }
         }
     }
 
-    /// Begins to take in a raft snapshot that comes with `message`. Once its parts are in and it is finished, the message goes to
+    /// Starts receiving the snapshot that `message` announces. After finishing it, pass the message to
     /// [`on_messages`](RaftStore::on_messages).
     pub fn receive_snapshot(&self, message: &RaftMessage) -> std_io::Result<Receiving> {
         let invalid = |what| std_io::Error::new(std_io::ErrorKind::InvalidInput, what);
@@ -352,18 +360,18 @@ impl RaftStore {
         self.shared.send_request(region, Event::ConfChange { epoch, changes, reply });
     }
 
-    /// Divides a region that this store leads, under this epoch. The parts are what [`split::split`](crate::split::split) says.
+    /// Splits a region that this store leads, if it has this epoch. See [`split::split`](crate::split::split).
     pub fn split(&self, region: RegionId, epoch: metapb::RegionEpoch, parts: Vec<SplitOne>, reply: AdminReply) {
         self.shared.send_change(region, Event::Split { epoch, parts, reply });
     }
 
-    /// Merges a region that this store leads, under this epoch, into a neighbour. The answer tells that it stands still for that.
+    /// Starts merging a region that this store leads into a neighbour, if it has this epoch. The reply confirms only the prepare.
     pub fn merge(&self, region: RegionId, epoch: metapb::RegionEpoch, target: metapb::Region, reply: AdminReply) {
         let target = Box::new(target);
         self.shared.send_change(region, Event::Merge { epoch, target, reply });
     }
 
-    /// Hands leadership of a region to another of its peers.
+    /// Transfers a region's leadership to another of its peers.
     pub fn transfer_leader(&self, region: RegionId, to: PeerId, reply: AdminReply) {
         match self.shared.full_store_for_transfer(region, to) {
             Some(store) => reply(Err(KvError::DiskFull { store: store.0 }.into())),
@@ -371,22 +379,22 @@ impl RaftStore {
         }
     }
 
-    /// Lets this store's replica of a region go on whose voters are lost for good.
+    /// Runs a step of unsafe recovery on this store's replica of a region.
     pub fn rescue(&self, region: RegionId, order: Order, reply: AdminReply) {
         self.shared.send_request(region, Event::Rescue { order, reply });
     }
 
-    /// Has each replica of a region that this store leads compute a digest at one and the same entry of its log.
+    /// Makes every replica of a region that this store leads compute a digest at the same log index.
     pub fn begin_digest(&self, region: RegionId, wanted: digest::Wanted, reply: AdminReply) {
         self.shared.send_request(region, Event::Digest { wanted, reply });
     }
 
-    /// This store's digest of that number, once it is computed.
+    /// Returns this store's digest with that number, once it is computed.
     pub fn digest(&self, region: RegionId, number: u64) -> Option<Digest> {
         self.shared.digests.get(region, number)
     }
 
-    /// Tells the placement driver of every region that this store leads, as if each had just changed.
+    /// Reports every region that this store leads to PD.
     pub fn report_all(&self) {
         let led: Vec<RegionId> = self.shared.delegates.read().keys().copied().collect();
         for region in led {
@@ -394,20 +402,20 @@ impl RaftStore {
         }
     }
 
-    /// Tells the placement driver of a region, if this store leads it.
+    /// Reports a region to PD, if this store leads it.
     pub fn report(&self, region: RegionId) {
         if self.shared.delegates.read().contains_key(&region) {
             self.shared.send_request(region, Event::Report);
         }
     }
 
-    /// Tells the threads to stop, without waiting for them. Call it before [`Parts::space`] stops waiting, so that the writes
+    /// Signals the threads to stop, without waiting for them. Call it before [`Parts::space`] stops waiting, so that the writes
     /// that then fail are not fatal.
     pub fn begin_stop(&self) {
         self.shared.shutdown.stop();
     }
 
-    /// Stops all threads, then makes everything durable. Whoever still waits gets no answer but a closed channel.
+    /// Stops all threads and syncs the engine and the log. The callbacks of pending requests are dropped without being called.
     pub fn stop(&self) -> Result<()> {
         self.shared.shutdown.stop();
         for thread in std::mem::take(&mut *self.threads.lock()) {
@@ -429,7 +437,7 @@ impl RaftStore {
 }
 
 impl Shared {
-    /// Puts a peer and its applier to work.
+    /// Registers a peer and its applier with the thread pools.
     fn install(&self, peer: Peer, applier: Applier) {
         let region = peer.region_id();
         let alone = peer.region().peers.len() == 1;
@@ -437,12 +445,12 @@ impl Shared {
         self.appliers.insert(region, applier);
         let mailbox = self.peers.insert(region, peer);
         if alone {
-            // Nobody else could lead: no reason to wait for the election timeout.
+            // A sole peer need not wait for the election timeout.
             let _is_new = mailbox.send(Event::Campaign);
         }
     }
 
-    /// For what takes long: whoever is to apply a split or has a message for a new peer must not wait for that.
+    /// Clones the store for slow work, so that splits and messages for new peers do not wait for the lock.
     fn store(&self) -> Store {
         self.store.lock().clone()
     }
@@ -454,17 +462,17 @@ impl Shared {
         changed
     }
 
-    /// A region fell asleep: it must hear of stores that were silent before.
+    /// Notifies a region that has just hibernated of the stores that are already unreachable.
     fn tell_of_silent_stores(&self, region: &metapb::Region) {
         let beats = self.beats.lock();
         let stores = region.peers.iter().map(|peer| StoreId(peer.store_id));
         for store in stores.filter(|store| beats.is_silent(*store)) {
-            // A region that is gone needs no news.
+            // The region may have been destroyed.
             let _gone = self.peers.send(RegionId(region.id), Event::StoreSilent(store));
         }
     }
 
-    /// Whether the store has nothing to say to a message for one of its peers, as to nearly all.
+    /// Returns true if the message can go directly to its peer without a decision by the store. Almost all can.
     fn is_for_peer(&self, message: &RaftMessage) -> bool {
         let (Some(to), Some(from)) = (&message.to, &message.from) else {
             return false;
@@ -477,9 +485,9 @@ impl Shared {
         let region = RegionId(message.region_id);
         match crate::message::is_vote_request(message.kind) {
             false => self.registry.holds(region, PeerId(to.id)),
-            // A split is making the peer: see `deliver`.
+            // A split is creating the peer. See `deliver`.
             true if self.peers.get(region).is_none() => false,
-            // Who was removed is told so.
+            // The store must notify a removed sender.
             true => self.registry.held(region).is_some_and(|(peer, range)| {
                 let is_removed = range.is_some_and(|range| crate::store::is_removed(&range, message));
                 peer.0 == to.id && !is_removed
@@ -487,7 +495,8 @@ impl Shared {
         }
     }
 
-    /// Whether a message that is not for a peer at work may be the first request for a vote of a region that is here: it is worth waiting for the store.
+    /// Returns true if the message may be the first vote request for a new region on this store. It then waits for the store
+    /// lock.
     fn is_first_vote(&self, message: &RaftMessage) -> bool {
         let is_held = |to: metapb::Peer| self.registry.holds(RegionId(message.region_id), PeerId(to.id));
         crate::message::is_vote_request(message.kind) && message.to.is_some_and(is_held)
@@ -502,7 +511,7 @@ impl Shared {
                 self.install(peer, applier);
                 self.deliver(region, message);
             }
-            // The control thread lives as long as anybody can send.
+            // The control thread runs for as long as there are senders.
             Ok(Decision::Destroy(peer)) => drop(self.control.send(control::Control::Destroy { region, peer })),
             Ok(Decision::Clear(regions)) => drop(self.control.send(control::Control::Clear(regions))),
             Ok(Decision::Answer(answer)) => self.send(vec![answer]),
@@ -517,8 +526,8 @@ impl Shared {
             crate::message::snapshot_position(&message),
         );
         let event = Event::Raft(Box::new(message));
-        // Full or gone: raft sends again what matters, but a raft snapshot would take long to come again, and a request for a vote a whole timeout.
-        // The first one for the part of a split tends to come while the split is being written here: the part is held then, but has no mailbox.
+        // Raft resends dropped messages, but a snapshot is expensive to resend, and a lost vote request costs an election
+        // timeout. A new region's first vote request often arrives during the split, when it is registered but has no mailbox.
         match is_snapshot {
             false => match self.peers.try_send(region, event) {
                 Err(Refused::Gone(Event::Raft(early))) if crate::message::is_vote_request(early.kind) => {
@@ -531,7 +540,7 @@ impl Shared {
         }
     }
 
-    /// To other stores, unless this one is to be silent: raft sends again what matters.
+    /// Sends messages to other stores. They are dropped while the log's disk is stalled, and Raft resends them.
     fn send(&self, mut messages: Vec<RaftMessage>) {
         self.withhold_from_full_stores(&mut messages);
         if !messages.is_empty() && !self.stall.is_stalled() {
@@ -539,17 +548,17 @@ impl Shared {
         }
     }
 
-    /// Puts the peers of regions to work that a split made.
+    /// Starts the peers of the regions that a split created.
     fn bear(&self, born: Vec<Born>) -> Result<()> {
         for born in born {
             let region = RegionId(born.region.id);
             let made = self.store.lock().bear(&born, MonoTime::now())?;
             match made {
                 Some((peer, applier)) => self.install(peer, applier),
-                // Removed meanwhile: then it is not to be.
+                // The uninitialized peer may have been destroyed in the meantime.
                 None => drop(self.peers.send(region, Event::Begin(Box::new(born.region)))),
             }
-            // In this order: whoever found no mailbox holds the store until the message is kept.
+            // Take the store lock first. A thread that found no mailbox holds it until it has buffered its message.
             let mut store = self.store.lock();
             let early = self.registry.take_early(region);
             early.into_iter().for_each(|message| self.on_message(&mut store, message));
@@ -565,7 +574,7 @@ impl Shared {
         }
     }
 
-    /// Sends a request to a region; one that cannot be taken is answered here.
+    /// Sends a request to a region, or fails it if the mailbox is full or gone.
     fn send_request(&self, region: RegionId, event: Event) {
         match self.peers.try_send(region, event) {
             Ok(()) => {}
@@ -580,7 +589,7 @@ impl Shared {
     }
 }
 
-/// Answers the request in an event that will not be handled.
+/// Fails the request in an event that will not be handled.
 pub(crate) fn answer_error(event: Event, error: KvError) {
     match event {
         Event::Write { reply, .. } | Event::Ingest { reply, .. } => reply(Err(error)),
@@ -595,7 +604,7 @@ pub(crate) fn answer_error(event: Event, error: KvError) {
     }
 }
 
-/// Gives out the answers among effects.
+/// Calls the callbacks in `fx` with their results.
 pub(crate) fn give_answers(fx: &mut Effects) {
     for (reply, result) in fx.answers.drain(..) {
         reply(result);
@@ -612,17 +621,18 @@ impl Kv for RaftStore {
     fn snapshot(&self, ctx: &Context, now: MonoTime, reply: Reply<SnapshotRef>) {
         let shared = &self.shared;
         let delegates = shared.delegates.read();
-        let lent = delegates.get(&ctx.region).and_then(|delegate| {
+        let local_read = delegates.get(&ctx.region).and_then(|delegate| {
             delegate
                 .try_read(ctx, now)
                 .map(|verdict| verdict.map(|()| (delegate.region.clone(), delegate.term, delegate.lease.clone())))
         });
         drop(delegates);
-        match lent {
+        match local_read {
             Some(Ok((region, term, lease))) => {
                 let snapshot = shared.engine.snapshot();
                 match lease.is_over() {
-                    // Taken back meanwhile, with the range or the peer: what the snapshot holds of it is anybody's guess.
+                    // The lease was revoked in the meantime, so the range or the peer may have changed and the snapshot is
+                    // unreliable.
                     true => shared.send_request(
                         ctx.region,
                         Event::Read {

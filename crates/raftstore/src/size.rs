@@ -1,7 +1,7 @@
-//! How large a region is, and where it should be divided.
+//! Measures a region's size and chooses its split keys.
 //!
-//! A walk over all families of a region takes samples of about equal bytes; joined in the order of keys they tell where each part of
-//! the wished size ends. Borders lie between users' keys, never between versions of one.
+//! A scan of each column family takes samples of about equal size. Merged in key order, they show where each part reaches the
+//! target size. A split key never separates the versions of one user key.
 
 use std::collections::BTreeMap;
 
@@ -13,20 +13,20 @@ use proto::metapb::Region;
 use crate::config::Config;
 use crate::split::safe_boundary;
 
-/// What a walk over a region found.
+/// The result of scanning a region.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Measured {
-    /// Of the region's range when it began.
+    /// The region's version when the scan started.
     pub version: u64,
-    /// Of keys and values, before compression.
+    /// The uncompressed size of the keys and values.
     pub bytes: u64,
-    /// Of users: versions of a key count each.
+    /// The number of keys, counting each version.
     pub keys: u64,
-    /// Where it should be divided, ascending; empty if it should not.
+    /// The split keys in ascending order. Empty if the region should not split.
     pub cuts: Vec<Bytes>,
 }
 
-/// From which size on regions are divided, and into which.
+/// The target size of a split's parts, and the size above which a region splits.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     pub bytes: u64,
@@ -50,7 +50,7 @@ impl Limits {
     }
 }
 
-/// Samples of a part: fine enough that parts come out nearly equal, few enough to be joined in memory.
+/// The samples per part: enough for nearly equal parts, and few enough to merge in memory.
 const SAMPLES: u64 = 64;
 
 #[derive(Clone, Copy, Default)]
@@ -70,7 +70,7 @@ impl Weight {
     }
 }
 
-/// Walks over a region. Long work: not for a thread that others wait for.
+/// Scans a region. This is slow, so call it from a background thread.
 pub fn measure(engine: &dyn Engine, region: &Region, limits: &Limits) -> engine::Result<Measured> {
     let (start, end) = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));
     let snapshot = engine.snapshot();
@@ -88,7 +88,7 @@ pub fn measure(engine: &dyn Engine, region: &Region, limits: &Limits) -> engine:
         cursor.walk(true, &mut |key, value| {
             let entry = Weight {
                 bytes: (key.len() + value.len()) as u64,
-                // A value of a transaction that is too long for its commit record is no key of its own; a raw one is.
+                // Locks are not counted. A transactional value that is stored apart from its commit record counts as another key.
                 keys: u64::from(cf != Cf::Lock),
             };
             total.add(entry);
@@ -103,12 +103,12 @@ pub fn measure(engine: &dyn Engine, region: &Region, limits: &Limits) -> engine:
             sample(&last, since);
         }
     }
-    let wanted = limits.exceeds(total.bytes, total.keys);
+    let should_split = limits.exceeds(total.bytes, total.keys);
     Ok(Measured {
         version: crate::region::epoch(region).version,
         bytes: total.bytes,
         keys: total.keys,
-        cuts: if wanted {
+        cuts: if should_split {
             cuts(region, limits, total, &samples)
         } else {
             Vec::new()
@@ -116,7 +116,7 @@ pub fn measure(engine: &dyn Engine, region: &Region, limits: &Limits) -> engine:
     })
 }
 
-/// Ends a part wherever the wished size is reached, unless too little would be left behind the last.
+/// Chooses a split key wherever a part reaches the target size, unless the remainder would be too small.
 fn cuts(region: &Region, limits: &Limits, total: Weight, samples: &BTreeMap<Bytes, Weight>) -> Vec<Bytes> {
     let mut cuts: Vec<Bytes> = Vec::new();
     let (mut part, mut seen) = (Weight::default(), Weight::default());
@@ -154,7 +154,7 @@ fn prefer_encoded(cut: &Bytes, limits: &Limits, samples: &BTreeMap<Bytes, Weight
     cut.clone()
 }
 
-/// The key that divides a region in two halves of equal bytes, if one does.
+/// Returns a key that splits the region into two halves of equal size, if there is one.
 pub fn middle(engine: &dyn Engine, region: &Region) -> engine::Result<Option<Bytes>> {
     let fine = |bytes: u64| Limits {
         bytes,
@@ -162,7 +162,7 @@ pub fn middle(engine: &dyn Engine, region: &Region) -> engine::Result<Option<Byt
         keys: u64::MAX,
         keys_max: u64::MAX,
     };
-    // The first walk tells how much there is.
+    // The first scan measures the total size.
     let whole = measure(engine, region, &fine(u64::MAX))?;
     let halves = measure(engine, region, &fine((whole.bytes / 2).max(1)))?;
     Ok(halves.cuts.into_iter().next())

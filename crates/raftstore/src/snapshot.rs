@@ -1,7 +1,32 @@
-//! Raft snapshots: all data of a region at one applied index, for a peer that the log no longer reaches.
+//! Raft snapshots: all data of a region at one applied index.
 //!
-//! A file is a row of chunks, each pairs of one column family in ascending order, and a tail that says how many there must be. Every
-//! chunk has a checksum. Drawn in `docs/reference/formats.md`; the stream between stores carries the same chunks.
+//! # Problem
+//!
+//! A new or lagging follower may need entries that the leader has compacted. It must replace its log and its data, which are in
+//! separate stores on disk, and it can crash at any point in between.
+//!
+//! # Rule
+//!
+//! 1. The leader streams the region from an engine snapshot. The receiver verifies it and syncs it to a file.
+//! 2. The store reserves the snapshot's range in the [registry](crate::registry), and passes the message to the peer.
+//! 3. The peer resets its log to the snapshot's index, and acknowledges the snapshot when that is durable.
+//! 4. The applier clears the range, loads the file and syncs the engine. Only then does it delete the file.
+//!
+//! # Why this is safe
+//!
+//! - The file exists from before the log reset until the data is durable, so recovery can always repeat step 4.
+//! - The reservation keeps the installation from overwriting another region's data.
+//! - The peer neither serves reads nor campaigns between steps 3 and 4.
+//!
+//! # Example
+//!
+//! A follower has applied index 20 and receives a snapshot at index 500. It crashes while loading the file. At restart its log
+//! begins after 500 but its applied index is 20, so it installs the file again.
+//!
+//! # Format
+//!
+//! A file is a sequence of checksummed chunks, followed by a trailer with their count. Each chunk holds pairs of one column
+//! family in ascending order. The stream between stores carries the same chunks. See `docs/reference/formats.md`.
 
 mod file;
 mod memory;
@@ -24,59 +49,59 @@ pub use memory::MemSnapshots;
 use crate::storage::LogPosition;
 use crate::{Error, Result, command, legacy};
 
-/// Names a raft snapshot: at most one of a region and a position exists.
+/// Identifies a Raft snapshot. At most one exists per region and log position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Key {
     pub region: RegionId,
     pub position: LogPosition,
 }
 
-/// A raft snapshot that is there to be sent.
+/// A Raft snapshot that is ready to send.
 #[derive(Clone, Debug)]
 pub struct Generated {
     pub key: Key,
     pub region: Region,
-    /// What it is read from: kept as long as this is, or the sending.
+    /// Keeps the snapshot's data alive. A transfer in progress holds its own reference.
     pub data: Arc<dyn Any + Send + Sync>,
 }
 
-/// What a raft snapshot is made of.
+/// The input for generating a Raft snapshot.
 pub struct Generate {
     pub key: Key,
     pub region: Region,
     pub data: Arc<dyn Snapshot>,
 }
 
-/// Where raft snapshots are kept, made ones and received ones apart.
+/// Stores Raft snapshots. Generated and received snapshots are kept separately.
 pub trait Snapshots: Send + Sync {
-    /// Makes one, to be sent.
+    /// Generates a snapshot to send.
     fn generate(&self, job: &Generate) -> Result<Generated>;
-    /// The region that a received one is of.
+    /// Returns the region of a received snapshot.
     fn region(&self, key: Key) -> Result<Region>;
-    /// Loads a received one into the engine.
+    /// Loads a received snapshot into the engine.
     fn load(&self, key: Key, engine: &dyn Engine) -> Result<()>;
-    /// Whether a received one is here, whole.
+    /// Returns true if this snapshot has been received completely.
     fn contains(&self, key: Key) -> bool;
-    /// All received ones that are here, whole.
+    /// Lists the snapshots that have been received completely.
     fn received(&self) -> Vec<Key>;
-    /// Forgets a received one.
+    /// Deletes a received snapshot.
     fn remove(&self, key: Key);
 }
 
-/// Bytes of pairs in a chunk.
+/// The target size of a chunk.
 const CHUNK_BYTES: usize = 256 << 10;
-/// No chunk is larger: one pair may exceed `CHUNK_BYTES`.
+/// The maximum size of a chunk. A single pair can exceed `CHUNK_BYTES`.
 pub const CHUNK_BYTES_MAX: usize = 80 << 20;
-/// Stands for the column family in the tail.
+/// Marks the trailer, in place of a column family number.
 const TAIL: u8 = 0xff;
 const MAGIC: &[u8; 8] = b"FRSNAP01";
 
-/// A part of a raft snapshot, as it stands in a file and goes over the wire.
+/// A part of a Raft snapshot, in a file or on the wire.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Part {
-    /// Pairs as `u32` lengths and bytes, of one column family.
+    /// Pairs of one column family. Each key and value is prefixed with its `u32` length.
     Chunk { cf: Cf, pairs: Bytes, crc: u32 },
-    /// How many chunks, and bytes of pairs, there were.
+    /// The trailer, with the number of chunks and the total size of their pairs.
     Tail { chunks: u64, bytes: u64 },
 }
 
@@ -112,7 +137,7 @@ impl Part {
     }
 }
 
-/// Writes a region's data, at the state of `data`, in parts.
+/// Passes the region's contents in `data` to `out`, one part at a time.
 pub fn write_parts(data: &dyn Snapshot, region: &Region, out: &mut dyn FnMut(Part) -> io::Result<()>) -> io::Result<()> {
     let (start, end) = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));
     let (mut chunks, mut bytes) = (0, 0);
@@ -163,7 +188,7 @@ fn bad(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("raft snapshot: {what}"))
 }
 
-/// Counts parts as they come and checks each; a snapshot is whole once the tail fits.
+/// Verifies a sequence of parts. The snapshot is complete when the trailer matches the chunks.
 #[derive(Debug, Default)]
 pub struct Checker {
     chunks: u64,
@@ -195,7 +220,7 @@ impl Checker {
     }
 }
 
-/// Writes what stands before the parts: format and region.
+/// Writes the file header, which holds the format and the region.
 pub fn write_head(region: &Region, out: &mut dyn Write) -> io::Result<()> {
     let region = region.encode_to_vec();
     out.write_all(MAGIC)?;
@@ -268,7 +293,7 @@ pub fn read_part(input: &mut dyn Read) -> io::Result<Part> {
     })
 }
 
-/// The pairs of a chunk, keys as the engine wants them.
+/// Iterates over the pairs of a chunk, with the keys converted to engine keys.
 fn pairs(mut chunk: Bytes) -> impl Iterator<Item = io::Result<(Bytes, Bytes)>> {
     let mut take = move || -> io::Result<Option<Bytes>> {
         if chunk.is_empty() {
@@ -292,7 +317,8 @@ fn pairs(mut chunk: Bytes) -> impl Iterator<Item = io::Result<(Bytes, Bytes)>> {
     })
 }
 
-/// Loads parts into the engine: each column family at one go, since every ingestion makes a table and holds up writers once.
+/// Loads parts into the engine. It ingests each column family in one call, because every ingestion creates a table and stalls
+/// writers.
 pub(crate) fn load_parts(
     key: Key,
     region: &Region,

@@ -1,8 +1,25 @@
-//! One region becomes several: what the parts are, as a pure function of region and request.
+//! Region splits: the resulting regions, as a pure function of the region and the request.
 //!
-//! The region keeps its id and the rightmost part; each new region takes the range that ends at its key, with a peer on every store
-//! that has one of the region, in the same role. All parts get a version that is higher by the number of new regions, so that
-//! whoever believes in the old range is refused everywhere.
+//! # Problem
+//!
+//! All replicas must split at the same point in the log, while clients still send requests for the old range.
+//!
+//! # Rule
+//!
+//! A split is a log entry. The region keeps its ID and the rightmost part. Each new region takes the range that ends at its split
+//! key, and has peers on the same stores in the same roles. The version of every part increases by the number of new regions.
+//!
+//! # Why this is safe
+//!
+//! - The result depends only on the region and the entry, so all replicas agree. No data moves.
+//! - Every part rejects the old version. That includes writes that were proposed before the split applied, but follow it in the
+//!   log.
+//! - The split is synced before a new peer writes to its log, so a crash cannot leave a log for a region that does not exist.
+//!
+//! # Example
+//!
+//! Region 1 is `[a, z)` with version 4. A split at `f` and `m` creates region 2 `[a, f)` and region 3 `[f, m)`, and leaves region
+//! 1 with `[m, z)`. All have version 6. A request with version 4 gets `EpochNotMatch`, which lists the three regions.
 
 use std::collections::BTreeSet;
 
@@ -17,10 +34,10 @@ pub use split::One as SplitOne;
 use crate::command::AdminError;
 use crate::region;
 
-/// New regions that one command may make: each costs a peer, a mailbox and an election at once.
+/// The maximum number of new regions per split. Each immediately needs a peer, a mailbox and an election.
 pub const SPLIT_MAX: usize = 128;
 
-/// Encodes a split made under `epoch`.
+/// Encodes a split of the region with this epoch.
 pub fn encode(epoch: RegionEpoch, regions: Vec<SplitOne>) -> Vec<u8> {
     Command {
         epoch: Some(epoch),
@@ -37,7 +54,7 @@ pub fn safe_boundary(mut key: Bytes) -> Bytes {
     key
 }
 
-/// Where a region can be divided, of the keys that somebody asks for: ascending, without its start, which is a border already.
+/// Returns the valid split keys among `keys`, in ascending order. The region's start key is already a boundary, and is omitted.
 pub fn borders(region: &Region, keys: Vec<Bytes>) -> Result<Vec<Bytes>, Error> {
     let mut keys: Vec<Bytes> = keys.into_iter().map(safe_boundary).collect();
     keys.sort();
@@ -53,12 +70,12 @@ pub fn borders(region: &Region, keys: Vec<Bytes>) -> Result<Vec<Bytes>, Error> {
     }
 }
 
-/// How many ids it takes to divide a region at so many borders.
+/// Returns the number of region and peer IDs that a split at this many keys needs.
 pub fn ids_wanted(region: &Region, borders: usize) -> u64 {
     borders as u64 * (1 + region.peers.len() as u64)
 }
 
-/// The new regions that end at these borders, with ids from `first` on, as many as [`ids_wanted`] told.
+/// Describes the new regions that end at these split keys. It uses [`ids_wanted`] consecutive IDs, starting at `first`.
 pub fn ones(region: &Region, borders: Vec<Bytes>, first: u64) -> Vec<SplitOne> {
     let each = ids_wanted(region, 1);
     let one = |(key, first): (Bytes, u64)| SplitOne {
@@ -70,17 +87,17 @@ pub fn ones(region: &Region, borders: Vec<Bytes>, first: u64) -> Vec<SplitOne> {
     borders.into_iter().zip(firsts).map(one).collect()
 }
 
-/// What a split came to.
+/// The result of a split.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Parts {
-    /// The region that was split: it keeps its id and its rightmost part.
+    /// The original region, which keeps its ID and the rightmost part.
     pub region: Region,
-    /// The new regions, ascending; the region follows them.
+    /// The new regions, in key order. They precede `region`.
     pub children: Vec<Region>,
 }
 
-/// The parts of `region` after a split made under `epoch`, or why it is refused. Depends on nothing but its arguments, so that
-/// proposing (leader) and applying (every peer) agree.
+/// Validates a split that was proposed under `epoch` and returns the resulting regions. The result depends only on the arguments,
+/// so the proposing leader and every applier agree.
 pub fn split(region: &Region, epoch: RegionEpoch, ones: &[SplitOne]) -> Result<Parts, AdminError> {
     let refuse = |reason| {
         Err(AdminError::Refused {
@@ -122,7 +139,7 @@ fn cut(region: &Region, ones: &[SplitOne]) -> Parts {
     let mut children = Vec::with_capacity(ones.len());
     for one in ones {
         let peer = |(peer, id): (&Peer, &u64)| Peer { id: *id, ..*peer };
-        // The command's own bytes would keep the whole message that brought it.
+        // Copy the key, because a slice would keep the whole message in memory.
         let key = Bytes::copy_from_slice(&one.key);
         children.push(Region {
             id: one.region_id,
@@ -229,7 +246,7 @@ mod tests {
         }
     }
 
-    /// As drawn in `docs/reference/formats.md`.
+    /// Checks the encoding that `docs/reference/formats.md` documents.
     #[test]
     fn golden_bytes() {
         let one = SplitOne {

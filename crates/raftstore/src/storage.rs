@@ -1,7 +1,7 @@
-//! A region's raft log as its peer sees it: in memory, behind the crate's `Storage` trait, so that stepping a peer touches no disk.
+//! A peer's in-memory view of its Raft log. It implements the `raft` crate's `Storage` trait, so that a step does no disk I/O.
 //!
-//! It holds every entry that is not applied yet, and recent ones for lagging followers; the terms of all entries as runs; and no
-//! more. Older entries and raft snapshots are asked for by `Wanted` and come back as events.
+//! The cache holds all unapplied entries, recent entries for lagging followers, and the terms of all entries. Older entries and
+//! snapshots are requested through `Wanted`, and arrive as events.
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
@@ -14,14 +14,14 @@ use raft::{Error, GetEntriesContext, StorageError};
 
 use crate::log::Found;
 
-/// A place in the log.
+/// The index and term of a log entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogPosition {
     pub index: u64,
     pub term: u64,
 }
 
-/// Entries to read from disk: `[low, high)`, about `bytes_max` of them, at least one.
+/// A request to read entries of `[low, high)` from disk: at least one, and up to about `bytes_max`.
 #[derive(Debug)]
 pub struct Fetch {
     pub low: u64,
@@ -30,7 +30,7 @@ pub struct Fetch {
     pub(crate) context: GetEntriesContext,
 }
 
-/// What the crate asked for and was told to wait for.
+/// The data that the crate requested and that was temporarily unavailable.
 #[derive(Debug, Default)]
 pub(crate) struct Wanted {
     pub fetches: Vec<Fetch>,
@@ -68,16 +68,16 @@ impl TermRuns {
 pub struct LogCache {
     hard_state: HardState,
     conf_state: ConfState,
-    /// What lies before the log.
+    /// The position just before the first entry.
     truncated: LogPosition,
     last_index: u64,
     terms: TermRuns,
-    /// The log's last entries, without a gap; all that are not applied, and some more.
+    /// A contiguous suffix of the log, which includes all unapplied entries.
     entries: VecDeque<Entry>,
     entries_bytes: u64,
-    /// Entries read from disk for one lagging follower; kept until the next ones come, or no follower lacks them.
+    /// The entries read from disk for a lagging follower. They are kept until the next fetch, or until no follower needs them.
     fetched: Vec<Entry>,
-    /// First indexes of what is being read. The crate asks again with each proposal and each answer of the follower.
+    /// The first indexes of the fetches in flight. The crate repeats its request at each proposal and each follower response.
     fetching: BTreeSet<u64>,
     snapshot: Option<Snapshot>,
     wanted: RefCell<Wanted>,
@@ -88,7 +88,7 @@ fn entry_bytes(entry: &Entry) -> u64 {
 }
 
 impl LogCache {
-    /// The log as found at start; `tail` are the entries that are not applied.
+    /// Creates the cache from the log's state at startup. `tail` holds the unapplied entries.
     pub fn new(found: &Found, region: &Region, tail: Vec<Entry>) -> LogCache {
         let state = &found.state;
         let hard_state = HardState {
@@ -121,7 +121,7 @@ impl LogCache {
         }
     }
 
-    /// Bytes of entries in memory: those not applied, and some more.
+    /// Returns the size of the cached entries, which include all unapplied ones.
     pub fn cached_bytes(&self) -> u64 {
         self.entries_bytes
     }
@@ -145,7 +145,7 @@ impl LogCache {
         self.hard_state = state;
     }
 
-    /// The durable record of this log's state.
+    /// Returns the Raft state to persist.
     pub fn raft_state(&self) -> RaftState {
         RaftState {
             term: self.hard_state.term,
@@ -160,7 +160,7 @@ impl LogCache {
         self.last_index + 1 - self.entries.len() as u64
     }
 
-    /// Appends entries, replacing any that stand at their place.
+    /// Appends entries, replacing any at the same or a higher index.
     pub(crate) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
         assert!(
@@ -187,7 +187,7 @@ impl LogCache {
         self.fetched.clear();
     }
 
-    /// Replaces the whole log by a raft snapshot's position.
+    /// Discards the log and restarts it after a snapshot's position.
     pub(crate) fn reset(&mut self, position: LogPosition, conf_state: ConfState) {
         self.truncated = position;
         self.last_index = position.index;
@@ -199,7 +199,7 @@ impl LogCache {
         self.conf_state = conf_state;
     }
 
-    /// Forgets cached entries up to `applied`: those up to `keep_from` (exclusive) at once, the others only as `bytes_max` asks.
+    /// Evicts entries up to `applied`. Those at or after `keep_from` are evicted only while the cache exceeds `bytes_max`.
     pub(crate) fn evict(&mut self, applied: u64, keep_from: u64, bytes_max: u64) {
         if self.fetched.last().is_some_and(|last| last.index < keep_from) {
             self.fetched = Vec::new();
@@ -217,7 +217,7 @@ impl LogCache {
         }
     }
 
-    /// Compacts the log up to and with `index`; the caller says so to the disk. Entries must be applied.
+    /// Compacts the log up to and including `index`, which must be applied. The caller compacts the log on disk.
     pub(crate) fn compact(&mut self, index: u64) {
         assert!(index <= self.last_index, "compact to {index} over last {}", self.last_index);
         let Some(term) = self.terms.term(index).filter(|_| index > self.truncated.index) else {
@@ -233,25 +233,25 @@ impl LogCache {
         }
     }
 
-    /// What the crate asked for, but for entries that are being read already.
+    /// Takes the crate's requests, except for fetches that are already in flight.
     pub(crate) fn take_wanted(&mut self) -> Wanted {
         let mut wanted = self.wanted.take();
         wanted.fetches.retain(|fetch| self.fetching.insert(fetch.low));
         wanted
     }
 
-    /// Entries that a [`Fetch`] from `low` on asked for; the crate asks again right away.
+    /// Stores the result of a [`Fetch`] that started at `low`. The crate then repeats its request immediately.
     pub(crate) fn put_fetched(&mut self, low: u64, entries: Vec<Entry>) {
         self.fetching.remove(&low);
         self.fetched = entries;
     }
 
-    /// The raft snapshot that was asked for.
+    /// Stores the requested snapshot.
     pub(crate) fn put_snapshot(&mut self, snapshot: Snapshot) {
         self.snapshot = Some(snapshot);
     }
 
-    /// The raft snapshot at hand must not be sent any more.
+    /// Drops the snapshot, so that it is not sent again.
     pub(crate) fn drop_snapshot(&mut self) {
         self.snapshot = None;
     }
@@ -267,7 +267,7 @@ impl LogCache {
     }
 }
 
-/// At least one entry, then as many as fit `bytes_max`.
+/// Takes at least one entry, and then as many as fit in `bytes_max`.
 fn limit<'a>(entries: impl Iterator<Item = &'a Entry>, bytes_max: Option<u64>) -> Vec<Entry> {
     let bytes_max = bytes_max.unwrap_or(u64::MAX);
     let mut bytes = 0;

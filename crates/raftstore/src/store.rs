@@ -1,6 +1,6 @@
-//! The peers of one store: found again at start, made at bootstrap or at another store's word, destroyed.
+//! The lifecycle of a store's peers: recovery at startup, creation by bootstrap, split or message, and destruction.
 //!
-//! Decides; shells carry out. Holds no peer itself, so that shells may spread peers over threads.
+//! [`Store`] makes the decisions and a shell executes them. It owns no peers, so a shell can distribute them over threads.
 
 mod records;
 
@@ -26,7 +26,7 @@ use crate::space::{Need, Space};
 use crate::storage::{LogCache, LogPosition};
 use crate::{Error, RaftMessage, Result, message, region};
 
-/// Where a fresh region's log begins: not at zero, so that a peer without data always gets a raft snapshot.
+/// The log position of a new region. It is above zero, so that an uninitialized peer always needs a Raft snapshot.
 pub const INITIAL: LogPosition = LogPosition { index: 5, term: 5 };
 
 /// Version of the data directory's layout. [`crate::legacy`] upgrades version 1.
@@ -34,37 +34,37 @@ pub const FORMAT: u32 = 2;
 
 /// What to do with a message from another store.
 pub enum Decision {
-    /// The region's peer takes it.
+    /// Deliver it to the region's peer.
     Deliver,
-    /// A peer was made for it; it takes it.
+    /// Start this new peer and deliver the message to it.
     Create(Box<(Peer, Applier)>),
-    /// This store's peer, this one, was removed from the region: destroy it.
+    /// Destroy this peer, which was removed from the region.
     Destroy(PeerId),
-    /// These regions are dead, and stand in the way of a raft snapshot that will come again: destroy their peers.
+    /// Destroy the peers of these merged regions. They block a Raft snapshot, which the leader will resend.
     Clear(Vec<RegionId>),
-    /// Tell the sender that it was removed.
+    /// Send this response, which reports that a peer was removed.
     Answer(RaftMessage),
     Drop,
 }
 
-/// What a store knows of a region beside its range and its log.
+/// A region's stored state, apart from its range and its log.
 #[derive(Default)]
-struct Past {
-    /// The epoch from which on its peer applied every change itself.
+struct StoredState {
+    /// The epoch since which the peer has applied every change from the log.
     since: RegionEpoch,
     merging: Option<Merging>,
 }
 
-impl Past {
-    fn begins_with(region: &Region) -> Past {
-        Past {
+impl StoredState {
+    fn begins_with(region: &Region) -> StoredState {
+        StoredState {
             since: region::epoch(region),
             merging: None,
         }
     }
 }
 
-/// Clones are of the same store: one that destroys a peer need not keep others from deciding.
+/// Clones share the store, so one can destroy a peer while another handles messages.
 #[derive(Clone)]
 pub struct Store {
     id: StoreId,
@@ -115,12 +115,12 @@ impl Store {
         self.id
     }
 
-    /// Regions held here.
+    /// Returns the regions that have a peer on this store.
     pub fn regions(&self) -> Vec<RegionId> {
         self.registry.ids()
     }
 
-    /// Finds all peers again after a start, finishing what a crash interrupted.
+    /// Loads all peers at startup, and finishes any work that a crash interrupted.
     pub fn recover(&mut self, now: MonoTime) -> Result<Vec<(Peer, Applier)>> {
         let mut peers = Vec::new();
         for state in read_region_states(&*self.engine)? {
@@ -138,12 +138,12 @@ impl Store {
                     since: state.since.unwrap_or_default(),
                     merged_into: RegionId(state.merged_into),
                     merged_version: state.merged_version,
-                    // Its applier noted the removal alone.
+                    // If only the applier recorded the removal, the position is still in the apply state.
                     applied: if noted.index > 0 { noted } else { self.applied(id)? },
                 };
                 self.registry.restore_grave(id, grave.clone());
                 if !region.peers.is_empty() {
-                    self.bury(&region, &grave)?;
+                    self.delete_remains(&region, &grave)?;
                 }
                 continue;
             }
@@ -154,7 +154,7 @@ impl Store {
                     what: format!("it does not list this store's peer {}", state.peer_id),
                 })?;
             self.finish_rebuild(RegionId(region.id), me)?;
-            let past = Past {
+            let past = StoredState {
                 since: state.since.unwrap_or_default(),
                 merging: merging_of(&state),
             };
@@ -165,18 +165,18 @@ impl Store {
                 && let Some((key, region)) = self.interrupted(id)?
                 && let Some(me) = region::peer_on(&region, self.id).copied()
             {
-                // Removed while its raft snapshot waited to be put in place.
+                // The peer was removed before its snapshot was installed.
                 if self.registry.grave(id).is_some_and(|grave| grave.peer.0 >= me.id) {
                     self.forget_interrupted(key)?;
-                // Else another region has yet to apply the split that frees it: then a message brings the peer back.
+                // If the range is taken, another region must first apply a split. A later message then restores the peer.
                 } else if !self.registry.is_taken(&region) {
-                    peers.push(self.load(me, region, Past::default(), now)?);
+                    peers.push(self.load(me, region, StoredState::default(), now)?);
                 }
             }
         }
         let received = self.snapshots.received();
         received.into_iter().try_for_each(|key| self.forget_snapshot(key))?;
-        // What the others' logs tell is known now.
+        // Aborted merges can be detected only now that all targets are loaded.
         for (peer, _) in &mut peers {
             if self.registry.is_left(peer.region_id()) {
                 peer.on_left();
@@ -198,8 +198,8 @@ impl Store {
         Ok(())
     }
 
-    /// Makes peer and applier of a region whose records are on disk, if any.
-    fn load(&mut self, me: PeerMeta, region: Region, past: Past, now: MonoTime) -> Result<(Peer, Applier)> {
+    /// Creates a region's peer and applier from its records on disk, if there are any.
+    fn load(&mut self, me: PeerMeta, region: Region, past: StoredState, now: MonoTime) -> Result<(Peer, Applier)> {
         let id = RegionId(region.id);
         let log = |source| Error::Log { act: "read", source };
         let found = self.log.find(id).map_err(log)?;
@@ -208,7 +208,7 @@ impl Store {
         let applied = self.applied(id)?;
         let (mut region, mut applied, mut past) = (region, applied, past);
         if applied == INITIAL && found.last_index < INITIAL.index {
-            // A split made it, and nothing of its own was logged since but votes of a peer that waited for it.
+            // A split created the region, and its log holds at most the vote of an uninitialized peer.
             found = begun(&found.state);
         }
         let truncated = LogPosition {
@@ -216,7 +216,7 @@ impl Store {
             term: found.state.truncated_term,
         };
         if applied.index < truncated.index {
-            // A raft snapshot reached the log, and then the store stopped before its data was in place.
+            // The store stopped after a snapshot had reset the log, but before its data was installed.
             (region, applied) = self.reinstall(
                 Key {
                     region: id,
@@ -224,10 +224,10 @@ impl Store {
                 },
                 me,
             )?;
-            past = Past::begins_with(&region);
+            past = StoredState::begins_with(&region);
         }
         if found.last_index < applied.index {
-            // Nothing is applied before its entry is durable: the log lost what it had promised to keep, maybe votes too.
+            // Entries are durable before they are applied, so the log has lost synced data, possibly including votes.
             let what = format!(
                 "its log ends at {}, but {} is applied: the raft log is corrupt",
                 found.last_index, applied.index
@@ -270,7 +270,7 @@ impl Store {
         Ok((peer, applier))
     }
 
-    /// How much of a region's log the engine holds.
+    /// Reads a region's applied position from the engine.
     fn applied(&self, id: RegionId) -> Result<LogPosition> {
         let apply: ApplyState = read(&*self.engine, &keys::apply_state(id), "apply state")?.unwrap_or_default();
         Ok(LogPosition {
@@ -293,22 +293,23 @@ impl Store {
         applier
     }
 
-    /// Makes the peer of a region that a split made here, unless it waits here already and is only to be told.
+    /// Creates the peer of a region that a split created. Returns `None` if an uninitialized peer exists and only needs
+    /// notifying.
     pub fn bear(&mut self, born: &Born, now: MonoTime) -> Result<Option<(Peer, Applier)>> {
         match born.was_waiting {
             true => Ok(None),
             false => self
-                .load(born.me, born.region.clone(), Past::begins_with(&born.region), now)
+                .load(born.me, born.region.clone(), StoredState::begins_with(&born.region), now)
                 .map(Some),
         }
     }
 
-    /// Which regions and ranges are taken here; shared with the appliers.
+    /// Returns the registry of regions and ranges, which the appliers share.
     pub fn registry(&self) -> &Arc<Registry> {
         &self.registry
     }
 
-    /// Puts the raft snapshot in place that a crash interrupted.
+    /// Repeats a snapshot installation that a crash interrupted.
     fn reinstall(&self, key: Key, me: PeerMeta) -> Result<(Region, LogPosition)> {
         if !self.snapshots.contains(key) {
             let what = format!(
@@ -326,17 +327,17 @@ impl Store {
             key,
             region: region.clone(),
         })?;
-        assert!(outcome.answers.is_empty(), "nobody waits for a snapshot at start");
+        assert!(outcome.answers.is_empty(), "no request is pending during recovery");
         Ok((region, key.position))
     }
 
-    /// Decides what becomes of a message that another store sent. The file of a raft snapshot that comes with it must
-    /// be here, and goes if no peer takes the message.
+    /// Decides what to do with a message from another store. A snapshot's file must already be on this store, and is deleted if
+    /// no peer gets the message.
     pub fn on_message(&mut self, message: &RaftMessage, now: MonoTime) -> Result<Decision> {
         let meta = message.snapshot.as_ref().filter(|_| message::is_snapshot(message));
         let key = meta.map(|meta| message::snapshot_key(RegionId(message.region_id), meta));
         if key.is_some_and(|key| !self.snapshots.contains(key)) {
-            // It came twice at once, and was refused.
+            // A concurrent duplicate was rejected, which deleted the file.
             return Ok(Decision::Drop);
         }
         let decision = self.decide(message, now)?;
@@ -355,10 +356,10 @@ impl Store {
             return Ok(Decision::Drop);
         }
         if message.asks_membership {
-            return Ok(self.on_question(message));
+            return Ok(self.on_membership_query(message));
         }
         let Some((peer, range)) = self.registry.held(id) else {
-            return self.on_stranger(message, now);
+            return self.on_message_for_unknown_peer(message, now);
         };
         if self.registry.is_ending(id) {
             return Ok(Decision::Drop);
@@ -372,11 +373,13 @@ impl Store {
         }
         match to.id.cmp(&peer.0) {
             std::cmp::Ordering::Less => Ok(Decision::Drop),
-            std::cmp::Ordering::Greater => Ok(Decision::Destroy(peer)), // the sender comes again, and then finds room for the new peer
+            std::cmp::Ordering::Greater => Ok(Decision::Destroy(peer)), // The sender's retry creates the new peer.
             std::cmp::Ordering::Equal => match &range {
-                Some(region) if is_removed(region, message) => Ok(Decision::Answer(tombstone(message, region.region_epoch))),
-                // Its data would replace what another region has there.
-                _ if !self.has_room(message) => {
+                Some(region) if is_removed(region, message) => {
+                    Ok(Decision::Answer(removed_response(message, region.region_epoch)))
+                }
+                // The snapshot would overwrite another region's data.
+                _ if !self.reserve_snapshot_range(message) => {
                     let dead = snapshot_range(message).map_or_else(Vec::new, |range| self.registry.dead_in(&range));
                     Ok(if dead.is_empty() {
                         Decision::Drop
@@ -389,34 +392,34 @@ impl Store {
         }
     }
 
-    /// Whether the sender is a member still, as far as this store knows. All stores may be asked, so the peer that the question names need not be one of
-    /// the region.
-    fn on_question(&self, question: &RaftMessage) -> Decision {
+    /// Answers a query whether the sender is still a member. A query can be sent to any store, so its `to` peer need not belong
+    /// to the region.
+    fn on_membership_query(&self, question: &RaftMessage) -> Decision {
         let id = RegionId(question.region_id);
         let answer = match self.registry.held(id) {
-            Some((_, Some(region))) if is_removed(&region, question) => Some(tombstone(question, region.region_epoch)),
-            // It is awake and hears nobody: maybe its leader hibernates.
+            Some((_, Some(region))) if is_removed(&region, question) => Some(removed_response(question, region.region_epoch)),
+            // The sender is awake and has no leader. This peer may be the leader, and hibernated.
             Some(_) if question.hibernate.is_none() => return Decision::Deliver,
             Some(_) => None,
             None => self
                 .registry
                 .grave(id)
                 .filter(|grave| grave.merged_into.is_some())
-                .map(|grave| died(question, &grave)),
+                .map(|grave| merged_response(question, &grave)),
         };
         answer.map_or(Decision::Drop, Decision::Answer)
     }
 
-    fn on_stranger(&mut self, message: &RaftMessage, now: MonoTime) -> Result<Decision> {
+    fn on_message_for_unknown_peer(&mut self, message: &RaftMessage, now: MonoTime) -> Result<Decision> {
         let id = RegionId(message.region_id);
         let Some(to) = message.to else {
             return Ok(Decision::Drop);
         };
         let grave = self.registry.grave(id);
         if let Some(grave) = grave.as_ref().filter(|grave| grave.merged_into.is_some()) {
-            // The sender waits for a leader that will not come.
-            return Ok(match asks(message) {
-                true => Decision::Answer(died(message, grave)),
+            // The sender waits for a leader of a region that no longer exists.
+            return Ok(match lacks_leader(message) {
+                true => Decision::Answer(merged_response(message, grave)),
                 false => Decision::Drop,
             });
         }
@@ -438,7 +441,7 @@ impl Store {
         };
         let is_promised = interrupted.is_some();
         let brings_peer = match is_promised {
-            // Its range may be another, and its file the one that the peer begins with.
+            // A new snapshot may have a different range, or share the file of the interrupted one.
             true => !message::is_snapshot(message),
             false => message::may_create_peer(message),
         };
@@ -458,28 +461,28 @@ impl Store {
         let made = match self.registry.is_taken(&asked) {
             true => None,
             false if is_promised => match self.registry.let_in(PeerId(to.id), &asked) {
-                true => Some(self.load(to, asked, Past::default(), now)?),
+                true => Some(self.load(to, asked, StoredState::default(), now)?),
                 false => None,
             },
-            // Meanwhile a split may have been applied that makes the peer itself.
+            // A concurrent split may create the same peer.
             false => {
-                let made = self.load(to, empty, Past::default(), now)?;
+                let made = self.load(to, empty, StoredState::default(), now)?;
                 self.registry.let_in(PeerId(to.id), &asked).then_some(made)
             }
         };
         let Some(made) = made else {
             if !message::is_snapshot(message) {
-                // Most likely a split that is not applied here yet, or just now, makes the peer.
+                // Most likely, a split that this store has not finished applying will create the peer.
                 self.registry.keep_early(message.clone());
             }
             return Ok(Decision::Drop);
         };
-        // Nobody took the range since it was looked at: only this thread lets regions in that no split makes.
-        let _reserved = self.has_room(message);
+        // The range is still free, because only this thread registers regions other than by a split.
+        let _reserved = self.reserve_snapshot_range(message);
         Ok(Decision::Create(Box::new(made)))
     }
 
-    /// Drops the file of a raft snapshot that is not let in, unless a peer is to begin with it.
+    /// Deletes the file of a rejected snapshot, unless an interrupted installation needs it.
     fn forget_snapshot(&self, key: Key) -> Result<()> {
         let waits = self.registry.held(key.region).is_none()
             && self.interrupted(key.region)?.is_some_and(|(promised, _)| promised == key);
@@ -489,14 +492,14 @@ impl Store {
         Ok(())
     }
 
-    /// Whether the range of the raft snapshot that a message may carry is free; then it is reserved for it.
-    fn has_room(&self, message: &RaftMessage) -> bool {
+    /// Reserves the range of the message's snapshot, if it has one. Returns false if the range is taken.
+    fn reserve_snapshot_range(&self, message: &RaftMessage) -> bool {
         let at = crate::message::snapshot_position(message);
         snapshot_range(message).is_none_or(|range| self.registry.reserve(&range, at))
     }
 
-    /// The region of a raft snapshot that reached the log of a peer without data, if then the store stopped before its data was in place.
-    /// That peer has promised its log to the leader, who therefore sends no other snapshot: any message is to bring the peer back.
+    /// Returns an uninitialized peer's snapshot if the store stopped after the log was reset but before the data was installed.
+    /// The peer has acknowledged the snapshot, so the leader sends no other one, and any message must restore the peer.
     fn interrupted(&self, id: RegionId) -> Result<Option<(Key, Region)>> {
         let found = self.log.find(id).map_err(|source| Error::Log { act: "read", source })?;
         let Some(state) = found.map(|found| found.state) else {
@@ -513,8 +516,8 @@ impl Store {
         }
     }
 
-    /// Drops log and raft snapshot of a peer that has been replaced by another since: that one would begin in a region that does not list
-    /// it, and meet its own removal.
+    /// Deletes the log and snapshot of a peer that has since been replaced. The new peer would otherwise start in a region that
+    /// does not list it, and apply its own removal.
     fn forget_interrupted(&self, key: Key) -> Result<()> {
         self.log
             .remove(key.region)
@@ -527,39 +530,40 @@ impl Store {
         Ok(())
     }
 
-    /// Notes a region's range and membership after they changed.
+    /// Records a region's new range and membership.
     pub fn on_region_changed(&mut self, region: &Region) {
         self.registry.on_region_changed(region);
     }
 
-    /// Destroys a peer that its region lists no more: its data, then its log. A crash in between is finished at start.
-    /// Once done that is noted: the log of this region may from then on be that of a newer peer without data, and hold
-    /// its vote. Takes long; messages for the region are dropped meanwhile.
+    /// Destroys a removed peer: first its data, then its log. Recovery finishes the work after a crash.
+    ///
+    /// Completion is recorded, because the region's log may afterwards hold the vote of a newer, uninitialized peer. This is
+    /// slow, and messages for the region are dropped until it returns.
     pub fn destroy(&self, region: &Region, peer: PeerId) -> Result<()> {
         let id = RegionId(region.id);
         let Some((grave, known)) = self.registry.bury(id, peer, self.applied(id)?) else {
-            // Its target takes its data over here.
+            // A merge target on this store takes the data.
             return Ok(());
         };
-        // Its range may have shrunk by a split that the peer did not hear of.
+        // The range may have shrunk in a split that was not yet reported to the peer.
         let newer = known.filter(|known| region::epoch(known).version > region::epoch(region).version);
         let region = newer.as_ref().unwrap_or(region);
         self.write_tombstone(region, &grave)?;
-        self.bury(region, &grave)?;
+        self.delete_remains(region, &grave)?;
         self.registry.free(id);
         Ok(())
     }
 
-    /// Drops what is left of a peer whose region was taken over: its log. The applier noted it before.
+    /// Deletes the log of a merge source. The target's applier has already written the tombstone.
     pub fn end_merged(&self, id: RegionId) -> Result<()> {
         match self.registry.grave(id) {
-            Some(grave) => self.bury(&buried(id, &grave), &grave),
+            Some(grave) => self.delete_remains(&cleared_region(id, &grave), &grave),
             None => Ok(()),
         }
     }
 
-    /// Erases what is left of a destroyed peer and, once that is durable, notes that nothing is.
-    fn bury(&self, region: &Region, grave: &Grave) -> Result<()> {
+    /// Deletes a destroyed peer's data, log and snapshots. Once that is durable, it records the completion in the tombstone.
+    fn delete_remains(&self, region: &Region, grave: &Grave) -> Result<()> {
         let id = RegionId(region.id);
         if !grave.merged_into.is_some() {
             self.erase(region)?;
@@ -575,7 +579,7 @@ impl Store {
                 self.snapshots.remove(key);
             }
         }
-        self.write_tombstone(&buried(id, grave), grave)
+        self.write_tombstone(&cleared_region(id, grave), grave)
     }
 
     fn write_tombstone(&self, region: &Region, grave: &Grave) -> Result<()> {
@@ -615,7 +619,7 @@ impl Store {
     }
 }
 
-/// What a region waits for that stands still.
+/// Returns the prepared merge that a region's state records, if any.
 pub(crate) fn merging_of(state: &RegionState) -> Option<Merging> {
     let target = state
         .target
@@ -628,7 +632,7 @@ pub(crate) fn merging_of(state: &RegionState) -> Option<Merging> {
     })
 }
 
-/// A peer's question whether it is a member ([`crate::peer::Effects::ask_placement`]), for all stores that hold its region now.
+/// Addresses a membership query ([`crate::peer::Effects::ask_placement`]) to every other store that now holds the region.
 pub fn questions(question: &RaftMessage, region: Option<&Region>) -> Vec<RaftMessage> {
     let asker = question.from.map_or(0, |peer| peer.store_id);
     let peers = region.into_iter().flat_map(|region| &region.peers);
@@ -639,7 +643,8 @@ pub fn questions(question: &RaftMessage, region: Option<&Region>) -> Vec<RaftMes
     peers.filter(|peer| peer.store_id != asker).map(ask).collect()
 }
 
-/// The same question for every one of `stores`, where nobody else holds the region: whoever saw it end still knows. Who holds its keys now need not.
+/// Addresses a membership query to all of `stores`, for a region that no longer exists. Only a store that applied its merge has
+/// the tombstone, and the current owners of its keys may not.
 pub fn questions_to(question: &RaftMessage, stores: impl IntoIterator<Item = StoreId>) -> Vec<RaftMessage> {
     let asker = question.from.unwrap_or_default();
     let ask = |store: StoreId| RaftMessage {
@@ -656,26 +661,26 @@ pub fn questions_to(question: &RaftMessage, stores: impl IntoIterator<Item = Sto
         .collect()
 }
 
-/// Whether the sender was removed from the region and does not know.
+/// Returns true if the sender was removed from the region and does not know it.
 pub(crate) fn is_removed(region: &Region, message: &RaftMessage) -> bool {
     let from = message.from.as_ref().map_or(0, |peer| peer.id);
-    // Zero: a peer without data that was told nothing yet, and may be newer than what is known here.
+    // Version zero means an uninitialized peer that knows no epoch. It may be newer than this store's membership.
     let stale = (1..region::epoch(region).conf_ver).contains(&message.epoch.unwrap_or_default().conf_ver);
-    stale && asks(message) && region::peer_of(region, PeerId(from)).is_none()
+    stale && lacks_leader(message) && region::peer_of(region, PeerId(from)).is_none()
 }
 
-/// Whether the sender of a message lacks a leader, maybe for the reason that it is no member any more.
-fn asks(message: &RaftMessage) -> bool {
+/// Returns true if the message shows that its sender has no leader, possibly because it was removed.
+fn lacks_leader(message: &RaftMessage) -> bool {
     message.asks_membership || message::is_vote_request(message.kind)
 }
 
-/// The range of the raft snapshot that a message carries.
+/// Returns the region of the message's snapshot.
 fn snapshot_range(message: &RaftMessage) -> Option<Region> {
     let meta = message.snapshot.as_ref().filter(|_| message::is_snapshot(message))?;
     meta.region.clone().filter(|region| region.id == message.region_id)
 }
 
-/// The log with which a region begins that a split made, on a store where its peer may have voted already.
+/// Returns the initial log of a region that a split created. It keeps any vote that the uninitialized peer has cast.
 pub(crate) fn begun(state: &RaftState) -> Found {
     let state = RaftState {
         term: state.term.max(INITIAL.term),
@@ -691,8 +696,8 @@ pub(crate) fn begun(state: &RaftState) -> Found {
     }
 }
 
-/// What a tombstone names once nothing is left of the peer.
-fn buried(id: RegionId, grave: &Grave) -> Region {
+/// Returns the region that a tombstone records once the peer's data is deleted.
+fn cleared_region(id: RegionId, grave: &Grave) -> Region {
     Region {
         id: id.0,
         region_epoch: Some(grave.epoch),
@@ -700,17 +705,17 @@ fn buried(id: RegionId, grave: &Grave) -> Region {
     }
 }
 
-/// Tells a peer that its region was taken over.
-fn died(message: &RaftMessage, grave: &Grave) -> RaftMessage {
+/// Returns the response that notifies a peer that its region was merged away.
+fn merged_response(message: &RaftMessage, grave: &Grave) -> RaftMessage {
     RaftMessage {
         merged_into: grave.merged_into.0,
         merged_version: grave.merged_version,
-        ..tombstone(message, Some(grave.epoch))
+        ..removed_response(message, Some(grave.epoch))
     }
 }
 
-/// Tells a peer that its region has changed without it.
-fn tombstone(message: &RaftMessage, epoch: Option<RegionEpoch>) -> RaftMessage {
+/// Returns the response that notifies a peer that it was removed.
+fn removed_response(message: &RaftMessage, epoch: Option<RegionEpoch>) -> RaftMessage {
     RaftMessage {
         region_id: message.region_id,
         from: message.to,

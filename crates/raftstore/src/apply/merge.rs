@@ -1,4 +1,5 @@
-//! How two regions become one on a store: the source's applier stands still, the target's waits for it and then takes its range over.
+//! Applies the steps of a merge. The target's applier waits until the source's has applied the prepare, then takes its range.
+//! [`crate::merge`] describes the protocol.
 
 use base::RegionId;
 use engine::{Cf, keys};
@@ -13,7 +14,7 @@ use crate::registry::Source;
 use crate::storage::LogPosition;
 use crate::{Error, Result, region};
 
-/// Whether the entry is a step of a merge.
+/// Returns true if the command is a merge step.
 pub(super) fn is_merge(command: &Command) -> bool {
     command.prepare_merge.is_some() || command.commit_merge.is_some() || command.give_up_merge || command.rollback_merge
 }
@@ -26,12 +27,12 @@ fn position(source: &MergeSource) -> LogPosition {
 }
 
 impl Applier {
-    /// Whether the task must wait for another region, as those before it do.
+    /// Returns true if the task must queue behind blocked tasks.
     pub(super) fn holds_back(&self, task: &ApplyTask) -> bool {
         !self.waiting.is_empty() && !matches!(task, ApplyTask::Resume | ApplyTask::Install { .. })
     }
 
-    /// A raft snapshot takes the place of all that waits.
+    /// Drops the blocked tasks, which a Raft snapshot supersedes. The outcome of their entries is unknown.
     pub(super) fn give_up_waiting(&mut self, outcome: &mut Outcome) {
         for task in std::mem::take(&mut self.waiting) {
             let ApplyTask::Entries(entries) = task else { continue };
@@ -58,7 +59,7 @@ impl Applier {
         }
     }
 
-    /// What must happen here before the entry can be applied: if it takes a region over, that must have applied all of its log.
+    /// Returns the source for which the entry must wait. A merge commits only after the source has applied its prepare entry.
     pub(super) fn must_wait(&self, entry: &Committed) -> Result<Option<Wait>> {
         if entry.context != merge::COMMIT_CONTEXT {
             return Ok(None);
@@ -102,29 +103,29 @@ impl Applier {
             let region = source.region.clone().unwrap_or_default();
             self.unless_merging()
                 .and_then(|()| merge::commit(&self.region, epoch, &region))
-                .map(|whole| (whole, Step::Commit(source)))
+                .map(|merged| (merged, Step::Commit(source)))
         } else if command.rollback_merge {
-            let stands_still = self.merging.is_some();
-            let refused = AdminError::Refused {
+            let is_prepared = self.merging.is_some();
+            let error = AdminError::Refused {
                 region: RegionId(self.region.id),
                 reason: "the region is not merging",
             };
             merge::give_up(&self.region, epoch)
-                .and_then(|region| if stands_still { Ok(region) } else { Err(refused) })
+                .and_then(|region| if is_prepared { Ok(region) } else { Err(error) })
                 .map(|region| (region, Step::RollBack))
         } else {
             self.unless_merging()
                 .and_then(|()| merge::give_up(&self.region, epoch))
-                .map(|region| (region, Step::GiveUp))
+                .map(|region| (region, Step::Abort))
         };
         let (region, step) = match done {
             Ok(done) => done,
-            Err(refused) => return Ok(Err(refused)),
+            Err(error) => return Ok(Err(error)),
         };
         let step = match step {
-            Step::Prepare(target) => self.stand_still(at, &region, target, outcome)?,
-            Step::Commit(source) => self.take_over(at, &region, &source, outcome)?,
-            Step::GiveUp => {
+            Step::Prepare(target) => self.prepare_merge(at, &region, target, outcome)?,
+            Step::Commit(source) => self.commit_merge(at, &region, &source, outcome)?,
+            Step::Abort => {
                 self.put_own_state(&region);
                 MergeStep::GivenUp
             }
@@ -140,8 +141,8 @@ impl Applier {
         Ok(Ok(()))
     }
 
-    /// From here on the target may take over what the engine holds, on this thread or another: all of it must be there.
-    fn stand_still(&mut self, at: LogPosition, region: &Region, target: Region, outcome: &mut Outcome) -> Result<MergeStep> {
+    /// Applies a prepare. The batch is written first, because the target may then take the source's data from any thread.
+    fn prepare_merge(&mut self, at: LogPosition, region: &Region, target: Region, outcome: &mut Outcome) -> Result<MergeStep> {
         outcome.wakes = Some(RegionId(target.id));
         let merging = Merging { target, at };
         self.merging = Some(merging.clone());
@@ -152,28 +153,35 @@ impl Applier {
         Ok(MergeStep::Prepared { merging, left })
     }
 
-    /// One batch makes the range this region's and ends the other. It is made durable before the other's log can go.
-    fn take_over(&mut self, at: LogPosition, whole: &Region, source: &MergeSource, outcome: &mut Outcome) -> Result<MergeStep> {
+    /// Applies a commit. One batch extends the target and writes the source's tombstone. It is synced before the source's log can
+    /// be deleted.
+    fn commit_merge(
+        &mut self,
+        at: LogPosition,
+        merged: &Region,
+        source: &MergeSource,
+        outcome: &mut Outcome,
+    ) -> Result<MergeStep> {
         let registry = self.registry.clone();
         let region = source.region.clone().unwrap_or_default();
         let id = RegionId(region.id);
-        // As for a split: who waits for room must not hold the registry.
+        // As in a split, do not hold the registry lock during a write stall.
         self.write_batch()?;
-        self.put_own_state(whole);
+        self.put_own_state(merged);
         self.applied = at;
-        let written = registry.merge(id, whole, |peer| {
+        let written = registry.merge(id, merged, |peer| {
             self.put_region_state(RegionState {
                 state: region_state::State::Tombstone as i32,
                 region: Some(region.clone()),
                 peer_id: peer.0,
-                merged_into: whole.id,
-                merged_version: region::epoch(whole).version,
+                merged_into: merged.id,
+                merged_version: region::epoch(merged).version,
                 ..RegionState::default()
             });
             self.batch.delete(Cf::Local, keys::apply_state(id));
             self.write_batch()
         });
-        written.expect("a source that was found ready stays until it is taken over")?;
+        written.expect("a claimed source stays registered until the merge commits")?;
         self.sync()?;
         self.siblings.clear();
         outcome.merged = Some(id);
@@ -182,11 +190,11 @@ impl Applier {
     }
 }
 
-/// What an entry that was let in does.
+/// The action of a merge entry that passed its checks.
 enum Step {
     Prepare(Region),
     Commit(MergeSource),
-    GiveUp,
+    Abort,
     RollBack,
 }
 

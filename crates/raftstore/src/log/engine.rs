@@ -1,4 +1,4 @@
-//! The raft log on files, by the `raft-engine` crate: log-structured, one append file for all regions, recycled files.
+//! The Raft log on disk, built on the `raft-engine` crate. All regions append to one sequence of recycled files.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -41,23 +41,23 @@ impl LogConfig {
         }
     }
 
-    /// Every fault of the options.
+    /// Returns all configuration errors.
     pub fn validate(&self) -> Vec<String> {
-        let mut faults = Vec::new();
+        let mut errors = Vec::new();
         if !(1 << 20..=1 << 30).contains(&self.file_size.0) {
-            faults.push(format!("raft-log.file-size = {}: expected 1MiB to 1GiB", self.file_size));
+            errors.push(format!("raft-log.file-size = {}: expected 1MiB to 1GiB", self.file_size));
         }
         if self.purge_threshold.0 < 4 * self.file_size.0 {
             let (threshold, size) = (self.purge_threshold, self.file_size);
-            faults.push(format!(
+            errors.push(format!(
                 "raft-log.purge-threshold = {threshold}: expected at least four times raft-log.file-size ({size})"
             ));
         }
-        faults
+        errors
     }
 }
 
-/// Tells the crate what an entry is.
+/// Describes the entry type to `raft-engine`.
 struct Entries;
 
 impl MessageExt for Entries {
@@ -68,8 +68,8 @@ impl MessageExt for Entries {
 }
 
 const STATE: &[u8] = b"state";
-/// Region ids start at one: zero is the store's own.
-const OWN: u64 = 0;
+/// The group for the store's own records. Region IDs start at 1.
+const STORE_GROUP: u64 = 0;
 const SYNC_MARK: &[u8] = b"sync";
 
 pub struct EngineLog {
@@ -87,8 +87,10 @@ impl fmt::Debug for EngineLog {
 }
 
 impl EngineLog {
-    /// Opens the log, making it if need be; what it holds is durable then. An end that was never synced may be torn, and is cut
-    /// off; one that was synced is not (`witness`). A sync that fails later is told to `on_failed_sync`, on the thread that wanted it.
+    /// Opens or creates the log, and makes its contents durable.
+    ///
+    /// A torn tail is truncated only if it was never synced (`witness`). If a later sync fails, `on_failed_sync` runs on the
+    /// thread that requested it.
     pub fn open(dir: &Path, config: &LogConfig, on_failed_sync: OnFailedSync) -> Result<EngineLog> {
         EngineLog::open_waiting(dir, config, on_failed_sync, Space::default())
     }
@@ -113,7 +115,7 @@ impl EngineLog {
             dir: dir.display().to_string(),
             recovery_mode: RecoveryMode::TolerateTailCorruption,
             recovery_threads: 2,
-            // Compressing costs CPU on the way of every write; entries leave the log soon.
+            // Compression would cost CPU on every write, and entries are deleted soon.
             batch_compression_threshold: ReadableSize(0),
             target_file_size: ReadableSize(config.file_size.0),
             purge_threshold: ReadableSize(config.purge_threshold.0),
@@ -121,10 +123,10 @@ impl EngineLog {
             ..raft_engine::Config::default()
         };
         let witness = Witness::open(dir).map_err(|e| describe(raft_engine::Error::Io(e), "open", dir))?;
-        let told = dir.to_owned();
+        let error_dir = dir.to_owned();
         let failed = move |error: io::Error| {
             on_failed_sync(&Error::Sync {
-                dir: told.clone(),
+                dir: error_dir.clone(),
                 message: error.to_string(),
             });
             error
@@ -209,14 +211,14 @@ impl EngineLog {
         Ok(entry.ok_or_else(missing)?.term)
     }
 
-    /// Drops a region's entries up to and with `to`.
+    /// Deletes a region's entries up to and including `to`.
     fn compact(&self, region: RegionId, to: u64) -> Result<()> {
         let mut batch = LogBatch::default();
         batch.add_command(region.0, Command::Compact { index: to + 1 });
         self.write_batch(batch, false)
     }
 
-    /// Where each term begins in `[low, high]`: terms only grow, so halving finds the borders without reading the log.
+    /// Finds the first entry of each term in `(low, high]`. Terms never decrease, so bisection avoids reading the whole log.
     fn term_runs(&self, region: RegionId, low: LogPosition, high: LogPosition, runs: &mut Vec<LogPosition>) -> Result<()> {
         if low.term == high.term {
             return Ok(());
@@ -239,7 +241,7 @@ fn describe(error: raft_engine::Error, act: &'static str, dir: &Path) -> Error {
     let dir = dir.to_owned();
     match error {
         raft_engine::Error::Io(e) if e.kind() == std::io::ErrorKind::StorageFull => Error::DiskFull { dir },
-        // The crate's word for a disk that was full twice, in the file at hand and in a fresh one.
+        // The crate returns this if the disk was full for both the current file and a new one.
         raft_engine::Error::TryAgain(_) => Error::DiskFull { dir },
         raft_engine::Error::Io(e) if e.kind() == io::ErrorKind::InvalidData => Error::Corrupt {
             dir,
@@ -282,9 +284,11 @@ impl RaftLog for EngineLog {
     }
 
     fn sync(&self) -> Result<()> {
-        // The crate's own sync does nothing when there is nothing to write.
+        // The crate's `sync` does nothing unless there is something to write.
         let mut batch = LogBatch::default();
-        batch.put(OWN, SYNC_MARK.to_vec(), Vec::new()).map_err(self.failed("write"))?;
+        batch
+            .put(STORE_GROUP, SYNC_MARK.to_vec(), Vec::new())
+            .map_err(self.failed("write"))?;
         self.write_batch(batch, true)
     }
 
@@ -293,7 +297,7 @@ impl RaftLog for EngineLog {
             .engine
             .raft_groups()
             .into_iter()
-            .filter(|&id| id != OWN)
+            .filter(|&id| id != STORE_GROUP)
             .map(RegionId)
             .collect();
         regions.sort();
@@ -314,7 +318,8 @@ impl RaftLog for EngineLog {
             .first_index(region.0)
             .is_some_and(|first| first <= state.truncated_index)
         {
-            // The crate forgets a compaction with the file that held it, and then finds copies of what was compacted.
+            // The crate forgets a compaction when it deletes the file that recorded it, and then recovers rewritten copies of the
+            // entries.
             self.compact(region, state.truncated_index)?;
         }
         let (Some(first), Some(last)) = (self.engine.first_index(region.0), self.engine.last_index(region.0)) else {
@@ -325,9 +330,9 @@ impl RaftLog for EngineLog {
             }));
         };
         if first != state.truncated_index + 1 {
-            let wanted = state.truncated_index + 1;
+            let expected = state.truncated_index + 1;
             return Err(corrupt(format!(
-                "log of region {region} begins at {first}, expected {wanted}"
+                "log of region {region} begins at {first}, expected {expected}"
             )));
         }
         let position = |index| {
@@ -363,8 +368,8 @@ impl RaftLog for EngineLog {
 
     fn purge(&self) -> Result<()> {
         let _purging = self.purging.lock();
-        // The crate rewrites what is old and still needed; regions that it names only ask to be compacted, which they are as they grow and when they
-        // go to rest.
+        // The crate rewrites old entries that are still needed, and returns the regions that should be compacted. That list can
+        // be ignored, because regions compact their logs as they grow and when they hibernate.
         self.engine.purge_expired_files().map(drop).map_err(self.failed("purge"))
     }
 

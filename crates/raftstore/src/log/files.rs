@@ -1,6 +1,8 @@
-//! The files under the raft log, so that a sync that fails ends in one clear error, and the next start trusts nothing that it left: the
-//! `raft-engine` crate knows only to panic. So that no start cuts off what was synced ([`Witness`]). And so that a sync of a new file is as cheap
-//! as one of a recycled file ([`ZerosAhead`]).
+//! The file system layer under the Raft log. It adds three things to the `raft-engine` crate:
+//!
+//! - A failed sync produces one clear error instead of a panic, and the next start rewrites the file that it affected.
+//! - Recovery never truncates synced data ([`Witness`]).
+//! - Syncing a new file is as cheap as syncing a recycled one ([`ZerosAhead`]).
 
 use std::io::{self, Seek, SeekFrom, Write};
 use std::ops::Range;
@@ -13,28 +15,28 @@ use raft_engine::env::{DefaultFileSystem, FileSystem, Handle, Permission, WriteE
 use super::witness::{Name, Witness};
 use crate::space::{Need, Space};
 
-/// An open file as the crate knows it.
+/// The crate's file handle.
 pub(super) type Fd = <DefaultFileSystem as FileSystem>::Handle;
 
-/// Told of a sync that failed. Must not return in production: what was written may be lost, and the crate panics next.
+/// Called when a sync fails. In production it must not return: written data may be lost, and the crate panics next.
 pub type OnFailedSync = Box<dyn Fn(&super::Error) + Send + Sync>;
 
-/// The crate's own files, watched.
+/// Wraps the crate's default file system.
 pub(super) struct Files {
-    /// How a file is synced: [`Handle::sync`] but for tests.
+    /// Syncs a file. This is [`Handle::sync`] except in tests.
     pub sync: fn(&Fd) -> io::Result<()>,
     pub failed: Arc<dyn Fn(io::Error) -> io::Error + Send + Sync>,
     pub witness: Arc<Witness>,
     pub space: Space,
-    /// What earlier runs left was read.
+    /// Set when recovery has finished reading the existing files.
     pub has_started: AtomicBool,
 }
 
-/// A file that tells of its syncs.
+/// A file handle that records its syncs and reports their failures.
 pub(super) struct Watched {
     fd: Arc<Fd>,
     name: Option<Name>,
-    /// Where what this run wrote ends. Zero before that: a start does not check all that it finds, so that is nothing to vouch for.
+    /// The end of the data that this process has written. It starts at zero, because recovery does not verify all existing data.
     end: Arc<AtomicU64>,
     sync: fn(&Fd) -> io::Result<()>,
     failed: Arc<dyn Fn(io::Error) -> io::Error + Send + Sync>,
@@ -53,14 +55,14 @@ impl Files {
         }
     }
 
-    /// The name of a file that is opened for writing, if this is the start: then it is the newest of its kind.
+    /// Returns the file's name during recovery, when the only file of a kind that is opened for writing is the newest.
     fn newest_at_start(&self, path: &Path) -> Option<Name> {
         Name::of(path).filter(|_| !self.has_started.load(Ordering::Acquire))
     }
 }
 
 impl Handle for Watched {
-    /// The crate does so at a start alone, with what it cannot read.
+    /// The crate calls this only during recovery, to drop an unreadable tail.
     fn truncate(&self, offset: usize) -> io::Result<()> {
         if let Some(name) = self.name {
             self.witness.check_end(name, offset as u64)?;
@@ -74,7 +76,7 @@ impl Handle for Watched {
     }
 
     fn sync(&self) -> io::Result<()> {
-        // The crate holds one lock over writes and syncs.
+        // The crate holds one lock across writes and syncs.
         let end = self.end.load(Ordering::Relaxed);
         (self.sync)(&self.fd).map_err(|error| (self.failed)(error))?;
         if let Some(name) = self.name {
@@ -100,7 +102,7 @@ impl FileSystem for Files {
 
     fn open<P: AsRef<Path>>(&self, path: P, permission: Permission) -> io::Result<Watched> {
         let path = path.as_ref();
-        // The crate synced the others whole when it closed them.
+        // The crate fully synced the older files when it closed them.
         if let Some(name) = self.newest_at_start(path).filter(|_| permission == Permission::ReadWrite) {
             self.witness.check_end(name, path.metadata()?.len())?;
             engine::disk::renew(path)?;
@@ -166,18 +168,18 @@ impl<W: WriteExt> WriteExt for Retrying<W> {
     }
 }
 
-/// What is written ahead at once: some dozens of syncs share the one that takes it to the disk.
+/// The zeros that are written at once. Dozens of later syncs benefit from the one that writes them.
 static ZEROS: [u8; 128 << 10] = [0; 128 << 10];
 
-/// Writes zeros into the room that was allocated ahead of small writes.
+/// Writes zeros into preallocated space ahead of small writes.
 ///
-/// It reads as zeros anyway, but the file system notes that it was never written, and has to change that note with each sync that reaches
-/// a new block: on ext4 that is a second write to wait for, and two fifths of the sync's time.
+/// Preallocated space reads as zeros, but the file system marks it as unwritten, and must update that mark whenever a sync
+/// reaches a new block. On ext4 that is a second disk write, and 40% of the sync's time.
 pub(super) struct ZerosAhead<W> {
     file: W,
-    /// Allocated, and not written yet.
+    /// The range that is allocated but not written yet.
     fresh: Range<u64>,
-    /// Is kept at the end of what was written, and not taken back since.
+    /// The end of the written data. Seeking backwards lowers it.
     end: Arc<AtomicU64>,
 }
 
@@ -191,7 +193,7 @@ impl<W: Write + Seek> Write for ZerosAhead<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let start = self.file.stream_position()?;
         let end = start + bytes.len() as u64;
-        // Large writes share the cost among many entries, and would be written twice.
+        // A large write amortizes the cost over many entries, and zeroing would double its I/O.
         if self.fresh.contains(&end) && bytes.len() < ZEROS.len() / 4 {
             let count = ZEROS.len().min((self.fresh.end - end) as usize);
             self.file.seek(SeekFrom::Start(end))?;
@@ -235,22 +237,22 @@ impl<W: WriteExt> WriteExt for ZerosAhead<W> {
 mod tests {
     use super::*;
 
-    /// What was never written shows as ones.
+    /// The buffer starts as ones, which mark the bytes that were never written.
     #[test]
     fn zeros_go_ahead_of_small_writes_and_no_further_than_the_room() {
-        let (room, step) = (2 * ZEROS.len() + 5000, 1000);
-        let mut file = ZerosAhead::new(io::Cursor::new(vec![1; room + 100]), Arc::default());
-        file.fresh = 0..room as u64;
+        let (allocated, step) = (2 * ZEROS.len() + 5000, 1000);
+        let mut file = ZerosAhead::new(io::Cursor::new(vec![1; allocated + 100]), Arc::default());
+        file.fresh = 0..allocated as u64;
         file.write_all(&vec![7; ZEROS.len()]).expect("memory takes it");
         assert!(!file.file.get_ref().contains(&0), "none ahead of a large write");
-        for end in (ZEROS.len() + step..room).step_by(step) {
+        for end in (ZEROS.len() + step..allocated).step_by(step) {
             file.write_all(&vec![7; step]).expect("memory takes it");
             let bytes = file.file.get_ref();
             assert!(
                 bytes[..end].iter().all(|byte| *byte == 7),
                 "what was written before {end} changed"
             );
-            assert_eq!((bytes[end], bytes[room]), (0, 1), "at {end}");
+            assert_eq!((bytes[end], bytes[allocated]), (0, 1), "at {end}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The raft log in memory, with crashes that lose what was not synced.
+//! An in-memory Raft log that can simulate a crash, which loses unsynced writes.
 
 use std::collections::BTreeMap;
 
@@ -78,12 +78,12 @@ impl MemLog {
         MemLog::default()
     }
 
-    /// How many changes a crash now may lose.
+    /// Returns the number of unsynced changes.
     pub fn unsynced(&self) -> usize {
         self.0.lock().unsynced.len()
     }
 
-    /// What a crash leaves if the disk happened to keep the first `keep` of the changes not synced.
+    /// Returns the log after a crash in which the first `keep` unsynced changes reached the disk.
     pub fn crash(&self, keep: usize) -> MemLog {
         let inner = self.0.lock();
         let mut durable = inner.durable.clone();

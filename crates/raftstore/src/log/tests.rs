@@ -1,9 +1,9 @@
-//! One suite for both implementations, and what only files can suffer.
+//! A contract test for both implementations, and tests of disk faults.
 
 use super::*;
 use base::ByteSize;
 
-/// For logs whose disk works.
+/// Returns a sync failure handler that fails the test.
 fn unexpected() -> OnFailedSync {
     Box::new(|error| panic!("{error}"))
 }
@@ -37,7 +37,7 @@ fn indexes(log: &dyn RaftLog, region: u64, low: u64, high: u64) -> Vec<(u64, u64
     entries.iter().map(|e| (e.index, e.term)).collect()
 }
 
-/// What every raft log must do.
+/// Checks the contract of [`RaftLog`].
 fn suite(log: &dyn RaftLog) {
     assert!(log.find(RegionId(1)).expect("find").is_none());
     let first: Vec<_> = [(6, 5), (7, 5), (8, 6), (9, 6), (10, 8)].map(|(i, t)| entry(i, t)).to_vec();
@@ -116,7 +116,7 @@ fn files_keep_the_contract() {
     assert_eq!(again.regions(), [RegionId(1)]);
 }
 
-/// Found by reading: the crate does not keep compactions when it gives up old files, and the store refused to start.
+/// The crate forgets compactions when it deletes old files. That must not prevent the store from starting.
 #[test]
 fn a_compaction_that_was_forgotten_is_done_again() {
     let dir = tempfile::tempdir().expect("temp dir");
@@ -169,9 +169,9 @@ fn log_files(dir: &std::path::Path) -> Vec<PathBuf> {
     files
 }
 
-/// Writes the entries 6 to 29, those before `unsynced` with a sync each, and leaves the files as `kill -9` would. Returns the log's file, its bytes,
-/// and where they end.
-fn write_and_die(dir: &std::path::Path, unsynced: u64) -> (PathBuf, Vec<u8>, usize) {
+/// Writes entries 6 to 29, syncing those before `unsynced`, and leaves the files as `kill -9` would. Returns the log file, its
+/// contents, and the end of the written data.
+fn write_and_crash(dir: &std::path::Path, unsynced: u64) -> (PathBuf, Vec<u8>, usize) {
     let living = tempfile::tempdir().expect("temp dir");
     let log = EngineLog::open(living.path(), &LogConfig::default(), unexpected()).expect("open");
     for index in 6..30 {
@@ -190,7 +190,7 @@ fn write_and_die(dir: &std::path::Path, unsynced: u64) -> (PathBuf, Vec<u8>, usi
 #[test]
 fn a_torn_tail_is_cut_off() {
     let dir = tempfile::tempdir().expect("temp dir");
-    let (file, bytes, end) = write_and_die(dir.path(), 12);
+    let (file, bytes, end) = write_and_crash(dir.path(), 12);
     let mut last = 29;
     for cut in (end / 2..end).rev().step_by(37) {
         std::fs::write(&file, &bytes[..cut]).expect("cut");
@@ -207,11 +207,11 @@ fn a_torn_tail_is_cut_off() {
     assert!(last < 29, "cutting must have lost something");
 }
 
-/// Found by reading: the store started, without writes that it had acknowledged.
+/// Truncating this tail would start the store without writes that it has acknowledged.
 #[test]
 fn a_damaged_tail_that_was_synced_is_refused_and_kept() {
     let dir = tempfile::tempdir().expect("temp dir");
-    let (file, bytes, end) = write_and_die(dir.path(), 30);
+    let (file, bytes, end) = write_and_crash(dir.path(), 30);
     let open = || EngineLog::open(dir.path(), &LogConfig::default(), unexpected());
     let flipped = |at: usize| {
         let mut bytes = bytes.clone();
@@ -220,21 +220,18 @@ fn a_damaged_tail_that_was_synced_is_refused_and_kept() {
     };
     let zeroed = [&bytes[..end / 2], &vec![0; bytes.len() - end / 2]].concat();
     let cut = |at: usize| bytes[..at].to_vec();
-    for (case, damaged) in [flipped(end - 1), flipped(end - 100), flipped(3), zeroed, cut(end - 9), cut(0)]
+    for (case, corrupt) in [flipped(end - 1), flipped(end - 100), flipped(3), zeroed, cut(end - 9), cut(0)]
         .iter()
         .enumerate()
     {
-        std::fs::write(&file, damaged).expect("damage");
-        let refused = open().expect_err("it was synced");
-        assert!(matches!(refused, Error::Corrupt { .. }), "case {case}: {refused}");
-        assert!(std::fs::read(&file).expect("read") == *damaged, "case {case} was cut off");
+        std::fs::write(&file, corrupt).expect("damage");
+        let error = open().expect_err("it was synced");
+        assert!(matches!(error, Error::Corrupt { .. }), "case {case}: {error}");
+        assert!(std::fs::read(&file).expect("read") == *corrupt, "case {case} was cut off");
     }
     std::fs::remove_file(&file).expect("remove");
-    let refused = open().expect_err("its file is gone");
-    assert!(
-        refused.to_string().contains("if there is no other replica, remove"),
-        "{refused}"
-    );
+    let error = open().expect_err("its file is gone");
+    assert!(error.to_string().contains("if there is no other replica, remove"), "{error}");
 
     std::fs::write(&file, flipped(end - 1)).expect("damage");
     std::fs::remove_file(dir.path().join(witness::FILE)).expect("as the error says");
@@ -247,7 +244,7 @@ const SMALL_FILES: LogConfig = LogConfig {
     purge_threshold: ByteSize::mib(64),
 };
 
-/// A log whose entries 6 to 39 fill several files.
+/// Writes entries 6 to 39, which fill several files.
 fn write_several_files(dir: &std::path::Path) {
     let log = EngineLog::open(dir, &SMALL_FILES, unexpected()).expect("open");
     for index in 6..40 {
@@ -263,7 +260,7 @@ fn write_several_files(dir: &std::path::Path) {
     assert!(files.len() > 2, "several files, got {}", files.len());
 }
 
-/// After a failed sync the system may show entries that never reached the disk, and sync them no more.
+/// After a failed sync, the page cache can hold entries that never reached the disk and that later syncs skip.
 #[test]
 fn a_start_writes_the_newest_file_anew() {
     use std::os::unix::fs::MetadataExt;
@@ -289,15 +286,15 @@ fn damage_in_an_older_file_refuses_to_open() {
     let mut bytes = std::fs::read(&files[0]).expect("read");
     bytes[300_000] ^= 1;
     std::fs::write(&files[0], bytes).expect("write");
-    let refused = match EngineLog::open(dir.path(), &SMALL_FILES, unexpected()) {
+    let error = match EngineLog::open(dir.path(), &SMALL_FILES, unexpected()) {
         Err(error) => error.to_string(),
-        // The crate checks entries when they are read: damage there must be an error then.
+        // The crate may verify entries only when they are read, so the read must fail instead.
         Ok(log) => log
             .entries(RegionId(1), 6, 40, u64::MAX)
             .expect_err("a flipped bit went unseen")
             .to_string(),
     };
-    assert!(!refused.is_empty());
+    assert!(!error.is_empty());
 }
 
 thread_local!(static DISK_FAILS: std::cell::Cell<bool> = const { std::cell::Cell::new(false) });
@@ -305,10 +302,10 @@ thread_local!(static DISK_FAILS: std::cell::Cell<bool> = const { std::cell::Cell
 #[test]
 fn a_failed_sync_is_told_in_one_error_before_anything_else() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (tell, told) = std::sync::mpsc::channel();
+    let (sender, errors) = std::sync::mpsc::channel();
     let on_failed_sync: OnFailedSync = Box::new(move |error| {
-        tell.send(error.to_string()).expect("the test listens");
-        // In production nothing runs after this, least of all destructors that sync.
+        sender.send(error.to_string()).expect("the test listens");
+        // In production the process exits here, so destructors never sync.
         DISK_FAILS.set(false);
         std::panic::resume_unwind(Box::new("the process ends here"));
     });
@@ -318,13 +315,13 @@ fn a_failed_sync_is_told_in_one_error_before_anything_else() {
     };
     let log = EngineLog::open_with(dir.path(), &LogConfig::default(), on_failed_sync, Default::default(), sync).expect("open");
     log.write(&[append(1, &[entry(6, 5)])], true).expect("the disk works");
-    assert!(told.try_recv().is_err(), "nothing failed yet");
+    assert!(errors.try_recv().is_err(), "nothing failed yet");
     DISK_FAILS.set(true);
     let write = || log.write(&[append(1, &[entry(7, 5)])], true);
     let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(write));
     assert!(ended.is_err(), "a write whose sync failed must not come back");
-    let wanted = format!("sync in {} failed: the disk is gone", dir.path().display());
-    assert_eq!(told.try_iter().collect::<Vec<_>>(), [wanted]);
+    let expected = format!("sync in {} failed: the disk is gone", dir.path().display());
+    assert_eq!(errors.try_iter().collect::<Vec<_>>(), [expected]);
 }
 
 thread_local!(static PURGE_DURING_READ: std::cell::RefCell<Option<std::rc::Rc<EngineLog>>> = const { std::cell::RefCell::new(None) });

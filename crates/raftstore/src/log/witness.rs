@@ -1,8 +1,8 @@
-//! [`Witness`]: how far the raft log was synced, noted outside of it.
+//! [`Witness`] records how far the Raft log was synced, in a separate file.
 //!
-//! A start cannot tell from the log whether an end that does not check was torn by a crash, or was durable and is damaged. The first must be cut
-//! off; to cut off the second would lose what was acknowledged, votes too. So each sync leaves its reach in a file beside the log. That file is
-//! never synced: it may tell less than is true, never more.
+//! If the log's tail fails its checksum, recovery cannot determine from the log alone whether a crash tore it or whether it was
+//! durable and is now corrupt. A torn tail must be truncated. Truncating a durable one would lose acknowledged entries and votes.
+//! Each sync therefore records its end offset in the marker file. That file is never synced, so it is a lower bound.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -11,14 +11,14 @@ use std::path::{Path, PathBuf};
 
 pub(super) const FILE: &str = "SYNCED";
 
-/// Extensions of the log's files. Each has numbers of its own, and a record in the witness.
+/// The extensions of the log's files. Each kind has its own file numbers and its own record in the marker file.
 const KINDS: [&str; 2] = ["raftlog", "rewrite"];
-/// Number of a file, its bytes, and the checksum of both.
+/// A record holds a file number, the synced length, and a checksum of both.
 const RECORD_BYTES: usize = 20;
-/// A file that is not longer holds nothing but its head, and its name may not be durable yet.
+/// A file of at most this size holds only its header, and its directory entry may not be durable yet.
 const HEAD_BYTES_MAX: u64 = 32;
 
-/// One of the log's files.
+/// The name of a log file.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Name {
     kind: usize,
@@ -32,7 +32,7 @@ impl std::fmt::Display for Name {
 }
 
 impl Name {
-    /// `None` for other files, such as those that wait to be recycled.
+    /// Parses a log file's name. Returns `None` for other files, such as those reserved for recycling.
     pub fn of(path: &Path) -> Option<Name> {
         let (number, extension) = path.file_name()?.to_str()?.split_once('.')?;
         Some(Name {
@@ -45,12 +45,12 @@ impl Name {
 pub(super) struct Witness {
     path: PathBuf,
     file: File,
-    /// For each kind, the newest file and its synced bytes, as earlier runs left them.
+    /// The newest file and its synced length for each kind, as recorded before this start.
     found: [(u64, u64); KINDS.len()],
 }
 
 impl Witness {
-    /// One that is missing, or does not check, knows of no sync.
+    /// Opens the marker file. A missing or corrupt record means that nothing is known to be synced.
     pub fn open(dir: &Path) -> io::Result<Witness> {
         let path = dir.join(FILE);
         let file = File::options()
@@ -66,16 +66,16 @@ impl Witness {
         Ok(Witness { path, file, found })
     }
 
-    /// After a sync of so many bytes of a file. Those of one kind come one after the other.
+    /// Records that the first `bytes` of a file are synced. Calls for one kind must not overlap.
     pub fn note(&self, name: Name, bytes: u64) {
         if bytes > HEAD_BYTES_MAX {
-            let _tells_less = self
+            let _lower_bound_stays_valid = self
                 .file
                 .write_all_at(&encode(name.number, bytes), (name.kind * RECORD_BYTES) as u64);
         }
     }
 
-    /// At a start: whether the files of a kind may end after so many bytes of this one. The error is of the kind `InvalidData`.
+    /// Checks during recovery that the log may end at offset `bytes` of this file. Fails with `InvalidData` if more was synced.
     pub fn check_end(&self, name: Name, bytes: u64) -> io::Result<()> {
         let (number, synced) = self.found[name.kind];
         if (name.number, bytes) >= (number, synced) {

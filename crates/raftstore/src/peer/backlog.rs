@@ -1,6 +1,7 @@
-//! [`Backlog`]: a busy follower applies many entries at once. Nobody waits for them there, and each hand-over wakes two threads.
+//! Batches the apply tasks of a busy follower. No client waits for them, and passing each to the applier wakes two threads.
 //!
-//! To all else it is the same as an applier that is a little slow: tasks keep their order, and leave with the next step that has a reason.
+//! To the rest of the system this looks like a slightly slow applier. Tasks keep their order, and are released as soon as
+//! something depends on them.
 
 use std::time::Duration;
 
@@ -10,11 +11,11 @@ use raft::StateRole;
 use super::{Effects, Peer};
 use crate::apply::ApplyTask;
 
-/// Entries leave with the first step after this time, which is a tick at the latest; or once they are so many bytes.
+/// Entries are released by the first step after this time (at the latest the next tick), or when they reach `BYTES_MAX`.
 const WAIT: Duration = Duration::from_millis(25);
 const BYTES_MAX: usize = 256 << 10;
 
-/// Committed entries that the applier has not been given.
+/// Committed entries that have not been passed to the applier.
 #[derive(Default)]
 pub(super) struct Backlog {
     tasks: Vec<ApplyTask>,
@@ -22,7 +23,7 @@ pub(super) struct Backlog {
     since: MonoTime,
 }
 
-/// The bytes of a task that may wait.
+/// Returns the size of a task, or `None` if it must not be delayed.
 fn bytes_of(task: &ApplyTask) -> Option<usize> {
     let ApplyTask::Entries(entries) = task else { return None };
     let bytes = entries.iter().map(|entry| {
@@ -33,9 +34,9 @@ fn bytes_of(task: &ApplyTask) -> Option<usize> {
 }
 
 impl Peer {
-    /// Keeps back what this step has for the applier, or puts before it what was kept back.
+    /// Delays this step's apply tasks, or releases them after the ones delayed earlier.
     pub(super) fn pace_applier(&mut self, now: MonoTime, fx: &mut Effects) {
-        // Where all of the log is committed, no more may come.
+        // If the whole log is committed, there may be no further step soon.
         let is_busy = self.committed_index() < self.last_index();
         let is_unread = self.node.raft.state == StateRole::Follower && self.reads.is_empty() && !self.is_destroyed();
         let backlog = &mut self.backlog;

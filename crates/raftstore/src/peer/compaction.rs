@@ -1,16 +1,38 @@
-//! Limits the Raft log: compacts it on disk, and evicts entries from memory.
+//! Log compaction: limits the Raft log on disk and its cache in memory.
+//!
+//! # Problem
+//!
+//! The log grows with every write. But the applier does not sync each write, so the log is needed to redo them after a power
+//! failure. A follower that needs a deleted entry also costs a whole snapshot.
+//!
+//! # Rule
+//!
+//! A peer deletes only entries that it has applied and that the engine has synced. Within that bound, it compacts when the log
+//! reaches `raft.log-entries-max` or `raft.log-bytes-max`, when it hibernates, and when a large log is no longer needed. A leader
+//! keeps the entries that a reachable follower lacks, until the log reaches the size limit or four times the entry limit.
+//!
+//! # Why this is safe
+//!
+//! The effect of every deleted entry is durable in the engine, so recovery never needs the entry, and a snapshot can replace it
+//! for any follower. Keeping entries for followers is only an optimization.
+//!
+//! # Example
+//!
+//! A leader has applied index 12,000, its engine is synced up to 11,000, and a follower has matched 9,000. The leader compacts up
+//! to 9,000. If that follower is unreachable, it compacts up to 11,000, and the follower later gets a snapshot.
 
 use base::MonoTime;
 use raft::ProgressState;
 
 use super::{Effects, Peer, RaftWrite};
 
-/// Bytes of committed entries that lie in memory until they are applied.
+/// The limit on the size of committed entries that wait in memory to be applied.
 const UNAPPLIED_MAX: u64 = 64 << 20;
-/// A log may grow to so many times its limits for a follower that gets a raft snapshot: cut behind that, it would need the next one at once.
-const RESTORE_LOG_TIMES: u64 = 4;
-/// A region at rest keeps fewer entries in its log.
-const REST_ENTRIES: u64 = 64;
+/// The factor by which a log may exceed its limits while a follower catches up from a snapshot. Compacting past the snapshot
+/// would make the follower need another one immediately.
+const CATCH_UP_LOG_FACTOR: u64 = 4;
+/// A hibernated region compacts its log if it has at least this many entries.
+const HIBERNATED_ENTRIES_MAX: u64 = 64;
 /// A log of this size drops the entries that no replica needs. Otherwise the logs of many regions, each below its limits, can
 /// be as large as the data.
 const TRIM_BYTES: u64 = 1 << 20;
@@ -49,18 +71,18 @@ impl Peer {
         }
     }
 
-    /// Index up to which every follower that lives has the log.
+    /// Returns the highest index that every reachable follower has.
     pub(super) fn matched_by_all(&self, now: MonoTime) -> u64 {
         let last = self.last_index();
-        // The crate's own note of who is active is wiped with each look at the quorum.
+        // The crate clears `recent_active` at each quorum check, so use our own contact times.
         let timeout = self.config.election_timeout();
-        let lives = |id| {
+        let is_reachable = |id| {
             self.remotes
                 .last_contact
                 .get(id)
-                .is_some_and(|heard| now.since(*heard) < timeout)
+                .is_some_and(|contact| now.since(*contact) < timeout)
         };
-        let progress = self.node.raft.prs().iter().filter(|(id, _)| lives(*id));
+        let progress = self.node.raft.prs().iter().filter(|(id, _)| is_reachable(*id));
         let matched = progress.map(|(_, progress)| match progress.state {
             ProgressState::Snapshot => progress.matched.max(progress.pending_snapshot),
             _ => progress.matched,
@@ -68,7 +90,7 @@ impl Peer {
         matched.min().unwrap_or(last)
     }
 
-    /// Applied entries in the log.
+    /// Returns the number of applied entries in the log.
     fn log_entries(&self) -> u64 {
         self.applied.index.saturating_sub(self.node.store().truncated().index)
     }
@@ -82,7 +104,11 @@ impl Peer {
             return;
         }
         let (entries_max, bytes_max) = (self.config.log_entries_max, self.config.log_bytes_max.0);
-        let times = if self.restores_another(now) { RESTORE_LOG_TIMES } else { 1 };
+        let times = if self.has_follower_catching_up(now) {
+            CATCH_UP_LOG_FACTOR
+        } else {
+            1
+        };
         let forced = self.log_entries() >= times * 4 * entries_max || self.compaction.log_bytes >= times * bytes_max;
         let to = if self.is_leader() && !forced {
             self.matched_by_all(now)
@@ -92,24 +118,25 @@ impl Peer {
         self.compact(to, fx);
     }
 
-    /// Whether a follower that lives was sent a raft snapshot, and has not caught up with what was written since.
-    fn restores_another(&mut self, now: MonoTime) -> bool {
+    /// Returns true if a reachable follower was sent a snapshot and has not caught up with the later entries.
+    fn has_follower_catching_up(&mut self, now: MonoTime) -> bool {
         let (leads, all, durable) = (self.is_leader(), self.node.raft.prs(), self.compaction.durable_index);
         self.snapshots
             .catching_up
             .retain(|id| leads && all.get(*id).is_some_and(|progress| progress.matched < durable));
-        let lives = |id: &u64| self.silence(now, *id) < self.config.election_timeout();
-        self.snapshots.catching_up.iter().any(lives)
+        let is_reachable = |id: &u64| self.silence(now, *id) < self.config.election_timeout();
+        self.snapshots.catching_up.iter().any(is_reachable)
     }
 
-    /// At rest all have the whole log, and nobody may look at it again for long: what is left of it costs memory for each entry.
+    /// Compacts the log of a hibernated peer. Every replica has the whole log, and each remaining entry would use memory for as
+    /// long as the region is idle.
     pub(super) fn compact_at_rest(&mut self, fx: &mut Effects) {
-        if self.log_entries() >= REST_ENTRIES || self.compaction.log_bytes >= TRIM_BYTES {
+        if self.log_entries() >= HIBERNATED_ENTRIES_MAX || self.compaction.log_bytes >= TRIM_BYTES {
             self.compact(self.applied.index, fx);
         }
     }
 
-    /// Lets the log go up to an entry that was applied, as far as the engine holds it durably: the log is what redoes the rest after a power cut.
+    /// Compacts the log up to `to`, but not beyond what the engine has synced. Later entries are needed after a power failure.
     fn compact(&mut self, to: u64, fx: &mut Effects) {
         let (first, to) = (
             self.node.store().truncated().index,
@@ -126,20 +153,20 @@ impl Peer {
             region: self.region_id(),
             compact_to: Some(to),
             state,
-            // Before files of the log go that only this compaction lets go.
+            // The compaction must be durable before the log files that it frees are deleted.
             sync: true,
             ..RaftWrite::default()
         };
         fx.writes.push(write);
     }
 
-    /// Whether so much is committed here that was not applied yet that more must wait with the leader, which sends it again: the others may be
-    /// enough for a quorum for as long as they like, and all of it lies in memory, now and after a restart.
+    /// Returns true if so many committed entries are unapplied that the peer must drop appends, which the leader resends. The
+    /// other replicas can form a quorum indefinitely, and all unapplied entries are held in memory, also after a restart.
     pub(super) fn is_apply_backlog_full(&self) -> bool {
         self.node.store().cached_bytes() > UNAPPLIED_MAX && self.applied.index < self.committed_index()
     }
 
-    /// Frees the memory of entries that nobody is expected to ask for.
+    /// Evicts the cached entries that no follower is expected to need.
     pub(super) fn evict(&mut self, now: MonoTime) {
         let applied = self.applied.index;
         let keep_from = if self.is_leader() {

@@ -98,7 +98,7 @@ pub enum Event {
     Report,
     /// Replaces ticks for a hibernated peer, once per `raft.region-heartbeat`.
     Doze,
-    /// Tells a hibernated peer that a store has been unreachable for an election timeout.
+    /// Notifies a hibernated peer that a store has been unreachable for an election timeout.
     StoreSilent(StoreId),
     /// The log write with this number and all earlier ones are durable.
     Persisted {

@@ -1,13 +1,33 @@
-//! Hibernation: a region that nobody uses costs neither ticks nor messages.
+//! Hibernation: an idle region stops ticking and sending heartbeats.
 //!
-//! A leader whose followers all hold its whole log, applied, and that had nothing to do for `raft.hibernate-after`, stops to tick and asks them
-//! to hibernate. They do at once, and answer; when all have, it hibernates too, or else goes on. Whatever then happens to one of them
-//! wakes it: a request, a message, the silence of a store with a peer of the region ([`crate::beats`]). A leader that wakes speaks, which wakes the
-//! others; a follower that wakes and hears no leader stands for election, which wakes the leader, or asks for it if it is a learner.
+//! # Problem
 //!
-//! Why that is safe. A follower at rest counts no silence: it votes for nobody while it is, and takes no less time to campaign afterwards, but for
-//! one whose leader's store fell silent: for an election timeout nothing came from there that would have woken it, and whatever lease it
-//! supported before is over. A leader's lease ends by the clock, at rest as ever.
+//! A store holds thousands of regions, and most are idle. Their ticks and heartbeats would dominate its CPU and network use.
+//!
+//! # Rule
+//!
+//! A leader that has been idle for `raft.hibernate-after`, and whose followers all have its whole log, stops ticking and asks
+//! them to hibernate. A follower that has applied that log hibernates immediately and agrees. The leader hibernates when all have
+//! agreed. Otherwise it resumes after a third of an election timeout.
+//!
+//! A peer wakes on a request, on a Raft message, or when a store with a peer of the region becomes unreachable
+//! ([`crate::beats`]). A leader that wakes sends heartbeats, which wake the followers. A follower that wakes and finds no leader
+//! campaigns, which wakes the leader. A learner cannot campaign, so it sends a membership query instead.
+//!
+//! # Why this is safe
+//!
+//! Only the leader's lease depends on time. Hibernation never lets a follower vote or campaign while that lease is valid:
+//!
+//! - The lease expires by the clock, whether or not the leader hibernates.
+//! - A hibernated follower stops its election timer and still knows its leader, so it grants no vote. After waking, it waits a
+//!   full election timeout.
+//! - A follower skips that wait only if it has hibernated for an election timeout and the leader's store is unreachable. Any
+//!   heartbeat or append would have woken it, so every lease that it supported has expired.
+//!
+//! # Example
+//!
+//! Peer 1 leads, and peers 1, 2 and 3 hibernate. Store 1 crashes. One election timeout later, stores 2 and 3 have received no
+//! store heartbeat from it and wake their peers. These count the timeout as elapsed, and campaign within another half timeout.
 
 use std::collections::BTreeSet;
 
@@ -24,8 +44,8 @@ use crate::{RaftMessage, message, region};
 enum State {
     #[default]
     Awake,
-    /// A leader that asked its followers, and those who agreed.
-    Asking {
+    /// The leader has asked its followers to hibernate. `agreed` holds the IDs of those that have responded.
+    Requested {
         agreed: BTreeSet<u64>,
         ticks: u32,
     },
@@ -35,14 +55,14 @@ enum State {
 #[derive(Default)]
 pub(super) struct Hibernation {
     state: State,
-    /// Ticks for which a leader had nothing to do.
-    quiet: u32,
-    /// When it last changed between rest and work.
+    /// The number of ticks for which the leader has been idle.
+    idle_ticks: u32,
+    /// The time of the last state change.
     since: MonoTime,
 }
 
 impl Peer {
-    /// Whether it needs no ticks until it says otherwise ([`Effects::hibernates`]).
+    /// Returns true if the peer needs no ticks. [`Effects::hibernates`] reports each change.
     pub fn is_hibernating(&self) -> bool {
         matches!(self.hibernation.state, State::Hibernating)
     }
@@ -51,15 +71,15 @@ impl Peer {
         matches!(self.hibernation.state, State::Awake)
     }
 
-    /// Wakes up if the event is a reason to, and counts the quiet anew.
+    /// Wakes the peer and resets its idle count if the event requires that.
     pub(super) fn wake_for(&mut self, now: MonoTime, event: &Event, fx: &mut Effects) {
-        if self.is_reason(event) {
-            self.hibernation.quiet = 0;
+        if self.should_wake(event) {
+            self.hibernation.idle_ticks = 0;
             self.wake(now, fx);
         }
     }
 
-    fn is_reason(&self, event: &Event) -> bool {
+    fn should_wake(&self, event: &Event) -> bool {
         match event {
             Event::Tick | Event::Doze | Event::Report | Event::StoreSilent(_) | Event::Durable { .. } => false,
             Event::Raft(message) if message.hibernate.is_some() => false,
@@ -91,7 +111,7 @@ impl Peer {
         };
         self.node.raft.election_elapsed = 0;
         if self.is_leader() {
-            // Nobody was asked to speak meanwhile: their silence counts from now.
+            // Followers sent nothing during hibernation, so treat them as active now.
             self.remotes.last_contact.values_mut().for_each(|heard| *heard = now);
             for (_, progress) in self.node.raft.mut_prs().iter_mut() {
                 progress.recent_active = true;
@@ -102,7 +122,7 @@ impl Peer {
     fn change_state(&mut self, now: MonoTime, state: State) {
         self.hibernation = Hibernation {
             state,
-            quiet: 0,
+            idle_ticks: 0,
             since: now,
         };
     }
@@ -112,18 +132,18 @@ impl Peer {
             fx.hibernates = Some(true);
             self.change_state(now, State::Hibernating);
         }
-        // All have the whole log.
+        // Every replica has the whole log, so no cached entry is needed.
         self.node.mut_store().evict(self.applied.index, u64::MAX, 0);
         self.compact_at_rest(fx);
     }
 
-    /// Counts a tick; whether the rest of the peer sees it too.
+    /// Advances the hibernation state by one tick. Returns true if the rest of the peer should process the tick.
     pub(super) fn tick_hibernation(&mut self, now: MonoTime, fx: &mut Effects) -> bool {
         match &mut self.hibernation.state {
             State::Hibernating => return false,
-            State::Asking { ticks, .. } => {
+            State::Requested { ticks, .. } => {
                 *ticks += 1;
-                // Less than an election timeout, or followers that did not agree would lose patience.
+                // Resume well before the election timeout, or the followers that stayed awake would campaign.
                 if *ticks <= self.config.election_ticks / 3 {
                     return false;
                 }
@@ -133,18 +153,18 @@ impl Peer {
         }
         let after = self.hibernates_after();
         if after == 0 || !self.may_hibernate(now) {
-            self.hibernation.quiet = 0;
+            self.hibernation.idle_ticks = 0;
             return true;
         }
-        self.hibernation.quiet += 1;
-        if self.hibernation.quiet <= after {
+        self.hibernation.idle_ticks += 1;
+        if self.hibernation.idle_ticks <= after {
             return true;
         }
         self.ask_to_hibernate(now, fx);
         false
     }
 
-    /// In ticks; zero: never.
+    /// Returns the idle time before hibernation in ticks. Zero disables hibernation.
     fn hibernates_after(&self) -> u32 {
         let ticks = self
             .config
@@ -160,19 +180,20 @@ impl Peer {
         if followers.is_empty() {
             return self.hibernate(now, fx);
         }
-        let state = State::Asking {
+        let state = State::Requested {
             agreed: BTreeSet::new(),
             ticks: 0,
         };
         self.change_state(now, state);
-        fx.send.extend(followers.into_iter().map(|to| self.about_rest(to, false)));
+        fx.send
+            .extend(followers.into_iter().map(|to| self.hibernate_message(to, false)));
     }
 
     fn followers(&self) -> impl Iterator<Item = &metapb::Peer> {
         self.region.peers.iter().filter(|peer| peer.id != self.me.id)
     }
 
-    fn about_rest(&self, to: metapb::Peer, agreed: bool) -> RaftMessage {
+    fn hibernate_message(&self, to: metapb::Peer, agreed: bool) -> RaftMessage {
         RaftMessage {
             region_id: self.region.id,
             from: Some(self.me),
@@ -185,16 +206,16 @@ impl Peer {
         }
     }
 
-    /// Whether this leader has nothing to do that needs ticks, and no follower lacks anything.
+    /// Returns true if this leader has no work that needs ticks and every follower is up to date.
     fn may_hibernate(&self, now: MonoTime) -> bool {
         let last = self.last_index();
-        // The crate's own note of who is active is wiped with each look at the quorum.
+        // The crate clears `recent_active` at each quorum check, so use our own contact times.
         let timeout = self.config.election_timeout();
-        let holds_all = |peer: &metapb::Peer| {
+        let is_caught_up = |peer: &metapb::Peer| {
             let progress = self.node.raft.prs().get(peer.id);
             progress.is_some_and(|progress| progress.matched == last) && self.silence(now, peer.id) < timeout
         };
-        // One that was made a learner would not stand for election if its store stopped, and so wake nobody.
+        // A leader that was demoted to learner would not campaign after a restart, so nothing would wake the followers.
         let votes = region::peer_of(&self.region, self.peer_id()).is_some_and(|me| me.role() == PeerRole::Voter);
         self.is_leader()
             && votes
@@ -213,10 +234,10 @@ impl Peer {
                 .peers
                 .iter()
                 .all(|peer| matches!(peer.role(), PeerRole::Voter | PeerRole::Learner))
-            && self.followers().all(holds_all)
+            && self.followers().all(is_caught_up)
     }
 
-    /// Whether it has its whole log durable and applied, and nobody waits for it.
+    /// Returns true if the whole log is durable and applied, and no request is pending.
     pub(super) fn has_settled(&self) -> bool {
         let last = self.last_index();
         self.applied.index == last
@@ -229,7 +250,7 @@ impl Peer {
             && !self.needs_rebuild()
     }
 
-    /// What leader and followers tell each other about rest.
+    /// Handles a leader's request to hibernate, or a follower's agreement.
     pub(super) fn on_hibernate(&mut self, now: MonoTime, message: &RaftMessage, agreed: bool, fx: &mut Effects) {
         let Some(from) = message.from else { return };
         if (message.term, message.index) != (self.term(), self.last_index()) {
@@ -239,11 +260,11 @@ impl Peer {
             let follows = self.node.raft.state == StateRole::Follower && self.node.raft.leader_id == from.id;
             if follows && self.is_initialized() && self.has_settled() {
                 self.hibernate(now, fx);
-                fx.send.push(self.about_rest(from, true));
+                fx.send.push(self.hibernate_message(from, true));
             }
             return;
         }
-        let State::Asking { agreed, .. } = &mut self.hibernation.state else {
+        let State::Requested { agreed, .. } = &mut self.hibernation.state else {
             return;
         };
         agreed.insert(from.id);
@@ -253,23 +274,23 @@ impl Peer {
         }
     }
 
-    /// A store was not heard for an election timeout.
+    /// Wakes the peer if `store`, which has been unreachable for an election timeout, holds a replica of the region.
     pub(super) fn on_store_silent(&mut self, now: MonoTime, store: StoreId, fx: &mut Effects) {
         if self.is_awake() || region::peer_on(&self.region, store).is_none() {
             return;
         }
         let timeout = self.config.election_ticks;
         let has_waited = self.is_hibernating() && now.since(self.hibernation.since) >= self.config.election_timeout();
-        let is_leaders = self.leader().is_some_and(|leader| leader.store_id == store.0);
+        let is_leader_store = self.leader().is_some_and(|leader| leader.store_id == store.0);
         self.wake(now, fx);
-        if has_waited && is_leaders && !self.is_leader() {
-            // As if it had ticked all the time: nothing came from there.
+        if has_waited && is_leader_store && !self.is_leader() {
+            // The leader has sent nothing for a whole election timeout, so count that timeout as elapsed.
             self.node.raft.election_elapsed = timeout as usize;
             self.election.missed_leader(self.ticks, u64::from(timeout));
         }
     }
 
-    /// Now and then at rest: the placement driver hears of the region, and a follower whether it is one still.
+    /// Does the periodic work of a hibernated peer. A leader reports to PD, and a follower checks that it is still a member.
     pub(super) fn on_doze(&mut self, now: MonoTime, fx: &mut Effects) {
         if !self.is_hibernating() {
             return;
@@ -279,7 +300,7 @@ impl Peer {
         }
         let question = |leader| RaftMessage {
             asks_membership: true,
-            ..self.about_rest(leader, true)
+            ..self.hibernate_message(leader, true)
         };
         fx.send.extend(self.leader().map(question));
     }

@@ -10,13 +10,13 @@ use super::propose::Proposal;
 use super::{Effects, Peer};
 use crate::RaftMessage;
 
-/// Ticks between looks at the log's length.
+/// The ticks between checks of the log's length.
 pub(super) const COMPACT_TICKS: u64 = 10;
-/// A peer that no leader speaks to for this many election timeouts asks whether it is a member, and again after as many.
-const ASK_ELECTIONS: u64 = 4;
-/// Each time that it asked so often in vain it has the placement driver asked whom to ask: its fellows may all have moved away.
-const ASK_IN_VAIN: u64 = 3;
-/// How long a proposal may take if its leader no longer leads, in election timeouts: the next leader settles it mostly.
+/// A peer without a leader asks whether it is still a member at this interval, in election timeouts.
+const QUERY_ELECTIONS: u64 = 4;
+/// After this many unanswered queries, the peer asks PD for the region's stores. All peers that it knows may have moved.
+const UNANSWERED_QUERIES_MAX: u64 = 3;
+/// The election timeouts for which a former leader keeps a proposal pending. The next leader usually resolves it sooner.
 const OUTCOME_ELECTIONS: u32 = 3;
 
 impl Peer {
@@ -43,34 +43,35 @@ impl Peer {
         }
     }
 
-    /// Who waits for what this peer proposed while it led is told after a while that the outcome is not known. A region without a quorum could
-    /// have it wait for days, and with it latches and room that others need. A later leadership here reads only once all of it is settled.
+    /// Fails a former leader's pending proposals with an unknown outcome after a timeout. Without a quorum they could wait for
+    /// days, and hold latches and memory quota that other requests need. This is safe because a later leadership of this peer
+    /// serves reads only after all earlier entries are resolved.
     fn tick_proposals(&mut self, now: MonoTime, fx: &mut Effects) {
         if self.is_leader() {
             return;
         }
-        let patience = self.config.election_timeout() * OUTCOME_ELECTIONS;
-        let is_due = |proposal: &mut Proposal| now.since(proposal.asked) >= patience;
+        let timeout = self.config.election_timeout() * OUTCOME_ELECTIONS;
+        let is_due = |proposal: &mut Proposal| now.since(proposal.asked) >= timeout;
         while let Some(proposal) = self.proposals.pending.pop_front_if(is_due) {
             self.refuse_proposal(proposal, Error::Deadline, fx);
         }
     }
 
-    /// A learner that was removed while it was away never campaigns, so that nobody would tell it. Nor does a peer that was removed before
-    /// it had its data.
+    /// Asks the other peers whether this one is still a member. A removed voter finds out by campaigning, but learners and
+    /// uninitialized peers never campaign.
     fn tick_membership(&self, fx: &mut Effects) {
-        let pause = ASK_ELECTIONS * u64::from(self.config.election_ticks);
+        let pause = QUERY_ELECTIONS * u64::from(self.config.election_ticks);
         let silence = self.election.silence(self.ticks);
         if self.is_leader() || silence == 0 || !silence.is_multiple_of(pause) {
             return;
         }
-        if silence.is_multiple_of(ASK_IN_VAIN * pause) {
+        if silence.is_multiple_of(UNANSWERED_QUERIES_MAX * pause) {
             fx.ask_placement = Some(self.membership_question(metapb::Peer::default()).into());
         }
         let members = self.region.peers.iter().filter(|peer| peer.id != self.me.id);
-        let strangers = self.remotes.unlisted.values().filter(|_| !self.is_initialized());
+        let unlisted = self.remotes.unlisted.values().filter(|_| !self.is_initialized());
         fx.send
-            .extend(members.chain(strangers).map(|peer| self.membership_question(*peer)));
+            .extend(members.chain(unlisted).map(|peer| self.membership_question(*peer)));
     }
 
     pub(super) fn membership_question(&self, to: metapb::Peer) -> RaftMessage {
@@ -78,7 +79,7 @@ impl Peer {
             region_id: self.region.id,
             from: Some(self.me),
             to: Some(to),
-            // Who knows an older one than this does not know whether this peer is a member.
+            // A receiver with an older epoch cannot know whether this peer is a member.
             epoch: self.region.region_epoch.or(Some(self.remotes.epoch)),
             asks_membership: true,
             ..RaftMessage::default()
@@ -87,7 +88,7 @@ impl Peer {
 
     pub(super) fn silence(&self, now: MonoTime, peer: u64) -> Duration {
         if self.is_hibernating() {
-            return Duration::ZERO; // agreed
+            return Duration::ZERO; // Every follower agreed to hibernate.
         }
         now.since(self.remotes.last_contact.get(&peer).copied().unwrap_or(now))
     }

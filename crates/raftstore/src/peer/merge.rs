@@ -1,5 +1,5 @@
-//! How a region becomes part of its neighbour: as source it stands still, waits for all its peers and asks to be taken over; as target
-//! it proposes to do so. What each step means is in [`crate::merge`].
+//! A peer's part in a merge. The source prepares, waits for all its peers, and asks the target to commit. The target proposes the
+//! commit. [`crate::merge`] describes the protocol and why it is safe.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,12 +19,12 @@ use crate::planted::{self, Bug};
 use crate::region;
 use crate::storage::LogPosition;
 
-/// Entries that a follower may lack for its region to stand still: while it does, it serves nobody.
+/// The maximum lag of a follower, in entries, at which a merge may start. The source serves no requests until all have caught up.
 const LAG_MAX: u64 = 64;
-/// Ticks after which what was asked of others is asked again.
+/// The ticks between repetitions of a merge message.
 const REPEAT_TICKS: u64 = 2;
-/// A source that waits this many election timeouts for one of its peers gives up.
-const PATIENCE_ELECTIONS: u64 = 4;
+/// A source asks to abort the merge after waiting this many election timeouts for one of its peers.
+const ABORT_ELECTIONS: u64 = 4;
 
 /// The peer's part in a merge, as the source or the target.
 #[derive(Default)]
@@ -61,12 +61,12 @@ pub(super) struct Probe {
 /// A source region that waits for its target to commit the merge.
 pub(super) struct Prepared {
     merging: Merging,
-    /// None: since before this start of the store.
+    /// When the prepare was applied, or `None` if that was before the store started.
     since: Option<MonoTime>,
-    /// The target went on without it.
+    /// The target's epoch has changed, so the merge cannot commit.
     left: bool,
     ticks: u64,
-    /// Where it was proposed to go on.
+    /// The position of the last rollback proposal.
     rollback: LogPosition,
 }
 
@@ -112,7 +112,7 @@ impl Peer {
             self.flush_writes(now, fx);
             self.propose_merge(probe.epoch, probe.target)
         } else {
-            Err(self.refused("a replica of the source region did not respond"))
+            Err(self.rejected("a replica of the source region did not respond"))
         };
         match proposed {
             Ok(()) => self.note_proposal(now, Vec::new(), Some(probe.reply)),
@@ -123,14 +123,14 @@ impl Peer {
     fn check_merge(&self, epoch: RegionEpoch, target: &Region) -> Result<(), AdminError> {
         self.check_may_change()?;
         if self.merge.probe.is_some() {
-            return Err(self.refused("another merge request is pending"));
+            return Err(self.rejected("another merge request is pending"));
         }
         merge::prepare(&self.region, epoch, target)?;
         if !self.applied_in_term() || self.node.raft.has_pending_conf() {
-            return Err(self.refused("a membership change may be in progress"));
+            return Err(self.rejected("a membership change may be in progress"));
         }
         if self.needs_rebuild() {
-            return Err(self.refused("the leader's replica must be rebuilt first"));
+            return Err(self.rejected("the leader's replica must be rebuilt first"));
         }
         let last = self.last_index();
         let lags = |id: u64, progress: &raft::Progress| {
@@ -139,7 +139,7 @@ impl Peer {
             id != self.me.id && (!is_near || self.rebuild.is_requested_by(id))
         };
         if self.node.raft.prs().iter().any(|(&id, progress)| lags(id, progress)) {
-            return Err(self.refused("a peer of the region to merge is unreachable or lagging"));
+            return Err(self.rejected("a peer of the region to merge is unreachable or lagging"));
         }
         Ok(())
     }
@@ -150,25 +150,25 @@ impl Peer {
         self.node.propose(Vec::new(), data).map_err(|_| self.why_dropped().into())
     }
 
-    fn refused(&self, reason: &'static str) -> AdminError {
+    fn rejected(&self, reason: &'static str) -> AdminError {
         AdminError::Refused {
             region: self.region_id(),
             reason,
         }
     }
 
-    /// Whether this peer leads a region that does not stand still.
+    /// Checks that this peer is the leader and that the region is not merging.
     pub(super) fn check_may_change(&self) -> Result<(), AdminError> {
         if !self.is_leader() {
             return Err(self.not_leader().into());
         }
         match self.merge.prepared {
             None => Ok(()),
-            Some(_) => Err(self.refused("the region is merging")),
+            Some(_) => Err(self.rejected("the region is merging")),
         }
     }
 
-    /// What this region stands still for, and whether its target went on without it.
+    /// Returns the prepared merge, and whether the target has aborted it.
     pub fn merging(&self) -> Option<(&Merging, bool)> {
         self.merge
             .prepared
@@ -176,12 +176,12 @@ impl Peer {
             .map(|prepared| (&prepared.merging, prepared.left))
     }
 
-    /// Since when this region stands still, if it came to that since the store started.
+    /// Returns when the merge was prepared, unless that was before the store started.
     pub(crate) fn stands_since(&self) -> Option<MonoTime> {
         self.merge.prepared.as_ref()?.since
     }
 
-    /// Whether the region serves anybody.
+    /// Checks that the region is not merging, and so can serve requests.
     pub(super) fn check_not_merging(&self) -> Result<(), Error> {
         match self.merge.prepared {
             None => Ok(()),
@@ -191,19 +191,19 @@ impl Peer {
         }
     }
 
-    /// What a restart found.
+    /// Restores the merge state after a restart.
     pub(crate) fn recall_merging(&mut self, merging: Option<Merging>) {
         self.merge.prepared = merging.map(|merging| Prepared::new(merging, None, false));
     }
 
-    /// The target went on without this region.
+    /// Records that the target can no longer commit the merge.
     pub(crate) fn on_left(&mut self) {
         if let Some(prepared) = &mut self.merge.prepared {
             prepared.left = true;
         }
     }
 
-    /// A step of a merge was applied here.
+    /// Handles a merge step that the applier has applied.
     pub(super) fn on_merge_step(&mut self, now: MonoTime, merge: MergeApplied, fx: &mut Effects) {
         let MergeApplied { region, step } = merge;
         self.on_range(region);
@@ -235,7 +235,7 @@ impl Peer {
         }
     }
 
-    /// The region has another range, or another version of it: what was made or lent for the old one counts no more.
+    /// Switches to a new range or version. The snapshot and the read delegates of the old one become invalid.
     pub(super) fn on_range(&mut self, region: Region) {
         self.region = Arc::new(region);
         self.drop_generated();
@@ -249,13 +249,13 @@ impl Peer {
             return;
         }
         match prepared.left {
-            true => self.go_on(now, fx),
+            true => self.request_rollback(now, fx),
             false => self.ask_target(fx),
         }
     }
 
-    /// Lets the region go on, or tells the one who can.
-    fn go_on(&mut self, now: MonoTime, fx: &mut Effects) {
+    /// Proposes the rollback. A follower instead notifies its leader that the merge was aborted.
+    fn request_rollback(&mut self, now: MonoTime, fx: &mut Effects) {
         let Some(prepared) = &self.merge.prepared else { return };
         if !self.is_leader() {
             let message = self.message(Kind::WentOn, prepared);
@@ -264,7 +264,7 @@ impl Peer {
                 .extend(leader.map(|leader| self.envelope(self.region.id, leader, message)));
             return;
         }
-        if !self.applied_in_term() || self.is_under_way(prepared.rollback) {
+        if !self.applied_in_term() || self.is_in_flight(prepared.rollback) {
             return;
         }
         let data = merge::encode_rollback(region::epoch(&self.region));
@@ -284,12 +284,12 @@ impl Peer {
         }
     }
 
-    /// Whether what this leader proposed there may still be applied.
-    fn is_under_way(&self, at: LogPosition) -> bool {
+    /// Returns true if this leader's proposal at `at` may still be applied.
+    fn is_in_flight(&self, at: LogPosition) -> bool {
         at.term == self.term() && at.index > self.applied.index
     }
 
-    /// Asks the target to take this region over once all peers hold its log, or to give up when one of them does not come along.
+    /// Asks the target to commit the merge once every peer has the prepare entry, or to abort it if a peer takes too long.
     fn ask_target(&self, fx: &mut Effects) {
         let Some(prepared) = self
             .merge
@@ -300,15 +300,15 @@ impl Peer {
             return;
         };
         let at = prepared.merging.at.index;
-        let is_whole = self
+        let is_on_all_peers = self
             .node
             .raft
             .prs()
             .iter()
             .all(|(&id, progress)| id == self.me.id || progress.matched >= at);
-        let kind = if is_whole || planted::on(Bug::MergeWithoutAll) {
+        let kind = if is_on_all_peers || planted::on(Bug::MergeWithoutAll) {
             Kind::Commit
-        } else if prepared.ticks >= PATIENCE_ELECTIONS * u64::from(self.config.election_ticks) {
+        } else if prepared.ticks >= ABORT_ELECTIONS * u64::from(self.config.election_ticks) {
             Kind::GiveUp
         } else {
             return;
@@ -354,8 +354,8 @@ impl Peer {
             prepared.into_iter().for_each(|prepared| prepared.left = true);
             return;
         }
-        // Asked again and again: what was proposed may not be applied yet.
-        if self.is_under_way(self.merge.last_proposal) || self.check_may_change().is_err() || !self.applied_in_term() {
+        // The source repeats its request, so an earlier proposal may still be in flight.
+        if self.is_in_flight(self.merge.last_proposal) || self.check_may_change().is_err() || !self.applied_in_term() {
             return;
         }
         let Some(region) = &source.region else { return };
@@ -373,8 +373,8 @@ impl Peer {
         }
     }
 
-    /// The target of this region, which stands still, waits for it here. All peers have the log up to `at`, and a quorum's is not needed to
-    /// know that it is committed: the target's log says so.
+    /// Commits the log up to the prepare entry `at`, for which the target on this store waits. No quorum is needed: the commit
+    /// entry in the target's log proves that the prepare is committed and that every peer has it.
     pub(super) fn on_catch_up(&mut self, at: LogPosition) {
         let log = &mut self.node.raft.raft_log;
         if log.committed < at.index && log.last_index() >= at.index && log.term(at.index).is_ok_and(|term| term == at.term) {

@@ -1,4 +1,4 @@
-//! Writes and changes of membership, from request to raft entry.
+//! Turns writes and administrative requests into Raft entries.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -59,11 +59,11 @@ impl Batch {
     }
 }
 
-/// Entries are not grown beyond this by gathering: a larger one delays the first writer for the last.
-const GATHER_BYTES: usize = 256 << 10;
+/// The size limit of a write batch. A larger batch would delay its first write for the sake of its last.
+const BATCH_BYTES_MAX: usize = 256 << 10;
 
-/// A quorum that takes longer is not waited for with the next entry.
-const QUORUM_NEAR: Duration = Duration::from_millis(4);
+/// The next entry waits for the previous one to commit only if commits take less than this.
+const FAST_COMMIT: Duration = Duration::from_millis(4);
 
 impl Peer {
     pub(super) fn on_write(
@@ -80,10 +80,10 @@ impl Peer {
             Err(error) => return fx.answers.push((reply, Err(error))),
         };
         let under = (region::epoch(&self.region), self.term());
-        // Long ranges are told by an entry that holds nothing else.
+        // Range deletions get their own entry, so that they can be routed to the bulk apply threads.
         let is_alone = command::is_of_ranges(&changes);
         if is_alone
-            || self.proposals.batch.bytes + bytes > GATHER_BYTES
+            || self.proposals.batch.bytes + bytes > BATCH_BYTES_MAX
             || (self.proposals.batch.epoch, self.proposals.batch.term) != under
         {
             self.flush_writes(now, fx);
@@ -131,41 +131,44 @@ impl Peer {
         Ok(bytes)
     }
 
-    /// Whether this peer leads, and the client's belief of the region holds.
+    /// Checks that this peer is the leader and that the request's context matches the region.
     pub(super) fn check_leader(&self, ctx: &Context) -> Result<(), Error> {
         if !self.is_leader() {
             return Err(self.not_leader());
         }
         self.check_not_merging()?;
-        // A client that saw an older term by more than one speaks of a leadership long past.
+        // A request that is more than one term behind was meant for a much earlier leader.
         if ctx.term > 0 && self.term() > ctx.term + 1 {
             return Err(Error::StaleCommand);
         }
         region::check_context(&self.region, self.peer_id(), ctx).map_err(|error| self.with_siblings(error))
     }
 
-    /// Proposes what was gathered, unless what was proposed before is still under way: those who come meanwhile share the next entry, its
-    /// message to each follower and its sync.
+    /// Proposes the write batch unless the previous entry is still in flight. Writes that arrive during the wait share one entry,
+    /// one message per follower and one sync.
     pub(super) fn maybe_flush_writes(&mut self, now: MonoTime, fx: &mut Effects) {
-        // Not whether any write is under way: those without entries only keep messages in order, and may follow each other for ever.
+        // Do not wait for all pending log writes. Those without entries only order messages, and can follow each other
+        // indefinitely.
         let is_durable = self.node.raft.raft_log.persisted >= self.node.store().last().index;
         if (is_durable && !self.is_about_to_commit(now)) || !self.is_leader() {
             self.flush_writes(now, fx);
         }
     }
 
-    /// Whether the region is busy, as an entry that several writes share shows, and a quorum will soon have that. The next waits for it then,
-    /// not only for the leader's own sync: followers would write it behind that one anyhow, and an entry costs three stores more than all of a
-    /// dozen writes in it. Where writes are few or followers far, entries follow each other without waiting. There is no timer: if the commit is
-    /// late, the region's next event ends the wait, a tick at the latest.
+    /// Returns true if the next entry should wait for the previous one to commit, not only for the leader's sync.
+    ///
+    /// That is the case if the region is busy (the previous entry has several writes) and commits are fast. Followers would queue
+    /// the new entry behind the previous one anyway, and an entry costs three stores more than a dozen writes in it do. With few
+    /// writes or distant followers, entries are pipelined. There is no timer: if the commit is late, the region's next event ends
+    /// the wait, at the latest the next tick.
     fn is_about_to_commit(&self, now: MonoTime) -> bool {
         self.proposals.pending.back().is_some_and(|last| {
             let is_open = last.index > self.node.raft.raft_log.committed;
-            is_open && last.replies.len() > 1 && self.proposals.commit_time.max(now.since(last.asked)) < QUORUM_NEAR
+            is_open && last.replies.len() > 1 && self.proposals.commit_time.max(now.since(last.asked)) < FAST_COMMIT
         })
     }
 
-    /// Proposes what was gathered, as one entry.
+    /// Proposes the write batch as one entry.
     pub(super) fn flush_writes(&mut self, now: MonoTime, fx: &mut Effects) {
         if self.proposals.batch.is_empty() {
             return;
@@ -177,7 +180,7 @@ impl Peer {
             term,
             ..
         } = std::mem::take(&mut self.proposals.batch);
-        // The leadership under which they were checked may be over. The crate would forward them.
+        // The leadership under which the writes were checked may have ended. The crate would forward them to the new leader.
         if !self.is_leader() || self.term() != term {
             let error = self.not_leader();
             fx.answers
@@ -195,14 +198,15 @@ impl Peer {
         }
     }
 
-    /// Before what may commit the log up to `index`. If more follows, followers hear of that with it, or with its commit: a message of its
-    /// own and the answer to it would be half of all that a busy region sends.
+    /// Suppresses the commit broadcast if more entries follow `index`. Call it before a step that may commit up to `index`.
+    /// Followers learn the commit index from the next append or commit. Separate broadcasts and their responses would be half of
+    /// a busy region's messages.
     pub(super) fn spare_commit_message(&mut self, index: u64) {
         let is_followed = index < self.last_index() || !self.proposals.batch.is_empty();
         self.node.skip_bcast_commit(is_followed);
     }
 
-    /// Why the crate dropped a proposal. It was not appended, so it may be tried again safely.
+    /// Returns the error for a proposal that the crate dropped. It was not appended, so a retry is safe.
     pub(super) fn why_dropped(&self) -> Error {
         match self.is_leader() {
             true if self.node.raft.lead_transferee.is_some() => Error::NotLeader {
@@ -235,7 +239,7 @@ impl Peer {
         reply: AdminReply,
         fx: &mut Effects,
     ) {
-        // What was gathered before goes before.
+        // Writes that arrived earlier precede the change.
         self.flush_writes(now, fx);
         match self.propose_conf_change(now, epoch, changes) {
             Ok(()) => self.note_proposal(now, Vec::new(), Some(reply)),
@@ -247,17 +251,17 @@ impl Peer {
     }
 
     fn propose_conf_change(&mut self, now: MonoTime, epoch: RegionEpoch, changes: Vec<ConfOne>) -> Result<(), AdminError> {
-        let refused = |reason| AdminError::Refused {
+        let rejected = |reason| AdminError::Refused {
             region: self.region_id(),
             reason,
         };
         self.check_may_change()?;
         if !self.applied_in_term() || self.node.raft.has_pending_conf() {
-            return Err(refused("another membership change may be in progress"));
+            return Err(rejected("another membership change may be in progress"));
         }
         let after = command::apply_conf_change(&self.region, epoch, &changes)?;
         if self.removes_last_good_replica(now, &after) {
-            return Err(refused("the remaining replicas must be rebuilt first"));
+            return Err(rejected("the remaining replicas must be rebuilt first"));
         }
         let (context, raft) = command::encode_conf_change(epoch, changes);
         self.node
@@ -278,7 +282,7 @@ impl Peer {
     }
 
     pub(super) fn on_transfer_leader(&mut self, now: MonoTime, to: PeerId, reply: AdminReply, fx: &mut Effects) {
-        // Nothing can be proposed afterwards.
+        // A leader cannot propose during a transfer.
         self.flush_writes(now, fx);
         let outcome = self.transfer_leader(now, to);
         if outcome.is_err() {
@@ -291,7 +295,7 @@ impl Peer {
     }
 
     fn transfer_leader(&mut self, now: MonoTime, to: PeerId) -> Result<(), AdminError> {
-        let refused = |reason| AdminError::Refused {
+        let rejected = |reason| AdminError::Refused {
             region: self.region_id(),
             reason,
         };
@@ -302,21 +306,21 @@ impl Peer {
             return Ok(());
         }
         match self.node.raft.prs().get(to.0) {
-            None => return Err(refused("the peer does not belong to this region")),
+            None => return Err(rejected("the peer does not belong to this region")),
             Some(_) if !self.node.raft.prs().conf().voters().contains(to.0) => {
-                return Err(refused("a learner cannot be the leader"));
+                return Err(rejected("a learner cannot be the leader"));
             }
             Some(progress) if self.last_index().saturating_sub(progress.matched) > self.config.log_entries_max => {
-                return Err(refused("the peer is too far behind"));
+                return Err(rejected("the peer is too far behind"));
             }
-            Some(_) if self.rebuild.is_requested_by(to.0) => return Err(refused("the peer's replica must be rebuilt first")),
-            // Nothing could be written until it is clear that it does not take over.
+            Some(_) if self.rebuild.is_requested_by(to.0) => return Err(rejected("the peer's replica must be rebuilt first")),
+            // Writes would be blocked until the transfer times out.
             Some(_) if self.silence(now, to.0) >= self.config.election_timeout() / 2 => {
-                return Err(refused("the peer does not respond"));
+                return Err(rejected("the peer does not respond"));
             }
             Some(_) => {}
         }
-        // Before the message can leave: from now on another peer may lead without waiting for our lease.
+        // Revoke before the message is sent. From then on, another peer can be elected without waiting for the lease.
         self.lease.revoke();
         self.node.transfer_leader(to.0);
         Ok(())

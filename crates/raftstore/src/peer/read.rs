@@ -1,4 +1,5 @@
-//! Reads: under the lease at once, else after a read index confirmed by a quorum (Ongaro's thesis, section 6.4).
+//! Linearizable reads. A leader with a lease serves them immediately. Otherwise they wait for a read index that a quorum has
+//! confirmed (Ongaro's thesis, section 6.4).
 
 use std::collections::VecDeque;
 
@@ -10,7 +11,7 @@ use raft::StateRole;
 use super::{Effects, Peer, ServeRead};
 use crate::planted::{self, Bug};
 
-/// A read and the version of the range that it believes in: a split may come before it is served.
+/// A pending read and the region version under which it was checked. The region may split before it is served.
 struct Waiting {
     version: u64,
     reply: Reply<SnapshotRef>,
@@ -19,26 +20,26 @@ struct Waiting {
 /// Reads that share one read index.
 struct Round {
     id: u64,
-    /// Of the peer when the round began. What is served is told to be of this term, even if it is served later: whoever writes by what
-    /// it read, as transactions do, must be refused once another may have led since.
+    /// The peer's term when the round started. The read reports this term even if it is served later. A write that depends on the
+    /// read, as in a transaction, is then rejected if there may have been another leader in between.
     term: u64,
     asked: MonoTime,
-    /// Ticks since it was last asked for.
+    /// The ticks since the round started.
     ticks: u32,
     replies: Vec<Waiting>,
-    /// What must be applied before they are served, once a quorum said so.
+    /// The confirmed read index, which must be applied before the reads are served.
     index: Option<u64>,
 }
 
 #[derive(Default)]
 pub(super) struct Reads {
     next_id: u64,
-    /// Tells this peer's life from all others in the contexts of its rounds: the leader, and answers that come late, know a round
-    /// by nothing else.
-    life: (u64, u64),
-    /// Of this step; they will share a read index.
+    /// Identifies this incarnation of the peer in read contexts. The leader and late responses identify a round only by its
+    /// context.
+    incarnation: (u64, u64),
+    /// The reads of the current step, which will share a read index.
     new: Vec<Waiting>,
-    /// For a leader that has not yet applied an entry of its term.
+    /// The reads that wait for the leader to apply an entry of its term.
     before_term: Vec<Waiting>,
     rounds: VecDeque<Round>,
 }
@@ -47,12 +48,12 @@ impl Reads {
     /// `draw` must differ at each start of the peer.
     pub fn new(peer: u64, draw: u64) -> Reads {
         Reads {
-            life: (peer, draw),
+            incarnation: (peer, draw),
             ..Reads::default()
         }
     }
 
-    /// Whether nobody waits.
+    /// Returns true if no read is pending.
     pub fn is_empty(&self) -> bool {
         self.new.is_empty() && self.before_term.is_empty() && self.rounds.is_empty()
     }
@@ -71,34 +72,35 @@ impl Reads {
         self.rounds.back_mut().expect("just pushed")
     }
 
-    /// What a round is called on the wire: unique over peers and their lives.
+    /// Returns a round's context, which is unique across peers and restarts.
     fn context(&self, id: u64) -> Vec<u8> {
-        [self.life.0, self.life.1, id].map(u64::to_be_bytes).concat()
+        [self.incarnation.0, self.incarnation.1, id].map(u64::to_be_bytes).concat()
     }
 
-    /// The round of this context, if it is one of this life.
+    /// Returns the round with this context, unless it belongs to another peer or incarnation.
     fn round_id(&self, context: &[u8]) -> Option<u64> {
         let id = u64::from_be_bytes(*context.last_chunk()?);
         (self.context(id) == context).then_some(id)
     }
 
-    /// Numbers a follower's question for a read index as it reaches the leader. Confirmations name only a context, and confirm all that was asked
-    /// before it. A question that comes twice would profit the second time from a late confirmation of the first, and with it reads that came
-    /// between them.
+    /// Makes the context of a follower's read index request unique when it reaches the leader.
+    ///
+    /// A heartbeat response confirms its context and all requests before it. Without this, a late confirmation of a request would
+    /// also confirm its duplicate, and with it the reads that arrived between the two.
     pub fn number(&mut self, context: &mut Bytes) {
         *context = [context, &self.next_id.to_be_bytes()[..]].concat().into();
         self.next_id += 1;
     }
 
-    /// Undoes [`Reads::number`], for the answer.
+    /// Undoes [`Reads::number`] for the response.
     pub fn unnumber(context: &mut Bytes) {
         context.truncate(context.len().saturating_sub(size_of::<u64>()));
     }
 }
 
-/// Election timeouts after which a read is given up: whose index no quorum confirmed, and whose index is not applied. Whoever asked has
-/// lost patience by then.
-const ASKED_ELECTIONS: u32 = 2;
+/// The election timeouts after which a read fails, if its index is unconfirmed or confirmed but unapplied, respectively. The
+/// client has timed out by then.
+const UNCONFIRMED_ELECTIONS: u32 = 2;
 const CONFIRMED_ELECTIONS: u32 = 60;
 
 impl Peer {
@@ -142,7 +144,7 @@ impl Peer {
         if self.needs_rebuild() {
             return Err(self.not_leader());
         }
-        // Who brings the index asks no leader.
+        // A read that brings its own index needs no leader.
         if self.node.raft.leader_id == 0 && at.is_none() {
             return Err(Error::ReadIndexNotReady {
                 region: self.region_id(),
@@ -151,7 +153,7 @@ impl Peer {
         crate::region::check_context(&self.region, self.peer_id(), ctx).map_err(|error| self.with_siblings(error))
     }
 
-    /// Serves under the lease, once all is applied that is committed by now.
+    /// Serves a read under the lease, once everything that is committed now has been applied.
     fn serve_committed(&mut self, now: MonoTime, reply: Waiting, fx: &mut Effects) {
         if !self.is_behind() {
             return self.serve(reply, fx);
@@ -177,7 +179,7 @@ impl Peer {
         });
     }
 
-    /// Asks for a read index for the reads of this step.
+    /// Requests one read index for all reads of this step.
     pub(super) fn flush_reads(&mut self, now: MonoTime, fx: &mut Effects) {
         if self.is_leader() && self.applied_in_term() && !self.reads.before_term.is_empty() {
             let waited = std::mem::take(&mut self.reads.before_term);
@@ -195,7 +197,7 @@ impl Peer {
         self.node.read_index(self.reads.context(id));
     }
 
-    /// A quorum confirmed that nothing beyond `index` was acknowledged when the round was asked.
+    /// Records a quorum's confirmation that no write after `index` had been acknowledged when the round started.
     pub(super) fn on_read_index(&mut self, context: &[u8], index: u64) {
         let Some(id) = self.reads.round_id(context) else { return };
         for round in self.reads.rounds.iter_mut().filter(|round| round.id == id) {
@@ -204,7 +206,7 @@ impl Peer {
         }
     }
 
-    /// Serves the rounds whose index is applied, unless a raft snapshot is just replacing the data.
+    /// Serves the rounds whose index is applied, unless a Raft snapshot is replacing the data.
     pub(super) fn serve_ready_reads(&mut self, fx: &mut Effects) {
         if self.is_installing() {
             return;
@@ -224,14 +226,16 @@ impl Peer {
         }
     }
 
-    /// Leadership or term changed: what the crate knew of read rounds is gone, and what a leader was asked another store must answer: its own
-    /// leader notes of each read when it reads, and no transaction commits before that.
+    /// Fails the unconfirmed reads after a change of role or term, because the crate has dropped its read rounds.
+    ///
+    /// Reads that were sent to this peer as the leader cannot continue as replica reads. The new leader must record their
+    /// timestamps, so that no transaction commits below them.
     pub(super) fn fail_reads(&mut self, fx: &mut Effects) {
         let error = self.not_leader();
         let (confirmed, lost): (VecDeque<_>, VecDeque<_>) = std::mem::take(&mut self.reads.rounds)
             .into_iter()
             .partition(|round| round.index.is_some());
-        // A confirmed index stays true whoever leads: those reads only wait for it to be applied.
+        // A confirmed index stays valid under any leader. Those reads only wait for it to be applied.
         self.reads.rounds = confirmed;
         let asked = if self.observed.0 == StateRole::Leader {
             self.reads.new.len()
@@ -246,7 +250,7 @@ impl Peer {
         fx.read_errors.extend(waiting.map(|waiting| (waiting.reply, error.clone())));
     }
 
-    /// Asks again for what a lost message may have swallowed, and gives up in the end.
+    /// Repeats read index requests that may have been lost, and fails the reads that have timed out.
     pub(super) fn tick_reads(&mut self, fx: &mut Effects) {
         let election = self.config.election_ticks;
         let error = Error::ReadIndexNotReady {
@@ -256,13 +260,13 @@ impl Peer {
         let mut again = Vec::new();
         self.reads.rounds.retain_mut(|round| {
             round.ticks += 1;
-            let patience = if round.index.is_some() {
+            let timeout_elections = if round.index.is_some() {
                 CONFIRMED_ELECTIONS
             } else {
-                ASKED_ELECTIONS
+                UNCONFIRMED_ELECTIONS
             };
-            if round.ticks < patience * election {
-                // A leader repeats its question with its heartbeats by itself.
+            if round.ticks < timeout_elections * election {
+                // A leader repeats its request with every heartbeat.
                 if follower && round.index.is_none() && round.ticks % 3 == 0 {
                     again.push(round.id);
                 }

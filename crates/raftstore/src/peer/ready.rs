@@ -1,4 +1,4 @@
-//! What the crate wants done after a step, turned into effects, and what comes back of it.
+//! Turns the `raft` crate's `Ready` into effects, and handles their results.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -88,7 +88,8 @@ impl Peer {
                 .front()
                 .is_none_or(|&first| self.writes.last_with_term < first);
         for message in ready.take_messages() {
-            // A sole voter leads at once: after a crash it could lead the same term again, with other entries.
+            // A sole voter becomes the leader immediately. Its messages must wait until the term is durable, or after a crash it
+            // could lead the same term again with different entries.
             let to = if has_term { &mut fx.send } else { &mut write.send_after };
             self.send(message, to, &mut fx.send_snapshot);
         }
@@ -107,7 +108,7 @@ impl Peer {
         self.apply_committed(now, committed, fx);
     }
 
-    /// Makes the ready's log and hard state readable in memory and writable to disk.
+    /// Copies the `Ready`'s snapshot position, entries and hard state to the log cache and to `write`.
     fn store_ready(&mut self, ready: &mut Ready, write: &mut RaftWrite, fx: &mut Effects) {
         if !ready.snapshot().is_empty() {
             let meta = ready.snapshot().get_metadata();
@@ -126,7 +127,7 @@ impl Peer {
             self.snapshots.is_replacing = true;
             self.compaction.log_bytes = 0;
             (write.reset, write.sync) = (true, true);
-            // It does not tell whether it holds them.
+            // The snapshot may or may not include these proposals, so their outcome is unknown.
             for proposal in std::mem::take(&mut self.proposals.pending) {
                 self.refuse_proposal(proposal, Error::Deadline, fx);
             }
@@ -146,13 +147,13 @@ impl Peer {
             write.sync |= before.term != state.term || before.vote != state.vote;
             self.node.mut_store().set_hard_state(state.clone());
         }
-        // A commit index alone is not worth a write: at a restart it is at least the applied index, and raft finds the rest again.
+        // A new commit index alone needs no write. A restart begins at the applied index, and Raft recovers the rest.
         if write.sync {
             write.state = Some(self.node.store().raft_state());
         }
     }
 
-    /// Hands the write out; one that holds nothing and waits for nothing is done at once.
+    /// Passes a write to the shell. It completes immediately if it needs no sync and no earlier write is pending.
     pub(super) fn give_write(&mut self, write: RaftWrite, fx: &mut Effects) {
         if write.sync || !self.writes.pending.is_empty() {
             self.writes.pending.push_back(write.ready);
@@ -186,7 +187,7 @@ impl Peer {
         }
     }
 
-    /// Gives committed entries to apply, with those who wait for them.
+    /// Passes committed entries to the applier, with the callbacks of their proposals.
     fn apply_committed(&mut self, now: MonoTime, entries: Vec<Entry>, fx: &mut Effects) {
         if entries.is_empty() {
             return;
@@ -199,7 +200,7 @@ impl Peer {
                 term: entry.term,
                 ..Committed::default()
             };
-            // Terms never fall along a log: what was proposed in an earlier one and is not met by now never will be.
+            // Terms never decrease along a log, so a proposal of an earlier term that has not appeared by now never will.
             let is_due = |proposal: &mut Proposal| proposal.index <= entry.index || proposal.term < entry.term;
             while let Some(proposal) = self.proposals.pending.pop_front_if(is_due) {
                 if (proposal.index, proposal.term) == (entry.index, entry.term) {
@@ -211,7 +212,7 @@ impl Peer {
                     }
                     break;
                 }
-                // Another leader's entry stands at its place: it never will be applied.
+                // Another leader's entry has replaced the proposal, so it will never be applied.
                 self.refuse_proposal(proposal, Error::StaleCommand, fx);
             }
             (applied.data, applied.context) = (entry.data, entry.context);
@@ -238,7 +239,7 @@ impl Peer {
         self.fail_reads(fx);
         if role == StateRole::Leader {
             self.lease.begin();
-            // The entry with which a leader begins its term; a lease may count from now once it is committed.
+            // Track the empty entry that starts the term. When it commits, the lease counts from now.
             self.note_proposal(now, Vec::new(), None);
             self.remotes.last_contact = self.node.raft.prs().iter().map(|(&id, _)| (id, now)).collect();
             self.report(now, fx);
@@ -284,7 +285,8 @@ impl Peer {
         }
     }
 
-    /// Lends reads to other threads once this leader applied an entry of its term, and again when the region changes.
+    /// Publishes a read delegate to other threads, once this leader has applied an entry of its term and whenever the region
+    /// changes.
     pub(super) fn publish(&mut self, fx: &mut Effects) {
         if self.is_leader() && self.applied_in_term() && self.merge.prepared.is_none() {
             self.is_published = true;
@@ -311,7 +313,7 @@ impl Peer {
             self.siblings = Arc::default();
             (self.merge.prepared, self.snapshots.is_replacing) = (None, false);
             self.rebuild.on_installed();
-            // It took the place of all that waited to be applied, maybe of the making of another.
+            // The snapshot has replaced all waiting apply tasks, which may have included generating a snapshot.
             self.snapshots.is_generating = false;
             self.node.mut_store().set_conf_state(conf_state);
         }
@@ -328,20 +330,20 @@ impl Peer {
                     self.on_merge_step(now, merge, fx);
                     continue;
                 }
-                Change::OnlyVoter(_) => unreachable!("it comes alone"),
+                Change::OnlyVoter(_) => unreachable!("unsafe recovery is never batched with other changes"),
             };
             self.region = Arc::new(conf.region);
-            // A raft snapshot that came meanwhile has brought the crate a later membership.
+            // A snapshot that arrived in the meantime has given the crate a later membership.
             let is_superseded = self.snapshots.is_replacing || self.node.raft.raft_log.unstable.snapshot.is_some();
             if !is_superseded && applied.position.index >= self.restored_index() {
                 let state = self
                     .node
                     .apply_conf_change(&conf.raft)
                     .expect("the same change was checked when it was applied");
-                let wanted = region::conf_state(&self.region);
+                let expected = region::conf_state(&self.region);
                 assert!(
-                    region::same_members(&state, &wanted),
-                    "raft's membership {state:?} is not the region's {wanted:?}"
+                    region::same_members(&state, &expected),
+                    "raft's membership {state:?} is not the region's {expected:?}"
                 );
                 self.node.mut_store().set_conf_state(state);
             }
@@ -364,13 +366,13 @@ impl Peer {
         self.node.advance_apply_to(self.applied.index);
         if first_of_term && self.is_leader() {
             self.publish(fx);
-            // From here on it can carry out what the placement driver answers.
+            // The leader can now execute the operators in PD's response.
             self.report(now, fx);
         }
         self.evict(now);
     }
 
-    /// Index of the raft snapshot that the crate took in last, or of the entry before its log.
+    /// Returns the index of the snapshot that the crate is restoring, or else the truncated index.
     fn restored_index(&self) -> u64 {
         let coming = self.node.raft.raft_log.unstable.snapshot.as_ref();
         let coming = coming.map_or(0, |snapshot| snapshot.get_metadata().index);
@@ -393,7 +395,7 @@ impl Peer {
         }
     }
 
-    /// Ends this peer: everybody who waits is answered. Whether their entries are applied elsewhere is not known.
+    /// Destroys the peer and fails all pending requests. The outcome of proposed entries is unknown.
     pub fn destroy(&mut self, fx: &mut Effects) {
         if let Lifecycle::Recovering(reply) = std::mem::replace(&mut self.lifecycle, Lifecycle::Destroyed) {
             let region = self.region_id();
@@ -405,7 +407,7 @@ impl Peer {
         fx.destroy = true;
     }
 
-    /// Answers everybody who waits: what was proposed with this error, what was not by that the region is gone.
+    /// Fails all pending requests: proposals with `error`, and all others with `RegionNotFound`.
     pub(super) fn refuse_all(&mut self, error: Error, fx: &mut Effects) {
         for proposal in std::mem::take(&mut self.proposals.pending) {
             self.refuse_proposal(proposal, error.clone(), fx);
@@ -413,9 +415,8 @@ impl Peer {
         let gone = Error::RegionNotFound {
             region: self.region_id(),
         };
-        let gathered = std::mem::take(&mut self.proposals.batch).into_replies();
-        fx.answers
-            .extend(gathered.into_iter().map(|reply| (reply, Err(gone.clone()))));
+        let batched = std::mem::take(&mut self.proposals.batch).into_replies();
+        fx.answers.extend(batched.into_iter().map(|reply| (reply, Err(gone.clone()))));
         self.refuse_all_reads(&gone, fx);
     }
 
@@ -425,16 +426,16 @@ impl Peer {
     }
 
     fn collect_wanted(&mut self, fx: &mut Effects) {
-        let wanted = self.node.mut_store().take_wanted();
-        fx.fetch.extend(wanted.fetches);
+        let requests = self.node.mut_store().take_wanted();
+        fx.fetch.extend(requests.fetches);
         let may_generate = !self.snapshots.is_generating && self.merge.prepared.is_none();
-        if wanted.snapshot.is_some() && may_generate && self.is_leader() && self.is_initialized() {
+        if requests.snapshot.is_some() && may_generate && self.is_leader() && self.is_initialized() {
             self.snapshots.is_generating = true;
             fx.apply.push(ApplyTask::Generate);
         }
     }
 
-    /// Puts raft's message on its way, with what the receiver must know of the region.
+    /// Adds the region's metadata to a Raft message and queues it for sending.
     fn send(&mut self, mut message: eraftpb::Message, to: &mut Vec<RaftMessage>, snapshots: &mut Vec<RaftMessage>) {
         let Some(peer) = self.remotes.find(&self.region, message.to) else {
             return;
@@ -470,7 +471,7 @@ impl Peer {
             self.on_rebuild_started(peer.id);
             return snapshots.push(wire);
         }
-        // Its data is gone. The crate waits for the end of every snapshot it gave out, and sends nothing else meanwhile.
+        // The snapshot's data is gone. Report a failure, because the crate sends the follower nothing until it gets a status.
         let to = wire.to.as_ref().map_or(0, |peer| peer.id);
         self.node.report_snapshot(to, raft::SnapshotStatus::Failure);
     }

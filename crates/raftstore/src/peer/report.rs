@@ -9,14 +9,14 @@ use raft::ProgressState;
 use super::{Effects, Peer};
 use crate::region;
 
-/// A peer not heard of for this many election timeouts is reported as down.
+/// A peer is reported as down after this many election timeouts without a message.
 const DOWN_ELECTIONS: u32 = 20;
 
-/// A peer that is behind or silent, as a leader sees it.
+/// A peer that the leader considers pending or down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Lacking {
     peer: u64,
-    /// Needs a snapshot, or has nothing yet.
+    /// The peer needs a snapshot or has no entries yet.
     is_pending: bool,
     is_down: bool,
 }
@@ -52,8 +52,8 @@ pub(super) struct Reporting {
 }
 
 impl Peer {
-    /// How long the placement driver waits at most for news. A tick when peers catch up, fall behind or fall silent, and not long when
-    /// what it asked for was not done: it answers each report with what it wants next.
+    /// Returns the maximum time between reports. It is one tick if the pending or down peers have changed. It is also short after
+    /// a failed operator, because PD sends the next step only in response to a report.
     pub(super) fn report_interval(&self, now: MonoTime) -> Duration {
         match self.lacking(now).eq(self.reporting.lacking.iter().copied()) {
             true => self.reporting.retry_after.unwrap_or(self.config.region_heartbeat.0),
@@ -61,7 +61,7 @@ impl Peer {
         }
     }
 
-    /// The peers that cannot stand in for the leader now.
+    /// Returns the peers that are pending or down.
     pub(super) fn lacking(&self, now: MonoTime) -> impl Iterator<Item = Lacking> {
         let truncated = self.node.store().truncated().index;
         let down_after = self.config.election_timeout() * DOWN_ELECTIONS;
@@ -78,7 +78,7 @@ impl Peer {
         lacking.filter(|peer| peer.is_pending || peer.is_down)
     }
 
-    /// Tells the placement driver of the region.
+    /// Sends a region heartbeat to PD.
     pub(super) fn report(&mut self, now: MonoTime, fx: &mut Effects) {
         let since = now.since(self.reporting.last);
         self.reporting.last = now;

@@ -1,4 +1,4 @@
-//! How a peer whose region lost most of its voters goes on without them, at an operator's order. What it means is in [`crate::rescue`].
+//! A peer's part in online unsafe recovery, after its region has lost a majority of its voters. See [`crate::rescue`].
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::storage::LogCache;
 
 impl Peer {
     pub(super) fn on_rescue(&mut self, order: Order, reply: AdminReply, fx: &mut Effects) {
-        let done = self.check_rescue().and_then(|()| match order {
+        let done = self.check_recovery().and_then(|()| match order {
             Order::ApplyLog => self.commit_all().map(|()| None),
             Order::OnlyVoter { above, rolls_back } => self.only_voter(above, rolls_back).map(Some),
         });
@@ -28,56 +28,56 @@ impl Peer {
                 self.lifecycle = Lifecycle::Recovering(reply);
                 fx.apply.push(ApplyTask::OnlyVoter { region });
             }
-            Err(refused) => fx.admin_answers.push((reply, Err(refused))),
+            Err(error) => fx.admin_answers.push((reply, Err(error))),
         }
     }
 
-    fn no_rescue<T>(&self, reason: &'static str) -> Result<T, AdminError> {
+    fn reject_recovery<T>(&self, reason: &'static str) -> Result<T, AdminError> {
         let region = self.region_id();
         Err(AdminError::Refused { region, reason })
     }
 
-    /// Whether nobody leads, and nothing is under way that an order could cross.
-    fn check_rescue(&self) -> Result<(), AdminError> {
+    /// Checks that the region has no leader, and that no work is in flight that could race with the recovery.
+    fn check_recovery(&self) -> Result<(), AdminError> {
         if self.is_leader() || self.node.raft.leader_id != INVALID_ID {
-            return self.no_rescue("the region has a leader, as far as this store knows");
+            return self.reject_recovery("the region has a leader, as far as this store knows");
         }
         if !self.is_initialized() || self.is_installing() || self.snapshots.incoming.is_some() {
-            return self.no_rescue("this store's replica is waiting for a raft snapshot");
+            return self.reject_recovery("this store's replica is waiting for a raft snapshot");
         }
         if matches!(self.lifecycle, Lifecycle::Recovering(_)) || !self.writes.pending.is_empty() {
-            return self.no_rescue("a write is in progress: try again");
+            return self.reject_recovery("a write is in progress: try again");
         }
         Ok(())
     }
 
-    /// From here on all of the log counts as committed.
+    /// Marks the whole log as committed.
     fn commit_all(&mut self) -> Result<(), AdminError> {
         let me = self.me.id;
         let log = &mut self.node.raft.raft_log;
         let tail = log.entries(self.applied.index + 1, None, GetEntriesContext::empty(false));
         if tail.is_ok_and(|tail| tail.iter().any(|entry| rescue::removes(entry, me))) {
-            return self.no_rescue("its log removes this store's peer: use another replica");
+            return self.reject_recovery("its log removes this store's peer: use another replica");
         }
         log.commit_to(log.last_index());
         Ok(())
     }
 
-    /// The region as it will be.
+    /// Returns the region with this peer as its only voter.
     fn only_voter(&self, above: RegionEpoch, rolls_back: bool) -> Result<Region, AdminError> {
         if self.applied.index != self.last_index() {
-            return self.no_rescue("its log is not applied yet: try again");
+            return self.reject_recovery("its log is not applied yet: try again");
         }
         if self.merge.prepared.is_some() && !rolls_back {
-            return self.no_rescue("it is merging: recover its target region first");
+            return self.reject_recovery("it is merging: recover its target region first");
         }
         match region::peer_of(&self.region, self.peer_id()) {
             Some(me) => Ok(rescue::only_voter(&self.region, me, above)),
-            None => self.no_rescue("it does not list this store's peer"),
+            None => self.reject_recovery("it does not list this store's peer"),
         }
     }
 
-    /// The applier has made this peer the only voter: it begins anew, with the log as it is, in a term of its own.
+    /// Restarts the peer with its current log in a much higher term, after the applier has made it the only voter.
     pub(super) fn begin_alone(&mut self, now: MonoTime, region: Region, fx: &mut Effects) {
         let nothing = LogCache::new(&Found::default(), &Region::default(), Vec::new());
         let mut log = std::mem::replace(self.node.mut_store(), nothing);

@@ -1,4 +1,4 @@
-//! What a leader knows of its region's size: measured now and then, guessed in between by what was put.
+//! A leader's estimate of its region's size: the result of the last scan, plus the writes since then.
 
 use bytes::Bytes;
 use proto::metapb::Region;
@@ -7,12 +7,12 @@ use super::{Effects, Peer};
 use crate::region;
 use crate::size::{Limits, Measured};
 
-/// Ticks between looks at the size, and between two walks over the region at least.
-const LOOK_TICKS: u64 = 10;
-/// A region is walked over only after so much of the split size was put since the last time.
-const WALK_SHARE: u64 = 16;
+/// The ticks between size checks, and the minimum between two scans.
+const CHECK_TICKS: u64 = 10;
+/// A region is scanned again only after this fraction of the split size has been written.
+const SCAN_FRACTION: u64 = 16;
 
-/// A region that should be divided at these keys.
+/// A request to split a region at these keys.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SplitWanted {
     pub region: Region,
@@ -21,22 +21,22 @@ pub struct SplitWanted {
 
 #[derive(Default)]
 pub(super) struct Size {
-    /// As measured last, and put since.
+    /// The result of the last scan. `put_bytes` and `put_keys` count the writes since then.
     bytes: u64,
     keys: u64,
     is_known: bool,
     put_bytes: u64,
     put_keys: u64,
-    /// Put since the last report.
+    /// The amount written since the last report.
     flow_bytes: u64,
     flow_keys: u64,
     measuring: bool,
-    /// No walk before this tick.
-    next_walk: u64,
+    /// The earliest tick of the next scan.
+    next_scan: u64,
 }
 
 impl Size {
-    /// About how large the region is; zero before it was measured, and never afterwards.
+    /// Returns the approximate bytes and keys. The bytes are zero exactly if the size is unknown.
     pub fn about(&self) -> (u64, u64) {
         match self.is_known {
             true => ((self.bytes + self.put_bytes).max(1), self.keys + self.put_keys),
@@ -44,15 +44,15 @@ impl Size {
         }
     }
 
-    /// Whether a walk would tell more than is known.
-    fn wants_walk(&self, limits: &Limits) -> bool {
+    /// Returns true if the size is unknown or may exceed the limits.
+    fn needs_scan(&self, limits: &Limits) -> bool {
         let (bytes, keys) = (self.bytes + self.put_bytes, self.keys + self.put_keys);
-        let grew = self.put_bytes >= limits.bytes / WALK_SHARE || self.put_keys >= limits.keys.div_ceil(WALK_SHARE);
+        let grew = self.put_bytes >= limits.bytes / SCAN_FRACTION || self.put_keys >= limits.keys.div_ceil(SCAN_FRACTION);
         !self.is_known || (grew && limits.exceeds(bytes, keys))
     }
 
     pub fn is_settled(&self, limits: &Limits) -> bool {
-        !self.measuring && !self.wants_walk(limits)
+        !self.measuring && !self.needs_scan(limits)
     }
 
     pub fn on_put(&mut self, bytes: u64, keys: u64) {
@@ -62,41 +62,41 @@ impl Size {
         self.flow_keys += keys;
     }
 
-    /// Bytes and keys put since this was asked.
+    /// Returns the bytes and keys written since the last call.
     pub fn take_flow(&mut self) -> (u64, u64) {
         (std::mem::take(&mut self.flow_bytes), std::mem::take(&mut self.flow_keys))
     }
 
-    /// Another region became part of it.
+    /// Invalidates the estimate after a merge.
     pub fn on_grown(&mut self) {
-        (self.is_known, self.next_walk) = (false, 0);
+        (self.is_known, self.next_scan) = (false, 0);
     }
 
-    /// One of `parts` parts of about equal size.
+    /// Divides the estimate after a split into `parts` regions of about equal size.
     pub fn on_divided(&mut self, parts: u64) {
         for count in [&mut self.bytes, &mut self.keys, &mut self.put_bytes, &mut self.put_keys] {
             *count /= parts;
         }
-        // What made the region divide was measured a moment ago.
-        (self.is_known, self.next_walk) = (self.bytes > 0, 0);
+        // The scan that caused the split is recent enough.
+        (self.is_known, self.next_scan) = (self.bytes > 0, 0);
     }
 }
 
 impl Peer {
-    /// Asks for a walk over the region when it may have grown too large.
+    /// Requests a scan if the region may have grown too large.
     pub(super) fn tick_size(&mut self, fx: &mut Effects) {
         let limits = Limits::of(&self.config);
         let size = &mut self.size;
-        if !self.is_published || size.measuring || !self.ticks.is_multiple_of(LOOK_TICKS) || self.ticks < size.next_walk {
+        if !self.is_published || size.measuring || !self.ticks.is_multiple_of(CHECK_TICKS) || self.ticks < size.next_scan {
             return;
         }
-        if size.wants_walk(&limits) {
+        if size.needs_scan(&limits) {
             size.measuring = true;
             fx.measure = Some(self.region.clone());
         }
     }
 
-    /// The walk is done, or was not.
+    /// Handles the result of a scan, which is `None` if it failed.
     pub(super) fn on_measured(&mut self, measured: Option<Measured>, fx: &mut Effects) {
         self.size.measuring = false;
         let version = region::epoch(&self.region).version;
@@ -114,9 +114,9 @@ impl Peer {
         if measured.cuts.is_empty() || !self.is_leader() {
             return;
         }
-        // If nothing comes of it, as when the placement driver is away, it is walked over again a little later.
+        // Scan again later in case the split does not happen, for example because PD is unreachable.
         self.size.is_known = false;
-        self.size.next_walk = self.ticks + 10 * LOOK_TICKS;
+        self.size.next_scan = self.ticks + 10 * CHECK_TICKS;
         fx.split_wanted = Some(SplitWanted {
             region: (*self.region).clone(),
             keys: measured.cuts,

@@ -12,7 +12,7 @@ use crate::snapshot::Generated;
 use crate::storage::LogPosition;
 use crate::{RaftMessage, region};
 
-/// A raft snapshot is kept for the peer that needs it for so many election timeouts.
+/// A generated snapshot is dropped if it has not been sent within this many election timeouts.
 const UNSENT_ELECTIONS: u64 = 3;
 
 #[derive(Default)]
@@ -39,22 +39,22 @@ pub(super) struct Incoming {
 }
 
 impl Peer {
-    /// Whether a raft snapshot took the place of the log, but not of the data yet. Meanwhile the crate must not campaign: it would
-    /// look for entries between the two.
+    /// Returns true if a snapshot has replaced the log but not the data yet. The crate must not campaign in this state, because
+    /// it would read the missing entries after the applied index.
     pub(super) fn is_installing(&self) -> bool {
         self.snapshots.is_replacing || self.applied.index < self.node.store().truncated().index
     }
 
-    /// Takes in a raft snapshot's message if it fits; its file is on this store already.
+    /// Accepts a snapshot message if the peer can use it. The snapshot's file is already on this store.
     pub(super) fn admit_snapshot(&mut self, message: &mut RaftMessage) -> bool {
         let Some(meta) = message.snapshot.as_mut() else { return false };
         let Some(mut region) = meta.region.take() else { return false };
-        // Keys of a message hold on to all of it.
+        // Copy the keys, because slices would keep the whole message in memory.
         for key in [&mut region.start_key, &mut region.end_key] {
             *key = Bytes::copy_from_slice(key);
         }
         let is_member = region::peer_of(&region, self.peer_id()).is_some();
-        // One is on its way into place, or raft has just taken it.
+        // Another snapshot is being installed, or Raft has just accepted one.
         let is_taken = self.node.raft.raft_log.unstable.snapshot.is_some();
         let installing = is_taken
             || self
@@ -78,7 +78,8 @@ impl Peer {
         true
     }
 
-    /// One that came will not be put in place. Another that is about to be keeps its range, and its file, which may be the same.
+    /// Rejects a received snapshot. If another one is being installed, that one keeps its range and its file, which may be the
+    /// same.
     pub(super) fn refuse_snapshot(&self, position: LogPosition, fx: &mut Effects) {
         let kept = match &self.snapshots.incoming {
             Some(incoming) => Some(incoming.position),
@@ -90,7 +91,7 @@ impl Peer {
         }
     }
 
-    /// Forgets a raft snapshot that was admitted if raft does not take it, as one of an older term; whether it did.
+    /// Drops an admitted snapshot that Raft did not accept, such as one from an older term. Returns true if there was one.
     pub(super) fn forget_unwanted_snapshot(&mut self) -> bool {
         let is_taken = self.node.raft.raft_log.unstable.snapshot.is_some();
         let unwanted = self
@@ -102,9 +103,9 @@ impl Peer {
 
     pub(super) fn on_generated(&mut self, generated: Option<Generated>) {
         self.snapshots.is_generating = false;
-        // A snapshot of another membership may not list the peer that needs it, which then refuses it for ever.
+        // A snapshot with an older membership may not list the receiver, which would reject it every time.
         let is_current = |generated: &Generated| region::epoch(&generated.region) == region::epoch(&self.region);
-        // Nor does one tell that the region stands still.
+        // A snapshot also does not record a prepared merge.
         let Some(generated) = generated.filter(|generated| is_current(generated) && self.merge.prepared.is_none()) else {
             return;
         };
@@ -114,10 +115,10 @@ impl Peer {
         meta.set_conf_state(region::conf_state(&generated.region));
         self.node.mut_store().put_snapshot(snapshot);
         (self.snapshots.generated, self.snapshots.generated_tick) = (Some(generated), self.ticks);
-        // Peers that waited for it are asked again with the next heartbeat's answer.
+        // Raft retries for the waiting followers at their next heartbeat response.
     }
 
-    /// The raft snapshot at hand is not to be sent any more; raft asks for another one when it needs it.
+    /// Drops the generated snapshot. Raft requests a new one when it needs it.
     pub(super) fn drop_generated(&mut self) {
         self.snapshots.generated = None;
         self.node.mut_store().drop_snapshot();
@@ -135,10 +136,10 @@ impl Peer {
         self.drop_generated();
     }
 
-    /// Nobody may ever come for it, as when the peer that needed it is away, and the engine keeps all that it holds.
+    /// Drops a snapshot that was not sent in time, for example because its receiver is down. It pins data in the engine.
     pub(super) fn tick_generated(&mut self) {
-        let patience = UNSENT_ELECTIONS * u64::from(self.config.election_ticks);
-        if self.snapshots.generated.is_some() && self.ticks >= self.snapshots.generated_tick + patience {
+        let timeout = UNSENT_ELECTIONS * u64::from(self.config.election_ticks);
+        if self.snapshots.generated.is_some() && self.ticks >= self.snapshots.generated_tick + timeout {
             self.drop_generated();
         }
     }

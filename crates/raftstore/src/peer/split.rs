@@ -1,4 +1,5 @@
-//! How a region becomes several: proposed here, carried out by the applier, told to this peer; and how a peer begins that waited for it.
+//! A peer's part in a split: proposing it, reacting when it is applied, and initializing a peer that waited for it.
+//! [`crate::split`] describes the rules.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +26,7 @@ impl Peer {
         reply: AdminReply,
         fx: &mut Effects,
     ) {
-        // What was gathered before goes before, while it still fits the range.
+        // Propose earlier writes first, while they still match the range.
         self.flush_writes(now, fx);
         match self.propose_split(epoch, parts) {
             Ok(()) => self.note_proposal(now, Vec::new(), Some(reply)),
@@ -38,28 +39,28 @@ impl Peer {
         if let Err(error) = split::split(&self.region, epoch, &parts) {
             return Err(match error {
                 AdminError::Region(error) => self.with_siblings(error).into(),
-                refused => refused,
+                other => other,
             });
         }
         let data = split::encode(epoch, parts);
         self.node.propose(Vec::new(), data).map_err(|_| self.why_dropped().into())
     }
 
-    /// Adds the regions that the last split made to an answer for somebody who believes in an older range.
+    /// Adds the regions that the last split created to an `EpochNotMatch` error.
     pub(super) fn with_siblings(&self, error: Error) -> Error {
         region::with_siblings(error, &self.siblings)
     }
 
-    /// The region was divided; the new regions' peers are on this store already.
+    /// Handles an applied split. The new regions' peers already exist on this store.
     pub(super) fn on_divided(&mut self, now: MonoTime, parts: Parts, fx: &mut Effects) {
-        // A raft snapshot of the old range would cover what others hold now, and they write to a part of it.
+        // This drops any snapshot of the old range, which would overlap data that the new regions now write.
         self.on_range(parts.region);
         let new_regions = parts.children.iter().map(|child| child.id).collect();
         fx.transitions.push(Transition::Split { new_regions });
         self.size.on_divided(parts.children.len() as u64 + 1);
         if self.is_leader() && !self.is_destroyed() {
             fx.campaign.extend(parts.children.iter().map(|child| RegionId(child.id)));
-            // Else nobody could tell who asks the placement driver for one of their keys before their leaders are elected.
+            // Without these reports, PD could not route the new regions' keys until their leaders are elected.
             fx.report_parts
                 .extend(parts.children.iter().filter_map(|child| self.report_of_child(child)));
             self.report(now, fx);
@@ -70,7 +71,7 @@ impl Peer {
         }
     }
 
-    /// What a new region's leader would report if it were this store's peer.
+    /// Returns the heartbeat that a new region would send if its peer on this store were the leader.
     fn report_of_child(&self, child: &Region) -> Option<Report> {
         let leader = child.peers.iter().find(|peer| peer.store_id == self.me.store_id)?;
         let (bytes, keys) = self.size.about();
@@ -88,12 +89,12 @@ impl Peer {
         })
     }
 
-    /// Begins with the range that a split gave to this peer. Until now it could vote at most; those votes stay, and their writes go
-    /// before all that it writes from now on.
+    /// Initializes this peer with the range that a split created. Until now it could only vote. It keeps that vote, and its
+    /// pending log writes precede all later ones.
     pub(super) fn on_begin(&mut self, now: MonoTime, region: Region, fx: &mut Effects) {
         assert!(
             !self.is_initialized() && self.snapshots.incoming.is_none(),
-            "region {} begins twice, or over a raft snapshot",
+            "region {} is already initialized or is receiving a snapshot",
             region.id
         );
         let found = begun(&self.node.store().raft_state());

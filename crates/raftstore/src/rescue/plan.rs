@@ -1,4 +1,5 @@
-//! Which replica a region goes on with, and which regions must wait: a pure function of what the stores that are left tell.
+//! Plans unsafe recovery: which replica each region continues from, and which regions must wait. The plan is a pure function of
+//! the surviving stores' state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +12,7 @@ use crate::merge;
 use crate::offline::{Facts, State};
 use crate::region;
 
-/// Why nothing can be decided at all.
+/// An invalid list of stores, for which there can be no plan.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum PlanError {
     #[error("no store is listed as lost")]
@@ -22,54 +23,54 @@ pub enum PlanError {
     Twice(StoreId),
 }
 
-/// What becomes of a region next.
+/// The next action for a region.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Choice {
-    /// The replica on this store first applies what its log holds; then it is to be looked at again.
+    /// The replica on this store applies its log. The region must then be planned again.
     ApplyLog { store: StoreId },
     /// The replica on this store becomes the only voter, under an epoch higher than `above`.
     OnlyVoter {
         store: StoreId,
         above: RegionEpoch,
-        /// It stood still, to be merged, and goes on.
+        /// The replica rolls back its prepared merge.
         rolls_back: bool,
     },
-    /// Nothing, for this reason.
+    /// The region cannot be recovered now, for this reason.
     Refused(String),
 }
 
 /// A region that lost the majority of its voters.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Step {
-    /// As the replica knows it that its log makes the best of those left.
+    /// The surviving replica with the most up-to-date log.
     pub best: Facts,
-    /// Voters that are gone, by store.
+    /// The stores of the lost voters.
     pub lost: Vec<StoreId>,
-    /// Stores with other replicas that are left: they will give way.
+    /// The stores of the other surviving replicas, which will be removed.
     pub others: Vec<StoreId>,
     pub choice: Choice,
 }
 
 impl Step {
-    /// Entries that count as committed from here on, though perhaps nobody was told so.
+    /// Returns the number of entries that recovery commits, although they may never have been acknowledged.
     pub fn doubtful_entries(&self) -> u64 {
         self.best.log.last.index.saturating_sub(self.best.commit())
     }
 }
 
-/// What is to be done.
+/// A recovery plan.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
-    /// In the order of the regions' ids.
+    /// Ordered by region ID.
     pub steps: Vec<Step>,
-    /// Regions that keep a majority of their voters.
+    /// The number of regions that still have a majority of their voters.
     pub healthy: usize,
-    /// Ranges that no given store holds anything of.
+    /// The ranges that no given store has a replica of.
     pub holes: Vec<(Bytes, Bytes)>,
 }
 
-/// Decides, once the stores in `lost` are gone for good, what becomes of the regions of those that are left: `stores`, each with all that
-/// its disk tells. `gives_up_merges`: regions that stand still go on even if nothing is known of their targets.
+/// Plans the recovery from the permanent loss of the stores in `lost`. `stores` holds the state of the surviving stores. If
+/// `gives_up_merges` is set, prepared merges are rolled back even if the state of their targets is unknown.
 pub fn plan(stores: &[(StoreId, Vec<Facts>)], lost: &BTreeSet<StoreId>, gives_up_merges: bool) -> Result<Plan, PlanError> {
     let given = check_stores(stores, lost)?;
     let mut replicas: BTreeMap<RegionId, Vec<&Facts>> = BTreeMap::new();
@@ -80,7 +81,7 @@ pub fn plan(stores: &[(StoreId, Vec<Facts>)], lost: &BTreeSet<StoreId>, gives_up
     {
         replicas.entry(facts.id()).or_default().push(facts);
     }
-    // Of each region the replica with the highest log: it knows all that any of those left knows to be committed.
+    // The replica with the most up-to-date log has every entry that any survivor knows to be committed.
     let best: BTreeMap<RegionId, &Facts> = replicas.iter().map(|(id, all)| (*id, best_of(all))).collect();
     let mut plan = Plan {
         holes: holes(&best),
@@ -124,7 +125,7 @@ fn check_stores(stores: &[(StoreId, Vec<Facts>)], lost: &BTreeSet<StoreId>) -> R
 }
 
 fn best_of<'a>(all: &[&'a Facts]) -> &'a Facts {
-    // One that was recovered before is of a later life than those that were not there then, whatever their logs say.
+    // A replica from an earlier recovery supersedes those that did not take part in it, regardless of their logs.
     let conf_ver = |facts: &Facts| region::epoch(&facts.region).conf_ver;
     let newest = all.iter().map(|facts| conf_ver(facts)).max().unwrap_or_default();
     let living = all.iter().filter(|facts| conf_ver(facts) + RAISE / 2 > newest);
@@ -132,7 +133,7 @@ fn best_of<'a>(all: &[&'a Facts]) -> &'a Facts {
     living.max_by_key(rank).expect("a region is noted with its first replica")
 }
 
-/// The stores of voters that are gone, if those left are no majority: of the old voters or, in a joint state, of the new ones.
+/// Returns the stores of the lost voters, if the rest are not a majority of either half of the configuration.
 pub fn lost_voters(region: &Region, lost: &BTreeSet<StoreId>) -> Option<Vec<StoreId>> {
     let is_lost = |peer: &&Peer| lost.contains(&StoreId(peer.store_id));
     let lacks_majority = |without: PeerRole| {
@@ -148,7 +149,7 @@ pub fn lost_voters(region: &Region, lost: &BTreeSet<StoreId>) -> Option<Vec<Stor
     is_lacking.then(|| voters.filter(is_lost).map(|peer| StoreId(peer.store_id)).collect())
 }
 
-/// What is known of all regions.
+/// The state of all regions.
 struct View<'a> {
     lost: &'a BTreeSet<StoreId>,
     given: &'a BTreeSet<StoreId>,
@@ -163,12 +164,12 @@ impl View<'_> {
         all.map(|facts| facts.store).filter(|&store| store != best.store).collect()
     }
 
-    /// What becomes of a region that lost its majority, or why nothing does.
+    /// Returns the action for a region that has lost its majority, or the reason why there is none.
     fn choose(&self, best: &Facts) -> Result<Choice, String> {
         self.check_replicas(best)?;
         let store = best.store;
         if best.applied != best.log.last {
-            // Its range and its membership are known once it has.
+            // The range and membership are known only once the log is applied.
             return Ok(Choice::ApplyLog { store });
         }
         self.check_range(best)?;
@@ -185,7 +186,7 @@ impl View<'_> {
         })
     }
 
-    /// Whether all replicas were looked at that may be left, and the best is sound.
+    /// Checks that every surviving replica was examined, and that the best one is consistent.
     fn check_replicas(&self, best: &Facts) -> Result<(), String> {
         let unseen = |peer: &&Peer| {
             let store = StoreId(peer.store_id);
@@ -214,7 +215,7 @@ impl View<'_> {
         Ok(())
     }
 
-    /// Whether no other region has a part of its range under a newer version: that one was cut out of it, or took it over.
+    /// Checks that no region with an equal or newer version overlaps this one, as a later split or merge would cause.
     fn check_range(&self, best: &Facts) -> Result<(), String> {
         let version = region::epoch(&best.region).version;
         let newer = |other: &&&Facts| {
@@ -231,15 +232,15 @@ impl View<'_> {
         }
     }
 
-    /// Whether it stood still and goes on. It may once its target cannot take it over any more.
+    /// Returns true if a prepared merge must be rolled back. That is allowed once the target can no longer commit it.
     fn check_merge(&self, best: &Facts) -> Result<bool, String> {
         let Some(merging) = &best.merging else { return Ok(false) };
         let target = RegionId(merging.target.id);
         let then = region::epoch(&merging.target);
         let now = self.best.get(&target).map(|facts| region::epoch(&facts.region));
-        // In its range nothing newer was found: the target went on without it.
-        let went_on = now.is_some_and(|now| merge::has_moved_on(now, then));
-        match went_on || self.gives_up_merges {
+        // No newer region overlaps the source, so a target with a later epoch has aborted the merge.
+        let is_aborted = now.is_some_and(|now| merge::has_moved_on(now, then));
+        match is_aborted || self.gives_up_merges {
             true => Ok(true),
             false => Err(format!(
                 "it is merging into region {target}, which must be recovered first: repeat this command, with --give-up-merges if no store has a replica of {target}"

@@ -33,7 +33,7 @@ fn range(id: u64, start: &str, end: &str) -> Region {
     }
 }
 
-/// A store's disk; peers of store 1.
+/// The disk of store 1.
 #[derive(Default)]
 struct Disk {
     engine: Arc<MemEngine>,
@@ -41,7 +41,7 @@ struct Disk {
 }
 
 impl Disk {
-    /// A region with entries behind what is applied, of which the first two are known to be committed.
+    /// Adds a region with unapplied entries, of which the first two are known to be committed.
     fn with(self, region: &Region, entries: Vec<Entry>) -> Disk {
         store::write_regions(&*self.engine, &*self.log, StoreId(1), std::slice::from_ref(region)).expect("memory writes");
         let state = RaftState {
@@ -95,7 +95,7 @@ impl Disk {
     }
 }
 
-/// Entries of term 6 from index 6 on.
+/// Numbers the entries from index 6, in term 6.
 fn entries(datas: Vec<Entry>) -> Vec<Entry> {
     let number = |(index, mut entry): (u64, Entry)| {
         (entry.index, entry.term) = (index, 6);
@@ -174,7 +174,7 @@ fn all_of_the_log_is_applied_and_one_voter_is_left() {
     assert_eq!((facts.region, facts.applied.index), (region, 9));
     assert!(["a", "b", "c"].iter().all(|key| disk.value(key).is_some()));
 
-    // Once more: nothing is lost, and the epoch rises further.
+    // Repeating the recovery loses nothing, and raises the epoch further.
     disk.open().make_only_voter(ID, above, false).expect("it may be repeated");
     assert_eq!(disk.fact(1).region.peers.len(), 1);
     assert_eq!(disk.fact(1).applied.index, 9);
@@ -237,13 +237,13 @@ fn a_log_that_divides_the_region_makes_both_parts() {
 fn a_replica_that_its_log_removes_is_left_as_it_is() {
     let log = entries(vec![put("a", 2), put("b", 2), conf_change(ConfKind::Remove, peer(11, 1))]);
     let disk = Disk::default().with(&range(1, "", ""), log);
-    let told = disk
+    let error = disk
         .open()
         .make_only_voter(ID, NOW, false)
         .expect_err("its data would go")
         .to_string();
     assert_eq!(
-        told,
+        error,
         "region 1: entry 8 of its log removes this store's peer 11: use another replica"
     );
     assert_eq!((disk.fact(1).applied.index, disk.fact(1).log.commit), (5, 7));
@@ -268,12 +268,12 @@ fn merging() -> (Disk, Region, Region) {
 #[test]
 fn a_region_that_stands_still_goes_on_only_when_told() {
     let (disk, ..) = merging();
-    let told = disk
+    let error = disk
         .open()
         .make_only_voter(ID, NOW, false)
         .expect_err("its target may take it over")
         .to_string();
-    assert!(told.contains("merging into region 2"), "{told}");
+    assert!(error.contains("merging into region 2"), "{error}");
     assert_eq!(disk.fact(1).state, State::Merging);
     disk.open().make_only_voter(ID, NOW, true).expect("it is told to");
     must_be_only_voter(&disk, 1, NOW);

@@ -1,4 +1,4 @@
-//! Work that may take long: walking over regions, syncing the engine, purging the raft log.
+//! Slow background work: scanning regions, syncing the engine and purging the Raft log.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,24 +18,24 @@ use crate::size::{self, Limits, Measured};
 use crate::space::DiskSpace;
 use crate::{Error, Result, digest};
 
-/// Bytes on disk are compressed: below this share of the largest size a region is surely small.
+/// Data on disk is compressed. A region below this fraction of the maximum size is certainly within the limit.
 const SMALL_SHARE: u64 = 32;
 
 /// The engine estimates sizes in blocks, so it can report zero for a small range.
 const ESTIMATE_ERROR_BYTES: u64 = 64 << 10;
 
 pub(super) enum Job {
-    /// Tell how large a region is.
+    /// Measure a region's size.
     Measure(Arc<Region>),
-    /// Tell what a replica's data comes to.
+    /// Compute a replica's digest.
     Digest(digest::Job),
-    /// Make the engine durable, so that the raft log may be compacted, and give back the log's room.
+    /// Sync the engine so that the Raft log can be compacted, and reclaim the log's disk space.
     Flush,
 }
 
 pub(super) fn start(shared: Arc<Shared>, inbox: Receiver<Job>) -> JoinHandle<()> {
     base::thread::spawn("raft-back", move || {
-        let mut told = HashMap::new();
+        let mut reported = HashMap::new();
         while !shared.shutdown.is_stopped() {
             let outcome = match inbox.recv_timeout(Duration::from_millis(50)) {
                 Ok(Job::Measure(region)) => {
@@ -48,7 +48,7 @@ pub(super) fn start(shared: Arc<Shared>, inbox: Receiver<Job>) -> JoinHandle<()>
                     }
                     Ok(())
                 }
-                Ok(Job::Flush) => flush(&shared, &mut told),
+                Ok(Job::Flush) => flush(&shared, &mut reported),
                 Err(_) => Ok(()),
             };
             if let Err(error) = outcome {
@@ -58,7 +58,8 @@ pub(super) fn start(shared: Arc<Shared>, inbox: Receiver<Job>) -> JoinHandle<()>
     })
 }
 
-/// A region that the engine takes for small on disk is believed, so that a start with thousands of them does not read them all.
+/// Measures a region. A small estimate from the engine is trusted, so that a store with thousands of regions does not scan them
+/// all at startup.
 fn measure(shared: &Shared, region: &Region) {
     let limits = Limits::of(&shared.config);
     let (start, end) = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));
@@ -78,7 +79,7 @@ fn measure(shared: &Shared, region: &Region) {
     if let Err(error) = &measured {
         warn!(region_id = region.id, error = %base::log::chain(error), "scan a region");
     }
-    // A region that is gone has no size.
+    // The region may have been destroyed.
     let _gone = shared.peers.send(RegionId(region.id), Event::Measured(measured.ok()));
 }
 
@@ -87,9 +88,9 @@ fn is_surely_small(bytes: u64, limits: &Limits) -> bool {
     bytes < limits.bytes_max / SMALL_SHARE && bytes + ESTIMATE_ERROR_BYTES < limits.keys_max
 }
 
-/// Makes the engine durable. `told` is what regions heard last: those that nobody wrote to since need no news.
-fn flush(shared: &Shared, told: &mut HashMap<RegionId, u64>) -> Result<()> {
-    // Noted before the sync: what was applied until now will be durable after it.
+/// Syncs the engine and notifies the regions. `reported` holds the last reported indexes, so that unchanged regions are skipped.
+fn flush(shared: &Shared, reported: &mut HashMap<RegionId, u64>) -> Result<()> {
+    // Read the indexes before the sync, so that it covers them.
     let applied: Vec<_> = shared
         .applied
         .lock()
@@ -105,11 +106,11 @@ fn flush(shared: &Shared, told: &mut HashMap<RegionId, u64>) -> Result<()> {
         synced => synced.map_err(|source| Error::Engine { act: "sync", source })?,
     }
     for (region, applied) in &applied {
-        if told.get(region) != Some(applied) {
+        if reported.get(region) != Some(applied) {
             let _gone = shared.peers.send(*region, Event::Durable { applied: *applied });
         }
     }
-    *told = applied.into_iter().collect();
+    *reported = applied.into_iter().collect();
     shared.log.purge().map_err(|source| Error::Log { act: "purge", source })
 }
 

@@ -1,4 +1,4 @@
-//! The control thread, which destroys peers, and the ticks.
+//! The control thread, which destroys peers, and the tick thread.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -17,11 +17,11 @@ use crate::metrics;
 use crate::peer::{Effects, Event, Peer};
 
 pub(super) enum Control {
-    /// This store's peer of the region was removed from it. Many may tell of it, and a newer peer may be there by the time the last is heard.
+    /// This peer was removed from the region. The request can repeat, and can arrive after a newer peer has been created.
     Destroy { region: RegionId, peer: PeerId },
-    /// These regions were merged away elsewhere, and are in the way of a raft snapshot.
+    /// These regions were merged on other stores, and block a Raft snapshot.
     Clear(Vec<RegionId>),
-    /// The region was taken over by its neighbour here.
+    /// The region was merged into its neighbour on this store.
     Merged { region: RegionId },
 }
 
@@ -30,7 +30,7 @@ pub(super) fn start(shared: Arc<Shared>, inbox: Receiver<Control>, io: Sender<Io
         while !shared.shutdown.is_stopped() {
             match inbox.recv_timeout(Duration::from_millis(50)) {
                 Ok(control) => {
-                    if let Err(error) = carry_out(&shared, &io, control) {
+                    if let Err(error) = execute(&shared, &io, control) {
                         return shared.die(&error);
                     }
                 }
@@ -41,7 +41,7 @@ pub(super) fn start(shared: Arc<Shared>, inbox: Receiver<Control>, io: Sender<Io
     })
 }
 
-fn carry_out(shared: &Shared, io: &Sender<Io>, control: Control) -> Result<()> {
+fn execute(shared: &Shared, io: &Sender<Io>, control: Control) -> Result<()> {
     match control {
         Control::Destroy { region, peer } => match shared.registry.held(region) {
             Some((held, _)) if held == peer => destroy(shared, io, region),
@@ -49,12 +49,12 @@ fn carry_out(shared: &Shared, io: &Sender<Io>, control: Control) -> Result<()> {
         },
         Control::Clear(regions) => {
             regions.into_iter().try_for_each(|region| destroy(shared, io, region))?;
-            // One of them may be what another region waits for.
+            // A merge target may be waiting for one of them.
             shared.appliers.broadcast(|| ApplyTask::Resume);
             Ok(())
         }
         Control::Merged { region } => {
-            if let Some(since) = end(shared, region).and_then(|peer| peer.stands_since()) {
+            if let Some(since) = remove_peer(shared, region).and_then(|peer| peer.stands_since()) {
                 metrics::MERGE.observe(MonoTime::now().since(since).as_secs_f64());
             }
             if !io::wait_written(shared, io) {
@@ -68,10 +68,10 @@ fn carry_out(shared: &Shared, io: &Sender<Io>, control: Control) -> Result<()> {
 }
 
 fn destroy(shared: &Shared, io: &Sender<Io>, region: RegionId) -> Result<()> {
-    let Some(peer) = end(shared, region) else {
+    let Some(peer) = remove_peer(shared, region) else {
         return Ok(());
     };
-    // What it still had to write would begin its log anew, in the middle.
+    // A pending write would otherwise recreate the log with a gap at its start.
     if !io::wait_written(shared, io) {
         return Ok(());
     }
@@ -80,8 +80,8 @@ fn destroy(shared: &Shared, io: &Sender<Io>, region: RegionId) -> Result<()> {
     Ok(())
 }
 
-/// Takes the peer away, and answers all who wait for it.
-fn end(shared: &Shared, region: RegionId) -> Option<Peer> {
+/// Removes the peer and its applier from the pools, and fails their pending requests.
+fn remove_peer(shared: &Shared, region: RegionId) -> Option<Peer> {
     let (mut peer, events) = shared.peers.remove(region)?;
     let mut fx = Effects::default();
     peer.destroy(&mut fx);
@@ -90,7 +90,7 @@ fn end(shared: &Shared, region: RegionId) -> Option<Peer> {
         answer_error(event, KvError::RegionNotFound { region });
     }
     if let Some((applier, tasks)) = shared.appliers.remove(region) {
-        applier.waiting.into_iter().chain(tasks).for_each(refuse_task);
+        applier.waiting.into_iter().chain(tasks).for_each(fail_task);
     }
     shared.delegates.write().remove(&region);
     shared.applied.lock().remove(&region);
@@ -98,8 +98,8 @@ fn end(shared: &Shared, region: RegionId) -> Option<Peer> {
     Some(peer)
 }
 
-/// Entries that this peer will not apply: whether others do is not known here.
-fn refuse_task(task: ApplyTask) {
+/// Fails the entries that this peer will not apply. Other replicas may apply them, so the outcome is unknown.
+fn fail_task(task: ApplyTask) {
     let ApplyTask::Entries(entries) = task else { return };
     for entry in entries {
         for reply in entry.replies {
@@ -111,11 +111,11 @@ fn refuse_task(task: ApplyTask) {
     }
 }
 
-/// Ticks between two looks at the regions that hibernate: a walk over all of them.
-const DOZE_TICKS: u64 = 10;
+/// The ticks between passes over the hibernated regions. Each pass visits all mailboxes.
+const HIBERNATED_PASS_TICKS: u64 = 10;
 
 impl Shared {
-    /// Ticks the peers that do not hibernate, and tells other stores that this one lives.
+    /// Ticks the peers that are awake, and sends store heartbeats.
     fn tick(&self, number: u64, now: MonoTime) {
         self.peers.broadcast_awake(|| Event::Tick);
         let (beat, silent) = self.with_beats(|beats| (beats.on_tick(now, || self.registry.stores()), beats.silent()));
@@ -126,19 +126,19 @@ impl Shared {
             tracing::warn!(store_id = store.0, "a store has sent no message for an election timeout");
             self.peers.broadcast_hibernating(|_| true, || Event::StoreSilent(store));
         }
-        if number.is_multiple_of(DOZE_TICKS) {
+        if number.is_multiple_of(HIBERNATED_PASS_TICKS) {
             crate::metrics::HIBERNATING.set(self.peers.count_hibernating() as i64);
-            self.yield_leaderships_if_full(number / DOZE_TICKS);
-            // A few at a time, so that a placement driver does not hear of thousands of regions at once.
-            let turns = (self.config.doze_ticks() / DOZE_TICKS).max(1);
-            let turn = number / DOZE_TICKS % turns;
+            self.yield_leaderships_if_full(number / HIBERNATED_PASS_TICKS);
+            // Spread the events over time, so that PD does not receive thousands of reports at once.
+            let turns = (self.config.doze_ticks() / HIBERNATED_PASS_TICKS).max(1);
+            let turn = number / HIBERNATED_PASS_TICKS % turns;
             self.peers
                 .broadcast_hibernating(|region| region.0 % turns == turn, || Event::Doze);
         }
     }
 }
 
-/// Ticks all peers. A tick that comes late comes once: lost time must not add up against a leader.
+/// Starts the tick thread. Missed ticks are skipped, so that a local pause does not count against a leader.
 pub(super) fn start_ticks(shared: Arc<Shared>) -> JoinHandle<()> {
     base::thread::spawn("raft-tick", move || {
         let ticks = crossbeam_channel::tick(shared.config.tick.0);
@@ -153,7 +153,7 @@ pub(super) fn start_ticks(shared: Arc<Shared>) -> JoinHandle<()> {
             shared.tick(number, now);
             if now.since(flushed) >= shared.config.flush_interval.0 {
                 flushed = now;
-                // Full: the one before is not done yet.
+                // If the queue is full, the next interval retries.
                 let _busy = shared.background.try_send(background::Job::Flush);
             }
         }

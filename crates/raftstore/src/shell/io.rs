@@ -1,7 +1,7 @@
-//! Writes of the raft log: one sync for those of many regions, group after group.
+//! Group commit for the Raft log: the writes of many regions share one sync.
 //!
-//! They have a thread of their own, so that peers are stepped on while the disk works. If there is nothing else to step, the raft thread
-//! writes by itself, which spares the waking of both threads.
+//! A dedicated thread writes the log, so that peers can run during the sync. A Raft thread with no other work writes directly,
+//! which saves two thread wakeups.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,12 +17,12 @@ use crate::space::DiskSpace;
 use crate::storage::Fetch;
 use crate::{Error, metrics};
 
-/// What a poll of peers wants of the raft log.
+/// The log I/O that a batch of peers has requested.
 #[derive(Default)]
 pub(super) struct Io {
     pub writes: Vec<RaftWrite>,
     pub fetches: Vec<(RegionId, Fetch)>,
-    /// Who wants to hear that all of it was done, and all that came before.
+    /// Notified when this and all earlier I/O is done.
     pub waiters: Vec<Sender<()>>,
 }
 
@@ -32,29 +32,28 @@ impl Io {
     }
 }
 
-/// How the log's thread and the disk keep up.
+/// Tracks the log thread's backlog and the disk's latency.
 #[derive(Default)]
 pub(super) struct Pace {
-    /// How much the thread was given, and how much of that it has done.
-    given: AtomicU64,
+    /// The number of batches that were sent to the thread. `done` counts the finished ones.
+    submitted: AtomicU64,
     done: AtomicU64,
-    /// What a synced write took of late, in nanoseconds.
+    /// The moving average of a synced write's duration, in nanoseconds.
     sync_time: AtomicU64,
     /// Bytes of entries since the last request for a flush.
     unflushed_bytes: AtomicU64,
 }
 
-/// Raft threads leave writes to the log's thread while they take longer than this: on a slow disk, or one that begins to fail, peers go on
-/// answering.
-const QUICK: Duration = Duration::from_millis(1);
+/// Raft threads write directly only while syncs are faster than this. Peers then stay responsive on a slow or failing disk.
+const FAST_SYNC: Duration = Duration::from_millis(1);
 
 impl Pace {
     fn is_idle(&self) -> bool {
-        self.done.load(Ordering::Acquire) == self.given.load(Ordering::Acquire)
+        self.done.load(Ordering::Acquire) == self.submitted.load(Ordering::Acquire)
     }
 
-    fn is_quick(&self) -> bool {
-        Duration::from_nanos(self.sync_time.load(Ordering::Relaxed)) < QUICK
+    fn is_fast(&self) -> bool {
+        Duration::from_nanos(self.sync_time.load(Ordering::Relaxed)) < FAST_SYNC
     }
 
     fn on_sync(&self, took: Duration) {
@@ -64,18 +63,18 @@ impl Pace {
     }
 }
 
-/// Has this written: here, if no peer waits for the calling thread (`alone`), the log's thread has nothing of before, which must come first,
-/// and the disk is quick.
+/// Submits log I/O. It runs on the calling thread if no other peer waits for that thread (`alone`), the log thread has no earlier
+/// work, and the disk is fast.
 pub(super) fn hand_over(shared: &Shared, thread: &Sender<Io>, io: Io, alone: bool) {
     // On a full disk a write can block for long, and the peers must continue to serve reads.
-    let is_quick = shared.pace.is_quick() && shared.disk_space() == DiskSpace::Enough;
-    if alone && io.fetches.is_empty() && shared.pace.is_idle() && is_quick {
+    let is_fast = shared.pace.is_fast() && shared.disk_space() == DiskSpace::Enough;
+    if alone && io.fetches.is_empty() && shared.pace.is_idle() && is_fast {
         if let Err(error) = write(shared, io.writes) {
             shared.die(&error);
         }
         return;
     }
-    shared.pace.given.fetch_add(1, Ordering::AcqRel);
+    shared.pace.submitted.fetch_add(1, Ordering::AcqRel);
     if thread.send(io).is_err() {
         assert!(
             shared.shutdown.is_stopped(),
@@ -105,19 +104,19 @@ pub(super) fn start(shared: Arc<Shared>, inbox: Receiver<Io>) -> JoinHandle<()> 
                 group.waiters.extend(more.waiters);
             }
             if let Err(error) = write(&shared, group.writes).and_then(|()| fetch(&shared, group.fetches)) {
-                // After a failed sync nothing that was written may be believed: stop, restart, recover.
+                // After a failed sync, no written data can be trusted. The store must restart and recover.
                 return shared.die(&error);
             }
             shared.pace.done.fetch_add(parts, Ordering::AcqRel);
             for waiter in group.waiters {
-                // Whoever waited may have ended.
+                // The waiter may have exited.
                 let _gone = waiter.send(());
             }
         }
     })
 }
 
-/// Waits until all that was handed over is written. False if the store is told to stop meanwhile.
+/// Waits until all submitted I/O is done. Returns false if the store shuts down first.
 pub(super) fn wait_written(shared: &Shared, thread: &Sender<Io>) -> bool {
     let (waiter, written) = crossbeam_channel::bounded(1);
     let io = Io {
@@ -125,11 +124,11 @@ pub(super) fn wait_written(shared: &Shared, thread: &Sender<Io>) -> bool {
         ..Io::default()
     };
     hand_over(shared, thread, io, false);
-    // A thread that stops leaves its queue as it is.
+    // The log thread does not drain its queue at shutdown.
     while !shared.shutdown.is_stopped() {
         match written.recv_timeout(Duration::from_millis(50)) {
             Err(RecvTimeoutError::Timeout) => {}
-            heard => return heard.is_ok(),
+            result => return result.is_ok(),
         }
     }
     false
@@ -161,9 +160,9 @@ fn write(shared: &Shared, writes: Vec<RaftWrite>) -> Result<(), Error> {
         let _busy = shared.background.try_send(background::Job::Flush);
     }
     metrics::LOG_GROUP.observe(writes.len() as f64);
-    // First, so that no answer to a message finds a peer that has yet to hear that what it promised there is durable.
+    // Notify the peers before sending, so that each knows that its write is durable before a response to its messages can arrive.
     for write in writes.iter().filter(|write| write.ready > 0) {
-        // A region that was destroyed meanwhile needs no news.
+        // The region may have been destroyed.
         let _gone = shared.peers.send(write.region, Event::Persisted { ready: write.ready });
     }
     shared.send(writes.into_iter().flat_map(|write| write.send_after).collect());
@@ -190,10 +189,10 @@ mod tests {
     fn a_disk_that_slows_down_is_left_to_its_thread_until_it_is_quick_again() {
         let pace = Pace::default();
         pace.on_sync(Duration::from_micros(300));
-        assert!(pace.is_quick());
+        assert!(pace.is_fast());
         pace.on_sync(Duration::from_secs(1));
-        assert!(!pace.is_quick());
+        assert!(!pace.is_fast());
         (0..40).for_each(|_| pace.on_sync(Duration::from_micros(300)));
-        assert!(pace.is_quick());
+        assert!(pace.is_fast());
     }
 }

@@ -1,8 +1,9 @@
-//! Machines with mailboxes, polled by a pool of threads: how thousands of regions share a few threads.
+//! State machines with mailboxes, polled by a thread pool. This is how thousands of regions share a few threads.
 //!
-//! A mailbox is idle, notified or dropped. Whoever puts an event into an idle one notifies it: it enters the pool's queue once, however
-//! many events follow. A thread takes a batch of notified machines and hands each its events; they are idle again when it lets go of the
-//! batch. Until then no other thread polls them, so that what a batch wants done together leaves in the order of its machines' steps.
+//! A mailbox is idle, notified or dropped. Sending to an idle mailbox notifies it, which puts it in the pool's queue once,
+//! however many events follow. A thread takes a batch of notified machines and passes each its events. They become idle when the
+//! batch is dropped. Until then no other thread polls them, so the batched I/O of a machine is submitted in the order of its
+//! steps.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -16,38 +17,38 @@ const IDLE: u8 = 0;
 const NOTIFIED: u8 = 1;
 const DROPPED: u8 = 2;
 
-/// A machine and the events that wait for it.
+/// A state machine and its pending events.
 pub struct Mailbox<M, E> {
     state: AtomicU8,
     queue: Mutex<VecDeque<E>>,
-    /// Requests beyond this many are refused; what the store itself sends always finds room, since it is bounded by what is under way.
+    /// The limit for client requests. The store's internal events are exempt, because the work in flight bounds them.
     requests_max: usize,
-    machine: Mutex<Place<M>>,
-    /// The machine was let go of.
+    machine: Mutex<Slot<M>>,
+    /// Signaled when a batch releases the machine.
     free: Condvar,
     ready: Arc<Queue<Arc<Mailbox<M, E>>>>,
 }
 
-struct Place<M> {
+struct Slot<M> {
     machine: Option<M>,
-    /// A thread has polled it, and may still have to do what came of that.
+    /// A thread has polled the machine and may still be executing its effects.
     is_held: bool,
 }
 
-/// Why an event was not taken; it comes back.
+/// The reason why an event was rejected, with the event.
 pub enum Refused<E> {
     Full(E),
-    /// No such region here, or no more.
+    /// The region is not on this store.
     Gone(E),
 }
 
 impl<M, E> Mailbox<M, E> {
-    /// Takes an event that must not be lost.
+    /// Queues an event that must not be lost.
     pub fn send(self: &Arc<Self>, event: E) -> Result<(), Refused<E>> {
         self.put(event, usize::MAX)
     }
 
-    /// Takes a request of a client, or refuses it when too many wait.
+    /// Queues a client request, or rejects it if the mailbox is full.
     pub fn try_send(self: &Arc<Self>, event: E) -> Result<(), Refused<E>> {
         self.put(event, self.requests_max)
     }
@@ -77,18 +78,18 @@ impl<M, E> Mailbox<M, E> {
         }
     }
 
-    /// Hands the machine its events. The mailbox stays notified.
+    /// Passes the pending events to the machine. The mailbox stays notified.
     fn poll(&self, handle: &mut dyn FnMut(&mut M, VecDeque<E>)) {
-        let mut place = self.machine.lock();
+        let mut slot = self.machine.lock();
         let events = std::mem::take(&mut *self.queue.lock());
-        if let Some(machine) = place.machine.as_mut() {
+        if let Some(machine) = slot.machine.as_mut() {
             handle(machine, events);
-            place.is_held = true;
+            slot.is_held = true;
         }
     }
 
-    /// Ends with the mailbox idle, or notified again when more came.
-    fn let_go(self: &Arc<Self>) {
+    /// Makes the mailbox idle, or notifies it again if more events have arrived.
+    fn release(self: &Arc<Self>) {
         self.machine.lock().is_held = false;
         self.free.notify_all();
         if self
@@ -107,18 +108,17 @@ type Mailboxes<M, E> = HashMap<RegionId, Arc<Mailbox<M, E>>>;
 /// Finds the mailbox of a region.
 pub struct Router<M, E> {
     mailboxes: RwLock<Mailboxes<M, E>>,
-    /// Those whose machines want ticks, apart: to walk over thousands of others at each tick would cost more than all else at rest. Its
-    /// lock is taken after the other.
+    /// The mailboxes that need ticks, so that a tick does not visit thousands of hibernated regions. Lock it after `mailboxes`.
     awake: RwLock<Mailboxes<M, E>>,
     requests_max: usize,
     ready: Arc<Queue<Arc<Mailbox<M, E>>>>,
 }
 
-/// Machines that a thread takes at once.
+/// The maximum number of machines in a batch.
 const BATCH: usize = 64;
 
 impl<M, E> Router<M, E> {
-    /// A router, and what its pool's threads read. The queue holds each mailbox once at most: the number of regions bounds it.
+    /// Returns a router and the queue that its threads poll. The queue holds each mailbox at most once, which bounds its size.
     pub fn new(requests_max: usize) -> (Arc<Router<M, E>>, Ready<M, E>) {
         let ready = Arc::new(Queue::new());
         (
@@ -131,7 +131,7 @@ impl<M, E> Router<M, E> {
             Ready {
                 queue: ready,
                 batch_max: BATCH,
-                asides: Vec::new(),
+                slow_queues: Vec::new(),
             },
         )
     }
@@ -140,13 +140,13 @@ impl<M, E> Router<M, E> {
         self.mailboxes.read().get(&region).cloned()
     }
 
-    /// Adds a machine. At most one of a region exists.
+    /// Adds a machine. Panics if the region already has one.
     pub fn insert(&self, region: RegionId, machine: M) -> Arc<Mailbox<M, E>> {
         let mailbox = Arc::new(Mailbox {
             state: AtomicU8::new(IDLE),
             queue: Mutex::default(),
             requests_max: self.requests_max,
-            machine: Mutex::new(Place {
+            machine: Mutex::new(Slot {
                 machine: Some(machine),
                 is_held: false,
             }),
@@ -160,8 +160,8 @@ impl<M, E> Router<M, E> {
         mailbox
     }
 
-    /// Takes a machine away, with the events that it has not seen, once its last batch was let go of: nothing more comes of it. So whoever
-    /// polls must not call this.
+    /// Removes a machine and returns it with its unprocessed events. It waits until the machine's last batch is dropped, so a
+    /// polling thread must not call it.
     pub fn remove(&self, region: RegionId) -> Option<(M, VecDeque<E>)> {
         let mut all = self.mailboxes.write();
         let mailbox = all.remove(&region)?;
@@ -171,16 +171,16 @@ impl<M, E> Router<M, E> {
         mailbox.state.store(DROPPED, Ordering::Release);
         let left = std::mem::take(&mut *queue);
         drop(queue);
-        let mut place = mailbox.machine.lock();
-        mailbox.free.wait_while(&mut place, |place| place.is_held);
-        Some((place.machine.take()?, left))
+        let mut slot = mailbox.machine.lock();
+        mailbox.free.wait_while(&mut slot, |slot| slot.is_held);
+        Some((slot.machine.take()?, left))
     }
 
-    /// Lets go of all machines: their threads have ended.
+    /// Drops all machines, after their threads have exited.
     pub fn clear(&self) {
         self.mailboxes.write().clear();
         self.awake.write().clear();
-        // A mailbox in the queue holds the queue.
+        // Break the reference cycle between the queue and its mailboxes.
         self.ready.items.lock().clear();
     }
 
@@ -198,7 +198,7 @@ impl<M, E> Router<M, E> {
         }
     }
 
-    /// Notes whether a region's machine wants no ticks.
+    /// Records whether a region is hibernated and so needs no ticks.
     pub fn set_hibernates(&self, region: RegionId, hibernates: bool) {
         let all = self.mailboxes.read();
         let Some(mailbox) = all.get(&region) else { return };
@@ -215,28 +215,28 @@ impl<M, E> Router<M, E> {
         send_all(&all, event);
     }
 
-    /// Sends to every region whose machine wants ticks.
+    /// Sends to every region that is awake.
     pub fn broadcast_awake(&self, event: impl Fn() -> E) {
         let awake: Vec<_> = self.awake.read().values().cloned().collect();
         send_all(&awake, event);
     }
 
-    /// Sends to those other regions that are `wanted`.
-    pub fn broadcast_hibernating(&self, wanted: impl Fn(RegionId) -> bool, event: impl Fn() -> E) {
+    /// Sends to the hibernated regions that match `filter`.
+    pub fn broadcast_hibernating(&self, filter: impl Fn(RegionId) -> bool, event: impl Fn() -> E) {
         let hibernating: Vec<_> = {
             let (all, awake) = (self.mailboxes.read(), self.awake.read());
-            let others = all.iter().filter(|(id, _)| wanted(**id) && !awake.contains_key(id));
+            let others = all.iter().filter(|(id, _)| filter(**id) && !awake.contains_key(id));
             others.map(|(_, mailbox)| mailbox.clone()).collect()
         };
         send_all(&hibernating, event);
     }
 
-    /// Number of regions.
+    /// Returns the number of regions.
     pub fn count(&self) -> usize {
         self.mailboxes.read().len()
     }
 
-    /// Number of regions whose machines want no ticks.
+    /// Returns the number of hibernated regions.
     pub fn count_hibernating(&self) -> usize {
         let (all, awake) = (self.mailboxes.read(), self.awake.read());
         all.len() - awake.len()
@@ -245,40 +245,40 @@ impl<M, E> Router<M, E> {
 
 fn send_all<M, E>(mailboxes: &[Arc<Mailbox<M, E>>], event: impl Fn() -> E) {
     for mailbox in mailboxes {
-        // A region that goes away meanwhile needs no event.
+        // The region may have been removed in the meantime.
         let _gone = mailbox.send(event());
     }
 }
 
-/// A queue whose readers sleep while it is empty. Channels spin before they do, and yield to whoever would run anyhow: with more threads
-/// than cores that took a twentieth of a busy store's processor time.
+/// A queue whose readers block immediately when it is empty. Channels first spin and yield, which cost 5% of a busy store's CPU
+/// time with more threads than cores.
 struct Queue<T> {
     items: Mutex<VecDeque<T>>,
-    came: Condvar,
+    not_empty: Condvar,
 }
 
 impl<T> Queue<T> {
     fn new() -> Queue<T> {
         Queue {
             items: Mutex::default(),
-            came: Condvar::new(),
+            not_empty: Condvar::new(),
         }
     }
 
     fn push(&self, item: T) {
         self.items.lock().push_back(item);
-        self.came.notify_one();
+        self.not_empty.notify_one();
     }
 
     fn try_pop(&self) -> Option<T> {
         self.items.lock().pop_front()
     }
 
-    /// Waits for an item up to `wait`; for less, if another reader is quicker to take what came.
+    /// Waits up to `wait` for an item. It returns `None` earlier if another reader takes the item first.
     fn pop(&self, wait: Duration) -> Option<T> {
         let mut items = self.items.lock();
         if items.is_empty() {
-            self.came.wait_for(&mut items, wait);
+            self.not_empty.wait_for(&mut items, wait);
         }
         items.pop_front()
     }
@@ -288,20 +288,20 @@ impl<T> Queue<T> {
 pub struct Ready<M, E> {
     queue: Arc<Queue<Arc<Mailbox<M, E>>>>,
     batch_max: usize,
-    asides: Vec<Aside<M, E>>,
+    slow_queues: Vec<SlowQueue<M, E>>,
 }
 
-/// Where mailboxes go that hold an event of a certain kind.
-struct Aside<M, E> {
+/// A separate queue for the mailboxes that hold a certain kind of slow event.
+struct SlowQueue<M, E> {
     queue: Arc<Queue<Arc<Mailbox<M, E>>>>,
-    is_long: fn(&E) -> bool,
+    is_slow: fn(&E) -> bool,
 }
 
-impl<M, E> Clone for Aside<M, E> {
+impl<M, E> Clone for SlowQueue<M, E> {
     fn clone(&self) -> Self {
-        Aside {
+        SlowQueue {
             queue: self.queue.clone(),
-            is_long: self.is_long,
+            is_slow: self.is_slow,
         }
     }
 }
@@ -311,35 +311,35 @@ impl<M, E> Clone for Ready<M, E> {
         Ready {
             queue: self.queue.clone(),
             batch_max: self.batch_max,
-            asides: self.asides.clone(),
+            slow_queues: self.slow_queues.clone(),
         }
     }
 }
 
 impl<M, E> Ready<M, E> {
-    /// Parts off the machines that have an event that takes long: whoever polls what is returned second has them, one at a time, and the others
-    /// do not wait for them. A machine with events of several kinds goes where the first kind does that was parted off.
-    pub fn part(mut self, is_long: fn(&E) -> bool) -> (Ready<M, E>, Ready<M, E>) {
+    /// Diverts the machines with a slow event to the second returned queue, which is polled one machine at a time. Other machines
+    /// then do not wait for them. If several such queues match a machine, the one that was created first gets it.
+    pub fn part(mut self, is_slow: fn(&E) -> bool) -> (Ready<M, E>, Ready<M, E>) {
         let long = Ready {
             queue: Arc::new(Queue::new()),
             batch_max: 1,
-            asides: Vec::new(),
+            slow_queues: Vec::new(),
         };
-        self.asides.push(Aside {
+        self.slow_queues.push(SlowQueue {
             queue: long.queue.clone(),
-            is_long,
+            is_slow,
         });
         (self, long)
     }
 
-    /// Polls a batch of machines; waits for the first up to `wait`. Each machine is polled again only after the batch is dropped.
+    /// Polls a batch of machines, waiting up to `wait` for the first. They cannot be polled again until the batch is dropped.
     pub fn poll(&self, wait: Duration, handle: &mut dyn FnMut(&mut M, VecDeque<E>)) -> Polled<M, E> {
         let mut polled = Vec::new();
         let mut next = self.queue.pop(wait);
         while let Some(mailbox) = next {
-            let mut asides = self.asides.iter();
-            match asides.find(|aside| mailbox.queue.lock().iter().any(aside.is_long)) {
-                Some(aside) => aside.queue.push(mailbox),
+            let mut slow_queues = self.slow_queues.iter();
+            match slow_queues.find(|slow| mailbox.queue.lock().iter().any(slow.is_slow)) {
+                Some(slow) => slow.queue.push(mailbox),
                 None => {
                     mailbox.poll(handle);
                     polled.push(mailbox);
@@ -354,13 +354,13 @@ impl<M, E> Ready<M, E> {
         Polled(polled)
     }
 
-    /// How many machines wait for a thread.
+    /// Returns the number of machines that wait for a thread.
     pub fn waiting(&self) -> usize {
         self.queue.items.lock().len()
     }
 }
 
-/// Machines that were polled together; dropped, they can be polled again.
+/// A batch of polled machines. Dropping it releases them.
 #[must_use]
 pub struct Polled<M, E>(Vec<Arc<Mailbox<M, E>>>);
 
@@ -372,7 +372,7 @@ impl<M, E> Polled<M, E> {
 
 impl<M, E> Drop for Polled<M, E> {
     fn drop(&mut self) {
-        self.0.iter().for_each(Mailbox::let_go);
+        self.0.iter().for_each(Mailbox::release);
     }
 }
 
@@ -422,7 +422,7 @@ mod tests {
         assert_eq!(seen, [[1], [2]]);
     }
 
-    /// What a thread does with a batch comes in the order of steps only if nobody else polls its machines meanwhile.
+    /// A machine's effects stay in order only if no other thread polls it while they are executed.
     #[test]
     fn a_machine_is_not_polled_again_before_its_batch_is_dropped() {
         let (router, ready) = Router::<(), u32>::new(10);
@@ -509,21 +509,21 @@ mod tests {
         router.set_hibernates(RegionId(3), true);
         router.set_hibernates(RegionId(9), true);
         assert_eq!((router.count(), router.count_hibernating()), (3, 2));
-        let told = || {
-            let mut told = 0;
+        let received = || {
+            let mut received = 0;
             while !ready
-                .poll(Duration::ZERO, &mut |_, events| told += events.into_iter().sum::<u32>())
+                .poll(Duration::ZERO, &mut |_, events| received += events.into_iter().sum::<u32>())
                 .is_empty()
             {}
-            told
+            received
         };
         router.broadcast_awake(|| 1);
-        assert_eq!(told(), 1);
+        assert_eq!(received(), 1);
         router.broadcast_hibernating(|_| true, || 10);
         router.broadcast_hibernating(|id| id == RegionId(2), || 100);
-        assert_eq!(told(), 120);
+        assert_eq!(received(), 120);
         router.broadcast(|| 1);
-        assert_eq!(told(), 3);
+        assert_eq!(received(), 3);
         router.set_hibernates(RegionId(2), false);
         router.remove(RegionId(3));
         assert_eq!((router.count(), router.count_hibernating()), (2, 0));

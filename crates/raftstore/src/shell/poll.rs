@@ -1,4 +1,4 @@
-//! The raft pool and the apply pool.
+//! The Raft thread pool and the apply thread pool.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::metrics;
 use crate::peer::{Effects, Event, Peer};
 use crate::snapshot::{Key, Snapshots};
 
-/// How long a thread waits for work before it looks whether to stop.
+/// How long a thread waits for work before it checks for shutdown.
 const WAIT: Duration = Duration::from_millis(50);
 
 pub(super) fn start_raft(n: u32, shared: Arc<Shared>, ready: Ready<Peer, Event>, io: Sender<Io>) -> JoinHandle<()> {
@@ -28,19 +28,19 @@ pub(super) fn start_raft(n: u32, shared: Arc<Shared>, ready: Ready<Peer, Event>,
             let mut batch = Batch::default();
             let polled = ready.poll(WAIT, &mut |peer, events| {
                 metrics::EVENTS.observe(events.len() as f64);
-                // Read after the events were taken: a lease must be checked against a time after the request arrived.
+                // Read the clock after taking the events, because a lease must be checked at a time after the request arrived.
                 let fx = peer.step(MonoTime::now(), events);
-                carry_out(&shared, peer, fx, &mut batch);
+                execute(&shared, peer, fx, &mut batch);
             });
             if !polled.is_empty() {
-                // Before another thread can poll these peers: the log must get a peer's writes in the order of its steps.
+                // Submit before releasing the peers, so that the log gets each peer's writes in the order of its steps.
                 batch.send(&shared, &io, ready.waiting() == 0);
             }
         }
     })
 }
 
-/// What the peers of one poll want sent and written, together.
+/// The messages and log I/O of the peers in one poll.
 #[derive(Default)]
 struct Batch {
     messages: Vec<crate::RaftMessage>,
@@ -57,7 +57,7 @@ impl Batch {
     }
 }
 
-fn carry_out(shared: &Shared, peer: &mut Peer, mut fx: Effects, batch: &mut Batch) {
+fn execute(shared: &Shared, peer: &mut Peer, mut fx: Effects, batch: &mut Batch) {
     let region = peer.region_id();
     for transition in fx.transitions.drain(..) {
         shared.transitions.record(region, transition);
@@ -79,11 +79,11 @@ fn carry_out(shared: &Shared, peer: &mut Peer, mut fx: Effects, batch: &mut Batc
     batch.io.writes.append(&mut fx.writes);
     batch.io.fetches.extend(fx.fetch.drain(..).map(|fetch| (region, fetch)));
     for task in fx.apply.drain(..) {
-        // An applier goes away only after its peer.
+        // An applier is removed only after its peer.
         let _gone = shared.appliers.send(region, task);
     }
     if !fx.serve.is_empty() {
-        // One for the reads of this step, never one of an earlier step: that may lack what was acknowledged before these reads came.
+        // The reads of this step share a new snapshot. An older one could miss writes that were acknowledged before they arrived.
         let snapshot = shared.engine.snapshot();
         for read in fx.serve.drain(..) {
             let view = RegionView::new(snapshot.clone(), read.region, read.term);
@@ -103,13 +103,13 @@ fn carry_out(shared: &Shared, peer: &mut Peer, mut fx: Effects, batch: &mut Batc
         shared.snapshots.remove(Key { region, position });
     }
     for child in fx.campaign.drain(..) {
-        // A new region that is gone again needs no leader here.
+        // The new region may already have been destroyed.
         let _gone = shared.peers.send(child, Event::Lead);
     }
     if let Some(measure) = fx.measure.take()
         && shared.background.try_send(background::Job::Measure(measure)).is_err()
     {
-        // Too much to do: the peer asks again.
+        // The background queue is full. The peer retries later.
         let _gone = shared.peers.send(region, Event::Measured(None));
     }
     if let Some(wanted) = fx.split_wanted.take() {
@@ -130,7 +130,7 @@ fn carry_out(shared: &Shared, peer: &mut Peer, mut fx: Effects, batch: &mut Batc
         }
     }
     if fx.destroy {
-        // The control thread lives as long as anybody can send.
+        // The control thread runs for as long as there are senders.
         let peer = peer.peer_id();
         drop(shared.control.send(control::Control::Destroy { region, peer }));
     }
@@ -143,7 +143,7 @@ fn send_snapshot(shared: &Shared, region: RegionId, message: crate::RaftMessage)
     let key = message::snapshot_key(region, meta);
     let (to, peers) = (base::PeerId(to.id), shared.peers.clone());
     let done = Box::new(move |ok| {
-        // A region that is gone needs no news.
+        // The region may have been destroyed.
         let _gone = peers.send(region, Event::SnapshotSent { to, ok });
     });
     shared.transport.send_snapshot(message, key, done);
@@ -175,7 +175,7 @@ pub(super) fn start_apply(name: &str, shared: Arc<Shared>, ready: Ready<Applier,
     })
 }
 
-/// Joins neighbouring entries, so that they share an engine batch.
+/// Concatenates adjacent entry tasks, so that they share an engine batch.
 fn merge(tasks: impl IntoIterator<Item = ApplyTask>) -> Vec<ApplyTask> {
     let mut merged: Vec<ApplyTask> = Vec::new();
     for task in tasks {
@@ -188,13 +188,13 @@ fn merge(tasks: impl IntoIterator<Item = ApplyTask>) -> Vec<ApplyTask> {
 }
 
 fn finish(shared: &Shared, region: RegionId, outcome: Outcome) -> crate::Result<()> {
-    // Before the region's peer hears of the split, which may let them stand for election.
+    // Create the new peers before the parent learns of the split and asks them to campaign.
     shared.bear(outcome.born)?;
     if let Some(merged) = outcome.merged {
-        // The control thread lives as long as anybody can send.
+        // The control thread runs for as long as there are senders.
         drop(shared.control.send(control::Control::Merged { region: merged }));
     }
-    // Of those below, regions that are gone need no news.
+    // The regions below may have been destroyed, so send errors are ignored.
     if let Some(wakes) = outcome.wakes {
         let _gone = shared.appliers.send(wakes, ApplyTask::Resume);
     }
@@ -219,7 +219,7 @@ fn finish(shared: &Shared, region: RegionId, outcome: Outcome) -> crate::Result<
     }
     if let Some(applied) = outcome.applied {
         shared.applied.lock().insert(region, applied.position.index);
-        // A peer that is gone needs no news.
+        // The peer may have been destroyed.
         let _gone = shared.peers.send(region, Event::Applied(applied));
     }
     for job in outcome.digests {

@@ -1,5 +1,5 @@
-//! Raft snapshots of a store: received ones are files, `got-<region>-<term>-<index>.snap`. Those to be sent are never written out: what the engine held at
-//! that moment is read as it is sent, at the pace of the network.
+//! A store's Raft snapshots. Received ones are files named `received_path-<region>-<term>-<index>.snap`. Outgoing ones are never written to
+//! disk: they are read from an engine snapshot at the speed of the network.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -18,10 +18,12 @@ use super::{Checker, Generate, Generated, Key, Part, Snapshots};
 use crate::storage::LogPosition;
 use crate::{Error, Result};
 
-/// A folder of received raft snapshots, and those to be sent. A file gets its final name only once it is whole and durable.
+/// The directory of received snapshots, and the outgoing snapshots. A file gets its final name only once it is complete and
+/// durable.
 pub struct FileSnapshots {
     dir: PathBuf,
-    /// The newest of each region. Whoever wants it sent keeps it: the engine cannot let go of anything that was overwritten meanwhile.
+    /// The newest outgoing snapshot of each region. The reference is weak, because a snapshot pins overwritten data in the
+    /// engine.
     made: Mutex<HashMap<RegionId, (Key, Weak<Made>)>>,
     space: Arc<Reservations>,
 }
@@ -49,23 +51,23 @@ fn parse(name: &str) -> Option<Key> {
     })
 }
 
-/// A raft snapshot to be sent. Holds what the engine had at that moment.
+/// An outgoing Raft snapshot, backed by an engine snapshot.
 pub struct Made {
     number: u64,
     region: Region,
     data: Arc<dyn Snapshot>,
-    /// Of the chunks as they were read first.
+    /// The chunks' checksums from the first read.
     checksums: Mutex<Vec<u32>>,
 }
 
 impl Made {
-    /// Tells this one from all others, of other stores too.
+    /// Returns a random ID that distinguishes this snapshot from all others, on any store.
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    /// Gives its parts from this chunk on, always the same ones. Fails where they would differ, as a compaction dropped garbage since: the
-    /// chunks would begin elsewhere, and a receiver that holds some of before would miss pairs.
+    /// Passes the parts to `give`, starting at `first_chunk`. Fails if a chunk differs from an earlier read, because a compaction
+    /// has dropped garbage since. The chunk boundaries would shift, and a receiver that resumes would miss pairs.
     pub fn read(&self, first_chunk: u64, give: &mut dyn FnMut(Part) -> io::Result<()>) -> io::Result<()> {
         let mut chunk = 0;
         super::write_parts(&*self.data, &self.region, &mut |part| match part {
@@ -89,20 +91,20 @@ impl Made {
     }
 }
 
-/// A raft snapshot being received. Dropped before [`finish`](Receiving::finish), it leaves nothing.
+/// A Raft snapshot that is being received. Dropping it before [`finish`](Receiving::finish) deletes its file.
 #[derive(Debug)]
 pub struct Receiving {
     temporary: PathBuf,
     dir: PathBuf,
     key: Key,
-    out: Option<BufWriter<Steady>>,
+    out: Option<BufWriter<SyncingWriter>>,
     checker: Checker,
     space: Arc<Reservations>,
     reservation: Option<Reservation>,
 }
 
 impl FileSnapshots {
-    /// Opens the folder, making it if need be; removes what an earlier run left half done.
+    /// Opens or creates the directory, and deletes incomplete files.
     pub fn open(dir: &Path) -> io::Result<FileSnapshots> {
         FileSnapshots::open_on(&Disk::new(dir), dir, ByteSize(0))
     }
@@ -131,18 +133,19 @@ impl FileSnapshots {
         })
     }
 
-    fn got(&self, key: Key) -> PathBuf {
+    fn received_path(&self, key: Key) -> PathBuf {
         self.dir.join(name(key))
     }
 
-    /// One to be sent, if it is still here.
+    /// Returns an outgoing snapshot, unless it has been dropped.
     pub fn made(&self, key: Key) -> Option<Arc<Made>> {
         let made = self.made.lock();
         let (_, found) = made.get(&key.region).filter(|(of, _)| *of == key)?;
         found.upgrade()
     }
 
-    /// Begins to receive one. Several may bring the same at once, even from before the folder was opened.
+    /// Starts receiving a snapshot. Each attempt has its own temporary file, because duplicates can be in progress, even from
+    /// before the directory was opened.
     pub fn receive(&self, key: Key, region: &Region) -> io::Result<Receiving> {
         let attempt = RandomState::new().hash_one(key.position.index);
         let temporary = self.dir.join(format!("{}.{attempt}.tmp", name(key)));
@@ -158,10 +161,10 @@ impl FileSnapshots {
         })
     }
 
-    fn open_got(&self, key: Key) -> Result<(Region, BufReader<File>)> {
+    fn open_received(&self, key: Key) -> Result<(Region, BufReader<File>)> {
         self.space
             .disk
-            .retry_open(|| open(&self.got(key)))
+            .retry_open(|| open(&self.received_path(key)))
             .map_err(|source| Error::Snapshot {
                 act: "open",
                 region: key.region,
@@ -170,18 +173,18 @@ impl FileSnapshots {
     }
 }
 
-/// Bytes of a snapshot that wait for the disk at most.
+/// The maximum amount of unsynced data in a snapshot file.
 const UNSYNCED_MAX: usize = 1 << 20;
 
-/// A file that goes to the disk as it is written. Left until the end, all of it would go at once, and every other sync on that disk, such as one of the
-/// raft log, would wait for it.
+/// A file that syncs as it is written. One large sync at the end would delay all other syncs on the disk, including the Raft
+/// log's.
 #[derive(Debug)]
-struct Steady {
+struct SyncingWriter {
     file: File,
     unsynced: usize,
 }
 
-impl Write for Steady {
+impl Write for SyncingWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.file.write(bytes)?;
         self.unsynced += written;
@@ -197,28 +200,28 @@ impl Write for Steady {
     }
 }
 
-fn create(path: &Path, region: &Region) -> io::Result<BufWriter<Steady>> {
+fn create(path: &Path, region: &Region) -> io::Result<BufWriter<SyncingWriter>> {
     let file = File::create(path)?;
-    let mut out = BufWriter::with_capacity(256 << 10, Steady { file, unsynced: 0 });
+    let mut out = BufWriter::with_capacity(256 << 10, SyncingWriter { file, unsynced: 0 });
     super::write_head(region, &mut out)?;
     Ok(out)
 }
 
-/// The region that the file is of, and its parts to be read.
+/// Opens a snapshot file. Returns its region and a reader at the first part.
 fn open(path: &Path) -> io::Result<(Region, BufReader<File>)> {
     let mut input = BufReader::with_capacity(256 << 10, File::open(path)?);
     Ok((super::read_head(&mut input)?, input))
 }
 
 /// Makes a file durable under its final name.
-fn publish(out: BufWriter<Steady>, from: &Path, to: &Path, dir: &Path) -> io::Result<()> {
+fn publish(out: BufWriter<SyncingWriter>, from: &Path, to: &Path, dir: &Path) -> io::Result<()> {
     out.into_inner().map_err(|e| e.into_error())?.file.sync_all()?;
     fs::rename(from, to)?;
     File::open(dir)?.sync_all()
 }
 
 impl Receiving {
-    /// Takes the next part, checked.
+    /// Verifies and writes the next part.
     pub fn part(&mut self, part: &Part) -> io::Result<()> {
         self.checker.check(part)?;
         // The new reservation replaces the old one.
@@ -228,12 +231,12 @@ impl Receiving {
         super::write_part(part, out)
     }
 
-    /// How many chunks came.
+    /// Returns the number of chunks received.
     pub fn chunks(&self) -> u64 {
         self.checker.chunks
     }
 
-    /// Makes the whole snapshot durable and known. Errors when parts are missing.
+    /// Syncs the snapshot and gives it its final name. Fails if parts are missing.
     pub fn finish(mut self) -> io::Result<()> {
         if !self.checker.whole {
             return Err(super::bad("the stream ended early"));
@@ -248,7 +251,7 @@ impl Receiving {
 
 impl Drop for Receiving {
     fn drop(&mut self) {
-        // Gone already after finish; otherwise half done, and removed at the next start if not now.
+        // The file no longer exists after `finish`. If deleting it fails, the next start does so.
         drop(fs::remove_file(&self.temporary));
     }
 }
@@ -272,16 +275,16 @@ impl Snapshots for FileSnapshots {
     }
 
     fn region(&self, key: Key) -> Result<Region> {
-        Ok(self.open_got(key)?.0)
+        Ok(self.open_received(key)?.0)
     }
 
     fn load(&self, key: Key, engine: &dyn Engine) -> Result<()> {
-        let (region, mut input) = self.open_got(key)?;
+        let (region, mut input) = self.open_received(key)?;
         super::load_parts(key, &region, engine, &mut || super::read_part(&mut input))
     }
 
     fn contains(&self, key: Key) -> bool {
-        self.got(key).exists()
+        self.received_path(key).exists()
     }
 
     fn received(&self) -> Vec<Key> {
@@ -290,8 +293,8 @@ impl Snapshots for FileSnapshots {
     }
 
     fn remove(&self, key: Key) {
-        // What cannot be removed now only takes room.
-        drop(fs::remove_file(self.got(key)));
+        // A file that cannot be deleted now only wastes disk space.
+        drop(fs::remove_file(self.received_path(key)));
         self.space.held.lock().remove(&name(key));
     }
 }

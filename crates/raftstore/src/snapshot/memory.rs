@@ -1,4 +1,4 @@
-//! Raft snapshots in memory, for the simulator and tests. They outlive a crash of their store, as synced files do.
+//! In-memory Raft snapshots, for the simulator and tests. Like synced files, they survive a crash of their store.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,12 +27,12 @@ pub struct MemSnapshots {
 }
 
 impl MemSnapshots {
-    /// Bytes of a snapshot made here, to be carried to another store.
+    /// Returns the contents of a generated snapshot, for delivery to another store.
     pub fn made(&self, key: Key) -> Option<Bytes> {
         self.made.lock().get(&place(key)).cloned()
     }
 
-    /// Region and parts of a received one.
+    /// Returns the region and the parts of a received snapshot.
     fn open(&self, key: Key) -> Result<(Region, Bytes)> {
         let broken = |source| Error::Snapshot {
             act: "read",
@@ -47,7 +47,7 @@ impl MemSnapshots {
         Ok((region, parts))
     }
 
-    /// Takes in what another store made.
+    /// Stores a snapshot that another store generated.
     pub fn receive(&self, key: Key, bytes: Bytes) {
         self.received.lock().insert(place(key), bytes);
     }

@@ -73,11 +73,11 @@ fn travels_from_store_to_store_as_files() {
     receiving.finish().expect("whole");
     assert!(snapshots.contains(KEY));
     snapshots.load(KEY, &target).expect("load");
-    let wanted: Vec<_> = dump(&*source)
+    let expected: Vec<_> = dump(&*source)
         .into_iter()
         .filter(|(_, key, _)| key.starts_with(b"zk"))
         .collect();
-    assert_eq!(dump(&target), wanted);
+    assert_eq!(dump(&target), expected);
     snapshots.remove(KEY);
     assert!(!snapshots.contains(KEY));
 }
@@ -138,7 +138,7 @@ fn damage_is_an_error() {
     }
 }
 
-/// A view that later writes reach into, as RocksDB's compactions do.
+/// A snapshot that reflects later changes, as RocksDB's do when a compaction filter drops data.
 struct Shifting(Arc<MemEngine>);
 
 impl Snapshot for Shifting {
@@ -151,7 +151,7 @@ impl Snapshot for Shifting {
     }
 }
 
-/// The chunks would begin one pair later, with the same sizes: a receiver would miss a pair and not notice.
+/// The chunks would shift by one pair but keep their sizes, so a resuming receiver would miss a pair without noticing.
 #[test]
 fn is_not_taken_up_again_once_a_pair_is_gone_from_it() {
     let dir = tempfile::tempdir().expect("temp dir");
@@ -167,6 +167,6 @@ fn is_not_taken_up_again_once_a_pair_is_gone_from_it() {
     let mut batch = Batch::new();
     batch.delete(Cf::Default, keys::data_key(b"k000001"));
     source.write(batch).expect("memory takes it");
-    let refused = made.read(2, &mut |_| panic!("a part is given")).expect_err("it changed");
-    assert!(refused.to_string().contains("GC changed its data"), "{refused}");
+    let error = made.read(2, &mut |_| panic!("a part is given")).expect_err("it changed");
+    assert!(error.to_string().contains("GC changed its data"), "{error}");
 }

@@ -66,7 +66,7 @@ fn serves_from_memory_and_asks_for_the_rest() {
     assert_eq!(log.fetched.capacity(), 0);
 }
 
-/// Found by reading: each answer of a follower that caught up, and each proposal meanwhile, had the same entries read once more.
+/// The crate repeats its request at each proposal and each follower response. That must not repeat the disk read.
 #[test]
 fn what_is_being_read_is_not_asked_for_again() {
     let mut log = cache();
@@ -94,7 +94,7 @@ fn append_replaces_a_conflicting_tail() {
         log.entries(8, 10, None, GetEntriesContext::empty(false)).map(|e| e.len()),
         Ok(2)
     );
-    // Replacing reaches below what is in memory: the cache then holds only what was appended.
+    // The replacement starts before the cached entries, so the cache then holds only the new ones.
     log.append(&[entry(7, 9), entry(8, 9)]);
     assert_eq!((log.last().index, log.term(6), log.term(7)), (8, Ok(5), Ok(9)));
     assert_eq!(

@@ -20,7 +20,7 @@ pub(crate) fn read<M: Message + Default>(engine: &dyn Engine, key: &[u8], what: 
         .transpose()
 }
 
-/// Reads who this store is; `None` on a fresh engine.
+/// Reads the store's identity. Returns `None` for a new engine.
 pub fn read_ident(engine: &dyn Engine) -> Result<Option<StoreIdent>> {
     let ident: Option<StoreIdent> = read(engine, keys::STORE_IDENT, "store identity")?;
     match ident {
@@ -32,7 +32,7 @@ pub fn read_ident(engine: &dyn Engine) -> Result<Option<StoreIdent>> {
     }
 }
 
-/// Writes who this store is, durably, before anything else.
+/// Writes and syncs the store's identity. This must be the first write to the engine.
 pub fn write_ident(engine: &dyn Engine, cluster: ClusterId, store: StoreId) -> Result<()> {
     let ident = StoreIdent {
         cluster_id: cluster.0,
@@ -50,7 +50,8 @@ pub fn write_ident(engine: &dyn Engine, cluster: ClusterId, store: StoreId) -> R
         })
 }
 
-/// Writes fresh regions, each with its initial membership, durably: log first, since a region state without a log would be refused.
+/// Writes and syncs new regions with their initial membership. The log comes first, because recovery rejects a region without
+/// one.
 pub fn write_regions(engine: &dyn Engine, log: &dyn RaftLog, store: StoreId, regions: &[Region]) -> Result<()> {
     let state = RaftState {
         term: INITIAL.term,
@@ -95,7 +96,7 @@ pub fn write_regions(engine: &dyn Engine, log: &dyn RaftLog, store: StoreId, reg
         })
 }
 
-/// The states of all regions that the engine knows of, tombstones too.
+/// Reads the states of all regions, including tombstones.
 pub(crate) fn read_region_states(engine: &dyn Engine) -> Result<Vec<RegionState>> {
     let failed = |source| Error::Engine { act: "scan", source };
     let (start, end) = keys::REGION_LOCAL;

@@ -35,7 +35,7 @@ impl Disk {
         store
     }
 
-    /// As the peer without data of region 3 does when it votes in `term`.
+    /// Writes the vote of an uninitialized peer of region 3 in `term`.
     fn vote(&self, term: u64) {
         let state = RaftState {
             term,
@@ -91,7 +91,7 @@ fn a_start_finishes_a_destruction_once_and_spares_the_next_peers_vote() {
     assert_eq!(disk.term(), Some(8));
 }
 
-/// A crash between the split that makes a region and the first entry of its log.
+/// The store crashes after the split that creates a region, but before the region's first log entry.
 #[test]
 fn a_region_that_was_just_made_begins_after_a_crash() {
     for waited in [false, true] {
@@ -127,8 +127,7 @@ fn a_region_that_was_just_made_begins_after_a_crash() {
     }
 }
 
-/// A store that stopped when the first raft snapshot of its peer 10 was the beginning of its log, but not in place
-/// yet.
+/// Returns a store that stopped after peer 10's first snapshot had reset its log, but before the data was installed.
 fn interrupted() -> (Store, Arc<MemSnapshots>, Key) {
     let (disk, snapshots) = (disk(), Arc::<MemSnapshots>::default());
     let position = LogPosition { index: 16, term: 6 };
@@ -168,13 +167,12 @@ fn interrupted() -> (Store, Arc<MemSnapshots>, Key) {
     (store, snapshots, key)
 }
 
-/// Whether another region may not lie where region 3 does.
+/// Returns true if region 3's range is taken.
 fn holds_its_range(store: &Store) -> bool {
     store.registry().is_taken(&Region { id: 4, ..region() })
 }
 
-/// Found by reading: the peer came back only with a message, and then held no range: another region's data could take
-/// its place.
+/// The peer must hold its range from startup, or another region's data could overwrite it.
 #[test]
 fn a_start_finishes_a_peers_first_raft_snapshot() {
     let (mut store, snapshots, key) = interrupted();
@@ -184,11 +182,11 @@ fn a_start_finishes_a_peers_first_raft_snapshot() {
     assert!(holds_its_range(&store));
 }
 
-/// Found by the simulator, seed c54: a new peer took up the raft snapshot of the one before it, in which it is no member.
+/// The earlier peer's snapshot does not list the new peer as a member.
 #[test]
 fn a_new_peer_does_not_begin_with_the_snapshot_of_the_one_before() {
     for (to, begins) in [(10, true), (15, false)] {
-        // As if its range was taken when the store started.
+        // Skipping recovery simulates a range that was taken at startup.
         let (mut store, snapshots, key) = interrupted();
         let heartbeat = RaftMessage {
             region_id: ID.0,
@@ -209,7 +207,7 @@ fn a_new_peer_does_not_begin_with_the_snapshot_of_the_one_before() {
     }
 }
 
-/// Found by reading: such files stayed on disk for good.
+/// Such a file would otherwise stay on disk forever.
 #[test]
 fn a_raft_snapshot_that_no_peer_will_begin_with_goes() {
     let cases: [fn(&mut Store); 3] = [
@@ -244,7 +242,7 @@ fn a_raft_snapshot_that_no_peer_will_begin_with_goes() {
     }
 }
 
-/// Found by the simulator: the tombstone said that nothing was left while the log's removal was not durable yet.
+/// The tombstone must not record completion before the log's removal is durable.
 #[test]
 fn a_destroyed_peers_log_stays_gone_over_a_crash() {
     let disk = disk();
@@ -256,7 +254,7 @@ fn a_destroyed_peers_log_stays_gone_over_a_crash() {
     assert_eq!(after.term(), None);
 }
 
-/// A peer whose fellows have all moved away asks those who hold its region now, or saw it end: the placement driver names them.
+/// A peer whose known peers have all moved queries the stores that PD names: those that hold the region now, or saw it merge.
 #[test]
 fn whoever_holds_the_region_now_tells_a_peer_that_it_was_removed() {
     let held = |id, conf_ver, peers: &[u64]| Region {
@@ -265,7 +263,7 @@ fn whoever_holds_the_region_now_tells_a_peer_that_it_was_removed() {
         peers: peers.iter().map(|&store| peer(10 * store, store)).collect(),
         ..Region::default()
     };
-    let question = |conf_ver| RaftMessage {
+    let query = |conf_ver| RaftMessage {
         region_id: ID.0,
         from: Some(peer(30, 3)),
         epoch: Some(RegionEpoch { conf_ver, version: 2 }),
@@ -273,8 +271,8 @@ fn whoever_holds_the_region_now_tells_a_peer_that_it_was_removed() {
         ..RaftMessage::default()
     };
     let answer = |store: &mut Store, conf_ver| {
-        // As if the placement driver named a region that lies on this store, on another and on the asker's.
-        let asked = questions(&question(conf_ver), Some(&held(ID.0, 8, &[1, 2, 3])));
+        // PD reports replicas on this store, on another store and on the sender's store.
+        let asked = questions(&query(conf_ver), Some(&held(ID.0, 8, &[1, 2, 3])));
         let stores: Vec<_> = asked.iter().filter_map(|message| Some(message.to?.store_id)).collect();
         assert_eq!(stores, [1, 2]);
         match store.on_message(&asked[0], MonoTime(0)).expect("memory reads") {
@@ -292,30 +290,30 @@ fn whoever_holds_the_region_now_tells_a_peer_that_it_was_removed() {
     store.registry().hold(ID, PeerId(10), Some(held(ID.0, 8, &[1, 3, 5])));
     assert_eq!(answer(&mut store, 5), None, "it is a member");
 
-    let mut heir = disk().start();
-    heir.registry().restore_grave(ID, grave(10));
-    assert_eq!(answer(&mut heir, 5), None, "the region may live elsewhere");
+    let mut tombstone_store = disk().start();
+    tombstone_store.registry().restore_grave(ID, grave(10));
+    assert_eq!(answer(&mut tombstone_store, 5), None, "the region may live elsewhere");
     let merged = Grave {
         merged_into: RegionId(9),
         merged_version: 7,
         ..grave(10)
     };
-    heir.registry().restore_grave(ID, merged);
-    assert_eq!(answer(&mut heir, 5), Some((30, 9)), "merged away");
+    tombstone_store.registry().restore_grave(ID, merged);
+    assert_eq!(answer(&mut tombstone_store, 5), Some((30, 9)), "merged away");
 
-    // Found by the simulator, seeds 5ee of regions that move and 114 of all: those who hold the keys now did not see the region end.
-    assert!(questions(&question(5), None).is_empty());
-    let asked = questions_to(&question(5), [1, 2, 3].map(StoreId));
+    // The stores that now hold the keys may not have applied the merge, so all stores are queried.
+    assert!(questions(&query(5), None).is_empty());
+    let asked = questions_to(&query(5), [1, 2, 3].map(StoreId));
     assert_eq!(asked.len(), 2);
-    let answered = heir.on_message(&asked[0], MonoTime(0)).expect("memory reads");
+    let answered = tombstone_store.on_message(&asked[0], MonoTime(0)).expect("memory reads");
     assert!(matches!(answered, Decision::Answer(answer) if answer.merged_into == 9));
 }
 
-/// Found by the simulator, seed 1236: of two voters one was removed, and the other died before it had noted that this was committed. Nobody was left to vote
-/// for it.
+/// One of two voters is removed, and the other crashes before it records that the removal is committed. It then needs a vote from
+/// a peer that no longer exists.
 #[test]
 fn a_voter_that_was_removed_tells_the_one_that_is_left() {
-    // Else its store stopped right after it applied its removal.
+    // If the peer is not destroyed, its store stopped right after applying the removal.
     for is_destroyed in [true, false] {
         let disk = disk();
         let applied = ApplyState {

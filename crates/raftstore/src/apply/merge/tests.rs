@@ -1,4 +1,4 @@
-//! Two neighbours on one store, applied entry by entry.
+//! Applies merges of two adjacent regions on one store, entry by entry.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ const SOURCE: RegionId = RegionId(2);
 const TERM: u64 = 6;
 const ME: u64 = 3;
 
-/// Of this version; no membership changes here.
+/// Returns an epoch with this version. These tests never change the membership.
 fn epoch(version: u64) -> RegionEpoch {
     RegionEpoch { conf_ver: 1, version }
 }
@@ -44,7 +44,7 @@ fn region(id: RegionId, start: &'static str, end: &'static str) -> Region {
     }
 }
 
-/// A store that holds the target up to `m` and the source from there on, both of version 1.
+/// A store with the target `["", "m")` and the source `["m", "")`, both at version 1.
 struct Store {
     engine: Arc<MemEngine>,
     snapshots: Arc<MemSnapshots>,
@@ -85,7 +85,7 @@ impl Store {
         found.expect("memory reads").is_some()
     }
 
-    /// Has the source stand still for the target as it was at first.
+    /// Prepares the source to merge into the target at its initial epoch.
     fn prepare(&mut self) -> Outcome {
         apply(&mut self.source, merge::encode_prepare(epoch(1), region(TARGET, "", "m")))
     }
@@ -111,7 +111,7 @@ fn next(applier: &Applier, data: Vec<u8>) -> Committed {
         index: applier.applied().index + 1,
         term: TERM,
         data: data.into(),
-        // Looked at only where it may be a commit.
+        // The context only makes the applier check whether the entry is a commit.
         context: Bytes::from_static(merge::COMMIT_CONTEXT),
         replies: vec![Box::new(|_| ())],
         admin: Some(Box::new(|_| ())),
@@ -124,7 +124,7 @@ fn apply(applier: &mut Applier, data: Vec<u8>) -> Outcome {
     run(applier, ApplyTask::Entries(vec![entry]))
 }
 
-/// A write under a version.
+/// Encodes a write under this region version.
 fn put(version: u64, key: &str) -> Vec<u8> {
     let change = Modify::Put {
         cf: Cf::Default,
@@ -134,13 +134,13 @@ fn put(version: u64, key: &str) -> Vec<u8> {
     encode_changes(epoch(version), vec![change])
 }
 
-/// The first entry behind what every region begins with.
+/// The position of the first entry after a region's initial state.
 const PREPARED: LogPosition = LogPosition {
     index: INITIAL.index + 1,
     term: TERM,
 };
 
-/// Takes the source over that stands still since this entry.
+/// Encodes the commit of a merge that was prepared at `at`.
 fn commit(at: LogPosition) -> Vec<u8> {
     let target = region(TARGET, "", "m");
     let source = merge::prepare(&region(SOURCE, "m", ""), epoch(1), &target).expect("neighbours");
@@ -176,7 +176,7 @@ fn a_region_that_stands_still_is_taken_over() {
     assert!(written(&apply(&mut store.target, put(3, "x"))).is_ok() && store.holds("x"));
 }
 
-/// The process dies before or after the batch reached the disk.
+/// The process crashes before or after the merge batch reaches the disk.
 #[test]
 fn wherever_a_crash_cuts_a_range_has_one_owner() {
     for (kept, owner) in [(0, SOURCE), (1, SOURCE), (2, TARGET)] {
@@ -244,7 +244,7 @@ fn a_target_waits_until_its_source_has_come_as_far() {
     assert!(store.holds("x") && store.holds("y"));
 }
 
-/// Others finished the merge, and this store's copy of the source made room for their raft snapshot.
+/// Other stores have finished the merge, and this store has destroyed its source replica to accept the target's snapshot.
 #[test]
 fn a_target_whose_source_is_gone_takes_a_raft_snapshot_in() {
     let mut other = Store::new();

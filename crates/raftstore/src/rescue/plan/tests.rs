@@ -14,7 +14,7 @@ fn peers(stores: &[u64]) -> Vec<Peer> {
     stores.iter().map(peer).collect()
 }
 
-/// A replica that has applied all of its log.
+/// Returns a replica that has applied its whole log.
 fn facts(store: u64, id: u64, range: (&str, &str), version: u64, stores: &[u64], last: (u64, u64)) -> Facts {
     let last = LogPosition {
         term: last.0,
@@ -74,7 +74,7 @@ fn only_voter(store: u64, version: u64) -> Choice {
     }
 }
 
-fn refusal(plan: &Plan) -> &str {
+fn rejection(plan: &Plan) -> &str {
     match &plan.steps[0].choice {
         Choice::Refused(reason) => reason,
         other => panic!("{other:?}"),
@@ -98,7 +98,7 @@ fn a_replica_that_was_recovered_before_comes_first() {
     let mut saved = whole(2, &[1, 2, 3], (6, 9));
     saved.region = crate::rescue::only_voter(&saved.region, &saved.region.peers[1], RegionEpoch::default());
     saved.known = saved.region.clone();
-    // Store 1 was taken for lost then.
+    // Store 1 was listed as lost in that recovery.
     let found_again = whole(1, &[1, 2, 3], (6, 12));
     let plan = planned(vec![found_again, saved], &[1, 2], &[3]);
     assert_eq!((plan.steps, plan.healthy), (vec![], 1));
@@ -121,7 +121,7 @@ fn regions_with_a_majority_are_left_alone() {
     joint.region.peers[0].set_role(PeerRole::DemotingVoter);
     joint.region.peers[3].set_role(PeerRole::IncomingVoter);
     joint.known = joint.region.clone();
-    // Of the new voters 2, 3 and 4 two are gone, of the old ones one.
+    // Two of the new voters 2, 3 and 4 are lost, but only one of the old voters.
     assert_eq!(
         choices(&planned(vec![joint.clone()], &[1, 2], &[3, 4])),
         [(1, only_voter(1, 2))]
@@ -140,7 +140,7 @@ fn all_that_is_left_must_be_seen() {
     assert_eq!(plan.healthy, 1, "store 2 lives");
     let plan = planned(vec![whole(1, &[1, 2, 3, 4], (6, 9))], &[1], &[3, 4]);
     assert_eq!(
-        refusal(&plan),
+        rejection(&plan),
         "store 2 also holds a peer: give its data or report, or list it as lost"
     );
     let lost: BTreeSet<_> = [StoreId(1)].into();
@@ -153,11 +153,11 @@ fn all_that_is_left_must_be_seen() {
 
 #[test]
 fn a_region_does_not_grow_over_what_was_cut_out_of_it() {
-    // Store 1 has not heard of the split that store 2 has.
+    // Store 2 has applied a split, and store 1 has not.
     let all = vec![whole(1, &[1, 4, 5], (6, 9)), facts(2, 2, ("", "m"), 3, &[2, 4, 5], (6, 9))];
     let plan = planned(all, &[1, 2], &[4, 5]);
     assert_eq!(
-        refusal(&plan),
+        rejection(&plan),
         "region 2 overlaps its range and is newer: the remaining replicas of this region are stale"
     );
     assert_eq!(choices(&plan)[1], (2, only_voter(2, 3)));
@@ -176,9 +176,9 @@ fn a_region_that_stands_still_goes_on_after_its_target() {
     );
     let plan = planned(vec![source.clone(), target.clone()], &[1], &[2, 3]);
     assert!(
-        refusal(&plan).starts_with("it is merging into region 2"),
+        rejection(&plan).starts_with("it is merging into region 2"),
         "{}",
-        refusal(&plan)
+        rejection(&plan)
     );
     assert_eq!(choices(&plan)[1], (2, only_voter(1, 2)));
 
@@ -208,7 +208,7 @@ fn what_nobody_holds_is_told() {
 
 #[test]
 fn members_are_those_that_the_log_tells() {
-    // The engine lost what it knew of stores 2 and 3 when the process was killed; the log did not.
+    // A crash lost the unsynced addition of stores 2 and 3 from the engine, but it is still in the log.
     let mut behind = whole(1, &[1], (6, 9));
     behind.known.peers = peers(&[1, 2, 3]);
     behind.applied.index = 6;
