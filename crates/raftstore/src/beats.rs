@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_falls_silent_is_told_once_and_again_after_it_spoke() {
+    fn unreachable_store_is_reported_once_per_outage() {
         let config = Config::default();
         let (mut one, mut two) = (Beats::new(StoreId(1), &config), Beats::new(StoreId(2), &config));
         let mut now = START;
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn beats_go_to_neighbours_and_are_heard_from_them_alone() {
+    fn heartbeats_are_exchanged_only_with_neighbours() {
         let config = Config::default();
         let mut one = Beats::new(StoreId(1), &config);
         let sent = one.on_tick(START, two).send;
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_is_full_until_it_says_otherwise_or_dies() {
+    fn store_is_full_until_it_reports_space_or_is_unreachable() {
         let config = Config::default();
         let (mut one, mut other) = (Beats::new(StoreId(1), &config), Beats::new(StoreId(2), &config));
         let mut now = START;

@@ -304,7 +304,7 @@ mod tests {
     const NOW: RegionEpoch = RegionEpoch { conf_ver: 5, version: 1 };
 
     #[test]
-    fn changes_survive_both_ways() {
+    fn changes_round_trip() {
         let changes = vec![
             Modify::Put {
                 cf: Cf::Default,
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn families_of_the_store_are_never_replicated() {
+    fn local_column_family_and_unknown_kind_are_rejected() {
         assert_eq!(
             change_from_wire(Change {
                 cf: Cf::Local as u32,
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_changes_are_refused() {
+    fn invalid_membership_changes_are_rejected() {
         let r = region(&[1, 2], &[3]);
         let stale = RegionEpoch { conf_ver: 4, version: 1 };
         assert!(matches!(

@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn every_fault_is_told_at_once() {
+    fn validation_reports_all_errors() {
         let config = Config {
             election_ticks: 1,
             raft_threads: 0,

@@ -135,7 +135,7 @@ mod tests {
     const MS: u64 = 1_000_000;
 
     #[test]
-    fn counts_from_the_question_and_never_shrinks() {
+    fn lease_counts_from_request_and_never_shrinks() {
         let mut lease = Lease::new(Duration::from_millis(800));
         lease.renew(MonoTime(0));
         assert!(!lease.end().holds(MonoTime(1)), "not leader yet");
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn none_after_a_transfer_began() {
+    fn no_lease_after_leader_transfer_starts() {
         let mut lease = Lease::new(Duration::from_millis(800));
         lease.begin();
         lease.renew(MonoTime(1000 * MS));

@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_neighbour_on_either_side_is_taken_over() {
+    fn merges_left_or_right_neighbour() {
         for (source, range) in [
             (region(2, "", "f", &[2, 1]), ("", "m")),
             (region(2, "m", "", &[1, 2]), ("f", "")),
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_refused() {
+    fn incompatible_regions_are_rejected() {
         let target = region(1, "f", "m", &[1, 2]);
         let mut learning = region(2, "", "f", &[1, 2]);
         learning.peers[1].set_role(PeerRole::Learner);
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_changed_the_target_first_ends_the_merge() {
+    fn any_target_epoch_change_aborts_merge() {
         let (source, target) = (region(2, "", "f", &[1, 2]), region(1, "f", "m", &[1, 2]));
         for other in [RegionEpoch { conf_ver: 4, ..NOW }, RegionEpoch { version: 5, ..NOW }] {
             let mut changed = target.clone();
@@ -241,6 +241,6 @@ mod tests {
         assert!(!has_moved_on(NOW, NOW));
         let given_up = give_up(&target, NOW).expect("of this epoch");
         assert!(commit(&given_up, NOW, &source).is_err());
-        assert!(give_up(&given_up, NOW).is_err(), "once is enough");
+        assert!(give_up(&given_up, NOW).is_err(), "an abort applies only once");
     }
 }

@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_survive_both_ways() {
+    fn messages_round_trip() {
         let mut raft = eraftpb::Message {
             msg_type: eraftpb::MessageType::MsgAppend,
             from: 1,
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_metadata_survives() {
+    fn snapshot_metadata_round_trips() {
         let mut raft = eraftpb::Message {
             msg_type: eraftpb::MessageType::MsgSnapshot,
             from: 1,
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_store_may_send_is_refused() {
+    fn malformed_and_local_messages_are_rejected() {
         use eraftpb::MessageType::*;
         let message = |kind: eraftpb::MessageType, term, indexes: &[u64]| {
             let entry = |&index| wire::Entry {

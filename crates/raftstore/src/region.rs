@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_range_refuses_a_changed_membership_does_not() {
+    fn context_check_rejects_stale_version_but_not_stale_conf_ver() {
         let r = region("", "");
         let ctx = |conf_ver, version, peer| Context {
             epoch: RegionEpoch { conf_ver, version },

@@ -563,7 +563,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_held_once() {
+    fn range_has_one_owner() {
         let registry = whole();
         registry.hold(RegionId(2), PeerId(20), None);
         assert!(
@@ -576,12 +576,12 @@ mod tests {
         registry.on_region_changed(&range(1, "", "", 1));
         assert!(
             !registry.reserve(&range(2, "", "f", 2), AT),
-            "its peer has yet to hear of the split"
+            "the peer has not been notified of the split"
         );
         registry.on_region_changed(&range(2, "", "f", 2));
         assert!(
             registry.reserve(&range(2, "", "f", 2), AT),
-            "late news of the old range change nothing"
+            "a late update with the old range is ignored"
         );
         assert!(!registry.is_taken(&range(1, "m", "", 2)));
         assert!(registry.is_taken(&range(9, "e", "g", 1)));
@@ -589,26 +589,26 @@ mod tests {
 
     /// A snapshot can move the target past the merge, and past a later split that separates it from the source's range.
     #[test]
-    fn a_dead_region_stays_until_its_target_needs_nothing_of_it() {
+    fn merged_source_stays_while_target_needs_it() {
         let (source, target) = (RegionId(2), RegionId(1));
         let registry = Registry::default();
         registry.hold(source, PeerId(20), Some(range(2, "m", "", 4)));
         assert!(registry.on_dead(source, target, 6), "no peer of the target is here");
         registry.hold(target, PeerId(10), Some(range(1, "", "m", 5)));
-        assert!(!registry.on_dead(source, target, 6), "it has yet to take the source over");
+        assert!(!registry.on_dead(source, target, 6), "the target has not applied the merge");
         registry.hold(target, PeerId(10), Some(range(1, "", "f", 7)));
         assert!(
             !registry.on_dead(source, target, 0),
-            "a release that does not tell when that was"
+            "older releases do not report the merged version"
         );
-        assert!(registry.on_dead(source, target, 6), "it is past that");
+        assert!(registry.on_dead(source, target, 6), "the target is past the merge");
     }
 
     #[test]
-    fn a_region_that_a_split_made_is_not_let_in_again() {
+    fn region_created_by_split_is_not_registered_twice() {
         let registry = whole();
         let asked = range(2, "", "f", 2);
-        assert!(!registry.let_in(PeerId(20), &asked), "it is part of another yet");
+        assert!(!registry.let_in(PeerId(20), &asked), "the range still belongs to the parent");
         let (born, ()) = registry.split(&parts(), &peer(10), |_| ());
         assert!(born.iter().all(|born| !born.was_waiting));
         assert!(!registry.is_taken(&asked), "its range is its own");
@@ -620,7 +620,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_on_its_way_holds_its_range() {
+    fn incoming_snapshot_reserves_its_range() {
         let registry = Registry::default();
         registry.hold(RegionId(1), PeerId(10), None);
         registry.hold(RegionId(2), PeerId(20), None);
@@ -638,7 +638,7 @@ mod tests {
     }
 
     #[test]
-    fn peers_that_are_gone_or_replaced_are_not_born() {
+    fn split_skips_destroyed_and_replaced_peers() {
         let registry = whole();
         registry.bury(RegionId(2), PeerId(20), LogPosition::default());
         registry.hold(RegionId(3), PeerId(35), None);
@@ -649,7 +649,7 @@ mod tests {
 
     /// The data is deleted key by key, while messages arrive and other regions change.
     #[test]
-    fn what_a_destroyed_peer_held_stays_taken_until_nothing_is_left() {
+    fn destroyed_peers_range_stays_taken_until_freed() {
         let registry = whole();
         registry.bury(RegionId(1), PeerId(10), LogPosition::default());
         let other = range(2, "", "f", 1);
@@ -664,7 +664,7 @@ mod tests {
     }
 
     #[test]
-    fn only_unowned_parts_are_cleared_and_they_stay_taken_meanwhile() {
+    fn only_unowned_ranges_are_cleared_and_reserved() {
         let registry = Registry::default();
         registry.hold(RegionId(1), PeerId(10), Some(range(1, "c", "e", 1)));
         registry.hold(RegionId(2), PeerId(20), None);

@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_come_out_nearly_equal() {
+    fn split_parts_are_nearly_equal() {
         let engine = filled((0..1000).map(|n| (Cf::Default, format!("k{n:04}").into_bytes())));
         let measured = measure(&engine, &region("", ""), &limits(20_000, 30_000)).expect("memory reads");
         assert_eq!((measured.bytes, measured.keys), (96_000, 1000));
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_count_too() {
+    fn key_limit_triggers_split() {
         let engine = filled((0..1000).map(|n| (Cf::Default, format!("k{n:04}").into_bytes())));
         let limits = Limits {
             keys: 300,
@@ -221,7 +221,7 @@ mod tests {
             ..limits(u64::MAX, u64::MAX)
         };
         let measured = measure(&engine, &region("", ""), &limits).expect("memory reads");
-        assert_eq!(measured.cuts.len(), 2, "too few would be left behind a third");
+        assert_eq!(measured.cuts.len(), 2, "a third split key would leave too few keys");
     }
 
     #[test]
@@ -234,17 +234,17 @@ mod tests {
         let engine = filled((0..100).map(versioned));
         let all = measure(&engine, &region("", ""), &limits(1_000, 2_000)).expect("memory reads");
         let key = Bytes::from(codec::encode_bytes(b"only"));
-        assert_eq!(all.cuts, [] as [Bytes; 0], "one key cannot be divided");
+        assert_eq!(all.cuts, [] as [Bytes; 0], "the versions of one key cannot be split");
         let own = Region {
             start_key: key,
             ..region("", "")
         };
         let measured = measure(&engine, &own, &limits(1_000, 2_000)).expect("memory reads");
-        assert_eq!(measured.cuts, [] as [Bytes; 0], "one key cannot be divided");
+        assert_eq!(measured.cuts, [] as [Bytes; 0], "the versions of one key cannot be split");
     }
 
     #[test]
-    fn the_middle_halves() {
+    fn middle_key_halves_region() {
         let engine = filled((0..100).map(|n| (Cf::Default, format!("k{n:04}").into_bytes())));
         let key = middle(&engine, &region("", "")).expect("memory reads").expect("a middle");
         let (key, _) = codec::decode_bytes(&key).expect("encoded");

@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_asked_for_becomes_a_split() {
+    fn requested_keys_become_valid_split() {
         let r = region("a", "t");
         let keys = |keys: &[&str]| keys.iter().map(|key| Bytes::from(key.to_string())).collect::<Vec<_>>();
         assert!(matches!(borders(&r, keys(&["f", "t"])), Err(Error::KeyNotInRegion { .. })));
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_splits_are_refused() {
+    fn invalid_splits_are_rejected() {
         let r = region("a", "t");
         let stale = RegionEpoch { version: 3, ..NOW };
         assert!(matches!(split(&r, stale, &[one("f", 2)]), Err(AdminError::Region(_))));
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_split_survives_both_ways() {
+    fn split_command_round_trips() {
         let bytes = encode(NOW, vec![one("f", 2)]);
         let command = Command::decode(&bytes[..]).expect("own encoding");
         assert_eq!(

@@ -104,7 +104,7 @@ impl LogCache {
         let last_index = found.last_index;
         let terms = TermRuns(found.term_runs.iter().map(|run| (run.index, run.term)).collect());
         if let Some(entry) = tail.last() {
-            assert_eq!(entry.index, last_index, "tail is not the log's end");
+            assert_eq!(entry.index, last_index, "the cached entries must end at the log's last index");
         }
         LogCache {
             hard_state,

@@ -1,4 +1,4 @@
-//! The nodes together: one clock, one network that delivers in order.
+//! A cluster of nodes with one clock and a network that delivers in order.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,8 +8,8 @@ use raft::{SnapshotStatus, StateRole};
 use super::disk::Disk;
 use super::node::{Node, new_node, on_ready, tick};
 
-/// Ticks after which a step that has not come to its end is taken to have failed.
-const PATIENCE: u64 = 200;
+/// The ticks after which a wait fails.
+const TIMEOUT_TICKS: u64 = 200;
 
 pub struct Cluster {
     pub seed: u64,
@@ -30,12 +30,12 @@ impl Cluster {
         }
     }
 
-    /// Prints a line of the story.
+    /// Prints a line of output with the current tick.
     pub fn say(&self, text: impl AsRef<str>) {
         println!("  tick {:>3}  {}", self.ticks, text.as_ref());
     }
 
-    /// One tick of every clock, then everything that follows from it.
+    /// Ticks every node and processes the results.
     fn tick(&mut self) {
         self.ticks += 1;
         for node in self.nodes.values_mut() {
@@ -44,7 +44,7 @@ impl Cluster {
         self.settle();
     }
 
-    /// Handles what is ready and delivers messages until nothing moves any more. Messages to dead nodes are lost.
+    /// Handles each `Ready` and delivers messages until the cluster is idle. Messages to failed nodes are lost.
     pub fn settle(&mut self) {
         loop {
             for node in self.nodes.values_mut() {
@@ -74,20 +74,20 @@ impl Cluster {
         }
     }
 
-    /// Lets time pass until `done`.
+    /// Ticks until `done` returns true.
     pub fn wait(&mut self, what: &str, done: impl Fn(&Self) -> bool) -> Result<(), String> {
-        let end = self.ticks + PATIENCE;
+        let end = self.ticks + TIMEOUT_TICKS;
         while !done(self) {
             check(
                 self.ticks < end,
-                format!("timed out after {PATIENCE} ticks waiting for {what}"),
+                format!("timed out after {TIMEOUT_TICKS} ticks waiting for {what}"),
             )?;
             self.tick();
         }
         Ok(())
     }
 
-    /// The leader of the latest term. An old one that is cut off may believe in itself a little longer.
+    /// Returns the leader with the highest term. A partitioned old leader may not have stepped down yet.
     pub fn leader(&self) -> Option<u64> {
         let leaders = self.nodes.values().filter(|node| node.raft.state == StateRole::Leader);
         leaders.max_by_key(|node| node.raft.term).map(|node| node.raft.id)
@@ -95,7 +95,7 @@ impl Cluster {
 
     pub fn leading(&mut self) -> Result<&mut Node, String> {
         let leader = self.leader().ok_or("there is no leader")?;
-        Ok(self.nodes.get_mut(&leader).expect("it was found there"))
+        Ok(self.nodes.get_mut(&leader).expect("the leader is a node of the cluster"))
     }
 
     pub fn propose(&mut self, line: &str) -> Result<(), String> {
@@ -118,7 +118,7 @@ impl Cluster {
         self.nodes.insert(id, new_node(id, Disk::default()));
     }
 
-    /// Whether every node has applied `lines` and agrees on exactly these voters.
+    /// Returns true if every node has applied `lines` commands and has exactly these voters.
     pub fn agrees(&self, lines: usize, voters: &[u64]) -> bool {
         self.nodes
             .values()
@@ -133,7 +133,7 @@ pub fn voters_of(disk: &Disk) -> Vec<u64> {
     voters
 }
 
-/// The error tells what does not hold.
+/// Returns `what` as an error unless the condition holds.
 pub fn check(holds: bool, what: impl Into<String>) -> Result<(), String> {
     if holds { Ok(()) } else { Err(what.into()) }
 }

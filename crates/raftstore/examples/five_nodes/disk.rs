@@ -1,14 +1,15 @@
-//! What a node keeps, and how raft reads it.
+//! A node's persistent state, and the `Storage` trait through which Raft reads it.
 
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
-/// Everything one node would have on disk: votes, members, log, and the state machine, here a list of `key=value` lines.
+/// Everything that a node would store on disk: its vote, the membership, the log, and the state machine, which is a list of
+/// `key=value` lines.
 #[derive(Default)]
 pub struct Disk {
     pub hard_state: HardState,
     pub members: ConfState,
-    /// `(index, term)` of the last entry that is only in the snapshot; `entries` holds `start.0 + 1 ..`, without a gap.
+    /// The `(index, term)` of the last entry in the snapshot. `entries` continues from the next index without a gap.
     pub start: (u64, u64),
     pub entries: Vec<Entry>,
     pub applied_index: u64,
@@ -31,7 +32,7 @@ impl Disk {
         self.applied = String::from_utf8_lossy(&snapshot.data).lines().map(String::from).collect();
     }
 
-    /// Forgets the log up to the last applied entry: the state machine holds what those entries did.
+    /// Deletes the applied entries, whose effects are in the state machine.
     pub fn compact(&mut self) {
         let term = self.term(self.applied_index).expect("an applied entry has a term");
         self.entries.drain(..(self.applied_index - self.start.0) as usize);
@@ -39,7 +40,7 @@ impl Disk {
     }
 }
 
-/// How raft reads what we keep. It never writes: writing is our part of the loop, in `on_ready`.
+/// Raft only reads the storage. The application writes it, in `on_ready`.
 impl Storage for Disk {
     fn initial_state(&self) -> raft::Result<RaftState> {
         Ok(RaftState {
@@ -50,7 +51,7 @@ impl Storage for Disk {
 
     fn entries(&self, low: u64, high: u64, bytes_max: impl Into<Option<u64>>, _: GetEntriesContext) -> raft::Result<Vec<Entry>> {
         if low <= self.start.0 {
-            return Err(StorageError::Compacted.into()); // and raft sends a snapshot in its place
+            return Err(StorageError::Compacted.into()); // Raft sends a snapshot instead.
         }
         let at = |index: u64| (index - self.start.0 - 1) as usize;
         let mut entries = self.entries[at(low)..at(high)].to_vec();

@@ -1,8 +1,8 @@
-//! Five Raft nodes in one process, on one thread, in memory: how a group is formed, works, changes its leader and replaces
-//! a dead member. Run it with `cargo run --example five_nodes [-- --seed 7]` and read `docs/tutorial/raft.md` beside it.
+//! Five Raft nodes in memory on one thread. The example forms a group, replicates entries, transfers the leadership and replaces
+//! a failed member. Run it with `cargo run --example five_nodes [-- --seed 7]`, and read `docs/tutorial/raft.md` alongside it.
 //!
-//! Nothing here waits or draws by chance: time is a count of ticks, messages travel in order, election timeouts come from
-//! the seed. The same seed prints the same lines. Exit code 0 if every check held, 1 if not.
+//! The run is deterministic: time is a count of ticks, messages arrive in order, and election timeouts come from the seed. The
+//! exit code is 0 if every check passes, and 1 otherwise.
 
 mod cluster;
 mod disk;
@@ -17,7 +17,7 @@ use cluster::{Cluster, check};
 use disk::Disk;
 use node::{Node, conf_change, new_node};
 
-/// The state the first node starts from: a snapshot of nothing, so that whoever joins later needs a snapshot too.
+/// The first node starts from an empty snapshot at this position, so that every later member needs a snapshot too.
 const START: (u64, u64) = (1, 1);
 
 fn heading(text: &str, look_at: &str) {
@@ -153,7 +153,7 @@ fn all_equal(cluster: &mut Cluster) -> Result<(), String> {
         cluster.propose(&format!("key{n:03}=value{n}"))?;
     }
     cluster.wait("all nodes to apply 110 entries", |c| c.agrees(110, &[1, 2, 4, 5, 6]))?;
-    let wanted: Vec<_> = (0..110).map(|n| format!("key{n:03}=value{n}")).collect();
+    let expected: Vec<_> = (0..110).map(|n| format!("key{n:03}=value{n}")).collect();
     let entries = |node: &Node| {
         node.store()
             .entries
@@ -163,7 +163,7 @@ fn all_equal(cluster: &mut Cluster) -> Result<(), String> {
     };
     for (id, node) in &cluster.nodes {
         check(
-            node.store().applied == wanted,
+            node.store().applied == expected,
             format!("node {id} applied different commands, or in a different order"),
         )?;
         let mine = entries(node);
@@ -182,7 +182,7 @@ fn all_equal(cluster: &mut Cluster) -> Result<(), String> {
     Ok(())
 }
 
-/// The whole story. The error tells which check did not hold.
+/// Runs all steps. The error describes the check that failed.
 fn run(seed: u64) -> Result<Cluster, String> {
     let mut cluster = Cluster::new(seed);
     for step in [
@@ -230,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn story_ends_well_for_any_seed() {
+    fn all_checks_pass_for_any_seed() {
         for seed in 0..50 {
             let cluster = run(seed).unwrap_or_else(|what| panic!("seed {seed}: {what}"));
             assert_eq!(cluster.nodes.keys().copied().collect::<Vec<_>>(), [1, 2, 4, 5, 6]);
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn same_seed_takes_same_time() {
+    fn same_seed_gives_same_run() {
         assert_eq!(run(7).map(|c| (c.ticks, c.leader())), run(7).map(|c| (c.ticks, c.leader())));
     }
 }

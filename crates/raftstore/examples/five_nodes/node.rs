@@ -1,4 +1,4 @@
-//! What a node does: tick, and handle what is ready.
+//! The event loop of one node: ticks and `Ready` handling.
 
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType, Message};
@@ -8,7 +8,7 @@ use rand::{Rng, SeedableRng};
 
 use super::disk::Disk;
 
-/// A leader says that it is there every 2 ticks; a follower that hears nothing for 10 to 19 ticks campaigns.
+/// A leader sends a heartbeat every 2 ticks. A follower campaigns after 10 to 19 ticks without one.
 const HEARTBEAT_TICKS: usize = 2;
 const ELECTION_TICKS: usize = 10;
 
@@ -27,8 +27,8 @@ pub fn new_node(id: u64, disk: Disk) -> Node {
     Node::new(&config, disk, &slog::Logger::root(slog::Discard, slog::o!())).expect("the configuration is valid")
 }
 
-/// One tick of this node's clock. How long it waits for a leader is drawn anew for each term, else two nodes that wait
-/// equally long could split the votes for ever. The crate draws from a source we cannot seed, so we overrule it.
+/// Advances the node's clock by one tick. The election timeout differs for each term, or two nodes with equal timeouts could
+/// split the vote forever. We override the crate's random timeout, which cannot be seeded.
 pub fn tick(node: &mut Node, seed: u64) {
     let (id, term) = (node.raft.id, node.raft.term);
     let mixed = seed ^ id.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ term.wrapping_mul(0xc2b2_ae3d_27d4_eb4f);
@@ -41,9 +41,9 @@ pub fn tick(node: &mut Node, seed: u64) {
 pub fn on_ready(node: &mut Node) -> Vec<Message> {
     let mut ready = node.ready();
     let number = ready.number();
-    // 1. A leader's messages may leave while its own disk is still busy.
+    // 1. A leader can send its messages while its own disk is still writing.
     let mut sent = ready.take_messages();
-    // 2. Write: a snapshot that came in, new entries, the vote and the term.
+    // 2. Write a received snapshot, new entries, the vote and the term.
     let disk = node.mut_store();
     if !ready.snapshot().is_empty() {
         disk.install(ready.snapshot());
@@ -52,12 +52,12 @@ pub fn on_ready(node: &mut Node) -> Vec<Message> {
     if let Some(hard_state) = ready.hs() {
         disk.hard_state = hard_state.clone();
     }
-    // 3. A real store syncs its disk here. Votes and answers to appends may leave only now: they are promises.
+    // 3. A real store syncs its disk here. Votes and append responses promise durability, so they are sent only now.
     sent.extend(ready.take_persisted_messages());
     let committed = ready.take_committed_entries();
     node.advance_append_async(ready);
     node.on_persist_ready(number);
-    // 4. Apply what a majority holds. Every node applies the same entries in the same order: that is all of Raft's promise.
+    // 4. Apply the committed entries. Raft guarantees that every node applies the same entries in the same order.
     committed.into_iter().for_each(|entry| apply(node, entry));
     let applied_index = node.store().applied_index;
     node.advance_apply_to(applied_index);
@@ -72,7 +72,7 @@ fn apply(node: &mut Node, entry: Entry) {
             let line = String::from_utf8_lossy(&entry.data).into_owned();
             node.mut_store().applied.push(line);
         }
-        EntryType::EntryConfChange => unreachable!("this example proposes the newer form alone"),
+        EntryType::EntryConfChange => unreachable!("this example proposes only ConfChangeV2"),
         EntryType::EntryConfChangeV2 => {
             let change = ConfChangeV2::parse_from_bytes(&entry.data).expect("a leader wrote it");
             node.mut_store().members = node.apply_conf_change(&change).expect("a committed change can be applied");

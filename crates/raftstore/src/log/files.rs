@@ -239,7 +239,7 @@ mod tests {
 
     /// The buffer starts as ones, which mark the bytes that were never written.
     #[test]
-    fn zeros_go_ahead_of_small_writes_and_no_further_than_the_room() {
+    fn zeros_precede_small_writes_within_allocated_space() {
         let (allocated, step) = (2 * ZEROS.len() + 5000, 1000);
         let mut file = ZerosAhead::new(io::Cursor::new(vec![1; allocated + 100]), Arc::default());
         file.fresh = 0..allocated as u64;

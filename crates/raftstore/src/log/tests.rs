@@ -103,12 +103,12 @@ fn suite(log: &dyn RaftLog) {
 }
 
 #[test]
-fn memory_keeps_the_contract() {
+fn memory_log_satisfies_contract() {
     suite(&MemLog::new());
 }
 
 #[test]
-fn files_keep_the_contract() {
+fn file_log_satisfies_contract() {
     let dir = tempfile::tempdir().expect("temp dir");
     suite(&EngineLog::open(dir.path(), &LogConfig::default(), unexpected()).expect("open"));
     let again = EngineLog::open(dir.path(), &LogConfig::default(), unexpected()).expect("open again");
@@ -118,7 +118,7 @@ fn files_keep_the_contract() {
 
 /// The crate forgets compactions when it deletes old files. That must not prevent the store from starting.
 #[test]
-fn a_compaction_that_was_forgotten_is_done_again() {
+fn lost_compaction_is_repeated_on_open() {
     let dir = tempfile::tempdir().expect("temp dir");
     let open = || EngineLog::open(dir.path(), &LogConfig::default(), unexpected()).expect("open");
     let entries: Vec<_> = (6..30).map(|index| entry(index, 5)).collect();
@@ -134,7 +134,7 @@ fn a_compaction_that_was_forgotten_is_done_again() {
         assert_eq!(log.find(RegionId(1)).expect("find").expect("there").last_index, 29);
         assert_eq!(indexes(&log, 1, truncated + 1, 30).len(), left);
         log.write(&[append(1, &[entry(30, 5)])], true)
-            .expect("it goes on without a hole");
+            .expect("the log continues without a gap");
         log.remove(RegionId(1)).expect("remove");
     }
 }
@@ -188,13 +188,13 @@ fn write_and_crash(dir: &std::path::Path, unsynced: u64) -> (PathBuf, Vec<u8>, u
 }
 
 #[test]
-fn a_torn_tail_is_cut_off() {
+fn torn_tail_is_truncated() {
     let dir = tempfile::tempdir().expect("temp dir");
     let (file, bytes, end) = write_and_crash(dir.path(), 12);
     let mut last = 29;
     for cut in (end / 2..end).rev().step_by(37) {
         std::fs::write(&file, &bytes[..cut]).expect("cut");
-        let log = EngineLog::open(dir.path(), &LogConfig::default(), unexpected()).expect("a torn tail is no reason to refuse");
+        let log = EngineLog::open(dir.path(), &LogConfig::default(), unexpected()).expect("a torn tail does not prevent opening");
         let found = log.find(RegionId(1)).expect("find").expect("there").last_index;
         assert!(found <= last, "cutting more may not bring entries back");
         assert_eq!(
@@ -209,7 +209,7 @@ fn a_torn_tail_is_cut_off() {
 
 /// Truncating this tail would start the store without writes that it has acknowledged.
 #[test]
-fn a_damaged_tail_that_was_synced_is_refused_and_kept() {
+fn corrupt_synced_tail_fails_open_and_is_kept() {
     let dir = tempfile::tempdir().expect("temp dir");
     let (file, bytes, end) = write_and_crash(dir.path(), 30);
     let open = || EngineLog::open(dir.path(), &LogConfig::default(), unexpected());
@@ -262,7 +262,7 @@ fn write_several_files(dir: &std::path::Path) {
 
 /// After a failed sync, the page cache can hold entries that never reached the disk and that later syncs skip.
 #[test]
-fn a_start_writes_the_newest_file_anew() {
+fn open_rewrites_newest_file() {
     use std::os::unix::fs::MetadataExt;
     let dir = tempfile::tempdir().expect("temp dir");
     write_several_files(dir.path());
@@ -279,7 +279,7 @@ fn a_start_writes_the_newest_file_anew() {
 }
 
 #[test]
-fn damage_in_an_older_file_refuses_to_open() {
+fn corruption_in_older_file_is_detected() {
     let dir = tempfile::tempdir().expect("temp dir");
     write_several_files(dir.path());
     let files = log_files(dir.path());
@@ -300,7 +300,7 @@ fn damage_in_an_older_file_refuses_to_open() {
 thread_local!(static DISK_FAILS: std::cell::Cell<bool> = const { std::cell::Cell::new(false) });
 
 #[test]
-fn a_failed_sync_is_told_in_one_error_before_anything_else() {
+fn failed_sync_is_reported_once_before_write_returns() {
     let dir = tempfile::tempdir().expect("a directory");
     let (sender, errors) = std::sync::mpsc::channel();
     let on_failed_sync: OnFailedSync = Box::new(move |error| {
@@ -319,7 +319,7 @@ fn a_failed_sync_is_told_in_one_error_before_anything_else() {
     DISK_FAILS.set(true);
     let write = || log.write(&[append(1, &[entry(7, 5)])], true);
     let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(write));
-    assert!(ended.is_err(), "a write whose sync failed must not come back");
+    assert!(ended.is_err(), "a write whose sync failed must not return");
     let expected = format!("sync in {} failed: the disk is gone", dir.path().display());
     assert_eq!(errors.try_iter().collect::<Vec<_>>(), [expected]);
 }

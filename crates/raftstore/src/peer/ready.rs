@@ -354,7 +354,7 @@ impl Peer {
         }
         assert!(
             applied.position.index >= self.applied.index,
-            "applied goes back: {:?} to {:?}",
+            "the applied index decreased from {:?} to {:?}",
             self.applied,
             applied.position
         );

@@ -1,4 +1,4 @@
-//! A peer alone, stepped by hand.
+//! Tests of a single peer that is stepped manually.
 
 mod found;
 mod hibernate;
@@ -107,7 +107,7 @@ fn put(key: &str) -> Vec<Modify> {
     }]
 }
 
-/// Makes all writes durable and all entries applied, until nothing is left; collects what else came.
+/// Persists all writes and applies all entries until the peer is idle. Returns the other effects.
 fn settle(peer: &mut Peer, now: MonoTime, mut fx: Effects) -> Effects {
     let mut all = Effects::default();
     loop {
@@ -148,7 +148,7 @@ fn lead_alone() -> Peer {
     assert!(peer.is_leader());
     assert!(
         matches!(fx.publish, Some(Some(_))),
-        "a leader that applied its first entry lends reads"
+        "a leader publishes a delegate after its first entry is applied"
     );
     peer
 }
@@ -187,7 +187,7 @@ fn a_failover_is_reported_step_by_step() {
 }
 
 #[test]
-fn an_answer_waits_for_durable_and_applied() {
+fn write_completes_only_when_durable_and_applied() {
     let mut peer = lead_alone();
     let (done, reply) = slot();
     let deadline = START + std::time::Duration::from_secs(1);
@@ -231,7 +231,7 @@ fn writes_of_one_step_share_an_entry() {
 }
 
 #[test]
-fn a_request_that_does_not_fit_is_refused() {
+fn invalid_write_is_not_proposed() {
     let mut peer = lead_alone();
     let later = START + std::time::Duration::from_secs(1);
     let stale = Context {
@@ -256,7 +256,7 @@ fn a_request_that_does_not_fit_is_refused() {
         (ctx(), put("k"), START),
     ] {
         let last = peer.last_index();
-        let (refused, reply) = slot();
+        let (result_slot, reply) = slot();
         for (reply, result) in peer
             .step(
                 START,
@@ -271,15 +271,15 @@ fn a_request_that_does_not_fit_is_refused() {
         {
             reply(result);
         }
-        assert!(matches!(*refused.lock(), Some(Err(_))));
+        assert!(matches!(*result_slot.lock(), Some(Err(_))));
         assert_eq!(peer.last_index(), last, "nothing may be proposed");
     }
 }
 
 #[test]
-fn a_follower_names_no_leader_it_does_not_know() {
+fn not_leader_error_omits_unknown_leader() {
     let mut peer = peer(&[1, 2, 3]);
-    let (refused, reply) = slot();
+    let (result_slot, reply) = slot();
     let fx = peer.step(
         START,
         [Event::Read {
@@ -291,9 +291,9 @@ fn a_follower_names_no_leader_it_does_not_know() {
     for (reply, error) in fx.read_errors {
         reply(Err(error));
     }
-    let refused = refused.lock().take().expect("answered").err();
+    let result_slot = result_slot.lock().take().expect("answered").err();
     assert_eq!(
-        refused,
+        result_slot,
         Some(Error::NotLeader {
             region: RegionId(1),
             leader: None
@@ -301,7 +301,7 @@ fn a_follower_names_no_leader_it_does_not_know() {
     );
 }
 
-/// A message of peer 2 to peer 1, with a log as long as its.
+/// Returns a message from peer 2 to peer 1, whose logs have the same length.
 fn message(kind: raft::eraftpb::MessageType, term: u64) -> Event {
     let [me, other] = [1, 2].map(|id| metapb::Peer {
         id,
@@ -324,7 +324,7 @@ fn vote_request(term: u64) -> Event {
     message(MsgRequestVote, term)
 }
 
-/// Leads three voters with the vote of peer 2.
+/// Returns the leader of three voters, elected by peer 2.
 fn lead_three() -> Peer {
     let mut peer = peer(&[1, 2, 3]);
     let fx = peer.step(START, [Event::Campaign]);
@@ -353,7 +353,7 @@ fn acknowledged(index: u64, term: u64) -> Event {
     from_peer(2, MsgAppendResponse, term, |message| message.index = index)
 }
 
-/// Leads three voters and has applied the entry of its own term.
+/// Returns a leader of three voters that has applied the first entry of its term.
 fn lead_three_of_seed(seed: u64) -> Peer {
     let mut peer = peer_of_seed(&[1, 2, 3], seed);
     for event in [
@@ -378,9 +378,9 @@ fn write(key: &str, reply: Reply<()>) -> Event {
     }
 }
 
-/// Found by the simulator: the crate would forward such a write, and the new leader's entry at its place passed for it.
+/// The crate would forward such a write, and the new leader's entry at its index would be mistaken for it.
 #[test]
-fn a_write_gathered_under_a_leadership_that_ended_is_refused() {
+fn batched_write_is_rejected_after_step_down() {
     let mut peer = lead_three();
     let (first, reply) = slot();
     let mut fx = peer.step(START, [write("a", reply), message(MsgHeartbeat, 7)]);
@@ -389,12 +389,12 @@ fn a_write_gathered_under_a_leadership_that_ended_is_refused() {
         fx.send.iter().all(|message| message.kind != MsgPropose as u32),
         "it was forwarded"
     );
-    give(&mut fx);
+    run_callbacks(&mut fx);
     assert!(matches!(*first.lock(), Some(Err(Error::NotLeader { .. }))), "{first:?}");
 }
 
 #[test]
-fn a_write_held_back_for_a_sync_is_refused_when_the_leadership_ends() {
+fn write_waiting_for_sync_is_rejected_after_step_down() {
     let mut peer = lead_three();
     let (first, reply) = slot();
     let fx = peer.step(START, [write("a", reply)]);
@@ -404,20 +404,20 @@ fn a_write_held_back_for_a_sync_is_refused_when_the_leadership_ends() {
     let fx = peer.step(START, [write("b", reply)]);
     assert_eq!((fx.writes.len(), peer.last_index()), (0, last), "held back");
     let mut fx = peer.step(START, [message(MsgHeartbeat, 7)]);
-    give(&mut fx);
+    run_callbacks(&mut fx);
     assert!(first.lock().is_none(), "it may still be committed");
     assert!(matches!(*second.lock(), Some(Err(Error::NotLeader { .. }))), "{second:?}");
 }
 
 #[test]
-fn writes_that_come_during_a_sync_share_the_next_entry() {
+fn writes_during_sync_share_next_entry() {
     let mut peer = lead_alone();
     let mut fx = peer.step(START, [write("a", Box::new(|_| ()))]);
     let ready = fx.writes.remove(0).ready;
     let last = peer.last_index();
     for key in ["b", "c", "d"] {
         let fx = peer.step(START, [write(key, Box::new(|_| ()))]);
-        assert!(fx.writes.is_empty(), "{key} waits for the sync under way");
+        assert!(fx.writes.is_empty(), "{key} waits for the pending sync");
     }
     let fx = peer.step(START, [Event::Persisted { ready }]);
     assert_eq!((fx.writes.len(), peer.last_index()), (1, last + 1));
@@ -426,8 +426,8 @@ fn writes_that_come_during_a_sync_share_the_next_entry() {
 }
 
 #[test]
-fn writes_wait_for_the_commit_of_a_shared_entry_only_while_the_quorum_is_near() {
-    /// Steps until all is durable here; how many entries were proposed.
+fn writes_wait_for_batched_entry_only_if_commits_are_fast() {
+    /// Steps until all writes are durable, and returns the number of entries proposed.
     fn proposed(peer: &mut Peer, millis: u64, events: impl IntoIterator<Item = Event>) -> u64 {
         let (now, last) = (START + Duration::from_millis(millis), peer.last_index());
         let fx = peer.step(now, events);
@@ -438,8 +438,8 @@ fn writes_wait_for_the_commit_of_a_shared_entry_only_while_the_quorum_is_near() 
     let commit = |peer: &Peer| [acknowledged(peer.last_index(), 6)];
     let peer = &mut lead_three_of_seed(1);
     assert_eq!(proposed(peer, 0, writes(1)), 1);
-    assert_eq!(proposed(peer, 0, writes(2)), 1, "behind a lone write");
-    assert_eq!(proposed(peer, 1, writes(2)), 0, "behind a shared entry");
+    assert_eq!(proposed(peer, 0, writes(2)), 1, "after an entry with one write");
+    assert_eq!(proposed(peer, 1, writes(2)), 0, "after a batched entry");
     let committed = commit(peer);
     assert_eq!(proposed(peer, 2, committed), 1, "at its commit");
     assert_eq!(proposed(peer, 3, writes(2)), 0);
@@ -447,12 +447,12 @@ fn writes_wait_for_the_commit_of_a_shared_entry_only_while_the_quorum_is_near() 
     let committed = commit(peer);
     assert_eq!(proposed(peer, 50, committed), 0);
     assert_eq!(proposed(peer, 50, writes(2)), 1);
-    assert_eq!(proposed(peer, 50, writes(2)), 1, "the quorum was far");
+    assert_eq!(proposed(peer, 50, writes(2)), 1, "the last commit was slow");
 }
 
-/// Found by reading: beside a busy log, reads that ask the quorum kept some write under way all the time.
+/// With a busy log, read index requests can keep some log write pending at all times.
 #[test]
-fn writes_do_not_wait_for_writes_without_entries() {
+fn proposals_do_not_wait_for_log_writes_without_entries() {
     let (mut peer, leaseless) = (lead_three_of_seed(1), START + Duration::from_millis(900));
     let ready = peer.step(START, [write("a", Box::new(|_| ()))]).writes[0].ready;
     let (ctx, reply) = (ctx(), Box::new(|_| ()));
@@ -464,7 +464,7 @@ fn writes_do_not_wait_for_writes_without_entries() {
 }
 
 #[test]
-fn a_write_that_is_held_back_is_proposed_before_the_leadership_is_handed_over() {
+fn batched_write_is_proposed_before_leader_transfer() {
     let mut peer = lead_three_of_seed(1);
     let _pending = peer.step(START, [write("a", Box::new(|_| ()))]);
     let (last, to, reply) = (peer.last_index(), PeerId(2), Box::new(|_| ()));
@@ -473,36 +473,36 @@ fn a_write_that_is_held_back_is_proposed_before_the_leadership_is_handed_over() 
 }
 
 #[test]
-fn a_destroyed_peer_answers_a_write_that_it_holds_back() {
+fn destroyed_peer_fails_batched_write() {
     let mut peer = lead_alone();
     let _pending = peer.step(START, [write("a", Box::new(|_| ()))]);
     let (held, reply) = slot();
     let _held = peer.step(START, [write("b", reply)]);
     let mut fx = Effects::default();
     peer.destroy(&mut fx);
-    give(&mut fx);
+    run_callbacks(&mut fx);
     assert!(matches!(*held.lock(), Some(Err(Error::RegionNotFound { .. }))), "{held:?}");
 }
 
-fn give(fx: &mut Effects) {
+fn run_callbacks(fx: &mut Effects) {
     for (reply, result) in fx.answers.drain(..) {
         reply(result);
     }
 }
 
 #[test]
-fn a_voter_that_restarted_withholds_its_vote_while_a_lease_may_count_on_it() {
+fn restarted_voter_withholds_vote_until_lease_expires() {
     let election = Config::default().tick.0 * Config::default().election_ticks;
     let mut peer = peer(&[1, 2, 3]);
     let fx = peer.step(START + election / 2, [vote_request(6)]);
     assert!(fx.writes.is_empty() && fx.send.is_empty());
     let fx = peer.step(START + election, [vote_request(6)]);
-    assert!(fx.send.is_empty(), "a vote leaves only once it is durable");
+    assert!(fx.send.is_empty(), "a vote is sent only once it is durable");
     assert!(fx.writes[0].sync && fx.writes[0].send_after.len() == 1);
     assert_eq!(fx.writes[0].state.map(|state| (state.term, state.vote)), Some((6, 2)));
 }
 
-/// Ticks until each of the first campaigns of a peer that hears nobody.
+/// Returns the ticks at which an isolated peer starts its first campaigns.
 fn campaigns(seed: u64) -> Vec<u64> {
     let mut peer = peer_of_seed(&[1, 2, 3], seed);
     let asks = |fx: &Effects| {
@@ -514,15 +514,15 @@ fn campaigns(seed: u64) -> Vec<u64> {
 }
 
 #[test]
-fn the_waits_for_an_election_come_from_the_seed() {
+fn election_timeouts_are_derived_from_seed() {
     let all: Vec<_> = (0..20).map(campaigns).collect();
     assert_eq!(all, (0..20).map(campaigns).collect::<Vec<_>>());
     assert!(all.iter().any(|ticks| ticks[0] != all[0][0]), "all seeds draw the same");
 }
 
-/// Nobody campaigns within an election timeout of the leader's last word; whoever failed waits less for the next try.
+/// The first campaign waits a full election timeout. Retries wait less.
 #[test]
-fn a_failed_campaign_is_tried_again_soon() {
+fn failed_campaign_is_retried_early() {
     for ticks in (0..20).map(campaigns) {
         assert!((10..16).contains(&ticks[0]), "{ticks:?}");
         let pauses: Vec<u64> = ticks.windows(2).map(|pair| pair[1] - pair[0]).collect();
@@ -531,12 +531,12 @@ fn a_failed_campaign_is_tried_again_soon() {
 }
 
 #[test]
-fn a_change_that_came_too_early_is_asked_for_again() {
+fn rejected_membership_change_triggers_early_report() {
     let mut peer = lead_alone();
     let tick = Config::default().tick.0;
     let reports = |peer: &mut Peer, now| peer.step(now, [Event::Tick]).report.is_some();
     assert!(!reports(&mut peer, START + tick), "nothing happened since the last report");
-    let (refused, reply) = slot();
+    let (result_slot, reply) = slot();
     let stale = metapb::RegionEpoch::default();
     let fx = peer.step(
         START,
@@ -549,13 +549,13 @@ fn a_change_that_came_too_early_is_asked_for_again() {
     for (reply, result) in fx.admin_answers {
         reply(result);
     }
-    assert!(refused.lock().take().is_some_and(|result| result.is_err()));
+    assert!(result_slot.lock().take().is_some_and(|result| result.is_err()));
     assert!(reports(&mut peer, START + tick * 2));
     assert!(!reports(&mut peer, START + tick * 3));
 }
 
 #[test]
-fn a_destroyed_peer_answers_everybody() {
+fn destroyed_peer_fails_all_requests() {
     let mut peer = lead_alone();
     let deadline = START + std::time::Duration::from_secs(1);
     let (write, reply) = slot();
@@ -593,9 +593,9 @@ fn a_destroyed_peer_answers_everybody() {
 }
 
 #[test]
-fn a_commit_has_a_message_of_its_own_only_when_nothing_follows() {
+fn commit_is_broadcast_only_if_no_entry_follows() {
     let mut peer = lead_three_of_seed(1);
-    let mut commits_told = |events: Vec<Event>| {
+    let mut commits_sent = |events: Vec<Event>| {
         let fx = peer.step(START, events);
         let sent = settle(&mut peer, START, fx).send.into_iter();
         let to_follower = sent.filter(|message| message.to.is_some_and(|to| to.id == 2));
@@ -603,17 +603,22 @@ fn a_commit_has_a_message_of_its_own_only_when_nothing_follows() {
     };
     let put = |key| write(key, Box::new(|_| ()));
     assert_eq!(
-        (commits_told(vec![put("7")]), commits_told(vec![put("8")])),
+        (commits_sent(vec![put("7")]), commits_sent(vec![put("8")])),
         (vec![6], vec![6])
     );
-    assert_eq!(commits_told(vec![acknowledged(7, 6)]), [0; 0], "the commit of 8 will tell");
-    assert_eq!(commits_told(vec![put("9"), acknowledged(8, 6)]), [8], "with the entry 9");
-    assert_eq!(commits_told(vec![acknowledged(9, 6)]), [9]);
+    assert_eq!(
+        commits_sent(vec![acknowledged(7, 6)]),
+        [0; 0],
+        "the commit of entry 8 will carry it"
+    );
+    assert_eq!(commits_sent(vec![put("9"), acknowledged(8, 6)]), [8], "with the entry 9");
+    assert_eq!(commits_sent(vec![acknowledged(9, 6)]), [9]);
 }
 
-/// Those of garbage collection are short, and must not wait behind long ones of other regions.
+/// GC writes mix range deletions with other changes. They are short, and must not wait behind the long deletions of other
+/// regions.
 #[test]
-fn only_writes_of_nothing_but_ranges_are_applied_aside() {
+fn only_pure_range_deletions_get_bulk_context() {
     let range = Modify::DeleteRange {
         cf: engine::Cf::Default,
         start: "a".into(),
@@ -628,15 +633,15 @@ fn only_writes_of_nothing_but_ranges_are_applied_aside() {
     });
     let fx = lead_alone().step(START, writes);
     let entries = fx.writes.iter().flat_map(|write| &write.entries);
-    let aside: Vec<bool> = entries.map(|entry| entry.context == crate::command::RANGE_CONTEXT).collect();
-    assert_eq!(aside, [false, true, false]);
+    let is_bulk: Vec<bool> = entries.map(|entry| entry.context == crate::command::RANGE_CONTEXT).collect();
+    assert_eq!(is_bulk, [false, true, false]);
 }
 
 #[test]
-fn a_busy_follower_applies_many_entries_at_once() {
+fn busy_follower_batches_apply_tasks() {
     let mut peer = peer(&[1, 2, 3]);
-    // The leader sends the entry behind `last`, or none, and says that `last` is committed.
-    let mut told = |millis, last: u64, sends: bool| {
+    // The leader commits `last`, and sends the next entry if `sends` is set.
+    let mut applied_after = |millis, last: u64, sends: bool| {
         let append = from_peer(2, raft::eraftpb::MessageType::MsgAppend, 5, |message| {
             let entry = proto::ferrite_raft::Entry {
                 term: 5,
@@ -657,9 +662,9 @@ fn a_busy_follower_applies_many_entries_at_once() {
         fx.apply.into_iter().flat_map(indexes).collect::<Vec<_>>()
     };
     for last in 5..8 {
-        assert!(told(0, last, true).is_empty());
+        assert!(applied_after(0, last, true).is_empty());
     }
-    assert_eq!(told(25, 8, true), [6, 7, 8], "they have waited long enough");
-    assert!(told(26, 9, true).is_empty());
-    assert_eq!(told(27, 10, false), [9, 10], "nothing follows");
+    assert_eq!(applied_after(25, 8, true), [6, 7, 8], "they have waited long enough");
+    assert!(applied_after(26, 9, true).is_empty());
+    assert_eq!(applied_after(27, 10, false), [9, 10], "nothing follows");
 }

@@ -70,7 +70,7 @@ impl Disk {
             snapshots,
             Arc::<engine::staging::MemStaging>::default(),
         )
-        .expect("nothing is damaged")
+        .expect("the store is consistent")
     }
 
     fn facts(&self) -> Vec<Facts> {
@@ -158,7 +158,7 @@ fn must_be_only_voter(disk: &Disk, id: u64, above: RegionEpoch) -> Facts {
 }
 
 #[test]
-fn all_of_the_log_is_applied_and_one_voter_is_left() {
+fn recovery_applies_whole_log_and_leaves_one_voter() {
     let log = entries(vec![
         put("a", 2),
         put("b", 2),
@@ -169,7 +169,7 @@ fn all_of_the_log_is_applied_and_one_voter_is_left() {
     assert_eq!(disk.fact(1).applied.index, 5);
     assert_eq!(disk.fact(1).known.peers.len(), 3, "7 is committed, 8 may not be");
     let above = RegionEpoch { conf_ver: 9, version: 1 };
-    let region = disk.open().make_only_voter(ID, above, false).expect("it has all it needs");
+    let region = disk.open().make_only_voter(ID, above, false).expect("recovery succeeds");
     let facts = must_be_only_voter(&disk, 1, RegionEpoch { conf_ver: 9, version: 2 });
     assert_eq!((facts.region, facts.applied.index), (region, 9));
     assert!(["a", "b", "c"].iter().all(|key| disk.value(key).is_some()));
@@ -183,7 +183,7 @@ fn all_of_the_log_is_applied_and_one_voter_is_left() {
 #[test]
 fn the_only_voter_elects_itself_and_writes() {
     let disk = Disk::default().with(&range(1, "", ""), entries(vec![put("a", 2), put("b", 2)]));
-    disk.open().make_only_voter(ID, NOW, false).expect("it has all it needs");
+    disk.open().make_only_voter(ID, NOW, false).expect("recovery succeeds");
     let snapshots = Arc::<MemSnapshots>::default();
     let mut store = Store::new(
         StoreId(1),
@@ -208,12 +208,12 @@ fn the_only_voter_elects_itself_and_writes() {
             let _effects = peer.step(now, [crate::peer::Event::Persisted { ready }]);
         }
     }
-    assert!(peer.is_leader(), "nobody else is asked");
+    assert!(peer.is_leader(), "the only voter elects itself");
     assert!(peer.term() > 6 + RAISE);
 }
 
 #[test]
-fn a_log_that_divides_the_region_makes_both_parts() {
+fn split_in_log_creates_both_regions() {
     let log = entries(vec![put("a", 2), cut("m", 2), put("n", 3), put("b", 3)]);
     let disk = Disk::default().with(&range(1, "", ""), log);
     assert_eq!(disk.open().apply_log(ID).expect("it applies"), 9);
@@ -226,7 +226,7 @@ fn a_log_that_divides_the_region_makes_both_parts() {
     assert_eq!(disk.faults(), []);
     let mut rescue = disk.open();
     for id in [1, 2] {
-        rescue.make_only_voter(RegionId(id), NOW, false).expect("it has all it needs");
+        rescue.make_only_voter(RegionId(id), NOW, false).expect("recovery succeeds");
     }
     must_be_only_voter(&disk, 1, NOW);
     assert_eq!(disk.fact(2).region.peers, [peer(21, 1)]);
@@ -234,13 +234,13 @@ fn a_log_that_divides_the_region_makes_both_parts() {
 }
 
 #[test]
-fn a_replica_that_its_log_removes_is_left_as_it_is() {
+fn replica_removed_by_its_log_is_not_recovered() {
     let log = entries(vec![put("a", 2), put("b", 2), conf_change(ConfKind::Remove, peer(11, 1))]);
     let disk = Disk::default().with(&range(1, "", ""), log);
     let error = disk
         .open()
         .make_only_voter(ID, NOW, false)
-        .expect_err("its data would go")
+        .expect_err("the log removes this peer")
         .to_string();
     assert_eq!(
         error,
@@ -255,7 +255,7 @@ fn a_learner_that_leaves_a_joint_state_becomes_the_voter() {
     region.peers[0].set_role(PeerRole::DemotingVoter);
     region.peers[1].set_role(PeerRole::IncomingVoter);
     let disk = Disk::default().with(&region, entries(vec![put("a", 2)]));
-    disk.open().make_only_voter(ID, NOW, false).expect("it has all it needs");
+    disk.open().make_only_voter(ID, NOW, false).expect("recovery succeeds");
     must_be_only_voter(&disk, 1, NOW);
 }
 
@@ -266,22 +266,24 @@ fn merging() -> (Disk, Region, Region) {
 }
 
 #[test]
-fn a_region_that_stands_still_goes_on_only_when_told() {
+fn prepared_merge_is_rolled_back_only_on_request() {
     let (disk, ..) = merging();
     let error = disk
         .open()
         .make_only_voter(ID, NOW, false)
-        .expect_err("its target may take it over")
+        .expect_err("the target may still commit the merge")
         .to_string();
     assert!(error.contains("merging into region 2"), "{error}");
     assert_eq!(disk.fact(1).state, State::Merging);
-    disk.open().make_only_voter(ID, NOW, true).expect("it is told to");
+    disk.open()
+        .make_only_voter(ID, NOW, true)
+        .expect("the rollback was requested");
     must_be_only_voter(&disk, 1, NOW);
     assert_eq!(disk.fact(1).merging, None);
 }
 
 #[test]
-fn a_log_that_takes_a_neighbour_over_waits_for_its_log() {
+fn merge_commit_applies_source_log_first() {
     let (disk, source, target) = merging();
     let prepared = merge::prepare(&source, NOW, &target).expect("they are neighbours");
     let taken = MergeSource {
@@ -306,13 +308,13 @@ fn a_log_that_takes_a_neighbour_over_waits_for_its_log() {
     let gone = disk
         .open()
         .make_only_voter(ID, NOW, true)
-        .expect_err("it is no more")
+        .expect_err("the region was merged away")
         .to_string();
     assert_eq!(gone, "region 1: this store has no data for the region");
 }
 
 #[test]
-fn damage_is_told() {
+fn inconsistencies_are_reported() {
     let disk = Disk::default()
         .with(&range(1, "", "m"), entries(vec![put("a", 2), put("b", 2)]))
         .with(&range(2, "k", ""), Vec::new());
@@ -356,7 +358,7 @@ fn equal_data_gives_equal_digests() {
 }
 
 #[test]
-fn an_empty_region_takes_the_place_of_one_that_is_gone() {
+fn empty_region_replaces_lost_one() {
     let disk = Disk::default().with(&range(1, "", "m"), entries(vec![put("a", 2), put("b", 2)]));
     let gone = |id, start, end| Region {
         peers: vec![peer(1, 1)],
@@ -366,7 +368,7 @@ fn an_empty_region_takes_the_place_of_one_that_is_gone() {
     for bad in [gone(2, "k", ""), gone(2, "x", "n"), range(2, "m", ""), gone(1, "m", "")] {
         assert!(disk.open().create(bad.clone(), &all).is_err(), "{bad:?}");
     }
-    disk.open().create(gone(2, "m", ""), &all).expect("nobody holds the range");
+    disk.open().create(gone(2, "m", ""), &all).expect("the range is free");
     let facts = disk.fact(2);
     assert_eq!(
         (facts.region.peers.len(), facts.applied.index, facts.log.term),
@@ -393,19 +395,21 @@ fn committed_members_are_known_before_they_are_applied() {
 }
 
 #[test]
-fn a_replica_that_was_removed_counts_as_gone_before_it_is() {
+fn removed_replica_is_ignored_before_it_is_destroyed() {
     let log = entries(vec![put("a", 2), conf_change(ConfKind::Remove, peer(11, 1)), put("b", 2)]);
     let disk = Disk::default().with(&range(1, "", "m"), log);
     let all = disk.facts();
     assert!(all[0].is_removed());
-    let plan = plan(&[(StoreId(1), all.clone())], &[StoreId(2), StoreId(3)].into(), false).expect("stores are told");
+    let plan = plan(&[(StoreId(1), all.clone())], &[StoreId(2), StoreId(3)].into(), false).expect("the store lists are valid");
     assert_eq!((plan.steps, plan.holes), (vec![], vec![(Bytes::new(), Bytes::new())]));
 
     let empty = Region {
         peers: vec![peer(1, 1)],
         ..range(1, "", "m")
     };
-    disk.open().create(empty, &all).expect("what was removed makes room");
+    disk.open()
+        .create(empty, &all)
+        .expect("the removed replica is destroyed first");
     assert_eq!((disk.fact(1).log.term, disk.value("a")), (6 + RAISE, None));
     assert_eq!(disk.faults(), []);
 }

@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_that_slows_down_is_left_to_its_thread_until_it_is_quick_again() {
+    fn slow_disk_disables_direct_writes_until_it_recovers() {
         let pace = Pace::default();
         pace.on_sync(Duration::from_micros(300));
         assert!(pace.is_fast());

@@ -383,7 +383,7 @@ mod tests {
     const ONE: RegionId = RegionId(1);
 
     #[test]
-    fn events_reach_their_machine_in_order_and_it_waits_once() {
+    fn events_arrive_in_order_with_one_notification() {
         let (router, ready) = Router::<Vec<u32>, u32>::new(10);
         router.insert(ONE, Vec::new());
         for event in 0..5 {
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn machines_with_long_work_are_polled_apart() {
+    fn machines_with_slow_events_use_separate_queue() {
         let (router, ready) = Router::<RegionId, u32>::new(10);
         let (ready, long) = ready.part(|event| *event > 100);
         for region in (1..=3).map(RegionId) {
@@ -457,7 +457,7 @@ mod tests {
         assert!(poll(&ready).is_empty());
         assert_eq!(poll(&long), [(2, vec![1, 200, 2])]);
         assert!(router.send(RegionId(2), 3).is_ok());
-        assert_eq!(poll(&ready), [(2, vec![3])], "then it is as any other");
+        assert_eq!(poll(&ready), [(2, vec![3])], "the machine returns to the normal queue");
     }
 
     #[test]
@@ -470,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_machine_takes_nothing() {
+    fn removed_machine_rejects_events() {
         let (router, ready) = Router::<(), u32>::new(2);
         let mailbox = router.insert(ONE, ());
         assert!(mailbox.send(1).is_ok());
@@ -481,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_is_taken_away_only_after_its_batch() {
+    fn remove_waits_for_current_batch() {
         let (router, ready) = Router::<(), u32>::new(2);
         assert!(router.insert(ONE, ()).send(1).is_ok());
         let batch = ready.poll(Duration::ZERO, &mut |(), _| {});
@@ -502,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn hibernating_machines_are_told_apart() {
+    fn broadcasts_distinguish_hibernated_machines() {
         let (router, ready) = Router::<u32, u32>::new(2);
         (1..=3).for_each(|region| drop(router.insert(RegionId(region), 0)));
         router.set_hibernates(RegionId(2), true);
@@ -530,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn threads_lose_nothing() {
+    fn concurrent_polling_loses_no_events() {
         let (router, ready) = Router::<u64, u64>::new(usize::MAX);
         for region in 1..=8 {
             router.insert(RegionId(region), 0);

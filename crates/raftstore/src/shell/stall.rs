@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_one_piece_of_work_that_takes_too_long_is_a_stall() {
+    fn only_single_long_operation_is_a_stall() {
         let stall = Stall::default();
         let is_stalled_after = |ticks| {
             (0..ticks).for_each(|_| stall.on_tick(3));

@@ -1,4 +1,4 @@
-//! Three stores on threads, joined by channels.
+//! Tests of several stores that run on threads in one process.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -104,7 +104,7 @@ fn start_store(net: &Arc<Net>, dir: &Path, id: u64, regions: &[Region]) -> RaftS
     store::write_regions(&*engine, &*log, StoreId(id), regions).expect("regions");
     let config = Config {
         tick: base::Span::millis(20),
-        // Tests hold on to a leader, whom a thread that stalls for a moment must not topple.
+        // A long timeout keeps a briefly stalled thread from deposing the leader that a test uses.
         election_ticks: 50,
         lease: base::Span::millis(160),
         log_entries_max: 50,
@@ -142,7 +142,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// `stores` stores; regions have peers on the first `members` of them.
+    /// Starts `stores` stores, of which the first `members` have the regions' peers.
     fn new(stores: u64, members: u64) -> Cluster {
         let cluster = Cluster {
             net: Arc::default(),
@@ -179,7 +179,7 @@ impl Drop for Cluster {
     }
 }
 
-/// Repeats until it gives something, for ten seconds.
+/// Retries `attempt` until it returns a value, for up to 30 seconds.
 fn must<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
     let deadline = MonoTime::now() + Duration::from_secs(30);
     let pause = crossbeam_channel::tick(Duration::from_millis(5));
@@ -189,7 +189,7 @@ fn must<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
         }
         pause.recv().expect("a tick channel never closes");
     }
-    panic!("waited in vain for {what}");
+    panic!("timed out waiting for {what}");
 }
 
 fn region_of(key: &str) -> RegionId {
@@ -233,7 +233,7 @@ impl Cluster {
         })
     }
 
-    /// What a store's engine holds, whoever leads.
+    /// Returns true if the store's engine has the key, whether or not the store leads.
     fn holds(&self, store: u64, key: &str) -> bool {
         let store = self.net.stores.read().get(&store).cloned().expect("known store");
         store
@@ -264,7 +264,7 @@ fn one(kind: ConfKind, region: u64, store: u64) -> ConfOne {
     }
 }
 
-/// Divides the region that holds all before `m` at these keys, under new ids.
+/// Splits region 1 at these keys.
 fn must_split(cluster: &Cluster, keys: &[&str]) {
     must("a split", || {
         let (store, region) = cluster.leader_of(RegionId(1))?;
@@ -284,7 +284,7 @@ fn must_split(cluster: &Cluster, keys: &[&str]) {
 }
 
 #[test]
-fn a_region_divides_on_all_stores_and_goes_on() {
+fn region_splits_on_all_stores_and_keeps_serving() {
     let cluster = Cluster::new(3, 3);
     for i in 0..30 {
         cluster.must_put(&format!("a{i:02}"), &i.to_string());
@@ -325,19 +325,19 @@ fn a_region_divides_on_all_stores_and_goes_on() {
             ids.sort();
             assert_eq!(ids, [1, 100, 101], "the regions that now cover the old range");
         }
-        other => panic!("refused otherwise: {:?}", other.map(|read| read.map(drop))),
+        other => panic!("unexpected result: {:?}", other.map(|read| read.map(drop))),
     }
 }
 
-/// The digests of a region's replicas, all of one entry.
+/// Returns the digests of a region's replicas at one log index.
 fn digests(cluster: &Cluster, region: RegionId, number: u64) -> Vec<Digest> {
     must("an entry that asks for digests", || {
         let (store, _) = cluster.leader_of(region)?;
-        let wanted = digest::Wanted {
+        let request = digest::Wanted {
             number,
             ..Default::default()
         };
-        wait::<std::result::Result<(), AdminError>>(|reply| store.begin_digest(region, wanted, reply))?.ok()
+        wait::<std::result::Result<(), AdminError>>(|reply| store.begin_digest(region, request, reply))?.ok()
     });
     let stores = cluster.stores();
     let digest = |store: &RaftStore| must("a digest", || store.digest(region, number));
@@ -345,7 +345,7 @@ fn digests(cluster: &Cluster, region: RegionId, number: u64) -> Vec<Digest> {
 }
 
 #[test]
-fn replicas_are_compared_at_one_entry_while_they_are_written_to() {
+fn digests_match_under_concurrent_writes() {
     let cluster = Cluster::new(3, 3);
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -363,7 +363,7 @@ fn replicas_are_compared_at_one_entry_while_they_are_written_to() {
         }
         is_over.store(true, Ordering::Release);
     });
-    // What no entry wrote is found.
+    // The digests detect data that no log entry wrote.
     let mut stray = engine::Batch::new();
     stray.put(engine::Cf::Default, engine::keys::data_key(b"b"), "stray");
     cluster.stores()[1].engine().write(stray).expect("memory takes it");
@@ -393,7 +393,7 @@ fn writes_reach_all_stores_and_reads_see_them() {
 }
 
 #[test]
-fn leadership_moves_when_told_and_when_the_leader_is_cut_off() {
+fn leadership_moves_on_transfer_and_on_partition() {
     let cluster = Cluster::new(3, 3);
     cluster.must_put("a", "1");
     let (leader, region) = cluster.leader_of(RegionId(1)).expect("it just answered");
@@ -420,31 +420,31 @@ fn leadership_moves_when_told_and_when_the_leader_is_cut_off() {
 }
 
 #[test]
-fn quiet_regions_hibernate_and_outlive_their_leaders() {
+fn idle_regions_hibernate_and_survive_leader_failure() {
     let cluster = Cluster::new(3, 3);
     cluster.must_put("a", "1");
     cluster.must_put("x", "1");
-    let rest = || cluster.stores().iter().all(|store| store.hibernating() == 2).then_some(());
-    must("rest", rest);
+    let all_hibernated = || cluster.stores().iter().all(|store| store.hibernating() == 2).then_some(());
+    must("hibernation", all_hibernated);
     let (leader, _) = must("a leader", || cluster.leader_of(RegionId(1)));
     *cluster.net.cut.write() = Some(leader.store_id().0);
-    // Nobody asks for anything: the other stores find out by themselves.
+    // There are no requests, so the other stores must detect the failure themselves.
     must("another leader", || cluster.leader_of(RegionId(1)));
     cluster.must_put("a", "2");
     *cluster.net.cut.write() = None;
-    must("rest once more", rest);
+    must("hibernation after the partition", all_hibernated);
     assert_eq!(cluster.must_get("a"), Some("2".to_owned()));
     assert_eq!(cluster.must_get("x"), Some("1".to_owned()));
 }
 
-/// Found by reading: its leaders led on, and nothing could be written to their regions.
+/// Its leaders would otherwise stay in place, although their regions cannot commit writes.
 #[test]
-fn others_take_over_from_a_store_whose_disk_hangs() {
+fn leaders_fail_over_when_disk_hangs() {
     let cluster = Cluster::new(3, 3);
     cluster.must_put("a", "1");
     let (hung, first) = must("a leader", || cluster.leader_of(RegionId(1)));
     let leads = |store: &RaftStore, id| store.led_regions().iter().any(|region| region.id == id);
-    must("both regions led there, at rest", || {
+    must("both regions to hibernate with their leaders on that store", || {
         let (leader, second) = cluster.leader_of(RegionId(2))?;
         if !leads(&hung, 2) {
             let to = base::PeerId(crate::region::peer_on(&second, hung.store_id())?.id);
@@ -452,8 +452,11 @@ fn others_take_over_from_a_store_whose_disk_hangs() {
         }
         (leads(&hung, 2) && cluster.stores().iter().all(|store| store.hibernating() == 2)).then_some(())
     });
-    cluster.net.slow.store(slow::HANGS + hung.store_id().0, Ordering::Relaxed);
-    // One region is written to, the other stays at rest.
+    cluster
+        .net
+        .slow
+        .store(slow::BLOCK_WRITES + hung.store_id().0, Ordering::Relaxed);
+    // One region gets a write, and the other stays hibernated.
     let (cf, key, deadline) = (engine::Cf::Default, "b".into(), MonoTime::now() + Duration::from_secs(10));
     hung.write(
         &cluster.ctx(&first),
@@ -462,8 +465,8 @@ fn others_take_over_from_a_store_whose_disk_hangs() {
         Box::new(drop),
     );
     for id in [1, 2] {
-        let takes_over = |store: &RaftStore| store.store_id() != hung.store_id() && leads(store, id);
-        must("another leader", || cluster.stores().into_iter().find(takes_over));
+        let is_new_leader = |store: &RaftStore| store.store_id() != hung.store_id() && leads(store, id);
+        must("another leader", || cluster.stores().into_iter().find(is_new_leader));
     }
     cluster.net.slow.store(0, Ordering::Relaxed);
     cluster.must_put("c", "2");
@@ -472,17 +475,17 @@ fn others_take_over_from_a_store_whose_disk_hangs() {
     });
 }
 
-/// Found by reading: a stop waited for ever for the thread that destroys peers.
+/// Shutdown would otherwise wait forever for the thread that destroys peers.
 #[test]
-fn nobody_waits_for_the_log_of_a_store_that_stopped() {
+fn log_waiter_returns_after_shutdown() {
     let cluster = Cluster::new(1, 1);
     let (store, (queue, _unread)) = (cluster.stores().remove(0), crossbeam_channel::bounded(1));
     store.stop().expect("stop");
     let waiter = base::thread::spawn("waiter", move || io::wait_written(&store.shared, &queue));
-    must("the waiter's end", || waiter.is_finished().then_some(()));
+    must("the waiter to return", || waiter.is_finished().then_some(()));
 }
 
-/// Store `from` tells store `to` that its peer of a region was removed.
+/// Returns a message in which store `from` notifies store `to` that its peer of a region was removed.
 fn removal(region: u64, from: u64, to: u64) -> RaftMessage {
     RaftMessage {
         region_id: region,
@@ -493,62 +496,63 @@ fn removal(region: u64, from: u64, to: u64) -> RaftMessage {
     }
 }
 
-/// Found by reading: nothing was applied on a store from a split on until the peers that it was destroying were gone.
+/// A split that waited would block all applying on the store.
 #[test]
 fn a_split_does_not_wait_for_a_peer_that_is_being_destroyed() {
     let cluster = Cluster::new(3, 3);
     let (leader, _) = must("a leader", || cluster.leader_of(RegionId(2)));
     let slow = (1..=3).find(|id| *id != leader.store_id().0).expect("three members");
     let store = cluster.net.stores.read().get(&slow).cloned().expect("known store");
-    cluster.net.slow.store(slow::KEEPS + slow, Ordering::Relaxed);
+    cluster.net.slow.store(slow::BLOCK_REMOVAL + slow, Ordering::Relaxed);
     store.on_messages(vec![removal(2, leader.store_id().0, slow)]);
-    must("the peer's end", || {
+    must("the peer's destruction", || {
         store.shared.registry.is_ending(RegionId(2)).then_some(())
     });
     must_split(&cluster, &["a"]);
     must("the new region's peer", || store.shared.peers.get(RegionId(100)));
     assert!(store.shared.registry.is_ending(RegionId(2)), "its log is still there");
     cluster.net.slow.store(0, Ordering::Relaxed);
-    must("room", || (!store.regions().contains(&RegionId(2))).then_some(()));
+    must("the peer's removal", || {
+        (!store.regions().contains(&RegionId(2))).then_some(())
+    });
 }
 
-/// Found by reading: nobody else's writes were applied for seconds while a range of a million keys was deleted.
+/// Deleting a range of a million keys takes seconds, and must not block other regions.
 #[test]
 fn other_regions_are_written_while_a_range_is_deleted() {
     let cluster = Cluster::new(1, 1);
     cluster.must_put("a", "1");
     let (store, region) = must("a leader", || cluster.leader_of(RegionId(1)));
-    let (tell, told) = crossbeam_channel::bounded(1);
+    let (sender, results) = crossbeam_channel::bounded(1);
     let (end, ended) = crossbeam_channel::bounded::<()>(0);
     let range = Modify::DeleteRange {
         cf: engine::Cf::Default,
         start: "a".into(),
         end: "b".into(),
     };
-    // The thread that deletes gives the answer too, and is not done before that is taken.
+    // The deleting thread also runs the callback, so blocking the callback keeps that thread busy.
     let reply = move |answer| {
-        tell.send(answer).expect("the test listens");
+        sender.send(answer).expect("the test listens");
         assert!(ended.recv().is_err(), "nothing is sent");
     };
     let deadline = MonoTime::now() + Duration::from_secs(3);
     store.write(&cluster.ctx(&region), vec![range], deadline, Box::new(reply));
-    assert_eq!(told.recv_timeout(Duration::from_secs(10)), Ok(Ok(())));
+    assert_eq!(results.recv_timeout(Duration::from_secs(10)), Ok(Ok(())));
     cluster.must_put("x", "1");
     drop(end);
     assert_eq!(cluster.must_get("a"), None);
 }
 
-/// Found by the chaos of real processes: a store that was drained ended, and could not start again, since the log of a destroyed peer had begun
-/// anew in its middle.
+/// A late write would recreate the log with a gap at its start, and the store could not start again.
 #[test]
-fn what_a_destroyed_peer_had_to_write_does_not_outlive_it() {
+fn pending_writes_do_not_recreate_destroyed_peers_log() {
     let cluster = Cluster::new(3, 3);
     cluster.must_put("a", "0");
     let (leader, _) = must("a leader", || cluster.leader_of(RegionId(1)));
     let gone = (1..=3).find(|id| *id != leader.store_id().0).expect("three members");
     cluster.net.slow.store(gone, Ordering::Relaxed);
     let store = cluster.net.stores.read().get(&gone).cloned().expect("known store");
-    // It is told while its log is being written.
+    // The removal arrives while the peer's log is being written.
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for writer in 0..6 {
@@ -563,11 +567,13 @@ fn what_a_destroyed_peer_had_to_write_does_not_outlive_it() {
             (0..6).all(|writer| cluster.holds(gone, &format!("a{writer}"))).then_some(())
         });
         store.on_messages(vec![removal(1, leader.store_id().0, gone)]);
-        must("the peer's end", || (!store.regions().contains(&RegionId(1))).then_some(()));
+        must("the peer's destruction", || {
+            (!store.regions().contains(&RegionId(1))).then_some(())
+        });
         is_over.store(true, Ordering::Relaxed);
     });
-    // As long as anything of it may be on its way.
-    let looks = crossbeam_channel::tick(slow::NAP);
+    // Keep checking for as long as a write may be in flight.
+    let looks = crossbeam_channel::tick(slow::DELAY);
     for _ in 0..10 {
         let found = store.shared.log.find(RegionId(1));
         assert!(matches!(found, Ok(None)), "{found:?}");
@@ -589,7 +595,7 @@ fn a_new_peer_gets_a_raft_snapshot_and_a_removed_one_is_destroyed() {
     let (leader, _) = must("a leader", || cluster.leader_of(RegionId(1)));
     let gone = (1..=3).find(|id| *id != leader.store_id().0).expect("three members");
     cluster.must_change(RegionId(1), vec![one(ConfKind::Remove, 1, gone)]);
-    must("the removed peer's end", || {
+    must("the removed peer's destruction", || {
         let store = cluster.net.stores.read().get(&gone).cloned().expect("known store");
         (!store.regions().contains(&RegionId(1)) && !cluster.holds(gone, "a000")).then_some(())
     });
@@ -597,10 +603,9 @@ fn a_new_peer_gets_a_raft_snapshot_and_a_removed_one_is_destroyed() {
     cluster.must_put("x", "the other region lives on");
 }
 
-/// Readers of two regions on one store, each of which knows what was acknowledged to it. Peers of one poll share threads and whatever
-/// those keep for a poll.
+/// The peers of one poll share a thread and its per-poll state. Each client must still read its own acknowledged writes.
 #[test]
-fn reads_of_regions_that_share_a_thread_see_what_was_acknowledged() {
+fn regions_sharing_a_thread_read_acknowledged_writes() {
     const ROUNDS: u64 = 400;
     let cluster = Cluster::new(1, 1);
     cluster.must_put("a", "0");
@@ -637,7 +642,7 @@ fn reads_of_regions_that_share_a_thread_see_what_was_acknowledged() {
 }
 
 #[test]
-fn members_are_exchanged_jointly() {
+fn joint_consensus_replaces_members() {
     let cluster = Cluster::new(5, 3);
     cluster.must_put("a", "1");
     let (leader, _) = cluster.leader_of(RegionId(1)).expect("it just answered");
@@ -655,8 +660,8 @@ fn members_are_exchanged_jointly() {
         let (_, region) = cluster.leader_of(RegionId(1))?;
         let mut roles: Vec<_> = region.peers.iter().map(|peer| (peer.store_id, peer.role)).collect();
         roles.sort();
-        let wanted: Vec<_> = (1..=5).map(|id| (id, i32::from(others.contains(&id)))).collect();
-        (roles == wanted).then_some(())
+        let expected: Vec<_> = (1..=5).map(|id| (id, i32::from(others.contains(&id)))).collect();
+        (roles == expected).then_some(())
     });
     assert_eq!(cluster.must_get("a"), Some("1".to_owned()));
     for store in 4..=5 {
@@ -665,7 +670,7 @@ fn members_are_exchanged_jointly() {
 }
 
 #[test]
-fn one_of_two_survivors_of_five_goes_on_and_the_other_gives_way() {
+fn unsafe_recovery_keeps_one_survivor_and_removes_the_other() {
     let cluster = Cluster::new(5, 5);
     cluster.must_put("a", "1");
     cluster.must_put("x", "1");
@@ -683,12 +688,12 @@ fn one_of_two_survivors_of_five_goes_on_and_the_other_gives_way() {
         cluster.net.stores.write().remove(&lost.store_id().0);
         lost.stop().expect("stop");
     }
-    // What raft would never call committed now counts.
+    // Recovery commits entries that Raft never would.
     for region in [1, 2] {
         must("the whole log", || order(1, region, Order::ApplyLog)?.ok());
         must("one voter", || order(1, region, only_voter)?.ok());
     }
-    must("the other gives way", || (all[0].counts().0 == 0).then_some(()));
+    must("the other survivor's removal", || (all[0].counts().0 == 0).then_some(()));
     for (key, value) in [("a", "1"), ("x", "1"), ("a", "2"), ("x", "2")] {
         if value == "2" {
             cluster.must_put(key, value);
@@ -707,22 +712,22 @@ fn writes_of_many_callers_and_regions_share_a_sync() {
     let cluster = Cluster::new(1, 1);
     ["a", "z"].into_iter().for_each(|key| cluster.must_put(key, "1"));
     cluster.net.slow.store(1, Ordering::Relaxed);
-    // A write that is alone gets a sync of its own; on a machine that stalls, each might be.
+    // A lone write gets its own sync, which on a stalled machine can happen to every write. So retry.
     must("a sync for two regions", || {
         cluster.net.groups.lock().clear();
-        let (tell, told) = crossbeam_channel::bounded(WRITES);
+        let (sender, results) = crossbeam_channel::bounded(WRITES);
         for key in ["a", "z"].into_iter().cycle().take(WRITES) {
             let (store, region) = cluster.leader_of(region_of(key))?;
-            let (cf, key, tell) = (engine::Cf::Default, key.into(), tell.clone());
+            let (cf, key, sender) = (engine::Cf::Default, key.into(), sender.clone());
             let (changes, deadline) = (vec![Modify::Delete { cf, key }], MonoTime::now() + Duration::from_secs(10));
             store.write(
                 &cluster.ctx(&region),
                 changes,
                 deadline,
-                Box::new(move |done| drop(tell.send(done))),
+                Box::new(move |done| drop(sender.send(done))),
             );
         }
-        told.iter().take(WRITES).collect::<std::result::Result<(), _>>().ok()?;
+        results.iter().take(WRITES).collect::<std::result::Result<(), _>>().ok()?;
         let groups = cluster.net.groups.lock();
         (groups.len() < WRITES / 10 && groups.contains(&2)).then_some(())
     });

@@ -42,7 +42,7 @@ fn dump(engine: &dyn Engine) -> Vec<(Cf, Bytes, Bytes)> {
 }
 
 #[test]
-fn travels_from_store_to_store_as_files() {
+fn snapshot_round_trips_through_file() {
     let dir = tempfile::tempdir().expect("temp dir");
     let (source, target) = (filled(1000), MemEngine::new());
     let snapshots = FileSnapshots::open(dir.path()).expect("open");
@@ -83,7 +83,7 @@ fn travels_from_store_to_store_as_files() {
 }
 
 #[test]
-fn a_restart_keeps_only_whole_received_ones() {
+fn restart_keeps_only_complete_snapshots() {
     let dir = tempfile::tempdir().expect("temp dir");
     let source = filled(10);
     let snapshots = FileSnapshots::open(dir.path()).expect("open");
@@ -109,7 +109,7 @@ fn a_restart_keeps_only_whole_received_ones() {
 }
 
 #[test]
-fn damage_is_an_error() {
+fn corruption_is_detected() {
     let source = filled(300);
     let snapshots = MemSnapshots::default();
     let _kept = snapshots
@@ -153,7 +153,7 @@ impl Snapshot for Shifting {
 
 /// The chunks would shift by one pair but keep their sizes, so a resuming receiver would miss a pair without noticing.
 #[test]
-fn is_not_taken_up_again_once_a_pair_is_gone_from_it() {
+fn resuming_fails_after_data_changes() {
     let dir = tempfile::tempdir().expect("temp dir");
     let (source, snapshots) = (filled(1000), FileSnapshots::open(dir.path()).expect("open"));
     let job = Generate {
@@ -167,6 +167,8 @@ fn is_not_taken_up_again_once_a_pair_is_gone_from_it() {
     let mut batch = Batch::new();
     batch.delete(Cf::Default, keys::data_key(b"k000001"));
     source.write(batch).expect("memory takes it");
-    let error = made.read(2, &mut |_| panic!("a part is given")).expect_err("it changed");
+    let error = made
+        .read(2, &mut |_| panic!("a part is given"))
+        .expect_err("the data changed");
     assert!(error.to_string().contains("GC changed its data"), "{error}");
 }

@@ -34,7 +34,7 @@ fn cache() -> LogCache {
 }
 
 #[test]
-fn knows_all_terms_though_not_all_entries() {
+fn knows_terms_of_uncached_entries() {
     let log = cache();
     let terms: Vec<_> = (5..=10).map(|i| log.term(i).expect("in the log")).collect();
     assert_eq!(terms, [5, 5, 5, 6, 6, 7]);
@@ -44,7 +44,7 @@ fn knows_all_terms_though_not_all_entries() {
 }
 
 #[test]
-fn serves_from_memory_and_asks_for_the_rest() {
+fn serves_cached_entries_and_fetches_the_rest() {
     let mut log = cache();
     let sync = || GetEntriesContext::empty(false);
     assert_eq!(log.entries(8, 11, None, sync()).map(|e| e.len()), Ok(3));
@@ -68,7 +68,7 @@ fn serves_from_memory_and_asks_for_the_rest() {
 
 /// The crate repeats its request at each proposal and each follower response. That must not repeat the disk read.
 #[test]
-fn what_is_being_read_is_not_asked_for_again() {
+fn fetch_in_flight_is_not_repeated() {
     let mut log = cache();
     let fetches = |log: &mut LogCache, lows: &[u64]| {
         for low in lows {
@@ -136,7 +136,7 @@ fn compacts_and_resets() {
 }
 
 #[test]
-fn asks_for_a_snapshot_and_then_gives_it() {
+fn requests_snapshot_and_then_serves_it() {
     let mut log = cache();
     assert_eq!(
         log.snapshot(7, 2),

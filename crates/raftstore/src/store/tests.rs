@@ -75,13 +75,13 @@ fn grave(peer: u64) -> Grave {
 }
 
 #[test]
-fn a_start_finishes_a_destruction_once_and_spares_the_next_peers_vote() {
+fn recovery_finishes_destruction_once_and_keeps_next_peers_vote() {
     let disk = disk();
     let store = disk.start();
     disk.vote(6);
     store.write_tombstone(&region(), &grave(10)).expect("memory writes");
     disk.start();
-    assert_eq!(disk.term(), None, "the old peer's log goes");
+    assert_eq!(disk.term(), None, "the old peer's log is deleted");
     disk.vote(7);
     disk.start();
     assert_eq!(disk.term(), Some(7), "the new peer's stays");
@@ -93,7 +93,7 @@ fn a_start_finishes_a_destruction_once_and_spares_the_next_peers_vote() {
 
 /// The store crashes after the split that creates a region, but before the region's first log entry.
 #[test]
-fn a_region_that_was_just_made_begins_after_a_crash() {
+fn new_split_region_recovers_after_crash() {
     for waited in [false, true] {
         let disk = disk();
         let me = peer(20, 1);
@@ -118,7 +118,7 @@ fn a_region_that_was_just_made_begins_after_a_crash() {
         batch.put(Cf::Local, keys::region_state(ID), state.encode_to_vec());
         batch.put(Cf::Local, keys::apply_state(ID), applied.encode_to_vec());
         disk.0.write(batch).expect("memory writes");
-        let peers = disk.open().recover(MonoTime(0)).expect("nothing is damaged");
+        let peers = disk.open().recover(MonoTime(0)).expect("the store is consistent");
         let [(peer, applier)] = &peers[..] else {
             panic!("one peer, not {}", peers.len())
         };
@@ -174,7 +174,7 @@ fn holds_its_range(store: &Store) -> bool {
 
 /// The peer must hold its range from startup, or another region's data could overwrite it.
 #[test]
-fn a_start_finishes_a_peers_first_raft_snapshot() {
+fn recovery_installs_interrupted_first_snapshot() {
     let (mut store, snapshots, key) = interrupted();
     let peers = store.recover(MonoTime(0)).expect("memory reads");
     let applied: Vec<_> = peers.iter().map(|(_, applier)| applier.applied()).collect();
@@ -184,7 +184,7 @@ fn a_start_finishes_a_peers_first_raft_snapshot() {
 
 /// The earlier peer's snapshot does not list the new peer as a member.
 #[test]
-fn a_new_peer_does_not_begin_with_the_snapshot_of_the_one_before() {
+fn new_peer_does_not_install_predecessors_snapshot() {
     for (to, begins) in [(10, true), (15, false)] {
         // Skipping recovery simulates a range that was taken at startup.
         let (mut store, snapshots, key) = interrupted();
@@ -203,13 +203,13 @@ fn a_new_peer_does_not_begin_with_the_snapshot_of_the_one_before() {
             (begins, begins, begins),
             "peer {to}"
         );
-        assert!(!snapshots.contains(key), "put in place or dropped");
+        assert!(!snapshots.contains(key), "the snapshot is installed or deleted");
     }
 }
 
 /// Such a file would otherwise stay on disk forever.
 #[test]
-fn a_raft_snapshot_that_no_peer_will_begin_with_goes() {
+fn orphaned_snapshot_is_deleted() {
     let cases: [fn(&mut Store); 3] = [
         |store| {
             store.log.remove(ID).expect("memory writes");
@@ -244,7 +244,7 @@ fn a_raft_snapshot_that_no_peer_will_begin_with_goes() {
 
 /// The tombstone must not record completion before the log's removal is durable.
 #[test]
-fn a_destroyed_peers_log_stays_gone_over_a_crash() {
+fn destroyed_peers_log_stays_deleted_after_crash() {
     let disk = disk();
     let store = disk.start();
     disk.vote(6);
@@ -256,7 +256,7 @@ fn a_destroyed_peers_log_stays_gone_over_a_crash() {
 
 /// A peer whose known peers have all moved queries the stores that PD names: those that hold the region now, or saw it merge.
 #[test]
-fn whoever_holds_the_region_now_tells_a_peer_that_it_was_removed() {
+fn membership_query_reports_removal_or_merge() {
     let held = |id, conf_ver, peers: &[u64]| Region {
         id,
         region_epoch: Some(RegionEpoch { conf_ver, version: 2 }),
@@ -286,13 +286,13 @@ fn whoever_holds_the_region_now_tells_a_peer_that_it_was_removed() {
     store.registry().hold(ID, PeerId(10), Some(held(ID.0, 8, &[1, 4, 5])));
     assert_eq!(answer(&mut store, 5), Some((30, 0)), "removed since");
     assert_eq!(answer(&mut store, 8), None, "it may have joined since");
-    assert_eq!(answer(&mut store, 0), None, "nobody told it how new it is");
+    assert_eq!(answer(&mut store, 0), None, "the sender knows no epoch");
     store.registry().hold(ID, PeerId(10), Some(held(ID.0, 8, &[1, 3, 5])));
     assert_eq!(answer(&mut store, 5), None, "it is a member");
 
     let mut tombstone_store = disk().start();
     tombstone_store.registry().restore_grave(ID, grave(10));
-    assert_eq!(answer(&mut tombstone_store, 5), None, "the region may live elsewhere");
+    assert_eq!(answer(&mut tombstone_store, 5), None, "the region may exist on other stores");
     let merged = Grave {
         merged_into: RegionId(9),
         merged_version: 7,
@@ -312,7 +312,7 @@ fn whoever_holds_the_region_now_tells_a_peer_that_it_was_removed() {
 /// One of two voters is removed, and the other crashes before it records that the removal is committed. It then needs a vote from
 /// a peer that no longer exists.
 #[test]
-fn a_voter_that_was_removed_tells_the_one_that_is_left() {
+fn removed_voter_reports_commit_index_to_remaining_voter() {
     // If the peer is not destroyed, its store stopped right after applying the removal.
     for is_destroyed in [true, false] {
         let disk = disk();
@@ -344,7 +344,7 @@ fn a_voter_that_was_removed_tells_the_one_that_is_left() {
             ..RaftMessage::default()
         };
         let Decision::Answer(answer) = disk.start().on_message(&request, MonoTime(0)).expect("memory reads") else {
-            panic!("it knows, over a restart too")
+            panic!("the tombstone must respond, also after a restart")
         };
         assert_eq!((answer.from, answer.to, answer.term), (request.to, request.from, 10));
         assert_eq!((answer.reject, answer.commit, answer.commit_term), (true, 27, 8));
@@ -352,7 +352,7 @@ fn a_voter_that_was_removed_tells_the_one_that_is_left() {
 }
 
 #[test]
-fn a_start_finishes_a_rebuild_at_the_applied_index() {
+fn recovery_finishes_rebuild_at_applied_index() {
     let (mut store, snapshots, key) = interrupted();
     let region = snapshots.region(key).expect("memory reads");
     store.recover(MonoTime(0)).expect("memory reads");

@@ -1,4 +1,4 @@
-//! Sections 5.1 and 5.2: terms and elections, as one node sees them.
+//! Sections 5.1 and 5.2: terms and elections on a single node.
 
 use std::collections::BTreeSet;
 
@@ -8,8 +8,8 @@ use raft::eraftpb::MessageType::{
 };
 
 use crate::harness::{
-    Disk, ELECTION_TICKS, FIRST, HEARTBEAT_TICKS, Node, append, draw_election_ticks, heartbeat, kinds, refused, vote_answer,
-    vote_request,
+    Disk, ELECTION_TICKS, FIRST, HEARTBEAT_TICKS, Node, append, draw_election_ticks, heartbeat, is_rejected, kinds, vote_request,
+    vote_response,
 };
 
 fn must_adopt_larger_term(mut node: Node) {
@@ -19,7 +19,7 @@ fn must_adopt_larger_term(mut node: Node) {
     assert_eq!(
         node.raw.store().synced().hard_state.term,
         term,
-        "a term is durable before anything is said in it"
+        "a term is durable before any message is sent in it"
     );
 }
 
@@ -41,7 +41,7 @@ fn leader_update_term_from_message() {
     must_adopt_larger_term(Node::leader(1, 3));
 }
 
-/// Section 5.2: servers start as followers, also those that led when they went down.
+/// Section 5.2: servers start as followers, including a leader that restarts.
 #[test]
 fn start_as_follower() {
     let mut fresh = Node::new(1, 3);
@@ -52,7 +52,7 @@ fn start_as_follower() {
     assert_eq!((restarted.role(), restarted.term(), restarted.leader_id()), (Follower, 2, 0));
 }
 
-/// Section 5.2: a leader tells each follower at every heartbeat interval that it is there.
+/// Section 5.2: a leader sends each follower a heartbeat at every heartbeat interval.
 #[test]
 fn leader_bcast_beat() {
     let mut leader = Node::leader(1, 3);
@@ -64,8 +64,8 @@ fn leader_bcast_beat() {
     }
 }
 
-/// Section 5.2: a follower that hears nothing for an election timeout begins an election. With pre-vote (thesis 9.6) it
-/// first asks whether it could win, which changes neither its term nor its vote.
+/// Section 5.2: a follower starts an election after an election timeout without messages. With pre-vote (thesis 9.6) it first
+/// asks whether it could win, which changes neither its term nor its vote.
 #[test]
 fn follower_start_election() {
     let mut node = Node::new(1, 3);
@@ -77,7 +77,7 @@ fn follower_start_election() {
     assert!(asked.iter().all(|request| request.term == 2), "asked for the term to come");
     assert_eq!((node.role(), node.term(), node.raw.raft.vote), (PreCandidate, 1, 0));
 
-    let requests = node.step(vote_answer(MsgRequestPreVoteResponse, 2, 1, 2, true));
+    let requests = node.step(vote_response(MsgRequestPreVoteResponse, 2, 1, 2, true));
     assert_eq!(kinds(&requests), [(MsgRequestVote, 2), (MsgRequestVote, 3)]);
     assert!(requests.iter().all(|request| request.term == 2));
     assert_eq!((node.role(), node.term(), node.raw.raft.vote), (Candidate, 2, 1));
@@ -94,12 +94,12 @@ fn candidate_start_new_election() {
     assert_eq!(kinds(&asked), [(MsgRequestPreVote, 2), (MsgRequestPreVote, 3)]);
     assert!(asked.iter().all(|request| request.term == 3));
 
-    let requests = node.step(vote_answer(MsgRequestPreVoteResponse, 3, 1, 3, true));
+    let requests = node.step(vote_response(MsgRequestPreVoteResponse, 3, 1, 3, true));
     assert_eq!(kinds(&requests), [(MsgRequestVote, 2), (MsgRequestVote, 3)]);
     assert_eq!((node.role(), node.term()), (Candidate, 3));
 }
 
-/// Section 5.2: votes of a majority make a leader, refusals of a majority a follower, anything less neither.
+/// Section 5.2: a candidate wins with a majority of votes, steps down with a majority of rejections, and otherwise waits.
 #[test]
 fn leader_election_in_one_round_rpc() {
     let cases: [(u64, &[u64], &[u64], StateRole); 12] = [
@@ -116,7 +116,7 @@ fn leader_election_in_one_round_rpc() {
         (5, &[2], &[], Candidate),
         (5, &[], &[2, 3], Candidate),
     ];
-    for (size, granted, denied, wanted) in cases {
+    for (size, granted, denied, expected) in cases {
         let mut node = if size == 1 {
             Node::new(1, 1)
         } else {
@@ -127,12 +127,12 @@ fn leader_election_in_one_round_rpc() {
         }
         for (peers, vote) in [(granted, true), (denied, false)] {
             for &peer in peers {
-                node.step(vote_answer(MsgRequestVoteResponse, peer, 1, 2, vote));
+                node.step(vote_response(MsgRequestVoteResponse, peer, 1, 2, vote));
             }
         }
         assert_eq!(
             (node.role(), node.term()),
-            (wanted, 2),
+            (expected, 2),
             "size {size}, granted {granted:?}, denied {denied:?}"
         );
     }
@@ -141,7 +141,7 @@ fn leader_election_in_one_round_rpc() {
 /// Section 5.2: at most one vote per term, first come first served; asking again gets the same answer.
 #[test]
 fn follower_vote() {
-    for (voted, asking, wanted) in [
+    for (voted, asking, expected) in [
         (0, 2, true),
         (0, 3, true),
         (2, 2, true),
@@ -151,8 +151,8 @@ fn follower_vote() {
     ] {
         let mut node = Node::boot(1, Disk::with_terms(&[1, 2, 3], &[]).in_term(1, voted));
         let answer = node.step(vote_request(MsgRequestVote, asking, 1, 1, FIRST));
-        assert_eq!(refused(&answer), !wanted, "voted for {voted}, asked by {asking}");
-        let vote = if wanted { asking } else { voted };
+        assert_eq!(is_rejected(&answer), !expected, "voted for {voted}, asked by {asking}");
+        let vote = if expected { asking } else { voted };
         assert_eq!(
             node.raw.store().synced().hard_state.vote,
             vote,
@@ -161,7 +161,7 @@ fn follower_vote() {
     }
 }
 
-/// Section 5.2: a candidate that hears a leader of its own or a later term follows it.
+/// Section 5.2: a candidate follows a leader of its own or a later term.
 #[test]
 fn candidate_fallback() {
     for term in [2, 3] {
@@ -177,29 +177,29 @@ fn must_return_to_term_of_leader(message: fn(u64) -> raft::eraftpb::Message) {
     node.ticks(timeout - 1);
     node.step(message(node.term()));
     assert_eq!((node.role(), node.term(), node.leader_id()), (Follower, 2, 2));
-    assert!(node.ticks(timeout - 1).is_empty(), "its patience begins anew");
+    assert!(node.ticks(timeout - 1).is_empty(), "the election timer restarts");
     assert_eq!(kinds(&node.tick()), [(MsgRequestPreVote, 2), (MsgRequestPreVote, 3)]);
 }
 
-/// Section 5.2: a heartbeat of the leader that won this very term ends a candidacy.
+/// Section 5.2: a heartbeat from the leader of the same term ends a candidacy.
 #[test]
 fn candidate_reset_term_msg_heartbeat() {
     must_return_to_term_of_leader(|term| heartbeat(2, 1, term, FIRST.0));
 }
 
-/// Section 5.2: so does an append.
+/// Section 5.2: an append from the leader of the same term ends a candidacy.
 #[test]
 fn candidate_reset_term_msg_append() {
     must_return_to_term_of_leader(|term| append(2, 1, term, FIRST, vec![], FIRST.0));
 }
 
-/// The heartbeat timer is a leader's: others send nothing for it, and nobody may set it off from outside.
+/// Only a leader sends heartbeats, and a remote `MsgBeat` cannot trigger them.
 #[test]
 fn recv_message_type_msg_beat() {
-    for (mut node, wanted) in [(Node::leader(1, 3), 2), (Node::candidate(1, 3), 0), (Node::new(1, 3), 0)] {
+    for (mut node, expected) in [(Node::leader(1, 3), 2), (Node::candidate(1, 3), 0), (Node::new(1, 3), 0)] {
         node.raw.ping();
         let beats = node.pump();
-        assert_eq!(beats.len(), wanted);
+        assert_eq!(beats.len(), expected);
         assert!(beats.iter().all(|beat| beat.get_msg_type() == MsgHeartbeat));
 
         let forged = crate::harness::message(raft::eraftpb::MessageType::MsgBeat, 2, 1, 0);
@@ -208,7 +208,7 @@ fn recv_message_type_msg_beat() {
     }
 }
 
-/// A leader that is told to campaign goes on leading.
+/// A leader ignores a request to campaign.
 #[test]
 fn campaign_while_leader() {
     let mut leader = Node::leader(1, 3);
@@ -216,9 +216,8 @@ fn campaign_while_leader() {
     assert_eq!((leader.role(), leader.term()), (Leader, 2));
 }
 
-/// Section 5.2: a server of any role votes for an up-to-date candidate of a later term. With check-quorum (section 6, last
-/// paragraphs) not while it believes in a leader, which a leader itself always does; a leadership transfer says that it
-/// is meant (thesis 3.10) and is heard all the same.
+/// Section 5.2: a server in any role votes for an up-to-date candidate of a later term. With check-quorum (section 6, last
+/// paragraphs), a leader and its active followers ignore the request, unless it is for a leader transfer (thesis 3.10).
 #[test]
 fn vote_from_any_state() {
     let heard_leader = || {
@@ -243,13 +242,13 @@ fn vote_from_any_state() {
         ("follower of a leader", heard_leader(), heard_leader(), false),
         ("leader", Node::leader(1, 3), Node::leader(1, 3), false),
     ];
-    for (name, mut asked, mut told, votes) in cases {
+    for (name, mut asked, mut transfer_voter, votes) in cases {
         let term = asked.term() + 5;
         let request = vote_request(MsgRequestVote, 3, 1, term, (9, 2));
         let answers = asked.step(request.clone());
         match votes {
-            true => assert!(!refused(&answers), "{name}"),
-            false => assert!(answers.is_empty(), "{name} is deaf"),
+            true => assert!(!is_rejected(&answers), "{name}"),
+            false => assert!(answers.is_empty(), "{name} ignores the request"),
         }
         assert_eq!(asked.raw.raft.vote == 3 && asked.term() == term, votes, "{name}");
 
@@ -257,18 +256,24 @@ fn vote_from_any_state() {
             context: raft::CAMPAIGN_TRANSFER.to_vec().into(),
             ..request
         };
-        assert!(!refused(&told.step(transfer)), "{name}");
-        assert_eq!((told.role(), told.term(), told.raw.raft.vote), (Follower, term, 3), "{name}");
+        assert!(!is_rejected(&transfer_voter.step(transfer)), "{name}");
+        assert_eq!(
+            (transfer_voter.role(), transfer_voter.term(), transfer_voter.raw.raft.vote),
+            (Follower, term, 3),
+            "{name}"
+        );
     }
 }
 
-/// One tick at a time until the node asks for something; how many ticks that took.
+/// Returns the number of ticks until the node sends a message.
 fn ticks_until_campaign(node: &mut Node) -> usize {
-    (1..).find(|_| !node.tick().is_empty()).expect("it campaigns some day")
+    (1..)
+        .find(|_| !node.tick().is_empty())
+        .expect("the node eventually campaigns")
 }
 
-/// Section 5.2: timeouts are drawn from an interval. We draw them; the crate, told before a tick, must keep to our value.
-fn must_wait_as_drawn(begin: fn(Disk, usize) -> Node) {
+/// Section 5.2: timeouts are drawn from an interval. We draw them, and the crate must use the value that is set before a tick.
+fn must_use_drawn_timeout(begin: fn(Disk, usize) -> Node) {
     let mut seen = BTreeSet::new();
     for seed in 0..300 {
         let drawn = draw_election_ticks(seed, 1);
@@ -287,21 +292,21 @@ fn must_wait_as_drawn(begin: fn(Disk, usize) -> Node) {
 fn candidate_with(disk: Disk, election_ticks: usize) -> Node {
     let mut node = Node::boot_with(1, disk, election_ticks);
     node.campaign();
-    node.step(vote_answer(MsgRequestPreVoteResponse, 2, 1, 2, true));
+    node.step(vote_response(MsgRequestPreVoteResponse, 2, 1, 2, true));
     assert_eq!(node.role(), Candidate);
     node
 }
 
-/// Section 5.2, as DESIGN.md section 9 wants it: from a seed.
+/// Section 5.2: a follower uses the timeout that is drawn from the seed.
 #[test]
 fn follower_election_timeout_randomized() {
-    must_wait_as_drawn(|disk, ticks| Node::boot_with(1, disk, ticks));
+    must_use_drawn_timeout(|disk, ticks| Node::boot_with(1, disk, ticks));
 }
 
-/// Section 5.2: candidates wait by the same rule.
+/// Section 5.2: a candidate uses the timeout that is drawn from the seed.
 #[test]
 fn candidate_election_timeout_randomized() {
-    must_wait_as_drawn(candidate_with);
+    must_use_drawn_timeout(candidate_with);
 }
 
 /// Section 9.3: in most rounds one of five servers times out alone. With ten values to draw from, the chance that the first
@@ -326,7 +331,7 @@ fn followers_election_timeout_nonconflict() {
     must_rarely_collide(|id, ticks| Node::boot_with(id, Disk::with_terms(&[1, 2, 3, 4, 5], &[]), ticks));
 }
 
-/// Section 5.2: and among candidates after a split vote.
+/// Section 5.2: randomised timeouts make repeated split votes rare among candidates.
 #[test]
 fn candidates_election_timeout_nonconflict() {
     must_rarely_collide(|id, ticks| {
@@ -335,7 +340,7 @@ fn candidates_election_timeout_nonconflict() {
         let peers = (1..=5).filter(|&peer| peer != id);
         peers
             .take(2)
-            .for_each(|peer| drop(node.step(vote_answer(MsgRequestPreVoteResponse, peer, id, 2, true))));
+            .for_each(|peer| drop(node.step(vote_response(MsgRequestPreVoteResponse, peer, id, 2, true))));
         assert_eq!(node.role(), Candidate);
         node
     });

@@ -1,11 +1,11 @@
-//! Section 5.2 and thesis 9.6: elections among several nodes, with some of them out of reach.
+//! Section 5.2 and thesis 9.6: elections among several nodes, some of which are unreachable.
 
 use raft::StateRole::{self, Candidate, Follower, Leader, PreCandidate};
 use raft::eraftpb::MessageType::{MsgAppendResponse, MsgRequestVote};
 
 use crate::harness::{Disk, Network, Node, heartbeat};
 
-/// Section 5.2: whoever reaches a majority leads; whoever does not goes no further than the pre-vote, and its term stays.
+/// Section 5.2: a candidate that reaches a majority wins. Otherwise it fails the pre-vote and keeps its term.
 #[test]
 fn leader_election() {
     let cases: [(u64, &[u64], StateRole, u64); 7] = [
@@ -44,7 +44,7 @@ fn leader_election() {
 fn leader_cycle() {
     let mut network = Network::new(3);
     for (id, term) in [1, 2, 3, 1].into_iter().zip(2..) {
-        network.run_out_leases();
+        network.expire_leases();
         network.elect(id);
         for node in network.nodes() {
             let role = if node.id() == id { Leader } else { Follower };
@@ -58,7 +58,7 @@ fn leader_cycle() {
     }
 }
 
-/// A group of one needs nobody else's vote.
+/// A group of one needs no other vote.
 #[test]
 fn single_node_candidate() {
     let mut network = Network::new(1);
@@ -66,12 +66,12 @@ fn single_node_candidate() {
     assert_eq!((network[1].role(), network[1].term()), (Leader, 2));
 }
 
-/// Section 5.2: with the votes split nobody wins; the first to lose patience wins the next term.
+/// Section 5.2: a split vote elects no leader. The first candidate to time out wins the next term.
 #[test]
 fn split_vote() {
     let mut network = Network::led(3);
     network.isolate(1);
-    network.run_out_leases();
+    network.expire_leases();
     let mut asked = network.node(2).campaign();
     asked.extend(network.node(3).campaign());
     network.deliver(asked);
@@ -82,13 +82,13 @@ fn split_vote() {
         );
     }
 
-    let patience = network[2].election_ticks;
-    network.ticks(patience);
+    let timeout = network[2].election_ticks;
+    network.ticks(timeout);
     assert_eq!((network[2].role(), network[2].term()), (Leader, 4));
     assert_eq!((network[3].role(), network[3].leader_id()), (Follower, 2));
 }
 
-/// Section 5.2: why timeouts are drawn anew for each election: with equal ones that stay, votes may be split for ever.
+/// Section 5.2: timeouts must be redrawn for each election, because equal ones can split the vote forever.
 #[test]
 fn equal_timeouts_split_votes_until_redrawn() {
     let mut network = Network::led(3);
@@ -129,13 +129,13 @@ fn disruptive_follower() {
     );
 }
 
-/// Thesis 9.6: a node whose term did run ahead (its pre-vote passed, its votes were lost) could never follow again, so it
-/// tells the leader of its term, and one election later all agree.
+/// Thesis 9.6: a node can get ahead in term if its pre-vote passes and its vote requests are lost. It could then never follow the
+/// leader, so it responds with its term, which forces one election.
 #[test]
-fn node_with_later_term_is_freed() {
+fn node_with_later_term_rejoins() {
     let mut network = Network::led(3);
     network.isolate(1);
-    network.run_out_leases();
+    network.expire_leases();
     network.ignore(MsgRequestVote);
     network.campaign(3);
     assert_eq!((network[3].role(), network[3].term()), (Candidate, 3));
@@ -157,9 +157,10 @@ fn node_with_later_term_is_freed() {
     network.must_have_applied(&["all well"]);
 }
 
-/// Section 6: servers that hear a leader ignore candidates, so a member cut off from the leader alone cannot depose it.
+/// Section 6: servers with an active leader ignore candidates, so a member that is partitioned only from the leader cannot depose
+/// it.
 #[test]
-fn candidate_is_ignored_while_leader_is_heard() {
+fn candidate_is_ignored_while_leader_is_active() {
     let mut network = Network::led(3);
     network.cut(1, 3);
     network.ticks(100);
@@ -173,15 +174,15 @@ fn leader_without_quorum_steps_down() {
     let mut network = Network::led(5);
     network.isolate(1);
     network.isolate(2);
-    let patience = 2 * network[1].raw.raft.election_timeout();
-    for _ in 0..patience {
+    let timeout = 2 * network[1].raw.raft.election_timeout();
+    for _ in 0..timeout {
         network.node(1).tick();
     }
     assert_ne!(network[1].role(), Leader);
     assert_eq!(network[1].leader_id(), 0);
 }
 
-/// Sections 5.2 and 5.4.1: two candidates of one group; the one whose log is behind gets nowhere, and raises no term.
+/// Sections 5.2 and 5.4.1: of two candidates, the one whose log is behind loses and raises no term.
 #[test]
 fn dueling_candidates() {
     let mut network = Network::new(3);
@@ -191,25 +192,25 @@ fn dueling_candidates() {
     assert_eq!(
         (network[3].role(), network[3].term()),
         (Follower, 2),
-        "node 2 has voted in term 2, and tells so"
+        "node 2 responds with term 2, in which it has voted"
     );
 
     network.campaign(3);
     assert_eq!(
         (network[3].role(), network[3].term()),
         (PreCandidate, 2),
-        "node 2 hears its leader and does not answer"
+        "node 2 has an active leader and does not respond"
     );
 
-    network.run_out_leases();
+    network.expire_leases();
     network.take_delivered();
     network.campaign(3);
-    let refusal = network
+    let rejection = network
         .take_delivered()
         .into_iter()
         .find(|message| message.to == 3)
         .expect("node 2 answers now");
-    assert!(refusal.reject, "the log of node 3 is behind");
+    assert!(rejection.reject, "the log of node 3 is behind");
     assert_eq!((network.leaders(), network[2].term(), network[3].term()), (vec![1], 2, 2));
 
     network.heal();
@@ -218,7 +219,7 @@ fn dueling_candidates() {
     network.must_have_applied(&["x"]);
 }
 
-/// Section 5.2: a candidate that was alone concedes to the leader chosen without it.
+/// Section 5.2: an isolated candidate follows the leader that was elected without it.
 #[test]
 fn candidate_concede() {
     let mut network = Network::new(3);
@@ -245,7 +246,7 @@ fn pre_candidate() -> Node {
     node
 }
 
-/// Section 5.1: every role steps down at a larger term, and knows the leader only from a leader.
+/// Section 5.1: every role steps down at a higher term, and learns the leader only from a leader's message.
 #[test]
 fn all_server_stepdown() {
     let roles: [fn() -> Node; 4] = [
@@ -279,7 +280,7 @@ fn leader_election_overwrite_newer_logs() {
     let mut network = Network::of([
         Node::boot(1, Disk::with_terms(&all, &[1])),              // led term 1
         Node::boot(2, Disk::with_terms(&all, &[1])),              // got its entry
-        Node::boot(3, Disk::with_terms(&all, &[2])),              // won term 2, told nobody its entry
+        Node::boot(3, Disk::with_terms(&all, &[2])),              // won term 2, did not replicate its entry
         Node::boot(4, Disk::with_terms(&all, &[]).in_term(2, 3)), // voted for 3
         Node::boot(5, Disk::with_terms(&all, &[]).in_term(2, 3)),
     ]);

@@ -1,9 +1,9 @@
-//! Sections 5.3 and 5.4.1: what a follower accepts into its log, and whom it votes for by it.
+//! Sections 5.3 and 5.4.1: which entries a follower accepts, and how its log decides its vote.
 
 use raft::StateRole::{Follower, PreCandidate};
 use raft::eraftpb::MessageType::{MsgAppendResponse, MsgRequestPreVote, MsgRequestPreVoteResponse, MsgRequestVote};
 
-use crate::harness::{Disk, FIRST, Network, Node, append, entry, entry_with, kinds, refused, vote_answer, vote_request};
+use crate::harness::{Disk, FIRST, Network, Node, append, entry, entry_with, is_rejected, kinds, vote_request, vote_response};
 
 /// A follower in term 2 of a group of three, holding entries of these terms at indexes 2, 3, …
 fn follower(terms: &[u64]) -> Node {
@@ -23,11 +23,11 @@ fn follower_commit_entry() {
     }
 }
 
-/// Section 5.3, consistency check: an append is refused unless the log holds the entry before it, of the same term. The
-/// refusal names the last place where the logs may still agree, so that the leader need not step back one by one.
+/// Section 5.3, consistency check: an append is rejected unless the log has the preceding entry with the same term. The rejection
+/// names the last index at which the logs may agree, so that the leader need not step back one entry at a time.
 #[test]
 fn follower_check_message_type_msg_append() {
-    // (entry before, Some((hint, its term)) if refused); the follower holds (2, 1) and (3, 2).
+    // (preceding entry, Some((hint, its term)) if rejected). The follower has (2, 1) and (3, 2).
     let cases = [
         ((1, 1), None),
         ((2, 1), None),
@@ -37,13 +37,13 @@ fn follower_check_message_type_msg_append() {
         ((4, 4), Some((3, 2))),
         ((9, 1), Some((2, 1))),
     ];
-    for (before, refusal) in cases {
+    for (before, rejection) in cases {
         let mut node = follower(&[1, 2]);
         let answers = node.step(append(2, 1, 2, before, vec![], 1));
         assert_eq!(kinds(&answers), [(MsgAppendResponse, 2)]);
         let answer = &answers[0];
-        assert_eq!(answer.reject, refusal.is_some(), "before {before:?}");
-        match refusal {
+        assert_eq!(answer.reject, rejection.is_some(), "before {before:?}");
+        match rejection {
             Some(hint) => assert_eq!(
                 (answer.reject_hint, answer.log_term, answer.index),
                 (hint.0, hint.1, before.0)
@@ -66,19 +66,19 @@ fn follower_append_entries() {
         ((1, 1), &[3], &[3]),
         ((3, 2), &[], &[1, 2]),
     ];
-    for (before, sent, wanted) in cases {
+    for (before, sent, expected) in cases {
         let mut node = follower(&[1, 2]);
         let entries = (before.0 + 1..).zip(sent).map(|(index, &term)| entry(term, index)).collect();
         let answers = node.step(append(2, 1, 4, before, entries, 1));
-        assert!(!refused(&answers));
+        assert!(!is_rejected(&answers));
         assert_eq!(answers[0].index, before.0 + sent.len() as u64);
-        assert_eq!(node.log().terms(), wanted, "after {before:?} came {sent:?}");
-        assert_eq!(node.raw.store().synced().terms(), wanted, "durable before the answer");
+        assert_eq!(node.log().terms(), expected, "after {before:?} came {sent:?}");
+        assert_eq!(node.raw.store().synced().terms(), expected, "durable before the answer");
     }
 }
 
-/// Figure 2, AppendEntries rules 2 to 5: what is refused, what is kept, and that the commit index never passes the last
-/// entry this very message vouches for.
+/// Figure 2, AppendEntries rules 2 to 5: which appends are rejected and which entries are kept. The commit index never passes the
+/// last entry that the message verifies.
 #[test]
 fn handle_message_type_msg_append() {
     struct Case(&'static str, (u64, u64), &'static [u64], u64, Option<(u64, u64)>);
@@ -96,7 +96,7 @@ fn handle_message_type_msg_append() {
         let mut node = follower(&[1, 2]);
         let entries = (before.0 + 1..).zip(sent).map(|(index, &term)| entry(term, index)).collect();
         let answers = node.step(append(2, 1, 2, before, entries, commit));
-        assert_eq!(refused(&answers), accepted.is_none(), "{name}");
+        assert_eq!(is_rejected(&answers), accepted.is_none(), "{name}");
         let (last, committed) = accepted.unwrap_or((3, 1));
         assert_eq!((node.log().last_index(), node.committed()), (last, committed), "{name}");
     }
@@ -130,9 +130,9 @@ fn leader_sync_follower_log() {
     }
 }
 
-/// Section 5.4.1: requests for votes tell the candidate's last entry, in the pre-vote as in the vote.
+/// Section 5.4.1: vote and pre-vote requests carry the candidate's last entry.
 #[test]
-fn vote_request_tells_last_entry() {
+fn vote_request_carries_last_entry() {
     for terms in [&[2][..], &[1, 2], &[1, 2, 2]] {
         let mut node = follower(&[]);
         let entries = (2..).zip(terms).map(|(index, &term)| entry(term, index)).collect();
@@ -141,7 +141,7 @@ fn vote_request_tells_last_entry() {
         let asked = node.ticks(timeout);
         assert_eq!(kinds(&asked), [(MsgRequestPreVote, 2), (MsgRequestPreVote, 3)]);
         assert_eq!(node.role(), PreCandidate);
-        let requests = node.step(vote_answer(MsgRequestPreVoteResponse, 2, 1, 3, true));
+        let requests = node.step(vote_response(MsgRequestPreVoteResponse, 2, 1, 3, true));
         assert_eq!(kinds(&requests), [(MsgRequestVote, 2), (MsgRequestVote, 3)]);
         let last = (1 + terms.len() as u64, 2);
         for request in asked.iter().chain(&requests) {
@@ -150,7 +150,7 @@ fn vote_request_tells_last_entry() {
     }
 }
 
-/// Section 5.4.1: a voter refuses a candidate whose log is less up to date than its own: by last term, then by length.
+/// Section 5.4.1: a voter rejects a candidate whose log is less up to date than its own, by last term and then by length.
 #[test]
 fn voter() {
     // (terms of the voter's log after index 1, the candidate's last entry, granted)
@@ -167,7 +167,11 @@ fn voter() {
     for kind in [MsgRequestPreVote, MsgRequestVote] {
         for (terms, last, granted) in cases {
             let answers = follower(terms).step(vote_request(kind, 2, 1, 3, last));
-            assert_eq!(refused(&answers), !granted, "{kind:?}, log {terms:?}, candidate at {last:?}");
+            assert_eq!(
+                is_rejected(&answers),
+                !granted,
+                "{kind:?}, log {terms:?}, candidate at {last:?}"
+            );
         }
     }
 }
@@ -190,13 +194,16 @@ fn recv_message_type_msg_request_vote() {
     for (vote, last, granted) in cases {
         let mut node = Node::boot(1, Disk::with_terms(&[1, 2, 3], &[1, 2]).in_term(2, vote));
         let answers = node.step(vote_request(MsgRequestVote, 2, 1, 2, last));
-        assert_eq!(refused(&answers), !granted, "voted {vote}, candidate at {last:?}");
+        assert_eq!(is_rejected(&answers), !granted, "voted {vote}, candidate at {last:?}");
         assert_eq!(node.role(), Follower);
     }
     // A candidate and a leader have voted for themselves.
     for mut node in [Node::candidate(1, 3), Node::leader(1, 3)] {
         let role = node.role();
-        assert!(refused(&node.step(vote_request(MsgRequestVote, 2, 1, 2, (9, 2)))), "{role:?}");
+        assert!(
+            is_rejected(&node.step(vote_request(MsgRequestVote, 2, 1, 2, (9, 2)))),
+            "{role:?}"
+        );
         assert_eq!((node.role(), node.raw.raft.vote), (role, 1));
     }
 }

@@ -1,11 +1,12 @@
-//! The Raft paper, section by section, over the `raft` crate as `raftstore` configures it: pre-vote, check-quorum,
-//! asynchronous persistence, election timeouts overruled by us.
+//! Tests the `raft` crate against the Raft paper, section by section. The crate is configured as in `raftstore`: with pre-vote,
+//! check-quorum, asynchronous persistence and our own election timeouts.
 //!
-//! These tests pin what our wrapper relies on, so that a new version of the crate cannot change it in silence. "Section"
-//! means Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm (Extended Version)", 2014; "thesis"
-//! means Ongaro, "Consensus: Bridging Theory and Practice", 2014. Pre-vote (thesis 9.6) puts a round of questions before
-//! each election, and check-quorum makes voters deaf to candidates while they hear a leader: where that makes the crate
-//! differ from the letter of the paper, the test tells.
+//! These tests pin the behavior that `raftstore` relies on, so that a new version of the crate cannot change it unnoticed.
+//! "Section" refers to Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm (Extended Version)", 2014.
+//! "Thesis" refers to Ongaro, "Consensus: Bridging Theory and Practice", 2014.
+//!
+//! Pre-vote (thesis 9.6) adds a round before each election, and check-quorum makes voters ignore candidates while their leader is
+//! active. A test notes where this differs from the paper.
 
 mod harness;
 

@@ -5,7 +5,7 @@ use raft::eraftpb::ConfChangeTransition::{Auto, Explicit, Implicit};
 use raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
 use raft::eraftpb::{ConfChange, ConfChangeV2, EntryType};
 
-use crate::harness::{Disk, Network, Node, append_answer, change, change_now, conf_change};
+use crate::harness::{Disk, Network, Node, append_response, change, change_now, conf_change};
 
 fn propose_change(network: &mut Network, leader: u64, change: ConfChangeV2) {
     network.act(leader, |node| {
@@ -22,7 +22,7 @@ fn voters(node: &Node) -> Vec<u64> {
     voters
 }
 
-/// Thesis 4.1: a member is added by an entry of the log; it starts from nothing and is brought up by a snapshot.
+/// Thesis 4.1: a log entry adds a member, which starts empty and catches up from a snapshot.
 #[test]
 fn add_node() {
     let mut network = Network::led(1);
@@ -38,7 +38,7 @@ fn add_node() {
     assert!(network[2].raw.raft.promotable());
 }
 
-/// Thesis 4.1: and removed by one. What is left decides alone; the last voter cannot be removed.
+/// Thesis 4.1: a log entry removes a member, and the rest form the quorum. The last voter cannot be removed.
 #[test]
 fn remove_node() {
     let mut network = Network::led(2);
@@ -66,12 +66,12 @@ fn commit_after_remove_node() {
     leader.propose("waiting").unwrap();
     assert!(leader.applied().is_empty());
 
-    leader.step(append_answer(2, 1, 2, removal));
+    leader.step(append_response(2, 1, 2, removal));
     assert_eq!(voters(&leader), [1]);
     assert_eq!(leader.applied(), ["waiting"]);
 }
 
-/// The path of a change through `RawNode`: proposed, committed as an entry of its own kind, in force when applied.
+/// A membership change is proposed, is committed as a special entry, and takes effect when it is applied.
 #[test]
 fn raw_node_propose_and_conf_change() {
     let single: ConfChange = {
@@ -138,12 +138,12 @@ fn raw_node_propose_and_conf_change() {
             ));
         }
         seen.dedup();
-        let wanted: Vec<_> = joint
+        let expected: Vec<_> = joint
             .into_iter()
             .chain([last])
             .map(|(v, o, l)| (v.to_vec(), o.to_vec(), l.to_vec()))
             .collect();
-        assert_eq!(seen, wanted, "{proposed:?}");
+        assert_eq!(seen, expected, "{proposed:?}");
     }
 }
 
@@ -174,7 +174,7 @@ fn raw_node_propose_add_duplicate_node() {
 
     node.propose_change(change_now(AddNode, 3)).unwrap();
     node.acknowledge_all();
-    assert_eq!(voters(&node), [1, 2, 3], "the way is free for the next change");
+    assert_eq!(voters(&node), [1, 2, 3], "the next change is accepted");
 }
 
 /// Section 6: while joint, a majority of the old and a majority of the new members must agree, and so for votes.
@@ -186,7 +186,7 @@ fn joint_change_needs_both_majorities() {
         change(RemoveNode, 2),
         change(RemoveNode, 3),
     ];
-    for (acknowledged, wanted) in [
+    for (acknowledged, expected) in [
         (&[2][..], false),
         (&[4], false),
         (&[4, 5], false),
@@ -196,11 +196,15 @@ fn joint_change_needs_both_majorities() {
         let mut leader = Node::leader(1, 3);
         leader.propose_change(conf_change(Explicit, replace_two.clone())).unwrap();
         leader.acknowledge_all();
-        assert_eq!(leader.members().voters_outgoing.len(), 3, "joint, and so until told to leave");
+        assert_eq!(
+            leader.members().voters_outgoing.len(),
+            3,
+            "the configuration stays joint until an explicit leave"
+        );
 
         leader.propose("x").unwrap();
         leader.acknowledge(acknowledged);
-        assert_eq!(leader.applied() == ["x"], wanted, "acknowledged by {acknowledged:?}");
+        assert_eq!(leader.applied() == ["x"], expected, "acknowledged by {acknowledged:?}");
     }
 }
 
@@ -240,8 +244,8 @@ fn removed_node_does_not_disturb() {
     assert!((1..=3).all(|id| network[id].term() == 2 && voters(&network[id]) == [1, 2, 3]));
 }
 
-/// A leader that removes itself goes on until the others have the entry (thesis 4.2.2) and then takes no more proposals; the
-/// crate leaves it to its owner to stop it.
+/// A leader that removes itself leads until the others have the entry (thesis 4.2.2), and then rejects proposals. The application
+/// must stop it.
 #[test]
 fn leader_removes_itself() {
     let mut network = Network::led(3);
@@ -251,11 +255,11 @@ fn leader_removes_itself() {
     assert_eq!(voters(&network[2]), [2, 3]);
 
     network.isolate(1);
-    network.run_out_leases();
+    network.expire_leases();
     network.elect(2);
 }
 
-/// A node cannot campaign over a change that is committed and not yet applied: it does not know who votes.
+/// A node cannot campaign while a committed membership change is unapplied, because it does not know the voters.
 #[test]
 fn no_campaign_over_unapplied_change() {
     let mut disk = Disk::with_terms(&[1, 2, 3], &[1]);

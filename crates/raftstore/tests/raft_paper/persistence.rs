@@ -1,42 +1,42 @@
-//! What may leave before the disk is done and what may not: sections 5.1 (figure 2, "updated on stable storage before
-//! responding") and thesis 10.2.1 (a leader writes to its own disk while its followers write to theirs).
+//! Which messages may be sent before a sync completes: section 5.1 (figure 2, "updated on stable storage before responding") and
+//! thesis 10.2.1 (the leader and its followers write in parallel).
 
 use raft::StateRole::{Candidate, Follower, PreCandidate};
 use raft::eraftpb::MessageType::{MsgAppend, MsgAppendResponse, MsgRequestVote, MsgRequestVoteResponse};
 
-use crate::harness::{FIRST, Node, append, append_answer, entry_with, kinds, refused, vote_answer, vote_request};
+use crate::harness::{FIRST, Node, append, append_response, entry_with, is_rejected, kinds, vote_request, vote_response};
 
 fn on_slow_disk(mut node: Node) -> Node {
     node.slow_disk = true;
     node
 }
 
-/// Figure 2: `votedFor` is durable before the vote is told. A node that lost power in between may vote anew, because nobody
-/// has heard its first vote.
+/// Figure 2: `votedFor` is durable before the vote is sent. A node that crashes before that may vote again, because no other node
+/// received its first vote.
 #[test]
-fn vote_leaves_once_durable() {
+fn vote_is_sent_once_durable() {
     let mut node = on_slow_disk(Node::new(1, 3));
     assert!(node.step(vote_request(MsgRequestVote, 2, 1, 2, FIRST)).is_empty());
     assert_eq!(node.raw.raft.vote, 2);
 
     let mut forgot = node.crashed();
     assert_eq!((forgot.raw.raft.vote, forgot.term()), (0, 1));
-    assert!(!refused(&forgot.step(vote_request(MsgRequestVote, 3, 1, 2, FIRST))));
+    assert!(!is_rejected(&forgot.step(vote_request(MsgRequestVote, 3, 1, 2, FIRST))));
 
     assert_eq!(kinds(&node.sync()), [(MsgRequestVoteResponse, 2)]);
     assert!(
-        refused(&node.crashed().step(vote_request(MsgRequestVote, 3, 1, 2, FIRST))),
+        is_rejected(&node.crashed().step(vote_request(MsgRequestVote, 3, 1, 2, FIRST))),
         "after the sync it remembers"
     );
 }
 
-/// A candidate's own vote is durable before it asks for others'.
+/// A candidate's own vote is durable before it requests other votes.
 #[test]
-fn vote_requests_leave_once_durable() {
+fn vote_requests_are_sent_once_durable() {
     let mut node = Node::new(1, 3);
     node.campaign();
     node.slow_disk = true;
-    let early = node.step(vote_answer(
+    let early = node.step(vote_response(
         raft::eraftpb::MessageType::MsgRequestPreVoteResponse,
         2,
         1,
@@ -51,7 +51,7 @@ fn vote_requests_leave_once_durable() {
 
 /// Figure 2: entries are durable before a follower says that it holds them.
 #[test]
-fn append_answer_leaves_once_durable() {
+fn append_response_is_sent_once_durable() {
     let mut node = on_slow_disk(Node::new(1, 3));
     assert!(node.step(append(2, 1, 2, FIRST, vec![entry_with(2, 2, "x")], 2)).is_empty());
     assert_eq!(node.committed(), 2);
@@ -68,14 +68,14 @@ fn append_answer_leaves_once_durable() {
 
 /// Thesis 10.2.1: a leader sends entries while its own disk still writes them, but does not count itself.
 #[test]
-fn leader_sends_before_its_own_disk() {
+fn leader_sends_before_its_own_sync() {
     let mut leader = on_slow_disk(Node::leader(1, 3));
     let before = leader.committed();
     let sent = leader.propose("x").unwrap();
     assert_eq!(kinds(&sent), [(MsgAppend, 2), (MsgAppend, 3)]);
     let index = leader.log().last_index();
 
-    leader.step(append_answer(2, 1, 2, index));
+    leader.step(append_response(2, 1, 2, index));
     assert_eq!(leader.committed(), before, "one durable copy of three");
     leader.sync();
     leader.pump();
@@ -85,7 +85,7 @@ fn leader_sends_before_its_own_disk() {
 /// Thesis 10.2.1: an entry on a majority of followers is committed though the leader's disk lags; the leader itself waits
 /// for its disk before it applies, so that its state machine is never ahead of its log.
 #[test]
-fn leader_commits_by_followers_but_applies_by_its_disk() {
+fn leader_commits_before_its_sync_but_applies_after() {
     let mut leader = on_slow_disk(Node::leader(1, 3));
     leader.propose("x").unwrap();
     let index = leader.log().last_index();
@@ -97,7 +97,7 @@ fn leader_commits_by_followers_but_applies_by_its_disk() {
     assert_eq!(leader.applied(), ["x"]);
 }
 
-/// Many writes, one sync: answers held back leave together and in order.
+/// Several writes share one sync, and their responses are then sent together and in order.
 #[test]
 fn one_sync_answers_many_appends() {
     let mut node = on_slow_disk(Node::new(1, 3));
@@ -110,7 +110,7 @@ fn one_sync_answers_many_appends() {
     assert_eq!(held, [2, 3, 4, 5, 6]);
 }
 
-/// A slow disk that overwrites a tail: the answer tells only what the last write left durable.
+/// If a tail is overwritten before its sync, only the new entries are acknowledged in the current term.
 #[test]
 fn overwritten_tail_is_not_acknowledged() {
     let mut node = on_slow_disk(Node::new(1, 3));
@@ -124,19 +124,15 @@ fn overwritten_tail_is_not_acknowledged() {
     ));
     node.step(append(3, 1, 3, FIRST, vec![entry_with(3, 2, "new")], 1));
     let answers = node.sync();
-    let told: Vec<_> = answers.iter().map(|answer| (answer.to, answer.term, answer.index)).collect();
-    assert_eq!(
-        told,
-        [(2, 2, 3), (3, 3, 2)],
-        "the first answer is of a term that is over, its leader will not count it"
-    );
+    let acknowledged: Vec<_> = answers.iter().map(|answer| (answer.to, answer.term, answer.index)).collect();
+    assert_eq!(acknowledged, [(2, 2, 3), (3, 3, 2)], "the first response has a stale term");
     assert_eq!(node.crashed().log().terms(), [3]);
     assert_eq!(node.role(), Follower);
 }
 
 /// A pre-vote promises nothing, so it changes nothing that must be durable: no term, no vote.
 #[test]
-fn pre_vote_leaves_no_trace() {
+fn pre_vote_persists_nothing() {
     let mut node = Node::new(1, 3);
     node.campaign();
     assert_eq!(node.role(), PreCandidate);

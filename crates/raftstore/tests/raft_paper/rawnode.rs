@@ -1,11 +1,11 @@
-//! The `RawNode` door itself, step by step: what a `Ready` holds, in which order it is handled, and what a restart gives.
+//! The `RawNode` API step by step: the contents of a `Ready`, the order of handling it, and restarts.
 
 use raft::StateRole::{Follower, Leader};
 use raft::eraftpb::EntryType;
 
 use crate::harness::{Disk, FIRST, Log, Node, entry_with};
 
-/// From the first election of a group of one to its first applied entry, each `Ready` by hand.
+/// Handles each `Ready` manually, from a single node's election to its first applied entry.
 #[test]
 fn raw_node_start() {
     let mut raw = Node::boot(1, Disk::with_terms(&[1], &[])).raw;
@@ -74,7 +74,7 @@ impl WithContext for Vec<raft::eraftpb::Entry> {
     }
 }
 
-/// A restarted node gives out again what was committed and not yet applied, and nothing that was applied.
+/// A restarted node returns the committed entries that it had not applied, and no others.
 #[test]
 fn raw_node_restart() {
     for applied in 1..=3 {
@@ -97,7 +97,7 @@ fn raw_node_restart() {
     }
 }
 
-/// The same when the log begins with a snapshot.
+/// A node also restarts from a log that begins with a snapshot.
 #[test]
 fn raw_node_restart_from_snapshot() {
     let mut disk = Disk::default();
@@ -123,7 +123,7 @@ fn raw_node_restart_from_snapshot() {
     assert_eq!((node.raw.raft.raft_log.first_index(), node.raw.raft.vote), (8, 2));
 }
 
-/// Numbers of `Ready` grow by one, and telling that one is durable tells it for all before.
+/// `Ready` numbers increase by one, and persisting one persists all earlier ones.
 #[test]
 fn persisted_numbers_are_cumulative() {
     let mut leader = Node::leader(1, 3);

@@ -18,7 +18,8 @@ fn read_index_is_dropped_before_first_commit_of_term() {
     assert_eq!(leader.pump().len(), 2, "it asks both followers whether it still leads");
 }
 
-/// Thesis 6.4, steps 2 and 3: the commit index of the time of asking, once a quorum has answered a heartbeat sent after it.
+/// Thesis 6.4, steps 2 and 3: the read index is the commit index at the time of the request, confirmed by a later heartbeat
+/// round.
 #[test]
 fn read_index_needs_a_quorum() {
     let mut network = Network::led(3);
@@ -41,7 +42,7 @@ fn read_index_needs_a_quorum() {
 fn read_index_fails_at_a_deposed_leader() {
     let mut network = Network::led(3);
     network.isolate(1);
-    network.run_out_leases();
+    network.expire_leases();
     network.elect(2);
     network.propose(2, "newer");
     network.act(1, |node| node.raw.read_index(b"r".to_vec()));
@@ -64,8 +65,8 @@ fn read_index_at_follower() {
     assert_eq!(read.index, network[1].committed());
 }
 
-/// We keep leases with clocks of our own (thesis 6.4.1), so the crate's must stay in its safe form.
+/// We implement leases with our own clock (thesis 6.4.1), so the crate's read index must stay in its safe mode.
 #[test]
-fn read_index_is_of_the_safe_kind() {
+fn read_index_uses_safe_mode() {
     assert_eq!(Node::new(1, 3).raw.raft.read_only.option, ReadOnlyOption::Safe);
 }

@@ -1,10 +1,10 @@
-//! Sections 5.3 and 5.4.2: what a leader sends, when it commits, as one leader sees it.
+//! Sections 5.3 and 5.4.2: what a single leader sends, and when it commits.
 
 use raft::ProgressState::{Probe, Replicate};
 use raft::StateRole::Leader;
 use raft::eraftpb::MessageType::MsgAppend;
 
-use crate::harness::{Disk, FIRST, Node, append_answer, kinds};
+use crate::harness::{Disk, FIRST, Node, append_response, kinds};
 
 /// Section 5.3: a proposal becomes an entry in the leader's log and goes to every follower, with the entry before it.
 #[test]
@@ -24,7 +24,7 @@ fn leader_start_replication() {
     assert_eq!((leader.log().last_index(), leader.committed()), (last + 1, last));
 }
 
-/// Section 5.3: once a majority holds the entry it is committed and applied, and the next message tells the followers.
+/// Section 5.3: an entry on a majority is committed and applied, and the next message carries the new commit index.
 #[test]
 fn leader_commit_entry() {
     let mut leader = Node::leader(1, 3);
@@ -34,12 +34,12 @@ fn leader_commit_entry() {
 
     assert_eq!(leader.committed(), index);
     assert_eq!(leader.applied(), ["x"]);
-    let mut told: Vec<_> = sent.iter().map(|append| (append.to, append.commit)).collect();
-    told.sort_unstable();
-    assert_eq!(told, [(2, index), (3, index)]);
+    let mut commits: Vec<_> = sent.iter().map(|append| (append.to, append.commit)).collect();
+    commits.sort_unstable();
+    assert_eq!(commits, [(2, index), (3, index)]);
 }
 
-/// Section 5.3: committed is what a majority holds, the leader counted.
+/// Section 5.3: an entry is committed when a majority has it, including the leader.
 #[test]
 fn leader_acknowledge_commit() {
     let cases: [(u64, &[u64], bool); 9] = [
@@ -53,14 +53,14 @@ fn leader_acknowledge_commit() {
         (5, &[2, 3, 4], true),
         (5, &[2, 3, 4, 5], true),
     ];
-    for (size, acknowledged, wanted) in cases {
+    for (size, acknowledged, expected) in cases {
         let mut leader = Node::leader(1, size);
         leader.propose("x").unwrap();
         let index = leader.log().last_index();
         leader.acknowledge(acknowledged);
         assert_eq!(
             leader.committed() == index,
-            wanted,
+            expected,
             "size {size}, acknowledged by {acknowledged:?}"
         );
     }
@@ -96,12 +96,12 @@ fn leader_only_commits_log_from_current_term() {
         let mut leader = Node::boot(1, Disk::with_terms(&[1, 2, 3], &[1, 2]).in_term(2, 0));
         leader.win();
         assert_eq!(leader.log().terms(), [1, 2, 3]);
-        leader.step(append_answer(2, 1, 3, held));
+        leader.step(append_response(2, 1, 3, held));
         assert_eq!(leader.committed(), committed, "a majority holds everything up to {held}");
     }
 }
 
-/// A leader's progress about itself: always replicating, and matched as far as its own disk is, no further.
+/// A leader's own progress is always in the replicate state, and its match index is its synced index.
 #[test]
 fn progress_leader() {
     let mut leader = Node::leader(1, 3);
@@ -145,9 +145,9 @@ fn leader_never_overwrites_its_log() {
     let mut leader = Node::leader(1, 3);
     leader.propose("x").unwrap();
     let before = leader.log().entries.clone();
-    let mut refusal = append_answer(2, 1, 2, leader.log().last_index() - 1);
-    (refusal.reject, refusal.reject_hint, refusal.log_term) = (true, 1, 1);
-    leader.step(refusal);
+    let mut rejection = append_response(2, 1, 2, leader.log().last_index() - 1);
+    (rejection.reject, rejection.reject_hint, rejection.log_term) = (true, 1, 1);
+    leader.step(rejection);
     leader.acknowledge_all();
     assert_eq!((leader.role(), &leader.log().entries), (Leader, &before));
 }

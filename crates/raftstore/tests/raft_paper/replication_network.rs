@@ -1,4 +1,4 @@
-//! Sections 5.3 and 5.4: logs of several nodes growing equal, through cuts, losses and elections.
+//! Sections 5.3 and 5.4: logs converge despite partitions, message loss and elections.
 
 use raft::StateRole::{Follower, Leader};
 use raft::eraftpb::MessageType::{MsgAppend, MsgAppendResponse, MsgHeartbeat};
@@ -13,7 +13,7 @@ fn log_replication() {
     network.beat();
     network.must_have_applied(&["a"]);
 
-    network.run_out_leases();
+    network.expire_leases();
     network.elect(2);
     network.propose(2, "b");
     network.propose(2, "c");
@@ -26,8 +26,7 @@ fn log_replication() {
     );
 }
 
-/// The same with a fifth of all messages lost, whichever they are: every accepted proposal of a lasting leader arrives
-/// everywhere, in order.
+/// With 20% message loss, all nodes still apply the same proposals, in the order of proposal.
 #[test]
 fn log_replication_over_lossy_network() {
     for seed in 0..20 {
@@ -47,16 +46,16 @@ fn log_replication_over_lossy_network() {
         network.must_have_equal_logs();
         let applied = network[1].applied();
         assert!(applied.len() > 100, "seed {seed}: only {} applied", applied.len());
-        let mut wanted = proposed.iter();
+        let mut expected = proposed.iter();
         assert!(
-            applied.iter().all(|data| wanted.any(|proposed| proposed == data)),
+            applied.iter().all(|data| expected.any(|proposed| proposed == data)),
             "seed {seed}: order of proposals"
         );
         assert!(network.nodes().all(|node| node.applied() == applied), "seed {seed}");
     }
 }
 
-/// Section 5.4.1: what was acknowledged is there after every node has lost power, whoever leads then.
+/// Section 5.4.1: acknowledged entries survive a power failure of all nodes, with any next leader.
 #[test]
 fn committed_entries_survive_restart_of_all() {
     for next in 1..=3 {
@@ -99,7 +98,7 @@ fn commit_without_new_term_entry() {
     );
 
     network.heal();
-    network.run_out_leases();
+    network.expire_leases();
     network.elect(2);
     assert_eq!(
         network[2].committed(),
@@ -139,14 +138,14 @@ fn heartbeat_update_commit() {
         network.take_delivered();
         network.beat();
         let beats = network.take_delivered();
-        let told = |to| {
+        let commit_sent_to = |to| {
             beats
                 .iter()
                 .find(|m| m.get_msg_type() == MsgHeartbeat && m.to == to)
                 .expect("a heartbeat")
                 .commit
         };
-        assert_eq!((told(2), told(3)), (committed, matched));
+        assert_eq!((commit_sent_to(2), commit_sent_to(3)), (committed, matched));
         assert_eq!(network[3].committed(), matched);
 
         network.heal();
@@ -155,12 +154,12 @@ fn heartbeat_update_commit() {
     }
 }
 
-/// Section 5.1: an append of a past leader is ignored; the answer tells the later term.
+/// Section 5.1: an append from an earlier leader is ignored, and the response carries the later term.
 #[test]
 fn old_messages() {
     let mut network = Network::led(3);
     for id in [2, 1] {
-        network.run_out_leases();
+        network.expire_leases();
         network.elect(id);
     }
     assert_eq!(network[1].term(), 4);
@@ -186,19 +185,19 @@ fn proposal() {
         (5, &[2, 3], true),
         (5, &[2, 3, 4], false),
     ];
-    for (size, isolated, wanted) in cases {
+    for (size, isolated, expected) in cases {
         let mut network = Network::led(size);
         isolated.iter().for_each(|&id| network.isolate(id));
         network.propose(1, "x");
-        assert_eq!(network[1].applied() == ["x"], wanted, "{size} nodes without {isolated:?}");
+        assert_eq!(network[1].applied() == ["x"], expected, "{size} nodes without {isolated:?}");
         network.heal();
         network.ticks(4);
         network.must_have_applied(&["x"]);
     }
 }
 
-/// Section 5.1: followers hand proposals to the leader they know; without a leader, and as candidate, they are refused. (Our
-/// peers never propose at a follower: a forwarded proposal could be appended without anyone to answer the client.)
+/// Section 5.1: followers forward proposals to their leader, and drop them if there is none. Our peers never propose on a
+/// follower, because no peer would respond to the client of a forwarded proposal.
 #[test]
 fn proposal_at_follower() {
     let mut network = Network::new(3);

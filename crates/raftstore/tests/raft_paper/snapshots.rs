@@ -1,4 +1,4 @@
-//! Section 7: snapshots in place of log that is gone.
+//! Section 7: snapshots replace compacted entries.
 
 use raft::ProgressState::{Probe, Replicate, Snapshot as Sending};
 use raft::eraftpb::ConfChangeType::AddNode;
@@ -6,7 +6,7 @@ use raft::eraftpb::MessageType::{MsgAppend, MsgAppendResponse, MsgSnapshot};
 use raft::eraftpb::{Message, Snapshot};
 use raft::{SnapshotStatus, StateRole};
 
-use crate::harness::{Disk, FIRST, Network, Node, append_answer, change_now, kinds, message};
+use crate::harness::{Disk, FIRST, Network, Node, append_response, change_now, kinds, message};
 
 /// A snapshot up to `(index, term)` of a group of `voters` that has applied `lines`.
 fn snapshot((index, term): (u64, u64), voters: &[u64], lines: &[&str]) -> Snapshot {
@@ -26,8 +26,8 @@ fn snapshot_message(from: u64, to: u64, term: u64, snapshot: Snapshot) -> Messag
     message
 }
 
-/// A leader of nodes 1 and 2 which has forgotten its log, and knows node 2 only up to the start of the group.
-fn leader_with_forgotten_log() -> Node {
+/// Returns the leader of nodes 1 and 2. It has compacted its log, and node 2 has matched nothing.
+fn leader_with_compacted_log() -> Node {
     let mut leader = Node::leader(1, 2);
     for data in ["a", "b", "c"] {
         leader.propose(data).unwrap();
@@ -37,7 +37,7 @@ fn leader_with_forgotten_log() -> Node {
     leader.step(raft::eraftpb::Message {
         reject: true,
         reject_hint: 0,
-        ..append_answer(2, 1, 2, 0)
+        ..append_response(2, 1, 2, 0)
     });
     let progress = leader.raw.raft.mut_prs().get_mut(2).expect("a member");
     (progress.matched, progress.next_idx) = (0, 1);
@@ -62,7 +62,7 @@ fn restore_from_snap_msg() {
     assert!(node.raw.raft.promotable());
 }
 
-/// A restored node goes on from there, also after a restart, and does not campaign before its patience is over.
+/// A restored node continues from the snapshot, also after a restart, and campaigns only after its election timeout.
 #[test]
 fn restore_snapshot() {
     let mut node = Node::boot(2, Disk::default());
@@ -77,7 +77,7 @@ fn restore_snapshot() {
     assert_eq!(node.role(), StateRole::PreCandidate);
 }
 
-/// A snapshot of what the node has committed already changes nothing; one of what it merely holds commits it.
+/// A snapshot of committed entries changes nothing. A snapshot of entries that the node has but has not committed commits them.
 #[test]
 fn restore_ignore_snapshot() {
     let follower = |committed: u64| {
@@ -90,7 +90,11 @@ fn restore_ignore_snapshot() {
     };
     let mut old = follower(3);
     let answers = old.step(snapshot_message(1, 2, 1, snapshot((2, 1), &[1, 2], &["other"])));
-    assert_eq!((old.committed(), answers[0].index), (3, 3), "the answer tells how far it is");
+    assert_eq!(
+        (old.committed(), answers[0].index),
+        (3, 3),
+        "the response carries the commit index"
+    );
     assert!(old.applied().is_empty(), "nothing was installed");
 
     let mut behind = follower(2);
@@ -102,15 +106,15 @@ fn restore_ignore_snapshot() {
     assert!(behind.applied().is_empty(), "it had all these entries itself");
 }
 
-/// A node takes no snapshot of a group that it is no member of.
+/// A node rejects a snapshot whose membership does not include it.
 #[test]
-fn restore_from_snapshot_without_me_is_refused() {
+fn snapshot_that_omits_receiver_is_rejected() {
     let mut node = Node::boot(4, Disk::default());
     node.step(snapshot_message(1, 4, 2, snapshot((11, 2), &[1, 2, 3], &["a"])));
     assert_eq!((node.log().last_index(), node.applied().len()), (0, 0));
 }
 
-/// A node of an older configuration takes on the snapshot's, of which some members are its own.
+/// A node adopts the snapshot's membership, which overlaps its old one.
 #[test]
 fn restore_from_snap_with_overlapping_peers_msg() {
     let mut node = Node::new(2, 3);
@@ -121,10 +125,10 @@ fn restore_from_snap_with_overlapping_peers_msg() {
     assert_eq!(known, [2, 3, 4, 5], "it would ask these for votes");
 }
 
-/// A leader asked for entries it has forgotten sends a snapshot, and then nothing more until it hears what became of it.
+/// A leader sends a snapshot in place of compacted entries, and then nothing more until it learns the result.
 #[test]
 fn provide_snap() {
-    let mut leader = leader_with_forgotten_log();
+    let mut leader = leader_with_compacted_log();
     let sent = leader.propose("d").unwrap();
     assert_eq!(kinds(&sent), [(MsgSnapshot, 2)]);
     let meta = sent[0].get_snapshot().get_metadata();
@@ -135,30 +139,33 @@ fn provide_snap() {
     assert_eq!((leader.progress(2).state, leader.progress(2).pending_snapshot), (Sending, 5));
     assert!(leader.propose("e").unwrap().is_empty());
 
-    let sent = leader.step(append_answer(2, 1, 2, 5));
+    let sent = leader.step(append_response(2, 1, 2, 5));
     assert_eq!(kinds(&sent), [(MsgAppend, 2)]);
     assert_eq!(sent[0].index, 5, "the log behind the snapshot");
     assert_ne!(leader.progress(2).state, Sending);
 }
 
-/// A snapshot that was lost is tried again after the next answer to a heartbeat, if its carrier tells; one that is not told
-/// of keeps the follower waiting for ever.
+/// A snapshot that is reported as lost is resent after the next heartbeat response. Without the report, the follower waits
+/// forever.
 #[test]
 fn lost_snapshot_must_be_reported() {
-    let mut leader = leader_with_forgotten_log();
+    let mut leader = leader_with_compacted_log();
     leader.propose("d").unwrap();
     let answer = || Message {
         commit: 1,
         ..message(raft::eraftpb::MessageType::MsgHeartbeatResponse, 2, 1, 2)
     };
-    assert!(leader.step(answer()).is_empty(), "it believes that the snapshot is under way");
+    assert!(
+        leader.step(answer()).is_empty(),
+        "the leader assumes that the snapshot is in flight"
+    );
 
     leader.raw.report_snapshot(2, SnapshotStatus::Failure);
     assert_eq!(leader.progress(2).state, Probe);
     assert_eq!(kinds(&leader.step(answer())), [(MsgSnapshot, 2)]);
 }
 
-/// A follower that was away longer than the log reaches back is restored, and replicates as before.
+/// A follower that needs compacted entries is restored from a snapshot, and then replicates normally.
 #[test]
 fn slow_node_restore() {
     let mut network = Network::led(3);
@@ -178,7 +185,7 @@ fn slow_node_restore() {
     assert_eq!(network[3].applied().last().map(String::as_str), Some("after"));
 }
 
-/// A snapshot is no vote and no entry: the power may go before it is durable, and the node is as it was.
+/// A snapshot is acknowledged only once it is durable. A crash before that leaves the node unchanged.
 #[test]
 fn snapshot_is_answered_once_durable() {
     let mut node = Node::boot(2, Disk::default());
@@ -192,9 +199,9 @@ fn snapshot_is_answered_once_durable() {
     assert_eq!(node.crashed().applied(), ["a"]);
 }
 
-/// Many joiners at once, each by its own snapshot, while the group works.
+/// Several new members each receive a snapshot while the group accepts writes.
 #[test]
-fn joiners_are_restored_while_others_write() {
+fn new_members_get_snapshots_during_writes() {
     let mut network = Network::led(1);
     for id in 2..=5 {
         network.propose(1, &format!("before {id}"));
@@ -208,12 +215,12 @@ fn joiners_are_restored_while_others_write() {
         network.propose(1, &format!("after {id}"));
         network.ticks(4);
     }
-    let wanted: Vec<_> = (2..=5)
+    let expected: Vec<_> = (2..=5)
         .flat_map(|id| [format!("before {id}"), format!("after {id}")])
         .collect();
     assert!(
         network
             .nodes()
-            .all(|node| node.applied() == wanted && node.members().voters.len() == 5)
+            .all(|node| node.applied() == expected && node.members().voters.len() == 5)
     );
 }

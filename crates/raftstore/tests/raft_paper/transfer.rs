@@ -1,4 +1,4 @@
-//! Thesis 3.10: handing leadership over.
+//! Thesis 3.10: leader transfer.
 
 use raft::StateRole::{Follower, Leader};
 use raft::eraftpb::ConfChangeType::RemoveNode;
@@ -11,8 +11,8 @@ fn must_lead(network: &Network, leader: u64) {
     assert_eq!(network[leader].raw.raft.lead_transferee, None);
 }
 
-/// A leader of three whose follower 3 is cut off and behind, and which has been told to hand over to it.
-fn handing_over_to_3_which_is_away() -> Network {
+/// Returns a group of three whose leader is transferring to node 3, which is isolated and behind.
+fn transferring_to_isolated_node_3() -> Network {
     let mut network = Network::led(3);
     network.isolate(3);
     network.propose(1, "missed");
@@ -21,7 +21,8 @@ fn handing_over_to_3_which_is_away() -> Network {
     network
 }
 
-/// Thesis 3.10: an up-to-date target is told to campaign at once, and wins although all hear a leader: no lease, no pre-vote.
+/// Thesis 3.10: an up-to-date target campaigns immediately and wins despite the active leader. It bypasses the lease and
+/// pre-vote.
 #[test]
 fn leader_transfer_to_up_to_date_node() {
     let mut network = Network::led(3);
@@ -35,7 +36,7 @@ fn leader_transfer_to_up_to_date_node() {
     network.must_have_applied(&["x"]);
 }
 
-/// The request may also come in at a follower, which hands it on.
+/// A follower forwards a transfer request to the leader.
 #[test]
 fn leader_transfer_to_up_to_date_node_from_follower() {
     let mut network = Network::led(3);
@@ -60,7 +61,7 @@ fn leader_transfer_to_slow_follower() {
     assert_eq!(network[3].applied(), ["missed"]);
 }
 
-/// Also if what it lacks is only to be had as a snapshot.
+/// A target that needs a snapshot receives it first.
 #[test]
 fn leader_transfer_after_snapshot() {
     let mut network = Network::led(3);
@@ -77,7 +78,7 @@ fn leader_transfer_after_snapshot() {
     );
 }
 
-/// Handing over to oneself is nothing.
+/// A transfer to the leader itself does nothing.
 #[test]
 fn leader_transfer_to_self() {
     let mut network = Network::led(3);
@@ -86,7 +87,7 @@ fn leader_transfer_to_self() {
     assert_eq!(network[1].term(), 2);
 }
 
-/// So is handing over to someone who is no member.
+/// A transfer to a non-member does nothing.
 #[test]
 fn leader_transfer_to_non_existing_node() {
     let mut network = Network::led(3);
@@ -95,19 +96,19 @@ fn leader_transfer_to_non_existing_node() {
     assert_eq!(network[1].term(), 2);
 }
 
-/// A leader deposed in the middle of handing over forgets about it.
+/// A leader that is deposed during a transfer cancels it.
 #[test]
 fn leader_transfer_receive_higher_term_vote() {
-    let mut network = handing_over_to_3_which_is_away();
+    let mut network = transferring_to_isolated_node_3();
     let deposed = network.node(1).step(append(2, 1, 3, FIRST, vec![], 1));
     assert_eq!(kinds(&deposed), [(MsgAppendResponse, 2)]);
     assert_eq!((network[1].role(), network[1].raw.raft.lead_transferee), (Follower, None));
 }
 
-/// If the target is removed while it is waited for, the leader goes on.
+/// Removing the target cancels the transfer.
 #[test]
 fn leader_transfer_remove_node() {
-    let mut network = handing_over_to_3_which_is_away();
+    let mut network = transferring_to_isolated_node_3();
     network.ignore(MsgTimeoutNow);
     assert_eq!(
         network.node(1).propose("x"),
@@ -120,10 +121,10 @@ fn leader_transfer_remove_node() {
     assert_eq!(network[1].applied(), ["missed", "x"]);
 }
 
-/// Asking for the leader itself takes a pending hand-over back.
+/// A transfer to the leader itself cancels a pending transfer.
 #[test]
 fn leader_transfer_back() {
-    let mut network = handing_over_to_3_which_is_away();
+    let mut network = transferring_to_isolated_node_3();
     network.transfer(1, 1);
     must_lead(&network, 1);
     network.propose(1, "x");
@@ -133,15 +134,15 @@ fn leader_transfer_back() {
 /// Naming another target drops the first.
 #[test]
 fn leader_transfer_second_transfer_to_another_node() {
-    let mut network = handing_over_to_3_which_is_away();
+    let mut network = transferring_to_isolated_node_3();
     network.transfer(1, 2);
     must_lead(&network, 2);
 }
 
-/// Thesis 3.10: a hand-over that takes longer than an election timeout is given up, and proposals are taken again.
+/// Thesis 3.10: a transfer is aborted after an election timeout, and proposals are accepted again.
 #[test]
 fn leader_transfer_timeout() {
-    let mut network = handing_over_to_3_which_is_away();
+    let mut network = transferring_to_isolated_node_3();
     let timeout = network[1].raw.raft.election_timeout();
     network.ticks(timeout - 1);
     assert_eq!(network[1].raw.raft.lead_transferee, Some(3));
@@ -151,12 +152,12 @@ fn leader_transfer_timeout() {
     assert_eq!(network[1].applied(), ["missed", "x"]);
 }
 
-/// A node that is no member (any more) does not campaign, whoever tells it to.
+/// A non-member ignores `MsgTimeoutNow`.
 #[test]
 fn transfer_non_member() {
-    let mut stranger = Node::boot(1, crate::harness::Disk::with_terms(&[2, 3, 4], &[]));
-    assert!(stranger.step(message(MsgTimeoutNow, 2, 1, 1)).is_empty());
-    assert_eq!((stranger.role(), stranger.term()), (Follower, 1));
+    let mut non_member = Node::boot(1, crate::harness::Disk::with_terms(&[2, 3, 4], &[]));
+    assert!(non_member.step(message(MsgTimeoutNow, 2, 1, 1)).is_empty());
+    assert_eq!((non_member.role(), non_member.term()), (Follower, 1));
 
     let mut member = Node::new(1, 3);
     let requests = member.step(message(MsgTimeoutNow, 2, 1, 1));

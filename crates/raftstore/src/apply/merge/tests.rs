@@ -98,7 +98,7 @@ impl Store {
 fn state(engine: &MemEngine, region: RegionId) -> RegionState {
     let found = engine.get(Cf::Local, &keys::region_state(region)).expect("memory reads");
     found.map_or_else(RegionState::default, |bytes| {
-        RegionState::decode(bytes).expect("as it was written")
+        RegionState::decode(bytes).expect("the record is valid")
     })
 }
 
@@ -161,11 +161,11 @@ fn done(outcome: &Outcome) -> std::result::Result<(), AdminError> {
 }
 
 #[test]
-fn a_region_that_stands_still_is_taken_over() {
+fn prepared_source_is_merged_into_target() {
     let mut store = Store::new();
     let prepared = store.prepare();
     assert_eq!((done(&prepared), prepared.wakes), (Ok(()), Some(TARGET)));
-    let merging = merging_of(&state(&store.engine, SOURCE)).expect("a restart finds that it stands still");
+    let merging = merging_of(&state(&store.engine, SOURCE)).expect("the prepared merge is stored");
     assert_eq!((merging.target.id, merging.at), (TARGET.0, PREPARED));
 
     let outcome = store.commit();
@@ -178,7 +178,7 @@ fn a_region_that_stands_still_is_taken_over() {
 
 /// The process crashes before or after the merge batch reaches the disk.
 #[test]
-fn wherever_a_crash_cuts_a_range_has_one_owner() {
+fn range_has_one_owner_after_any_crash() {
     for (kept, owner) in [(0, SOURCE), (1, SOURCE), (2, TARGET)] {
         let mut store = Store::new();
         assert!(done(&store.prepare()).is_ok());
@@ -187,7 +187,7 @@ fn wherever_a_crash_cuts_a_range_has_one_owner() {
         let entry = next(&store.target, commit(PREPARED));
         assert!(
             store.target.run(ApplyTask::Entries(vec![entry])).is_err(),
-            "its source's log must not go"
+            "the source's log must not be deleted"
         );
         assert_eq!(store.engine.unsynced(), 2, "what was applied before, and the merge");
         let found = store.engine.crash(kept);
@@ -208,7 +208,7 @@ fn wherever_a_crash_cuts_a_range_has_one_owner() {
 }
 
 #[test]
-fn a_target_waits_until_its_source_has_come_as_far() {
+fn target_waits_for_source_to_apply_prepare() {
     let mut store = Store::new();
     let first = INITIAL.index + 1;
     let entries = [put(1, "a"), commit(PREPARED), put(3, "x")];
@@ -246,7 +246,7 @@ fn a_target_waits_until_its_source_has_come_as_far() {
 
 /// Other stores have finished the merge, and this store has destroyed its source replica to accept the target's snapshot.
 #[test]
-fn a_target_whose_source_is_gone_takes_a_raft_snapshot_in() {
+fn target_without_source_installs_snapshot() {
     let mut other = Store::new();
     assert!(written(&apply(&mut other.source, put(1, "x"))).is_ok());
     assert!(done(&other.prepare()).is_ok());
@@ -269,17 +269,13 @@ fn a_target_whose_source_is_gone_takes_a_raft_snapshot_in() {
         region: job.region.clone(),
     };
     let outcome = run(&mut store.target, install);
-    assert_eq!(
-        written(&outcome),
-        Err(KvError::Deadline),
-        "whether it took place is not known here"
-    );
+    assert_eq!(written(&outcome), Err(KvError::Deadline), "the outcome is unknown");
     assert_eq!(store.target.region(), &job.region);
     assert!(store.holds("x"));
 }
 
 #[test]
-fn a_region_that_stands_still_changes_nothing_until_it_goes_on() {
+fn prepared_source_rejects_changes_until_rollback() {
     let mut store = Store::new();
     assert!(done(&store.prepare()).is_ok());
     let refused = written(&apply(&mut store.source, put(2, "x")));
@@ -319,11 +315,11 @@ fn a_region_that_stands_still_changes_nothing_until_it_goes_on() {
     assert_eq!(merging_of(&state(&store.engine, SOURCE)), None);
     assert!(written(&apply(&mut store.source, put(3, "x"))).is_ok());
     let again = done(&apply(&mut store.source, merge::encode_rollback(epoch(3))));
-    assert!(matches!(again, Err(AdminError::Refused { .. })), "it does not stand still");
+    assert!(matches!(again, Err(AdminError::Refused { .. })), "no merge is prepared");
 }
 
 #[test]
-fn a_target_that_changed_first_takes_nobody_over() {
+fn commit_is_rejected_after_target_epoch_changes() {
     let mut store = Store::new();
     assert!(done(&store.prepare()).is_ok());
     let given_up = apply(&mut store.target, merge::encode_give_up(epoch(1)));
@@ -335,7 +331,7 @@ fn a_target_that_changed_first_takes_nobody_over() {
 }
 
 #[test]
-fn a_source_that_stands_still_too_late_is_told_at_once() {
+fn prepare_after_abort_reports_the_abort() {
     let mut store = Store::new();
     assert!(done(&apply(&mut store.target, merge::encode_give_up(epoch(1)))).is_ok());
     let applied = store.prepare().applied.expect("it was applied");

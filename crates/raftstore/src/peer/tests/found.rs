@@ -1,13 +1,13 @@
-//! Faults that the simulator found, each as the shortest story that shows it.
+//! Minimal regression tests for bugs that the simulator or code review found.
 
 use super::*;
 use proto::ferrite_raft::{ConfState, SnapshotMeta};
 use raft::eraftpb::MessageType::{MsgAppend, MsgReadIndex, MsgReadIndexResp, MsgSnapshot, MsgTimeoutNow};
 
-/// A time at which no lease holds.
+/// A time at which every lease has expired.
 const LATER: MonoTime = MonoTime(START.0 + 60_000_000_000);
 
-/// A raft snapshot that peer 2 sends.
+/// Returns a Raft snapshot from peer 2.
 fn snapshot(index: u64, term: u64) -> Event {
     from_peer(2, MsgSnapshot, term, |message| {
         message.snapshot = Some(Box::new(SnapshotMeta {
@@ -22,7 +22,7 @@ fn snapshot(index: u64, term: u64) -> Event {
     })
 }
 
-/// It was put in place.
+/// Returns the event that reports the snapshot's installation.
 fn installed(index: u64, term: u64) -> Event {
     Event::Applied(Applied {
         position: LogPosition { index, term },
@@ -31,7 +31,7 @@ fn installed(index: u64, term: u64) -> Event {
     })
 }
 
-/// Asks for a read that needs a quorum's word; what the round is called on the wire.
+/// Starts a read that needs a read index. Returns its result slot and the round's context.
 fn ask(peer: &mut Peer) -> (Slot<Result<SnapshotRef, Error>>, bytes::Bytes) {
     let (answer, reply) = slot();
     let fx = peer.step(
@@ -47,16 +47,16 @@ fn ask(peer: &mut Peer) -> (Slot<Result<SnapshotRef, Error>>, bytes::Bytes) {
     (answer, asked.expect("followers are asked").context.clone())
 }
 
-/// Peers 2 and 3 confirm the round of this context; how many reads are served.
+/// Peers 2 and 3 confirm the round with this context. Returns the number of reads served.
 fn served_after(peer: &mut Peer, context: &bytes::Bytes) -> usize {
     let confirm = |id| from_peer(id, MsgHeartbeatResponse, 6, |message| message.context = context.clone());
     let fx = peer.step(LATER, [confirm(2), confirm(3)]);
     settle(peer, LATER, fx).serve.len()
 }
 
-/// Found by reading: a leader that was deposed meanwhile served the read, and renewed its lease.
+/// A deposed leader could otherwise serve the read and renew its lease.
 #[test]
-fn a_late_confirmation_of_a_question_that_came_twice_serves_no_later_read() {
+fn late_confirmation_of_duplicate_read_index_serves_no_later_read() {
     let mut peer = lead_three_of_seed(1);
     let step = |peer: &mut Peer, event| {
         let fx = peer.step(LATER, [event]);
@@ -83,23 +83,23 @@ fn a_late_confirmation_of_a_question_that_came_twice_serves_no_later_read() {
     assert_eq!(served_after(&mut peer, &context), 1);
 }
 
-/// Seed 198: rounds were told apart by a counter that began anew with each life, so a late confirmation fitted another's round.
+/// Round numbers restart with the peer, so a late confirmation must not match a round of a later incarnation.
 #[test]
-fn a_confirmation_for_another_life_serves_no_read() {
+fn confirmation_from_before_restart_serves_no_read() {
     let (mut former, mut peer) = (lead_three_of_seed(1), lead_three_of_seed(2));
     let (_lost, late) = ask(&mut former);
     let (_waits, context) = ask(&mut peer);
     assert_eq!(
         served_after(&mut peer, &late),
         0,
-        "confirmed by what was said to another life"
+        "a confirmation for an earlier incarnation served the read"
     );
     assert_eq!(served_after(&mut peer, &context), 1);
 }
 
-/// Seed 2af: the leader served what it had applied, while a follower had applied, and shown, more.
+/// A follower may already have applied and served entries that the leader has not applied.
 #[test]
-fn a_read_under_the_lease_waits_for_what_is_committed() {
+fn lease_read_waits_for_committed_entries() {
     let mut peer = lead_three_of_seed(1);
     let (_written, reply) = slot();
     let mut fx = peer.step(START, [write("a", reply)]);
@@ -108,7 +108,7 @@ fn a_read_under_the_lease_waits_for_what_is_committed() {
     assert_eq!(
         (peer.committed_index(), peer.applied.index),
         (7, 6),
-        "committed, and followers hear of it"
+        "the entry is committed but not applied"
     );
     assert!(
         peer.lease.end().holds(START) && !peer.lease.end().is_current(),
@@ -132,9 +132,9 @@ fn a_read_under_the_lease_waits_for_what_is_committed() {
     assert!(peer.lease.end().is_current());
 }
 
-/// Seed 4: a raft snapshot made before a change of membership was kept, and sent for ever to the peer that it does not list.
+/// A snapshot from before a membership change would be sent forever to a peer that it does not list.
 #[test]
-fn a_raft_snapshot_of_another_membership_is_not_kept() {
+fn snapshot_with_stale_membership_is_dropped() {
     let mut peer = lead_alone();
     let generated = |region: metapb::Region| {
         let key = crate::snapshot::Key {
@@ -160,9 +160,9 @@ fn a_raft_snapshot_of_another_membership_is_not_kept() {
     assert!(peer.snapshots.generated.is_none());
 }
 
-/// What a raft snapshot is read from holds back the whole engine.
+/// A generated snapshot pins data in the whole engine.
 #[test]
-fn a_raft_snapshot_is_let_go_of_once_it_is_sent_or_nobody_comes_for_it() {
+fn snapshot_is_released_when_sent_or_expired() {
     let mut peer = lead_alone();
     let data: std::sync::Arc<dyn std::any::Any + Send + Sync> = std::sync::Arc::new(());
     let generate = |peer: &mut Peer| {
@@ -189,16 +189,16 @@ fn a_raft_snapshot_is_let_go_of_once_it_is_sent_or_nobody_comes_for_it() {
     assert_eq!(std::sync::Arc::strong_count(&data), 1);
 }
 
-/// Seed 27: a peer whose raft snapshot took the place of its log, but not of its data yet, campaigned; the crate answers with a panic.
+/// The crate panics if a peer campaigns after a snapshot has replaced its log but not its data.
 #[test]
 fn a_peer_that_installs_a_raft_snapshot_does_not_campaign() {
     let mut peer = peer(&[1, 2, 3]);
     let fx = peer.step(LATER, [snapshot(20, 6)]);
-    assert!(fx.writes.iter().any(|write| write.reset), "the log makes room for it");
+    assert!(fx.writes.iter().any(|write| write.reset), "the snapshot resets the log");
     assert!(peer.is_installing());
     let ticks = (0..100).map(|_| Event::Tick);
-    let told = [Event::Campaign, from_peer(2, MsgTimeoutNow, 6, |_| ())];
-    for event in told.into_iter().chain(ticks) {
+    let events = [Event::Campaign, from_peer(2, MsgTimeoutNow, 6, |_| ())];
+    for event in events.into_iter().chain(ticks) {
         let fx = peer.step(LATER, [event]);
         let sent = fx.send.iter().chain(fx.writes.iter().flat_map(|write| &write.send_after));
         let sent = sent.filter(|message| !message.asks_membership);
@@ -206,22 +206,22 @@ fn a_peer_that_installs_a_raft_snapshot_does_not_campaign() {
     }
 }
 
-/// Found by reading: the snapshot was told to be of the term of the new leader, so a store that led again a term later could write by
-/// what it had read before the other led.
+/// If the read reported the new term, a store that leads again later could write based on data from before the other leader's
+/// term.
 #[test]
-fn a_read_that_outlives_its_leadership_keeps_its_term() {
+fn read_served_after_step_down_keeps_its_term() {
     let mut peer = lead_three_of_seed(1);
     let (_written, reply) = slot();
     let mut fx = peer.step(START, [write("a", reply)]);
     let ready = fx.writes.remove(0).ready;
-    // Committed, so the read index is beyond what is applied.
+    // The entry is committed, so the read index is above the applied index.
     let fx = peer.step(START, [Event::Persisted { ready }, acknowledged(7, 6)]);
     assert_eq!((peer.committed_index(), peer.applied.index), (7, 6));
     let (_read, context) = ask(&mut peer);
     let confirm = |id| from_peer(id, MsgHeartbeatResponse, 6, |message| message.context = context.clone());
     let confirmed = peer.step(LATER, [confirm(2), confirm(3)]);
     assert!(confirmed.serve.is_empty(), "not applied yet");
-    let heard = peer.step(
+    let fx_of_message = peer.step(
         LATER,
         [from_peer(2, MsgAppend, 7, |message| {
             (message.index, message.log_term) = (7, 6)
@@ -230,15 +230,14 @@ fn a_read_that_outlives_its_leadership_keeps_its_term() {
     assert!(!peer.is_leader() && peer.term() == 7);
     let mut served = settle(&mut peer, LATER, fx).serve;
     served.extend(settle(&mut peer, LATER, confirmed).serve);
-    served.extend(settle(&mut peer, LATER, heard).serve);
+    served.extend(settle(&mut peer, LATER, fx_of_message).serve);
     let terms: Vec<u64> = served.iter().map(|read| read.term).collect();
     assert_eq!(terms, [6]);
 }
 
-/// A store with a thousand regions at rest but one: a write that came together with the election was noted before the entry of the
-/// leader's term, under the same index, and what was left of that kept the region awake until the next write.
+/// The write must follow the leader's empty entry. With the same index, one proposal would stay pending and prevent hibernation.
 #[test]
-fn a_write_that_comes_with_the_election_leaves_nothing_behind() {
+fn write_in_election_step_leaves_no_pending_proposal() {
     let mut peer = peer(&[1]);
     let (written, reply) = slot();
     let fx = peer.step(START, [Event::Campaign, write("a", reply)]);
@@ -246,12 +245,16 @@ fn a_write_that_comes_with_the_election_leaves_nothing_behind() {
     let settled = settle(&mut peer, START, fx);
     settled.answers.into_iter().for_each(|(reply, outcome)| reply(outcome));
     assert_eq!(written.lock().take(), Some(Ok(())));
-    assert!(peer.has_settled(), "{} proposals wait for ever", peer.proposals.pending.len());
+    assert!(
+        peer.has_settled(),
+        "{} proposals are still pending",
+        peer.proposals.pending.len()
+    );
 }
 
-/// Found by a test of placement under load: the placement driver had to wait a minute for its next chance.
+/// PD could otherwise retry only at the next region heartbeat, a minute later.
 #[test]
-fn a_transfer_that_came_to_nothing_is_asked_for_again() {
+fn aborted_leader_transfer_triggers_report() {
     let mut peer = lead_three();
     let (config, mut now) = (Config::default(), START);
     let mut ticks_with_reports = |peer: &mut Peer, count: u32| {
@@ -267,26 +270,25 @@ fn a_transfer_that_came_to_nothing_is_asked_for_again() {
     ticks_with_reports(&mut peer, 3);
     assert!(
         ticks_with_reports(&mut peer, 2 * config.election_ticks).is_empty(),
-        "all is told"
+        "there is nothing new to report"
     );
 
     let (_begun, reply) = slot();
     let fx = peer.step(START, [Event::TransferLeader { to: PeerId(2), reply }]);
     let _effects = settle(&mut peer, START, fx);
-    let told = ticks_with_reports(&mut peer, 2 * config.election_ticks);
+    let events = ticks_with_reports(&mut peer, 2 * config.election_ticks);
     assert!(
-        peer.is_leader() && told.len() == 1 && told[0] <= config.election_ticks,
-        "{told:?}"
+        peer.is_leader() && events.len() == 1 && events[0] <= config.election_ticks,
+        "{events:?}"
     );
 }
 
-/// Found in a cluster of processes: the placement driver wanted a store to lead that nobody heard, and each try kept writes away for an
-/// election timeout.
+/// Each such attempt would block writes for an election timeout.
 #[test]
-fn leadership_is_not_handed_to_a_peer_that_does_not_answer() {
+fn transfer_to_unresponsive_peer_is_rejected() {
     let mut peer = lead_three_of_seed(1);
     let now = START + Config::default().election_timeout();
-    let mut hand_over = |to, before: Option<Event>| {
+    let mut transfer_to = |to, before: Option<Event>| {
         let (outcome, reply) = slot();
         let transfer = Event::TransferLeader { to: PeerId(to), reply };
         let mut fx = peer.step(now, before.into_iter().chain([transfer]));
@@ -294,14 +296,17 @@ fn leadership_is_not_handed_to_a_peer_that_does_not_answer() {
         let outcome = outcome.lock().take().expect("an answer");
         (outcome, peer.node.raft.lead_transferee)
     };
-    let spoke = message(MsgHeartbeatResponse, 6);
-    assert!(matches!(hand_over(3, Some(spoke)), (Err(AdminError::Refused { .. }), None)));
-    assert!(matches!(hand_over(2, None), (Ok(()), Some(2))));
+    let response = message(MsgHeartbeatResponse, 6);
+    assert!(matches!(
+        transfer_to(3, Some(response)),
+        (Err(AdminError::Refused { .. }), None)
+    ));
+    assert!(matches!(transfer_to(2, None), (Ok(()), Some(2))));
 }
 
-/// It kept writes away for an election timeout.
+/// The transfer would otherwise block writes for an election timeout.
 #[test]
-fn a_successor_that_does_not_stand_for_election_is_soon_given_up() {
+fn transfer_is_aborted_early_if_target_does_not_campaign() {
     let (mut peer, mut now, mut asked) = (lead_three_of_seed(1), START, 0);
     let (_begun, reply) = slot();
     let mut fx = peer.step(now, [Event::TransferLeader { to: PeerId(2), reply }]);
@@ -323,15 +328,18 @@ fn a_successor_that_does_not_stand_for_election_is_soon_given_up() {
     assert_eq!((peer.is_leader(), peer.last_index()), (true, last + 1));
 }
 
-/// Found by reading: a leader that heard nobody was heard by all, so that its followers waited for it for a timeout more.
+/// A leader that receives nothing may still reach its followers, which would then wait another election timeout.
 #[test]
-fn a_leader_that_no_quorum_answers_asks_another_to_stand_for_election() {
+fn leader_without_quorum_prompts_follower_to_campaign() {
     let mut peer = lead_three_of_seed(1);
     let (config, mut now) = (Config::default(), START);
     let mut sent = Vec::new();
     while peer.is_leader() {
         now = now + config.tick.0;
-        assert!(now.since(START) < 3 * config.tick.0 * config.election_ticks, "it leads on");
+        assert!(
+            now.since(START) < 3 * config.tick.0 * config.election_ticks,
+            "the leader did not step down"
+        );
         let fx = peer.step(now, [Event::Tick]);
         sent = settle(&mut peer, now, fx).send;
     }
@@ -339,38 +347,40 @@ fn a_leader_that_no_quorum_answers_asks_another_to_stand_for_election() {
     assert!(!peer.lease.end().holds(now));
 }
 
-/// Seed 1c0 of `sim register`: a peer took the news of a write of the peer that the region had there before for its own, and told of a term that
-/// was not durable.
+/// A peer must not mistake the completion of its predecessor's write for its own, and announce a term that is not durable.
 #[test]
-fn news_for_the_peer_before_is_none_for_this_one() {
+fn persisted_event_for_earlier_peer_is_ignored() {
     let mut peer = peer(&[1, 2, 3]);
-    let told = peer.step(START, [from_peer(2, MsgHeartbeat, 6, |_| {})]);
-    assert_eq!((told.send.len(), told.writes.len()), (0, 1), "the term must be durable first");
+    let events = peer.step(START, [from_peer(2, MsgHeartbeat, 6, |_| {})]);
+    assert_eq!(
+        (events.send.len(), events.writes.len()),
+        (0, 1),
+        "the term must be durable first"
+    );
     let _ = peer.step(START, [Event::Persisted { ready: 9 }]);
     assert!(!peer.writes.pending.is_empty());
     let _ = peer.step(
         START,
         [Event::Persisted {
-            ready: told.writes[0].ready,
+            ready: events.writes[0].ready,
         }],
     );
     assert!(peer.writes.pending.is_empty());
 }
 
-/// Found by reading: a leader that lost its place with writes under way and led again later answered new writes only once its log was as long
-/// as the one that was lost.
+/// After re-election, new writes must complete even if the log is still shorter than the one that was overwritten.
 #[test]
-fn what_an_earlier_leadership_lost_holds_up_no_later_write() {
+fn lost_proposals_of_earlier_term_do_not_block_writes() {
     let mut peer = lead_three_of_seed(1);
     let lost: Vec<_> = ["a", "b", "c", "d"]
         .map(|key| {
             let (lost, reply) = slot();
             let fx = peer.step(START, [write(key, reply)]);
-            let _unheard = settle(&mut peer, START, fx);
+            let _unacknowledged = settle(&mut peer, START, fx);
             lost
         })
         .into();
-    // Another leader writes one entry in their place.
+    // Another leader replaces them with one entry.
     let replaced = from_peer(2, MsgAppend, 7, |message| {
         (message.index, message.log_term, message.commit) = (6, 6, 7);
         message.entries = vec![proto::ferrite_raft::Entry {
@@ -403,20 +413,19 @@ fn what_an_earlier_leadership_lost_holds_up_no_later_write() {
     }
 }
 
-/// Found by reading: of two raft snapshots in one step the second took the place of the first, which raft had taken already.
+/// The second snapshot must not replace the first, which Raft has already accepted.
 #[test]
-fn of_two_raft_snapshots_in_one_step_the_first_is_taken() {
+fn first_of_two_snapshots_in_one_step_is_accepted() {
     let mut peer = peer(&[1, 2, 3]);
     let fx = peer.step(LATER, [snapshot(20, 7), snapshot(15, 6)]);
-    assert!(fx.writes.iter().any(|write| write.reset), "the log makes room for it");
+    assert!(fx.writes.iter().any(|write| write.reset), "the snapshot resets the log");
     assert_eq!(fx.snapshots_unwanted, [LogPosition { index: 15, term: 6 }]);
     assert!(!fx.snapshot_refused, "its range stays taken");
 }
 
-/// Found by reading: a replica that knew at which index to read did so while its data was being replaced, and missed
-/// keys.
+/// A read with a known index would miss keys while the data is being replaced.
 #[test]
-fn nothing_is_read_while_a_raft_snapshot_replaces_the_data() {
+fn reads_wait_for_snapshot_installation() {
     let mut peer = peer(&[1, 2, 3]);
     let read = || Event::Read {
         ctx: Context {
@@ -435,26 +444,24 @@ fn nothing_is_read_while_a_raft_snapshot_replaces_the_data() {
     assert_eq!(peer.step(LATER, [installed(20, 6)]).serve.len(), 2);
 }
 
-/// Found by reading: such a write was answered as one that never will take place, though the raft snapshot may hold
-/// it; and a leader that had asked for a raft snapshot to be made asked for none ever after.
+/// The snapshot may include a pending write, so its outcome is unknown. The peer must also be able to generate snapshots again.
 #[test]
-fn a_raft_snapshot_ends_what_an_earlier_leadership_waits_for() {
+fn snapshot_clears_pending_work_of_former_leader() {
     let mut peer = lead_three_of_seed(1);
     let (written, reply) = slot();
-    let _unheard = peer.step(START, [write("a", reply)]);
+    let _unacknowledged = peer.step(START, [write("a", reply)]);
     peer.snapshots.is_generating = true;
     let fx = peer.step(START, [snapshot(20, 7)]);
     fx.answers.into_iter().for_each(|(reply, outcome)| reply(outcome));
     assert_eq!(written.lock().take(), Some(Err(Error::Deadline)));
-    let ready = fx.writes.last().expect("the log makes room for it").ready;
+    let ready = fx.writes.last().expect("the snapshot resets the log").ready;
     let _settled = peer.step(START, [Event::Persisted { ready }, installed(20, 7)]);
     assert!(!peer.snapshots.is_generating);
 }
 
-/// Found by reading: a leader that was elected at an unlucky tick looked at its log's length only when the crate had
-/// just forgotten who is active.
+/// A compaction check can fall on the tick at which the crate has just cleared `recent_active`.
 #[test]
-fn a_follower_that_lives_counts_at_every_tick() {
+fn reachable_follower_limits_compaction_at_every_tick() {
     let (mut peer, mut now) = (lead_three_of_seed(1), START);
     let config = Config::default();
     let answer = |id| from_peer(id, MsgHeartbeatResponse, 6, |_| {});
@@ -468,13 +475,13 @@ fn a_follower_that_lives_counts_at_every_tick() {
         now = now + config.tick.0;
         let _sent = peer.step(now, [answer(2), Event::Tick]);
     }
-    assert_eq!(peer.matched_by_all(now), 6, "it fell silent");
+    assert_eq!(peer.matched_by_all(now), 6, "peer 3 is unreachable");
 }
 
-/// Found by reading: a leader without a lease got a read and, in the same step, heard of its successor. The read went on as a replica's, without the
-/// successor knowing of its timestamp: a transaction could still commit below it.
+/// A leader without a lease gets a read and steps down in the same step. As a replica read, its timestamp would be unknown to the
+/// new leader, and a transaction could still commit below it.
 #[test]
-fn a_read_that_a_leader_was_asked_is_refused_once_it_is_deposed() {
+fn leader_read_is_rejected_after_step_down() {
     let mut peer = lead_three_of_seed(1);
     let (_waits, reply) = slot();
     let read = Event::Read {
@@ -487,13 +494,13 @@ fn a_read_that_a_leader_was_asked_is_refused_once_it_is_deposed() {
     assert!(matches!(fx.read_errors[..], [(_, Error::NotLeader { .. })]));
     assert!(
         fx.send.iter().all(|message| message.context.is_empty()),
-        "nobody is asked for an index"
+        "no read index is requested"
     );
 }
 
-/// Found by reading: what a sole voter sent before its term was durable could come to a learner, and after a crash another entry in its place.
+/// After a crash the voter could otherwise send a learner a different entry with the same index and term.
 #[test]
-fn a_sole_voter_tells_learners_of_its_term_once_that_is_durable() {
+fn sole_voter_sends_only_after_term_is_durable() {
     let mut region = region(&[1, 2]);
     region.peers[1].role = metapb::PeerRole::Learner.into();
     let mut peer = peer_of_region(region, 1);
@@ -501,38 +508,43 @@ fn a_sole_voter_tells_learners_of_its_term_once_that_is_durable() {
     assert!(peer.is_leader());
     assert_eq!(fx.send.len(), 0);
     assert!(fx.writes[0].sync && !fx.writes[0].send_after.is_empty());
-    // The disk is slow, and the learner ready for more.
+    // The sync is still pending when the learner responds.
     let term = peer.term();
-    let heard = || from_peer(2, MsgHeartbeatResponse, term, |_| ());
-    let later = peer.step(START, [heard()]);
+    let fx_of_message = || from_peer(2, MsgHeartbeatResponse, term, |_| ());
+    let later = peer.step(START, [fx_of_message()]);
     assert!(!later.writes.is_empty() && later.send.is_empty(), "{:?}", later.send);
     let ready = later.writes.last().expect("one at least").ready;
     let _ = peer.step(START, [Event::Persisted { ready }]);
-    assert!(!peer.step(START, [heard()]).send.is_empty());
+    assert!(!peer.step(START, [fx_of_message()]).send.is_empty());
 }
 
-/// Found by reading: a split that came late let the new region's peer stand for election, and vote for a third, though it had just acknowledged a leader
-/// that reads under its lease.
+/// A split can be applied late, when the new peer has already acknowledged a leader that serves lease reads.
 #[test]
-fn a_new_region_that_is_led_already_needs_no_leader() {
+fn split_peer_with_known_leader_does_not_campaign() {
     let mut peer = peer(&[1, 2, 3]);
-    let heard = peer.step(START, [from_peer(2, MsgHeartbeat, 6, |_| ())]);
-    let _ = settle(&mut peer, START, heard);
+    let fx_of_message = peer.step(START, [from_peer(2, MsgHeartbeat, 6, |_| ())]);
+    let _ = settle(&mut peer, START, fx_of_message);
     let fx = peer.step(START, [Event::Lead]);
     assert!(fx.send.is_empty() && fx.writes.is_empty(), "it asks for votes");
     let fx = peer.step(START, [Event::Campaign]);
-    assert!(!fx.send.is_empty() || !fx.writes.is_empty(), "told to, it does");
+    assert!(
+        !fx.send.is_empty() || !fx.writes.is_empty(),
+        "an explicit campaign starts an election"
+    );
 }
 
-/// Found by reading: a region without a quorum left its last writes without an answer for days, and the latches of their keys held.
+/// Without a quorum, the last writes would otherwise stay pending for days and hold the latches of their keys.
 #[test]
-fn whoever_waits_for_a_leader_of_the_past_is_told_that_the_outcome_is_not_known() {
+fn former_leaders_proposals_time_out_with_unknown_outcome() {
     let mut peer = lead_three_of_seed(1);
     let (answer, reply) = slot();
     let _ = peer.step(START, [write("k", reply)]);
     let newer = peer.term() + 1;
     let _ = peer.step(START, [from_peer(2, MsgHeartbeat, newer, |_| ())]);
-    assert!(!peer.is_leader() && answer.lock().is_none(), "the new leader may bring it");
+    assert!(
+        !peer.is_leader() && answer.lock().is_none(),
+        "the new leader may still commit it"
+    );
     let late = START + peer.config.election_timeout() * 10;
     let fx = peer.step(late, [Event::Tick]);
     for (reply, result) in fx.answers {
@@ -541,25 +553,25 @@ fn whoever_waits_for_a_leader_of_the_past_is_told_that_the_outcome_is_not_known(
     assert_eq!(answer.lock().take(), Some(Err(Error::Deadline)));
 }
 
-/// Found by reading: the leader's lease still held when another was elected by this vote.
+/// The vote could otherwise elect another leader while the old leader's lease is valid.
 #[test]
-fn a_follower_that_hears_of_a_later_term_keeps_its_word_to_the_leader() {
+fn follower_withholds_vote_during_lease_despite_later_term() {
     let mut peer = peer(&[1, 2, 3]);
     let mut grants = |events: Vec<Event>| {
         let fx = peer.step(LATER, events);
         let mut sent = fx.writes.iter().flat_map(|write| &write.send_after);
         sent.any(|message| message.kind == MsgRequestVoteResponse as u32 && !message.reject)
     };
-    let refusal = from_peer(3, MsgRequestPreVoteResponse, 7, |message| message.reject = true);
+    let rejection = from_peer(3, MsgRequestPreVoteResponse, 7, |message| message.reject = true);
     let request = || from_peer(3, MsgRequestVote, 8, |_| {});
-    assert!(!grants(vec![message(MsgHeartbeat, 6), refusal, request()]));
+    assert!(!grants(vec![message(MsgHeartbeat, 6), rejection, request()]));
     let ticks = (0..Config::default().election_ticks).map(|_| Event::Tick);
     assert!(grants(ticks.chain([request()]).collect()));
 }
 
-/// Found by reading: it had always begun the next campaign when the vote came.
+/// Without backoff, each vote would arrive after the next campaign has started.
 #[test]
-fn a_candidate_learns_to_wait_for_a_voter_with_a_slow_disk() {
+fn candidate_backs_off_for_voter_with_slow_disk() {
     const SYNC_TICKS: u64 = 20;
     let (mut peer, mut votes) = (peer(&[1, 2, 3]), BTreeMap::new());
     for tick in 0..400 {
@@ -580,9 +592,9 @@ fn a_candidate_learns_to_wait_for_a_voter_with_a_slow_disk() {
     panic!("never elected");
 }
 
-/// Found by reading: under load a region's log was cut behind each raft snapshot before that had arrived.
+/// Under load, the log would otherwise be compacted past every snapshot before it arrives.
 #[test]
-fn the_log_behind_a_raft_snapshot_is_kept_for_its_receiver_but_not_for_ever() {
+fn log_after_snapshot_is_kept_for_receiver_up_to_limit() {
     let mut peer = lead_three_of_seed(1);
     peer.config = Arc::new(Config {
         log_entries_max: 10,

@@ -1,4 +1,4 @@
-//! A source that stands still, and a target that takes it over: what each proposes, asks and tells.
+//! Tests of the proposals and messages of a merge's source and target.
 
 use super::*;
 use crate::apply::{Change, MergeApplied, MergeStep};
@@ -8,7 +8,7 @@ use proto::ferrite_raft::{Command, MergeMessage, MergeSource, merge_message::Kin
 const NOW: metapb::RegionEpoch = metapb::RegionEpoch { conf_ver: 1, version: 1 };
 const TERM: u64 = 6;
 
-/// The neighbour of the region under test, on the same stores.
+/// Returns the neighbour of the region under test, on the same stores.
 fn neighbour() -> metapb::Region {
     let mut other = region(&[1, 2, 3]);
     (other.id, other.start_key) = (9, "m".into());
@@ -16,7 +16,7 @@ fn neighbour() -> metapb::Region {
     other
 }
 
-/// Leads region 1, which ends where its neighbour begins.
+/// Returns the leader of region 1, which ends where its neighbour starts.
 fn leader() -> Peer {
     let mut peer = lead_three_of_seed(1);
     let mut region = (*peer.region).clone();
@@ -42,7 +42,7 @@ fn commit(peer: &mut Peer, mut fx: Effects) -> LogPosition {
     }
 }
 
-/// What the applier says of a step of a merge at this entry.
+/// Reports that the applier has applied a merge step at `position`.
 fn applied(peer: &mut Peer, position: LogPosition, region: metapb::Region, step: MergeStep) -> Effects {
     let changes = vec![Change::Merge(MergeApplied { region, step })];
     let applied = Applied {
@@ -71,12 +71,12 @@ fn ask_to_merge_with(peer: &mut Peer, alive: &[u64]) -> (Slot<Result<(), AdminEr
     (answer, fx)
 }
 
-/// Stands still since the position given; peer 3 does not hold that entry yet.
-fn standing() -> (Peer, LogPosition, Effects) {
+/// Returns the leader of a prepared source and the position of the prepare entry, which peer 3 does not have yet.
+fn prepared_source() -> (Peer, LogPosition, Effects) {
     let mut peer = leader();
     let _ = peer.step(START, [holds(3, peer.last_index())]);
-    let (refused, fx) = ask_to_merge(&mut peer);
-    assert_eq!(*refused.lock(), None);
+    let (result_slot, fx) = ask_to_merge(&mut peer);
+    assert_eq!(*result_slot.lock(), None);
     let at = commit(&mut peer, fx);
     let region = merge::prepare(&peer.region, NOW, &neighbour()).expect("neighbours");
     let merging = Merging { target: neighbour(), at };
@@ -84,31 +84,31 @@ fn standing() -> (Peer, LogPosition, Effects) {
     (peer, at, fx)
 }
 
-/// What a peer tells others about the merge, and to how many.
-fn told(fx: &Effects) -> Option<(Kind, usize)> {
+/// Returns the kind of the merge messages in `fx`, and their number.
+fn merge_messages(fx: &Effects) -> Option<(Kind, usize)> {
     let mut kinds = fx.tell.iter().filter_map(|message| Some(message.merge.as_ref()?.kind()));
     let first = kinds.next()?;
     Some((first, 1 + kinds.filter(|kind| *kind == first).count()))
 }
 
-/// Ticks a leader whom peer 2 answers.
+/// Ticks a leader to which peer 2 responds.
 fn tick(peer: &mut Peer) -> Effects {
     peer.step(START, [message(MsgHeartbeatResponse, TERM), Event::Tick])
 }
 
-/// The first thing that it tells within so many ticks.
-fn told_within(peer: &mut Peer, ticks: u32) -> Option<(Kind, usize)> {
-    (0..ticks).find_map(|_| told(&tick(peer)))
+/// Returns the first merge messages within this many ticks.
+fn merge_message_within(peer: &mut Peer, ticks: u32) -> Option<(Kind, usize)> {
+    (0..ticks).find_map(|_| merge_messages(&tick(peer)))
 }
 
 #[test]
-fn a_region_stands_still_only_while_all_its_peers_are_near() {
+fn prepare_requires_all_peers_caught_up() {
     let mut peer = leader();
     let last = peer.last_index();
     let (answer, _) = ask_to_merge(&mut peer);
     assert!(
         matches!(*answer.lock(), Some(Err(AdminError::Refused { .. }))),
-        "peer 3 was not heard"
+        "peer 3 has not acknowledged the log"
     );
     assert_eq!(peer.last_index(), last);
     let _ = peer.step(START, [holds(3, last)]);
@@ -117,23 +117,23 @@ fn a_region_stands_still_only_while_all_its_peers_are_near() {
 }
 
 #[test]
-fn a_source_serves_nobody_and_asks_once_all_hold_its_log() {
-    let (mut peer, at, fx) = standing();
-    assert!(matches!(fx.publish, Some(None)), "readers on other threads must not go on");
-    assert_eq!(told(&fx), None);
+fn source_rejects_writes_and_requests_commit_once_replicated() {
+    let (mut peer, at, fx) = prepared_source();
+    assert!(matches!(fx.publish, Some(None)), "the read delegate must be withdrawn");
+    assert_eq!(merge_messages(&fx), None);
     let (written, reply) = slot();
     let mut fx = peer.step(START, [write("a", reply)]);
-    give(&mut fx);
+    run_callbacks(&mut fx);
     assert_eq!(*written.lock(), Some(Err(Error::Merging { region: RegionId(1) })));
-    assert_eq!(told_within(&mut peer, 6), None, "peer 3 does not hold the entry");
+    assert_eq!(merge_message_within(&mut peer, 6), None, "peer 3 does not hold the entry");
 
     let _ = peer.step(START, [holds(3, at.index)]);
     let fx = (0..3)
         .map(|_| tick(&mut peer))
-        .find(|fx| told(fx).is_some())
-        .expect("it asks");
+        .find(|fx| merge_messages(fx).is_some())
+        .expect("the source requests the commit");
     assert_eq!(
-        told(&fx),
+        merge_messages(&fx),
         Some((Kind::Commit, 3)),
         "each peer of the target: one of them leads"
     );
@@ -145,23 +145,23 @@ fn a_source_serves_nobody_and_asks_once_all_hold_its_log() {
 }
 
 #[test]
-fn a_source_loses_patience_with_a_peer_that_does_not_come_along() {
-    let (mut peer, ..) = standing();
-    let patience = 4 * Config::default().election_ticks;
-    assert_eq!(told_within(&mut peer, patience - 2), None);
-    assert_eq!(told_within(&mut peer, 4), Some((Kind::GiveUp, 3)));
+fn source_requests_abort_if_peer_lags() {
+    let (mut peer, ..) = prepared_source();
+    let timeout = 4 * Config::default().election_ticks;
+    assert_eq!(merge_message_within(&mut peer, timeout - 2), None);
+    assert_eq!(merge_message_within(&mut peer, 4), Some((Kind::GiveUp, 3)));
 }
 
 #[test]
-fn a_source_whose_target_went_on_goes_on_too() {
-    let (mut peer, at, _) = standing();
+fn source_rolls_back_after_abort() {
+    let (mut peer, at, _) = prepared_source();
     let _ = peer.step(START, [Event::Left]);
     let writes: Vec<_> = (0..10).flat_map(|_| tick(&mut peer).writes).collect();
     let proposed: Vec<_> = writes.iter().flat_map(|write| &write.entries).collect();
     let [entry] = &proposed[..] else {
         panic!("proposed once, and not again before it is applied: {proposed:?}")
     };
-    let command = <Command as prost::Message>::decode(&entry.data[..]).expect("as it was encoded");
+    let command = <Command as prost::Message>::decode(&entry.data[..]).expect("the command is valid");
     assert!(command.rollback_merge && entry.index == at.index + 1);
 
     let fx = Effects {
@@ -175,9 +175,9 @@ fn a_source_whose_target_went_on_goes_on_too() {
     assert!(peer.merging().is_none());
 }
 
-/// Only a store that applied the target's log knows; the one that leads the source may not be that.
+/// Only a store that has applied the target's log knows of the abort, and the source's leader may be on another.
 #[test]
-fn a_follower_tells_its_leader_that_the_target_went_on() {
+fn follower_reports_abort_to_leader() {
     let mut follower = peer(&[1, 2, 3]);
     let merging = Merging {
         target: neighbour(),
@@ -187,26 +187,26 @@ fn a_follower_tells_its_leader_that_the_target_went_on() {
     let _ = follower.step(START, [message(MsgHeartbeat, TERM), Event::Left]);
     let fx = (0..3)
         .map(|_| follower.step(START, [Event::Tick]))
-        .find(|fx| told(fx).is_some());
-    let fx = fx.expect("it tells");
-    assert_eq!(told(&fx), Some((Kind::WentOn, 1)));
+        .find(|fx| merge_messages(fx).is_some());
+    let fx = fx.expect("the follower reports the abort");
+    assert_eq!(merge_messages(&fx), Some((Kind::WentOn, 1)));
     assert_eq!(fx.tell[0].to.map(|to| to.id), Some(2));
 
-    let (mut leader, at, _) = standing();
-    let mut news = fx.tell[0].clone();
-    let _ = leader.step(START, [Event::Raft(Box::new(news.clone()))]);
+    let (mut leader, at, _) = prepared_source();
+    let mut notice = fx.tell[0].clone();
+    let _ = leader.step(START, [Event::Raft(Box::new(notice.clone()))]);
     assert_eq!(leader.merging().map(|(_, left)| left), Some(false), "that was another merge");
-    let source = news
+    let source = notice
         .merge
         .as_mut()
         .and_then(|merge| merge.source.as_mut())
         .expect("it names its region");
     (source.index, source.term) = (at.index, at.term);
-    let _ = leader.step(START, [Event::Raft(Box::new(news))]);
+    let _ = leader.step(START, [Event::Raft(Box::new(notice))]);
     assert_eq!(leader.merging().map(|(_, left)| left), Some(true));
 }
 
-/// What the neighbour's leader asks of region 1, which it knows at this epoch.
+/// Returns a request from the neighbour's leader to region 1, which it expects to have this epoch.
 fn asked(kind: Kind, epoch: metapb::RegionEpoch, target: &metapb::Region) -> Event {
     let source = merge::prepare(&neighbour(), NOW, target).expect("neighbours");
     Event::Raft(Box::new(RaftMessage {
@@ -225,13 +225,13 @@ fn asked(kind: Kind, epoch: metapb::RegionEpoch, target: &metapb::Region) -> Eve
 }
 
 #[test]
-fn a_target_proposes_once_what_it_is_asked_again_and_again() {
+fn target_proposes_repeated_request_once() {
     for kind in [Kind::Commit, Kind::GiveUp] {
         let mut peer = leader();
         let (last, target) = (peer.last_index(), peer.region.clone());
         let other = metapb::RegionEpoch { conf_ver: 2, ..NOW };
         let _ = peer.step(START, [asked(kind, other, &target)]);
-        assert_eq!(peer.last_index(), last, "{kind:?} for a target as it is not");
+        assert_eq!(peer.last_index(), last, "{kind:?} with a mismatched epoch");
         let fx = peer.step(START, [asked(kind, NOW, &target), asked(kind, NOW, &target)]);
         assert_eq!(peer.last_index(), last + 1, "{kind:?}");
         let entry = &fx.writes[0].entries[0];

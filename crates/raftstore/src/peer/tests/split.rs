@@ -1,4 +1,4 @@
-//! Regions that are divided, and peers that waited for theirs.
+//! Tests of splits, and of uninitialized peers that wait for one.
 
 use super::*;
 use crate::apply::Change;
@@ -15,7 +15,7 @@ fn ones() -> Vec<SplitOne> {
 }
 
 /// Applies the split that a step committed.
-fn divide(peer: &mut Peer, index: u64) -> Effects {
+fn apply_split(peer: &mut Peer, index: u64) -> Effects {
     let parts = split::split(peer.region(), NOW, &ones()).expect("a good split");
     let position = LogPosition {
         index,
@@ -32,7 +32,7 @@ fn divide(peer: &mut Peer, index: u64) -> Effects {
 }
 
 #[test]
-fn a_leader_proposes_a_split_and_lets_the_new_region_campaign() {
+fn leader_proposes_split_and_new_region_campaigns() {
     let mut peer = lead_alone();
     let (answer, reply) = slot();
     let before = peer.last_index();
@@ -48,18 +48,18 @@ fn a_leader_proposes_a_split_and_lets_the_new_region_campaign() {
     let ready = fx.writes.remove(0).ready;
     let fx = peer.step(START, [Event::Persisted { ready }]);
     assert_eq!(fx.apply.len(), 1);
-    let fx = divide(&mut peer, before + 1);
+    let fx = apply_split(&mut peer, before + 1);
     assert_eq!(fx.campaign, [RegionId(2)]);
     assert_eq!(fx.report.map(|report| report.region.start_key), Some("m".into()));
     let Some(Some(delegate)) = fx.publish else {
-        panic!("a leader lends reads of what it still has")
+        panic!("a leader publishes a delegate for its remaining range")
     };
     assert_eq!(delegate.region.start_key, "m");
-    assert!(answer.lock().is_none(), "the applier answers, who waits");
+    assert!(answer.lock().is_none(), "only the applier calls the callback");
 }
 
 #[test]
-fn who_was_lent_the_old_range_reads_no_more() {
+fn split_revokes_old_read_delegates() {
     let mut peer = lead_alone();
     let fx = peer.step(START, [Event::Report]);
     drop(fx);
@@ -67,13 +67,13 @@ fn who_was_lent_the_old_range_reads_no_more() {
     peer.lease.renew(START);
     assert!(old.holds(START));
     let last = peer.last_index();
-    drop(divide(&mut peer, last));
+    drop(apply_split(&mut peer, last));
     assert!(!old.holds(START) && old.is_over());
-    assert!(peer.lease.end().holds(START), "the lease itself goes on");
+    assert!(peer.lease.end().holds(START), "the lease continues under a new handle");
 }
 
 #[test]
-fn a_read_that_waited_over_a_split_is_told_the_new_regions() {
+fn read_pending_across_split_returns_new_regions() {
     let mut peer = peer(&[1]);
     let fx = peer.step(START, [Event::Campaign]);
     let (answer, reply) = slot();
@@ -84,7 +84,7 @@ fn a_read_that_waited_over_a_split_is_told_the_new_regions() {
     let ready = fx2.writes.last().expect("the term's first entry").ready;
     drop(peer.step(START, [Event::Persisted { ready }]));
     let last = peer.last_index();
-    let mut fx = divide(&mut peer, last);
+    let mut fx = apply_split(&mut peer, last);
     super::super::super::shell::give_answers(&mut fx);
     match answer.lock().take() {
         Some(Err(Error::EpochNotMatch { current })) => {
@@ -96,10 +96,10 @@ fn a_read_that_waited_over_a_split_is_told_the_new_regions() {
 }
 
 #[test]
-fn a_split_of_an_old_range_is_refused_with_the_new_regions() {
+fn split_with_stale_epoch_returns_new_regions() {
     let mut peer = lead_alone();
     let last = peer.last_index();
-    drop(divide(&mut peer, last));
+    drop(apply_split(&mut peer, last));
     let (answer, reply) = slot();
     let mut fx = peer.step(
         START,
@@ -112,11 +112,11 @@ fn a_split_of_an_old_range_is_refused_with_the_new_regions() {
     super::super::super::shell::give_answers(&mut fx);
     match answer.lock().take() {
         Some(Err(AdminError::Region(Error::EpochNotMatch { current }))) => assert_eq!(current.len(), 2),
-        other => panic!("refused otherwise: {other:?}"),
+        other => panic!("unexpected result: {other:?}"),
     };
 }
 
-/// A peer that another store's message made, before it has its range.
+/// Returns an uninitialized peer, as another store's message would create it.
 fn waiting() -> Peer {
     let me = metapb::Peer {
         id: 21,
@@ -160,7 +160,7 @@ fn vote_request(from: u64, term: u64) -> Event {
 }
 
 #[test]
-fn a_peer_that_waited_for_its_range_keeps_its_vote() {
+fn peer_initialized_by_split_keeps_its_vote() {
     let mut peer = waiting();
     let fx = peer.step(START, [vote_request(22, 7)]);
     assert_eq!(fx.writes.len(), 1);
@@ -186,7 +186,7 @@ fn a_peer_that_waited_for_its_range_keeps_its_vote() {
         all.filter(|m| m.kind == MsgRequestVoteResponse as u32 && !m.reject).count()
     };
     assert_eq!(granted(&fx), 0, "another candidate of the same term");
-    // Asked again by the same, it answers only behind the write of its vote, which is still under way.
+    // The response to a repeated request waits for the write of the vote, which is still pending.
     let fx = peer.step(START, [vote_request(22, 7)]);
     assert!(fx.send.iter().all(|m| m.kind != MsgRequestVoteResponse as u32));
     assert_eq!(granted(&fx), 1);

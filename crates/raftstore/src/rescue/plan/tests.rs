@@ -82,7 +82,7 @@ fn rejection(plan: &Plan) -> &str {
 }
 
 #[test]
-fn the_highest_log_goes_on() {
+fn most_up_to_date_replica_is_chosen() {
     let all = vec![whole(1, &[1, 2, 3, 4, 5], (6, 90)), whole(2, &[1, 2, 3, 4, 5], (7, 20))];
     let plan = planned(all, &[1, 2], &[3, 4, 5]);
     assert_eq!(choices(&plan), [(1, only_voter(2, 2))]);
@@ -94,7 +94,7 @@ fn the_highest_log_goes_on() {
 }
 
 #[test]
-fn a_replica_that_was_recovered_before_comes_first() {
+fn previously_recovered_replica_is_preferred() {
     let mut saved = whole(2, &[1, 2, 3], (6, 9));
     saved.region = crate::rescue::only_voter(&saved.region, &saved.region.peers[1], RegionEpoch::default());
     saved.known = saved.region.clone();
@@ -105,7 +105,7 @@ fn a_replica_that_was_recovered_before_comes_first() {
 }
 
 #[test]
-fn a_log_is_applied_before_more_is_decided() {
+fn unapplied_log_is_applied_first() {
     let mut behind = whole(1, &[1, 2, 3], (6, 9));
     (behind.applied.index, behind.log.commit) = (7, 0);
     let plan = planned(vec![behind], &[1], &[2, 3]);
@@ -134,10 +134,10 @@ fn regions_with_a_majority_are_left_alone() {
 }
 
 #[test]
-fn all_that_is_left_must_be_seen() {
+fn all_surviving_stores_must_be_given() {
     let all = vec![whole(1, &[1, 2, 3], (6, 9))];
     let plan = planned(all, &[1], &[3, 4]);
-    assert_eq!(plan.healthy, 1, "store 2 lives");
+    assert_eq!(plan.healthy, 1, "store 2 is not lost");
     let plan = planned(vec![whole(1, &[1, 2, 3, 4], (6, 9))], &[1], &[3, 4]);
     assert_eq!(
         rejection(&plan),
@@ -152,7 +152,7 @@ fn all_that_is_left_must_be_seen() {
 }
 
 #[test]
-fn a_region_does_not_grow_over_what_was_cut_out_of_it() {
+fn replica_from_before_split_is_rejected() {
     // Store 2 has applied a split, and store 1 has not.
     let all = vec![whole(1, &[1, 4, 5], (6, 9)), facts(2, 2, ("", "m"), 3, &[2, 4, 5], (6, 9))];
     let plan = planned(all, &[1, 2], &[4, 5]);
@@ -164,7 +164,7 @@ fn a_region_does_not_grow_over_what_was_cut_out_of_it() {
 }
 
 #[test]
-fn a_region_that_stands_still_goes_on_after_its_target() {
+fn merge_source_is_recovered_after_target() {
     let target = facts(1, 2, ("m", ""), 2, &[1, 2, 3], (6, 9));
     let mut source = facts(1, 1, ("", "m"), 3, &[1, 2, 3], (6, 9));
     (source.state, source.merging) = (
@@ -194,7 +194,7 @@ fn a_region_that_stands_still_goes_on_after_its_target() {
 }
 
 #[test]
-fn what_nobody_holds_is_told() {
+fn uncovered_ranges_are_reported() {
     let all = vec![
         facts(1, 1, ("b", "d"), 2, &[1, 2, 3], (6, 9)),
         facts(1, 2, ("d", "f"), 2, &[1, 2, 3], (6, 9)),
@@ -207,7 +207,7 @@ fn what_nobody_holds_is_told() {
 }
 
 #[test]
-fn members_are_those_that_the_log_tells() {
+fn membership_includes_committed_changes() {
     // A crash lost the unsynced addition of stores 2 and 3 from the engine, but it is still in the log.
     let mut behind = whole(1, &[1], (6, 9));
     behind.known.peers = peers(&[1, 2, 3]);

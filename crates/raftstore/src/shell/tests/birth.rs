@@ -1,12 +1,13 @@
-//! The moment between a split and the peers that it makes.
+//! Tests of the interval between a split and the creation of its peers.
 
 use raft::eraftpb::MessageType;
 
 use super::*;
 
-/// Found by TiKV's client for Java, whose calls have two seconds: one part in seven went without a leader for an election timeout.
+/// Dropping the request would leave the new region without a leader for an election timeout. TiKV's Java client times out after 2
+/// s.
 #[test]
-fn a_request_for_a_vote_waits_for_the_peer_that_a_split_is_making() {
+fn vote_request_is_buffered_during_split() {
     let cluster = Cluster::new(3, 3);
     let shared = cluster.stores()[1].shared.clone();
     let [parent, mut child] = <[Region; 2]>::try_from(regions(3)).expect("two regions");

@@ -1,4 +1,4 @@
-//! A raft log on a disk that may be slow.
+//! A Raft log that can simulate a slow or hanging disk.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,27 +12,27 @@ use raft::eraftpb::Entry;
 use crate::log::{EngineLog, Found, RaftLog, Result};
 use crate::peer::RaftWrite;
 
-/// What a write takes while the disk is slow.
-pub const NAP: Duration = Duration::from_millis(8);
-/// Added to the number of the store that `slow` names: its writes are quick, but it removes no region's log.
-pub const KEEPS: u64 = 100;
-/// Added to it likewise: its writes do not end.
-pub const HANGS: u64 = 200;
-/// So many naps long at most: a test that failed must end.
-const NAPS_MAX: u32 = 4000;
+/// The duration of a write on a slow disk.
+pub const DELAY: Duration = Duration::from_millis(8);
+/// Add this to the store ID in `slow` to block the removal of logs, but not writes.
+pub const BLOCK_REMOVAL: u64 = 100;
+/// Add this to the store ID in `slow` to block writes.
+pub const BLOCK_WRITES: u64 = 200;
+/// Limits a hang, so that a failed test still ends.
+const DELAYS_MAX: u32 = 4000;
 
 pub struct Log {
     log: EngineLog,
     store: u64,
     slow: Arc<AtomicU64>,
-    /// For each sync while it was slow, how many regions it was for.
+    /// The number of regions in each slow sync.
     groups: Groups,
 }
 
 pub type Groups = Arc<Mutex<Vec<usize>>>;
 
 impl Log {
-    /// The log of `store`; slow while `slow` names it.
+    /// Wraps the log of `store`. It is slow while `slow` holds that store's ID.
     pub fn new(log: EngineLog, store: u64, slow: Arc<AtomicU64>, groups: Groups) -> Log {
         Log {
             log,
@@ -43,8 +43,8 @@ impl Log {
     }
 
     fn hang_while(&self, fault: u64) {
-        let naps = crossbeam_channel::tick(NAP);
-        for _ in 0..NAPS_MAX {
+        let naps = crossbeam_channel::tick(DELAY);
+        for _ in 0..DELAYS_MAX {
             if self.slow.load(Ordering::Relaxed) != fault + self.store {
                 break;
             }
@@ -56,11 +56,11 @@ impl Log {
 impl RaftLog for Log {
     fn write(&self, writes: &[RaftWrite], sync: bool) -> Result<()> {
         if self.slow.load(Ordering::Relaxed) == self.store {
-            crossbeam_channel::after(NAP).recv().expect("it comes");
+            crossbeam_channel::after(DELAY).recv().expect("the timer fires");
             let regions: BTreeSet<_> = writes.iter().filter(|write| write.sync).map(|write| write.region).collect();
             self.groups.lock().extend(sync.then_some(regions.len()));
         }
-        self.hang_while(HANGS);
+        self.hang_while(BLOCK_WRITES);
         self.log.write(writes, sync)
     }
 
@@ -81,7 +81,7 @@ impl RaftLog for Log {
     }
 
     fn remove(&self, region: RegionId) -> Result<()> {
-        self.hang_while(KEEPS);
+        self.hang_while(BLOCK_REMOVAL);
         self.log.remove(region)
     }
 

@@ -1,18 +1,18 @@
-//! The log and state of one node, in memory: what raft sees, and what would be left after a crash.
+//! A node's log and state in memory, with a separate copy of what would survive a crash.
 
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Storage, StorageError};
 
-/// Every group starts as if from a snapshot of an empty state machine at index 1, term 1, so that nodes which join later
-/// must be sent a snapshot rather than a log that does not tell the first members.
+/// Every group starts from an empty snapshot at index 1, term 1. Later members therefore need a snapshot, which includes the
+/// initial membership that the log lacks.
 pub const FIRST: (u64, u64) = (1, 1);
 
-/// One whole state: votes, log, members, and the state machine, which is the list of payloads applied so far.
+/// A node's complete state: vote, log, membership, and the state machine, which is the list of applied payloads.
 #[derive(Clone, Default, Debug, PartialEq)]
 pub struct Log {
     pub hard_state: HardState,
     pub conf_state: ConfState,
-    /// `(index, term)` of the entry just before `entries`; both 0 in a node that has not been told anything yet.
+    /// The `(index, term)` of the entry just before `entries`. Both are 0 in an uninitialized node.
     pub start: (u64, u64),
     /// Entries `start.0 + 1 ..= last_index`, without a gap.
     pub entries: Vec<Entry>,
@@ -25,7 +25,7 @@ impl Log {
         self.start.0 + self.entries.len() as u64
     }
 
-    /// The terms of all entries after `start`: the shape in which the paper draws logs.
+    /// Returns the terms of the entries after `start`, which is how the paper draws logs.
     pub fn terms(&self) -> Vec<u64> {
         self.entries.iter().map(|entry| entry.term).collect()
     }
@@ -48,7 +48,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// A member of a group of `voters` which holds entries of these terms after [`FIRST`], all durable, none known committed.
+    /// Returns the disk of a member of `voters` with entries of these terms after [`FIRST`]. They are durable but not committed.
     pub fn with_terms(voters: &[u64], terms: &[u64]) -> Self {
         let mut seen = Log {
             start: FIRST,
@@ -68,7 +68,7 @@ impl Disk {
         }
     }
 
-    /// The same, in a later term and with a vote given in it.
+    /// Sets the term and the vote.
     pub fn in_term(mut self, term: u64, vote: u64) -> Self {
         self.seen.hard_state.term = term;
         self.seen.hard_state.vote = vote;
@@ -84,7 +84,7 @@ impl Disk {
         &self.synced
     }
 
-    /// The disk as the next process finds it.
+    /// Returns the disk as a restart would find it.
     pub fn after_crash(&self) -> Self {
         Self {
             seen: self.synced.clone(),
@@ -92,7 +92,7 @@ impl Disk {
         }
     }
 
-    /// Writes `entries` at their indexes and drops whatever stood there and behind.
+    /// Writes `entries`, replacing any at the same or a higher index.
     pub fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
         let keep = first
@@ -104,7 +104,7 @@ impl Disk {
         self.seen.entries.extend_from_slice(entries);
     }
 
-    /// Replaces everything by what the snapshot holds.
+    /// Replaces the whole state with the snapshot's.
     pub fn install(&mut self, snapshot: &Snapshot) {
         let meta = snapshot.get_metadata();
         self.seen.start = (meta.index, meta.term);
@@ -115,7 +115,7 @@ impl Disk {
         self.seen.applied = data.lines().map(String::from).collect();
     }
 
-    /// Forgets applied entries: whoever still needs them must be sent a snapshot.
+    /// Deletes the applied entries. A follower that needs them then gets a snapshot.
     pub fn compact(&mut self) {
         let applied = self.seen.applied_index;
         let term = self.seen.term(applied).expect("applied entries are there");

@@ -1,4 +1,4 @@
-//! Messages by hand, for tests of one node without a network.
+//! Message constructors for tests of a single node.
 
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, Entry, Message, MessageType};
 
@@ -39,8 +39,8 @@ pub fn append(from: u64, to: u64, term: u64, before: (u64, u64), entries: Vec<En
     append
 }
 
-/// The answer of a follower whose log now matches the leader's up to `index`.
-pub fn append_answer(from: u64, to: u64, term: u64, index: u64) -> Message {
+/// Returns the response of a follower whose log matches the leader's up to `index`.
+pub fn append_response(from: u64, to: u64, term: u64, index: u64) -> Message {
     Message {
         index,
         ..message(MessageType::MsgAppendResponse, from, to, term)
@@ -61,7 +61,7 @@ pub fn vote_request(kind: MessageType, from: u64, to: u64, term: u64, last: (u64
     request
 }
 
-pub fn vote_answer(kind: MessageType, from: u64, to: u64, term: u64, granted: bool) -> Message {
+pub fn vote_response(kind: MessageType, from: u64, to: u64, term: u64, granted: bool) -> Message {
     Message {
         reject: !granted,
         ..message(kind, from, to, term)
@@ -75,10 +75,10 @@ pub fn kinds(messages: &[Message]) -> Vec<(MessageType, u64)> {
     kinds
 }
 
-/// Whether the one message there is says no.
-pub fn refused(messages: &[Message]) -> bool {
+/// Returns true if the only message in `messages` is a rejection.
+pub fn is_rejected(messages: &[Message]) -> bool {
     let [answer] = messages else {
-        panic!("wanted one answer, got {messages:?}")
+        panic!("expected one response, got {messages:?}")
     };
     answer.reject
 }
@@ -99,7 +99,7 @@ pub fn conf_change(transition: ConfChangeTransition, changes: Vec<ConfChangeSing
     conf_change
 }
 
-/// One change, by the one-at-a-time protocol.
+/// Returns a single-server membership change.
 pub fn change_now(kind: ConfChangeType, node_id: u64) -> ConfChangeV2 {
     conf_change(ConfChangeTransition::Auto, vec![change(kind, node_id)])
 }

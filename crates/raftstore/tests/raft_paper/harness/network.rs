@@ -1,4 +1,4 @@
-//! Nodes and the messages between them, delivered in order until all is quiet.
+//! A network of nodes that delivers messages in order until none are left.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,10 +11,10 @@ use super::{Disk, ELECTION_TICKS, HEARTBEAT_TICKS, Node};
 
 pub struct Network {
     nodes: BTreeMap<u64, Node>,
-    /// Directed links `(from, to)` that carry nothing.
+    /// The directed links `(from, to)` that drop all messages.
     cut: BTreeSet<(u64, u64)>,
     ignored: Vec<MessageType>,
-    /// Share of messages lost on the way, and the source of that chance.
+    /// The probability that a message is lost. `chance` is its random source.
     loss: f64,
     chance: SmallRng,
     queue: VecDeque<Message>,
@@ -98,11 +98,11 @@ impl Network {
         self.loss = 0.0;
     }
 
-    // Deeds. Each runs on until no message is under way.
+    // Actions. Each runs until no message is in flight.
 
-    /// Lets `id` do something and delivers what comes of it.
-    pub fn act(&mut self, id: u64, deed: impl FnOnce(&mut Node)) {
-        deed(self.node(id));
+    /// Runs an action on node `id` and delivers the resulting messages.
+    pub fn act(&mut self, id: u64, action: impl FnOnce(&mut Node)) {
+        action(self.node(id));
         let sent = self.node(id).pump();
         self.queue.extend(sent);
         self.settle();
@@ -132,7 +132,7 @@ impl Network {
         self.settle();
     }
 
-    /// One tick of every clock, then all messages it caused.
+    /// Ticks every node and delivers the resulting messages.
     pub fn tick(&mut self) {
         let sent: Vec<_> = self.nodes.values_mut().flat_map(Node::tick).collect();
         self.deliver(sent);
@@ -142,14 +142,13 @@ impl Network {
         (0..count).for_each(|_| self.tick());
     }
 
-    /// Long enough for one round of heartbeats.
+    /// Advances time by one heartbeat interval.
     pub fn beat(&mut self) {
         self.ticks(HEARTBEAT_TICKS);
     }
 
-    /// Followers' clocks run until each has missed its leader for the least election timeout: they will vote again, but none
-    /// has begun to campaign.
-    pub fn run_out_leases(&mut self) {
+    /// Advances the followers' clocks by the minimum election timeout. They then grant votes again, but none has campaigned.
+    pub fn expire_leases(&mut self) {
         for node in self.nodes.values_mut().filter(|node| node.role() != StateRole::Leader) {
             let sent = node.ticks(ELECTION_TICKS);
             assert!(sent.is_empty(), "node {} campaigned", node.id());
@@ -176,20 +175,20 @@ impl Network {
             || !self.nodes.contains_key(&message.to)
     }
 
-    /// Whoever carries snapshots must tell raft what became of them.
+    /// The transport must report the status of each snapshot to Raft.
     fn report(&mut self, message: &Message, status: SnapshotStatus) {
         if message.get_msg_type() == MessageType::MsgSnapshot {
             self.node(message.from).raw.report_snapshot(message.to, status);
         }
     }
 
-    // Views.
+    // Accessors.
 
     pub fn take_delivered(&mut self) -> Vec<Message> {
         std::mem::take(&mut self.delivered)
     }
 
-    /// Nodes that believe they lead. More than one is legal, in different terms.
+    /// Returns the nodes in the leader role. There can be several, in different terms.
     pub fn leaders(&self) -> Vec<u64> {
         self.nodes()
             .filter(|node| node.role() == StateRole::Leader)
@@ -197,10 +196,10 @@ impl Network {
             .collect()
     }
 
-    /// Every node has applied exactly `wanted`, from equal logs.
-    pub fn must_have_applied(&self, wanted: &[&str]) {
+    /// Asserts that all logs are equal and that every node has applied exactly `expected`.
+    pub fn must_have_applied(&self, expected: &[&str]) {
         for node in self.nodes() {
-            assert_eq!(node.applied(), wanted, "node {}", node.id());
+            assert_eq!(node.applied(), expected, "node {}", node.id());
         }
         self.must_have_equal_logs();
     }

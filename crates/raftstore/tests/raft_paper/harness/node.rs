@@ -1,4 +1,4 @@
-//! One raft node and the loop around it: take what is ready, write, sync, send, apply.
+//! One Raft node and its event loop: take the `Ready`, write, sync, send and apply.
 
 use std::collections::VecDeque;
 
@@ -8,19 +8,19 @@ use raft::{Config, Progress, RawNode, ReadState, StateRole};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::{Disk, Log, append_answer, vote_answer};
+use super::{Disk, Log, append_response, vote_response};
 
 pub const ELECTION_TICKS: usize = 10;
 pub const HEARTBEAT_TICKS: usize = 2;
 
-/// The election timeout of `node` under `seed`: uniform in `[ELECTION_TICKS, 2 * ELECTION_TICKS)`, the paper's range
-/// (section 9.3). The crate draws from a source that cannot be seeded, so whoever owns the node overrules it.
+/// Returns the election timeout of `node` for `seed`. It is uniform in `[ELECTION_TICKS, 2 * ELECTION_TICKS)`, the paper's range
+/// (section 9.3). The harness overrides the crate's timeout, which cannot be seeded.
 pub fn draw_election_ticks(seed: u64, node: u64) -> usize {
     let mixed = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ node.wrapping_mul(0xc2b2_ae3d_27d4_eb4f);
     SmallRng::seed_from_u64(mixed).random_range(ELECTION_TICKS..2 * ELECTION_TICKS)
 }
 
-/// As stores have it, with the paper's range of election timeouts.
+/// Returns the stores' configuration, with the paper's range of election timeouts.
 fn config(id: u64, applied: u64) -> Config {
     Config {
         election_tick: ELECTION_TICKS,
@@ -33,9 +33,9 @@ fn config(id: u64, applied: u64) -> Config {
 
 pub struct Node {
     pub raw: RawNode<Disk>,
-    /// Readiness numbers which are written but not synced, with the messages that wait for the sync.
+    /// The numbers of each `Ready` that is written but not synced, with the messages that wait for the sync.
     unsynced: VecDeque<(u64, Vec<Message>)>,
-    /// With a slow disk nothing is synced until the test says so.
+    /// If set, only an explicit `sync` syncs the disk.
     pub slow_disk: bool,
     pub reads: Vec<ReadState>,
     /// Ticks without a leader after which it campaigns.
@@ -65,7 +65,7 @@ impl Node {
         }
     }
 
-    /// What the next process of this node finds after the power went.
+    /// Returns this node as restarted after a power failure.
     pub fn crashed(&self) -> Self {
         Self::boot(self.id(), self.raw.store().after_crash())
     }
@@ -88,7 +88,7 @@ impl Node {
         node
     }
 
-    /// Campaigns, and everyone says yes in both rounds.
+    /// Campaigns and receives every pre-vote and vote.
     pub fn win(&mut self) -> Vec<Message> {
         let mut sent = self.campaign();
         sent.extend(self.answer_votes(MessageType::MsgRequestPreVoteResponse));
@@ -98,16 +98,16 @@ impl Node {
     }
 
     fn answer_votes(&mut self, kind: MessageType) -> Vec<Message> {
-        // A pre-vote is asked and answered for the term to come.
+        // Pre-vote requests and responses carry the next term.
         let term = self.term() + u64::from(kind == MessageType::MsgRequestPreVoteResponse);
         let id = self.id();
         self.others()
             .into_iter()
-            .flat_map(|peer| self.step(vote_answer(kind, peer, id, term, true)))
+            .flat_map(|peer| self.step(vote_response(kind, peer, id, term, true)))
             .collect()
     }
 
-    /// Every other member answers that it holds all this leader's entries.
+    /// Every other member acknowledges the leader's whole log.
     pub fn acknowledge_all(&mut self) -> Vec<Message> {
         let others = self.others();
         self.acknowledge(&others)
@@ -117,7 +117,7 @@ impl Node {
         let (id, term, last) = (self.id(), self.term(), self.raw.raft.raft_log.last_index());
         peers
             .iter()
-            .flat_map(|&peer| self.step(append_answer(peer, id, term, last)))
+            .flat_map(|&peer| self.step(append_response(peer, id, term, last)))
             .collect()
     }
 
@@ -127,7 +127,7 @@ impl Node {
     }
 
     pub fn step(&mut self, message: Message) -> Vec<Message> {
-        // A late answer of a peer that has left is the one thing refused; it leaves no trace.
+        // Only a late response from a removed peer fails here, and it has no effect.
         let _ = self.raw.step(message);
         self.pump()
     }
@@ -152,7 +152,7 @@ impl Node {
         (0..count).flat_map(|_| self.tick()).collect()
     }
 
-    /// Handles everything that is ready; returns what may be sent by now.
+    /// Handles every `Ready`, and returns the messages that may be sent now.
     pub fn pump(&mut self) -> Vec<Message> {
         let mut sent = Vec::new();
         while self.raw.has_ready() {
@@ -183,13 +183,13 @@ impl Node {
         sent
     }
 
-    /// All that is written becomes durable; returns the messages that waited for it.
+    /// Syncs all writes, and returns the messages that waited for that.
     pub fn sync(&mut self) -> Vec<Message> {
         self.raw.mut_store().sync();
         let unsynced = std::mem::take(&mut self.unsynced);
         if let Some((number, _)) = unsynced.back() {
             self.raw.on_persist_ready(*number);
-            // For a snapshot: raft refuses to hear that it is applied before it is durable.
+            // Raft accepts a snapshot as applied only once it is durable.
             self.raw.advance_apply_to(self.log().applied_index);
         }
         unsynced.into_iter().flat_map(|(_, messages)| messages).collect()
