@@ -101,8 +101,8 @@ pub struct MergeApplied {
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum MergeStep {
-    /// The source has prepared the merge. `left` is true if the target's epoch has already changed, so that it cannot commit.
-    Prepared { merging: Merging, left: bool },
+    /// The source has prepared the merge. `is_aborted` is true if the target's epoch has already changed, so that it cannot commit.
+    Prepared { merging: Merging, is_aborted: bool },
     /// The target has absorbed this source region.
     Committed(RegionId),
     /// The target has aborted the merges that were prepared under its epoch.
@@ -245,7 +245,7 @@ impl Applier {
     /// Runs a task. An error is local to this store, which must then stop applying, or the replicas would diverge.
     pub fn run(&mut self, task: ApplyTask) -> Result<Outcome> {
         let mut outcome = Outcome::default();
-        if self.holds_back(&task) {
+        if self.must_queue(&task) {
             self.waiting.push(task);
             return Ok(outcome);
         }
@@ -272,7 +272,7 @@ impl Applier {
                 outcome.applied = Some(applied);
             }
             ApplyTask::Install { key, region } => {
-                self.give_up_waiting(&mut outcome);
+                self.drop_blocked_tasks(&mut outcome);
                 self.install(key, &region)?;
                 outcome.applied = Some(Applied {
                     position: self.applied,
@@ -287,7 +287,7 @@ impl Applier {
             }
             ApplyTask::OnlyVoter { region } => {
                 self.only_voter(&region)?;
-                outcome.leaves.extend(self.registry.left_by(RegionId(region.id)));
+                outcome.leaves.extend(self.registry.aborted_sources_of(RegionId(region.id)));
                 outcome.applied = Some(Applied {
                     position: self.applied,
                     changes: vec![Change::OnlyVoter(region)],
@@ -333,7 +333,7 @@ impl Applier {
             let epoch = command.epoch.unwrap_or_default();
             if let Some(split) = command.split.take() {
                 let parts = self
-                    .unless_merging()
+                    .check_not_merging()
                     .and_then(|()| split::split(&self.region, epoch, &split.regions));
                 admin_result = match parts {
                     Ok(parts) => {
@@ -362,7 +362,9 @@ impl Applier {
         }
         if applied.changes.len() > changes {
             self.registry.on_region_changed(&self.region);
-            outcome.leaves.extend(self.registry.left_by(RegionId(self.region.id)));
+            outcome
+                .leaves
+                .extend(self.registry.aborted_sources_of(RegionId(self.region.id)));
         }
         self.applied = position;
         outcome
@@ -463,7 +465,7 @@ impl Applier {
                 source,
             })?;
             let changes = command.conf_change.unwrap_or_default().changes;
-            if let Err(error) = self.unless_merging() {
+            if let Err(error) = self.check_not_merging() {
                 return Ok(Err(error));
             }
             match command::apply_conf_change(&self.region, command.epoch.unwrap_or_default(), &changes) {

@@ -23,7 +23,7 @@ const REFRESH_TICKS: u64 = 10;
 
 /// The work that the shell must do after a tick.
 #[derive(Debug, Default)]
-pub struct Beat {
+pub struct TickOutput {
     pub send: Vec<RaftMessage>,
     /// The stores that became unreachable in this tick.
     pub silent: Vec<StoreId>,
@@ -158,7 +158,7 @@ impl Beats {
     }
 
     /// Advances by one tick. `neighbours` returns the stores that share a region with this one.
-    pub fn on_tick(&mut self, now: MonoTime, neighbours: impl FnOnce() -> BTreeSet<StoreId>) -> Beat {
+    pub fn on_tick(&mut self, now: MonoTime, neighbours: impl FnOnce() -> BTreeSet<StoreId>) -> TickOutput {
         if self.ticks.is_multiple_of(REFRESH_TICKS) {
             let neighbours = neighbours();
             self.last_heartbeat.retain(|store, _| neighbours.contains(store));
@@ -168,7 +168,7 @@ impl Beats {
                 self.last_heartbeat.entry(store).or_insert(now);
             }
         }
-        let mut beat = Beat::default();
+        let mut beat = TickOutput::default();
         if self.ticks.is_multiple_of(self.interval_ticks) {
             let space = self.space(self.me);
             beat.send = self.last_heartbeat.keys().map(|&to| message(self.me, to, space)).collect();

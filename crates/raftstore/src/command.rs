@@ -93,13 +93,13 @@ pub(crate) fn changes_of(command: Command) -> Option<Vec<Modify>> {
 pub const RANGE_CONTEXT: &[u8] = b"range";
 
 /// Returns true if the changes consist only of range deletions.
-pub fn is_of_ranges(changes: &[Modify]) -> bool {
+pub fn is_range_deletion(changes: &[Modify]) -> bool {
     !changes.is_empty() && changes.iter().all(|change| matches!(change, Modify::DeleteRange { .. }))
 }
 
 /// Returns the context for an entry with these changes.
 pub fn context_of(changes: &[Modify]) -> Vec<u8> {
-    match is_of_ranges(changes) {
+    match is_range_deletion(changes) {
         true => RANGE_CONTEXT.to_vec(),
         false => Vec::new(),
     }

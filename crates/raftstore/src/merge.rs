@@ -9,7 +9,7 @@
 //!
 //! 1. The source applies `prepare`, which records the target's epoch. From then on it serves no requests.
 //! 2. When every source peer has that entry, the source's leader asks the target's leader to propose `commit`. If a peer stays
-//!    unreachable, it asks for `give_up`, which only increments the target's epoch.
+//!    unreachable, it asks for `abort`, which only increments the target's epoch.
 //! 3. To apply `commit`, a store first applies the source's log up to `prepare`. One engine batch then extends the target and
 //!    writes the source's tombstone. The entry is rejected if the target's epoch differs from the recorded one.
 //! 4. If a store applies a change of the target's epoch and still has the source, the source's leader proposes a rollback.
@@ -69,7 +69,7 @@ pub fn encode_commit(epoch: RegionEpoch, source: MergeSource) -> Vec<u8> {
 }
 
 /// Encodes the command that aborts all merges into a target with this epoch.
-pub fn encode_give_up(epoch: RegionEpoch) -> Vec<u8> {
+pub fn encode_abort(epoch: RegionEpoch) -> Vec<u8> {
     encode(Command {
         give_up_merge: true,
         ..under(epoch)
@@ -105,7 +105,7 @@ fn check_epoch(region: &Region, epoch: RegionEpoch) -> Result<(), AdminError> {
 
 /// Checks that `source` can be merged into `target`.
 fn check_pair(source: &Region, target: &Region) -> Result<(), AdminError> {
-    let refuse = |reason| {
+    let reject = |reason| {
         let region = base::RegionId(source.id);
         Err(AdminError::Refused { region, reason })
     };
@@ -113,13 +113,13 @@ fn check_pair(source: &Region, target: &Region) -> Result<(), AdminError> {
     let touches = |a: &Region, b: &Region| !a.end_key.is_empty() && a.end_key == b.start_key;
     let is_steady = |region: &Region| region.peers.iter().all(|peer| peer.role() == PeerRole::Voter);
     if source.id == target.id || !(touches(source, target) || touches(target, source)) {
-        return refuse("the regions to merge are not adjacent");
+        return reject("the regions to merge are not adjacent");
     }
     if stores(source) != stores(target) {
-        return refuse("the regions to merge are not on the same stores");
+        return reject("the regions to merge are not on the same stores");
     }
     if !is_steady(source) || !is_steady(target) {
-        return refuse("a region to merge has learners or a membership change in progress");
+        return reject("a region to merge has learners or a membership change in progress");
     }
     Ok(())
 }
@@ -154,13 +154,13 @@ pub fn commit(target: &Region, epoch: RegionEpoch, source: &Region) -> Result<Re
 }
 
 /// Returns the target after an abort, or the source after a rollback.
-pub fn give_up(region: &Region, epoch: RegionEpoch) -> Result<Region, AdminError> {
+pub fn abort(region: &Region, epoch: RegionEpoch) -> Result<Region, AdminError> {
     check_epoch(region, epoch)?;
     Ok(next_version(region, epoch.version + 1))
 }
 
 /// Returns true if the epoch `now` is later than `then`.
-pub fn has_moved_on(now: RegionEpoch, then: RegionEpoch) -> bool {
+pub fn is_later_epoch(now: RegionEpoch, then: RegionEpoch) -> bool {
     now != then && now.version >= then.version && now.conf_ver >= then.conf_ver
 }
 
@@ -196,13 +196,13 @@ mod tests {
             let target = region(1, "f", "m", &[1, 2]);
             let source = prepare(&source, NOW, &target).expect("neighbours on the same stores");
             assert_eq!(region::epoch(&source), RegionEpoch { conf_ver: 3, version: 5 });
-            let whole = commit(&target, NOW, &source).expect("neighbours on the same stores");
+            let merged = commit(&target, NOW, &source).expect("neighbours on the same stores");
             assert_eq!(
-                (whole.id, &whole.start_key[..], &whole.end_key[..]),
+                (merged.id, &merged.start_key[..], &merged.end_key[..]),
                 (1, range.0.as_bytes(), range.1.as_bytes())
             );
-            assert_eq!(region::epoch(&whole), RegionEpoch { conf_ver: 3, version: 6 });
-            assert_eq!(whole.peers, target.peers);
+            assert_eq!(region::epoch(&merged), RegionEpoch { conf_ver: 3, version: 6 });
+            assert_eq!(merged.peers, target.peers);
         }
     }
 
@@ -236,11 +236,11 @@ mod tests {
             let mut changed = target.clone();
             changed.region_epoch = Some(other);
             assert!(matches!(commit(&changed, NOW, &source), Err(AdminError::Region(_))));
-            assert!(has_moved_on(other, NOW) && !has_moved_on(NOW, other));
+            assert!(is_later_epoch(other, NOW) && !is_later_epoch(NOW, other));
         }
-        assert!(!has_moved_on(NOW, NOW));
-        let given_up = give_up(&target, NOW).expect("of this epoch");
-        assert!(commit(&given_up, NOW, &source).is_err());
-        assert!(give_up(&given_up, NOW).is_err(), "an abort applies only once");
+        assert!(!is_later_epoch(NOW, NOW));
+        let aborted = abort(&target, NOW).expect("of this epoch");
+        assert!(commit(&aborted, NOW, &source).is_err());
+        assert!(abort(&aborted, NOW).is_err(), "an abort applies only once");
     }
 }

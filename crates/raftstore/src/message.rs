@@ -166,7 +166,7 @@ pub(crate) fn asks_for_pre_vote(kind: u32) -> bool {
 /// position.
 ///
 /// In a region of two voters, the remaining one may not know that the other's removal is committed, and could never be elected.
-pub(crate) fn last_word(request: &wire::RaftMessage, applied: LogPosition) -> wire::RaftMessage {
+pub(crate) fn removed_peer_vote_response(request: &wire::RaftMessage, applied: LogPosition) -> wire::RaftMessage {
     wire::RaftMessage {
         region_id: request.region_id,
         from: request.to,
@@ -183,7 +183,7 @@ pub(crate) fn last_word(request: &wire::RaftMessage, applied: LogPosition) -> wi
 }
 
 /// Returns true for a follower's response to an append or a heartbeat.
-pub(crate) fn is_answer(message: &wire::RaftMessage) -> bool {
+pub(crate) fn is_follower_response(message: &wire::RaftMessage) -> bool {
     use eraftpb::MessageType::{MsgAppendResponse, MsgHeartbeatResponse};
     [MsgAppendResponse as u32, MsgHeartbeatResponse as u32].contains(&message.kind) && !is_snapshot_request(message)
 }

@@ -196,7 +196,7 @@ pub(crate) fn find(log: &dyn RaftLog, id: RegionId, applied: LogPosition) -> Res
         .map_err(|source| Error::Log { act: "read", source })?
         .unwrap_or_default();
     match applied == INITIAL && found.last_index < INITIAL.index {
-        true => Ok(store::begun(&found.state)),
+        true => Ok(store::initial_log(&found.state)),
         false => Ok(found),
     }
 }

@@ -219,19 +219,19 @@ impl Peer {
             Event::Split { epoch, parts, reply } => self.on_split(now, epoch, parts, reply, fx),
             Event::Merge { epoch, target, reply } => self.on_merge(epoch, *target, reply, fx),
             Event::CatchUp { at } => self.on_catch_up(at),
-            Event::Left => self.on_left(),
+            Event::Left => self.on_merge_aborted(),
             Event::SourceGone => self.rebuild.lacks_source = true,
             Event::Corrupt(is_corrupt) => self.on_corrupt(now, is_corrupt, fx),
             Event::Begin(region) => self.on_begin(now, *region, fx),
             Event::TransferLeader { to, reply } => self.on_transfer_leader(now, to, reply, fx),
-            Event::Rescue { order, reply } => self.on_rescue(order, reply, fx),
+            Event::Rescue { order, reply } => self.on_unsafe_recovery(order, reply, fx),
             Event::Digest { wanted, reply } => self.on_digest(now, wanted, reply, fx),
             Event::Campaign => self.on_campaign(),
             Event::Lead if self.node.raft.leader_id == raft::INVALID_ID => self.on_campaign(),
             Event::Lead => {}
             Event::Report if self.is_leader() => self.report(now, fx),
             Event::Report => {}
-            Event::Doze => self.on_doze(now, fx),
+            Event::Doze => self.on_hibernated_tick(now, fx),
             Event::StoreSilent(store) => self.on_store_silent(now, store, fx),
             Event::Persisted { ready } => self.on_persisted(ready, fx),
             Event::Applied(applied) => self.on_applied(now, applied, fx),
@@ -271,7 +271,7 @@ impl Peer {
         let requests_snapshot = crate::message::is_snapshot_request(&message);
         let position = crate::message::snapshot_position(&message);
         if is_snapshot && !self.admit_snapshot(&mut message) {
-            return self.refuse_snapshot(position, fx);
+            return self.reject_snapshot(position, fx);
         }
         let Some(mut raft) = crate::message::from_wire(message) else {
             return;
@@ -286,7 +286,7 @@ impl Peer {
             return;
         }
         let from = raft.from;
-        self.spare_commit_message(raft.index);
+        self.defer_commit_broadcast(raft.index);
         if is_snapshot && self.is_rebuilt_by(position) {
             // Otherwise the crate ignores a snapshot whose last entry is in the log.
             self.node.raft.pending_request_snapshot = position.index;
@@ -295,14 +295,14 @@ impl Peer {
         let _dropped = self.node.step(raft);
         self.node.raft.pending_request_snapshot = raft::INVALID_INDEX;
         if is_snapshot && self.forget_unwanted_snapshot() {
-            self.refuse_snapshot(position, fx);
+            self.reject_snapshot(position, fx);
         } else if is_snapshot {
             // An earlier snapshot may have been rejected in the same step.
             fx.snapshot_refused = false;
             fx.snapshots_unwanted.retain(|unwanted| *unwanted != position);
         }
         if self.node.raft.leader_id == from && !asks_for_vote {
-            self.election.heard_leader(self.ticks);
+            self.election.record_leader_contact(self.ticks);
         }
     }
 

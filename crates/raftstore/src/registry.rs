@@ -39,7 +39,7 @@ struct RegionEntry {
     /// The target is about to commit the merge, so the region must not be destroyed.
     is_claimed: bool,
     /// The peer is destroyed, but some of its data or log remains.
-    is_ending: bool,
+    is_destroying: bool,
     /// A split has initialized the region, but its peer has not been notified. A snapshot must not be accepted in between.
     is_initializing: bool,
     /// Its applier waits at an ingest entry.
@@ -59,7 +59,7 @@ impl RegionEntry {
             merging: None,
             is_merged_away: false,
             is_claimed: false,
-            is_ending: false,
+            is_destroying: false,
             is_initializing: false,
             is_paused: false,
             awaited_by: None,
@@ -69,7 +69,7 @@ impl RegionEntry {
 
 /// The record of a destroyed peer.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Grave {
+pub struct Tombstone {
     /// The highest ID among the region's destroyed peers.
     pub peer: PeerId,
     /// The region's last epoch. `since` is the epoch since which the peer had applied every change from the log.
@@ -105,7 +105,7 @@ pub struct Born {
 #[derive(Default)]
 struct Inner {
     held: BTreeMap<RegionId, RegionEntry>,
-    tombstones: BTreeMap<RegionId, Grave>,
+    tombstones: BTreeMap<RegionId, Tombstone>,
     early: VecDeque<RaftMessage>,
     /// Ranges of engine keys that belong to no region and are being deleted.
     clearing: Vec<(Bytes, Bytes)>,
@@ -151,10 +151,14 @@ impl Inner {
         let (now, since, is_over) = match (self.held.get(&id), self.tombstones.get(&id)) {
             (Some(held), _) => (held.region.as_ref().map(region::epoch).unwrap_or_default(), held.since, false),
             // A target that was itself merged away committed no merge in its last epoch.
-            (None, Some(grave)) => (grave.epoch, grave.since, grave.merged_into.is_some() && grave.epoch == then),
+            (None, Some(tombstone)) => (
+                tombstone.epoch,
+                tombstone.since,
+                tombstone.merged_into.is_some() && tombstone.epoch == then,
+            ),
             (None, None) => return false,
         };
-        reaches(then, since) && (is_over || merge::has_moved_on(now, then))
+        reaches(then, since) && (is_over || merge::is_later_epoch(now, then))
     }
 }
 
@@ -195,7 +199,7 @@ impl Registry {
     }
 
     /// Registers an uninitialized peer. Returns false if the region is already registered, or if part of the range is taken.
-    pub fn let_in(&self, peer: PeerId, range: &Region) -> bool {
+    pub fn try_register(&self, peer: PeerId, range: &Region) -> bool {
         let mut inner = self.0.lock();
         let id = RegionId(range.id);
         let is_free = !inner.held.contains_key(&id) && !inner.is_taken(range);
@@ -206,49 +210,49 @@ impl Registry {
     }
 
     /// Restores the state of a registered region after a restart.
-    pub fn recall(&self, id: RegionId, since: RegionEpoch, merging: Option<Merging>) {
+    pub fn restore(&self, id: RegionId, since: RegionEpoch, merging: Option<Merging>) {
         if let Some(held) = self.0.lock().held.get_mut(&id) {
             (held.since, held.merging) = (since, merging);
         }
     }
 
     /// Returns the tombstone of the region's destroyed peer.
-    pub fn grave(&self, id: RegionId) -> Option<Grave> {
+    pub fn tombstone(&self, id: RegionId) -> Option<Tombstone> {
         self.0.lock().tombstones.get(&id).cloned()
     }
 
     /// Restores a tombstone after a restart.
-    pub fn restore_grave(&self, id: RegionId, grave: Grave) {
-        self.0.lock().tombstones.insert(id, grave);
+    pub fn restore_tombstone(&self, id: RegionId, tombstone: Tombstone) {
+        self.0.lock().tombstones.insert(id, tombstone);
     }
 
     /// Marks a peer as destroyed and records its applied position. Returns its tombstone and its last known region, whose range
     /// stays taken until [`free`](Registry::free). Returns `None` if a merge target takes its data.
-    pub fn bury(&self, id: RegionId, peer: PeerId, applied: LogPosition) -> Option<(Grave, Option<Region>)> {
+    pub fn mark_destroyed(&self, id: RegionId, peer: PeerId, applied: LogPosition) -> Option<(Tombstone, Option<Region>)> {
         let inner = &mut *self.0.lock();
         let held = inner.held.get_mut(&id);
         if held.as_ref().is_some_and(|held| held.is_claimed) {
             return None;
         }
-        let grave = inner.tombstones.entry(id).or_default();
-        if grave.merged_into.is_some() {
+        let tombstone = inner.tombstones.entry(id).or_default();
+        if tombstone.merged_into.is_some() {
             return None;
         }
-        grave.peer = grave.peer.max(peer);
-        if applied.index > grave.applied.index {
-            grave.applied = applied;
+        tombstone.peer = tombstone.peer.max(peer);
+        if applied.index > tombstone.applied.index {
+            tombstone.applied = applied;
         }
         let known = held.and_then(|held| {
-            held.is_ending = true;
-            (grave.epoch, grave.since) = (held.region.as_ref().map(region::epoch).unwrap_or_default(), held.since);
+            held.is_destroying = true;
+            (tombstone.epoch, tombstone.since) = (held.region.as_ref().map(region::epoch).unwrap_or_default(), held.since);
             held.region.clone()
         });
-        Some((grave.clone(), known))
+        Some((tombstone.clone(), known))
     }
 
     /// Returns true while a destroyed peer's data or log is being deleted. No new peer of the region can be created until then.
-    pub fn is_ending(&self, id: RegionId) -> bool {
-        self.0.lock().held.get(&id).is_some_and(|held| held.is_ending)
+    pub fn is_destroying(&self, id: RegionId) -> bool {
+        self.0.lock().held.get(&id).is_some_and(|held| held.is_destroying)
     }
 
     /// Releases the range of a [destroyed](Registry::bury) peer whose data has been deleted.
@@ -261,7 +265,7 @@ impl Registry {
     /// The replica normally stays until this store applies the merge, which needs its data, or until the target's snapshot needs
     /// its range. Returns true if it can be destroyed now: it has no data, the target has no peer here, or a snapshot has moved
     /// the target past the merge.
-    pub fn on_dead(&self, id: RegionId, merged_into: RegionId, version: u64) -> bool {
+    pub fn on_merged_away(&self, id: RegionId, merged_into: RegionId, version: u64) -> bool {
         let mut inner = self.0.lock();
         let Some(held) = inner.held.get_mut(&id) else { return false };
         held.is_merged_away = true;
@@ -274,7 +278,7 @@ impl Registry {
     }
 
     /// Returns the regions that block a snapshot of this range, provided that all of them have been merged away.
-    pub fn dead_in(&self, range: &Region) -> Vec<RegionId> {
+    pub fn merged_away_in(&self, range: &Region) -> Vec<RegionId> {
         let inner = self.0.lock();
         let others = inner.held.iter().filter(|(id, held)| {
             let overlaps = |other: &Region| region::overlap(other, range);
@@ -300,7 +304,7 @@ impl Registry {
     }
 
     /// Returns the sources whose prepared merge into `target` can no longer commit.
-    pub fn left_by(&self, target: RegionId) -> Vec<RegionId> {
+    pub fn aborted_sources_of(&self, target: RegionId) -> Vec<RegionId> {
         let inner = self.0.lock();
         let waits = |held: &RegionEntry| {
             held.merging
@@ -311,7 +315,7 @@ impl Registry {
     }
 
     /// Returns true if the region's prepared merge can no longer commit.
-    pub fn is_left(&self, id: RegionId) -> bool {
+    pub fn is_merge_aborted(&self, id: RegionId) -> bool {
         let inner = self.0.lock();
         let merging = inner.held.get(&id).and_then(|held| held.merging.as_ref());
         merging.is_some_and(|merging| inner.is_merge_aborted_by_target(merging))
@@ -323,7 +327,7 @@ impl Registry {
         match inner.held.get_mut(&id) {
             None => Source::Gone,
             // A source that has been merged elsewhere has no leader that could rebuild it.
-            Some(held) if held.is_ending || held.is_paused => Source::Gone,
+            Some(held) if held.is_destroying || held.is_paused => Source::Gone,
             Some(held) if held.merging.as_ref().is_some_and(|merging| merging.at == at) => {
                 held.is_claimed = true;
                 Source::Ready
@@ -389,7 +393,7 @@ impl Registry {
     pub fn merge<T>(&self, source: RegionId, whole: &Region, write: impl FnOnce(PeerId) -> T) -> Option<T> {
         let mut inner = self.0.lock();
         let gone = inner.held.remove(&source)?;
-        let grave = Grave {
+        let tombstone = Tombstone {
             peer: gone.peer,
             epoch: gone.region.as_ref().map(region::epoch).unwrap_or_default(),
             since: gone.since,
@@ -397,7 +401,7 @@ impl Registry {
             merged_version: region::epoch(whole).version,
             applied: LogPosition::default(),
         };
-        inner.tombstones.insert(source, grave);
+        inner.tombstones.insert(source, tombstone);
         if let Some(held) = inner.held.get_mut(&RegionId(whole.id)) {
             held.region = Some(whole.clone());
         }
@@ -503,7 +507,7 @@ impl Registry {
     }
 
     /// Buffers a message for a peer that a split has not created yet. Only the newest message per sender is kept.
-    pub fn keep_early(&self, message: RaftMessage) {
+    pub fn buffer_early_message(&self, message: RaftMessage) {
         let mut inner = self.0.lock();
         let key = |message: &RaftMessage| (message.region_id, message.from.map(|from| from.id));
         inner.early.retain(|kept| key(kept) != key(&message));
@@ -593,29 +597,35 @@ mod tests {
         let (source, target) = (RegionId(2), RegionId(1));
         let registry = Registry::default();
         registry.hold(source, PeerId(20), Some(range(2, "m", "", 4)));
-        assert!(registry.on_dead(source, target, 6), "no peer of the target is here");
+        assert!(registry.on_merged_away(source, target, 6), "no peer of the target is here");
         registry.hold(target, PeerId(10), Some(range(1, "", "m", 5)));
-        assert!(!registry.on_dead(source, target, 6), "the target has not applied the merge");
+        assert!(
+            !registry.on_merged_away(source, target, 6),
+            "the target has not applied the merge"
+        );
         registry.hold(target, PeerId(10), Some(range(1, "", "f", 7)));
         assert!(
-            !registry.on_dead(source, target, 0),
+            !registry.on_merged_away(source, target, 0),
             "older releases do not report the merged version"
         );
-        assert!(registry.on_dead(source, target, 6), "the target is past the merge");
+        assert!(registry.on_merged_away(source, target, 6), "the target is past the merge");
     }
 
     #[test]
     fn region_created_by_split_is_not_registered_twice() {
         let registry = whole();
         let asked = range(2, "", "f", 2);
-        assert!(!registry.let_in(PeerId(20), &asked), "the range still belongs to the parent");
+        assert!(
+            !registry.try_register(PeerId(20), &asked),
+            "the range still belongs to the parent"
+        );
         let (born, ()) = registry.split(&parts(), &peer(10), |_| ());
         assert!(born.iter().all(|born| !born.was_waiting));
         assert!(!registry.is_taken(&asked), "its range is its own");
-        assert!(!registry.let_in(PeerId(20), &asked));
+        assert!(!registry.try_register(PeerId(20), &asked));
         assert_eq!(registry.held(RegionId(2)), Some((PeerId(20), Some(asked))));
         let registry = Registry::default();
-        assert!(registry.let_in(PeerId(20), &range(2, "", "f", 2)));
+        assert!(registry.try_register(PeerId(20), &range(2, "", "f", 2)));
         assert_eq!(registry.held(RegionId(2)), Some((PeerId(20), None)));
     }
 
@@ -640,7 +650,7 @@ mod tests {
     #[test]
     fn split_skips_destroyed_and_replaced_peers() {
         let registry = whole();
-        registry.bury(RegionId(2), PeerId(20), LogPosition::default());
+        registry.mark_destroyed(RegionId(2), PeerId(20), LogPosition::default());
         registry.hold(RegionId(3), PeerId(35), None);
         let (born, ()) = registry.split(&parts(), &peer(10), |_| ());
         assert_eq!(born, []);
@@ -651,16 +661,16 @@ mod tests {
     #[test]
     fn destroyed_peers_range_stays_taken_until_freed() {
         let registry = whole();
-        registry.bury(RegionId(1), PeerId(10), LogPosition::default());
+        registry.mark_destroyed(RegionId(1), PeerId(10), LogPosition::default());
         let other = range(2, "", "f", 1);
-        assert!(registry.is_ending(RegionId(1)) && !registry.let_in(PeerId(20), &other));
+        assert!(registry.is_destroying(RegionId(1)) && !registry.try_register(PeerId(20), &other));
         assert!(
-            !registry.let_in(PeerId(11), &range(1, "", "", 1)),
+            !registry.try_register(PeerId(11), &range(1, "", "", 1)),
             "nor is there a new peer of its region"
         );
         assert_eq!(registry.claim(RegionId(1), LogPosition::default()), Source::Gone);
         registry.free(RegionId(1));
-        assert!(registry.let_in(PeerId(20), &other));
+        assert!(registry.try_register(PeerId(20), &other));
     }
 
     #[test]
@@ -699,9 +709,9 @@ mod tests {
             term,
             ..RaftMessage::default()
         };
-        registry.keep_early(message(2, 21, 6));
-        registry.keep_early(message(2, 21, 7));
-        registry.keep_early(message(3, 31, 6));
+        registry.buffer_early_message(message(2, 21, 6));
+        registry.buffer_early_message(message(2, 21, 7));
+        registry.buffer_early_message(message(3, 31, 6));
         assert_eq!(registry.take_early(RegionId(2)), [message(2, 21, 7)]);
         assert_eq!(registry.take_early(RegionId(2)), []);
     }

@@ -463,7 +463,7 @@ impl Shared {
     }
 
     /// Notifies a region that has just hibernated of the stores that are already unreachable.
-    fn tell_of_silent_stores(&self, region: &metapb::Region) {
+    fn notify_of_unreachable_stores(&self, region: &metapb::Region) {
         let beats = self.beats.lock();
         let stores = region.peers.iter().map(|peer| StoreId(peer.store_id));
         for store in stores.filter(|store| beats.is_silent(*store)) {
@@ -531,7 +531,7 @@ impl Shared {
         match is_snapshot {
             false => match self.peers.try_send(region, event) {
                 Err(Refused::Gone(Event::Raft(early))) if crate::message::is_vote_request(early.kind) => {
-                    self.registry.keep_early(*early);
+                    self.registry.buffer_early_message(*early);
                 }
                 Ok(()) | Err(_) => {}
             },
@@ -605,7 +605,7 @@ pub(crate) fn answer_error(event: Event, error: KvError) {
 }
 
 /// Calls the callbacks in `fx` with their results.
-pub(crate) fn give_answers(fx: &mut Effects) {
+pub(crate) fn complete_requests(fx: &mut Effects) {
     for (reply, result) in fx.answers.drain(..) {
         reply(result);
     }

@@ -99,7 +99,7 @@ pub struct Parts {
 /// Validates a split that was proposed under `epoch` and returns the resulting regions. The result depends only on the arguments,
 /// so the proposing leader and every applier agree.
 pub fn split(region: &Region, epoch: RegionEpoch, ones: &[SplitOne]) -> Result<Parts, AdminError> {
-    let refuse = |reason| {
+    let reject = |reason| {
         Err(AdminError::Refused {
             region: base::RegionId(region.id),
             reason,
@@ -112,20 +112,20 @@ pub fn split(region: &Region, epoch: RegionEpoch, ones: &[SplitOne]) -> Result<P
         .into());
     }
     if ones.is_empty() || ones.len() > SPLIT_MAX {
-        return refuse("it creates no new region, or too many regions");
+        return reject("it creates no new region, or too many regions");
     }
     let ids: BTreeSet<u64> = ones.iter().flat_map(|one| &one.peer_ids).copied().collect();
     let regions: BTreeSet<u64> = ones.iter().map(|one| one.region_id).chain([region.id, 0]).collect();
     if ids.len() != ones.len() * region.peers.len() || ids.contains(&0) || regions.len() != ones.len() + 2 {
-        return refuse("it needs an id for each new region, and one for each of their peers");
+        return reject("it needs an id for each new region, and one for each of their peers");
     }
     if ones.iter().any(|one| one.peer_ids.len() != region.peers.len()) {
-        return refuse("each new region needs as many peers as the region has");
+        return reject("each new region needs as many peers as the region has");
     }
     let inside = |key: &Bytes| *key > region.start_key && (region.end_key.is_empty() || *key < region.end_key);
     let ascending = ones.windows(2).all(|pair| pair[0].key < pair[1].key);
     if !ascending || !ones.iter().all(|one| inside(&one.key)) {
-        return refuse("its split keys must be ascending, inside the region, and greater than its start key");
+        return reject("its split keys must be ascending, inside the region, and greater than its start key");
     }
     Ok(cut(region, ones))
 }

@@ -20,7 +20,7 @@ use crate::config::Config;
 use crate::log::{Found, RaftLog};
 use crate::merge::Merging;
 use crate::peer::{Peer, Start};
-use crate::registry::{Born, Grave, Registry};
+use crate::registry::{Born, Registry, Tombstone};
 use crate::snapshot::{Key, Snapshots};
 use crate::space::{Need, Space};
 use crate::storage::{LogCache, LogPosition};
@@ -132,7 +132,7 @@ impl Store {
                     index: state.applied_index,
                     term: state.applied_term,
                 };
-                let grave = Grave {
+                let tombstone = Tombstone {
                     peer: PeerId(state.peer_id),
                     epoch: region::epoch(&region),
                     since: state.since.unwrap_or_default(),
@@ -141,9 +141,9 @@ impl Store {
                     // If only the applier recorded the removal, the position is still in the apply state.
                     applied: if noted.index > 0 { noted } else { self.applied(id)? },
                 };
-                self.registry.restore_grave(id, grave.clone());
+                self.registry.restore_tombstone(id, tombstone.clone());
                 if !region.peers.is_empty() {
-                    self.delete_remains(&region, &grave)?;
+                    self.delete_remains(&region, &tombstone)?;
                 }
                 continue;
             }
@@ -166,7 +166,7 @@ impl Store {
                 && let Some(me) = region::peer_on(&region, self.id).copied()
             {
                 // The peer was removed before its snapshot was installed.
-                if self.registry.grave(id).is_some_and(|grave| grave.peer.0 >= me.id) {
+                if self.registry.tombstone(id).is_some_and(|tombstone| tombstone.peer.0 >= me.id) {
                     self.forget_interrupted(key)?;
                 // If the range is taken, another region must first apply a split. A later message then restores the peer.
                 } else if !self.registry.is_taken(&region) {
@@ -178,8 +178,8 @@ impl Store {
         received.into_iter().try_for_each(|key| self.forget_snapshot(key))?;
         // Aborted merges can be detected only now that all targets are loaded.
         for (peer, _) in &mut peers {
-            if self.registry.is_left(peer.region_id()) {
-                peer.on_left();
+            if self.registry.is_merge_aborted(peer.region_id()) {
+                peer.on_merge_aborted();
             }
         }
         Ok(peers)
@@ -209,7 +209,7 @@ impl Store {
         let (mut region, mut applied, mut past) = (region, applied, past);
         if applied == INITIAL && found.last_index < INITIAL.index {
             // A split created the region, and its log holds at most the vote of an uninitialized peer.
-            found = begun(&found.state);
+            found = initial_log(&found.state);
         }
         let truncated = LogPosition {
             index: found.state.truncated_index,
@@ -252,7 +252,7 @@ impl Store {
         let cache = LogCache::new(&found, &region, tail);
         if !region.peers.is_empty() {
             self.registry.hold(id, PeerId(me.id), Some(region.clone()));
-            self.registry.recall(id, past.since, past.merging.clone());
+            self.registry.restore(id, past.since, past.merging.clone());
         }
         let mut applier = self.applier(me, region.clone(), applied);
         (applier.since, applier.merging) = (past.since, past.merging.clone());
@@ -266,7 +266,7 @@ impl Store {
             is_new,
         };
         let mut peer = Peer::new(self.config.clone(), start);
-        peer.recall_merging(past.merging);
+        peer.restore_merging(past.merging);
         Ok((peer, applier))
     }
 
@@ -361,13 +361,13 @@ impl Store {
         let Some((peer, range)) = self.registry.held(id) else {
             return self.on_message_for_unknown_peer(message, now);
         };
-        if self.registry.is_ending(id) {
+        if self.registry.is_destroying(id) {
             return Ok(Decision::Drop);
         }
         if message.is_tombstone {
             let is_over = match message.merged_into {
                 0 => peer.0 == to.id,
-                target => self.registry.on_dead(id, RegionId(target), message.merged_version),
+                target => self.registry.on_merged_away(id, RegionId(target), message.merged_version),
             };
             return Ok(if is_over { Decision::Destroy(peer) } else { Decision::Drop });
         }
@@ -380,7 +380,7 @@ impl Store {
                 }
                 // The snapshot would overwrite another region's data.
                 _ if !self.reserve_snapshot_range(message) => {
-                    let dead = snapshot_range(message).map_or_else(Vec::new, |range| self.registry.dead_in(&range));
+                    let dead = snapshot_range(message).map_or_else(Vec::new, |range| self.registry.merged_away_in(&range));
                     Ok(if dead.is_empty() {
                         Decision::Drop
                     } else {
@@ -403,9 +403,9 @@ impl Store {
             Some(_) => None,
             None => self
                 .registry
-                .grave(id)
-                .filter(|grave| grave.merged_into.is_some())
-                .map(|grave| merged_response(question, &grave)),
+                .tombstone(id)
+                .filter(|tombstone| tombstone.merged_into.is_some())
+                .map(|tombstone| merged_response(question, &tombstone)),
         };
         answer.map_or(Decision::Drop, Decision::Answer)
     }
@@ -415,19 +415,22 @@ impl Store {
         let Some(to) = message.to else {
             return Ok(Decision::Drop);
         };
-        let grave = self.registry.grave(id);
-        if let Some(grave) = grave.as_ref().filter(|grave| grave.merged_into.is_some()) {
+        let tombstone = self.registry.tombstone(id);
+        if let Some(tombstone) = tombstone.as_ref().filter(|tombstone| tombstone.merged_into.is_some()) {
             // The sender waits for a leader of a region that no longer exists.
             return Ok(match lacks_leader(message) {
-                true => Decision::Answer(merged_response(message, grave)),
+                true => Decision::Answer(merged_response(message, tombstone)),
                 false => Decision::Drop,
             });
         }
-        let was_here = grave.filter(|grave| to.id <= grave.peer.0);
-        if let Some(grave) = was_here.as_ref().filter(|grave| grave.applied.index > 0)
+        let was_here = tombstone.filter(|tombstone| to.id <= tombstone.peer.0);
+        if let Some(tombstone) = was_here.as_ref().filter(|tombstone| tombstone.applied.index > 0)
             && message::asks_for_pre_vote(message.kind)
         {
-            return Ok(Decision::Answer(message::last_word(message, grave.applied)));
+            return Ok(Decision::Answer(message::removed_peer_vote_response(
+                message,
+                tombstone.applied,
+            )));
         }
         let interrupted = match self.interrupted(id)? {
             Some((_, region)) if region::peer_on(&region, self.id).is_some_and(|peer| peer.id > to.id) => {
@@ -460,20 +463,20 @@ impl Store {
         };
         let made = match self.registry.is_taken(&asked) {
             true => None,
-            false if is_promised => match self.registry.let_in(PeerId(to.id), &asked) {
+            false if is_promised => match self.registry.try_register(PeerId(to.id), &asked) {
                 true => Some(self.load(to, asked, StoredState::default(), now)?),
                 false => None,
             },
             // A concurrent split may create the same peer.
             false => {
                 let made = self.load(to, empty, StoredState::default(), now)?;
-                self.registry.let_in(PeerId(to.id), &asked).then_some(made)
+                self.registry.try_register(PeerId(to.id), &asked).then_some(made)
             }
         };
         let Some(made) = made else {
             if !message::is_snapshot(message) {
                 // Most likely, a split that this store has not finished applying will create the peer.
-                self.registry.keep_early(message.clone());
+                self.registry.buffer_early_message(message.clone());
             }
             return Ok(Decision::Drop);
         };
@@ -541,31 +544,31 @@ impl Store {
     /// slow, and messages for the region are dropped until it returns.
     pub fn destroy(&self, region: &Region, peer: PeerId) -> Result<()> {
         let id = RegionId(region.id);
-        let Some((grave, known)) = self.registry.bury(id, peer, self.applied(id)?) else {
+        let Some((tombstone, known)) = self.registry.mark_destroyed(id, peer, self.applied(id)?) else {
             // A merge target on this store takes the data.
             return Ok(());
         };
         // The range may have shrunk in a split that was not yet reported to the peer.
         let newer = known.filter(|known| region::epoch(known).version > region::epoch(region).version);
         let region = newer.as_ref().unwrap_or(region);
-        self.write_tombstone(region, &grave)?;
-        self.delete_remains(region, &grave)?;
+        self.write_tombstone(region, &tombstone)?;
+        self.delete_remains(region, &tombstone)?;
         self.registry.free(id);
         Ok(())
     }
 
     /// Deletes the log of a merge source. The target's applier has already written the tombstone.
     pub fn end_merged(&self, id: RegionId) -> Result<()> {
-        match self.registry.grave(id) {
-            Some(grave) => self.delete_remains(&cleared_region(id, &grave), &grave),
+        match self.registry.tombstone(id) {
+            Some(tombstone) => self.delete_remains(&cleared_region(id, &tombstone), &tombstone),
             None => Ok(()),
         }
     }
 
     /// Deletes a destroyed peer's data, log and snapshots. Once that is durable, it records the completion in the tombstone.
-    fn delete_remains(&self, region: &Region, grave: &Grave) -> Result<()> {
+    fn delete_remains(&self, region: &Region, tombstone: &Tombstone) -> Result<()> {
         let id = RegionId(region.id);
-        if !grave.merged_into.is_some() {
+        if !tombstone.merged_into.is_some() {
             self.erase(region)?;
         }
         self.log.remove(id).map_err(|source| Error::Log {
@@ -573,26 +576,26 @@ impl Store {
             source,
         })?;
         self.log.sync().map_err(|source| Error::Log { act: "sync", source })?;
-        let was_for_it = |region: Region| region::peer_on(&region, self.id).is_none_or(|peer| peer.id <= grave.peer.0);
+        let was_for_it = |region: Region| region::peer_on(&region, self.id).is_none_or(|peer| peer.id <= tombstone.peer.0);
         for key in self.snapshots.received().into_iter().filter(|key| key.region == id) {
             if self.snapshots.region(key).is_ok_and(was_for_it) {
                 self.snapshots.remove(key);
             }
         }
-        self.write_tombstone(&cleared_region(id, grave), grave)
+        self.write_tombstone(&cleared_region(id, tombstone), tombstone)
     }
 
-    fn write_tombstone(&self, region: &Region, grave: &Grave) -> Result<()> {
+    fn write_tombstone(&self, region: &Region, tombstone: &Tombstone) -> Result<()> {
         let id = RegionId(region.id);
         let state = RegionState {
             state: region_state::State::Tombstone as i32,
             region: Some(region.clone()),
-            peer_id: grave.peer.0,
-            since: Some(grave.since),
-            merged_into: grave.merged_into.0,
-            merged_version: grave.merged_version,
-            applied_index: grave.applied.index,
-            applied_term: grave.applied.term,
+            peer_id: tombstone.peer.0,
+            since: Some(tombstone.since),
+            merged_into: tombstone.merged_into.0,
+            merged_version: tombstone.merged_version,
+            applied_index: tombstone.applied.index,
+            applied_term: tombstone.applied.term,
             ..RegionState::default()
         };
         let mut batch = Batch::new();
@@ -681,7 +684,7 @@ fn snapshot_range(message: &RaftMessage) -> Option<Region> {
 }
 
 /// Returns the initial log of a region that a split created. It keeps any vote that the uninitialized peer has cast.
-pub(crate) fn begun(state: &RaftState) -> Found {
+pub(crate) fn initial_log(state: &RaftState) -> Found {
     let state = RaftState {
         term: state.term.max(INITIAL.term),
         vote: if state.term >= INITIAL.term { state.vote } else { 0 },
@@ -697,20 +700,20 @@ pub(crate) fn begun(state: &RaftState) -> Found {
 }
 
 /// Returns the region that a tombstone records once the peer's data is deleted.
-fn cleared_region(id: RegionId, grave: &Grave) -> Region {
+fn cleared_region(id: RegionId, tombstone: &Tombstone) -> Region {
     Region {
         id: id.0,
-        region_epoch: Some(grave.epoch),
+        region_epoch: Some(tombstone.epoch),
         ..Region::default()
     }
 }
 
 /// Returns the response that notifies a peer that its region was merged away.
-fn merged_response(message: &RaftMessage, grave: &Grave) -> RaftMessage {
+fn merged_response(message: &RaftMessage, tombstone: &Tombstone) -> RaftMessage {
     RaftMessage {
-        merged_into: grave.merged_into.0,
-        merged_version: grave.merged_version,
-        ..removed_response(message, Some(grave.epoch))
+        merged_into: tombstone.merged_into.0,
+        merged_version: tombstone.merged_version,
+        ..removed_response(message, Some(tombstone.epoch))
     }
 }
 

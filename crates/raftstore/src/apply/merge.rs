@@ -28,12 +28,12 @@ fn position(source: &MergeSource) -> LogPosition {
 
 impl Applier {
     /// Returns true if the task must queue behind blocked tasks.
-    pub(super) fn holds_back(&self, task: &ApplyTask) -> bool {
+    pub(super) fn must_queue(&self, task: &ApplyTask) -> bool {
         !self.waiting.is_empty() && !matches!(task, ApplyTask::Resume | ApplyTask::Install { .. })
     }
 
     /// Drops the blocked tasks, which a Raft snapshot supersedes. The outcome of their entries is unknown.
-    pub(super) fn give_up_waiting(&mut self, outcome: &mut Outcome) {
+    pub(super) fn drop_blocked_tasks(&mut self, outcome: &mut Outcome) {
         for task in std::mem::take(&mut self.waiting) {
             let ApplyTask::Entries(entries) = task else { continue };
             for entry in entries {
@@ -48,7 +48,7 @@ impl Applier {
         }
     }
 
-    pub(super) fn unless_merging(&self) -> std::result::Result<(), AdminError> {
+    pub(super) fn check_not_merging(&self) -> std::result::Result<(), AdminError> {
         let region = RegionId(self.region.id);
         match self.merging {
             None => Ok(()),
@@ -96,12 +96,12 @@ impl Applier {
     ) -> Result<std::result::Result<(), AdminError>> {
         let epoch = command.epoch.unwrap_or_default();
         let done = if let Some(target) = command.prepare_merge {
-            self.unless_merging()
+            self.check_not_merging()
                 .and_then(|()| merge::prepare(&self.region, epoch, &target))
                 .map(|region| (region, Step::Prepare(target)))
         } else if let Some(source) = command.commit_merge {
             let region = source.region.clone().unwrap_or_default();
-            self.unless_merging()
+            self.check_not_merging()
                 .and_then(|()| merge::commit(&self.region, epoch, &region))
                 .map(|merged| (merged, Step::Commit(source)))
         } else if command.rollback_merge {
@@ -110,12 +110,12 @@ impl Applier {
                 region: RegionId(self.region.id),
                 reason: "the region is not merging",
             };
-            merge::give_up(&self.region, epoch)
+            merge::abort(&self.region, epoch)
                 .and_then(|region| if is_prepared { Ok(region) } else { Err(error) })
                 .map(|region| (region, Step::RollBack))
         } else {
-            self.unless_merging()
-                .and_then(|()| merge::give_up(&self.region, epoch))
+            self.check_not_merging()
+                .and_then(|()| merge::abort(&self.region, epoch))
                 .map(|region| (region, Step::Abort))
         };
         let (region, step) = match done {
@@ -149,8 +149,8 @@ impl Applier {
         self.applied = at;
         self.put_own_state(region);
         self.write_batch()?;
-        let left = self.registry.set_merging(RegionId(region.id), Some(merging.clone()));
-        Ok(MergeStep::Prepared { merging, left })
+        let is_aborted = self.registry.set_merging(RegionId(region.id), Some(merging.clone()));
+        Ok(MergeStep::Prepared { merging, is_aborted })
     }
 
     /// Applies a commit. One batch extends the target and writes the source's tombstone. It is synced before the source's log can
@@ -185,7 +185,7 @@ impl Applier {
         self.sync()?;
         self.siblings.clear();
         outcome.merged = Some(id);
-        outcome.leaves.extend(self.registry.left_by(id));
+        outcome.leaves.extend(self.registry.aborted_sources_of(id));
         Ok(MergeStep::Committed(id))
     }
 }

@@ -14,7 +14,7 @@ use raft_engine::env::Handle;
 use raft_engine::{Command, Engine, LogBatch, MessageExt, ReadableSize, RecoveryMode};
 
 use super::files::{Fd, Files, OnFailedSync};
-use super::witness::Witness;
+use super::witness::SyncedMarker;
 use super::{Error, Found, RaftLog, Result};
 use crate::peer::RaftWrite;
 use crate::space::Space;
@@ -122,7 +122,7 @@ impl EngineLog {
             enable_log_recycle: true,
             ..raft_engine::Config::default()
         };
-        let witness = Witness::open(dir).map_err(|e| describe(raft_engine::Error::Io(e), "open", dir))?;
+        let witness = SyncedMarker::open(dir).map_err(|e| describe(raft_engine::Error::Io(e), "open", dir))?;
         let error_dir = dir.to_owned();
         let failed = move |error: io::Error| {
             on_failed_sync(&Error::Sync {

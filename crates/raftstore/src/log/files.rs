@@ -1,7 +1,7 @@
 //! The file system layer under the Raft log. It adds three things to the `raft-engine` crate:
 //!
 //! - A failed sync produces one clear error instead of a panic, and the next start rewrites the file that it affected.
-//! - Recovery never truncates synced data ([`Witness`]).
+//! - Recovery never truncates synced data ([`SyncedMarker`]).
 //! - Syncing a new file is as cheap as syncing a recycled one ([`ZerosAhead`]).
 
 use std::io::{self, Seek, SeekFrom, Write};
@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use raft_engine::env::{DefaultFileSystem, FileSystem, Handle, Permission, WriteExt};
 
-use super::witness::{Name, Witness};
+use super::witness::{Name, SyncedMarker};
 use crate::space::{Need, Space};
 
 /// The crate's file handle.
@@ -26,7 +26,7 @@ pub(super) struct Files {
     /// Syncs a file. This is [`Handle::sync`] except in tests.
     pub sync: fn(&Fd) -> io::Result<()>,
     pub failed: Arc<dyn Fn(io::Error) -> io::Error + Send + Sync>,
-    pub witness: Arc<Witness>,
+    pub witness: Arc<SyncedMarker>,
     pub space: Space,
     /// Set when recovery has finished reading the existing files.
     pub has_started: AtomicBool,
@@ -40,7 +40,7 @@ pub(super) struct Watched {
     end: Arc<AtomicU64>,
     sync: fn(&Fd) -> io::Result<()>,
     failed: Arc<dyn Fn(io::Error) -> io::Error + Send + Sync>,
-    witness: Arc<Witness>,
+    witness: Arc<SyncedMarker>,
 }
 
 impl Files {

@@ -1,4 +1,4 @@
-//! [`Witness`] records how far the Raft log was synced, in a separate file.
+//! [`SyncedMarker`] records how far the Raft log was synced, in a separate file.
 //!
 //! If the log's tail fails its checksum, recovery cannot determine from the log alone whether a crash tore it or whether it was
 //! durable and is now corrupt. A torn tail must be truncated. Truncating a durable one would lose acknowledged entries and votes.
@@ -42,16 +42,16 @@ impl Name {
     }
 }
 
-pub(super) struct Witness {
+pub(super) struct SyncedMarker {
     path: PathBuf,
     file: File,
     /// The newest file and its synced length for each kind, as recorded before this start.
     found: [(u64, u64); KINDS.len()],
 }
 
-impl Witness {
+impl SyncedMarker {
     /// Opens the marker file. A missing or corrupt record means that nothing is known to be synced.
-    pub fn open(dir: &Path) -> io::Result<Witness> {
+    pub fn open(dir: &Path) -> io::Result<SyncedMarker> {
         let path = dir.join(FILE);
         let file = File::options()
             .read(true)
@@ -63,7 +63,7 @@ impl Witness {
         (&file).take((KINDS.len() * RECORD_BYTES) as u64).read_to_end(&mut bytes)?;
         let mut records = bytes.chunks_exact(RECORD_BYTES);
         let found = KINDS.map(|_| records.next().and_then(decode).unwrap_or_default());
-        Ok(Witness { path, file, found })
+        Ok(SyncedMarker { path, file, found })
     }
 
     /// Records that the first `bytes` of a file are synced. Calls for one kind must not overlap.

@@ -53,7 +53,7 @@ impl Peer {
     pub(super) fn on_durable(&mut self, applied: u64, fx: &mut Effects) {
         self.compaction.durable_index = self.compaction.durable_index.max(applied);
         if self.is_hibernating() {
-            self.compact_at_rest(fx);
+            self.compact_hibernated(fx);
         } else if self.compaction.log_bytes >= TRIM_BYTES {
             self.trim(fx);
         }
@@ -95,12 +95,12 @@ impl Peer {
         self.applied.index.saturating_sub(self.node.store().truncated().index)
     }
 
-    pub(super) fn wants_compaction(&self) -> bool {
+    pub(super) fn needs_compaction(&self) -> bool {
         self.log_entries() >= self.config.log_entries_max || self.compaction.log_bytes >= self.config.log_bytes_max.0
     }
 
     pub(super) fn maybe_compact(&mut self, now: MonoTime, fx: &mut Effects) {
-        if !self.wants_compaction() {
+        if !self.needs_compaction() {
             return;
         }
         let (entries_max, bytes_max) = (self.config.log_entries_max, self.config.log_bytes_max.0);
@@ -130,7 +130,7 @@ impl Peer {
 
     /// Compacts the log of a hibernated peer. Every replica has the whole log, and each remaining entry would use memory for as
     /// long as the region is idle.
-    pub(super) fn compact_at_rest(&mut self, fx: &mut Effects) {
+    pub(super) fn compact_hibernated(&mut self, fx: &mut Effects) {
         if self.log_entries() >= HIBERNATED_ENTRIES_MAX || self.compaction.log_bytes >= TRIM_BYTES {
             self.compact(self.applied.index, fx);
         }

@@ -22,7 +22,7 @@ pub(super) struct Election {
     /// The randomized election timeout in ticks: 1 to 1.5 times the configured one.
     wait: u32,
     /// The tick of the last message from a leader since this peer started.
-    heard_leader: Option<u64>,
+    leader_contact: Option<u64>,
     /// The tick of the next campaign, while there is no leader and all leases have expired.
     retry_tick: Option<u64>,
     /// The number of campaigns since the last leader that were abandoned while votes may have been in flight.
@@ -37,7 +37,7 @@ impl Election {
     pub fn new(wait: u32, votes_from: MonoTime) -> Election {
         Election {
             wait,
-            heard_leader: None,
+            leader_contact: None,
             retry_tick: None,
             abandoned_votes: 0,
             votes_from,
@@ -55,16 +55,16 @@ impl Election {
 
     /// Returns the ticks since the last message from a leader.
     pub fn silence(&self, tick: u64) -> u64 {
-        tick - self.heard_leader.unwrap_or(0)
+        tick - self.leader_contact.unwrap_or(0)
     }
 
-    pub fn heard_leader(&mut self, tick: u64) {
-        self.heard_leader = Some(tick);
+    pub fn record_leader_contact(&mut self, tick: u64) {
+        self.leader_contact = Some(tick);
     }
 
     /// Records that the leader's last message arrived `ticks` before `tick`.
-    pub fn missed_leader(&mut self, tick: u64, ticks: u64) {
-        self.heard_leader = tick.checked_sub(ticks);
+    pub fn backdate_leader_contact(&mut self, tick: u64, ticks: u64) {
+        self.leader_contact = tick.checked_sub(ticks);
     }
 }
 
@@ -152,7 +152,7 @@ impl Peer {
     /// knows a leader, and it forgets the leader on a restart or when a response carries a later term.
     pub(super) fn must_withhold_vote(&self, now: MonoTime) -> bool {
         let timeout = u64::from(self.config.election_ticks);
-        let had_recent_leader = self.election.heard_leader.is_some_and(|tick| self.ticks < tick + timeout);
+        let had_recent_leader = self.election.leader_contact.is_some_and(|tick| self.ticks < tick + timeout);
         self.node.raft.leader_id == INVALID_ID && (had_recent_leader || now < self.election.votes_from)
     }
 }

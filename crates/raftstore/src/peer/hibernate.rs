@@ -84,7 +84,7 @@ impl Peer {
             Event::Tick | Event::Doze | Event::Report | Event::StoreSilent(_) | Event::Durable { .. } => false,
             Event::Raft(message) if message.hibernate.is_some() => false,
             Event::Raft(message) if message.asks_membership => self.is_leader(),
-            Event::Raft(message) => !(self.is_leader() && message::is_answer(message)),
+            Event::Raft(message) => !(self.is_leader() && message::is_follower_response(message)),
             Event::Read { at: Some(index), .. } => *index > self.applied.index,
             Event::Read { ctx, .. } => self.is_leader() || ctx.replica_read,
             Event::Write { .. }
@@ -112,7 +112,7 @@ impl Peer {
         self.node.raft.election_elapsed = 0;
         if self.is_leader() {
             // Followers sent nothing during hibernation, so treat them as active now.
-            self.remotes.last_contact.values_mut().for_each(|heard| *heard = now);
+            self.remotes.last_contact.values_mut().for_each(|contact| *contact = now);
             for (_, progress) in self.node.raft.mut_prs().iter_mut() {
                 progress.recent_active = true;
             }
@@ -134,7 +134,7 @@ impl Peer {
         }
         // Every replica has the whole log, so no cached entry is needed.
         self.node.mut_store().evict(self.applied.index, u64::MAX, 0);
-        self.compact_at_rest(fx);
+        self.compact_hibernated(fx);
     }
 
     /// Advances the hibernation state by one tick. Returns true if the rest of the peer should process the tick.
@@ -225,10 +225,10 @@ impl Peer {
             && !self.snapshots.is_generating
             && self.merge.probe.is_none()
             && self.reporting.retry_after.is_none()
-            && self.reporting.lacking.is_empty()
-            && self.lacking(now).next().is_none()
+            && self.reporting.unhealthy.is_empty()
+            && self.unhealthy(now).next().is_none()
             && self.size.is_settled(&Limits::of(&self.config))
-            && !self.wants_compaction()
+            && !self.needs_compaction()
             && self
                 .region
                 .peers
@@ -286,12 +286,12 @@ impl Peer {
         if has_waited && is_leader_store && !self.is_leader() {
             // The leader has sent nothing for a whole election timeout, so count that timeout as elapsed.
             self.node.raft.election_elapsed = timeout as usize;
-            self.election.missed_leader(self.ticks, u64::from(timeout));
+            self.election.backdate_leader_contact(self.ticks, u64::from(timeout));
         }
     }
 
     /// Does the periodic work of a hibernated peer. A leader reports to PD, and a follower checks that it is still a member.
-    pub(super) fn on_doze(&mut self, now: MonoTime, fx: &mut Effects) {
+    pub(super) fn on_hibernated_tick(&mut self, now: MonoTime, fx: &mut Effects) {
         if !self.is_hibernating() {
             return;
         }

@@ -53,7 +53,7 @@ impl Peer {
         let timeout = self.config.election_timeout() * OUTCOME_ELECTIONS;
         let is_due = |proposal: &mut Proposal| now.since(proposal.asked) >= timeout;
         while let Some(proposal) = self.proposals.pending.pop_front_if(is_due) {
-            self.refuse_proposal(proposal, Error::Deadline, fx);
+            self.fail_proposal(proposal, Error::Deadline, fx);
         }
     }
 

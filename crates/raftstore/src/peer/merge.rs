@@ -64,18 +64,18 @@ pub(super) struct Prepared {
     /// When the prepare was applied, or `None` if that was before the store started.
     since: Option<MonoTime>,
     /// The target's epoch has changed, so the merge cannot commit.
-    left: bool,
+    is_aborted: bool,
     ticks: u64,
     /// The position of the last rollback proposal.
     rollback: LogPosition,
 }
 
 impl Prepared {
-    fn new(merging: Merging, since: Option<MonoTime>, left: bool) -> Prepared {
+    fn new(merging: Merging, since: Option<MonoTime>, is_aborted: bool) -> Prepared {
         Prepared {
             merging,
             since,
-            left,
+            is_aborted,
             ticks: 0,
             rollback: LogPosition::default(),
         }
@@ -115,7 +115,7 @@ impl Peer {
             Err(self.rejected("a replica of the source region did not respond"))
         };
         match proposed {
-            Ok(()) => self.note_proposal(now, Vec::new(), Some(probe.reply)),
+            Ok(()) => self.track_proposal(now, Vec::new(), Some(probe.reply)),
             Err(error) => fx.admin_answers.push((probe.reply, Err(error))),
         }
     }
@@ -147,7 +147,9 @@ impl Peer {
     fn propose_merge(&mut self, epoch: RegionEpoch, target: Region) -> Result<(), AdminError> {
         self.check_merge(epoch, &target)?;
         let data = merge::encode_prepare(epoch, target);
-        self.node.propose(Vec::new(), data).map_err(|_| self.why_dropped().into())
+        self.node
+            .propose(Vec::new(), data)
+            .map_err(|_| self.dropped_proposal_error().into())
     }
 
     fn rejected(&self, reason: &'static str) -> AdminError {
@@ -173,11 +175,11 @@ impl Peer {
         self.merge
             .prepared
             .as_ref()
-            .map(|prepared| (&prepared.merging, prepared.left))
+            .map(|prepared| (&prepared.merging, prepared.is_aborted))
     }
 
     /// Returns when the merge was prepared, unless that was before the store started.
-    pub(crate) fn stands_since(&self) -> Option<MonoTime> {
+    pub(crate) fn prepared_at(&self) -> Option<MonoTime> {
         self.merge.prepared.as_ref()?.since
     }
 
@@ -192,14 +194,14 @@ impl Peer {
     }
 
     /// Restores the merge state after a restart.
-    pub(crate) fn recall_merging(&mut self, merging: Option<Merging>) {
+    pub(crate) fn restore_merging(&mut self, merging: Option<Merging>) {
         self.merge.prepared = merging.map(|merging| Prepared::new(merging, None, false));
     }
 
     /// Records that the target can no longer commit the merge.
-    pub(crate) fn on_left(&mut self) {
+    pub(crate) fn on_merge_aborted(&mut self) {
         if let Some(prepared) = &mut self.merge.prepared {
-            prepared.left = true;
+            prepared.is_aborted = true;
         }
     }
 
@@ -208,17 +210,17 @@ impl Peer {
         let MergeApplied { region, step } = merge;
         self.on_range(region);
         match step {
-            MergeStep::Prepared { merging, left } => {
+            MergeStep::Prepared { merging, is_aborted } => {
                 let target = merging.target.id;
                 fx.transitions.push(Transition::MergePrepared { target });
-                self.merge.prepared = Some(Prepared::new(merging, Some(now), left));
+                self.merge.prepared = Some(Prepared::new(merging, Some(now), is_aborted));
                 self.unpublish(fx);
                 self.ask_target(fx);
             }
             MergeStep::Committed(_) => {
                 fx.transitions.push(Transition::MergeCommitted);
                 self.siblings = Arc::default();
-                self.size.on_grown();
+                self.size.on_merged();
                 self.rebuild.lacks_source = false;
             }
             MergeStep::GivenUp => {}
@@ -248,7 +250,7 @@ impl Peer {
         if !prepared.ticks.is_multiple_of(REPEAT_TICKS) {
             return;
         }
-        match prepared.left {
+        match prepared.is_aborted {
             true => self.request_rollback(now, fx),
             false => self.ask_target(fx),
         }
@@ -269,7 +271,7 @@ impl Peer {
         }
         let data = merge::encode_rollback(region::epoch(&self.region));
         if self.node.propose(Vec::new(), data).is_ok() {
-            self.note_proposal(now, Vec::new(), None);
+            self.track_proposal(now, Vec::new(), None);
             let at = self.last_position();
             if let Some(prepared) = &mut self.merge.prepared {
                 prepared.rollback = at;
@@ -351,7 +353,7 @@ impl Peer {
                 term: source.term,
             };
             let prepared = self.merge.prepared.as_mut().filter(|prepared| prepared.merging.at == at);
-            prepared.into_iter().for_each(|prepared| prepared.left = true);
+            prepared.into_iter().for_each(|prepared| prepared.is_aborted = true);
             return;
         }
         // The source repeats its request, so an earlier proposal may still be in flight.
@@ -363,12 +365,12 @@ impl Peer {
             Kind::Commit if merge::commit(&self.region, epoch, region).is_ok() => {
                 (merge::COMMIT_CONTEXT.to_vec(), merge::encode_commit(epoch, source))
             }
-            Kind::GiveUp if merge::give_up(&self.region, epoch).is_ok() => (Vec::new(), merge::encode_give_up(epoch)),
+            Kind::GiveUp if merge::abort(&self.region, epoch).is_ok() => (Vec::new(), merge::encode_abort(epoch)),
             _ => return,
         };
         self.flush_writes(now, fx);
         if self.node.propose(context, data).is_ok() {
-            self.note_proposal(now, Vec::new(), None);
+            self.track_proposal(now, Vec::new(), None);
             self.merge.last_proposal = self.last_position();
         }
     }

@@ -81,7 +81,7 @@ impl Peer {
         };
         let under = (region::epoch(&self.region), self.term());
         // Range deletions get their own entry, so that they can be routed to the bulk apply threads.
-        let is_alone = command::is_of_ranges(&changes);
+        let is_alone = command::is_range_deletion(&changes);
         if is_alone
             || self.proposals.batch.bytes + bytes > BATCH_BYTES_MAX
             || (self.proposals.batch.epoch, self.proposals.batch.term) != under
@@ -105,10 +105,10 @@ impl Peer {
                 return Err(Error::StaleCommand);
             }
             let (context, data) = (command::RANGE_CONTEXT.to_vec(), command::encode_ingest(ctx.epoch, ingest));
-            self.node.propose(context, data).map_err(|_| self.why_dropped())
+            self.node.propose(context, data).map_err(|_| self.dropped_proposal_error())
         });
         match proposed {
-            Ok(()) => self.note_proposal(now, vec![reply], None),
+            Ok(()) => self.track_proposal(now, vec![reply], None),
             Err(error) => fx.answers.push((reply, Err(error))),
         }
     }
@@ -189,9 +189,9 @@ impl Peer {
         }
         let (context, data) = (command::context_of(&changes), command::encode_changes(epoch, changes));
         match self.node.propose(context, data) {
-            Ok(()) => self.note_proposal(now, replies, None),
+            Ok(()) => self.track_proposal(now, replies, None),
             Err(_) => {
-                let error = self.why_dropped();
+                let error = self.dropped_proposal_error();
                 fx.answers
                     .extend(replies.into_iter().map(|reply| (reply, Err(error.clone()))));
             }
@@ -201,13 +201,13 @@ impl Peer {
     /// Suppresses the commit broadcast if more entries follow `index`. Call it before a step that may commit up to `index`.
     /// Followers learn the commit index from the next append or commit. Separate broadcasts and their responses would be half of
     /// a busy region's messages.
-    pub(super) fn spare_commit_message(&mut self, index: u64) {
+    pub(super) fn defer_commit_broadcast(&mut self, index: u64) {
         let is_followed = index < self.last_index() || !self.proposals.batch.is_empty();
         self.node.skip_bcast_commit(is_followed);
     }
 
     /// Returns the error for a proposal that the crate dropped. It was not appended, so a retry is safe.
-    pub(super) fn why_dropped(&self) -> Error {
+    pub(super) fn dropped_proposal_error(&self) -> Error {
         match self.is_leader() {
             true if self.node.raft.lead_transferee.is_some() => Error::NotLeader {
                 region: self.region_id(),
@@ -220,7 +220,7 @@ impl Peer {
         }
     }
 
-    pub(super) fn note_proposal(&mut self, now: MonoTime, replies: Vec<Reply<()>>, admin: Option<AdminReply>) {
+    pub(super) fn track_proposal(&mut self, now: MonoTime, replies: Vec<Reply<()>>, admin: Option<AdminReply>) {
         let index = self.node.raft.raft_log.last_index();
         self.proposals.pending.push_back(Proposal {
             index,
@@ -242,7 +242,7 @@ impl Peer {
         // Writes that arrived earlier precede the change.
         self.flush_writes(now, fx);
         match self.propose_conf_change(now, epoch, changes) {
-            Ok(()) => self.note_proposal(now, Vec::new(), Some(reply)),
+            Ok(()) => self.track_proposal(now, Vec::new(), Some(reply)),
             Err(error) => {
                 self.reporting.retry_after = Some(self.config.tick.0);
                 fx.admin_answers.push((reply, Err(error)));
@@ -266,17 +266,19 @@ impl Peer {
         let (context, raft) = command::encode_conf_change(epoch, changes);
         self.node
             .propose_conf_change(context, raft)
-            .map_err(|_| self.why_dropped().into())
+            .map_err(|_| self.dropped_proposal_error().into())
     }
 
     pub(super) fn on_digest(&mut self, now: MonoTime, wanted: crate::digest::Wanted, reply: AdminReply, fx: &mut Effects) {
         self.flush_writes(now, fx);
         let proposed = self.check_may_change().and_then(|()| {
             let data = command::encode_digest(wanted);
-            self.node.propose(Vec::new(), data).map_err(|_| self.why_dropped().into())
+            self.node
+                .propose(Vec::new(), data)
+                .map_err(|_| self.dropped_proposal_error().into())
         });
         match proposed {
-            Ok(()) => self.note_proposal(now, Vec::new(), Some(reply)),
+            Ok(()) => self.track_proposal(now, Vec::new(), Some(reply)),
             Err(error) => fx.admin_answers.push((reply, Err(error))),
         }
     }

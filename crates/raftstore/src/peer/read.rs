@@ -281,7 +281,7 @@ impl Peer {
         }
     }
 
-    pub(super) fn refuse_all_reads(&mut self, error: &Error, fx: &mut Effects) {
+    pub(super) fn fail_all_reads(&mut self, error: &Error, fx: &mut Effects) {
         let rounds = std::mem::take(&mut self.reads.rounds)
             .into_iter()
             .flat_map(|round| round.replies);

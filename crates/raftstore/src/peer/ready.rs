@@ -40,14 +40,14 @@ impl Writes {
         }
     }
 
-    /// Takes a number for a write that does not come from the crate. Only valid just before [`Writes::hand_over`].
+    /// Takes a number for a write that does not come from the crate. Only valid just before [`Writes::take_for_replacement`].
     pub fn reserve(&mut self) -> u64 {
         self.last += 1;
         self.last
     }
 
     /// Returns the state for a peer that replaces this one and waits for the same pending writes.
-    pub fn hand_over(&mut self) -> Writes {
+    pub fn take_for_replacement(&mut self) -> Writes {
         Writes {
             pending: std::mem::take(&mut self.pending),
             ..Writes::starting_after(self.last)
@@ -104,7 +104,7 @@ impl Peer {
         let committed = ready.take_committed_entries();
         self.store_ready(&mut ready, &mut write, fx);
         self.node.advance_append_async(ready);
-        self.give_write(write, fx);
+        self.submit_write(write, fx);
         self.apply_committed(now, committed, fx);
     }
 
@@ -129,7 +129,7 @@ impl Peer {
             (write.reset, write.sync) = (true, true);
             // The snapshot may or may not include these proposals, so their outcome is unknown.
             for proposal in std::mem::take(&mut self.proposals.pending) {
-                self.refuse_proposal(proposal, Error::Deadline, fx);
+                self.fail_proposal(proposal, Error::Deadline, fx);
             }
         }
         let entries = ready.take_entries();
@@ -154,7 +154,7 @@ impl Peer {
     }
 
     /// Passes a write to the shell. It completes immediately if it needs no sync and no earlier write is pending.
-    pub(super) fn give_write(&mut self, write: RaftWrite, fx: &mut Effects) {
+    pub(super) fn submit_write(&mut self, write: RaftWrite, fx: &mut Effects) {
         if write.sync || !self.writes.pending.is_empty() {
             self.writes.pending.push_back(write.ready);
             return fx.writes.push(write);
@@ -168,7 +168,7 @@ impl Peer {
             self.writes.pending.pop_front();
         }
         if number > self.writes.base {
-            self.spare_commit_message(self.last_index());
+            self.defer_commit_broadcast(self.last_index());
             self.node.on_persist_ready(number - self.writes.base);
         }
         if let Some(incoming) = self
@@ -213,7 +213,7 @@ impl Peer {
                     break;
                 }
                 // Another leader's entry has replaced the proposal, so it will never be applied.
-                self.refuse_proposal(proposal, Error::StaleCommand, fx);
+                self.fail_proposal(proposal, Error::StaleCommand, fx);
             }
             (applied.data, applied.context) = (entry.data, entry.context);
             applied.changes_conf = entry.entry_type != eraftpb::EntryType::EntryNormal;
@@ -222,7 +222,7 @@ impl Peer {
         fx.apply.push(ApplyTask::Entries(committed));
     }
 
-    pub(super) fn refuse_proposal(&mut self, proposal: Proposal, error: Error, fx: &mut Effects) {
+    pub(super) fn fail_proposal(&mut self, proposal: Proposal, error: Error, fx: &mut Effects) {
         fx.answers
             .extend(proposal.replies.into_iter().map(|reply| (reply, Err(error.clone()))));
         fx.admin_answers
@@ -240,7 +240,7 @@ impl Peer {
         if role == StateRole::Leader {
             self.lease.begin();
             // Track the empty entry that starts the term. When it commits, the lease counts from now.
-            self.note_proposal(now, Vec::new(), None);
+            self.track_proposal(now, Vec::new(), None);
             self.remotes.last_contact = self.node.raft.prs().iter().map(|(&id, _)| (id, now)).collect();
             self.report(now, fx);
         } else {
@@ -302,7 +302,7 @@ impl Peer {
 
     pub(super) fn on_applied(&mut self, now: MonoTime, applied: Applied, fx: &mut Effects) {
         if let [Change::OnlyVoter(region)] = &applied.changes[..] {
-            return self.begin_alone(now, region.clone(), fx);
+            return self.restart_as_only_voter(now, region.clone(), fx);
         }
         let before = self.region.clone();
         if let Some(region) = applied.installed {
@@ -323,7 +323,7 @@ impl Peer {
             let conf = match change {
                 Change::Conf(conf) => conf,
                 Change::Split(parts) => {
-                    self.on_divided(now, parts, fx);
+                    self.on_split_applied(now, parts, fx);
                     continue;
                 }
                 Change::Merge(merge) => {
@@ -403,21 +403,21 @@ impl Peer {
         }
         self.lease.revoke();
         self.unpublish(fx);
-        self.refuse_all(Error::Deadline, fx);
+        self.fail_all_requests(Error::Deadline, fx);
         fx.destroy = true;
     }
 
     /// Fails all pending requests: proposals with `error`, and all others with `RegionNotFound`.
-    pub(super) fn refuse_all(&mut self, error: Error, fx: &mut Effects) {
+    pub(super) fn fail_all_requests(&mut self, error: Error, fx: &mut Effects) {
         for proposal in std::mem::take(&mut self.proposals.pending) {
-            self.refuse_proposal(proposal, error.clone(), fx);
+            self.fail_proposal(proposal, error.clone(), fx);
         }
         let gone = Error::RegionNotFound {
             region: self.region_id(),
         };
         let batched = std::mem::take(&mut self.proposals.batch).into_replies();
         fx.answers.extend(batched.into_iter().map(|reply| (reply, Err(gone.clone()))));
-        self.refuse_all_reads(&gone, fx);
+        self.fail_all_reads(&gone, fx);
     }
 
     pub(super) fn on_fetched(&mut self, fetch: Fetch, entries: Vec<Entry>) {

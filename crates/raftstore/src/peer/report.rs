@@ -14,7 +14,7 @@ const DOWN_ELECTIONS: u32 = 20;
 
 /// A peer that the leader considers pending or down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Lacking {
+pub(super) struct UnhealthyPeer {
     peer: u64,
     /// The peer needs a snapshot or has no entries yet.
     is_pending: bool,
@@ -46,7 +46,7 @@ pub(super) struct Reporting {
     /// The time of the last report.
     pub last: MonoTime,
     /// The peers that were pending or down in that report.
-    pub lacking: Vec<Lacking>,
+    pub unhealthy: Vec<UnhealthyPeer>,
     /// Shortens the interval after a membership change or leader transfer has failed. PD retries only in response to a report.
     pub retry_after: Option<Duration>,
 }
@@ -55,27 +55,27 @@ impl Peer {
     /// Returns the maximum time between reports. It is one tick if the pending or down peers have changed. It is also short after
     /// a failed operator, because PD sends the next step only in response to a report.
     pub(super) fn report_interval(&self, now: MonoTime) -> Duration {
-        match self.lacking(now).eq(self.reporting.lacking.iter().copied()) {
+        match self.unhealthy(now).eq(self.reporting.unhealthy.iter().copied()) {
             true => self.reporting.retry_after.unwrap_or(self.config.region_heartbeat.0),
             false => self.config.tick.0,
         }
     }
 
     /// Returns the peers that are pending or down.
-    pub(super) fn lacking(&self, now: MonoTime) -> impl Iterator<Item = Lacking> {
+    pub(super) fn unhealthy(&self, now: MonoTime) -> impl Iterator<Item = UnhealthyPeer> {
         let truncated = self.node.store().truncated().index;
         let down_after = self.config.election_timeout() * DOWN_ELECTIONS;
         let others = self.region.peers.iter().filter(|peer| peer.id != self.me.id);
-        let lacking = others.map(move |peer| {
+        let unhealthy = others.map(move |peer| {
             let progress = self.node.raft.prs().get(peer.id);
-            Lacking {
+            UnhealthyPeer {
                 peer: peer.id,
                 is_pending: self.rebuild.is_requested_by(peer.id)
                     || progress.is_none_or(|p| p.matched < truncated || p.matched == 0 || p.state == ProgressState::Snapshot),
                 is_down: self.silence(now, peer.id) >= down_after,
             }
         });
-        lacking.filter(|peer| peer.is_pending || peer.is_down)
+        unhealthy.filter(|peer| peer.is_pending || peer.is_down)
     }
 
     /// Sends a region heartbeat to PD.
@@ -83,21 +83,21 @@ impl Peer {
         let since = now.since(self.reporting.last);
         self.reporting.last = now;
         self.reporting.retry_after = None;
-        self.reporting.lacking = self.lacking(now).collect();
+        self.reporting.unhealthy = self.unhealthy(now).collect();
         let (mut pending, mut down) = (Vec::new(), Vec::new());
-        for lacking in &self.reporting.lacking {
-            let Some(peer) = region::peer_of(&self.region, PeerId(lacking.peer)) else {
+        for unhealthy in &self.reporting.unhealthy {
+            let Some(peer) = region::peer_of(&self.region, PeerId(unhealthy.peer)) else {
                 continue;
             };
-            if lacking.is_pending {
+            if unhealthy.is_pending {
                 pending.push(*peer);
             }
-            if lacking.is_down {
+            if unhealthy.is_down {
                 down.push((*peer, self.silence(now, peer.id).as_secs()));
             }
         }
         let (region, leader) = ((*self.region).clone(), self.me);
-        let (bytes, keys) = self.size.about();
+        let (bytes, keys) = self.size.estimate();
         let (put_bytes, put_keys) = self.size.take_flow();
         fx.report = Some(Report {
             region,

@@ -17,7 +17,7 @@ use crate::rescue::{self, Order, RAISE};
 use crate::storage::LogCache;
 
 impl Peer {
-    pub(super) fn on_rescue(&mut self, order: Order, reply: AdminReply, fx: &mut Effects) {
+    pub(super) fn on_unsafe_recovery(&mut self, order: Order, reply: AdminReply, fx: &mut Effects) {
         let done = self.check_recovery().and_then(|()| match order {
             Order::ApplyLog => self.commit_all().map(|()| None),
             Order::OnlyVoter { above, rolls_back } => self.only_voter(above, rolls_back).map(Some),
@@ -78,7 +78,7 @@ impl Peer {
     }
 
     /// Restarts the peer with its current log in a much higher term, after the applier has made it the only voter.
-    pub(super) fn begin_alone(&mut self, now: MonoTime, region: Region, fx: &mut Effects) {
+    pub(super) fn restart_as_only_voter(&mut self, now: MonoTime, region: Region, fx: &mut Effects) {
         let nothing = LogCache::new(&Found::default(), &Region::default(), Vec::new());
         let mut log = std::mem::replace(self.node.mut_store(), nothing);
         log.set_hard_state(HardState {
@@ -101,9 +101,9 @@ impl Peer {
         };
         let mut next = Peer::new(self.config.clone(), start);
         let number = self.writes.reserve();
-        next.writes = self.writes.hand_over();
+        next.writes = self.writes.take_for_replacement();
         (next.compaction.log_bytes, next.size) = (self.compaction.log_bytes, std::mem::take(&mut self.size));
-        self.refuse_all(Error::Deadline, fx);
+        self.fail_all_requests(Error::Deadline, fx);
         if let Lifecycle::Recovering(reply) = std::mem::replace(self, next).lifecycle {
             fx.admin_answers.push((reply, Ok(())));
         }
@@ -115,7 +115,7 @@ impl Peer {
             sync: true,
             ..RaftWrite::default()
         };
-        self.give_write(write, fx);
+        self.submit_write(write, fx);
         self.on_campaign();
     }
 }

@@ -37,7 +37,7 @@ pub(super) struct Size {
 
 impl Size {
     /// Returns the approximate bytes and keys. The bytes are zero exactly if the size is unknown.
-    pub fn about(&self) -> (u64, u64) {
+    pub fn estimate(&self) -> (u64, u64) {
         match self.is_known {
             true => ((self.bytes + self.put_bytes).max(1), self.keys + self.put_keys),
             false => (0, 0),
@@ -68,12 +68,12 @@ impl Size {
     }
 
     /// Invalidates the estimate after a merge.
-    pub fn on_grown(&mut self) {
+    pub fn on_merged(&mut self) {
         (self.is_known, self.next_scan) = (false, 0);
     }
 
     /// Divides the estimate after a split into `parts` regions of about equal size.
-    pub fn on_divided(&mut self, parts: u64) {
+    pub fn on_split_applied(&mut self, parts: u64) {
         for count in [&mut self.bytes, &mut self.keys, &mut self.put_bytes, &mut self.put_keys] {
             *count /= parts;
         }

@@ -80,7 +80,7 @@ impl Peer {
 
     /// Rejects a received snapshot. If another one is being installed, that one keeps its range and its file, which may be the
     /// same.
-    pub(super) fn refuse_snapshot(&self, position: LogPosition, fx: &mut Effects) {
+    pub(super) fn reject_snapshot(&self, position: LogPosition, fx: &mut Effects) {
         let kept = match &self.snapshots.incoming {
             Some(incoming) => Some(incoming.position),
             None => self.is_installing().then(|| self.node.store().truncated()),

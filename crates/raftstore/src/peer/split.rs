@@ -15,7 +15,7 @@ use crate::command::AdminError;
 use crate::region;
 use crate::split::{self, Parts, SplitOne};
 use crate::storage::LogCache;
-use crate::store::{INITIAL, begun};
+use crate::store::{INITIAL, initial_log};
 
 impl Peer {
     pub(super) fn on_split(
@@ -29,7 +29,7 @@ impl Peer {
         // Propose earlier writes first, while they still match the range.
         self.flush_writes(now, fx);
         match self.propose_split(epoch, parts) {
-            Ok(()) => self.note_proposal(now, Vec::new(), Some(reply)),
+            Ok(()) => self.track_proposal(now, Vec::new(), Some(reply)),
             Err(error) => fx.admin_answers.push((reply, Err(error))),
         }
     }
@@ -43,7 +43,9 @@ impl Peer {
             });
         }
         let data = split::encode(epoch, parts);
-        self.node.propose(Vec::new(), data).map_err(|_| self.why_dropped().into())
+        self.node
+            .propose(Vec::new(), data)
+            .map_err(|_| self.dropped_proposal_error().into())
     }
 
     /// Adds the regions that the last split created to an `EpochNotMatch` error.
@@ -52,12 +54,12 @@ impl Peer {
     }
 
     /// Handles an applied split. The new regions' peers already exist on this store.
-    pub(super) fn on_divided(&mut self, now: MonoTime, parts: Parts, fx: &mut Effects) {
+    pub(super) fn on_split_applied(&mut self, now: MonoTime, parts: Parts, fx: &mut Effects) {
         // This drops any snapshot of the old range, which would overlap data that the new regions now write.
         self.on_range(parts.region);
         let new_regions = parts.children.iter().map(|child| child.id).collect();
         fx.transitions.push(Transition::Split { new_regions });
-        self.size.on_divided(parts.children.len() as u64 + 1);
+        self.size.on_split_applied(parts.children.len() as u64 + 1);
         if self.is_leader() && !self.is_destroyed() {
             fx.campaign.extend(parts.children.iter().map(|child| RegionId(child.id)));
             // Without these reports, PD could not route the new regions' keys until their leaders are elected.
@@ -74,7 +76,7 @@ impl Peer {
     /// Returns the heartbeat that a new region would send if its peer on this store were the leader.
     fn report_of_child(&self, child: &Region) -> Option<Report> {
         let leader = child.peers.iter().find(|peer| peer.store_id == self.me.store_id)?;
-        let (bytes, keys) = self.size.about();
+        let (bytes, keys) = self.size.estimate();
         Some(Report {
             region: child.clone(),
             leader: *leader,
@@ -97,7 +99,7 @@ impl Peer {
             "region {} is already initialized or is receiving a snapshot",
             region.id
         );
-        let found = begun(&self.node.store().raft_state());
+        let found = initial_log(&self.node.store().raft_state());
         let peer = region::peer_of(&region, self.peer_id()).copied().unwrap_or(self.me);
         let start = Start {
             peer,
@@ -110,11 +112,11 @@ impl Peer {
         };
         let mut next = Peer::new(self.config.clone(), start);
         next.election = election::Election::new(next.election.wait(), self.election.votes_from());
-        next.writes = self.writes.hand_over();
+        next.writes = self.writes.take_for_replacement();
         let waiting = Error::RegionNotFound {
             region: self.region_id(),
         };
-        self.refuse_all_reads(&waiting, fx);
+        self.fail_all_reads(&waiting, fx);
         *self = next;
         fx.region_changed = Some(self.region.clone());
         fx.apply.push(ApplyTask::Begin { region });

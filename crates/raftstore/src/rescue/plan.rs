@@ -239,7 +239,7 @@ impl View<'_> {
         let then = region::epoch(&merging.target);
         let now = self.best.get(&target).map(|facts| region::epoch(&facts.region));
         // No newer region overlaps the source, so a target with a later epoch has aborted the merge.
-        let is_aborted = now.is_some_and(|now| merge::has_moved_on(now, then));
+        let is_aborted = now.is_some_and(|now| merge::is_later_epoch(now, then));
         match is_aborted || self.gives_up_merges {
             true => Ok(true),
             false => Err(format!(

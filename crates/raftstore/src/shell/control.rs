@@ -10,7 +10,7 @@ use engine::kv::Error as KvError;
 use tracing::info;
 
 use super::io::{self, Io};
-use super::{Shared, answer_error, background, give_answers, stall};
+use super::{Shared, answer_error, background, complete_requests, stall};
 use crate::Result;
 use crate::apply::ApplyTask;
 use crate::metrics;
@@ -54,7 +54,7 @@ fn execute(shared: &Shared, io: &Sender<Io>, control: Control) -> Result<()> {
             Ok(())
         }
         Control::Merged { region } => {
-            if let Some(since) = remove_peer(shared, region).and_then(|peer| peer.stands_since()) {
+            if let Some(since) = remove_peer(shared, region).and_then(|peer| peer.prepared_at()) {
                 metrics::MERGE.observe(MonoTime::now().since(since).as_secs_f64());
             }
             if !io::wait_written(shared, io) {
@@ -85,7 +85,7 @@ fn remove_peer(shared: &Shared, region: RegionId) -> Option<Peer> {
     let (mut peer, events) = shared.peers.remove(region)?;
     let mut fx = Effects::default();
     peer.destroy(&mut fx);
-    give_answers(&mut fx);
+    complete_requests(&mut fx);
     for event in events {
         answer_error(event, KvError::RegionNotFound { region });
     }

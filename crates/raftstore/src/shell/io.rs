@@ -65,7 +65,7 @@ impl Pace {
 
 /// Submits log I/O. It runs on the calling thread if no other peer waits for that thread (`alone`), the log thread has no earlier
 /// work, and the disk is fast.
-pub(super) fn hand_over(shared: &Shared, thread: &Sender<Io>, io: Io, alone: bool) {
+pub(super) fn submit(shared: &Shared, thread: &Sender<Io>, io: Io, alone: bool) {
     // On a full disk a write can block for long, and the peers must continue to serve reads.
     let is_fast = shared.pace.is_fast() && shared.disk_space() == DiskSpace::Enough;
     if alone && io.fetches.is_empty() && shared.pace.is_idle() && is_fast {
@@ -123,7 +123,7 @@ pub(super) fn wait_written(shared: &Shared, thread: &Sender<Io>) -> bool {
         waiters: vec![waiter],
         ..Io::default()
     };
-    hand_over(shared, thread, io, false);
+    submit(shared, thread, io, false);
     // The log thread does not drain its queue at shutdown.
     while !shared.shutdown.is_stopped() {
         match written.recv_timeout(Duration::from_millis(50)) {

@@ -12,7 +12,7 @@ use tracing::warn;
 
 use super::io::{self, Io};
 use super::mailbox::Ready;
-use super::{Shared, background, control, give_answers};
+use super::{Shared, background, complete_requests, control};
 use crate::apply::{Applier, ApplyTask, Outcome};
 use crate::message;
 use crate::metrics;
@@ -52,7 +52,7 @@ impl Batch {
     fn send(self, shared: &Shared, io: &Sender<Io>, alone: bool) {
         shared.send(self.messages);
         if !self.io.is_empty() {
-            io::hand_over(shared, io, self.io, alone);
+            io::submit(shared, io, self.io, alone);
         }
     }
 }
@@ -122,11 +122,11 @@ fn execute(shared: &Shared, peer: &mut Peer, mut fx: Effects, batch: &mut Batch)
     if let Some(question) = fx.ask_placement.take() {
         shared.reporter.ask_membership(*question);
     }
-    give_answers(&mut fx);
+    complete_requests(&mut fx);
     if let Some(hibernates) = fx.hibernates {
         shared.peers.set_hibernates(region, hibernates);
         if hibernates {
-            shared.tell_of_silent_stores(peer.region());
+            shared.notify_of_unreachable_stores(peer.region());
         }
     }
     if fx.destroy {

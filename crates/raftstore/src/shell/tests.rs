@@ -506,11 +506,11 @@ fn a_split_does_not_wait_for_a_peer_that_is_being_destroyed() {
     cluster.net.slow.store(slow::BLOCK_REMOVAL + slow, Ordering::Relaxed);
     store.on_messages(vec![removal(2, leader.store_id().0, slow)]);
     must("the peer's destruction", || {
-        store.shared.registry.is_ending(RegionId(2)).then_some(())
+        store.shared.registry.is_destroying(RegionId(2)).then_some(())
     });
     must_split(&cluster, &["a"]);
     must("the new region's peer", || store.shared.peers.get(RegionId(100)));
-    assert!(store.shared.registry.is_ending(RegionId(2)), "its log is still there");
+    assert!(store.shared.registry.is_destroying(RegionId(2)), "its log is still there");
     cluster.net.slow.store(0, Ordering::Relaxed);
     must("the peer's removal", || {
         (!store.regions().contains(&RegionId(2))).then_some(())

@@ -67,10 +67,10 @@ fn region() -> Region {
     }
 }
 
-fn grave(peer: u64) -> Grave {
-    Grave {
+fn tombstone(peer: u64) -> Tombstone {
+    Tombstone {
         peer: PeerId(peer),
-        ..Grave::default()
+        ..Tombstone::default()
     }
 }
 
@@ -79,7 +79,7 @@ fn recovery_finishes_destruction_once_and_keeps_next_peers_vote() {
     let disk = disk();
     let store = disk.start();
     disk.vote(6);
-    store.write_tombstone(&region(), &grave(10)).expect("memory writes");
+    store.write_tombstone(&region(), &tombstone(10)).expect("memory writes");
     disk.start();
     assert_eq!(disk.term(), None, "the old peer's log is deleted");
     disk.vote(7);
@@ -291,14 +291,14 @@ fn membership_query_reports_removal_or_merge() {
     assert_eq!(answer(&mut store, 5), None, "it is a member");
 
     let mut tombstone_store = disk().start();
-    tombstone_store.registry().restore_grave(ID, grave(10));
+    tombstone_store.registry().restore_tombstone(ID, tombstone(10));
     assert_eq!(answer(&mut tombstone_store, 5), None, "the region may exist on other stores");
-    let merged = Grave {
+    let merged = Tombstone {
         merged_into: RegionId(9),
         merged_version: 7,
-        ..grave(10)
+        ..tombstone(10)
     };
-    tombstone_store.registry().restore_grave(ID, merged);
+    tombstone_store.registry().restore_tombstone(ID, merged);
     assert_eq!(answer(&mut tombstone_store, 5), Some((30, 9)), "merged away");
 
     // The stores that now hold the keys may not have applied the merge, so all stores are queried.

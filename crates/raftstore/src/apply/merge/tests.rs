@@ -260,7 +260,12 @@ fn target_without_source_installs_snapshot() {
     let file = other.snapshots.made(job.key).expect("it was made");
 
     let mut store = Store::new();
-    assert!(store.registry.bury(SOURCE, PeerId(peer(SOURCE).id), PREPARED).is_some());
+    assert!(
+        store
+            .registry
+            .mark_destroyed(SOURCE, PeerId(peer(SOURCE).id), PREPARED)
+            .is_some()
+    );
     let outcome = store.commit();
     assert!(outcome.waits.is_some_and(|wait| wait.is_gone), "{:?}", outcome.waits);
     store.snapshots.receive(job.key, file);
@@ -278,8 +283,8 @@ fn target_without_source_installs_snapshot() {
 fn prepared_source_rejects_changes_until_rollback() {
     let mut store = Store::new();
     assert!(done(&store.prepare()).is_ok());
-    let refused = written(&apply(&mut store.source, put(2, "x")));
-    assert_eq!(refused, Err(KvError::Merging { region: SOURCE }));
+    let rejected = written(&apply(&mut store.source, put(2, "x")));
+    assert_eq!(rejected, Err(KvError::Merging { region: SOURCE }));
     let from_before = written(&apply(&mut store.source, put(1, "x")));
     assert!(matches!(from_before, Err(KvError::EpochNotMatch { .. })));
     let one = SplitOne {
@@ -290,7 +295,7 @@ fn prepared_source_rejects_changes_until_rollback() {
     for change in [
         split::encode(epoch(2), vec![one]),
         merge::encode_prepare(epoch(2), region(TARGET, "", "m")),
-        merge::encode_give_up(epoch(2)),
+        merge::encode_abort(epoch(2)),
     ] {
         assert!(matches!(
             done(&apply(&mut store.source, change)),
@@ -322,8 +327,8 @@ fn prepared_source_rejects_changes_until_rollback() {
 fn commit_is_rejected_after_target_epoch_changes() {
     let mut store = Store::new();
     assert!(done(&store.prepare()).is_ok());
-    let given_up = apply(&mut store.target, merge::encode_give_up(epoch(1)));
-    assert_eq!((done(&given_up), given_up.leaves), (Ok(()), vec![SOURCE]));
+    let aborted = apply(&mut store.target, merge::encode_abort(epoch(1)));
+    assert_eq!((done(&aborted), aborted.leaves), (Ok(()), vec![SOURCE]));
     let late = store.commit();
     assert!(matches!(done(&late), Err(AdminError::Region(KvError::EpochNotMatch { .. }))));
     assert_eq!((late.merged, late.waits), (None, None));
@@ -333,13 +338,13 @@ fn commit_is_rejected_after_target_epoch_changes() {
 #[test]
 fn prepare_after_abort_reports_the_abort() {
     let mut store = Store::new();
-    assert!(done(&apply(&mut store.target, merge::encode_give_up(epoch(1)))).is_ok());
+    assert!(done(&apply(&mut store.target, merge::encode_abort(epoch(1)))).is_ok());
     let applied = store.prepare().applied.expect("it was applied");
     let [Change::Merge(merge)] = &applied.changes[..] else {
         panic!("{:?}", applied.changes)
     };
     assert!(
-        matches!(merge.step, MergeStep::Prepared { left: true, .. }),
+        matches!(merge.step, MergeStep::Prepared { is_aborted: true, .. }),
         "{:?}",
         merge.step
     );

@@ -80,7 +80,15 @@ fn prepared_source() -> (Peer, LogPosition, Effects) {
     let at = commit(&mut peer, fx);
     let region = merge::prepare(&peer.region, NOW, &neighbour()).expect("neighbours");
     let merging = Merging { target: neighbour(), at };
-    let fx = applied(&mut peer, at, region, MergeStep::Prepared { merging, left: false });
+    let fx = applied(
+        &mut peer,
+        at,
+        region,
+        MergeStep::Prepared {
+            merging,
+            is_aborted: false,
+        },
+    );
     (peer, at, fx)
 }
 
@@ -169,7 +177,7 @@ fn source_rolls_back_after_abort() {
         ..Effects::default()
     };
     let position = commit(&mut peer, fx);
-    let region = merge::give_up(&peer.region, crate::region::epoch(&peer.region)).expect("of this epoch");
+    let region = merge::abort(&peer.region, crate::region::epoch(&peer.region)).expect("of this epoch");
     let fx = applied(&mut peer, position, region, MergeStep::RolledBack);
     assert!(matches!(fx.publish, Some(Some(_))), "it serves again");
     assert!(peer.merging().is_none());
@@ -183,7 +191,7 @@ fn follower_reports_abort_to_leader() {
         target: neighbour(),
         at: INITIAL,
     };
-    follower.recall_merging(Some(merging));
+    follower.restore_merging(Some(merging));
     let _ = follower.step(START, [message(MsgHeartbeat, TERM), Event::Left]);
     let fx = (0..3)
         .map(|_| follower.step(START, [Event::Tick]))
@@ -195,7 +203,11 @@ fn follower_reports_abort_to_leader() {
     let (mut leader, at, _) = prepared_source();
     let mut notice = fx.tell[0].clone();
     let _ = leader.step(START, [Event::Raft(Box::new(notice.clone()))]);
-    assert_eq!(leader.merging().map(|(_, left)| left), Some(false), "that was another merge");
+    assert_eq!(
+        leader.merging().map(|(_, is_aborted)| is_aborted),
+        Some(false),
+        "that was another merge"
+    );
     let source = notice
         .merge
         .as_mut()
@@ -203,7 +215,7 @@ fn follower_reports_abort_to_leader() {
         .expect("it names its region");
     (source.index, source.term) = (at.index, at.term);
     let _ = leader.step(START, [Event::Raft(Box::new(notice))]);
-    assert_eq!(leader.merging().map(|(_, left)| left), Some(true));
+    assert_eq!(leader.merging().map(|(_, is_aborted)| is_aborted), Some(true));
 }
 
 /// Returns a request from the neighbour's leader to region 1, which it expects to have this epoch.
@@ -239,7 +251,7 @@ fn target_proposes_repeated_request_once() {
         assert_eq!(entry.context == merge::COMMIT_CONTEXT, is_commit, "{kind:?}");
 
         let at = commit(&mut peer, fx);
-        let region = merge::give_up(&target, NOW).expect("of this epoch");
+        let region = merge::abort(&target, NOW).expect("of this epoch");
         let _ = applied(&mut peer, at, region, MergeStep::GivenUp);
         let _ = peer.step(START, [asked(kind, NOW, &target)]);
         assert_eq!(peer.last_index(), at.index, "{kind:?}: the target is another now");

@@ -85,7 +85,7 @@ fn read_pending_across_split_returns_new_regions() {
     drop(peer.step(START, [Event::Persisted { ready }]));
     let last = peer.last_index();
     let mut fx = apply_split(&mut peer, last);
-    super::super::super::shell::give_answers(&mut fx);
+    super::super::super::shell::complete_requests(&mut fx);
     match answer.lock().take() {
         Some(Err(Error::EpochNotMatch { current })) => {
             let ids: Vec<_> = current.iter().map(|region| region.id).collect();
@@ -109,7 +109,7 @@ fn split_with_stale_epoch_returns_new_regions() {
             reply,
         }],
     );
-    super::super::super::shell::give_answers(&mut fx);
+    super::super::super::shell::complete_requests(&mut fx);
     match answer.lock().take() {
         Some(Err(AdminError::Region(Error::EpochNotMatch { current }))) => assert_eq!(current.len(), 2),
         other => panic!("unexpected result: {other:?}"),
