@@ -101,7 +101,8 @@ pub struct MergeApplied {
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum MergeStep {
-    /// The source has prepared the merge. `is_aborted` is true if the target's epoch has already changed, so that it cannot commit.
+    /// The source has prepared the merge. `is_aborted` is true if the target's epoch has already changed, so that it cannot
+    /// commit.
     Prepared { merging: Merging, is_aborted: bool },
     /// The target has absorbed this source region.
     Committed(RegionId),

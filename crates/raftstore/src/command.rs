@@ -83,9 +83,10 @@ fn change_from_wire(change: Change) -> Option<Modify> {
 /// Decodes a command's changes. Returns `None` if one has an unknown kind or column family.
 pub(crate) fn changes_of(command: Command) -> Option<Vec<Modify>> {
     let changes: Vec<Modify> = command.changes.into_iter().map(change_from_wire).collect::<Option<_>>()?;
-    Some(match command.marks_raw {
-        true => changes,
-        false => legacy::separate_changes(&changes),
+    Some(if command.marks_raw {
+        changes
+    } else {
+        legacy::separate_changes(&changes)
     })
 }
 
@@ -99,9 +100,10 @@ pub fn is_range_deletion(changes: &[Modify]) -> bool {
 
 /// Returns the context for an entry with these changes.
 pub fn context_of(changes: &[Modify]) -> Vec<u8> {
-    match is_range_deletion(changes) {
-        true => RANGE_CONTEXT.to_vec(),
-        false => Vec::new(),
+    if is_range_deletion(changes) {
+        RANGE_CONTEXT.to_vec()
+    } else {
+        Vec::new()
     }
 }
 

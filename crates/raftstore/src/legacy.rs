@@ -8,8 +8,8 @@
 //! - Raft snapshots sent by a format 1 leader (`separate_range`).
 //!
 //! All three apply one rule, so replicas agree however the data arrived. A pair belongs to a transaction if it is a well-formed
-//! lock, a well-formed commit record, or a value to which such a lock or record refers. Every other pair is raw. The parsers below
-//! describe format 1 and must not follow later changes of the `txn` crate.
+//! lock, a well-formed commit record, or a value to which such a lock or record refers. Every other pair is raw. The parsers
+//! below describe format 1 and must not follow later changes of the `txn` crate.
 
 use std::collections::BTreeSet;
 
@@ -78,9 +78,10 @@ pub(crate) fn separate_range(engine: &dyn Engine, start: &[u8], end: &[u8]) -> R
             batch.put(cf.raw(), key.clone(), value);
             batch.delete(cf, key);
             moved += 1;
-            match batch.bytes() >= BATCH_BYTES {
-                true => engine.write(std::mem::take(&mut batch)),
-                false => Ok(()),
+            if batch.bytes() >= BATCH_BYTES {
+                engine.write(std::mem::take(&mut batch))
+            } else {
+                Ok(())
             }
         })
         .map_err(failed)?;

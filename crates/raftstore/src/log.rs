@@ -70,7 +70,8 @@ pub trait RaftLog: Send + Sync {
     /// Returns the state and extent of a region's log, or `None` if it has no log.
     fn find(&self, region: RegionId) -> Result<Option<Found>>;
 
-    /// A region's state and last index, for reports. Unlike [`find`](RaftLog::find), it tolerates concurrent writes and repairs nothing.
+    /// A region's state and last index, for reports. Unlike [`find`](RaftLog::find), it tolerates concurrent writes and repairs
+    /// nothing.
     fn peek(&self, region: RegionId) -> Option<(RaftState, u64)> {
         self.find(region).ok()?.map(|found| (found.state, found.last_index))
     }

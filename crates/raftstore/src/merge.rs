@@ -146,9 +146,10 @@ pub fn commit(target: &Region, epoch: RegionEpoch, source: &Region) -> Result<Re
     check_pair(source, target)?;
     let version = epoch.version.max(region::epoch(source).version) + 1;
     let mut next = next_version(target, version);
-    match !source.end_key.is_empty() && source.end_key == target.start_key {
-        true => next.start_key = source.start_key.clone(),
-        false => next.end_key = source.end_key.clone(),
+    if !source.end_key.is_empty() && source.end_key == target.start_key {
+        next.start_key = source.start_key.clone()
+    } else {
+        next.end_key = source.end_key.clone()
     }
     Ok(next)
 }

@@ -195,9 +195,10 @@ pub(crate) fn find(log: &dyn RaftLog, id: RegionId, applied: LogPosition) -> Res
     let found = found
         .map_err(|source| Error::Log { act: "read", source })?
         .unwrap_or_default();
-    match applied == INITIAL && found.last_index < INITIAL.index {
-        true => Ok(store::initial_log(&found.state)),
-        false => Ok(found),
+    if applied == INITIAL && found.last_index < INITIAL.index {
+        Ok(store::initial_log(&found.state))
+    } else {
+        Ok(found)
     }
 }
 

@@ -285,9 +285,10 @@ impl Registry {
             id.0 != range.id && (held.region.as_ref().is_some_and(overlaps) || held.incoming.as_ref().is_some_and(overlaps))
         });
         let others: Vec<_> = others.map(|(id, held)| (*id, held.is_merged_away)).collect();
-        match others.iter().all(|(_, is_merged_away)| *is_merged_away) {
-            true => others.into_iter().map(|(id, _)| id).collect(),
-            false => Vec::new(),
+        if others.iter().all(|(_, is_merged_away)| *is_merged_away) {
+            others.into_iter().map(|(id, _)| id).collect()
+        } else {
+            Vec::new()
         }
     }
 

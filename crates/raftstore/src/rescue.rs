@@ -273,9 +273,10 @@ impl Rescue {
     fn entries(&self, id: RegionId, low: u64, last: u64) -> Result<Vec<Entry>> {
         let entries = self.log.entries(id, low, last + 1, APPLY_BYTES);
         let entries = entries.map_err(|source| Error::Log { act: "read", source })?;
-        match entries.first().is_some_and(|first| first.index == low) {
-            true => Ok(entries),
-            false => reject(id, format!("its log is missing entry {low}")),
+        if entries.first().is_some_and(|first| first.index == low) {
+            Ok(entries)
+        } else {
+            reject(id, format!("its log is missing entry {low}"))
         }
     }
 

@@ -630,18 +630,19 @@ impl Kv for RaftStore {
         match local_read {
             Some(Ok((region, term, lease))) => {
                 let snapshot = shared.engine.snapshot();
-                match lease.is_over() {
+                if lease.is_over() {
                     // The lease was revoked in the meantime, so the range or the peer may have changed and the snapshot is
                     // unreliable.
-                    true => shared.send_request(
+                    shared.send_request(
                         ctx.region,
                         Event::Read {
                             ctx: ctx.clone(),
                             at: None,
                             reply,
                         },
-                    ),
-                    false => reply(Ok(Arc::new(RegionView::new(snapshot, region, term)))),
+                    )
+                } else {
+                    reply(Ok(Arc::new(RegionView::new(snapshot, region, term))))
                 }
             }
             Some(Err(error)) => reply(Err(error)),

@@ -163,8 +163,8 @@ pub fn write_parts(data: &dyn Snapshot, region: &Region, out: &mut dyn FnMut(Par
                 give(cf, &mut pairs)?;
             }
         }
-        // There is always a chunk of this column family. It distinguishes the snapshot from one of format 1, and for a receiver of
-        // format 1 it starts a new ascending run of keys.
+        // There is always a chunk of this column family. It distinguishes the snapshot from one of format 1, and for a receiver
+        // of format 1 it starts a new ascending run of keys.
         if !pairs.is_empty() || cf == Cf::RawDefault {
             give(cf, &mut pairs)?;
         }
@@ -240,9 +240,10 @@ pub fn read_head(input: &mut dyn Read) -> io::Result<Region> {
     }
     let mut region = vec![0; len];
     input.read_exact(&mut region)?;
-    match crc32fast::hash(&region) == crc {
-        true => Region::decode(&region[..]).map_err(|e| bad(&format!("its region cannot be read: {e}"))),
-        false => Err(bad("region checksum mismatch")),
+    if crc32fast::hash(&region) == crc {
+        Region::decode(&region[..]).map_err(|e| bad(&format!("its region cannot be read: {e}")))
+    } else {
+        Err(bad("region checksum mismatch"))
     }
 }
 

@@ -235,12 +235,12 @@ impl Store {
             return Err(Error::Inconsistent { region: id, what });
         }
         found.state.commit = found.state.commit.max(applied.index).min(found.last_index);
-        let tail = match applied.index < found.last_index {
-            true => self
-                .log
+        let tail = if applied.index < found.last_index {
+            self.log
                 .entries(id, applied.index + 1, found.last_index + 1, u64::MAX)
-                .map_err(log)?,
-            false => Vec::new(),
+                .map_err(log)?
+        } else {
+            Vec::new()
         };
         if tail.len() as u64 != found.last_index - applied.index {
             let what = format!(
@@ -296,11 +296,11 @@ impl Store {
     /// Creates the peer of a region that a split created. Returns `None` if an uninitialized peer exists and only needs
     /// notifying.
     pub fn bear(&mut self, born: &Born, now: MonoTime) -> Result<Option<(Peer, Applier)>> {
-        match born.was_waiting {
-            true => Ok(None),
-            false => self
-                .load(born.me, born.region.clone(), StoredState::begins_with(&born.region), now)
-                .map(Some),
+        if born.was_waiting {
+            Ok(None)
+        } else {
+            self.load(born.me, born.region.clone(), StoredState::begins_with(&born.region), now)
+                .map(Some)
         }
     }
 
@@ -418,9 +418,10 @@ impl Store {
         let tombstone = self.registry.tombstone(id);
         if let Some(tombstone) = tombstone.as_ref().filter(|tombstone| tombstone.merged_into.is_some()) {
             // The sender waits for a leader of a region that no longer exists.
-            return Ok(match lacks_leader(message) {
-                true => Decision::Answer(merged_response(message, tombstone)),
-                false => Decision::Drop,
+            return Ok(if lacks_leader(message) {
+                Decision::Answer(merged_response(message, tombstone))
+            } else {
+                Decision::Drop
             });
         }
         let was_here = tombstone.filter(|tombstone| to.id <= tombstone.peer.0);
@@ -443,10 +444,11 @@ impl Store {
             interrupted => interrupted.map(|(_, region)| region),
         };
         let is_promised = interrupted.is_some();
-        let brings_peer = match is_promised {
+        let brings_peer = if is_promised {
             // A new snapshot may have a different range, or share the file of the interrupted one.
-            true => !message::is_snapshot(message),
-            false => message::may_create_peer(message),
+            !message::is_snapshot(message)
+        } else {
+            message::may_create_peer(message)
         };
         if message.is_tombstone || was_here.is_some() || !brings_peer {
             return Ok(Decision::Drop);
@@ -463,10 +465,13 @@ impl Store {
         };
         let made = match self.registry.is_taken(&asked) {
             true => None,
-            false if is_promised => match self.registry.try_register(PeerId(to.id), &asked) {
-                true => Some(self.load(to, asked, StoredState::default(), now)?),
-                false => None,
-            },
+            false if is_promised => {
+                if self.registry.try_register(PeerId(to.id), &asked) {
+                    Some(self.load(to, asked, StoredState::default(), now)?)
+                } else {
+                    None
+                }
+            }
             // A concurrent split may create the same peer.
             false => {
                 let made = self.load(to, empty, StoredState::default(), now)?;
@@ -513,9 +518,10 @@ impl Store {
             term: state.truncated_term,
         };
         let key = Key { region: id, position };
-        match self.snapshots.contains(key) {
-            true => Ok(Some((key, self.snapshots.region(key)?))),
-            false => Ok(None),
+        if self.snapshots.contains(key) {
+            Ok(Some((key, self.snapshots.region(key)?)))
+        } else {
+            Ok(None)
         }
     }
 

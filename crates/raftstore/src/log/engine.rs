@@ -166,9 +166,9 @@ impl EngineLog {
 
     /// Runs a read that may overlap a purge.
     ///
-    /// `raft-engine` 0.4.2 reads entries after it has released the lock on their positions. A purge in between moves them and deletes
-    /// their file, which the read reports as corruption. A failed read is therefore repeated with purges excluded. Excluding them from
-    /// every read would stall the log's thread for as long as a purge rewrites entries.
+    /// `raft-engine` 0.4.2 reads entries after it has released the lock on their positions. A purge in between moves them and
+    /// deletes their file, which the read reports as corruption. A failed read is therefore repeated with purges excluded.
+    /// Excluding them from every read would stall the log's thread for as long as a purge rewrites entries.
     fn read<T>(&self, read: impl Fn() -> raft_engine::Result<T>) -> raft_engine::Result<T> {
         match read() {
             Err(raft_engine::Error::Corruption(_) | raft_engine::Error::Io(_) | raft_engine::Error::Codec(_)) => {

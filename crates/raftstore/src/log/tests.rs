@@ -309,9 +309,12 @@ fn failed_sync_is_reported_once_before_write_returns() {
         DISK_FAILS.set(false);
         std::panic::resume_unwind(Box::new("the process ends here"));
     });
-    let sync = |fd: &files::Fd| match DISK_FAILS.get() {
-        true => Err(std::io::Error::other("the disk is gone")),
-        false => raft_engine::env::Handle::sync(fd),
+    let sync = |fd: &files::Fd| {
+        if DISK_FAILS.get() {
+            Err(std::io::Error::other("the disk is gone"))
+        } else {
+            raft_engine::env::Handle::sync(fd)
+        }
     };
     let log = EngineLog::open_with(dir.path(), &LogConfig::default(), on_failed_sync, Default::default(), sync).expect("open");
     log.write(&[append(1, &[entry(6, 5)])], true).expect("the disk works");

@@ -107,9 +107,10 @@ impl Peer {
             return;
         };
         self.election.transfer_ticks += 1;
-        match self.election.transfer_ticks < LEADER_TRANSFER_TICKS {
-            true => raft.send_timeout_now(successor),
-            false => raft.abort_leader_transfer(),
+        if self.election.transfer_ticks < LEADER_TRANSFER_TICKS {
+            raft.send_timeout_now(successor)
+        } else {
+            raft.abort_leader_transfer()
         }
     }
 

@@ -250,9 +250,10 @@ impl Peer {
         if !prepared.ticks.is_multiple_of(REPEAT_TICKS) {
             return;
         }
-        match prepared.is_aborted {
-            true => self.request_rollback(now, fx),
-            false => self.ask_target(fx),
+        if prepared.is_aborted {
+            self.request_rollback(now, fx)
+        } else {
+            self.ask_target(fx)
         }
     }
 

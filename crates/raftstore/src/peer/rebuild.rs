@@ -182,9 +182,12 @@ impl Peer {
     /// Whether a membership change that results in `after` may remove the only replica with good data.
     pub(super) fn removes_last_good_replica(&self, now: MonoTime, after: &Region) -> bool {
         let is_me = |peer: &metapb::Peer| peer.id == self.me.id;
-        let is_bad = |peer: &metapb::Peer| match is_me(peer) {
-            true => self.needs_rebuild(),
-            false => self.rebuild.is_requested_by(peer.id),
+        let is_bad = |peer: &metapb::Peer| {
+            if is_me(peer) {
+                self.needs_rebuild()
+            } else {
+                self.rebuild.is_requested_by(peer.id)
+            }
         };
         let is_empty = |peer: &metapb::Peer| peer.role() == PeerRole::Learner && self.matched(peer.id) == 0;
         let is_removed = |peer: &&metapb::Peer| region::peer_of(after, PeerId(peer.id)).is_none();

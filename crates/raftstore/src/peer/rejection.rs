@@ -1,7 +1,7 @@
 //! Protects a leader from append rejections that arrive out of order.
 //!
-//! `raft` 0.7 trusts a rejection even if the follower has since acknowledged later entries. It then moves the follower's next index
-//! below its match index, and resends entries or sends a snapshot that the follower does not need.
+//! `raft` 0.7 trusts a rejection even if the follower has since acknowledged later entries. It then moves the follower's next
+//! index below its match index, and resends entries or sends a snapshot that the follower does not need.
 
 use raft::eraftpb::{Message, MessageType};
 

@@ -55,9 +55,10 @@ impl Peer {
     /// Returns the maximum time between reports. It is one tick if the pending or down peers have changed. It is also short after
     /// a failed operator, because PD sends the next step only in response to a report.
     pub(super) fn report_interval(&self, now: MonoTime) -> Duration {
-        match self.unhealthy(now).eq(self.reporting.unhealthy.iter().copied()) {
-            true => self.reporting.retry_after.unwrap_or(self.config.region_heartbeat.0),
-            false => self.config.tick.0,
+        if self.unhealthy(now).eq(self.reporting.unhealthy.iter().copied()) {
+            self.reporting.retry_after.unwrap_or(self.config.region_heartbeat.0)
+        } else {
+            self.config.tick.0
         }
     }
 

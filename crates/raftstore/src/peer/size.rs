@@ -38,9 +38,10 @@ pub(super) struct Size {
 impl Size {
     /// Returns the approximate bytes and keys. The bytes are zero exactly if the size is unknown.
     pub fn estimate(&self) -> (u64, u64) {
-        match self.is_known {
-            true => ((self.bytes + self.put_bytes).max(1), self.keys + self.put_keys),
-            false => (0, 0),
+        if self.is_known {
+            ((self.bytes + self.put_bytes).max(1), self.keys + self.put_keys)
+        } else {
+            (0, 0)
         }
     }
 

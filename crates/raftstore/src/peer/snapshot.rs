@@ -127,9 +127,10 @@ impl Peer {
     pub(super) fn on_snapshot_sent(&mut self, to: PeerId, ok: bool, fx: &mut Effects) {
         let to_store = self.store_of(to.0);
         fx.transitions.push(Transition::SnapshotSent { to_store, ok });
-        let status = match ok {
-            true => raft::SnapshotStatus::Finish,
-            false => raft::SnapshotStatus::Failure,
+        let status = if ok {
+            raft::SnapshotStatus::Finish
+        } else {
+            raft::SnapshotStatus::Failure
         };
         self.node.report_snapshot(to.0, status);
         self.on_rebuild_sent(to.0, ok);

@@ -240,11 +240,12 @@ impl View<'_> {
         let now = self.best.get(&target).map(|facts| region::epoch(&facts.region));
         // No newer region overlaps the source, so a target with a later epoch has aborted the merge.
         let is_aborted = now.is_some_and(|now| merge::is_later_epoch(now, then));
-        match is_aborted || self.gives_up_merges {
-            true => Ok(true),
-            false => Err(format!(
+        if is_aborted || self.gives_up_merges {
+            Ok(true)
+        } else {
+            Err(format!(
                 "it is merging into region {target}, which must be recovered first: repeat this command, with --give-up-merges if no store has a replica of {target}"
-            )),
+            ))
         }
     }
 }

@@ -66,16 +66,17 @@ fn measure(shared: &Shared, region: &Region) {
     let sizes = Cf::DATA
         .into_iter()
         .map(|cf| shared.engine.approximate_size(cf, &start, &end));
-    let measured = sizes
-        .sum::<engine::Result<u64>>()
-        .and_then(|bytes| match is_surely_small(bytes, &limits) {
-            true => Ok(Measured {
+    let measured = sizes.sum::<engine::Result<u64>>().and_then(|bytes| {
+        if is_surely_small(bytes, &limits) {
+            Ok(Measured {
                 version: crate::region::epoch(region).version,
                 bytes,
                 ..Measured::default()
-            }),
-            false => size::measure(&*shared.engine, region, &limits),
-        });
+            })
+        } else {
+            size::measure(&*shared.engine, region, &limits)
+        }
+    });
     if let Err(error) = &measured {
         warn!(region_id = region.id, error = %base::log::chain(error), "scan a region");
     }

@@ -14,9 +14,10 @@ use crate::space::DiskSpace;
 
 impl Shared {
     pub(super) fn disk_space(&self) -> DiskSpace {
-        match self.any_full.load(Ordering::Acquire) {
-            true => self.beats.lock().space(self.store_id),
-            false => DiskSpace::Enough,
+        if self.any_full.load(Ordering::Acquire) {
+            self.beats.lock().space(self.store_id)
+        } else {
+            DiskSpace::Enough
         }
     }
 

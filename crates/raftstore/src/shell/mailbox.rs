@@ -203,9 +203,10 @@ impl<M, E> Router<M, E> {
         let all = self.mailboxes.read();
         let Some(mailbox) = all.get(&region) else { return };
         let mut awake = self.awake.write();
-        match hibernates {
-            true => drop(awake.remove(&region)),
-            false => drop(awake.insert(region, mailbox.clone())),
+        if hibernates {
+            drop(awake.remove(&region))
+        } else {
+            drop(awake.insert(region, mailbox.clone()))
         }
     }
 

@@ -71,9 +71,10 @@ fn execute(shared: &Shared, peer: &mut Peer, mut fx: Effects, batch: &mut Batch)
     }
     batch.messages.append(&mut fx.send);
     for message in fx.tell.drain(..) {
-        match message.to.is_some_and(|to| to.store_id == shared.store_id.0) {
-            true => shared.deliver(RegionId(message.region_id), message),
-            false => batch.messages.push(message),
+        if message.to.is_some_and(|to| to.store_id == shared.store_id.0) {
+            shared.deliver(RegionId(message.region_id), message)
+        } else {
+            batch.messages.push(message)
         }
     }
     batch.io.writes.append(&mut fx.writes);
@@ -199,9 +200,10 @@ fn finish(shared: &Shared, region: RegionId, outcome: Outcome) -> crate::Result<
         let _gone = shared.appliers.send(wakes, ApplyTask::Resume);
     }
     if let Some(wait) = outcome.waits {
-        let _gone = match wait.is_gone {
-            true => shared.peers.send(region, Event::SourceGone),
-            false => shared.peers.send(wait.source, Event::CatchUp { at: wait.at }),
+        let _gone = if wait.is_gone {
+            shared.peers.send(region, Event::SourceGone)
+        } else {
+            shared.peers.send(wait.source, Event::CatchUp { at: wait.at })
         };
     }
     for left in outcome.leaves {

@@ -1,5 +1,5 @@
-//! A store's Raft snapshots. Received ones are files named `received_path-<region>-<term>-<index>.snap`. Outgoing ones are never written to
-//! disk: they are read from an engine snapshot at the speed of the network.
+//! A store's Raft snapshots. Received ones are files named `received_path-<region>-<term>-<index>.snap`. Outgoing ones are never
+//! written to disk: they are read from an engine snapshot at the speed of the network.
 
 use std::collections::HashMap;
 use std::fs::{self, File};

@@ -246,9 +246,10 @@ fn vote_from_any_state() {
         let term = asked.term() + 5;
         let request = vote_request(MsgRequestVote, 3, 1, term, (9, 2));
         let answers = asked.step(request.clone());
-        match votes {
-            true => assert!(!is_rejected(&answers), "{name}"),
-            false => assert!(answers.is_empty(), "{name} ignores the request"),
+        if votes {
+            assert!(!is_rejected(&answers), "{name}")
+        } else {
+            assert!(answers.is_empty(), "{name} ignores the request")
         }
         assert_eq!(asked.raw.raft.vote == 3 && asked.term() == term, votes, "{name}");
 
