@@ -6,7 +6,7 @@
 mod engine;
 mod files;
 mod memory;
-mod witness;
+mod synced_marker;
 
 use std::path::PathBuf;
 

@@ -39,7 +39,6 @@ mod election;
 mod event;
 mod hibernate;
 mod invariants;
-mod maintain;
 mod merge;
 mod propose;
 mod read;
@@ -52,6 +51,7 @@ mod rescue;
 mod size;
 mod snapshot;
 mod split;
+mod tick;
 
 use std::sync::Arc;
 

@@ -14,7 +14,7 @@ use raft_engine::env::Handle;
 use raft_engine::{Command, Engine, LogBatch, MessageExt, ReadableSize, RecoveryMode};
 
 use super::files::{Fd, Files, OnFailedSync};
-use super::witness::SyncedMarker;
+use super::synced_marker::SyncedMarker;
 use super::{Error, Found, RaftLog, Result};
 use crate::peer::RaftWrite;
 use crate::space::Space;
@@ -89,8 +89,8 @@ impl fmt::Debug for EngineLog {
 impl EngineLog {
     /// Opens or creates the log, and makes its contents durable.
     ///
-    /// A torn tail is truncated only if it was never synced (`witness`). If a later sync fails, `on_failed_sync` runs on the
-    /// thread that requested it.
+    /// A torn tail is truncated only if it was never synced (`synced_marker`). If a later sync fails, `on_failed_sync` runs on
+    /// the thread that requested it.
     pub fn open(dir: &Path, config: &LogConfig, on_failed_sync: OnFailedSync) -> Result<EngineLog> {
         EngineLog::open_waiting(dir, config, on_failed_sync, Space::default())
     }
@@ -122,7 +122,7 @@ impl EngineLog {
             enable_log_recycle: true,
             ..raft_engine::Config::default()
         };
-        let witness = SyncedMarker::open(dir).map_err(|e| describe(raft_engine::Error::Io(e), "open", dir))?;
+        let synced_marker = SyncedMarker::open(dir).map_err(|e| describe(raft_engine::Error::Io(e), "open", dir))?;
         let error_dir = dir.to_owned();
         let failed = move |error: io::Error| {
             on_failed_sync(&Error::Sync {
@@ -134,7 +134,7 @@ impl EngineLog {
         let files = Arc::new(Files {
             sync,
             failed: Arc::new(failed),
-            witness: Arc::new(witness),
+            synced_marker: Arc::new(synced_marker),
             space,
             has_started: AtomicBool::new(false),
         });

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use raft_engine::env::{DefaultFileSystem, FileSystem, Handle, Permission, WriteExt};
 
-use super::witness::{Name, SyncedMarker};
+use super::synced_marker::{Name, SyncedMarker};
 use crate::space::{Need, Space};
 
 /// The crate's file handle.
@@ -26,7 +26,7 @@ pub(super) struct Files {
     /// Syncs a file. This is [`Handle::sync`] except in tests.
     pub sync: fn(&Fd) -> io::Result<()>,
     pub failed: Arc<dyn Fn(io::Error) -> io::Error + Send + Sync>,
-    pub witness: Arc<SyncedMarker>,
+    pub synced_marker: Arc<SyncedMarker>,
     pub space: Space,
     /// Set when recovery has finished reading the existing files.
     pub has_started: AtomicBool,
@@ -40,7 +40,7 @@ pub(super) struct Watched {
     end: Arc<AtomicU64>,
     sync: fn(&Fd) -> io::Result<()>,
     failed: Arc<dyn Fn(io::Error) -> io::Error + Send + Sync>,
-    witness: Arc<SyncedMarker>,
+    synced_marker: Arc<SyncedMarker>,
 }
 
 impl Files {
@@ -51,7 +51,7 @@ impl Files {
             end: Arc::default(),
             sync: self.sync,
             failed: self.failed.clone(),
-            witness: self.witness.clone(),
+            synced_marker: self.synced_marker.clone(),
         }
     }
 
@@ -65,7 +65,7 @@ impl Handle for Watched {
     /// The crate calls this only during recovery, to drop an unreadable tail.
     fn truncate(&self, offset: usize) -> io::Result<()> {
         if let Some(name) = self.name {
-            self.witness.check_end(name, offset as u64)?;
+            self.synced_marker.check_end(name, offset as u64)?;
             tracing::info!(file = %name, offset, "truncating the raft log");
         }
         self.fd.truncate(offset)
@@ -80,7 +80,7 @@ impl Handle for Watched {
         let end = self.end.load(Ordering::Relaxed);
         (self.sync)(&self.fd).map_err(|error| (self.failed)(error))?;
         if let Some(name) = self.name {
-            self.witness.note(name, end);
+            self.synced_marker.note(name, end);
         }
         Ok(())
     }
@@ -94,7 +94,7 @@ impl FileSystem for Files {
     fn create<P: AsRef<Path>>(&self, path: P) -> io::Result<Watched> {
         let path = path.as_ref();
         if let Some(name) = self.newest_at_start(path) {
-            self.witness.check_end(name, 0)?;
+            self.synced_marker.check_end(name, 0)?;
         }
         let fd = self.space.retry_io(Need::Urgent, || DefaultFileSystem.create(path))?;
         Ok(self.watch(fd, path))
@@ -104,7 +104,7 @@ impl FileSystem for Files {
         let path = path.as_ref();
         // The crate fully synced the older files when it closed them.
         if let Some(name) = self.newest_at_start(path).filter(|_| permission == Permission::ReadWrite) {
-            self.witness.check_end(name, path.metadata()?.len())?;
+            self.synced_marker.check_end(name, path.metadata()?.len())?;
             engine::disk::renew(path)?;
         }
         let fd = self

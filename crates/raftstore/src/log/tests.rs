@@ -234,7 +234,7 @@ fn corrupt_synced_tail_fails_open_and_is_kept() {
     assert!(error.to_string().contains("if there is no other replica, remove"), "{error}");
 
     std::fs::write(&file, flipped(end - 1)).expect("damage");
-    std::fs::remove_file(dir.path().join(witness::FILE)).expect("as the error says");
+    std::fs::remove_file(dir.path().join(synced_marker::FILE)).expect("as the error says");
     let found = open().expect("opens").find(RegionId(1)).expect("find").expect("there");
     assert_eq!(found.last_index, 28);
 }

@@ -1,9 +1,9 @@
 //! Tests of a single peer that is stepped manually.
 
-mod found;
 mod hibernate;
 mod merge;
 mod rebuild;
+mod regressions;
 mod rejection;
 mod split;
 mod trim;

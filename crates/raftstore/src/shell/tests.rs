@@ -12,9 +12,9 @@ use crate::store;
 use engine::{Cf, MemEngine};
 use proto::metapb::{Peer as PeerMeta, Region, RegionEpoch};
 
-mod birth;
 mod full_disk;
 mod slow;
+mod split_peers;
 
 /// Delivers to stores of the same test by direct call.
 #[derive(Default)]

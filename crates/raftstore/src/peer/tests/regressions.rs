@@ -613,7 +613,7 @@ fn log_after_snapshot_is_kept_for_receiver_up_to_limit() {
         step(|peer| Event::Durable {
             applied: peer.applied.index,
         });
-        for _ in 0..maintain::COMPACT_TICKS {
+        for _ in 0..tick::COMPACT_TICKS {
             step(|peer| acknowledged(peer.last_index(), 6));
             step(|_| Event::Tick);
         }
