@@ -101,9 +101,9 @@ pub struct MergeApplied {
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum MergeStep {
-    /// The source has prepared the merge. `is_aborted` is true if the target's epoch has already changed, so that it cannot
+    /// The source has prepared the merge. `left` is true if the target's epoch has already changed, so that it cannot
     /// commit.
-    Prepared { merging: Merging, is_aborted: bool },
+    Prepared { merging: Merging, left: bool },
     /// The target has absorbed this source region.
     Committed(RegionId),
     /// The target has aborted the merges that were prepared under its epoch.

@@ -149,8 +149,8 @@ impl Applier {
         self.applied = at;
         self.put_own_state(region);
         self.write_batch()?;
-        let is_aborted = self.registry.set_merging(RegionId(region.id), Some(merging.clone()));
-        Ok(MergeStep::Prepared { merging, is_aborted })
+        let left = self.registry.set_merging(RegionId(region.id), Some(merging.clone()));
+        Ok(MergeStep::Prepared { merging, left })
     }
 
     /// Applies a commit. One batch extends the target and writes the source's tombstone. It is synced before the source's log can

@@ -64,18 +64,18 @@ pub(super) struct Prepared {
     /// When the prepare was applied, or `None` if that was before the store started.
     since: Option<MonoTime>,
     /// The target's epoch has changed, so the merge cannot commit.
-    is_aborted: bool,
+    left: bool,
     ticks: u64,
     /// The position of the last rollback proposal.
     rollback: LogPosition,
 }
 
 impl Prepared {
-    fn new(merging: Merging, since: Option<MonoTime>, is_aborted: bool) -> Prepared {
+    fn new(merging: Merging, since: Option<MonoTime>, left: bool) -> Prepared {
         Prepared {
             merging,
             since,
-            is_aborted,
+            left,
             ticks: 0,
             rollback: LogPosition::default(),
         }
@@ -175,7 +175,7 @@ impl Peer {
         self.merge
             .prepared
             .as_ref()
-            .map(|prepared| (&prepared.merging, prepared.is_aborted))
+            .map(|prepared| (&prepared.merging, prepared.left))
     }
 
     /// Returns when the merge was prepared, unless that was before the store started.
@@ -201,7 +201,7 @@ impl Peer {
     /// Records that the target can no longer commit the merge.
     pub(crate) fn on_merge_aborted(&mut self) {
         if let Some(prepared) = &mut self.merge.prepared {
-            prepared.is_aborted = true;
+            prepared.left = true;
         }
     }
 
@@ -210,10 +210,10 @@ impl Peer {
         let MergeApplied { region, step } = merge;
         self.on_range(region);
         match step {
-            MergeStep::Prepared { merging, is_aborted } => {
+            MergeStep::Prepared { merging, left } => {
                 let target = merging.target.id;
                 fx.transitions.push(Transition::MergePrepared { target });
-                self.merge.prepared = Some(Prepared::new(merging, Some(now), is_aborted));
+                self.merge.prepared = Some(Prepared::new(merging, Some(now), left));
                 self.unpublish(fx);
                 self.ask_target(fx);
             }
@@ -250,7 +250,7 @@ impl Peer {
         if !prepared.ticks.is_multiple_of(REPEAT_TICKS) {
             return;
         }
-        if prepared.is_aborted {
+        if prepared.left {
             self.request_rollback(now, fx)
         } else {
             self.ask_target(fx)
@@ -354,7 +354,7 @@ impl Peer {
                 term: source.term,
             };
             let prepared = self.merge.prepared.as_mut().filter(|prepared| prepared.merging.at == at);
-            prepared.into_iter().for_each(|prepared| prepared.is_aborted = true);
+            prepared.into_iter().for_each(|prepared| prepared.left = true);
             return;
         }
         // The source repeats its request, so an earlier proposal may still be in flight.

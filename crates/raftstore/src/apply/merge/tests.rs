@@ -344,7 +344,7 @@ fn prepare_after_abort_reports_the_abort() {
         panic!("{:?}", applied.changes)
     };
     assert!(
-        matches!(merge.step, MergeStep::Prepared { is_aborted: true, .. }),
+        matches!(merge.step, MergeStep::Prepared { left: true, .. }),
         "{:?}",
         merge.step
     );

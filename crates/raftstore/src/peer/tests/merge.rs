@@ -80,15 +80,7 @@ fn prepared_source() -> (Peer, LogPosition, Effects) {
     let at = commit(&mut peer, fx);
     let region = merge::prepare(&peer.region, NOW, &neighbour()).expect("neighbours");
     let merging = Merging { target: neighbour(), at };
-    let fx = applied(
-        &mut peer,
-        at,
-        region,
-        MergeStep::Prepared {
-            merging,
-            is_aborted: false,
-        },
-    );
+    let fx = applied(&mut peer, at, region, MergeStep::Prepared { merging, left: false });
     (peer, at, fx)
 }
 
@@ -203,11 +195,7 @@ fn follower_reports_abort_to_leader() {
     let (mut leader, at, _) = prepared_source();
     let mut notice = fx.tell[0].clone();
     let _ = leader.step(START, [Event::Raft(Box::new(notice.clone()))]);
-    assert_eq!(
-        leader.merging().map(|(_, is_aborted)| is_aborted),
-        Some(false),
-        "that was another merge"
-    );
+    assert_eq!(leader.merging().map(|(_, left)| left), Some(false), "that was another merge");
     let source = notice
         .merge
         .as_mut()
@@ -215,7 +203,7 @@ fn follower_reports_abort_to_leader() {
         .expect("it names its region");
     (source.index, source.term) = (at.index, at.term);
     let _ = leader.step(START, [Event::Raft(Box::new(notice))]);
-    assert_eq!(leader.merging().map(|(_, is_aborted)| is_aborted), Some(true));
+    assert_eq!(leader.merging().map(|(_, left)| left), Some(true));
 }
 
 /// Returns a request from the neighbour's leader to region 1, which it expects to have this epoch.
