@@ -514,10 +514,12 @@ impl Applier {
     /// Adds this region's state to the batch. A removed peer stays a tombstone even if later entries are applied.
     pub(crate) fn put_own_state(&mut self, region: &Region) {
         let stays = region::peer_of(region, PeerId(self.me.id)).is_some();
-        let state = match stays {
-            true if self.merging.is_some() => region_state::State::Merging,
-            true => region_state::State::Normal,
-            false => region_state::State::Tombstone,
+        let state = if !stays {
+            region_state::State::Tombstone
+        } else if self.merging.is_some() {
+            region_state::State::Merging
+        } else {
+            region_state::State::Normal
         };
         let merging = self.merging.clone().unwrap_or_default();
         self.put_region_state(RegionState {

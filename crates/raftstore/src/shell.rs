@@ -483,15 +483,17 @@ impl Shared {
             return false;
         }
         let region = RegionId(message.region_id);
-        match crate::message::is_vote_request(message.kind) {
-            false => self.registry.holds(region, PeerId(to.id)),
+        if !crate::message::is_vote_request(message.kind) {
+            self.registry.holds(region, PeerId(to.id))
+        } else if self.peers.get(region).is_none() {
             // A split is creating the peer. See `deliver`.
-            true if self.peers.get(region).is_none() => false,
+            false
+        } else {
             // The store must notify a removed sender.
-            true => self.registry.held(region).is_some_and(|(peer, range)| {
+            self.registry.held(region).is_some_and(|(peer, range)| {
                 let is_removed = range.is_some_and(|range| crate::store::is_removed(&range, message));
                 peer.0 == to.id && !is_removed
-            }),
+            })
         }
     }
 
@@ -528,15 +530,15 @@ impl Shared {
         let event = Event::Raft(Box::new(message));
         // Raft resends dropped messages, but a snapshot is expensive to resend, and a lost vote request costs an election
         // timeout. A new region's first vote request often arrives during the split, when it is registered but has no mailbox.
-        match is_snapshot {
-            false => match self.peers.try_send(region, event) {
+        if !is_snapshot {
+            match self.peers.try_send(region, event) {
                 Err(Refused::Gone(Event::Raft(early))) if crate::message::is_vote_request(early.kind) => {
                     self.registry.buffer_early_message(*early);
                 }
                 Ok(()) | Err(_) => {}
-            },
-            true if self.peers.send(region, event).is_err() => self.registry.release(region, at),
-            true => {}
+            }
+        } else if self.peers.send(region, event).is_err() {
+            self.registry.release(region, at);
         }
     }
 

@@ -463,20 +463,18 @@ impl Store {
             id: id.0,
             ..Region::default()
         };
-        let made = match self.registry.is_taken(&asked) {
-            true => None,
-            false if is_promised => {
-                if self.registry.try_register(PeerId(to.id), &asked) {
-                    Some(self.load(to, asked, StoredState::default(), now)?)
-                } else {
-                    None
-                }
+        let made = if self.registry.is_taken(&asked) {
+            None
+        } else if is_promised {
+            if self.registry.try_register(PeerId(to.id), &asked) {
+                Some(self.load(to, asked, StoredState::default(), now)?)
+            } else {
+                None
             }
+        } else {
             // A concurrent split may create the same peer.
-            false => {
-                let made = self.load(to, empty, StoredState::default(), now)?;
-                self.registry.try_register(PeerId(to.id), &asked).then_some(made)
-            }
+            let made = self.load(to, empty, StoredState::default(), now)?;
+            self.registry.try_register(PeerId(to.id), &asked).then_some(made)
         };
         let Some(made) = made else {
             if !message::is_snapshot(message) {

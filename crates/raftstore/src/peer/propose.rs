@@ -208,15 +208,17 @@ impl Peer {
 
     /// Returns the error for a proposal that the crate dropped. It was not appended, so a retry is safe.
     pub(super) fn dropped_proposal_error(&self) -> Error {
-        match self.is_leader() {
-            true if self.node.raft.lead_transferee.is_some() => Error::NotLeader {
+        if !self.is_leader() {
+            self.not_leader()
+        } else if self.node.raft.lead_transferee.is_some() {
+            Error::NotLeader {
                 region: self.region_id(),
                 leader: None,
-            },
-            true => Error::Busy {
+            }
+        } else {
+            Error::Busy {
                 reason: "too many bytes are waiting for a quorum",
-            },
-            false => self.not_leader(),
+            }
         }
     }
 

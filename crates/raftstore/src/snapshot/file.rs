@@ -1,4 +1,4 @@
-//! A store's Raft snapshots. Received ones are files named `received_path-<region>-<term>-<index>.snap`. Outgoing ones are never
+//! A store's Raft snapshots. Received ones are files named `got-<region>-<term>-<index>.snap`. Outgoing ones are never
 //! written to disk: they are read from an engine snapshot at the speed of the network.
 
 use std::collections::HashMap;

@@ -221,7 +221,7 @@ fn read_served_after_step_down_keeps_its_term() {
     let confirm = |id| from_peer(id, MsgHeartbeatResponse, 6, |message| message.context = context.clone());
     let confirmed = peer.step(LATER, [confirm(2), confirm(3)]);
     assert!(confirmed.serve.is_empty(), "not applied yet");
-    let fx_of_message = peer.step(
+    let stepped_down = peer.step(
         LATER,
         [from_peer(2, MsgAppend, 7, |message| {
             (message.index, message.log_term) = (7, 6)
@@ -230,7 +230,7 @@ fn read_served_after_step_down_keeps_its_term() {
     assert!(!peer.is_leader() && peer.term() == 7);
     let mut served = settle(&mut peer, LATER, fx).serve;
     served.extend(settle(&mut peer, LATER, confirmed).serve);
-    served.extend(settle(&mut peer, LATER, fx_of_message).serve);
+    served.extend(settle(&mut peer, LATER, stepped_down).serve);
     let terms: Vec<u64> = served.iter().map(|read| read.term).collect();
     assert_eq!(terms, [6]);
 }
@@ -276,10 +276,10 @@ fn aborted_leader_transfer_triggers_report() {
     let (_begun, reply) = slot();
     let fx = peer.step(START, [Event::TransferLeader { to: PeerId(2), reply }]);
     let _effects = settle(&mut peer, START, fx);
-    let events = ticks_with_reports(&mut peer, 2 * config.election_ticks);
+    let reports = ticks_with_reports(&mut peer, 2 * config.election_ticks);
     assert!(
-        peer.is_leader() && events.len() == 1 && events[0] <= config.election_ticks,
-        "{events:?}"
+        peer.is_leader() && reports.len() == 1 && reports[0] <= config.election_ticks,
+        "{reports:?}"
     );
 }
 
@@ -351,18 +351,14 @@ fn leader_without_quorum_prompts_follower_to_campaign() {
 #[test]
 fn persisted_event_for_earlier_peer_is_ignored() {
     let mut peer = peer(&[1, 2, 3]);
-    let events = peer.step(START, [from_peer(2, MsgHeartbeat, 6, |_| {})]);
-    assert_eq!(
-        (events.send.len(), events.writes.len()),
-        (0, 1),
-        "the term must be durable first"
-    );
+    let fx = peer.step(START, [from_peer(2, MsgHeartbeat, 6, |_| {})]);
+    assert_eq!((fx.send.len(), fx.writes.len()), (0, 1), "the term must be durable first");
     let _ = peer.step(START, [Event::Persisted { ready: 9 }]);
     assert!(!peer.writes.pending.is_empty());
     let _ = peer.step(
         START,
         [Event::Persisted {
-            ready: events.writes[0].ready,
+            ready: fx.writes[0].ready,
         }],
     );
     assert!(peer.writes.pending.is_empty());
@@ -510,20 +506,20 @@ fn sole_voter_sends_only_after_term_is_durable() {
     assert!(fx.writes[0].sync && !fx.writes[0].send_after.is_empty());
     // The sync is still pending when the learner responds.
     let term = peer.term();
-    let fx_of_message = || from_peer(2, MsgHeartbeatResponse, term, |_| ());
-    let later = peer.step(START, [fx_of_message()]);
+    let response = || from_peer(2, MsgHeartbeatResponse, term, |_| ());
+    let later = peer.step(START, [response()]);
     assert!(!later.writes.is_empty() && later.send.is_empty(), "{:?}", later.send);
     let ready = later.writes.last().expect("one at least").ready;
     let _ = peer.step(START, [Event::Persisted { ready }]);
-    assert!(!peer.step(START, [fx_of_message()]).send.is_empty());
+    assert!(!peer.step(START, [response()]).send.is_empty());
 }
 
 /// A split can be applied late, when the new peer has already acknowledged a leader that serves lease reads.
 #[test]
 fn split_peer_with_known_leader_does_not_campaign() {
     let mut peer = peer(&[1, 2, 3]);
-    let fx_of_message = peer.step(START, [from_peer(2, MsgHeartbeat, 6, |_| ())]);
-    let _ = settle(&mut peer, START, fx_of_message);
+    let fx = peer.step(START, [from_peer(2, MsgHeartbeat, 6, |_| ())]);
+    let _ = settle(&mut peer, START, fx);
     let fx = peer.step(START, [Event::Lead]);
     assert!(fx.send.is_empty() && fx.writes.is_empty(), "it asks for votes");
     let fx = peer.step(START, [Event::Campaign]);
