@@ -14,7 +14,7 @@ use crate::service::gc_states;
 
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 const WARN_EVERY: Duration = Duration::from_secs(600);
-/// A shorter gap across a restart is taken for ordinary downtime.
+/// A shorter gap across a restart is treated as ordinary downtime.
 const DOWNTIME_SECONDS_MAX: u64 = 7 * 24 * 3600;
 
 static AHEAD: LazyLock<IntGauge> = LazyLock::new(|| {

@@ -6,7 +6,7 @@ use tracing::info;
 
 use crate::service;
 
-/// Hands the leadership of the placement driver to another member, if this one has it.
+/// Transfers PD leadership to another member, if this one is the leader.
 pub async fn leadership(handle: &pd::Handle) {
     let status = handle.status();
     let others = status
@@ -17,8 +17,8 @@ pub async fn leadership(handle: &pd::Handle) {
         if !handle.status().leads() {
             return;
         }
-        // Refused only by a member that does not lead any more.
-        let _told = service::ask(handle, Request::TransferLeader(MemberId(member.id))).await;
+        // This fails only if the member is no longer the leader.
+        let _outcome = service::ask(handle, Request::TransferLeader(MemberId(member.id))).await;
         if soon(|| !handle.status().leads()).await {
             info!(to = member.name, "transferred PD leadership");
             return;

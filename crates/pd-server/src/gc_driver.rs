@@ -1,8 +1,8 @@
 //! The GC driver, which runs on the PD leader. [`pd::gc`] explains safe points and scopes.
 //!
-//! The driver advances txn safe points by age, unless a client has taken a scope over. Whoever advanced a txn safe point, the driver then
-//! resolves all older locks of that scope, as a client would, and advances the GC safe point, by which stores collect. It does not rely
-//! on clients for this: an unresolved lock would be rolled back once the commit record of its primary key is gone.
+//! The driver advances txn safe points by age, unless a client controls the scope. After any advance, it resolves all older locks
+//! of that scope, as a client would. It then advances the GC safe point, below which stores remove versions. It does not rely on
+//! clients for this: an unresolved lock would be rolled back once the commit record of its primary key is gone.
 
 use std::time::Duration;
 
@@ -20,24 +20,25 @@ use tracing::{info, warn};
 
 use crate::service::{ask, gc_states};
 
-/// How often it is looked whether the txn safe point has moved.
-const LOOK: Duration = Duration::from_secs(1);
-/// After a failure, and twice as long after the next: a region that serves nobody fails each search for locks, which wakes the others.
+/// The interval between checks for an advanced txn safe point.
+const POLL_EVERY: Duration = Duration::from_secs(1);
+/// The initial backoff after a failure, which then doubles. One unavailable region fails every lock scan, and each scan wakes all
+/// other regions.
 const PAUSE: Duration = Duration::from_secs(10);
-/// Versions are let go by their age often enough that they live little longer than they must, and not so often that looking for locks
-/// and collecting shows.
+/// The bounds on the interval between advances by age. Versions should not live much longer than required, but lock scans and GC
+/// should not be a noticeable load.
 const AGING_MIN: Duration = Duration::from_secs(1);
 const AGING_MAX: Duration = Duration::from_secs(3600);
-/// For each step of the search for locks.
+/// The timeout of each step of a lock scan.
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// How the own placement driver is reached as clients reach it.
+/// How to connect to the local PD member as a client.
 pub struct Reach {
     pub address: String,
     pub tls: Option<TlsOptions>,
 }
 
-/// Moves safe points until aborted. `life`: of old versions; zero leaves the txn safe point to clients.
+/// Advances the safe points until aborted. `life` is the retention of old versions. Zero leaves the txn safe point to clients.
 pub async fn run(handle: Handle, reach: Reach, life: Duration) {
     let mut collector = Collector {
         handle,
@@ -48,13 +49,13 @@ pub async fn run(handle: Handle, reach: Reach, life: Duration) {
     };
     let mut pause = PAUSE;
     loop {
-        match collector.look().await {
+        match collector.run_round().await {
             Ok(moved) => {
                 if let Some((safe_point, locks)) = moved {
                     info!(safe_point = safe_point.0, locks, "advanced the GC safe point");
                 }
                 pause = PAUSE;
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_EVERY).await;
             }
             Err(error) => {
                 warn!(error = format!("{error:#}"), "failed to advance the GC safe point");
@@ -69,14 +70,14 @@ struct Collector {
     handle: Handle,
     reach: Reach,
     life: Duration,
-    /// When versions are next let go by their age.
+    /// When the txn safe point is next advanced by age.
     aging: MonoTime,
     clients: Vec<TxnClient>,
 }
 
 impl Collector {
     /// Returns the highest GC safe point that moved, and the number of locks that were resolved.
-    async fn look(&mut self) -> anyhow::Result<Option<(Ts, usize)>> {
+    async fn run_round(&mut self) -> anyhow::Result<Option<(Ts, usize)>> {
         let mut states = match gc_states(&self.handle).await {
             Err(pd::Error::NotBootstrapped | pd::Error::NotLeader) => return Ok(None),
             states => states?,
@@ -140,7 +141,7 @@ impl GcPolicy for Policy {
         self.0.of(&base::codec::encode_bytes(key))
     }
 
-    /// A client can write locks that contradict each other, and those must not stop GC. A store's own failure must.
+    /// Skips contradictory locks, which a client can write and which must not stop GC. A store's own failure must stop it.
     fn may_skip(&self, start_ts: Ts, error: &client::Error) -> bool {
         use client::Error::{Aborted, Refused, RolledBack};
         let text = base::log::chain(error).to_string();
@@ -159,8 +160,8 @@ impl GcPolicy for Policy {
     }
 }
 
-/// A client for each kind of transactions' keys that there may be: those of keyspaces, whichever it is, since keys of all are spoken of in full,
-/// and those of API V1. Which ones there are only the stores know: this process may run none.
+/// Connects one client for API V2 and one for API V1. Any keyspace will do for V2, because lock scans use complete keys. Only the
+/// stores know which API is in use, and this process may not run one.
 async fn connect(reach: &Reach) -> Result<Vec<TxnClient>, client::Error> {
     let mut clients = Vec::new();
     for api in [Api::V2(Keyspace::Id(0)), Api::V1] {
@@ -175,14 +176,14 @@ async fn connect(reach: &Reach) -> Result<Vec<TxnClient>, client::Error> {
     Ok(clients)
 }
 
-/// Whether stores refuse since they hold no keys of the client's kind.
+/// Returns true if the stores rejected the request because they have no keys of the client's API version.
 fn has_no_such_keys(error: &client::Error) -> bool {
     let other_api = txn::Error::ApiVersion {
         store: api::name(ApiVersion::V1),
         request: proto::kvrpcpb::ApiVersion::V2.into(),
     };
-    let told = base::log::chain(error).to_string();
+    let text = base::log::chain(error).to_string();
     [other_api, txn::Error::NoTransactions]
         .iter()
-        .any(|refusal| told.contains(&refusal.to_string()))
+        .any(|rejection| text.contains(&rejection.to_string()))
 }

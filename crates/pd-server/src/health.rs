@@ -17,7 +17,7 @@ use crate::service::ask;
 /// A survey visits every region, so the pause after it grows with their number.
 const PAUSE_PER_PAGE: Duration = Duration::from_secs(2);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// Regions per request. Timestamp requests wait meanwhile.
+/// Regions per request. Each request blocks timestamp requests while it runs.
 const PAGE: usize = 200;
 const EXAMPLES_MAX: usize = 50;
 
@@ -60,8 +60,8 @@ pub async fn watch(handle: Handle, latest: LatestSurvey) {
         // A removed member receives no messages from the leader.
         metrics::LEADER_KNOWN.set(i64::from(status.leader.is_some() || status.removed));
         let (stores, mut found) = survey(&handle).await.unwrap_or_default();
-        let is_silent = |view: &&StoreView| view.liveness != Liveness::Up && view.store.state() != StoreState::Tombstone;
-        metrics::SILENT_STORES.set(stores.iter().filter(is_silent).count() as i64);
+        let is_unreachable = |view: &&StoreView| view.liveness != Liveness::Up && view.store.state() != StoreState::Tombstone;
+        metrics::SILENT_STORES.set(stores.iter().filter(is_unreachable).count() as i64);
         metrics::REGIONS_DOWN.set(found.down.count as i64);
         metrics::REGIONS_LACKING.set(found.lacking.count as i64);
         states = stores.iter().map(|view| (view.store.id, log_change(view, &states))).collect();

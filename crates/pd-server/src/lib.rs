@@ -1,4 +1,5 @@
-//! The network side of PD: its gRPC services, HTTP API and etcd API, the transport between members, and the leader's background tasks.
+//! The network side of PD: its gRPC services, HTTP API and etcd API, the transport between members, and the leader's background
+//! tasks.
 
 pub mod clock;
 pub mod drain;

@@ -1,10 +1,10 @@
-//! Evens out stores that are fine as they are: leaders by number, peers by what regions weigh, and by room where that gets short. And moves
-//! without need, for tests.
+//! Balances healthy stores: leaders by count, and peers by weight or by free space. Also has the shuffle schedulers, for tests.
 //!
-//! What goes by number or weight moves only if afterwards the two stores differ by less than before, and they differed by more than a
-//! twentieth: each such move makes the sum of the squares smaller, so that they end, and stores that are as even as they get do not swap for
-//! ever. What goes for room may make weights less even. It ends once the store is short no more, and weight brings nothing back until there
-//! is ample room.
+//! A move by count or weight requires that the two stores differ by more than 5%, and that they will differ by less afterwards.
+//! Each such move lowers the sum of squares, so balancing terminates and nearly equal stores do not swap regions.
+//!
+//! A move for free space may make the weights less even. These moves stop when the store is no longer low on space, and balancing
+//! by weight moves nothing back until the store has ample space.
 
 use base::{MonoTime, StoreId};
 use proto::metapb::Peer;
@@ -15,12 +15,13 @@ use crate::fleet::{AMPLE_FROM, Candidate, REGION_WEIGHT, has_clearly_more};
 use crate::operator::{Plan, Why};
 use crate::rules::Rule;
 
-/// Whether something of `size` had better be one of `to`'s than of `from`'s.
+/// Returns true if moving `size` from a store with the score `from` to one with the score `to` improves the balance.
 fn is_worth_moving(from: u64, to: u64, size: u64) -> bool {
     from >= to.saturating_add(2 * size).saturating_add(to.div_ceil(20))
 }
 
-/// Whether a peer of `size` had better be on `to` than on `from`, which has more, or is short of room and has a twentieth of its disk less.
+/// Returns true if a peer of `size` should move from `from` to `to`. Either `from` is heavier, or it is low on space and `to` has
+/// 5% more of its disk free.
 fn is_better_on(to: &Candidate, from: &Candidate, size: u64) -> bool {
     let (is_lighter, is_short) = (is_worth_moving(from.weight, to.weight, size), from.is_short());
     if !is_lighter && !is_short {
@@ -30,7 +31,7 @@ fn is_better_on(to: &Candidate, from: &Candidate, size: u64) -> bool {
     (is_lighter && there >= here.min(AMPLE_FROM)) || (is_short && has_clearly_more(there, here))
 }
 
-/// Hands leadership to a store that leads less.
+/// Transfers leadership to a store that has fewer leaders.
 pub fn balance_leader(fit: &Fit<'_>) -> Option<Plan> {
     let from = fit.store_of(&fit.info.leader)?;
     if !is_worth_moving(from.leaders, fit.fleet.least_leaders(), 1) {
@@ -40,20 +41,20 @@ pub fn balance_leader(fit: &Fit<'_>) -> Option<Plan> {
     (is_worth_moving(from.leaders, to.leaders, 1) && to.grants == from.grants).then_some(Plan::TransferLeader(*peer))
 }
 
-/// A peer for a store with less, or more room; the fuller store's peer goes when the new one has come.
+/// Adds a peer on a store that is lighter or has more free space. The old peer is removed once the new one has caught up.
 pub fn balance_region(fit: &Fit<'_>) -> Option<Plan> {
     let size = weight(fit);
     let may_give = |store: &Candidate| store.is_short() || is_worth_moving(store.weight, fit.fleet.least_weight(), size);
     let held = fit
         .served()
         .filter_map(|(at, peer, rule)| Some((at, fit.store_of(peer)?, rule)));
-    // For most regions this is all there is to look at.
+    // For most regions, no store passes this filter.
     let mut givers: Vec<(usize, &Candidate, &Rule)> = held.filter(|(_, store, _)| may_give(store)).collect();
     givers.sort_by_key(|(at, store, _)| std::cmp::Reverse((store.is_short(), store.weight, fit.peers()[*at].id)));
     givers.into_iter().find_map(|(at, from, rule)| {
         let others = fit.others_of(rule, Some(at));
         let here = fit.apart(from, others, rule);
-        // Most stores are not worth it, and all else costs more to tell.
+        // This filter rejects most stores and is cheaper than the following ones.
         let better = fit.fleet.all().iter().filter(|store| is_better_on(store, from, size));
         let free = better.filter(|store| fit.is_free(store, rule) && fit.apart(store, others, rule) >= here);
         let to = free.min_by_key(|store| (store.burden(), store.store))?;
@@ -64,18 +65,18 @@ pub fn balance_region(fit: &Fit<'_>) -> Option<Plan> {
     })
 }
 
-/// What a region adds to its stores.
+/// Returns the weight that a region adds to each of its stores.
 pub fn weight(fit: &Fit<'_>) -> u64 {
     fit.info.approximate_bytes + REGION_WEIGHT
 }
 
-/// Draws from what changes from one call to the next; enough for moves that have no reason.
+/// Returns a pseudo-random index below `of`, derived from the time and the region id.
 fn draw(now: MonoTime, region: u64, of: usize) -> usize {
     let mixed = (now.0 ^ region.rotate_left(32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     (mixed >> 33) as usize % of.max(1)
 }
 
-/// Hands leadership to any peer that may lead.
+/// Transfers leadership to a random eligible peer.
 pub fn shuffle_leader(fit: &Fit<'_>, now: MonoTime) -> Option<(Plan, Why)> {
     let able = |(at, peer): &(usize, &Peer)| {
         let store = fit.store_of(peer).is_some_and(|store| store.may_lead());
@@ -86,7 +87,7 @@ pub fn shuffle_leader(fit: &Fit<'_>, now: MonoTime) -> Option<(Plan, Why)> {
     Some((Plan::TransferLeader(**to), Why::ShuffleLeader))
 }
 
-/// Moves any peer to any store that is no nearer to the others.
+/// Moves a random peer to a random store, without reducing isolation.
 pub fn shuffle_region(fit: &Fit<'_>, now: MonoTime) -> Option<(Plan, Why)> {
     let held: Vec<(usize, &Peer, &Rule)> = fit.served().collect();
     let (at, peer, rule) = *held.get(draw(now, fit.info.region.id, held.len()))?;

@@ -1,8 +1,14 @@
-//! What a region's rules want of it next: peers that are lacking, one too many, a leader where none may be, copies too near each other.
+//! Finds the next step that a region's placement rules require: add or remove a peer, transfer leadership, or improve isolation.
 //!
-//! A peer moves in steps, each of which follows from the region as it then is: a learner on the better store; once it has caught up, a joint
-//! change by which it votes and the old peer does not any more, after leadership was handed over if that one leads; the removal of the old
-//! one. So the quorum does not grow, but for a moment where nobody except the new peer may lead.
+//! A peer moves in steps. Each step is derived from the region's current state, so no plan has to survive a PD leader change.
+//!
+//! 1. Add a learner on the target store.
+//! 2. When it has caught up, transfer leadership away from the old peer if necessary.
+//! 3. Promote the learner and demote the old peer in one joint change.
+//! 4. Remove the old peer.
+//!
+//! The quorum therefore does not grow during a move. The exception is a region in which only the new peer may lead: there, both
+//! peers vote briefly.
 
 use base::StoreId;
 use proto::metapb::{Peer, PeerRole};
@@ -11,16 +17,16 @@ use crate::fit::{Fit, levels_of, serves};
 use crate::fleet::Candidate;
 use crate::operator::{Plan, Why};
 
-/// What [`check`] found.
+/// The result of [`check`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Verdict {
     Do(Plan, Why),
-    /// Something is under way, or lacks a store to use: schedulers are not to make it harder.
+    /// A change is in progress or has no target store. Other schedulers must leave the region alone.
     Wait,
     Fine,
 }
 
-/// The next step towards what the rules want.
+/// Returns the next step towards satisfying the rules.
 pub fn check(fit: &Fit<'_>) -> Verdict {
     check_limited(fit, |_| true)
 }
@@ -31,7 +37,7 @@ pub fn check_limited(fit: &Fit<'_>, admits: impl Fn(Why) -> bool) -> Verdict {
     if !fit.peers().iter().all(is_steady) {
         return Verdict::Wait;
     }
-    let steps = [check_learners, add_lacking, remove_spare];
+    let steps = [check_learners, add_missing_peer, remove_surplus_peer];
     let mut waits = false;
     for step in steps {
         match step(fit) {
@@ -43,7 +49,7 @@ pub fn check_limited(fit: &Fit<'_>, admits: impl Fn(Why) -> bool) -> Verdict {
             }
         }
     }
-    // Leaders can be handed over whatever peers are lacking.
+    // Leadership can be transferred even while peers are missing.
     match change_leader(fit) {
         Some((plan, why)) => Verdict::Do(plan, why),
         None if waits => Verdict::Wait,
@@ -52,7 +58,7 @@ pub fn check_limited(fit: &Fit<'_>, admits: impl Fn(Why) -> bool) -> Verdict {
     }
 }
 
-/// Learners that are to vote, once they can, and those of which nothing will come.
+/// Promotes learners that should vote and have caught up, and removes learners that cannot become useful.
 fn check_learners(fit: &Fit<'_>) -> Verdict {
     let learners = fit
         .peers()
@@ -71,17 +77,17 @@ fn check_learners(fit: &Fit<'_>) -> Verdict {
             true if fit.has_caught_up(learner) => promote(fit, at),
             true => Verdict::Wait,
         };
-        // It made way for another, and goes as any that is one too many, unless it can stand in for one that is dead.
-        let has_made_way = fit.rule_at(at).is_none() && fit.leaves_store(learner);
-        if !has_made_way || matches!(verdict, Verdict::Do(Plan::Promote { .. }, _)) {
+        // A peer that a move has demoted is removed as a surplus peer later, unless it can replace a dead voter.
+        let is_demoted = fit.rule_at(at).is_none() && fit.leaves_store(learner);
+        if !is_demoted || matches!(verdict, Verdict::Do(Plan::Promote { .. }, _)) {
             return verdict;
         }
     }
     Verdict::Fine
 }
 
-/// A learner that has caught up votes: beside the others while they are too few, else for the one of them that rules would then give up. If
-/// that is the learner, it goes.
+/// Promotes a learner that has caught up. If there are enough voters, it replaces the one that the rules would drop. If the rules
+/// would drop the learner itself, it is removed.
 fn promote(fit: &Fit<'_>, at: usize) -> Verdict {
     let peer = fit.peers()[at];
     let mut info = fit.info.clone();
@@ -94,40 +100,40 @@ fn promote(fit: &Fit<'_>, at: usize) -> Verdict {
     let voters = then.spare().filter(|(_, peer)| peer.role() == PeerRole::Voter);
     let mut instead_of = worst(&then, voters).copied();
     if let Some(old) = &instead_of {
-        // While one is silent the region needs all others, and had better not come to need one that is new.
-        if fit.has_caught_up(old) && one_lags(&then) {
+        // While a voter is unreachable, the quorum needs all the others. It should not depend on a new peer.
+        if fit.has_caught_up(old) && has_lagging_peer(&then) {
             return Verdict::Wait;
         }
         if fit.is_leader(old) {
             if let Some((next, _)) = next_leader(fit) {
                 return Verdict::Do(Plan::TransferLeader(*next), Why::Promote);
             }
-            // Nobody but the new one may lead, which must vote first.
+            // Only the new peer may lead, so it must become a voter first.
             instead_of = None;
         }
     }
     Verdict::Do(Plan::Promote { peer, instead_of }, Why::Promote)
 }
 
-fn add_lacking(fit: &Fit<'_>) -> Verdict {
+fn add_missing_peer(fit: &Fit<'_>) -> Verdict {
     let Some(rule) = fit.lacking() else { return Verdict::Fine };
     match fit.best_target(rule, fit.staying_of(rule)) {
         Some(target) => {
             let to = target.store;
             Verdict::Do(Plan::AddLearner { to, instead_of: None }, Why::Repair)
         }
-        // A voter too many may stand where the learner is to be.
+        // A surplus voter may occupy the store that the learner needs.
         None if !rule.votes() && fit.spare().next().is_some() => Verdict::Fine,
         None => Verdict::Wait,
     }
 }
 
-/// Of the peers too many the worst goes. Not while one lags that is to stay.
-fn remove_spare(fit: &Fit<'_>) -> Verdict {
+/// Removes the worst surplus peer, unless a remaining peer lags.
+fn remove_surplus_peer(fit: &Fit<'_>) -> Verdict {
     let Some(worst) = worst(fit, fit.spare()) else {
         return Verdict::Fine;
     };
-    if one_lags(fit) {
+    if has_lagging_peer(fit) {
         return Verdict::Wait;
     }
     match fit.is_leader(worst) {
@@ -139,7 +145,7 @@ fn remove_spare(fit: &Fit<'_>) -> Verdict {
     }
 }
 
-/// The peer to go first: one that lags before any that the region can rely on.
+/// Returns the peer to remove first. A lagging peer goes before any healthy one.
 fn worst<'a>(fit: &Fit<'a>, peers: impl Iterator<Item = (usize, &'a Peer)>) -> Option<&'a Peer> {
     let worth = |peer: &&Peer| {
         let tier = match fit.store_of(peer) {
@@ -152,12 +158,12 @@ fn worst<'a>(fit: &Fit<'a>, peers: impl Iterator<Item = (usize, &'a Peer)>) -> O
     peers.map(|(_, peer)| peer).min_by_key(worth)
 }
 
-/// Whether the region cannot rely on a peer that is to stay.
-fn one_lags(fit: &Fit<'_>) -> bool {
+/// Returns true if a peer that will remain is lagging or unreachable.
+fn has_lagging_peer(fit: &Fit<'_>) -> bool {
     fit.served().any(|(_, peer, _)| fit.is_fine(peer) && !fit.has_caught_up(peer))
 }
 
-/// The voter that had better lead than the one that does.
+/// Returns the best voter to transfer leadership to.
 pub fn next_leader<'a>(fit: &Fit<'a>) -> Option<(&'a Peer, &'a Candidate)> {
     let others = fit.peers().iter().enumerate();
     let others = others.filter(|(at, peer)| !fit.is_leader(peer) && peer.role() == PeerRole::Voter && fit.may_lead(*at));
@@ -166,7 +172,7 @@ pub fn next_leader<'a>(fit: &Fit<'a>) -> Option<(&'a Peer, &'a Candidate)> {
     able.min_by_key(|(peer, store)| (!store.grants, store.leaders, peer.id))
 }
 
-/// A leader that is where none may be, and one that is to be elsewhere.
+/// Transfers leadership if the rules, `evict-leader`, a drain or `grant-leader` require it.
 fn change_leader(fit: &Fit<'_>) -> Option<(Plan, Why)> {
     let at = fit.peers().iter().position(|peer| fit.is_leader(peer))?;
     let leads_on = fit.store_of(&fit.info.leader)?;
@@ -180,7 +186,7 @@ fn change_leader(fit: &Fit<'_>) -> Option<(Plan, Why)> {
     Some((Plan::TransferLeader(*peer), why))
 }
 
-/// A peer for a store that stands further from the others.
+/// Moves a peer to a store that is better isolated from the other peers.
 fn spread(fit: &Fit<'_>) -> Verdict {
     if !fit.all_caught_up() || !fit.is_exact() {
         return Verdict::Fine;

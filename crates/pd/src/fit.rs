@@ -1,7 +1,8 @@
-//! How the peers of a region fit the rules of its segment: which peer serves which rule, what is lacking and what is too much.
+//! Matches a region's peers to its placement rules, and finds missing and surplus peers.
 //!
-//! A pure function, asked for every region that reports, so it allocates nothing. Each rule in turn takes the best of the peers that no
-//! rule before it took: those of its kind first, then learners that may come to vote. What no rule takes is one too many.
+//! This runs for every region heartbeat, so it is pure and does not allocate. Each rule in turn takes the best peers that no
+//! earlier rule has taken: first those with the required role, then learners that could be promoted. A peer that no rule takes is
+//! surplus.
 
 use std::time::Duration;
 
@@ -15,21 +16,21 @@ use crate::regions::RegionInfo;
 use crate::rules::{PEERS_MAX, Rule};
 use crate::stores::Liveness;
 
-/// A region among the stores, with its peers given to rules.
+/// The assignment of a region's peers to its rules.
 pub struct Fit<'a> {
     pub info: &'a RegionInfo,
     pub fleet: &'a Fleet,
     pub rules: &'a [Rule],
-    /// The store that a peer is on its way from.
+    /// The source store of a move in progress.
     moves_from: Option<StoreId>,
-    /// The rule that each peer serves, by their places.
+    /// The rule of each peer, by peer index.
     rule_of: [Option<u8>; PEERS_MAX],
-    /// How many peers each rule has, and how many of these are on stores that stay.
+    /// The number of peers of each rule, and the number of those that are healthy.
     held: [u8; PEERS_MAX],
     fine: [u8; PEERS_MAX],
 }
 
-/// Peers by their places, a bit for each.
+/// A set of peers, with one bit per peer index.
 type Mask = u32;
 
 impl<'a> Fit<'a> {
@@ -51,10 +52,10 @@ impl<'a> Fit<'a> {
         fit
     }
 
-    /// Gives a rule the best of the free peers that suit it.
+    /// Assigns the best matching unassigned peers to a rule.
     fn take(&mut self, rule_at: usize, learners_may_vote: bool) {
         let rule = &self.rules[rule_at];
-        let room = rule.count - usize::from(self.held[rule_at]);
+        let vacancies = rule.count - usize::from(self.held[rule_at]);
         let kind = match rule.votes() {
             true if learners_may_vote => PeerRole::Learner,
             true => PeerRole::Voter,
@@ -63,29 +64,33 @@ impl<'a> Fit<'a> {
         let mut suits: Mask = 0;
         for (at, peer) in self.peers().iter().enumerate().take(PEERS_MAX) {
             let is_free = self.rule_of[at].is_none() && peer.role() == kind;
-            if room > 0 && is_free && self.store_of(peer).is_some_and(|store| rule.allows(&store.labels)) {
+            if vacancies > 0 && is_free && self.store_of(peer).is_some_and(|store| rule.allows(&store.labels)) {
                 suits |= 1 << at;
             }
         }
-        while suits.count_ones() as usize > room {
-            let worst = self.places(suits).min_by_key(|at| self.worth(*at, suits, rule));
+        while suits.count_ones() as usize > vacancies {
+            let worst = self.indexes(suits).min_by_key(|at| self.rank(*at, suits, rule));
             suits &= !(1 << worst.expect("a mask with bits has places"));
         }
-        for at in self.places(suits) {
+        for at in self.indexes(suits) {
             self.rule_of[at] = Some(rule_at as u8);
             self.held[rule_at] += 1;
             self.fine[rule_at] += u8::from(self.is_fine(&self.peers()[at]));
         }
     }
 
-    fn places(&self, mask: Mask) -> impl Iterator<Item = usize> + use<> {
+    fn indexes(&self, mask: Mask) -> impl Iterator<Item = usize> + use<> {
         (0..PEERS_MAX).filter(move |at| mask & (1 << at) != 0)
     }
 
-    /// What a peer is worth to a rule among others; the least goes first: one on a store that is down or leaves, else
-    /// the one that was to move, though it leads, else one of the wrong kind or that could not lead where one is to, else
-    /// the one that stands nearest to others, else the one on the fullest store.
-    fn worth(&self, at: usize, among: Mask, rule: &Rule) -> impl Ord + use<> {
+    /// Ranks a peer among the candidates for a rule. The lowest is dropped first. The criteria, in order:
+    ///
+    /// 1. Its store is down or draining.
+    /// 2. It is the source of a move, even if it leads.
+    /// 3. Its leadership does not suit the rule's role.
+    /// 4. It is the least isolated from the others.
+    /// 5. Its store has the highest score.
+    fn rank(&self, at: usize, among: Mask, rule: &Rule) -> impl Ord + use<> {
         let peer = &self.peers()[at];
         let store = self.store_of(peer);
         let tier = match store {
@@ -114,24 +119,24 @@ impl<'a> Fit<'a> {
         self.fleet.get(StoreId(peer.store_id))
     }
 
-    /// Whether the peer counts.
+    /// Returns true if the peer counts towards its rule: it is not dead, and its store is not draining.
     pub fn is_fine(&self, peer: &Peer) -> bool {
         self.store_of(peer)
             .is_some_and(|store| store.stays() && !self.is_dead(peer, store))
     }
 
-    /// Whether its store is silent for so long that it should be replaced. A member that has just come to lead knows of no silence before,
-    /// the region's leader does.
+    /// Returns true if the peer has been unreachable long enough to be replaced. A new PD leader does not know how long a store
+    /// has been disconnected, but the region's leader does.
     fn is_dead(&self, peer: &Peer, store: &Candidate) -> bool {
         match store.liveness {
             Liveness::Up => false,
-            Liveness::Disconnected => self.silence(peer) >= store.down_after,
+            Liveness::Disconnected => self.down_time(peer) >= store.down_after,
             Liveness::Down => true,
         }
     }
 
-    /// For how long the region's leader has not heard of it, if that is long.
-    fn silence(&self, peer: &Peer) -> Duration {
+    /// Returns how long the region's leader has reported the peer as down, or zero.
+    fn down_time(&self, peer: &Peer) -> Duration {
         let down = self.info.down_peers.iter().find(|down| down.peer.id == peer.id);
         Duration::from_secs(down.map_or(0, |down| down.down_seconds))
     }
@@ -140,16 +145,16 @@ impl<'a> Fit<'a> {
         peer.id == self.info.leader.id
     }
 
-    /// Whether the peer was to move, and another one has come for it.
+    /// Returns true if the peer is the source of a move in progress.
     pub fn leaves_store(&self, peer: &Peer) -> bool {
         self.moves_from == Some(StoreId(peer.store_id))
     }
 
-    /// Whether nothing will come of it, though its store lives: the leader has not heard of it for long, or it lacks data that the store
-    /// has no room for.
+    /// Returns true if the peer will not catch up although its store is alive. Either it has been down for as long as a move may
+    /// take, or it lacks data and its store is full.
     pub fn is_lost(&self, peer: &Peer) -> bool {
         let is_stuck = || !self.has_caught_up(peer) && self.store_of(peer).is_some_and(Candidate::is_full);
-        self.silence(peer) >= MOVE_MAX || is_stuck()
+        self.down_time(peer) >= MOVE_MAX || is_stuck()
     }
 
     pub fn has_caught_up(&self, peer: &Peer) -> bool {
@@ -157,36 +162,36 @@ impl<'a> Fit<'a> {
         !is_down && self.info.pending_peers.iter().all(|pending| pending.id != peer.id)
     }
 
-    /// Whether the leader can rely on all of them.
+    /// Returns true if no peer is down or lagging.
     pub fn all_caught_up(&self) -> bool {
         self.info.down_peers.is_empty() && self.info.pending_peers.is_empty()
     }
 
-    /// The rule that a peer serves, by its place.
+    /// Returns the rule of the peer at index `at`.
     pub fn rule_at(&self, at: usize) -> Option<&'a Rule> {
         let rule = self.rule_of.get(at).copied().flatten()?;
         Some(&self.rules[usize::from(rule)])
     }
 
-    /// Peers with the rules that they serve.
+    /// Returns the assigned peers with their indexes and rules.
     pub fn served(&self) -> impl Iterator<Item = (usize, &'a Peer, &'a Rule)> + '_ {
         let peers = self.peers().iter().enumerate();
         peers.filter_map(|(at, peer)| Some((at, peer, self.rule_at(at)?)))
     }
 
-    /// Peers that serve no rule.
+    /// Returns the peers that match no rule.
     pub fn spare(&self) -> impl Iterator<Item = (usize, &'a Peer)> + '_ {
         let peers = self.peers().iter().enumerate();
         peers.filter(|(at, _)| self.rule_at(*at).is_none())
     }
 
-    /// The first rule that has fewer peers on stores that stay than it wants.
+    /// Returns the first rule that has too few healthy peers.
     pub fn lacking(&self) -> Option<&'a Rule> {
         let lacks = |(at, rule): &(usize, &Rule)| usize::from(self.fine[*at]) < rule.count;
         self.rules.iter().enumerate().find(lacks).map(|(_, rule)| rule)
     }
 
-    /// Whether every rule has as many peers as it wants, of the right kind, and there is none besides.
+    /// Returns true if every rule has its number of peers in the right role, and no peer is surplus.
     pub fn is_exact(&self) -> bool {
         let full = |(at, rule): (usize, &Rule)| usize::from(self.held[at]) == rule.count;
         let kind = |(_, peer, rule): (usize, &Peer, &Rule)| {
@@ -195,7 +200,7 @@ impl<'a> Fit<'a> {
         self.rules.iter().enumerate().all(full) && self.spare().next().is_none() && self.served().all(kind)
     }
 
-    /// Whether the peer may lead, as far as rules go.
+    /// Returns true if the rules allow the peer at index `at` to lead.
     pub fn may_lead(&self, at: usize) -> bool {
         let is_leaders = |rule: &Rule| rule.role == Role::Leader;
         match self.rule_at(at).map(|rule| rule.role) {
@@ -205,7 +210,7 @@ impl<'a> Fit<'a> {
         }
     }
 
-    /// All peers that serve `rule`, but the one at `without`.
+    /// Returns the peers of `rule`, except the one at index `without`.
     pub fn others_of(&self, rule: &Rule, without: Option<usize>) -> Mask {
         let same = |at: &usize| Some(*at) != without && self.rule_at(*at).is_some_and(|other| std::ptr::eq(other, rule));
         (0..self.peers().len().min(PEERS_MAX))
@@ -213,40 +218,40 @@ impl<'a> Fit<'a> {
             .fold(0, |mask, at| mask | (1 << at))
     }
 
-    /// All peers that serve `rule` on stores that stay: a further one is to stand apart from these.
+    /// Returns the healthy peers of `rule`. A new peer should be isolated from these.
     pub fn staying_of(&self, rule: &Rule) -> Mask {
         let stays = |at: &usize| self.is_fine(&self.peers()[*at]);
-        let all = self.places(self.others_of(rule, None));
+        let all = self.indexes(self.others_of(rule, None));
         all.filter(stays).fold(0, |mask, at| mask | (1 << at))
     }
 
-    /// How far apart `store` stands from the peers in `others`: the more, the fewer of them a failed unit takes along. For each peer the
-    /// number of location units that differ, from the largest on; of all peers the nearest.
+    /// Returns the isolation of `store` from the peers in `others`: the number of location levels at which it differs from the
+    /// nearest of them, counted from the first difference. With higher isolation, one failure affects fewer peers.
     pub fn apart(&self, store: &Candidate, others: Mask, rule: &Rule) -> usize {
-        let stores = self.places(others).filter_map(|at| self.store_of(&self.peers()[at]));
+        let stores = self.indexes(others).filter_map(|at| self.store_of(&self.peers()[at]));
         let others = stores.filter(|other| other.store != store.store);
         let levels = |other: &Candidate| levels_apart(store, other, rule);
         others.map(levels).min().unwrap_or_else(|| levels_of(store, rule))
     }
 
-    /// Whether a store without a peer of the region may have one of `rule` at some time.
+    /// Returns true if `store` has no peer of the region and could take one for `rule`, now or later.
     fn is_open(&self, store: &Candidate, rule: &Rule) -> bool {
         let holds = || self.peers().iter().any(|peer| peer.store_id == store.store.0);
         store.is_open() && !holds() && rule.allows(&store.labels)
     }
 
-    /// Whether a peer of `rule` may move there now.
+    /// Returns true if a peer of `rule` may move to `store` now.
     pub fn is_free(&self, store: &Candidate, rule: &Rule) -> bool {
         store.takes_peers() && serves(store, rule) && self.is_open(store, rule)
     }
 
-    /// All stores that a peer of `rule` may move to now.
+    /// Returns all stores that a peer of `rule` may move to now.
     pub fn free_stores(&self, rule: &'a Rule) -> impl Iterator<Item = &'a Candidate> + '_ {
         self.fleet.all().iter().filter(move |store| self.is_free(store, rule))
     }
 
-    /// The best store for a further peer of `rule`, beside the peers in `others`. None if it is to be waited for: a peer that went elsewhere
-    /// meanwhile would have to move again.
+    /// Returns the best store for a new peer of `rule`, given the peers in `others`. Returns `None` if the most isolated stores
+    /// are busy: a peer placed elsewhere would have to move again.
     pub fn best_target(&self, rule: &'a Rule, others: Mask) -> Option<&'a Candidate> {
         let (mut furthest, mut best): (usize, Option<&Candidate>) = (0, None);
         for store in self.fleet.all().iter().filter(|store| self.is_open(store, rule)) {
@@ -263,13 +268,12 @@ impl<'a> Fit<'a> {
     }
 }
 
-/// Whether a peer of `rule` could do there what it is for. One that could not lead would leave the region with the peer that it was to
-/// replace.
+/// Returns true if a peer on `store` could fill the rule's role. A peer that cannot lead could never replace the leader.
 pub fn serves(store: &Candidate, rule: &Rule) -> bool {
     rule.role != Role::Leader || store.may_lead()
 }
 
-/// How many location units of a store are known.
+/// Returns the number of location levels that `store` has labels for.
 pub fn levels_of(store: &Candidate, rule: &Rule) -> usize {
     match rule.location_labels.as_slice() {
         [] => store.location.len(),

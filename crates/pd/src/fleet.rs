@@ -1,7 +1,7 @@
-//! The stores as schedulers see them: a table that is kept up rather than made anew for every region that reports.
+//! The schedulers' view of the stores. It is updated incrementally, not rebuilt for each region heartbeat.
 //!
-//! What depends on the clock, on people or on a store's own heartbeat is looked at once a second and whenever a store or a setting
-//! changes ([`Fleet::renew`]); what changes with a region, for the stores of that region alone ([`Fleet::recount`]).
+//! [`Fleet::renew`] updates what depends on time, settings and store heartbeats. It runs once per second, and after a store or a
+//! setting changes. [`Fleet::recount`] updates the counts of only those stores that a region change affects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,31 +16,31 @@ use crate::scheduling::Scheduling;
 use crate::settings::Settings;
 use crate::stores::{Beat, Beats, Liveness};
 
-/// Peers on their way to one store at a time, unless people say otherwise: each is a raft snapshot.
+/// The default limit on peers that move to one store concurrently. Each needs a Raft snapshot.
 pub const ARRIVING_MAX: u64 = 4;
-/// What a region costs its stores besides its bytes: stores of the same bytes are evened out by number.
+/// The weight of a region in addition to its size, so that stores with equal bytes are balanced by count.
 pub const REGION_WEIGHT: u64 = 8 << 20;
-/// A store takes no further peers when less than this part of its disk is left.
+/// A store gets no new peers when less than this fraction of its disk is free.
 const CLOSED_BELOW: f64 = 0.1;
-/// It hands peers to stores with more room when less than this is left: before it is closed.
+/// Below this fraction, a store moves peers to stores with more free space, so that it does not become full.
 const SHORT_BELOW: f64 = 0.15;
-/// From here on stores are compared by what they weigh alone. So far above that what left a store does not come back with each compaction.
+/// From this fraction on, stores are compared only by weight. The wide margin keeps regions from returning after each compaction.
 pub const AMPLE_FROM: f64 = 0.25;
-/// Between two looks at what the clock changes.
+/// The interval between rebuilds of the table.
 const RENEW: Duration = Duration::from_secs(1);
 
-/// Whether a store with this part of its disk left may relieve one that is short and has that part: else they would swap for ever.
+/// Returns true if a store with the free fraction `left` may relieve one with `of_short`. The margin prevents endless swapping.
 pub fn has_clearly_more(left: f64, of_short: f64) -> bool {
     left >= of_short + 0.05
 }
 
-/// The room on a store's disk, by its last heartbeat.
+/// A store's disk space, as of its last heartbeat.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Room {
-    /// Zero: it was not told.
+    /// Zero if the store did not report it.
     pub capacity: u64,
     pub available: u64,
-    /// Bytes of regions on it then, as far as was known, and of some that had left.
+    /// The known bytes of regions on the disk at that time, including removed regions that still take space.
     pub held: u64,
 }
 
@@ -53,7 +53,7 @@ impl Room {
         }
     }
 
-    /// The part of the disk that is left with so many more bytes on it than then.
+    /// Returns the free fraction of the disk after adding `more` bytes.
     fn left_with(self, more: f64) -> f64 {
         match self.capacity {
             0 => 1.0,
@@ -69,68 +69,68 @@ pub struct Candidate {
     pub liveness: Liveness,
     /// How long a peer there must be unreachable before it is replaced.
     pub down_after: Duration,
-    /// How many regions have a peer there, what these weigh, and how many are led there, with those on their way counted.
+    /// The number of peers, their weight, and the number of leaders. All three include the moves in flight.
     pub regions: u64,
     pub weight: u64,
     pub leaders: u64,
-    /// Peers on their way to it, and how many may be.
+    /// The number of incoming peers, and its limit.
     pub arriving: u64,
     pub arriving_max: u64,
-    /// None is known while it did not speak since this member leads.
+    /// `None` until the store has sent a heartbeat to this PD leader.
     pub room: Option<Room>,
-    /// When it last spoke the directory knew its regions.
+    /// The directory knew the store's regions at its last heartbeat.
     pub is_known: bool,
-    /// It is to be emptied.
+    /// The store is being drained.
     pub leaves: bool,
-    /// It must not lead: somebody said so, or it is about to stop.
+    /// The store must not have leaders, because of `evict-leader` or because it is shutting down.
     pub evicts: bool,
-    /// It is to lead what it can.
+    /// The store should lead all regions that it can (`grant-leader`).
     pub grants: bool,
-    /// Where it stands, from the largest unit (a zone) to the smallest (a host), as far as it says; each stands for a value.
+    /// The hashes of its location labels, from the largest unit (such as a zone) to the smallest, up to the first missing one.
     pub location: Vec<u64>,
     pub labels: Arc<[StoreLabel]>,
 }
 
 impl Candidate {
-    /// Whether a peer there counts.
+    /// Returns true if the store is neither down nor draining.
     pub fn stays(&self) -> bool {
         self.liveness != Liveness::Down && !self.leaves
     }
 
-    /// Whether it may take a further peer at some time.
+    /// Returns true if the store can take another peer, now or after its incoming peers have arrived.
     pub fn is_open(&self) -> bool {
         self.liveness == Liveness::Up && !self.leaves && self.room.is_some() && !self.is_full()
     }
 
-    /// Whether it said to have so little room that it may refuse raft snapshots.
+    /// Returns true if the store reported so little free space that it may reject Raft snapshots.
     pub fn is_full(&self) -> bool {
         self.room.is_some_and(|room| room.left_with(0.0) < CLOSED_BELOW)
     }
 
-    /// Whether it had better hold less.
+    /// Returns true if the store is low on space and should give up peers.
     pub fn is_short(&self) -> bool {
         self.left_with(0.0) < SHORT_BELOW
     }
 
-    /// Whether a peer of `size` from another store would stay, rather than have to go again for want of room.
+    /// Returns true if a peer of `size` that moves here from `from` would not move away again for lack of space.
     pub fn keeps(&self, size: u64, from: &Candidate) -> bool {
         let left = self.left_with(size as f64);
         left >= SHORT_BELOW || !has_clearly_more(from.left_with(-(size as f64)), left)
     }
 
-    /// The part of its disk that is left with so many more bytes there than now, once it is free of all that left. What is on its way counts
-    /// as well, so that no more moves than has to.
+    /// Returns the free fraction of the disk after adding `more` bytes, once removed regions have been reclaimed. Moves in flight
+    /// count as done, so that no more regions move than necessary.
     pub fn left_with(&self, more: f64) -> f64 {
         let held = self.weight.saturating_sub(self.regions * REGION_WEIGHT) as f64;
         self.room.map_or(1.0, |room| room.left_with(held - room.held as f64 + more))
     }
 
-    /// The store with the least is the best for a further peer: one with ample room, then the lightest.
+    /// Returns the store's score. The lowest is the best target for a peer: first by ample free space, then by weight.
     pub fn burden(&self) -> (bool, u64) {
         (self.left_with(0.0) < AMPLE_FROM, self.weight)
     }
 
-    /// Whether it may take a further peer now.
+    /// Returns true if the store can take another peer now.
     pub fn takes_peers(&self) -> bool {
         self.is_open() && self.arriving < self.arriving_max
     }
@@ -140,14 +140,14 @@ impl Candidate {
     }
 }
 
-/// Stands for the value of a label (FNV-1a): locations are compared for every region that reports.
+/// Hashes the value of a label with FNV-1a, because locations are compared on every region heartbeat.
 pub fn location_unit(labels: &[StoreLabel], key: &str) -> Option<u64> {
     let label = labels.iter().find(|label| label.key == key)?;
     let mix = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
     Some(label.value.bytes().fold(0xcbf2_9ce4_8422_2325, mix))
 }
 
-/// All that the table is made of.
+/// The inputs of the table.
 #[derive(Clone, Copy)]
 pub struct Sources<'a> {
     pub scheduling: &'a Scheduling,
@@ -158,7 +158,7 @@ pub struct Sources<'a> {
     pub pacing: &'a Pacing,
 }
 
-/// See the module.
+/// The table of all stores that are not tombstones.
 #[derive(Debug, Default)]
 pub struct Fleet {
     /// In ascending order of their ids.
@@ -170,23 +170,23 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    /// A table that is what it is: for tests, and for questions.
+    /// Builds a fixed table, for tests and queries.
     pub fn of(mut stores: Vec<Candidate>) -> Fleet {
         stores.sort_by_key(|candidate| candidate.store);
         let mut fleet = Fleet {
             stores,
             ..Fleet::default()
         };
-        fleet.look();
+        fleet.summarize();
         fleet
     }
 
-    /// The next look makes the table anew.
+    /// Makes the next [`Fleet::renew`] rebuild the table.
     pub fn outdate(&mut self) {
         self.renewed = None;
     }
 
-    /// Makes the table of the stores that were not taken out, if it is time.
+    /// Rebuilds the table from `stores` if it is stale. The caller leaves out tombstones.
     pub fn renew<'a>(&mut self, now: MonoTime, stores: impl Iterator<Item = &'a Store>, sources: Sources<'_>) {
         if self.renewed.is_some_and(|at| now.since(at) < RENEW) {
             return;
@@ -197,20 +197,20 @@ impl Fleet {
             self.stores.push(candidate(now, store, sources));
             self.count(self.stores.len() - 1, sources);
         }
-        self.look();
+        self.summarize();
     }
 
-    /// Counts anew what these stores hold.
+    /// Updates the counts of the `touched` stores.
     pub fn recount(&mut self, touched: impl Iterator<Item = StoreId>, sources: Sources<'_>) {
-        let mut is_other = false;
+        let mut has_changed = false;
         for store in touched {
-            if let Some(at) = self.place(store) {
+            if let Some(at) = self.index_of(store) {
                 self.count(at, sources);
-                is_other = true;
+                has_changed = true;
             }
         }
-        if is_other {
-            self.look();
+        if has_changed {
+            self.summarize();
         }
     }
 
@@ -220,31 +220,31 @@ impl Fleet {
     }
 
     pub fn get(&self, store: StoreId) -> Option<&Candidate> {
-        self.place(store).map(|at| &self.stores[at])
+        self.index_of(store).map(|at| &self.stores[at])
     }
 
-    /// Whether leaders are to be on this store (`grant-leader`).
+    /// Returns true if leaders should be on this store (`grant-leader`).
     pub fn grants(&self, store: StoreId) -> bool {
         self.get(store).is_some_and(|store| store.grants)
     }
 
-    /// Whether the directory knew all regions that stores told of. A member that has come to lead hears of regions bit by bit; until
-    /// then stores would seem emptier than they are.
+    /// Returns true if the directory knew all the regions that the stores reported. A new PD leader learns the regions gradually,
+    /// and until then stores appear emptier than they are.
     pub fn knows_regions(&self) -> bool {
         self.knows_regions
     }
 
-    /// The least weight of a store that takes peers.
+    /// Returns the lowest weight among the stores that can take a peer.
     pub fn least_weight(&self) -> u64 {
         self.least_weight
     }
 
-    /// The fewest leaders of a store that may lead.
+    /// Returns the lowest leader count among the stores that may lead.
     pub fn least_leaders(&self) -> u64 {
         self.least_leaders
     }
 
-    fn place(&self, store: StoreId) -> Option<usize> {
+    fn index_of(&self, store: StoreId) -> Option<usize> {
         self.stores.binary_search_by_key(&store, |candidate| candidate.store).ok()
     }
 
@@ -258,11 +258,11 @@ impl Fleet {
         store.arriving = moving.arriving + moving.catching_up;
     }
 
-    /// Looks at all stores for what is asked of them together.
-    fn look(&mut self) {
-        // One that is gone says no more than it last did.
-        let mut speaking = self.stores.iter().filter(|store| store.liveness == Liveness::Up);
-        self.knows_regions = speaking.all(|store| store.is_known);
+    /// Recomputes the values that summarize all stores.
+    fn summarize(&mut self) {
+        // A disconnected store cannot update its last report, so it does not count.
+        let mut connected = self.stores.iter().filter(|store| store.liveness == Liveness::Up);
+        self.knows_regions = connected.all(|store| store.is_known);
         let (mut weight, mut leaders) = (u64::MAX, u64::MAX);
         for store in &self.stores {
             if store.takes_peers() {

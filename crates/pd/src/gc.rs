@@ -1,17 +1,33 @@
-//! Safe points, which decide what GC may remove.
+//! GC policy: the safe points, which decide what GC may remove.
 //!
-//! The *txn safe point* moves first: no transaction reads below it. The *GC safe point* follows, and versions below it may be gone.
-//! Only PD's GC driver advances the GC safe point, after it has resolved all older locks: the commit record of a primary key decides
-//! the status of the transaction's other keys and must outlive their locks.
+//! # Problem
 //!
-//! A *pin* keeps the txn safe point at or below its timestamp until it is deleted or expires. The wire calls pins barriers, or service
-//! safe points in the older interface, where the service `gc_worker` stands for the txn safe point itself.
+//! Old versions must be removed, but a reader needs the versions at its timestamp. An unresolved lock also needs the commit
+//! record of its primary key, which decides whether the lock is committed or rolled back.
 //!
-//! Each [`Scope`] has its own safe points and pins. The shared scope advances by age, and the scope of a keyspace follows the shared
-//! one. A client that advances a txn safe point takes its scope over. Automatic GC resumes when that client has made no call for its
-//! own retention plus `pd.gc-life-time`, and no TiDB server of that scope is running.
+//! # Rule
 //!
-//! Invariants per scope: `gc_safe_point <= txn_safe_point`; neither decreases; an unexpired pin is never overtaken.
+//! GC takes two steps. The *txn safe point* advances first, and no transaction may read below it. PD's GC driver then resolves
+//! all older locks. Only after that does it advance the *GC safe point*, below which stores remove versions.
+//!
+//! A *pin* keeps the txn safe point at or below its timestamp until it is deleted or expires. The wire protocol calls pins
+//! barriers, or service safe points in the older interface, where the service `gc_worker` means the txn safe point itself.
+//!
+//! Each [`Scope`] has its own safe points and pins. The shared scope advances by age ([`clock`]), and the scope of a keyspace
+//! follows the shared one. A client that advances a txn safe point takes control of its scope. Automatic GC resumes when that
+//! client has made no call for its own retention plus `pd.gc-life-time`, and no TiDB server of that scope is running.
+//!
+//! # Why it is safe
+//!
+//! In each scope, `gc_safe_point <= txn_safe_point`, neither decreases, and the txn safe point never passes an unexpired pin.
+//! Pins and advances are commands in one log, so a pin is either in place before an advance or is checked against its result.
+//!
+//! # Example
+//!
+//! 1. A backup sets a pin at 40. The driver requests the txn safe point 90, and gets 40.
+//! 2. The driver resolves the locks up to 40, and advances the GC safe point to 40. The backup can still read at 40.
+//! 3. A second pin at 30 is rejected, because those versions may be gone.
+//! 4. The backup deletes its pin, and the next round advances both safe points to 90.
 
 pub mod clock;
 
@@ -26,14 +42,14 @@ use crate::Error;
 /// A keyspace, or `None` for the shared scope: all keys that are not in a keyspace with its own GC state.
 pub type Scope = Option<u32>;
 
-/// What PD can be asked about GC. A TTL of [`TTL_FOREVER`] never expires.
+/// A GC request. A TTL of [`TTL_FOREVER`] never expires.
 #[derive(Clone, Debug, PartialEq)]
 pub enum GcRequest {
     /// The GC safe point of every scope.
     SafePoints,
-    /// Everything about every scope.
+    /// The complete state of every scope.
     States,
-    /// For the GC driver: advances the txn safe point automatically, unless a client has taken the scope over. `now` is a fresh
+    /// For the GC driver: advances the txn safe point automatically, unless a client controls the scope. `now` is a fresh
     /// timestamp, and `life` is `pd.gc-life-time`.
     Age {
         scope: Scope,
@@ -45,7 +61,7 @@ pub enum GcRequest {
         scope: Scope,
         target: Ts,
     },
-    /// For clients. It takes the scope over even if `target` is behind the txn safe point, which is an error.
+    /// For clients. The client takes control of the scope even if `target` is behind the txn safe point, which is an error.
     AdvanceTxnSafePoint {
         scope: Scope,
         target: Ts,
@@ -104,7 +120,7 @@ impl GcStates {
 pub const GLOBAL_PREFIX: &str = "global/";
 /// The service whose safe point is the txn safe point itself.
 pub const GC_WORKER: &str = "gc_worker";
-/// Stands for "never expires" in times to live, in seconds.
+/// The TTL, in seconds, that never expires.
 pub const TTL_FOREVER: i64 = i64::MAX;
 
 /// The lowest of all services' safe points.
@@ -121,7 +137,7 @@ pub struct ServiceSafePoint {
 pub struct Advanced {
     pub old: Ts,
     pub new: Ts,
-    /// What kept it from its target; empty when nothing did.
+    /// Describes what blocked it from reaching its target. Empty if nothing did.
     pub blocker: String,
 }
 
@@ -130,8 +146,8 @@ pub struct Advanced {
 pub struct Gc {
     pub gc_safe_point: Ts,
     pub txn_safe_point: Ts,
-    /// Set while a client has taken the scope over: the time of its last call plus its retention. Zero if release 0.1.0 recorded the
-    /// takeover.
+    /// Set while a client has taken the scope over: the time of its last call plus its retention. Zero if release 0.1.0 recorded
+    /// the takeover.
     pub client_until_seconds: Option<u64>,
     pins: BTreeMap<String, Pin>,
 }
@@ -166,7 +182,7 @@ impl Gc {
         check_not_behind(ts, self.txn_safe_point)
     }
 
-    /// All pins in order of name, the expired ones that no command has swept yet among them.
+    /// Returns all pins by name, including expired ones that no command has removed yet.
     pub fn pins(&self) -> impl Iterator<Item = &Pin> {
         self.pins.values()
     }
@@ -176,8 +192,8 @@ impl Gc {
         self.pins.values().filter(move |pin| !is_expired(pin, now_seconds))
     }
 
-    /// Moves both safe points towards `target`, as far as pins allow; returns the gc safe point. Older members proposed that:
-    /// a log may hold it.
+    /// Advances both safe points towards `target`, as far as the pins allow, and returns the GC safe point. Only older releases
+    /// propose this, but a log may still contain it.
     pub fn update(&mut self, target: Ts, now_seconds: u64) -> Ts {
         self.follow_txn(target, now_seconds);
         self.gc_safe_point = self.gc_safe_point.max(target.min(self.txn_safe_point));
@@ -188,9 +204,9 @@ impl Gc {
     pub fn advance_txn(&mut self, command: &AdvanceTxnSafePoint) -> Result<Advanced, Error> {
         let (old, target) = (self.txn_safe_point, Ts(command.target));
         let (now_seconds, lease_seconds) = (command.now_seconds, command.lease_seconds);
-        // A client whose retention is longer than the current one starts behind, and must stop automatic GC all the same.
+        // A client whose retention is longer than the current one starts behind, but must still stop automatic GC.
         if command.by_client && (lease_seconds > 0 || target >= old) {
-            self.take_over(now_seconds, lease_seconds);
+            self.take_control(now_seconds, lease_seconds);
         }
         if target < old {
             return Err(Error::TxnSafePointBehind { target, current: old });
@@ -215,7 +231,7 @@ impl Gc {
         })
     }
 
-    /// Moves the gc safe point to `target`. Errors when that lies behind, or beyond the txn safe point.
+    /// Advances the GC safe point to `target`. Fails if `target` is behind it, or ahead of the txn safe point.
     pub fn advance_gc(&mut self, target: Ts) -> Result<Advanced, Error> {
         let old = self.gc_safe_point;
         check_not_behind(target, old)?;
@@ -252,7 +268,7 @@ impl Gc {
         self.pins.remove(name)
     }
 
-    /// Sets or drops a service's safe point, without effect when that comes too late; returns the lowest of all.
+    /// Sets or deletes a service's safe point, and returns the lowest of all. A safe point behind the txn safe point is ignored.
     pub fn put_service(&mut self, command: &PutServiceSafePoint) -> Result<ServiceSafePoint, Error> {
         let pin = command.pin.clone().unwrap_or_default();
         if pin.name == GC_WORKER {
@@ -261,7 +277,7 @@ impl Gc {
                     reason: format!("the safe point of `{GC_WORKER}` cannot expire"),
                 });
             }
-            self.take_over(command.now_seconds, command.lease_seconds);
+            self.take_control(command.now_seconds, command.lease_seconds);
             self.follow_txn(Ts(pin.ts), command.now_seconds);
         } else if pin.name.is_empty() {
             return Err(Error::Invalid {
@@ -276,7 +292,7 @@ impl Gc {
         Ok(self.lowest(command.now_seconds))
     }
 
-    fn take_over(&mut self, now_seconds: u64, lease_seconds: u64) {
+    fn take_control(&mut self, now_seconds: u64, lease_seconds: u64) {
         let until = if lease_seconds == 0 { 0 } else { now_seconds + lease_seconds };
         self.client_until_seconds = self.client_until_seconds.max(Some(until));
     }

@@ -1,19 +1,38 @@
-//! The raft group of the placement driver's members, as a pure state machine: proposals, messages, ticks and finished writes go in; writes,
-//! messages and what comes out of the log go out.
+//! The Raft group of PD's members, as a pure state machine.
 //!
-//! It wraps the `raft` crate (`RawNode`) as `raftstore::peer` does, without regions: commands are the entries, the state that they make is
-//! the snapshot. Durability is an event: what a write promises leaves in `Effects::writes` with it, and [`Event::Persisted`] follows.
-//! Messages come and go as `ferrite_pd.GroupMessage`, over raftstore's wall between the crate's messages and ours.
+//! Its inputs are proposals, messages, ticks and completed writes. Its outputs are writes, messages and [`LogEvent`]s. Like
+//! `raftstore::peer`, it wraps the `raft` crate's `RawNode`, and it reuses raftstore's message conversion. Entries are commands,
+//! and a snapshot is the whole state. A message that depends on a write is attached to that write in [`Effects::writes`], and
+//! [`Event::Persisted`] reports that the write is durable.
 //!
-//! *Lease.* A leader asks its followers for a sign of life (a read index) and, once a majority gave it, knows that no other member leads
-//! for [`LEASE`] from the moment it asked: for an election timeout, which is longer, a member that heard a leader neither votes nor
-//! campaigns, and one that restarted, and so forgot whom it heard, grants no vote for as long. Handing over leadership goes around
-//! that rule, so a leader that begins to hand over gives up its lease for the rest of its term.
+//! # The leader lease
 //!
-//! *Membership* changes by single steps, each applied before the next is proposed. A new member learns first; the leader promotes it.
-//! One that is removed goes on to answer, and nobody counts its answers but those who did not hear of the removal yet: of two members the one
-//! that is left may lose that news with its process, and then needs the other's vote to find it again. So whoever asked for the removal hears
-//! of it only when that cannot happen any more (`Group::confirm`).
+//! **Problem.** The leader serves timestamps and reads from memory. A leader that is cut off must stop before another one starts.
+//!
+//! **Rule.** The leader regularly requests a read index. When a majority responds, it has a lease of [`LEASE`], counted from the
+//! time of the request. A member that has received a message from a leader neither votes nor campaigns for an election timeout. A
+//! restarted member has forgotten such messages, so it grants no vote for an election timeout either.
+//!
+//! **Why it is safe.** Every election needs a vote from the majority that responded, and the election timeout is longer than the
+//! lease, even with clock drift. A leadership transfer bypasses the timeout, so a leader gives up its lease for the rest of its
+//! term before it starts one.
+//!
+//! **Example.** A sends a request at 0 ms, and B responds. A is then cut off, and stops serving at 800 ms. B grants no vote
+//! before 900 ms, so C cannot be elected earlier.
+//!
+//! # Membership
+//!
+//! Membership changes in single steps, and each is applied before the next is proposed. A new member starts as a learner, and the
+//! leader promotes it when it has caught up.
+//!
+//! **Problem.** The commit index is not always durable. If A removes B from a group of two and then crashes, A may not know that
+//! the removal was committed. It needs B's vote to find out, but the administrator may already have destroyed B.
+//!
+//! **Rule.** A removed member keeps responding, and only members that have not applied the removal count its responses. The
+//! caller gets its reply only after a further, empty entry is committed (`Group::confirm`).
+//!
+//! **Why it is safe.** A member that has this entry on disk also has a commit index that covers the removal. A quorum of the
+//! remaining members has it, so none of them needs the removed member again.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -44,21 +63,21 @@ mod storage;
 #[cfg(test)]
 mod tests;
 
-/// Time between ticks. Ticks never come closer together, even after a pause: spans of silence are counted in them.
+/// The interval between ticks. Timeouts are counted in ticks, so ticks must never come faster, even after a pause.
 pub const TICK: Duration = Duration::from_millis(100);
-/// Ticks of silence after which a follower campaigns, and for which it grants no vote.
+/// Ticks without a message from the leader after which a follower campaigns. Until then, it grants no vote.
 const ELECTION_TICKS: u32 = 10;
 /// Ticks between heartbeats of a leader.
 const HEARTBEAT_TICKS: usize = 3;
-/// Ticks between renewals of the lease: three may fail before it ends.
+/// Ticks between lease renewals. Three renewals may fail before the lease expires.
 const RENEW_TICKS: u64 = 2;
-/// Shorter than the silence of `ELECTION_TICKS`, the first of which may be cut short, by a tenth for clocks that run apart.
+/// The leader lease. It is shorter than `ELECTION_TICKS`, whose first tick may be cut short, with 10% left for clock drift.
 pub const LEASE: Duration = Duration::from_millis(800);
 const _: () = assert!(LEASE.as_millis() * 11 <= TICK.as_millis() * 10 * (ELECTION_TICKS as u128 - 1));
-/// Entries that a learner may lack when it is promoted.
+/// How many entries a learner may lag by when it is promoted.
 const PROMOTE_LAG_MAX: u64 = 64;
 
-/// What happens to the group.
+/// An input of the group.
 #[derive(Debug)]
 pub enum Event {
     Tick,
@@ -68,100 +87,101 @@ pub enum Event {
     Persisted {
         number: u64,
     },
-    /// The state that commands up to `index` make.
+    /// The state after applying the commands up to `index`.
     Snapshot {
         index: u64,
         state: Box<record::State>,
     },
     TransferLeader(MemberId),
-    /// A write took so long that the machine was told meanwhile that nobody leads.
+    /// A write took so long that the shell has reported to the machine that there is no leader.
     Stalled,
 }
 
-/// A write with what waits for it.
+/// A write and the messages that depend on it.
 #[derive(Debug, Default)]
-#[must_use] // a write that is dropped is a promise that is broken
+#[must_use] // dropping a write would acknowledge data that is not durable
 pub struct NumberedWrite {
     /// For [`Event::Persisted`].
     pub number: u64,
     pub write: Write,
-    /// May leave once the write is durable.
+    /// May be sent once the write is durable.
     pub send_after: Vec<GroupMessage>,
 }
 
-/// What a step wants done.
+/// The outputs of a step.
 #[derive(Debug, Default)]
 #[must_use] // dropping an effect loses a write or an event
 pub struct Effects {
     /// To be made durable in this order.
     pub writes: Vec<NumberedWrite>,
-    /// May leave at once; each names its receiver in `raft.to`.
+    /// May be sent immediately. Each names its recipient in `raft.to`.
     pub send: Vec<GroupMessage>,
     /// For the machine, in this order.
     pub events: Vec<LogEvent>,
-    /// The member cannot go on.
+    /// A fatal error: the member cannot continue.
     pub failed: Option<Error>,
 }
 
-/// See the module.
+/// One member's part of the Raft group.
 pub struct Group {
     me: MemberId,
-    /// Tells this run's proposals from those of all others.
+    /// A random id that distinguishes the proposals of this process from all others.
     origin: u64,
     node: RawNode<Storage>,
     rng: SmallRng,
     ticks: u64,
-    /// Ticks without a leader after which the crate campaigns.
+    /// Ticks without a leader after which the `raft` crate campaigns.
     election_wait: u32,
-    /// Tick at which a leader last spoke.
-    heard_leader: u64,
-    /// Tick of the next campaign while nobody leads.
+    /// The tick of the last message from a leader.
+    leader_seen_tick: u64,
+    /// The tick of the next campaign while there is no leader.
     campaign_at: Option<u64>,
-    /// How often since then it began anew while votes may have been on their way: it waits longer each time, as disks may be slow.
-    impatience: u32,
-    /// The crate refuses votes only while it knows a leader, whom it forgets at a restart, and when an answer tells of a later term. A lease may
-    /// count on this member until this time after a start, and until this tick after a leader spoke.
+    /// How often a campaign was restarted while votes may have been in flight. Each restart waits longer, as disks may be slow.
+    campaign_retries: u32,
+    /// The `raft` crate rejects votes only while it knows a leader, and it forgets the leader on a restart or when a response has
+    /// a later term. A lease may still depend on this member, so it grants no vote before this time after a start, nor before
+    /// this tick after a leader's message.
     votes_from: MonoTime,
     votes_from_tick: u64,
-    /// As last told to the machine.
+    /// The role that was last reported to the machine.
     role: Role,
     /// When this member became leader, and at which tick.
     led_from: MonoTime,
     led_from_tick: u64,
-    /// Tick at which each member last spoke.
-    heard: BTreeMap<u64, u64>,
+    /// The tick of the last message from each member.
+    last_seen: BTreeMap<u64, u64>,
     /// The feature level of the applied state.
     feature_level: u32,
     /// The level that each member last reported.
     member_levels: BTreeMap<u64, u32>,
     /// This leader may have a lease.
     lease_allowed: bool,
-    /// Signs of life asked for: number and time.
+    /// The lease renewals in flight: their numbers and start times.
     asked: VecDeque<(u64, MonoTime)>,
-    asks: u64,
-    /// Position of the last entry that was handed to the machine.
+    renewal_count: u64,
+    /// The position of the last entry that was passed to the machine.
     applied: LogPosition,
-    /// Memberships by the index from which they hold, for snapshots.
+    /// Each membership by the index at which it took effect, for snapshots.
     memberships: BTreeMap<u64, ConfState>,
-    /// A snapshot of another member on its way to disk: the number of its write.
+    /// A received snapshot that is not durable yet, and the number of its write.
     incoming: Option<(Snapshot, Option<u64>)>,
     unpersisted: VecDeque<u64>,
 }
 
-/// What the machine knows of who leads.
+/// What the machine knows about leadership.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Role {
     term: u64,
     leader: u64,
     leads: bool,
-    /// It was told that this member leads.
+    /// It has received [`LogEvent::Leads`].
     announced: bool,
     /// It has received [`LogEvent::AllUpgraded`].
     reported_upgrade: bool,
 }
 
 impl Group {
-    /// A member whose disk holds `stored`, and which takes part. `seed` differs at each start.
+    /// Starts a member of a group from the contents of its disk. `seed` must differ at each start.
     pub fn new(stored: &Stored, seed: u64, now: MonoTime) -> Group {
         let me = stored.identity.member;
         let mut rng = SmallRng::seed_from_u64(seed ^ me.0.wrapping_mul(0x9e37_79b9_7f4a_7c15));
@@ -172,7 +192,7 @@ impl Group {
             heartbeat_tick: HEARTBEAT_TICKS,
             applied: applied.index,
             max_size_per_msg: 1 << 20,
-            // With entries of 1.5 MiB all that is under way to a member still fits into one batch of the transport.
+            // With entries of 1.5 MiB, everything in flight to a member still fits into one transport batch.
             max_inflight_msgs: 16,
             check_quorum: true,
             pre_vote: true,
@@ -181,9 +201,9 @@ impl Group {
             ..Default::default()
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let node = RawNode::new(&config, Storage::new(stored), &logger).expect("the options fit each other");
-        let heard_before = stored.hard_state.term > stored.snapshot.position.term || stored.hard_state.term > 1;
-        let votes_from = match heard_before {
+        let node = RawNode::new(&config, Storage::new(stored), &logger).expect("the Raft configuration is valid");
+        let may_have_followed = stored.hard_state.term > stored.snapshot.position.term || stored.hard_state.term > 1;
+        let votes_from = match may_have_followed {
             true => now + TICK * ELECTION_TICKS,
             false => MonoTime::default(),
         };
@@ -194,31 +214,31 @@ impl Group {
             election_wait: rng.random_range(ELECTION_TICKS..ELECTION_TICKS + ELECTION_TICKS / 2 + 1),
             rng,
             ticks: 0,
-            heard_leader: 0,
+            leader_seen_tick: 0,
             campaign_at: None,
-            impatience: 0,
+            campaign_retries: 0,
             votes_from,
             votes_from_tick: 0,
             role: Role::default(),
             led_from: now,
             led_from_tick: 0,
-            heard: BTreeMap::new(),
+            last_seen: BTreeMap::new(),
             feature_level: stored.snapshot.state.feature_level,
             member_levels: BTreeMap::new(),
             lease_allowed: false,
             asked: VecDeque::new(),
-            asks: 0,
+            renewal_count: 0,
             applied,
             memberships: BTreeMap::from([(applied.index, stored.snapshot.conf_state.clone())]),
             incoming: None,
             unpersisted: VecDeque::new(),
         };
-        group.maybe_begin_at_once(stored);
+        group.maybe_campaign_at_start(stored);
         group
     }
 
-    /// Alone, or the first of a new group: nobody is to be waited for.
-    fn maybe_begin_at_once(&mut self, stored: &Stored) {
+    /// Campaigns immediately if this member is the only voter, or has the lowest id in a new group.
+    fn maybe_campaign_at_start(&mut self, stored: &Stored) {
         let voters = &stored.snapshot.conf_state.voters;
         let alone = stored.entries.is_empty() || stored.entries.iter().all(|entry| entry.kind == 0);
         let is_first = stored.hard_state.term <= 1 && voters.iter().min() == Some(&self.me.0);
@@ -274,10 +294,10 @@ impl Group {
     fn on_tick(&mut self, now: MonoTime) {
         self.ticks += 1;
         let was = (self.node.raft.state, self.node.raft.term);
-        // The crate draws the wait from a source of its own; ours comes from the seed.
+        // The `raft` crate would use its own random source. This timeout comes from the seed.
         self.node.raft.set_randomized_election_timeout(self.election_wait as usize);
-        // The crate would give up on them after its timeout, however long they took before.
-        let awaits_votes = was.0 == StateRole::Candidate && self.impatience > 0;
+        // The `raft` crate would abandon the votes after its fixed timeout, however slow they were before.
+        let awaits_votes = was.0 == StateRole::Candidate && self.campaign_retries > 0;
         if self.incoming.is_none() && !awaits_votes {
             self.node.tick();
         }
@@ -287,47 +307,47 @@ impl Group {
         }
         self.maybe_campaign_again();
         if self.role.announced && self.is_leader() {
-            self.maybe_give_up_after_transfer();
+            self.maybe_step_down_after_transfer();
             self.maybe_renew_lease(now);
             self.maybe_promote();
         }
     }
 
-    /// A campaign may fail though nobody leads; waiting a whole timeout again would only make the outage longer (RFC 3).
+    /// Retries a failed campaign early. Waiting for another full timeout would only prolong the outage (RFC 3).
     fn maybe_campaign_again(&mut self) {
-        let silence = self.ticks - self.heard_leader;
-        if self.is_leader() || self.node.raft.leader_id != INVALID_ID || silence < u64::from(ELECTION_TICKS) {
-            (self.campaign_at, self.impatience) = (None, 0);
+        let idle_ticks = self.ticks - self.leader_seen_tick;
+        if self.is_leader() || self.node.raft.leader_id != INVALID_ID || idle_ticks < u64::from(ELECTION_TICKS) {
+            (self.campaign_at, self.campaign_retries) = (None, 0);
             return;
         }
         let is_due = self.campaign_at.is_some_and(|tick| tick <= self.ticks);
         if is_due {
-            self.impatience += u32::from(self.node.raft.state == StateRole::Candidate);
+            self.campaign_retries += u32::from(self.node.raft.state == StateRole::Candidate);
             self.campaign();
         }
         if is_due || self.campaign_at.is_none() {
-            self.campaign_at = Some(self.ticks + (self.rng.random_range(2..8u64) << self.impatience.min(3)));
+            self.campaign_at = Some(self.ticks + (self.rng.random_range(2..8u64) << self.campaign_retries.min(3)));
         }
     }
 
     fn campaign(&mut self) {
         if self.node.raft.promotable() && self.incoming.is_none() {
-            // Refused by the crate only while a change of membership waits to be applied: then the timeout comes anyway.
+            // This fails only while a membership change is unapplied. The election timeout then retries it.
             drop(self.node.campaign());
         }
     }
 
     fn maybe_renew_lease(&mut self, now: MonoTime) {
         if self.lease_allowed && self.ticks.is_multiple_of(RENEW_TICKS) {
-            self.asks += 1;
-            self.asked.push_back((self.asks, now));
-            let context = [self.origin, self.asks].map(u64::to_be_bytes).concat();
+            self.renewal_count += 1;
+            self.asked.push_back((self.renewal_count, now));
+            let context = [self.origin, self.renewal_count].map(u64::to_be_bytes).concat();
             self.node.read_index(context);
         }
     }
 
-    /// A majority answered what was asked under this context.
-    fn on_sign_of_life(&mut self, context: &[u8], fx: &mut Effects) {
+    /// Renews the lease after a majority has confirmed the read index request with this context.
+    fn on_read_index(&mut self, context: &[u8], fx: &mut Effects) {
         let Some(number) = number_of(self.origin, context) else {
             return;
         };
@@ -351,7 +371,7 @@ impl Group {
         if !self.is_leader() || to == self.me || !is_voter {
             return;
         }
-        // Before the message can leave: from now on another member may lead without waiting for our lease.
+        // The lease must end before the message is sent, because the target will not wait for it to expire.
         self.lease_allowed = false;
         self.asked.clear();
         fx.events.push(LogEvent::Lease {
@@ -360,14 +380,14 @@ impl Group {
         self.node.transfer_leader(to.0);
     }
 
-    /// The other member did not take over in time. Without a lease this leader is of no use: it stands for election anew.
-    fn maybe_give_up_after_transfer(&mut self) {
+    /// Steps down if a leadership transfer has timed out. A leader without a lease cannot serve, so it needs a new term.
+    fn maybe_step_down_after_transfer(&mut self) {
         if !self.lease_allowed && self.node.raft.lead_transferee.is_none() {
             self.node.raft.become_follower(self.node.raft.term, INVALID_ID);
         }
     }
 
-    /// Others have most likely elected another. The machine is told anew who leads.
+    /// Steps down, because the others have probably elected a new leader. The role is then reported to the machine again.
     fn on_stalled(&mut self) {
         if self.is_leader() {
             self.node.raft.become_follower(self.node.raft.term, INVALID_ID);
@@ -375,14 +395,14 @@ impl Group {
         self.role = Role::default();
     }
 
-    /// Lets a learner vote that has caught up.
+    /// Promotes a learner that has caught up.
     fn maybe_promote(&mut self) {
         if self.node.raft.has_pending_conf() {
             return;
         }
         let (prs, last) = (self.node.raft.prs(), self.last_index());
         let learners = prs.conf().learners().iter().filter_map(|&id| Some((id, prs.get(id)?)));
-        // The crate takes a new one for active before it ever spoke.
+        // The `raft` crate marks a new learner as active before it has ever responded.
         let has_caught_up =
             |progress: &Progress| progress.recent_active && progress.matched > 0 && progress.matched + PROMOTE_LAG_MAX >= last;
         let ready = learners
@@ -397,7 +417,7 @@ impl Group {
                     ..record::Member::default()
                 }),
             };
-            // Refused only when leadership goes; then the next leader promotes.
+            // This fails only if leadership is being lost. The next leader then promotes the learner.
             let _outcome = self.propose_change(0, change);
         }
     }
@@ -410,12 +430,13 @@ impl Group {
             }
             return;
         }
-        // The machine hears that this member does not lead (any more), and tells those who wait. The crate would forward it.
+        // On a follower, the `raft` crate would forward the proposal. Drop it instead: the machine fails its callers when it
+        // learns that this member does not lead.
         if self.is_leader() {
             let context = self.context(id.0);
             let data = record::Command { kind: Some(command) }.encode_to_vec();
             if self.node.propose(context, data).is_err() {
-                // Leadership is on its way to another member, which is to be asked.
+                // A leadership transfer is in progress, so the caller should retry at the new leader.
                 let error = crate::Error::NotLeader;
                 fx.events.push(LogEvent::Refused { proposal: id, error });
             }
@@ -431,22 +452,24 @@ impl Group {
             return Err(crate::Error::NotLeader);
         }
         if self.node.raft.has_pending_conf() {
-            return stay("another membership change is in progress");
+            return reject_change("another membership change is in progress");
         }
         let member = change.member.as_ref().map_or(0, |member| member.id);
         let conf = self.node.raft.prs().conf();
         let (votes, learns) = (conf.voters().contains(member), conf.learners().contains(&member));
         match change.kind() {
-            Kind::AddLearner if votes || learns => return stay("the member already exists"),
-            Kind::Promote if !learns => return stay("the member is not a learner"),
-            // Whoever asks again did not hear the first answer.
+            Kind::AddLearner if votes || learns => return reject_change("the member already exists"),
+            Kind::Promote if !learns => return reject_change("the member is not a learner"),
+            // This is a retry whose first reply was lost.
             Kind::Remove | Kind::RemoveLost if !votes && !learns => return self.confirm(id),
             Kind::Remove | Kind::RemoveLost if member == self.me.0 => {
-                return stay("the member is the leader: transfer leadership first");
+                return reject_change("the member is the leader: transfer leadership first");
             }
-            Kind::RemoveLost if self.spoke_lately(member) => return stay("a member with that name or address is running"),
+            Kind::RemoveLost if self.spoke_lately(member) => {
+                return reject_change("a member with that name or address is running");
+            }
             Kind::Remove | Kind::RemoveLost if votes && !self.has_majority_without(member) => {
-                return stay("too few other members are running: start them, or first remove a lost member");
+                return reject_change("too few other members are running: start them, or first remove a lost member");
             }
             _ => {}
         }
@@ -460,27 +483,28 @@ impl Group {
             .map_err(|_| crate::Error::NotLeader)
     }
 
-    /// Has the proposal `id` answered once the removals before it are certain: by an entry that says nothing, but that no member has on disk
-    /// without knowing that all before it is committed. A quorum of those who are left has it then, and none of them ever needs the vote of one
-    /// that was removed.
+    /// Proposes an empty entry whose commit completes the proposal `id` and confirms all earlier removals.
+    ///
+    /// A member that has this entry on disk knows that all earlier entries are committed. Once a quorum of the remaining members
+    /// has it, none of them needs the vote of a removed member.
     fn confirm(&mut self, id: u64) -> Result<(), crate::Error> {
         let context = self.context(id);
         self.node.propose(context, Vec::new()).map_err(|_| crate::Error::NotLeader)
     }
 
-    /// Whether most of the voters that would be left were heard of late.
+    /// Returns true if a majority of the voters other than `member` has sent a message recently.
     fn has_majority_without(&self, member: u64) -> bool {
-        let is_recent = |heard: &u64| self.ticks < heard + 2 * u64::from(ELECTION_TICKS);
-        let runs = |id: &u64| *id == self.me.0 || self.heard.get(id).is_some_and(is_recent);
+        let is_recent = |last_seen: &u64| self.ticks < last_seen + 2 * u64::from(ELECTION_TICKS);
+        let runs = |id: &u64| *id == self.me.0 || self.last_seen.get(id).is_some_and(is_recent);
         let voters = self.node.raft.prs().conf().voters().ids();
-        let (running, silent): (Vec<u64>, Vec<u64>) = voters.iter().filter(|id| *id != member).partition(runs);
-        running.len() > silent.len()
+        let (running, unreachable): (Vec<u64>, Vec<u64>) = voters.iter().filter(|id| *id != member).partition(runs);
+        running.len() > unreachable.len()
     }
 
-    /// Whether a member may be running, for all that this leader has heard.
+    /// Returns true if `member` may be running: it has sent a message recently, or this leader is too new to know.
     fn spoke_lately(&self, member: u64) -> bool {
-        let heard = self.heard.get(&member).copied().unwrap_or_default();
-        self.ticks < heard.max(self.led_from_tick) + 2 * u64::from(ELECTION_TICKS)
+        let last_seen = self.last_seen.get(&member).copied().unwrap_or_default();
+        self.ticks < last_seen.max(self.led_from_tick) + 2 * u64::from(ELECTION_TICKS)
     }
 
     fn on_message(&mut self, now: MonoTime, message: GroupMessage, fx: &mut Effects) {
@@ -497,10 +521,10 @@ impl Group {
             return;
         }
         if wire.is_tombstone {
-            self.heard_leader = self.ticks;
+            self.leader_seen_tick = self.ticks;
             return self.on_removed(fx);
         }
-        self.heard.insert(from, self.ticks);
+        self.last_seen.insert(from, self.ticks);
         let asks_for_vote = message::is_vote_request(wire.kind);
         if asks_for_vote {
             if self.role.announced && self.is_leader() && self.node.raft.prs().get(from).is_none() {
@@ -515,14 +539,14 @@ impl Group {
         if raft.msg_type == MessageType::MsgSnapshot && !self.admit_snapshot(&mut raft, &state) {
             return;
         }
-        // An error means a message that raft does not take from this sender in this state: dropping it is what is wanted.
+        // An error means that Raft does not accept this message from this sender in this state. Dropping it is correct.
         let _dropped = self.node.step(raft);
         if self.node.snap().is_none_or(|snapshot| snapshot.is_empty()) {
-            // Raft had no use for the snapshot just admitted.
+            // Raft has ignored the snapshot that was just admitted.
             self.incoming.take_if(|(_, number)| number.is_none());
         }
         if self.node.raft.leader_id == from && !asks_for_vote {
-            self.heard_leader = self.ticks;
+            self.leader_seen_tick = self.ticks;
             self.votes_from_tick = self.ticks + u64::from(ELECTION_TICKS);
         }
     }
@@ -535,7 +559,7 @@ impl Group {
         fx.events.push(LogEvent::Removed);
     }
 
-    /// Keeps the state of a raft snapshot until raft takes the snapshot in.
+    /// Keeps the state of a snapshot message until Raft restores it. Returns false if the message must be dropped.
     fn admit_snapshot(&mut self, message: &mut eraftpb::Message, state: &[u8]) -> bool {
         let Ok(state) = record::State::decode(state) else {
             return false;
@@ -556,7 +580,7 @@ impl Group {
         true
     }
 
-    /// The machine gives its state: the log before goes.
+    /// Compacts the log up to `index`, with the machine's state as the snapshot.
     fn on_snapshot(&mut self, index: u64, state: record::State, fx: &mut Effects) {
         let start = self.node.store().start().index;
         let Some(term) = self
@@ -571,7 +595,7 @@ impl Group {
         let conf_state = membership.map(|(_, conf_state)| conf_state.clone());
         let conf_state = conf_state.expect("the membership at the log's start is kept");
         if !conf_state.voters.contains(&self.me.0) && !conf_state.learners.contains(&self.me.0) {
-            // It was removed: a start that did not find that in the log would join anew.
+            // This member was removed. A restart must find the removal in the log, or it would try to join again.
             return;
         }
         let snapshot = Snapshot {
@@ -582,7 +606,7 @@ impl Group {
         self.memberships = self.memberships.split_off(&index);
         self.memberships.entry(index).or_insert_with(|| snapshot.conf_state.clone());
         self.node.mut_store().put_snapshot(snapshot.clone(), false);
-        // Nobody waits for it, but it must stand in order with the writes around it.
+        // Nothing waits for this write, but it must stay in order with the others.
         fx.writes.push(NumberedWrite {
             number: 0,
             write: Write {
@@ -594,15 +618,15 @@ impl Group {
     }
 }
 
-/// The number in a context of this run.
+/// Returns the number in `context` if this process created it.
 fn number_of(origin: u64, context: &[u8]) -> Option<u64> {
     let (of, number) = context.get(..16)?.split_at(8);
     let number = u64::from_be_bytes(number.try_into().ok()?);
     (of == origin.to_be_bytes()).then_some(number)
 }
 
-/// Why the members stay as they are.
-fn stay(reason: &str) -> Result<(), crate::Error> {
+/// Returns the error for a rejected membership change.
+fn reject_change(reason: &str) -> Result<(), crate::Error> {
     let reason = reason.to_owned();
     Err(crate::Error::MembersStay { reason })
 }
@@ -626,7 +650,7 @@ fn address(id: u64) -> Option<Peer> {
     Some(Peer { id, ..Peer::default() })
 }
 
-/// Tells a former member that it is none.
+/// Builds the message that notifies a former member of its removal.
 fn tombstone(from: MemberId, to: u64) -> GroupMessage {
     let raft = proto::ferrite_raft::RaftMessage {
         from: address(from.0),

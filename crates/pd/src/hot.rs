@@ -1,9 +1,12 @@
-//! Which regions have much to do, and what of it had better be done by other stores.
+//! Tracks hot regions, and moves their leaders and peers to less loaded stores.
 //!
-//! Leaders report what was read and written since their last report; rates are evened out over minutes, so that what is hot for a moment
-//! moves nothing. Regions below a floor are not kept: memory goes with what is hot, not with what there is. A move is made from a store
-//! that has clearly more to do than the others, if afterwards the two differ by clearly less, and a region that was moved rests: what
-//! oscillates is worse than what is uneven. Volatile: after a change of leaders rates are learnt anew.
+//! Each heartbeat reports the reads and writes since the previous one. The rates are smoothed over minutes, so a short burst
+//! moves nothing. Regions below a threshold are not tracked, so memory grows only with the number of hot regions.
+//!
+//! Oscillation is worse than imbalance. A move therefore requires a source whose load is clearly above the average, and must
+//! clearly reduce the difference between the two stores. A region that has moved then has a cooldown.
+//!
+//! Nothing here is replicated. A new PD leader learns the rates again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,24 +18,24 @@ use crate::fit::Fit;
 use crate::operator::{MOVE_MAX, Plan, Why};
 use crate::regions::{Flow, RegionInfo};
 
-/// Over how long rates are evened out.
-const EVEN_OUT: Duration = Duration::from_secs(180);
-/// A key read or written costs about as much as so many bytes.
+/// The smoothing window of the rates.
+const SMOOTHING_WINDOW: Duration = Duration::from_secs(180);
+/// Reading or writing a key costs about as much as this many bytes.
 const KEY_LOAD: u64 = 256;
-/// Regions with less to do than this a second are nobody's trouble.
+/// Regions with a lower load per second are not tracked.
 const FLOOR: u64 = 64 << 10;
-/// Time that the first report of a region must be of to be believed as a whole.
+/// A region's first report is taken without smoothing if it covers at least this time.
 const FIRST_MILLIS: u32 = 30_000;
 /// Reports in a row before a region counts as hot.
 const REPORTS_MIN: u32 = 3;
-/// How long a region stays where it was moved to.
+/// The cooldown of a region after a move.
 const REST: Duration = Duration::from_secs(600);
-/// Moves under way at a time.
-const ORDERED_MAX: usize = 64;
-/// What was not reported for so long is over: the region is no more, or is quiet.
+/// The most concurrent moves.
+const PENDING_MAX: usize = 64;
+/// A region without a report for this long is forgotten. It is idle or no longer exists.
 const FORGET: Duration = Duration::from_secs(300);
 
-/// What a region has to do in a second.
+/// A region's traffic per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rates {
     pub written_bytes: u64,
@@ -53,9 +56,9 @@ impl Rates {
         }
     }
 
-    /// What follows from these rates of the past and those of the last `millis`.
-    fn evened_out(self, new: Rates, millis: u64) -> Rates {
-        let window = EVEN_OUT.as_millis() as u64;
+    /// Combines these rates with `new`, which covers the last `millis`.
+    fn smoothed(self, new: Rates, millis: u64) -> Rates {
+        let window = SMOOTHING_WINDOW.as_millis() as u64;
         let mix = |old: u64, new: u64| {
             let sum = u128::from(old) * u128::from(window) + u128::from(new) * u128::from(millis);
             (sum / u128::from(window + millis)) as u64
@@ -79,7 +82,7 @@ impl Rates {
 
 /// A hot region.
 #[derive(Clone, Debug)]
-struct Heat {
+struct HotRegion {
     rates: Rates,
     at: MonoTime,
     reports: u32,
@@ -88,13 +91,13 @@ struct Heat {
     moved: Option<MonoTime>,
 }
 
-/// What a store has to do for hot regions, in a second.
+/// A store's load per second from hot regions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreHeat {
-    /// Of the regions that it leads.
+    /// The load of the regions that it leads.
     pub reads: u64,
     pub writes: u64,
-    /// Of all that have a peer there, which each writes what its leader does.
+    /// The write load of all regions with a peer on the store. Every peer writes as much as its leader.
     pub peer_writes: u64,
     pub regions: u64,
 }
@@ -109,9 +112,9 @@ impl StoreHeat {
     }
 }
 
-/// A move that was ordered: counted as if it were done.
+/// A move in flight, which is counted as done.
 #[derive(Clone, Copy, Debug)]
-struct Ordered {
+struct PendingMove {
     from: StoreId,
     to: StoreId,
     load: u64,
@@ -119,16 +122,16 @@ struct Ordered {
     until: MonoTime,
 }
 
-/// See the module.
+/// The load of all hot regions and of their stores.
 #[derive(Debug, Default)]
 pub struct Hot {
-    regions: BTreeMap<RegionId, Heat>,
+    regions: BTreeMap<RegionId, HotRegion>,
     stores: BTreeMap<StoreId, StoreHeat>,
-    ordered: BTreeMap<RegionId, Ordered>,
+    pending: BTreeMap<RegionId, PendingMove>,
 }
 
 impl Hot {
-    /// Takes what a leader told.
+    /// Updates the rates from a region heartbeat.
     pub fn on_heartbeat(&mut self, now: MonoTime, info: &RegionInfo) {
         if info.flow.millis == 0 {
             return;
@@ -137,24 +140,24 @@ impl Hot {
         if let Some(heat) = &known {
             self.count(heat, false);
         }
-        if let Some(ordered) = self.ordered.get(&info.id()).copied()
-            && (ordered.is_done(info) || ordered.until <= now)
+        if let Some(pending) = self.pending.get(&info.id()).copied()
+            && (pending.is_done(info) || pending.until <= now)
         {
-            self.ordered.remove(&info.id());
+            self.pending.remove(&info.id());
         }
         let new = Rates::of(&info.flow);
         let rates = match &known {
-            // A short time tells little: a burst of milliseconds would pass for the load of minutes.
+            // A short first report is smoothed, or a burst of milliseconds would count as the load of minutes.
             None if info.flow.millis >= FIRST_MILLIS => new,
             known => {
                 let old = known.as_ref().map_or(Rates::default(), |heat| heat.rates);
-                old.evened_out(new, u64::from(info.flow.millis))
+                old.smoothed(new, u64::from(info.flow.millis))
             }
         };
         if rates.write_load() + rates.read_load() < FLOOR {
             return;
         }
-        let heat = Heat {
+        let heat = HotRegion {
             rates,
             at: now,
             reports: known.as_ref().map_or(0, |heat| heat.reports).saturating_add(1),
@@ -166,7 +169,7 @@ impl Hot {
         self.regions.insert(info.id(), heat);
     }
 
-    fn count(&mut self, heat: &Heat, add: bool) {
+    fn count(&mut self, heat: &HotRegion, add: bool) {
         let change = |sum: &mut u64, by: u64| *sum = if add { *sum + by } else { sum.saturating_sub(by) };
         let (reads, writes) = (heat.rates.read_load(), heat.rates.write_load());
         let leader = self.stores.entry(heat.leader).or_default();
@@ -179,7 +182,7 @@ impl Hot {
         }
     }
 
-    /// Forgets what was not heard of for long, and moves that did not come about.
+    /// Forgets regions that have not reported recently, and moves that have expired.
     pub fn tidy(&mut self, now: MonoTime) {
         let old: Vec<RegionId> = self
             .regions
@@ -191,27 +194,27 @@ impl Hot {
             let heat = self.regions.remove(&id).expect("it was just seen");
             self.count(&heat, false);
         }
-        self.ordered.retain(|_, ordered| ordered.until > now);
+        self.pending.retain(|_, pending| pending.until > now);
         self.stores.retain(|_, heat| *heat != StoreHeat::default());
     }
 
-    /// Whether the region has enough to do to be somebody's trouble.
+    /// Returns true if the region's load is high enough to be tracked.
     pub fn is_busy(&self, region: RegionId) -> bool {
         self.regions.contains_key(&region)
     }
 
-    /// Whether the region was moved for its heat a short while ago.
+    /// Returns true if the region is in its cooldown after a move.
     pub fn rests(&self, now: MonoTime, region: RegionId) -> bool {
         let moved = self.regions.get(&region).and_then(|heat| heat.moved);
         moved.is_some_and(|at| now.since(at) < REST)
     }
 
-    /// All stores that have something to do.
+    /// Returns the load of every store that has hot regions.
     pub fn stores(&self) -> impl Iterator<Item = (StoreId, StoreHeat)> {
         self.stores.iter().map(|(store, heat)| (*store, *heat))
     }
 
-    /// The regions with most to do, with their leaders' stores.
+    /// Returns the `limit` hottest regions, with their leaders' stores.
     pub fn hottest(&self, limit: usize) -> Vec<(RegionId, StoreId, Rates)> {
         let mut all: Vec<_> = self.regions.iter().map(|(id, heat)| (*id, heat.leader, heat.rates)).collect();
         all.sort_by_key(|(id, _, rates)| (std::cmp::Reverse(rates.read_load() + rates.write_load()), *id));
@@ -219,22 +222,22 @@ impl Hot {
         all
     }
 
-    /// What a store has to do, with what was ordered counted as done.
+    /// Returns a store's load, counting the moves in flight as done.
     fn load(&self, store: StoreId, of_leader: bool) -> u64 {
         let heat = self.stores.get(&store).copied().unwrap_or_default();
         let mut load = if of_leader { heat.as_leader() } else { heat.as_peer() };
-        // Few: each is on its way.
-        for ordered in self.ordered.values().filter(|ordered| ordered.of_leader == of_leader) {
-            if ordered.to == store {
-                load += ordered.load;
-            } else if ordered.from == store {
-                load = load.saturating_sub(ordered.load);
+        // At most `PENDING_MAX` moves are in flight, so a scan is cheap.
+        for pending in self.pending.values().filter(|pending| pending.of_leader == of_leader) {
+            if pending.to == store {
+                load += pending.load;
+            } else if pending.from == store {
+                load = load.saturating_sub(pending.load);
             }
         }
         load
     }
 
-    /// Whether a store has clearly more to do than stores have on average.
+    /// Returns true if `load` is more than 20% above the average of the stores.
     fn is_loaded(&self, fit: &Fit<'_>, load: u64, of_leader: bool) -> bool {
         let open = fit.fleet.all().iter().filter(|store| store.is_open()).count() as u64;
         let total: u64 = self
@@ -245,25 +248,25 @@ impl Hot {
         load.saturating_mul(5).saturating_mul(open) > total.saturating_mul(6)
     }
 
-    /// Moves a hot region's leader, or else a peer of it, to a store that has less to do.
+    /// Moves a hot region's leader, or else one of its peers, to a less loaded store.
     pub fn plan(&mut self, now: MonoTime, fit: &Fit<'_>) -> Option<(Plan, Why)> {
         let id = fit.info.id();
         let heat = self.regions.get(&id)?;
-        let must_wait = self.ordered.len() >= ORDERED_MAX || self.ordered.contains_key(&id);
+        let must_wait = self.pending.len() >= PENDING_MAX || self.pending.contains_key(&id);
         if must_wait || heat.reports < REPORTS_MIN || self.rests(now, id) {
             return None;
         }
         let rates = heat.rates;
-        let (plan, ordered) = self
+        let (plan, pending) = self
             .move_leader(now, fit, rates)
             .or_else(|| self.move_peer(now, fit, rates))?;
-        let why = if ordered.of_leader { Why::HotLeader } else { Why::HotPeer };
-        self.ordered.insert(id, ordered);
+        let why = if pending.of_leader { Why::HotLeader } else { Why::HotPeer };
+        self.pending.insert(id, pending);
         self.regions.get_mut(&id)?.moved = Some(now);
         Some((plan, why))
     }
 
-    fn move_leader(&self, now: MonoTime, fit: &Fit<'_>, rates: Rates) -> Option<(Plan, Ordered)> {
+    fn move_leader(&self, now: MonoTime, fit: &Fit<'_>, rates: Rates) -> Option<(Plan, PendingMove)> {
         let (from, load) = (StoreId(fit.info.leader.store_id), rates.read_load() + rates.write_load());
         let busy = self.load(from, true);
         let (peer, to) = next_leader(fit)?;
@@ -281,35 +284,35 @@ impl Hot {
             .min_by_key(|(idle, other)| (*idle, other.id))
             .unwrap_or((self.load(to.store, true), peer));
         let is_worth_it = is_better(busy, idle, load) && self.is_loaded(fit, busy, true);
-        let ordered = Ordered {
+        let pending = PendingMove {
             from,
             to: StoreId(to.store_id),
             load,
             of_leader: true,
             until: now + REST,
         };
-        is_worth_it.then_some((Plan::TransferLeader(*to), ordered))
+        is_worth_it.then_some((Plan::TransferLeader(*to), pending))
     }
 
-    fn move_peer(&self, now: MonoTime, fit: &Fit<'_>, rates: Rates) -> Option<(Plan, Ordered)> {
+    fn move_peer(&self, now: MonoTime, fit: &Fit<'_>, rates: Rates) -> Option<(Plan, PendingMove)> {
         let served = fit
             .served()
             .map(|(at, peer, rule)| (self.load(StoreId(peer.store_id), false), at, peer, rule));
         let (busy, at, peer, rule) = served.max_by_key(|(load, at, ..)| (*load, *at))?;
-        // Reads go with the leader; a peer that does not lead only writes.
+        // Only the leader serves reads. A follower only writes.
         let load = rates.write_load() + if fit.is_leader(peer) { rates.read_load() } else { 0 };
         if !self.is_loaded(fit, busy, false) {
             return None;
         }
         let (from, others) = (fit.store_of(peer)?, fit.others_of(rule, Some(at)));
         let here = fit.apart(from, others, rule);
-        // A store that hands peers on for want of room has soon least to do.
-        let has_room = fit
+        // A store that gives up peers for lack of space soon has the lowest load, but must not get them back.
+        let with_space = fit
             .free_stores(rule)
             .filter(|store| store.keeps(fit.info.approximate_bytes, from));
-        let free = has_room.filter(|store| fit.apart(store, others, rule) >= here);
+        let free = with_space.filter(|store| fit.apart(store, others, rule) >= here);
         let (idle, to) = free.map(|store| (self.load(store.store, false), store.store)).min()?;
-        let ordered = Ordered {
+        let pending = PendingMove {
             from: from.store,
             to,
             load,
@@ -317,12 +320,12 @@ impl Hot {
             until: now + MOVE_MAX,
         };
         let instead_of = Some(from.store);
-        is_better(busy, idle, load).then_some((Plan::AddLearner { to, instead_of }, ordered))
+        is_better(busy, idle, load).then_some((Plan::AddLearner { to, instead_of }, pending))
     }
 }
 
-impl Ordered {
-    /// Whether a region as it is reported tells that the move was made.
+impl PendingMove {
+    /// Returns true if the region's heartbeat shows that the move is done.
     fn is_done(&self, info: &RegionInfo) -> bool {
         match self.of_leader {
             true => info.leader.store_id != self.from.0,
@@ -331,7 +334,7 @@ impl Ordered {
     }
 }
 
-/// Whether two stores are clearly more even once `load` has gone from the busy one to the idle one.
+/// Returns true if moving `load` leaves the idle store with at most 90% of the busy store's current load.
 fn is_better(busy: u64, idle: u64, load: u64) -> bool {
     load > 0 && idle.saturating_add(load).saturating_add(busy / 10) <= busy
 }

@@ -1,29 +1,31 @@
-//! Keyspaces: parts of the keys of API V2, each with a name for people and an id that its keys begin with.
+//! Keyspaces, which partition the keys of API V2. Each has a name, and an id that prefixes its keys.
 //!
-//! Clients ask for the id by the name when they start, or are given it: so there may be data under ids that have no name. A name gets such an
-//! id only if it asks for it. Invariants: `DEFAULT`, with id 0, always is there; no two have one name or one id.
+//! A client either looks up the id by name or is configured with an id, so data may exist under ids that have no name. A name
+//! gets such an id only on explicit request.
+//!
+//! Invariants: `DEFAULT` always exists and has id 0. Names and ids are unique.
 
 use proto::ferrite_pd::CreateKeyspace;
 use proto::keyspacepb::KeyspaceMeta;
 
 use crate::Error;
 
-/// All are in memory and in each snapshot: with names alone some megabytes.
+/// All keyspaces are in memory and in each snapshot. Without configurations, this many take a few megabytes.
 pub const COUNT_MAX: usize = 65_536;
 const NAME_BYTES_MAX: usize = 64;
-/// Settings of one keyspace, which clients keep here: names and values.
+/// The limit on the keys and values of one keyspace's configuration.
 const CONFIG_BYTES_MAX: usize = 1024;
-/// Names begin here. Below are the numbers that people choose for clients to which they give an id.
+/// The first automatically assigned id. Lower ids are left for clients that are configured with an id.
 const ID_FIRST: u32 = 1024;
-/// Keys have three bytes for it.
+/// An id takes three bytes in a key.
 pub const ID_MAX: u32 = (1 << 24) - 1;
 
-/// See the module.
+/// All keyspaces.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Keyspaces {
     /// In ascending order of their ids.
     all: Vec<KeyspaceMeta>,
-    /// Free, or beyond the last.
+    /// An unused id, or one above `ID_MAX`.
     id_next: u32,
 }
 
@@ -34,28 +36,28 @@ impl Default for Keyspaces {
 }
 
 impl Keyspaces {
-    /// Makes one, with the id that it asks for or else the next. Errors if its name or its id is taken or a bad one.
-    pub fn create(&mut self, wanted: &CreateKeyspace) -> Result<KeyspaceMeta, Error> {
-        let id = if wanted.id == 0 { self.id_next } else { wanted.id };
-        self.check(wanted, id).map_err(|reason| Error::Invalid { reason })?;
-        let now = i64::try_from(wanted.now_seconds).unwrap_or_default();
+    /// Creates a keyspace with the requested id, or else the next free one. Fails if the name or the id is invalid or in use.
+    pub fn create(&mut self, request: &CreateKeyspace) -> Result<KeyspaceMeta, Error> {
+        let id = if request.id == 0 { self.id_next } else { request.id };
+        self.check(request, id).map_err(|reason| Error::Invalid { reason })?;
+        let now = i64::try_from(request.now_seconds).unwrap_or_default();
         let made = KeyspaceMeta {
             id,
-            name: wanted.name.clone(),
+            name: request.name.clone(),
             created_at: now,
             state_changed_at: now,
-            config: wanted.config.clone(),
+            config: request.config.clone(),
             ..KeyspaceMeta::default()
         };
-        self.all.insert(self.place(id), made.clone());
-        self.go_on_at(self.id_next);
+        self.all.insert(self.position_of(id), made.clone());
+        self.continue_at(self.id_next);
         Ok(made)
     }
 
-    fn check(&self, wanted: &CreateKeyspace, id: u32) -> Result<(), String> {
-        let name = &wanted.name;
+    fn check(&self, request: &CreateKeyspace, id: u32) -> Result<(), String> {
+        let name = &request.name;
         let is_good = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-        let config_bytes: usize = wanted.config.iter().map(|(key, value)| key.len() + value.len()).sum();
+        let config_bytes: usize = request.config.iter().map(|(key, value)| key.len() + value.len()).sum();
         if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.bytes().all(is_good) {
             return Err(format!(
                 "a keyspace name must have 1 to {NAME_BYTES_MAX} letters, digits, `-` and `_`"
@@ -86,19 +88,19 @@ impl Keyspaces {
         Ok(())
     }
 
-    /// Goes on above `seen` and all ids that others, now lost, may have given to names: there never are more of those.
+    /// Skips `seen` and all ids that lost members may have assigned. There are at most [`COUNT_MAX`] of those.
     pub fn pass_over(&mut self, seen: u32) {
-        self.go_on_at((self.id_next.max(seen) + COUNT_MAX as u32).min(ID_MAX + 1));
+        self.continue_at((self.id_next.max(seen) + COUNT_MAX as u32).min(ID_MAX + 1));
     }
 
-    fn go_on_at(&mut self, id: u32) {
+    fn continue_at(&mut self, id: u32) {
         self.id_next = id;
         while self.by_id(self.id_next).is_some() {
             self.id_next += 1;
         }
     }
 
-    /// What the next name gets that asks for no id.
+    /// Returns the next automatically assigned id.
     pub fn id_next(&self) -> u32 {
         self.id_next
     }
@@ -111,16 +113,16 @@ impl Keyspaces {
         self.tail(id).first().filter(|keyspace| keyspace.id == id)
     }
 
-    /// Those with `start` and greater ids, in their order.
+    /// Returns the keyspaces with an id of `start` or greater, ascending.
     pub fn tail(&self, start: u32) -> &[KeyspaceMeta] {
-        &self.all[self.place(start)..]
+        &self.all[self.position_of(start)..]
     }
 
-    fn place(&self, id: u32) -> usize {
+    fn position_of(&self, id: u32) -> usize {
         self.all.partition_point(|keyspace| keyspace.id < id)
     }
 
-    /// The form that snapshots hold beside the next id: all but `DEFAULT`.
+    /// Returns the keyspaces that a snapshot stores: all except `DEFAULT`.
     pub fn to_record(&self) -> Vec<KeyspaceMeta> {
         self.tail(1).to_vec()
     }
@@ -151,24 +153,24 @@ mod tests {
         CreateKeyspace { id, ..named(name) }
     }
 
-    /// Somebody may keep data under a number that has no name.
+    /// A client may store data under an id that has no name.
     #[test]
     fn names_get_numbers_of_people_only_if_they_ask() {
         let mut keyspaces = Keyspaces::default();
-        let wanted = [
+        let request = [
             (named("shop"), 1024),
             (with_id("old", 1), 1),
             (with_id("next", 1025), 1025),
             (named("SHOP"), 1026),
             (with_id("last", ID_MAX), ID_MAX),
         ];
-        for (wanted, id) in wanted {
-            assert_eq!(keyspaces.create(&wanted).expect("good").id, id, "{wanted:?}");
-            assert_eq!(keyspaces.find(&wanted.name).map(|found| found.id), Some(id));
+        for (request, id) in request {
+            assert_eq!(keyspaces.create(&request).expect("good").id, id, "{request:?}");
+            assert_eq!(keyspaces.find(&request.name).map(|found| found.id), Some(id));
         }
         for id in [1, 1026, ID_MAX, ID_MAX + 1] {
-            let refused = keyspaces.create(&with_id("other", id));
-            assert!(matches!(refused, Err(Error::Invalid { .. })), "{id}: {refused:?}");
+            let rejected = keyspaces.create(&with_id("other", id));
+            assert!(matches!(rejected, Err(Error::Invalid { .. })), "{id}: {rejected:?}");
         }
         let ids = |start| keyspaces.tail(start).iter().map(|keyspace| keyspace.id).collect::<Vec<_>>();
         assert_eq!(ids(0), [0, 1, 1024, 1025, 1026, ID_MAX]);
@@ -181,8 +183,8 @@ mod tests {
     fn ids_that_end_are_told_of() {
         let mut keyspaces = Keyspaces::default();
         keyspaces.pass_over(ID_MAX);
-        let refused = keyspaces.create(&named("shop")).expect_err("none is left above").to_string();
-        assert!(refused.contains("specify an unused id"), "{refused}");
+        let rejected = keyspaces.create(&named("shop")).expect_err("none is left above").to_string();
+        assert!(rejected.contains("specify an unused id"), "{rejected}");
         keyspaces.create(&with_id("shop", 7)).expect("there are others");
     }
 
@@ -191,8 +193,8 @@ mod tests {
         let mut keyspaces = Keyspaces::default();
         let long = "k".repeat(NAME_BYTES_MAX + 1);
         for name in ["", "a b", "a/b", "ä", "42", "DEFAULT", &long] {
-            let refused = keyspaces.create(&named(name));
-            assert!(matches!(refused, Err(Error::Invalid { .. })), "{name}: {refused:?}");
+            let rejected = keyspaces.create(&named(name));
+            assert!(matches!(rejected, Err(Error::Invalid { .. })), "{name}: {rejected:?}");
         }
         let heavy = CreateKeyspace {
             config: [("note".to_owned(), "x".repeat(CONFIG_BYTES_MAX))].into(),

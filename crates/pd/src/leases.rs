@@ -1,5 +1,7 @@
-//! Whether the timings of stores fit each other: no store's leaders may read under a lease for longer than another store's peers wait
-//! before they elect somebody else. Timings need not be equal, so they can be changed store by store.
+//! Checks that the Raft timings of the stores are compatible.
+//!
+//! No store's leader lease may be longer than the time for which another store's peers wait before they elect a new leader. The
+//! timings need not be equal, so they can be changed one store at a time.
 
 use std::time::Duration;
 
@@ -7,10 +9,11 @@ use proto::metapb::{Store, StoreLabel};
 
 use crate::Error;
 
-/// Tells of a store `TAKEN/ALLOWED`, in milliseconds: the lease of its leaders, and the longest that its peers wait out.
+/// The store label `TAKEN/ALLOWED`, in milliseconds: the lease of the store's leaders, and the longest lease that its peers
+/// respect.
 pub(crate) const LABEL: &str = "raft-lease-ms";
 
-/// What a store registers with.
+/// Returns the label with which a store registers its timings.
 pub fn lease_label(taken: Duration, allowed: Duration) -> StoreLabel {
     StoreLabel {
         key: LABEL.to_owned(),
@@ -24,7 +27,7 @@ fn of(store: &Store) -> Option<(u64, u64)> {
     Some((taken.parse().ok()?, allowed.parse().ok()?))
 }
 
-/// Refuses a store under which, or under whose timing, reads could be stale. Stores that tell nothing fit all.
+/// Rejects `new` if its timings and those of `other` could allow stale reads. A store without the label is always compatible.
 pub(crate) fn check(new: &Store, other: &Store) -> Result<(), Error> {
     let Some(((taken, allowed), (other_taken, other_allowed))) = of(new).zip(of(other)) else {
         return Ok(());

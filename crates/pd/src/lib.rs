@@ -7,24 +7,25 @@
 //!
 //! | Request | How it is served |
 //! |---|---|
-//! | A durable change: members, stores, rules, safe points, etcd writes | The leader proposes a command, and replies when it is applied |
+//! | A durable change, such as a rule or an etcd write | The leader proposes a command, and replies when it is applied |
 //! | A read | From memory, while the leader's lease is valid. Without the lease, the request waits |
 //! | Timestamps and ids | From a range that an earlier command reserved, so most requests do not wait for the disk ([`tso`]) |
 //! | A heartbeat | It updates the region directory or the store statistics. Both are in memory only; a new leader rebuilds them |
 //!
 //! Region heartbeats drive scheduling. For each one, the leader matches the region's peers to the placement rules ([`fit`]) and
 //! picks at most one step: a repair ([`checker`]), a split, a requested move, a balancing move ([`hot`], [`balance`]) or a merge
-//! ([`merges`]), in that order. The reply carries that [`Operator`]. The leader repeats it until a heartbeat shows that it is done.
+//! ([`merges`]), in that order. The reply carries that [`Operator`]. The leader repeats it until a heartbeat shows that it is
+//! done.
 //!
 //! # Example: timestamps across a leader change
 //!
 //! 1. Member A leads, and its clock reads 10,000 ms. It commits `ReserveTso { bound_ms: 13_000 }`.
 //! 2. A client requests two timestamps. A issues `(10_000, 0)` and `(10_000, 1)` from memory, because both are below the bound.
 //! 3. A is cut off from the other members. Its lease expires before they can elect a leader, so it stops issuing timestamps.
-//! 4. Member B is elected. Its clock is slow and reads 9,000 ms. B does not know which timestamps A issued, but it has applied the
-//!    bound, so it starts at 13,000 ms.
-//! 5. The next request waits until B has committed `ReserveTso { bound_ms: 16_000 }`. It then gets `(13_000, 0)`, which is greater
-//!    than every timestamp that A could have issued.
+//! 4. Member B is elected. Its clock is slow and reads 9,000 ms. B does not know which timestamps A issued, but it has applied
+//!    the bound, so it starts at 13,000 ms.
+//! 5. The next request waits until B has committed `ReserveTso { bound_ms: 16_000 }`. It then gets `(13_000, 0)`, which is
+//!    greater than every timestamp that A could have issued.
 //!
 //! # Invariants
 //!
@@ -32,8 +33,8 @@
 //! - The regions in the directory never overlap, and each has a leader.
 //! - Safe points never decrease.
 //!
-//! `Machine` and `Group` are pure: they use no threads, I/O or clocks. [`shell`] runs them on threads and files, and the simulator
-//! runs them under virtual time. The `pd-server` crate provides the gRPC and HTTP APIs.
+//! `Machine` and `Group` are pure: they use no threads, I/O or clocks. [`shell`] runs them on threads and files, and the
+//! simulator runs them under virtual time. The `pd-server` crate provides the gRPC and HTTP APIs.
 
 use base::{RegionId, StoreId, Ts};
 
@@ -102,7 +103,7 @@ pub enum Error {
     NotBootstrapped,
     #[error("cluster is already bootstrapped")]
     AlreadyBootstrapped,
-    /// The request breaks a rule that no retry changes.
+    /// The request is invalid, and a retry cannot succeed.
     #[error("{reason}")]
     Invalid { reason: String },
     // Clients look for this text.
@@ -117,13 +118,13 @@ pub enum Error {
     /// A heartbeat has an outdated term or epoch.
     #[error("region {region} is stale: region {newer} is newer")]
     StaleRegion { region: RegionId, newer: RegionId },
-    /// Ranges that had to be covered by known regions are not.
+    /// The known regions do not cover the requested ranges.
     #[error("regions do not contain the whole key range")]
     Gap,
-    /// A safe point would go back, or a barrier comes too late.
+    /// A safe point would decrease, or a barrier is behind it.
     #[error("{target} is behind the safe point {current}")]
     SafePointBehind { target: Ts, current: Ts },
-    // TiDB looks for this text, and leaves it at that.
+    // TiDB matches this text and ignores the error.
     #[error("[PD:gc:ErrDecreasingTxnSafePoint] {target} is behind the txn safe point {current}")]
     TxnSafePointBehind { target: Ts, current: Ts },
     #[error("{target} is ahead of the txn safe point {txn_safe_point}")]

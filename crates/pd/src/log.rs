@@ -1,7 +1,6 @@
-//! The replicated log of the placement driver: what goes in, what comes out, and what of it lies on a member's disk.
+//! The types of PD's replicated log and of its persistent state.
 //!
-//! [`Group`](crate::group::Group) replicates it among the members, as a pure state machine; [`mod@file`] keeps it on disk. [`memory`] is a
-//! log without a group, for tests of the machine.
+//! [`Group`](crate::group::Group) replicates the log among the members, and [`mod@file`] stores it on disk.
 
 use std::collections::VecDeque;
 
@@ -19,56 +18,56 @@ mod frame;
 pub mod memory;
 mod old;
 
-/// Tells a machine's proposals apart, within one run of it.
+/// Identifies a proposal within one run of a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ProposalId(pub u64);
 
-/// A command on its way into the log.
+/// A command that is proposed to the log.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Proposal {
     pub id: ProposalId,
     pub command: Command,
 }
 
-/// What comes out of the log.
+/// An event that the log delivers to the machine.
 #[derive(Clone, Debug, PartialEq)]
 pub enum LogEvent {
-    /// A command that no crash takes back. Indexes follow each other without gap. `proposal` is set on commands that this run proposed.
-    /// Some entries of the log carry no command; one that this run proposed confirms a change of the members that came before.
+    /// A committed entry. Indexes are consecutive. `proposal` is set if this run proposed the entry. An entry may have no
+    /// command; if this run proposed such an entry, it confirms an earlier membership change.
     Committed {
         index: u64,
         proposal: Option<ProposalId>,
         command: Option<Command>,
     },
-    /// A snapshot of another member takes the place of all commands up to `index`.
+    /// A snapshot from another member replaces all commands up to `index`.
     Restored { index: u64, state: Box<record::State> },
-    /// This member leads from here on; every command committed before has come out already.
+    /// This member is now the leader. All commands that were committed earlier have been delivered.
     Leads,
-    /// This member does not lead: proposals not yet committed may be lost. `leader` does, as far as is known.
+    /// This member is not the leader, and uncommitted proposals may be lost. `leader` is the known leader.
     Follows { leader: Option<MemberId> },
-    /// No other member leads before `until`, if this one does; a new lease replaces the old one, even by a shorter one.
+    /// If this member leads, no other member leads before `until`. A new lease replaces the old one, even if it is shorter.
     Lease { until: MonoTime },
-    /// A command was not proposed, and why.
+    /// A proposal was rejected before it entered the log.
     Refused { proposal: ProposalId, error: crate::Error },
-    /// The group wants the machine's state, as it now is.
+    /// The group needs a snapshot of the machine's current state.
     SnapshotWanted,
     /// This member leads, and every member supports [`FEATURE_LEVEL`](crate::upgrade::FEATURE_LEVEL).
     AllUpgraded,
-    /// This member was taken out of the group.
+    /// This member was removed from the group.
     Removed,
 }
 
-/// Who a member is in its group; fixed once it takes part.
+/// A member's identity. It is fixed once the member has joined a group.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Identity {
     pub member: MemberId,
-    /// Zero while it does not take part yet.
+    /// Zero until the member has joined a group.
     pub group: u64,
-    /// Those with which the group began.
+    /// The initial members of the group.
     pub founders: Vec<record::Member>,
 }
 
-/// What a log begins with: all that the commands up to `position` made.
+/// The state after all commands up to `position`. The log continues from there.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Snapshot {
     pub position: LogPosition,
@@ -76,7 +75,7 @@ pub struct Snapshot {
     pub state: record::State,
 }
 
-/// What raft must not forget besides entries.
+/// Raft's persistent state other than the entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     pub term: u64,
@@ -84,31 +83,31 @@ pub struct HardState {
     pub commit: u64,
 }
 
-/// A write to a member's log. What it promises may be told to others only once it is durable.
+/// A write to a member's log. Messages that depend on it may be sent only once it is durable.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[must_use] // a write that is dropped is a promise that is broken
+#[must_use] // dropping a write would acknowledge data that is not durable
 pub struct Write {
-    /// Takes the place of all entries up to its position.
+    /// Replaces all entries up to its position.
     pub snapshot: Option<Snapshot>,
-    /// The snapshot came from another member: entries behind it go too.
+    /// The snapshot came from another member, so the later entries are discarded too.
     pub reset: bool,
-    /// Appended, replacing what stands at their place and behind.
+    /// Entries to append. They replace all existing entries from the first one's index on.
     pub entries: Vec<Entry>,
     pub hard_state: Option<HardState>,
 }
 
-/// What lies on a member's disk.
+/// The contents of a member's disk.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Stored {
     pub identity: Identity,
     pub snapshot: Snapshot,
     pub hard_state: HardState,
-    /// Follow the snapshot without gap.
+    /// The entries after the snapshot, without gaps.
     pub entries: VecDeque<Entry>,
 }
 
 impl Stored {
-    /// What a founder of a group begins with: `founders` in ascending order of their ids, the same on each of them.
+    /// Returns the log of an initial member of a group. All initial members must pass the same `founders`, ascending by id.
     pub fn founding(member: MemberId, founders: Vec<record::Member>) -> Stored {
         let state = record::State {
             members: founders.clone(),
@@ -119,7 +118,7 @@ impl Stored {
         Stored::beginning(member, founders, voters, FOUNDING, state)
     }
 
-    /// What a member begins with on the state `state` that `voters` agree on.
+    /// Returns a log that starts at `state`, which `voters` agree on.
     pub(crate) fn beginning(
         member: MemberId,
         founders: Vec<record::Member>,
@@ -148,7 +147,7 @@ impl Stored {
         }
     }
 
-    /// What a member begins with that joins a group: nothing, until the leader sends what there is.
+    /// Returns the log of a member that joins an existing group. It is empty until the leader sends a snapshot.
     pub fn joining(member: MemberId, group: u64, founders: Vec<record::Member>) -> Stored {
         Stored {
             identity: Identity { member, group, founders },
@@ -156,7 +155,7 @@ impl Stored {
         }
     }
 
-    /// Does what `write` says.
+    /// Applies `write`.
     pub fn apply(&mut self, write: &Write) {
         if let Some(snapshot) = &write.snapshot {
             let gone = self
@@ -183,9 +182,9 @@ impl Stored {
     }
 }
 
-/// The command that an entry carries, if it carries one.
+/// Decodes the command of an entry, if it has one.
 pub(crate) fn command_of(entry: &Entry) -> Result<Option<Command>, Error> {
-    // In a change of the members raft has the data, and our form of it stands behind the proposal's number.
+    // In a membership change, the data belongs to Raft, and the command follows the proposal's number in the context.
     let encoded = match entry.kind {
         0 => &entry.data[..],
         _ => entry.context.get(16..).unwrap_or_default(),
@@ -197,11 +196,11 @@ pub(crate) fn command_of(entry: &Entry) -> Result<Option<Command>, Error> {
     command.map(Some).ok_or(Error::UnknownCommand { index: entry.index })
 }
 
-/// Where the log of a new group begins. Not at zero: a member that joins later then cannot be told from its beginning, but needs the
-/// snapshot, which names the members.
+/// The position at which a new group's log starts. It is above zero, so that a member that joins later cannot replay the log from
+/// the start and must receive the snapshot, which lists the members.
 pub(crate) const FOUNDING: LogPosition = LogPosition { index: 1, term: 1 };
 
-/// Tells a group from all others: from the random ids of those who founded it (FNV-1a).
+/// Derives a unique group id from the random ids of the initial members, with FNV-1a.
 fn group_id(founders: &[record::Member]) -> u64 {
     let bytes = founders.iter().flat_map(|founder| founder.id.to_be_bytes());
     let hash = bytes.fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
@@ -210,7 +209,7 @@ fn group_id(founders: &[record::Member]) -> u64 {
     hash.max(1)
 }
 
-/// Why a log cannot be opened or go on. After an error from an open log nothing of it may be used again: restart and recover.
+/// Why a log cannot be opened or written. After an error from an open log, restart and recover instead of using it again.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("{act} {path}")]
@@ -222,18 +221,18 @@ pub enum Error {
     /// Another process has it open.
     #[error("{path} is in use by another process")]
     Locked { path: String },
-    /// Bytes that were durable once are no longer what they were.
+    /// Data that was durable has changed.
     #[error("{path} is corrupt at byte {at}: {what}")]
     Corrupt { path: String, at: u64, what: &'static str },
     #[error("{path} has format {found}, this version reads up to {wanted}")]
     Format { path: String, found: u32, wanted: u32 },
-    /// A newer version wrote it, most likely.
+    /// A newer version probably wrote the entry.
     #[error("this version does not support the command at log index {index}: start a newer version")]
     UnknownCommand { index: u64 },
 }
 
 impl Error {
-    /// Whether the disk was full. The write can then be repeated, unlike after a failed sync.
+    /// Returns true if the disk was full. The write can then be repeated, unlike after a failed sync.
     pub fn is_disk_full(&self) -> bool {
         use std::io::ErrorKind::{QuotaExceeded, StorageFull};
         matches!(self, Error::Io { act, source, .. } if *act != "sync" && matches!(source.kind(), StorageFull | QuotaExceeded))

@@ -1,7 +1,7 @@
 //! The placement driver as a state machine.
 //!
-//! Requests that change the replicated state become proposals; their answers wait until the log gives the command back. Timestamps and
-//! ids come out of reserves that were replicated ahead, so that most of them wait for nothing. All else is answered at once.
+//! A request that changes the replicated state becomes a proposal, and its reply waits until the command is committed. Timestamps
+//! and ids come from ranges that were reserved in advance, so they rarely wait. All other requests are served immediately.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -41,16 +41,16 @@ mod members;
 mod schedule;
 mod wants;
 
-/// Ids reserved at a time: few enough that restarts waste little, enough that the log seldom waits.
+/// The number of ids per reservation. A restart wastes few, and requests rarely wait for the log.
 const ID_RESERVE: u64 = 100;
-/// Ids are reserved anew when fewer are left.
+/// More ids are reserved when fewer than this many are left.
 const ID_LEFT_MIN: u64 = 10;
 /// Commands between snapshots: the log stays below a few megabytes and is replayed in milliseconds.
 pub(crate) const SNAPSHOT_EVERY: u64 = 4096;
-/// Ids that one request may take.
+/// The most ids in one request.
 pub const ID_COUNT_MAX: u64 = 1 << 20;
 
-/// What happens to the machine. `T` stands for whoever asked: the shell finds the asker by it.
+/// An input of the machine. `T` is the token by which the shell identifies the caller.
 #[derive(Debug)]
 pub enum Event<T> {
     Request(T, Request),
@@ -71,46 +71,46 @@ enum Step {
 pub struct Effects<T> {
     /// For the log, in this order.
     pub propose: Vec<Proposal>,
-    /// May leave at once.
+    /// May be sent immediately.
     pub reply: Vec<(T, Result<Reply, Error>)>,
-    /// For the leaders of regions.
+    /// Heartbeats to request from region leaders.
     pub want_reports: Vec<Wanted>,
-    /// For the log: the state at this index, so that the commands before it can go.
+    /// For the log: the state at this index, which replaces the commands up to it.
     pub snapshot: Option<(u64, Box<record::State>)>,
-    /// For the group: this member is to lead.
+    /// For the group: transfer leadership to this member.
     pub transfer: Option<MemberId>,
     /// [`Machine::status`] may have changed.
     pub status_changed: bool,
 }
 
-/// What leaders should report at once rather than at their next heartbeat, since they may be told to do something.
+/// The regions whose leaders should send a heartbeat immediately, because PD may have an operator for them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wanted {
     AllRegions,
     Region(RegionId),
 }
 
-/// What everybody may know of the members at any time.
+/// The membership and the leader, which any thread may read at any time.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Status {
-    /// Zero before a member ever led.
+    /// Zero until the first leader has initialized the cluster.
     pub cluster: ClusterId,
     pub me: MemberId,
     /// As far as this member knows.
     pub leader: Option<MemberId>,
     /// In ascending order of their ids.
     pub members: Vec<record::Member>,
-    /// This member was taken out.
+    /// This member was removed.
     pub removed: bool,
 }
 
 impl Status {
-    /// The record of a member.
+    /// Returns the record of a member.
     pub fn member(&self, id: MemberId) -> Option<&record::Member> {
         self.members.iter().find(|member| member.id == id.0)
     }
 
-    /// Whether this member leads.
+    /// Returns true if this member is the leader.
     pub fn leads(&self) -> bool {
         self.leader == Some(self.me)
     }
@@ -129,42 +129,42 @@ impl<T> Default for Effects<T> {
     }
 }
 
-/// Who this member is.
+/// The configuration of this member.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Options {
-    /// Of [`Identity`](crate::log::Identity).
+    /// Must match the log's [`Identity`](crate::log::Identity).
     pub member: MemberId,
-    /// For people; no two members have the same.
+    /// A unique name, for display.
     pub name: String,
-    /// With scheme; clients dial these.
+    /// The URLs that clients connect to, including the scheme.
     pub client_urls: Vec<String>,
     pub peer_urls: Vec<String>,
-    /// Random and not zero; used if no cluster is there yet.
+    /// The id of a new cluster. It must be random and not zero.
     pub cluster_id_if_new: u64,
-    /// Peers that each region should have; used if no cluster is there yet.
+    /// The replica count of a new cluster.
     pub max_peer_count_if_new: u32,
     /// The initial settings of a new cluster.
     pub settings_if_new: Option<record::SettingsPatch>,
-    /// How long a small region stays as it is before it goes into a neighbour; zero: for ever.
+    /// How long a small region must be unchanged before it is merged. Zero disables merging.
     pub merge_after: Duration,
 }
 
-/// See the module.
+/// One member's replicated state and the leader's volatile state.
 pub struct Machine<T> {
     member: record::Member,
-    /// Makes the cluster if there is none.
+    /// The command that initializes a new cluster.
     init: record::Init,
     state: State,
     /// Index of the last command in `state`.
     applied: u64,
-    /// Index of the last snapshot that was given away.
+    /// The index of the last snapshot that was passed to the log.
     snapshot: u64,
     leads: bool,
-    /// Another member that leads.
+    /// The leader, if it is another member.
     leader: Option<MemberId>,
-    /// While this member leads and this has not passed, no other does.
+    /// If this member leads, no other member leads before this time.
     lease_until: MonoTime,
-    /// Requests that came when the lease was over and leadership was not.
+    /// Requests that arrived while this member led without a valid lease.
     parked: VecDeque<(T, Request)>,
     removed: bool,
     regions: Directory,
@@ -176,39 +176,39 @@ pub struct Machine<T> {
     /// The values in effect, as of the latest cluster request.
     settings: Settings,
     pacing: Pacing,
-    /// Of the state, compiled.
+    /// The placement rules of the state, compiled.
     rules: RuleSet,
     labels: LabelMap,
     fleet: Fleet,
     hot: Hot,
     wishes: Wishes,
-    /// Of the store for etcd's clients.
+    /// The volatile state of etcd watches and leases.
     clients: etcd::Clients<T>,
     /// Scopes whose txn safe point in etcd may be out of date.
     unpublished: BTreeSet<crate::gc::Scope>,
-    /// When a region was last moved without need.
+    /// When a shuffle scheduler last moved a region.
     shuffled: MonoTime,
-    /// Whether it was last known where regions are, as far as schedulers need it.
+    /// The previous value of [`Fleet::knows_regions`].
     knows_regions: bool,
-    /// Leaders should report, since when they were last asked to.
+    /// Regions may be waiting for an operator, so another round of heartbeats should be requested.
     reports_due: bool,
     reports_asked: MonoTime,
     tso: Tso,
     tso_waiting: VecDeque<(T, u32)>,
     ids: Range<u64>,
     ids_waiting: VecDeque<(T, u64)>,
-    ids_on_their_way: bool,
-    /// A proposal that nobody waits for was refused: timestamps or ids must be reserved anew.
-    reserve_refused: bool,
+    ids_in_flight: bool,
+    /// A proposal without a caller was rejected, so timestamps or ids may have to be reserved again.
+    reserve_rejected: bool,
     proposals: u64,
-    /// Who waits for which proposal.
+    /// The caller of each pending proposal.
     waiting: BTreeMap<ProposalId, T>,
     /// Replies to GC requests, by the proposal that publishes their txn safe point.
     held_replies: BTreeMap<ProposalId, Reply>,
 }
 
 impl<T> Machine<T> {
-    /// A machine whose log goes on after `applied`, the last command in `state`.
+    /// Creates a machine whose log continues after `applied`, the index of the last command in `state`.
     pub fn new(options: Options, state: State, applied: u64) -> Machine<T> {
         let (cluster, id) = (options.cluster_id_if_new, options.member);
         assert!(
@@ -264,8 +264,8 @@ impl<T> Machine<T> {
             tso_waiting: VecDeque::new(),
             ids: 0..0,
             ids_waiting: VecDeque::new(),
-            ids_on_their_way: false,
-            reserve_refused: false,
+            ids_in_flight: false,
+            reserve_rejected: false,
             proposals: 0,
             waiting: BTreeMap::new(),
             held_replies: BTreeMap::new(),
@@ -281,12 +281,12 @@ impl<T> Machine<T> {
         self.applied
     }
 
-    /// Whether this member leads a cluster that has its id, and so can answer.
+    /// Returns true if this member leads an initialized cluster and can serve requests.
     pub fn is_ready(&self) -> bool {
         self.leads && self.state.cluster.is_some() && self.state.members.contains_key(&MemberId(self.member.id))
     }
 
-    /// Who leads, and who there is.
+    /// Returns the membership and the leader.
     pub fn status(&self) -> Status {
         let me = MemberId(self.member.id);
         Status {
@@ -328,10 +328,10 @@ impl<T> Machine<T> {
             LogEvent::Lease { until } => self.on_lease(now, wall, until, effects),
             LogEvent::Refused { proposal, error } => match self.waiting.remove(&proposal) {
                 Some(token) => {
-                    self.reserve_refused |= self.held_replies.remove(&proposal).is_some();
+                    self.reserve_rejected |= self.held_replies.remove(&proposal).is_some();
                     effects.reply.push((token, Err(error)));
                 }
-                None => self.reserve_refused = true,
+                None => self.reserve_rejected = true,
             },
             LogEvent::SnapshotWanted => self.give_snapshot(effects),
             LogEvent::AllUpgraded => {
@@ -346,7 +346,7 @@ impl<T> Machine<T> {
         }
     }
 
-    /// Gives up everybody who waits; nobody else will answer them.
+    /// Removes and returns all waiting callers. The machine will not reply to them.
     pub fn take_waiting(&mut self) -> Vec<T> {
         self.held_replies.clear();
         let proposed = std::mem::take(&mut self.waiting).into_values();
@@ -416,7 +416,7 @@ impl<T> Machine<T> {
         now < self.lease_until || planted::on(Bug::LeaseIgnored)
     }
 
-    /// The lease is another one: those who waited for it may go on.
+    /// Updates the lease, and serves the requests that waited for it.
     fn on_lease(&mut self, now: MonoTime, wall: WallTime, until: MonoTime, effects: &mut Effects<T>) {
         let could_answer = self.has_lease(now);
         self.lease_until = until;
@@ -465,7 +465,8 @@ impl<T> Machine<T> {
         self.serve_tso(now, wall, effects);
     }
 
-    /// Serves those who wait, in order, as far as the bound allows. Without a lease another member may have given larger ones.
+    /// Serves waiting requests in order, as far as the bound allows. This requires the lease: without it, another member may have
+    /// issued greater timestamps.
     fn serve_tso(&mut self, now: MonoTime, wall: WallTime, effects: &mut Effects<T>) {
         while self.has_lease(now)
             && let Some(&(_, count)) = self.tso_waiting.front()
@@ -501,7 +502,7 @@ impl<T> Machine<T> {
         }
     }
 
-    /// Reserves timestamps and ids ahead, once at a time.
+    /// Reserves timestamps and ids in advance, with at most one reservation of each in flight.
     fn maybe_reserve(&mut self, effects: &mut Effects<T>) {
         if !self.is_ready() {
             return;
@@ -510,15 +511,15 @@ impl<T> Machine<T> {
             let gap = crate::gc::clock::gap_between(self.state.tso_bound_ms, bound_ms);
             self.propose(Command::ReserveTso(record::ReserveTso { bound_ms, gap }), None, effects);
         }
-        // Operators take ids without waiting, so some are always kept at hand.
-        let wanted = self.ids_waiting.front().map_or(ID_LEFT_MIN, |&(_, count)| count);
-        if self.ids.end - self.ids.start < wanted && !self.ids_on_their_way {
-            self.ids_on_their_way = true;
-            let count = wanted.max(ID_RESERVE);
+        // Operators cannot wait for ids, so some are always kept in reserve.
+        let needed = self.ids_waiting.front().map_or(ID_LEFT_MIN, |&(_, count)| count);
+        if self.ids.end - self.ids.start < needed && !self.ids_in_flight {
+            self.ids_in_flight = true;
+            let count = needed.max(ID_RESERVE);
             self.propose(Command::ReserveIds(record::ReserveIds { count }), None, effects);
             if planted::on(Bug::IdsNotReserved) {
                 self.on_ids(self.state.id_next, count, effects);
-                self.ids_on_their_way = true;
+                self.ids_in_flight = true;
             }
         }
     }
@@ -538,7 +539,7 @@ impl<T> Machine<T> {
         effects.propose.push(Proposal { id, command });
     }
 
-    /// `proposal` tells which of this machine's proposals it is, if it is one.
+    /// Applies a committed entry. `proposal` is set if this machine proposed it.
     fn on_committed(
         &mut self,
         now: MonoTime,
@@ -550,10 +551,10 @@ impl<T> Machine<T> {
     ) {
         assert_eq!(index, self.applied + 1, "committed indexes must be consecutive");
         self.applied = index;
-        // The log takes more again.
-        if std::mem::take(&mut self.reserve_refused) {
+        // The log accepts proposals again.
+        if std::mem::take(&mut self.reserve_rejected) {
             self.tso.ask_again();
-            self.ids_on_their_way = false;
+            self.ids_in_flight = false;
             self.republish_safe_points();
         }
         let Some(command) = command else {
@@ -565,7 +566,7 @@ impl<T> Machine<T> {
         if schedule::concerns(command) {
             self.on_scheduling_changed();
         }
-        // Regions may use a further store, or must leave one.
+        // Regions may now use a new store, or have to leave one.
         if self.state.stores.len() > stores || matches!(command, Command::Schedule(_)) {
             self.ask_for_reports(now, effects);
         }
@@ -585,7 +586,7 @@ impl<T> Machine<T> {
                 self.tso.on_bound(self.state.tso_bound_ms);
                 self.serve_tso(now, wall, effects);
             }
-            (Command::ReserveIds(_), Ok(_)) if planted::on(Bug::IdsNotReserved) => self.ids_on_their_way = false,
+            (Command::ReserveIds(_), Ok(_)) if planted::on(Bug::IdsNotReserved) => self.ids_in_flight = false,
             (Command::ReserveIds(_), Ok(Reply::Ids { first, count })) => self.on_ids(*first, *count, effects),
             _ => {}
         }
@@ -598,8 +599,8 @@ impl<T> Machine<T> {
     }
 
     fn on_ids(&mut self, first: u64, count: u64, effects: &mut Effects<T>) {
-        self.ids_on_their_way = false;
-        // What is left of the last reserve is used up only if the new one follows it.
+        self.ids_in_flight = false;
+        // The rest of the previous range is kept only if the new range is adjacent to it.
         self.ids = if self.ids.end == first {
             self.ids.start..first + count
         } else {
@@ -619,7 +620,7 @@ impl<T> Machine<T> {
         self.republish_safe_points();
         self.tso = Tso::new(self.state.tso_bound_ms);
         self.ids = 0..0;
-        self.ids_on_their_way = false;
+        self.ids_in_flight = false;
         if !self.state.cluster.is_some() {
             let init = record::Init {
                 created_at_seconds: wall.seconds(),
@@ -633,7 +634,7 @@ impl<T> Machine<T> {
         }
     }
 
-    /// Nobody waits for a member that does not lead: they ask the next one.
+    /// Fails all waiting requests, so that their callers retry at the new leader.
     fn on_follows(&mut self, leader: Option<MemberId>, effects: &mut Effects<T>) {
         (self.leads, self.leader) = (false, leader);
         effects.status_changed = true;
@@ -643,7 +644,7 @@ impl<T> Machine<T> {
     }
 }
 
-/// The directory as bootstrap left it.
+/// Returns the directory of the bootstrap regions.
 fn first_regions(state: &State) -> Directory {
     let mut regions = Directory::default();
     for region in &state.first_regions {

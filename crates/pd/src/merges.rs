@@ -1,8 +1,9 @@
-//! Which small regions go into a neighbour: many nearly empty ones, left by deletes or by splits for a load that is over, cost every
-//! store a peer, its ticks and its reports.
+//! Chooses small regions to merge into a neighbour.
 //!
-//! A pure function of the directory, and of since when a region is as it is: one that was divided a moment ago stays for a while. Volatile:
-//! after a change of leaders the wait begins anew.
+//! Deletes and load-based splits leave many nearly empty regions, and each costs its stores a peer, ticks and heartbeats.
+//!
+//! The choice depends only on the directory and on the time of each region's last split or merge: a region that has just changed
+//! must wait. These times are not replicated, so the wait restarts after a PD leader change.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,23 +15,24 @@ use crate::operator::{MOVE_MAX, Operator};
 use crate::regions::{Directory, Lookup, RegionInfo};
 use crate::settings::Settings;
 
-/// A region is small up to so many bytes and keys.
+/// The default size limits of a merge source.
 pub const BYTES_MAX: u64 = 20 << 20;
 pub const KEYS_MAX: u64 = 200_000;
-/// What it becomes part of stays this far below the size at which regions are divided.
+/// The size limits of a merged region, which are well below the split threshold.
 pub const WHOLE_BYTES_MAX: u64 = 64 << 20;
 pub const WHOLE_KEYS_MAX: u64 = 640_000;
-/// A merge that did not come about by then is thought over.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// Merges at once: each stops the writes of its region for some milliseconds.
+/// A merge that has not happened by then is planned again.
+const MERGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The default limit on concurrent merges. Each pauses the writes of its source for a few milliseconds.
 pub const AT_ONCE: u64 = 8;
-/// Regions at once that go into a neighbour, or move to where it lies.
+/// The most sources that are merging or moving to their target's stores.
 const PAIRS_MAX: usize = 64;
 
-/// What is to be done for a region to go into its neighbour.
+/// The next step of a merge.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
-    /// A peer must move first, from one of these stores to one of those: both need the same stores. Once it does, [`Merges::begin_move`].
+    /// Both regions must be on the same stores, so a peer must first move from a store in `from` to one in `to`. Call
+    /// [`Merges::begin_move`] when that move starts.
     Move {
         target: RegionId,
         from: Vec<StoreId>,
@@ -39,26 +41,26 @@ pub enum Step {
     Merge(Operator),
 }
 
-/// See the module.
+/// The merges in progress, and the age of each region.
 #[derive(Debug, Default)]
 pub struct Merges {
-    /// The version of each region and since when it has it.
+    /// The version of each region, and when it was first seen.
     since: BTreeMap<RegionId, (u64, MonoTime)>,
     /// By source.
     pairs: BTreeMap<RegionId, Pair>,
 }
 
-/// A region on its way into a neighbour.
+/// A merge in progress.
 #[derive(Clone, Copy, Debug)]
 struct Pair {
     target: RegionId,
     until: MonoTime,
-    /// The merge was told, and counts as one under way until then.
-    told: MonoTime,
+    /// After its operator is issued, the merge counts against the limit until this time.
+    running_until: MonoTime,
 }
 
 impl Merges {
-    /// Notes a region as its leader told of it.
+    /// Records a region's version from its heartbeat.
     pub fn on_heartbeat(&mut self, now: MonoTime, region: &Region, regions: &Directory) {
         let version = region.region_epoch.unwrap_or_default().version;
         let known = self.since.entry(RegionId(region.id)).or_insert((version, now));
@@ -72,20 +74,28 @@ impl Merges {
         }
     }
 
-    /// Whether a region is about to go into a neighbour, or to take one over. To even out stores by moving either would part them again, and so on for ever.
+    /// Returns true if the region is the source or the target of a merge. Balancing must not move it, or the two regions would be
+    /// separated again forever.
     pub fn holds(&self, now: MonoTime, id: RegionId) -> bool {
         let concerns = |(source, pair): (&RegionId, &Pair)| pair.until > now && (*source == id || pair.target == id);
         self.pairs.iter().any(concerns)
     }
 
-    /// A peer of the source moves to where the target lies.
+    /// Records that a peer of the source is moving to a store of the target.
     pub fn begin_move(&mut self, now: MonoTime, source: RegionId, target: RegionId) {
-        let (until, told) = (now + MOVE_MAX, MonoTime::default());
-        self.pairs.insert(source, Pair { target, until, told });
+        let (until, running_until) = (now + MOVE_MAX, MonoTime::default());
+        self.pairs.insert(
+            source,
+            Pair {
+                target,
+                until,
+                running_until,
+            },
+        );
     }
 
-    /// What a region's leader should do next for the region to go into a neighbour, if it should. `fits` tells whether a region may take
-    /// part: it is as rules want it, these are the rules of the region that is to go, and it has little to do.
+    /// Returns the next step if the region should merge into a neighbour. `fits` must return true only for a region that
+    /// satisfies its rules, has the same rules as the source, and is not hot.
     pub fn step(
         &mut self,
         now: MonoTime,
@@ -105,15 +115,15 @@ impl Merges {
         if settings.merge_limit == 0 || !is_small(info, settings) || !is_steady(info) || !is_old(info) || !fits(info) {
             return None;
         }
-        let told = self.pairs.values().filter(|pair| pair.told > now).count() as u64;
+        let running = self.pairs.values().filter(|pair| pair.running_until > now).count() as u64;
         let must_wait = match own {
-            Some(own) => told >= settings.merge_limit && own.told <= now,
-            None => told >= settings.merge_limit || self.pairs.len() >= PAIRS_MAX,
+            Some(own) => running >= settings.merge_limit && own.running_until <= now,
+            None => running >= settings.merge_limit || self.pairs.len() >= PAIRS_MAX,
         };
         if must_wait {
             return None;
         }
-        // A region that takes another over stands where it is meanwhile.
+        // The target of a merge cannot also be a source.
         let is_target = |id: RegionId| self.pairs.values().any(|pair| pair.target == id);
         let (before, behind) = (&info.region.start_key, &info.region.end_key);
         let previous = regions.get(&Lookup::Previous(before.clone()));
@@ -145,23 +155,26 @@ impl Merges {
             .filter(|other| other.id() != info.id())
             .filter(may_take)
             .min_by_key(|other| (other.approximate_bytes, other.id()))?;
-        let (from, to) = (lacking(&info.region, &target.region), lacking(&target.region, &info.region));
+        let (from, to) = (
+            stores_only_in(&info.region, &target.region),
+            stores_only_in(&target.region, &info.region),
+        );
         if !from.is_empty() || !to.is_empty() {
             let target = target.id();
             return Some(Step::Move { target, from, to });
         }
-        let told = now + PATIENCE;
+        let running_until = now + MERGE_TIMEOUT;
         let pair = Pair {
             target: target.id(),
-            until: own.map_or(told, |own| own.until.max(told)),
-            told,
+            until: own.map_or(running_until, |own| own.until.max(running_until)),
+            running_until,
         };
         self.pairs.insert(info.id(), pair);
         Some(Step::Merge(Operator::Merge(target.region.clone())))
     }
 }
 
-/// Its size is known, and little.
+/// Returns true if the region's size is known and within the limits.
 fn is_small(info: &RegionInfo, settings: &Settings) -> bool {
     info.approximate_bytes > 0
         && info.approximate_bytes <= settings.merge_mib_max << 20
@@ -172,8 +185,8 @@ fn is_steady(info: &RegionInfo) -> bool {
     info.term > 0 && info.down_peers.is_empty() && info.pending_peers.is_empty()
 }
 
-/// Stores that hold `one` and not `other`.
-fn lacking(one: &Region, other: &Region) -> Vec<StoreId> {
+/// Returns the stores that have a peer of `one` but not of `other`.
+fn stores_only_in(one: &Region, other: &Region) -> Vec<StoreId> {
     let lacks = |peer: &&Peer| other.peers.iter().all(|held| held.store_id != peer.store_id);
     one.peers.iter().filter(lacks).map(|peer| StoreId(peer.store_id)).collect()
 }
@@ -225,7 +238,7 @@ mod tests {
             self.0.put(info).expect("a good heartbeat");
         }
 
-        /// Where region `id` is told to go, after so long.
+        /// Returns the next step for region `id` at the time `after`.
         fn step(&mut self, after: Duration, id: u64) -> Option<Step> {
             let info = self.0.get(&Lookup::Id(RegionId(id))).expect("known").clone();
             self.1
@@ -252,10 +265,10 @@ mod tests {
         assert_eq!(cluster.target(HOUR, 2), Some(3));
         assert_eq!(cluster.target(HOUR, 2), Some(3), "told again");
         assert_eq!(cluster.target(HOUR, 3), None, "too large to go, and about to take over");
-        let mut divided = info(2, "c", "f", 1, all);
-        divided.region.region_epoch = Some(RegionEpoch { conf_ver: 1, version: 4 });
-        cluster.put(MonoTime(0) + HOUR, divided);
-        assert_eq!(cluster.target(HOUR + PATIENCE, 2), None, "new again");
+        let mut split = info(2, "c", "f", 1, all);
+        split.region.region_epoch = Some(RegionEpoch { conf_ver: 1, version: 4 });
+        cluster.put(MonoTime(0) + HOUR, split);
+        assert_eq!(cluster.target(HOUR + MERGE_TIMEOUT, 2), None, "new again");
     }
 
     #[test]
@@ -265,11 +278,11 @@ mod tests {
         assert_eq!(cluster.target(HOUR, 1), Some(2));
         assert_eq!(cluster.target(HOUR, 2), None);
         assert_eq!(
-            cluster.target(HOUR + PATIENCE, 2),
+            cluster.target(HOUR + MERGE_TIMEOUT, 2),
             Some(1),
             "what did not come about is forgotten"
         );
-        assert_eq!(cluster.target(HOUR + PATIENCE, 1), None);
+        assert_eq!(cluster.target(HOUR + MERGE_TIMEOUT, 1), None);
     }
 
     #[test]

@@ -1,9 +1,29 @@
-//! What leaders of regions were told to do and have not done yet.
+//! Operators: the changes that PD has sent to region leaders and that are not done yet.
 //!
-//! What is due follows from a region as its leader reports it ([`checker`](crate::checker), [`balance`](crate::balance),
-//! [`hot`](crate::hot), [`wishes`](crate::wishes)); here it becomes an order, told again until it is carried out or too old. [`Operators`]
-//! counts what is on its way to and from each store, so that one free store is not given everything at once, and remembers for a while how
-//! orders ended, for clients that wait for them.
+//! # Problem
+//!
+//! PD can send a command only in a heartbeat response, which may be lost, and it sees the result only in a later heartbeat. Until
+//! then the stores look unchanged. PD could add two peers where one is missing, or send every region to the same empty store.
+//!
+//! # Rule
+//!
+//! A scheduler ([`checker`](crate::checker), [`balance`](crate::balance), [`hot`](crate::hot), [`wishes`](crate::wishes)) derives
+//! a [`Plan`] from a heartbeat. [`Operators`] turns it into an [`Operator`], and keeps at most one per region. It repeats that
+//! operator, with the same peer id, until the region's `conf_ver` changes, a leader transfer completes, or it times out. Running
+//! operators count towards their stores' load. Recent results are kept for clients that poll them.
+//!
+//! # Why it is safe
+//!
+//! Each response carries the region's epoch, and a membership change raises the epoch, so a repeated operator takes effect at
+//! most once. Operators are not replicated: a new PD leader derives the next step from the region's next heartbeat.
+//!
+//! # Example
+//!
+//! 1. Region 7 reports two of three peers at `conf_ver` 3. PD issues `AddLearner` with peer 50 on store 4, which now counts one
+//!    incoming peer.
+//! 2. The response is lost. The next heartbeat still has `conf_ver` 3, so PD repeats the operator with peer 50.
+//! 3. A heartbeat has `conf_ver` 4 and lists peer 50 as pending. The operator is done, but the peer counts against the snapshot
+//!    limit of store 4 until it has caught up.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -16,27 +36,27 @@ use crate::fleet::{Candidate, Fleet, REGION_WEIGHT};
 use crate::regions::RegionInfo;
 use crate::settings::Settings;
 
-/// An order that is not carried out for so long is forgotten, and thought over.
+/// An operator that is not done within this time is dropped, and the region is planned again.
 pub const MOVE_MAX: Duration = Duration::from_secs(600);
 const TRANSFER_MAX: Duration = Duration::from_secs(10);
-/// Ends of orders that are remembered.
+/// The number of operator results that are kept.
 const ENDED_MAX: usize = 4096;
 
-/// One change of a region, for its leader to carry out.
+/// One change of a region, for its leader to execute.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Operator {
     AddLearner(Peer),
-    /// The peer, a learner that has caught up, votes from now on. `instead_of` is a voter that becomes a learner in the same joint change.
+    /// Promotes a learner that has caught up. `instead_of` is a voter that becomes a learner in the same joint change.
     Promote {
         peer: Peer,
         instead_of: Option<Peer>,
     },
     Remove(Peer),
-    /// Divide the region at these region keys, ascending, all inside it. Without keys, the leader splits it in half.
+    /// Splits the region at these region keys, which are ascending and inside it. Without keys, the leader splits it in half.
     Split(Vec<Bytes>),
-    /// Become part of this neighbour.
+    /// Merges the region into this neighbour.
     Merge(proto::metapb::Region),
-    /// The peer is to lead.
+    /// Transfers leadership to this peer.
     TransferLeader(Peer),
 }
 
@@ -45,7 +65,7 @@ pub enum Operator {
 pub enum Plan {
     AddLearner {
         to: StoreId,
-        /// Whose peer goes for it, if the region has as many as it should.
+        /// The store whose peer the new one replaces, if this is a move.
         instead_of: Option<StoreId>,
     },
     Promote {
@@ -56,7 +76,7 @@ pub enum Plan {
     TransferLeader(Peer),
 }
 
-/// What made an order.
+/// The origin of an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Why {
     Repair,
@@ -71,7 +91,7 @@ pub enum Why {
     HotLeader,
     HotPeer,
     Scatter,
-    /// Somebody asked for it.
+    /// An administrator requested it.
     Wish,
     Merge,
     ShuffleLeader,
@@ -79,7 +99,7 @@ pub enum Why {
 }
 
 impl Why {
-    /// For people, and for clients, which know that of scattering.
+    /// Returns the display name. Clients match `scatter-region`.
     pub fn name(self) -> &'static str {
         match self {
             Why::Repair => "add-lacking-peer",
@@ -102,54 +122,54 @@ impl Why {
     }
 }
 
-/// How far an order is.
+/// The status of an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
     Runs,
     Done,
     TookTooLong,
-    /// Given up, as it was worth it no more.
+    /// It was cancelled, or is no longer useful.
     GivenUp,
-    /// By another order.
+    /// Another operator replaced it.
     Replaced,
 }
 
-/// What is on its way to and from a store.
+/// The moves in flight to and from a store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Moving {
     pub arriving: u64,
     pub arriving_weight: u64,
-    /// Peers that have come and have no data yet.
+    /// Peers that were added but have no data yet.
     pub catching_up: u64,
-    /// Peers that will leave, since others are on their way to take their place.
+    /// Peers that will be removed once their replacements are ready.
     pub departing: u64,
     pub departing_weight: u64,
-    /// Leaders to it less those from it.
+    /// Incoming minus outgoing leader transfers.
     pub leading: i64,
 }
 
-/// What leaders were told and have not carried out. Volatile: told anew after a restart.
+/// The running operators and their effect on each store.
 #[derive(Debug, Default)]
 pub struct Operators {
     issued: BTreeMap<RegionId, Issued>,
     moving: BTreeMap<StoreId, Moving>,
     /// The number of entries in `issued`, by origin.
     running: BTreeMap<Why, u64>,
-    /// Regions of which a peer moves, from where, and what it weighs; until the old peer is gone.
+    /// The source store and the weight of each moving peer, until the old peer is removed.
     moves: BTreeMap<RegionId, (StoreId, u64)>,
-    /// Stores of new peers that have no data yet: each is a raft snapshot on its way.
+    /// The stores of new peers that have no data yet. Each is a Raft snapshot in flight.
     catching_up: BTreeMap<RegionId, StoreId>,
-    /// How the last order of a region ended, and in which order they did.
+    /// The result of each region's last operator, and the order in which the results were added.
     ended: BTreeMap<RegionId, (Why, Progress)>,
     ends: VecDeque<RegionId>,
-    /// Stores of which something has changed.
+    /// Stores whose counts have changed.
     touched: Vec<StoreId>,
 }
 
-/// An order and since when it stands.
+/// A running operator.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Issued {
-    /// Of the region when it was told.
+    /// The region's `conf_ver`, leader and weight when the operator was issued.
     conf_ver: u64,
     leader: StoreId,
     weight: u64,
@@ -160,7 +180,7 @@ pub struct Issued {
 }
 
 impl Issued {
-    fn is_over(&self, now: MonoTime) -> bool {
+    fn is_expired(&self, now: MonoTime) -> bool {
         let bound = match self.plan {
             Plan::TransferLeader(_) => TRANSFER_MAX,
             _ => MOVE_MAX,
@@ -168,7 +188,7 @@ impl Issued {
         now.since(self.since) >= bound
     }
 
-    /// For how long it stands.
+    /// Returns the time since the operator was issued.
     pub fn age(&self, now: MonoTime) -> Duration {
         now.since(self.since)
     }
@@ -180,7 +200,7 @@ impl Issued {
         }
     }
 
-    /// From which store to which leadership goes.
+    /// Returns the source and the target store of a leader transfer.
     fn leads(&self) -> Option<(StoreId, StoreId)> {
         match &self.plan {
             Plan::TransferLeader(to) => Some((self.leader, StoreId(to.store_id))),
@@ -190,17 +210,18 @@ impl Issued {
 }
 
 impl Operators {
-    /// All orders that stand.
+    /// Returns all running operators.
     pub fn all(&self) -> impl Iterator<Item = (RegionId, &Issued)> {
         self.issued.iter().map(|(region, issued)| (*region, issued))
     }
 
-    /// What is on its way to and from a store.
+    /// Returns the moves in flight to and from a store.
     pub fn moving(&self, store: StoreId) -> Moving {
         self.moving.get(&store).copied().unwrap_or_default()
     }
 
-    /// Returns true if `settings` allow another operator of this origin. Manual operators and the later steps of a move have no limit.
+    /// Returns true if `settings` allow another operator of this origin. Manual operators and the later steps of a move have no
+    /// limit.
     pub fn admits(&self, why: Why, settings: &Settings) -> bool {
         let running = |why| self.running.get(&why).copied().unwrap_or(0);
         match why {
@@ -215,23 +236,23 @@ impl Operators {
         }
     }
 
-    /// The store from which a peer of the region moves.
+    /// Returns the source store of the region's move in progress.
     pub fn moves_from(&self, region: RegionId) -> Option<StoreId> {
         self.moves.get(&region).map(|(from, _)| *from)
     }
 
-    /// Stores of which something has changed since this was asked.
+    /// Returns the stores whose counts have changed since the last call.
     pub fn take_touched(&mut self) -> std::vec::Drain<'_, StoreId> {
         self.touched.drain(..)
     }
 
-    /// The region's order and how far it is, or how its last one ended.
+    /// Returns the status of the region's running operator, or the result of its last one.
     pub fn progress(&self, region: RegionId) -> Option<(Why, Progress)> {
         let standing = self.issued.get(&region).map(|issued| (issued.why, Progress::Runs));
         standing.or_else(|| self.ended.get(&region).copied())
     }
 
-    /// The region is as it should be, or its move was given up.
+    /// Ends the region's move, because it is complete or was abandoned.
     pub fn end_move(&mut self, region: RegionId) {
         if let Some((from, weight)) = self.moves.remove(&region) {
             self.depart(from, weight, -1);
@@ -251,34 +272,33 @@ impl Operators {
         self.touched.push(from);
     }
 
-    /// Forgets what was told of a region if it was carried out or took too long; before a new plan is made. Whether an order stood that
-    /// does not any more.
+    /// Finishes the region's operator if it is done or has timed out, and returns true if so. Call it before planning.
     pub fn review(&mut self, now: MonoTime, info: &RegionInfo) -> bool {
-        self.look_for_data(info);
+        self.check_caught_up(info);
         let Some(issued) = self.issued.get(&info.id()) else {
             return false;
         };
         let arrives_at = issued.arrives_at();
         let done = issued.conf_ver != conf_ver(info) || (issued.leads().is_some() && issued.leader.0 != info.leader.store_id);
-        let is_over = issued.is_over(now);
-        if done || is_over {
+        let is_expired = issued.is_expired(now);
+        if done || is_expired {
             self.settle(info.id(), if done { Progress::Done } else { Progress::TookTooLong });
         }
-        if is_over && !done {
+        if is_expired && !done {
             self.end_move(info.id());
         }
         if let Some(store) = arrives_at.filter(|store| done && is_pending(info, *store)) {
-            // One is looked after at a time: a region that gets several counts for the last.
+            // Only one new peer per region is tracked: the latest.
             self.end_catching_up(info.id());
             self.catching_up.insert(info.id(), store);
             self.moving.entry(store).or_default().catching_up += 1;
             self.touched.push(store);
         }
-        done || is_over
+        done || is_expired
     }
 
-    /// Whether a new peer has got its data, or is gone.
-    fn look_for_data(&mut self, info: &RegionInfo) {
+    /// Stops counting a new peer that has caught up or was removed.
+    fn check_caught_up(&mut self, info: &RegionInfo) {
         if self
             .catching_up
             .get(&info.id())
@@ -296,7 +316,7 @@ impl Operators {
         }
     }
 
-    /// What was told and is waited for, if it is still worth it: a peer on its way to a store that stays, a leader for one that may lead.
+    /// Returns the operator to repeat: a new peer on a store that is still usable, or a transfer to a store that may still lead.
     pub fn standing(&self, region: RegionId, fleet: &Fleet) -> Option<Operator> {
         let issued = self.issued.get(&region)?;
         let waits = match (issued.arrives_at(), issued.leads()) {
@@ -307,8 +327,8 @@ impl Operators {
         waits.then(|| issued.operator.clone())
     }
 
-    /// Makes an operator of the plan, or finds the one made of it before: one change of membership adds one peer, however often it
-    /// is told. `None` when a new peer is needed and there is no id for it now.
+    /// Turns a plan into an operator, or returns the operator that was already made from it. One membership change therefore adds
+    /// one peer, however often it is repeated. Returns `None` if a peer id is needed and none is available.
     pub fn issue(
         &mut self,
         now: MonoTime,
@@ -364,7 +384,7 @@ impl Operators {
         Some(operator)
     }
 
-    /// The region's order stands no more.
+    /// Finishes the region's running operator, if it has one, with the result `end`.
     pub fn settle(&mut self, region: RegionId, end: Progress) {
         if let Some(issued) = self.issued.remove(&region) {
             self.count(&issued, -1);
@@ -372,18 +392,20 @@ impl Operators {
         }
     }
 
-    /// Gives up what concerns regions that are there no more.
-    pub fn tidy(&mut self, is_there: impl Fn(RegionId) -> bool) {
-        let gone = |region: &&RegionId| !is_there(**region);
-        let orders: Vec<RegionId> = self.issued.keys().filter(gone).copied().collect();
-        orders.into_iter().for_each(|region| self.settle(region, Progress::GivenUp));
+    /// Drops the operators and moves of regions that no longer exist.
+    pub fn tidy(&mut self, exists: impl Fn(RegionId) -> bool) {
+        let gone = |region: &&RegionId| !exists(**region);
+        let operators: Vec<RegionId> = self.issued.keys().filter(gone).copied().collect();
+        operators
+            .into_iter()
+            .for_each(|region| self.settle(region, Progress::GivenUp));
         let moves: Vec<RegionId> = self.moves.keys().filter(gone).copied().collect();
         moves.into_iter().for_each(|region| self.end_move(region));
         let waiting: Vec<RegionId> = self.catching_up.keys().filter(gone).copied().collect();
         waiting.into_iter().for_each(|region| self.end_catching_up(region));
     }
 
-    /// Remembers how an order ended.
+    /// Records the result of an operator.
     pub fn remember(&mut self, region: RegionId, why: Why, end: Progress) {
         if self.ended.insert(region, (why, end)).is_none() {
             self.ends.push_back(region);

@@ -1,17 +1,17 @@
-//! Bugs that can be planted here ([`base::planted`]).
+//! The bugs that the simulator can inject into PD ([`base::planted`]).
 
 base::planted_bugs! {
-    /// A fault that the placement driver could have.
+    /// A bug that the simulator must detect.
     pub enum Bug {
-        /// Timestamps leave before the bound above them is durable.
+        /// Timestamps are issued before their bound is durable.
         TsoBoundNotPersisted = "tso-bound-not-persisted",
-        /// A leader answers though its lease is over.
+        /// A leader serves requests after its lease has expired.
         LeaseIgnored = "pd-lease-ignored",
-        /// A member that restarted votes at once, though a leader that it heard before may hold a lease.
+        /// A restarted member votes immediately, although its previous leader may still have a lease.
         VoteAfterRestart = "pd-vote-after-restart",
-        /// Ids leave before their reserve is durable.
+        /// Ids are issued before their reservation is durable.
         IdsNotReserved = "pd-ids-not-reserved",
-        /// Who asks for the removal of a member hears of it before those who are left can do without that one.
+        /// A member's removal is acknowledged while the remaining members may still need its vote.
         RemovalNotConfirmed = "pd-removal-not-confirmed",
     }
 }

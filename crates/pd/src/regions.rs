@@ -1,7 +1,12 @@
-//! The region directory: which region holds a key, where its peers are and who leads. Volatile: heartbeats of leaders rebuild it.
+//! The region directory, which maps keys to regions, their peers and their leaders. It is rebuilt from heartbeats, not
+//! replicated.
 //!
-//! Invariants: ranges of the regions in it never overlap; a region's epoch never goes back; every region has a leader to name
-//! (the first peer, until a heartbeat tells better), because clients loop on a region without one.
+//! Invariants:
+//!
+//! - The regions never overlap.
+//! - A region's epoch never decreases.
+//! - Every region has a leader, because clients retry forever on a region without one. Before the first heartbeat, it is the
+//!   first peer.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -20,7 +25,7 @@ pub struct RegionInfo {
     pub leader: Peer,
     /// Raft term of the leader; zero before its first heartbeat.
     pub term: u64,
-    /// Peers that do not answer their leader.
+    /// Peers that do not respond to their leader.
     pub down_peers: Vec<DownPeer>,
     /// Peers that lag too far behind to count.
     pub pending_peers: Vec<Peer>,
@@ -37,11 +42,11 @@ pub struct Flow {
     pub written_keys: u64,
     pub read_bytes: u64,
     pub read_keys: u64,
-    /// How long it took; zero: nothing is known.
+    /// The length of the interval. Zero if it is unknown.
     pub millis: u32,
 }
 
-/// A peer that does not answer, and for how long.
+/// An unreachable peer, and how long it has been unreachable.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct DownPeer {
     pub peer: Peer,
@@ -56,12 +61,12 @@ pub struct StoreLoad {
     pub bytes: u64,
 }
 
-/// Which region is meant.
+/// Selects a region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Lookup {
     /// The region that holds the key.
     Key(Bytes),
-    /// The region before the one that holds the key, if the two touch.
+    /// The region before the one that holds the key, if they are adjacent.
     Previous(Bytes),
     Id(RegionId),
 }
@@ -78,7 +83,7 @@ impl RegionInfo {
         RegionId(self.region.id)
     }
 
-    /// Builds the entry of a region that no leader has spoken for yet; its first peer stands in as leader.
+    /// Builds the entry of a region that has sent no heartbeat yet. Its first peer is assumed to be the leader.
     pub fn without_heartbeat(region: Region) -> Result<RegionInfo, Error> {
         let leader = region
             .peers
@@ -94,7 +99,7 @@ impl RegionInfo {
         Ok(info)
     }
 
-    /// Errors unless this may stand in the directory.
+    /// Checks that the entry is well formed.
     pub fn check(&self) -> Result<(), Error> {
         let region = &self.region;
         let fault = if region.id == 0 {
@@ -130,7 +135,7 @@ pub(crate) fn invalid_reason(reason: String) -> Error {
     Error::Invalid { reason }
 }
 
-/// Whether a range that ends at `end` (empty: no end) reaches beyond `key`.
+/// Returns true if a range that ends at `end` extends beyond `key`. An empty `end` is unbounded.
 pub(crate) fn ends_after(end: &[u8], key: &[u8]) -> bool {
     end.is_empty() || end > key
 }
@@ -147,7 +152,7 @@ pub struct Directory {
     touched: Vec<StoreId>,
 }
 
-/// Stores whose load has changed are remembered up to here: whoever wants to know asks after each change.
+/// The limit on the list of changed stores. The scheduler drains the list after each change.
 const TOUCHED_MAX: usize = 1024;
 
 impl Directory {
@@ -159,17 +164,17 @@ impl Directory {
         self.by_id.is_empty()
     }
 
-    /// What `store` holds.
+    /// Returns the load of `store`.
     pub fn load(&self, store: StoreId) -> StoreLoad {
         self.loads.get(&store).copied().unwrap_or_default()
     }
 
-    /// Bytes of the regions that left `store` since this was asked.
+    /// Returns the bytes of the regions that have left `store` since the last call.
     pub fn take_left(&mut self, store: StoreId) -> u64 {
         self.left.remove(&store).unwrap_or_default()
     }
 
-    /// Stores whose load has changed since this was asked.
+    /// Returns the stores whose load has changed since the last call.
     pub fn take_touched(&mut self) -> std::vec::Drain<'_, StoreId> {
         self.touched.drain(..)
     }
@@ -192,8 +197,9 @@ impl Directory {
             .take(limit)
     }
 
-    /// Takes what a leader told. A newer epoch displaces every older region that it overlaps.
-    /// Errors with `StaleRegion` when the directory knows better: of this region, or of one that has taken part of its range.
+    /// Records a heartbeat. A newer epoch replaces every older region that it overlaps.
+    ///
+    /// Fails with `StaleRegion` if the directory has a newer state of this region or of an overlapping one.
     pub fn put(&mut self, mut info: RegionInfo) -> Result<(), Error> {
         info.check()?;
         if let Some(known) = self.by_id.get(&info.id()) {
@@ -210,7 +216,7 @@ impl Directory {
         for id in displaced.iter().map(|other| other.id()).chain([info.id()]) {
             self.remove(id);
         }
-        // Keys of a message hold on to all of it.
+        // Copy the keys, because a slice would keep the whole message buffer alive.
         for key in [&mut info.region.start_key, &mut info.region.end_key] {
             *key = Bytes::copy_from_slice(key);
         }
@@ -218,13 +224,13 @@ impl Directory {
         Ok(())
     }
 
-    /// Replaces what is known of a region whose range is as it was: nearly every report.
+    /// Updates a region whose range is unchanged, as in nearly every heartbeat.
     fn renew(&mut self, mut info: RegionInfo) {
         let known = self.by_id.get_mut(&info.id()).expect("it was just seen");
         let is_same = known.leader.id == info.leader.id
             && known.approximate_bytes == info.approximate_bytes
             && known.region.peers == info.region.peers;
-        // The keys that are known are kept, so that those of the report go, with the message that brought them.
+        // Reuse the stored keys, so that the heartbeat's message buffer can be freed.
         info.region.start_key = known.region.start_key.clone();
         info.region.end_key = known.region.end_key.clone();
         let old = std::mem::replace(known, Arc::new(info));
@@ -280,7 +286,7 @@ impl Directory {
         self.count(&info, false);
     }
 
-    /// Adds a region to the loads of its stores, or takes it away.
+    /// Adds a region to the loads of its stores, or subtracts it.
     fn count(&mut self, info: &RegionInfo, add: bool) {
         let change = |sum: &mut u64, by: u64| *sum = if add { *sum + by } else { *sum - by };
         for peer in &info.region.peers {
@@ -395,8 +401,8 @@ mod tests {
                 }
                 for key in 0..13_u8 {
                     let found = directory.get(&Lookup::Key(Bytes::copy_from_slice(&[key])));
-                    let wanted = after.iter().find(|info| info.region.start_key[..] <= [key][..] && ends_after(&info.region.end_key, &[key]));
-                    prop_assert_eq!(found.map(|info| info.id()), wanted.map(|info| info.id()));
+                    let expected = after.iter().find(|info| info.region.start_key[..] <= [key][..] && ends_after(&info.region.end_key, &[key]));
+                    prop_assert_eq!(found.map(|info| info.id()), expected.map(|info| info.id()));
                 }
             }
         }

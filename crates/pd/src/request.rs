@@ -64,8 +64,8 @@ pub enum Request {
     Cluster(ClusterRequest),
 }
 
-/// A request about stores, regions or scheduling. It fails with [`Error::NotBootstrapped`](crate::Error::NotBootstrapped) until the
-/// cluster is bootstrapped.
+/// A request about stores, regions or scheduling. It fails with [`Error::NotBootstrapped`](crate::Error::NotBootstrapped) until
+/// the cluster is bootstrapped.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ClusterRequest {
     Store(StoreId),
@@ -123,12 +123,12 @@ impl From<ClusterRequest> for Request {
     }
 }
 
-/// Where a region is to be.
+/// A manual operator to start.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Want {
-    /// The peer on this store is to lead.
+    /// Transfers leadership to the peer on this store.
     Leader(StoreId),
-    /// The peer of the first store is to go to the second.
+    /// Moves the peer on the first store to the second.
     Move(StoreId, StoreId),
     /// Moves the peer on this store to the best other store.
     Evict(StoreId),
@@ -140,7 +140,7 @@ pub enum Want {
     Halve,
 }
 
-/// An order that stands.
+/// A running operator.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Standing {
     pub region: RegionId,
@@ -149,7 +149,7 @@ pub struct Standing {
     pub age: Duration,
 }
 
-/// Why a region is not as its rules want it.
+/// Why a region does not satisfy its placement rules.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
     #[error("it spans a rule boundary and must be split")]
@@ -164,38 +164,38 @@ pub enum Fault {
     Leader { store: StoreId },
     #[error("the peer on store {store} is unreachable or lagging")]
     Lags { store: StoreId },
-    /// It has no leader, or is about to have none.
+    /// The region has no leader, or will soon lose it.
     #[error("most of its voters are on unreachable stores: it cannot serve reads or writes")]
     NoMajority,
-    /// Most of their stores may be away, or this member has come to lead a moment ago.
+    /// Most of the range's stores may be down, or this PD leader may be new.
     #[error("no region leader reports the keys from \"{}\" to \"{}\"", .start.escape_ascii(), .end.escape_ascii())]
     Untold { start: Bytes, end: Bytes },
 }
 
-/// How far the regions of a range are from what rules want.
+/// The result of checking a range of regions against the placement rules.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RuleReport {
-    /// Regions looked at.
+    /// The number of regions checked.
     pub regions: usize,
-    /// Regions that are not as they should be, and why; region 0 where none is known.
+    /// The violations. Region 0 marks a key range without a known region.
     pub faults: Vec<(RegionId, Fault)>,
-    /// Where to go on, unless all were looked at.
+    /// The key at which to continue, unless all regions were checked.
     pub next: Option<Bytes>,
 }
 
-/// What there is to do, in a second.
+/// The load per second of the stores and the hottest regions.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct HotReport {
     pub stores: Vec<(StoreId, StoreHeat)>,
-    /// With the stores of their leaders.
+    /// Each region with the store of its leader.
     pub regions: Vec<(RegionId, StoreId, Rates)>,
 }
 
-/// The answer to a [`Request`].
+/// The reply to a [`Request`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
     Done,
-    /// The last of `count` timestamps, all of one millisecond.
+    /// The last of `count` timestamps, which all have the same physical time.
     Timestamps {
         last: Ts,
         count: u32,
@@ -207,7 +207,7 @@ pub enum Reply {
     },
     Members {
         all: Vec<record::Member>,
-        /// As far as the member knows that was asked.
+        /// The leader as the responding member knows it.
         leader: Option<MemberId>,
     },
     Bootstrapped(bool),
@@ -215,19 +215,19 @@ pub enum Reply {
     Stores(Vec<StoreView>),
     Operators(Vec<Standing>),
     OperatorOf(Option<(Why, Progress)>),
-    /// Regions that could not be.
+    /// `failed` lists the regions that cannot be scattered.
     Scattered {
         failed: Vec<RegionId>,
     },
     Scheduling(Box<record::SchedulingAnswer>),
     RulesChecked(RuleReport),
     Hot(HotReport),
-    /// What the leader should do with its region next.
+    /// The next operator for the region's leader.
     Operator(Option<Operator>),
     Regions(Vec<Option<Arc<RegionInfo>>>),
     Scanned(Vec<Arc<RegionInfo>>),
     Etcd(Box<etcd::Answer>),
-    /// Also the one that was made.
+    /// The keyspaces that were found, or the one that was created.
     Keyspaces(Vec<KeyspaceMeta>),
     MaxPeerCount(u32),
     ExternalTs(Ts),

@@ -11,14 +11,16 @@ use crate::log::{Error, FOUNDING, Stored, command_of};
 use crate::regions::{Directory, KeyRange, RegionInfo};
 use crate::state::State;
 
-/// Ids that are passed over, as lost members may have given them out: far more than a cluster takes while one of its members lags.
-const IDS_PASSED_OVER: u64 = 1 << 30;
-/// Time that is passed over, in milliseconds. Timestamps may run ahead of a clock that was set back, and this member
-/// may not have heard for a while how far.
-const TIME_PASSED_OVER: u64 = 3_600_000;
+/// The number of ids to skip, because lost members may have issued them. It is far more than a cluster uses while a member lags.
+const IDS_SKIPPED: u64 = 1 << 30;
+/// The time to skip, in milliseconds. Timestamps may be ahead of a clock that was set back, and this member may have missed the
+/// latest bounds.
+const TIME_SKIPPED_MS: u64 = 3_600_000;
 
-/// What the member whose disk holds `stored` begins with as the only one: all that its log says counts, committed or not, as there is nobody else to
-/// ask. None if it is no member by its own log. `now` is not before the others were lost.
+/// Returns the log with which this member continues as the only one. All its entries are applied, committed or not, because no
+/// other member is left to consult. Returns `None` if its own log says that it is not a member.
+///
+/// `now` must not be earlier than the loss of the other members.
 pub fn alone(stored: &Stored, now: WallTime) -> Result<Option<Stored>, Error> {
     let mut state = state(stored)?;
     let id = stored.identity.member;
@@ -27,7 +29,7 @@ pub fn alone(stored: &Stored, now: WallTime) -> Result<Option<Stored>, Error> {
     };
     me.is_learner = false;
     state.members = [(id, me.clone())].into();
-    state.id_next += IDS_PASSED_OVER;
+    state.id_next += IDS_SKIPPED;
     state.keyspaces.pass_over(0);
     let gap = skipped_time(state.tso_bound_ms, now);
     state.skip_time(gap);
@@ -53,7 +55,7 @@ fn restart_alone(stored: &Stored, me: record::Member, state: &State) -> Stored {
     let id = stored.identity.member;
     let position = LogPosition {
         index: last(stored).index,
-        // Above every term in which another could have written to this log.
+        // This is above every term in which another leader could have written to this log.
         term: stored.hard_state.term + 1,
     };
     Stored::beginning(id, vec![me], vec![id.0], position, state.to_record())
@@ -64,28 +66,30 @@ fn skipped_time(last_known_ms: u64, now: WallTime) -> record::TsoGap {
     let from_ms = last_known_ms.max(now.0);
     record::TsoGap {
         from_ms,
-        to_ms: from_ms + TIME_PASSED_OVER,
+        to_ms: from_ms + TIME_SKIPPED_MS,
     }
 }
 
-/// What a store has seen of its cluster.
+/// What a store knows about its cluster.
 #[derive(Clone, Debug)]
 pub struct Seen {
     pub cluster: ClusterId,
-    /// Those that it holds.
+    /// The regions that have a peer on the store.
     pub regions: Vec<Region>,
-    /// The highest id, timestamp and id of a keyspace.
+    /// The highest id, timestamp and keyspace id.
     pub id: u64,
     pub ts: Ts,
     pub keyspace: u32,
 }
 
-/// What the first member of a new group begins with for the cluster of a store, where no data of the old group is left. Other stores and regions become
-/// known as they start and report. None if the store holds no region. `now` is not before the old group was lost.
+/// Returns the log of the first member of a new group, built from one store after all PD data was lost. PD learns the other
+/// stores and regions as they start and report. Returns `None` if the store has no region.
+///
+/// `now` must not be earlier than the loss of the old group.
 pub fn anew(member: MemberId, seen: Seen, max_peer_count: u32, now: WallTime) -> Option<Stored> {
     let mut known = Directory::default();
     for region in seen.regions {
-        // One that another has taken the place of is left out.
+        // A region that a newer one has replaced is left out.
         let _known = RegionInfo::without_heartbeat(region).and_then(|info| known.put(info));
     }
     let mut keyspaces = Keyspaces::default();
@@ -97,14 +101,14 @@ pub fn anew(member: MemberId, seen: Seen, max_peer_count: u32, now: WallTime) ->
         cluster_id: seen.cluster.0,
         created_at_seconds: now.seconds(),
         first_regions: first_regions.map(|info| info.region.clone()).collect(),
-        id_next: seen.id + IDS_PASSED_OVER,
+        id_next: seen.id + IDS_SKIPPED,
         tso_bound_ms: gap.to_ms,
         tso_gaps: vec![gap],
         max_peer_count,
         keyspace_id_next: keyspaces.id_next(),
         ..record::State::default()
     };
-    // It makes itself known by name and address once it leads.
+    // The member registers its name and addresses once it leads.
     let me = record::Member {
         id: member.0,
         ..record::Member::default()
@@ -112,19 +116,19 @@ pub fn anew(member: MemberId, seen: Seen, max_peer_count: u32, now: WallTime) ->
     (!known.is_empty()).then(|| Stored::beginning(member, vec![me], vec![member.0], FOUNDING, state))
 }
 
-/// What all of a member's log makes, committed or not.
+/// Returns the state after applying the member's whole log, including uncommitted entries.
 pub fn state(stored: &Stored) -> Result<State, Error> {
     let mut state = State::from_record(stored.snapshot.state.clone());
     for entry in &stored.entries {
         if let Some(command) = command_of(entry)? {
-            // What was refused then is refused now, and changes nothing.
+            // A command that was rejected originally is rejected again, and changes nothing.
             let _outcome = state.apply(&command);
         }
     }
     Ok(state)
 }
 
-/// The last entry that a member has: of several that are left, the one that is furthest, by term and then index, is to go on.
+/// Returns the position of the member's last entry. Recover from the surviving member with the highest term, then index.
 pub fn last(stored: &Stored) -> LogPosition {
     stored.entries.back().map_or(stored.snapshot.position, |entry| LogPosition {
         index: entry.index,
@@ -191,8 +195,8 @@ mod tests {
             let alone = alone(&stored, WallTime(now)).unwrap().expect("it is a member");
             assert_eq!(alone.snapshot.conf_state.voters, [1]);
             assert_eq!(alone.snapshot.state.members, [member(1)]);
-            assert_eq!(alone.snapshot.state.tso_bound_ms, bound + TIME_PASSED_OVER);
-            assert!(alone.snapshot.state.id_next > 500 + IDS_PASSED_OVER);
+            assert_eq!(alone.snapshot.state.tso_bound_ms, bound + TIME_SKIPPED_MS);
+            assert!(alone.snapshot.state.id_next > 500 + IDS_SKIPPED);
             assert_eq!(alone.snapshot.position, LogPosition { index: 4, term: 5 });
             let mut keyspaces = State::from_record(alone.snapshot.state).keyspaces;
             let known = keyspaces.find("shop").expect("it is in the log").id;
@@ -241,7 +245,7 @@ mod tests {
         );
         assert!(state.is_bootstrapped() && state.cluster == ClusterId(7));
         assert!(state.keyspaces.id_next() > 70_000);
-        assert!(state.id_next > 500 && state.tso_bound_ms >= 9_000 + TIME_PASSED_OVER);
+        assert!(state.id_next > 500 && state.tso_bound_ms >= 9_000 + TIME_SKIPPED_MS);
     }
 
     #[test]

@@ -1,9 +1,10 @@
-//! Placement rules: how many peers of which kind the regions of a key range have, and on which stores.
+//! Placement rules, which set the number, roles and stores of the peers in a key range.
 //!
-//! [`RuleSet`] is made of the rules in the replicated state and answers, for a key, with the rules of its segment: a range within which the
-//! same rules hold. Regions are divided where segments meet and are not merged over it. Where no rule says which peers vote, the rule
-//! `pd/default` does: as many voters as the cluster's number of peers, apart by the cluster's location labels. A rule for the leader says
-//! it of that peer alone.
+//! [`RuleSet`] compiles the stored rules into *segments*: key ranges in which the same rules apply. Regions are split at segment
+//! boundaries and never merged across them.
+//!
+//! Where no rule specifies the voters, `pd/default` applies. It has the cluster's replica count and location labels. A leader
+//! rule specifies only the leader, so the default rule supplies the other voters.
 
 mod stored;
 
@@ -21,11 +22,11 @@ pub use self::stored::StoredRules;
 use crate::Error;
 use crate::regions::{ends_after, invalid_reason};
 
-/// Rules in one segment, and peers of a region under them: far more than anybody wants of copies.
+/// The limit on the peers of a region, and therefore on the rules of a segment. It is far above any practical replica count.
 pub const PEERS_MAX: usize = 16;
-/// Rules of a cluster.
+/// The limit on the rules of a cluster.
 const RULES_MAX: usize = 1000;
-/// Labels that a rule names, and values of one.
+/// The limit on the labels in a rule, and on the values in a constraint.
 const LABELS_MAX: usize = 64;
 const GROUP: &str = "pd";
 const ID: &str = "default";
@@ -33,7 +34,7 @@ const ID: &str = "default";
 /// The groups whose settings differ from the default, by id.
 pub type Groups = BTreeMap<String, record::RuleGroup>;
 
-/// A rule as it holds in a segment.
+/// A rule as it applies in a segment.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Rule {
     pub group: String,
@@ -41,12 +42,12 @@ pub struct Rule {
     pub role: Role,
     pub count: usize,
     pub constraints: Vec<record::LabelConstraint>,
-    /// Of its own; empty: the cluster's.
+    /// If empty, the cluster's location labels apply.
     pub location_labels: Vec<String>,
 }
 
 impl Rule {
-    /// Whether a store with these labels may hold a peer of the rule.
+    /// Returns true if a store with these labels may hold a peer of the rule.
     pub fn allows(&self, labels: &[StoreLabel]) -> bool {
         self.constraints.iter().all(|constraint| {
             let label = labels.iter().find(|label| label.key == constraint.key);
@@ -60,26 +61,26 @@ impl Rule {
         })
     }
 
-    /// Whether its peers vote.
+    /// Returns true if the rule's peers are voters.
     pub fn votes(&self) -> bool {
         self.role != Role::Learner
     }
 
-    /// For people.
+    /// Returns the display name, `group/id`.
     pub fn name(&self) -> String {
         format!("{}/{}", self.group, self.id)
     }
 }
 
-/// See the module.
+/// The rules of every segment.
 #[derive(Debug)]
 pub struct RuleSet {
-    /// By the key with which they begin; the first begins with the empty key. Of each the narrowest rules come first.
+    /// By start key, beginning with the empty key. Within a segment, the most constrained rules come first.
     segments: BTreeMap<Bytes, Arc<[Rule]>>,
 }
 
 impl RuleSet {
-    /// Makes the set of a cluster whose regions have `peers` where no rule says otherwise. Errors if some region could not be led, or
+    /// Compiles the rules. `peers` is the replica count where no rule applies. Fails if some region could have no leader, or
     /// would have too many peers.
     pub fn compile<'a>(rules: impl Iterator<Item = &'a record::PlacementRule> + Clone, peers: u32) -> Result<RuleSet, Error> {
         RuleSet::compile_with_groups(rules, &Groups::new(), peers)
@@ -95,8 +96,8 @@ impl RuleSet {
         let borders: BTreeSet<Bytes> = rules.clone().map(|rule| &rule.start_key).chain(ends).cloned().collect();
         let first = std::iter::once(Bytes::new());
         let mut segments = BTreeMap::new();
-        for border in first.chain(borders) {
-            let covers = |rule: &&record::PlacementRule| rule.start_key <= border && ends_after(&rule.end_key, &border);
+        for boundary in first.chain(borders) {
+            let covers = |rule: &&record::PlacementRule| rule.start_key <= boundary && ends_after(&rule.end_key, &boundary);
             let mut held: Vec<_> = rules.clone().filter(covers).collect();
             held.sort_by_key(|rule| {
                 (
@@ -108,12 +109,12 @@ impl RuleSet {
             });
             let segment = in_force(&held, groups, peers);
             check_segment(&segment)?;
-            segments.insert(border, segment.into());
+            segments.insert(boundary, segment.into());
         }
         Ok(RuleSet { segments })
     }
 
-    /// The rules of the segment that holds a region key.
+    /// Returns the rules of the segment that contains a region key.
     pub fn at(&self, key: &[u8]) -> &Arc<[Rule]> {
         let mut before = self.segments.range::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
         before
@@ -122,7 +123,8 @@ impl RuleSet {
             .expect("the first segment begins with the empty key")
     }
 
-    /// The first key from which on regions have fewer peers that vote than `wanted`, and than under `other`; with both their numbers.
+    /// Returns the first key at which this set has fewer voters than both `wanted` and `other`, and the voter counts of both
+    /// sets.
     pub fn first_lacking<'a>(&'a self, wanted: usize, other: &'a RuleSet) -> Option<(&'a Bytes, usize, usize)> {
         let borders: BTreeSet<&Bytes> = self.segments.keys().chain(other.segments.keys()).collect();
         let mut counts = borders.into_iter().map(|key| (key, self.voters(key), other.voters(key)));
@@ -134,14 +136,16 @@ impl RuleSet {
         voting.map(|rule| rule.count).sum()
     }
 
-    /// Where segments meet inside a range, ascending.
+    /// Returns the segment boundaries strictly inside a range, ascending.
     pub fn borders<'a>(&'a self, start: &'a Bytes, end: &'a Bytes) -> impl Iterator<Item = &'a Bytes> {
         let inside = self.segments.range::<Bytes, _>((Bound::Excluded(start), Bound::Unbounded));
-        inside.map(|(border, _)| border).take_while(|border| ends_after(end, border))
+        inside
+            .map(|(boundary, _)| boundary)
+            .take_while(|boundary| ends_after(end, boundary))
     }
 }
 
-/// What holds in a segment, of the rules that cover it, in their order.
+/// Returns the effective rules of a segment. `covering` lists the rules that cover it, in order of precedence.
 fn in_force(covering: &[&record::PlacementRule], groups: &Groups, peers: u32) -> Vec<Rule> {
     let mut held: Vec<&record::PlacementRule> = Vec::new();
     for rule in covering {
@@ -161,16 +165,16 @@ fn in_force(covering: &[&record::PlacementRule], groups: &Groups, peers: u32) ->
         held.retain(|rule| !is_default(rule));
     }
     let count = |role: Role| -> u32 { held.iter().filter(|rule| rule.role() == role).map(|rule| rule.count).sum() };
-    // A rule for the leader says nothing of the other copies.
+    // A leader rule does not specify the other replicas.
     let leaders = count(Role::Leader);
-    let room = (PEERS_MAX as u32).saturating_sub(count(Role::Learner));
-    let voters = default.count.min(room).max(1);
+    let voters_max = (PEERS_MAX as u32).saturating_sub(count(Role::Learner));
+    let voters = default.count.min(voters_max).max(1);
     if count(Role::Voter) + count(Role::Follower) == 0 && voters > leaders {
         (default.role, default.count) = (Role::Voter as i32, voters - leaders);
         held.push(&default);
     }
     let mut rules: Vec<Rule> = held.into_iter().map(of_record).collect();
-    // Peers go to rules in this order: one that may lie anywhere must not take what another needs.
+    // Rules take their peers in this order, so that an unconstrained rule does not take a peer that another rule needs.
     rules.sort_by_key(|rule| (std::cmp::Reverse(rule.constraints.len()), role_order(rule.role)));
     rules
 }
@@ -195,7 +199,7 @@ fn of_record(rule: &record::PlacementRule) -> Rule {
     }
 }
 
-/// The rule that holds where no other says which peers vote.
+/// Returns the rule that applies where no other rule specifies the voters.
 pub fn default_rule(peers: u32) -> record::PlacementRule {
     record::PlacementRule {
         group: GROUP.to_owned(),
@@ -245,7 +249,7 @@ pub fn check_group_id(id: &str) -> Result<(), Error> {
     }
 }
 
-/// Errors unless a rule is well formed by itself.
+/// Validates one rule. `rules` is the number of other rules.
 pub fn check(rule: &record::PlacementRule, rules: usize) -> Result<(), Error> {
     let valued = |constraint: &record::LabelConstraint| match constraint.op() {
         Op::In | Op::NotIn => !constraint.values.is_empty(),
@@ -331,7 +335,7 @@ mod tests {
         assert_eq!(names(&RuleSet::compile([].iter(), 5).expect("good"), ""), ["pd/default:5"]);
     }
 
-    /// The first of two commands, for the leader and for the others, had all copies but one deleted.
+    /// Setting a leader rule before the follower rule must not remove the other replicas.
     #[test]
     fn a_rule_for_the_leader_leaves_the_other_copies() {
         let (leader, five) = (

@@ -1,4 +1,4 @@
-//! How regions are to be spread over stores: the part of the replicated state that people change.
+//! The scheduling configuration: the part of the replicated state that administrators change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,17 +26,17 @@ pub const SCHEDULERS: [Scheduler; 6] = [
     Scheduler::ShuffleRegion,
 ];
 
-/// See the module.
+/// The scheduling configuration.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Scheduling {
     evict_leaders: BTreeSet<StoreId>,
     grant_leaders: BTreeSet<StoreId>,
     location_labels: Vec<String>,
-    /// Those that are not as by default.
+    /// The schedulers whose on or off state differs from their default.
     switched: BTreeSet<Scheduler>,
-    /// Until when, in seconds since 1970.
+    /// The end of each pause, in Unix seconds.
     pauses: BTreeMap<Scheduler, u64>,
-    /// Of store 0: of all without one.
+    /// The store limits. Store 0 holds the default.
     arriving_max: BTreeMap<StoreId, u32>,
     rules: StoredRules,
     label_rules: LabelRules,
@@ -45,7 +45,7 @@ pub struct Scheduling {
     stores: BTreeMap<StoreId, record::StoreSettings>,
 }
 
-/// Whether a scheduler runs unless it is switched.
+/// Returns true if a scheduler is on by default.
 pub fn runs_by_default(scheduler: Scheduler) -> bool {
     match scheduler {
         Scheduler::BalanceLeader | Scheduler::BalanceRegion | Scheduler::HotRegion | Scheduler::MergeRegion => true,
@@ -54,34 +54,34 @@ pub fn runs_by_default(scheduler: Scheduler) -> bool {
 }
 
 impl Scheduling {
-    /// Whether `store` must not lead.
+    /// Returns true if `store` must not have leaders.
     pub fn evicts(&self, store: StoreId) -> bool {
         self.evict_leaders.contains(&store)
     }
 
-    /// Whether `store` is to lead what it can.
+    /// Returns true if `store` should lead all regions that it can.
     pub fn grants(&self, store: StoreId) -> bool {
         self.grant_leaders.contains(&store)
     }
 
-    /// Whether a scheduler is switched on.
+    /// Returns true if a scheduler is switched on.
     pub fn is_on(&self, scheduler: Scheduler) -> bool {
         runs_by_default(scheduler) != self.switched.contains(&scheduler)
     }
 
-    /// Whether a scheduler is on and not paused.
+    /// Returns true if a scheduler is on and not paused.
     pub fn runs(&self, scheduler: Scheduler, now_seconds: u64) -> bool {
         self.is_on(scheduler) && self.paused_seconds(scheduler, now_seconds) == 0
     }
 
-    /// For how long a scheduler is still paused.
+    /// Returns the remaining time of a scheduler's pause.
     pub fn paused_seconds(&self, scheduler: Scheduler, now_seconds: u64) -> u64 {
         self.pauses
             .get(&scheduler)
             .map_or(0, |until| until.saturating_sub(now_seconds))
     }
 
-    /// How many peers may be on their way to a store, if it has a store limit.
+    /// Returns the limit on a store's incoming peers, if it has a store limit.
     pub fn arriving_max(&self, store: StoreId) -> Option<u64> {
         let own = self.arriving_max.get(&store).or_else(|| self.arriving_max.get(&StoreId(0)));
         own.map(|max| u64::from(*max))
@@ -123,18 +123,18 @@ impl Scheduling {
         Ok(())
     }
 
-    /// Where a store stands: its values of the location labels, up to the first that it does not have.
+    /// Returns the hashes of a store's location labels, up to the first missing one.
     pub fn location(&self, store: &Store) -> Vec<u64> {
         let unit = |key: &String| location_unit(&store.labels, key);
         self.location_labels.iter().map_while(unit).collect()
     }
 
-    /// The rules, for a cluster whose regions have `peers` where no rule says otherwise.
+    /// Compiles the placement rules. `peers` is the replica count where no rule applies.
     pub fn rules(&self, peers: u32) -> RuleSet {
         self.rules.compile(peers)
     }
 
-    /// The rules as people set them, with the one that holds where no other does.
+    /// Returns the stored rules and the default rule.
     pub fn rule_records(&self, peers: u32) -> Vec<record::PlacementRule> {
         self.rules.with_default(peers)
     }
@@ -143,7 +143,7 @@ impl Scheduling {
         &self.label_rules
     }
 
-    /// Changes what does not concern a store's own record.
+    /// Applies a change. Changes to store records and settings are applied by the caller, and are ignored here.
     pub fn apply(&mut self, change: &Kind) -> Result<Reply, Error> {
         match change {
             Kind::EvictLeaders(store) => drop(self.evict_leaders.insert(StoreId(*store))),

@@ -1,11 +1,15 @@
-//! Runs a [`Machine`] over a [`Group`]: thread `pd` steps the machine, thread `pd-raft` the group, and waits for the disk.
+//! Runs a [`Machine`] and a [`Group`] on threads. The thread `pd` steps the machine. The thread `pd-raft` steps the group and
+//! waits for the disk.
 //!
-//! Whoever asks for timestamps steps the machine himself if it is at rest: to wake a thread and to be woken by it takes longer than they do.
+//! A caller that requests timestamps steps the machine itself if it is idle, because two thread wakeups take longer than the
+//! request.
 //!
-//! Whatever has gathered while one batch was handled makes the next batch, so that one write to disk serves all requests of a batch,
-//! and timestamps flow while it lasts. Requests in flight are bounded by [`IN_FLIGHT_MAX`]; beyond that they are refused as busy.
-//! Messages of other members that wait are bounded by [`MESSAGES_MAX`]; beyond that they are dropped, which raft repairs. The queues
-//! between the two threads hold what those made, so they are bounded with them.
+//! Everything that arrives during one batch forms the next batch. One disk write therefore serves many requests, and timestamps
+//! are served during the write.
+//!
+//! Requests beyond [`IN_FLIGHT_MAX`] are rejected as busy. Messages from other members beyond [`MESSAGES_MAX`] are dropped, and
+//! Raft retransmits them. The queues between the two threads contain only what those requests and messages produce, so they are
+//! bounded too.
 
 pub mod events;
 
@@ -30,67 +34,67 @@ use crate::{Error, MemberId, metrics};
 
 /// Requests in flight: enough for every connection of a large cluster to have several.
 pub const IN_FLIGHT_MAX: usize = 1 << 16;
-/// Messages of other members that wait: far more than raft has under way at a time.
+/// The limit on queued messages from other members. It is far above what Raft has in flight.
 pub const MESSAGES_MAX: usize = 1 << 12;
 
-/// After one write of this length other members have another leader, and this one does not know whom.
+/// If one write takes this long, the other members have probably elected a leader that this member does not know.
 const STALL: Duration = Duration::from_secs(2);
 
 /// Called exactly once with the outcome, on any thread; must not block.
 pub type Callback = Box<dyn FnOnce(Result<Reply, Error>) + Send>;
 
-/// A request, and who is told what came of it.
-type Asked = (Request, Callback);
+/// A request and its callback.
+type Submitted = (Request, Callback);
 
-/// Called on any thread, with the machine locked; must not block. Says whether it wants to be called again.
+/// Called on any thread, with the machine locked, so it must not block. It returns false to unregister.
 pub type Listener = Box<dyn FnMut() -> bool + Send>;
 
-/// Like [`Listener`], told what is wanted.
+/// Like [`Listener`], but receives the regions whose heartbeats are requested.
 pub type ReportListener = Box<dyn FnMut(Wanted) -> bool + Send>;
 
-/// Called with what the member cannot go on after, such as a full disk; by then it leads no more and answers nobody. It ends the process: what is
-/// durable only a restart finds out.
+/// Called with a fatal log error, after the member has stopped serving. It must end the process, because only a restart can find
+/// out what is durable.
 pub type Fatal = Box<dyn Fn(&log::Error) + Send>;
 
-/// Carries messages to other members. Lossy and unordered: raft repairs. Never blocks.
+/// Sends messages to other members without blocking. It may lose or reorder them, which Raft tolerates.
 pub trait Transport: Send + 'static {
-    /// Sends messages to the member that is dialled at `url`.
+    /// Sends messages to the member at `url`.
     fn send(&self, to: MemberId, url: &str, messages: Vec<GroupMessage>);
 }
 
-/// Asks this member of the placement driver. Clones ask the same one.
+/// Submits requests to the local PD member. Clones refer to the same member.
 #[derive(Clone)]
 pub struct Handle {
     inbox: Arc<Inbox>,
 }
 
 impl Handle {
-    /// A handle to a member that is not started yet: [`Pd::start`] does that. Until then nobody leads.
+    /// Returns a handle for a member that [`Pd::start`] will start later. Until then it reports no leader.
     pub fn not_started(me: MemberId) -> Handle {
         let inbox = Inbox::default();
         *inbox.status.lock() = Arc::new(Status { me, ..Status::default() });
         Handle { inbox: Arc::new(inbox) }
     }
 
-    /// The cluster that the placement driver speaks for; none before a member ever led.
+    /// Returns the cluster id, which is zero until the first leader has initialized the cluster.
     pub fn cluster(&self) -> ClusterId {
         self.status().cluster
     }
 
-    /// Who leads, and who there is, as far as this member knows.
+    /// Returns the membership and the leader, as this member knows them.
     pub fn status(&self) -> Arc<Status> {
         self.inbox.status.lock().clone()
     }
 
-    /// Raft's term, as far as this member knows.
+    /// Returns this member's current Raft term.
     pub fn term(&self) -> u64 {
         self.inbox.term.load(Ordering::Relaxed)
     }
 
-    /// Waits until the status is as `wanted`, no longer than `deadline`; whether it came to be. Not for async code.
-    pub fn wait_for(&self, deadline: MonoTime, wanted: impl Fn(&Status) -> bool) -> bool {
+    /// Blocks until the status satisfies `predicate`. Returns false if `deadline` passes first. Do not call it from async code.
+    pub fn wait_for(&self, deadline: MonoTime, predicate: impl Fn(&Status) -> bool) -> bool {
         let mut status = self.inbox.status.lock();
-        while !wanted(&status) {
+        while !predicate(&status) {
             let left = deadline.since(MonoTime::now());
             if left.is_zero() {
                 return false;
@@ -100,31 +104,32 @@ impl Handle {
         true
     }
 
-    /// Has `listener` called whenever the leaders of regions should report at once.
+    /// Registers a listener that is called whenever region leaders should send heartbeats immediately.
     pub fn on_want_reports(&self, listener: ReportListener) {
         self.inbox.report_listeners.lock().push(listener);
     }
 
-    /// Has `listener` called whenever [`Handle::status`] is another.
+    /// Registers a listener that is called whenever [`Handle::status`] changes.
     pub fn on_status(&self, listener: Listener) {
         self.inbox.status_listeners.lock().push(listener);
     }
 
-    /// Asks without waiting. The callback runs here if the answer is known at once, as that to who asks for timestamps mostly is.
+    /// Submits a request without waiting. The callback runs on this thread if the reply is ready immediately, as it usually is
+    /// for timestamps.
     pub fn submit(&self, request: impl Into<Request>, callback: Callback) {
         if let Err((callback, error)) = self.inbox.push(request.into(), callback) {
             callback(Err(error));
         }
     }
 
-    /// Asks and waits. Not for async code.
+    /// Submits a request and blocks until the reply. Do not call it from async code.
     pub fn ask(&self, request: impl Into<Request>) -> Result<Reply, Error> {
         let (sender, receiver) = mpsc::sync_channel(1);
         self.submit(request, Box::new(move |outcome| drop(sender.send(outcome))));
         receiver.recv().unwrap_or(Err(Error::Stopped))
     }
 
-    /// Takes messages of another member. False if they are of another group.
+    /// Accepts messages from another member. Returns false if they belong to another group.
     pub fn deliver(&self, batch: GroupBatch) -> bool {
         let Some(running) = self.inbox.running.lock().clone() else {
             return true; // Raft sends again.
@@ -149,14 +154,14 @@ pub struct Pd {
 }
 
 impl Pd {
-    /// Starts the member whose log is `log` and takes part in its group. `handle` was not started before.
+    /// Starts a member that has already entered a group. `handle` must not have been started before.
     pub fn start(handle: Handle, log: FileLog, options: Options, transport: impl Transport, seed: u64, fatal: Fatal) -> Pd {
         let identity = &log.stored().identity;
         assert_eq!(identity.member, options.member, "the log belongs to another member");
         let snapshot = &log.stored().snapshot;
         let machine = Machine::new(options, State::from_record(snapshot.state.clone()), snapshot.position.index);
         let group = Group::new(log.stored(), seed, MonoTime::now());
-        // Bounded by the requests in flight and the messages that may wait: see the module.
+        // Bounded by `IN_FLIGHT_MAX` and `MESSAGES_MAX`, as the module documentation explains.
         let (tasks, queue) = mpsc::channel();
         let inbox = handle.inbox.clone();
         inbox.publish(&machine);
@@ -172,7 +177,7 @@ impl Pd {
             transport,
             fatal,
             inbox: inbox.clone(),
-            heard_from: BTreeMap::new(),
+            sender_urls: BTreeMap::new(),
         };
         let raft_thread = base::thread::spawn("pd-raft", move || raft.run(&queue));
         let machine_thread = base::thread::spawn("pd", move || run_machine(&inbox));
@@ -191,13 +196,13 @@ impl Drop for Pd {
     fn drop(&mut self) {
         self.handle.inbox.close();
         for thread in self.threads.drain(..) {
-            // A thread that panicked has told so, and whoever asked was told that the placement driver stopped.
+            // A thread that panicked has already logged it, and its callers got `Error::Stopped`.
             drop(thread.join());
         }
     }
 }
 
-/// What is asked of the machine, and what it tells. The driver's lock comes first, of the others one is taken at a time.
+/// The state that handles and threads share. Lock `driver` first, and hold at most one of the other locks at a time.
 #[derive(Default)]
 struct Inbox {
     driver: Mutex<Option<Driver>>,
@@ -206,7 +211,7 @@ struct Inbox {
     report_listeners: Mutex<Vec<ReportListener>>,
     status_listeners: Mutex<Vec<Listener>>,
     in_flight: AtomicUsize,
-    /// Messages on their way to the thread `pd-raft`.
+    /// The number of messages queued for the thread `pd-raft`.
     messages: AtomicUsize,
     term: AtomicU64,
     status: Mutex<Arc<Status>>,
@@ -224,9 +229,9 @@ struct Running {
 struct Queue {
     requests: Vec<(Request, Callback)>,
     log: Vec<LogEvent>,
-    /// Since when the thread `pd-raft` waits for the disk, if other members could go on without it.
+    /// When `pd-raft` started its current write, if the other members could form a quorum without this one.
     writing: Option<MonoTime>,
-    /// That took too long, and the machine was told that nobody leads.
+    /// That write took too long, and the machine was notified that there is no leader.
     has_stalled: bool,
     started: bool,
     closed: bool,
@@ -237,8 +242,9 @@ impl Queue {
         self.requests.is_empty() && self.log.is_empty()
     }
 
-    /// A member whose disk hangs cannot hear that it leads no more. It would name itself to clients, and keep them waiting.
-    fn maybe_give_up(&mut self, now: MonoTime) {
+    /// Reports the loss of leadership if a write has stalled. A member whose disk hangs cannot learn of a new leader, so it would
+    /// keep naming itself to clients and keep them waiting.
+    fn check_stall(&mut self, now: MonoTime) {
         if self.writing.take_if(|since| now.since(*since) >= STALL).is_some() {
             self.has_stalled = true;
             self.log.push(LogEvent::Follows { leader: None });
@@ -278,11 +284,11 @@ impl Inbox {
         self.filled.notify_one();
     }
 
-    /// Waits for work. False once closed.
+    /// Waits for work. Returns false once the inbox is closed.
     fn wait(&self) -> bool {
         let mut queue = self.queue.lock();
         loop {
-            queue.maybe_give_up(MonoTime::now());
+            queue.check_stall(MonoTime::now());
             if !queue.is_empty() || queue.closed {
                 return !queue.closed;
             }
@@ -290,8 +296,8 @@ impl Inbox {
         }
     }
 
-    /// All that waits; nothing once closed.
-    fn take(&self) -> (Vec<Asked>, Vec<LogEvent>) {
+    /// Takes all queued work, or nothing if the inbox is closed.
+    fn take(&self) -> (Vec<Submitted>, Vec<LogEvent>) {
         let mut queue = self.queue.lock();
         if queue.closed {
             return Default::default();
@@ -299,7 +305,7 @@ impl Inbox {
         (std::mem::take(&mut queue.requests), std::mem::take(&mut queue.log))
     }
 
-    /// Steps the machine with all that waits. Answers are given when others can step it again.
+    /// Steps the machine with all queued work. The callbacks run after the machine is unlocked.
     fn turn(&self, mut driver: MutexGuard<'_, Option<Driver>>) {
         let (requests, log) = self.take();
         let Some(running) = driver.as_mut().filter(|_| !requests.is_empty() || !log.is_empty()) else {
@@ -313,7 +319,7 @@ impl Inbox {
         }
     }
 
-    /// Refuses all that comes from here on, and all that waits.
+    /// Rejects all queued and future requests.
     fn close(&self) {
         let left = {
             let mut queue = self.queue.lock();
@@ -341,7 +347,7 @@ impl Inbox {
     }
 }
 
-/// Work of the thread `pd-raft`.
+/// A task for the thread `pd-raft`.
 enum Task {
     Propose(Vec<Proposal>),
     Snapshot { index: u64, state: Box<record::State> },
@@ -350,15 +356,15 @@ enum Task {
     Stop,
 }
 
-/// The machine, and the way to the thread `pd-raft`.
+/// The machine, and the channel to the thread `pd-raft`.
 struct Driver {
     machine: Machine<Callback>,
     tasks: mpsc::Sender<Task>,
 }
 
 impl Driver {
-    /// Takes what came in and does what the machine wants done, but for the answers.
-    fn step(&mut self, inbox: &Inbox, requests: Vec<Asked>, log: Vec<LogEvent>) -> Vec<(Callback, Result<Reply, Error>)> {
+    /// Steps the machine and executes its effects, except for the replies, which it returns.
+    fn step(&mut self, inbox: &Inbox, requests: Vec<Submitted>, log: Vec<LogEvent>) -> Vec<(Callback, Result<Reply, Error>)> {
         metrics::BATCH_REQUESTS.observe(requests.len() as f64);
         let requests = requests
             .into_iter()
@@ -373,14 +379,14 @@ impl Driver {
             status_changed,
         } = self.machine.step(MonoTime::now(), WallTime::now(), events);
         if !propose.is_empty() {
-            self.give(Task::Propose(propose));
+            self.send_task(Task::Propose(propose));
         }
         if let Some((index, state)) = snapshot {
-            self.give(Task::Snapshot { index, state });
+            self.send_task(Task::Snapshot { index, state });
         }
         if let Some(to) = transfer {
             events::on_transfer(&self.machine.status(), to);
-            self.give(Task::TransferLeader(to));
+            self.send_task(Task::TransferLeader(to));
         }
         if status_changed {
             inbox.publish(&self.machine);
@@ -391,8 +397,8 @@ impl Driver {
         reply
     }
 
-    /// The thread `pd-raft` is gone only after it closed the inbox.
-    fn give(&self, task: Task) {
+    /// Sends a task. A failure is harmless, because `pd-raft` exits only after the inbox is closed.
+    fn send_task(&self, task: Task) {
         drop(self.tasks.send(task));
     }
 }
@@ -405,7 +411,7 @@ fn run_machine(inbox: &Inbox) {
     let Some(mut driver) = inbox.driver.lock().take() else {
         return;
     };
-    driver.give(Task::Stop);
+    driver.send_task(Task::Stop);
     for callback in driver
         .machine
         .take_waiting()
@@ -424,7 +430,7 @@ struct RaftThread<T> {
     fatal: Fatal,
     inbox: Arc<Inbox>,
     /// The address in each member's latest message. It overrides the state, which cannot record a move without a quorum.
-    heard_from: BTreeMap<u64, String>,
+    sender_urls: BTreeMap<u64, String>,
 }
 
 impl<T: Transport> RaftThread<T> {
@@ -436,7 +442,7 @@ impl<T: Transport> RaftThread<T> {
             let step = self.group.step(MonoTime::now(), std::mem::take(&mut events));
             events::on_step(old, (self.group.role(), self.group.term()));
             self.inbox.term.store(self.group.term(), Ordering::Relaxed);
-            events = match self.carry_out(step) {
+            events = match self.execute(step) {
                 Ok(events) => events,
                 // The member was stopped while it waited for space.
                 Err(e) if e.is_disk_full() => return,
@@ -478,7 +484,7 @@ impl<T: Transport> RaftThread<T> {
                 self.inbox.messages.fetch_sub(messages.len(), Ordering::Relaxed);
                 let from = messages.first().and_then(|message| message.raft.as_ref()?.from);
                 if let Some(from) = from.filter(|_| !from_url.is_empty()) {
-                    self.heard_from.insert(from.id, from_url);
+                    self.sender_urls.insert(from.id, from_url);
                 }
                 events.extend(messages.into_iter().map(|message| group::Event::Message(Box::new(message))));
             }
@@ -486,8 +492,8 @@ impl<T: Transport> RaftThread<T> {
         }
     }
 
-    /// Writes, sends and tells the machine; what the group must hear of that.
-    fn carry_out(&mut self, step: group::Effects) -> Result<Vec<group::Event>, log::Error> {
+    /// Executes the group's effects, and returns the resulting events for the group.
+    fn execute(&mut self, step: group::Effects) -> Result<Vec<group::Event>, log::Error> {
         let group::Effects {
             writes,
             send,
@@ -520,10 +526,10 @@ impl<T: Transport> RaftThread<T> {
             .collect())
     }
 
-    /// Whether the machine gave up on it meanwhile.
+    /// Makes a write durable. Returns true if it stalled.
     fn write(&mut self, write: &log::Write) -> Result<bool, log::Error> {
         let (started, status) = (MonoTime::now(), self.inbox.status.lock().clone());
-        // Of fewer than three voters the others are no majority.
+        // With fewer than three voters, the others have no majority.
         let is_dispensable = status.members.iter().filter(|member| !member.is_learner).count() >= 3;
         self.inbox.queue.lock().writing = is_dispensable.then_some(started);
         self.write_when_possible(write)?;
@@ -560,8 +566,8 @@ impl<T: Transport> RaftThread<T> {
         }
         let status = self.inbox.status.lock().clone();
         for (to, messages) in by_receiver {
-            let told = status.member(MemberId(to)).and_then(|member| member.peer_urls.first());
-            if let Some(url) = self.heard_from.get(&to).or(told) {
+            let registered = status.member(MemberId(to)).and_then(|member| member.peer_urls.first());
+            if let Some(url) = self.sender_urls.get(&to).or(registered) {
                 self.transport.send(MemberId(to), url, messages);
             }
         }

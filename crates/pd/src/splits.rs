@@ -1,6 +1,6 @@
-//! Borders that somebody asked for: told to the leaders whose regions they divide, until regions end there.
+//! Requested split keys. Each is sent to the leader of its region until a region starts at it.
 //!
-//! Volatile: who asked looks for the border in the directory, and asks again.
+//! The keys are not replicated. The caller polls the directory and repeats its request.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -10,38 +10,38 @@ use base::MonoTime;
 use bytes::Bytes;
 use proto::metapb::Region;
 
-/// Borders that wait at once; more are refused.
-const WANTED_MAX: usize = 10_000;
-/// Borders in one order.
+/// The limit on pending keys. Further ones are rejected.
+const PENDING_MAX: usize = 10_000;
+/// The most keys in one operator.
 pub const AT_ONCE: usize = 64;
-/// A border that did not come about by then is forgotten.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// A key is dropped if its split has not happened by then.
+const SPLIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// See the module.
+/// The pending split keys and their deadlines.
 #[derive(Debug, Default)]
 pub struct Splits {
-    wanted: BTreeMap<Bytes, MonoTime>,
+    pending: BTreeMap<Bytes, MonoTime>,
 }
 
 impl Splits {
-    /// Wants a region to end at each of the keys, in region keys; `false` if there is no room for them.
-    pub fn want(&mut self, now: MonoTime, keys: impl IntoIterator<Item = Bytes>) -> bool {
-        self.wanted.retain(|_, until| *until > now);
-        let until = now + PATIENCE;
-        self.wanted
+    /// Requests a split at each of the region keys. Returns false if they exceed the limit.
+    pub fn request(&mut self, now: MonoTime, keys: impl IntoIterator<Item = Bytes>) -> bool {
+        self.pending.retain(|_, until| *until > now);
+        let until = now + SPLIT_TIMEOUT;
+        self.pending
             .extend(keys.into_iter().filter(|key| !key.is_empty()).map(|key| (key, until)));
-        let fits = self.wanted.len() <= WANTED_MAX;
-        while self.wanted.len() > WANTED_MAX {
-            self.wanted.pop_last();
+        let fits = self.pending.len() <= PENDING_MAX;
+        while self.pending.len() > PENDING_MAX {
+            self.pending.pop_last();
         }
         fits
     }
 
-    /// The borders that this region's leader should make; those that it has made are forgotten.
+    /// Returns the pending keys inside `region`, and drops its start key, whose split is done.
     pub fn within(&mut self, now: MonoTime, region: &Region) -> Vec<Bytes> {
-        self.wanted.remove(&region.start_key);
+        self.pending.remove(&region.start_key);
         let behind = (Bound::Excluded(region.start_key.clone()), Bound::Unbounded);
-        let inside = self.wanted.range(behind);
+        let inside = self.pending.range(behind);
         inside
             .take_while(|(key, _)| region.end_key.is_empty() || **key < region.end_key)
             .filter(|(_, until)| **until > now)
@@ -67,7 +67,7 @@ mod tests {
     #[test]
     fn borders_are_told_until_they_are_made_or_time_is_up() {
         let (now, mut splits) = (MonoTime(0), Splits::default());
-        assert!(splits.want(now, ["", "c", "f", "m"].map(Bytes::from)));
+        assert!(splits.request(now, ["", "c", "f", "m"].map(Bytes::from)));
         assert_eq!(splits.within(now, &region("a", "g")), ["c", "f"]);
         assert_eq!(splits.within(now, &region("a", "c")), [] as [Bytes; 0]);
         assert_eq!(splits.within(now, &region("c", "g")), ["f"]);
@@ -76,14 +76,14 @@ mod tests {
             ["f", "m"],
             "the one that was made is forgotten"
         );
-        assert_eq!(splits.within(now + PATIENCE, &region("", "")), [] as [Bytes; 0]);
+        assert_eq!(splits.within(now + SPLIT_TIMEOUT, &region("", "")), [] as [Bytes; 0]);
     }
 
     #[test]
     fn what_waits_is_bounded() {
         let mut splits = Splits::default();
-        let keys = (0..WANTED_MAX as u32 + 1).map(|n| Bytes::copy_from_slice(&n.to_be_bytes()));
-        assert!(!splits.want(MonoTime(0), keys));
-        assert_eq!(splits.wanted.len(), WANTED_MAX);
+        let keys = (0..PENDING_MAX as u32 + 1).map(|n| Bytes::copy_from_slice(&n.to_be_bytes()));
+        assert!(!splits.request(MonoTime(0), keys));
+        assert_eq!(splits.pending.len(), PENDING_MAX);
     }
 }

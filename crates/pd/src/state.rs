@@ -1,8 +1,8 @@
-//! The replicated state: changed by commands alone, the same on every member.
+//! The replicated state, which only commands change and which is identical on all members.
 //!
-//! [`State::apply`] is deterministic: time comes with the command, order is that of the log. A command that the state refuses
-//! changes nothing, and refusing is a result like any other. What may be lost with a restart (regions, store statistics, timestamps
-//! within the bound) is not here.
+//! [`State::apply`] is deterministic: each command carries its time, and the log sets the order. A rejected command changes
+//! nothing, and is a normal result. Data that a restart may lose is not here: regions, store statistics, and the position of the
+//! TSO below its bound.
 
 mod gc;
 mod stores;
@@ -30,30 +30,30 @@ use crate::{Error, MemberId};
 
 const REPLICAS_MAX: u32 = 7;
 
-/// See the module.
+/// PD's replicated state.
 #[derive(Clone, Debug, PartialEq)]
 pub struct State {
     pub cluster: ClusterId,
     pub created_at_seconds: u64,
     pub members: BTreeMap<MemberId, record::Member>,
     pub stores: BTreeMap<StoreId, Store>,
-    /// Stores that have not contacted PD since [it moved](crate::rescue::moved). PD withholds their addresses, which may belong to
-    /// the cluster that this one was copied from.
+    /// Stores that have not contacted PD since [it moved](crate::rescue::moved). PD withholds their addresses, which may belong
+    /// to the cluster that this one was copied from.
     pub unconfirmed_stores: BTreeSet<StoreId>,
-    /// As given at bootstrap: what the directory starts from until heartbeats tell better.
+    /// The bootstrap regions, from which the directory starts until heartbeats arrive.
     pub first_regions: Vec<Region>,
     /// First id not yet reserved.
     pub id_next: u64,
-    /// No timestamp at or above this millisecond was handed out.
+    /// No timestamp at or above this millisecond was issued.
     pub tso_bound_ms: u64,
-    /// Peers that each region should have.
+    /// The default replica count.
     pub max_peer_count: u32,
-    /// Of the shared scope.
+    /// The safe points and pins of all scopes.
     pub gc: Gc,
     pub keyspace_gc: BTreeMap<u32, Gc>,
     pub tso_gaps: Gaps,
     pub scheduling: Scheduling,
-    /// For etcd's clients.
+    /// The store behind the etcd API.
     pub etcd: Etcd,
     pub keyspaces: Keyspaces,
     /// See [`crate::upgrade`].
@@ -91,7 +91,7 @@ impl State {
         !self.first_regions.is_empty()
     }
 
-    /// Applies one command of the log; the answer is for whoever proposed it.
+    /// Applies one log command, and returns the reply for its proposer.
     pub fn apply(&mut self, command: &Command) -> Result<Reply, Error> {
         match command {
             Command::Init(c) => self.init(c)?,
@@ -148,7 +148,7 @@ impl State {
         }
     }
 
-    /// As raft's membership, which takes the same step at this place of the log.
+    /// Mirrors the change that Raft makes to its membership at the same log index.
     fn change_member(&mut self, change: &record::ChangeMember) {
         let member = change.member.clone().unwrap_or_default();
         let id = MemberId(member.id);
@@ -225,7 +225,7 @@ impl State {
         self.put_store_unchecked(store)
     }
 
-    /// Takes a store's own account of itself. Its state in the cluster is not the store's to tell, so the known one is kept.
+    /// Registers a store. A store cannot set its own state in the cluster, so the known state is kept.
     fn put_store_unchecked(&mut self, store: Option<&Store>) -> Result<Reply, Error> {
         let mut store = store.cloned().unwrap_or_default();
         check_store(&store)?;
@@ -281,7 +281,7 @@ impl State {
         Reply::Ids { first, count }
     }
 
-    /// The form that snapshots hold.
+    /// Converts the state to its snapshot form.
     pub fn to_record(&self) -> record::State {
         let keyspace_gc = |(keyspace, gc): (&u32, &Gc)| record::KeyspaceGc {
             keyspace: *keyspace,
@@ -352,7 +352,7 @@ impl State {
     }
 }
 
-/// Whether the store was taken out of the cluster for good.
+/// Returns true if the store was removed permanently.
 pub fn is_tombstone(store: &Store) -> bool {
     store.state == StoreState::Tombstone as i32
 }
@@ -368,7 +368,7 @@ fn check_store(store: &Store) -> Result<(), Error> {
     })
 }
 
-/// First regions must be well formed and cover every key once.
+/// Checks that the bootstrap regions are well formed and cover every key exactly once.
 fn check_covers_all_keys(regions: &[Region]) -> Result<(), Error> {
     let mut directory = Directory::default();
     for region in regions {

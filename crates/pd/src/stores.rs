@@ -1,4 +1,4 @@
-//! What stores tell of themselves, and whether they still do. Volatile: heartbeats rebuild it.
+//! Store statistics and liveness. They are rebuilt from heartbeats, not replicated.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,29 +9,30 @@ use proto::pdpb::StoreStats;
 
 use crate::regions::StoreLoad;
 
-/// Heartbeats come every ten seconds: two were missed.
+/// Two missed heartbeats, which are sent every ten seconds.
 pub const DISCONNECTED_AFTER: Duration = Duration::from_secs(20);
-/// Long enough for a machine to reboot, short enough that another failure meanwhile is unlikely.
+/// Long enough for a machine to reboot, but short enough that a second failure in this time is unlikely.
 pub const DOWN_AFTER: Duration = Duration::from_secs(30 * 60);
 
-/// Replaces the address of an [unconfirmed](crate::State::unconfirmed_stores) store. Nothing can listen on port 0, so clients treat
-/// the store as down and retry. They would reject an empty address.
+/// Replaces the address of an [unconfirmed](crate::State::unconfirmed_stores) store. Nothing can listen on port 0, so clients
+/// treat the store as down and retry. They would reject an empty address.
 pub const UNKNOWN_ADDRESS: &str = "0.0.0.0:0";
 
-/// Whether a store answers.
+/// Whether a store sends heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Liveness {
     Up,
-    /// Silent for a while; may come back.
+    /// It has missed heartbeats, but may return.
     Disconnected,
-    /// Silent for so long that its peers should be replaced.
+    /// It has been unreachable long enough that its peers should be replaced.
     Down,
 }
 
 /// All that is known of one store.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StoreView {
-    /// With `last_heartbeat` (nanoseconds since 1970) filled in; until the first, when this member came to lead.
+    /// `last_heartbeat` is set, in Unix nanoseconds. Before the first heartbeat, it is the time when this member became the
+    /// leader.
     pub store: Store,
     /// None until its first heartbeat reached this member.
     pub stats: Option<StoreStats>,
@@ -39,35 +40,36 @@ pub struct StoreView {
     pub load: StoreLoad,
 }
 
-/// A heartbeat, and what the directory of regions knew of the store when it came: only together do they tell what has changed since.
+/// A store heartbeat, and the store's load in the directory at that time. Both are needed to estimate later changes.
 #[derive(Debug)]
 pub struct Beat {
     at: MonoTime,
     wall: WallTime,
     pub stats: StoreStats,
     known: StoreLoad,
-    /// Bytes of regions that left and still lie on its disk: until compaction comes by, which may be never where nobody writes.
+    /// The bytes of removed regions that are still on the disk. Only compaction frees them, which may never run without writes.
     gone: u64,
 }
 
 impl Beat {
-    /// Whether the directory knew about as many regions there as the store told of. It may know of more: of a peer before it is made.
+    /// Returns true if the directory knew about as many regions as the store reported. It may know more, because it lists a peer
+    /// before the store has created it.
     pub fn is_known(&self) -> bool {
         let known = self.known.regions;
         u64::from(self.stats.region_count) <= known + 2 + known / 10
     }
 
-    /// Bytes of its regions, and what others that left still take of its disk.
+    /// Returns the bytes of the store's regions, plus the disk space that removed regions still take.
     pub fn held(&self) -> u64 {
         self.known.bytes + (self.gone as f64 * self.compressed()) as u64
     }
 
-    /// What a byte of a region takes on the disk.
+    /// Returns the disk space per byte of region data.
     fn compressed(&self) -> f64 {
         (self.stats.used_size as f64 / (self.known.bytes + self.gone) as f64).min(1.0)
     }
 
-    /// How much of what is gone still lies there when so much of the disk is used.
+    /// Estimates the bytes of removed regions that are still on the disk, given the new disk usage and the newly removed bytes.
     fn gone_with(&self, used: u64, left: u64) -> u64 {
         let freed = self.stats.used_size.saturating_sub(used) as f64 / self.compressed();
         (self.gone + left).saturating_sub(freed as u64)
@@ -78,7 +80,7 @@ impl Beat {
 #[derive(Debug, Default)]
 pub struct Beats {
     last: BTreeMap<StoreId, Beat>,
-    /// Stores that have not spoken yet are given the benefit of the doubt from here on.
+    /// A store without a heartbeat is treated as if it had sent one at this time.
     since: (MonoTime, WallTime),
 }
 
@@ -90,7 +92,7 @@ impl Beats {
         }
     }
 
-    /// `left`: bytes of the regions that left the store since its last heartbeat.
+    /// Records a heartbeat. `left` is the size of the regions that have left the store since its previous one.
     pub fn put(&mut self, now: MonoTime, wall: WallTime, stats: StoreStats, known: StoreLoad, left: u64) {
         let store = StoreId(stats.store_id);
         let beat = Beat {
@@ -103,15 +105,15 @@ impl Beats {
         self.last.insert(store, beat);
     }
 
-    /// The store's last heartbeat, if one came since this member leads.
+    /// Returns the store's last heartbeat to this leader.
     pub fn last(&self, store: StoreId) -> Option<&Beat> {
         self.last.get(&store)
     }
 
     pub fn liveness(&self, now: MonoTime, store: StoreId, down_after: Duration) -> Liveness {
         match now.since(self.last.get(&store).map_or(self.since.0, |beat| beat.at)) {
-            silence if silence >= down_after => Liveness::Down,
-            silence if silence >= DISCONNECTED_AFTER => Liveness::Disconnected,
+            elapsed if elapsed >= down_after => Liveness::Down,
+            elapsed if elapsed >= DISCONNECTED_AFTER => Liveness::Disconnected,
             _ => Liveness::Up,
         }
     }
@@ -120,8 +122,8 @@ impl Beats {
         let id = StoreId(store.id);
         let beat = self.last.get(&id);
         let mut store = store.clone();
-        let heard = beat.map_or(self.since.1, |beat| beat.wall);
-        store.last_heartbeat = (heard.0 as i64).saturating_mul(1_000_000);
+        let last_seen = beat.map_or(self.since.1, |beat| beat.wall);
+        store.last_heartbeat = (last_seen.0 as i64).saturating_mul(1_000_000);
         StoreView {
             store,
             stats: beat.map(|beat| beat.stats.clone()),

@@ -21,7 +21,8 @@ pub fn peer(store: u64, role: PeerRole) -> Peer {
     }
 }
 
-/// A region whose first peer leads; `+4` stands for a learner on store 4, `?4` for a peer there that lags, `!4` for one that is silent.
+/// Parses a region whose first peer leads. `+4` is a learner on store 4, `?4` a lagging peer, and `!4` an unreachable one. `!!4`
+/// has been unreachable for as long as a move may take.
 pub fn region(peers: &str) -> RegionInfo {
     let mut info = RegionInfo::default();
     for text in peers.split(' ') {
@@ -50,9 +51,12 @@ pub fn region(peers: &str) -> RegionInfo {
     info
 }
 
-/// Stores by their numbers of regions and leaders: `4:10/2`, with `d` down, `s` silent, `l` leaving, `e` must not lead, `g` is to lead, `a`
-/// full of arrivals, `f` a full disk, `r` one with little room; `@z1/h2` is a location, of which `zone` and `host` are labels; `#ssd` is the
-/// label `disk`.
+/// Parses stores. `4:10/2` is store 4 with 10 regions and 2 leaders. It may be followed by:
+///
+/// - One flag: `d` down, `s` disconnected, `l` draining, `e` evicts leaders, `g` is granted leaders, `a` at its limit of incoming
+///   peers, `f` full, `r` low on space.
+/// - `@z1/h2` for the labels `zone` and `host`.
+/// - `#ssd` for the label `disk`.
 pub fn stores(text: &str) -> Vec<Candidate> {
     text.split(' ').map(store).collect()
 }
@@ -107,7 +111,8 @@ fn store(text: &str) -> Candidate {
     }
 }
 
-/// Rules as `3 voter zone=z1,z2 disk!=hdd host`: a count, a role and constraints; parted by `;`. None: three voters.
+/// Parses rules, separated by `;`. Each has a count, a role and constraints, as in `3 voter zone=z1,z2 disk!=hdd host`. The empty
+/// text means three voters.
 pub fn rules(text: &str) -> RuleSet {
     let rules: Vec<PlacementRule> = text
         .split(';')
@@ -157,7 +162,7 @@ fn constraint(text: &str) -> proto::ferrite_pd::LabelConstraint {
     }
 }
 
-/// A plan in short.
+/// Formats a plan briefly.
 pub fn short(plan: &Plan) -> String {
     match plan {
         Plan::AddLearner { to, .. } => format!("add {to}"),

@@ -1,8 +1,8 @@
 //! The token bucket of a resource group, which limits the request units (RU) that all TiDB servers together consume per second.
 //!
 //! Each client enforces the limit locally, with tokens that it requests about once per *period*. Tokens that the bucket holds are
-//! granted at once. A larger request borrows from the next period, and the client must spread ("trickle") that grant over the period.
-//! Each active client may borrow an equal share of the fill rate, so that no client starves the others.
+//! granted at once. A larger request borrows from the next period, and the client must spread ("trickle") that grant over the
+//! period. Each active client may borrow an equal share of the fill rate, so that no client starves the others.
 //!
 //! Buckets are not replicated. A new leader starts with full buckets.
 
@@ -12,7 +12,7 @@ use std::time::Duration;
 use base::MonoTime;
 use proto::resource_manager::TokenLimitSettings;
 
-/// Clients that one bucket tracks. Further ones get only the tokens that the bucket holds.
+/// The most clients that one bucket tracks. Further ones get only the tokens that the bucket holds.
 const CLIENTS_MAX: usize = 1024;
 /// The bucket's debt is limited to the tokens of this many periods, however many clients come and go.
 const DEBT_PERIODS_MAX: f64 = 2.0;
@@ -41,7 +41,7 @@ pub struct Grant {
     pub trickle: Duration,
 }
 
-/// See the module. The default value is a full bucket.
+/// The bucket of one resource group. The default value is a full bucket.
 #[derive(Debug, Default)]
 pub struct TokenBucket {
     /// Negative while tokens are borrowed.

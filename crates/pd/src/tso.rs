@@ -1,9 +1,28 @@
-//! The source of timestamps: 46 bits of wall-clock milliseconds, 18 bits of counter, strictly increasing.
+//! The timestamp oracle (TSO). A timestamp has 46 bits of Unix milliseconds and an 18-bit counter.
 //!
-//! Only timestamps below a *bound* are handed out, and the bound is durable before the first of them leaves. Whoever takes over,
-//! after a restart or an election, starts at the durable bound: above all that was ever handed out, whatever the clock says.
-//! The clock only ever pulls forward. While one that was set back catches up, timestamps go on nearly as fast as time passes: clients' locks
-//! end by them.
+//! # Problem
+//!
+//! Timestamps must increase strictly across restarts and elections, even if a clock is wrong. A disk write per timestamp would be
+//! too slow.
+//!
+//! # Rule
+//!
+//! The leader makes a *bound* durable, [`BOUND_AHEAD_MS`] ahead, and issues timestamps from memory only below it. After a restart
+//! or an election, the new leader starts at the durable bound. The clock can move timestamps forward, but never back.
+//!
+//! # Why it is safe
+//!
+//! Every issued timestamp is below a bound that was already committed, so a new leader starts above all of them. The machine
+//! calls [`Tso::grant`] only under the leader lease, so the old leader has stopped by then.
+//!
+//! While a clock that was set back catches up, timestamps advance at 7/8 of real time. They must keep advancing, because locks
+//! expire by them.
+//!
+//! # Example
+//!
+//! 1. At 10,000 ms, A commits the bound 13,000 and issues `(10_000, 0)`.
+//! 2. A crashes. B is elected, and its clock reads 9,000 ms.
+//! 3. B starts at 13,000, commits the bound 16,000, and issues `(13_000, 0)`.
 
 use std::time::Duration;
 
@@ -13,29 +32,29 @@ use crate::Error;
 
 /// How far ahead of the last timestamp the bound is reserved. Also the largest gap that a restart leaves.
 pub const BOUND_AHEAD_MS: u64 = 3_000;
-/// The bound is renewed when less than this is left, so that a slow disk is not waited for.
+/// The bound is renewed when less than this is left, so that requests do not wait for a slow disk.
 const BOUND_LEFT_MIN_MS: u64 = BOUND_AHEAD_MS / 2;
-/// Timestamps of one millisecond, and so of one batch.
+/// The number of timestamps in one millisecond, which also limits a batch.
 pub const BATCH_MAX: u32 = 1 << Ts::LOGICAL_BITS;
 /// The TSO cannot be raised beyond the year 2527, so that timestamps always fit the signed integers of clients.
 const RAISE_MAX_MS: u64 = 1 << 44;
 
-/// Hands out timestamps. A plain value: the clock is an argument, and making the bound durable is the caller's.
+/// Issues timestamps. It does no I/O: the caller passes in the time and makes the bound durable.
 #[derive(Debug)]
 pub struct Tso {
     /// The next timestamp is at or above this millisecond and counter.
     physical_ms: u64,
     logical: u64,
-    /// Up to when `physical_ms` followed the time.
+    /// The time up to which `physical_ms` has been advanced.
     followed: Option<MonoTime>,
-    /// Durable; timestamps stay below it.
+    /// The durable bound. All timestamps are below it.
     bound_ms: u64,
-    /// The largest bound asked for; ahead of `bound_ms` while that is on its way to the disk.
+    /// The highest requested bound. It is above `bound_ms` while a request is in flight.
     asked_ms: u64,
 }
 
 impl Tso {
-    /// Goes on where the durable bound `bound_ms` says that nothing was handed out yet.
+    /// Starts at the durable bound, at or above which no timestamp was issued.
     pub fn new(bound_ms: u64) -> Tso {
         // Not zero: a timestamp of zero means "none" on the wire.
         Tso {
@@ -47,8 +66,8 @@ impl Tso {
         }
     }
 
-    /// Takes `count` timestamps, in `1..=BATCH_MAX`, all of one millisecond; returns the last, as the wire does.
-    /// `None` when that needs a larger bound first: see [`Tso::want_bound`].
+    /// Issues `count` timestamps of one millisecond, and returns the last, as the wire protocol does. `count` must be in
+    /// `1..=BATCH_MAX`. Returns `None` if a higher bound is needed first: see [`Tso::want_bound`].
     pub fn grant(&mut self, now: MonoTime, wall: WallTime, count: u32) -> Option<Ts> {
         assert!((1..=BATCH_MAX).contains(&count), "batch of {count} timestamps");
         self.follow(now, wall);
@@ -76,22 +95,22 @@ impl Tso {
         Ok(())
     }
 
-    /// The bound to make durable next, if it is time and none is on its way. The caller hands it to [`Tso::on_bound`] when done.
+    /// Returns the next bound to persist, if one is due and none is in flight. The caller then passes it to [`Tso::on_bound`].
     pub fn want_bound(&mut self) -> Option<u64> {
-        let on_its_way = self.asked_ms > self.bound_ms;
-        if on_its_way || self.bound_ms >= self.physical_ms + BOUND_LEFT_MIN_MS {
+        let is_in_flight = self.asked_ms > self.bound_ms;
+        if is_in_flight || self.bound_ms >= self.physical_ms + BOUND_LEFT_MIN_MS {
             return None;
         }
         self.asked_ms = self.physical_ms + BOUND_AHEAD_MS;
         Some(self.asked_ms)
     }
 
-    /// The bound on its way may never come: [`Tso::want_bound`] asks for another.
+    /// Forgets the bound in flight, which may be lost, so that [`Tso::want_bound`] returns a new one.
     pub fn ask_again(&mut self) {
         self.asked_ms = self.bound_ms;
     }
 
-    /// `bound_ms` is durable.
+    /// Records that `bound_ms` is durable.
     pub fn on_bound(&mut self, bound_ms: u64) {
         self.bound_ms = self.bound_ms.max(bound_ms);
         self.asked_ms = self.asked_ms.max(self.bound_ms);
@@ -99,7 +118,7 @@ impl Tso {
 
     fn follow(&mut self, now: MonoTime, wall: WallTime) {
         let followed = *self.followed.get_or_insert(now);
-        // An eighth slower than the time, so that the clock does catch up.
+        // Advance at 7/8 of real time, so that the wall clock eventually catches up.
         let steps = now.since(followed).as_millis() as u64 / 8;
         let passed = self.physical_ms + 7 * steps;
         if wall.0 > passed {
@@ -122,7 +141,7 @@ mod tests {
         must_grant_at(START, tso, wall, count)
     }
 
-    /// Grants, with a disk that is done at once.
+    /// Issues timestamps, making each bound durable immediately.
     fn must_grant_at(now: MonoTime, tso: &mut Tso, wall: u64, count: u32) -> Ts {
         loop {
             let granted = tso.grant(now, WallTime(wall), count);
@@ -172,13 +191,13 @@ mod tests {
         assert_eq!(must_grant(&mut tso, 3_600_001, 1), Ts::compose(3_600_001, 0));
     }
 
-    /// Seed 8c of `sim elastic`: a lock whose client had died stood for as long as the clock was set back.
+    /// Otherwise the lock of a dead client would last for as long as the clock was set back.
     #[test]
     fn timestamps_go_on_while_a_clock_set_back_catches_up() {
         let mut tso = Tso::new(0);
         must_grant(&mut tso, 3_600_000, 1);
         let after = |ms| START + Duration::from_millis(ms);
-        for (passed, wall, wanted) in [
+        for (passed, wall, expected) in [
             (800, 0, 3_600_700),
             (807, 7, 3_600_700),
             (8_000, 7_200, 3_607_000),
@@ -186,7 +205,7 @@ mod tests {
             (8_009, 3_607_009, 3_607_009),
         ] {
             let ts = must_grant_at(after(passed), &mut tso, wall, 1);
-            assert_eq!(ts.physical_ms(), wanted, "after {passed} ms");
+            assert_eq!(ts.physical_ms(), expected, "after {passed} ms");
         }
     }
 

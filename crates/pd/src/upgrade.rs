@@ -2,13 +2,12 @@
 //!
 //! An old member skips protobuf fields that it does not know. It would apply "advance the safe point of keyspace 7" to the whole
 //! cluster. The leader therefore proposes only what the replicated *feature level* allows. Every Raft message carries the highest
-//! level that its sender supports, and the leader raises the replicated level once all members support a higher one. From then on,
-//! members ignore messages from older binaries.
+//! level that its sender supports, and the leader raises the replicated level once all members support a higher one. From then
+//! on, members ignore messages from older binaries.
 //!
-//! | Level | Adds |
-//! |---|---|
-//! | 0 | Release 0.1.0 |
-//! | 1 | GC per keyspace, expiring GC takeovers, TSO gaps, rule batches and groups, label rules, settings, store patches, the external timestamp |
+//! - Level 0 is release 0.1.0.
+//! - Level 1 adds GC per keyspace, expiring GC takeovers, TSO gaps, rule batches and groups, label rules, settings, store
+//!   patches, and the external timestamp.
 
 use proto::ferrite_pd::command::Kind as Command;
 use proto::ferrite_pd::schedule::Kind as Schedule;

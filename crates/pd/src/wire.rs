@@ -1,16 +1,16 @@
-//! Regions, heartbeats and operators between their form on the wire and that of `pd`.
+//! Converts region heartbeats and operators to and from their wire form.
 
 use proto::eraftpb::ConfChangeType;
 use proto::pdpb::{self, PeerStats, RegionHeartbeatRequest, RegionHeartbeatResponse, TimeInterval};
 
 use crate::{DownPeer, Flow, Operator, RegionInfo};
 
-/// The wire tells sizes in MiB.
+/// The wire protocol gives sizes in MiB.
 const MIB: u64 = 1 << 20;
-/// No region is taken for larger, so that sizes can be added up.
+/// Region sizes are capped at this, so that their sums cannot overflow.
 const REGION_MIB_MAX: u64 = 1 << 20;
 
-/// A leader's word on its region. Errors are found later: whatever is missing is empty here.
+/// Converts a region heartbeat without validating it. Missing fields become empty.
 pub fn heartbeat_of_wire(request: RegionHeartbeatRequest) -> RegionInfo {
     let down = |stats: PeerStats| DownPeer {
         peer: stats.peer.unwrap_or_default(),
@@ -34,13 +34,13 @@ pub fn heartbeat_of_wire(request: RegionHeartbeatRequest) -> RegionInfo {
     }
 }
 
-/// The wire tells times in seconds.
+/// Returns the length of an interval, which the wire protocol gives in seconds.
 fn millis(interval: TimeInterval) -> u32 {
     let seconds = interval.end_timestamp.saturating_sub(interval.start_timestamp);
     u32::try_from(seconds.saturating_mul(1000)).unwrap_or(u32::MAX)
 }
 
-/// The heartbeat of a region, without header.
+/// Builds the heartbeat of a region, without a header.
 pub fn heartbeat_to_wire(info: RegionInfo) -> RegionHeartbeatRequest {
     RegionHeartbeatRequest {
         down_peers: down_peers(&info),
@@ -54,7 +54,7 @@ pub fn heartbeat_to_wire(info: RegionInfo) -> RegionHeartbeatRequest {
         keys_written: info.flow.written_keys,
         bytes_read: info.flow.read_bytes,
         keys_read: info.flow.read_keys,
-        // Only how long it is counts.
+        // Only the length of the interval matters.
         interval: Some(TimeInterval {
             start_timestamp: 0,
             end_timestamp: u64::from(info.flow.millis).div_ceil(1000),
@@ -63,9 +63,9 @@ pub fn heartbeat_to_wire(info: RegionInfo) -> RegionHeartbeatRequest {
     }
 }
 
-/// What the leader of `region` should do, without header.
+/// Builds the response that sends an operator to the region's leader, without a header.
 pub fn operator_to_wire(info: &RegionInfo, operator: Operator) -> RegionHeartbeatResponse {
-    let order = RegionHeartbeatResponse {
+    let base_response = RegionHeartbeatResponse {
         region_id: info.region.id,
         region_epoch: info.region.region_epoch,
         target_peer: Some(info.leader),
@@ -88,7 +88,7 @@ pub fn operator_to_wire(info: &RegionInfo, operator: Operator) -> RegionHeartbea
             ];
             return RegionHeartbeatResponse {
                 change_peer_v2: Some(pdpb::ChangePeerV2 { changes }),
-                ..order
+                ..base_response
             };
         }
         Operator::Remove(peer) => change(ConfChangeType::RemoveNode, peer),
@@ -100,13 +100,13 @@ pub fn operator_to_wire(info: &RegionInfo, operator: Operator) -> RegionHeartbea
             });
             return RegionHeartbeatResponse {
                 split_region: Some(pdpb::SplitRegion { policy, keys }),
-                ..order
+                ..base_response
             };
         }
         Operator::Merge(target) => {
             return RegionHeartbeatResponse {
                 merge: Some(pdpb::Merge { target: Some(target) }),
-                ..order
+                ..base_response
             };
         }
         Operator::TransferLeader(peer) => {
@@ -116,17 +116,17 @@ pub fn operator_to_wire(info: &RegionInfo, operator: Operator) -> RegionHeartbea
             });
             return RegionHeartbeatResponse {
                 transfer_leader,
-                ..order
+                ..base_response
             };
         }
     };
     RegionHeartbeatResponse {
         change_peer: Some(change_peer),
-        ..order
+        ..base_response
     }
 }
 
-/// The operator in an answer to a heartbeat, if there is one that stores of this version carry out.
+/// Returns the operator in a heartbeat response, if it has one that this version supports.
 pub fn operator_of_wire(response: &RegionHeartbeatResponse) -> Option<Operator> {
     if let Some(split) = &response.split_region {
         return Some(Operator::Split(split.keys.clone()));

@@ -1,7 +1,7 @@
-//! Where somebody wants a region to be: scattered among others of a group, or on stores that were named.
+//! Manual operators: requests to scatter a region within a group, to move it to given stores, or to split or merge it.
 //!
-//! A wish stands until the region is there, nothing can come of it, or it took too long; meanwhile nothing else moves the region but what
-//! its rules want. Volatile, as is what was scattered before: who asked can look, and ask again.
+//! A request lasts until the region is in place, the request becomes impossible, or it times out. Until then, only the rule
+//! checker may also move the region. Requests and scatter groups are not replicated. The caller can poll the result and retry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,22 +16,22 @@ use crate::operator::{MOVE_MAX, Plan, Progress, Why};
 use crate::regions::{RegionInfo, invalid_reason};
 use crate::rules::Rule;
 
-/// Wishes that stand at a time; more are refused.
+/// The limit on pending requests. Further ones are rejected.
 const WISHES_MAX: usize = 100_000;
-/// Groups whose scattering is remembered, and for how long after the last of it.
+/// The limit on scatter groups, and how long an unused group is kept.
 const GROUPS_MAX: usize = 1024;
 const GROUP_MAX: Duration = Duration::from_secs(3600);
 
-/// Stores that peers leave, and those that they go to.
+/// Pairs of source and target stores.
 type Moves = Vec<(StoreId, StoreId)>;
-/// Places of peers in their region, and the stores where they are to be.
+/// Pairs of a peer index and its target store.
 type Places = Vec<(usize, StoreId)>;
 
-/// Where a region is to be.
+/// The requested placement of one region.
 #[derive(Clone, Debug, PartialEq)]
 struct Wish {
     why: Why,
-    /// Peers that go, and where to, one after the other.
+    /// The peer moves, which run one after the other.
     moves: Moves,
     leader: Option<StoreId>,
     until: MonoTime,
@@ -45,41 +45,41 @@ pub enum LastStep {
     MergeInto(RegionId),
 }
 
-/// What was scattered under one name.
+/// The regions that were scattered under one group name.
 #[derive(Debug, Default)]
-struct Group {
+struct ScatterGroup {
     used: MonoTime,
-    /// Stores of each region, and of its leader.
+    /// The stores of each region, and the store of its leader.
     placed: BTreeMap<RegionId, (Vec<StoreId>, StoreId)>,
     peers: BTreeMap<StoreId, u64>,
     leaders: BTreeMap<StoreId, u64>,
 }
 
-/// What a wish asks for next.
+/// The next step of a request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Next {
     Do(Plan, Why),
     Finish(LastStep),
-    /// A store that is to take a peer, or to lead, cannot now.
+    /// The target store cannot take the peer or the leadership yet.
     Wait,
-    /// The wish stands no more.
+    /// The request has ended.
     End(Why, Progress),
 }
 
-/// See the module.
+/// The pending requests and the scatter groups.
 #[derive(Debug, Default)]
 pub struct Wishes {
     wishes: BTreeMap<RegionId, Wish>,
-    groups: BTreeMap<String, Group>,
+    groups: BTreeMap<String, ScatterGroup>,
 }
 
 impl Wishes {
-    /// Why the region is to be elsewhere, if a wish stands.
+    /// Returns the origin of the region's pending request.
     pub fn why(&self, region: RegionId) -> Option<Why> {
         self.wishes.get(&region).map(|wish| wish.why)
     }
 
-    /// Gives up the wish for a region; what it was for, if there was one.
+    /// Cancels the region's pending request, and returns its origin.
     pub fn give_up(&mut self, region: RegionId) -> Option<Why> {
         self.wishes.remove(&region).map(|wish| wish.why)
     }
@@ -92,7 +92,7 @@ impl Wishes {
             && fit.peers().iter().all(|peer| peer.role() == PeerRole::Voter)
     }
 
-    /// Whether a plan takes back what was wished for and is there.
+    /// Returns true if `plan` would undo a completed part of the region's request.
     pub fn is_undone_by(&self, info: &RegionInfo, plan: &Plan) -> bool {
         let Some(wish) = self.wishes.get(&info.id()) else {
             return false;
@@ -106,13 +106,13 @@ impl Wishes {
         }
     }
 
-    /// Forgets wishes for regions that are there no more, and groups that nobody scatters.
-    pub fn tidy(&mut self, now: MonoTime, is_there: impl Fn(RegionId) -> bool) {
-        self.wishes.retain(|region, wish| wish.until > now && is_there(*region));
+    /// Drops expired requests, requests for regions that no longer exist, and unused groups.
+    pub fn tidy(&mut self, now: MonoTime, exists: impl Fn(RegionId) -> bool) {
+        self.wishes.retain(|region, wish| wish.until > now && exists(*region));
         self.groups.retain(|_, group| now.since(group.used) < GROUP_MAX);
     }
 
-    /// Has a peer lead.
+    /// Transfers leadership to the peer on `to`.
     pub fn lead(&mut self, now: MonoTime, fit: &Fit<'_>, to: StoreId) -> Result<(), Error> {
         let at = fit.peers().iter().position(|peer| peer.store_id == to.0);
         let at = at.ok_or_else(|| invalid_reason(format!("region {} has no peer on store {to}", fit.info.id())))?;
@@ -127,7 +127,7 @@ impl Wishes {
         self.put(now, fit, Why::Wish, Vec::new(), Some(to))
     }
 
-    /// Has a peer go to another store.
+    /// Moves the peer on `from` to `to`.
     pub fn transfer(&mut self, now: MonoTime, fit: &Fit<'_>, from: StoreId, to: StoreId) -> Result<(), Error> {
         check_move(fit, from, to)?;
         self.put(now, fit, Why::Wish, vec![(from, to)], None)
@@ -157,7 +157,7 @@ impl Wishes {
         Ok(())
     }
 
-    /// Has peers and leader go to stores that hold few regions of the same group.
+    /// Moves the peers and the leader to the stores that have the fewest regions of the group `name`.
     pub fn scatter(&mut self, now: MonoTime, fit: &Fit<'_>, name: &str) -> Result<(), Error> {
         if self.groups.len() >= GROUPS_MAX && !self.groups.contains_key(name) {
             let oldest = self
@@ -172,9 +172,9 @@ impl Wishes {
         group.used = now;
         group.forget(id);
         if group.placed.len() >= WISHES_MAX {
-            *group = Group {
+            *group = ScatterGroup {
                 used: now,
-                ..Group::default()
+                ..ScatterGroup::default()
             };
         }
         let (stores, moves) = group.choose_stores(fit);
@@ -199,7 +199,7 @@ impl Wishes {
         Ok(())
     }
 
-    /// What is to be done next for the region to be where it was wished; to be asked only if its rules want nothing of it.
+    /// Returns the next step of the region's request. Call it only if the rule checker has no step for the region.
     pub fn next(&mut self, now: MonoTime, fit: &Fit<'_>) -> Option<Next> {
         let wish = self.wishes.get(&fit.info.id())?;
         let next = wish.next(now, fit);
@@ -227,7 +227,7 @@ impl Wish {
                 _ => Next::End(self.why, Progress::GivenUp),
             };
         }
-        // The peers that were to go are gone once the rules have what they want.
+        // The rule checker has already removed the replaced peers.
         match self.leader.map(|leader| (leader, holds(leader))) {
             None => self.last_step.map_or(Next::End(self.why, Progress::Done), Next::Finish),
             Some((_, Some(peer))) if fit.is_leader(peer) => Next::End(self.why, Progress::Done),
@@ -241,8 +241,8 @@ impl Wish {
     }
 }
 
-impl Group {
-    /// For each peer that serves a rule its place and the store where it is to be, and the moves that this takes.
+impl ScatterGroup {
+    /// Returns the target store of each peer that has a rule, and the moves that are needed.
     fn choose_stores(&self, fit: &Fit<'_>) -> (Places, Moves) {
         let held = |store: StoreId| self.peers.get(&store).copied().unwrap_or_default();
         let (mut stores, mut moves) = (Vec::new(), Vec::new());
@@ -251,7 +251,7 @@ impl Group {
             let others = fit.others_of(rule, Some(at));
             let apart = |store: &Candidate| fit.apart(store, others, rule);
             let kept = fit.fleet.get(here).map_or(0, apart);
-            // Where peers before this one go counts as well as where all are now.
+            // Isolation must hold against the targets of the earlier peers, as well as against the current stores.
             let suits_chosen = |store: &Candidate| {
                 stores.iter().all(|(other, chosen)| {
                     let is_of_rule = fit.rule_at(*other).is_some_and(|of| std::ptr::eq(of, rule));
@@ -263,8 +263,8 @@ impl Group {
                 let is_taken = fit.peers().iter().any(|peer| peer.store_id == store.store.0);
                 let is_chosen = stores.iter().any(|(_, chosen)| *chosen == store.store);
                 let from = fit.fleet.get(here);
-                let has_room = store.is_open() && from.is_none_or(|from| store.keeps(fit.info.approximate_bytes, from));
-                let is_open = has_room && !is_taken && !is_chosen && rule.allows(&store.labels);
+                let has_space = store.is_open() && from.is_none_or(|from| store.keeps(fit.info.approximate_bytes, from));
+                let is_open = has_space && !is_taken && !is_chosen && rule.allows(&store.labels);
                 is_open && serves(store, rule) && apart(store) >= kept && suits_chosen(store)
             };
             let free = fit.fleet.all().iter().filter(is_free);

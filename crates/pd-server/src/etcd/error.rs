@@ -1,5 +1,5 @@
-//! Errors with etcd's codes and words: its clients tell them apart by both. Exhaustive: a new error does not compile until someone decides
-//! here whether clients retry.
+//! Converts errors to etcd's status codes and texts, both of which its clients match. The match on the store's errors is
+//! exhaustive, so that each new one needs a decision on whether clients retry.
 
 use pd::etcd::Error as E;
 use tonic::{Code, Status};
@@ -9,8 +9,8 @@ pub const TOO_MANY: &str = "etcdserver: too many requests";
 
 pub fn to_status(error: pd::Error) -> Status {
     match error {
-        pd::Error::Etcd(refused) => of_store(refused),
-        // What was asked may still take effect.
+        pd::Error::Etcd(rejected) => of_store(rejected),
+        // The request may still take effect.
         pd::Error::NotLeader | pd::Error::MembersStay { .. } => Status::unavailable("etcdserver: leader changed"),
         pd::Error::Stopped => Status::unavailable("etcdserver: server stopped"),
         pd::Error::Busy => Status::resource_exhausted(TOO_MANY),
@@ -18,8 +18,8 @@ pub fn to_status(error: pd::Error) -> Status {
     }
 }
 
-fn of_store(refused: E) -> Status {
-    let (code, text) = match refused {
+fn of_store(rejected: E) -> Status {
+    let (code, text) = match rejected {
         E::EmptyKey => (Code::InvalidArgument, "etcdserver: key is not provided"),
         E::KeyNotFound => (Code::InvalidArgument, "etcdserver: key not found"),
         E::ValueProvided => (Code::InvalidArgument, "etcdserver: value is provided"),
@@ -34,7 +34,7 @@ fn of_store(refused: E) -> Status {
         E::LeaseNotFound => (Code::NotFound, "etcdserver: requested lease not found"),
         E::LeaseExists => (Code::FailedPrecondition, "etcdserver: lease already exists"),
         E::LeaseTooLong => (Code::OutOfRange, "etcdserver: too large lease TTL"),
-        E::NestedTxn | E::Unknown => return Status::unimplemented(refused.to_string()),
+        E::NestedTxn | E::Unknown => return Status::unimplemented(rejected.to_string()),
     };
     Status::new(code, text)
 }

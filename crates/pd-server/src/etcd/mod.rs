@@ -1,7 +1,7 @@
-//! The part of etcd's v3 interface that clients of the cluster use, on the placement driver's address, over the store in [`pd::etcd`].
+//! The subset of etcd's v3 API that the cluster's clients use. It is served on PD's address, from the store in [`pd::etcd`].
 //!
-//! Every member serves it, as etcd's do: pairs and leases are the leader's, to which `service::forward` passes requests on; watches and
-//! what concerns a member itself are answered where they are asked. What else etcd has answers UNIMPLEMENTED.
+//! As in etcd, every member serves it. `service::forward` passes key and lease requests to the leader. Watches and requests about
+//! the member itself are served locally. All other RPCs return UNIMPLEMENTED.
 
 use futures::StreamExt;
 use pd::Handle;
@@ -23,16 +23,16 @@ mod watch;
 
 type Outcome<T> = Result<Response<T>, Status>;
 
-/// The version of etcd whose interface this is.
+/// The etcd version that the API reports.
 const VERSION: &str = "3.5.0";
 
-/// See the module.
+/// Implements etcd's gRPC services.
 #[derive(Clone)]
 struct Etcd {
     handle: Handle,
 }
 
-/// `routes` with the services.
+/// Adds the etcd services to `routes`.
 pub fn add(routes: tonic::service::Routes, handle: Handle) -> tonic::service::Routes {
     let service = Etcd { handle };
     routes
@@ -44,7 +44,7 @@ pub fn add(routes: tonic::service::Routes, handle: Handle) -> tonic::service::Ro
         .add_service(AuthServer::new(service))
 }
 
-/// Asks the store for an answer of one kind, and completes its header.
+/// Sends a request to the store, unwraps the expected response type, and completes its header.
 macro_rules! answer {
     ($self:ident, $ask:expr, $kind:ident) => {
         match $self.ask($ask).await? {
@@ -57,13 +57,13 @@ macro_rules! answer {
     };
 }
 
-/// Each request has its kind of answer.
+/// Panics, because each request has exactly one response type.
 fn mismatch(answer: Answer) -> ! {
     unreachable!("unexpected reply type: {answer:?}")
 }
 
 impl Etcd {
-    /// Asks this member.
+    /// Sends a request to the local member.
     async fn ask(&self, ask: Ask) -> Result<Answer, Status> {
         local::ask(&self.handle, ask).await.map_err(error::to_status)
     }
@@ -155,7 +155,7 @@ impl Cluster for Etcd {
 
 #[tonic::async_trait]
 impl Maintenance for Etcd {
-    /// There are none: a store that is full takes deletes, and then writes again. `etcdctl endpoint health` asks.
+    /// Reports no alarms: a full store accepts deletes, and then writes again. `etcdctl endpoint health` calls this.
     async fn alarm(&self, call: Call<AlarmRequest>) -> Outcome<AlarmResponse> {
         match call.get_ref().action() {
             alarm_request::AlarmAction::Activate => Err(Status::unimplemented("alarms cannot be set")),
@@ -169,14 +169,14 @@ impl Maintenance for Etcd {
     async fn status(&self, _: Call<StatusRequest>) -> Outcome<StatusResponse> {
         let answer: Outcome<StatusResponse> = answer!(self, Ask::Status, Status);
         let mut answer = answer?;
-        let told = answer.get_mut();
+        let status = answer.get_mut();
         let members = self.handle.status();
-        told.version = VERSION.to_owned();
-        told.raft_term = self.handle.term();
-        told.leader = members.leader.map_or(0, |leader| leader.0);
-        told.is_learner = members.member(members.me).is_some_and(|me| me.is_learner);
+        status.version = VERSION.to_owned();
+        status.raft_term = self.handle.term();
+        status.leader = members.leader.map_or(0, |leader| leader.0);
+        status.is_learner = members.member(members.me).is_some_and(|me| me.is_learner);
         if members.leader.is_none() {
-            told.errors.push(error::no_leader().message().to_owned());
+            status.errors.push(error::no_leader().message().to_owned());
         }
         Ok(answer)
     }
@@ -184,7 +184,7 @@ impl Maintenance for Etcd {
 
 #[tonic::async_trait]
 impl Auth for Etcd {
-    /// By this word clients that were given a password go on without one.
+    /// Clients that have a password match this text, and continue without authentication.
     async fn authenticate(&self, _: Call<AuthenticateRequest>) -> Outcome<AuthenticateResponse> {
         Err(Status::failed_precondition("etcdserver: authentication is not enabled"))
     }

@@ -1,6 +1,8 @@
-//! Streams of watches: each watch asks the store for what happened since it last heard, and is told as soon as something has.
+//! Watch streams. Each watch polls the store for the changes after its last revision, and gets a response as soon as there are
+//! any.
 //!
-//! What a client does not read stays in the store's history: a stream holds a few answers, and asks for more once they have left.
+//! Events that a client has not read stay in the store's history. A stream buffers a few responses, and polls again once they are
+//! sent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,7 +12,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use pd::etcd::{Answer, Ask, KeyRange, Watch as Question};
+use pd::etcd::{Answer, Ask, KeyRange, Watch as StoreWatch};
 use pd::{Handle, Reply, Request};
 use proto::etcdserverpb::watch_create_request::FilterType;
 use proto::etcdserverpb::watch_request::RequestUnion;
@@ -23,19 +25,19 @@ use tonic::{Request as Call, Response, Status, Streaming};
 
 use super::{Etcd, Outcome, error, local};
 
-/// Answers that wait for a client to read them; each holds a megabyte of events, and the rest of the last one's revision.
+/// The most buffered responses. Each has up to a megabyte of events, plus the rest of its last revision.
 const ANSWERS_MAX: usize = 4;
-/// Watches of one stream.
+/// The most watches in one stream.
 const WATCHES_MAX: usize = 10_000;
-/// After so long without events a client that wants to is told how far its watch is.
-const SIGN_EVERY: Duration = Duration::from_secs(600);
-/// How often the above is looked at, and whether somebody leads.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Without a leader for so long, a stream that needs one ends.
+/// A watch with `progress_notify` gets a progress response after this long without events.
+const PROGRESS_NOTIFY_EVERY: Duration = Duration::from_secs(600);
+/// The interval between checks for due progress responses and for a leader.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// A stream that requires a leader ends after this long without one.
 const LEADERLESS_MAX: Duration = Duration::from_secs(3);
-/// By this header clients say that it does.
+/// The header with which a client requires a leader.
 const NEEDS_LEADER: &str = "hasleader";
-/// Stands for a watch that was not created, and for all of a stream.
+/// The watch id of a failed creation, and of a response about the whole stream.
 const NO_WATCH: i64 = -1;
 
 #[tonic::async_trait]
@@ -50,7 +52,7 @@ impl Watch for Etcd {
             next_id: 0,
             asked: FuturesUnordered::new(),
             progress: None,
-            led: needs_leader.then(MonoTime::now),
+            leader_seen: needs_leader.then(MonoTime::now),
         };
         tokio::spawn(session.run(call.into_inner()));
         Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
@@ -58,71 +60,71 @@ impl Watch for Etcd {
 }
 
 /// One watch of a stream.
-struct Following {
-    /// Its next question to the store, which stands there.
-    question: Question,
-    /// The client wants to hear of it now and then though nothing happens.
-    wants_signs: bool,
-    /// The next answer goes to the client even if nothing happened.
-    sign_due: bool,
-    /// When the client last heard of it.
-    told: MonoTime,
+struct ActiveWatch {
+    /// Its pending request to the store.
+    pending: StoreWatch,
+    /// The client has requested periodic progress responses.
+    progress_notify: bool,
+    /// The next response is sent even if it has no events.
+    progress_due: bool,
+    /// When the last response was sent.
+    last_sent: MonoTime,
 }
 
-impl Following {
-    /// Its question is answered at once.
+impl ActiveWatch {
+    /// Makes the pending request return immediately.
     fn rouse(&self, store: &Handle) {
-        store.submit(Request::Etcd(Ask::Rouse(self.question.id)), Box::new(drop));
+        store.submit(Request::Etcd(Ask::Rouse(self.pending.id)), Box::new(drop));
     }
 }
 
-/// What the store answered to the question of a watch.
-type Heard = (i64, u64, Result<Reply, pd::Error>);
+/// The watch id, the request id, and the store's reply.
+type WatchReply = (i64, u64, Result<Reply, pd::Error>);
 
-/// The stream is over: the client is gone, or has been told why.
-struct Over;
+/// The stream has ended: the client has disconnected or was sent an error.
+struct StreamClosed;
 
-/// See the module.
+/// The state of one watch stream.
 struct Session {
     service: Etcd,
     sender: mpsc::Sender<Result<WatchResponse, Status>>,
-    watches: BTreeMap<i64, Following>,
-    /// None is given twice: a client may still cancel one that is over.
+    watches: BTreeMap<i64, ActiveWatch>,
+    /// Ids are never reused, because a client may still cancel a watch that has ended.
     next_id: i64,
-    /// One question for each watch, and those of canceled ones.
-    asked: FuturesUnordered<BoxFuture<'static, Heard>>,
+    /// One request per watch, plus those of cancelled watches.
+    asked: FuturesUnordered<BoxFuture<'static, WatchReply>>,
     progress: Option<Progress>,
-    /// When somebody last led, if the client cares.
-    led: Option<MonoTime>,
+    /// When a leader was last known, if the client requires one.
+    leader_seen: Option<MonoTime>,
 }
 
-/// The client asked how far all its watches are.
+/// A pending request for the progress of all watches.
 struct Progress {
-    /// They have not come there yet.
+    /// The watches that have not reached `revision` yet.
     missing: BTreeSet<i64>,
-    /// Of the store when it was asked.
+    /// The store's revision at the time of the request.
     revision: i64,
 }
 
 impl Session {
     async fn run(mut self, mut requests: Streaming<WatchRequest>) {
-        let mut look = tokio::time::interval(LOOK_EVERY);
+        let mut ticker = tokio::time::interval(CHECK_EVERY);
         let mut is_half_closed = false;
         loop {
             let done = tokio::select! {
                 request = requests.next(), if !is_half_closed => match request {
                     Some(Ok(WatchRequest { request_union: Some(request) })) => self.on_request(request).await,
                     Some(Ok(_)) => Ok(()),
-                    Some(Err(_)) => Err(Over),
+                    Some(Err(_)) => Err(StreamClosed),
                     // As in etcd, existing watches outlive the request stream.
                     None => {
                         is_half_closed = true;
                         Ok(())
                     }
                 },
-                () = self.sender.closed() => Err(Over),
-                Some(heard) = self.asked.next() => self.on_heard(heard).await,
-                _ = look.tick() => self.look().await,
+                () = self.sender.closed() => Err(StreamClosed),
+                Some(completed) = self.asked.next() => self.on_reply(completed).await,
+                _ = ticker.tick() => self.on_tick().await,
             };
             if done.is_err() {
                 return;
@@ -130,19 +132,19 @@ impl Session {
         }
     }
 
-    async fn send(&mut self, revision: i64, answer: WatchResponse) -> Result<(), Over> {
+    async fn send(&mut self, revision: i64, answer: WatchResponse) -> Result<(), StreamClosed> {
         let header = self.service.header(revision);
         let sent = self.sender.send(Ok(WatchResponse { header, ..answer })).await;
-        sent.map_err(|_| Over)
+        sent.map_err(|_| StreamClosed)
     }
 
     /// Ends the stream.
-    async fn fail(&mut self, status: Status) -> Over {
+    async fn fail(&mut self, status: Status) -> StreamClosed {
         drop(self.sender.send(Err(status)).await);
-        Over
+        StreamClosed
     }
 
-    async fn on_request(&mut self, request: RequestUnion) -> Result<(), Over> {
+    async fn on_request(&mut self, request: RequestUnion) -> Result<(), StreamClosed> {
         let revision = match self.service.ask(Ask::Status).await {
             Ok(Answer::Status(status)) => status.header.map_or(0, |header| header.revision),
             Ok(other) => super::mismatch(other),
@@ -174,7 +176,7 @@ impl Session {
         self.next_id - 1
     }
 
-    async fn create(&mut self, revision: i64, create: WatchCreateRequest) -> Result<(), Over> {
+    async fn create(&mut self, revision: i64, create: WatchCreateRequest) -> Result<(), StreamClosed> {
         let from_all = create.key.is_empty();
         let key = if from_all {
             Bytes::from_static(&[0])
@@ -182,30 +184,30 @@ impl Session {
             create.key.clone()
         };
         let range = KeyRange::new(&key, &create.range_end);
-        let refused = match create.watch_id {
+        let rejected = match create.watch_id {
             _ if range.is_empty() => Some("mvcc: watcher range is empty"),
             _ if self.watches.len() >= WATCHES_MAX => Some(error::TOO_MANY),
             id if self.watches.contains_key(&id) && id != 0 => Some("mvcc: duplicate watch ID provided on the WatchStream"),
             _ => None,
         };
         let watch_id = match create.watch_id {
-            _ if refused.is_some() => NO_WATCH,
+            _ if rejected.is_some() => NO_WATCH,
             0 => self.free_id(),
             given => given,
         };
         let created = WatchResponse {
             watch_id,
             created: true,
-            canceled: refused.is_some(),
-            cancel_reason: refused.unwrap_or_default().to_owned(),
+            canceled: rejected.is_some(),
+            cancel_reason: rejected.unwrap_or_default().to_owned(),
             ..WatchResponse::default()
         };
         self.send(revision, created).await?;
-        if refused.is_some() {
+        if rejected.is_some() {
             return Ok(());
         }
         let is_out = |filter: FilterType| create.filters().any(|out| out == filter);
-        let question = Question {
+        let pending = StoreWatch {
             id: 0,
             range,
             from: if create.start_revision > 0 {
@@ -217,34 +219,34 @@ impl Session {
             deletes: !is_out(FilterType::Nodelete),
             prev_kv: create.prev_kv,
         };
-        let watch = Following {
-            question,
-            wants_signs: create.progress_notify,
-            sign_due: false,
-            told: MonoTime::now(),
+        let watch = ActiveWatch {
+            pending,
+            progress_notify: create.progress_notify,
+            progress_due: false,
+            last_sent: MonoTime::now(),
         };
         self.watches.insert(watch_id, watch);
         self.ask(watch_id);
         Ok(())
     }
 
-    /// Has the store say what happens next in a watch.
+    /// Requests the next changes of a watch from the store.
     fn ask(&mut self, watch_id: i64) {
-        let watch = self.watches.get_mut(&watch_id).expect("only watches that are there ask");
+        let watch = self.watches.get_mut(&watch_id).expect("the watch exists");
         let asked = local::next_watch_id();
-        watch.question.id = asked;
+        watch.pending.id = asked;
         let (sender, receiver) = oneshot::channel();
-        // Now, not when the answer is first looked for: it may be roused before that.
-        let request = Request::Etcd(Ask::Watch(watch.question.clone()));
+        // Submit now, not when the future is first polled, because the request may be flushed before that.
+        let request = Request::Etcd(Ask::Watch(watch.pending.clone()));
         let reply = Box::new(move |reply| drop(sender.send(reply)));
         self.service.handle.submit(request, reply);
-        let heard = receiver.map(move |reply| (watch_id, asked, reply.unwrap_or(Err(pd::Error::Stopped))));
-        self.asked.push(heard.boxed());
+        let completed = receiver.map(move |reply| (watch_id, asked, reply.unwrap_or(Err(pd::Error::Stopped))));
+        self.asked.push(completed.boxed());
     }
 
-    async fn on_heard(&mut self, (watch_id, asked, reply): Heard) -> Result<(), Over> {
-        let Some(watch) = self.watches.get_mut(&watch_id).filter(|watch| watch.question.id == asked) else {
-            return Ok(()); // It was canceled meanwhile.
+    async fn on_reply(&mut self, (watch_id, asked, reply): WatchReply) -> Result<(), StreamClosed> {
+        let Some(watch) = self.watches.get_mut(&watch_id).filter(|watch| watch.pending.id == asked) else {
+            return Ok(()); // The watch was cancelled.
         };
         let changes = match reply {
             Ok(Reply::Etcd(answer)) => match *answer {
@@ -252,7 +254,7 @@ impl Session {
                 other => super::mismatch(other),
             },
             Ok(other) => unreachable!("unexpected reply type: {other:?}"),
-            Err(refused) => return Err(self.fail(error::to_status(refused)).await),
+            Err(rejected) => return Err(self.fail(error::to_status(rejected)).await),
         };
         if let Some(compacted) = changes.compacted {
             self.watches.remove(&watch_id);
@@ -263,23 +265,23 @@ impl Session {
             };
             return self.cancel(changes.revision, watch_id, why).await;
         }
-        let told = changes.next - 1;
-        watch.question.from = changes.next;
-        if std::mem::take(&mut watch.sign_due) || !changes.events.is_empty() {
-            watch.told = MonoTime::now();
+        let sent_to = changes.next - 1;
+        watch.pending.from = changes.next;
+        if std::mem::take(&mut watch.progress_due) || !changes.events.is_empty() {
+            watch.last_sent = MonoTime::now();
             let answer = WatchResponse {
                 watch_id,
                 events: changes.events,
                 ..WatchResponse::default()
             };
-            self.send(changes.revision.min(told), answer).await?;
+            self.send(changes.revision.min(sent_to), answer).await?;
         }
         self.ask(watch_id);
-        self.note_progress(watch_id, told).await
+        self.note_progress(watch_id, sent_to).await
     }
 
-    /// Tells that a watch is over, `why` besides.
-    async fn cancel(&mut self, revision: i64, watch_id: i64, why: WatchResponse) -> Result<(), Over> {
+    /// Reports that a watch has ended, with the details in `why`.
+    async fn cancel(&mut self, revision: i64, watch_id: i64, why: WatchResponse) -> Result<(), StreamClosed> {
         let canceled = WatchResponse {
             watch_id,
             canceled: true,
@@ -289,13 +291,13 @@ impl Session {
         self.note_progress(watch_id, i64::MAX).await
     }
 
-    /// A watch has told every change up to `told`. Once all have come to where the store was, the client hears of it.
-    async fn note_progress(&mut self, watch_id: i64, told: i64) -> Result<(), Over> {
+    /// Records that a watch has sent all changes up to `sent_to`. Sends the progress response once all watches have caught up.
+    async fn note_progress(&mut self, watch_id: i64, sent_to: i64) -> Result<(), StreamClosed> {
         let Some(progress) = &mut self.progress else {
             return Ok(());
         };
-        if told < progress.revision {
-            // It has asked for more by now, and is not to wait for it.
+        if sent_to < progress.revision {
+            // The watch has a new request pending, which must not wait for events.
             if let Some(watch) = self.watches.get(&watch_id) {
                 watch.rouse(&self.service.handle);
             }
@@ -314,18 +316,18 @@ impl Session {
         self.send(revision, answer).await
     }
 
-    async fn look(&mut self) -> Result<(), Over> {
+    async fn on_tick(&mut self) -> Result<(), StreamClosed> {
         let now = MonoTime::now();
-        if let Some(led) = &mut self.led {
+        if let Some(leader_seen) = &mut self.leader_seen {
             match self.service.handle.status().leader {
-                Some(_) => *led = now,
-                None if now.since(*led) > LEADERLESS_MAX => return Err(self.fail(error::no_leader()).await),
+                Some(_) => *leader_seen = now,
+                None if now.since(*leader_seen) > LEADERLESS_MAX => return Err(self.fail(error::no_leader()).await),
                 None => {}
             }
         }
         for watch in self.watches.values_mut() {
-            if watch.wants_signs && !watch.sign_due && now.since(watch.told) >= SIGN_EVERY {
-                watch.sign_due = true;
+            if watch.progress_notify && !watch.progress_due && now.since(watch.last_sent) >= PROGRESS_NOTIFY_EVERY {
+                watch.progress_due = true;
                 watch.rouse(&self.service.handle);
             }
         }

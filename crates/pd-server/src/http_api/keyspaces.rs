@@ -1,4 +1,4 @@
-//! Pages about keyspaces, and the one by which they are made.
+//! Endpoints that list, look up and create keyspaces.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ pub fn routes() -> Router<Handle> {
         .route("/pd/api/v2/keyspaces/id/{id}", get(by_id))
 }
 
-fn told(keyspace: &KeyspaceMeta) -> Value {
+fn keyspace_json(keyspace: &KeyspaceMeta) -> Value {
     json!({
         "id": keyspace.id,
         "name": keyspace.name,
@@ -36,10 +36,10 @@ fn told(keyspace: &KeyspaceMeta) -> Value {
 
 fn one(found: Option<&KeyspaceMeta>) -> Page {
     let none = || (StatusCode::NOT_FOUND, Json("keyspace not found")).into_response();
-    found.map(|found| Json(told(found))).ok_or_else(none)
+    found.map(|found| Json(keyspace_json(found))).ok_or_else(none)
 }
 
-/// As many as `limit` says, from the id `page_token` on.
+/// Lists up to `limit` keyspaces, starting at the id `page_token`.
 async fn all(State(handle): State<Handle>, uri: Uri) -> Page {
     let parameters = parameters(&uri);
     let start = number(&parameters, "page_token")?.map_or(Ok(0), u32::try_from);
@@ -48,7 +48,7 @@ async fn all(State(handle): State<Handle>, uri: Uri) -> Page {
     let found = keyspaces(ask(&handle, Request::Keyspaces { start }).await?);
     let limit = limit.filter(|&limit| limit > 0).unwrap_or(found.len());
     let next = found.get(limit).map(|next| next.id.to_string()).unwrap_or_default();
-    let page: Vec<Value> = found.iter().take(limit).map(told).collect();
+    let page: Vec<Value> = found.iter().take(limit).map(keyspace_json).collect();
     Ok(Json(json!({ "keyspaces": page, "next_page_token": next })))
 }
 
@@ -62,9 +62,9 @@ async fn by_id(State(handle): State<Handle>, Path(id): Path<u32>) -> Page {
 }
 
 #[derive(serde::Deserialize)]
-struct Wanted {
+struct CreateBody {
     name: String,
-    /// Zero: the next one.
+    /// Zero assigns the next free id.
     #[serde(default)]
     id: u32,
     #[serde(default)]
@@ -72,11 +72,11 @@ struct Wanted {
 }
 
 async fn create(State(handle): State<Handle>, body: Bytes) -> Page {
-    let wanted: Wanted = parse_body(&body)?;
+    let request: CreateBody = parse_body(&body)?;
     let command = CreateKeyspace {
-        name: wanted.name,
-        id: wanted.id,
-        config: wanted.config.unwrap_or_default(),
+        name: request.name,
+        id: request.id,
+        config: request.config.unwrap_or_default(),
         ..CreateKeyspace::default()
     };
     one(keyspaces(ask(&handle, Request::CreateKeyspace(command)).await?).first())

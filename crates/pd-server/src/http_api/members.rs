@@ -68,15 +68,15 @@ fn member(member: &Member) -> Value {
 
 async fn health(State(handle): State<Handle>) -> Page {
     let (all, _) = all_members(&handle).await?;
-    let told = all.iter().map(async |one| {
-        let is_healthy = answers(one).await;
+    let checks = all.iter().map(async |one| {
+        let is_healthy = is_reachable(one).await;
         json!({ "name": one.name, "member_id": one.id, "client_urls": one.client_urls, "health": is_healthy })
     });
-    Ok(Json(join_all(told).await.into()))
+    Ok(Json(join_all(checks).await.into()))
 }
 
-/// Whether the member takes connections where clients dial it.
-async fn answers(member: &Member) -> bool {
+/// Returns true if the member accepts connections at its client URL.
+async fn is_reachable(member: &Member) -> bool {
     let Some(url) = member.client_urls.first() else { return false };
     let connected = tokio::time::timeout(HEALTH_TIMEOUT, TcpStream::connect(strip_scheme(url)));
     connected.await.is_ok_and(|connected| connected.is_ok())
@@ -108,7 +108,7 @@ async fn resign(State(handle): State<Handle>) -> Page {
         .iter()
         .filter(|member| member.id != status.me.0 && !member.is_learner)
     {
-        if answers(other).await {
+        if is_reachable(other).await {
             return transfer_to(&handle, other).await;
         }
     }
@@ -118,7 +118,7 @@ async fn resign(State(handle): State<Handle>) -> Page {
 async fn transfer(State(handle): State<Handle>, Path(name): Path<String>) -> Page {
     let target = by_name(&handle, &name).await?;
     // A failed transfer stops timestamps until the next election.
-    if !answers(&target).await {
+    if !is_reachable(&target).await {
         return Err(bad_request(&format!("PD member {name:?} is unreachable")));
     }
     transfer_to(&handle, &target).await

@@ -37,7 +37,7 @@ mod tests;
 
 type Page = Result<Json<Value>, Response>;
 
-/// The pages, for the listener of the placement driver.
+/// Returns the routes for PD's listener.
 pub fn routes(handle: Handle, commit: &'static str) -> Router {
     let started = WallTime::now();
     let version = || async { Json(json!({ "version": format!("v{CLUSTER_VERSION}") })) };
@@ -90,24 +90,24 @@ fn done(message: &str) -> Page {
     Ok(Json(message.into()))
 }
 
-/// Each request has its kind of reply.
+/// Panics, because each request has exactly one reply type.
 fn mismatch(reply: Reply) -> ! {
     unreachable!("unexpected reply type: {reply:?}")
 }
 
-/// What a URL says in bytes that it cannot hold.
+/// Decodes a percent-encoded URL component.
 fn unescape(text: &str) -> Bytes {
     percent_decode_str(&text.replace('+', " ")).collect::<Vec<u8>>().into()
 }
 
-/// What follows the question mark.
+/// Parses the query string.
 fn parameters(uri: &Uri) -> BTreeMap<&str, Bytes> {
     let pairs = uri.query().unwrap_or_default().split('&');
     let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     pairs.map(|(name, value)| (name, unescape(value))).collect()
 }
 
-/// A parameter that is a number, if it is there.
+/// Parses an optional numeric parameter.
 fn number(parameters: &BTreeMap<&str, Bytes>, name: &str) -> Result<Option<i64>, Response> {
     let Some(value) = parameters.get(name) else { return Ok(None) };
     let number = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
@@ -154,7 +154,7 @@ async fn cluster(State(handle): State<Handle>) -> Page {
 
 async fn cluster_status(State(handle): State<Handle>) -> Page {
     match ask(&handle, Request::IsBootstrapped).await? {
-        Reply::Bootstrapped(is_there) => Ok(Json(json!({ "is_initialized": is_there, "replication_status": "" }))),
+        Reply::Bootstrapped(is_bootstrapped) => Ok(Json(json!({ "is_initialized": is_bootstrapped, "replication_status": "" }))),
         other => mismatch(other),
     }
 }

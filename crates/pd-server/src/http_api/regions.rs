@@ -1,4 +1,4 @@
-//! Pages about regions: one, those of a range or a store, those in trouble, the largest, and sums over all of a range.
+//! Endpoints that look up, list, check, rank and summarize regions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,12 +20,12 @@ use serde_json::{Value, json};
 use super::{Page, ask, bad_request, mismatch, number, of_hex, parameters, refused, unescape};
 use crate::service;
 
-/// Regions that the placement driver looks up at a time.
+/// The number of regions per request to PD.
 const PAGE: usize = 1000;
-/// Regions told where a request does not say how many, and at most, as of PD.
+/// The default and the maximum number of regions in a response, as in TiKV's PD.
 const LIMIT: usize = 16;
 const LIMIT_MAX: usize = 10_240;
-/// Of this size and less a region is empty.
+/// A region up to this size counts as empty.
 const EMPTY_BYTES: u64 = 1 << 20;
 
 pub fn routes() -> Router<Handle> {
@@ -74,25 +74,25 @@ fn peer(peer: &Peer) -> Value {
     json!({ "id": peer.id, "store_id": peer.store_id, "role": peer.role, "role_name": role, "is_learner": peer.role() == PeerRole::Learner })
 }
 
-/// Borders as PD prints them: upper case, without prefix.
+/// Formats a key as TiKV's PD does: in upper-case hexadecimal, without a prefix.
 fn hex(key: &[u8]) -> String {
     key.iter().map(|byte| format!("{byte:02X}")).collect()
 }
 
-/// Goes through the regions of a range, a page at a time.
+/// Iterates over the regions of a range, one page at a time.
 struct Walk {
     handle: Handle,
     left: Option<KeyRange>,
 }
 
 impl Walk {
-    /// An empty end is none.
+    /// An empty `end` is unbounded.
     fn new(handle: Handle, start: Bytes, end: Bytes) -> Walk {
         let left = Some(KeyRange { start, end });
         Walk { handle, left }
     }
 
-    /// The next page; an empty one after the last.
+    /// Returns the next page, which is empty after the last one.
     async fn next(&mut self) -> Result<Vec<Arc<RegionInfo>>, pd::Error> {
         let Some(range) = self.left.take() else {
             return Ok(Vec::new());
@@ -115,28 +115,28 @@ impl Walk {
     }
 }
 
-/// Tells the regions for which `keep` holds, up to `limit`, as they are found.
+/// Streams up to `limit` regions for which `keep` returns true.
 async fn list(mut walk: Walk, limit: usize, keep: impl Fn(&RegionInfo) -> bool + Send + 'static) -> Result<Response, Response> {
-    // Before the answer begins: a refusal can still be told.
+    // Fetch the first page before the response starts, so that an error can still set the status code.
     let first = walk.next().await.map_err(refused)?;
     let parts = stream::try_unfold(Some((walk, first, 0)), move |left| {
-        let part = left.map(|(walk, page, mut told)| {
+        let part = left.map(|(walk, page, mut sent)| {
             let mut text = String::new();
-            for info in page.iter().filter(|info| keep(info)).take(limit - told) {
-                let comma = if told == 0 { "" } else { "," };
+            for info in page.iter().filter(|info| keep(info)).take(limit - sent) {
+                let comma = if sent == 0 { "" } else { "," };
                 text += &format!("{comma}{}", region(info));
-                told += 1;
+                sent += 1;
             }
-            (walk, text, told)
+            (walk, text, sent)
         });
         async move {
-            let Some((mut walk, text, told)) = part else {
+            let Some((mut walk, text, sent)) = part else {
                 return Ok(None);
             };
-            let page = if told < limit { walk.next().await? } else { Vec::new() };
+            let page = if sent < limit { walk.next().await? } else { Vec::new() };
             Ok::<_, pd::Error>(Some(match page.is_empty() {
-                true => (format!("{text}],\"count\":{told}}}\n"), None),
-                false => (text, Some((walk, page, told))),
+                true => (format!("{text}],\"count\":{sent}}}\n"), None),
+                false => (text, Some((walk, page, sent))),
             }))
         }
     });
@@ -145,13 +145,13 @@ async fn list(mut walk: Walk, limit: usize, keep: impl Fn(&RegionInfo) -> bool +
     Ok((kind, Body::from_stream(head.chain(parts))).into_response())
 }
 
-/// A few regions that were found already.
-fn told(found: &[Arc<RegionInfo>]) -> Json<Value> {
+/// Formats a short list of regions.
+fn regions_json(found: &[Arc<RegionInfo>]) -> Json<Value> {
     let regions: Vec<Value> = found.iter().map(|info| region(info)).collect();
     Json(json!({ "count": regions.len(), "regions": regions }))
 }
 
-/// Those of the regions that there are.
+/// Looks up regions, leaving out those that do not exist.
 pub(super) async fn look_up(handle: &Handle, lookups: Vec<Lookup>) -> Result<Vec<Arc<RegionInfo>>, Response> {
     match ask(handle, ClusterRequest::Regions(lookups)).await? {
         Reply::Regions(found) => Ok(found.into_iter().flatten().collect()),
@@ -159,7 +159,7 @@ pub(super) async fn look_up(handle: &Handle, lookups: Vec<Lookup>) -> Result<Vec
     }
 }
 
-/// `null` where there is none, as of PD.
+/// Returns `null` if there is no such region, as TiKV's PD does.
 async fn one(handle: &Handle, lookup: Lookup) -> Page {
     let found = look_up(handle, vec![lookup]).await?;
     Ok(Json(found.first().map_or(Value::Null, |info| region(info))))
@@ -198,7 +198,7 @@ async fn siblings(State(handle): State<Handle>, Path(id): Path<u64>) -> Page {
         .ok_or_else(|| (StatusCode::NOT_FOUND, Json("region not found")).into_response())?;
     let next = Some(Lookup::Key(found.region.end_key.clone())).filter(|_| !found.region.end_key.is_empty());
     let previous = Lookup::Previous(found.region.start_key.clone());
-    Ok(told(
+    Ok(regions_json(
         &look_up(&handle, std::iter::once(previous).chain(next).collect()).await?,
     ))
 }
@@ -220,7 +220,7 @@ async fn of_range(State(handle): State<Handle>, uri: Uri) -> Result<Response, Re
 
 async fn of_store(State(handle): State<Handle>, Path(store): Path<u64>, uri: Uri) -> Result<Response, Response> {
     let kind = parameters(&uri).remove("type").unwrap_or_default();
-    let is_meant = move |info: &RegionInfo, peer: &Peer| match &kind[..] {
+    let is_selected = move |info: &RegionInfo, peer: &Peer| match &kind[..] {
         b"leader" => peer.id == info.leader.id,
         b"learner" => peer.role() == PeerRole::Learner,
         b"pending" => info.pending_peers.iter().any(|pending| pending.id == peer.id),
@@ -228,12 +228,12 @@ async fn of_store(State(handle): State<Handle>, Path(store): Path<u64>, uri: Uri
     };
     let keep = move |info: &RegionInfo| {
         let mut peers = info.region.peers.iter();
-        peers.any(|peer| peer.store_id == store && is_meant(info, peer))
+        peers.any(|peer| peer.store_id == store && is_selected(info, peer))
     };
     list(Walk::new(handle, Bytes::new(), Bytes::new()), usize::MAX, keep).await
 }
 
-/// Regions in one kind of trouble.
+/// Lists the regions that have the given problem.
 async fn check(State(handle): State<Handle>, Path(what): Path<String>) -> Result<Response, Response> {
     let walk = Walk::new(handle.clone(), Bytes::new(), Bytes::new());
     match what.as_str() {
@@ -266,20 +266,20 @@ async fn check(State(handle): State<Handle>, Path(what): Path<String>) -> Result
     }
 }
 
-/// The first regions that are not as their rules want them, for a reason that is `meant`.
-async fn with_fault(mut walk: Walk, meant: fn(&Fault) -> bool) -> Result<Response, Response> {
+/// Lists the first regions whose rule violation is selected by `is_selected`.
+async fn with_fault(mut walk: Walk, is_selected: fn(&Fault) -> bool) -> Result<Response, Response> {
     let mut found = Vec::new();
     while let Some(faults) = next_faults(&mut walk).await? {
-        let faults = faults.into_iter().filter(|(_, fault)| meant(fault));
+        let faults = faults.into_iter().filter(|(_, fault)| is_selected(fault));
         found.extend(faults.map(|(region, _)| Lookup::Id(region)));
         if found.len() >= LIMIT_MAX {
             break;
         }
     }
-    Ok(told(&look_up(&walk.handle, found).await?).into_response())
+    Ok(regions_json(&look_up(&walk.handle, found).await?).into_response())
 }
 
-/// What is not as rules want it on the next page, if there is one.
+/// Returns the rule violations of the next page, or `None` after the last page.
 async fn next_faults(walk: &mut Walk) -> Result<Option<Vec<(RegionId, Fault)>>, Response> {
     let page = walk.next().await.map_err(refused)?;
     let Some(first) = page.first() else { return Ok(None) };
@@ -293,7 +293,7 @@ async fn next_faults(walk: &mut Walk) -> Result<Option<Vec<(RegionId, Fault)>>, 
     }
 }
 
-/// Whether the regions of a range are where rules want them: TiDB asks while tables move.
+/// Reports whether the regions of a range satisfy their rules. TiDB polls this while tables move.
 async fn replicated(State(handle): State<Handle>, uri: Uri) -> Page {
     let parameters = parameters(&uri);
     let key = |name: &str| of_hex(parameters.get(name).map_or(&[], |key| &key[..]));
@@ -306,7 +306,7 @@ async fn replicated(State(handle): State<Handle>, uri: Uri) -> Page {
     Ok(Json("REPLICATED".into()))
 }
 
-/// Those with most of something.
+/// Lists the top regions by the given metric.
 async fn first_by(State(handle): State<Handle>, Path(order): Path<String>, uri: Uri) -> Page {
     let size: fn(&RegionInfo) -> u64 = match order.as_str() {
         "size" => |info| info.approximate_bytes,
@@ -323,7 +323,7 @@ async fn first_by(State(handle): State<Handle>, Path(order): Path<String>, uri: 
     loop {
         let page = walk.next().await.map_err(refused)?;
         if page.is_empty() {
-            return Ok(told(&first));
+            return Ok(regions_json(&first));
         }
         first.extend(page);
         first.sort_by_key(|info| std::cmp::Reverse(size(info)));
@@ -331,7 +331,7 @@ async fn first_by(State(handle): State<Handle>, Path(order): Path<String>, uri: 
     }
 }
 
-/// What the regions of a range hold together, and how they lie on stores.
+/// Sums up the regions of a range, in total and per store.
 async fn stats(State(handle): State<Handle>, uri: Uri) -> Page {
     #[derive(Default)]
     struct Sum {

@@ -1,6 +1,7 @@
 //! `min-resolved-ts`: a timestamp at or below which no transaction can still commit. TiDB polls it every two seconds.
 //!
-//! PD asks the stores only when it is asked itself. The GC safe point is the lower bound, because all locks below it are resolved.
+//! PD asks the stores only when it is asked itself. The GC safe point is the lower bound, because all locks below it are
+//! resolved.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::{Page, ask, mismatch};
 
-/// Busy regions told.
+/// The most hot regions in a response.
 const HOT_MAX: usize = 1000;
 
 pub fn routes() -> Router<Handle> {
@@ -44,7 +44,7 @@ async fn written_most(State(handle): State<Handle>) -> Page {
     hottest(&handle, |rates| (rates.written_bytes, rates.written_keys)).await
 }
 
-/// What the busy regions of one store have to do, in a second.
+/// The traffic per second of one store's hot regions.
 #[derive(Default)]
 struct Busy {
     bytes: u64,
@@ -52,7 +52,7 @@ struct Busy {
     regions: Vec<Value>,
 }
 
-/// Busy regions by the stores that lead them, and by all that hold them.
+/// Groups the hot regions by their leaders' stores, and by all their stores.
 async fn hottest(handle: &Handle, flow: fn(&Rates) -> (u64, u64)) -> Page {
     let Reply::Hot(report) = ask(handle, ClusterRequest::Hot { limit: HOT_MAX }).await? else {
         unreachable!("unexpected reply type")
@@ -72,27 +72,27 @@ async fn hottest(handle: &Handle, flow: fn(&Rates) -> (u64, u64)) -> Page {
         let stores: Vec<u64> = info.region.peers.iter().map(|peer| peer.store_id).collect();
         for store in &stores {
             let leads = *store == leader.0;
-            let told = json!({
+            let entry = json!({
                 "region_id": region.0, "store_id": store, "stores": stores, "is_leader": leads, "flow_bytes": bytes, "flow_keys": keys,
             });
             let of_leader = leads.then(|| leaders.entry(*store).or_default());
             for busy in of_leader.into_iter().chain([peers.entry(*store).or_default()]) {
                 (busy.bytes, busy.keys) = (busy.bytes + bytes, busy.keys + keys);
-                busy.regions.push(told.clone());
+                busy.regions.push(entry.clone());
             }
         }
     }
-    let told = |stores: BTreeMap<u64, Busy>| -> Value {
-        let told = stores.into_iter().map(|(store, busy)| {
+    let by_store = |stores: BTreeMap<u64, Busy>| -> Value {
+        let by_store = stores.into_iter().map(|(store, busy)| {
             let sums = json!({
                 "total_flow_bytes": busy.bytes, "total_flow_keys": busy.keys,
                 "regions_count": busy.regions.len(), "statistics": busy.regions,
             });
             (store.to_string(), sums)
         });
-        told.collect()
+        by_store.collect()
     };
-    Ok(Json(json!({ "as_leader": told(leaders), "as_peer": told(peers) })))
+    Ok(Json(json!({ "as_leader": by_store(leaders), "as_peer": by_store(peers) })))
 }
 
 async fn safe_points(State(handle): State<Handle>) -> Page {
@@ -101,7 +101,7 @@ async fn safe_points(State(handle): State<Handle>) -> Page {
     let pins = states.scopes().flat_map(|(_, gc)| gc.living_pins(states.now_seconds));
     let pins: Vec<_> = pins.cloned().collect();
     let service = |pin: &proto::ferrite_pd::Pin| {
-        // PD writes the last second there is for never.
+        // TiKV's PD represents "never" as the largest integer.
         let expires = Some(pin.expires_at_seconds).filter(|at| *at > 0).unwrap_or(i64::MAX as u64);
         json!({ "service_id": pin.name, "safe_point": pin.ts, "expired_at": expires })
     };

@@ -109,7 +109,7 @@ fn store(view: &StoreView) -> Value {
         .map(|label| json!({ "key": label.key, "value": label.value }));
     let stats = view.stats.clone().unwrap_or_default();
     let started = u64::from(stats.start_time);
-    let heard = view.store.last_heartbeat.max(0) as u64 / 1_000_000_000;
+    let last_seen = view.store.last_heartbeat.max(0) as u64 / 1_000_000_000;
     json!({
         "store": {
             "id": view.store.id,
@@ -134,16 +134,16 @@ fn store(view: &StoreView) -> Value {
             "region_weight": 1,
             "region_size": view.load.bytes >> 20,
             "start_ts": date(started),
-            "last_heartbeat_ts": date(heard),
+            "last_heartbeat_ts": date(last_seen),
             "uptime": format!("{}s", WallTime::now().seconds().saturating_sub(started)),
         },
     })
 }
 
-/// Seconds since 1970 as RFC 3339 writes them.
+/// Formats Unix seconds as an RFC 3339 date.
 pub(super) fn date(seconds: u64) -> String {
     let (days, time) = (seconds / 86_400, seconds % 86_400);
-    // Years begin in March here, so that a leap day is the last of one; 400 of them have 146,097 days.
+    // Years start in March here, so that a leap day is the last day of a year. 400 years have 146,097 days.
     let days = days + 719_468;
     let (era, day) = (days / 146_097, days % 146_097);
     let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;

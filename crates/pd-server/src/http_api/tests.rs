@@ -1,4 +1,4 @@
-//! The pages of a placement driver that knows three regions on two stores.
+//! Tests the endpoints on a PD with three regions and two stores.
 
 use axum::body::{Body, to_bytes};
 use axum::http::Request as Call;
@@ -31,7 +31,7 @@ async fn must_get(routes: &Router, path: &str) -> Value {
     page
 }
 
-/// The ids of the regions that a page tells, once it has told how many.
+/// Returns the region ids of a response, after checking its count.
 async fn ids(routes: &Router, path: &str) -> Vec<u64> {
     let page = must_get(routes, path).await;
     let regions = page["regions"].as_array().expect("a list");
@@ -87,7 +87,7 @@ async fn three_regions() -> (TestPd, Router) {
 #[tokio::test]
 async fn regions_are_found_listed_and_summed() {
     let (_pd, routes) = three_regions().await;
-    for (path, wanted) in [
+    for (path, expected) in [
         ("regions", &[10, 11, 12][..]),
         ("regions/key?key=h", &[11, 12]),
         ("regions/key?key=a&end_key=%FF&limit=-1", &[10, 11]),
@@ -106,7 +106,7 @@ async fn regions_are_found_listed_and_summed() {
         ("regions/check/miss-peer", &[10, 11, 12]),
         ("regions/check/extra-peer", &[]),
     ] {
-        assert_eq!(ids(&routes, path).await, wanted, "{path}");
+        assert_eq!(ids(&routes, path).await, expected, "{path}");
     }
     let found = must_get(&routes, "region/key/%FF%01").await;
     assert_eq!((&found["id"], &found["start_key"]), (&json!(12), &json!("FF")));
@@ -189,13 +189,13 @@ async fn keyspaces_are_made_and_listed() {
     let pd = TestPd::start().await;
     let routes = routes(pd.pd.handle().clone(), "unknown");
     let all = "/pd/api/v2/keyspaces";
-    let wanted = [
+    let expected = [
         (r#"{"name": "shop", "id": 7}"#, 200),
         (r#"{"name": "log", "config": {"a": "b"}}"#, 200),
         (r#"{"name": "shop"}"#, 400),
         (r#"{"label": "shop"}"#, 400),
     ];
-    for (body, code) in wanted {
+    for (body, code) in expected {
         assert_eq!(answer(&routes, Call::post(all), body).await.0, code, "{body}");
     }
     let (_, page) = answer(&routes, Call::get(format!("{all}?limit=2")), "").await;

@@ -1,9 +1,11 @@
-//! How a member comes to take part: alone, with others that are as new, or by joining those that are there.
+//! How a member with an empty directory starts: alone, together with other new members, or by joining an existing group.
 //!
-//! A member without data must not simply take its place in a list of members: it may have had that place before, voted there and taken
-//! entries that were acknowledged, and have lost its disk since. So each data directory draws an id of its own, and members which begin
-//! together take part only once all of them are there, all new, and have told their ids: these found the group. Whoever finds a group
-//! that was founded without its id joins it as a new member; under the name of a member that is silent, in its place.
+//! A member without data must not simply assume its place in a member list. It may have had that place before, voted and
+//! acknowledged entries, and then lost its disk. Each data directory therefore gets a random id. Initial members form a group
+//! only after all of them are running, are new, and have exchanged their ids.
+//!
+//! A member that finds a group formed without its id joins as a new member. If it has the name of an unreachable member, it
+//! replaces that member.
 
 use std::time::Duration;
 
@@ -18,25 +20,25 @@ use tracing::{info, warn};
 use super::transport::connect;
 use crate::service::forward::WANTED;
 
-/// Between rounds of asking.
+/// The pause between polling rounds.
 pub(super) const PAUSE: Duration = Duration::from_millis(200);
-/// For one answer. A change of the members takes a few writes to disk.
+/// The timeout of one request. A membership change takes a few disk writes.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
-/// Rounds between two lines in the log about those who are missing.
+/// The number of rounds between log lines about missing members.
 pub(super) const TELL_EVERY: u32 = 25;
 
-/// Whom a member begins with.
+/// The members that a new member starts with.
 #[derive(Clone, Debug)]
 pub enum With {
     Nobody,
-    /// All of these, itself among them.
+    /// All initial members, including this one.
     Founders(Vec<NamedAddr>),
-    /// A group that is there, at these addresses.
+    /// An existing group at these addresses.
     Group(Vec<String>),
 }
 
 impl With {
-    /// Where others may be, as URLs.
+    /// Returns the URLs at which other members may be running.
     pub fn urls(&self, dialer: &Dialer) -> Vec<String> {
         match self {
             With::Nobody => Vec::new(),
@@ -46,7 +48,7 @@ impl With {
     }
 }
 
-/// What `me`, whose directory is new, begins with. Waits for the others as long as it takes.
+/// Returns the initial log of `me`, whose directory is empty. Waits for the other members indefinitely.
 pub async fn begin(with: &With, me: &Member, dialer: &Dialer) -> Stored {
     let id = MemberId(me.id);
     if let With::Nobody = with {
@@ -70,7 +72,7 @@ pub async fn begin(with: &With, me: &Member, dialer: &Dialer) -> Stored {
     unreachable!("the loop never ends")
 }
 
-/// Asks everybody but itself.
+/// Sends `Hello` to all URLs except this member's own.
 pub(super) async fn hello(urls: &[String], me: &Member, dialer: &Dialer) -> Vec<(String, Option<HelloAnswer>)> {
     let asked = urls.iter().filter(|url| !me.peer_urls.contains(url)).map(|url| async move {
         let ask = async {
@@ -84,15 +86,15 @@ pub(super) async fn hello(urls: &[String], me: &Member, dialer: &Dialer) -> Vec<
     futures::future::join_all(asked).await
 }
 
-/// What to begin with, if the answers tell.
+/// Returns the initial log, if the responses determine it.
 fn decide(with: &With, me: &Member, answers: &[(String, Option<HelloAnswer>)]) -> Option<Stored> {
     let id = MemberId(me.id);
     // The group of a member that is moving may be about to be replaced.
-    let there = answers
+    let settled = answers
         .iter()
         .filter_map(|(_, answer)| answer.as_ref())
         .filter(|answer| answer.moving.is_none());
-    if let Some(found) = there.clone().find(|answer| answer.group != 0) {
+    if let Some(found) = settled.clone().find(|answer| answer.group != 0) {
         let founders = found.founders.clone();
         return Some(match founders.iter().any(|founder| founder.id == me.id) {
             true => Stored::founding(id, founders),
@@ -100,7 +102,7 @@ fn decide(with: &With, me: &Member, answers: &[(String, Option<HelloAnswer>)]) -
         });
     }
     let With::Founders(all) = with else { return None };
-    let mut founders: Vec<Member> = there.filter_map(|answer| answer.me.clone()).chain([me.clone()]).collect();
+    let mut founders: Vec<Member> = settled.filter_map(|answer| answer.me.clone()).chain([me.clone()]).collect();
     founders.sort_by_key(|founder| founder.id);
     founders.dedup_by_key(|founder| founder.id);
     let names = |name: &str| founders.iter().filter(|founder| founder.name == name).count();
@@ -108,15 +110,15 @@ fn decide(with: &With, me: &Member, answers: &[(String, Option<HelloAnswer>)]) -
     complete.then(|| Stored::founding(id, founders))
 }
 
-/// Tells the leader who `me` is, until this member sees itself among the members as it is now.
+/// Registers `me` with the leader, retrying until this member's state lists it with its current name and addresses.
 pub async fn enlist(handle: Handle, group: u64, me: Member, seeds: Vec<String>, dialer: Dialer) {
-    let mut told = String::new();
+    let mut last_reason = String::new();
     loop {
         let status = handle.status();
         let known = status.member(MemberId(me.id));
-        let as_it_is =
+        let is_current =
             |known: &Member| (&known.name, &known.client_urls, &known.peer_urls) == (&me.name, &me.client_urls, &me.peer_urls);
-        if status.removed || known.is_some_and(as_it_is) {
+        if status.removed || known.is_some_and(is_current) {
             return;
         }
         let members = status.members.iter().flat_map(|member| member.peer_urls.iter());
@@ -125,17 +127,18 @@ pub async fn enlist(handle: Handle, group: u64, me: Member, seeds: Vec<String>, 
         urls.dedup();
         for url in urls {
             if let Some(reason) = enlist_at(url, group, &me, &dialer).await
-                && reason != told
+                && reason != last_reason
             {
                 warn!(url, reason, "failed to join the PD cluster; retrying");
-                told = reason;
+                last_reason = reason;
             }
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-/// Why not, if the one who leads says so. Asked at any member, which passes it on: who joins may know one alone, and that one need not lead.
+/// Sends one registration, and returns the reason if the leader rejects it. Any member forwards the request, because a joining
+/// member may know only a follower.
 async fn enlist_at(url: &str, group: u64, me: &Member, dialer: &Dialer) -> Option<String> {
     let mut client = connect(url, dialer).await.ok()?;
     let mut request = tonic::Request::new(EnlistRequest {
@@ -180,14 +183,14 @@ mod tests {
         (String::new(), Some(answer))
     }
 
-    fn silent() -> (String, Option<HelloAnswer>) {
+    fn no_response() -> (String, Option<HelloAnswer>) {
         (String::new(), None)
     }
 
     #[test]
     fn founders_begin_once_all_are_there() {
         let me = member(1);
-        assert_eq!(decide(&founders(), &me, &[answer(member(2), 0, &[]), silent()]), None);
+        assert_eq!(decide(&founders(), &me, &[answer(member(2), 0, &[]), no_response()]), None);
         let all = [answer(member(3), 0, &[]), answer(member(2), 0, &[])];
         let begun = decide(&founders(), &me, &all).expect("all are new");
         assert_eq!(begun.snapshot.conf_state.voters, [1, 2, 3]);
@@ -203,13 +206,13 @@ mod tests {
 
     #[test]
     fn one_that_comes_late_founds_with_the_others() {
-        let begun = decide(&founders(), &member(1), &[silent(), answer(member(2), 7, &[1, 2, 3])]);
+        let begun = decide(&founders(), &member(1), &[no_response(), answer(member(2), 7, &[1, 2, 3])]);
         assert_eq!(begun.map(|begun| begun.snapshot.conf_state.voters), Some(vec![1, 2, 3]));
     }
 
     #[test]
     fn one_that_lost_its_data_does_not_take_its_place_again() {
-        let joining = decide(&founders(), &member(11), &[silent(), answer(member(2), 7, &[1, 2, 3])]);
+        let joining = decide(&founders(), &member(11), &[no_response(), answer(member(2), 7, &[1, 2, 3])]);
         let joining = joining.expect("there is a group");
         assert_eq!((joining.identity.group, joining.identity.member), (7, MemberId(11)));
         assert_eq!(joining.snapshot.conf_state.voters, Vec::<u64>::new());

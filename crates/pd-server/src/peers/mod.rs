@@ -1,6 +1,6 @@
-//! Members of the placement driver among themselves: `ferrite_pd.PdPeers` on the port that clients use, and the links to other members.
+//! Communication between PD members: the service `ferrite_pd.PdPeers` on the client port, and the connections to other members.
 //!
-//! [`Peers`] is served before its member takes part, so that members which begin together find each other ([`begin`]).
+//! [`Peers`] is served before its member has entered a group, so that initial members can find each other ([`begin`]).
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ pub use transport::{Links, connect};
 
 use crate::service::{ask, error};
 
-/// Largest message: a snapshot of the state, of which the store for etcd's clients may make half.
+/// The largest message is a snapshot of the state. The etcd store can take up half of this.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// The service of one member.
@@ -36,7 +36,7 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// Of the member `me`, which takes part if `identity` names its group.
+    /// Creates the service of the member `me`. `identity` has group 0 until the member enters a group.
     pub fn new(handle: Handle, me: Member, identity: Identity) -> Peers {
         Peers {
             handle,
@@ -52,12 +52,12 @@ impl Peers {
         self
     }
 
-    /// The member takes part from here on.
+    /// Records that the member has entered a group.
     pub fn take_part(&self, identity: Identity) {
         *self.identity.lock() = identity;
     }
 
-    /// The service, for the listener of the placement driver.
+    /// Returns the service for PD's listener.
     pub fn into_server(self) -> PdPeersServer {
         PdPeersServer::new(self)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -67,15 +67,15 @@ impl Peers {
     async fn done(&self, request: impl Into<Request>) -> Result<Response<Done>, Status> {
         match ask(&self.handle, request).await {
             Ok(_) => Ok(Response::new(Done {})),
-            Err(refused) => Err(error::to_status(refused)),
+            Err(rejected) => Err(error::to_status(rejected)),
         }
     }
 
-    /// Asks, and makes the answer of the reply.
-    async fn told<A>(&self, request: impl Into<Request>, tell: impl FnOnce(Reply) -> A) -> Result<Response<A>, Status> {
+    /// Submits a request, and converts its reply with `to_response`.
+    async fn respond<A>(&self, request: impl Into<Request>, to_response: impl FnOnce(Reply) -> A) -> Result<Response<A>, Status> {
         match ask(&self.handle, request).await {
-            Ok(reply) => Ok(Response::new(tell(reply))),
-            Err(refused) => Err(error::to_status(refused)),
+            Ok(reply) => Ok(Response::new(to_response(reply))),
+            Err(rejected) => Err(error::to_status(rejected)),
         }
     }
 
@@ -141,14 +141,14 @@ impl PdPeers for Peers {
 
     async fn get_operators(&self, call: Call<OperatorsRequest>) -> Result<Response<OperatorsAnswer>, Status> {
         self.check_cluster(call.into_inner().cluster_id)?;
-        self.told(ClusterRequest::Operators, told::operators).await
+        self.respond(ClusterRequest::Operators, told::operators).await
     }
 
     async fn add_operator(&self, call: Call<AddOperatorRequest>) -> Result<Response<Done>, Status> {
         let request = call.into_inner();
         self.check_cluster(request.cluster_id)?;
         let region = RegionId(request.region_id);
-        let wanted = match request
+        let command = match request
             .kind
             .ok_or_else(|| Status::invalid_argument("this version does not support that request"))?
         {
@@ -158,10 +158,10 @@ impl PdPeers for Peers {
             }
             add_operator_request::Kind::Scatter(group) => {
                 let regions = vec![region];
-                return self.told(ClusterRequest::Scatter { regions, group }, |_| Done {}).await;
+                return self.respond(ClusterRequest::Scatter { regions, group }, |_| Done {}).await;
             }
         };
-        self.done(wanted).await
+        self.done(command).await
     }
 
     async fn remove_operator(&self, call: Call<RemoveOperatorRequest>) -> Result<Response<Done>, Status> {
@@ -172,43 +172,43 @@ impl PdPeers for Peers {
 
     async fn get_scheduling(&self, call: Call<SchedulingRequest>) -> Result<Response<SchedulingAnswer>, Status> {
         self.check_cluster(call.into_inner().cluster_id)?;
-        self.told(ClusterRequest::Scheduling, told::scheduling).await
+        self.respond(ClusterRequest::Scheduling, told::scheduling).await
     }
 
     async fn check_rules(&self, call: Call<CheckRulesRequest>) -> Result<Response<CheckRulesAnswer>, Status> {
         let request = call.into_inner();
         self.check_cluster(request.cluster_id)?;
-        let look = ClusterRequest::CheckRules {
+        let check = ClusterRequest::CheckRules {
             start: request.start_key,
             limit: request.limit as usize,
         };
-        self.told(look, told::rules_checked).await
+        self.respond(check, told::rules_checked).await
     }
 
     async fn get_hot(&self, call: Call<HotRequest>) -> Result<Response<HotAnswer>, Status> {
         let HotRequest { cluster_id, limit } = call.into_inner();
         self.check_cluster(cluster_id)?;
-        self.told(ClusterRequest::Hot { limit: limit as usize }, told::hot).await
+        self.respond(ClusterRequest::Hot { limit: limit as usize }, told::hot).await
     }
 
     async fn list_members(&self, call: Call<MembersRequest>) -> Result<Response<MembersAnswer>, Status> {
         self.check_cluster(call.into_inner().cluster_id)?;
-        self.told(Request::Members, told::members).await
+        self.respond(Request::Members, told::members).await
     }
 
     async fn make_keyspace(&self, call: Call<MakeKeyspaceRequest>) -> Result<Response<KeyspacesAnswer>, Status> {
         let MakeKeyspaceRequest { cluster_id, name, id } = call.into_inner();
         self.check_cluster(cluster_id)?;
-        let wanted = CreateKeyspace {
+        let command = CreateKeyspace {
             name,
             id,
             ..CreateKeyspace::default()
         };
-        self.told(Request::CreateKeyspace(wanted), told::keyspaces).await
+        self.respond(Request::CreateKeyspace(command), told::keyspaces).await
     }
 
     async fn list_keyspaces(&self, call: Call<KeyspacesRequest>) -> Result<Response<KeyspacesAnswer>, Status> {
         self.check_cluster(call.into_inner().cluster_id)?;
-        self.told(Request::Keyspaces { start: 0 }, told::keyspaces).await
+        self.respond(Request::Keyspaces { start: 0 }, told::keyspaces).await
     }
 }

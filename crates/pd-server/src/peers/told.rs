@@ -1,4 +1,4 @@
-//! Replies about the spread of regions in the form that goes over the wire.
+//! Converts PD's replies to the responses of `ferrite_pd.PdPeers`.
 
 use pd::hot::{Rates, StoreHeat};
 use pd::request::Standing;
@@ -7,22 +7,22 @@ use proto::ferrite_pd::*;
 
 use crate::service::keyspace;
 
-/// Each request has its kind of reply.
+/// Panics, because each request has exactly one reply type.
 fn mismatch(reply: Reply) -> ! {
     unreachable!("unexpected reply type: {reply:?}")
 }
 
 pub fn operators(reply: Reply) -> OperatorsAnswer {
     match reply {
-        Reply::Operators(standing) => OperatorsAnswer {
-            operators: standing.into_iter().map(operator).collect(),
+        Reply::Operators(running) => OperatorsAnswer {
+            operators: running.into_iter().map(operator).collect(),
         },
         other => mismatch(other),
     }
 }
 
-fn operator(standing: Standing) -> StandingOperator {
-    let (kind, peer) = match standing.operator {
+fn operator(running: Standing) -> StandingOperator {
+    let (kind, peer) = match running.operator {
         Operator::AddLearner(peer) => ("add-learner", Some(peer)),
         Operator::Promote { peer, .. } => ("promote", Some(peer)),
         Operator::Remove(peer) => ("remove", Some(peer)),
@@ -31,11 +31,11 @@ fn operator(standing: Standing) -> StandingOperator {
         Operator::Merge(_) => ("merge", None),
     };
     StandingOperator {
-        region_id: standing.region.0,
+        region_id: running.region.0,
         kind: kind.to_owned(),
         peer,
-        age_seconds: standing.age.as_secs(),
-        reason: standing.why.name().to_owned(),
+        age_seconds: running.age.as_secs(),
+        reason: running.why.name().to_owned(),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Links to other members: a stream to each, made when there is something to send and made again when it breaks.
+//! Connections to other members. Each is one stream, which is opened on demand and reopened after a failure.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,26 +12,26 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 
-/// Batches that wait for one member; when full, further ones are dropped, which raft repairs.
+/// The most queued batches per member. Further ones are dropped, and Raft retransmits them.
 const WAITING_MAX: usize = 256;
-/// Wait before a member that could not be reached is tried again. Far below an election timeout.
+/// The pause before reconnecting to a member. It is far below the election timeout.
 const PAUSE: Duration = Duration::from_millis(100);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const KEEPALIVE: Duration = Duration::from_secs(2);
 
-/// See the module.
+/// The [`Transport`] over gRPC.
 pub struct Links {
     runtime: tokio::runtime::Handle,
     group: u64,
-    /// Where this member is dialled.
+    /// This member's own URL.
     own_url: String,
     dialer: Dialer,
-    /// By URL: a member that moved is a new link.
+    /// By URL, so that a member with a new address gets a new connection.
     links: Mutex<BTreeMap<String, mpsc::Sender<Vec<GroupMessage>>>>,
 }
 
 impl Links {
-    /// Links of a member of `group` that is dialled at `own_url`. Call it on the runtime.
+    /// Creates the transport of the member of `group` at `own_url`. It must be called within the Tokio runtime.
     pub fn new(group: u64, own_url: String, dialer: Dialer) -> Links {
         Links {
             runtime: tokio::runtime::Handle::current(),
@@ -59,7 +59,7 @@ impl Transport for Links {
     }
 }
 
-/// How a member is called; `url` has a scheme. A call ends soon after the member's machine has.
+/// Returns the endpoint of a member. `url` must have a scheme. Keepalives fail a call soon after the member's host dies.
 pub(crate) fn endpoint(url: &str, dialer: &Dialer) -> Result<Endpoint, tonic::transport::Error> {
     let endpoint = dialer
         .endpoint(url)?
@@ -85,7 +85,7 @@ async fn run(url: String, group: u64, own_url: String, dialer: Dialer, mut messa
         };
         tracing::debug!(url, reason, "connection to a PD member failed");
         tokio::time::sleep(PAUSE).await;
-        // What waited meanwhile is old.
+        // The messages that were queued during the failure are stale.
         while messages.try_recv().is_ok() {}
     }
 }

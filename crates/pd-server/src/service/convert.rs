@@ -7,7 +7,7 @@ use proto::{ferrite_pd, keyspacepb, pdpb};
 
 use super::{Answer, CLUSTER_VERSION};
 
-/// One region found, in each of the forms in which answers have it. All have these fields; buckets are never kept.
+/// Converts a region to one of the response types that have these fields. PD does not keep buckets.
 macro_rules! found {
     ($info:expr => $answer:ident) => {
         $answer {
@@ -21,7 +21,7 @@ macro_rules! found {
 }
 pub(super) use found;
 
-/// Region and leader in two lists, as the oldest form of a scan has them.
+/// Returns the regions and their leaders as two lists, for the oldest form of the scan response.
 pub(super) fn in_lists(regions: &[pdpb::Region]) -> (Vec<Region>, Vec<proto::metapb::Peer>) {
     regions
         .iter()

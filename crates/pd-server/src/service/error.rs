@@ -1,13 +1,13 @@
-//! Errors of the placement driver as clients see them. Exhaustive: a new error does not compile until someone decides here.
+//! Converts PD's errors for clients. The match is exhaustive, so that each new error needs a decision here.
 
 use proto::pdpb::{self, ErrorType};
 use tonic::Status;
 
-/// The error of a header, or the status in place of an answer when another member or a later moment may do better.
+/// Returns the error for a response header, or a gRPC status if a retry, possibly at another member, may succeed.
 pub fn to_wire(error: pd::Error) -> Result<pdpb::Error, Status> {
     use pd::Error as E;
     let kind = match error {
-        // Clients look for "not leader" in the text, and then ask who leads.
+        // Clients match "not leader" in the text, and then look up the leader.
         E::NotLeader | E::Stopped => return Err(Status::unavailable(error.to_string())),
         E::Busy => return Err(Status::resource_exhausted(error.to_string())),
         E::NotBootstrapped => ErrorType::NotBootstrapped,
@@ -22,7 +22,7 @@ pub fn to_wire(error: pd::Error) -> Result<pdpb::Error, Status> {
         E::StoreTombstone { .. } => ErrorType::StoreTombstone,
         E::AddressTaken { .. } => ErrorType::DuplicatedEntry,
         E::Gap => ErrorType::RegionsNotContainAllKeyRange,
-        // Known to clients by their text alone.
+        // Clients recognize these only by their text.
         E::StoreNotFound { .. } | E::StaleRegion { .. } => ErrorType::Unknown,
     };
     Ok(pdpb::Error {
@@ -31,7 +31,7 @@ pub fn to_wire(error: pd::Error) -> Result<pdpb::Error, Status> {
     })
 }
 
-/// The status of an error where an answer has no room for it.
+/// Converts an error to a gRPC status, for responses that have no error field.
 pub fn to_status(error: pd::Error) -> Status {
     match to_wire(error) {
         Ok(error) => Status::invalid_argument(error.message),

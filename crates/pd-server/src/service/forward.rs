@@ -1,8 +1,8 @@
-//! Requests that a member which does not lead passes on to the one that does.
+//! Forwards requests from a follower to the leader.
 //!
-//! Clients that reach a follower alone name the leader in `pd-forwarded-host`. It is a hint that they want that, no more: the request
-//! goes to the member that this one knows to lead, never to an address of the client's. People with `curl` and tools read the HTTP
-//! API on any member, and clients of etcd expect every member to serve them. A request is passed on once.
+//! A client that can reach only a follower names the leader in `pd-forwarded-host`. The header only enables forwarding: the
+//! request goes to the leader that this member knows, never to an address from the client. HTTP and etcd requests are forwarded
+//! without it, because their clients expect any member to serve them. A request is forwarded at most once.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,12 +22,12 @@ use tower::{Service, ServiceExt};
 
 use crate::peers;
 
-/// By this clients ask for it.
+/// The header with which a client requests forwarding.
 pub const WANTED: &str = "pd-forwarded-host";
-/// The request was passed on already.
-const DONE: HeaderName = HeaderName::from_static("ferrite-forwarded");
-/// Pages that every member answers for itself.
-const OWN_PAGES: [&str; 6] = [
+/// The header that marks a forwarded request.
+const FORWARDED_HEADER: HeaderName = HeaderName::from_static("ferrite-forwarded");
+/// The endpoints that every member serves itself.
+const LOCAL_PATHS: [&str; 6] = [
     "/pd/api/v1/leader",
     "/pd/api/v1/ping",
     "/pd/api/v1/version",
@@ -35,21 +35,21 @@ const OWN_PAGES: [&str; 6] = [
     "/pd/api/v1/members",
     "/pd/api/v1/health",
 ];
-/// What the leader alone answers of etcd's interface.
+/// The etcd services that only the leader serves.
 const ETCD: [&str; 2] = ["/etcdserverpb.KV/", "/etcdserverpb.Lease/"];
-/// Clients of etcd do not try a write again by themselves, so it waits while nobody leads: an election takes one to two seconds.
-const LEADER_PATIENCE: Duration = Duration::from_secs(5);
+/// How long an etcd request waits for a leader. etcd clients do not retry writes, and an election takes one to two seconds.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 const LEADER_PAUSE: Duration = Duration::from_millis(20);
 
 #[derive(Clone)]
 struct Forwarder {
     handle: Handle,
     dialer: Dialer,
-    /// The link to the last leader.
+    /// The connection to the most recent leader.
     link: Arc<Mutex<Option<(String, Channel)>>>,
 }
 
-/// `routes`, of which some are served by the leader.
+/// Adds forwarding to `routes`.
 pub fn layer(routes: Router, handle: Handle, dialer: Dialer) -> Router {
     let forwarder = Forwarder {
         handle,
@@ -61,10 +61,10 @@ pub fn layer(routes: Router, handle: Handle, dialer: Dialer) -> Router {
 
 async fn maybe_forward(State(forwarder): State<Forwarder>, request: Request, next: Next) -> Response {
     let path = request.uri().path();
-    let is_page = path.starts_with("/pd/") && !OWN_PAGES.contains(&path);
+    let is_page = path.starts_with("/pd/") && !LOCAL_PATHS.contains(&path);
     let is_etcd = ETCD.iter().any(|service| path.starts_with(service));
-    let wanted = is_etcd || is_page || request.headers().contains_key(WANTED);
-    if !wanted || request.headers().contains_key(&DONE) {
+    let should_forward = is_etcd || is_page || request.headers().contains_key(WANTED);
+    if !should_forward || request.headers().contains_key(&FORWARDED_HEADER) {
         return next.run(request).await;
     }
     if is_etcd {
@@ -77,15 +77,15 @@ async fn maybe_forward(State(forwarder): State<Forwarder>, request: Request, nex
 }
 
 impl Forwarder {
-    /// Waits until this member or another one leads, but not for ever.
+    /// Waits until there is a leader, or until the timeout.
     async fn wait_for_leader(&self) {
-        let deadline = MonoTime::now() + LEADER_PATIENCE;
+        let deadline = MonoTime::now() + LEADER_TIMEOUT;
         while self.handle.status().leader.is_none() && MonoTime::now() < deadline {
             tokio::time::sleep(LEADER_PAUSE).await;
         }
     }
 
-    /// A link to another member that leads.
+    /// Returns a connection to the leader, if that is another member.
     fn leader(&self) -> Option<Channel> {
         let status = self.handle.status();
         let leader = status.leader.filter(|&leader| leader != status.me)?;
@@ -107,11 +107,11 @@ async fn forward(mut channel: Channel, request: Request) -> Response {
     let mut request = request.map(tonic::body::Body::new);
     *request.version_mut() = axum::http::Version::HTTP_2;
     request.headers_mut().remove(WANTED);
-    // Of HTTP/1.1 alone; HTTP/2 does not allow them.
+    // HTTP/2 forbids these HTTP/1.1 headers.
     for header in ["host", "connection", "keep-alive", "transfer-encoding", "upgrade"] {
         request.headers_mut().remove(header);
     }
-    request.headers_mut().insert(DONE, HeaderValue::from_static("1"));
+    request.headers_mut().insert(FORWARDED_HEADER, HeaderValue::from_static("1"));
     let answer = match channel.ready().await {
         Ok(channel) => channel.call(request).await,
         Err(error) => Err(error),

@@ -43,8 +43,8 @@ impl PdService {
         }
     }
 
-    /// Serves the older interface, in which a client sets the GC safe point directly. This advances the txn safe point and returns
-    /// it. The GC safe point follows once PD has resolved all older locks ([`crate::gc_driver`]).
+    /// Serves the older interface, in which a client sets the GC safe point directly. This advances the txn safe point and
+    /// returns it. The GC safe point follows once PD has resolved all older locks ([`crate::gc_driver`]).
     pub(super) async fn update_gc(&self, scope: Scope, target: Ts) -> Result<Ts> {
         match self.advance_txn(scope, target).await {
             Ok(Advanced { new, .. }) | Err(pd::Error::TxnSafePointBehind { current: new, .. }) => Ok(new),

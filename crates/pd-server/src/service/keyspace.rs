@@ -1,4 +1,4 @@
-//! Keyspaces: API V2 clients ask for theirs by name at start.
+//! The keyspace service. API V2 clients look up their keyspace by name when they start.
 
 use pd::{Reply, Request};
 use proto::keyspacepb::keyspace_server::Keyspace;
@@ -10,7 +10,7 @@ use tonic::{Response, Status};
 
 use super::{PdService, ask, error};
 
-/// The keyspaces of a reply to a request for such.
+/// Unwraps the reply to a keyspace request.
 pub fn keyspaces(reply: Reply) -> Vec<KeyspaceMeta> {
     match reply {
         Reply::Keyspaces(found) => found,
@@ -30,7 +30,7 @@ impl Keyspace for PdService {
         let keyspace = keyspaces(reply.map_err(error::to_status)?).pop();
         let error = keyspace.is_none().then(|| pdpb::Error {
             r#type: ErrorType::EntryNotFound as i32,
-            // TiDB looks for the kind in the text too.
+            // TiDB also matches the error type in the text.
             message: format!("ENTRY_NOT_FOUND: keyspace `{name}` does not exist: create it with `ferrite ctl keyspace create`"),
         });
         Ok(Response::new(LoadKeyspaceResponse {

@@ -1,8 +1,8 @@
 //! PD's gRPC services over a [`pd::Handle`]: `pdpb.PD`, keyspaces, the meta storage, resource groups and `grpc.health.v1`.
 //!
-//! A `pdpb` response starts with a header that names the cluster. Errors that clients must distinguish are in that header, under an
-//! OK status. A follower serves `GetMembers` and watches, and otherwise returns UNAVAILABLE with the text "not leader". A request for
-//! another cluster is rejected, except for the two with which clients start. Other RPCs return UNIMPLEMENTED.
+//! A `pdpb` response starts with a header that names the cluster. Errors that clients must distinguish are in that header, under
+//! an OK status. A follower serves `GetMembers` and watches, and otherwise returns UNAVAILABLE with the text "not leader". A
+//! request for another cluster is rejected, except for the two with which clients start. Other RPCs return UNIMPLEMENTED.
 
 use std::sync::Arc;
 
@@ -35,26 +35,26 @@ pub(crate) mod tests;
 
 pub use gc::gc_states;
 
-/// Version that the cluster announces: clients choose their behavior by it.
+/// The version that the cluster reports. Clients choose their behavior by it.
 pub const CLUSTER_VERSION: &str = "8.5.0";
-/// Largest request: a heartbeat or a batch of look-ups is far smaller.
+/// The largest request. Heartbeats and lookup batches are far smaller.
 const REQUEST_BYTES_MAX: usize = 16 << 20;
 
-/// Reports that are wanted and that a stream of heartbeats has not asked for yet; beyond that it asks for all.
+/// The most heartbeat requests queued for one stream. If there are more, the stream requests heartbeats from all regions.
 const REPORTS_WANTED_MAX: usize = 4096;
 
-/// Everything that a placement driver serves to clients over gRPC, for the listener to serve.
+/// Returns PD's gRPC services for clients, as routes for the listener.
 pub fn routes(handle: Handle) -> Router {
     services(handle).into_axum_router()
 }
 
-/// The services of [`routes`], for further ones to be added.
+/// Returns the services of [`routes`] in a form to which more can be added.
 pub fn services(handle: Handle) -> tonic::service::Routes {
     let reports_wanted = Arc::new(broadcast::Sender::new(REPORTS_WANTED_MAX));
     let listener = Arc::downgrade(&reports_wanted);
     handle.on_want_reports(Box::new(move |wanted| {
         listener.upgrade().is_some_and(|streams| {
-            // Nobody may be there to hear it.
+            // There may be no open stream.
             drop(streams.send(wanted));
             true
         })
@@ -83,31 +83,31 @@ pub fn services(handle: Handle) -> tonic::service::Routes {
         .add_service(health)
 }
 
-/// Asks and waits for the answer.
+/// Submits a request and waits for the reply.
 pub async fn ask(handle: &Handle, request: impl Into<Request>) -> Result<Reply, pd::Error> {
     let (sender, receiver) = oneshot::channel();
-    // Whoever asked may be gone when the answer comes.
+    // The caller may have been cancelled before the reply arrives.
     handle.submit(request, Box::new(move |outcome| drop(sender.send(outcome))));
     receiver.await.unwrap_or(Err(pd::Error::Stopped))
 }
 
-/// See the module.
+/// Implements `pdpb.PD` and the keyspace service.
 #[derive(Clone)]
 struct PdService {
     handle: Handle,
-    /// Tells all streams of heartbeats what leaders should report at once.
+    /// Broadcasts heartbeat requests to all region heartbeat streams.
     reports_wanted: Arc<broadcast::Sender<Wanted>>,
-    /// Changes whenever another member may lead.
+    /// Changes whenever the leader may have changed.
     role_changed: Arc<watch::Sender<()>>,
 }
 
-/// An answer of PD, which begins with a header.
+/// A PD response, which has a header.
 trait Answer: Default {
     fn set_header(&mut self, header: ResponseHeader);
 }
 
 impl PdService {
-    /// Asks, and makes the answer of the reply by `fill`, which leaves the header out.
+    /// Checks the cluster id, submits the request, and builds the response with `fill`, which need not set the header.
     async fn answer<A: Answer>(
         &self,
         header: Option<RequestHeader>,
@@ -118,7 +118,7 @@ impl PdService {
         self.answer_anyone(request, fill).await
     }
 
-    /// Like [`PdService::answer`], whatever cluster the asker takes this for.
+    /// Like [`PdService::answer`], but does not check the cluster id.
     async fn answer_anyone<A: Answer>(
         &self,
         request: impl Into<Request>,
@@ -127,7 +127,7 @@ impl PdService {
         self.tell(ask(&self.handle, request).await.map(fill))
     }
 
-    /// An error of PD becomes the answer's header.
+    /// Sets the response header, which carries the error if there is one.
     fn tell<A: Answer>(&self, outcome: Result<A, pd::Error>) -> Result<Response<A>, Status> {
         let (mut answer, error) = match outcome {
             Ok(answer) => (answer, None),
@@ -148,7 +148,7 @@ impl PdService {
         check_leads(&self.handle)
     }
 
-    /// Resolves once this member does not lead.
+    /// Completes when this member is not the leader.
     async fn led_no_more(&self) {
         let mut changes = self.role_changed.subscribe();
         while self.check_leads().is_ok() && changes.changed().await.is_ok() {}
@@ -159,7 +159,7 @@ impl PdService {
     }
 }
 
-/// Errors as clients expect unless this member leads, as far as it knows.
+/// Returns the error that clients expect from a follower, unless this member considers itself the leader.
 fn check_leads(handle: &Handle) -> Result<(), Status> {
     match handle.status().leads() {
         true => Ok(()),
@@ -167,18 +167,18 @@ fn check_leads(handle: &Handle) -> Result<(), Status> {
     }
 }
 
-/// The same, and unless the request is for this cluster.
+/// Checks that this member is the leader, and that the request is for this cluster.
 fn check_cluster(handle: &Handle, header: Option<RequestHeader>) -> Result<(), Status> {
     check_leads(handle)?;
     check_cluster_id(handle, header.map_or(0, |header| header.cluster_id))
 }
 
 fn check_cluster_id(handle: &Handle, cluster_id: u64) -> Result<(), Status> {
-    let (found, wanted) = (ClusterId(cluster_id), handle.cluster());
-    match found == wanted {
+    let (found, expected) = (ClusterId(cluster_id), handle.cluster());
+    match found == expected {
         true => Ok(()),
         false => Err(Status::failed_precondition(format!(
-            "mismatch cluster id, need {wanted} but got {found}"
+            "mismatch cluster id, need {expected} but got {found}"
         ))),
     }
 }

@@ -1,4 +1,4 @@
-//! Borders and places that clients ask for, and the orders that come of it, as PD tells them.
+//! Split and scatter requests, and the wire form of operator kinds and statuses.
 
 use std::sync::Arc;
 
@@ -8,15 +8,16 @@ use proto::pdpb::OperatorStatus;
 
 use super::{PdService, ask};
 
-/// How often new borders are looked for, and how long between two looks.
-const SPLIT_LOOKS: u32 = 50;
+/// The number of polls for a split, and the pause between them.
+const SPLIT_POLLS: u32 = 50;
 const SPLIT_PAUSE: std::time::Duration = std::time::Duration::from_millis(100);
 
 impl PdService {
-    /// Waits until regions begin at the keys, for a few seconds at most; the ids of those that do.
+    /// Requests splits at the keys, and waits a few seconds at most. Returns the ids of the regions that start at one of the
+    /// keys.
     pub(super) async fn split_at(&self, keys: &[bytes::Bytes]) -> Result<Vec<u64>, pd::Error> {
         let mut begins = Vec::new();
-        for _ in 0..SPLIT_LOOKS {
+        for _ in 0..SPLIT_POLLS {
             let lookups = keys.iter().cloned().map(Lookup::Key).collect();
             let found = match ask(&self.handle, ClusterRequest::Regions(lookups)).await? {
                 Reply::Regions(found) => found,
@@ -37,17 +38,17 @@ impl PdService {
         Ok(begins)
     }
 
-    /// Scatters regions; how many will go.
+    /// Scatters regions, and returns how many were accepted.
     pub(super) async fn scatter(&self, regions: &[u64], group: String) -> Result<usize, pd::Error> {
-        let wanted = regions.iter().copied().map(RegionId).collect();
-        match ask(&self.handle, ClusterRequest::Scatter { regions: wanted, group }).await? {
+        let ids = regions.iter().copied().map(RegionId).collect();
+        match ask(&self.handle, ClusterRequest::Scatter { regions: ids, group }).await? {
             Reply::Scattered { failed } => Ok(regions.len() - failed.len()),
             other => unreachable!("unexpected reply type: {other:?}"),
         }
     }
 }
 
-/// How much of all is done; of nothing, all.
+/// Returns `done` as a percentage of `all`, or 100 if `all` is zero.
 pub(super) fn percentage(done: usize, all: usize) -> u64 {
     (100 * done as u64).checked_div(all as u64).unwrap_or(100)
 }
@@ -62,7 +63,7 @@ pub(crate) fn operator_status(progress: Progress) -> OperatorStatus {
     }
 }
 
-/// As PD classes what orders do.
+/// Returns the operator kind as TiKV's PD names it.
 pub(crate) fn operator_kind(why: Why) -> &'static str {
     match why {
         Why::LeaderRule | Why::EvictLeader | Why::GrantLeader | Why::BalanceLeader | Why::ShuffleLeader => "leader",

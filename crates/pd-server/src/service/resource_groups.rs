@@ -1,7 +1,8 @@
 //! `resource_manager.ResourceManager`: TiDB's resource groups and their token buckets.
 //!
 //! A group's settings are a protobuf value in the etcd store, under the key where clients watch for changes. The group `default`
-//! exists without a key and is unlimited until it is modified. Token buckets ([`pd::tokens`]) and consumption are in the leader's memory.
+//! exists without a key and is unlimited until it is modified. Token buckets ([`pd::tokens`]) and consumption are in the leader's
+//! memory.
 
 use std::collections::HashMap;
 use std::sync::Arc;

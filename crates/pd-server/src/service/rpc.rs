@@ -1,4 +1,4 @@
-//! The RPCs of `pdpb.PD`, one method each: what is asked of `pd`, and how its reply is told.
+//! The RPCs of `pdpb.PD`. Each method converts a request for `pd`, and converts its reply.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -22,12 +22,12 @@ use super::tso::{self, timestamp};
 use super::txn_view::Caller;
 use super::{CLUSTER_VERSION, PdService, ask, error, gc, global_config};
 
-/// Requests of one stream that are worked on at once; answers keep their order. More wait in the stream's window.
+/// The most concurrent requests per stream. Responses keep their order, and further requests wait in the stream's window.
 const STREAM_PIPELINE: usize = 32;
 
 type Outcome<T> = Result<Response<T>, Status>;
 
-/// Each request has its kind of reply.
+/// Panics, because each request has exactly one reply type.
 pub(super) fn mismatch(reply: Reply) -> ! {
     unreachable!("unexpected reply type: {reply:?}")
 }
@@ -76,8 +76,9 @@ impl Pd for PdService {
 
     async fn get_min_ts(&self, call: Call<GetMinTsRequest>) -> Outcome<GetMinTsResponse> {
         let GetMinTsRequest { header } = call.into_inner();
-        let told = fill!(Reply::Timestamps { last, .. } => GetMinTsResponse { timestamp: Some(timestamp(last)), header: None });
-        self.answer(header, Request::Tso { count: 1 }, told).await
+        let to_response =
+            fill!(Reply::Timestamps { last, .. } => GetMinTsResponse { timestamp: Some(timestamp(last)), header: None });
+        self.answer(header, Request::Tso { count: 1 }, to_response).await
     }
 
     async fn bootstrap(&self, call: Call<BootstrapRequest>) -> Outcome<BootstrapResponse> {
@@ -98,27 +99,27 @@ impl Pd for PdService {
 
     async fn is_bootstrapped(&self, call: Call<IsBootstrappedRequest>) -> Outcome<IsBootstrappedResponse> {
         let IsBootstrappedRequest { header } = call.into_inner();
-        let told = fill!(Reply::Bootstrapped(bootstrapped) => IsBootstrappedResponse { bootstrapped, header: None });
-        self.answer(header, Request::IsBootstrapped, told).await
+        let to_response = fill!(Reply::Bootstrapped(bootstrapped) => IsBootstrappedResponse { bootstrapped, header: None });
+        self.answer(header, Request::IsBootstrapped, to_response).await
     }
 
     async fn alloc_id(&self, call: Call<AllocIdRequest>) -> Outcome<AllocIdResponse> {
         let AllocIdRequest { header, count } = call.into_inner();
-        let told = fill!(Reply::Ids { first, count } => {
+        let to_response = fill!(Reply::Ids { first, count } => {
             AllocIdResponse { id: first + count - 1, count: count as u32, header: None }
         });
-        // Older stores do not say how many: one.
+        // Older stores send no count, which means one.
         self.answer(
             header,
             Request::AllocIds {
                 count: count.max(1).into(),
             },
-            told,
+            to_response,
         )
         .await
     }
 
-    /// Recovery from a volume's snapshot is not offered, so no cluster is ever marked for it.
+    /// Always returns false, because recovery from volume snapshots is not supported.
     async fn is_snapshot_recovering(&self, call: Call<IsSnapshotRecoveringRequest>) -> Outcome<IsSnapshotRecoveringResponse> {
         self.check_cluster(call.into_inner().header)?;
         Ok(Response::new(IsSnapshotRecoveringResponse {
@@ -129,10 +130,11 @@ impl Pd for PdService {
 
     async fn get_store(&self, call: Call<GetStoreRequest>) -> Outcome<GetStoreResponse> {
         let GetStoreRequest { header, store_id } = call.into_inner();
-        let told = fill!(Reply::Store(view) => {
+        let to_response = fill!(Reply::Store(view) => {
             GetStoreResponse { store: Some(view.store), stats: view.stats, header: None }
         });
-        self.answer(header, ClusterRequest::Store(StoreId(store_id)), told).await
+        self.answer(header, ClusterRequest::Store(StoreId(store_id)), to_response)
+            .await
     }
 
     async fn put_store(&self, call: Call<PutStoreRequest>) -> Outcome<PutStoreResponse> {
@@ -147,20 +149,20 @@ impl Pd for PdService {
             header,
             exclude_tombstone_stores,
         } = call.into_inner();
-        let told = fill!(Reply::Stores(views) => {
+        let to_response = fill!(Reply::Stores(views) => {
             let stores = views.into_iter().map(|view| view.store);
-            let wanted = |store: &metapb::Store| !(exclude_tombstone_stores && store.state() == metapb::StoreState::Tombstone);
-            GetAllStoresResponse { stores: stores.filter(wanted).collect(), header: None }
+            let is_listed = |store: &metapb::Store| !(exclude_tombstone_stores && store.state() == metapb::StoreState::Tombstone);
+            GetAllStoresResponse { stores: stores.filter(is_listed).collect(), header: None }
         });
-        self.answer(header, ClusterRequest::AllStores, told).await
+        self.answer(header, ClusterRequest::AllStores, to_response).await
     }
 
     async fn store_heartbeat(&self, call: Call<StoreHeartbeatRequest>) -> Outcome<StoreHeartbeatResponse> {
         let StoreHeartbeatRequest { header, stats, .. } = call.into_inner();
-        let told = fill!(Reply::Done => {
+        let to_response = fill!(Reply::Done => {
             StoreHeartbeatResponse { cluster_version: CLUSTER_VERSION.to_owned(), ..StoreHeartbeatResponse::default() }
         });
-        self.answer(header, ClusterRequest::StoreHeartbeat(stats.unwrap_or_default()), told)
+        self.answer(header, ClusterRequest::StoreHeartbeat(stats.unwrap_or_default()), to_response)
             .await
     }
 
@@ -173,14 +175,14 @@ impl Pd for PdService {
             let service = service.clone();
             async move { service.heartbeat(request?).await }
         });
-        // Most heartbeats need no answer.
-        let told = answers
+        // Most heartbeats need no response.
+        let operators = answers
             .buffered(STREAM_PIPELINE)
             .filter_map(|answer| async { answer.transpose() });
-        // An answer for no leader asks for a heartbeat of its region, if the store leads it; about no region, for those of all.
+        // A response without a target peer requests a heartbeat of its region, if the store leads it. Region 0 means all regions.
         let header = self.header(None);
-        let wanted = BroadcastStream::new(self.reports_wanted.subscribe()).map(move |wanted| {
-            let region_id = match wanted {
+        let requested = BroadcastStream::new(self.reports_wanted.subscribe()).map(move |requested| {
+            let region_id = match requested {
                 Ok(Wanted::Region(region)) => region.0,
                 Ok(Wanted::AllRegions) | Err(BroadcastStreamRecvError::Lagged(_)) => 0,
             };
@@ -190,15 +192,15 @@ impl Pd for PdService {
                 ..RegionHeartbeatResponse::default()
             })
         });
-        // The end of the heartbeats ends both.
-        let told = told.map(Some).chain(stream::once(ready(None)));
-        // Who sends heartbeats to a member that leads no more must look for the next, which knows no region yet.
+        // The end of the request stream ends the merged stream.
+        let operators = operators.map(Some).chain(stream::once(ready(None)));
+        // After a leader change, stores must reconnect to the new leader, which knows no regions yet.
         let service = self.clone();
         let deposed = stream::once(async move {
             service.led_no_more().await;
             Some(Err(error::to_status(pd::Error::NotLeader)))
         });
-        let all = stream::select(stream::select(told, wanted.map(Some)), deposed);
+        let all = stream::select(stream::select(operators, requested.map(Some)), deposed);
         Ok(Response::new(Box::pin(all.scan((), |(), answer| ready(answer)))))
     }
 
@@ -286,10 +288,10 @@ impl Pd for PdService {
     async fn get_cluster_config(&self, call: Call<GetClusterConfigRequest>) -> Outcome<GetClusterConfigResponse> {
         let GetClusterConfigRequest { header } = call.into_inner();
         let id = self.handle.cluster().0;
-        let told = fill!(Reply::MaxPeerCount(max_peer_count) => {
+        let to_response = fill!(Reply::MaxPeerCount(max_peer_count) => {
             GetClusterConfigResponse { cluster: Some(metapb::Cluster { id, max_peer_count }), header: None }
         });
-        self.answer(header, ClusterRequest::MaxPeerCount, told).await
+        self.answer(header, ClusterRequest::MaxPeerCount, to_response).await
     }
 
     async fn put_cluster_config(&self, call: Call<PutClusterConfigRequest>) -> Outcome<PutClusterConfigResponse> {
@@ -506,7 +508,7 @@ impl Pd for PdService {
         global_config::watch(&self.handle, call.into_inner()).await.map(Response::new)
     }
 
-    /// Ids for the parts of a region that its leader is to divide.
+    /// Allocates the ids for the new regions and peers of a split.
     async fn ask_batch_split(&self, call: Call<AskBatchSplitRequest>) -> Outcome<AskBatchSplitResponse> {
         let AskBatchSplitRequest {
             header,
@@ -529,14 +531,14 @@ impl Pd for PdService {
             };
             (0..count).map(split).collect()
         };
-        let told = fill!(Reply::Ids { first, .. } => AskBatchSplitResponse { ids: ids(first), header: None });
+        let to_response = fill!(Reply::Ids { first, .. } => AskBatchSplitResponse { ids: ids(first), header: None });
         let request = Request::AllocIds {
             count: count * (1 + peers),
         };
-        self.answer(header, request, told).await
+        self.answer(header, request, to_response).await
     }
 
-    /// Leaders tell of the parts themselves: nothing has to be done.
+    /// Does nothing, because the new regions send their own heartbeats.
     async fn report_batch_split(&self, call: Call<ReportBatchSplitRequest>) -> Outcome<ReportBatchSplitResponse> {
         self.check_cluster(call.into_inner().header)?;
         let header = Some(self.header(None));
@@ -549,7 +551,7 @@ impl Pd for PdService {
         Ok(Response::new(ReportSplitResponse { header }))
     }
 
-    /// Waits until regions end at the keys, for a few seconds at most.
+    /// Waits a few seconds at most for the splits.
     async fn split_regions(&self, call: Call<SplitRegionsRequest>) -> Outcome<SplitRegionsResponse> {
         let SplitRegionsRequest { header, split_keys, .. } = call.into_inner();
         self.check_cluster(header)?;
@@ -566,7 +568,7 @@ impl Pd for PdService {
         }))
     }
 
-    /// Answers once it is known where the regions go, not when they are there: `GetOperator` tells that.
+    /// Responds once the target stores are chosen. `GetOperator` reports when the regions have moved.
     async fn scatter_region(&self, call: Call<ScatterRegionRequest>) -> Outcome<ScatterRegionResponse> {
         let ScatterRegionRequest {
             header,
@@ -575,16 +577,17 @@ impl Pd for PdService {
             group,
             ..
         } = call.into_inner();
-        // Older clients name one.
+        // Older clients name a single region.
         let one = Some(region_id).filter(|id| *id != 0 && regions_id.is_empty());
         let regions: Vec<RegionId> = regions_id.into_iter().chain(one).map(RegionId).collect();
-        let wanted = regions.len();
-        let told = fill!(Reply::Scattered { failed } => ScatterRegionResponse {
-            finished_percentage: percentage(wanted - failed.len(), wanted),
+        let requested = regions.len();
+        let to_response = fill!(Reply::Scattered { failed } => ScatterRegionResponse {
+            finished_percentage: percentage(requested - failed.len(), requested),
             failed_regions_id: failed.into_iter().map(|region| region.0).collect(),
             header: None,
         });
-        self.answer(header, ClusterRequest::Scatter { regions, group }, told).await
+        self.answer(header, ClusterRequest::Scatter { regions, group }, to_response)
+            .await
     }
 
     async fn split_and_scatter_regions(
@@ -619,13 +622,13 @@ impl Pd for PdService {
         }))
     }
 
-    /// The order of a region, or how its last one ended.
+    /// Returns the region's running operator, or the result of its last one.
     async fn get_operator(&self, call: Call<GetOperatorRequest>) -> Outcome<GetOperatorResponse> {
         let GetOperatorRequest { header, region_id } = call.into_inner();
         let found = fill!(Reply::OperatorOf(found) => found);
-        let mut order = None;
+        let mut operator = None;
         let answer = |reply| {
-            order = found(reply);
+            operator = found(reply);
             GetOperatorResponse::default()
         };
         let answer = self
@@ -634,12 +637,12 @@ impl Pd for PdService {
         if answer.get_ref().header.as_ref().is_some_and(|header| header.error.is_some()) {
             return Ok(answer);
         }
-        let error = order.is_none().then(|| Error {
+        let error = operator.is_none().then(|| Error {
             r#type: ErrorType::RegionNotFound as i32,
             message: "Not Found".to_owned(),
         });
         let header = Some(self.header(error));
-        Ok(Response::new(match order {
+        Ok(Response::new(match operator {
             None => GetOperatorResponse {
                 header,
                 ..GetOperatorResponse::default()
@@ -668,7 +671,7 @@ impl PdService {
 
     async fn region(&self, caller: &Caller, header: Option<RequestHeader>, lookup: Lookup) -> Outcome<GetRegionResponse> {
         self.check_cluster(header.clone())?;
-        let mut looks = 0;
+        let mut retries = 0;
         loop {
             let infos = caller.find(&self.handle, header.as_ref(), vec![lookup.clone()]).await;
             let answer = self.tell(infos.map(|mut infos| match infos.pop().flatten() {
@@ -676,13 +679,13 @@ impl PdService {
                 None => GetRegionResponse::default(),
             }))?;
             let found = answer.get_ref();
-            let refused = found.header.as_ref().is_some_and(|header| header.error.is_some());
-            // Between the words of two leaders about a region that was divided, part of its range is nobody's.
-            let is_gap = found.region.is_none() && !refused && matches!(lookup, Lookup::Key(_));
-            if !is_gap || looks == GAP_LOOKS {
+            let has_error = found.header.as_ref().is_some_and(|header| header.error.is_some());
+            // After a split, part of the range has no region until both leaders have reported.
+            let is_gap = found.region.is_none() && !has_error && matches!(lookup, Lookup::Key(_));
+            if !is_gap || retries == GAP_RETRIES {
                 return Ok(answer);
             }
-            looks += 1;
+            retries += 1;
             tokio::time::sleep(GAP_PAUSE).await;
         }
     }
@@ -719,7 +722,7 @@ impl PdService {
         self.tell(response).map(Response::into_inner)
     }
 
-    /// The answer to a heartbeat: an operator, or why it was not believed.
+    /// Returns the response to a heartbeat, if it needs one: an operator or an error.
     async fn heartbeat(&self, request: RegionHeartbeatRequest) -> Result<Option<RegionHeartbeatResponse>, Status> {
         self.check_cluster(request.header.clone())?;
         let info = heartbeat_of_wire(request);
@@ -744,8 +747,8 @@ impl PdService {
     }
 }
 
-/// How often a key's region is looked for that nobody holds, and how long between two looks: clients take none for an answer.
-const GAP_LOOKS: u32 = 10;
+/// The number of retries for a key without a region, and the pause between them. Clients treat an empty result as final.
+const GAP_RETRIES: u32 = 10;
 const GAP_PAUSE: std::time::Duration = std::time::Duration::from_millis(20);
 
 fn regions(infos: &[Arc<RegionInfo>]) -> Vec<Region> {

@@ -113,13 +113,13 @@ async fn before_bootstrap_only_what_needs_no_cluster_is_answered() {
     let pd = TestPd::start().await;
     let mut client = pd.client().await;
     let header = header();
-    let told = client
+    let response = client
         .is_bootstrapped(IsBootstrappedRequest { header: header.clone() })
         .await
         .unwrap()
         .into_inner();
-    assert!(!told.bootstrapped);
-    must_be_ok(told.header);
+    assert!(!response.bootstrapped);
+    must_be_ok(response.header);
     let region = client
         .get_region(GetRegionRequest {
             header: header.clone(),
@@ -186,8 +186,8 @@ async fn timestamps_come_in_order_and_batches_tell_their_last() {
         let answer = answers.next().await.unwrap().unwrap();
         must_be_ok(answer.header);
         assert_eq!(answer.count, count);
-        let told = answer.timestamp.unwrap();
-        let of_batch = Ts::compose(told.physical as u64, told.logical as u64);
+        let response = answer.timestamp.unwrap();
+        let of_batch = Ts::compose(response.physical as u64, response.logical as u64);
         assert!(
             of_batch.0 >= last.0 + u64::from(count),
             "{count} timestamps between {last:?} and {of_batch:?}"
@@ -198,8 +198,8 @@ async fn timestamps_come_in_order_and_batches_tell_their_last() {
         answers.next().await.is_none(),
         "the stream ends when the client has said all: Java opens one per timestamp"
     );
-    let mut refused = client.tso(futures::stream::iter([request(0)])).await.unwrap().into_inner();
-    assert_eq!(refused.next().await.unwrap().unwrap_err().code(), Code::InvalidArgument);
+    let mut rejected = client.tso(futures::stream::iter([request(0)])).await.unwrap().into_inner();
+    assert_eq!(rejected.next().await.unwrap().unwrap_err().code(), Code::InvalidArgument);
     let least = client
         .get_min_ts(GetMinTsRequest { header: header() })
         .await
@@ -243,7 +243,7 @@ async fn stores_are_put_and_told() {
     let beat = client.store_heartbeat(beat).await.unwrap().into_inner();
     must_be_ok(beat.header);
     assert_eq!(beat.cluster_version, CLUSTER_VERSION);
-    let told = client
+    let response = client
         .get_store(GetStoreRequest {
             header: header(),
             store_id: 2,
@@ -251,9 +251,9 @@ async fn stores_are_put_and_told() {
         .await
         .unwrap()
         .into_inner();
-    must_be_ok(told.header);
-    assert_eq!(told.store.unwrap().address, store(2).address);
-    assert_eq!(told.stats.unwrap().capacity, 77);
+    must_be_ok(response.header);
+    assert_eq!(response.store.unwrap().address, store(2).address);
+    assert_eq!(response.stats.unwrap().capacity, 77);
     let unknown = client
         .get_store(GetStoreRequest {
             header: header(),
@@ -415,9 +415,9 @@ async fn heartbeats_are_answered_by_operators_and_refusals() {
         .into_inner();
     sender.send(beat(region(11, b"m", b"", 2))).await.unwrap();
     sender.send(beat(region(11, b"m", b"", 1))).await.unwrap();
-    let refused = answers.next().await.unwrap().unwrap();
-    assert_eq!(refused.region_id, 11);
-    let text = must_fail(refused.header, ErrorType::Unknown);
+    let rejected = answers.next().await.unwrap().unwrap();
+    assert_eq!(rejected.region_id, 11);
+    let text = must_fail(rejected.header, ErrorType::Unknown);
     assert!(text.contains("is stale"), "{text}");
     for _ in 0..2 {
         client
@@ -446,26 +446,32 @@ async fn heartbeats_are_answered_by_operators_and_refusals() {
     };
     client.store_heartbeat(of_store).await.unwrap();
     sender.send(beat(region(11, b"m", b"", 2))).await.unwrap();
-    let told = answers.next().await.unwrap().unwrap();
-    must_be_ok(told.header.clone());
-    let change = told.change_peer.unwrap();
+    let response = answers.next().await.unwrap().unwrap();
+    must_be_ok(response.header.clone());
+    let change = response.change_peer.unwrap();
     assert_eq!(
-        (told.region_id, told.target_peer, change.change_type()),
+        (response.region_id, response.target_peer, change.change_type()),
         (11, Some(peer(111, 1)), ConfChangeType::AddLearnerNode)
     );
-    assert_eq!(operator_of_wire(&told), Some(pd::Operator::AddLearner(change.peer.unwrap())));
+    assert_eq!(
+        operator_of_wire(&response),
+        Some(pd::Operator::AddLearner(change.peer.unwrap()))
+    );
     drop(sender);
     assert!(answers.next().await.is_none(), "the stream ends with the heartbeats");
 }
 
 #[test]
 fn two_peers_change_their_roles_by_one_order() {
-    let order = pd::Operator::Promote {
+    let operator_step = pd::Operator::Promote {
         peer: peer(104, 4),
         instead_of: Some(peer(101, 1)),
     };
-    let told = operator_to_wire(&pd::RegionInfo::default(), order.clone());
-    assert_eq!((&told.change_peer, operator_of_wire(&told)), (&None, Some(order)));
+    let response = operator_to_wire(&pd::RegionInfo::default(), operator_step.clone());
+    assert_eq!(
+        (&response.change_peer, operator_of_wire(&response)),
+        (&None, Some(operator_step))
+    );
 }
 
 #[tokio::test]
@@ -541,11 +547,11 @@ async fn keyspaces_and_health_are_there() {
     let none = keyspaces.load_keyspace(load("other")).await.unwrap().into_inner();
     let text = must_fail(none.header, ErrorType::EntryNotFound);
     assert!(text.contains("ENTRY_NOT_FOUND") && none.keyspace.is_none(), "{text}");
-    let wanted = proto::ferrite_pd::CreateKeyspace {
+    let command = proto::ferrite_pd::CreateKeyspace {
         name: "other".to_owned(),
         ..Default::default()
     };
-    ask(pd.pd.handle(), Request::CreateKeyspace(wanted))
+    ask(pd.pd.handle(), Request::CreateKeyspace(command))
         .await
         .expect("a good name");
     let found = keyspaces.load_keyspace(load("other")).await.unwrap().into_inner();
@@ -560,12 +566,15 @@ async fn keyspaces_and_health_are_there() {
     );
     let channel = Channel::from_shared(url).unwrap().connect().await.unwrap();
     let mut health = tonic_health::pb::health_client::HealthClient::new(channel);
-    let told = health
+    let response = health
         .check(tonic_health::pb::HealthCheckRequest::default())
         .await
         .unwrap()
         .into_inner();
-    assert_eq!(told.status(), tonic_health::pb::health_check_response::ServingStatus::Serving);
+    assert_eq!(
+        response.status(),
+        tonic_health::pb::health_check_response::ServingStatus::Serving
+    );
 }
 
 #[tokio::test]
@@ -622,7 +631,7 @@ async fn what_was_acknowledged_outlives_the_process() {
     );
 }
 
-/// Prints how fast timestamps flow; run with `--nocapture` to see. The bound is low: it is there to find a mistake, not a slow day.
+/// Prints the timestamp throughput; run with `--nocapture` to see it. The bound is low, so that only a bug fails the test.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn timestamps_flow_fast() {
     let pd = TestPd::start().await;
@@ -645,10 +654,10 @@ async fn timestamps_flow_fast() {
                 .fold(0, async |sum, count| sum + count)
                 .await
         });
-        let told: u64 = futures::future::join_all(runs).await.into_iter().sum();
-        let per_second = told as f64 / MonoTime::now().since(started).as_secs_f64();
+        let response: u64 = futures::future::join_all(runs).await.into_iter().sum();
+        let per_second = response as f64 / MonoTime::now().since(started).as_secs_f64();
         println!("tso: {streams} streams, batches of {count}: {per_second:.0} timestamps/s");
-        assert_eq!(told, u64::from(count) * streams * requests);
+        assert_eq!(response, u64::from(count) * streams * requests);
         assert!(per_second > 1_000.0, "{per_second:.0} timestamps/s");
     }
 }

@@ -1,4 +1,4 @@
-//! Timestamps: for the stream of gRPC, and in plain frames beside it ([`proto::tso_frames`]).
+//! Serves timestamps, for the gRPC stream and for the framed protocol ([`proto::tso_frames`]).
 
 use std::io;
 use std::sync::Arc;
@@ -19,10 +19,10 @@ use tonic::Status;
 use super::rpc::mismatch;
 use super::{ask, check_cluster, error};
 
-/// Clients send it in one piece.
+/// The timeout for the preface, which clients send in one piece.
 const PREFACE_MAX: Duration = Duration::from_secs(10);
 
-/// An error is no answer: clients take every one of their stream for a timestamp.
+/// Returns errors as a status, because clients treat every response on the stream as a timestamp.
 pub(super) async fn timestamps(handle: &Handle, request: TsoRequest) -> Result<TsoResponse, Status> {
     check_cluster(handle, request.header)?;
     let asked = ask(handle, Request::Tso { count: request.count }).await;
@@ -49,17 +49,17 @@ fn header(handle: &Handle, error: Option<pdpb::Error>) -> Option<ResponseHeader>
     Some(ResponseHeader { cluster_id, error })
 }
 
-/// For the listener of the placement driver.
+/// Returns the framed protocol for PD's listener.
 pub fn frames(handle: Handle) -> Protocol {
     Protocol {
         first_byte: PREFACE[0],
         role: net::access::Role::Client,
-        // A client whose connection broke asks anew.
+        // A client retries after its connection breaks, so the error can be dropped.
         serve: Arc::new(move |connection| serve(handle.clone(), connection).map(drop).boxed()),
     }
 }
 
-/// Until the client leaves or is refused. Who speaks something else gets no answer.
+/// Serves a connection until the client closes it or a request fails. A wrong preface gets no response.
 async fn serve(handle: Handle, mut connection: Connection) -> io::Result<()> {
     let mut preface = [0; PREFACE.len()];
     tokio::time::timeout(PREFACE_MAX, connection.read_exact(&mut preface)).await??;
@@ -83,9 +83,9 @@ async fn serve(handle: Handle, mut connection: Connection) -> io::Result<()> {
         }
     };
     let r#type = ErrorType::Unknown.into();
-    let refusal = TsoResponse {
+    let rejection = TsoResponse {
         header: header(&handle, Some(pdpb::Error { r#type, message })),
         ..TsoResponse::default()
     };
-    frames.send(Bytes::from(refusal.encode_to_vec())).await
+    frames.send(Bytes::from(rejection.encode_to_vec())).await
 }

@@ -1,4 +1,5 @@
-//! The data of TiDB's `TIDB_HOT_REGIONS_HISTORY`. A member samples the hottest regions while it leads, and keeps the samples in memory.
+//! The data of TiDB's `TIDB_HOT_REGIONS_HISTORY`. A member samples the hottest regions while it leads, and keeps the samples in
+//! memory.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};

@@ -1,7 +1,7 @@
-//! How the placement driver does with many stores and regions: `cargo xtask bench placement [STORES REGIONS]`.
+//! Measures scheduling with many stores and regions: `cargo xtask bench placement [STORES REGIONS]`.
 //!
-//! A cluster whose regions lie on most of its stores gets further stores, comes to rest, gives one store up and comes to rest again. Printed
-//! is what that took, with a line per goal; exit code 1 if one is missed. The short version is a test.
+//! A cluster gets additional stores and converges, then drains one store and converges again. The benchmark prints the cost and
+//! one line per goal, and exits with code 1 if a goal is missed. A small version runs as a test.
 
 mod world;
 
@@ -13,30 +13,30 @@ use proto::ferrite_pd::schedule::Kind;
 
 use world::{REGION_HEARTBEAT, World};
 
-/// Peers on their way to one store at a time. More than by default: the time until rest is theirs, and not what is measured.
+/// The limit on incoming peers per store. It is above the default, because snapshot time would otherwise dominate the result.
 const ARRIVING_MAX: u32 = 64;
-/// What did not come to rest by then never will.
+/// A cluster that has not converged by then never will.
 const ROUNDS_MAX: u64 = 20_000;
-/// How long nothing must happen for it to be rest: every region has reported meanwhile, twice.
+/// The cluster has converged after this many rounds without a move. Every region reports twice in that time.
 const QUIET: u64 = 2 * REGION_HEARTBEAT + 10;
 
-/// How a cluster came to rest.
+/// The cost of converging.
 #[derive(Debug, Default)]
-struct Rest {
+struct Convergence {
     /// Rounds until the last move.
     rounds: u64,
     peers_added: u64,
-    /// As many had to move.
+    /// The number of peers that had to move.
     needed: u64,
     leaders_moved: u64,
-    /// Of rounds with moves: half took less, and the longest.
+    /// The median and the longest time of a round.
     round_median: Duration,
     round_max: Duration,
     heartbeats_per_second: u64,
 }
 
-/// Lets the world go on until nothing moves.
-fn come_to_rest(world: &mut World) -> Option<Rest> {
+/// Runs the cluster until nothing moves.
+fn converge(world: &mut World) -> Option<Convergence> {
     let (before, began, spent) = (peers(world), world.counts, world.spent);
     let (mut rounds, mut last, mut times) = (0, 0, Vec::new());
     while rounds - last < QUIET {
@@ -55,7 +55,7 @@ fn come_to_rest(world: &mut World) -> Option<Rest> {
     let came =
         |(store, held): &(u64, u64)| held.saturating_sub(before.iter().find(|(id, _)| id == store).map_or(0, |found| found.1));
     let heartbeats = world.counts.heartbeats - began.heartbeats;
-    Some(Rest {
+    Some(Convergence {
         rounds: last,
         peers_added: world.counts.peers_added - began.peers_added,
         needed: peers(world).iter().map(came).sum(),
@@ -70,7 +70,7 @@ fn peers(world: &World) -> Vec<(u64, u64)> {
     world.stores().map(|store| (store, world.peers_on(store))).collect()
 }
 
-/// How much more the fullest store of a zone has than the zone's mean, in hundredths; of weight, and of leaders over all stores.
+/// Returns by how many percent the heaviest store exceeds its zone's mean weight, and the same for leaders over all stores.
 fn unevenness(world: &World) -> (u64, u64) {
     let loads = world.loads();
     let over = |loads: &[u64]| {
@@ -87,7 +87,7 @@ fn unevenness(world: &World) -> (u64, u64) {
     (weight, over(&leaders))
 }
 
-/// Memory of this process, in bytes.
+/// Returns the resident memory of this process, in bytes.
 fn memory() -> u64 {
     let text = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
     let pages: u64 = text
@@ -98,7 +98,7 @@ fn memory() -> u64 {
     pages * 4096
 }
 
-fn tell(name: &str, rest: &Rest, world: &World) {
+fn print_result(name: &str, rest: &Convergence, world: &World) {
     let (weight, leaders) = unevenness(world);
     println!(
         "{name}: rest after {} rounds of 1 s; {} peers moved where {} had to, {} leaders; a round took {:.1?} (median), {:.1?} at most; \
@@ -113,10 +113,10 @@ fn tell(name: &str, rest: &Rest, world: &World) {
     );
 }
 
-fn goal(name: &str, found: u64, wanted: u64, at_most: bool) -> bool {
-    let met = if at_most { found <= wanted } else { found >= wanted };
-    let (sign, told) = (if at_most { "<=" } else { ">=" }, if met { "met" } else { "missed" });
-    println!("goal {name}: {found} (wanted {sign} {wanted}): {told}");
+fn goal(name: &str, found: u64, limit: u64, at_most: bool) -> bool {
+    let met = if at_most { found <= limit } else { found >= limit };
+    let (sign, verdict) = (if at_most { "<=" } else { ">=" }, if met { "met" } else { "missed" });
+    println!("goal {name}: {found} (wanted {sign} {limit}): {verdict}");
     met
 }
 
@@ -139,17 +139,17 @@ fn run(stores: u64, regions: usize) -> bool {
     );
     world.limit(ARRIVING_MAX);
     world.all_stores_heartbeat();
-    let Some(grown) = come_to_rest(&mut world) else {
+    let Some(grown) = converge(&mut world) else {
         return goal("rest", 0, 1, false);
     };
-    tell("grown", &grown, &world);
+    print_result("grown", &grown, &world);
     let (weight, leaders) = unevenness(&world);
     let leaving = world.peers_on(1);
     world.change(Kind::DrainStore(1));
-    let Some(drained) = come_to_rest(&mut world) else {
+    let Some(drained) = converge(&mut world) else {
         return goal("rest", 0, 1, false);
     };
-    tell("drained", &drained, &world);
+    print_result("drained", &drained, &world);
     let rate = grown.heartbeats_per_second.min(drained.heartbeats_per_second);
     let wasted = (100 * (grown.peers_added - grown.needed))
         .checked_div(grown.needed)
@@ -191,7 +191,7 @@ fn main() -> ExitCode {
 mod tests {
     use super::*;
 
-    /// Time stands still: what is asserted does not depend on the machine.
+    /// The clock is fixed, so the assertions do not depend on the machine's speed.
     fn world(stores: u64, filled: u64, regions: usize) -> World {
         let mut world = World::new(stores, filled, regions, || MonoTime(0));
         world.report_all();
@@ -203,7 +203,7 @@ mod tests {
     #[test]
     fn ten_stores_come_to_rest_with_few_moves() {
         let mut world = world(10, 9, 10_000);
-        let grown = come_to_rest(&mut world).expect("it comes to rest");
+        let grown = converge(&mut world).expect("it comes to rest");
         let (weight, leaders) = unevenness(&world);
         assert!(weight <= 10 && leaders <= 15, "{weight}% and {leaders}% above the mean");
         assert!(grown.needed > 1000, "{grown:?}");
@@ -212,7 +212,7 @@ mod tests {
 
         let leaving = world.peers_on(1);
         world.change(Kind::DrainStore(1));
-        let drained = come_to_rest(&mut world).expect("it comes to rest");
+        let drained = converge(&mut world).expect("it comes to rest");
         assert_eq!((world.peers_on(1), world.badly_spread()), (0, 0));
         assert!(
             drained.peers_added <= leaving + leaving / 10,
@@ -225,7 +225,7 @@ mod tests {
     fn the_same_world_takes_the_same_moves() {
         let run = || {
             let mut world = world(7, 6, 500);
-            come_to_rest(&mut world).expect("it comes to rest");
+            converge(&mut world).expect("it comes to rest");
             (world.counts, world.loads())
         };
         assert_eq!(run(), run());

@@ -1,7 +1,7 @@
-//! A cluster of stores that do what the placement driver says, without raft and without data: regions are a few numbers each.
+//! A simulated cluster whose stores execute PD's operators. It has no Raft and no data: a region is a few numbers.
 //!
-//! The very machine that production runs is told of every region by heartbeats and answers with orders; time is virtual and goes on by
-//! rounds of a second. A new peer takes some rounds to get its data, as a raft snapshot does, all else takes one.
+//! The production machine receives the heartbeats. Time is virtual, and advances in rounds of one second. A new peer takes
+//! several rounds to get its data, as with a Raft snapshot. Every other change takes one round.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,46 +15,46 @@ use proto::ferrite_pd::{LocationLabels, Schedule, StoreLimit};
 use proto::metapb::{Peer, Region, RegionEpoch, Store, StoreLabel};
 use proto::pdpb::StoreStats;
 
-/// Leaders report their regions once in so many rounds, stores themselves once in so many.
+/// The intervals of region and store heartbeats, in rounds.
 pub const REGION_HEARTBEAT: u64 = 60;
 const STORE_HEARTBEAT: u64 = 10;
 /// Rounds that a new peer waits for its data.
 const SNAPSHOT: u64 = 2;
-/// Requests that the machine is given at a time, as when its thread has been busy.
+/// The number of requests per step, as when the machine's thread has been busy.
 const BATCH: usize = 128;
 const PEERS: u64 = 3;
 const MIB: u64 = 1 << 20;
 
-/// What happens to a region after its leader was told.
+/// A change that results from an operator.
 #[derive(Clone, Copy, Debug)]
 enum Change {
     Add(Peer),
     HasData,
-    /// The peer votes, and one may do so no more.
+    /// Promotes the first peer, and optionally demotes the second.
     Promote(Peer, Option<Peer>),
     Remove(u64),
     Lead(u64),
 }
 
 /// A region as its leader sees it.
-struct Held {
+struct SimRegion {
     peers: Vec<Peer>,
     leader: u64,
     conf_ver: u64,
     mib: u16,
     lags: Option<u64>,
-    /// It does what it was told.
+    /// An operator is in progress.
     is_busy: bool,
 }
 
-/// Who waits for an answer.
+/// The sender of a request.
 #[derive(Clone, Copy, Debug)]
 pub enum Asker {
     Nobody,
     Region(usize),
 }
 
-/// What the world saw.
+/// Event counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     pub heartbeats: u64,
@@ -62,24 +62,24 @@ pub struct Counts {
     pub leaders_moved: u64,
 }
 
-/// See the module.
+/// The machine and the simulated stores.
 pub struct World {
     machine: Machine<Asker>,
     log: MemoryLog,
     round: u64,
-    regions: Vec<Held>,
-    /// What happens in which round.
+    regions: Vec<SimRegion>,
+    /// The scheduled changes, by round.
     due: BTreeMap<u64, Vec<(usize, Change)>>,
-    /// Peers of each store.
+    /// The number of peers on each store.
     held: BTreeMap<u64, u64>,
     reports_wanted: bool,
     pub counts: Counts,
-    /// Time that the machine took, as the clock given to [`World::new`] tells.
+    /// The time spent in the machine, by the clock passed to [`World::new`].
     pub spent: Duration,
     clock: fn() -> MonoTime,
 }
 
-/// Where stores are: three zones.
+/// Returns a store in one of three zones.
 fn store(id: u64) -> Store {
     let label = |key: &str, value: String| StoreLabel {
         key: key.to_owned(),
@@ -100,14 +100,14 @@ fn key(at: usize) -> Bytes {
     }
 }
 
-/// A number that looks drawn: the same for the same place.
+/// Returns a deterministic pseudo-random number.
 fn mixed(of: u64) -> u64 {
     let mixed = (of ^ 0x5851_f42d_4c95_7f2d).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     (mixed ^ (mixed >> 29)).wrapping_mul(0xbf58_476d_1ce4_e5b9) >> 17
 }
 
 impl World {
-    /// So many stores, the first of which hold so many regions.
+    /// Creates `stores` stores, and places `regions` regions on the first `filled` of them.
     pub fn new(stores: u64, filled: u64, regions: usize, clock: fn() -> MonoTime) -> World {
         let urls = vec!["http://pd".to_owned()];
         let options = Options {
@@ -118,7 +118,7 @@ impl World {
             cluster_id_if_new: 7,
             max_peer_count_if_new: PEERS as u32,
             settings_if_new: None,
-            // As by default.
+            // The default.
             merge_after: Duration::from_secs(3600),
         };
         let mut world = World {
@@ -159,12 +159,12 @@ impl World {
         world
     }
 
-    /// Sets how many peers may be on their way to a store.
+    /// Sets the limit on incoming peers per store.
     pub fn limit(&mut self, arriving_max: u32) {
         self.change(Kind::StoreLimit(StoreLimit { store: 0, arriving_max }));
     }
 
-    /// Changes how regions are spread.
+    /// Changes the scheduling configuration.
     pub fn change(&mut self, kind: Kind) {
         self.ask(ClusterRequest::Schedule(Schedule { kind: Some(kind) }));
     }
@@ -177,7 +177,7 @@ impl World {
         MonoTime(1_000_000_000 * (1_000 + self.round))
     }
 
-    /// Gives the machine events, and its log what it proposes, until nothing comes any more.
+    /// Steps the machine and its log until neither has more events.
     fn step(&mut self, events: Vec<Event<Asker>>) {
         let (now, wall) = (self.now(), WallTime(1_000_000 + 1000 * self.round));
         let mut events = events;
@@ -201,14 +201,14 @@ impl World {
         }
         self.reports_wanted |= effects.want_reports.contains(&Wanted::AllRegions);
         for (asker, reply) in effects.reply {
-            if let (Asker::Region(at), Reply::Operator(Some(operator))) = (asker, reply.expect("nothing is refused")) {
-                self.told(at, operator);
+            if let (Asker::Region(at), Reply::Operator(Some(operator))) = (asker, reply.expect("no request is rejected")) {
+                self.on_operator(at, operator);
             }
         }
     }
 
-    /// A leader begins to do what it was told, unless it does so already.
-    fn told(&mut self, at: usize, operator: Operator) {
+    /// Starts an operator, unless the region is already executing one.
+    fn on_operator(&mut self, at: usize, operator: Operator) {
         let region = &mut self.regions[at];
         if region.is_busy {
             return;
@@ -226,7 +226,7 @@ impl World {
 
     fn carry_out(&mut self, at: usize, change: Change) {
         let region = &mut self.regions[at];
-        // Data come while the region does other things.
+        // A snapshot arrives independently of the region's current operator.
         region.is_busy &= matches!(change, Change::HasData);
         match change {
             Change::Add(peer) => {
@@ -297,13 +297,13 @@ impl World {
         self.step(batch);
     }
 
-    /// Every region reports, however often it does otherwise.
+    /// Sends a heartbeat for every region.
     pub fn report_all(&mut self) {
         self.reports_wanted = false;
         self.report(0..self.regions.len());
     }
 
-    /// One second: what was told is done and reported, and a part of the regions report as they do from time to time.
+    /// Simulates one second: completes and reports the due changes, and sends the regular heartbeats.
     pub fn round(&mut self) {
         self.round += 1;
         let due = self.due.remove(&self.round).unwrap_or_default();
@@ -336,7 +336,7 @@ impl World {
         self.ask(ClusterRequest::StoreHeartbeat(stats));
     }
 
-    /// Every store tells how much it holds.
+    /// Sends a heartbeat for every store.
     pub fn all_stores_heartbeat(&mut self) {
         let all: Vec<u64> = self.stores().collect();
         all.into_iter().for_each(|id| self.store_heartbeat(id));
@@ -346,7 +346,7 @@ impl World {
         self.held.get(&store).copied().unwrap_or_default()
     }
 
-    /// What each store that is there weighs, and how many regions it leads.
+    /// Returns the weight and the leader count of each store.
     pub fn loads(&self) -> Vec<(StoreId, u64, u64)> {
         let mut loads: BTreeMap<u64, (u64, u64)> = self.stores().map(|store| (store, (0, 0))).collect();
         for region in &self.regions {
@@ -362,9 +362,9 @@ impl World {
             .collect()
     }
 
-    /// Regions whose peers are not in as many zones.
+    /// Returns the number of regions that have two peers in one zone.
     pub fn badly_spread(&self) -> usize {
-        let bad = |region: &&Held| {
+        let bad = |region: &&SimRegion| {
             let zones: std::collections::BTreeSet<u64> = region.peers.iter().map(|peer| peer.store_id % 3).collect();
             zones.len() < PEERS as usize
         };
@@ -372,12 +372,12 @@ impl World {
     }
 }
 
-/// A region whose peers are drawn from the first stores, one in each zone.
-fn held(at: u64, filled: u64) -> Held {
+/// Returns a region with one peer in each zone, on the first `filled` stores.
+fn held(at: u64, filled: u64) -> SimRegion {
     let per_zone = |zone: u64| if zone == 0 { filled / 3 } else { (filled + 3 - zone) / 3 };
     let in_zone = |zone: u64| {
         let nth = mixed(at * PEERS + zone) % per_zone(zone).max(1);
-        // Ids of zone z are z, z + 3, ..; store 0 is none.
+        // Zone z has the store ids z, z + 3, and so on. There is no store 0.
         if zone == 0 { 3 * (nth + 1) } else { zone + 3 * nth }
     };
     let peer = |zone: u64| Peer {
@@ -386,7 +386,7 @@ fn held(at: u64, filled: u64) -> Held {
         ..Peer::default()
     };
     let peers: Vec<Peer> = (0..PEERS).map(peer).collect();
-    Held {
+    SimRegion {
         leader: peers[(mixed(at) % PEERS) as usize].id,
         peers,
         conf_ver: 1,

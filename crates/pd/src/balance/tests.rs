@@ -10,13 +10,13 @@ use crate::rules::RuleSet;
 use crate::stores::Beats;
 use crate::testkit::{region, rules, stores};
 
-/// A cluster in which orders are carried out at once.
+/// A cluster that executes operators immediately.
 struct World {
     regions: Vec<RegionInfo>,
     stores: Vec<Candidate>,
     operators: Operators,
     rules: RuleSet,
-    /// Of the next new peer.
+    /// The id of the next new peer.
     peer_id: u64,
     moves: usize,
 }
@@ -56,7 +56,7 @@ impl World {
         }
     }
 
-    /// Every region reports once; how many orders that made.
+    /// Sends one heartbeat per region, and returns the number of operators issued.
     fn round(&mut self) -> usize {
         let (mut orders, now, rules) = (0, MonoTime(1), self.rules.at(b"").clone());
         for at in 0..self.regions.len() {
@@ -97,7 +97,7 @@ impl World {
                 }
                 Operator::Split(_) | Operator::Merge(_) => unreachable!("no plan divides a region or merges it"),
             }
-            // The leader reports that it was done.
+            // The leader reports the result.
             let info = &self.regions[at];
             self.operators.review(now, info);
             if Fit::new(info, &fleet, &rules, None).is_exact() {
@@ -123,14 +123,14 @@ fn stores_even_out_and_then_nothing_moves() {
         let (even, fair) = (3 * count / (3 + added), count / (3 + added));
         assert!(held.iter().all(|held| held.abs_diff(even) <= 2 + even / 10), "{held:?}");
         assert!(led.iter().all(|led| led.abs_diff(fair) <= 2 + fair / 5), "{led:?}");
-        // As many peers as the new stores have now had to move, and few more.
+        // The peers on the new stores had to move. At most 10% more moves are allowed.
         let due = held[3..].iter().sum::<u64>() as usize;
         assert!(world.moves <= due + due / 10, "{} moves where {due} were due", world.moves);
         assert!(rounds <= 15, "{count} regions, {added} stores added: {rounds} rounds");
     }
 }
 
-/// Each new copy of a leader's went again, as the old one led still: the same regions were copied for ever.
+/// If the old replica keeps the leadership, each new one is removed again and the same regions move forever.
 #[test]
 fn copies_of_a_leader_rule_even_out() {
     let mut world = World::new(
@@ -157,7 +157,7 @@ fn a_copy_that_is_to_lead_does_not_move_where_it_must_not() {
 }
 
 impl World {
-    /// Gives stores disks of so many GiB.
+    /// Sets the disk sizes, in GiB.
     fn with_disks(mut self, gib: [u64; 4]) -> World {
         for (store, gib) in self.stores.iter_mut().zip(gib) {
             let (capacity, available) = (gib << 30, gib << 30);
@@ -170,7 +170,7 @@ impl World {
         self
     }
 
-    /// Regions have so many MiB from now on: how many peers move until nothing does, and how many store 4 has then.
+    /// Resizes all regions to `mib` and runs until stable. Returns the number of moves and the number of peers on store 4.
     fn grow(&mut self, mib: u64) -> (usize, u64) {
         self.regions.iter_mut().for_each(|info| info.approximate_bytes = mib << 20);
         self.count();
@@ -180,24 +180,24 @@ impl World {
     }
 }
 
-/// A small disk was given as much as large ones, and filled up.
+/// Balancing by weight alone would fill the small disk.
 #[test]
 fn a_store_with_a_small_disk_keeps_some_room() {
     let mut world = World::new(200, "", "1:0/0 2:0/0 3:0/0 4:0/0").with_disks([100, 100, 100, 10]);
     let (_, even) = world.grow(1);
     assert!(even >= 140, "{even}: there is room for all");
-    // 15% are left with 124 of them.
+    // With 124 regions, 15% of the disk is free.
     assert_eq!(world.grow(70), ((even - 124) as usize, 124));
     assert_eq!(world.grow(66), (0, 124), "what went does not come back for a little room");
     assert!(world.grow(40).1 >= 140, "but for much");
 }
 
-/// Data that was deleted leaves the disk late, or never. The store gave away all that it had meanwhile.
+/// Deleted data frees disk space late or never. The store must not give up all its regions while it waits.
 #[test]
 fn a_short_store_gives_no_more_while_its_disk_gets_no_freer() {
     let mut world = World::new(200, "", "1:0/0 2:0/0 3:0/0 4:0/0").with_disks([100, 100, 100, 10]);
     let (_, even) = world.grow(1);
-    // Two fifths of it on the disk.
+    // Compression reduces a region to 40% on disk.
     let (mut beats, capacity, size) = (Beats::default(), 4 << 30, 65 << 20);
     world.regions.iter_mut().for_each(|info| info.approximate_bytes = size);
     world.count();
@@ -225,7 +225,7 @@ fn a_short_store_gives_no_more_while_its_disk_gets_no_freer() {
         world.stores[3].regions
     };
     let held: Vec<u64> = (0..20).map(|_| beat_and_move(even)).collect();
-    // 15% will be left with 133 of them.
+    // With 133 regions, 15% of the disk will be free.
     assert_eq!(held[19], 133, "{held:?}");
     assert_eq!(beat_and_move(133), 133, "the disk is free of the others at last");
     assert_eq!(beat_and_move(134), 132, "it is short again");

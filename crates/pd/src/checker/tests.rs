@@ -2,12 +2,12 @@ use super::*;
 use crate::balance::{balance_leader, balance_region};
 use crate::testkit::{fleet, region, rules, short};
 
-/// What is due: of rules, and then to even out stores.
-fn told(of: &str, peers: &str, on: &str) -> String {
-    told_while_moving(None, of, peers, on)
+/// Returns the next plan of the checker or, if it has none, of the balancers.
+fn next_plan(of: &str, peers: &str, on: &str) -> String {
+    next_plan_while_moving(None, of, peers, on)
 }
 
-fn told_while_moving(from: Option<StoreId>, of: &str, peers: &str, on: &str) -> String {
+fn next_plan_while_moving(from: Option<StoreId>, of: &str, peers: &str, on: &str) -> String {
     let (info, fleet, rules) = (region(peers), fleet(on), rules(of));
     let fit = Fit::new(&info, &fleet, rules.at(b""), from);
     let plan = match check(&fit) {
@@ -21,7 +21,7 @@ fn told_while_moving(from: Option<StoreId>, of: &str, peers: &str, on: &str) -> 
 #[test]
 fn without_rules_each_case_has_its_plan() {
     let even = "1:5/2 2:5/2 3:5/1 4:5/0";
-    for (name, peers, on, wanted) in [
+    for (name, peers, on, expected) in [
         ("as it should be", "1 2 3", even, "-"),
         ("too few: the emptiest store", "1 2", "1:5/2 2:5/2 3:5/1 4:4/0", "add 4"),
         ("too few, no store is free", "1 2", "1:5/2 2:5/2 3:5/1s", "-"),
@@ -139,14 +139,14 @@ fn without_rules_each_case_has_its_plan() {
         ("leaders are granted", "1 2 3", "1:5/2 2:5/2 3:5/1g 4:5/0", "lead 3"),
         ("and stay", "3 2 1", "1:5/0 2:5/0 3:5/9g 4:5/0", "-"),
     ] {
-        assert_eq!(told("", peers, on), wanted, "{name}: {peers} on {on}");
+        assert_eq!(next_plan("", peers, on), expected, "{name}: {peers} on {on}");
     }
 }
 
 #[test]
 fn rules_say_which_stores_hold_what() {
     let zones = "1:5/1@z1 2:5/1@z2 3:5/1@z3 4:5/0@z1 5:5/0@z2";
-    for (name, of, peers, on, wanted) in [
+    for (name, of, peers, on, expected) in [
         (
             "a peer where none may be is replaced",
             "3 voter zone=z1,z2",
@@ -263,15 +263,15 @@ fn rules_say_which_stores_hold_what() {
             "remove 3",
         ),
     ] {
-        assert_eq!(told(of, peers, on), wanted, "{name}: {peers} on {on} under {of}");
+        assert_eq!(next_plan(of, peers, on), expected, "{name}: {peers} on {on} under {of}");
     }
 }
 
-/// A copy moves from store 1 to store 4. What comes next follows from the region, whatever happened before.
+/// A replica moves from store 1 to store 4. The next step depends only on the region's current state.
 #[test]
 fn a_move_goes_on_from_where_it_is() {
     let (even, leads) = ("1:5/2@z1 2:5/2@z2 3:5/1@z3 4:5/0@z1", "1 leader zone=z1; 2 follower");
-    for (name, of, peers, on, wanted) in [
+    for (name, of, peers, on, expected) in [
         ("the new one votes instead of the old one", "", "2 1 3 +4", even, "4 for 1"),
         ("which then goes", "", "2 +1 3 4", even, "remove 1"),
         ("not while one lags that stays", "", "2 +1 ?3 4", even, "-"),
@@ -292,7 +292,11 @@ fn a_move_goes_on_from_where_it_is() {
         ("and leads", leads, "1 2 3 4", even, "lead 4"),
         ("before the old one goes", leads, "4 2 3 1", even, "remove 1"),
     ] {
-        assert_eq!(told_while_moving(Some(StoreId(1)), of, peers, on), wanted, "{name}: {peers}");
+        assert_eq!(
+            next_plan_while_moving(Some(StoreId(1)), of, peers, on),
+            expected,
+            "{name}: {peers}"
+        );
     }
 }
 

@@ -1,7 +1,7 @@
-//! When leases end, as the member counts that leads.
+//! Lease expiry times, which only the leader tracks.
 //!
-//! Nobody else counts, and nothing of it is replicated: a member that comes to lead, or that could not answer for a while, gives every lease
-//! its whole time again, unless its end is on its way already. Leases may end late, never early.
+//! They are not replicated. A new leader, or one that could not serve requests for a while, gives every lease its full TTL again,
+//! unless its revocation is already proposed. A lease may therefore expire late, but never early.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,43 +10,43 @@ use base::MonoTime;
 
 use super::state::Lease;
 
-/// Leases that end at a time: each is a command.
+/// The most leases that expire in one step. Each takes one command.
 const ENDED_MAX: usize = 128;
-/// After this an end that was lost on its way is tried again.
+/// A revocation that has not been applied is proposed again after this time.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// See the module.
+/// The expiry time of each lease.
 #[derive(Debug, Default)]
 pub struct Deadlines {
-    ends: BTreeMap<i64, End>,
+    ends: BTreeMap<i64, Expiry>,
     due: BTreeSet<(MonoTime, i64)>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct End {
+struct Expiry {
     at: MonoTime,
-    /// Its end is on its way into the log: it cannot be renewed.
-    over: bool,
+    /// Its revocation is proposed, so it cannot be renewed.
+    revoking: bool,
 }
 
 impl Deadlines {
-    /// Gives the leases their whole time again, but those that are over.
+    /// Resets every lease that is not being revoked to its full TTL.
     pub fn restart(&mut self, now: MonoTime, leases: &BTreeMap<i64, Lease>) {
         for (&id, lease) in leases {
-            if !self.ends.get(&id).is_some_and(|end| end.over) {
+            if !self.ends.get(&id).is_some_and(|end| end.revoking) {
                 self.renew(now, id, lease.ttl);
             }
         }
     }
 
-    /// The lease ends so many seconds from now.
+    /// Makes the lease expire `ttl` seconds from now.
     pub fn renew(&mut self, now: MonoTime, id: i64, ttl: i64) {
         self.set(id, now + Duration::from_secs(ttl.unsigned_abs()), false);
     }
 
-    fn set(&mut self, id: i64, at: MonoTime, over: bool) {
+    fn set(&mut self, id: i64, at: MonoTime, revoking: bool) {
         self.remove(id);
-        self.ends.insert(id, End { at, over });
+        self.ends.insert(id, Expiry { at, revoking });
         self.due.insert((at, id));
     }
 
@@ -56,19 +56,19 @@ impl Deadlines {
         }
     }
 
-    /// What is left of a lease that is not over.
+    /// Returns the remaining time of an unexpired lease.
     pub fn left(&self, now: MonoTime, id: i64) -> Option<Duration> {
-        let end = self.ends.get(&id).filter(|end| !end.over && end.at > now)?;
+        let end = self.ends.get(&id).filter(|end| !end.revoking && end.at > now)?;
         Some(end.at.since(now))
     }
 
-    /// Leases that are over and have to be revoked.
+    /// Returns the leases that have expired and must be revoked.
     pub fn take_over(&mut self, now: MonoTime) -> Vec<i64> {
         let due = self.due.iter().take_while(|(at, _)| *at <= now);
-        let over: Vec<i64> = due.take(ENDED_MAX).map(|(_, id)| *id).collect();
-        for id in &over {
+        let revoking: Vec<i64> = due.take(ENDED_MAX).map(|(_, id)| *id).collect();
+        for id in &revoking {
             self.set(*id, now + RETRY, true);
         }
-        over
+        revoking
     }
 }

@@ -1,11 +1,16 @@
-//! The small key-value store that etcd's clients use: pairs with revisions, leases, watches; part of the replicated state.
+//! The small key-value store behind PD's etcd API, with revisions, leases and watches. It is part of the replicated state.
 //!
-//! [`Etcd`] changes by commands of the log alone, the same on every member, and asks no clock: that a lease is over is a command of the
-//! leader, which counts its time in [`Deadlines`]. Who watches asks for the changes from a revision on and waits ([`Watchers`]), on any
-//! member; what it has not read yet is the store's own history, so that slow readers cost nothing.
-//! Requests and answers are the wire's messages; what fails, fails as in etcd and changes nothing.
-//! Invariants: a revision is one command's; a key changes at most once in it; nobody sees half a revision. Pairs, leases and history are
-//! bounded ([`LIVE_BYTES_MAX`], [`PAST_BYTES_MAX`]): a write that is too much is refused, old history is compacted.
+//! [`Etcd`] changes only through log commands and reads no clock, so it is identical on all members. The leader tracks lease
+//! expiry in [`Deadlines`] and proposes the revocations. A watcher, on any member, requests the changes from a revision on and
+//! waits ([`Watchers`]). Unread changes stay in the store's history, so a slow watcher needs no buffer.
+//!
+//! Requests and responses are etcd's protobuf messages. A request fails in the same cases as in etcd, and then changes nothing.
+//!
+//! Invariants:
+//!
+//! - A revision belongs to one command, changes each key at most once, and becomes visible atomically.
+//! - Live data and history are bounded ([`LIVE_BYTES_MAX`], [`PAST_BYTES_MAX`]). A write beyond the limit is rejected, and old
+//!   history is compacted.
 
 use proto::etcdserverpb::*;
 use proto::ferrite_pd::etcd_command::Kind;
@@ -26,23 +31,23 @@ pub use state::{Etcd, Lease};
 pub use txn::check;
 pub use watchers::{Watch, Watchers};
 
-/// What pairs and leases may weigh, each with [`OVERHEAD`]. A member holds them in memory, writes them whole now and then, and reads all
-/// of them in a few milliseconds; with the history they fit into one message to a member that lags.
+/// The limit on live pairs and leases, each counted with [`OVERHEAD`]. A member keeps them in memory, writes them into each
+/// snapshot, and can scan them in a few milliseconds. Together with the history, they fit into one snapshot message.
 pub const LIVE_BYTES_MAX: usize = 16 << 20;
-/// What replaced and deleted versions may weigh. Beyond it the older half of the history is compacted.
+/// The limit on overwritten and deleted versions. Above it, the older half of the history is compacted.
 pub const PAST_BYTES_MAX: usize = 16 << 20;
-/// What a version weighs besides its key and value.
+/// The size charged for a version in addition to its key and value.
 pub const OVERHEAD: usize = 256;
-/// Largest request that changes something, as by default in etcd.
+/// The largest write request, which is etcd's default.
 pub const REQUEST_BYTES_MAX: usize = 3 << 19;
-/// Operations of a transaction, as by default in etcd.
+/// The most operations in a transaction, which is etcd's default.
 pub const OPS_MAX: usize = 128;
-/// Shortest lease, in seconds: longer than it takes until the next member leads.
+/// The shortest lease, in seconds. It is longer than a leader election.
 pub const TTL_MIN: i64 = 2;
 /// Longest lease, in seconds, as in etcd.
 pub const TTL_MAX: i64 = 9_000_000_000;
 
-/// What is asked of the store.
+/// A request to the store.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Ask {
     Range(RangeRequest),
@@ -50,16 +55,16 @@ pub enum Ask {
     KeepAlive(LeaseKeepAliveRequest),
     TimeToLive(LeaseTimeToLiveRequest),
     Leases,
-    /// Answered once there is something to tell. By any member.
+    /// Waits until there are changes to report. Any member serves it.
     Watch(Watch),
-    /// Who waits under this id is answered at once.
+    /// Makes the pending watch with this id return immediately.
     Rouse(u64),
-    /// By any member.
+    /// Any member serves it.
     Status,
 }
 
 impl Ask {
-    /// Whether members answer it that do not lead, by what they know.
+    /// Returns true if a follower may serve the request from its local state.
     pub fn is_for_anyone(&self) -> bool {
         match self {
             Ask::Range(request) => request.serializable,
@@ -69,7 +74,7 @@ impl Ask {
     }
 }
 
-/// The answer to an [`Ask`]. Headers hold the revision alone.
+/// The response to an [`Ask`]. Its header has only the revision.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Answer {
     Range(RangeResponse),
@@ -86,20 +91,20 @@ pub enum Answer {
     Status(StatusResponse),
 }
 
-/// What happened in a watched range.
+/// The changes in a watched range.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Changes {
-    /// In their order; whole revisions.
+    /// Complete revisions, in order.
     pub events: Vec<Event>,
-    /// Where to go on.
+    /// The revision at which to continue.
     pub next: i64,
-    /// Revision of the store.
+    /// The store's current revision.
     pub revision: i64,
-    /// The wanted revisions are gone: the oldest that is there.
+    /// The oldest available revision, if the requested one was compacted.
     pub compacted: Option<i64>,
 }
 
-/// Why the store refused something. `server` has etcd's words for it, by which clients tell them apart.
+/// Why the store rejected a request. `pd-server` converts it to etcd's error text, which clients match.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     #[error("the key is empty")]
@@ -136,7 +141,7 @@ pub enum Error {
     Unknown,
 }
 
-/// A header with the revision alone.
+/// Returns a header that has only the revision.
 pub(crate) fn header(revision: i64) -> Option<ResponseHeader> {
     Some(ResponseHeader {
         revision,

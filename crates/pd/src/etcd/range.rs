@@ -1,4 +1,4 @@
-//! Ranges of keys as etcd's clients name them, and the answers that are made of what lies in them.
+//! Key ranges in etcd's notation, and the construction of range responses.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use proto::mvccpb::KeyValue;
 
 use super::header;
 
-/// One key, `[start, end)`, or all from a key on.
+/// One key, `[start, end)`, or all keys from `start` on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyRange {
     start: Bytes,
@@ -18,7 +18,7 @@ pub struct KeyRange {
 }
 
 impl KeyRange {
-    /// As the wire has it: an empty end means one key, a single zero byte all from `key` on.
+    /// Decodes the wire form: an empty `end` means one key, and a single zero byte means all keys from `key` on.
     pub fn new(key: &Bytes, end: &Bytes) -> KeyRange {
         KeyRange {
             start: key.clone(),
@@ -37,7 +37,7 @@ impl KeyRange {
         }
     }
 
-    /// Whether no key can be in it.
+    /// Returns true if the range can contain no key.
     pub fn is_empty(&self) -> bool {
         matches!(&self.end, Bound::Excluded(end) if *end <= self.start)
     }
@@ -46,22 +46,24 @@ impl KeyRange {
         std::ops::RangeBounds::<[u8]>::contains(&self.bounds(), key)
     }
 
-    /// For maps, which panic at empty ones.
+    /// Returns the bounds. Check [`KeyRange::is_empty`] first: `BTreeMap::range` panics on reversed bounds.
     pub fn bounds(&self) -> (Bound<&[u8]>, Bound<&[u8]>) {
         (Bound::Included(&self.start), self.end.as_ref().map(|key| &key[..]))
     }
 }
 
-/// The answer of a store at `revision`, made of the pairs in the range, which come in the order of their keys.
+/// Builds the response at `revision` from the pairs in the range, which must be in key order.
 pub fn answer<'a>(request: &RangeRequest, pairs: impl Iterator<Item = &'a Arc<KeyValue>>, revision: i64) -> RangeResponse {
     let mut count = 0;
     let pairs = pairs.inspect(|_| count += 1);
-    let mut found: Vec<_> = pairs.filter(|pair| !request.count_only && is_wanted(request, pair)).collect();
+    let mut found: Vec<_> = pairs
+        .filter(|pair| !request.count_only && matches_revision_filters(request, pair))
+        .collect();
     sort(request, &mut found);
     let limit = usize::try_from(request.limit).ok().filter(|&limit| limit > 0);
     let more = limit.is_some_and(|limit| found.len() > limit);
     found.truncate(limit.unwrap_or(usize::MAX));
-    let told = |pair: &Arc<KeyValue>| {
+    let to_response = |pair: &Arc<KeyValue>| {
         let mut pair = KeyValue::clone(pair);
         if request.keys_only {
             pair.value.clear();
@@ -70,19 +72,19 @@ pub fn answer<'a>(request: &RangeRequest, pairs: impl Iterator<Item = &'a Arc<Ke
     };
     RangeResponse {
         header: header(revision),
-        kvs: found.into_iter().map(told).collect(),
+        kvs: found.into_iter().map(to_response).collect(),
         more,
         count,
     }
 }
 
-fn is_wanted(request: &RangeRequest, pair: &KeyValue) -> bool {
+fn matches_revision_filters(request: &RangeRequest, pair: &KeyValue) -> bool {
     let within = |revision: i64, min: i64, max: i64| (min == 0 || revision >= min) && (max == 0 || revision <= max);
     within(pair.mod_revision, request.min_mod_revision, request.max_mod_revision)
         && within(pair.create_revision, request.min_create_revision, request.max_create_revision)
 }
 
-/// Equal ones stay in the order of their keys.
+/// Sorts stably, so that ties stay in key order.
 fn sort(request: &RangeRequest, pairs: &mut [&Arc<KeyValue>]) {
     let (order, target) = (request.sort_order(), request.sort_target());
     if target == SortTarget::Key && order != SortOrder::Descend {

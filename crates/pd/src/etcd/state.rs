@@ -1,4 +1,4 @@
-//! The store with its leases: what is replicated.
+//! The replicated part of the etcd store: its keys and leases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,17 +14,17 @@ use super::store::{NEWEST, Store, weight};
 use super::txn::check_key;
 use super::{Answer, Changes, Error, KeyRange, LIVE_BYTES_MAX, OVERHEAD, TTL_MAX, TTL_MIN, Watch, header};
 
-/// Bytes of keys and values after which an answer to a watcher ends, with the revision that it has come to.
+/// A watch response ends at the first revision boundary after this many bytes of keys and values.
 const EVENT_BYTES: usize = 1 << 20;
 
-/// See the module.
+/// The keys and leases of the etcd store.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Etcd {
     pub(super) store: Store,
     leases: BTreeMap<i64, Lease>,
 }
 
-/// Keys that live together until it ends.
+/// A lease and the keys that are deleted when it expires.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Lease {
     /// In seconds.
@@ -32,7 +32,7 @@ pub struct Lease {
     pub keys: BTreeSet<Bytes>,
 }
 
-/// What a put adds to the store.
+/// Returns the bytes that a put adds to the store.
 pub(super) fn put_weight(put: &PutRequest) -> usize {
     put.key.len() + put.value.len() + OVERHEAD
 }
@@ -46,24 +46,24 @@ impl Etcd {
         &self.leases
     }
 
-    /// Of pairs and leases.
+    /// Returns the size of the live pairs and the leases.
     pub fn live_bytes(&self) -> usize {
         self.store.live_bytes() + self.leases.len() * OVERHEAD
     }
 
-    /// Of history too.
+    /// Returns the total size, including history.
     pub fn bytes(&self) -> usize {
         self.live_bytes() + self.store.past_bytes()
     }
 
-    /// Applies one command of the log. What is refused changes nothing.
+    /// Applies one log command. A rejected command changes nothing.
     pub fn apply(&mut self, command: &EtcdCommand) -> Result<Answer, Error> {
-        let answer = self.carry_out(command);
+        let answer = self.execute(command);
         self.store.finish();
         answer
     }
 
-    fn carry_out(&mut self, command: &EtcdCommand) -> Result<Answer, Error> {
+    fn execute(&mut self, command: &EtcdCommand) -> Result<Answer, Error> {
         match command.kind.as_ref().ok_or(Error::Unknown)? {
             Kind::Put(put) => {
                 self.check_lease(put.lease)?;
@@ -90,7 +90,7 @@ impl Etcd {
         }
     }
 
-    /// By what is there before the command.
+    /// Validates a put against the state before the command.
     pub(super) fn check_put(&self, put: &PutRequest) -> Result<(), Error> {
         if (put.ignore_value || put.ignore_lease) && self.store.get(&put.key, NEWEST).is_none() {
             return Err(Error::KeyNotFound);
@@ -129,11 +129,11 @@ impl Etcd {
     pub(super) fn delete_range(&mut self, delete: &DeleteRangeRequest) -> DeleteRangeResponse {
         let gone = self.store.delete(&KeyRange::new(&delete.key, &delete.range_end));
         gone.iter().for_each(|pair| self.detach(pair));
-        let told = gone.iter().filter(|_| delete.prev_kv);
+        let previous = gone.iter().filter(|_| delete.prev_kv);
         DeleteRangeResponse {
             header: header(self.store.revision_now()),
             deleted: gone.len() as i64,
-            prev_kvs: told.map(|pair| KeyValue::clone(pair)).collect(),
+            prev_kvs: previous.map(|pair| KeyValue::clone(pair)).collect(),
         }
     }
 
@@ -155,7 +155,7 @@ impl Etcd {
         })
     }
 
-    /// Its keys go with it, in one revision.
+    /// Deletes a lease and its keys in one revision.
     fn revoke(&mut self, id: i64) -> Result<LeaseRevokeResponse, Error> {
         let lease = self.leases.remove(&id).ok_or(Error::LeaseNotFound)?;
         for key in &lease.keys {
@@ -172,18 +172,18 @@ impl Etcd {
         Ok(self.read(request))
     }
 
-    /// Of a revision that is there; the newest is that of the command under way.
+    /// Reads at a revision that must exist. The newest revision includes the writes of the current command.
     pub(super) fn read(&self, request: &RangeRequest) -> RangeResponse {
         answer(request, self.pairs(request), self.store.revision_now())
     }
 
-    /// What there is in the range, in the order of its keys.
+    /// Returns the pairs in the range, in key order.
     pub(super) fn pairs(&self, request: &RangeRequest) -> impl Iterator<Item = &Arc<KeyValue>> + use<'_> {
         let at = if request.revision > 0 { request.revision } else { NEWEST };
         self.store.pairs(&KeyRange::new(&request.key, &request.range_end), at)
     }
 
-    /// What a watcher has to be told, if anything.
+    /// Returns the changes to report to a watcher, if there are any.
     pub fn changes(&self, watch: &Watch) -> Option<Changes> {
         let mut changes = Changes {
             revision: self.revision(),
@@ -217,7 +217,7 @@ impl Etcd {
         (!changes.events.is_empty()).then_some(changes)
     }
 
-    /// The form that snapshots hold.
+    /// Converts the store to its snapshot form.
     pub fn to_record(&self) -> EtcdState {
         let lease = |(&id, lease): (&i64, &Lease)| LeaseGrantRequest { id, ttl: lease.ttl };
         EtcdState {

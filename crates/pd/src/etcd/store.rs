@@ -1,7 +1,7 @@
-//! Versions of keys, in the order of the keys and in the order of their revisions.
+//! The versions of all keys, indexed by key and by revision.
 //!
-//! A deleted key has a version as well, with `version` zero, until it is compacted. After a compaction at a revision all that can be read
-//! there is left, and every change from it on.
+//! A deletion is a tombstone, with `version` zero, until it is compacted. A compaction at a revision keeps everything that is
+//! readable at that revision, and every change from it on.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -11,21 +11,21 @@ use proto::mvccpb::KeyValue;
 
 use super::{Error, KeyRange, OVERHEAD, PAST_BYTES_MAX};
 
-/// Stands for the newest version of each key, those of an unfinished command among them.
+/// Selects the newest version of each key, including the writes of the current command.
 pub const NEWEST: i64 = i64::MAX;
 
-/// See the module.
+/// A multi-version map.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Store {
-    /// Of the last command that changed something; one if none did.
+    /// The revision of the last command that changed something, initially 1.
     revision: i64,
-    /// Versions that only older revisions could see are gone.
+    /// Versions that are visible only below this revision have been removed.
     compacted: i64,
     /// Versions of each key, in ascending order of their revisions.
     keys: BTreeMap<Bytes, Vec<Arc<KeyValue>>>,
-    /// From the compacted revision on.
+    /// All versions from the compacted revision on, in revision order.
     changes: VecDeque<Arc<KeyValue>>,
-    /// The command under way changed something.
+    /// The current command has changed something.
     changed: bool,
     live_bytes: usize,
     past_bytes: usize,
@@ -37,7 +37,7 @@ impl Default for Store {
     }
 }
 
-/// What a version weighs.
+/// Returns the size charged for a version.
 pub fn weight(version: &KeyValue) -> usize {
     version.key.len() + version.value.len() + OVERHEAD
 }
@@ -46,19 +46,19 @@ fn is_deleted(version: &KeyValue) -> bool {
     version.version == 0
 }
 
-/// How many versions are not newer than `revision`.
+/// Returns the number of versions at or below `revision`.
 fn known_at(versions: &[Arc<KeyValue>], revision: i64) -> usize {
     versions.partition_point(|version| version.mod_revision <= revision)
 }
 
-/// The pair that a reader of `revision` sees.
+/// Returns the pair that is visible at `revision`.
 fn seen_at(versions: &[Arc<KeyValue>], revision: i64) -> Option<&Arc<KeyValue>> {
     let known = &versions[..known_at(versions, revision)];
     known.last().filter(|version| !is_deleted(version))
 }
 
 impl Store {
-    /// From the form that snapshots hold: all versions in ascending order of their revisions.
+    /// Restores a snapshot. `versions` must be in ascending revision order.
     pub fn new(revision: i64, compacted: i64, versions: Vec<KeyValue>) -> Store {
         let mut store = Store {
             revision: revision.max(1),
@@ -78,9 +78,9 @@ impl Store {
         store
     }
 
-    /// All that [`Store::new`] needs besides the two revisions.
+    /// Returns all versions, as [`Store::new`] expects them.
     pub fn versions(&self) -> Vec<KeyValue> {
-        // Those that were there before the history begins come first.
+        // Versions that predate the compacted revision come first.
         let oldest = self.keys.values().filter_map(|versions| versions.first());
         let mut versions: Vec<_> = oldest.filter(|version| version.mod_revision < self.compacted).collect();
         versions.sort_by_key(|version| version.mod_revision);
@@ -88,12 +88,12 @@ impl Store {
         versions.into_iter().map(|version| KeyValue::clone(version)).collect()
     }
 
-    /// Of the last finished command that changed something.
+    /// Returns the revision of the last finished command that changed something.
     pub fn revision(&self) -> i64 {
         self.revision
     }
 
-    /// The command under way included.
+    /// Returns the revision including the current command.
     pub fn revision_now(&self) -> i64 {
         self.revision + i64::from(self.changed)
     }
@@ -110,22 +110,22 @@ impl Store {
         self.past_bytes
     }
 
-    /// Whether a reader can read at `wanted`; zero and less mean the newest.
-    pub fn check_revision(&self, wanted: i64) -> Result<(), Error> {
-        match wanted {
+    /// Checks that a revision is readable. Zero or less means the newest.
+    pub fn check_revision(&self, requested: i64) -> Result<(), Error> {
+        match requested {
             ..=0 => Ok(()),
-            _ if wanted > self.revision => Err(Error::FutureRevision),
-            _ if wanted < self.compacted => Err(Error::Compacted),
+            _ if requested > self.revision => Err(Error::FutureRevision),
+            _ if requested < self.compacted => Err(Error::Compacted),
             _ => Ok(()),
         }
     }
 
-    /// Pairs of a range in the order of their keys.
+    /// Returns the pairs of a range, in key order.
     pub fn pairs(&self, range: &KeyRange, revision: i64) -> impl Iterator<Item = &Arc<KeyValue>> + use<'_> {
         self.histories(range).filter_map(move |versions| seen_at(versions, revision))
     }
 
-    /// The versions of each key of a range, in the order of the keys. Of deleted ones too: whoever looks for pairs passes them.
+    /// Returns the versions of each key in a range, in key order. This includes deleted keys, which a scan must also visit.
     pub fn histories(&self, range: &KeyRange) -> impl Iterator<Item = &Vec<Arc<KeyValue>>> + use<'_> {
         let keys = (!range.is_empty()).then(|| self.keys.range::<[u8], _>(range.bounds()));
         keys.into_iter().flatten().map(|(_, versions)| versions)
@@ -150,7 +150,7 @@ impl Store {
         });
     }
 
-    /// Deletes a range; the pairs that were there.
+    /// Deletes a range, and returns the deleted pairs.
     pub fn delete(&mut self, range: &KeyRange) -> Vec<Arc<KeyValue>> {
         let gone: Vec<_> = self.pairs(range, NEWEST).cloned().collect();
         for pair in &gone {
@@ -183,7 +183,7 @@ impl Store {
         versions.push(version);
     }
 
-    /// Ends a command: what it changed is a revision. Compacts the older half of the history while that is too long.
+    /// Ends a command, whose changes become one revision. Compacts the older half of the history while it exceeds its limit.
     pub fn finish(&mut self) {
         self.revision = self.revision_now();
         self.changed = false;
@@ -193,7 +193,7 @@ impl Store {
         }
     }
 
-    /// Forgets what only readers of revisions before this one could see.
+    /// Removes the versions that are visible only below `revision`.
     pub fn compact(&mut self, revision: i64) -> Result<(), Error> {
         match revision {
             _ if revision > self.revision => Err(Error::FutureRevision),
@@ -207,7 +207,7 @@ impl Store {
 
     fn compact_to(&mut self, revision: i64) {
         self.compacted = revision;
-        // Whatever can go now was replaced or deleted by one of these.
+        // Every removable version was overwritten or deleted by one of these changes.
         let passed = self.changes.partition_point(|change| change.mod_revision <= revision);
         for change in self.changes.range(..passed) {
             let Some(versions) = self.keys.get_mut(&change.key) else {
@@ -226,12 +226,12 @@ impl Store {
         self.changes.drain(..before);
     }
 
-    /// The oldest revision from which on all changes are known, if `from` is older.
+    /// Returns the compacted revision if `from` is below it.
     pub fn compacted_since(&self, from: i64) -> Option<i64> {
         Some(self.compacted).filter(|compacted| from < *compacted)
     }
 
-    /// Changes from a revision on.
+    /// Returns the changes from revision `from` on.
     pub fn changes_from(&self, from: i64) -> impl Iterator<Item = &Arc<KeyValue>> {
         let first = self.changes.partition_point(|change| change.mod_revision < from);
         self.changes.range(first..)

@@ -1,4 +1,4 @@
-//! The store against a model that keeps a whole map for each revision, and its edges one by one.
+//! Compares the store with a model that keeps a complete map per revision, and tests edge cases.
 
 use std::collections::BTreeMap;
 
@@ -15,9 +15,9 @@ use super::*;
 
 type Pairs = BTreeMap<Bytes, KeyValue>;
 
-/// Every revision there ever was, whole.
+/// A complete copy of every revision.
 struct Model {
-    /// By revision; those of an empty store first.
+    /// Indexed by revision, starting with the empty store.
     states: Vec<Pairs>,
     leases: Vec<i64>,
 }
@@ -84,11 +84,11 @@ fn op(request: Op) -> RequestOp {
     RequestOp { request: Some(request) }
 }
 
-fn compare(key: &Bytes, target: CompareTarget, told: TargetUnion) -> Compare {
+fn compare(key: &Bytes, target: CompareTarget, actual: TargetUnion) -> Compare {
     Compare {
         key: key.clone(),
         target: target as i32,
-        target_union: Some(told),
+        target_union: Some(actual),
         ..Compare::default()
     }
 }
@@ -141,13 +141,13 @@ impl Model {
         deleted as i64
     }
 
-    /// What a watcher of all keys is told of a revision: the pair, if it was put, and the one before.
+    /// Returns the events of a revision for a watcher of all keys: the new pair, if it was a put, and the previous pair.
     fn changes(&self, revision: i64) -> Vec<(Bytes, i64, Option<KeyValue>, Option<KeyValue>)> {
         let (before, after) = (&self.states[revision as usize - 1], &self.states[revision as usize]);
         let keys: std::collections::BTreeSet<&Bytes> = before.keys().chain(after.keys()).collect();
         let changed = keys.into_iter().filter(|key| before.get(*key) != after.get(*key));
-        let told = |key: &Bytes| (key.clone(), revision, after.get(key).cloned(), before.get(key).cloned());
-        changed.map(told).collect()
+        let actual = |key: &Bytes| (key.clone(), revision, after.get(key).cloned(), before.get(key).cloned());
+        changed.map(actual).collect()
     }
 }
 
@@ -225,7 +225,7 @@ fn compaction(revision: i64) -> Kind {
     })
 }
 
-/// All that can be read, at every revision, and all that a watcher is told from every revision on.
+/// Compares reads at every revision, and watches from every revision.
 fn compare_all(etcd: &Etcd, model: &Model) {
     let compacted = etcd.store.compacted();
     assert_eq!(etcd.revision(), model.revision());
@@ -239,25 +239,25 @@ fn compare_all(etcd: &Etcd, model: &Model) {
             _ if revision < compacted => assert_eq!(pairs, Err(Error::Compacted)),
             _ if revision > model.revision() => assert_eq!(pairs, Err(Error::FutureRevision)),
             _ => {
-                let wanted = model.states[revision as usize].values().cloned().collect();
-                assert_eq!(pairs, Ok(wanted), "at revision {revision}");
+                let expected = model.states[revision as usize].values().cloned().collect();
+                assert_eq!(pairs, Ok(expected), "at revision {revision}");
             }
         }
     }
     for from in compacted.max(2)..=model.revision() {
         let changes = etcd.changes(&watch(from)).expect("something happened");
-        let told = changes.events.into_iter().map(|event| {
+        let actual = changes.events.into_iter().map(|event| {
             let (is_put, kv) = (event.r#type == EventType::Put as i32, event.kv.expect("always there"));
             (kv.key.clone(), kv.mod_revision, Some(kv).filter(|_| is_put), event.prev_kv)
         });
-        let mut wanted: Vec<_> = (from..=model.revision())
+        let mut expected: Vec<_> = (from..=model.revision())
             .flat_map(|revision| model.changes(revision))
             .collect();
-        for (_, revision, _, before) in &mut wanted {
-            // What was there before may be compacted.
+        for (_, revision, _, before) in &mut expected {
+            // The previous pair may be compacted.
             before.take_if(|_| *revision <= compacted);
         }
-        assert_eq!(told.collect::<Vec<_>>(), wanted, "from revision {from}");
+        assert_eq!(actual.collect::<Vec<_>>(), expected, "from revision {from}");
         assert_eq!(changes.next, model.revision() + 1);
     }
 }
@@ -283,7 +283,7 @@ proptest! {
             act(&mut etcd, &mut model, next);
         }
         compare_all(&etcd, &model);
-        // A snapshot carries it all, the weights included.
+        // A snapshot preserves everything, including the sizes.
         prop_assert_eq!(Etcd::from_record(etcd.to_record()), etcd);
     }
 }
@@ -317,7 +317,7 @@ fn ranges_are_limited_sorted_and_filtered() {
         count_only: true,
         ..all()
     };
-    // The request, the keys that are told, whether there are more, how many are in the range.
+    // The request, the returned keys, the `more` flag, and the count.
     let cases = [
         (range("a", ""), "a", false, 1),
         (range("b", "a"), "", false, 0),
@@ -334,9 +334,9 @@ fn ranges_are_limited_sorted_and_filtered() {
     ];
     for (request, keys, more, count) in cases {
         let answer = etcd.range(&request).expect("nothing is wrong with it");
-        let told: Vec<u8> = answer.kvs.iter().flat_map(|pair| pair.key.to_vec()).collect();
+        let actual: Vec<u8> = answer.kvs.iter().flat_map(|pair| pair.key.to_vec()).collect();
         assert_eq!(
-            (&told[..], answer.more, answer.count),
+            (&actual[..], answer.more, answer.count),
             (keys.as_bytes(), more, count),
             "{request:?}"
         );
@@ -374,7 +374,7 @@ fn transactions_are_carried_out_whole_or_not_at_all() {
         success: vec![op(Op::RequestRange(range("a", ""))); OPS_MAX + 1],
         ..txn.clone()
     };
-    let refused = [
+    let rejected = [
         (with(Op::RequestPut(put(&name(2), "", 9))), Error::LeaseNotFound),
         (with(Op::RequestRange(future)), Error::FutureRevision),
         (with(Op::RequestPut(put(&b, "", 0))), Error::DuplicateKey),
@@ -383,7 +383,7 @@ fn transactions_are_carried_out_whole_or_not_at_all() {
         (with(Op::RequestTxn(txn.clone())), Error::NestedTxn),
         (many, Error::TooManyOps),
     ];
-    for (txn, why) in refused {
+    for (txn, why) in rejected {
         assert_eq!(apply(&mut etcd, Kind::Txn(txn)), Err(why));
         assert_eq!(etcd.revision(), 3, "nothing of it happened");
     }
@@ -427,7 +427,7 @@ fn what_is_too_much_is_refused_and_history_ends() {
     );
 }
 
-/// 128 comparisons of all keys would hold up timestamps, those of deleted keys too.
+/// 128 comparisons over all keys would delay timestamps, even if the keys are deleted.
 #[test]
 fn a_transaction_looks_at_a_bounded_number_of_keys() {
     let mut etcd = Etcd::default();
@@ -471,9 +471,9 @@ fn watches_are_told_once_when_something_happens_to_them() {
     must(&mut etcd, Kind::Put(put(&name(1), "", 0)));
     assert_eq!(watchers.on_change(&etcd), [], "another key, and an earlier revision");
     must(&mut etcd, Kind::Put(put(&name(0), "", 0)));
-    let told = watchers.on_change(&etcd);
-    let [("a", Answer::Changes(changes))] = &told[..] else {
-        panic!("{told:?}")
+    let actual = watchers.on_change(&etcd);
+    let [("a", Answer::Changes(changes))] = &actual[..] else {
+        panic!("{actual:?}")
     };
     assert_eq!((changes.events.len(), changes.next), (1, 4));
     must(&mut etcd, Kind::DeleteRange(delete(&name(0), &Bytes::new())));
@@ -483,11 +483,11 @@ fn watches_are_told_once_when_something_happens_to_them() {
         ..of_a
     };
     assert_eq!(watchers.wait(&etcd, "a", on), None, "deletions are not wanted");
-    let roused = Changes {
+    let flushed = Changes {
         next: 5,
         revision: 4,
         ..Changes::default()
     };
-    assert_eq!(watchers.rouse(&etcd, 1), Some(("a", Answer::Changes(roused))));
+    assert_eq!(watchers.rouse(&etcd, 1), Some(("a", Answer::Changes(flushed))));
     assert_eq!(watchers.rouse(&etcd, 1), None, "it waits no more");
 }

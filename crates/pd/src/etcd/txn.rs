@@ -1,7 +1,7 @@
-//! Transactions: comparisons choose a branch, whose operations make one revision. And what is wrong with a request whatever the store holds.
+//! Transactions, and the validation of requests that does not depend on the store's contents.
 //!
-//! What could fail is looked at before the first operation, so that a transaction is carried out whole or not at all. Reads see the writes
-//! before them.
+//! The comparisons select a branch, whose operations form one revision. Everything that could fail is checked before the first
+//! operation, so a transaction is atomic. Reads see the preceding writes.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use prost::Message;
 use proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use proto::etcdserverpb::request_op::Request as Op;
-use proto::etcdserverpb::response_op::Response as Told;
+use proto::etcdserverpb::response_op::Response as OpResponse;
 use proto::etcdserverpb::{Compare, PutRequest, RequestOp, ResponseOp, TxnRequest, TxnResponse};
 use proto::ferrite_pd::EtcdCommand;
 use proto::ferrite_pd::etcd_command::Kind;
@@ -20,13 +20,13 @@ use super::state::put_weight;
 use super::store::{NEWEST, weight};
 use super::{Error, Etcd, KeyRange, OPS_MAX, OVERHEAD, REQUEST_BYTES_MAX, header};
 
-/// Bytes of pairs that all reads of a transaction may find: its answer is one message, made while others wait.
+/// The limit on the bytes that a transaction reads. Its response is one message, and building it blocks other requests.
 const READ_BYTES_MAX: usize = 64 << 20;
-/// Keys that the ranges of all comparisons may hold, and those of all operations: as many as reads may find. Members look at them one by
-/// one while others wait, for timestamps too.
+/// The limit on the keys in all compared ranges, and separately on those in all operations. It matches the read limit. Visiting
+/// the keys blocks other requests, including timestamps.
 const KEYS_MAX: usize = READ_BYTES_MAX / OVERHEAD;
 
-/// Refuses before it is proposed what no store would take.
+/// Rejects a malformed command before it is proposed.
 pub fn check(command: &EtcdCommand) -> Result<(), Error> {
     match &command.kind {
         Some(Kind::Put(put)) => check_put(put)?,
@@ -69,12 +69,12 @@ fn check_txn(txn: &TxnRequest) -> Result<(), Error> {
         Some(Op::RequestTxn(_)) => Err(Error::NestedTxn),
         None => Err(Error::Unknown),
     })?;
-    check_doubles(&txn.success)?;
-    check_doubles(&txn.failure)
+    check_duplicate_keys(&txn.success)?;
+    check_duplicate_keys(&txn.failure)
 }
 
-/// Refuses operations that would change a key twice.
-fn check_doubles(ops: &[RequestOp]) -> Result<(), Error> {
+/// Rejects operations that would change a key twice.
+fn check_duplicate_keys(ops: &[RequestOp]) -> Result<(), Error> {
     let (mut puts, mut deletes) = (BTreeSet::new(), Vec::new());
     for op in ops {
         match &op.request {
@@ -105,7 +105,7 @@ impl Etcd {
         })
     }
 
-    /// Refuses ranges that hold too many keys together.
+    /// Rejects ranges that together contain too many keys.
     fn check_ranges<'a>(&self, ranges: impl Iterator<Item = (&'a Bytes, &'a Bytes)>) -> Result<(), Error> {
         let keys = ranges.flat_map(|(key, end)| self.store.histories(&KeyRange::new(key, end)));
         match keys.take(KEYS_MAX + 1).count() > KEYS_MAX {
@@ -118,13 +118,13 @@ impl Etcd {
         let range = KeyRange::new(&compare.key, &compare.range_end);
         let mut pairs = self.store.pairs(&range, NEWEST).peekable();
         if pairs.peek().is_none() {
-            // No value equals one that is not there, nor differs from it.
-            return compare.target() != CompareTarget::Value && is_as_told(compare, &KeyValue::default());
+            // A value comparison on a missing key always fails, even for "not equal".
+            return compare.target() != CompareTarget::Value && satisfies(compare, &KeyValue::default());
         }
-        pairs.all(|pair| is_as_told(compare, pair))
+        pairs.all(|pair| satisfies(compare, pair))
     }
 
-    /// By what is there before the transaction; writes first, as in etcd.
+    /// Validates the operations against the state before the transaction. Writes are checked first, as in etcd.
     fn check_ops(&self, ops: &[&Op]) -> Result<(), Error> {
         let (mut written, mut read) = (0, 0);
         for op in ops {
@@ -152,18 +152,20 @@ impl Etcd {
     }
 
     fn run(&mut self, op: &Op) -> ResponseOp {
-        let told = match op {
-            Op::RequestRange(request) => Told::ResponseRange(self.read(request)),
-            Op::RequestPut(put) => Told::ResponsePut(self.put(put)),
-            Op::RequestDeleteRange(delete) => Told::ResponseDeleteRange(self.delete_range(delete)),
-            Op::RequestTxn(_) => unreachable!("refused before it was proposed"),
+        let response = match op {
+            Op::RequestRange(request) => OpResponse::ResponseRange(self.read(request)),
+            Op::RequestPut(put) => OpResponse::ResponsePut(self.put(put)),
+            Op::RequestDeleteRange(delete) => OpResponse::ResponseDeleteRange(self.delete_range(delete)),
+            Op::RequestTxn(_) => unreachable!("nested transactions are rejected before they are proposed"),
         };
-        ResponseOp { response: Some(told) }
+        ResponseOp {
+            response: Some(response),
+        }
     }
 }
 
-/// What was left out is compared as zero or empty.
-fn is_as_told(compare: &Compare, pair: &KeyValue) -> bool {
+/// Evaluates a comparison. A missing operand counts as zero or empty.
+fn satisfies(compare: &Compare, pair: &KeyValue) -> bool {
     let (number, value) = match &compare.target_union {
         Some(TargetUnion::Value(value)) => (0, &value[..]),
         Some(

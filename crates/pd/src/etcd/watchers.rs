@@ -1,26 +1,26 @@
-//! Those who wait for changes of a range.
+//! Pending watch requests.
 //!
-//! Each asks for what happened from a revision on and is answered once, when there is something to tell; then it asks again from where it has
-//! come to. So no change is missed or told twice, and a reader that is slow holds nothing but its place.
+//! A watcher requests the changes from a revision on, and gets one response as soon as there are any. It then sends a new request
+//! from the next revision. No change is missed or repeated, and a slow watcher holds only its position.
 
 use std::collections::BTreeMap;
 
 use super::{Answer, Changes, Error, Etcd, KeyRange};
 
-/// Those who wait at a time; each looks at every change.
+/// The most pending watches. Each one examines every change.
 pub const WATCHERS_MAX: usize = 10_000;
 
-/// What is watched, and from where on.
+/// A watched range and its start revision.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Watch {
-    /// For [`Ask::Rouse`](super::Ask::Rouse); no two that wait have the same.
+    /// The id for [`Ask::Rouse`](super::Ask::Rouse). It must be unique among pending watches.
     pub id: u64,
     pub range: KeyRange,
-    /// First revision to be told.
+    /// The first revision to report.
     pub from: i64,
     pub puts: bool,
     pub deletes: bool,
-    /// The pair before the change is told too, if it is not compacted.
+    /// Also report the previous pair, unless it is compacted.
     pub prev_kv: bool,
 }
 
@@ -30,7 +30,7 @@ impl Watch {
     }
 }
 
-/// See the module. `T` stands for whoever waits.
+/// The pending watches. `T` identifies the caller.
 pub struct Watchers<T> {
     waiting: BTreeMap<u64, (T, Watch)>,
 }
@@ -44,7 +44,7 @@ impl<T> Default for Watchers<T> {
 }
 
 impl<T> Watchers<T> {
-    /// Answers at once if there is something to tell, else later.
+    /// Returns the response if there are changes already. Otherwise registers the watch.
     pub fn wait(&mut self, etcd: &Etcd, token: T, mut watch: Watch) -> Option<(T, Result<Answer, Error>)> {
         if let Some(changes) = etcd.changes(&watch) {
             return Some((token, Ok(Answer::Changes(changes))));
@@ -57,7 +57,7 @@ impl<T> Watchers<T> {
         None
     }
 
-    /// Answers one who waits, with nothing but how far it has come.
+    /// Completes a pending watch with a response that has only its position.
     pub fn rouse(&mut self, etcd: &Etcd, id: u64) -> Option<(T, Answer)> {
         let (token, watch) = self.waiting.remove(&id)?;
         let changes = Changes {
@@ -68,12 +68,12 @@ impl<T> Watchers<T> {
         Some((token, Answer::Changes(changes)))
     }
 
-    /// The store changed: answers those who have something to be told.
+    /// Completes the watches that have changes to report. Call it after the store has changed.
     pub fn on_change(&mut self, etcd: &Etcd) -> Vec<(T, Answer)> {
-        let mut told = Vec::new();
+        let mut ready = Vec::new();
         for (id, (_, watch)) in &mut self.waiting {
             match etcd.changes(watch) {
-                Some(changes) => told.push((*id, changes)),
+                Some(changes) => ready.push((*id, changes)),
                 None => watch.from = watch.from.max(etcd.revision() + 1),
             }
         }
@@ -81,10 +81,10 @@ impl<T> Watchers<T> {
             let (token, _) = self.waiting.remove(&id).expect("it was seen a moment ago");
             (token, Answer::Changes(changes))
         };
-        told.into_iter().map(answer).collect()
+        ready.into_iter().map(answer).collect()
     }
 
-    /// Gives up everybody.
+    /// Removes all pending watches, and returns their callers.
     pub fn take_all(&mut self) -> impl Iterator<Item = T> {
         std::mem::take(&mut self.waiting).into_values().map(|(token, _)| token)
     }

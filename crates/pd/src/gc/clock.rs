@@ -60,8 +60,8 @@ impl Gaps {
         Ts::compose(at_ms.saturating_sub(age_ms), 0)
     }
 
-    /// Corrects a client's GC target. A target inside a gap was never issued: the client subtracted its retention from a timestamp
-    /// after the gap, so the rest of the retention lies before the gap.
+    /// Corrects a client's GC target. A target inside a gap was never issued: the client subtracted its retention from a
+    /// timestamp after the gap, so the rest of the retention lies before the gap.
     pub fn correct(&self, target: Ts) -> Ts {
         let target_ms = target.physical_ms();
         match self.0.iter().find(|gap| (gap.from_ms..gap.to_ms).contains(&target_ms)) {

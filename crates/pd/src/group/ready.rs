@@ -1,4 +1,4 @@
-//! What the crate wants done after a step, turned into effects, and what comes back of it.
+//! Converts the `raft` crate's `Ready` into effects, and handles completed writes.
 
 use super::*;
 
@@ -29,7 +29,8 @@ impl Group {
             .hs()
             .is_some_and(|state| (before.term, before.vote) != (state.term, state.vote));
         for message in ready.take_messages() {
-            // A sole voter leads at once: after a crash it could lead the same term again, with other entries.
+            // A sole voter leads immediately. If it sent messages before its term is durable, it could lead the same term again
+            // after a crash, with other entries.
             let to = if is_new_term { &mut write.send_after } else { &mut fx.send };
             self.send(message, to);
         }
@@ -37,19 +38,19 @@ impl Group {
             self.send(message, &mut write.send_after);
         }
         for state in ready.take_read_states() {
-            self.on_sign_of_life(&state.request_ctx, fx);
+            self.on_read_index(&state.request_ctx, fx);
         }
         let committed = ready.take_committed_entries();
         let must_write = self.store(&mut ready, &mut write);
         self.node.advance_append_async(ready);
-        self.give_write(write, must_write, fx);
+        self.emit_write(write, must_write, fx);
         for entry in committed {
-            self.hand_over(entry, fx);
+            self.deliver_committed(entry, fx);
         }
         self.node.advance_apply_to(self.applied.index);
     }
 
-    /// Makes what is ready readable in memory, and tells what must become durable; whether anything must.
+    /// Applies `ready` to the in-memory log and fills in the write. Returns true if anything must be made durable.
     fn store(&mut self, ready: &mut Ready, numbered: &mut NumberedWrite) -> bool {
         let write = &mut numbered.write;
         let mut must_write = false;
@@ -80,7 +81,7 @@ impl Group {
             must_write |= before.term != state.term || before.vote != state.vote;
             self.node.mut_store().set_hard_state(state.clone());
         }
-        // A commit index alone is not worth a write: raft finds it again.
+        // A new commit index alone needs no write, because Raft recovers it.
         if must_write {
             let eraftpb::HardState { term, vote, commit, .. } = *self.node.store().hard_state();
             write.hard_state = Some(HardState { term, vote, commit });
@@ -88,8 +89,8 @@ impl Group {
         must_write
     }
 
-    /// Hands the write out; one that holds nothing and waits for nothing is done at once.
-    fn give_write(&mut self, write: NumberedWrite, must_write: bool, fx: &mut Effects) {
+    /// Emits the write. An empty write with no earlier write pending completes immediately.
+    fn emit_write(&mut self, write: NumberedWrite, must_write: bool, fx: &mut Effects) {
         if must_write || !self.unpersisted.is_empty() {
             self.unpersisted.push_back(write.number);
             return fx.writes.push(write);
@@ -118,8 +119,8 @@ impl Group {
         }
     }
 
-    /// Gives a committed entry to the machine.
-    fn hand_over(&mut self, entry: Entry, fx: &mut Effects) {
+    /// Passes a committed entry to the machine.
+    fn deliver_committed(&mut self, entry: Entry, fx: &mut Effects) {
         assert_eq!(entry.index, self.applied.index + 1, "raft skips or repeats an entry");
         let entry = entry_to_wire(entry);
         let command = match command_of(&entry) {
@@ -146,14 +147,14 @@ impl Group {
         };
         fx.events.push(LogEvent::Committed {
             index: entry.index,
-            // Whoever asked for a removal hears when it is confirmed.
+            // A removal is acknowledged only when it is confirmed.
             proposal: proposal.filter(|_| removed.is_none() || planted::on(Bug::RemovalNotConfirmed)),
             command,
         });
         match removed {
             Some(gone) if gone == self.me => self.on_removed(fx),
             Some(_) if self.is_leader() => {
-                // Refused only while leadership is handed over: whoever waits hears of that.
+                // This fails only during a leadership transfer, which fails the waiting caller too.
                 let _outcome = self.confirm(proposal.map_or(0, |id| id.0));
             }
             _ => self.maybe_announce(fx),
@@ -165,18 +166,18 @@ impl Group {
             Some(Command::ChangeMember(change)) => conf_change(change),
             _ => ConfChangeV2::default(),
         };
-        // Refused only if the leader proposed what it must not: then on all members alike.
+        // This fails only if the leader proposed an invalid change, and then it fails on all members.
         if let Ok(state) = self.node.apply_conf_change(&change) {
             self.memberships.insert(index, conf_state_to_wire(&state));
         }
     }
 
-    /// Tells the machine that this member leads, once it has all that was committed before.
+    /// Notifies the machine that this member leads, once it has applied all entries of earlier terms.
     fn maybe_announce(&mut self, fx: &mut Effects) {
         if self.is_leader() && !self.role.announced && self.applied.term == self.node.raft.term {
             self.role.announced = true;
             fx.events.push(LogEvent::Leads);
-            // A majority took the first entry of the term, and so heard of this leader.
+            // A majority has accepted the first entry of the term, so it has received a message from this leader.
             self.renew_lease(self.led_from, fx);
         }
     }
@@ -207,7 +208,7 @@ impl Group {
         }
     }
 
-    /// Puts raft's message on its way.
+    /// Converts a Raft message and appends it to `to`.
     fn send(&mut self, message: eraftpb::Message, to: &mut Vec<GroupMessage>) {
         let (from, receiver) = (message.from, message.to);
         let is_snapshot = message.msg_type == MessageType::MsgSnapshot;
@@ -223,13 +224,14 @@ impl Group {
             feature_level: FEATURE_LEVEL,
         });
         if is_snapshot {
-            // The crate waits for the end of every snapshot it gave out. This one is small: if it is lost, a heartbeat's answer tells.
+            // The `raft` crate waits for the result of every snapshot. This one is small, and a heartbeat response reveals its
+            // loss.
             self.node.report_snapshot(receiver, raft::SnapshotStatus::Finish);
         }
     }
 }
 
-/// The member that a change takes out, if it does.
+/// Returns the member that `change` removes, if any.
 fn removed_by(change: &record::ChangeMember) -> Option<MemberId> {
     let is_removal = matches!(change.kind(), Kind::Remove | Kind::RemoveLost);
     let gone = change.member.as_ref().filter(|_| is_removal)?;

@@ -1,4 +1,5 @@
-//! The group's log as raft sees it: all in memory, since a snapshot is taken every few thousand commands and its state is small.
+//! The group's log as the `raft` crate reads it. It is entirely in memory, because the state is small and a snapshot is taken
+//! every few thousand commands.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -12,15 +13,15 @@ use raftstore::storage::LogPosition;
 
 use crate::log::{Snapshot, Stored};
 
-/// See the module.
+/// The in-memory log.
 #[derive(Debug)]
 pub(super) struct Storage {
     hard_state: HardState,
     snapshot: Snapshot,
-    /// Follow the snapshot without gap.
+    /// The entries after the snapshot, without gaps.
     entries: VecDeque<Entry>,
-    /// A member needs a snapshot that knows it, and this one is older.
-    wanted: Cell<bool>,
+    /// A member needs a newer snapshot, which includes it in the membership.
+    snapshot_requested: Cell<bool>,
 }
 
 fn entry_bytes(entry: &Entry) -> u64 {
@@ -42,13 +43,13 @@ impl Storage {
             entries: entries
                 .map(|entry| entry_from_wire(entry).expect("this member wrote entries of kinds that raft knows"))
                 .collect(),
-            wanted: Cell::default(),
+            snapshot_requested: Cell::default(),
         }
     }
 
-    /// Whether a newer snapshot was asked for since the last call.
+    /// Returns true if a newer snapshot was requested since the last call.
     pub fn take_wanted(&self) -> bool {
-        self.wanted.take()
+        self.snapshot_requested.take()
     }
 
     pub fn start(&self) -> LogPosition {
@@ -63,7 +64,7 @@ impl Storage {
         self.hard_state = hard_state;
     }
 
-    /// Appends entries, replacing those at their place and behind.
+    /// Appends entries, replacing all existing entries from the first one's index on.
     pub fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
         let last = self.last();
@@ -77,7 +78,7 @@ impl Storage {
         self.entries.extend(entries.iter().cloned());
     }
 
-    /// Puts a snapshot in place of the entries up to its position; with `reset`, of all entries.
+    /// Replaces the entries up to the snapshot's position, or all entries if `reset` is set.
     pub fn put_snapshot(&mut self, snapshot: Snapshot, reset: bool) {
         let gone = snapshot.position.index - self.start().index;
         match reset {
@@ -100,7 +101,7 @@ impl Storage {
     }
 }
 
-/// Raft's form of a snapshot; its data is the state as this crate encodes it.
+/// Converts a snapshot to Raft's form, with the encoded state as its data.
 fn to_raft(snapshot: &Snapshot) -> RaftSnapshot {
     let mut raft = RaftSnapshot {
         data: snapshot.state.encode_to_vec().into(),
@@ -159,12 +160,12 @@ impl raft::Storage for Storage {
 
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<RaftSnapshot> {
         let WireConfState { voters, learners, .. } = &self.snapshot.conf_state;
-        // A member refuses a snapshot of a membership without it.
+        // A member rejects a snapshot whose membership does not include it.
         let knows = voters.contains(&to) || learners.contains(&to);
         if knows && request_index <= self.start().index {
             return Ok(to_raft(&self.snapshot));
         }
-        self.wanted.set(true);
+        self.snapshot_requested.set(true);
         Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable))
     }
 }

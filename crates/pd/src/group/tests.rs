@@ -7,7 +7,7 @@ use crate::machine::{self, Machine, Options};
 use crate::request::{Reply, Request};
 use crate::{Error, State};
 
-/// A member with its disk, which syncs at once.
+/// A member whose disk syncs immediately.
 struct Member {
     disk: Stored,
     group: Group,
@@ -15,10 +15,10 @@ struct Member {
     replies: BTreeMap<u64, Result<Reply, Error>>,
 }
 
-/// Members under one clock, with messages that arrive at once unless their link is cut.
+/// Members that share one clock. Messages arrive immediately unless a member is cut off.
 struct Cluster {
     members: BTreeMap<u64, Member>,
-    /// Members that neither hear nor are heard.
+    /// Members that can neither send nor receive.
     cut: BTreeSet<u64>,
     /// Members whose messages carry no feature level, as in release 0.1.0.
     old: BTreeSet<u64>,
@@ -129,7 +129,7 @@ impl Cluster {
         }
     }
 
-    /// Delivers until nobody says anything.
+    /// Delivers messages until none is left.
     fn settle(&mut self) {
         while let Some(mut message) = self.wire.pop_front() {
             let raft = message.raft.as_ref().expect("every message has raft's part");
@@ -177,7 +177,7 @@ impl Cluster {
         }))
     }
 
-    /// The member that answers as leader.
+    /// Returns the member that serves timestamps.
     fn leader(&mut self) -> Option<u64> {
         let ids: Vec<u64> = self.members.keys().copied().filter(|id| !self.cut.contains(id)).collect();
         ids.into_iter().find(|&id| matches!(self.tso(id), Some(Ok(_))))
@@ -258,7 +258,7 @@ fn timestamps_rise_over_leader_changes_and_clocks_that_lie() {
                 let ts = cluster.tso(next).unwrap().unwrap();
                 assert!(ts > last);
                 last = ts;
-                // The old one may believe that it leads; it must not answer any more.
+                // The old leader may still consider itself the leader, but it must not serve.
                 assert!(!matches!(cluster.tso(leader), Some(Ok(_))));
                 cluster.cut.clear();
             }
@@ -294,7 +294,7 @@ fn a_leader_cut_off_stops_to_answer_before_another_begins() {
 #[test]
 fn members_come_learn_vote_and_go() {
     let mut cluster = Cluster::found(&[1]);
-    // Its log has long been cut: the new one needs a snapshot.
+    // The log is compacted, so a new member needs a snapshot.
     for _ in 0..5_000 {
         cluster.ask(1, Request::AllocIds { count: 100 }).unwrap().unwrap();
     }
@@ -315,7 +315,7 @@ fn members_come_learn_vote_and_go() {
     let next_id = |cluster: &Cluster, id: u64| cluster.members[&id].machine.state().id_next;
     assert_eq!(next_id(&cluster, 1), next_id(&cluster, 3));
 
-    // One that lost its data comes back with another id, under its name or at its address, and takes its own place.
+    // A member that lost its data returns with a new id and its old name or address, and replaces its old record.
     let named = record::Member {
         name: "pd-3".to_owned(),
         ..record(4)
@@ -335,7 +335,7 @@ fn members_come_learn_vote_and_go() {
         assert_eq!(cluster.members_of(back.id), [(1, false), (2, false), (back.id, false)]);
     }
 
-    // One that is removed hears of it, and the rest go on.
+    // A removed member learns of its removal, and the others continue.
     let leader = cluster.must_lead();
     let gone = if leader == 5 { 2 } else { 5 };
     cluster.ask(leader, Request::RemoveMember(MemberId(gone))).unwrap().unwrap();
@@ -349,7 +349,7 @@ fn members_come_learn_vote_and_go() {
     cluster.must_lead();
 }
 
-/// Seed 133 of `sim members`: its process was gone before it ever ran, and the others needed its vote.
+/// If a member that never started became a voter, the others would need its vote.
 #[test]
 fn a_learner_that_never_spoke_does_not_come_to_vote() {
     let mut cluster = Cluster::found(&[1]);
@@ -374,7 +374,7 @@ fn one_of_two_that_forgets_the_removal_of_the_other_leads_again() {
         cluster.tick();
     }
     assert!(cluster.members[&gone].machine.status().removed);
-    // Nothing that it wrote since reached its disk: there the removal is one that may never have been committed.
+    // The leader loses its later writes, so its disk does not show that the removal was committed.
     cluster.members.remove(&leader);
     cluster.start(disk);
     assert_eq!(cluster.must_lead(), leader);
@@ -390,7 +390,7 @@ fn who_hears_that_a_member_is_removed_may_destroy_it_at_once() {
         let gone = leader % count + 1;
         cluster.ask(leader, Request::RemoveMember(MemberId(gone))).unwrap().unwrap();
         cluster.members.remove(&gone);
-        // Of those who are left as few as possible run, and know no more than their disks do.
+        // As few members as possible remain, and they know only what is on their disks.
         if count > 2 {
             cluster.members.remove(&leader);
         }
@@ -399,7 +399,7 @@ fn who_hears_that_a_member_is_removed_may_destroy_it_at_once() {
         }
         let next = cluster.must_lead();
         assert_eq!(cluster.members_of(next).len() as u64, count - 1);
-        // Asked again, as by somebody whom the answer did not reach.
+        // A caller whose reply was lost retries.
         cluster.ask(next, Request::RemoveMember(MemberId(gone))).unwrap().unwrap();
     }
 }
@@ -410,7 +410,7 @@ fn a_leader_that_finds_itself_removed_steps_down() {
     let old = cluster.must_lead();
     let gone = old % 3 + 1;
     let other = gone % 3 + 1;
-    // Only the removed one has the removal on disk when the leader dies, and nobody remembers that it was committed.
+    // When the leader dies, only the removed member has the removal on disk, and no member knows that it was committed.
     cluster.cut = BTreeSet::from([other]);
     cluster.send(old, Request::RemoveMember(MemberId(gone)));
     let disk = cluster.members.remove(&old).expect("it led").disk;
@@ -420,7 +420,7 @@ fn a_leader_that_finds_itself_removed_steps_down() {
     for _ in 0..60 {
         cluster.tick();
     }
-    // It had the longest log, so it led until that was committed again.
+    // It had the longest log, so it led until the removal was committed again.
     assert!(cluster.members[&gone].machine.status().removed);
     assert_eq!(cluster.leader(), None, "one of two members runs");
     cluster.start(disk);
@@ -441,23 +441,23 @@ fn a_running_member_is_not_replaced_by_its_namesake() {
         name: format!("pd-{other}"),
         ..record(9)
     };
-    let refused = cluster.ask(leader, Request::Enlist(namesake)).unwrap();
+    let rejected = cluster.ask(leader, Request::Enlist(namesake)).unwrap();
     assert_eq!(
-        refused,
+        rejected,
         Err(Error::MembersStay {
             reason: "a member with that name or address is running".to_owned()
         })
     );
 }
 
-/// They were told that "members stay as they are", for good: a store that was starting ended.
+/// The error must be retryable. A permanent one would make a starting store exit.
 #[test]
 fn who_asks_while_leadership_is_handed_over_may_ask_again() {
     let mut cluster = Cluster::found(&[1, 2, 3]);
     let leader = cluster.must_lead();
     cluster.cut = BTreeSet::from([leader % 3 + 1]);
     cluster.step(leader, vec![Event::TransferLeader(MemberId(leader % 3 + 1))]);
-    // As the machine proposes before it hears of it.
+    // The machine proposes before it learns of the transfer.
     let command = Command::ReserveIds(record::ReserveIds { count: 1 });
     let proposal = Proposal {
         id: ProposalId(99),
@@ -465,11 +465,11 @@ fn who_asks_while_leadership_is_handed_over_may_ask_again() {
     };
     let group = &mut cluster.members.get_mut(&leader).expect("it runs").group;
     let effects = group.step(cluster.now, [Event::Propose(vec![proposal])]);
-    let refused = LogEvent::Refused {
+    let rejected = LogEvent::Refused {
         proposal: ProposalId(99),
         error: Error::NotLeader,
     };
-    assert_eq!(effects.events, [refused]);
+    assert_eq!(effects.events, [rejected]);
 }
 
 #[test]
@@ -502,7 +502,7 @@ fn messages_that_make_no_sense_are_dropped() {
     cluster.must_lead();
 }
 
-/// Raft's part of a message to member 1.
+/// Builds a Raft message to member 1.
 fn from_member(from: u64, kind: MessageType, term: u64) -> proto::ferrite_raft::RaftMessage {
     proto::ferrite_raft::RaftMessage {
         kind: kind as u32,
@@ -521,22 +521,22 @@ fn arrives(raft: proto::ferrite_raft::RaftMessage) -> Event {
     }))
 }
 
-/// Member 1 of three, alone, behind a heartbeat of member 2.
+/// Returns member 1 of three, after it has received a heartbeat from member 2.
 fn follower(now: MonoTime) -> Group {
     let mut group = Group::new(&Stored::founding(MemberId(1), [1, 2, 3].map(record).into()), 1, now);
     let _answered = group.step(now, [arrives(from_member(2, MessageType::MsgHeartbeat, 5))]);
     group
 }
 
-/// Found by reading: the leader still gave timestamps under its lease when another was elected by this vote.
+/// This vote would elect a second leader while the first still issues timestamps under its lease.
 #[test]
 fn a_follower_that_hears_of_a_later_term_keeps_its_word_to_the_leader() {
     let now = MonoTime(1_000_000_000_000);
     let mut group = follower(now);
-    let mut refusal = from_member(3, MessageType::MsgRequestPreVoteResponse, 6);
-    refusal.reject = true;
+    let mut rejection = from_member(3, MessageType::MsgRequestPreVoteResponse, 6);
+    rejection.reject = true;
     let request = || arrives(from_member(3, MessageType::MsgRequestVote, 7));
-    let _written = group.step(now, [arrives(refusal), request()]);
+    let _written = group.step(now, [arrives(rejection), request()]);
     assert_eq!((group.term(), group.node.raft.vote), (6, INVALID_ID));
     let _written = group.step(now, (0..ELECTION_TICKS).map(|_| Event::Tick).chain([request()]));
     assert_eq!((group.term(), group.node.raft.vote), (7, 3));
@@ -581,7 +581,7 @@ fn of_two_snapshots_in_one_step_the_first_is_taken() {
     assert_eq!(taken.map(|snapshot| snapshot.position.index).collect::<Vec<_>>(), [9000]);
 }
 
-/// Found by reading: the two that were left needed each other, and one was down.
+/// The two remaining members would need each other, and one of them is down.
 #[test]
 fn a_member_that_the_majority_needs_is_not_removed() {
     let mut cluster = Cluster::found(&[1, 2, 3]);
@@ -589,8 +589,8 @@ fn a_member_that_the_majority_needs_is_not_removed() {
     let (down, running) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     cluster.cut = BTreeSet::from([down]);
     (0..30).for_each(|_| cluster.tick());
-    let refused = cluster.ask(leader, Request::RemoveMember(MemberId(running))).unwrap();
-    assert!(matches!(refused, Err(Error::MembersStay { .. })), "{refused:?}");
+    let rejected = cluster.ask(leader, Request::RemoveMember(MemberId(running))).unwrap();
+    assert!(matches!(rejected, Err(Error::MembersStay { .. })), "{rejected:?}");
     cluster.ask(leader, Request::RemoveMember(MemberId(down))).unwrap().unwrap();
     assert_eq!(cluster.must_lead(), leader);
 }
@@ -600,8 +600,8 @@ fn members_that_stalled_learn_anew_who_leads() {
     let mut cluster = Cluster::found(&[1, 2, 3]);
     for stalled in [1, 2, 3, 1] {
         let (member, wall) = (cluster.members.get_mut(&stalled).expect("it runs"), cluster.wall[&stalled]);
-        let told = machine::Event::Log(LogEvent::Follows { leader: None });
-        let _refused = member.machine.step(cluster.now, wall, [told]);
+        let follows = machine::Event::Log(LogEvent::Follows { leader: None });
+        let _refused = member.machine.step(cluster.now, wall, [follows]);
         cluster.step(stalled, vec![Event::Stalled]);
         let leader = cluster.must_lead();
         (0..5).for_each(|_| cluster.tick());

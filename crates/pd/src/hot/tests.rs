@@ -7,12 +7,12 @@ use crate::testkit::{fleet, peer, region, rules, short};
 const REPORT: Duration = Duration::from_secs(60);
 const MIB: u64 = 1 << 20;
 
-/// Regions, all on stores 1 to 3 at first, that report once a minute.
+/// Regions that start on stores 1 to 3 and report once a minute.
 struct World {
     hot: Hot,
     now: MonoTime,
     regions: Vec<RegionInfo>,
-    /// What each has to do: MiB written and read a second.
+    /// The MiB that each region writes and reads per second.
     flows: Vec<(u64, u64)>,
     fleet: Fleet,
     moves: usize,
@@ -35,9 +35,9 @@ impl World {
         }
     }
 
-    /// Every region reports once, and what is planned is done at once.
+    /// Sends one heartbeat per region, and executes each plan immediately.
     fn round(&mut self) -> Vec<String> {
-        let (rules, mut told) = (rules(""), Vec::new());
+        let (rules, mut plans) = (rules(""), Vec::new());
         self.now = self.now + REPORT;
         for (info, (written, read)) in self.regions.iter_mut().zip(&self.flows) {
             info.flow = Flow {
@@ -51,7 +51,7 @@ impl World {
             let Some((plan, _)) = self.hot.plan(self.now, &fit) else {
                 continue;
             };
-            told.push(format!("{} {}", info.id(), short(&plan)));
+            plans.push(format!("{} {}", info.id(), short(&plan)));
             self.moves += 1;
             match plan {
                 Plan::TransferLeader(to) => info.leader = to,
@@ -68,7 +68,7 @@ impl World {
                 other => panic!("{other:?}"),
             }
         }
-        told
+        plans
     }
 
     fn loads(&self, of_leader: bool) -> Vec<u64> {
@@ -111,7 +111,7 @@ fn peers_go_to_a_store_without_writes() {
     assert!(quiet.len() <= 1, "it comes to rest: {quiet:?}");
 }
 
-/// They came back at once, as that store had too little room for them, and went there again, as it had least to do.
+/// Such peers would leave again for lack of space, and then return because the store has the lowest load.
 #[test]
 fn peers_do_not_go_where_room_is_short() {
     let mut world = World::new("1:9/9 2:9/0 3:9/0 4:0/0r", &[(8, 0); 8]);

@@ -1,17 +1,19 @@
-//! The log of a member on disk.
+//! A member's log on disk.
 //!
-//! The directory holds `log`, `snapshot` and `lock`; both files are made of frames (`super::frame`). A frame of `log` carries a `LogWrite`,
-//! and its number counts the writes of the file from one. The frame of `snapshot` carries a `MemberSnapshot`, and its number is the index of
-//! the last command in it. A new snapshot is written first, then the log anew without what is in it; at the first start it is the other
-//! way round, so that no log is missing unless it was lost. The first write of a log names the position that it follows. A log that does not reach the snapshot's position with the same term is one that the snapshot of another
-//! member was to replace: its entries are dropped.
+//! The directory contains `log`, `snapshot` and `lock`. The first two consist of frames (`super::frame`). A frame of `log` has a
+//! `LogWrite`, and the frames are numbered from 1. The first write names the position that the log follows. The frame of
+//! `snapshot` has a `MemberSnapshot`, and its number is the index of the last command in it.
 //!
-//! Each start writes the log anew. After a failed sync the system may show bytes that never reached the disk, and sync them no more: what is
-//! read must not count as durable for that alone.
+//! A new snapshot is written first, and the log is then rewritten without the entries that the snapshot covers. At the first
+//! start the log is written first, so a missing log always means data loss. If the log does not contain the snapshot's index and
+//! term, a crash has interrupted the installation of another member's snapshot, and the entries are dropped.
+//!
+//! Each start rewrites the log. After a failed sync, the kernel may return bytes that never reached the disk and never sync them
+//! again, so data is not durable just because it is readable.
 //!
 //! On a full disk the log continues in place instead of being written again, and appends use the space of a [`Ballast`] file.
 //!
-//! Data of format 1 is turned into format 2 when it is opened.
+//! Data of format 1 is converted to format 2 when it is opened.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -30,13 +32,13 @@ const FORMAT: u32 = 2;
 /// Enough for several hours of timestamp bounds, which reads depend on.
 const BALLAST_BYTES: u64 = 1 << 20;
 
-/// See the module.
+/// An open log directory.
 #[derive(Debug)]
 pub struct FileLog {
     dir: PathBuf,
-    /// None before a new member has begun.
+    /// `None` until [`FileLog::begin`] is called on a new log.
     file: Option<File>,
-    /// Writes in the file.
+    /// The number of writes in the file.
     writes: u64,
     stored: Stored,
     ballast: Ballast,
@@ -44,12 +46,12 @@ pub struct FileLog {
     _lock: File,
 }
 
-/// What a directory holds.
+/// The contents of a directory.
 enum Found {
     Nothing,
-    /// With the end of the log's file, if more writes can follow there.
+    /// A log, and the end of its file if more writes can be appended there.
     Log(Box<Stored>, Option<End>),
-    /// Data of format 1, as this format would have it.
+    /// Data of format 1, converted to the current format.
     Old(Box<Stored>),
 }
 
@@ -60,8 +62,8 @@ struct End {
 }
 
 impl FileLog {
-    /// Opens the log in `dir`, making both if there is none; a member that is new there gets the id `member_if_new`. A torn end is cut off;
-    /// other damage is an error.
+    /// Opens the log in `dir`, creating the directory if necessary. A new member gets the id `member_if_new`. A torn last write
+    /// is truncated, and any other corruption is an error.
     pub fn open(dir: &Path, member_if_new: MemberId) -> Result<FileLog, Error> {
         fs::create_dir_all(dir).map_err(io_error("create", dir))?;
         let lock = frame::lock(&dir.join("lock"))?;
@@ -93,17 +95,17 @@ impl FileLog {
         Ok(log)
     }
 
-    /// Whether nothing is on disk yet: it must [begin](FileLog::begin) before it is written to.
+    /// Returns true if nothing is on disk yet. Call [`FileLog::begin`] before the first write.
     pub fn is_new(&self) -> bool {
         self.file.is_none()
     }
 
-    /// What is durable.
+    /// Returns the durable contents.
     pub fn stored(&self) -> &Stored {
         &self.stored
     }
 
-    /// Replaces everything: a member begins to take part.
+    /// Replaces all contents with `stored`, when a member enters a group.
     pub fn begin(&mut self, stored: Stored) -> Result<(), Error> {
         self.stored = stored;
         self.rewrite()
@@ -149,7 +151,7 @@ impl FileLog {
         Ok(())
     }
 
-    /// From here on its disk has no room for a write.
+    /// Makes all further writes fail as on a full disk.
     #[cfg(test)]
     pub(crate) fn fill_disk(&mut self) {
         self.file = Some(OpenOptions::new().append(true).open("/dev/full").expect("every Linux has it"));
@@ -171,14 +173,14 @@ impl FileLog {
     }
 }
 
-/// Cuts a torn end off the log, and syncs the rest.
+/// Truncates a torn write at the end of the log, and syncs the rest.
 fn sync_in_place(path: &Path, bytes: u64) -> Result<(), Error> {
     let file = OpenOptions::new().write(true).open(path).map_err(io_error("open", path))?;
     file.set_len(bytes).map_err(io_error("truncate", path))?;
     file.sync_all().map_err(io_error("sync", path))
 }
 
-/// Writes both files anew, the snapshot first.
+/// Rewrites both files, the snapshot first.
 fn write_whole(dir: &Path, stored: &Stored) -> Result<(), Error> {
     let Identity { member, group, founders } = stored.identity.clone();
     let position = stored.snapshot.position;
@@ -196,7 +198,7 @@ fn write_whole(dir: &Path, stored: &Stored) -> Result<(), Error> {
     write_log(dir, stored)
 }
 
-/// Writes the log anew.
+/// Rewrites the log file.
 fn write_log(dir: &Path, stored: &Stored) -> Result<(), Error> {
     let position = stored.snapshot.position;
     let write = log_write(stored.hard_state, Some(position), stored.entries.iter().cloned().collect());
@@ -226,7 +228,7 @@ fn read(dir: &Path, member_if_new: MemberId) -> Result<Found, Error> {
     match (log.as_deref(), snapshot.as_deref()) {
         (None, None) => Ok(Found::Nothing),
         (None, Some(_)) => Err(corrupt(&log_path, 0, "the log is missing, but a snapshot exists")),
-        // It died in the middle of its upgrade.
+        // The process crashed during the format conversion.
         (Some(_), Some(snapshot)) if log_format == Some(old::FORMAT) && snapshot_format == Some(FORMAT) => {
             Ok(Found::Old(Box::new(read_snapshot(&snapshot_path, snapshot)?)))
         }
@@ -234,7 +236,7 @@ fn read(dir: &Path, member_if_new: MemberId) -> Result<Found, Error> {
             let (state, last) = old::read((&log_path, log), snapshot.map(|bytes| (&*snapshot_path, bytes)))?;
             Ok(Found::Old(Box::new(upgraded(state.to_record(), last, member_if_new))))
         }
-        // It died at its first start, when nobody counted on it yet.
+        // The process crashed during its first start, before any other member depended on it.
         (Some(log), None) if is_first_write(&log_path, log)? => Ok(Found::Nothing),
         (Some(_), None) => Err(corrupt(&snapshot_path, 0, "the snapshot is missing, but a log exists")),
         (Some(log), Some(snapshot)) => {
@@ -244,7 +246,7 @@ fn read(dir: &Path, member_if_new: MemberId) -> Result<Found, Error> {
     }
 }
 
-/// A group of one whose log goes on where that of format 1 ended.
+/// Returns a single-member group whose log continues where the log of format 1 ended.
 fn upgraded(state: record::State, last: u64, member_if_new: MemberId) -> Stored {
     let member = state.members.first().map_or(member_if_new, |member| MemberId(member.id));
     let founder = state.members.first().cloned().unwrap_or_else(|| record::Member {
@@ -328,8 +330,7 @@ fn read_log(path: &Path, bytes: &[u8], mut stored: Stored) -> Result<Found, Erro
     Ok(Found::Log(Box::new(stored), end))
 }
 
-/// Drops entries that are in the snapshot, or all if they belong to another log than the snapshot: see the module.
-/// Returns false in the second case.
+/// Drops the entries that the snapshot covers. If the log does not match the snapshot, drops all entries and returns false.
 fn fit_to_snapshot(stored: &mut Stored, after: LogPosition) -> bool {
     let position = stored.snapshot.position;
     let at = stored.entries.iter().find(|entry| entry.index == position.index);
@@ -366,7 +367,7 @@ fn format(path: &Path, bytes: Option<&[u8]>, magic: &[u8; 8]) -> Result<Option<u
     }
 }
 
-/// Whether a log holds nothing but what every log begins with.
+/// Returns true if the log contains only the initial write.
 fn is_first_write(path: &Path, bytes: &[u8]) -> Result<bool, Error> {
     let mut frames = Frames::new(path, bytes);
     let first = frames.next()?.and_then(|(_, payload)| LogWrite::decode(payload).ok());

@@ -1,11 +1,12 @@
-//! Files of frames with checksums, as the log and the snapshot of a member are written.
+//! The checksummed frames of a member's log and snapshot files.
 //!
-//! A file is a head of 16 bytes (magic, format, checksum of both) and frames. Numbers are little-endian, checksums CRC-32 (IEEE):
+//! A file is a 16-byte header (magic, format, and a checksum of both) followed by frames. Numbers are little-endian, and
+//! checksums are CRC-32 (IEEE):
 //! ```text
 //! u32 length of payload | u64 number | u32 checksum of payload | u32 checksum of the 16 bytes before | payload
 //! ```
-//! One write is one frame, synced before the next is written, so a crash can tear only the last frame, and a torn frame is short or has a
-//! sector of zeros. Anything else that does not check is damage of something that was durable.
+//! Each write is one frame, and is synced before the next. A crash can therefore tear only the last frame, which is then short or
+//! has a sector of zeros. Any other checksum failure is corruption of durable data.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
@@ -17,7 +18,7 @@ pub(super) const LOG_MAGIC: &[u8; 8] = b"FERRPDLG";
 pub(super) const SNAPSHOT_MAGIC: &[u8; 8] = b"FERRPDSN";
 pub(super) const HEAD_BYTES: usize = 16;
 const FRAME_HEAD_BYTES: usize = 20;
-/// What a disk writes whole or not at all.
+/// The unit that a disk writes atomically.
 pub(super) const SECTOR_BYTES: usize = 512;
 
 pub(super) fn head(magic: &[u8; 8], format: u32) -> Vec<u8> {
@@ -27,7 +28,7 @@ pub(super) fn head(magic: &[u8; 8], format: u32) -> Vec<u8> {
     head
 }
 
-/// The format that a file of this kind is in.
+/// Validates a file's header, and returns its format version.
 pub(super) fn format_of(path: &Path, bytes: &[u8], magic: &[u8; 8]) -> Result<u32, Error> {
     let whole = bytes
         .get(..HEAD_BYTES)
@@ -38,16 +39,16 @@ pub(super) fn format_of(path: &Path, bytes: &[u8], magic: &[u8; 8]) -> Result<u3
     Ok(u32_at(whole, 8))
 }
 
-/// What is read of a log: its frames in order, up to a torn end.
+/// Reads the frames of a log in order, and stops at a torn last frame.
 pub(super) struct Frames<'a> {
     path: &'a Path,
     bytes: &'a [u8],
-    /// Where the good frames end.
+    /// The end offset of the valid frames read so far.
     pub end: usize,
 }
 
 impl<'a> Frames<'a> {
-    /// Of a file whose head was checked.
+    /// The caller must have validated the file's header.
     pub fn new(path: &'a Path, bytes: &'a [u8]) -> Frames<'a> {
         Frames {
             path,
@@ -56,7 +57,7 @@ impl<'a> Frames<'a> {
         }
     }
 
-    /// The next frame's number and payload; none at the end.
+    /// Returns the next frame's number and payload, or `None` at the end.
     pub fn next(&mut self) -> Result<Option<(u64, &'a [u8])>, Error> {
         let rest = &self.bytes[self.end..];
         if rest.is_empty() {
@@ -87,7 +88,7 @@ pub(super) fn frame(number: u64, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// Number and payload of the frame at the front of `bytes`, or what is wrong with it.
+/// Returns the number and payload of the frame at the start of `bytes`.
 pub(super) fn read_frame(bytes: &[u8]) -> Result<(u64, &[u8]), &'static str> {
     let head = read_frame_head(bytes)?;
     let payload = bytes[FRAME_HEAD_BYTES..]
@@ -118,8 +119,8 @@ fn read_frame_head(bytes: &[u8]) -> Result<FrameHead, &'static str> {
     })
 }
 
-/// Whether the bad frame at the front of `rest`, which begins at byte `at` of the file and ends with it, may be a write that a crash
-/// tore: nothing good follows, and it is short or misses a sector.
+/// Returns true if the invalid frame at the start of `rest` may be a torn write: no valid frame follows, and it is short or has a
+/// zeroed sector. `rest` extends from file offset `at` to the end of the file.
 fn may_be_torn(rest: &[u8], at: usize) -> bool {
     if (1..rest.len()).any(|skip| read_frame(&rest[skip..]).is_ok()) {
         return false;
@@ -133,7 +134,7 @@ fn may_be_torn(rest: &[u8], at: usize) -> bool {
     }
 }
 
-/// Whether some sector of the file is all zeros as far as it lies in `bytes`, which begin at byte `at`.
+/// Returns true if the part of some sector that is within `bytes` is all zeros. `bytes` starts at file offset `at`.
 fn has_zero_sector(bytes: &[u8], at: usize) -> bool {
     let (first, others) = bytes.split_at(bytes.len().min(SECTOR_BYTES - at % SECTOR_BYTES));
     std::iter::once(first)
@@ -145,7 +146,7 @@ fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
 }
 
-/// Puts a whole file in place of the old one, durably: after a crash it is the old or the new.
+/// Replaces a file durably and atomically.
 pub(super) fn write_new(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), Error> {
     let (temporary, path) = (dir.join(format!("{name}.tmp")), dir.join(name));
     let mut file = File::create(&temporary).map_err(io_error("create", &temporary))?;

@@ -1,5 +1,6 @@
-//! A log of one member in memory that crashes on demand: what was not synced is lost, or written without anybody having heard of it.
-//! For tests of the machine alone.
+//! An in-memory log of one member, for testing the machine without Raft.
+//!
+//! In a simulated crash, each unsynced command is either lost or becomes durable without being acknowledged.
 
 use proto::ferrite_pd as record;
 use proto::ferrite_pd::command::Kind as Command;
@@ -8,7 +9,7 @@ use base::MonoTime;
 
 use super::{LogEvent, Proposal};
 
-/// Where a machine starts: the state of the last snapshot, before the commands that the first polls return.
+/// The last snapshot, from which a machine starts. The first poll returns the later commands.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Recovered {
     /// Index of the last command in `state`; zero without a snapshot.
@@ -17,14 +18,14 @@ pub struct Recovered {
     pub state: Option<record::State>,
 }
 
-/// See the module. Syncs at each poll.
+/// A log that syncs at each poll.
 #[derive(Debug, Default)]
 pub struct MemoryLog {
     snapshot: Recovered,
     /// Durable commands after the snapshot.
     durable: Vec<Command>,
     unsynced: Vec<Proposal>,
-    /// Whether this run has been told of what was durable at its start.
+    /// The commands that were durable at the start of this run have been delivered.
     replayed: bool,
 }
 
@@ -33,7 +34,7 @@ impl MemoryLog {
         MemoryLog::default()
     }
 
-    /// The process dies and starts again. Of the commands proposed but not polled, the first `kept` had reached the disk.
+    /// Simulates a crash and a restart. Of the commands that were proposed but not polled, the first `kept` survive.
     pub fn crash(&mut self, kept: usize) -> Recovered {
         let unsynced = std::mem::take(&mut self.unsynced);
         self.durable
@@ -42,17 +43,17 @@ impl MemoryLog {
         self.snapshot.clone()
     }
 
-    /// How many commands a crash could lose now.
+    /// Returns the number of commands that a crash could lose.
     pub fn unsynced(&self) -> usize {
         self.unsynced.len()
     }
 
-    /// Takes proposals over, in order.
+    /// Appends proposals, in order.
     pub fn propose(&mut self, proposals: Vec<Proposal>) {
         self.unsynced.extend(proposals);
     }
 
-    /// Syncs what was proposed and returns what came out since the last call.
+    /// Syncs the proposals, and returns the events since the last call.
     pub fn poll(&mut self) -> Vec<LogEvent> {
         let mut events = Vec::new();
         if !self.replayed {
@@ -80,7 +81,7 @@ impl MemoryLog {
         events
     }
 
-    /// Keeps `state`, which holds every command up to `index`, and forgets those.
+    /// Replaces the commands up to `index` with `state`.
     pub fn snapshot(&mut self, index: u64, state: &record::State) {
         let held = index
             .checked_sub(self.snapshot.index)

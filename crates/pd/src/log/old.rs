@@ -1,7 +1,7 @@
-//! Data of format 1, of placement drivers that had one member and no raft: read, never written.
+//! Reads format 1, which PD wrote when it had one member and no Raft.
 //!
-//! Frames of its log carry a `LogBatch` and the index of its first command; the frame of its snapshot carries a `State` and the index of
-//! the last command in it.
+//! A log frame has a `LogBatch` and the index of its first command. The snapshot frame has a `State` and the index of its last
+//! command.
 
 use std::path::Path;
 
@@ -15,7 +15,7 @@ use crate::State;
 
 pub(super) const FORMAT: u32 = 1;
 
-/// The state that the commands of `log` and the snapshot before them make, and the index of the last of them.
+/// Replays `log` on the snapshot, and returns the state and the index of the last command.
 pub(super) fn read(log: (&Path, &[u8]), snapshot: Option<(&Path, &[u8])>) -> Result<(State, u64), Error> {
     let (mut state, mut last) = match snapshot {
         Some((path, bytes)) => read_snapshot(path, bytes)?,
@@ -41,7 +41,7 @@ pub(super) fn read(log: (&Path, &[u8]), snapshot: Option<(&Path, &[u8])>) -> Res
             let command = command
                 .kind
                 .ok_or_else(|| corrupt(path, frames.end, "it contains a command that this version does not support"))?;
-            // A refusal is a result like any other.
+            // A rejected command is a normal result.
             let _outcome = state.apply(&command);
             last = index;
         }

@@ -135,7 +135,7 @@ impl<T> Machine<T> {
     }
 }
 
-/// Ranges must be well formed, ascending and disjoint.
+/// Checks that the ranges are well formed, ascending and disjoint.
 fn check_ascending(ranges: &[KeyRange]) -> Result<(), Error> {
     let is_empty = |range: &KeyRange| !range.end.is_empty() && range.start > range.end;
     let overlaps = |pair: &[KeyRange]| pair[0].end.is_empty() || pair[0].end > pair[1].start;

@@ -1,5 +1,5 @@
-//! Requests to the store for etcd's clients: what changes it goes through the log, what reads it is answered under the leader's lease, or by
-//! any member where the asker allows that.
+//! Serves etcd requests. Writes go through the log. Reads are served under the leader's lease, or by any member if the caller
+//! allows it.
 
 use prost::Message;
 use proto::etcdserverpb::*;
@@ -9,18 +9,18 @@ use proto::ferrite_pd::etcd_command::Kind;
 use super::*;
 use crate::etcd::{self, Answer, Ask, Deadlines, LIVE_BYTES_MAX, Watchers, header};
 
-/// Bytes of commands after which a snapshot is due, over what the store weighs: the log stays as small as what it makes.
+/// A snapshot is taken when the etcd commands in the log exceed the store's size by this many bytes.
 const LOG_BYTES: usize = 16 << 20;
 
-/// What a member knows of the store's clients; nothing of it is replicated.
+/// A member's unreplicated state of etcd watches and leases.
 pub(super) struct Clients<T> {
     watchers: Watchers<T>,
-    /// Of the leader.
+    /// Used only by the leader.
     deadlines: Deadlines,
-    /// Of commands since the last snapshot.
+    /// The size of the etcd commands since the last snapshot.
     pub log_bytes: usize,
-    /// Revision of the store that watchers have been told of.
-    told: i64,
+    /// The revision up to which watchers have been notified.
+    notified: i64,
 }
 
 impl<T> Default for Clients<T> {
@@ -29,22 +29,22 @@ impl<T> Default for Clients<T> {
             watchers: Watchers::default(),
             deadlines: Deadlines::default(),
             log_bytes: 0,
-            told: 0,
+            notified: 0,
         }
     }
 }
 
-fn told(answer: Result<Answer, etcd::Error>) -> Result<Reply, Error> {
+fn to_reply(answer: Result<Answer, etcd::Error>) -> Result<Reply, Error> {
     answer.map(|answer| Reply::Etcd(Box::new(answer))).map_err(Error::Etcd)
 }
 
 impl<T> Machine<T> {
-    /// Gives up everybody who waits for changes of the store.
+    /// Removes and returns the callers of all pending watches.
     pub fn take_watchers(&mut self) -> Vec<T> {
         self.clients.watchers.take_all().collect()
     }
 
-    /// Of a member that leads under its lease, or of any if it may answer.
+    /// Serves a request. The caller has checked the leader lease if the request needs it.
     pub(super) fn on_etcd(&mut self, now: MonoTime, token: T, ask: Ask, effects: &mut Effects<T>) {
         let store = &self.state.etcd;
         let header = header(store.revision());
@@ -58,16 +58,20 @@ impl<T> Machine<T> {
             }
             Ask::Watch(watch) => {
                 let answered = self.clients.watchers.wait(store, token, watch);
-                return effects.reply.extend(answered.map(|(token, answer)| (token, told(answer))));
+                return effects
+                    .reply
+                    .extend(answered.map(|(token, answer)| (token, to_reply(answer))));
             }
             Ask::Rouse(id) => {
-                let roused = self.clients.watchers.rouse(store, id);
-                effects.reply.extend(roused.map(|(token, answer)| (token, told(Ok(answer)))));
+                let flushed = self.clients.watchers.rouse(store, id);
+                effects
+                    .reply
+                    .extend(flushed.map(|(token, answer)| (token, to_reply(Ok(answer)))));
                 return effects.reply.push((token, Ok(Reply::Done)));
             }
             Ask::Range(request) => store.range(&request).map(Answer::Range),
             Ask::KeepAlive(LeaseKeepAliveRequest { id }) => {
-                // A time of zero says that it is gone.
+                // A TTL of zero reports that the lease has expired.
                 let ttl = self.lease_left(now, id).map_or(0, |(lease, _)| lease.ttl);
                 if ttl > 0 {
                     self.clients.deadlines.renew(now, id, ttl);
@@ -101,21 +105,21 @@ impl<T> Machine<T> {
                 ..StatusResponse::default()
             })),
         };
-        effects.reply.push((token, told(answer)));
+        effects.reply.push((token, to_reply(answer)));
     }
 
-    /// A lease that is not over, and what is left of it.
+    /// Returns an unexpired lease and its remaining time.
     fn lease_left(&self, now: MonoTime, id: i64) -> Option<(&etcd::Lease, Duration)> {
         let lease = self.state.etcd.leases().get(&id)?;
         Some((lease, self.clients.deadlines.left(now, id)?))
     }
 
-    /// This member can answer again, after a time in which nobody could renew a lease here.
+    /// Resets the TTLs after a period in which no client could renew a lease at this member.
     pub(super) fn restart_leases(&mut self, now: MonoTime) {
         self.clients.deadlines.restart(now, self.state.etcd.leases());
     }
 
-    /// This member comes to lead: others have counted meanwhile.
+    /// Drops the deadlines when this member becomes the leader, because other leaders have tracked the leases since.
     pub(super) fn forget_leases(&mut self) {
         self.clients.deadlines = Deadlines::default();
     }
@@ -130,7 +134,7 @@ impl<T> Machine<T> {
         }
     }
 
-    /// The store took a command, and answered with `outcome`.
+    /// Updates the lease deadlines and the log size after an etcd command was applied.
     pub(super) fn after_etcd(&mut self, now: MonoTime, command: &EtcdCommand, outcome: &Result<Reply, Error>) {
         self.clients.log_bytes += command.encoded_len();
         match (&command.kind, outcome) {
@@ -143,18 +147,18 @@ impl<T> Machine<T> {
         }
     }
 
-    /// Once a step rather than once a command: each of them looks at what has changed.
+    /// Notifies watchers once per step, not once per command, because each of them scans the changes.
     pub(super) fn maybe_tell_watchers(&mut self, effects: &mut Effects<T>) {
         let revision = self.state.etcd.revision();
-        if std::mem::replace(&mut self.clients.told, revision) == revision {
+        if std::mem::replace(&mut self.clients.notified, revision) == revision {
             return;
         }
-        let told = self.clients.watchers.on_change(&self.state.etcd);
+        let ready = self.clients.watchers.on_change(&self.state.etcd);
         let reply = |(token, answer)| (token, Ok(Reply::Etcd(Box::new(answer))));
-        effects.reply.extend(told.into_iter().map(reply));
+        effects.reply.extend(ready.into_iter().map(reply));
     }
 
-    /// Whether the log is long for what it makes.
+    /// Returns true if the log is large compared with the etcd store.
     pub(super) fn is_log_heavy(&self) -> bool {
         self.clients.log_bytes > LOG_BYTES + self.state.etcd.bytes()
     }

@@ -1,4 +1,4 @@
-//! Answers GC requests, or turns them into commands.
+//! Serves GC requests, and publishes txn safe points in etcd. The policy is in [`crate::gc`].
 
 use proto::ferrite_pd::etcd_command::Kind;
 use proto::ferrite_pd::{EtcdCommand, Pin};
@@ -58,7 +58,7 @@ impl<T> Machine<T> {
                 name,
                 now_seconds,
             }),
-            // A query, which must not take the scope over.
+            // This is a query, so it must not take control of the scope.
             GcRequest::PutServiceSafePoint {
                 scope,
                 service,

@@ -4,7 +4,7 @@ use proto::ferrite_pd::change_member::Kind;
 
 use super::*;
 
-/// More members make no cluster safer, and each write slower.
+/// More members would slow down every write without making the cluster safer.
 const MEMBERS_MAX: usize = 7;
 
 impl<T> Machine<T> {
@@ -25,10 +25,10 @@ impl<T> Machine<T> {
                 false => Step::Propose(Command::PutMember(record::PutMember { member: Some(member) })),
             });
         }
-        let is_it = |known: &&record::Member| {
+        let is_same_member = |known: &&record::Member| {
             known.name == member.name || known.peer_urls.iter().any(|url| member.peer_urls.contains(url))
         };
-        let (kind, member) = match members.values().find(is_it) {
+        let (kind, member) = match members.values().find(is_same_member) {
             Some(lost) => (Kind::RemoveLost, by_id(lost.id)),
             None if members.len() >= MEMBERS_MAX => {
                 let reason = format!("the limit of {MEMBERS_MAX} members is reached");
@@ -39,7 +39,7 @@ impl<T> Machine<T> {
         Ok(Step::Propose(change(kind, member)))
     }
 
-    /// What was proposed under this number, if anything, was applied before, and is certain now.
+    /// Replies to the caller of a membership change that an empty entry has just confirmed.
     pub(super) fn on_confirmed(&mut self, proposal: Option<ProposalId>, effects: &mut Effects<T>) {
         let asked = proposal.and_then(|id| self.waiting.remove(&id));
         effects.reply.extend(asked.map(|token| (token, Ok(Reply::Done))));

@@ -1,4 +1,4 @@
-//! What a region's leader is told, and what follows from a store's heartbeat for the spread of regions.
+//! Chooses the operator for each region heartbeat, and updates the scheduling state on store heartbeats.
 
 use base::codec;
 use bytes::Bytes;
@@ -16,17 +16,18 @@ use crate::operator::{Plan, Progress, Why};
 use crate::regions::invalid_reason;
 use crate::wishes::{LastStep, Next};
 
-/// Between two moves without need: more would be a load rather than a test.
+/// The minimum interval between shuffle moves. A higher rate would be a load test.
 const SHUFFLE_PAUSE: Duration = Duration::from_millis(200);
 
-/// Reports that are asked for in a second, on average and at most.
+/// The limit on the average number of requested heartbeats per second.
 const ASKED_PER_SECOND: u64 = 1000;
-/// From one such question to the next where a region waits for its turn.
+/// The minimum interval between heartbeat requests while regions wait for an operator.
 const ASKED_AGAIN: Duration = Duration::from_millis(500);
-/// Regions that are asked for all at once. Of more than that enough report at any time, and so many together would hold up everybody else.
+/// Above this many regions, PD never requests all heartbeats at once. The regular ones are frequent enough, and such a burst
+/// would delay all other requests.
 const ASKED_MAX: usize = 20_000;
 
-/// Whether a command may change what schedulers see of stores and rules.
+/// Returns true if `command` may change the schedulers' view of stores or rules.
 pub(super) fn concerns(command: &Command) -> bool {
     match command {
         Command::Init(_) | Command::Bootstrap(_) | Command::PutStore(_) | Command::PutClusterConfig(_) | Command::Schedule(_) => {
@@ -49,7 +50,7 @@ pub(super) fn concerns(command: &Command) -> bool {
     }
 }
 
-/// The change as it is replicated: applying it asks no clock.
+/// Adds the current time to a change, so that applying it needs no clock.
 pub(super) fn at(mut change: record::Schedule, now_seconds: u64) -> record::Schedule {
     match &mut change.kind {
         Some(Kind::Pause(pause)) => pause.until_seconds = now_seconds.saturating_add(pause.for_seconds),
@@ -60,14 +61,14 @@ pub(super) fn at(mut change: record::Schedule, now_seconds: u64) -> record::Sche
     change
 }
 
-/// A plan and where it comes from; nothing is to be done; or something is, by other means.
+/// A region's next step: a plan and its origin, an untracked operator (a split or a merge), or nothing.
 enum Due {
     Plan(Plan, Why),
     Operator(Operator),
     Nothing,
 }
 
-/// A peer on one of the stores in `from` for one in `to`, no nearer to the others: rules would move it back.
+/// Plans to move a peer from a store in `from` to one in `to`. It must not reduce isolation, or the checker would move it back.
 fn move_towards(fit: &Fit<'_>, from: &[StoreId], to: &[StoreId]) -> Option<Plan> {
     let mut going = fit.served().filter(|(_, peer, _)| from.contains(&StoreId(peer.store_id)));
     going.find_map(|(at, peer, rule)| {
@@ -83,15 +84,15 @@ fn move_towards(fit: &Fit<'_>, from: &[StoreId], to: &[StoreId]) -> Option<Plan>
 }
 
 impl<T> Machine<T> {
-    /// Rules or stores are not what they were.
+    /// Invalidates what is derived from the rules and the stores.
     pub(super) fn on_scheduling_changed(&mut self) {
         self.rules = self.state.scheduling.rules(self.state.max_peer_count);
         self.labels = LabelMap::default();
         self.fleet.outdate();
     }
 
-    /// Refuses to lose a store that spoke a moment ago: one that holds data must be drained, and one that serves still would take writes that
-    /// nobody can read later. And rules whose borders regions must not have.
+    /// Rejects invalid rule boundaries, and rejects declaring a connected store lost. Such a store must be drained instead: it
+    /// holds data, and would accept writes that could never be read.
     pub(super) fn check_change(&self, now: MonoTime, change: &record::Schedule) -> Result<(), Error> {
         match &change.kind {
             Some(Kind::LoseStore(store)) if self.is_up(now, StoreId(*store)) => Err(invalid_reason(format!(
@@ -107,13 +108,14 @@ impl<T> Machine<T> {
         }
     }
 
-    /// Refuses borders that clients could not read: with API V2 all keys lie encoded, and one border that is not would end every scan.
-    pub(super) fn check_borders<'a>(&self, borders: impl IntoIterator<Item = &'a Bytes>) -> Result<(), Error> {
+    /// Rejects boundaries that clients cannot decode. Under API V2 all keys are encoded, and one raw boundary would fail every
+    /// scan.
+    pub(super) fn check_borders<'a>(&self, boundaries: impl IntoIterator<Item = &'a Bytes>) -> Result<(), Error> {
         let is_v2 = |label: &StoreLabel| label.key == API_LABEL && label.value == "v2";
-        let is_readable = |border: &Bytes| codec::decode_bytes(border).is_ok_and(|(_, len)| len == border.len());
+        let is_readable = |boundary: &Bytes| codec::decode_bytes(boundary).is_ok_and(|(_, len)| len == boundary.len());
         let mut stores = self.state.stores.values();
         if stores.any(|store| store.labels.iter().any(is_v2))
-            && !borders.into_iter().all(|one| one.is_empty() || is_readable(one))
+            && !boundaries.into_iter().all(|one| one.is_empty() || is_readable(one))
         {
             let reason =
                 "the cluster uses API V2, which encodes region boundaries: specify the key's keyspace (`ferrite ctl --keyspace`)";
@@ -122,7 +124,7 @@ impl<T> Machine<T> {
         Ok(())
     }
 
-    /// Brings the table of stores up to date.
+    /// Updates the store table.
     pub(super) fn renew_fleet(&mut self, now: MonoTime) {
         let touched: Vec<StoreId> = self.regions.take_touched().chain(self.operators.take_touched()).collect();
         let sources = Sources {
@@ -137,7 +139,7 @@ impl<T> Machine<T> {
         let living = self.state.stores.values().filter(|store| !is_tombstone(store));
         self.fleet.renew(now, living, sources);
         let knew = std::mem::replace(&mut self.knows_regions, self.fleet.knows_regions());
-        // Until now nothing was moved, whatever was reported.
+        // No region has moved so far, so all of them must be checked again.
         self.reports_due |= self.knows_regions && !knew;
     }
 
@@ -149,11 +151,11 @@ impl<T> Machine<T> {
         Ok(Reply::Operator(self.operator(now, wall, id)))
     }
 
-    /// What the region's leader should do next. Until it is done, it is told the same again.
+    /// Returns the next operator for the region. An operator is repeated until it is done.
     fn operator(&mut self, now: MonoTime, wall: WallTime, id: RegionId) -> Option<Operator> {
         let info = self.regions.get(&Lookup::Id(id))?.clone();
         self.hot.on_heartbeat(now, &info);
-        // Others may have waited for it.
+        // Other regions may have waited for this operator to finish.
         self.reports_due |= self.operators.review(now, &info);
         self.renew_fleet(now);
         if let Some(standing) = self.operators.standing(id, &self.fleet) {
@@ -207,7 +209,7 @@ impl<T> Machine<T> {
         }
         let verdict = check_limited(&fit, |why| self.operators.admits(why, &self.settings));
         if let Verdict::Do(plan, why) = verdict {
-            // What was wished for goes against the rules: it would be done and undone by turns.
+            // The manual operator conflicts with the rules, so the two would undo each other forever.
             if self.wishes.is_undone_by(info, &plan)
                 && let Some(wish) = self.wishes.give_up(id)
             {
@@ -215,8 +217,8 @@ impl<T> Machine<T> {
             }
             return Due::Plan(plan, why);
         }
-        let borders = self.rules.borders(&info.region.start_key, &info.region.end_key);
-        let mut cuts: Vec<_> = borders.take(crate::splits::AT_ONCE).cloned().collect();
+        let boundaries = self.rules.borders(&info.region.start_key, &info.region.end_key);
+        let mut cuts: Vec<_> = boundaries.take(crate::splits::AT_ONCE).cloned().collect();
         if cuts.is_empty() {
             cuts.extend(self.labels.split_keys(&info.region).take(crate::splits::AT_ONCE).cloned());
         }
@@ -286,7 +288,7 @@ impl<T> Machine<T> {
     fn merge(&mut self, now: MonoTime, info: &Arc<RegionInfo>, rules: &Arc<[crate::rules::Rule]>) -> Due {
         let (all, fleet, hot) = (&self.rules, &self.fleet, &self.hot);
         let (labels, source) = (&self.labels, &info.region);
-        // What was divided for its load, or moved, would be so again.
+        // A hot region that is merged would be split or moved again.
         let fits = |info: &RegionInfo| {
             let same = Arc::ptr_eq(all.at(&info.region.start_key), rules);
             same && labels.allows_merging(source, &info.region)
@@ -307,7 +309,7 @@ impl<T> Machine<T> {
         }
     }
 
-    /// Asks leaders to report all regions now, but not so often that this would be most of what they report.
+    /// Requests heartbeats from all regions. This is rate limited, so that requested heartbeats do not dominate the regular ones.
     pub(super) fn ask_for_reports(&mut self, now: MonoTime, effects: &mut Effects<T>) {
         if self.regions.len() > ASKED_MAX {
             return;
@@ -320,23 +322,24 @@ impl<T> Machine<T> {
         }
     }
 
-    /// Where an order was carried out for which others waited, these are not to wait for their next reports too.
+    /// Requests heartbeats after an operator has finished, so that waiting regions need not wait for their regular ones.
     pub(super) fn maybe_ask_for_reports(&mut self, now: MonoTime, effects: &mut Effects<T>) {
         if self.reports_due && now.since(self.reports_asked) >= ASKED_AGAIN && self.is_ready() {
             self.ask_for_reports(now, effects);
         }
     }
 
-    /// A store that was drained and holds nothing any more is removed. What it told of itself may be what others waited for.
+    /// Requests heartbeats if regions may have waited for this store, drops obsolete scheduling state, and removes a drained
+    /// store once it is empty.
     pub(super) fn after_store_heartbeat(&mut self, now: MonoTime, id: StoreId, effects: &mut Effects<T>) {
         self.renew_fleet(now);
         if self.reports_due {
             self.ask_for_reports(now, effects);
         }
         let regions = &self.regions;
-        let is_there = |region| regions.get(&Lookup::Id(region)).is_some();
-        self.operators.tidy(is_there);
-        self.wishes.tidy(now, is_there);
+        let exists = |region| regions.get(&Lookup::Id(region)).is_some();
+        self.operators.tidy(exists);
+        self.wishes.tidy(now, exists);
         self.hot.tidy(now);
         let Some(store) = self.state.stores.get(&id) else { return };
         if self.state.unconfirmed_stores.contains(&id) && !is_tombstone(store) {
@@ -345,9 +348,9 @@ impl<T> Machine<T> {
             return self.propose(Command::PutStore(record::PutStore { store }), None, effects);
         }
         let is_empty = self.regions.load(id).regions == 0 && self.operators.moving(id).arriving == 0;
-        // Its own account counts: a member that has come to lead does not know all regions yet.
-        let says_so = self.beats.last(id).is_some_and(|beat| beat.stats.region_count == 0);
-        if store.state() == StoreState::Offline && is_empty && says_so {
+        // The store must confirm that it is empty, because a new PD leader does not know all regions yet.
+        let reports_empty = self.beats.last(id).is_some_and(|beat| beat.stats.region_count == 0);
+        if store.state() == StoreState::Offline && is_empty && reports_empty {
             let kind = Some(Kind::RemoveStore(id.0));
             self.propose(Command::Schedule(record::Schedule { kind }), None, effects);
         }

@@ -18,7 +18,7 @@ mod placement;
 mod settings;
 mod unique;
 
-/// A machine over a log in memory, with clocks that tests turn.
+/// A machine with an in-memory log and manual clocks.
 struct Bench {
     machine: Machine<u64>,
     log: MemoryLog,
@@ -71,7 +71,7 @@ impl Bench {
         self.want_reports.extend(effects.want_reports);
     }
 
-    /// Syncs and hands back, until nothing is left to do.
+    /// Syncs the log and delivers its events until there are none.
     fn settle(&mut self) {
         loop {
             let events = self.log.poll();
@@ -138,7 +138,7 @@ impl Bench {
         })
     }
 
-    /// Dies, losing all but the first `kept` unsynced commands, and starts again.
+    /// Crashes and restarts, losing all but the first `kept` unsynced commands.
     fn crash(&mut self, kept: usize) {
         let recovered = self.log.crash(kept);
         let state = recovered.state.map(State::from_record).unwrap_or_default();
@@ -181,10 +181,10 @@ fn region(id: u64, start: &'static [u8], end: &'static [u8], version: u64, peers
     }
 }
 
-/// Regions 10, 11, … between the borders, each with one peer on store 1.
-fn bootstrap(borders: &[&'static [u8]]) -> Request {
-    let starts = std::iter::once(&b""[..]).chain(borders.iter().copied());
-    let ends = borders.iter().copied().chain([&b""[..]]);
+/// Bootstraps regions 10, 11, … between the boundaries, each with one peer on store 1.
+fn bootstrap(boundaries: &[&'static [u8]]) -> Request {
+    let starts = std::iter::once(&b""[..]).chain(boundaries.iter().copied());
+    let ends = boundaries.iter().copied().chain([&b""[..]]);
     let regions = starts
         .zip(ends)
         .zip(10..)
@@ -260,7 +260,7 @@ fn bootstrap_happens_once_and_fills_the_directory() {
     assert_eq!(bench.ask(Request::PutStore(store(2))), Err(Error::NotBootstrapped));
     assert_eq!(bench.ask(gc::advance(None, Ts(1))), Err(Error::NotBootstrapped));
     assert_eq!(bench.must_ask(Request::IsBootstrapped), Reply::Bootstrapped(false));
-    // Two at once: one wins, whatever the disk does between.
+    // Exactly one of two concurrent bootstraps succeeds.
     let (first, second) = (bench.send(bootstrap(&[b"m"])), bench.send(bootstrap(&[b"q"])));
     bench.settle();
     assert_eq!(bench.take_reply(first), Some(Ok(Reply::Done)));
@@ -456,7 +456,7 @@ fn a_split_displaces_and_an_old_heartbeat_is_refused() {
             newer: RegionId(11)
         })
     );
-    // One that PD never heard of, from before the split.
+    // An unknown region from before the split.
     let past = bench.beat(heartbeat(region(13, b"m", b"", 1, &[peer(113, 1)]), 6));
     assert_eq!(
         past,
@@ -546,7 +546,7 @@ fn scans_are_ordered_limited_and_can_demand_no_gaps() {
     );
     let overlapping = scan(&mut bench, &[range(b"a", b"c"), range(b"b", b"d")], None, false);
     assert!(matches!(overlapping, Err(Error::Invalid { .. })));
-    // Region 11 [c..g) splits and only its right half [e..g) has spoken: [c..e) is unknown.
+    // Region 11 [c..g) splits, and only its right half [e..g) has reported. [c..e) is unknown.
     bench.beat(heartbeat(region(14, b"e", b"g", 2, &[peer(114, 1)]), 6)).unwrap();
     assert_eq!(scan(&mut bench, &all, None, false), Ok(vec![10, 14, 12, 13]));
     assert_eq!(scan(&mut bench, &all, None, true), Err(Error::Gap));

@@ -1,4 +1,4 @@
-//! What people and clients ask of the spread of regions, and what they are told of it.
+//! Serves manual scheduling requests, and reports on operators, rules and load.
 
 use bytes::Bytes;
 use proto::metapb::{Peer, PeerRole, Region};
@@ -12,8 +12,8 @@ use crate::settings::{SETTINGS, Setting};
 use crate::stores::Liveness;
 use crate::wishes::LastStep;
 
-/// Regions that one look at rules takes at most: everybody else waits meanwhile.
-const LOOK_MAX: usize = 10_000;
+/// The most regions in one rule check, which blocks all other requests.
+const CHECK_MAX: usize = 10_000;
 
 impl<T> Machine<T> {
     pub(super) fn standing_orders(&self, now: MonoTime) -> Reply {
@@ -26,37 +26,37 @@ impl<T> Machine<T> {
         Reply::Operators(self.operators.all().map(standing).collect())
     }
 
-    /// The order of a region, or how its last one ended.
+    /// Returns the region's running operator, or the result of its last one.
     pub(super) fn order_of(&self, region: RegionId) -> Option<(Why, Progress)> {
-        let wished = self.wishes.why(region).map(|why| (why, Progress::Runs));
-        wished.or_else(|| self.operators.progress(region))
+        let manual_kind = self.wishes.why(region).map(|why| (why, Progress::Runs));
+        manual_kind.or_else(|| self.operators.progress(region))
     }
 
     pub(super) fn on_split_at(&mut self, now: MonoTime, keys: Vec<Bytes>, effects: &mut Effects<T>) -> Result<Reply, Error> {
         self.check_borders(&keys)?;
         let holding = keys.iter().filter_map(|key| self.regions.get(&Lookup::Key(key.clone())));
         effects.want_reports.extend(holding.map(|info| Wanted::Region(info.id())));
-        match self.splits.want(now, keys) {
+        match self.splits.request(now, keys) {
             true => Ok(Reply::Done),
             false => Err(Error::Busy),
         }
     }
 
     pub(super) fn on_give_up(&mut self, region: RegionId) -> Result<Reply, Error> {
-        let wished = self.wishes.give_up(region);
-        if let Some(why) = wished {
+        let manual_kind = self.wishes.give_up(region);
+        if let Some(why) = manual_kind {
             self.operators.remember(region, why, Progress::GivenUp);
         }
-        let stands = matches!(self.operators.progress(region), Some((_, Progress::Runs)));
+        let is_running = matches!(self.operators.progress(region), Some((_, Progress::Runs)));
         self.operators.settle(region, Progress::GivenUp);
         self.operators.end_move(region);
-        match wished.is_some() || stands {
+        match manual_kind.is_some() || is_running {
             true => Ok(Reply::Done),
             false => Err(crate::regions::invalid_reason(format!("region {region} has no operator"))),
         }
     }
 
-    /// Does something for a region that needs to know how it fits its rules.
+    /// Calls `act` with the region's fit to its rules.
     fn with_fit<R>(&mut self, now: MonoTime, id: RegionId, act: impl FnOnce(&mut Wishes, &Fit<'_>) -> R) -> Result<R, Error> {
         self.renew_fleet(now);
         let info = self.existing_region(id)?.clone();
@@ -70,7 +70,7 @@ impl<T> Machine<T> {
     }
 
     pub(super) fn on_want(&mut self, now: MonoTime, region: RegionId, want: &Want) -> Result<Reply, Error> {
-        let wanted = match want {
+        let outcome = match want {
             Want::Leader(to) => self.with_fit(now, region, |wishes, fit| wishes.lead(now, fit, *to)),
             Want::Move(from, to) => self.with_fit(now, region, |wishes, fit| wishes.transfer(now, fit, *from, *to)),
             Want::Evict(from) => self.with_fit(now, region, |wishes, fit| wishes.evict(now, fit, *from)),
@@ -83,7 +83,7 @@ impl<T> Machine<T> {
                 self.with_fit(now, region, |wishes, fit| wishes.reshape(now, fit, &target, step))
             }
         };
-        wanted?.map(|()| Reply::Done)
+        outcome?.map(|()| Reply::Done)
     }
 
     fn existing_region(&self, id: RegionId) -> Result<&Arc<RegionInfo>, Error> {
@@ -143,20 +143,20 @@ impl<T> Machine<T> {
         }))
     }
 
-    /// Looks at so many regions from a key on, and tells which are not as rules want them.
+    /// Checks up to `limit` regions from `start` on, and reports those that violate their rules.
     pub(super) fn check_rules(&mut self, now: MonoTime, start: &Bytes, limit: usize) -> Reply {
         self.renew_fleet(now);
-        let limit = limit.clamp(1, LOOK_MAX);
+        let limit = limit.clamp(1, CHECK_MAX);
         let range = KeyRange {
             start: start.clone(),
             end: Bytes::new(),
         };
         let mut report = RuleReport::default();
-        let mut told_to = start;
+        let mut covered_to = start;
         for info in self.regions.scan(&range, limit + 1) {
             let region = &info.region;
-            if region.start_key > *told_to {
-                report.faults.push((RegionId(0), untold(told_to, &region.start_key)));
+            if region.start_key > *covered_to {
+                report.faults.push((RegionId(0), unreported(covered_to, &region.start_key)));
             }
             if report.regions == limit {
                 report.next = Some(region.start_key.clone());
@@ -166,10 +166,10 @@ impl<T> Machine<T> {
             if let Some(fault) = fault(info, &self.fleet, &self.rules) {
                 report.faults.push((info.id(), fault));
             }
-            told_to = &region.end_key;
+            covered_to = &region.end_key;
         }
-        if report.regions == 0 || !told_to.is_empty() {
-            report.faults.push((RegionId(0), untold(told_to, &Bytes::new())));
+        if report.regions == 0 || !covered_to.is_empty() {
+            report.faults.push((RegionId(0), unreported(covered_to, &Bytes::new())));
         }
         Reply::RulesChecked(report)
     }
@@ -182,27 +182,27 @@ impl<T> Machine<T> {
     }
 }
 
-fn untold(start: &Bytes, end: &Bytes) -> Fault {
+fn unreported(start: &Bytes, end: &Bytes) -> Fault {
     let (start, end) = (start.clone(), end.clone());
     Fault::Untold { start, end }
 }
 
-/// Whether the peer's store is heard of.
-fn speaks(fit: &Fit<'_>, peer: &Peer) -> bool {
+/// Returns true if the peer's store sends heartbeats.
+fn is_store_connected(fit: &Fit<'_>, peer: &Peer) -> bool {
     fit.store_of(peer).is_some_and(|store| store.liveness == Liveness::Up)
 }
 
 fn has_majority(fit: &Fit<'_>) -> bool {
     let voters = || fit.peers().iter().filter(|peer| peer.role() != PeerRole::Learner);
-    2 * voters().filter(|voter| speaks(fit, voter)).count() > voters().count()
+    2 * voters().filter(|voter| is_store_connected(fit, voter)).count() > voters().count()
 }
 
-/// Why a region is not as rules want it, if it is not.
+/// Returns the reason why a region does not satisfy its rules, if there is one.
 fn fault(info: &RegionInfo, fleet: &Fleet, rules: &RuleSet) -> Option<Fault> {
     let held = rules.at(&info.region.start_key);
-    // Known from the cluster's beginning alone.
+    // The region is known only from the bootstrap.
     if info.term == 0 {
-        return Some(untold(&info.region.start_key, &info.region.end_key));
+        return Some(unreported(&info.region.start_key, &info.region.end_key));
     }
     if rules.borders(&info.region.start_key, &info.region.end_key).next().is_some() {
         return Some(Fault::Borders);
@@ -227,9 +227,9 @@ fn fault(info: &RegionInfo, fleet: &Fleet, rules: &RuleSet) -> Option<Fault> {
         let store = StoreId(info.leader.store_id);
         return Some(Fault::Leader { store });
     }
-    // Rules have what they want, but the region could not do without another.
-    let is_there = |peer: &&Peer| fit.has_caught_up(peer) && speaks(&fit, peer);
-    let lags = fit.peers().iter().find(|peer| !is_there(peer))?;
+    // The rules are satisfied, but a lagging peer reduces the region's fault tolerance.
+    let is_healthy = |peer: &&Peer| fit.has_caught_up(peer) && is_store_connected(&fit, peer);
+    let lags = fit.peers().iter().find(|peer| !is_healthy(peer))?;
     let store = StoreId(lags.store_id);
     Some(Fault::Lags { store })
 }

@@ -39,7 +39,7 @@ fn orders_stand_until_done_or_too_old() {
     assert_eq!(leading(&operators), [0, 0]);
     assert_eq!(operators.progress(info.id()), Some((Why::Repair, Progress::Done)));
 
-    // What concerns a region that is no more is given up.
+    // The operators of a region that no longer exists are dropped.
     let (to, instead_of) = (StoreId(4), Some(StoreId(2)));
     issue(&mut operators, Plan::AddLearner { to, instead_of }).expect("an id is there");
     assert_eq!(operators.moving(StoreId(2)).departing, 1);
@@ -54,15 +54,15 @@ fn a_new_peer_counts_until_it_has_data() {
     let (to, instead_of) = (StoreId(4), None);
     let plan = (Plan::AddLearner { to, instead_of }, Why::Repair);
     operators.issue(now, &region("1 2"), plan, || Some(PeerId(50)));
-    let on_their_way = |operators: &Operators| (operators.moving(to).arriving, operators.moving(to).catching_up);
-    assert_eq!(on_their_way(&operators), (1, 0));
+    let in_flight = |operators: &Operators| (operators.moving(to).arriving, operators.moving(to).catching_up);
+    assert_eq!(in_flight(&operators), (1, 0));
     let mut came = region("1 2 +?4");
     came.region.region_epoch.as_mut().expect("it has one").conf_ver += 1;
     assert!(operators.review(now, &came), "it was carried out");
-    assert_eq!(on_their_way(&operators), (0, 1));
+    assert_eq!(in_flight(&operators), (0, 1));
     operators.review(now, &came);
-    assert_eq!(on_their_way(&operators), (0, 1));
+    assert_eq!(in_flight(&operators), (0, 1));
     came.pending_peers.clear();
     operators.review(now, &came);
-    assert_eq!(on_their_way(&operators), (0, 0));
+    assert_eq!(in_flight(&operators), (0, 0));
 }

@@ -59,7 +59,7 @@ fn must_open(dir: &Path) -> Pd {
     pd
 }
 
-/// Bytes that no disk took must not be acknowledged, nor be led on.
+/// A member must neither acknowledge data nor lead on the basis of a write that failed.
 #[test]
 fn a_member_waits_on_a_full_disk_and_can_be_stopped() {
     let dir = tempfile::tempdir().unwrap();
@@ -76,14 +76,14 @@ fn a_member_waits_on_a_full_disk_and_can_be_stopped() {
     assert_eq!(reasons.try_recv().ok(), None);
 }
 
-/// Found by reading: it named itself as the leader for as long as its disk hung.
+/// Otherwise it would name itself as the leader for as long as its disk hangs.
 #[test]
 fn a_member_whose_write_does_not_end_gives_up_the_leadership() {
     let dir = tempfile::tempdir().unwrap();
     let pd = must_open(dir.path());
     let handle = pd.handle();
     let deadline = MonoTime::now() + Duration::from_secs(30);
-    // As the thread `pd-raft` of one among several does before a write; those of its start may still end it.
+    // Mark a write as started, as `pd-raft` does in a larger group. A write from the startup may still clear the mark.
     while handle.status().leads() {
         assert!(MonoTime::now() < deadline, "it leads on");
         handle.inbox.queue.lock().writing.get_or_insert(MonoTime::now());
@@ -163,7 +163,7 @@ fn what_was_answered_is_there_after_a_restart_and_snapshots() {
     let dir = tempfile::tempdir().unwrap();
     let last = Ts(SNAPSHOT_EVERY + 9);
     let advance = |target| Request::Gc(crate::GcRequest::AdvanceTxnSafePoint { scope: None, target });
-    let is_there = |pd: &Pd| {
+    let is_stored = |pd: &Pd| {
         let again = pd.handle().ask(advance(last));
         matches!(again, Ok(Reply::Advanced(moved)) if moved.old == last)
     };
@@ -174,13 +174,13 @@ fn what_was_answered_is_there_after_a_restart_and_snapshots() {
             let ts = Ts(round);
             pd.handle().submit(advance(ts), Box::new(|outcome| assert!(outcome.is_ok())));
         }
-        assert!(is_there(&pd));
+        assert!(is_stored(&pd));
     }
     let log = FileLog::open(dir.path(), ME).unwrap();
     assert!(log.stored().snapshot.position.index > SNAPSHOT_EVERY, "a snapshot was taken");
     drop(log);
     let pd = must_open(dir.path());
-    assert!(is_there(&pd));
+    assert!(is_stored(&pd));
 }
 
 #[test]
@@ -201,14 +201,14 @@ fn requests_beyond_the_bound_are_refused_and_the_rest_answered() {
             Box::new(move |outcome| sender.send(outcome.map(|_| ())).unwrap()),
         );
     }
-    let refused: Vec<_> = outcomes.try_iter().collect();
-    assert!((99..=101).contains(&refused.len()) && refused.iter().all(|outcome| *outcome == Err(Error::Busy)));
+    let rejected: Vec<_> = outcomes.try_iter().collect();
+    assert!((99..=101).contains(&rejected.len()) && rejected.iter().all(|outcome| *outcome == Err(Error::Busy)));
     drop(open);
     drop(sender);
     let answered = outcomes
         .iter()
         .inspect(|outcome| assert_eq!(*outcome, Err(Error::NotBootstrapped)));
-    assert_eq!(answered.count(), IN_FLIGHT_MAX + 100 - refused.len());
+    assert_eq!(answered.count(), IN_FLIGHT_MAX + 100 - rejected.len());
 }
 
 #[test]

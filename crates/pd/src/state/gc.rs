@@ -118,15 +118,16 @@ impl State {
         self.tso_gaps.push(gap);
     }
 
-    /// Lowers the target of `command` to what TiDB's running transactions allow. This happens before the proposal, so that members
-    /// of every version apply the entry alike.
+    /// Lowers the target of `command` to what TiDB's running transactions allow. This happens before the proposal, so that
+    /// members of every version apply the entry alike.
     pub fn hold_for_tidb(&self, command: &mut record::AdvanceTxnSafePoint) {
         if let Some(reader) = self.oldest_tidb_reader(command.keyspace) {
             self.hold(command, reader);
         }
     }
 
-    /// The oldest transaction that TiDB servers report for `scope`. The shared scope also governs keyspaces without their own state.
+    /// The oldest transaction that TiDB servers report for `scope`. The shared scope also governs keyspaces without their own
+    /// state.
     pub fn oldest_tidb_reader(&self, scope: Scope) -> Option<record::Pin> {
         let mut readers = self.etcd_prefix(&tidb_key(scope, TIDB_READERS));
         if scope.is_none() {

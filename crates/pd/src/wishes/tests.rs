@@ -12,7 +12,7 @@ fn with_fit<R>(info: &RegionInfo, fleet: &Fleet, act: impl FnOnce(&Fit<'_>) -> R
     act(&Fit::new(info, fleet, rules.at(b""), None))
 }
 
-/// Does what is wished until nothing is; how it ended.
+/// Executes the region's request to its end, and returns the result.
 fn carry_out(wishes: &mut Wishes, info: &mut RegionInfo, fleet: &Fleet) -> Option<Progress> {
     for _ in 0..20 {
         match with_fit(info, fleet, |fit| wishes.next(NOW, fit))? {
@@ -37,7 +37,7 @@ fn carry_out(wishes: &mut Wishes, info: &mut RegionInfo, fleet: &Fleet) -> Optio
     panic!("it goes on for ever")
 }
 
-/// Two peers that go at once once went into one zone, from where the rules took them back, time and again.
+/// If two peers moved into one zone, the checker would move them back repeatedly.
 #[test]
 fn scattered_peers_stay_apart_from_each_other() {
     let (fleet, mut wishes) = (fleet("1:0/0@z1 2:0/0@z2 3:0/0@z3 4:0/0@z4 5:0/0@z4"), Wishes::default());
@@ -99,7 +99,7 @@ fn regions_of_a_group_are_spread_evenly() {
         let zones: BTreeSet<u64> = info.region.peers.iter().map(|peer| peer.store_id.div_ceil(2)).collect();
         assert_eq!(zones.len(), 3, "copies stay apart: {:?}", info.region.peers);
     }
-    // Again: they are as they should be.
+    // A second scatter finds the regions already well placed.
     let before = regions.clone();
     for info in &mut regions {
         with_fit(info, &fleet, |fit| wishes.scatter(NOW, fit, "table")).expect("there is room");

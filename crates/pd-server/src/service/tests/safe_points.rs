@@ -1,4 +1,4 @@
-//! Safe points, the pins that hold them back, and the states of newer clients.
+//! Safe points, barriers, and the GC state API of newer clients.
 
 use super::*;
 
@@ -46,12 +46,12 @@ async fn safe_points_follow_pins_and_barriers() {
     };
     let moved = client.update_gc_safe_point(back).await.unwrap().into_inner();
     assert_eq!(moved.new_safe_point, 90, "it never goes back");
-    let told = client
+    let response = client
         .get_gc_safe_point(GetGcSafePointRequest { header: header() })
         .await
         .unwrap()
         .into_inner();
-    assert_eq!(told.safe_point, 0, "nobody looked for old locks yet");
+    assert_eq!(response.safe_point, 0, "nobody looked for old locks yet");
 
     let barrier = SetGcBarrierRequest {
         header: header(),
@@ -182,7 +182,7 @@ async fn v2_calls_move_only_the_safe_point_of_their_keyspace() {
     );
 }
 
-/// They hold the safe point like the others, and are seen and deleted apart from them.
+/// Global barriers hold the safe point like other barriers, but are listed and deleted separately.
 #[tokio::test]
 async fn barriers_for_all_keyspaces() {
     let (_pd, mut client) = must_start().await;

@@ -1,8 +1,8 @@
-//! Scattering as clients ask for it, and the orders for which they wait.
+//! Scatter requests, and the operators that clients poll.
 
 use super::*;
 
-/// Region 12, all keys, with peers on stores 1 to 3 and a fourth store that holds nothing; a stream of its heartbeats.
+/// The heartbeat stream of region 12, which covers all keys and has peers on stores 1 to 3. Store 4 is empty.
 struct Leader {
     heartbeats: tokio::sync::mpsc::Sender<RegionHeartbeatRequest>,
     answers: tonic::Streaming<RegionHeartbeatResponse>,
@@ -35,8 +35,8 @@ impl Leader {
         self.heartbeats.send(beat(self.region.clone())).await.unwrap();
     }
 
-    /// The next order, past what asks for reports.
-    async fn must_be_told(&mut self) -> pd::Operator {
+    /// Returns the next operator, skipping heartbeat requests.
+    async fn next_operator(&mut self) -> pd::Operator {
         loop {
             let answer = self.answers.next().await.unwrap().unwrap();
             must_be_ok(answer.header.clone());
@@ -47,7 +47,7 @@ impl Leader {
     }
 }
 
-async fn order(client: &mut PdClient<Channel>) -> GetOperatorResponse {
+async fn operator_response(client: &mut PdClient<Channel>) -> GetOperatorResponse {
     let request = GetOperatorRequest {
         header: header(),
         region_id: 12,
@@ -60,7 +60,7 @@ async fn a_region_is_scattered_and_its_order_can_be_waited_for() {
     let (_pd, mut client) = must_start().await;
     let mut leader = Leader::start(&mut client).await;
     leader.beat().await;
-    // The heartbeat has no answer, so the region is looked for.
+    // The heartbeat has no response, so poll for the region.
     loop {
         let found = client.get_region_by_id(GetRegionByIdRequest {
             header: header(),
@@ -71,9 +71,9 @@ async fn a_region_is_scattered_and_its_order_can_be_waited_for() {
             break;
         }
     }
-    must_fail(order(&mut client).await.header, ErrorType::RegionNotFound);
+    must_fail(operator_response(&mut client).await.header, ErrorType::RegionNotFound);
 
-    // Two of the group: what the first one takes, the second one leaves.
+    // Scatter twice in one group. The second call must replace the placement of the first.
     let scatter = |regions: Vec<u64>| ScatterRegionRequest {
         header: header(),
         regions_id: regions,
@@ -85,25 +85,25 @@ async fn a_region_is_scattered_and_its_order_can_be_waited_for() {
         must_be_ok(answer.header);
         assert_eq!((answer.finished_percentage, answer.failed_regions_id), (50, vec![99]));
     }
-    let told = order(&mut client).await;
-    must_be_ok(told.header.clone());
+    let response = operator_response(&mut client).await;
+    must_be_ok(response.header.clone());
     assert_eq!(
-        (told.desc.as_ref(), told.status()),
+        (response.desc.as_ref(), response.status()),
         (&b"scatter-region"[..], OperatorStatus::Running)
     );
 
-    // It is where it should be once its leader is told nothing more.
+    // Execute the operators until the scatter is done.
     leader.beat().await;
     loop {
-        let told = order(&mut client).await;
-        if told.status() != OperatorStatus::Running {
+        let response = operator_response(&mut client).await;
+        if response.status() != OperatorStatus::Running {
             assert_eq!(
-                (told.desc.as_ref(), told.status()),
+                (response.desc.as_ref(), response.status()),
                 (&b"scatter-region"[..], OperatorStatus::Success)
             );
             break;
         }
-        let Ok(operator) = tokio::time::timeout(std::time::Duration::from_millis(50), leader.must_be_told()).await else {
+        let Ok(operator) = tokio::time::timeout(std::time::Duration::from_millis(50), leader.next_operator()).await else {
             continue;
         };
         let pd::Operator::TransferLeader(to) = operator else {

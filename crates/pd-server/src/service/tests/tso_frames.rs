@@ -1,4 +1,4 @@
-//! Timestamps beside gRPC: as bytes on a socket, and as our client asks for them.
+//! The framed timestamp protocol, both on a raw socket and through our client.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -13,9 +13,9 @@ use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
 use super::*;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A placement driver on a listener that hands connections which begin as those for frames to what `beside` makes.
+/// A PD whose listener passes connections with the frame preface to the protocol that `beside` returns.
 struct Listening {
     listener: Listener,
     pd: Pd,
@@ -38,7 +38,7 @@ impl Listening {
 
     async fn client(&self) -> client::Pd {
         let address = self.listener.address.to_string();
-        client::Pd::connect(&[address], PATIENCE).await.unwrap()
+        client::Pd::connect(&[address], TIMEOUT).await.unwrap()
     }
 
     async fn frames(&self) -> Framed<TcpStream, LengthDelimitedCodec> {
@@ -48,7 +48,7 @@ impl Listening {
         Framed::new(tcp, LengthDelimitedCodec::new())
     }
 
-    /// One that is asked for past every listener.
+    /// Requests a timestamp directly, bypassing the listener.
     async fn timestamp(&self) -> Ts {
         match ask(self.pd.handle(), Request::Tso { count: 1 }).await.unwrap() {
             Reply::Timestamps { last, .. } => last,
@@ -82,8 +82,8 @@ async fn requests_that_come_together_are_answered_in_order() {
     for count in 1..=51 {
         let answer = TsoResponse::decode(frames.next().await.unwrap().unwrap()).unwrap();
         must_be_ok(answer.header);
-        let told = answer.timestamp.unwrap();
-        let ts = Ts::compose(told.physical as u64, told.logical as u64);
+        let returned = answer.timestamp.unwrap();
+        let ts = Ts::compose(returned.physical as u64, returned.logical as u64);
         assert_eq!(answer.count, count);
         assert!(ts.0 >= last.0 + u64::from(count), "{count} up to {ts}, after {last}");
         last = ts;
@@ -106,8 +106,8 @@ async fn what_is_refused_is_told_why_and_ends_its_connection() {
         frames.get_mut().write_all(&bytes).await.unwrap();
         let answer = TsoResponse::decode(frames.next().await.unwrap().unwrap()).unwrap();
         assert_eq!(answer.timestamp, None);
-        let told = must_fail(answer.header, ErrorType::Unknown);
-        assert!(told.contains(why), "{why}: {told}");
+        let returned = must_fail(answer.header, ErrorType::Unknown);
+        assert!(returned.contains(why), "{why}: {returned}");
         assert!(frames.next().await.is_none(), "{why}");
     }
     let mut later_release = TcpStream::connect(pd.listener.address).await.unwrap();
@@ -136,13 +136,13 @@ async fn our_client_asks_in_frames_and_connects_again_when_they_break() {
             let before = pd.timestamp().await;
             assert!(client.timestamp().await.unwrap() > before);
         }
-        // By gRPC it would not have noticed the cut.
+        // A client that used gRPC would not have reconnected.
         assert_eq!(connections.load(Ordering::SeqCst), round);
         cut.notify_waiters();
     }
 }
 
-/// As behind something that knows only HTTP.
+/// This happens behind a proxy that supports only HTTP.
 #[tokio::test]
 async fn our_client_asks_by_grpc_where_frames_are_refused_or_swallowed() {
     let swallows = Protocol {

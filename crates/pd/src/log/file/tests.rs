@@ -40,7 +40,7 @@ fn write(entries: &[(u64, u64)]) -> Write {
     }
 }
 
-/// A log of a new member, which begins at index 1.
+/// Creates the log of a new member, which starts at index 1.
 fn must_begin(dir: &Path) -> FileLog {
     let mut log = FileLog::open(dir, ME).unwrap();
     assert!(log.is_new());
@@ -58,7 +58,7 @@ fn indexes(log: &FileLog) -> Vec<(u64, u64)> {
     log.stored().entries.iter().map(|entry| (entry.index, entry.term)).collect()
 }
 
-fn must_refuse(dir: &Path) -> Error {
+fn open_error(dir: &Path) -> Error {
     FileLog::open(dir, ME).map(|_| ()).unwrap_err()
 }
 
@@ -66,7 +66,7 @@ fn length(dir: &Path) -> usize {
     fs::metadata(dir.join("log")).unwrap().len() as usize
 }
 
-/// A log of three writes, and where each ends.
+/// Creates a log with three writes, and returns the end offset of each.
 fn three_writes(dir: &Path) -> Vec<usize> {
     let mut log = must_begin(dir);
     let mut ends = vec![length(dir)];
@@ -96,7 +96,7 @@ fn what_was_written_comes_back() {
     assert_eq!(*log.stored(), stored);
 }
 
-/// The file may show what a failed sync never brought to the disk.
+/// After a failed sync, the file may show bytes that never reached the disk.
 #[test]
 fn a_start_makes_durable_what_it_reads() {
     use std::os::unix::fs::MetadataExt;
@@ -160,7 +160,7 @@ fn a_flipped_bit_anywhere_refuses_the_start() {
             let mut flipped = whole.clone();
             flipped[at] ^= 1 << (at % 8);
             fs::write(dir.path().join(name), &flipped).unwrap();
-            let error = must_refuse(dir.path());
+            let error = open_error(dir.path());
             assert!(matches!(error, Error::Corrupt { .. }), "byte {at} of {name}: {error}");
         }
         fs::write(dir.path().join(name), &whole).unwrap();
@@ -175,7 +175,7 @@ fn a_missing_write_is_damage() {
     for gone in 0..2 {
         let without = [&bytes[..ends[gone]], &bytes[ends[gone + 1]..]].concat();
         fs::write(dir.path().join("log"), &without).unwrap();
-        assert!(matches!(must_refuse(dir.path()), Error::Corrupt { .. }), "write {gone}");
+        assert!(matches!(open_error(dir.path()), Error::Corrupt { .. }), "write {gone}");
     }
 }
 
@@ -185,7 +185,7 @@ fn a_missing_file_refuses_the_start() {
         let dir = tempfile::tempdir().unwrap();
         three_writes(dir.path());
         fs::remove_file(dir.path().join(gone)).unwrap();
-        let error = must_refuse(dir.path()).to_string();
+        let error = open_error(dir.path()).to_string();
         assert!(
             error.ends_with(&format!("the {gone} is missing, but a {kept} exists")),
             "{error}"
@@ -206,7 +206,7 @@ fn a_first_start_that_died_begins_again() {
 fn one_process_at_a_time() {
     let dir = tempfile::tempdir().unwrap();
     let _log = must_begin(dir.path());
-    assert!(matches!(must_refuse(dir.path()), Error::Locked { .. }));
+    assert!(matches!(open_error(dir.path()), Error::Locked { .. }));
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn a_newer_format_is_named() {
     let checksum = crc32fast::hash(&bytes[..12]).to_le_bytes();
     bytes[12..16].copy_from_slice(&checksum);
     fs::write(dir.path().join("log"), &bytes).unwrap();
-    let error = must_refuse(dir.path()).to_string();
+    let error = open_error(dir.path()).to_string();
     assert!(error.ends_with("has format 3, this version reads up to 2"), "{error}");
 }
 
@@ -226,7 +226,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The bytes of a log, to the letter: a change here breaks what users have on disk.
+/// Checks the exact bytes of a log. A change here breaks existing data.
 #[test]
 fn the_format_is_as_drawn() {
     let dir = tempfile::tempdir().unwrap();
@@ -242,7 +242,7 @@ fn the_format_is_as_drawn() {
     assert_eq!(hex(&bytes[end + 20..]), "0803100518012208100318022202686".to_owned() + "9");
 }
 
-/// As the first version wrote it: one command, `ReserveIds` of 300.
+/// The bytes of format 1 for one command, `ReserveIds` of 300.
 #[test]
 fn the_first_format_is_still_read() {
     let dir = tempfile::tempdir().unwrap();
@@ -290,7 +290,7 @@ fn a_snapshot_takes_the_place_of_what_is_before_it() {
 
 #[test]
 fn a_crash_between_snapshot_and_log_keeps_what_belongs_to_it() {
-    // A snapshot of its own log, then one of another leader's, whose log parted from this one at 5.
+    // First the member's own snapshot, then one from a leader whose log diverged at index 5.
     for (write, left) in [(snapshot(4, 2, false), vec![(5, 3), (6, 3)]), (snapshot(5, 4, true), vec![])] {
         let dir = tempfile::tempdir().unwrap();
         three_writes(dir.path());
@@ -304,7 +304,7 @@ fn a_crash_between_snapshot_and_log_keeps_what_belongs_to_it() {
     }
 }
 
-/// Files as the first version wrote them: a log of two batches, and perhaps a snapshot.
+/// Writes files of format 1: a log with two batches, and optionally a snapshot.
 fn write_old(dir: &Path, with_snapshot: bool) {
     let command = |kind| record::Command { kind: Some(kind) };
     let reserve = |count| command(Command::ReserveIds(ReserveIds { count }));
@@ -342,7 +342,7 @@ fn data_of_the_first_format_becomes_a_group_of_one() {
             assert_eq!(snapshot.conf_state.voters, [ME.0]);
             drop(log);
             if round == 1 {
-                // It died in the middle of the upgrade: the snapshot was written, the log not.
+                // Simulate a crash during the conversion: the snapshot is written, but the log is not.
                 fs::write(dir.path().join("log"), &old_log).unwrap();
             }
         }

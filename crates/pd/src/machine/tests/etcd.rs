@@ -1,4 +1,4 @@
-//! The store for etcd's clients through the machine: leases, watchers, who may answer.
+//! The etcd store in the machine: leases, watches, and requests to followers.
 
 use proto::etcdserverpb::*;
 use proto::ferrite_pd::EtcdCommand;
@@ -46,7 +46,7 @@ fn keys(bench: &mut Bench) -> usize {
     }
 }
 
-/// What is left of a lease once it is kept alive.
+/// Renews a lease, and returns its TTL.
 fn keep_alive(bench: &mut Bench, id: i64) -> i64 {
     match ask(bench, Ask::KeepAlive(LeaseKeepAliveRequest { id })) {
         Answer::KeepAlive(answer) => answer.ttl,
@@ -75,10 +75,13 @@ fn keys_go_with_their_lease_unless_it_is_kept_alive() {
     assert_eq!(keep_alive(&mut bench, 2), 0, "it is gone");
     wait(&mut bench, 9);
     let left = Ask::TimeToLive(LeaseTimeToLiveRequest { id: 1, keys: true });
-    let Answer::TimeToLive(told) = ask(&mut bench, left) else {
+    let Answer::TimeToLive(reported) = ask(&mut bench, left) else {
         panic!("an answer of another kind")
     };
-    assert_eq!((told.ttl, told.granted_ttl, &told.keys[..]), (1, 10, &[Bytes::from("a")][..]));
+    assert_eq!(
+        (reported.ttl, reported.granted_ttl, &reported.keys[..]),
+        (1, 10, &[Bytes::from("a")][..])
+    );
     wait(&mut bench, 1);
     assert_eq!(keys(&mut bench), 0);
 }
@@ -92,7 +95,7 @@ fn leases_get_their_whole_time_again_after_a_time_without_answers() {
     bench.crash(0);
     wait(&mut bench, 9);
     assert_eq!(keys(&mut bench), 1, "the next leader counts anew");
-    // Nobody could have renewed it while this member had no lease of its own.
+    // No client could renew it while this member had no leader lease.
     let over = bench.now;
     bench.step(vec![Event::Log(LogEvent::Lease { until: over })]);
     wait(&mut bench, 60);
@@ -105,7 +108,7 @@ fn leases_get_their_whole_time_again_after_a_time_without_answers() {
     assert_eq!(keys(&mut bench), 0);
 }
 
-/// Its client was told that it lives, and lost its keys a moment later.
+/// Otherwise the client would see a successful renewal and lose its keys immediately afterwards.
 #[test]
 fn a_lease_whose_end_is_on_its_way_is_not_kept_alive() {
     let mut bench = Bench::new();
@@ -151,7 +154,7 @@ fn a_member_that_does_not_lead_tells_what_it_knows_and_what_happens() {
     assert!(bench.take_reply(token).is_some_and(|reply| reply.is_ok()));
 }
 
-/// They ask for a safe point of now less some time, and count on it that it does not pass what they read at.
+/// TiDB requests a safe point by age, and relies on PD to keep it behind its running transactions.
 #[test]
 fn the_oldest_transaction_of_tidb_holds_the_safe_point() {
     let mut bench = Bench::bootstrapped();
@@ -169,16 +172,16 @@ fn the_oldest_transaction_of_tidb_holds_the_safe_point() {
     };
     assert_eq!(moved.new, Ts(40));
     assert!(moved.blocker.contains("minstartts/b"), "{}", moved.blocker);
-    let refused = bench.ask(advance(39)).expect_err("it never goes back").to_string();
-    assert!(refused.contains("PD:gc:ErrDecreasingTxnSafePoint"), "{refused}");
+    let rejected = bench.ask(advance(39)).expect_err("it never goes back").to_string();
+    assert!(rejected.contains("PD:gc:ErrDecreasingTxnSafePoint"), "{rejected}");
 }
 
-/// Clients in Go look for it there, whoever moves it.
+/// Go clients read it from etcd, regardless of what advanced it.
 #[test]
 fn the_txn_safe_point_is_written_for_clients() {
     const KEY: &str = "/tidb/store/gcworker/saved_safe_point";
     let mut bench = Bench::bootstrapped();
-    let told = |bench: &mut Bench| {
+    let reported = |bench: &mut Bench| {
         let request = RangeRequest {
             key: KEY.into(),
             ..RangeRequest::default()
@@ -188,9 +191,9 @@ fn the_txn_safe_point_is_written_for_clients() {
             other => panic!("{other:?}"),
         }
     };
-    assert_eq!(told(&mut bench), None);
+    assert_eq!(reported(&mut bench), None);
     bench.must_ask(gc::advance(None, Ts(80)));
-    assert_eq!(told(&mut bench), Some("80".into()));
+    assert_eq!(reported(&mut bench), Some("80".into()));
     let by_tidb = PutRequest {
         key: KEY.into(),
         value: "90".into(),
@@ -198,7 +201,7 @@ fn the_txn_safe_point_is_written_for_clients() {
     };
     ask(&mut bench, Ask::Write(Kind::Put(by_tidb)));
     bench.must_ask(gc::advance(None, Ts(85)));
-    assert_eq!(told(&mut bench), Some("90".into()), "it does not go back");
+    assert_eq!(reported(&mut bench), Some("90".into()), "it does not go back");
     let delete = DeleteRangeRequest {
         key: KEY.into(),
         ..DeleteRangeRequest::default()
@@ -206,7 +209,7 @@ fn the_txn_safe_point_is_written_for_clients() {
     ask(&mut bench, Ask::Write(Kind::DeleteRange(delete)));
     bench.crash(0);
     assert_eq!(
-        told(&mut bench),
+        reported(&mut bench),
         Some("85".into()),
         "a leader whose state lacks it makes up for that"
     );

@@ -1,4 +1,4 @@
-//! Rules, wishes and schedulers through the machine.
+//! Placement rules, manual operators and schedulers in the machine.
 
 use proto::ferrite_pd::placement_rule::Role;
 use proto::ferrite_pd::schedule::Kind;
@@ -8,7 +8,7 @@ use super::*;
 use crate::request::Want;
 use crate::{Progress, Why};
 
-/// Four stores with three peers of region 10, all keys, on the first three, and heartbeats of all.
+/// Creates four stores that have sent heartbeats. Region 10 covers all keys, and has peers on the first three.
 pub(super) fn four_stores() -> (Bench, RegionInfo) {
     let mut bench = Bench::new();
     bench.must_ask(bootstrap(&[]));
@@ -65,20 +65,20 @@ fn faults(bench: &mut Bench) -> Vec<String> {
     }
 }
 
-/// Regions without a leader tell nothing, and were left out as if all was well.
+/// A region without a leader sends no heartbeats, and must not be reported as healthy.
 #[test]
 fn keys_that_no_leader_tells_of_are_a_fault() {
     let (mut bench, info) = four_stores();
-    let untold = |start: &str, end: &str| format!("no region leader reports the keys from \"{start}\" to \"{end}\"");
+    let unreported = |start: &str, end: &str| format!("no region leader reports the keys from \"{start}\" to \"{end}\"");
     bench.settle();
     bench.snapshot();
     bench.crash(0);
-    assert_eq!(faults(&mut bench), [untold("", "")]);
-    let told = |id, start, end| heartbeat(region(id, start, end, 4, &info.region.peers), 6);
-    bench.beat(told(11, b"c", b"f")).expect("a good report");
-    bench.beat(told(12, b"g", b"m")).expect("a good report");
+    assert_eq!(faults(&mut bench), [unreported("", "")]);
+    let reported = |id, start, end| heartbeat(region(id, start, end, 4, &info.region.peers), 6);
+    bench.beat(reported(11, b"c", b"f")).expect("a good report");
+    bench.beat(reported(12, b"g", b"m")).expect("a good report");
     let found = faults(&mut bench);
-    for gap in [untold("", "c"), untold("f", "g"), untold("m", "")] {
+    for gap in [unreported("", "c"), unreported("f", "g"), unreported("m", "")] {
         assert!(found.contains(&gap), "{found:?}");
     }
 }
@@ -109,7 +109,7 @@ fn a_rule_divides_regions_and_outlives_a_restart() {
     );
 }
 
-/// All was said to be well while one store's failure more would have stopped the region.
+/// One more store failure would make the region unavailable.
 #[test]
 fn a_copy_that_lags_or_is_silent_is_a_fault() {
     let (mut bench, mut info) = four_stores();
@@ -130,7 +130,7 @@ fn a_copy_that_lags_or_is_silent_is_a_fault() {
     );
 }
 
-/// Peers that had come to a store since it spoke last made all balancing pause until it spoke again.
+/// Peers that arrived after a store's last heartbeat must not pause balancing until its next one.
 #[test]
 fn a_store_that_fills_up_pauses_nothing() {
     let (mut bench, _) = four_stores();
@@ -141,16 +141,16 @@ fn a_store_that_fills_up_pauses_nothing() {
     }
 }
 
-fn lead_anew(bench: &mut Bench) {
+fn become_leader_again(bench: &mut Bench) {
     let until = MonoTime(u64::MAX);
     bench.step(vec![Event::Log(LogEvent::Leads), Event::Log(LogEvent::Lease { until })]);
 }
 
-/// A full store counted as empty until it spoke to the member that had come to lead.
+/// A store may be full, and a new PD leader does not know that before its first heartbeat.
 #[test]
 fn nothing_goes_to_a_store_whose_room_is_not_known() {
     let (mut bench, mut info) = four_stores();
-    lead_anew(&mut bench);
+    become_leader_again(&mut bench);
     info.region.peers.pop();
     info.region.region_epoch = Some(RegionEpoch { conf_ver: 2, version: 2 });
     assert_eq!(bench.beat(info.clone()), Ok(None));
@@ -158,7 +158,7 @@ fn nothing_goes_to_a_store_whose_room_is_not_known() {
     assert!(matches!(bench.beat(info), Ok(Some(Operator::AddLearner(peer))) if peer.store_id == 4));
 }
 
-/// Regions divided for their load went together again an hour later, while they had as much to do.
+/// Regions that were split by load must not merge again while the load lasts.
 #[test]
 fn busy_regions_do_not_merge() {
     let (mut bench, info) = four_stores();
@@ -169,7 +169,7 @@ fn busy_regions_do_not_merge() {
         ..heartbeat(region(id, start.as_bytes(), end.as_bytes(), 3, &info.region.peers), 6)
     });
     let mut merges = |bench: &mut Bench, busy: usize| {
-        let told = (0..10).map(|_| {
+        let reported = (0..10).map(|_| {
             bench.now = bench.now + Duration::from_secs(60);
             (1..=4).for_each(|id| beat_of_store(bench, id, if id < 4 { 2 } else { 0 }));
             for (at, info) in infos.iter_mut().enumerate() {
@@ -178,7 +178,8 @@ fn busy_regions_do_not_merge() {
             }
             infos.each_ref().map(|info| bench.beat(info.clone()).expect("a good report"))
         });
-        told.flatten()
+        reported
+            .flatten()
             .flatten()
             .any(|operator| matches!(operator, Operator::Merge(_)))
     };
@@ -186,7 +187,7 @@ fn busy_regions_do_not_merge() {
     assert!(merges(&mut bench, usize::MAX));
 }
 
-/// Until its first heartbeat a new store counts as silent, and regions that lacked a copy waited for their next reports.
+/// A new store is unusable until its first heartbeat. Regions that lack a replica must then not wait for their regular one.
 #[test]
 fn leaders_report_once_a_new_store_speaks() {
     let (mut bench, _) = four_stores();
@@ -194,9 +195,9 @@ fn leaders_report_once_a_new_store_speaks() {
     (1..=4).for_each(|id| beat_of_store(&mut bench, id, u32::from(id < 4)));
     bench.must_ask(Request::PutStore(store(5)));
     bench.want_reports.clear();
-    for wanted in [&[Wanted::AllRegions][..], &[]] {
+    for expected in [&[Wanted::AllRegions][..], &[]] {
         beat_of_store(&mut bench, 5, 0);
-        assert_eq!(std::mem::take(&mut bench.want_reports), wanted);
+        assert_eq!(std::mem::take(&mut bench.want_reports), expected);
     }
 }
 
@@ -230,12 +231,12 @@ fn a_wish_is_told_until_it_is_done() {
     );
 }
 
-/// It had handed over what it led, and was given it back at once, as it led least.
+/// The store has transferred its leaders away. It must not get them back for having the fewest.
 #[test]
 fn a_store_that_is_about_to_stop_leads_no_more() {
     let (mut bench, mut info) = four_stores();
     let to = info.region.peers[2];
-    let wish = ClusterRequest::Want(RegionId(10), Want::Leader(StoreId(3)));
+    let manual_request = ClusterRequest::Want(RegionId(10), Want::Leader(StoreId(3)));
     let beat = |is_busy| {
         ClusterRequest::StoreHeartbeat(StoreStats {
             store_id: 3,
@@ -244,11 +245,11 @@ fn a_store_that_is_about_to_stop_leads_no_more() {
             ..StoreStats::default()
         })
     };
-    bench.must_ask(wish.clone());
+    bench.must_ask(manual_request.clone());
     assert_eq!(bench.beat(info.clone()), Ok(Some(Operator::TransferLeader(to))));
     bench.must_ask(beat(true));
     assert_eq!(bench.beat(info.clone()), Ok(None), "what was on its way to it is given up");
-    assert!(bench.ask(wish.clone()).is_err());
+    assert!(bench.ask(manual_request.clone()).is_err());
     info.leader = to;
     info.term += 1;
     assert!(matches!(bench.beat(info.clone()), Ok(Some(Operator::TransferLeader(_)))));
@@ -277,27 +278,27 @@ fn borders_that_clients_could_not_read_are_refused() {
         value: "v2".to_owned(),
     });
     bench.must_ask(Request::PutStore(second));
-    for (border, is_good) in [
+    for (boundary, is_good) in [
         ("m".into(), false),
         (encoded("m"), true),
         ([encoded("m"), "m".into()].concat().into(), false),
     ] {
         assert_eq!(
-            bench.ask(ClusterRequest::SplitAt(vec![border.clone()])).is_ok(),
+            bench.ask(ClusterRequest::SplitAt(vec![boundary.clone()])).is_ok(),
             is_good,
-            "{border:?}"
+            "{boundary:?}"
         );
-        assert_eq!(schedule(&mut bench, rule(border.clone())).is_ok(), is_good, "{border:?}");
+        assert_eq!(schedule(&mut bench, rule(boundary.clone())).is_ok(), is_good, "{boundary:?}");
     }
 }
 
-/// Each change of the member that leads began the half hour anew.
+/// A PD leader change must not restart the 30 minutes.
 #[test]
 fn a_dead_store_is_replaced_though_another_member_comes_to_lead() {
     let (mut bench, mut info) = four_stores();
     let dead = info.region.peers[2];
     bench.now = bench.now + Duration::from_secs(29 * 60);
-    lead_anew(&mut bench);
+    become_leader_again(&mut bench);
     bench.now = bench.now + Duration::from_secs(60);
     [1, 2, 4]
         .into_iter()
@@ -325,12 +326,12 @@ fn a_paused_scheduler_rests_until_its_time_is_up() {
     let (mut bench, mut info) = four_stores();
     info.approximate_bytes = 90 << 20;
     let mut others: Vec<RegionInfo> = Vec::new();
-    // Three more regions of the same stores: one of four had better be on store 4.
-    for (id, borders) in (11..).zip([["b", "c"], ["c", "d"], ["d", ""]]) {
+    // With three more regions on the same stores, one of the four should move to store 4.
+    for (id, boundaries) in (11..).zip([["b", "c"], ["c", "d"], ["d", ""]]) {
         let region = Region {
             id,
-            start_key: borders[0].into(),
-            end_key: borders[1].into(),
+            start_key: boundaries[0].into(),
+            end_key: boundaries[1].into(),
             region_epoch: Some(RegionEpoch { conf_ver: 1, version: 3 }),
             peers: info
                 .region
@@ -474,18 +475,18 @@ fn a_lost_store_is_replaced_at_once_and_never_comes_back() {
         panic!("it has two copies left");
     };
     assert_eq!(learner.store_id, 4);
-    // As unsafe recovery leaves a region: one voter, a much higher epoch and term.
+    // Unsafe recovery leaves one voter, and a much higher epoch and term.
     info.region.peers.truncate(1);
     info.region.region_epoch = Some(RegionEpoch {
         conf_ver: 70_000,
         version: 70_000,
     });
     info.term = 70_000;
-    let told = bench.beat(info);
-    assert!(matches!(told, Ok(Some(Operator::AddLearner(_)))), "{told:?}");
+    let reported = bench.beat(info);
+    assert!(matches!(reported, Ok(Some(Operator::AddLearner(_)))), "{reported:?}");
 }
 
-/// What a leader makes of its region when it does as it is told.
+/// Executes an operator as the region's leader would.
 fn carry_out(info: &mut RegionInfo, operator: Operator) {
     let peers = &mut info.region.peers;
     match operator {
@@ -505,7 +506,7 @@ fn carry_out(info: &mut RegionInfo, operator: Operator) {
     }
 }
 
-/// A small region that moves to where its neighbour lies makes those stores heavier. To even that out at once moved it back, and so on for ever.
+/// A small region that moves to its neighbour's stores makes them heavier. Balancing must not move it back before the merge.
 #[test]
 fn a_region_that_is_to_merge_does_not_move_to_and_fro() {
     let (mut bench, _) = four_stores();
@@ -520,8 +521,8 @@ fn a_region_that_is_to_merge_does_not_move_to_and_fro() {
     for _ in 0..20 {
         bench.now = bench.now + Duration::from_secs(2);
         for store in 1..=4 {
-            let lies_there = |info: &&RegionInfo| info.region.peers.iter().any(|peer| peer.store_id == store);
-            beat_of_store(&mut bench, store, infos.iter().filter(lies_there).count() as u32);
+            let is_on_store = |info: &&RegionInfo| info.region.peers.iter().any(|peer| peer.store_id == store);
+            beat_of_store(&mut bench, store, infos.iter().filter(is_on_store).count() as u32);
         }
         for info in &mut infos {
             match bench.beat(info.clone()).expect("a good heartbeat") {

@@ -1,4 +1,4 @@
-//! No timestamp and no id is given twice.
+//! No timestamp or id is issued twice.
 
 use proptest::prelude::*;
 
@@ -28,7 +28,7 @@ fn act() -> impl Strategy<Value = Act> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
-    /// Whatever the disk and the clock do: no id twice, and each batch of timestamps above all before it.
+    /// Regardless of crashes and clock jumps, ids are unique and each batch of timestamps is above all earlier ones.
     #[test]
     fn timestamps_and_ids_are_never_handed_out_twice(acts in prop::collection::vec(act(), 1..120)) {
         let mut bench = Bench::new();
