@@ -114,7 +114,7 @@ async fn survey(handle: &Handle) -> Result<(Vec<StoreView>, Survey), pd::Error> 
                 Fault::NoMajority | Fault::Untold { .. } => found.down.add(region, fault),
                 Fault::LacksPeer { .. } | Fault::Lags { .. } => found.lacking.add(region, fault),
                 // These regions are available and fully replicated.
-                Fault::Borders | Fault::SparePeer { .. } | Fault::Learner | Fault::Leader { .. } => {}
+                Fault::SpansRuleBoundary | Fault::SurplusPeer { .. } | Fault::Learner | Fault::Leader { .. } => {}
             }
         }
         found.boundaries.extend(report.next.clone());

@@ -12,7 +12,7 @@ use proto::metapb::Peer;
 use crate::checker::next_leader;
 use crate::fit::Fit;
 use crate::fleet::{AMPLE_FROM, Candidate, REGION_WEIGHT, has_clearly_more};
-use crate::operator::{Plan, Why};
+use crate::operator::{OperatorKind, Plan};
 use crate::rules::Rule;
 
 /// Returns true if moving `size` from a store with the score `from` to one with the score `to` improves the balance.
@@ -23,12 +23,12 @@ fn is_worth_moving(from: u64, to: u64, size: u64) -> bool {
 /// Returns true if a peer of `size` should move from `from` to `to`. Either `from` is heavier, or it is low on space and `to` has
 /// 5% more of its disk free.
 fn is_better_on(to: &Candidate, from: &Candidate, size: u64) -> bool {
-    let (is_lighter, is_short) = (is_worth_moving(from.weight, to.weight, size), from.is_short());
-    if !is_lighter && !is_short {
+    let (is_lighter, is_low_on_space) = (is_worth_moving(from.weight, to.weight, size), from.is_low_on_space());
+    if !is_lighter && !is_low_on_space {
         return false;
     }
     let (here, there) = (from.left_with(-(size as f64)), to.left_with(size as f64));
-    (is_lighter && there >= here.min(AMPLE_FROM)) || (is_short && has_clearly_more(there, here))
+    (is_lighter && there >= here.min(AMPLE_FROM)) || (is_low_on_space && has_clearly_more(there, here))
 }
 
 /// Transfers leadership to a store that has fewer leaders.
@@ -44,20 +44,20 @@ pub fn balance_leader(fit: &Fit<'_>) -> Option<Plan> {
 /// Adds a peer on a store that is lighter or has more free space. The old peer is removed once the new one has caught up.
 pub fn balance_region(fit: &Fit<'_>) -> Option<Plan> {
     let size = weight(fit);
-    let may_give = |store: &Candidate| store.is_short() || is_worth_moving(store.weight, fit.fleet.least_weight(), size);
+    let may_give = |store: &Candidate| store.is_low_on_space() || is_worth_moving(store.weight, fit.fleet.least_weight(), size);
     let held = fit
-        .served()
+        .assigned()
         .filter_map(|(at, peer, rule)| Some((at, fit.store_of(peer)?, rule)));
     // For most regions, no store passes this filter.
     let mut givers: Vec<(usize, &Candidate, &Rule)> = held.filter(|(_, store, _)| may_give(store)).collect();
-    givers.sort_by_key(|(at, store, _)| std::cmp::Reverse((store.is_short(), store.weight, fit.peers()[*at].id)));
+    givers.sort_by_key(|(at, store, _)| std::cmp::Reverse((store.is_low_on_space(), store.weight, fit.peers()[*at].id)));
     givers.into_iter().find_map(|(at, from, rule)| {
         let others = fit.others_of(rule, Some(at));
-        let here = fit.apart(from, others, rule);
+        let here = fit.isolation(from, others, rule);
         // This filter rejects most stores and is cheaper than the following ones.
         let better = fit.fleet.all().iter().filter(|store| is_better_on(store, from, size));
-        let free = better.filter(|store| fit.is_free(store, rule) && fit.apart(store, others, rule) >= here);
-        let to = free.min_by_key(|store| (store.burden(), store.store))?;
+        let free = better.filter(|store| fit.is_free(store, rule) && fit.isolation(store, others, rule) >= here);
+        let to = free.min_by_key(|store| (store.region_score(), store.store))?;
         Some(Plan::AddLearner {
             to: to.store,
             instead_of: Some(from.store),
@@ -77,27 +77,29 @@ fn draw(now: MonoTime, region: u64, of: usize) -> usize {
 }
 
 /// Transfers leadership to a random eligible peer.
-pub fn shuffle_leader(fit: &Fit<'_>, now: MonoTime) -> Option<(Plan, Why)> {
+pub fn shuffle_leader(fit: &Fit<'_>, now: MonoTime) -> Option<(Plan, OperatorKind)> {
     let able = |(at, peer): &(usize, &Peer)| {
         let store = fit.store_of(peer).is_some_and(|store| store.may_lead());
         store && !fit.is_leader(peer) && fit.may_lead(*at)
     };
     let able: Vec<&Peer> = fit.peers().iter().enumerate().filter(able).map(|(_, peer)| peer).collect();
     let to = able.get(draw(now, fit.info.region.id, able.len()))?;
-    Some((Plan::TransferLeader(**to), Why::ShuffleLeader))
+    Some((Plan::TransferLeader(**to), OperatorKind::ShuffleLeader))
 }
 
 /// Moves a random peer to a random store, without reducing isolation.
-pub fn shuffle_region(fit: &Fit<'_>, now: MonoTime) -> Option<(Plan, Why)> {
-    let held: Vec<(usize, &Peer, &Rule)> = fit.served().collect();
+pub fn shuffle_region(fit: &Fit<'_>, now: MonoTime) -> Option<(Plan, OperatorKind)> {
+    let held: Vec<(usize, &Peer, &Rule)> = fit.assigned().collect();
     let (at, peer, rule) = *held.get(draw(now, fit.info.region.id, held.len()))?;
     let (from, others) = (fit.store_of(peer)?, fit.others_of(rule, Some(at)));
-    let here = fit.apart(from, others, rule);
-    let free = fit.free_stores(rule).filter(|store| fit.apart(store, others, rule) >= here);
+    let here = fit.isolation(from, others, rule);
+    let free = fit
+        .free_stores(rule)
+        .filter(|store| fit.isolation(store, others, rule) >= here);
     let free: Vec<StoreId> = free.map(|store| store.store).collect();
     let to = *free.get(draw(now, fit.info.region.id.rotate_left(7), free.len()))?;
     let instead_of = Some(from.store);
-    Some((Plan::AddLearner { to, instead_of }, Why::ShuffleRegion))
+    Some((Plan::AddLearner { to, instead_of }, OperatorKind::ShuffleRegion))
 }
 
 #[cfg(test)]

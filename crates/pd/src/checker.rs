@@ -15,12 +15,12 @@ use proto::metapb::{Peer, PeerRole};
 
 use crate::fit::{Fit, levels_of, serves};
 use crate::fleet::Candidate;
-use crate::operator::{Plan, Why};
+use crate::operator::{OperatorKind, Plan};
 
 /// The result of [`check`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Verdict {
-    Do(Plan, Why),
+    Do(Plan, OperatorKind),
     /// A change is in progress or has no target store. Other schedulers must leave the region alone.
     Wait,
     Fine,
@@ -32,7 +32,7 @@ pub fn check(fit: &Fit<'_>) -> Verdict {
 }
 
 /// Like [`check`], but postpones a repair or a move for which `admits` returns false.
-pub fn check_limited(fit: &Fit<'_>, admits: impl Fn(Why) -> bool) -> Verdict {
+pub fn check_limited(fit: &Fit<'_>, admits: impl Fn(OperatorKind) -> bool) -> Verdict {
     let is_steady = |peer: &Peer| matches!(peer.role(), PeerRole::Voter | PeerRole::Learner);
     if !fit.peers().iter().all(is_steady) {
         return Verdict::Wait;
@@ -53,7 +53,7 @@ pub fn check_limited(fit: &Fit<'_>, admits: impl Fn(Why) -> bool) -> Verdict {
     match change_leader(fit) {
         Some((plan, why)) => Verdict::Do(plan, why),
         None if waits => Verdict::Wait,
-        None if admits(Why::Spread) => spread(fit),
+        None if admits(OperatorKind::Spread) => spread(fit),
         None => Verdict::Fine,
     }
 }
@@ -72,13 +72,13 @@ fn check_learners(fit: &Fit<'_>) -> Verdict {
             Some(_) => true,
             None => fit.store_of(learner).is_some_and(may_vote),
         };
-        let verdict = match becomes_voter && fit.is_fine(learner) && !fit.is_lost(learner) {
-            false => Verdict::Do(Plan::Remove(*learner), Why::Remove),
+        let verdict = match becomes_voter && fit.is_healthy(learner) && !fit.is_lost(learner) {
+            false => Verdict::Do(Plan::Remove(*learner), OperatorKind::Remove),
             true if fit.has_caught_up(learner) => promote(fit, at),
             true => Verdict::Wait,
         };
         // A peer that a move has demoted is removed as a surplus peer later, unless it can replace a dead voter.
-        let is_demoted = fit.rule_at(at).is_none() && fit.leaves_store(learner);
+        let is_demoted = fit.rule_at(at).is_none() && fit.is_move_source(learner);
         if !is_demoted || matches!(verdict, Verdict::Do(Plan::Promote { .. }, _)) {
             return verdict;
         }
@@ -92,12 +92,12 @@ fn promote(fit: &Fit<'_>, at: usize) -> Verdict {
     let peer = fit.peers()[at];
     let mut info = fit.info.clone();
     info.region.peers[at].set_role(PeerRole::Voter);
-    let moves_from = fit.peers().iter().find(|peer| fit.leaves_store(peer));
+    let moves_from = fit.peers().iter().find(|peer| fit.is_move_source(peer));
     let then = Fit::new(&info, fit.fleet, fit.rules, moves_from.map(|peer| StoreId(peer.store_id)));
     if then.rule_at(at).is_none() {
-        return Verdict::Do(Plan::Remove(peer), Why::Remove);
+        return Verdict::Do(Plan::Remove(peer), OperatorKind::Remove);
     }
-    let voters = then.spare().filter(|(_, peer)| peer.role() == PeerRole::Voter);
+    let voters = then.surplus().filter(|(_, peer)| peer.role() == PeerRole::Voter);
     let mut instead_of = worst(&then, voters).copied();
     if let Some(old) = &instead_of {
         // While a voter is unreachable, the quorum needs all the others. It should not depend on a new peer.
@@ -106,40 +106,42 @@ fn promote(fit: &Fit<'_>, at: usize) -> Verdict {
         }
         if fit.is_leader(old) {
             if let Some((next, _)) = next_leader(fit) {
-                return Verdict::Do(Plan::TransferLeader(*next), Why::Promote);
+                return Verdict::Do(Plan::TransferLeader(*next), OperatorKind::Promote);
             }
             // Only the new peer may lead, so it must become a voter first.
             instead_of = None;
         }
     }
-    Verdict::Do(Plan::Promote { peer, instead_of }, Why::Promote)
+    Verdict::Do(Plan::Promote { peer, instead_of }, OperatorKind::Promote)
 }
 
 fn add_missing_peer(fit: &Fit<'_>) -> Verdict {
-    let Some(rule) = fit.lacking() else { return Verdict::Fine };
+    let Some(rule) = fit.unsatisfied_rule() else {
+        return Verdict::Fine;
+    };
     match fit.best_target(rule, fit.staying_of(rule)) {
         Some(target) => {
             let to = target.store;
-            Verdict::Do(Plan::AddLearner { to, instead_of: None }, Why::Repair)
+            Verdict::Do(Plan::AddLearner { to, instead_of: None }, OperatorKind::Repair)
         }
         // A surplus voter may occupy the store that the learner needs.
-        None if !rule.votes() && fit.spare().next().is_some() => Verdict::Fine,
+        None if !rule.votes() && fit.surplus().next().is_some() => Verdict::Fine,
         None => Verdict::Wait,
     }
 }
 
 /// Removes the worst surplus peer, unless a remaining peer lags.
 fn remove_surplus_peer(fit: &Fit<'_>) -> Verdict {
-    let Some(worst) = worst(fit, fit.spare()) else {
+    let Some(worst) = worst(fit, fit.surplus()) else {
         return Verdict::Fine;
     };
     if has_lagging_peer(fit) {
         return Verdict::Wait;
     }
     match fit.is_leader(worst) {
-        false => Verdict::Do(Plan::Remove(*worst), Why::Remove),
+        false => Verdict::Do(Plan::Remove(*worst), OperatorKind::Remove),
         true => match next_leader(fit) {
-            Some((peer, _)) => Verdict::Do(Plan::TransferLeader(*peer), Why::Remove),
+            Some((peer, _)) => Verdict::Do(Plan::TransferLeader(*peer), OperatorKind::Remove),
             None => Verdict::Wait,
         },
     }
@@ -150,7 +152,7 @@ fn worst<'a>(fit: &Fit<'a>, peers: impl Iterator<Item = (usize, &'a Peer)>) -> O
     let worth = |peer: &&Peer| {
         let tier = match fit.store_of(peer) {
             None => 0,
-            Some(_) if !fit.is_fine(peer) => 1,
+            Some(_) if !fit.is_healthy(peer) => 1,
             Some(_) => 2,
         };
         (fit.has_caught_up(peer), tier, fit.is_leader(peer), peer.id)
@@ -160,7 +162,8 @@ fn worst<'a>(fit: &Fit<'a>, peers: impl Iterator<Item = (usize, &'a Peer)>) -> O
 
 /// Returns true if a peer that will remain is lagging or unreachable.
 fn has_lagging_peer(fit: &Fit<'_>) -> bool {
-    fit.served().any(|(_, peer, _)| fit.is_fine(peer) && !fit.has_caught_up(peer))
+    fit.assigned()
+        .any(|(_, peer, _)| fit.is_healthy(peer) && !fit.has_caught_up(peer))
 }
 
 /// Returns the best voter to transfer leadership to.
@@ -173,14 +176,14 @@ pub fn next_leader<'a>(fit: &Fit<'a>) -> Option<(&'a Peer, &'a Candidate)> {
 }
 
 /// Transfers leadership if the rules, `evict-leader`, a drain or `grant-leader` require it.
-fn change_leader(fit: &Fit<'_>) -> Option<(Plan, Why)> {
+fn change_leader(fit: &Fit<'_>) -> Option<(Plan, OperatorKind)> {
     let at = fit.peers().iter().position(|peer| fit.is_leader(peer))?;
     let leads_on = fit.store_of(&fit.info.leader)?;
     let (peer, to) = next_leader(fit)?;
     let why = match leads_on {
-        _ if fit.rule_at(at).is_some() && !fit.may_lead(at) => Why::LeaderRule,
-        store if store.evicts || store.leaves => Why::EvictLeader,
-        store if to.grants && !store.grants => Why::GrantLeader,
+        _ if fit.rule_at(at).is_some() && !fit.may_lead(at) => OperatorKind::LeaderRule,
+        store if store.evicts || store.is_draining => OperatorKind::EvictLeader,
+        store if to.grants && !store.grants => OperatorKind::GrantLeader,
         _ => return None,
     };
     Some((Plan::TransferLeader(*peer), why))
@@ -191,14 +194,14 @@ fn spread(fit: &Fit<'_>) -> Verdict {
     if !fit.all_caught_up() || !fit.is_exact() {
         return Verdict::Fine;
     }
-    for (at, peer, rule) in fit.served() {
+    for (at, peer, rule) in fit.assigned() {
         let Some(store) = fit.store_of(peer) else { continue };
         let others = fit.others_of(rule, Some(at));
-        let here = fit.apart(store, others, rule);
+        let here = fit.isolation(store, others, rule);
         if here == levels_of(store, rule) && here > 0 {
             continue;
         }
-        let is_better = |to: &&Candidate| fit.apart(to, others, rule) > here && serves(to, rule);
+        let is_better = |to: &&Candidate| fit.isolation(to, others, rule) > here && serves(to, rule);
         if let Some(to) = fit.best_target(rule, others).filter(is_better) {
             let instead_of = Some(StoreId(peer.store_id));
             return Verdict::Do(
@@ -206,7 +209,7 @@ fn spread(fit: &Fit<'_>) -> Verdict {
                     to: to.store,
                     instead_of,
                 },
-                Why::Spread,
+                OperatorKind::Spread,
             );
         }
     }

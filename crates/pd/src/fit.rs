@@ -11,7 +11,7 @@ use proto::ferrite_pd::placement_rule::Role;
 use proto::metapb::{Peer, PeerRole};
 
 use crate::fleet::{Candidate, Fleet, location_unit};
-use crate::operator::MOVE_MAX;
+use crate::operator::MOVE_TIMEOUT;
 use crate::regions::RegionInfo;
 use crate::rules::{PEERS_MAX, Rule};
 use crate::stores::Liveness;
@@ -75,7 +75,7 @@ impl<'a> Fit<'a> {
         for at in self.indexes(suits) {
             self.rule_of[at] = Some(rule_at as u8);
             self.held[rule_at] += 1;
-            self.fine[rule_at] += u8::from(self.is_fine(&self.peers()[at]));
+            self.fine[rule_at] += u8::from(self.is_healthy(&self.peers()[at]));
         }
     }
 
@@ -96,7 +96,7 @@ impl<'a> Fit<'a> {
         let tier = match store {
             None => 0,
             Some(store) if self.is_dead(peer, store) => 1,
-            Some(store) if store.leaves => 2,
+            Some(store) if store.is_draining => 2,
             Some(_) => 3,
         };
         let suits = match rule.role {
@@ -104,11 +104,11 @@ impl<'a> Fit<'a> {
             Role::Follower => (true, !self.is_leader(peer)),
             Role::Voter | Role::Learner => (true, true),
         };
-        let stays = !self.leaves_store(peer);
+        let stays = !self.is_move_source(peer);
         let others = among & !(1 << at);
-        let apart = store.map_or(0, |store| self.apart(store, others, rule));
-        let burden = std::cmp::Reverse(store.map(Candidate::burden));
-        (tier, stays, suits, apart, burden, self.is_leader(peer), peer.id)
+        let isolation = store.map_or(0, |store| self.isolation(store, others, rule));
+        let region_score = std::cmp::Reverse(store.map(Candidate::region_score));
+        (tier, stays, suits, isolation, region_score, self.is_leader(peer), peer.id)
     }
 
     pub fn peers(&self) -> &'a [Peer] {
@@ -120,7 +120,7 @@ impl<'a> Fit<'a> {
     }
 
     /// Returns true if the peer counts towards its rule: it is not dead, and its store is not draining.
-    pub fn is_fine(&self, peer: &Peer) -> bool {
+    pub fn is_healthy(&self, peer: &Peer) -> bool {
         self.store_of(peer)
             .is_some_and(|store| store.stays() && !self.is_dead(peer, store))
     }
@@ -146,7 +146,7 @@ impl<'a> Fit<'a> {
     }
 
     /// Returns true if the peer is the source of a move in progress.
-    pub fn leaves_store(&self, peer: &Peer) -> bool {
+    pub fn is_move_source(&self, peer: &Peer) -> bool {
         self.moves_from == Some(StoreId(peer.store_id))
     }
 
@@ -154,7 +154,7 @@ impl<'a> Fit<'a> {
     /// take, or it lacks data and its store is full.
     pub fn is_lost(&self, peer: &Peer) -> bool {
         let is_stuck = || !self.has_caught_up(peer) && self.store_of(peer).is_some_and(Candidate::is_full);
-        self.down_time(peer) >= MOVE_MAX || is_stuck()
+        self.down_time(peer) >= MOVE_TIMEOUT || is_stuck()
     }
 
     pub fn has_caught_up(&self, peer: &Peer) -> bool {
@@ -174,19 +174,19 @@ impl<'a> Fit<'a> {
     }
 
     /// Returns the assigned peers with their indexes and rules.
-    pub fn served(&self) -> impl Iterator<Item = (usize, &'a Peer, &'a Rule)> + '_ {
+    pub fn assigned(&self) -> impl Iterator<Item = (usize, &'a Peer, &'a Rule)> + '_ {
         let peers = self.peers().iter().enumerate();
         peers.filter_map(|(at, peer)| Some((at, peer, self.rule_at(at)?)))
     }
 
     /// Returns the peers that match no rule.
-    pub fn spare(&self) -> impl Iterator<Item = (usize, &'a Peer)> + '_ {
+    pub fn surplus(&self) -> impl Iterator<Item = (usize, &'a Peer)> + '_ {
         let peers = self.peers().iter().enumerate();
         peers.filter(|(at, _)| self.rule_at(*at).is_none())
     }
 
     /// Returns the first rule that has too few healthy peers.
-    pub fn lacking(&self) -> Option<&'a Rule> {
+    pub fn unsatisfied_rule(&self) -> Option<&'a Rule> {
         let lacks = |(at, rule): &(usize, &Rule)| usize::from(self.fine[*at]) < rule.count;
         self.rules.iter().enumerate().find(lacks).map(|(_, rule)| rule)
     }
@@ -197,7 +197,7 @@ impl<'a> Fit<'a> {
         let kind = |(_, peer, rule): (usize, &Peer, &Rule)| {
             peer.role() == if rule.votes() { PeerRole::Voter } else { PeerRole::Learner }
         };
-        self.rules.iter().enumerate().all(full) && self.spare().next().is_none() && self.served().all(kind)
+        self.rules.iter().enumerate().all(full) && self.surplus().next().is_none() && self.assigned().all(kind)
     }
 
     /// Returns true if the rules allow the peer at index `at` to lead.
@@ -220,14 +220,14 @@ impl<'a> Fit<'a> {
 
     /// Returns the healthy peers of `rule`. A new peer should be isolated from these.
     pub fn staying_of(&self, rule: &Rule) -> Mask {
-        let stays = |at: &usize| self.is_fine(&self.peers()[*at]);
+        let stays = |at: &usize| self.is_healthy(&self.peers()[*at]);
         let all = self.indexes(self.others_of(rule, None));
         all.filter(stays).fold(0, |mask, at| mask | (1 << at))
     }
 
     /// Returns the isolation of `store` from the peers in `others`: the number of location levels at which it differs from the
     /// nearest of them, counted from the first difference. With higher isolation, one failure affects fewer peers.
-    pub fn apart(&self, store: &Candidate, others: Mask, rule: &Rule) -> usize {
+    pub fn isolation(&self, store: &Candidate, others: Mask, rule: &Rule) -> usize {
         let stores = self.indexes(others).filter_map(|at| self.store_of(&self.peers()[at]));
         let others = stores.filter(|other| other.store != store.store);
         let levels = |other: &Candidate| levels_apart(store, other, rule);
@@ -255,12 +255,12 @@ impl<'a> Fit<'a> {
     pub fn best_target(&self, rule: &'a Rule, others: Mask) -> Option<&'a Candidate> {
         let (mut furthest, mut best): (usize, Option<&Candidate>) = (0, None);
         for store in self.fleet.all().iter().filter(|store| self.is_open(store, rule)) {
-            let apart = self.apart(store, others, rule);
-            if apart > furthest {
-                (furthest, best) = (apart, None);
+            let isolation = self.isolation(store, others, rule);
+            if isolation > furthest {
+                (furthest, best) = (isolation, None);
             }
-            let is_better = best.is_none_or(|best| (store.burden(), store.store) < (best.burden(), best.store));
-            if apart == furthest && store.takes_peers() && is_better {
+            let is_better = best.is_none_or(|best| (store.region_score(), store.store) < (best.region_score(), best.store));
+            if isolation == furthest && store.takes_peers() && is_better {
                 best = Some(store);
             }
         }

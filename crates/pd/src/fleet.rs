@@ -14,16 +14,16 @@ use crate::pacing::Pacing;
 use crate::regions::Directory;
 use crate::scheduling::Scheduling;
 use crate::settings::Settings;
-use crate::stores::{Beat, Beats, Liveness};
+use crate::stores::{Liveness, StoreHeartbeat, StoreHeartbeats};
 
 /// The default limit on peers that move to one store concurrently. Each needs a Raft snapshot.
 pub const ARRIVING_MAX: u64 = 4;
 /// The weight of a region in addition to its size, so that stores with equal bytes are balanced by count.
 pub const REGION_WEIGHT: u64 = 8 << 20;
 /// A store gets no new peers when less than this fraction of its disk is free.
-const CLOSED_BELOW: f64 = 0.1;
+const FULL_BELOW: f64 = 0.1;
 /// Below this fraction, a store moves peers to stores with more free space, so that it does not become full.
-const SHORT_BELOW: f64 = 0.15;
+const LOW_SPACE_BELOW: f64 = 0.15;
 /// From this fraction on, stores are compared only by weight. The wide margin keeps regions from returning after each compaction.
 pub const AMPLE_FROM: f64 = 0.25;
 /// The interval between rebuilds of the table.
@@ -36,7 +36,7 @@ pub fn has_clearly_more(left: f64, of_short: f64) -> bool {
 
 /// A store's disk space, as of its last heartbeat.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Room {
+pub struct DiskSpace {
     /// Zero if the store did not report it.
     pub capacity: u64,
     pub available: u64,
@@ -44,9 +44,9 @@ pub struct Room {
     pub held: u64,
 }
 
-impl Room {
-    pub fn of(beat: &Beat) -> Room {
-        Room {
+impl DiskSpace {
+    pub fn of(beat: &StoreHeartbeat) -> DiskSpace {
+        DiskSpace {
             capacity: beat.stats.capacity,
             available: beat.stats.available,
             held: beat.held(),
@@ -77,11 +77,11 @@ pub struct Candidate {
     pub arriving: u64,
     pub arriving_max: u64,
     /// `None` until the store has sent a heartbeat to this PD leader.
-    pub room: Option<Room>,
+    pub room: Option<DiskSpace>,
     /// The directory knew the store's regions at its last heartbeat.
     pub is_known: bool,
     /// The store is being drained.
-    pub leaves: bool,
+    pub is_draining: bool,
     /// The store must not have leaders, because of `evict-leader` or because it is shutting down.
     pub evicts: bool,
     /// The store should lead all regions that it can (`grant-leader`).
@@ -94,28 +94,28 @@ pub struct Candidate {
 impl Candidate {
     /// Returns true if the store is neither down nor draining.
     pub fn stays(&self) -> bool {
-        self.liveness != Liveness::Down && !self.leaves
+        self.liveness != Liveness::Down && !self.is_draining
     }
 
     /// Returns true if the store can take another peer, now or after its incoming peers have arrived.
     pub fn is_open(&self) -> bool {
-        self.liveness == Liveness::Up && !self.leaves && self.room.is_some() && !self.is_full()
+        self.liveness == Liveness::Up && !self.is_draining && self.room.is_some() && !self.is_full()
     }
 
     /// Returns true if the store reported so little free space that it may reject Raft snapshots.
     pub fn is_full(&self) -> bool {
-        self.room.is_some_and(|room| room.left_with(0.0) < CLOSED_BELOW)
+        self.room.is_some_and(|room| room.left_with(0.0) < FULL_BELOW)
     }
 
     /// Returns true if the store is low on space and should give up peers.
-    pub fn is_short(&self) -> bool {
-        self.left_with(0.0) < SHORT_BELOW
+    pub fn is_low_on_space(&self) -> bool {
+        self.left_with(0.0) < LOW_SPACE_BELOW
     }
 
     /// Returns true if a peer of `size` that moves here from `from` would not move away again for lack of space.
     pub fn keeps(&self, size: u64, from: &Candidate) -> bool {
         let left = self.left_with(size as f64);
-        left >= SHORT_BELOW || !has_clearly_more(from.left_with(-(size as f64)), left)
+        left >= LOW_SPACE_BELOW || !has_clearly_more(from.left_with(-(size as f64)), left)
     }
 
     /// Returns the free fraction of the disk after adding `more` bytes, once removed regions have been reclaimed. Moves in flight
@@ -126,7 +126,7 @@ impl Candidate {
     }
 
     /// Returns the store's score. The lowest is the best target for a peer: first by ample free space, then by weight.
-    pub fn burden(&self) -> (bool, u64) {
+    pub fn region_score(&self) -> (bool, u64) {
         (self.left_with(0.0) < AMPLE_FROM, self.weight)
     }
 
@@ -136,7 +136,7 @@ impl Candidate {
     }
 
     pub fn may_lead(&self) -> bool {
-        self.liveness == Liveness::Up && !self.leaves && !self.evicts
+        self.liveness == Liveness::Up && !self.is_draining && !self.evicts
     }
 }
 
@@ -151,7 +151,7 @@ pub fn location_unit(labels: &[StoreLabel], key: &str) -> Option<u64> {
 #[derive(Clone, Copy)]
 pub struct Sources<'a> {
     pub scheduling: &'a Scheduling,
-    pub beats: &'a Beats,
+    pub heartbeats: &'a StoreHeartbeats,
     pub regions: &'a Directory,
     pub operators: &'a Operators,
     pub settings: &'a Settings,
@@ -182,7 +182,7 @@ impl Fleet {
     }
 
     /// Makes the next [`Fleet::renew`] rebuild the table.
-    pub fn outdate(&mut self) {
+    pub fn invalidate(&mut self) {
         self.renewed = None;
     }
 
@@ -278,10 +278,10 @@ impl Fleet {
 
 fn candidate(now: MonoTime, store: &Store, sources: Sources<'_>) -> Candidate {
     let id = StoreId(store.id);
-    let beat = sources.beats.last(id);
+    let beat = sources.heartbeats.last(id);
     Candidate {
         store: id,
-        liveness: sources.beats.liveness(now, id, sources.settings.down_after()),
+        liveness: sources.heartbeats.liveness(now, id, sources.settings.down_after()),
         down_after: sources.settings.down_after(),
         regions: 0,
         weight: 0,
@@ -291,9 +291,9 @@ fn candidate(now: MonoTime, store: &Store, sources: Sources<'_>) -> Candidate {
             true => 0,
             false => sources.scheduling.arriving_max(id).unwrap_or(sources.settings.arriving_max),
         },
-        room: beat.map(Room::of),
-        is_known: beat.is_some_and(Beat::is_known),
-        leaves: store.state() == StoreState::Offline,
+        room: beat.map(DiskSpace::of),
+        is_known: beat.is_some_and(StoreHeartbeat::is_known),
+        is_draining: store.state() == StoreState::Offline,
         evicts: sources.scheduling.evicts(id) || beat.is_some_and(|beat| beat.stats.is_busy),
         grants: sources.scheduling.grants(id),
         location: sources.scheduling.location(store),

@@ -459,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn the_own_collector_stops_once_a_client_collects() {
+    fn automatic_gc_stops_once_a_client_runs_gc() {
         let by_service = |gc: &mut Gc| drop(gc.put_service(&put(GC_WORKER, 30, 0)).unwrap());
         let by_advance = |gc: &mut Gc| drop(gc.advance_txn(&advance(30, true)).unwrap());
         for client in [by_service, by_advance] {
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn barriers_hold_the_txn_safe_point_and_that_the_gc_safe_point() {
+    fn barriers_bound_both_safe_points() {
         let mut gc = Gc::default();
         let pin = |ts| Pin {
             name: "br".to_owned(),

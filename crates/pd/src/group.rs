@@ -465,7 +465,7 @@ impl Group {
             Kind::Remove | Kind::RemoveLost if member == self.me.0 => {
                 return reject_change("the member is the leader: transfer leadership first");
             }
-            Kind::RemoveLost if self.spoke_lately(member) => {
+            Kind::RemoveLost if self.was_seen_recently(member) => {
                 return reject_change("a member with that name or address is running");
             }
             Kind::Remove | Kind::RemoveLost if votes && !self.has_majority_without(member) => {
@@ -502,7 +502,7 @@ impl Group {
     }
 
     /// Returns true if `member` may be running: it has sent a message recently, or this leader is too new to know.
-    fn spoke_lately(&self, member: u64) -> bool {
+    fn was_seen_recently(&self, member: u64) -> bool {
         let last_seen = self.last_seen.get(&member).copied().unwrap_or_default();
         self.ticks < last_seen.max(self.led_from_tick) + 2 * u64::from(ELECTION_TICKS)
     }

@@ -15,7 +15,7 @@ use base::{MonoTime, RegionId, StoreId};
 
 use crate::checker::next_leader;
 use crate::fit::Fit;
-use crate::operator::{MOVE_MAX, Plan, Why};
+use crate::operator::{MOVE_TIMEOUT, OperatorKind, Plan};
 use crate::regions::{Flow, RegionInfo};
 
 /// The smoothing window of the rates.
@@ -29,7 +29,7 @@ const FIRST_MILLIS: u32 = 30_000;
 /// Reports in a row before a region counts as hot.
 const REPORTS_MIN: u32 = 3;
 /// The cooldown of a region after a move.
-const REST: Duration = Duration::from_secs(600);
+const COOLDOWN: Duration = Duration::from_secs(600);
 /// The most concurrent moves.
 const PENDING_MAX: usize = 64;
 /// A region without a report for this long is forgotten. It is idle or no longer exists.
@@ -183,7 +183,7 @@ impl Hot {
     }
 
     /// Forgets regions that have not reported recently, and moves that have expired.
-    pub fn tidy(&mut self, now: MonoTime) {
+    pub fn prune(&mut self, now: MonoTime) {
         let old: Vec<RegionId> = self
             .regions
             .iter()
@@ -191,7 +191,7 @@ impl Hot {
             .map(|(id, _)| *id)
             .collect();
         for id in old {
-            let heat = self.regions.remove(&id).expect("it was just seen");
+            let heat = self.regions.remove(&id).expect("the entry was just found");
             self.count(&heat, false);
         }
         self.pending.retain(|_, pending| pending.until > now);
@@ -204,9 +204,9 @@ impl Hot {
     }
 
     /// Returns true if the region is in its cooldown after a move.
-    pub fn rests(&self, now: MonoTime, region: RegionId) -> bool {
+    pub fn is_cooling_down(&self, now: MonoTime, region: RegionId) -> bool {
         let moved = self.regions.get(&region).and_then(|heat| heat.moved);
-        moved.is_some_and(|at| now.since(at) < REST)
+        moved.is_some_and(|at| now.since(at) < COOLDOWN)
     }
 
     /// Returns the load of every store that has hot regions.
@@ -249,18 +249,22 @@ impl Hot {
     }
 
     /// Moves a hot region's leader, or else one of its peers, to a less loaded store.
-    pub fn plan(&mut self, now: MonoTime, fit: &Fit<'_>) -> Option<(Plan, Why)> {
+    pub fn plan(&mut self, now: MonoTime, fit: &Fit<'_>) -> Option<(Plan, OperatorKind)> {
         let id = fit.info.id();
         let heat = self.regions.get(&id)?;
         let must_wait = self.pending.len() >= PENDING_MAX || self.pending.contains_key(&id);
-        if must_wait || heat.reports < REPORTS_MIN || self.rests(now, id) {
+        if must_wait || heat.reports < REPORTS_MIN || self.is_cooling_down(now, id) {
             return None;
         }
         let rates = heat.rates;
         let (plan, pending) = self
             .move_leader(now, fit, rates)
             .or_else(|| self.move_peer(now, fit, rates))?;
-        let why = if pending.of_leader { Why::HotLeader } else { Why::HotPeer };
+        let why = if pending.of_leader {
+            OperatorKind::HotLeader
+        } else {
+            OperatorKind::HotPeer
+        };
         self.pending.insert(id, pending);
         self.regions.get_mut(&id)?.moved = Some(now);
         Some((plan, why))
@@ -289,35 +293,35 @@ impl Hot {
             to: StoreId(to.store_id),
             load,
             of_leader: true,
-            until: now + REST,
+            until: now + COOLDOWN,
         };
         is_worth_it.then_some((Plan::TransferLeader(*to), pending))
     }
 
     fn move_peer(&self, now: MonoTime, fit: &Fit<'_>, rates: Rates) -> Option<(Plan, PendingMove)> {
-        let served = fit
-            .served()
+        let assigned = fit
+            .assigned()
             .map(|(at, peer, rule)| (self.load(StoreId(peer.store_id), false), at, peer, rule));
-        let (busy, at, peer, rule) = served.max_by_key(|(load, at, ..)| (*load, *at))?;
+        let (busy, at, peer, rule) = assigned.max_by_key(|(load, at, ..)| (*load, *at))?;
         // Only the leader serves reads. A follower only writes.
         let load = rates.write_load() + if fit.is_leader(peer) { rates.read_load() } else { 0 };
         if !self.is_loaded(fit, busy, false) {
             return None;
         }
         let (from, others) = (fit.store_of(peer)?, fit.others_of(rule, Some(at)));
-        let here = fit.apart(from, others, rule);
+        let here = fit.isolation(from, others, rule);
         // A store that gives up peers for lack of space soon has the lowest load, but must not get them back.
         let with_space = fit
             .free_stores(rule)
             .filter(|store| store.keeps(fit.info.approximate_bytes, from));
-        let free = with_space.filter(|store| fit.apart(store, others, rule) >= here);
+        let free = with_space.filter(|store| fit.isolation(store, others, rule) >= here);
         let (idle, to) = free.map(|store| (self.load(store.store, false), store.store)).min()?;
         let pending = PendingMove {
             from: from.store,
             to,
             load,
             of_leader: false,
-            until: now + MOVE_MAX,
+            until: now + MOVE_TIMEOUT,
         };
         let instead_of = Some(from.store);
         is_better(busy, idle, load).then_some((Plan::AddLearner { to, instead_of }, pending))

@@ -89,7 +89,7 @@ impl Keyspaces {
     }
 
     /// Skips `seen` and all ids that lost members may have assigned. There are at most [`COUNT_MAX`] of those.
-    pub fn pass_over(&mut self, seen: u32) {
+    pub fn skip_ids(&mut self, seen: u32) {
         self.continue_at((self.id_next.max(seen) + COUNT_MAX as u32).min(ID_MAX + 1));
     }
 
@@ -155,7 +155,7 @@ mod tests {
 
     /// A client may store data under an id that has no name.
     #[test]
-    fn names_get_numbers_of_people_only_if_they_ask() {
+    fn low_ids_are_assigned_only_on_request() {
         let mut keyspaces = Keyspaces::default();
         let request = [
             (named("shop"), 1024),
@@ -180,16 +180,16 @@ mod tests {
     }
 
     #[test]
-    fn ids_that_end_are_told_of() {
+    fn exhausted_ids_are_reported() {
         let mut keyspaces = Keyspaces::default();
-        keyspaces.pass_over(ID_MAX);
+        keyspaces.skip_ids(ID_MAX);
         let rejected = keyspaces.create(&named("shop")).expect_err("none is left above").to_string();
         assert!(rejected.contains("specify an unused id"), "{rejected}");
         keyspaces.create(&with_id("shop", 7)).expect("there are others");
     }
 
     #[test]
-    fn bad_names_and_taken_ones_are_refused() {
+    fn invalid_and_duplicate_names_are_rejected() {
         let mut keyspaces = Keyspaces::default();
         let long = "k".repeat(NAME_BYTES_MAX + 1);
         for name in ["", "a b", "a/b", "ä", "42", "DEFAULT", &long] {

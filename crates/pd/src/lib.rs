@@ -77,7 +77,7 @@ pub mod wishes;
 pub use gc::GcRequest;
 pub use leases::lease_label;
 pub use machine::{Effects, Event, Machine, Options, Status, Wanted};
-pub use operator::{Operator, Progress, Why};
+pub use operator::{Operator, OperatorKind, Progress};
 pub use regions::{DownPeer, Flow, KeyRange, Lookup, RegionInfo};
 pub use request::{ClusterRequest, Fault, Reply, Request, Want};
 pub use shell::{Handle, Pd, Transport};

@@ -50,7 +50,7 @@ pub enum LogEvent {
     /// A proposal was rejected before it entered the log.
     Refused { proposal: ProposalId, error: crate::Error },
     /// The group needs a snapshot of the machine's current state.
-    SnapshotWanted,
+    SnapshotRequested,
     /// This member leads, and every member supports [`FEATURE_LEVEL`](crate::upgrade::FEATURE_LEVEL).
     AllUpgraded,
     /// This member was removed from the group.

@@ -28,10 +28,10 @@ use crate::rules::RuleSet;
 use crate::settings::Settings;
 use crate::splits::Splits;
 use crate::state::{State, is_tombstone};
-use crate::stores::{Beats, Liveness, StoreView};
+use crate::stores::{Liveness, StoreHeartbeats, StoreView};
 use crate::tso::{self, Tso};
 use crate::upgrade::{self, FEATURE_LEVEL};
-use crate::wishes::Wishes;
+use crate::wishes::ManualOperators;
 use crate::{Error, MemberId};
 
 mod cluster;
@@ -168,7 +168,7 @@ pub struct Machine<T> {
     parked: VecDeque<(T, Request)>,
     removed: bool,
     regions: Directory,
-    beats: Beats,
+    heartbeats: StoreHeartbeats,
     operators: Operators,
     splits: Splits,
     merges: Merges,
@@ -181,7 +181,7 @@ pub struct Machine<T> {
     labels: LabelMap,
     fleet: Fleet,
     hot: Hot,
-    wishes: Wishes,
+    manual: ManualOperators,
     /// The volatile state of etcd watches and leases.
     clients: etcd::Clients<T>,
     /// Scopes whose txn safe point in etcd may be out of date.
@@ -242,7 +242,7 @@ impl<T> Machine<T> {
             parked: VecDeque::new(),
             removed: false,
             regions,
-            beats: Beats::default(),
+            heartbeats: StoreHeartbeats::default(),
             operators: Operators::default(),
             splits: Splits::default(),
             merges: Merges::default(),
@@ -253,7 +253,7 @@ impl<T> Machine<T> {
             labels: LabelMap::default(),
             fleet: Fleet::default(),
             hot: Hot::default(),
-            wishes: Wishes::default(),
+            manual: ManualOperators::default(),
             clients: etcd::Clients::default(),
             unpublished: BTreeSet::new(),
             shuffled: MonoTime::default(),
@@ -309,8 +309,8 @@ impl<T> Machine<T> {
         }
         self.maybe_reserve(&mut effects);
         self.maybe_publish_safe_points(&mut effects);
-        self.maybe_end_leases(now, &mut effects);
-        self.maybe_tell_watchers(&mut effects);
+        self.maybe_expire_leases(now, &mut effects);
+        self.maybe_notify_watchers(&mut effects);
         self.maybe_ask_for_reports(now, &mut effects);
         effects
     }
@@ -333,7 +333,7 @@ impl<T> Machine<T> {
                 }
                 None => self.reserve_rejected = true,
             },
-            LogEvent::SnapshotWanted => self.give_snapshot(effects),
+            LogEvent::SnapshotRequested => self.give_snapshot(effects),
             LogEvent::AllUpgraded => {
                 if self.state.feature_level < FEATURE_LEVEL {
                     self.propose(Command::RaiseFeatureLevel(FEATURE_LEVEL), None, effects);
@@ -407,7 +407,7 @@ impl<T> Machine<T> {
     fn any_member_serves(&self, request: &Request) -> bool {
         match request {
             Request::Members => self.state.cluster.is_some(),
-            Request::Etcd(ask) => ask.is_for_anyone(),
+            Request::Etcd(ask) => ask.any_member_serves(),
             _ => false,
         }
     }
@@ -614,8 +614,8 @@ impl<T> Machine<T> {
         self.leader = None;
         self.lease_until = MonoTime::default();
         effects.status_changed = true;
-        self.beats = Beats::new(now, wall);
-        self.fleet.outdate();
+        self.heartbeats = StoreHeartbeats::new(now, wall);
+        self.fleet.invalidate();
         self.forget_leases();
         self.republish_safe_points();
         self.tso = Tso::new(self.state.tso_bound_ms);

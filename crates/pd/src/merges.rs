@@ -11,7 +11,7 @@ use std::time::Duration;
 use base::{MonoTime, RegionId, StoreId};
 use proto::metapb::{Peer, Region};
 
-use crate::operator::{MOVE_MAX, Operator};
+use crate::operator::{MOVE_TIMEOUT, Operator};
 use crate::regions::{Directory, Lookup, RegionInfo};
 use crate::settings::Settings;
 
@@ -83,7 +83,7 @@ impl Merges {
 
     /// Records that a peer of the source is moving to a store of the target.
     pub fn begin_move(&mut self, now: MonoTime, source: RegionId, target: RegionId) {
-        let (until, running_until) = (now + MOVE_MAX, MonoTime::default());
+        let (until, running_until) = (now + MOVE_TIMEOUT, MonoTime::default());
         self.pairs.insert(
             source,
             Pair {
@@ -254,17 +254,17 @@ mod tests {
     }
 
     #[test]
-    fn the_smaller_neighbour_takes_a_small_region_over_once_it_is_old() {
+    fn an_old_small_region_merges_into_its_smaller_neighbour() {
         let all = [1, 2, 3];
         let mut cluster = Cluster::new(&[
             info(1, "", "c", 50, all),
             info(2, "c", "f", 1, all),
             info(3, "f", "", 30, all),
         ]);
-        assert_eq!(cluster.target(HOUR / 2, 2), None, "it may be wanted");
+        assert_eq!(cluster.target(HOUR / 2, 2), None, "the region is too new");
         assert_eq!(cluster.target(HOUR, 2), Some(3));
-        assert_eq!(cluster.target(HOUR, 2), Some(3), "told again");
-        assert_eq!(cluster.target(HOUR, 3), None, "too large to go, and about to take over");
+        assert_eq!(cluster.target(HOUR, 2), Some(3), "the operator is repeated");
+        assert_eq!(cluster.target(HOUR, 3), None, "too large for a source, and already a target");
         let mut split = info(2, "c", "f", 1, all);
         split.region.region_epoch = Some(RegionEpoch { conf_ver: 1, version: 4 });
         cluster.put(MonoTime(0) + HOUR, split);
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn two_small_regions_do_not_go_into_each_other() {
+    fn two_small_regions_do_not_merge_into_each_other() {
         let all = [1, 2, 3];
         let mut cluster = Cluster::new(&[info(1, "", "c", 1, all), info(2, "c", "", 1, all)]);
         assert_eq!(cluster.target(HOUR, 1), Some(2));
@@ -280,13 +280,13 @@ mod tests {
         assert_eq!(
             cluster.target(HOUR + MERGE_TIMEOUT, 2),
             Some(1),
-            "what did not come about is forgotten"
+            "a timed-out merge is forgotten"
         );
         assert_eq!(cluster.target(HOUR + MERGE_TIMEOUT, 1), None);
     }
 
     #[test]
-    fn what_is_large_unknown_or_in_trouble_stays() {
+    fn large_unknown_or_unhealthy_regions_do_not_merge() {
         let all = [1, 2, 3];
         let mut unknown = info(2, "c", "f", 0, all);
         unknown.approximate_bytes = 0;
@@ -297,11 +297,11 @@ mod tests {
             assert_eq!(cluster.step(HOUR, id), None, "region {id}");
         }
         let mut large = Cluster::new(&[info(1, "", "c", 60, all), info(2, "c", "", 10, all)]);
-        assert_eq!(large.step(HOUR, 2), None, "the whole would soon be divided");
+        assert_eq!(large.step(HOUR, 2), None, "the result would soon be split");
     }
 
     #[test]
-    fn a_region_moves_to_where_its_neighbour_lies() {
+    fn a_source_moves_to_the_stores_of_its_target() {
         let mut cluster = Cluster::new(&[info(1, "", "c", 1, [1, 2, 4]), info(2, "c", "", 30, [1, 2, 3])]);
         let (from, to) = (vec![StoreId(4)], vec![StoreId(3)]);
         let target = RegionId(2);

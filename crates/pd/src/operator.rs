@@ -37,8 +37,8 @@ use crate::regions::RegionInfo;
 use crate::settings::Settings;
 
 /// An operator that is not done within this time is dropped, and the region is planned again.
-pub const MOVE_MAX: Duration = Duration::from_secs(600);
-const TRANSFER_MAX: Duration = Duration::from_secs(10);
+pub const MOVE_TIMEOUT: Duration = Duration::from_secs(600);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of operator results that are kept.
 const ENDED_MAX: usize = 4096;
 
@@ -78,7 +78,7 @@ pub enum Plan {
 
 /// The origin of an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Why {
+pub enum OperatorKind {
     Repair,
     Promote,
     Remove,
@@ -92,32 +92,32 @@ pub enum Why {
     HotPeer,
     Scatter,
     /// An administrator requested it.
-    Wish,
+    Manual,
     Merge,
     ShuffleLeader,
     ShuffleRegion,
 }
 
-impl Why {
+impl OperatorKind {
     /// Returns the display name. Clients match `scatter-region`.
     pub fn name(self) -> &'static str {
         match self {
-            Why::Repair => "add-lacking-peer",
-            Why::Promote => "promote-learner",
-            Why::Remove => "remove-spare-peer",
-            Why::LeaderRule => "leader-rule",
-            Why::Spread => "spread-by-location",
-            Why::EvictLeader => "evict-leader",
-            Why::GrantLeader => "grant-leader",
-            Why::BalanceLeader => "balance-leader",
-            Why::BalanceRegion => "balance-region",
-            Why::HotLeader => "move-hot-leader",
-            Why::HotPeer => "move-hot-peer",
-            Why::Scatter => "scatter-region",
-            Why::Wish => "admin",
-            Why::Merge => "merge-region",
-            Why::ShuffleLeader => "shuffle-leader",
-            Why::ShuffleRegion => "shuffle-region",
+            OperatorKind::Repair => "add-lacking-peer",
+            OperatorKind::Promote => "promote-learner",
+            OperatorKind::Remove => "remove-spare-peer",
+            OperatorKind::LeaderRule => "leader-rule",
+            OperatorKind::Spread => "spread-by-location",
+            OperatorKind::EvictLeader => "evict-leader",
+            OperatorKind::GrantLeader => "grant-leader",
+            OperatorKind::BalanceLeader => "balance-leader",
+            OperatorKind::BalanceRegion => "balance-region",
+            OperatorKind::HotLeader => "move-hot-leader",
+            OperatorKind::HotPeer => "move-hot-peer",
+            OperatorKind::Scatter => "scatter-region",
+            OperatorKind::Manual => "admin",
+            OperatorKind::Merge => "merge-region",
+            OperatorKind::ShuffleLeader => "shuffle-leader",
+            OperatorKind::ShuffleRegion => "shuffle-region",
         }
     }
 }
@@ -125,11 +125,11 @@ impl Why {
 /// The status of an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
-    Runs,
+    Running,
     Done,
-    TookTooLong,
+    TimedOut,
     /// It was cancelled, or is no longer useful.
-    GivenUp,
+    Cancelled,
     /// Another operator replaced it.
     Replaced,
 }
@@ -154,13 +154,13 @@ pub struct Operators {
     issued: BTreeMap<RegionId, Issued>,
     moving: BTreeMap<StoreId, Moving>,
     /// The number of entries in `issued`, by origin.
-    running: BTreeMap<Why, u64>,
+    running: BTreeMap<OperatorKind, u64>,
     /// The source store and the weight of each moving peer, until the old peer is removed.
     moves: BTreeMap<RegionId, (StoreId, u64)>,
     /// The stores of new peers that have no data yet. Each is a Raft snapshot in flight.
     catching_up: BTreeMap<RegionId, StoreId>,
     /// The result of each region's last operator, and the order in which the results were added.
-    ended: BTreeMap<RegionId, (Why, Progress)>,
+    ended: BTreeMap<RegionId, (OperatorKind, Progress)>,
     ends: VecDeque<RegionId>,
     /// Stores whose counts have changed.
     touched: Vec<StoreId>,
@@ -175,15 +175,15 @@ pub struct Issued {
     weight: u64,
     since: MonoTime,
     plan: Plan,
-    pub why: Why,
+    pub why: OperatorKind,
     pub operator: Operator,
 }
 
 impl Issued {
     fn is_expired(&self, now: MonoTime) -> bool {
         let bound = match self.plan {
-            Plan::TransferLeader(_) => TRANSFER_MAX,
-            _ => MOVE_MAX,
+            Plan::TransferLeader(_) => TRANSFER_TIMEOUT,
+            _ => MOVE_TIMEOUT,
         };
         now.since(self.since) >= bound
     }
@@ -222,16 +222,19 @@ impl Operators {
 
     /// Returns true if `settings` allow another operator of this origin. Manual operators and the later steps of a move have no
     /// limit.
-    pub fn admits(&self, why: Why, settings: &Settings) -> bool {
+    pub fn admits(&self, why: OperatorKind, settings: &Settings) -> bool {
         let running = |why| self.running.get(&why).copied().unwrap_or(0);
         match why {
-            Why::Spread if settings.location_replacement == 0 => false,
-            Why::Repair | Why::Spread => {
-                running(Why::Repair) + running(Why::Spread) + (self.catching_up.len() as u64) < settings.replica_limit
+            OperatorKind::Spread if settings.location_replacement == 0 => false,
+            OperatorKind::Repair | OperatorKind::Spread => {
+                running(OperatorKind::Repair) + running(OperatorKind::Spread) + (self.catching_up.len() as u64)
+                    < settings.replica_limit
             }
-            Why::BalanceLeader => running(why) < settings.leader_limit,
-            Why::BalanceRegion => (self.moves.len() as u64) < settings.region_limit,
-            Why::HotLeader | Why::HotPeer => running(Why::HotLeader) + running(Why::HotPeer) < settings.hot_limit,
+            OperatorKind::BalanceLeader => running(why) < settings.leader_limit,
+            OperatorKind::BalanceRegion => (self.moves.len() as u64) < settings.region_limit,
+            OperatorKind::HotLeader | OperatorKind::HotPeer => {
+                running(OperatorKind::HotLeader) + running(OperatorKind::HotPeer) < settings.hot_limit
+            }
             _ => true,
         }
     }
@@ -247,9 +250,9 @@ impl Operators {
     }
 
     /// Returns the status of the region's running operator, or the result of its last one.
-    pub fn progress(&self, region: RegionId) -> Option<(Why, Progress)> {
-        let standing = self.issued.get(&region).map(|issued| (issued.why, Progress::Runs));
-        standing.or_else(|| self.ended.get(&region).copied())
+    pub fn progress(&self, region: RegionId) -> Option<(OperatorKind, Progress)> {
+        let running = self.issued.get(&region).map(|issued| (issued.why, Progress::Running));
+        running.or_else(|| self.ended.get(&region).copied())
     }
 
     /// Ends the region's move, because it is complete or was abandoned.
@@ -282,7 +285,7 @@ impl Operators {
         let done = issued.conf_ver != conf_ver(info) || (issued.leads().is_some() && issued.leader.0 != info.leader.store_id);
         let is_expired = issued.is_expired(now);
         if done || is_expired {
-            self.settle(info.id(), if done { Progress::Done } else { Progress::TookTooLong });
+            self.settle(info.id(), if done { Progress::Done } else { Progress::TimedOut });
         }
         if is_expired && !done {
             self.end_move(info.id());
@@ -317,7 +320,7 @@ impl Operators {
     }
 
     /// Returns the operator to repeat: a new peer on a store that is still usable, or a transfer to a store that may still lead.
-    pub fn standing(&self, region: RegionId, fleet: &Fleet) -> Option<Operator> {
+    pub fn to_repeat(&self, region: RegionId, fleet: &Fleet) -> Option<Operator> {
         let issued = self.issued.get(&region)?;
         let waits = match (issued.arrives_at(), issued.leads()) {
             (Some(target), _) => fleet.get(target).is_some_and(Candidate::stays),
@@ -333,7 +336,7 @@ impl Operators {
         &mut self,
         now: MonoTime,
         info: &RegionInfo,
-        (plan, why): (Plan, Why),
+        (plan, why): (Plan, OperatorKind),
         new_id: impl FnOnce() -> Option<PeerId>,
     ) -> Option<Operator> {
         if let Some(issued) = self.issued.get(&info.id()).filter(|issued| issued.conf_ver == conf_ver(info)) {
@@ -393,12 +396,12 @@ impl Operators {
     }
 
     /// Drops the operators and moves of regions that no longer exist.
-    pub fn tidy(&mut self, exists: impl Fn(RegionId) -> bool) {
+    pub fn prune(&mut self, exists: impl Fn(RegionId) -> bool) {
         let gone = |region: &&RegionId| !exists(**region);
         let operators: Vec<RegionId> = self.issued.keys().filter(gone).copied().collect();
         operators
             .into_iter()
-            .for_each(|region| self.settle(region, Progress::GivenUp));
+            .for_each(|region| self.settle(region, Progress::Cancelled));
         let moves: Vec<RegionId> = self.moves.keys().filter(gone).copied().collect();
         moves.into_iter().for_each(|region| self.end_move(region));
         let waiting: Vec<RegionId> = self.catching_up.keys().filter(gone).copied().collect();
@@ -406,7 +409,7 @@ impl Operators {
     }
 
     /// Records the result of an operator.
-    pub fn remember(&mut self, region: RegionId, why: Why, end: Progress) {
+    pub fn remember(&mut self, region: RegionId, why: OperatorKind, end: Progress) {
         if self.ended.insert(region, (why, end)).is_none() {
             self.ends.push_back(region);
         }

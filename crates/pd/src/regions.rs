@@ -226,7 +226,7 @@ impl Directory {
 
     /// Updates a region whose range is unchanged, as in nearly every heartbeat.
     fn renew(&mut self, mut info: RegionInfo) {
-        let known = self.by_id.get_mut(&info.id()).expect("it was just seen");
+        let known = self.by_id.get_mut(&info.id()).expect("the entry was just found");
         let is_same = known.leader.id == info.leader.id
             && known.approximate_bytes == info.approximate_bytes
             && known.region.peers == info.region.peers;
@@ -367,7 +367,7 @@ mod tests {
     fn any_info() -> impl Strategy<Value = RegionInfo> {
         let stores = prop_oneof![Just(vec![1, 2, 3]), Just(vec![2]), Just(vec![3, 4]), Just(vec![4, 1])];
         (1..8_u64, 0..12_u8, 0..12_u8, 1..6_u64, 1..4_u64, stores, 0..100_u64)
-            .prop_filter("borders in order", |(_, start, end, ..)| *end == 0 || start < end)
+            .prop_filter("boundaries in order", |(_, start, end, ..)| *end == 0 || start < end)
             .prop_map(|(id, start, end, version, conf_ver, stores, bytes)| {
                 info(id, start, end, version, conf_ver, &stores, bytes)
             })
@@ -382,7 +382,7 @@ mod tests {
                 let id = heartbeat.id();
                 let taken = directory.put(heartbeat.clone()).is_ok();
                 let after: Vec<_> = directory.by_id.values().cloned().collect();
-                prop_assert_eq!(taken, after.iter().any(|info| **info == heartbeat), "taken or refused, region {}", id);
+                prop_assert_eq!(taken, after.iter().any(|info| **info == heartbeat), "accepted or rejected, region {}", id);
                 if !taken {
                     prop_assert_eq!(before, after.clone());
                 }

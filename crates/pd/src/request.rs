@@ -15,7 +15,7 @@ use crate::MemberId;
 use crate::etcd;
 use crate::gc::{Advanced, GcRequest, GcStates, ServiceSafePoint};
 use crate::hot::{Rates, StoreHeat};
-use crate::operator::{Operator, Progress, Why};
+use crate::operator::{Operator, OperatorKind, Progress};
 use crate::regions::{KeyRange, Lookup, RegionInfo};
 use crate::stores::StoreView;
 
@@ -50,7 +50,7 @@ pub enum Request {
     },
     /// Registers a store's address, labels and version.
     PutStore(Store),
-    /// A request to the etcd store. Followers serve some of them: see [`etcd::Ask::is_for_anyone`].
+    /// A request to the etcd store. Followers serve some of them: see [`etcd::Ask::any_member_serves`].
     Etcd(etcd::Ask),
     /// Creates a keyspace. The leader sets the creation time.
     CreateKeyspace(record::CreateKeyspace),
@@ -142,10 +142,10 @@ pub enum Want {
 
 /// A running operator.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Standing {
+pub struct RunningOperator {
     pub region: RegionId,
     pub operator: Operator,
-    pub why: Why,
+    pub why: OperatorKind,
     pub age: Duration,
 }
 
@@ -153,11 +153,11 @@ pub struct Standing {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
     #[error("it spans a rule boundary and must be split")]
-    Borders,
+    SpansRuleBoundary,
     #[error("{rule} is missing a peer")]
     LacksPeer { rule: String },
     #[error("the peer on store {store} matches no rule")]
-    SparePeer { store: StoreId },
+    SurplusPeer { store: StoreId },
     #[error("a learner must be promoted to voter")]
     Learner,
     #[error("the peer on store {store} must not be the leader")]
@@ -213,8 +213,8 @@ pub enum Reply {
     Bootstrapped(bool),
     Store(Box<StoreView>),
     Stores(Vec<StoreView>),
-    Operators(Vec<Standing>),
-    OperatorOf(Option<(Why, Progress)>),
+    Operators(Vec<RunningOperator>),
+    OperatorOf(Option<(OperatorKind, Progress)>),
     /// `failed` lists the regions that cannot be scattered.
     Scattered {
         failed: Vec<RegionId>,

@@ -30,7 +30,7 @@ pub fn alone(stored: &Stored, now: WallTime) -> Result<Option<Stored>, Error> {
     me.is_learner = false;
     state.members = [(id, me.clone())].into();
     state.id_next += IDS_SKIPPED;
-    state.keyspaces.pass_over(0);
+    state.keyspaces.skip_ids(0);
     let gap = skipped_time(state.tso_bound_ms, now);
     state.skip_time(gap);
     state.tso_bound_ms = gap.to_ms;
@@ -93,7 +93,7 @@ pub fn anew(member: MemberId, seen: Seen, max_peer_count: u32, now: WallTime) ->
         let _known = RegionInfo::without_heartbeat(region).and_then(|info| known.put(info));
     }
     let mut keyspaces = Keyspaces::default();
-    keyspaces.pass_over(seen.keyspace);
+    keyspaces.skip_ids(seen.keyspace);
     let all_keys = KeyRange::default();
     let first_regions = known.scan(&all_keys, usize::MAX);
     let gap = skipped_time(seen.ts.physical_ms(), now);
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn it_goes_on_with_all_that_its_log_says_and_above_what_others_gave_out() {
+    fn a_sole_survivor_applies_its_whole_log_and_skips_ids_and_time() {
         let mut stored = Stored::founding(MemberId(1), vec![member(1), member(2), member(3)]);
         let shop = CreateKeyspace {
             name: "shop".to_owned(),
@@ -209,13 +209,13 @@ mod tests {
             assert_eq!(alone.entries, VecDeque::new());
             assert_ne!(
                 alone.identity.group, stored.identity.group,
-                "the others are refused if they come back"
+                "the others are rejected if they return"
             );
         }
     }
 
     #[test]
-    fn one_that_begins_anew_is_ahead_of_what_a_store_has_seen() {
+    fn a_rebuilt_pd_is_ahead_of_what_the_store_has_seen() {
         let region = |id, start: &str, end: &str, version| Region {
             id,
             start_key: start.to_owned().into(),
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_was_removed_does_not_go_on() {
+    fn a_removed_member_cannot_recover_alone() {
         let mut stored = Stored::founding(MemberId(1), vec![member(1), member(2)]);
         let removal = ChangeMember {
             kind: Kind::Remove as i32,

@@ -321,11 +321,7 @@ mod tests {
         let borders =
             |start: &'static str, end: &'static str| -> Vec<Bytes> { set.borders(&start.into(), &end.into()).cloned().collect() };
         assert_eq!(borders("", ""), ["b", "c", "d", "f", "k"]);
-        assert_eq!(
-            borders("b", "d"),
-            ["c"],
-            "what a region begins or ends with does not divide it"
-        );
+        assert_eq!(borders("b", "d"), ["c"], "a region's own boundaries do not split it");
     }
 
     #[test]
@@ -337,7 +333,7 @@ mod tests {
 
     /// Setting a leader rule before the follower rule must not remove the other replicas.
     #[test]
-    fn a_rule_for_the_leader_leaves_the_other_copies() {
+    fn a_leader_rule_keeps_the_other_replicas() {
         let (leader, five) = (
             rule("a/lead", ["", ""], Role::Leader, 1),
             rule("pd/default", ["", ""], Role::Voter, 5),
@@ -355,7 +351,7 @@ mod tests {
         }
         let (three, two) = (compile(&[&leader], 3), compile(&[&leader, &rest], 3));
         assert_eq!(two.first_lacking(3, &three), Some((&Bytes::from("b"), 2, 3)));
-        assert_eq!(two.first_lacking(2, &three), None, "as many as are wanted");
+        assert_eq!(two.first_lacking(2, &three), None, "the target is met");
         assert_eq!(two.first_lacking(3, &two), None, "no fewer than before");
     }
 
@@ -392,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_that_cannot_hold_are_refused() {
+    fn unsatisfiable_rules_are_rejected() {
         let leaders = [
             rule("a/one", ["", ""], Role::Leader, 1),
             rule("b/two", ["k", ""], Role::Leader, 1),

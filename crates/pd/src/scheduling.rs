@@ -335,12 +335,12 @@ mod tests {
         }
         assert!(
             scheduling.apply(&Kind::PutRule(rule(Role::Follower, 3))).is_err(),
-            "nobody could lead"
+            "no peer could lead"
         );
         assert_eq!(
             scheduling.rule_records(3).len(),
             2,
-            "refused rules change nothing, and there is a default"
+            "rejected rules change nothing, and there is a default"
         );
         assert_eq!(Scheduling::from_record(scheduling.to_record()), scheduling);
         scheduling.apply(&Kind::DropRule(name.clone())).expect("it is there");
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_are_of_a_store_or_of_all() {
+    fn a_store_limit_overrides_the_default() {
         let mut scheduling = Scheduling::default();
         for (store, arriving_max) in [(0, 9), (4, 1), (5, 2), (5, 0)] {
             let limit = record::StoreLimit { store, arriving_max };

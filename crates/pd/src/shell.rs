@@ -266,11 +266,11 @@ impl Inbox {
             return Err((callback, error));
         }
         let was_empty = queue.is_empty();
-        let is_short = matches!(request, Request::Tso { .. });
+        let is_cheap = matches!(request, Request::Tso { .. });
         queue.requests.push((request, callback));
         drop(queue);
         if was_empty {
-            match is_short.then(|| self.driver.try_lock()).flatten() {
+            match is_cheap.then(|| self.driver.try_lock()).flatten() {
                 Some(driver) => self.turn(driver),
                 None => drop(self.filled.notify_one()),
             }

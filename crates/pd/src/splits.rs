@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn borders_are_told_until_they_are_made_or_time_is_up() {
+    fn split_keys_are_repeated_until_done_or_timed_out() {
         let (now, mut splits) = (MonoTime(0), Splits::default());
         assert!(splits.request(now, ["", "c", "f", "m"].map(Bytes::from)));
         assert_eq!(splits.within(now, &region("a", "g")), ["c", "f"]);
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_is_bounded() {
+    fn pending_keys_are_bounded() {
         let mut splits = Splits::default();
         let keys = (0..PENDING_MAX as u32 + 1).map(|n| Bytes::copy_from_slice(&n.to_be_bytes()));
         assert!(!splits.request(MonoTime(0), keys));

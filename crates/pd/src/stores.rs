@@ -42,7 +42,7 @@ pub struct StoreView {
 
 /// A store heartbeat, and the store's load in the directory at that time. Both are needed to estimate later changes.
 #[derive(Debug)]
-pub struct Beat {
+pub struct StoreHeartbeat {
     at: MonoTime,
     wall: WallTime,
     pub stats: StoreStats,
@@ -51,7 +51,7 @@ pub struct Beat {
     gone: u64,
 }
 
-impl Beat {
+impl StoreHeartbeat {
     /// Returns true if the directory knew about as many regions as the store reported. It may know more, because it lists a peer
     /// before the store has created it.
     pub fn is_known(&self) -> bool {
@@ -78,15 +78,15 @@ impl Beat {
 
 /// The last heartbeat of each store.
 #[derive(Debug, Default)]
-pub struct Beats {
-    last: BTreeMap<StoreId, Beat>,
+pub struct StoreHeartbeats {
+    last: BTreeMap<StoreId, StoreHeartbeat>,
     /// A store without a heartbeat is treated as if it had sent one at this time.
     since: (MonoTime, WallTime),
 }
 
-impl Beats {
-    pub fn new(now: MonoTime, wall: WallTime) -> Beats {
-        Beats {
+impl StoreHeartbeats {
+    pub fn new(now: MonoTime, wall: WallTime) -> StoreHeartbeats {
+        StoreHeartbeats {
             last: BTreeMap::new(),
             since: (now, wall),
         }
@@ -95,7 +95,7 @@ impl Beats {
     /// Records a heartbeat. `left` is the size of the regions that have left the store since its previous one.
     pub fn put(&mut self, now: MonoTime, wall: WallTime, stats: StoreStats, known: StoreLoad, left: u64) {
         let store = StoreId(stats.store_id);
-        let beat = Beat {
+        let beat = StoreHeartbeat {
             at: now,
             wall,
             gone: self.last(store).map_or(0, |last| last.gone_with(stats.used_size, left)),
@@ -106,7 +106,7 @@ impl Beats {
     }
 
     /// Returns the store's last heartbeat to this leader.
-    pub fn last(&self, store: StoreId) -> Option<&Beat> {
+    pub fn last(&self, store: StoreId) -> Option<&StoreHeartbeat> {
         self.last.get(&store)
     }
 

@@ -6,8 +6,8 @@ use proto::ferrite_pd::label_constraint::Op;
 use proto::ferrite_pd::placement_rule::Role;
 use proto::metapb::{Peer, PeerRole, Region, RegionEpoch, StoreLabel};
 
-use crate::fleet::{ARRIVING_MAX, Candidate, Fleet, REGION_WEIGHT, Room, location_unit};
-use crate::operator::{MOVE_MAX, Plan};
+use crate::fleet::{ARRIVING_MAX, Candidate, DiskSpace, Fleet, REGION_WEIGHT, location_unit};
+use crate::operator::{MOVE_TIMEOUT, Plan};
 use crate::regions::{DownPeer, RegionInfo};
 use crate::rules::RuleSet;
 use crate::stores::Liveness;
@@ -38,7 +38,7 @@ pub fn region(peers: &str) -> RegionInfo {
             info.pending_peers.push(peer);
         }
         if text.contains('!') {
-            let down_seconds = if text.contains("!!") { MOVE_MAX.as_secs() } else { 9 };
+            let down_seconds = if text.contains("!!") { MOVE_TIMEOUT.as_secs() } else { 9 };
             info.down_peers.push(DownPeer { peer, down_seconds });
         }
     }
@@ -97,13 +97,13 @@ fn store(text: &str) -> Candidate {
         leaders: leaders.parse().expect("a number"),
         arriving: if flags == "a" { ARRIVING_MAX } else { 0 },
         arriving_max: ARRIVING_MAX,
-        room: Some(Room {
+        room: Some(DiskSpace {
             capacity: if flags == "f" || flags == "r" { 1 << 30 } else { 0 },
             available: if flags == "r" { 1 << 27 } else { 0 },
             held: 0,
         }),
         is_known: true,
-        leaves: flags == "l",
+        is_draining: flags == "l",
         evicts: flags == "e",
         grants: flags == "g",
         location: ["zone", "host"].iter().map_while(|key| location_unit(&labels, key)).collect(),

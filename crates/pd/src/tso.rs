@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_leaves_before_a_bound_is_durable() {
+    fn no_timestamp_is_issued_before_a_bound_is_durable() {
         let mut tso = Tso::new(0);
         assert_eq!(tso.grant(START, WallTime(5_000), 1), None);
         let bound = tso.want_bound().expect("a first bound");
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_tells_its_last_timestamp_and_spills_into_the_next_millisecond() {
+    fn a_batch_returns_its_last_timestamp_and_spills_into_the_next_millisecond() {
         let mut tso = Tso::new(0);
         assert_eq!(must_grant(&mut tso, 100, 64), Ts::compose(100, 63));
         assert_eq!(
@@ -193,7 +193,7 @@ mod tests {
 
     /// Otherwise the lock of a dead client would last for as long as the clock was set back.
     #[test]
-    fn timestamps_go_on_while_a_clock_set_back_catches_up() {
+    fn timestamps_advance_while_a_clock_set_back_catches_up() {
         let mut tso = Tso::new(0);
         must_grant(&mut tso, 3_600_000, 1);
         let after = |ms| START + Duration::from_millis(ms);

@@ -12,12 +12,12 @@ use proto::metapb::{Peer, PeerRole, Region};
 use crate::Error;
 use crate::fit::{Fit, levels_apart, serves};
 use crate::fleet::Candidate;
-use crate::operator::{MOVE_MAX, Plan, Progress, Why};
+use crate::operator::{MOVE_TIMEOUT, OperatorKind, Plan, Progress};
 use crate::regions::{RegionInfo, invalid_reason};
 use crate::rules::Rule;
 
 /// The limit on pending requests. Further ones are rejected.
-const WISHES_MAX: usize = 100_000;
+const REQUESTS_MAX: usize = 100_000;
 /// The limit on scatter groups, and how long an unused group is kept.
 const GROUPS_MAX: usize = 1024;
 const GROUP_MAX: Duration = Duration::from_secs(3600);
@@ -29,8 +29,8 @@ type Places = Vec<(usize, StoreId)>;
 
 /// The requested placement of one region.
 #[derive(Clone, Debug, PartialEq)]
-struct Wish {
-    why: Why,
+struct ManualOperator {
+    why: OperatorKind,
     /// The peer moves, which run one after the other.
     moves: Moves,
     leader: Option<StoreId>,
@@ -58,57 +58,59 @@ struct ScatterGroup {
 /// The next step of a request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Next {
-    Do(Plan, Why),
+    Do(Plan, OperatorKind),
     Finish(LastStep),
     /// The target store cannot take the peer or the leadership yet.
     Wait,
     /// The request has ended.
-    End(Why, Progress),
+    End(OperatorKind, Progress),
 }
 
 /// The pending requests and the scatter groups.
 #[derive(Debug, Default)]
-pub struct Wishes {
-    wishes: BTreeMap<RegionId, Wish>,
+pub struct ManualOperators {
+    requests: BTreeMap<RegionId, ManualOperator>,
     groups: BTreeMap<String, ScatterGroup>,
 }
 
-impl Wishes {
+impl ManualOperators {
     /// Returns the origin of the region's pending request.
-    pub fn why(&self, region: RegionId) -> Option<Why> {
-        self.wishes.get(&region).map(|wish| wish.why)
+    pub fn why(&self, region: RegionId) -> Option<OperatorKind> {
+        self.requests.get(&region).map(|request| request.why)
     }
 
     /// Cancels the region's pending request, and returns its origin.
-    pub fn give_up(&mut self, region: RegionId) -> Option<Why> {
-        self.wishes.remove(&region).map(|wish| wish.why)
+    pub fn cancel(&mut self, region: RegionId) -> Option<OperatorKind> {
+        self.requests.remove(&region).map(|request| request.why)
     }
 
     /// Returns true if the region's request moves no peer, and all its peers are healthy voters. Such a request must not wait for
     /// missing replicas, because a cluster with too few stores never gets them.
     pub fn can_precede_repair(&self, fit: &Fit<'_>) -> bool {
-        self.wishes.get(&fit.info.id()).is_some_and(|wish| wish.moves.is_empty())
+        self.requests
+            .get(&fit.info.id())
+            .is_some_and(|request| request.moves.is_empty())
             && fit.all_caught_up()
             && fit.peers().iter().all(|peer| peer.role() == PeerRole::Voter)
     }
 
     /// Returns true if `plan` would undo a completed part of the region's request.
     pub fn is_undone_by(&self, info: &RegionInfo, plan: &Plan) -> bool {
-        let Some(wish) = self.wishes.get(&info.id()) else {
+        let Some(request) = self.requests.get(&info.id()) else {
             return false;
         };
         match plan {
             Plan::AddLearner {
                 instead_of: Some(from), ..
-            } => wish.moves.iter().any(|(_, to)| to == from),
-            Plan::TransferLeader(_) => wish.leader == Some(StoreId(info.leader.store_id)),
+            } => request.moves.iter().any(|(_, to)| to == from),
+            Plan::TransferLeader(_) => request.leader == Some(StoreId(info.leader.store_id)),
             _ => false,
         }
     }
 
     /// Drops expired requests, requests for regions that no longer exist, and unused groups.
-    pub fn tidy(&mut self, now: MonoTime, exists: impl Fn(RegionId) -> bool) {
-        self.wishes.retain(|region, wish| wish.until > now && exists(*region));
+    pub fn prune(&mut self, now: MonoTime, exists: impl Fn(RegionId) -> bool) {
+        self.requests.retain(|region, request| request.until > now && exists(*region));
         self.groups.retain(|_, group| now.since(group.used) < GROUP_MAX);
     }
 
@@ -124,19 +126,19 @@ impl Wishes {
         if fit.fleet.grants(leader) && !fit.fleet.grants(to) {
             return Err(invalid_reason(format!("leaders must be on store {leader} (`grant-leader`)")));
         }
-        self.put(now, fit, Why::Wish, Vec::new(), Some(to))
+        self.put(now, fit, OperatorKind::Manual, Vec::new(), Some(to))
     }
 
     /// Moves the peer on `from` to `to`.
     pub fn transfer(&mut self, now: MonoTime, fit: &Fit<'_>, from: StoreId, to: StoreId) -> Result<(), Error> {
         check_move(fit, from, to)?;
-        self.put(now, fit, Why::Wish, vec![(from, to)], None)
+        self.put(now, fit, OperatorKind::Manual, vec![(from, to)], None)
     }
 
     /// Moves the peer on `from` to the best other store.
     pub fn evict(&mut self, now: MonoTime, fit: &Fit<'_>, from: StoreId) -> Result<(), Error> {
         let id = fit.info.id();
-        let found = fit.served().find(|(_, peer, _)| peer.store_id == from.0);
+        let found = fit.assigned().find(|(_, peer, _)| peer.store_id == from.0);
         let (at, _, rule) = found.ok_or_else(|| invalid_reason(format!("region {id} has no peer on store {from}")))?;
         let to = fit.best_target(rule, fit.others_of(rule, Some(at)));
         let to = to.ok_or_else(|| invalid_reason(format!("region {id} needs that peer, and no other store can take it")))?;
@@ -145,15 +147,15 @@ impl Wishes {
 
     /// Moves the peers to exactly these stores.
     pub fn place(&mut self, now: MonoTime, fit: &Fit<'_>, stores: &BTreeSet<StoreId>) -> Result<(), Error> {
-        self.put(now, fit, Why::Wish, moves_to(fit, stores)?, None)
+        self.put(now, fit, OperatorKind::Manual, moves_to(fit, stores)?, None)
     }
 
     /// Moves the peers to the stores of `like`, and then takes `step`.
     pub fn reshape(&mut self, now: MonoTime, fit: &Fit<'_>, like: &Region, step: LastStep) -> Result<(), Error> {
         self.place(now, fit, &stores_of(like))?;
-        self.wishes
+        self.requests
             .entry(fit.info.id())
-            .and_modify(|wish| wish.last_step = Some(step));
+            .and_modify(|request| request.last_step = Some(step));
         Ok(())
     }
 
@@ -171,7 +173,7 @@ impl Wishes {
         let group = self.groups.entry(name.to_owned()).or_default();
         group.used = now;
         group.forget(id);
-        if group.placed.len() >= WISHES_MAX {
+        if group.placed.len() >= REQUESTS_MAX {
             *group = ScatterGroup {
                 used: now,
                 ..ScatterGroup::default()
@@ -180,41 +182,48 @@ impl Wishes {
         let (stores, moves) = group.choose_stores(fit);
         let leader = group.choose_leader(fit, &stores);
         group.remember(id, stores.iter().map(|(_, store)| *store).collect(), leader);
-        self.put(now, fit, Why::Scatter, moves, Some(leader))
+        self.put(now, fit, OperatorKind::Scatter, moves, Some(leader))
     }
 
-    fn put(&mut self, now: MonoTime, fit: &Fit<'_>, why: Why, moves: Moves, leader: Option<StoreId>) -> Result<(), Error> {
-        if self.wishes.len() >= WISHES_MAX {
+    fn put(
+        &mut self,
+        now: MonoTime,
+        fit: &Fit<'_>,
+        why: OperatorKind,
+        moves: Moves,
+        leader: Option<StoreId>,
+    ) -> Result<(), Error> {
+        if self.requests.len() >= REQUESTS_MAX {
             return Err(Error::Busy);
         }
-        let until = now + MOVE_MAX;
-        let wish = Wish {
+        let until = now + MOVE_TIMEOUT;
+        let request = ManualOperator {
             why,
             moves,
             leader,
             until,
             last_step: None,
         };
-        self.wishes.insert(fit.info.id(), wish);
+        self.requests.insert(fit.info.id(), request);
         Ok(())
     }
 
     /// Returns the next step of the region's request. Call it only if the rule checker has no step for the region.
     pub fn next(&mut self, now: MonoTime, fit: &Fit<'_>) -> Option<Next> {
-        let wish = self.wishes.get(&fit.info.id())?;
-        let next = wish.next(now, fit);
+        let request = self.requests.get(&fit.info.id())?;
+        let next = request.next(now, fit);
         // A merge is repeated until the region is gone. A repeated split would split again.
         if let Next::End(..) | Next::Finish(LastStep::Halve) = next {
-            self.wishes.remove(&fit.info.id());
+            self.requests.remove(&fit.info.id());
         }
         Some(next)
     }
 }
 
-impl Wish {
+impl ManualOperator {
     fn next(&self, now: MonoTime, fit: &Fit<'_>) -> Next {
         if self.until <= now {
-            return Next::End(self.why, Progress::TookTooLong);
+            return Next::End(self.why, Progress::TimedOut);
         }
         let holds = |store: StoreId| fit.peers().iter().find(|peer| peer.store_id == store.0);
         if let Some((from, to)) = self.moves.iter().find(|(_, to)| holds(*to).is_none()) {
@@ -224,7 +233,7 @@ impl Wish {
                     Next::Do(Plan::AddLearner { to, instead_of }, self.why)
                 }
                 Some(store) if store.is_open() && holds(*from).is_some() => Next::Wait,
-                _ => Next::End(self.why, Progress::GivenUp),
+                _ => Next::End(self.why, Progress::Cancelled),
             };
         }
         // The rule checker has already removed the replaced peers.
@@ -234,9 +243,9 @@ impl Wish {
             Some((leader, Some(peer))) => match fit.fleet.get(leader).is_some_and(Candidate::may_lead) {
                 true if fit.has_caught_up(peer) => Next::Do(Plan::TransferLeader(*peer), self.why),
                 true => Next::Wait,
-                false => Next::End(self.why, Progress::GivenUp),
+                false => Next::End(self.why, Progress::Cancelled),
             },
-            Some((_, None)) => Next::End(self.why, Progress::GivenUp),
+            Some((_, None)) => Next::End(self.why, Progress::Cancelled),
         }
     }
 }
@@ -246,11 +255,11 @@ impl ScatterGroup {
     fn choose_stores(&self, fit: &Fit<'_>) -> (Places, Moves) {
         let held = |store: StoreId| self.peers.get(&store).copied().unwrap_or_default();
         let (mut stores, mut moves) = (Vec::new(), Vec::new());
-        for (at, peer, rule) in fit.served() {
+        for (at, peer, rule) in fit.assigned() {
             let here = StoreId(peer.store_id);
             let others = fit.others_of(rule, Some(at));
-            let apart = |store: &Candidate| fit.apart(store, others, rule);
-            let kept = fit.fleet.get(here).map_or(0, apart);
+            let isolation = |store: &Candidate| fit.isolation(store, others, rule);
+            let kept = fit.fleet.get(here).map_or(0, isolation);
             // Isolation must hold against the targets of the earlier peers, as well as against the current stores.
             let suits_chosen = |store: &Candidate| {
                 stores.iter().all(|(other, chosen)| {
@@ -265,7 +274,7 @@ impl ScatterGroup {
                 let from = fit.fleet.get(here);
                 let has_space = store.is_open() && from.is_none_or(|from| store.keeps(fit.info.approximate_bytes, from));
                 let is_open = has_space && !is_taken && !is_chosen && rule.allows(&store.labels);
-                is_open && serves(store, rule) && apart(store) >= kept && suits_chosen(store)
+                is_open && serves(store, rule) && isolation(store) >= kept && suits_chosen(store)
             };
             let free = fit.fleet.all().iter().filter(is_free);
             let best = free.min_by_key(|store| (held(store.store), store.weight, store.store));

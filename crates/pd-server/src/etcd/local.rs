@@ -121,6 +121,6 @@ impl Watcher {
 impl Drop for Watcher {
     /// Frees the store's slot for a pending request.
     fn drop(&mut self) {
-        self.handle.submit(Request::Etcd(Ask::Rouse(self.watch.id)), Box::new(drop));
+        self.handle.submit(Request::Etcd(Ask::Flush(self.watch.id)), Box::new(drop));
     }
 }

@@ -73,8 +73,8 @@ struct ActiveWatch {
 
 impl ActiveWatch {
     /// Makes the pending request return immediately.
-    fn rouse(&self, store: &Handle) {
-        store.submit(Request::Etcd(Ask::Rouse(self.pending.id)), Box::new(drop));
+    fn flush(&self, store: &Handle) {
+        store.submit(Request::Etcd(Ask::Flush(self.pending.id)), Box::new(drop));
     }
 }
 
@@ -156,13 +156,13 @@ impl Session {
                 let Some(watch) = self.watches.remove(&watch_id) else {
                     return Ok(());
                 };
-                watch.rouse(&self.service.handle);
+                watch.flush(&self.service.handle);
                 self.cancel(revision, watch_id, WatchResponse::default()).await
             }
             RequestUnion::ProgressRequest(WatchProgressRequest {}) => {
                 let missing = self.watches.keys().copied().collect();
                 self.progress = Some(Progress { missing, revision });
-                self.watches.values().for_each(|watch| watch.rouse(&self.service.handle));
+                self.watches.values().for_each(|watch| watch.flush(&self.service.handle));
                 self.note_progress(NO_WATCH, revision).await
             }
         }
@@ -299,7 +299,7 @@ impl Session {
         if sent_to < progress.revision {
             // The watch has a new request pending, which must not wait for events.
             if let Some(watch) = self.watches.get(&watch_id) {
-                watch.rouse(&self.service.handle);
+                watch.flush(&self.service.handle);
             }
             return Ok(());
         }
@@ -328,7 +328,7 @@ impl Session {
         for watch in self.watches.values_mut() {
             if watch.progress_notify && !watch.progress_due && now.since(watch.last_sent) >= PROGRESS_NOTIFY_EVERY {
                 watch.progress_due = true;
-                watch.rouse(&self.service.handle);
+                watch.flush(&self.service.handle);
             }
         }
         Ok(())
@@ -337,6 +337,6 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        self.watches.values().for_each(|watch| watch.rouse(&self.service.handle));
+        self.watches.values().for_each(|watch| watch.flush(&self.service.handle));
     }
 }

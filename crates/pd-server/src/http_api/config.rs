@@ -13,7 +13,7 @@ use proto::ferrite_pd::{LocationLabels, SettingValue, SettingsPatch};
 use serde_json::{Map, Value, json};
 
 use super::scheduling::{change_schedule, scheduling};
-use super::{Page, ask, bad_request, mismatch, number, parameters, parse_body, refused};
+use super::{Page, ask, bad_request, error_response, mismatch, number, parameters, parse_body};
 use crate::service::CLUSTER_VERSION;
 
 /// Settings that have only one supported value.
@@ -129,7 +129,7 @@ fn add(patch: &mut SettingsPatch, name: &str, text: &str) -> Result<(), Response
                 keys: keys.map(str::to_owned).collect(),
             });
         }
-        _ => patch.values.push(settings::parse(name, text).map_err(refused)?),
+        _ => patch.values.push(settings::parse(name, text).map_err(error_response)?),
     }
     Ok(())
 }

@@ -14,7 +14,7 @@ use proto::ferrite_pd::Member;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
-use super::{Page, ask, bad_request, done, mismatch, not_found, refused};
+use super::{Page, ask, bad_request, done, error_response, mismatch, not_found};
 
 /// A member that accepts no connection within this time is unhealthy.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -59,7 +59,7 @@ async fn members(State(handle): State<Handle>) -> Page {
 
 async fn leader(State(handle): State<Handle>) -> Page {
     let (_, leader) = all_members(&handle).await?;
-    leader.map(Json).ok_or_else(|| refused(pd::Error::NotLeader))
+    leader.map(Json).ok_or_else(|| error_response(pd::Error::NotLeader))
 }
 
 fn member(member: &Member) -> Value {
@@ -95,7 +95,7 @@ async fn remove_by_name(State(handle): State<Handle>, Path(name): Path<String>) 
 async fn remove_by_id(State(handle): State<Handle>, Path(id): Path<u64>) -> Page {
     let member = MemberId(id);
     if handle.status().member(member).is_none() {
-        return Err(refused(pd::Error::MemberNotFound { member }));
+        return Err(error_response(pd::Error::MemberNotFound { member }));
     }
     ask(&handle, Request::RemoveMember(member)).await?;
     done("The member was removed.")

@@ -64,10 +64,10 @@ pub fn routes(handle: Handle, commit: &'static str) -> Router {
 }
 
 async fn ask(handle: &Handle, request: impl Into<Request>) -> Result<Reply, Response> {
-    service::ask(handle, request).await.map_err(refused)
+    service::ask(handle, request).await.map_err(error_response)
 }
 
-fn refused(error: pd::Error) -> Response {
+fn error_response(error: pd::Error) -> Response {
     let code = match error {
         pd::Error::StoreNotFound { .. } | pd::Error::MemberNotFound { .. } => StatusCode::NOT_FOUND,
         pd::Error::StoreTombstone { .. } => StatusCode::GONE,

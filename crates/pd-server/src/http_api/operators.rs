@@ -7,7 +7,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use base::{RegionId, StoreId};
 use bytes::Bytes;
-use pd::request::Standing;
+use pd::request::RunningOperator;
 use pd::{ClusterRequest, Handle, Lookup, Reply, Want};
 use serde::Deserialize;
 
@@ -69,11 +69,11 @@ pub fn routes() -> Router<Handle> {
 
 async fn list(State(handle): State<Handle>, uri: Uri) -> Page {
     let kind = parameters(&uri).remove("kind");
-    let is_of_kind = |running: &&Standing| {
+    let is_of_kind = |running: &&RunningOperator| {
         kind.as_ref()
             .is_none_or(|kind| operator_kind(running.why).split(',').any(|own| kind == own))
     };
-    let text = |running: &Standing| {
+    let text = |running: &RunningOperator| {
         let (why, region, age) = (running.why.name(), running.region, running.age.as_secs());
         format!("{why} (region:{region}, since {age}s): {:?}", running.operator)
     };

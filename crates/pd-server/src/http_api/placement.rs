@@ -235,7 +235,7 @@ fn replace_bundle(bundle: BundleBody) -> Result<Vec<Change>, Response> {
 
 /// A nested group id may be omitted, but must not differ from the enclosing one.
 fn adopt_group(id: &mut String, enclosing: &str) -> Result<(), Response> {
-    pd::rules::check_group_id(enclosing).map_err(super::refused)?;
+    pd::rules::check_group_id(enclosing).map_err(super::error_response)?;
     if !id.is_empty() && id != enclosing {
         return Err(bad_request(&format!(
             "group_id {id:?} does not match the group {enclosing:?}"

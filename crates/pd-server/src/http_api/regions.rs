@@ -17,7 +17,7 @@ use pd::{ClusterRequest, Fault, Handle, KeyRange, Lookup, RegionInfo, Reply};
 use proto::metapb::{Peer, PeerRole, StoreState};
 use serde_json::{Value, json};
 
-use super::{Page, ask, bad_request, mismatch, number, of_hex, parameters, refused, unescape};
+use super::{Page, ask, bad_request, error_response, mismatch, number, of_hex, parameters, unescape};
 use crate::service;
 
 /// The number of regions per request to PD.
@@ -118,7 +118,7 @@ impl Walk {
 /// Streams up to `limit` regions for which `keep` returns true.
 async fn list(mut walk: Walk, limit: usize, keep: impl Fn(&RegionInfo) -> bool + Send + 'static) -> Result<Response, Response> {
     // Fetch the first page before the response starts, so that an error can still set the status code.
-    let first = walk.next().await.map_err(refused)?;
+    let first = walk.next().await.map_err(error_response)?;
     let parts = stream::try_unfold(Some((walk, first, 0)), move |left| {
         let part = left.map(|(walk, page, mut sent)| {
             let mut text = String::new();
@@ -259,7 +259,7 @@ async fn check(State(handle): State<Handle>, Path(what): Path<String>) -> Result
             list(walk, usize::MAX, leaves).await
         }
         "miss-peer" => with_fault(walk, |fault| matches!(fault, Fault::LacksPeer { .. })).await,
-        "extra-peer" => with_fault(walk, |fault| matches!(fault, Fault::SparePeer { .. })).await,
+        "extra-peer" => with_fault(walk, |fault| matches!(fault, Fault::SurplusPeer { .. })).await,
         _ => Err(bad_request(
             "expected miss-peer, extra-peer, down-peer, pending-peer, learner-peer, offline-peer or empty-region",
         )),
@@ -281,7 +281,7 @@ async fn with_fault(mut walk: Walk, is_selected: fn(&Fault) -> bool) -> Result<R
 
 /// Returns the rule violations of the next page, or `None` after the last page.
 async fn next_faults(walk: &mut Walk) -> Result<Option<Vec<(RegionId, Fault)>>, Response> {
-    let page = walk.next().await.map_err(refused)?;
+    let page = walk.next().await.map_err(error_response)?;
     let Some(first) = page.first() else { return Ok(None) };
     let request = ClusterRequest::CheckRules {
         start: first.region.start_key.clone(),
@@ -321,7 +321,7 @@ async fn first_by(State(handle): State<Handle>, Path(order): Path<String>, uri: 
     let mut walk = Walk::new(handle, Bytes::new(), Bytes::new());
     let mut first: Vec<Arc<RegionInfo>> = Vec::new();
     loop {
-        let page = walk.next().await.map_err(refused)?;
+        let page = walk.next().await.map_err(error_response)?;
         if page.is_empty() {
             return Ok(regions_json(&first));
         }
@@ -352,7 +352,7 @@ async fn stats(State(handle): State<Handle>, uri: Uri) -> Page {
     let (mut all, mut empty) = (Sum::default(), 0);
     let (mut peers, mut leaders): (BTreeMap<u64, Sum>, BTreeMap<u64, Sum>) = Default::default();
     loop {
-        let page = walk.next().await.map_err(refused)?;
+        let page = walk.next().await.map_err(error_response)?;
         if page.is_empty() {
             break;
         }

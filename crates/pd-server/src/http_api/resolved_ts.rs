@@ -12,13 +12,13 @@ use axum::{Extension, Json};
 use pd::{ClusterRequest, Handle, Liveness, Reply};
 use serde_json::json;
 
-use super::{Page, ask, bad_request, mismatch, parameters, refused};
+use super::{Page, ask, bad_request, error_response, mismatch, parameters};
 use crate::service::gc_states;
 use crate::tidb::StorePoller;
 
 /// `scope` is `cluster` or a list of store ids. A store that is unknown or removed gets `u64::MAX`, which clients ignore.
 pub async fn min_resolved_ts(State(handle): State<Handle>, poller: Option<Extension<Arc<StorePoller>>>, uri: Uri) -> Page {
-    let floor = gc_states(&handle).await.map_err(refused)?.lowest_gc_safe_point().0;
+    let floor = gc_states(&handle).await.map_err(error_response)?.lowest_gc_safe_point().0;
     let mut stores = match ask(&handle, ClusterRequest::AllStores).await? {
         Reply::Stores(stores) => stores,
         other => mismatch(other),

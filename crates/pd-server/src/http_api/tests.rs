@@ -131,7 +131,7 @@ async fn regions_are_found_listed_and_summed() {
 }
 
 #[tokio::test]
-async fn long_lists_are_told_whole() {
+async fn long_lists_are_streamed_completely() {
     let pd = TestPd::start().await;
     let handle = pd.pd.handle().clone();
     let border = |at: u64| {
@@ -156,7 +156,7 @@ async fn long_lists_are_told_whole() {
 }
 
 #[tokio::test]
-async fn stores_members_and_rules_are_told() {
+async fn stores_members_and_rules_are_listed() {
     let (_pd, routes) = three_regions().await;
     let stores = must_get(&routes, "stores").await;
     assert_eq!(stores["count"], 2);
@@ -185,7 +185,7 @@ async fn stores_members_and_rules_are_told() {
 }
 
 #[tokio::test]
-async fn keyspaces_are_made_and_listed() {
+async fn keyspaces_are_created_and_listed() {
     let pd = TestPd::start().await;
     let routes = routes(pd.pd.handle().clone(), "unknown");
     let all = "/pd/api/v2/keyspaces";
@@ -221,7 +221,7 @@ async fn keyspaces_are_made_and_listed() {
 }
 
 #[test]
-fn dates_are_those_of_the_calendar() {
+fn dates_handle_leap_days() {
     for (seconds, date) in [
         (0, "1970-01-01T00:00:00Z"),
         (951_782_399, "2000-02-28T23:59:59Z"),

@@ -18,14 +18,14 @@ use tonic::Code;
 use tracing::{info, warn};
 
 use super::transport::connect;
-use crate::service::forward::WANTED;
+use crate::service::forward::FORWARD_HOST_HEADER;
 
 /// The pause between polling rounds.
 pub(super) const PAUSE: Duration = Duration::from_millis(200);
 /// The timeout of one request. A membership change takes a few disk writes.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
 /// The number of rounds between log lines about missing members.
-pub(super) const TELL_EVERY: u32 = 25;
+pub(super) const LOG_EVERY: u32 = 25;
 
 /// The members that a new member starts with.
 #[derive(Clone, Debug)]
@@ -59,7 +59,7 @@ pub async fn begin(with: &With, me: &Member, dialer: &Dialer) -> Stored {
         if let Some(stored) = decide(with, me, &answers) {
             return stored;
         }
-        if round.is_multiple_of(TELL_EVERY) {
+        if round.is_multiple_of(LOG_EVERY) {
             let missing: Vec<&String> = answers
                 .iter()
                 .filter(|(_, answer)| answer.is_none())
@@ -145,7 +145,7 @@ async fn enlist_at(url: &str, group: u64, me: &Member, dialer: &Dialer) -> Optio
         group,
         member: Some(me.clone()),
     });
-    request.metadata_mut().insert(WANTED, url.parse().ok()?);
+    request.metadata_mut().insert(FORWARD_HOST_HEADER, url.parse().ok()?);
     match tokio::time::timeout(ANSWER_MAX, client.enlist(request)).await {
         Ok(Err(status)) if status.code() != Code::Unavailable => Some(status.message().to_owned()),
         _ => None,
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn founders_begin_once_all_are_there() {
+    fn initial_members_start_once_all_respond() {
         let me = member(1);
         assert_eq!(decide(&founders(), &me, &[answer(member(2), 0, &[]), no_response()]), None);
         let all = [answer(member(3), 0, &[]), answer(member(2), 0, &[])];
@@ -205,13 +205,13 @@ mod tests {
     }
 
     #[test]
-    fn one_that_comes_late_founds_with_the_others() {
+    fn a_late_initial_member_starts_with_the_same_group() {
         let begun = decide(&founders(), &member(1), &[no_response(), answer(member(2), 7, &[1, 2, 3])]);
         assert_eq!(begun.map(|begun| begun.snapshot.conf_state.voters), Some(vec![1, 2, 3]));
     }
 
     #[test]
-    fn one_that_lost_its_data_does_not_take_its_place_again() {
+    fn a_member_that_lost_its_data_joins_as_a_new_member() {
         let joining = decide(&founders(), &member(11), &[no_response(), answer(member(2), 7, &[1, 2, 3])]);
         let joining = joining.expect("there is a group");
         assert_eq!((joining.identity.group, joining.identity.member), (7, MemberId(11)));

@@ -10,7 +10,7 @@ use proto::ferrite_pd::{HelloAnswer, LogEnd, Member};
 use tls::Dialer;
 use tracing::info;
 
-use super::begin::{PAUSE, TELL_EVERY, hello};
+use super::begin::{LOG_EVERY, PAUSE, hello};
 
 /// What a member with a new address does next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ impl Mover<'_> {
             round += 1;
             match self.decide(&hello(urls, self.me, dialer).await) {
                 Ok(plan) => return plan,
-                Err(missing) if round % TELL_EVERY == 1 => info!(
+                Err(missing) if round % LOG_EVERY == 1 => info!(
                     ?missing,
                     "waiting for all PD members to start at the addresses in pd.initial-cluster; to move only this member, unset it"
                 ),

@@ -1,7 +1,7 @@
 //! Converts PD's replies to the responses of `ferrite_pd.PdPeers`.
 
 use pd::hot::{Rates, StoreHeat};
-use pd::request::Standing;
+use pd::request::RunningOperator;
 use pd::{Operator, Reply};
 use proto::ferrite_pd::*;
 
@@ -21,7 +21,7 @@ pub fn operators(reply: Reply) -> OperatorsAnswer {
     }
 }
 
-fn operator(running: Standing) -> StandingOperator {
+fn operator(running: RunningOperator) -> StandingOperator {
     let (kind, peer) = match running.operator {
         Operator::AddLearner(peer) => ("add-learner", Some(peer)),
         Operator::Promote { peer, .. } => ("promote", Some(peer)),

@@ -23,7 +23,7 @@ use tower::{Service, ServiceExt};
 use crate::peers;
 
 /// The header with which a client requests forwarding.
-pub const WANTED: &str = "pd-forwarded-host";
+pub const FORWARD_HOST_HEADER: &str = "pd-forwarded-host";
 /// The header that marks a forwarded request.
 const FORWARDED_HEADER: HeaderName = HeaderName::from_static("ferrite-forwarded");
 /// The endpoints that every member serves itself.
@@ -63,7 +63,7 @@ async fn maybe_forward(State(forwarder): State<Forwarder>, request: Request, nex
     let path = request.uri().path();
     let is_page = path.starts_with("/pd/") && !LOCAL_PATHS.contains(&path);
     let is_etcd = ETCD.iter().any(|service| path.starts_with(service));
-    let should_forward = is_etcd || is_page || request.headers().contains_key(WANTED);
+    let should_forward = is_etcd || is_page || request.headers().contains_key(FORWARD_HOST_HEADER);
     if !should_forward || request.headers().contains_key(&FORWARDED_HEADER) {
         return next.run(request).await;
     }
@@ -106,7 +106,7 @@ async fn forward(mut channel: Channel, request: Request) -> Response {
     let is_grpc = is_grpc(request.headers());
     let mut request = request.map(tonic::body::Body::new);
     *request.version_mut() = axum::http::Version::HTTP_2;
-    request.headers_mut().remove(WANTED);
+    request.headers_mut().remove(FORWARD_HOST_HEADER);
     // HTTP/2 forbids these HTTP/1.1 headers.
     for header in ["host", "connection", "keep-alive", "transfer-encoding", "upgrade"] {
         request.headers_mut().remove(header);

@@ -124,11 +124,11 @@ impl PdService {
         request: impl Into<Request>,
         fill: impl FnOnce(Reply) -> A,
     ) -> Result<Response<A>, Status> {
-        self.tell(ask(&self.handle, request).await.map(fill))
+        self.respond(ask(&self.handle, request).await.map(fill))
     }
 
     /// Sets the response header, which carries the error if there is one.
-    fn tell<A: Answer>(&self, outcome: Result<A, pd::Error>) -> Result<Response<A>, Status> {
+    fn respond<A: Answer>(&self, outcome: Result<A, pd::Error>) -> Result<Response<A>, Status> {
         let (mut answer, error) = match outcome {
             Ok(answer) => (answer, None),
             Err(error) => (A::default(), Some(error::to_wire(error)?)),
@@ -149,7 +149,7 @@ impl PdService {
     }
 
     /// Completes when this member is not the leader.
-    async fn led_no_more(&self) {
+    async fn leadership_lost(&self) {
         let mut changes = self.role_changed.subscribe();
         while self.check_leads().is_ok() && changes.changed().await.is_ok() {}
     }

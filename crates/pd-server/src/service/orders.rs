@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use base::RegionId;
-use pd::{ClusterRequest, Lookup, Progress, RegionInfo, Reply, Why};
+use pd::{ClusterRequest, Lookup, OperatorKind, Progress, RegionInfo, Reply};
 use proto::pdpb::OperatorStatus;
 
 use super::{PdService, ask};
@@ -55,23 +55,27 @@ pub(super) fn percentage(done: usize, all: usize) -> u64 {
 
 pub(crate) fn operator_status(progress: Progress) -> OperatorStatus {
     match progress {
-        Progress::Runs => OperatorStatus::Running,
+        Progress::Running => OperatorStatus::Running,
         Progress::Done => OperatorStatus::Success,
-        Progress::TookTooLong => OperatorStatus::Timeout,
-        Progress::GivenUp => OperatorStatus::Cancel,
+        Progress::TimedOut => OperatorStatus::Timeout,
+        Progress::Cancelled => OperatorStatus::Cancel,
         Progress::Replaced => OperatorStatus::Replace,
     }
 }
 
 /// Returns the operator kind as TiKV's PD names it.
-pub(crate) fn operator_kind(why: Why) -> &'static str {
+pub(crate) fn operator_kind(why: OperatorKind) -> &'static str {
     match why {
-        Why::LeaderRule | Why::EvictLeader | Why::GrantLeader | Why::BalanceLeader | Why::ShuffleLeader => "leader",
-        Why::HotLeader => "hot-region,leader",
-        Why::HotPeer => "hot-region,region",
-        Why::Repair | Why::Promote | Why::Remove | Why::Spread => "replica,region",
-        Why::BalanceRegion | Why::ShuffleRegion | Why::Scatter => "region",
-        Why::Wish => "admin",
-        Why::Merge => "merge",
+        OperatorKind::LeaderRule
+        | OperatorKind::EvictLeader
+        | OperatorKind::GrantLeader
+        | OperatorKind::BalanceLeader
+        | OperatorKind::ShuffleLeader => "leader",
+        OperatorKind::HotLeader => "hot-region,leader",
+        OperatorKind::HotPeer => "hot-region,region",
+        OperatorKind::Repair | OperatorKind::Promote | OperatorKind::Remove | OperatorKind::Spread => "replica,region",
+        OperatorKind::BalanceRegion | OperatorKind::ShuffleRegion | OperatorKind::Scatter => "region",
+        OperatorKind::Manual => "admin",
+        OperatorKind::Merge => "merge",
     }
 }

@@ -197,7 +197,7 @@ impl Pd for PdService {
         // After a leader change, stores must reconnect to the new leader, which knows no regions yet.
         let service = self.clone();
         let deposed = stream::once(async move {
-            service.led_no_more().await;
+            service.leadership_lost().await;
             Some(Err(error::to_status(pd::Error::NotLeader)))
         });
         let all = stream::select(stream::select(operators, requested.map(Some)), deposed);
@@ -245,7 +245,7 @@ impl Pd for PdService {
         }];
         self.check_cluster(header.clone())?;
         let found = caller.scan(&self.handle, header.as_ref(), ranges, limit_of(limit), false);
-        self.tell(found.await.map(|infos| {
+        self.respond(found.await.map(|infos| {
             let mut regions = regions(&infos);
             // Of the clients that call this, only PD's Go client sets a caller id.
             if header.as_ref().is_some_and(|header| !header.caller_id.is_empty()) {
@@ -279,7 +279,7 @@ impl Pd for PdService {
             .collect();
         self.check_cluster(header.clone())?;
         let found = caller.scan(&self.handle, header.as_ref(), ranges, limit_of(limit), contain_all_key_range);
-        self.tell(found.await.map(|infos| BatchScanRegionsResponse {
+        self.respond(found.await.map(|infos| BatchScanRegionsResponse {
             regions: regions(&infos),
             header: None,
         }))
@@ -304,7 +304,7 @@ impl Pd for PdService {
     /// The lowest of all scopes, because stores that predate keyspace-level GC apply it to every key.
     async fn get_gc_safe_point(&self, call: Call<GetGcSafePointRequest>) -> Outcome<GetGcSafePointResponse> {
         self.check_cluster(call.into_inner().header)?;
-        self.tell(gc_states(&self.handle).await.map(|states| GetGcSafePointResponse {
+        self.respond(gc_states(&self.handle).await.map(|states| GetGcSafePointResponse {
             safe_point: states.lowest_gc_safe_point().0,
             header: None,
         }))
@@ -314,7 +314,7 @@ impl Pd for PdService {
         let UpdateGcSafePointRequest { header, safe_point } = call.into_inner();
         self.check_cluster(header)?;
         let reached = self.update_gc(None, Ts(safe_point)).await;
-        self.tell(reached.map(|ts| UpdateGcSafePointResponse {
+        self.respond(reached.map(|ts| UpdateGcSafePointResponse {
             new_safe_point: ts.0,
             header: None,
         }))
@@ -329,7 +329,7 @@ impl Pd for PdService {
         let lowest = self
             .put_service(None, &request.service_id, Ts(request.safe_point), request.ttl)
             .await;
-        self.tell(lowest.map(|lowest| UpdateServiceGcSafePointResponse {
+        self.respond(lowest.map(|lowest| UpdateServiceGcSafePointResponse {
             service_id: lowest.service.into(),
             ttl: lowest.ttl_seconds,
             min_safe_point: lowest.ts.0,
@@ -340,7 +340,7 @@ impl Pd for PdService {
     async fn get_gc_safe_point_v2(&self, call: Call<GetGcSafePointV2Request>) -> Outcome<GetGcSafePointV2Response> {
         let GetGcSafePointV2Request { header, keyspace_id } = call.into_inner();
         self.check_cluster(header)?;
-        self.tell(gc_states(&self.handle).await.map(|states| GetGcSafePointV2Response {
+        self.respond(gc_states(&self.handle).await.map(|states| GetGcSafePointV2Response {
             safe_point: states.of(scope_of_id(keyspace_id)).gc_safe_point.0,
             header: None,
         }))
@@ -350,7 +350,7 @@ impl Pd for PdService {
         let request = call.into_inner();
         self.check_cluster(request.header)?;
         let reached = self.update_gc(scope_of_id(request.keyspace_id), Ts(request.safe_point)).await;
-        self.tell(reached.map(|ts| UpdateGcSafePointV2Response {
+        self.respond(reached.map(|ts| UpdateGcSafePointV2Response {
             new_safe_point: ts.0,
             header: None,
         }))
@@ -366,7 +366,7 @@ impl Pd for PdService {
         let lowest = self
             .put_service(scope, &request.service_id, Ts(request.safe_point), request.ttl)
             .await;
-        self.tell(lowest.map(|lowest| UpdateServiceSafePointV2Response {
+        self.respond(lowest.map(|lowest| UpdateServiceSafePointV2Response {
             service_id: lowest.service.into(),
             ttl: lowest.ttl_seconds,
             min_safe_point: lowest.ts.0,
@@ -376,7 +376,7 @@ impl Pd for PdService {
 
     async fn get_all_gc_safe_point_v2(&self, call: Call<GetAllGcSafePointV2Request>) -> Outcome<GetAllGcSafePointV2Response> {
         self.check_cluster(call.into_inner().header)?;
-        self.tell(gc_states(&self.handle).await.map(|states| GetAllGcSafePointV2Response {
+        self.respond(gc_states(&self.handle).await.map(|states| GetAllGcSafePointV2Response {
             gc_safe_points: gc::all_safe_points(&states),
             ..GetAllGcSafePointV2Response::default()
         }))
@@ -385,14 +385,14 @@ impl Pd for PdService {
     async fn advance_gc_safe_point(&self, call: Call<AdvanceGcSafePointRequest>) -> Outcome<AdvanceGcSafePointResponse> {
         let request = call.into_inner();
         self.check_cluster(request.header)?;
-        self.tell(self.advance_gc(scope_of(request.keyspace_scope), Ts(request.target)).await)
+        self.respond(self.advance_gc(scope_of(request.keyspace_scope), Ts(request.target)).await)
     }
 
     async fn advance_txn_safe_point(&self, call: Call<AdvanceTxnSafePointRequest>) -> Outcome<AdvanceTxnSafePointResponse> {
         let request = call.into_inner();
         self.check_cluster(request.header)?;
         let moved = self.advance_txn(scope_of(request.keyspace_scope), Ts(request.target)).await;
-        self.tell(moved.map(|moved| AdvanceTxnSafePointResponse {
+        self.respond(moved.map(|moved| AdvanceTxnSafePointResponse {
             old_txn_safe_point: moved.old.0,
             new_txn_safe_point: moved.new.0,
             blocker_description: moved.blocker,
@@ -417,7 +417,7 @@ impl Pd for PdService {
             barrier_ts,
             ttl_seconds,
         });
-        self.tell(set.map(|()| SetGcBarrierResponse {
+        self.respond(set.map(|()| SetGcBarrierResponse {
             new_barrier_info,
             header: None,
         }))
@@ -429,7 +429,7 @@ impl Pd for PdService {
         let deleted = self
             .delete_barrier(scope_of(request.keyspace_scope), request.barrier_id)
             .await;
-        self.tell(deleted.map(|deleted| DeleteGcBarrierResponse {
+        self.respond(deleted.map(|deleted| DeleteGcBarrierResponse {
             deleted_barrier_info: deleted.map(|pin| gc::barrier(&pin, 0)),
             header: None,
         }))
@@ -451,7 +451,7 @@ impl Pd for PdService {
             barrier_ts,
             ttl_seconds,
         });
-        self.tell(set.map(|()| SetGlobalGcBarrierResponse {
+        self.respond(set.map(|()| SetGlobalGcBarrierResponse {
             new_barrier_info,
             header: None,
         }))
@@ -461,7 +461,7 @@ impl Pd for PdService {
         let DeleteGlobalGcBarrierRequest { header, barrier_id } = call.into_inner();
         self.check_cluster(header)?;
         let deleted = self.delete_barrier(None, gc::global_name(&barrier_id)).await;
-        self.tell(deleted.map(|deleted| DeleteGlobalGcBarrierResponse {
+        self.respond(deleted.map(|deleted| DeleteGlobalGcBarrierResponse {
             deleted_barrier_info: deleted.map(|pin| gc::global_barrier(&pin, 0)),
             header: None,
         }))
@@ -470,7 +470,7 @@ impl Pd for PdService {
     async fn get_gc_state(&self, call: Call<GetGcStateRequest>) -> Outcome<GetGcStateResponse> {
         let GetGcStateRequest { header, keyspace_scope } = call.into_inner();
         self.check_cluster(header)?;
-        self.tell(gc_states(&self.handle).await.map(|states| GetGcStateResponse {
+        self.respond(gc_states(&self.handle).await.map(|states| GetGcStateResponse {
             gc_state: Some(gc::state(&states, scope_of(keyspace_scope))),
             header: None,
         }))
@@ -481,7 +481,7 @@ impl Pd for PdService {
         call: Call<GetAllKeyspacesGcStatesRequest>,
     ) -> Outcome<GetAllKeyspacesGcStatesResponse> {
         self.check_cluster(call.into_inner().header)?;
-        self.tell(gc_states(&self.handle).await.map(|states| gc::all_states(&states)))
+        self.respond(gc_states(&self.handle).await.map(|states| gc::all_states(&states)))
     }
 
     async fn get_external_timestamp(&self, call: Call<GetExternalTimestampRequest>) -> Outcome<GetExternalTimestampResponse> {
@@ -493,7 +493,7 @@ impl Pd for PdService {
         let SetExternalTimestampRequest { header, timestamp } = call.into_inner();
         self.check_cluster(header)?;
         let outcome = self.set_external_ts(Ts(timestamp)).await;
-        self.tell(outcome.map(|()| SetExternalTimestampResponse::default()))
+        self.respond(outcome.map(|()| SetExternalTimestampResponse::default()))
     }
 
     async fn store_global_config(&self, call: Call<StoreGlobalConfigRequest>) -> Outcome<StoreGlobalConfigResponse> {
@@ -674,7 +674,7 @@ impl PdService {
         let mut retries = 0;
         loop {
             let infos = caller.find(&self.handle, header.as_ref(), vec![lookup.clone()]).await;
-            let answer = self.tell(infos.map(|mut infos| match infos.pop().flatten() {
+            let answer = self.respond(infos.map(|mut infos| match infos.pop().flatten() {
                 Some(info) => found!(&info => GetRegionResponse),
                 None => GetRegionResponse::default(),
             }))?;
@@ -719,7 +719,7 @@ impl PdService {
                 header: None,
             }
         });
-        self.tell(response).map(Response::into_inner)
+        self.respond(response).map(Response::into_inner)
     }
 
     /// Returns the response to a heartbeat, if it needs one: an operator or an error.

@@ -54,7 +54,7 @@ async fn must_start() -> (TestPd, PdClient<Channel>) {
 }
 
 #[tokio::test]
-async fn members_are_told_to_anyone() {
+async fn members_are_listed_without_a_cluster_id() {
     let pd = TestPd::start().await;
     let mut client = pd.client().await;
     let members = client.get_members(GetMembersRequest::default()).await.unwrap().into_inner();
@@ -76,7 +76,7 @@ async fn members_are_told_to_anyone() {
 }
 
 #[tokio::test]
-async fn another_cluster_is_refused() {
+async fn a_wrong_cluster_id_is_rejected() {
     let (_pd, mut client) = must_start().await;
     for wrong in [
         None,
@@ -109,7 +109,7 @@ async fn another_cluster_is_refused() {
 }
 
 #[tokio::test]
-async fn before_bootstrap_only_what_needs_no_cluster_is_answered() {
+async fn cluster_requests_fail_before_bootstrap() {
     let pd = TestPd::start().await;
     let mut client = pd.client().await;
     let header = header();
@@ -153,7 +153,7 @@ async fn before_bootstrap_only_what_needs_no_cluster_is_answered() {
         .await
         .unwrap()
         .into_inner();
-    assert_eq!((ids.id, ids.count), (6, 5), "the last of them is told");
+    assert_eq!((ids.id, ids.count), (6, 5), "the last id is returned");
     must_bootstrap(&mut client).await;
     let again = BootstrapRequest {
         header,
@@ -167,7 +167,7 @@ async fn before_bootstrap_only_what_needs_no_cluster_is_answered() {
 }
 
 #[tokio::test]
-async fn timestamps_come_in_order_and_batches_tell_their_last() {
+async fn timestamp_batches_are_ordered_and_return_their_last() {
     let pd = TestPd::start().await;
     let mut client = pd.client().await;
     let request = |count| TsoRequest {
@@ -196,7 +196,7 @@ async fn timestamps_come_in_order_and_batches_tell_their_last() {
     }
     assert!(
         answers.next().await.is_none(),
-        "the stream ends when the client has said all: Java opens one per timestamp"
+        "the stream ends with the requests: Java opens one per timestamp"
     );
     let mut rejected = client.tso(futures::stream::iter([request(0)])).await.unwrap().into_inner();
     assert_eq!(rejected.next().await.unwrap().unwrap_err().code(), Code::InvalidArgument);
@@ -211,7 +211,7 @@ async fn timestamps_come_in_order_and_batches_tell_their_last() {
 }
 
 #[tokio::test]
-async fn stores_are_put_and_told() {
+async fn stores_are_registered_and_listed() {
     let (_pd, mut client) = must_start().await;
     let put = client
         .put_store(PutStoreRequest {
@@ -357,7 +357,7 @@ async fn regions_are_found_and_always_have_a_leader() {
         .await
         .unwrap()
         .into_inner();
-    assert!(beats.next().await.is_none(), "nothing to tell");
+    assert!(beats.next().await.is_none(), "no response is needed");
     let gap = client
         .batch_scan_regions(batch(vec![range(b"", b"")], -1))
         .await
@@ -405,7 +405,7 @@ async fn queries_answer_many_lookups_in_order() {
 }
 
 #[tokio::test]
-async fn heartbeats_are_answered_by_operators_and_refusals() {
+async fn heartbeats_return_operators_and_errors() {
     let (_pd, mut client) = must_start().await;
     let (sender, receiver) = tokio::sync::mpsc::channel(1);
     let mut answers = client
@@ -462,7 +462,7 @@ async fn heartbeats_are_answered_by_operators_and_refusals() {
 }
 
 #[test]
-fn two_peers_change_their_roles_by_one_order() {
+fn a_joint_change_survives_the_wire_form() {
     let operator_step = pd::Operator::Promote {
         peer: peer(104, 4),
         instead_of: Some(peer(101, 1)),
@@ -533,7 +533,7 @@ async fn configuration_operators_and_unknown_rpcs() {
 }
 
 #[tokio::test]
-async fn keyspaces_and_health_are_there() {
+async fn keyspaces_and_health_are_served() {
     let (pd, _client) = must_start().await;
     let url = format!("http://{}", pd.address);
     let mut keyspaces = KeyspaceClient::connect(url.clone()).await.unwrap();
@@ -578,7 +578,7 @@ async fn keyspaces_and_health_are_there() {
 }
 
 #[tokio::test]
-async fn what_was_acknowledged_outlives_the_process() {
+async fn acknowledged_state_survives_a_restart() {
     let (pd, mut client) = must_start().await;
     let before = client
         .get_min_ts(GetMinTsRequest { header: header() })

@@ -201,9 +201,9 @@ mod tests {
     }
 
     #[test]
-    fn ten_stores_come_to_rest_with_few_moves() {
+    fn ten_stores_converge_with_few_moves() {
         let mut world = world(10, 9, 10_000);
-        let grown = converge(&mut world).expect("it comes to rest");
+        let grown = converge(&mut world).expect("it converges");
         let (weight, leaders) = unevenness(&world);
         assert!(weight <= 10 && leaders <= 15, "{weight}% and {leaders}% above the mean");
         assert!(grown.needed > 1000, "{grown:?}");
@@ -212,7 +212,7 @@ mod tests {
 
         let leaving = world.peers_on(1);
         world.change(Kind::DrainStore(1));
-        let drained = converge(&mut world).expect("it comes to rest");
+        let drained = converge(&mut world).expect("it converges");
         assert_eq!((world.peers_on(1), world.badly_spread()), (0, 0));
         assert!(
             drained.peers_added <= leaving + leaving / 10,
@@ -222,10 +222,10 @@ mod tests {
     }
 
     #[test]
-    fn the_same_world_takes_the_same_moves() {
+    fn scheduling_is_deterministic() {
         let run = || {
             let mut world = world(7, 6, 500);
-            converge(&mut world).expect("it comes to rest");
+            converge(&mut world).expect("it converges");
             (world.counts, world.loads())
         };
         assert_eq!(run(), run());

@@ -3,11 +3,11 @@ use proto::pdpb::StoreStats;
 
 use super::*;
 use crate::checker::{Verdict, check};
-use crate::fleet::{Candidate, Fleet, Room};
+use crate::fleet::{Candidate, DiskSpace, Fleet};
 use crate::operator::{Operator, Operators};
 use crate::regions::{RegionInfo, StoreLoad};
 use crate::rules::RuleSet;
-use crate::stores::Beats;
+use crate::stores::StoreHeartbeats;
 use crate::testkit::{region, rules, stores};
 
 /// A cluster that executes operators immediately.
@@ -72,7 +72,7 @@ impl World {
                 Verdict::Wait => None,
                 Verdict::Fine => balance_leader(&fit)
                     .or_else(|| balance_region(&fit))
-                    .map(|plan| (plan, Why::BalanceRegion)),
+                    .map(|plan| (plan, OperatorKind::BalanceRegion)),
             };
             let Some(plan) = due else { continue };
             orders += 1;
@@ -95,7 +95,7 @@ impl World {
                 Operator::TransferLeader(to) => {
                     info.leader = to;
                 }
-                Operator::Split(_) | Operator::Merge(_) => unreachable!("no plan divides a region or merges it"),
+                Operator::Split(_) | Operator::Merge(_) => unreachable!("no plan splits or merges a region"),
             }
             // The leader reports the result.
             let info = &self.regions[at];
@@ -110,14 +110,14 @@ impl World {
 }
 
 #[test]
-fn stores_even_out_and_then_nothing_moves() {
+fn balancing_converges() {
     for (count, on, added) in [
         (90, "1:0/0 2:0/0 3:0/0 4:0/0", 1),
         (300, "1:0/0 2:0/0 3:0/0 4:0/0 5:0/0", 2),
         (100, "1:0/0 2:0/0 3:0/0 4:0/0 5:0/0 6:0/0 7:0/0 8:0/0", 5),
     ] {
         let mut world = World::new(count, "", on);
-        let rounds = (1..200).find(|_| world.round() == 0).expect("it comes to rest");
+        let rounds = (1..200).find(|_| world.round() == 0).expect("it converges");
         let held: Vec<u64> = world.stores.iter().map(|store| store.regions).collect();
         let led: Vec<u64> = world.stores.iter().map(|store| store.leaders).collect();
         let (even, fair) = (3 * count / (3 + added), count / (3 + added));
@@ -132,7 +132,7 @@ fn stores_even_out_and_then_nothing_moves() {
 
 /// If the old replica keeps the leadership, each new one is removed again and the same regions move forever.
 #[test]
-fn copies_of_a_leader_rule_even_out() {
+fn replicas_of_a_leader_rule_are_balanced() {
     let mut world = World::new(
         60,
         "1 leader zone=z1; 2 follower zone!=z1",
@@ -145,7 +145,7 @@ fn copies_of_a_leader_rule_even_out() {
 }
 
 #[test]
-fn a_copy_that_is_to_lead_does_not_move_where_it_must_not() {
+fn a_leader_replica_does_not_move_to_a_store_that_evicts_leaders() {
     let mut world = World::new(
         60,
         "1 leader zone=z1; 2 follower zone!=z1",
@@ -161,7 +161,7 @@ impl World {
     fn with_disks(mut self, gib: [u64; 4]) -> World {
         for (store, gib) in self.stores.iter_mut().zip(gib) {
             let (capacity, available) = (gib << 30, gib << 30);
-            store.room = Some(Room {
+            store.room = Some(DiskSpace {
                 capacity,
                 available,
                 held: 0,
@@ -182,23 +182,23 @@ impl World {
 
 /// Balancing by weight alone would fill the small disk.
 #[test]
-fn a_store_with_a_small_disk_keeps_some_room() {
+fn a_store_with_a_small_disk_keeps_free_space() {
     let mut world = World::new(200, "", "1:0/0 2:0/0 3:0/0 4:0/0").with_disks([100, 100, 100, 10]);
     let (_, even) = world.grow(1);
-    assert!(even >= 140, "{even}: there is room for all");
+    assert!(even >= 140, "{even}: all stores have space");
     // With 124 regions, 15% of the disk is free.
     assert_eq!(world.grow(70), ((even - 124) as usize, 124));
-    assert_eq!(world.grow(66), (0, 124), "what went does not come back for a little room");
-    assert!(world.grow(40).1 >= 140, "but for much");
+    assert_eq!(world.grow(66), (0, 124), "a little free space does not bring regions back");
+    assert!(world.grow(40).1 >= 140, "ample space does");
 }
 
 /// Deleted data frees disk space late or never. The store must not give up all its regions while it waits.
 #[test]
-fn a_short_store_gives_no_more_while_its_disk_gets_no_freer() {
+fn removed_regions_count_as_freed_before_compaction() {
     let mut world = World::new(200, "", "1:0/0 2:0/0 3:0/0 4:0/0").with_disks([100, 100, 100, 10]);
     let (_, even) = world.grow(1);
     // Compression reduces a region to 40% on disk.
-    let (mut beats, capacity, size) = (Beats::default(), 4 << 30, 65 << 20);
+    let (mut heartbeats, capacity, size) = (StoreHeartbeats::default(), 4 << 30, 65 << 20);
     world.regions.iter_mut().for_each(|info| info.approximate_bytes = size);
     world.count();
     let mut before = even;
@@ -219,8 +219,8 @@ fn a_short_store_gives_no_more_while_its_disk_gets_no_freer() {
             used_size: used,
             ..StoreStats::default()
         };
-        beats.put(MonoTime(1), WallTime(1), stats, known, left);
-        world.stores[3].room = beats.last(StoreId(4)).map(Room::of);
+        heartbeats.put(MonoTime(1), WallTime(1), stats, known, left);
+        world.stores[3].room = heartbeats.last(StoreId(4)).map(DiskSpace::of);
         world.round();
         world.stores[3].regions
     };
@@ -232,7 +232,7 @@ fn a_short_store_gives_no_more_while_its_disk_gets_no_freer() {
 }
 
 #[test]
-fn equal_disks_even_out_though_they_are_nearly_full() {
+fn nearly_full_equal_disks_are_balanced() {
     let mut world = World::new(110, "", "1:0/0 2:0/0 3:0/0 4:0/0").with_disks([10; 4]);
     let (moves, held) = world.grow(80);
     assert!(held.abs_diff(82) <= 6, "{held}");

@@ -34,18 +34,23 @@ fn without_rules_each_case_has_its_plan() {
             "remove 3",
         ),
         (
-            "where there are enough it votes for the fullest store's",
+            "with enough voters it replaces the peer on the fullest store",
             "1 2 3 +4",
             "1:5/2 2:5/2 3:7/1 4:5/0",
             "4 for 3",
         ),
         (
-            "which hands over first if it leads",
+            "which transfers leadership first if it leads",
             "1 2 3 +4",
             "1:9/2 2:5/2 3:5/1 4:5/0",
             "lead 3",
         ),
-        ("not while another is silent", "1 !2 3 +4", "1:5/2 2:5/2s 3:7/1 4:5/0", "-"),
+        (
+            "not while another is unreachable",
+            "1 !2 3 +4",
+            "1:5/2 2:5/2s 3:7/1 4:5/0",
+            "-",
+        ),
         (
             "unless that is the one that goes",
             "1 !2 3 +4",
@@ -53,24 +58,19 @@ fn without_rules_each_case_has_its_plan() {
             "4 for 2",
         ),
         (
-            "one that would be too many itself goes",
+            "a learner that would be surplus is removed",
             "1 2 3 +4",
             "1:5/2 2:5/2 3:5/1 4:9/0",
             "remove 4",
         ),
-        ("one that is silent is waited for too", "1 2 +!3", even, "-"),
-        ("but not for ever", "1 2 +!!3", even, "remove 3"),
-        (
-            "nor where there is no room for it",
-            "1 2 +?3",
-            "1:5/2 2:5/2 3:5/1f 4:5/0",
-            "remove 3",
-        ),
+        ("an unreachable learner is waited for too", "1 2 +!3", even, "-"),
+        ("but not forever", "1 2 +!!3", even, "remove 3"),
+        ("nor if its store is full", "1 2 +?3", "1:5/2 2:5/2 3:5/1f 4:5/0", "remove 3"),
         ("a dead peer is replaced first", "1 2 !3", "1:5/2 2:5/2 3:5/1d 4:9/0", "add 4"),
         ("then it goes", "1 2 !3 4", "1:5/2 2:5/2 3:5/1d 4:9/0", "remove 3"),
         ("not while the new one lags", "1 2 !3 ?4", "1:5/2 2:5/2 3:5/1d 4:9/0", "-"),
         (
-            "a store that is silent for a while is waited for",
+            "a disconnected store is waited for",
             "1 2 !3",
             "1:5/2 2:5/2 3:5/1s 4:0/0",
             "-",
@@ -84,7 +84,12 @@ fn without_rules_each_case_has_its_plan() {
         ("one too many, and it leads", "1 2 3 4", "1:9/2 2:5/2 3:7/1 4:5/0", "lead 4"),
         ("a store that leaves is left", "1 2 3", "1:5/2 2:5/2l 3:5/1 4:5/0", "add 4"),
         ("and its peer goes", "1 2 3 4", "1:5/2 2:1/2l 3:5/1 4:5/0", "remove 2"),
-        ("a leader on it hands over", "2 1 3 4", "1:5/2 2:1/2l 3:5/1 4:5/3", "lead 3"),
+        (
+            "a leader on it transfers leadership",
+            "2 1 3 4",
+            "1:5/2 2:1/2l 3:5/1 4:5/3",
+            "lead 3",
+        ),
         ("leaders are evicted", "1 2 3", "1:5/2e 2:5/2 3:5/1 4:5/0", "lead 3"),
         (
             "and not to where they are evicted too",
@@ -118,7 +123,7 @@ fn without_rules_each_case_has_its_plan() {
             "-",
         ),
         (
-            "two near each other part",
+            "two peers in one zone are separated",
             "1 2 3",
             "1:5/1@z1 2:5/1@z2 3:5/1@z1 4:9/0@z3",
             "add 4",
@@ -144,7 +149,7 @@ fn without_rules_each_case_has_its_plan() {
 }
 
 #[test]
-fn rules_say_which_stores_hold_what() {
+fn placement_rules_select_stores_and_roles() {
     let zones = "1:5/1@z1 2:5/1@z2 3:5/1@z3 4:5/0@z1 5:5/0@z2";
     for (name, of, peers, on, expected) in [
         (
@@ -156,7 +161,7 @@ fn rules_say_which_stores_hold_what() {
         ),
         ("and removed", "3 voter zone=z1,z2", "1 2 3 5", zones, "remove 3"),
         (
-            "a leader there hands over first",
+            "a leader there transfers leadership first",
             "3 voter zone=z1,z2",
             "3 2 1 5",
             zones,
@@ -182,21 +187,21 @@ fn rules_say_which_stores_hold_what() {
         ("has it", "1 leader zone=z2; 2 follower", "2 1 3", zones, "-"),
         ("no follower leads", "2 voter zone=z2; 1 follower", "1 2 5", zones, "lead 5"),
         (
-            "of two that are to lead one where leaders are evicted follows",
+            "the leader rule skips a store that evicts leaders",
             "1 leader zone=z1; 2 follower",
             "1 4 2",
             "1:5/1e@z1 2:5/1@z2 3:5/1@z3 4:5/0@z1",
             "lead 4",
         ),
         (
-            "and one that is silent",
+            "so does an unreachable one",
             "1 leader zone=z1; 2 follower",
             "2 !1 4",
             "1:5/1s@z1 2:5/1@z2 3:5/1@z3 4:6/0@z1",
             "lead 4",
         ),
         (
-            "a copy that does not vote",
+            "a learner rule adds a learner",
             "3 voter zone=z1,z2; 1 learner zone=z3",
             "1 2 4",
             zones,
@@ -217,7 +222,7 @@ fn rules_say_which_stores_hold_what() {
             "promote 4",
         ),
         (
-            "of many copies too many one that is silent goes first",
+            "an unreachable surplus replica is removed first",
             "1 voter zone=z3",
             "2 1 !4 3",
             zones,
@@ -232,7 +237,13 @@ fn rules_say_which_stores_hold_what() {
             zones,
             "-",
         ),
-        ("a copy too many", "3 voter zone=z1,z2", "1 2 4 +3", zones, "remove 3"),
+        (
+            "a surplus learner is removed",
+            "3 voter zone=z1,z2",
+            "1 2 4 +3",
+            zones,
+            "remove 3",
+        ),
         ("fewer voters", "1 voter", "1 2 3", "1:5/2 2:5/2 3:9/1", "remove 2"),
         (
             "labels of disks",
@@ -249,7 +260,7 @@ fn rules_say_which_stores_hold_what() {
             "add 4",
         ),
         (
-            "a store that says nothing",
+            "a store without the label",
             "3 voter !disk",
             "1 2 3",
             "1:5/2 2:5/2 3:5/1#ssd 4:0/0#ssd 5:9/0",
@@ -269,7 +280,7 @@ fn rules_say_which_stores_hold_what() {
 
 /// A replica moves from store 1 to store 4. The next step depends only on the region's current state.
 #[test]
-fn a_move_goes_on_from_where_it_is() {
+fn a_move_continues_from_the_current_state() {
     let (even, leads) = ("1:5/2@z1 2:5/2@z2 3:5/1@z3 4:5/0@z1", "1 leader zone=z1; 2 follower");
     for (name, of, peers, on, expected) in [
         ("the new one votes instead of the old one", "", "2 1 3 +4", even, "4 for 1"),

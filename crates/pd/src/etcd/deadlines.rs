@@ -63,7 +63,7 @@ impl Deadlines {
     }
 
     /// Returns the leases that have expired and must be revoked.
-    pub fn take_over(&mut self, now: MonoTime) -> Vec<i64> {
+    pub fn take_expired(&mut self, now: MonoTime) -> Vec<i64> {
         let due = self.due.iter().take_while(|(at, _)| *at <= now);
         let revoking: Vec<i64> = due.take(ENDED_MAX).map(|(_, id)| *id).collect();
         for id in &revoking {

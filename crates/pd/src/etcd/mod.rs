@@ -58,17 +58,17 @@ pub enum Ask {
     /// Waits until there are changes to report. Any member serves it.
     Watch(Watch),
     /// Makes the pending watch with this id return immediately.
-    Rouse(u64),
+    Flush(u64),
     /// Any member serves it.
     Status,
 }
 
 impl Ask {
     /// Returns true if a follower may serve the request from its local state.
-    pub fn is_for_anyone(&self) -> bool {
+    pub fn any_member_serves(&self) -> bool {
         match self {
             Ask::Range(request) => request.serializable,
-            Ask::Watch(_) | Ask::Rouse(_) | Ask::Status => true,
+            Ask::Watch(_) | Ask::Flush(_) | Ask::Status => true,
             Ask::Write(_) | Ask::KeepAlive(_) | Ask::TimeToLive(_) | Ask::Leases => false,
         }
     }

@@ -68,7 +68,7 @@ impl Etcd {
             Kind::Put(put) => {
                 self.check_lease(put.lease)?;
                 self.check_put(put)?;
-                self.check_room(put_weight(put))?;
+                self.check_space(put_weight(put))?;
                 Ok(Answer::Put(self.put(put)))
             }
             Kind::DeleteRange(delete) => Ok(Answer::DeleteRange(self.delete_range(delete))),
@@ -83,7 +83,7 @@ impl Etcd {
         }
     }
 
-    pub(super) fn check_room(&self, bytes: usize) -> Result<(), Error> {
+    pub(super) fn check_space(&self, bytes: usize) -> Result<(), Error> {
         match self.live_bytes() + bytes > LIVE_BYTES_MAX {
             true => Err(Error::NoSpace),
             false => Ok(()),
@@ -143,7 +143,7 @@ impl Etcd {
             0 => return Err(Error::LeaseNotFound),
             _ if ttl > TTL_MAX => return Err(Error::LeaseTooLong),
             _ if self.leases.contains_key(&id) => return Err(Error::LeaseExists),
-            _ => self.check_room(OVERHEAD)?,
+            _ => self.check_space(OVERHEAD)?,
         }
         let ttl = ttl.max(TTL_MIN);
         self.leases.insert(id, Lease { ttl, ..Lease::default() });

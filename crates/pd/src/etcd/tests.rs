@@ -100,7 +100,7 @@ fn apply(etcd: &mut Etcd, kind: Kind) -> Result<Answer, Error> {
 }
 
 fn must(etcd: &mut Etcd, kind: Kind) -> Answer {
-    apply(etcd, kind).expect("nothing is wrong with it")
+    apply(etcd, kind).expect("the request is valid")
 }
 
 impl Model {
@@ -194,7 +194,7 @@ fn act(etcd: &mut Etcd, model: &mut Model, act: Act) {
                 false => drop(model.delete(|pair| pair.key == name(key))),
             }
             let Answer::Txn(answer) = must(etcd, Kind::Txn(txn)) else {
-                panic!("an answer of another kind")
+                panic!("unexpected response type")
             };
             assert_eq!((answer.succeeded, answer.header), (holds, header(model.revision())));
         }
@@ -277,7 +277,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(500))]
 
     #[test]
-    fn the_store_is_as_a_map_for_each_revision(acts in acts()) {
+    fn the_store_matches_the_model(acts in acts()) {
         let (mut etcd, mut model) = (Etcd::default(), Model::new());
         for next in acts {
             act(&mut etcd, &mut model, next);
@@ -333,7 +333,7 @@ fn ranges_are_limited_sorted_and_filtered() {
         (counted, "", false, 3),
     ];
     for (request, keys, more, count) in cases {
-        let answer = etcd.range(&request).expect("nothing is wrong with it");
+        let answer = etcd.range(&request).expect("the request is valid");
         let actual: Vec<u8> = answer.kvs.iter().flat_map(|pair| pair.key.to_vec()).collect();
         assert_eq!(
             (&actual[..], answer.more, answer.count),
@@ -344,7 +344,7 @@ fn ranges_are_limited_sorted_and_filtered() {
 }
 
 #[test]
-fn transactions_are_carried_out_whole_or_not_at_all() {
+fn transactions_are_atomic() {
     let mut etcd = Etcd::default();
     let (a, b) = (name(0), name(1));
     must(&mut etcd, Kind::Put(put(&a, "1", 0)));
@@ -354,7 +354,7 @@ fn transactions_are_carried_out_whole_or_not_at_all() {
         failure: vec![],
     };
     let Answer::Txn(answer) = must(&mut etcd, Kind::Txn(txn.clone())) else {
-        panic!("an answer of another kind")
+        panic!("unexpected response type")
     };
     assert_eq!((answer.succeeded, answer.header), (true, header(3)));
     let Some(response_op::Response::ResponseRange(read)) = &answer.responses[1].response else {
@@ -395,13 +395,13 @@ fn transactions_are_carried_out_whole_or_not_at_all() {
         ..TxnRequest::default()
     };
     let Answer::Txn(answer) = must(&mut etcd, Kind::Txn(absent)) else {
-        panic!("an answer of another kind")
+        panic!("unexpected response type")
     };
     assert!(!answer.succeeded, "a key that is not there has no value that could differ");
 }
 
 #[test]
-fn what_is_too_much_is_refused_and_history_ends() {
+fn oversized_writes_are_rejected_and_history_is_compacted() {
     let mut etcd = Etcd::default();
     let value = Bytes::from(vec![7; 1 << 20]);
     let huge = put(&name(0), vec![7; REQUEST_BYTES_MAX], 0);
@@ -416,7 +416,7 @@ fn what_is_too_much_is_refused_and_history_ends() {
         must(&mut etcd, Kind::Put(put(&name(0), value.clone(), 0)));
         assert!(etcd.bytes() <= LIVE_BYTES_MAX + PAST_BYTES_MAX);
     }
-    let changes = etcd.changes(&watch(2)).expect("it is told that they are gone");
+    let changes = etcd.changes(&watch(2)).expect("the compaction is reported");
     let compacted = changes.compacted.expect("the oldest that is there");
     assert_eq!(changes.events, []);
     let kept = etcd.changes(&watch(compacted)).expect("the rest is there");
@@ -459,7 +459,7 @@ fn a_transaction_looks_at_a_bounded_number_of_keys() {
 }
 
 #[test]
-fn watches_are_told_once_when_something_happens_to_them() {
+fn a_watch_completes_once_on_a_matching_change() {
     let (mut etcd, mut watchers) = (Etcd::default(), Watchers::default());
     let of_a = Watch {
         range: KeyRange::new(&name(0), &Bytes::new()),
@@ -488,6 +488,6 @@ fn watches_are_told_once_when_something_happens_to_them() {
         revision: 4,
         ..Changes::default()
     };
-    assert_eq!(watchers.rouse(&etcd, 1), Some(("a", Answer::Changes(flushed))));
-    assert_eq!(watchers.rouse(&etcd, 1), None, "it waits no more");
+    assert_eq!(watchers.flush(&etcd, 1), Some(("a", Answer::Changes(flushed))));
+    assert_eq!(watchers.flush(&etcd, 1), None, "it waits no more");
 }

@@ -133,7 +133,7 @@ impl Etcd {
                 written += put_weight(put);
             }
         }
-        self.check_room(written)?;
+        self.check_space(written)?;
         self.check_ranges(ops.iter().filter_map(|op| match op {
             Op::RequestRange(range) => Some((&range.key, &range.range_end)),
             Op::RequestDeleteRange(delete) => Some((&delete.key, &delete.range_end)),

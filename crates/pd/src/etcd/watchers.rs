@@ -13,7 +13,7 @@ pub const WATCHERS_MAX: usize = 10_000;
 /// A watched range and its start revision.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Watch {
-    /// The id for [`Ask::Rouse`](super::Ask::Rouse). It must be unique among pending watches.
+    /// The id for [`Ask::Flush`](super::Ask::Rouse). It must be unique among pending watches.
     pub id: u64,
     pub range: KeyRange,
     /// The first revision to report.
@@ -58,7 +58,7 @@ impl<T> Watchers<T> {
     }
 
     /// Completes a pending watch with a response that has only its position.
-    pub fn rouse(&mut self, etcd: &Etcd, id: u64) -> Option<(T, Answer)> {
+    pub fn flush(&mut self, etcd: &Etcd, id: u64) -> Option<(T, Answer)> {
         let (token, watch) = self.waiting.remove(&id)?;
         let changes = Changes {
             next: watch.from,
@@ -78,7 +78,7 @@ impl<T> Watchers<T> {
             }
         }
         let answer = |(id, changes)| {
-            let (token, _) = self.waiting.remove(&id).expect("it was seen a moment ago");
+            let (token, _) = self.waiting.remove(&id).expect("the entry was just found");
             (token, Answer::Changes(changes))
         };
         ready.into_iter().map(answer).collect()

@@ -21,7 +21,7 @@ impl Group {
         if !self.role.announced || self.role.reported_upgrade {
             return;
         }
-        let is_upgraded = |id: u64| self.member_levels.get(&id) >= Some(&FEATURE_LEVEL) && self.spoke_lately(id);
+        let is_upgraded = |id: u64| self.member_levels.get(&id) >= Some(&FEATURE_LEVEL) && self.was_seen_recently(id);
         if self
             .node
             .raft

@@ -13,8 +13,8 @@ impl Group {
             let ready = self.node.ready();
             self.on_ready(now, ready, fx);
         }
-        if self.node.store().take_wanted() && self.is_leader() {
-            fx.events.push(LogEvent::SnapshotWanted);
+        if self.node.store().take_snapshot_request() && self.is_leader() {
+            fx.events.push(LogEvent::SnapshotRequested);
         }
     }
 

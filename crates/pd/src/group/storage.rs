@@ -48,7 +48,7 @@ impl Storage {
     }
 
     /// Returns true if a newer snapshot was requested since the last call.
-    pub fn take_wanted(&self) -> bool {
+    pub fn take_snapshot_request(&self) -> bool {
         self.snapshot_requested.take()
     }
 

@@ -190,7 +190,7 @@ impl Cluster {
             }
             self.tick();
         }
-        panic!("nobody leads after 60 ticks");
+        panic!("no leader after 60 ticks");
     }
 
     fn members_of(&self, id: u64) -> Vec<(u64, bool)> {
@@ -221,13 +221,13 @@ fn a_member_alone_leads_at_once_and_again_after_a_restart() {
 }
 
 #[test]
-fn a_follower_refuses_and_names_the_leader() {
+fn a_follower_rejects_requests_and_names_the_leader() {
     let mut cluster = Cluster::found(&[1, 2, 3]);
     let leader = cluster.must_lead();
     cluster.tick();
     for id in [1, 2, 3] {
         let Some(Ok(Reply::Members { all, leader: named })) = cluster.ask(id, Request::Members) else {
-            panic!("every member tells who there is");
+            panic!("every member lists the members");
         };
         assert_eq!((all.len(), named), (3, Some(MemberId(leader))));
         if id != leader {
@@ -237,7 +237,7 @@ fn a_follower_refuses_and_names_the_leader() {
 }
 
 #[test]
-fn timestamps_rise_over_leader_changes_and_clocks_that_lie() {
+fn timestamps_increase_across_leader_changes_and_clock_skew() {
     let mut cluster = Cluster::found(&[1, 2, 3]);
     let mut last = Ts(0);
     for round in 0..12_u64 {
@@ -273,7 +273,7 @@ fn timestamps_rise_over_leader_changes_and_clocks_that_lie() {
 }
 
 #[test]
-fn a_leader_cut_off_stops_to_answer_before_another_begins() {
+fn an_isolated_leader_stops_serving_before_another_starts() {
     let mut cluster = Cluster::found(&[1, 2, 3]);
     let old = cluster.must_lead();
     cluster.cut = BTreeSet::from([old]);
@@ -292,7 +292,7 @@ fn a_leader_cut_off_stops_to_answer_before_another_begins() {
 }
 
 #[test]
-fn members_come_learn_vote_and_go() {
+fn members_join_are_promoted_and_are_removed() {
     let mut cluster = Cluster::found(&[1]);
     // The log is compacted, so a new member needs a snapshot.
     for _ in 0..5_000 {
@@ -351,7 +351,7 @@ fn members_come_learn_vote_and_go() {
 
 /// If a member that never started became a voter, the others would need its vote.
 #[test]
-fn a_learner_that_never_spoke_does_not_come_to_vote() {
+fn a_learner_that_never_responded_is_not_promoted() {
     let mut cluster = Cluster::found(&[1]);
     cluster.ask(1, Request::Enlist(record(2))).unwrap().unwrap();
     for _ in 0..40 {
@@ -382,7 +382,7 @@ fn one_of_two_that_forgets_the_removal_of_the_other_leads_again() {
 }
 
 #[test]
-fn who_hears_that_a_member_is_removed_may_destroy_it_at_once() {
+fn a_member_can_be_destroyed_once_its_removal_is_acknowledged() {
     for count in [2, 4] {
         let ids: Vec<u64> = (1..=count).collect();
         let mut cluster = Cluster::found(&ids);
@@ -452,7 +452,7 @@ fn a_running_member_is_not_replaced_by_its_namesake() {
 
 /// The error must be retryable. A permanent one would make a starting store exit.
 #[test]
-fn who_asks_while_leadership_is_handed_over_may_ask_again() {
+fn a_proposal_during_a_leader_transfer_fails_with_a_retryable_error() {
     let mut cluster = Cluster::found(&[1, 2, 3]);
     let leader = cluster.must_lead();
     cluster.cut = BTreeSet::from([leader % 3 + 1]);
@@ -473,7 +473,7 @@ fn who_asks_while_leadership_is_handed_over_may_ask_again() {
 }
 
 #[test]
-fn messages_that_make_no_sense_are_dropped() {
+fn malformed_messages_are_dropped() {
     let mut cluster = Cluster::found(&[1, 2, 3]);
     let raft = |kind, from, to| proto::ferrite_raft::RaftMessage {
         kind,
@@ -530,7 +530,7 @@ fn follower(now: MonoTime) -> Group {
 
 /// This vote would elect a second leader while the first still issues timestamps under its lease.
 #[test]
-fn a_follower_that_hears_of_a_later_term_keeps_its_word_to_the_leader() {
+fn a_follower_respects_the_lease_after_seeing_a_later_term() {
     let now = MonoTime(1_000_000_000_000);
     let mut group = follower(now);
     let mut rejection = from_member(3, MessageType::MsgRequestPreVoteResponse, 6);
@@ -596,7 +596,7 @@ fn a_member_that_the_majority_needs_is_not_removed() {
 }
 
 #[test]
-fn members_that_stalled_learn_anew_who_leads() {
+fn stalled_members_rediscover_the_leader() {
     let mut cluster = Cluster::found(&[1, 2, 3]);
     for stalled in [1, 2, 3, 1] {
         let (member, wall) = (cluster.members.get_mut(&stalled).expect("it runs"), cluster.wall[&stalled]);

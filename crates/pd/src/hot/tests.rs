@@ -78,7 +78,7 @@ impl World {
 }
 
 #[test]
-fn hot_leaders_part_and_then_rest() {
+fn hot_leaders_spread_and_then_stay() {
     let mut world = World::new("1:9/3 2:9/3 3:9/3", &[(8, 8); 6]);
     assert!(world.round().is_empty() && world.round().is_empty(), "not at once");
     let moved: Vec<String> = (0..30).flat_map(|_| world.round()).collect();
@@ -93,7 +93,7 @@ fn one_hot_region_does_not_wander() {
     let moved: Vec<String> = (0..60).flat_map(|_| world.round()).collect();
     assert!(world.moves <= 4, "{moved:?}");
     let hottest = moved.iter().filter(|moved| moved.starts_with("1 lead")).count();
-    assert_eq!(hottest, 0, "whoever leads it would be the busiest: {moved:?}");
+    assert_eq!(hottest, 0, "its leader would always be the busiest: {moved:?}");
 }
 
 #[test]
@@ -108,12 +108,12 @@ fn peers_go_to_a_store_without_writes() {
     );
     assert!(*least * 3 > *most, "{loads:?}");
     let quiet: Vec<String> = (0..60).flat_map(|_| world.round()).collect();
-    assert!(quiet.len() <= 1, "it comes to rest: {quiet:?}");
+    assert!(quiet.len() <= 1, "it converges: {quiet:?}");
 }
 
 /// Such peers would leave again for lack of space, and then return because the store has the lowest load.
 #[test]
-fn peers_do_not_go_where_room_is_short() {
+fn hot_peers_avoid_stores_that_are_low_on_space() {
     let mut world = World::new("1:9/9 2:9/0 3:9/0 4:0/0r", &[(8, 0); 8]);
     let moved: Vec<String> = (0..60).flat_map(|_| world.round()).collect();
     assert!(!moved.iter().any(|moved| moved.ends_with("add 4")), "{moved:?}");
@@ -127,11 +127,11 @@ fn quiet_regions_cost_nothing_and_old_heat_is_forgotten() {
     assert_eq!(world.hot.hottest(9)[0].0, RegionId(2));
     world.flows[1] = (0, 0);
     (0..40).for_each(|_| drop(world.round()));
-    world.hot.tidy(world.now);
+    world.hot.prune(world.now);
     assert_eq!((world.hot.regions.len(), world.hot.stores().count()), (0, 0));
 
     let mut gone = World::new("1:9/3 2:9/3 3:9/3", &[(8, 0)]);
     gone.round();
-    gone.hot.tidy(gone.now + FORGET + REPORT);
+    gone.hot.prune(gone.now + FORGET + REPORT);
     assert_eq!((gone.hot.regions.len(), gone.hot.stores().count()), (0, 0));
 }

@@ -40,11 +40,11 @@ impl<T> Machine<T> {
             }
             ClusterRequest::Want(region, want) => {
                 effects.want_reports.push(Wanted::Region(region));
-                self.on_want(now, region, &want)?
+                self.on_manual_operator(now, region, &want)?
             }
-            ClusterRequest::GiveUp(region) => self.on_give_up(region)?,
-            ClusterRequest::Operators => self.standing_orders(now),
-            ClusterRequest::OperatorOf(region) => Reply::OperatorOf(self.order_of(region)),
+            ClusterRequest::GiveUp(region) => self.on_cancel_operator(region)?,
+            ClusterRequest::Operators => self.running_operators(now),
+            ClusterRequest::OperatorOf(region) => Reply::OperatorOf(self.operator_of(region)),
             ClusterRequest::Scheduling => self.scheduling(wall),
             ClusterRequest::Schedule(change) => {
                 self.check_change(now, &change)?;
@@ -69,7 +69,7 @@ impl<T> Machine<T> {
     }
 
     /// Returns the store unless it is unknown or a tombstone.
-    pub(super) fn living_store(&self, id: StoreId) -> Result<&Store, Error> {
+    pub(super) fn live_store(&self, id: StoreId) -> Result<&Store, Error> {
         let store = self.store(id)?;
         if is_tombstone(store) {
             Err(Error::StoreTombstone { store: id })
@@ -80,7 +80,9 @@ impl<T> Machine<T> {
 
     fn view(&self, now: MonoTime, store: &Store) -> StoreView {
         let id = StoreId(store.id);
-        let mut view = self.beats.view(now, store, self.regions.load(id), self.settings.down_after());
+        let mut view = self
+            .heartbeats
+            .view(now, store, self.regions.load(id), self.settings.down_after());
         if self.state.unconfirmed_stores.contains(&id) {
             view.store.address = crate::stores::UNKNOWN_ADDRESS.to_owned();
             view.store.peer_address.clear();
@@ -95,17 +97,17 @@ impl<T> Machine<T> {
     }
 
     pub(super) fn is_up(&self, now: MonoTime, store: StoreId) -> bool {
-        self.beats.liveness(now, store, self.settings.down_after()) == Liveness::Up
+        self.heartbeats.liveness(now, store, self.settings.down_after()) == Liveness::Up
     }
 
     fn on_store_heartbeat(&mut self, now: MonoTime, wall: WallTime, stats: StoreStats) -> Result<Reply, Error> {
         let store = StoreId(stats.store_id);
-        self.living_store(store)?;
+        self.live_store(store)?;
         // Regions may be waiting for a store that is new, was disconnected, or had reached its rate limit.
         self.reports_due |= !self.is_up(now, store) || self.pacing.was_busy(now, store);
         let left = self.regions.take_left(store);
-        self.beats.put(now, wall, stats, self.regions.load(store), left);
-        self.fleet.outdate();
+        self.heartbeats.put(now, wall, stats, self.regions.load(store), left);
+        self.fleet.invalidate();
         Ok(Reply::Done)
     }
 

@@ -62,8 +62,8 @@ impl<T> Machine<T> {
                     .reply
                     .extend(answered.map(|(token, answer)| (token, to_reply(answer))));
             }
-            Ask::Rouse(id) => {
-                let flushed = self.clients.watchers.rouse(store, id);
+            Ask::Flush(id) => {
+                let flushed = self.clients.watchers.flush(store, id);
                 effects
                     .reply
                     .extend(flushed.map(|(token, answer)| (token, to_reply(Ok(answer)))));
@@ -124,11 +124,11 @@ impl<T> Machine<T> {
         self.clients.deadlines = Deadlines::default();
     }
 
-    pub(super) fn maybe_end_leases(&mut self, now: MonoTime, effects: &mut Effects<T>) {
+    pub(super) fn maybe_expire_leases(&mut self, now: MonoTime, effects: &mut Effects<T>) {
         if !self.is_ready() || !self.has_lease(now) {
             return;
         }
-        for id in self.clients.deadlines.take_over(now) {
+        for id in self.clients.deadlines.take_expired(now) {
             let kind = Some(Kind::Revoke(LeaseRevokeRequest { id }));
             self.propose(Command::Etcd(EtcdCommand { kind }), None, effects);
         }
@@ -148,7 +148,7 @@ impl<T> Machine<T> {
     }
 
     /// Notifies watchers once per step, not once per command, because each of them scans the changes.
-    pub(super) fn maybe_tell_watchers(&mut self, effects: &mut Effects<T>) {
+    pub(super) fn maybe_notify_watchers(&mut self, effects: &mut Effects<T>) {
         let revision = self.state.etcd.revision();
         if std::mem::replace(&mut self.clients.notified, revision) == revision {
             return;

@@ -12,7 +12,7 @@ use crate::balance::{balance_leader, balance_region, shuffle_leader, shuffle_reg
 use crate::checker::{Verdict, check_limited};
 use crate::fit::Fit;
 use crate::fleet::Sources;
-use crate::operator::{Plan, Progress, Why};
+use crate::operator::{OperatorKind, Plan, Progress};
 use crate::regions::invalid_reason;
 use crate::wishes::{LastStep, Next};
 
@@ -63,19 +63,19 @@ pub(super) fn at(mut change: record::Schedule, now_seconds: u64) -> record::Sche
 
 /// A region's next step: a plan and its origin, an untracked operator (a split or a merge), or nothing.
 enum Due {
-    Plan(Plan, Why),
+    Plan(Plan, OperatorKind),
     Operator(Operator),
     Nothing,
 }
 
 /// Plans to move a peer from a store in `from` to one in `to`. It must not reduce isolation, or the checker would move it back.
 fn move_towards(fit: &Fit<'_>, from: &[StoreId], to: &[StoreId]) -> Option<Plan> {
-    let mut going = fit.served().filter(|(_, peer, _)| from.contains(&StoreId(peer.store_id)));
+    let mut going = fit.assigned().filter(|(_, peer, _)| from.contains(&StoreId(peer.store_id)));
     going.find_map(|(at, peer, rule)| {
         let others = fit.others_of(rule, Some(at));
-        let here = fit.store_of(peer).map_or(0, |store| fit.apart(store, others, rule));
+        let here = fit.store_of(peer).map_or(0, |store| fit.isolation(store, others, rule));
         let mut free = fit.free_stores(rule).filter(|store| to.contains(&store.store));
-        let target = free.find(|store| fit.apart(store, others, rule) >= here)?;
+        let target = free.find(|store| fit.isolation(store, others, rule) >= here)?;
         Some(Plan::AddLearner {
             to: target.store,
             instead_of: Some(StoreId(peer.store_id)),
@@ -88,7 +88,7 @@ impl<T> Machine<T> {
     pub(super) fn on_scheduling_changed(&mut self) {
         self.rules = self.state.scheduling.rules(self.state.max_peer_count);
         self.labels = LabelMap::default();
-        self.fleet.outdate();
+        self.fleet.invalidate();
     }
 
     /// Rejects invalid rule boundaries, and rejects declaring a connected store lost. Such a store must be drained instead: it
@@ -98,19 +98,19 @@ impl<T> Machine<T> {
             Some(Kind::LoseStore(store)) if self.is_up(now, StoreId(*store)) => Err(invalid_reason(format!(
                 "store {store} sent a heartbeat in the last 20 s, so it cannot be removed as lost; use `ferrite ctl store drain`"
             ))),
-            Some(Kind::PutRule(rule)) => self.check_borders([&rule.start_key, &rule.end_key]),
+            Some(Kind::PutRule(rule)) => self.check_boundaries([&rule.start_key, &rule.end_key]),
             Some(Kind::RuleBatch(batch)) => batch.changes.iter().try_for_each(|change| match &change.kind {
-                Some(record::rule_change::Kind::Put(rule)) => self.check_borders([&rule.start_key, &rule.end_key]),
+                Some(record::rule_change::Kind::Put(rule)) => self.check_boundaries([&rule.start_key, &rule.end_key]),
                 _ => Ok(()),
             }),
-            Some(Kind::LabelPatch(patch)) => self.check_borders(patch.sets.iter().flat_map(crate::labels::boundaries)),
+            Some(Kind::LabelPatch(patch)) => self.check_boundaries(patch.sets.iter().flat_map(crate::labels::boundaries)),
             _ => Ok(()),
         }
     }
 
     /// Rejects boundaries that clients cannot decode. Under API V2 all keys are encoded, and one raw boundary would fail every
     /// scan.
-    pub(super) fn check_borders<'a>(&self, boundaries: impl IntoIterator<Item = &'a Bytes>) -> Result<(), Error> {
+    pub(super) fn check_boundaries<'a>(&self, boundaries: impl IntoIterator<Item = &'a Bytes>) -> Result<(), Error> {
         let is_v2 = |label: &StoreLabel| label.key == API_LABEL && label.value == "v2";
         let is_readable = |boundary: &Bytes| codec::decode_bytes(boundary).is_ok_and(|(_, len)| len == boundary.len());
         let mut stores = self.state.stores.values();
@@ -129,7 +129,7 @@ impl<T> Machine<T> {
         let touched: Vec<StoreId> = self.regions.take_touched().chain(self.operators.take_touched()).collect();
         let sources = Sources {
             scheduling: &self.state.scheduling,
-            beats: &self.beats,
+            heartbeats: &self.heartbeats,
             regions: &self.regions,
             operators: &self.operators,
             settings: &self.settings,
@@ -144,7 +144,7 @@ impl<T> Machine<T> {
     }
 
     pub(super) fn on_region_heartbeat(&mut self, now: MonoTime, wall: WallTime, info: RegionInfo) -> Result<Reply, Error> {
-        self.living_store(StoreId(info.leader.store_id))?;
+        self.live_store(StoreId(info.leader.store_id))?;
         let id = info.id();
         self.merges.on_heartbeat(now, &info.region, &self.regions);
         self.regions.put(info)?;
@@ -158,8 +158,8 @@ impl<T> Machine<T> {
         // Other regions may have waited for this operator to finish.
         self.reports_due |= self.operators.review(now, &info);
         self.renew_fleet(now);
-        if let Some(standing) = self.operators.standing(id, &self.fleet) {
-            return Some(standing);
+        if let Some(to_repeat) = self.operators.to_repeat(id, &self.fleet) {
+            return Some(to_repeat);
         }
         self.labels.refresh(self.state.scheduling.label_rules(), wall.seconds());
         match self.due(now, wall, &info) {
@@ -170,7 +170,7 @@ impl<T> Machine<T> {
                 self.operators.issue(now, &info, (plan, why), || self.ids.next().map(PeerId))
             }
             due => {
-                self.operators.settle(id, Progress::GivenUp);
+                self.operators.settle(id, Progress::Cancelled);
                 match due {
                     Due::Operator(operator) => Some(operator),
                     _ => None,
@@ -183,18 +183,18 @@ impl<T> Machine<T> {
     fn pace(&mut self, now: MonoTime, store: StoreId) {
         self.pacing.charge(now, store, self.state.scheduling.add_peer_rate(store));
         if self.pacing.is_exhausted(now, store) {
-            self.fleet.outdate();
+            self.fleet.invalidate();
         }
     }
 
     /// The last step of a manual split or merge.
-    fn finish_wish(&mut self, id: RegionId, step: LastStep) -> Due {
+    fn finish_manual(&mut self, id: RegionId, step: LastStep) -> Due {
         let LastStep::MergeInto(target) = step else {
             return Due::Operator(Operator::Split(Vec::new()));
         };
         let Ok(target) = self.merge_target(id, target) else {
-            self.wishes.give_up(id);
-            self.operators.remember(id, Why::Wish, Progress::GivenUp);
+            self.manual.cancel(id);
+            self.operators.remember(id, OperatorKind::Manual, Progress::Cancelled);
             return Due::Nothing;
         };
         Due::Operator(Operator::Merge(target))
@@ -210,10 +210,10 @@ impl<T> Machine<T> {
         let verdict = check_limited(&fit, |why| self.operators.admits(why, &self.settings));
         if let Verdict::Do(plan, why) = verdict {
             // The manual operator conflicts with the rules, so the two would undo each other forever.
-            if self.wishes.is_undone_by(info, &plan)
-                && let Some(wish) = self.wishes.give_up(id)
+            if self.manual.is_undone_by(info, &plan)
+                && let Some(request) = self.manual.cancel(id)
             {
-                self.operators.remember(id, wish, Progress::GivenUp);
+                self.operators.remember(id, request, Progress::Cancelled);
             }
             return Due::Plan(plan, why);
         }
@@ -228,12 +228,12 @@ impl<T> Machine<T> {
         if !cuts.is_empty() {
             return Due::Operator(Operator::Split(cuts));
         }
-        if verdict == Verdict::Wait && !self.wishes.can_precede_repair(&fit) {
+        if verdict == Verdict::Wait && !self.manual.can_precede_repair(&fit) {
             return Due::Nothing;
         }
-        match self.wishes.next(now, &fit) {
+        match self.manual.next(now, &fit) {
             Some(Next::Do(plan, why)) => return Due::Plan(plan, why),
-            Some(Next::Finish(step)) => return self.finish_wish(id, step),
+            Some(Next::Finish(step)) => return self.finish_manual(id, step),
             Some(Next::Wait) => return Due::Nothing,
             Some(Next::End(why, end)) => self.operators.remember(id, why, end),
             None => {}
@@ -250,26 +250,26 @@ impl<T> Machine<T> {
         let admits = |why| self.operators.admits(why, &self.settings);
         let is_to_merge = self.merges.holds(now, id);
         if runs(Scheduler::HotRegion)
-            && admits(Why::HotPeer)
+            && admits(OperatorKind::HotPeer)
             && !is_to_merge
             && let Some((plan, why)) = self.hot.plan(now, &fit)
         {
             return Due::Plan(plan, why);
         }
-        let rests = is_to_merge || self.hot.rests(now, id);
+        let is_cooling_down = is_to_merge || self.hot.is_cooling_down(now, id);
         if runs(Scheduler::BalanceLeader)
-            && admits(Why::BalanceLeader)
-            && !rests
+            && admits(OperatorKind::BalanceLeader)
+            && !is_cooling_down
             && let Some(plan) = balance_leader(&fit)
         {
-            return Due::Plan(plan, Why::BalanceLeader);
+            return Due::Plan(plan, OperatorKind::BalanceLeader);
         }
         if runs(Scheduler::BalanceRegion)
-            && admits(Why::BalanceRegion)
-            && !rests
+            && admits(OperatorKind::BalanceRegion)
+            && !is_cooling_down
             && let Some(plan) = balance_region(&fit)
         {
-            return Due::Plan(plan, Why::BalanceRegion);
+            return Due::Plan(plan, OperatorKind::BalanceRegion);
         }
         if now.since(self.shuffled) >= SHUFFLE_PAUSE {
             let leader = runs(Scheduler::ShuffleLeader).then(|| shuffle_leader(&fit, now)).flatten();
@@ -302,7 +302,7 @@ impl<T> Machine<T> {
                     return Due::Nothing;
                 };
                 self.merges.begin_move(now, info.id(), target);
-                Due::Plan(plan, Why::Merge)
+                Due::Plan(plan, OperatorKind::Merge)
             }
             Some(merges::Step::Merge(operator)) => Due::Operator(operator),
             None => Due::Nothing,
@@ -338,9 +338,9 @@ impl<T> Machine<T> {
         }
         let regions = &self.regions;
         let exists = |region| regions.get(&Lookup::Id(region)).is_some();
-        self.operators.tidy(exists);
-        self.wishes.tidy(now, exists);
-        self.hot.tidy(now);
+        self.operators.prune(exists);
+        self.manual.prune(now, exists);
+        self.hot.prune(now);
         let Some(store) = self.state.stores.get(&id) else { return };
         if self.state.unconfirmed_stores.contains(&id) && !is_tombstone(store) {
             // The store kept running while PD moved, so its address is still valid.
@@ -349,7 +349,7 @@ impl<T> Machine<T> {
         }
         let is_empty = self.regions.load(id).regions == 0 && self.operators.moving(id).arriving == 0;
         // The store must confirm that it is empty, because a new PD leader does not know all regions yet.
-        let reports_empty = self.beats.last(id).is_some_and(|beat| beat.stats.region_count == 0);
+        let reports_empty = self.heartbeats.last(id).is_some_and(|beat| beat.stats.region_count == 0);
         if store.state() == StoreState::Offline && is_empty && reports_empty {
             let kind = Some(Kind::RemoveStore(id.0));
             self.propose(Command::Schedule(record::Schedule { kind }), None, effects);

@@ -337,7 +337,7 @@ fn timings_of_stores_change_only_in_steps_that_keep_reads_fresh() {
 }
 
 #[test]
-fn stores_keep_what_is_not_theirs_to_tell() {
+fn a_store_cannot_set_its_own_state() {
     let mut bench = Bench::bootstrapped();
     bench.must_ask(Request::PutStore(store(2)));
     let claims = Store {
@@ -370,7 +370,7 @@ fn stores_keep_what_is_not_theirs_to_tell() {
 }
 
 #[test]
-fn a_tombstone_never_speaks_again() {
+fn a_tombstone_store_is_rejected() {
     let mut bench = Bench::bootstrapped();
     bench.machine.state.stores.get_mut(&StoreId(1)).unwrap().state = StoreState::Tombstone as i32;
     assert_eq!(
@@ -394,7 +394,7 @@ fn a_tombstone_never_speaks_again() {
 }
 
 #[test]
-fn silence_makes_a_store_disconnected_then_down() {
+fn missed_heartbeats_make_a_store_disconnected_then_down() {
     let mut bench = Bench::bootstrapped();
     let stats = StoreStats {
         store_id: 1,
@@ -420,7 +420,7 @@ fn silence_makes_a_store_disconnected_then_down() {
 }
 
 #[test]
-fn lookups_respect_borders() {
+fn lookups_respect_boundaries() {
     let mut bench = Bench::bootstrapped();
     assert_eq!(bench.must_find(key(b"")), Some(RegionId(10)));
     assert_eq!(bench.must_find(key(b"lzz")), Some(RegionId(10)));
@@ -436,12 +436,12 @@ fn lookups_respect_borders() {
 }
 
 #[test]
-fn a_split_displaces_and_an_old_heartbeat_is_refused() {
+fn a_split_replaces_the_old_region_and_stale_heartbeats_are_rejected() {
     let mut bench = Bench::bootstrapped();
     // Region 11 [m..) splits: 11 keeps [t..), 12 takes [m..t).
     bench.beat(heartbeat(region(12, b"m", b"t", 2, &[peer(112, 1)]), 6)).unwrap();
     assert_eq!(bench.must_find(key(b"n")), Some(RegionId(12)));
-    assert_eq!(bench.must_find(key(b"u")), None, "the right half has not spoken yet");
+    assert_eq!(bench.must_find(key(b"u")), None, "the right half has not reported yet");
     assert_eq!(
         bench.must_find(Lookup::Previous(Bytes::from_static(b"n"))),
         Some(RegionId(10))
@@ -469,7 +469,7 @@ fn a_split_displaces_and_an_old_heartbeat_is_refused() {
 }
 
 #[test]
-fn a_deposed_leader_is_not_believed() {
+fn a_heartbeat_of_an_old_term_is_rejected() {
     let mut bench = Bench::bootstrapped();
     bench.must_ask(Request::PutStore(store(2)));
     let two = [peer(111, 1), peer(211, 2)];
@@ -488,7 +488,7 @@ fn a_deposed_leader_is_not_believed() {
 }
 
 #[test]
-fn malformed_heartbeats_are_refused() {
+fn malformed_heartbeats_are_rejected() {
     let mut bench = Bench::bootstrapped();
     let good = region(11, b"m", b"", 1, &[peer(111, 1)]);
     let bad = [
@@ -569,13 +569,13 @@ fn regions_are_brought_to_their_number_of_peers() {
         ..StoreStats::default()
     }));
     let Ok(Some(Operator::AddLearner(learner))) = bench.beat(info.clone()) else {
-        panic!("wanted a learner")
+        panic!("expected a learner")
     };
     assert_eq!((learner.store_id, learner.role()), (2, PeerRole::Learner));
     assert_eq!(
         bench.beat(info.clone()),
         Ok(Some(Operator::AddLearner(learner))),
-        "told twice, the same peer"
+        "a repeated operator has the same peer"
     );
     info.region.peers.push(learner);
     info.region.region_epoch = Some(RegionEpoch { conf_ver: 2, version: 1 });
@@ -607,7 +607,7 @@ fn leaders_should_report_when_a_store_joins_and_not_when_it_comes_back() {
 }
 
 #[test]
-fn leaders_should_report_once_a_new_store_has_told_of_itself() {
+fn heartbeats_are_requested_once_all_regions_are_known() {
     let mut bench = Bench::bootstrapped();
     bench.must_ask(Request::PutStore(store(2)));
     let beat = |store_id, region_count| {
@@ -651,7 +651,7 @@ fn a_peer_on_a_store_that_is_down_is_replaced_then_removed() {
         down_seconds: 1_900,
     }];
     let Ok(Some(Operator::AddLearner(mut third))) = bench.beat(info.clone()) else {
-        panic!("wanted a learner")
+        panic!("expected a learner")
     };
     assert_eq!(third.store_id, 3);
     third.role = PeerRole::Voter as i32;
@@ -661,7 +661,7 @@ fn a_peer_on_a_store_that_is_down_is_replaced_then_removed() {
 }
 
 #[test]
-fn timestamps_go_on_over_restarts_with_the_clock_set_back_and_ahead() {
+fn timestamps_increase_across_restarts_and_clock_jumps() {
     let mut bench = Bench::new();
     let mut last = Ts(0);
     for wall in [1_000_000, 4_600_000, 100, 4_600_500, 1 << 45, 5_000_000] {
@@ -686,7 +686,7 @@ fn the_state_survives_its_record() {
 }
 
 #[test]
-fn a_member_that_stops_leading_answers_everybody() {
+fn losing_leadership_fails_all_waiting_requests() {
     let mut bench = Bench::bootstrapped();
     let (put, ids) = (
         bench.send(Request::PutStore(store(2))),
@@ -700,7 +700,7 @@ fn a_member_that_stops_leading_answers_everybody() {
 }
 
 #[test]
-fn counts_out_of_bounds_are_refused() {
+fn counts_out_of_bounds_are_rejected() {
     let mut bench = Bench::new();
     for request in [
         Request::Tso { count: 0 },

@@ -5,8 +5,8 @@ use proto::metapb::{Peer, PeerRole, Region};
 
 use super::*;
 use crate::fit::Fit;
-use crate::operator::{Progress, Why};
-use crate::request::{Fault, HotReport, RuleReport, Standing, Want};
+use crate::operator::{OperatorKind, Progress};
+use crate::request::{Fault, HotReport, RuleReport, RunningOperator, Want};
 use crate::scheduling::SCHEDULERS;
 use crate::settings::{SETTINGS, Setting};
 use crate::stores::Liveness;
@@ -16,24 +16,24 @@ use crate::wishes::LastStep;
 const CHECK_MAX: usize = 10_000;
 
 impl<T> Machine<T> {
-    pub(super) fn standing_orders(&self, now: MonoTime) -> Reply {
-        let standing = |(region, issued): (RegionId, &crate::operator::Issued)| Standing {
+    pub(super) fn running_operators(&self, now: MonoTime) -> Reply {
+        let running = |(region, issued): (RegionId, &crate::operator::Issued)| RunningOperator {
             region,
             operator: issued.operator.clone(),
             why: issued.why,
             age: issued.age(now),
         };
-        Reply::Operators(self.operators.all().map(standing).collect())
+        Reply::Operators(self.operators.all().map(running).collect())
     }
 
     /// Returns the region's running operator, or the result of its last one.
-    pub(super) fn order_of(&self, region: RegionId) -> Option<(Why, Progress)> {
-        let manual_kind = self.wishes.why(region).map(|why| (why, Progress::Runs));
+    pub(super) fn operator_of(&self, region: RegionId) -> Option<(OperatorKind, Progress)> {
+        let manual_kind = self.manual.why(region).map(|why| (why, Progress::Running));
         manual_kind.or_else(|| self.operators.progress(region))
     }
 
     pub(super) fn on_split_at(&mut self, now: MonoTime, keys: Vec<Bytes>, effects: &mut Effects<T>) -> Result<Reply, Error> {
-        self.check_borders(&keys)?;
+        self.check_boundaries(&keys)?;
         let holding = keys.iter().filter_map(|key| self.regions.get(&Lookup::Key(key.clone())));
         effects.want_reports.extend(holding.map(|info| Wanted::Region(info.id())));
         match self.splits.request(now, keys) {
@@ -42,13 +42,13 @@ impl<T> Machine<T> {
         }
     }
 
-    pub(super) fn on_give_up(&mut self, region: RegionId) -> Result<Reply, Error> {
-        let manual_kind = self.wishes.give_up(region);
+    pub(super) fn on_cancel_operator(&mut self, region: RegionId) -> Result<Reply, Error> {
+        let manual_kind = self.manual.cancel(region);
         if let Some(why) = manual_kind {
-            self.operators.remember(region, why, Progress::GivenUp);
+            self.operators.remember(region, why, Progress::Cancelled);
         }
-        let is_running = matches!(self.operators.progress(region), Some((_, Progress::Runs)));
-        self.operators.settle(region, Progress::GivenUp);
+        let is_running = matches!(self.operators.progress(region), Some((_, Progress::Running)));
+        self.operators.settle(region, Progress::Cancelled);
         self.operators.end_move(region);
         match manual_kind.is_some() || is_running {
             true => Ok(Reply::Done),
@@ -57,7 +57,12 @@ impl<T> Machine<T> {
     }
 
     /// Calls `act` with the region's fit to its rules.
-    fn with_fit<R>(&mut self, now: MonoTime, id: RegionId, act: impl FnOnce(&mut Wishes, &Fit<'_>) -> R) -> Result<R, Error> {
+    fn with_fit<R>(
+        &mut self,
+        now: MonoTime,
+        id: RegionId,
+        act: impl FnOnce(&mut ManualOperators, &Fit<'_>) -> R,
+    ) -> Result<R, Error> {
         self.renew_fleet(now);
         let info = self.existing_region(id)?.clone();
         let fit = Fit::new(
@@ -66,21 +71,21 @@ impl<T> Machine<T> {
             self.rules.at(&info.region.start_key),
             self.operators.moves_from(id),
         );
-        Ok(act(&mut self.wishes, &fit))
+        Ok(act(&mut self.manual, &fit))
     }
 
-    pub(super) fn on_want(&mut self, now: MonoTime, region: RegionId, want: &Want) -> Result<Reply, Error> {
+    pub(super) fn on_manual_operator(&mut self, now: MonoTime, region: RegionId, want: &Want) -> Result<Reply, Error> {
         let outcome = match want {
-            Want::Leader(to) => self.with_fit(now, region, |wishes, fit| wishes.lead(now, fit, *to)),
-            Want::Move(from, to) => self.with_fit(now, region, |wishes, fit| wishes.transfer(now, fit, *from, *to)),
-            Want::Evict(from) => self.with_fit(now, region, |wishes, fit| wishes.evict(now, fit, *from)),
-            Want::Stores(stores) => self.with_fit(now, region, |wishes, fit| wishes.place(now, fit, stores)),
-            Want::Halve => self.with_fit(now, region, |wishes, fit| {
-                wishes.reshape(now, fit, &fit.info.region, LastStep::Halve)
+            Want::Leader(to) => self.with_fit(now, region, |manual, fit| manual.lead(now, fit, *to)),
+            Want::Move(from, to) => self.with_fit(now, region, |manual, fit| manual.transfer(now, fit, *from, *to)),
+            Want::Evict(from) => self.with_fit(now, region, |manual, fit| manual.evict(now, fit, *from)),
+            Want::Stores(stores) => self.with_fit(now, region, |manual, fit| manual.place(now, fit, stores)),
+            Want::Halve => self.with_fit(now, region, |manual, fit| {
+                manual.reshape(now, fit, &fit.info.region, LastStep::Halve)
             }),
             Want::Merge(target) => {
                 let (step, target) = (LastStep::MergeInto(*target), self.merge_target(region, *target)?);
-                self.with_fit(now, region, |wishes, fit| wishes.reshape(now, fit, &target, step))
+                self.with_fit(now, region, |manual, fit| manual.reshape(now, fit, &target, step))
             }
         };
         outcome?.map(|()| Reply::Done)
@@ -100,7 +105,7 @@ impl<T> Machine<T> {
             "they are not adjacent"
         } else if !Arc::ptr_eq(self.rules.at(&from.start_key), self.rules.at(&into.start_key)) {
             "they have different placement rules"
-        } else if self.wishes.why(target).is_some() {
+        } else if self.manual.why(target).is_some() {
             "the target has an operator"
         } else {
             return Ok(into.clone());
@@ -113,7 +118,7 @@ impl<T> Machine<T> {
     pub(super) fn on_scatter(&mut self, now: MonoTime, regions: &[RegionId], group: &str) -> Reply {
         let mut failed = Vec::new();
         for region in regions {
-            let scattered = self.with_fit(now, *region, |wishes, fit| wishes.scatter(now, fit, group));
+            let scattered = self.with_fit(now, *region, |manual, fit| manual.scatter(now, fit, group));
             if !matches!(scattered, Ok(Ok(()))) {
                 failed.push(*region);
             }
@@ -205,18 +210,18 @@ fn fault(info: &RegionInfo, fleet: &Fleet, rules: &RuleSet) -> Option<Fault> {
         return Some(unreported(&info.region.start_key, &info.region.end_key));
     }
     if rules.borders(&info.region.start_key, &info.region.end_key).next().is_some() {
-        return Some(Fault::Borders);
+        return Some(Fault::SpansRuleBoundary);
     }
     let fit = Fit::new(info, fleet, held, None);
     if !has_majority(&fit) {
         return Some(Fault::NoMajority);
     }
-    if let Some(rule) = fit.lacking() {
+    if let Some(rule) = fit.unsatisfied_rule() {
         return Some(Fault::LacksPeer { rule: rule.name() });
     }
-    if let Some((_, peer)) = fit.spare().next() {
+    if let Some((_, peer)) = fit.surplus().next() {
         let store = StoreId(peer.store_id);
-        return Some(Fault::SparePeer { store });
+        return Some(Fault::SurplusPeer { store });
     }
     if !fit.is_exact() {
         return Some(Fault::Learner);

@@ -78,7 +78,7 @@ fn a_member_waits_on_a_full_disk_and_can_be_stopped() {
 
 /// Otherwise it would name itself as the leader for as long as its disk hangs.
 #[test]
-fn a_member_whose_write_does_not_end_gives_up_the_leadership() {
+fn a_member_with_a_stalled_write_gives_up_leadership() {
     let dir = tempfile::tempdir().unwrap();
     let pd = must_open(dir.path());
     let handle = pd.handle();
@@ -159,7 +159,7 @@ fn bootstrap() -> Request {
 }
 
 #[test]
-fn what_was_answered_is_there_after_a_restart_and_snapshots() {
+fn acknowledged_commands_survive_restarts_and_snapshots() {
     let dir = tempfile::tempdir().unwrap();
     let last = Ts(SNAPSHOT_EVERY + 9);
     let advance = |target| Request::Gc(crate::GcRequest::AdvanceTxnSafePoint { scope: None, target });
@@ -184,7 +184,7 @@ fn what_was_answered_is_there_after_a_restart_and_snapshots() {
 }
 
 #[test]
-fn requests_beyond_the_bound_are_refused_and_the_rest_answered() {
+fn requests_beyond_the_limit_are_rejected_and_the_rest_are_served() {
     let dir = tempfile::tempdir().unwrap();
     let pd = must_open(dir.path());
     let (sender, outcomes) = mpsc::channel();
@@ -212,7 +212,7 @@ fn requests_beyond_the_bound_are_refused_and_the_rest_answered() {
 }
 
 #[test]
-fn nobody_leads_before_the_start_and_all_is_over_after_the_end() {
+fn requests_fail_before_the_start_and_after_the_stop() {
     let handle = Handle::not_started(ME);
     assert_eq!(handle.ask(Request::IsBootstrapped), Err(Error::NotLeader));
     let dir = tempfile::tempdir().unwrap();

@@ -51,7 +51,7 @@ async fn safe_points_follow_pins_and_barriers() {
         .await
         .unwrap()
         .into_inner();
-    assert_eq!(response.safe_point, 0, "nobody looked for old locks yet");
+    assert_eq!(response.safe_point, 0, "old locks are not resolved yet");
 
     let barrier = SetGcBarrierRequest {
         header: header(),

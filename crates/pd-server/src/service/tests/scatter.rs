@@ -56,7 +56,7 @@ async fn operator_response(client: &mut PdClient<Channel>) -> GetOperatorRespons
 }
 
 #[tokio::test]
-async fn a_region_is_scattered_and_its_order_can_be_waited_for() {
+async fn a_scatter_operator_can_be_polled_until_done() {
     let (_pd, mut client) = must_start().await;
     let mut leader = Leader::start(&mut client).await;
     leader.beat().await;
@@ -115,7 +115,7 @@ async fn a_region_is_scattered_and_its_order_can_be_waited_for() {
 }
 
 #[tokio::test]
-async fn regions_are_divided_and_scattered_in_one_call() {
+async fn regions_are_split_and_scattered_in_one_call() {
     let (_pd, mut client) = must_start().await;
     let request = SplitAndScatterRegionsRequest {
         header: header(),

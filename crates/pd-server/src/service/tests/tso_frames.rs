@@ -92,7 +92,7 @@ async fn requests_that_come_together_are_answered_in_order() {
 }
 
 #[tokio::test]
-async fn what_is_refused_is_told_why_and_ends_its_connection() {
+async fn a_rejected_frame_gets_an_error_and_closes_the_connection() {
     let pd = Listening::start(|handle| Some(tso::frames(handle)));
     let framed = |body: &[u8]| [&(body.len() as u32).to_be_bytes(), body].concat();
     let too_long = (FRAME_MAX as u32 + 1).to_be_bytes().to_vec();
@@ -144,7 +144,7 @@ async fn our_client_asks_in_frames_and_connects_again_when_they_break() {
 
 /// This happens behind a proxy that supports only HTTP.
 #[tokio::test]
-async fn our_client_asks_by_grpc_where_frames_are_refused_or_swallowed() {
+async fn our_client_falls_back_to_grpc_if_frames_are_rejected_or_ignored() {
     let swallows = Protocol {
         first_byte: PREFACE[0],
         role: net::access::Role::Client,

@@ -78,7 +78,7 @@ fn three_writes(dir: &Path) -> Vec<usize> {
 }
 
 #[test]
-fn what_was_written_comes_back() {
+fn writes_survive_a_reopen() {
     let dir = tempfile::tempdir().unwrap();
     three_writes(dir.path());
     let mut log = must_open(dir.path());
@@ -91,14 +91,14 @@ fn what_was_written_comes_back() {
     assert_eq!(
         indexes(&log),
         [(2, 2), (3, 2), (4, 4)],
-        "what stood at its place and behind is replaced"
+        "the entries from its index on are replaced"
     );
     assert_eq!(*log.stored(), stored);
 }
 
 /// After a failed sync, the file may show bytes that never reached the disk.
 #[test]
-fn a_start_makes_durable_what_it_reads() {
+fn opening_rewrites_and_syncs_the_log() {
     use std::os::unix::fs::MetadataExt;
     let dir = tempfile::tempdir().unwrap();
     three_writes(dir.path());
@@ -112,7 +112,7 @@ fn a_start_makes_durable_what_it_reads() {
 }
 
 #[test]
-fn a_log_cut_anywhere_gives_back_its_whole_writes() {
+fn a_truncated_log_recovers_its_complete_writes() {
     let dir = tempfile::tempdir().unwrap();
     let ends = three_writes(dir.path());
     let whole = fs::read(dir.path().join("log")).unwrap();
@@ -151,7 +151,7 @@ fn a_write_whose_sectors_did_not_all_reach_the_disk_is_cut_off() {
 }
 
 #[test]
-fn a_flipped_bit_anywhere_refuses_the_start() {
+fn any_flipped_bit_is_corruption() {
     let dir = tempfile::tempdir().unwrap();
     three_writes(dir.path());
     for name in ["log", "snapshot"] {
@@ -168,7 +168,7 @@ fn a_flipped_bit_anywhere_refuses_the_start() {
 }
 
 #[test]
-fn a_missing_write_is_damage() {
+fn a_missing_write_is_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let ends = three_writes(dir.path());
     let bytes = fs::read(dir.path().join("log")).unwrap();
@@ -180,7 +180,7 @@ fn a_missing_write_is_damage() {
 }
 
 #[test]
-fn a_missing_file_refuses_the_start() {
+fn a_missing_file_is_corruption() {
     for (gone, kept) in [("log", "snapshot"), ("snapshot", "log")] {
         let dir = tempfile::tempdir().unwrap();
         three_writes(dir.path());
@@ -194,7 +194,7 @@ fn a_missing_file_refuses_the_start() {
 }
 
 #[test]
-fn a_first_start_that_died_begins_again() {
+fn an_interrupted_first_start_is_repeated() {
     let dir = tempfile::tempdir().unwrap();
     must_begin(dir.path());
     fs::remove_file(dir.path().join("snapshot")).unwrap();
@@ -228,7 +228,7 @@ fn hex(bytes: &[u8]) -> String {
 
 /// Checks the exact bytes of a log. A change here breaks existing data.
 #[test]
-fn the_format_is_as_drawn() {
+fn the_byte_format_is_stable() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = must_begin(dir.path());
     let end = length(dir.path());
@@ -272,7 +272,7 @@ fn snapshot(index: u64, term: u64, reset: bool) -> Write {
 }
 
 #[test]
-fn a_snapshot_takes_the_place_of_what_is_before_it() {
+fn a_snapshot_replaces_earlier_entries() {
     for (index, term, left) in [(3, 2, vec![(4, 2), (5, 3), (6, 3)]), (6, 3, vec![])] {
         let dir = tempfile::tempdir().unwrap();
         three_writes(dir.path());

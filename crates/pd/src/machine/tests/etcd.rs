@@ -61,7 +61,7 @@ fn wait(bench: &mut Bench, seconds: u64) {
 }
 
 #[test]
-fn keys_go_with_their_lease_unless_it_is_kept_alive() {
+fn keys_expire_with_their_lease_unless_it_is_renewed() {
     let mut bench = Bench::new();
     grant(&mut bench, 1, 10);
     grant(&mut bench, 2, 10);
@@ -76,7 +76,7 @@ fn keys_go_with_their_lease_unless_it_is_kept_alive() {
     wait(&mut bench, 9);
     let left = Ask::TimeToLive(LeaseTimeToLiveRequest { id: 1, keys: true });
     let Answer::TimeToLive(reported) = ask(&mut bench, left) else {
-        panic!("an answer of another kind")
+        panic!("unexpected response type")
     };
     assert_eq!(
         (reported.ttl, reported.granted_ttl, &reported.keys[..]),
@@ -87,14 +87,14 @@ fn keys_go_with_their_lease_unless_it_is_kept_alive() {
 }
 
 #[test]
-fn leases_get_their_whole_time_again_after_a_time_without_answers() {
+fn leases_get_their_full_ttl_after_an_outage() {
     let mut bench = Bench::new();
     grant(&mut bench, 1, 10);
     must_put(&mut bench, "a", 1);
     wait(&mut bench, 9);
     bench.crash(0);
     wait(&mut bench, 9);
-    assert_eq!(keys(&mut bench), 1, "the next leader counts anew");
+    assert_eq!(keys(&mut bench), 1, "the next leader resets the TTL");
     // No client could renew it while this member had no leader lease.
     let over = bench.now;
     bench.step(vec![Event::Log(LogEvent::Lease { until: over })]);
@@ -110,7 +110,7 @@ fn leases_get_their_whole_time_again_after_a_time_without_answers() {
 
 /// Otherwise the client would see a successful renewal and lose its keys immediately afterwards.
 #[test]
-fn a_lease_whose_end_is_on_its_way_is_not_kept_alive() {
+fn a_lease_that_is_being_revoked_cannot_be_renewed() {
     let mut bench = Bench::new();
     grant(&mut bench, 1, 10);
     bench.now = bench.now + Duration::from_secs(10);
@@ -129,7 +129,7 @@ fn a_lease_whose_end_is_on_its_way_is_not_kept_alive() {
 }
 
 #[test]
-fn a_member_that_does_not_lead_tells_what_it_knows_and_what_happens() {
+fn a_follower_serves_serializable_reads_and_watches() {
     let mut bench = Bench::new();
     must_put(&mut bench, "a", 0);
     bench.step(vec![Event::Log(LogEvent::Follows { leader: None })]);

@@ -17,7 +17,7 @@ fn make(name: &str) -> Request {
 }
 
 #[test]
-fn ids_of_keyspaces_outlive_restarts_and_snapshots() {
+fn keyspace_ids_survive_restarts_and_snapshots() {
     let mut bench = Bench::new();
     assert_eq!(ids(&mut bench, make("first")), [1024]);
     bench.snapshot();

@@ -6,7 +6,7 @@ use proto::ferrite_pd::{PlacementRule, Schedule, Scheduler, SchedulerPause};
 
 use super::*;
 use crate::request::Want;
-use crate::{Progress, Why};
+use crate::{OperatorKind, Progress};
 
 /// Creates four stores that have sent heartbeats. Region 10 covers all keys, and has peers on the first three.
 pub(super) fn four_stores() -> (Bench, RegionInfo) {
@@ -47,7 +47,7 @@ fn rule(id: &str, start: &'static str, end: &'static str, role: Role, count: u32
     })
 }
 
-fn order(bench: &mut Bench) -> Option<(Why, Progress)> {
+fn order(bench: &mut Bench) -> Option<(OperatorKind, Progress)> {
     match bench.must_ask(ClusterRequest::OperatorOf(RegionId(10))) {
         Reply::OperatorOf(order) => order,
         other => panic!("{other:?}"),
@@ -67,7 +67,7 @@ fn faults(bench: &mut Bench) -> Vec<String> {
 
 /// A region without a leader sends no heartbeats, and must not be reported as healthy.
 #[test]
-fn keys_that_no_leader_tells_of_are_a_fault() {
+fn unreported_key_ranges_are_a_fault() {
     let (mut bench, info) = four_stores();
     let unreported = |start: &str, end: &str| format!("no region leader reports the keys from \"{start}\" to \"{end}\"");
     bench.settle();
@@ -84,7 +84,7 @@ fn keys_that_no_leader_tells_of_are_a_fault() {
 }
 
 #[test]
-fn a_rule_divides_regions_and_outlives_a_restart() {
+fn a_rule_splits_regions_and_survives_a_restart() {
     let (mut bench, info) = four_stores();
     assert_eq!(faults(&mut bench), [] as [String; 0]);
     schedule(&mut bench, rule("one", "c", "f", Role::Voter, 1)).expect("a good rule");
@@ -101,17 +101,17 @@ fn a_rule_divides_regions_and_outlives_a_restart() {
     );
     assert!(
         schedule(&mut bench, rule("two", "d", "f", Role::Follower, 3)).is_ok(),
-        "beside the voter of the other rule"
+        "the other rule provides a voter"
     );
     assert!(
         schedule(&mut bench, rule("one", "c", "f", Role::Follower, 1)).is_err(),
-        "nobody could lead from c to d"
+        "no peer could lead from c to d"
     );
 }
 
 /// One more store failure would make the region unavailable.
 #[test]
-fn a_copy_that_lags_or_is_silent_is_a_fault() {
+fn a_lagging_or_unreachable_replica_is_a_fault() {
     let (mut bench, mut info) = four_stores();
     info.pending_peers = vec![info.region.peers[1]];
     bench.beat(info.clone()).expect("it is taken");
@@ -148,7 +148,7 @@ fn become_leader_again(bench: &mut Bench) {
 
 /// A store may be full, and a new PD leader does not know that before its first heartbeat.
 #[test]
-fn nothing_goes_to_a_store_whose_room_is_not_known() {
+fn no_peer_moves_to_a_store_with_unknown_free_space() {
     let (mut bench, mut info) = four_stores();
     become_leader_again(&mut bench);
     info.region.peers.pop();
@@ -189,7 +189,7 @@ fn busy_regions_do_not_merge() {
 
 /// A new store is unusable until its first heartbeat. Regions that lack a replica must then not wait for their regular one.
 #[test]
-fn leaders_report_once_a_new_store_speaks() {
+fn heartbeats_are_requested_after_the_first_heartbeat_of_a_new_store() {
     let (mut bench, _) = four_stores();
     bench.now = bench.now + Duration::from_secs(21);
     (1..=4).for_each(|id| beat_of_store(&mut bench, id, u32::from(id < 4)));
@@ -202,7 +202,7 @@ fn leaders_report_once_a_new_store_speaks() {
 }
 
 #[test]
-fn a_wish_is_told_until_it_is_done() {
+fn a_manual_operator_is_repeated_until_it_is_done() {
     let (mut bench, mut info) = four_stores();
     assert_eq!(order(&mut bench), None);
     assert!(
@@ -211,23 +211,23 @@ fn a_wish_is_told_until_it_is_done() {
             .is_err()
     );
     bench.must_ask(ClusterRequest::Want(RegionId(10), Want::Leader(StoreId(3))));
-    assert_eq!(order(&mut bench), Some((Why::Wish, Progress::Runs)));
+    assert_eq!(order(&mut bench), Some((OperatorKind::Manual, Progress::Running)));
     let to = info.region.peers[2];
     for _ in 0..2 {
         assert_eq!(bench.beat(info.clone()), Ok(Some(Operator::TransferLeader(to))));
     }
     info.leader = to;
     assert_eq!(bench.beat(info.clone()), Ok(None));
-    assert_eq!(order(&mut bench), Some((Why::Wish, Progress::Done)));
+    assert_eq!(order(&mut bench), Some((OperatorKind::Manual, Progress::Done)));
 
     bench.must_ask(ClusterRequest::Want(RegionId(10), Want::Move(StoreId(1), StoreId(4))));
     assert!(matches!(bench.beat(info.clone()), Ok(Some(Operator::AddLearner(peer))) if peer.store_id == 4));
     bench.must_ask(ClusterRequest::GiveUp(RegionId(10)));
-    assert_eq!(order(&mut bench), Some((Why::Wish, Progress::GivenUp)));
+    assert_eq!(order(&mut bench), Some((OperatorKind::Manual, Progress::Cancelled)));
     assert_eq!(bench.beat(info), Ok(None));
     assert!(
         bench.ask(ClusterRequest::GiveUp(RegionId(10))).is_err(),
-        "there is no order any more"
+        "the operator is already cancelled"
     );
 }
 
@@ -248,7 +248,7 @@ fn a_store_that_is_about_to_stop_leads_no_more() {
     bench.must_ask(manual_request.clone());
     assert_eq!(bench.beat(info.clone()), Ok(Some(Operator::TransferLeader(to))));
     bench.must_ask(beat(true));
-    assert_eq!(bench.beat(info.clone()), Ok(None), "what was on its way to it is given up");
+    assert_eq!(bench.beat(info.clone()), Ok(None), "the transfer to it is cancelled");
     assert!(bench.ask(manual_request.clone()).is_err());
     info.leader = to;
     info.term += 1;
@@ -259,7 +259,7 @@ fn a_store_that_is_about_to_stop_leads_no_more() {
 }
 
 #[test]
-fn borders_that_clients_could_not_read_are_refused() {
+fn undecodable_boundaries_are_rejected() {
     let (mut bench, _) = four_stores();
     let encoded = |key: &str| Bytes::from(base::codec::encode_bytes(key.as_bytes()));
     let rule = |end_key| {
@@ -294,7 +294,7 @@ fn borders_that_clients_could_not_read_are_refused() {
 
 /// A PD leader change must not restart the 30 minutes.
 #[test]
-fn a_dead_store_is_replaced_though_another_member_comes_to_lead() {
+fn a_dead_store_is_replaced_despite_a_pd_leader_change() {
     let (mut bench, mut info) = four_stores();
     let dead = info.region.peers[2];
     bench.now = bench.now + Duration::from_secs(29 * 60);
@@ -312,7 +312,7 @@ fn a_dead_store_is_replaced_though_another_member_comes_to_lead() {
     };
     assert_eq!(silent_for(1799), Ok(None));
     let Ok(Some(Operator::AddLearner(mut fourth))) = silent_for(1800) else {
-        panic!("wanted a learner");
+        panic!("expected a learner");
     };
     assert_eq!(fourth.store_id, 4);
     fourth.set_role(PeerRole::Voter);
@@ -322,7 +322,7 @@ fn a_dead_store_is_replaced_though_another_member_comes_to_lead() {
 }
 
 #[test]
-fn a_paused_scheduler_rests_until_its_time_is_up() {
+fn a_paused_scheduler_resumes_after_its_pause() {
     let (mut bench, mut info) = four_stores();
     info.approximate_bytes = 90 << 20;
     let mut others: Vec<RegionInfo> = Vec::new();
@@ -370,13 +370,13 @@ fn a_paused_scheduler_rests_until_its_time_is_up() {
     let all: Vec<RegionInfo> = std::iter::once(info).chain(others).collect();
     all.iter().for_each(|info| assert_eq!(bench.beat(info.clone()), Ok(None)));
     (1..=4).for_each(|id| beat_of_store(&mut bench, id, if id < 4 { 4 } else { 0 }));
-    assert_eq!(bench.beat(all[0].clone()), Ok(None), "it rests");
+    assert_eq!(bench.beat(all[0].clone()), Ok(None), "the scheduler is paused");
     bench.wall = WallTime(bench.wall.0 + 61_000);
     assert!(matches!(bench.beat(all[0].clone()), Ok(Some(Operator::AddLearner(peer))) if peer.store_id == 4));
 }
 
 #[test]
-fn only_the_regions_that_are_meant_are_asked_for() {
+fn only_affected_regions_are_asked_for_heartbeats() {
     let (mut bench, _) = four_stores();
     let region = RegionId(10);
     for request in [
@@ -406,7 +406,7 @@ fn regions_that_wait_for_their_turn_are_asked_soon() {
     };
     assert_eq!(asked_after(Duration::from_millis(400)), 0);
     assert_eq!(asked_after(Duration::from_millis(100)), 1);
-    assert_eq!(asked_after(Duration::from_secs(9)), 0, "nobody waits any more");
+    assert_eq!(asked_after(Duration::from_secs(9)), 0, "no region is waiting");
 }
 
 #[test]
@@ -449,13 +449,13 @@ fn a_lost_store_is_replaced_at_once_and_never_comes_back() {
     let lose = |bench: &mut Bench| schedule(bench, Kind::LoseStore(3));
     assert!(
         matches!(lose(&mut bench), Err(Error::Invalid { .. })),
-        "it spoke a moment ago"
+        "the store is connected"
     );
     bench.now = bench.now + Duration::from_secs(21);
     for id in [1, 2, 4] {
         beat_of_store(&mut bench, id, u32::from(id < 4));
     }
-    assert_eq!(bench.beat(info.clone()), Ok(None), "a silent store may come back");
+    assert_eq!(bench.beat(info.clone()), Ok(None), "a disconnected store may return");
     assert_eq!(lose(&mut bench), Ok(Reply::Done));
     let view = bench.must_store(3);
     assert_eq!(
@@ -472,7 +472,7 @@ fn a_lost_store_is_replaced_at_once_and_never_comes_back() {
         Err(Error::StoreTombstone { store: StoreId(3) })
     );
     let Ok(Some(Operator::AddLearner(learner))) = bench.beat(info.clone()) else {
-        panic!("it has two copies left");
+        panic!("two replicas are left");
     };
     assert_eq!(learner.store_id, 4);
     // Unsafe recovery leaves one voter, and a much higher epoch and term.
@@ -508,7 +508,7 @@ fn carry_out(info: &mut RegionInfo, operator: Operator) {
 
 /// A small region that moves to its neighbour's stores makes them heavier. Balancing must not move it back before the merge.
 #[test]
-fn a_region_that_is_to_merge_does_not_move_to_and_fro() {
+fn balancing_does_not_undo_the_move_for_a_merge() {
     let (mut bench, _) = four_stores();
     bench.machine.merge_after = Duration::from_secs(1);
     let large = region(10, b"m", b"", 3, &[peer(110, 1), peer(210, 2), peer(310, 3)]);

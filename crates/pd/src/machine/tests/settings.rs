@@ -5,7 +5,7 @@ use proto::ferrite_pd::{SettingsPatch, StorePatch};
 
 use super::placement::{beat_of_store, four_stores, schedule};
 use super::*;
-use crate::{Progress, Want, Why};
+use crate::{OperatorKind, Progress, Want};
 
 fn set(bench: &mut Bench, name: &str, text: &str, ttl_seconds: Option<u64>) {
     let values = vec![crate::settings::parse(name, text).unwrap()];
@@ -160,6 +160,6 @@ fn a_scatter_finishes_with_fewer_stores_than_replicas() {
     assert_eq!(bench.beat(info.clone()), Ok(None));
     assert_eq!(
         bench.must_ask(ClusterRequest::OperatorOf(info.id())),
-        Reply::OperatorOf(Some((Why::Scatter, Progress::Done)))
+        Reply::OperatorOf(Some((OperatorKind::Scatter, Progress::Done)))
     );
 }

@@ -30,7 +30,7 @@ proptest! {
 
     /// Regardless of crashes and clock jumps, ids are unique and each batch of timestamps is above all earlier ones.
     #[test]
-    fn timestamps_and_ids_are_never_handed_out_twice(acts in prop::collection::vec(act(), 1..120)) {
+    fn timestamps_and_ids_are_never_issued_twice(acts in prop::collection::vec(act(), 1..120)) {
         let mut bench = Bench::new();
         let (mut last, mut ids) = (Ts(0), std::collections::BTreeSet::new());
         for act in acts {
