@@ -59,15 +59,16 @@ impl Watcher {
             self.reported_ms = gap.to_ms;
             let seconds = (gap.to_ms - gap.from_ms) / 1000;
             SKIPPED.inc_by(seconds);
-            match gap.from_ms > self.started.0 || seconds > DOWNTIME_SECONDS_MAX {
-                true => warn!(
+            if gap.from_ms > self.started.0 || seconds > DOWNTIME_SECONDS_MAX {
+                warn!(
                     seconds,
                     "timestamps jumped ahead; check this machine's clock. GC does not count the skipped time"
-                ),
-                false => info!(
+                )
+            } else {
+                info!(
                     seconds,
                     "timestamps skipped the cluster's downtime. GC does not count the skipped time"
-                ),
+                )
             }
         }
         let ahead_ms = states.tso_bound_ms.saturating_sub(wall.0);

@@ -88,9 +88,10 @@ fn log_change(view: &StoreView, previous: &BTreeMap<u64, &str>) -> &'static str 
     let (store_id, address) = (view.store.id, &view.store.address);
     // A new leader assumes that every store is up, which is not an event.
     if !previous.is_empty() && previous.get(&store_id) != Some(&kind) && events::count(kind) {
-        match is_fault {
-            true => warn!(store_id, address, "{message}"),
-            false => info!(store_id, address, "{message}"),
+        if is_fault {
+            warn!(store_id, address, "{message}")
+        } else {
+            info!(store_id, address, "{message}")
         }
     }
     kind

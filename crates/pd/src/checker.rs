@@ -138,12 +138,13 @@ fn remove_surplus_peer(fit: &Fit<'_>) -> Verdict {
     if has_lagging_peer(fit) {
         return Verdict::Wait;
     }
-    match fit.is_leader(worst) {
-        false => Verdict::Do(Plan::Remove(*worst), OperatorKind::Remove),
-        true => match next_leader(fit) {
+    if fit.is_leader(worst) {
+        match next_leader(fit) {
             Some((peer, _)) => Verdict::Do(Plan::TransferLeader(*peer), OperatorKind::Remove),
             None => Verdict::Wait,
-        },
+        }
+    } else {
+        Verdict::Do(Plan::Remove(*worst), OperatorKind::Remove)
     }
 }
 

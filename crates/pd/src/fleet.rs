@@ -287,9 +287,10 @@ fn candidate(now: MonoTime, store: &Store, sources: Sources<'_>) -> Candidate {
         weight: 0,
         leaders: 0,
         arriving: 0,
-        arriving_max: match sources.pacing.is_exhausted(now, id) {
-            true => 0,
-            false => sources.scheduling.arriving_max(id).unwrap_or(sources.settings.arriving_max),
+        arriving_max: if sources.pacing.is_exhausted(now, id) {
+            0
+        } else {
+            sources.scheduling.arriving_max(id).unwrap_or(sources.settings.arriving_max)
         },
         room: beat.map(DiskSpace::of),
         is_known: beat.is_some_and(StoreHeartbeat::is_known),

@@ -203,9 +203,10 @@ impl Group {
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let node = RawNode::new(&config, Storage::new(stored), &logger).expect("the Raft configuration is valid");
         let may_have_followed = stored.hard_state.term > stored.snapshot.position.term || stored.hard_state.term > 1;
-        let votes_from = match may_have_followed {
-            true => now + TICK * ELECTION_TICKS,
-            false => MonoTime::default(),
+        let votes_from = if may_have_followed {
+            now + TICK * ELECTION_TICKS
+        } else {
+            MonoTime::default()
         };
         let mut group = Group {
             me,

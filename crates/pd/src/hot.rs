@@ -331,9 +331,10 @@ impl Hot {
 impl PendingMove {
     /// Returns true if the region's heartbeat shows that the move is done.
     fn is_done(&self, info: &RegionInfo) -> bool {
-        match self.of_leader {
-            true => info.leader.store_id != self.from.0,
-            false => info.region.peers.iter().all(|peer| peer.store_id != self.from.0),
+        if self.of_leader {
+            info.leader.store_id != self.from.0
+        } else {
+            info.region.peers.iter().all(|peer| peer.store_id != self.from.0)
         }
     }
 }

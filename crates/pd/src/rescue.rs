@@ -161,9 +161,10 @@ mod tests {
     fn entry(index: u64, command: Command) -> Entry {
         let changes_members = matches!(command, Command::ChangeMember(_));
         let encoded = record::Command { kind: Some(command) }.encode_to_vec();
-        let (data, context) = match changes_members {
-            true => (Vec::new(), [vec![0; 16], encoded].concat()),
-            false => (encoded, Vec::new()),
+        let (data, context) = if changes_members {
+            (Vec::new(), [vec![0; 16], encoded].concat())
+        } else {
+            (encoded, Vec::new())
         };
         Entry {
             kind: if changes_members { 2 } else { 0 },

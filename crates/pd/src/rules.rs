@@ -227,11 +227,12 @@ fn check_segment(rules: &[Rule]) -> Result<(), Error> {
     if leaders > 1 {
         return Err(invalid_reason(format!("{names} require {leaders} leaders per region")));
     }
-    match may_lead {
-        true => Ok(()),
-        false => Err(invalid_reason(format!(
+    if may_lead {
+        Ok(())
+    } else {
+        Err(invalid_reason(format!(
             "{names} allow only followers: no peer could be the leader"
-        ))),
+        )))
     }
 }
 
@@ -241,11 +242,12 @@ fn is_name(name: &str) -> bool {
 
 /// Returns an error unless `id` can name a rule group.
 pub fn check_group_id(id: &str) -> Result<(), Error> {
-    match is_name(id) {
-        true => Ok(()),
-        false => Err(invalid_reason(format!(
+    if is_name(id) {
+        Ok(())
+    } else {
+        Err(invalid_reason(format!(
             "rule group id {id:?} must have 1 to 128 bytes and no `/`"
-        ))),
+        )))
     }
 }
 

@@ -176,9 +176,10 @@ impl Scheduling {
 
     fn switch(&mut self, scheduler: Scheduler, on: bool) -> Result<(), Error> {
         check_known(scheduler)?;
-        match on == runs_by_default(scheduler) {
-            true => self.switched.remove(&scheduler),
-            false => self.switched.insert(scheduler),
+        if on == runs_by_default(scheduler) {
+            self.switched.remove(&scheduler)
+        } else {
+            self.switched.insert(scheduler)
         };
         Ok(())
     }

@@ -134,9 +134,10 @@ async fn list(mut walk: Walk, limit: usize, keep: impl Fn(&RegionInfo) -> bool +
                 return Ok(None);
             };
             let page = if sent < limit { walk.next().await? } else { Vec::new() };
-            Ok::<_, pd::Error>(Some(match page.is_empty() {
-                true => (format!("{text}],\"count\":{sent}}}\n"), None),
-                false => (text, Some((walk, page, sent))),
+            Ok::<_, pd::Error>(Some(if page.is_empty() {
+                (format!("{text}],\"count\":{sent}}}\n"), None)
+            } else {
+                (text, Some((walk, page, sent)))
             }))
         }
     });

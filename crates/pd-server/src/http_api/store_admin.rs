@@ -48,9 +48,10 @@ pub fn routes() -> Router<Handle> {
 
 /// `force` declares that the store's data is lost.
 async fn remove(State(handle): State<Handle>, Path(store): Path<u64>, uri: Uri) -> Page {
-    match is_forced(&uri) {
-        true => change_schedule(&handle, Kind::LoseStore(store)).await,
-        false => drain(&handle, store).await,
+    if is_forced(&uri) {
+        change_schedule(&handle, Kind::LoseStore(store)).await
+    } else {
+        drain(&handle, store).await
     }
 }
 
@@ -94,9 +95,10 @@ async fn set_labels(State(handle): State<Handle>, Path(store): Path<u64>, uri: U
         ..StorePatch::default()
     };
     for (key, value) in parse_body::<BTreeMap<String, String>>(&body)? {
-        match value.is_empty() {
-            true => patch.delete_labels.push(key),
-            false => patch.set_labels.push(StoreLabel { key, value }),
+        if value.is_empty() {
+            patch.delete_labels.push(key)
+        } else {
+            patch.set_labels.push(StoreLabel { key, value })
         }
     }
     change_schedule(&handle, Kind::StorePatch(patch)).await

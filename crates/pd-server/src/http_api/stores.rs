@@ -57,9 +57,12 @@ async fn all(State(handle): State<Handle>, uri: Uri) -> Page {
         .collect();
     let is_in =
         |view: &StoreView, state: &str| state.parse() == Ok(view.store.state) || state.eq_ignore_ascii_case(state_name(view));
-    let keep = |view: &StoreView| match states.is_empty() {
-        true => view.store.state() != StoreState::Tombstone,
-        false => states.iter().any(|state| is_in(view, state)),
+    let keep = |view: &StoreView| {
+        if states.is_empty() {
+            view.store.state() != StoreState::Tombstone
+        } else {
+            states.iter().any(|state| is_in(view, state))
+        }
     };
     list(&handle, keep).await
 }

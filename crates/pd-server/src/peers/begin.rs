@@ -96,9 +96,10 @@ fn decide(with: &With, me: &Member, answers: &[(String, Option<HelloAnswer>)]) -
         .filter(|answer| answer.moving.is_none());
     if let Some(found) = settled.clone().find(|answer| answer.group != 0) {
         let founders = found.founders.clone();
-        return Some(match founders.iter().any(|founder| founder.id == me.id) {
-            true => Stored::founding(id, founders),
-            false => Stored::joining(id, found.group, founders),
+        return Some(if founders.iter().any(|founder| founder.id == me.id) {
+            Stored::founding(id, founders)
+        } else {
+            Stored::joining(id, found.group, founders)
         });
     }
     let With::Founders(all) = with else { return None };

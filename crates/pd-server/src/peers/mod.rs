@@ -81,11 +81,12 @@ impl Peers {
 
     fn check_cluster(&self, cluster_id: u64) -> Result<(), Status> {
         let known = self.handle.cluster();
-        match known.0 == cluster_id {
-            true => Ok(()),
-            false => Err(Status::failed_precondition(format!(
+        if known.0 == cluster_id {
+            Ok(())
+        } else {
+            Err(Status::failed_precondition(format!(
                 "this is a member of cluster {known}, not of {cluster_id}"
-            ))),
+            )))
         }
     }
 }

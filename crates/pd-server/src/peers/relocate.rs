@@ -93,9 +93,10 @@ impl Mover<'_> {
                 .filter(is_absent)
                 .map(|member| member.name.clone()),
         );
-        match missing.is_empty() && logs[1..].iter().all(|other| *other < logs[0]) {
-            true => Ok(Plan::Found),
-            false => Err(missing),
+        if missing.is_empty() && logs[1..].iter().all(|other| *other < logs[0]) {
+            Ok(Plan::Found)
+        } else {
+            Err(missing)
         }
     }
 }

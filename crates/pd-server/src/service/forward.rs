@@ -120,9 +120,10 @@ async fn forward(mut channel: Channel, request: Request) -> Response {
         Ok(answer) => answer.map(Body::new),
         Err(error) => {
             tracing::debug!(error = %base::log::chain(&error), "failed to forward a request to the leader");
-            match is_grpc {
-                true => tonic::Status::unavailable("not leader, and the leader cannot be reached").into_http::<Body>(),
-                false => axum::http::StatusCode::SERVICE_UNAVAILABLE.into_response(),
+            if is_grpc {
+                tonic::Status::unavailable("not leader, and the leader cannot be reached").into_http::<Body>()
+            } else {
+                axum::http::StatusCode::SERVICE_UNAVAILABLE.into_response()
             }
         }
     }

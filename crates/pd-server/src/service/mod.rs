@@ -161,9 +161,10 @@ impl PdService {
 
 /// Returns the error that clients expect from a follower, unless this member considers itself the leader.
 fn check_leads(handle: &Handle) -> Result<(), Status> {
-    match handle.status().leads() {
-        true => Ok(()),
-        false => Err(error::to_status(pd::Error::NotLeader)),
+    if handle.status().leads() {
+        Ok(())
+    } else {
+        Err(error::to_status(pd::Error::NotLeader))
     }
 }
 
@@ -175,10 +176,11 @@ fn check_cluster(handle: &Handle, header: Option<RequestHeader>) -> Result<(), S
 
 fn check_cluster_id(handle: &Handle, cluster_id: u64) -> Result<(), Status> {
     let (found, expected) = (ClusterId(cluster_id), handle.cluster());
-    match found == expected {
-        true => Ok(()),
-        false => Err(Status::failed_precondition(format!(
+    if found == expected {
+        Ok(())
+    } else {
+        Err(Status::failed_precondition(format!(
             "mismatch cluster id, need {expected} but got {found}"
-        ))),
+        )))
     }
 }

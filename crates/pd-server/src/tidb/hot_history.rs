@@ -90,9 +90,10 @@ pub fn start(handle: Handle) -> MethodRouter {
 }
 
 async fn search(State(history): State<Arc<History>>, body: Bytes) -> Result<Json<Found>, (StatusCode, Json<String>)> {
-    let filter: Filter = match body.is_empty() {
-        true => Filter::default(),
-        false => serde_json::from_slice(&body).map_err(|error| (StatusCode::BAD_REQUEST, Json(error.to_string())))?,
+    let filter: Filter = if body.is_empty() {
+        Filter::default()
+    } else {
+        serde_json::from_slice(&body).map_err(|error| (StatusCode::BAD_REQUEST, Json(error.to_string())))?
     };
     let history_hot_region = history.lock().iter().filter(|row| filter.matches(row)).cloned().collect();
     Ok(Json(Found { history_hot_region }))

@@ -84,9 +84,10 @@ impl Etcd {
     }
 
     pub(super) fn check_space(&self, bytes: usize) -> Result<(), Error> {
-        match self.live_bytes() + bytes > LIVE_BYTES_MAX {
-            true => Err(Error::NoSpace),
-            false => Ok(()),
+        if self.live_bytes() + bytes > LIVE_BYTES_MAX {
+            Err(Error::NoSpace)
+        } else {
+            Ok(())
         }
     }
 
@@ -99,9 +100,10 @@ impl Etcd {
     }
 
     fn check_lease(&self, lease: i64) -> Result<(), Error> {
-        match lease != 0 && !self.leases.contains_key(&lease) {
-            true => Err(Error::LeaseNotFound),
-            false => Ok(()),
+        if lease != 0 && !self.leases.contains_key(&lease) {
+            Err(Error::LeaseNotFound)
+        } else {
+            Ok(())
         }
     }
 

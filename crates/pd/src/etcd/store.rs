@@ -176,9 +176,10 @@ impl Store {
             self.live_bytes -= weight(before);
             self.past_bytes += weight(before);
         }
-        match is_deleted(&version) {
-            true => self.past_bytes += weight(&version),
-            false => self.live_bytes += weight(&version),
+        if is_deleted(&version) {
+            self.past_bytes += weight(&version)
+        } else {
+            self.live_bytes += weight(&version)
         }
         versions.push(version);
     }

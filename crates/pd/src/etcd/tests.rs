@@ -189,9 +189,10 @@ fn act(etcd: &mut Etcd, model: &mut Model, act: Act) {
                 failure: vec![op(Op::RequestDeleteRange(delete(&name(key), &Bytes::new())))],
             };
             let holds = model.now().get(&name(asked)).map_or(0, |pair| pair.version) == version;
-            match holds {
-                true => model.put(&name(key), Bytes::from("txn"), 0),
-                false => drop(model.delete(|pair| pair.key == name(key))),
+            if holds {
+                model.put(&name(key), Bytes::from("txn"), 0)
+            } else {
+                drop(model.delete(|pair| pair.key == name(key)))
             }
             let Answer::Txn(answer) = must(etcd, Kind::Txn(txn)) else {
                 panic!("unexpected response type")

@@ -35,9 +35,10 @@ pub fn check(command: &EtcdCommand) -> Result<(), Error> {
         Some(Kind::Compact(_) | Kind::Grant(_) | Kind::Revoke(_)) => {}
         None => return Err(Error::Unknown),
     }
-    match command.encoded_len() > REQUEST_BYTES_MAX {
-        true => Err(Error::TooLarge),
-        false => Ok(()),
+    if command.encoded_len() > REQUEST_BYTES_MAX {
+        Err(Error::TooLarge)
+    } else {
+        Ok(())
     }
 }
 
@@ -83,9 +84,10 @@ fn check_duplicate_keys(ops: &[RequestOp]) -> Result<(), Error> {
             _ => {}
         }
     }
-    match puts.iter().any(|key| deletes.iter().any(|range| range.contains(key))) {
-        true => Err(Error::DuplicateKey),
-        false => Ok(()),
+    if puts.iter().any(|key| deletes.iter().any(|range| range.contains(key))) {
+        Err(Error::DuplicateKey)
+    } else {
+        Ok(())
     }
 }
 
@@ -108,9 +110,10 @@ impl Etcd {
     /// Rejects ranges that together contain too many keys.
     fn check_ranges<'a>(&self, ranges: impl Iterator<Item = (&'a Bytes, &'a Bytes)>) -> Result<(), Error> {
         let keys = ranges.flat_map(|(key, end)| self.store.histories(&KeyRange::new(key, end)));
-        match keys.take(KEYS_MAX + 1).count() > KEYS_MAX {
-            true => Err(Error::TooLarge),
-            false => Ok(()),
+        if keys.take(KEYS_MAX + 1).count() > KEYS_MAX {
+            Err(Error::TooLarge)
+        } else {
+            Ok(())
         }
     }
 

@@ -24,9 +24,10 @@ pub fn gap_between(old_bound_ms: u64, new_bound_ms: u64) -> Option<TsoGap> {
 
 /// The current time for TTLs, in seconds. It follows a jump of the wall clock only after the gap is recorded.
 pub fn now_seconds(wall: WallTime, bound_ms: u64) -> u64 {
-    match has_started(bound_ms) {
-        true => wall.0.clamp(bound_ms - BOUND_AHEAD_MS, bound_ms + GAP_MIN_MS) / 1000,
-        false => wall.seconds(),
+    if has_started(bound_ms) {
+        wall.0.clamp(bound_ms - BOUND_AHEAD_MS, bound_ms + GAP_MIN_MS) / 1000
+    } else {
+        wall.seconds()
     }
 }
 

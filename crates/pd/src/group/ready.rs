@@ -212,9 +212,10 @@ impl Group {
     fn send(&mut self, message: eraftpb::Message, to: &mut Vec<GroupMessage>) {
         let (from, receiver) = (message.from, message.to);
         let is_snapshot = message.msg_type == MessageType::MsgSnapshot;
-        let state = match is_snapshot {
-            true => message.get_snapshot().data.clone(),
-            false => Default::default(),
+        let state = if is_snapshot {
+            message.get_snapshot().data.clone()
+        } else {
+            Default::default()
         };
         let mut wire = message::to_wire(message);
         (wire.from, wire.to) = (address(from), address(receiver));

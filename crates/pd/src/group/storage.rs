@@ -81,9 +81,10 @@ impl Storage {
     /// Replaces the entries up to the snapshot's position, or all entries if `reset` is set.
     pub fn put_snapshot(&mut self, snapshot: Snapshot, reset: bool) {
         let gone = snapshot.position.index - self.start().index;
-        match reset {
-            true => self.entries.clear(),
-            false => drop(self.entries.drain(..gone as usize)),
+        if reset {
+            self.entries.clear()
+        } else {
+            drop(self.entries.drain(..gone as usize))
         }
         self.snapshot = snapshot;
     }
@@ -143,9 +144,10 @@ impl raft::Storage for Storage {
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
-        let missing = match index < self.start().index {
-            true => StorageError::Compacted,
-            false => StorageError::Unavailable,
+        let missing = if index < self.start().index {
+            StorageError::Compacted
+        } else {
+            StorageError::Unavailable
         };
         self.term_of(index).ok_or(Error::Store(missing))
     }

@@ -337,9 +337,10 @@ fn fit_to_snapshot(stored: &mut Stored, after: LogPosition) -> bool {
     let term = at
         .map(|entry| entry.term)
         .or_else(|| (after.index == position.index).then_some(after.term));
-    match term == Some(position.term) {
-        true => stored.entries.retain(|entry| entry.index > position.index),
-        false => stored.entries.clear(),
+    if term == Some(position.term) {
+        stored.entries.retain(|entry| entry.index > position.index)
+    } else {
+        stored.entries.clear()
     }
     let last = stored.entries.back().map_or(position.index, |entry| entry.index);
     stored.hard_state.commit = stored.hard_state.commit.clamp(position.index, last);

@@ -75,11 +75,11 @@ impl<T> Machine<T> {
                 ts,
                 ttl_seconds,
             } => {
-                let (ts, lease_seconds) = match service == GC_WORKER {
-                    true => self
-                        .client_advance(wall, scope, ts, now_seconds)
-                        .map(|to| (Ts(to.target), to.lease_seconds))?,
-                    false => (ts, 0),
+                let (ts, lease_seconds) = if service == GC_WORKER {
+                    self.client_advance(wall, scope, ts, now_seconds)
+                        .map(|to| (Ts(to.target), to.lease_seconds))?
+                } else {
+                    (ts, 0)
                 };
                 Command::PutServiceSafePoint(record::PutServiceSafePoint {
                     keyspace: self.check_scope(scope)?,
@@ -173,9 +173,10 @@ impl<T> Machine<T> {
             reader: None,
         };
         self.state.hold_for_tidb(&mut command);
-        match self.state.is_futile(&command) {
-            true => Step::Reply(Reply::Done),
-            false => Step::Propose(Command::AdvanceTxnSafePoint(command)),
+        if self.state.is_futile(&command) {
+            Step::Reply(Reply::Done)
+        } else {
+            Step::Propose(Command::AdvanceTxnSafePoint(command))
         }
     }
 

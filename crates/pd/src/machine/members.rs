@@ -20,9 +20,10 @@ impl<T> Machine<T> {
         if let Some(known) = members.get(&id) {
             let is_learner = known.is_learner;
             let member = record::Member { is_learner, ..member };
-            return Ok(match *known == member {
-                true => Step::Reply(Reply::Done),
-                false => Step::Propose(Command::PutMember(record::PutMember { member: Some(member) })),
+            return Ok(if *known == member {
+                Step::Reply(Reply::Done)
+            } else {
+                Step::Propose(Command::PutMember(record::PutMember { member: Some(member) }))
             });
         }
         let is_same_member = |known: &&record::Member| {

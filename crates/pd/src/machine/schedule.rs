@@ -279,9 +279,10 @@ impl<T> Machine<T> {
                 return Due::Plan(plan, why);
             }
         }
-        match runs(Scheduler::MergeRegion) {
-            true => self.merge(now, info, &rules),
-            false => Due::Nothing,
+        if runs(Scheduler::MergeRegion) {
+            self.merge(now, info, &rules)
+        } else {
+            Due::Nothing
         }
     }
 

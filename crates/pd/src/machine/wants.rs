@@ -36,9 +36,10 @@ impl<T> Machine<T> {
         self.check_boundaries(&keys)?;
         let holding = keys.iter().filter_map(|key| self.regions.get(&Lookup::Key(key.clone())));
         effects.want_reports.extend(holding.map(|info| Wanted::Region(info.id())));
-        match self.splits.request(now, keys) {
-            true => Ok(Reply::Done),
-            false => Err(Error::Busy),
+        if self.splits.request(now, keys) {
+            Ok(Reply::Done)
+        } else {
+            Err(Error::Busy)
         }
     }
 
@@ -50,9 +51,10 @@ impl<T> Machine<T> {
         let is_running = matches!(self.operators.progress(region), Some((_, Progress::Running)));
         self.operators.settle(region, Progress::Cancelled);
         self.operators.end_move(region);
-        match manual_kind.is_some() || is_running {
-            true => Ok(Reply::Done),
-            false => Err(crate::regions::invalid_reason(format!("region {region} has no operator"))),
+        if manual_kind.is_some() || is_running {
+            Ok(Reply::Done)
+        } else {
+            Err(crate::regions::invalid_reason(format!("region {region} has no operator")))
         }
     }
 

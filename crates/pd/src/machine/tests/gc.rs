@@ -100,12 +100,13 @@ fn a_client_with_a_longer_retention_takes_over_until_it_stops_calling() {
         let aged = bench.age(None);
         assert_eq!(aged, seconds_before(now, 100));
         let target = seconds_before(now, 300);
-        match by_service {
-            true => drop(bench.must_ask(service(None, GC_WORKER, target, TTL_FOREVER))),
-            false => assert!(matches!(
+        if by_service {
+            drop(bench.must_ask(service(None, GC_WORKER, target, TTL_FOREVER)))
+        } else {
+            assert!(matches!(
                 bench.ask(advance(None, target)),
                 Err(Error::TxnSafePointBehind { .. })
-            )),
+            ))
         }
         bench.run_for(390);
         assert_eq!(bench.age(None), aged, "the retention plus the life time has not passed");
