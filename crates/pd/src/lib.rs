@@ -12,10 +12,10 @@
 //! | Timestamps and ids | From a range that an earlier command reserved, so most requests do not wait for the disk ([`tso`]) |
 //! | A heartbeat | It updates the region directory or the store statistics. Both are in memory only; a new leader rebuilds them |
 //!
-//! Region heartbeats drive scheduling. For each one, the leader matches the region's peers to the placement rules ([`fit`]) and
-//! picks at most one step: a repair ([`checker`]), a split, a requested move, a balancing move ([`hot`], [`balance`]) or a merge
-//! ([`merges`]), in that order. The reply carries that [`Operator`]. The leader repeats it until a heartbeat shows that it is
-//! done.
+//! Region heartbeats drive scheduling. For each one, the leader matches the region's peers to the placement rules
+//! ([`fit`](schedule::fit)) and picks at most one step: a repair ([`checker`](schedule::checker)), a split, a requested move, a
+//! balancing move ([`hot`](schedule::hot), [`balance`](schedule::balance)) or a merge ([`merges`]), in that order. The reply
+//! carries that [`Operator`]. The leader repeats it until a heartbeat shows that it is done.
 //!
 //! # Example: timestamps across a leader change
 //!
@@ -38,51 +38,35 @@
 
 use base::{RegionId, StoreId, Ts};
 
-pub mod balance;
-pub mod checker;
+pub mod cluster;
 pub mod etcd;
-pub mod fit;
-pub mod fleet;
 pub mod gc;
-pub mod group;
-pub mod hot;
-pub mod keyspaces;
-pub mod labels;
-mod leases;
-pub mod log;
 pub mod machine;
-pub mod merges;
 pub mod metrics;
-pub mod operator;
-pub mod pacing;
 pub mod planted;
-pub mod regions;
+pub mod raft;
 pub mod request;
-pub mod rescue;
-pub mod rules;
-pub mod scheduling;
-pub mod settings;
+pub mod schedule;
 pub mod shell;
-pub mod splits;
 pub mod state;
-pub mod stores;
-#[cfg(test)]
-mod testkit;
 pub mod tokens;
 pub mod tso;
 pub mod upgrade;
 pub mod wire;
-pub mod wishes;
 
-pub use gc::GcRequest;
-pub use leases::lease_label;
-pub use machine::{Effects, Event, Machine, Options, Status, Wanted};
-pub use operator::{Operator, OperatorKind, Progress};
-pub use regions::{DownPeer, Flow, KeyRange, Lookup, RegionInfo};
-pub use request::{ClusterRequest, Fault, Reply, Request, Want};
-pub use shell::{Handle, Pd, Transport};
-pub use state::State;
-pub use stores::{Liveness, StoreView};
+pub use self::cluster::leases::lease_label;
+pub use self::cluster::regions::{DownPeer, Flow, KeyRange, Lookup, RegionInfo};
+pub use self::cluster::stores::{Liveness, StoreView};
+pub use self::cluster::{rules, stores};
+pub use self::gc::GcRequest;
+pub use self::machine::{Effects, Event, Machine, Options, Status, Wanted};
+pub use self::raft::recovery as rescue;
+pub use self::raft::{group, log};
+pub use self::request::{ClusterRequest, Fault, Reply, Request, Want};
+pub use self::schedule::operator::{Operator, OperatorKind, Progress};
+pub use self::schedule::{merges, settings};
+pub use self::shell::{Handle, Pd, Transport};
+pub use self::state::State;
 
 /// One member of the placement driver's group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

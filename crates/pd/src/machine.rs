@@ -14,32 +14,32 @@ use proto::ferrite_pd::command::Kind as Command;
 use proto::metapb::{Store, StoreState};
 use proto::pdpb::StoreStats;
 
-use crate::fleet::Fleet;
-use crate::hot::Hot;
-use crate::labels::LabelMap;
-use crate::log::{LogEvent, Proposal, ProposalId};
-use crate::merges::{self, Merges};
-use crate::operator::{Operator, Operators};
-use crate::pacing::Pacing;
+use crate::cluster::labels::LabelMap;
+use crate::cluster::regions::{Directory, KeyRange, Lookup, RegionInfo};
+use crate::cluster::rules::RuleSet;
+use crate::cluster::stores::{Liveness, StoreHeartbeats, StoreView};
 use crate::planted::{self, Bug};
-use crate::regions::{Directory, KeyRange, Lookup, RegionInfo};
+use crate::raft::log::{LogEvent, Proposal, ProposalId};
 use crate::request::{ClusterRequest, Reply, Request};
-use crate::rules::RuleSet;
-use crate::settings::Settings;
-use crate::splits::Splits;
+use crate::schedule::fleet::Fleet;
+use crate::schedule::hot::Hot;
+use crate::schedule::manual::ManualOperators;
+use crate::schedule::merges::{self, Merges};
+use crate::schedule::operator::{Operator, Operators};
+use crate::schedule::pacing::Pacing;
+use crate::schedule::settings::Settings;
+use crate::schedule::splits::Splits;
 use crate::state::{State, is_tombstone};
-use crate::stores::{Liveness, StoreHeartbeats, StoreView};
 use crate::tso::{self, Tso};
 use crate::upgrade::{self, FEATURE_LEVEL};
-use crate::wishes::ManualOperators;
 use crate::{Error, MemberId};
 
+mod admin;
 mod cluster;
 mod etcd;
 mod gc;
 mod members;
 mod schedule;
-mod wants;
 
 /// The number of ids per reservation. A restart wastes few, and requests rarely wait for the log.
 const ID_RESERVE: u64 = 100;
@@ -132,7 +132,7 @@ impl<T> Default for Effects<T> {
 /// The configuration of this member.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Options {
-    /// Must match the log's [`Identity`](crate::log::Identity).
+    /// Must match the log's [`Identity`](crate::raft::log::Identity).
     pub member: MemberId,
     /// A unique name, for display.
     pub name: String,

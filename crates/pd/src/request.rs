@@ -12,12 +12,12 @@ use proto::metapb::{Region, Store};
 use proto::pdpb::StoreStats;
 
 use crate::MemberId;
+use crate::cluster::regions::{KeyRange, Lookup, RegionInfo};
+use crate::cluster::stores::StoreView;
 use crate::etcd;
 use crate::gc::{Advanced, GcRequest, GcStates, ServiceSafePoint};
-use crate::hot::{Rates, StoreHeat};
-use crate::operator::{Operator, OperatorKind, Progress};
-use crate::regions::{KeyRange, Lookup, RegionInfo};
-use crate::stores::StoreView;
+use crate::schedule::hot::{Rates, StoreHeat};
+use crate::schedule::operator::{Operator, OperatorKind, Progress};
 
 /// A request to PD. Only the leader serves it, unless its variant says otherwise.
 #[derive(Clone, Debug, PartialEq)]

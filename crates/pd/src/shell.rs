@@ -24,10 +24,10 @@ use base::{ClusterId, MonoTime, WallTime};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use proto::ferrite_pd::{self as record, GroupBatch, GroupMessage};
 
-use crate::group::{self, Group, TICK};
-use crate::log::file::FileLog;
-use crate::log::{self, LogEvent, Proposal};
 use crate::machine::{Effects, Event, Machine, Options, Status, Wanted};
+use crate::raft::group::{self, Group, TICK};
+use crate::raft::log::file::FileLog;
+use crate::raft::log::{self, LogEvent, Proposal};
 use crate::request::{Reply, Request};
 use crate::state::State;
 use crate::{Error, MemberId, metrics};

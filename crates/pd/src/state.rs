@@ -18,14 +18,14 @@ use proto::metapb::{NodeState, Region, Store, StoreState};
 use proto::ferrite_pd::schedule::Kind as Schedule;
 
 pub use self::stores::check_location_labels;
+use crate::cluster::keyspaces::Keyspaces;
+use crate::cluster::leases;
+use crate::cluster::regions::{Directory, RegionInfo};
 use crate::etcd::Etcd;
 use crate::gc::Gc;
 use crate::gc::clock::Gaps;
-use crate::keyspaces::Keyspaces;
-use crate::leases;
-use crate::regions::{Directory, RegionInfo};
 use crate::request::Reply;
-use crate::scheduling::Scheduling;
+use crate::schedule::config::Scheduling;
 use crate::{Error, MemberId};
 
 const REPLICAS_MAX: u32 = 7;
@@ -37,8 +37,8 @@ pub struct State {
     pub created_at_seconds: u64,
     pub members: BTreeMap<MemberId, record::Member>,
     pub stores: BTreeMap<StoreId, Store>,
-    /// Stores that have not contacted PD since [it moved](crate::rescue::moved). PD withholds their addresses, which may belong
-    /// to the cluster that this one was copied from.
+    /// Stores that have not contacted PD since [it moved](crate::raft::recovery::moved). PD withholds their addresses, which may
+    /// belong to the cluster that this one was copied from.
     pub unconfirmed_stores: BTreeSet<StoreId>,
     /// The bootstrap regions, from which the directory starts until heartbeats arrive.
     pub first_regions: Vec<Region>,

@@ -3,7 +3,8 @@
 use proto::eraftpb::ConfChangeType;
 use proto::pdpb::{self, PeerStats, RegionHeartbeatRequest, RegionHeartbeatResponse, TimeInterval};
 
-use crate::{DownPeer, Flow, Operator, RegionInfo};
+use crate::cluster::regions::{DownPeer, Flow, RegionInfo};
+use crate::schedule::operator::Operator;
 
 /// The wire protocol gives sizes in MiB.
 const MIB: u64 = 1 << 20;

@@ -1,4 +1,4 @@
-//! Endpoints for region label rules ([`pd::labels`]). TiDB stores table attributes in them.
+//! Endpoints for region label rules ([`pd::cluster::labels`]). TiDB stores table attributes in them.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use axum::{Json, Router};
 use base::{Span, WallTime};
 use bytes::Bytes;
 use pd::Handle;
-use pd::labels::LabelRules;
+use pd::cluster::labels::LabelRules;
 use proto::ferrite_pd::schedule::Kind;
 use proto::ferrite_pd::{LabelPatch, LabelRange, LabelRule, RegionLabel};
 use serde::Deserialize;

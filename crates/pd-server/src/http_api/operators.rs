@@ -13,7 +13,7 @@ use serde::Deserialize;
 
 use super::regions::look_up;
 use super::{Page, ask, bad_request, done, mismatch, not_found, of_hex, parameters, parse_body};
-use crate::service::orders::{operator_kind, operator_status};
+use crate::service::operators::{operator_kind, operator_status};
 
 #[derive(Deserialize)]
 #[serde(tag = "name", rename_all = "kebab-case")]

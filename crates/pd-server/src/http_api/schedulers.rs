@@ -76,7 +76,7 @@ async fn list(State(handle): State<Handle>, uri: Uri) -> Page {
     let status = parameters(&uri).remove("status").unwrap_or_default();
     let is_listed = |state: &SchedulerState| match &status[..] {
         b"paused" => state.on && state.paused_seconds > 0,
-        b"disabled" => !state.on && pd::scheduling::runs_by_default(state.scheduler()),
+        b"disabled" => !state.on && pd::schedule::config::runs_by_default(state.scheduler()),
         _ => state.on,
     };
     let listed: Vec<Scheduler> = answer

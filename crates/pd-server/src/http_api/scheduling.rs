@@ -6,7 +6,7 @@ use axum::extract::State;
 use axum::response::Response;
 use axum::routing::get;
 use axum::{Json, Router};
-use pd::hot::Rates;
+use pd::schedule::hot::Rates;
 use pd::{ClusterRequest, Handle, Lookup, Reply};
 use proto::ferrite_pd::schedule::Kind;
 use proto::ferrite_pd::{Schedule, SchedulingAnswer};

@@ -10,7 +10,7 @@ use axum::{Json, Router};
 use base::StoreId;
 use bytes::Bytes;
 use pd::Handle;
-use pd::scheduling::Scheduling;
+use pd::schedule::config::Scheduling;
 use proto::ferrite_pd::schedule::Kind;
 use proto::ferrite_pd::{SettingsPatch, StorePatch};
 use proto::metapb::{Store, StoreLabel, StoreState};

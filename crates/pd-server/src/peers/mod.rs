@@ -14,10 +14,11 @@ use proto::ferrite_pd::*;
 use tonic::{Request as Call, Response, Status, Streaming};
 
 pub mod begin;
+pub mod convert;
 pub mod relocate;
-pub mod told;
 mod transport;
 
+pub use convert as told;
 pub(crate) use transport::endpoint;
 pub use transport::{Links, connect};
 
@@ -142,7 +143,7 @@ impl PdPeers for Peers {
 
     async fn get_operators(&self, call: Call<OperatorsRequest>) -> Result<Response<OperatorsAnswer>, Status> {
         self.check_cluster(call.into_inner().cluster_id)?;
-        self.respond(ClusterRequest::Operators, told::operators).await
+        self.respond(ClusterRequest::Operators, convert::operators).await
     }
 
     async fn add_operator(&self, call: Call<AddOperatorRequest>) -> Result<Response<Done>, Status> {
@@ -173,7 +174,7 @@ impl PdPeers for Peers {
 
     async fn get_scheduling(&self, call: Call<SchedulingRequest>) -> Result<Response<SchedulingAnswer>, Status> {
         self.check_cluster(call.into_inner().cluster_id)?;
-        self.respond(ClusterRequest::Scheduling, told::scheduling).await
+        self.respond(ClusterRequest::Scheduling, convert::scheduling).await
     }
 
     async fn check_rules(&self, call: Call<CheckRulesRequest>) -> Result<Response<CheckRulesAnswer>, Status> {
@@ -183,18 +184,19 @@ impl PdPeers for Peers {
             start: request.start_key,
             limit: request.limit as usize,
         };
-        self.respond(check, told::rules_checked).await
+        self.respond(check, convert::rules_checked).await
     }
 
     async fn get_hot(&self, call: Call<HotRequest>) -> Result<Response<HotAnswer>, Status> {
         let HotRequest { cluster_id, limit } = call.into_inner();
         self.check_cluster(cluster_id)?;
-        self.respond(ClusterRequest::Hot { limit: limit as usize }, told::hot).await
+        self.respond(ClusterRequest::Hot { limit: limit as usize }, convert::hot)
+            .await
     }
 
     async fn list_members(&self, call: Call<MembersRequest>) -> Result<Response<MembersAnswer>, Status> {
         self.check_cluster(call.into_inner().cluster_id)?;
-        self.respond(Request::Members, told::members).await
+        self.respond(Request::Members, convert::members).await
     }
 
     async fn make_keyspace(&self, call: Call<MakeKeyspaceRequest>) -> Result<Response<KeyspacesAnswer>, Status> {
@@ -205,11 +207,11 @@ impl PdPeers for Peers {
             id,
             ..CreateKeyspace::default()
         };
-        self.respond(Request::CreateKeyspace(command), told::keyspaces).await
+        self.respond(Request::CreateKeyspace(command), convert::keyspaces).await
     }
 
     async fn list_keyspaces(&self, call: Call<KeyspacesRequest>) -> Result<Response<KeyspacesAnswer>, Status> {
         self.check_cluster(call.into_inner().cluster_id)?;
-        self.respond(Request::Keyspaces { start: 0 }, told::keyspaces).await
+        self.respond(Request::Keyspaces { start: 0 }, convert::keyspaces).await
     }
 }

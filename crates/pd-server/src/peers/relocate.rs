@@ -3,7 +3,8 @@
 //! Either this member alone has moved, or the whole cluster has. In the second case the data may be a copy of a cluster that is
 //! still running, so no Raft message may go to an old address. The members find each other through `pd.initial-cluster` instead,
 //! and compare their logs. The most recent log contains every committed entry. Its member starts a new group
-//! ([`pd::rescue::moved`]), and the others join that group as new members. Nothing is written until all members have responded.
+//! ([`pd::raft::recovery::moved`]), and the others join that group as new members. Nothing is written until all members have
+//! responded.
 
 use pd::State;
 use proto::ferrite_pd::{HelloAnswer, LogEnd, Member};

@@ -24,7 +24,7 @@ mod gc;
 mod global_config;
 pub(crate) mod keyspace;
 mod meta_storage;
-pub(crate) mod orders;
+pub(crate) mod operators;
 mod resource_groups;
 mod rpc;
 pub mod tso;

@@ -17,7 +17,7 @@ use tonic::{Request as Call, Response, Status, Streaming};
 
 use super::convert::{found, hide_down_peers, in_lists, members};
 use super::gc::{gc_states, scope_of, scope_of_id};
-use super::orders::{operator_kind, operator_status, percentage};
+use super::operators::{operator_kind, operator_status, percentage};
 use super::tso::{self, timestamp};
 use super::txn_view::Caller;
 use super::{CLUSTER_VERSION, PdService, ask, error, gc, global_config};

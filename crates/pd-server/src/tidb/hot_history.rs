@@ -12,7 +12,7 @@ use axum::routing::{MethodRouter, get};
 use base::WallTime;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use pd::hot::Rates;
+use pd::schedule::hot::Rates;
 use pd::{ClusterRequest, Handle, Lookup, RegionInfo, Reply};
 use proto::metapb::PeerRole;
 use serde::{Deserialize, Serialize};

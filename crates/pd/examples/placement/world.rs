@@ -352,7 +352,7 @@ impl World {
         for region in &self.regions {
             for peer in &region.peers {
                 let load = loads.entry(peer.store_id).or_default();
-                load.0 += u64::from(region.mib) * MIB + pd::fleet::REGION_WEIGHT;
+                load.0 += u64::from(region.mib) * MIB + pd::schedule::fleet::REGION_WEIGHT;
                 load.1 += u64::from(peer.id == region.leader);
             }
         }

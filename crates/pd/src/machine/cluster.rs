@@ -1,7 +1,7 @@
 //! Serves the requests about stores, regions and scheduling.
 
 use super::*;
-use crate::regions::invalid_reason;
+use crate::cluster::regions::invalid_reason;
 
 impl<T> Machine<T> {
     pub(super) fn on_cluster_request(
@@ -84,7 +84,7 @@ impl<T> Machine<T> {
             .heartbeats
             .view(now, store, self.regions.load(id), self.settings.down_after());
         if self.state.unconfirmed_stores.contains(&id) {
-            view.store.address = crate::stores::UNKNOWN_ADDRESS.to_owned();
+            view.store.address = crate::cluster::stores::UNKNOWN_ADDRESS.to_owned();
             view.store.peer_address.clear();
             view.store.status_address.clear();
         }

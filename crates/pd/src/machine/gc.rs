@@ -5,9 +5,9 @@ use proto::ferrite_pd::{EtcdCommand, Pin};
 use proto::ferrite_raft::SafePoints;
 
 use super::*;
+use crate::cluster::keyspaces;
 use crate::gc::clock::{self, GAP_MIN_MS};
 use crate::gc::{GC_WORKER, GcRequest, GcStates, Scope, TTL_FOREVER, is_global, retention_seconds};
-use crate::keyspaces;
 
 /// Limits on the pins of all scopes together, which are part of every snapshot.
 const PINS_MAX: usize = 16_384;

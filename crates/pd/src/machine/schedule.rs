@@ -8,13 +8,13 @@ use proto::ferrite_pd::schedule::Kind;
 use proto::metapb::StoreLabel;
 
 use super::*;
-use crate::balance::{balance_leader, balance_region, shuffle_leader, shuffle_region};
-use crate::checker::{Verdict, check_limited};
-use crate::fit::Fit;
-use crate::fleet::Sources;
-use crate::operator::{OperatorKind, Plan, Progress};
-use crate::regions::invalid_reason;
-use crate::wishes::{LastStep, Next};
+use crate::cluster::regions::invalid_reason;
+use crate::schedule::balance::{balance_leader, balance_region, shuffle_leader, shuffle_region};
+use crate::schedule::checker::{Verdict, check_limited};
+use crate::schedule::fit::Fit;
+use crate::schedule::fleet::Sources;
+use crate::schedule::manual::{LastStep, Next};
+use crate::schedule::operator::{OperatorKind, Plan, Progress};
 
 /// The minimum interval between shuffle moves. A higher rate would be a load test.
 const SHUFFLE_PAUSE: Duration = Duration::from_millis(200);
@@ -103,7 +103,9 @@ impl<T> Machine<T> {
                 Some(record::rule_change::Kind::Put(rule)) => self.check_boundaries([&rule.start_key, &rule.end_key]),
                 _ => Ok(()),
             }),
-            Some(Kind::LabelPatch(patch)) => self.check_boundaries(patch.sets.iter().flat_map(crate::labels::boundaries)),
+            Some(Kind::LabelPatch(patch)) => {
+                self.check_boundaries(patch.sets.iter().flat_map(crate::cluster::labels::boundaries))
+            }
             _ => Ok(()),
         }
     }
@@ -218,9 +220,14 @@ impl<T> Machine<T> {
             return Due::Plan(plan, why);
         }
         let boundaries = self.rules.borders(&info.region.start_key, &info.region.end_key);
-        let mut cuts: Vec<_> = boundaries.take(crate::splits::AT_ONCE).cloned().collect();
+        let mut cuts: Vec<_> = boundaries.take(crate::schedule::splits::AT_ONCE).cloned().collect();
         if cuts.is_empty() {
-            cuts.extend(self.labels.split_keys(&info.region).take(crate::splits::AT_ONCE).cloned());
+            cuts.extend(
+                self.labels
+                    .split_keys(&info.region)
+                    .take(crate::schedule::splits::AT_ONCE)
+                    .cloned(),
+            );
         }
         if cuts.is_empty() {
             cuts = self.splits.within(now, &info.region);
@@ -286,7 +293,7 @@ impl<T> Machine<T> {
         }
     }
 
-    fn merge(&mut self, now: MonoTime, info: &Arc<RegionInfo>, rules: &Arc<[crate::rules::Rule]>) -> Due {
+    fn merge(&mut self, now: MonoTime, info: &Arc<RegionInfo>, rules: &Arc<[crate::cluster::rules::Rule]>) -> Due {
         let (all, fleet, hot) = (&self.rules, &self.fleet, &self.hot);
         let (labels, source) = (&self.labels, &info.region);
         // A hot region that is merged would be split or moved again.

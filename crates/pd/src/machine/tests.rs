@@ -6,9 +6,9 @@ use proto::metapb::{Peer, PeerRole, Region, RegionEpoch, Store, StoreState};
 use proto::pdpb::StoreStats;
 
 use super::*;
+use crate::cluster::stores::Liveness;
 use crate::gc::{GC_WORKER, GcRequest, TTL_FOREVER};
-use crate::log::memory::MemoryLog;
-use crate::stores::Liveness;
+use crate::raft::log::memory::MemoryLog;
 
 mod etcd;
 mod gc;

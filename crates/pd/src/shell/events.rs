@@ -4,7 +4,8 @@ use base::log::Throttle;
 use raft::StateRole;
 use tracing::info;
 
-use crate::{MemberId, Status, metrics};
+use crate::machine::Status;
+use crate::{MemberId, metrics};
 
 static THROTTLE: Throttle = Throttle::new(50);
 

@@ -5,8 +5,8 @@ use base::Ts;
 use proto::metapb::{Peer, Region, RegionEpoch, Store};
 
 use super::*;
-use crate::log::Stored;
 use crate::machine::SNAPSHOT_EVERY;
+use crate::raft::log::Stored;
 
 const ME: MemberId = MemberId(8);
 

@@ -4,7 +4,7 @@ use proto::API_LABEL;
 use proto::metapb::StoreLabel;
 
 use super::*;
-use crate::regions::invalid_reason;
+use crate::cluster::regions::invalid_reason;
 
 const LABELS_MAX: usize = 64;
 const LABEL_BYTES_MAX: usize = 256;

@@ -1,0 +1,8 @@
+//! The model of the cluster: its regions, stores, label rules, placement rules and keyspaces.
+
+pub mod keyspaces;
+pub mod labels;
+pub(crate) mod leases;
+pub mod regions;
+pub mod rules;
+pub mod stores;

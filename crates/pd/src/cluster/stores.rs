@@ -1,0 +1,134 @@
+//! Store statistics and liveness. They are rebuilt from heartbeats, not replicated.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use base::{MonoTime, StoreId, WallTime};
+use proto::metapb::Store;
+use proto::pdpb::StoreStats;
+
+use crate::cluster::regions::StoreLoad;
+
+/// Two missed heartbeats, which are sent every ten seconds.
+pub const DISCONNECTED_AFTER: Duration = Duration::from_secs(20);
+/// Long enough for a machine to reboot, but short enough that a second failure in this time is unlikely.
+pub const DOWN_AFTER: Duration = Duration::from_secs(30 * 60);
+
+/// Replaces the address of an [unconfirmed](crate::State::unconfirmed_stores) store. Nothing can listen on port 0, so clients
+/// treat the store as down and retry. They would reject an empty address.
+pub const UNKNOWN_ADDRESS: &str = "0.0.0.0:0";
+
+/// Whether a store sends heartbeats.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Liveness {
+    Up,
+    /// It has missed heartbeats, but may return.
+    Disconnected,
+    /// It has been unreachable long enough that its peers should be replaced.
+    Down,
+}
+
+/// All that is known of one store.
+#[derive(Clone, Debug, PartialEq)]
+pub struct StoreView {
+    /// `last_heartbeat` is set, in Unix nanoseconds. Before the first heartbeat, it is the time when this member became the
+    /// leader.
+    pub store: Store,
+    /// None until its first heartbeat reached this member.
+    pub stats: Option<StoreStats>,
+    pub liveness: Liveness,
+    pub load: StoreLoad,
+}
+
+/// A store heartbeat, and the store's load in the directory at that time. Both are needed to estimate later changes.
+#[derive(Debug)]
+pub struct StoreHeartbeat {
+    at: MonoTime,
+    wall: WallTime,
+    pub stats: StoreStats,
+    known: StoreLoad,
+    /// The bytes of removed regions that are still on the disk. Only compaction frees them, which may never run without writes.
+    gone: u64,
+}
+
+impl StoreHeartbeat {
+    /// Returns true if the directory knew about as many regions as the store reported. It may know more, because it lists a peer
+    /// before the store has created it.
+    pub fn is_known(&self) -> bool {
+        let known = self.known.regions;
+        u64::from(self.stats.region_count) <= known + 2 + known / 10
+    }
+
+    /// Returns the bytes of the store's regions, plus the disk space that removed regions still take.
+    pub fn held(&self) -> u64 {
+        self.known.bytes + (self.gone as f64 * self.compressed()) as u64
+    }
+
+    /// Returns the disk space per byte of region data.
+    fn compressed(&self) -> f64 {
+        (self.stats.used_size as f64 / (self.known.bytes + self.gone) as f64).min(1.0)
+    }
+
+    /// Estimates the bytes of removed regions that are still on the disk, given the new disk usage and the newly removed bytes.
+    fn gone_with(&self, used: u64, left: u64) -> u64 {
+        let freed = self.stats.used_size.saturating_sub(used) as f64 / self.compressed();
+        (self.gone + left).saturating_sub(freed as u64)
+    }
+}
+
+/// The last heartbeat of each store.
+#[derive(Debug, Default)]
+pub struct StoreHeartbeats {
+    last: BTreeMap<StoreId, StoreHeartbeat>,
+    /// A store without a heartbeat is treated as if it had sent one at this time.
+    since: (MonoTime, WallTime),
+}
+
+impl StoreHeartbeats {
+    pub fn new(now: MonoTime, wall: WallTime) -> StoreHeartbeats {
+        StoreHeartbeats {
+            last: BTreeMap::new(),
+            since: (now, wall),
+        }
+    }
+
+    /// Records a heartbeat. `left` is the size of the regions that have left the store since its previous one.
+    pub fn put(&mut self, now: MonoTime, wall: WallTime, stats: StoreStats, known: StoreLoad, left: u64) {
+        let store = StoreId(stats.store_id);
+        let beat = StoreHeartbeat {
+            at: now,
+            wall,
+            gone: self.last(store).map_or(0, |last| last.gone_with(stats.used_size, left)),
+            stats,
+            known,
+        };
+        self.last.insert(store, beat);
+    }
+
+    /// Returns the store's last heartbeat to this leader.
+    pub fn last(&self, store: StoreId) -> Option<&StoreHeartbeat> {
+        self.last.get(&store)
+    }
+
+    pub fn liveness(&self, now: MonoTime, store: StoreId, down_after: Duration) -> Liveness {
+        match now.since(self.last.get(&store).map_or(self.since.0, |beat| beat.at)) {
+            elapsed if elapsed >= down_after => Liveness::Down,
+            elapsed if elapsed >= DISCONNECTED_AFTER => Liveness::Disconnected,
+            _ => Liveness::Up,
+        }
+    }
+
+    pub fn view(&self, now: MonoTime, store: &Store, load: StoreLoad, down_after: Duration) -> StoreView {
+        let id = StoreId(store.id);
+        let beat = self.last.get(&id);
+        let mut store = store.clone();
+        let last_seen = beat.map_or(self.since.1, |beat| beat.wall);
+        store.last_heartbeat = (last_seen.0 as i64).saturating_mul(1_000_000);
+        StoreView {
+            store,
+            stats: beat.map(|beat| beat.stats.clone()),
+            liveness: self.liveness(now, id, down_after),
+            load,
+        }
+    }
+}

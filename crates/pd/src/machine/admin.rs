@@ -1,0 +1,244 @@
+//! Serves manual scheduling requests, and reports on operators, rules and load.
+
+use bytes::Bytes;
+use proto::metapb::{Peer, PeerRole, Region};
+
+use super::*;
+use crate::cluster::stores::Liveness;
+use crate::request::{Fault, HotReport, RuleReport, RunningOperator, Want};
+use crate::schedule::config::SCHEDULERS;
+use crate::schedule::fit::Fit;
+use crate::schedule::manual::LastStep;
+use crate::schedule::operator::{OperatorKind, Progress};
+use crate::schedule::settings::{SETTINGS, Setting};
+
+/// The most regions in one rule check, which blocks all other requests.
+const CHECK_MAX: usize = 10_000;
+
+impl<T> Machine<T> {
+    pub(super) fn running_operators(&self, now: MonoTime) -> Reply {
+        let running = |(region, issued): (RegionId, &crate::schedule::operator::Issued)| RunningOperator {
+            region,
+            operator: issued.operator.clone(),
+            why: issued.why,
+            age: issued.age(now),
+        };
+        Reply::Operators(self.operators.all().map(running).collect())
+    }
+
+    /// Returns the region's running operator, or the result of its last one.
+    pub(super) fn operator_of(&self, region: RegionId) -> Option<(OperatorKind, Progress)> {
+        let manual_kind = self.manual.why(region).map(|why| (why, Progress::Running));
+        manual_kind.or_else(|| self.operators.progress(region))
+    }
+
+    pub(super) fn on_split_at(&mut self, now: MonoTime, keys: Vec<Bytes>, effects: &mut Effects<T>) -> Result<Reply, Error> {
+        self.check_boundaries(&keys)?;
+        let holding = keys.iter().filter_map(|key| self.regions.get(&Lookup::Key(key.clone())));
+        effects.want_reports.extend(holding.map(|info| Wanted::Region(info.id())));
+        if self.splits.request(now, keys) {
+            Ok(Reply::Done)
+        } else {
+            Err(Error::Busy)
+        }
+    }
+
+    pub(super) fn on_cancel_operator(&mut self, region: RegionId) -> Result<Reply, Error> {
+        let manual_kind = self.manual.cancel(region);
+        if let Some(why) = manual_kind {
+            self.operators.remember(region, why, Progress::Cancelled);
+        }
+        let is_running = matches!(self.operators.progress(region), Some((_, Progress::Running)));
+        self.operators.settle(region, Progress::Cancelled);
+        self.operators.end_move(region);
+        if manual_kind.is_some() || is_running {
+            Ok(Reply::Done)
+        } else {
+            Err(crate::cluster::regions::invalid_reason(format!(
+                "region {region} has no operator"
+            )))
+        }
+    }
+
+    /// Calls `act` with the region's fit to its rules.
+    fn with_fit<R>(
+        &mut self,
+        now: MonoTime,
+        id: RegionId,
+        act: impl FnOnce(&mut ManualOperators, &Fit<'_>) -> R,
+    ) -> Result<R, Error> {
+        self.renew_fleet(now);
+        let info = self.existing_region(id)?.clone();
+        let fit = Fit::new(
+            &info,
+            &self.fleet,
+            self.rules.at(&info.region.start_key),
+            self.operators.moves_from(id),
+        );
+        Ok(act(&mut self.manual, &fit))
+    }
+
+    pub(super) fn on_manual_operator(&mut self, now: MonoTime, region: RegionId, want: &Want) -> Result<Reply, Error> {
+        let outcome = match want {
+            Want::Leader(to) => self.with_fit(now, region, |manual, fit| manual.lead(now, fit, *to)),
+            Want::Move(from, to) => self.with_fit(now, region, |manual, fit| manual.transfer(now, fit, *from, *to)),
+            Want::Evict(from) => self.with_fit(now, region, |manual, fit| manual.evict(now, fit, *from)),
+            Want::Stores(stores) => self.with_fit(now, region, |manual, fit| manual.place(now, fit, stores)),
+            Want::Halve => self.with_fit(now, region, |manual, fit| {
+                manual.reshape(now, fit, &fit.info.region, LastStep::Halve)
+            }),
+            Want::Merge(target) => {
+                let (step, target) = (LastStep::MergeInto(*target), self.merge_target(region, *target)?);
+                self.with_fit(now, region, |manual, fit| manual.reshape(now, fit, &target, step))
+            }
+        };
+        outcome?.map(|()| Reply::Done)
+    }
+
+    fn existing_region(&self, id: RegionId) -> Result<&Arc<RegionInfo>, Error> {
+        self.regions
+            .get(&Lookup::Id(id))
+            .ok_or_else(|| crate::cluster::regions::invalid_reason(format!("region {id} does not exist")))
+    }
+
+    /// Returns the target of a manual merge, if the merge is possible.
+    pub(super) fn merge_target(&self, source: RegionId, target: RegionId) -> Result<Region, Error> {
+        let (from, into) = (&self.existing_region(source)?.region, &self.existing_region(target)?.region);
+        let precedes = |left: &Region, right: &Region| !left.end_key.is_empty() && left.end_key == right.start_key;
+        let problem = if !precedes(from, into) && !precedes(into, from) {
+            "they are not adjacent"
+        } else if !Arc::ptr_eq(self.rules.at(&from.start_key), self.rules.at(&into.start_key)) {
+            "they have different placement rules"
+        } else if self.manual.why(target).is_some() {
+            "the target has an operator"
+        } else {
+            return Ok(into.clone());
+        };
+        Err(crate::cluster::regions::invalid_reason(format!(
+            "region {source} cannot merge into region {target}: {problem}"
+        )))
+    }
+
+    pub(super) fn on_scatter(&mut self, now: MonoTime, regions: &[RegionId], group: &str) -> Reply {
+        let mut failed = Vec::new();
+        for region in regions {
+            let scattered = self.with_fit(now, *region, |manual, fit| manual.scatter(now, fit, group));
+            if !matches!(scattered, Ok(Ok(()))) {
+                failed.push(*region);
+            }
+        }
+        Reply::Scattered { failed }
+    }
+
+    pub(super) fn scheduling(&self, wall: WallTime) -> Reply {
+        let scheduling = &self.state.scheduling;
+        let state = |scheduler| record::SchedulerState {
+            scheduler: scheduler as i32,
+            on: scheduling.is_on(scheduler),
+            paused_seconds: scheduling.paused_seconds(scheduler, wall.seconds()),
+        };
+        // Tools save these values and write them back later, so temporary ones are left out.
+        let permanent = scheduling.settings().resolve(Settings::defaults(self.merge_after), u64::MAX);
+        let value = |setting: &Setting| record::SettingValue {
+            name: setting.name.to_owned(),
+            value: setting.get(permanent),
+            until_seconds: 0,
+        };
+        Reply::Scheduling(Box::new(record::SchedulingAnswer {
+            scheduling: Some(scheduling.to_record()),
+            schedulers: SCHEDULERS.map(state).into(),
+            rules: scheduling.rule_records(self.state.max_peer_count),
+            settings: SETTINGS.iter().map(value).collect(),
+        }))
+    }
+
+    /// Checks up to `limit` regions from `start` on, and reports those that violate their rules.
+    pub(super) fn check_rules(&mut self, now: MonoTime, start: &Bytes, limit: usize) -> Reply {
+        self.renew_fleet(now);
+        let limit = limit.clamp(1, CHECK_MAX);
+        let range = KeyRange {
+            start: start.clone(),
+            end: Bytes::new(),
+        };
+        let mut report = RuleReport::default();
+        let mut covered_to = start;
+        for info in self.regions.scan(&range, limit + 1) {
+            let region = &info.region;
+            if region.start_key > *covered_to {
+                report.faults.push((RegionId(0), unreported(covered_to, &region.start_key)));
+            }
+            if report.regions == limit {
+                report.next = Some(region.start_key.clone());
+                return Reply::RulesChecked(report);
+            }
+            report.regions += 1;
+            if let Some(fault) = fault(info, &self.fleet, &self.rules) {
+                report.faults.push((info.id(), fault));
+            }
+            covered_to = &region.end_key;
+        }
+        if report.regions == 0 || !covered_to.is_empty() {
+            report.faults.push((RegionId(0), unreported(covered_to, &Bytes::new())));
+        }
+        Reply::RulesChecked(report)
+    }
+
+    pub(super) fn hot_report(&self, limit: usize) -> Reply {
+        Reply::Hot(HotReport {
+            stores: self.hot.stores().collect(),
+            regions: self.hot.hottest(limit),
+        })
+    }
+}
+
+fn unreported(start: &Bytes, end: &Bytes) -> Fault {
+    let (start, end) = (start.clone(), end.clone());
+    Fault::Untold { start, end }
+}
+
+/// Returns true if the peer's store sends heartbeats.
+fn is_store_connected(fit: &Fit<'_>, peer: &Peer) -> bool {
+    fit.store_of(peer).is_some_and(|store| store.liveness == Liveness::Up)
+}
+
+fn has_majority(fit: &Fit<'_>) -> bool {
+    let voters = || fit.peers().iter().filter(|peer| peer.role() != PeerRole::Learner);
+    2 * voters().filter(|voter| is_store_connected(fit, voter)).count() > voters().count()
+}
+
+/// Returns the reason why a region does not satisfy its rules, if there is one.
+fn fault(info: &RegionInfo, fleet: &Fleet, rules: &RuleSet) -> Option<Fault> {
+    let held = rules.at(&info.region.start_key);
+    // The region is known only from the bootstrap.
+    if info.term == 0 {
+        return Some(unreported(&info.region.start_key, &info.region.end_key));
+    }
+    if rules.borders(&info.region.start_key, &info.region.end_key).next().is_some() {
+        return Some(Fault::SpansRuleBoundary);
+    }
+    let fit = Fit::new(info, fleet, held, None);
+    if !has_majority(&fit) {
+        return Some(Fault::NoMajority);
+    }
+    if let Some(rule) = fit.unsatisfied_rule() {
+        return Some(Fault::LacksPeer { rule: rule.name() });
+    }
+    if let Some((_, peer)) = fit.surplus().next() {
+        let store = StoreId(peer.store_id);
+        return Some(Fault::SurplusPeer { store });
+    }
+    if !fit.is_exact() {
+        return Some(Fault::Learner);
+    }
+    let leads = fit.peers().iter().position(|peer| fit.is_leader(peer));
+    let may_lead = leads.is_some_and(|at| fit.may_lead(at));
+    if !may_lead {
+        let store = StoreId(info.leader.store_id);
+        return Some(Fault::Leader { store });
+    }
+    // The rules are satisfied, but a lagging peer reduces the region's fault tolerance.
+    let is_healthy = |peer: &&Peer| fit.has_caught_up(peer) && is_store_connected(&fit, peer);
+    let lags = fit.peers().iter().find(|peer| !is_healthy(peer))?;
+    let store = StoreId(lags.store_id);
+    Some(Fault::Lags { store })
+}

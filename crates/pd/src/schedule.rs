@@ -1,0 +1,23 @@
+//! Decides where peers and leaders go, one region heartbeat at a time.
+//!
+//! | Part | Modules |
+//! |---|---|
+//! | What administrators configure | [`config`], [`settings`] |
+//! | Running operators and their rate limits | [`operator`], [`pacing`] |
+//! | Store scores, and how a region fits its rules | [`fleet`], [`fit`] |
+//! | The schedulers, by priority | [`checker`], [`splits`], [`manual`], [`hot`], [`balance`], [`merges`] |
+
+pub mod balance;
+pub mod checker;
+pub mod config;
+pub mod fit;
+pub mod fleet;
+pub mod hot;
+pub mod manual;
+pub mod merges;
+pub mod operator;
+pub mod pacing;
+pub mod settings;
+pub mod splits;
+#[cfg(test)]
+mod testkit;

@@ -1,0 +1,221 @@
+//! Finds the next step that a region's placement rules require: add or remove a peer, transfer leadership, or improve isolation.
+//!
+//! A peer moves in steps. Each step is derived from the region's current state, so no plan has to survive a PD leader change.
+//!
+//! 1. Add a learner on the target store.
+//! 2. When it has caught up, transfer leadership away from the old peer if necessary.
+//! 3. Promote the learner and demote the old peer in one joint change.
+//! 4. Remove the old peer.
+//!
+//! The quorum therefore does not grow during a move. The exception is a region in which only the new peer may lead: there, both
+//! peers vote briefly.
+
+use base::StoreId;
+use proto::metapb::{Peer, PeerRole};
+
+use crate::schedule::fit::{Fit, levels_of, serves};
+use crate::schedule::fleet::Candidate;
+use crate::schedule::operator::{OperatorKind, Plan};
+
+/// The result of [`check`].
+#[derive(Clone, Debug, PartialEq)]
+pub enum Verdict {
+    Do(Plan, OperatorKind),
+    /// A change is in progress or has no target store. Other schedulers must leave the region alone.
+    Wait,
+    Fine,
+}
+
+/// Returns the next step towards satisfying the rules.
+pub fn check(fit: &Fit<'_>) -> Verdict {
+    check_limited(fit, |_| true)
+}
+
+/// Like [`check`], but postpones a repair or a move for which `admits` returns false.
+pub fn check_limited(fit: &Fit<'_>, admits: impl Fn(OperatorKind) -> bool) -> Verdict {
+    let is_steady = |peer: &Peer| matches!(peer.role(), PeerRole::Voter | PeerRole::Learner);
+    if !fit.peers().iter().all(is_steady) {
+        return Verdict::Wait;
+    }
+    let steps = [check_learners, add_missing_peer, remove_surplus_peer];
+    let mut waits = false;
+    for step in steps {
+        match step(fit) {
+            Verdict::Fine => {}
+            Verdict::Do(plan, why) if admits(why) => return Verdict::Do(plan, why),
+            Verdict::Do(..) | Verdict::Wait => {
+                waits = true;
+                break;
+            }
+        }
+    }
+    // Leadership can be transferred even while peers are missing.
+    match change_leader(fit) {
+        Some((plan, why)) => Verdict::Do(plan, why),
+        None if waits => Verdict::Wait,
+        None if admits(OperatorKind::Spread) => spread(fit),
+        None => Verdict::Fine,
+    }
+}
+
+/// Promotes learners that should vote and have caught up, and removes learners that cannot become useful.
+fn check_learners(fit: &Fit<'_>) -> Verdict {
+    let learners = fit
+        .peers()
+        .iter()
+        .enumerate()
+        .filter(|(_, peer)| peer.role() == PeerRole::Learner);
+    for (at, learner) in learners {
+        let may_vote = |store: &Candidate| fit.rules.iter().any(|rule| rule.votes() && rule.allows(&store.labels));
+        let becomes_voter = match fit.rule_at(at) {
+            Some(rule) if !rule.votes() => continue,
+            Some(_) => true,
+            None => fit.store_of(learner).is_some_and(may_vote),
+        };
+        let verdict = match becomes_voter && fit.is_healthy(learner) && !fit.is_lost(learner) {
+            false => Verdict::Do(Plan::Remove(*learner), OperatorKind::Remove),
+            true if fit.has_caught_up(learner) => promote(fit, at),
+            true => Verdict::Wait,
+        };
+        // A peer that a move has demoted is removed as a surplus peer later, unless it can replace a dead voter.
+        let is_demoted = fit.rule_at(at).is_none() && fit.is_move_source(learner);
+        if !is_demoted || matches!(verdict, Verdict::Do(Plan::Promote { .. }, _)) {
+            return verdict;
+        }
+    }
+    Verdict::Fine
+}
+
+/// Promotes a learner that has caught up. If there are enough voters, it replaces the one that the rules would drop. If the rules
+/// would drop the learner itself, it is removed.
+fn promote(fit: &Fit<'_>, at: usize) -> Verdict {
+    let peer = fit.peers()[at];
+    let mut info = fit.info.clone();
+    info.region.peers[at].set_role(PeerRole::Voter);
+    let moves_from = fit.peers().iter().find(|peer| fit.is_move_source(peer));
+    let then = Fit::new(&info, fit.fleet, fit.rules, moves_from.map(|peer| StoreId(peer.store_id)));
+    if then.rule_at(at).is_none() {
+        return Verdict::Do(Plan::Remove(peer), OperatorKind::Remove);
+    }
+    let voters = then.surplus().filter(|(_, peer)| peer.role() == PeerRole::Voter);
+    let mut instead_of = worst(&then, voters).copied();
+    if let Some(old) = &instead_of {
+        // While a voter is unreachable, the quorum needs all the others. It should not depend on a new peer.
+        if fit.has_caught_up(old) && has_lagging_peer(&then) {
+            return Verdict::Wait;
+        }
+        if fit.is_leader(old) {
+            if let Some((next, _)) = next_leader(fit) {
+                return Verdict::Do(Plan::TransferLeader(*next), OperatorKind::Promote);
+            }
+            // Only the new peer may lead, so it must become a voter first.
+            instead_of = None;
+        }
+    }
+    Verdict::Do(Plan::Promote { peer, instead_of }, OperatorKind::Promote)
+}
+
+fn add_missing_peer(fit: &Fit<'_>) -> Verdict {
+    let Some(rule) = fit.unsatisfied_rule() else {
+        return Verdict::Fine;
+    };
+    match fit.best_target(rule, fit.staying_of(rule)) {
+        Some(target) => {
+            let to = target.store;
+            Verdict::Do(Plan::AddLearner { to, instead_of: None }, OperatorKind::Repair)
+        }
+        // A surplus voter may occupy the store that the learner needs.
+        None if !rule.votes() && fit.surplus().next().is_some() => Verdict::Fine,
+        None => Verdict::Wait,
+    }
+}
+
+/// Removes the worst surplus peer, unless a remaining peer lags.
+fn remove_surplus_peer(fit: &Fit<'_>) -> Verdict {
+    let Some(worst) = worst(fit, fit.surplus()) else {
+        return Verdict::Fine;
+    };
+    if has_lagging_peer(fit) {
+        return Verdict::Wait;
+    }
+    if fit.is_leader(worst) {
+        match next_leader(fit) {
+            Some((peer, _)) => Verdict::Do(Plan::TransferLeader(*peer), OperatorKind::Remove),
+            None => Verdict::Wait,
+        }
+    } else {
+        Verdict::Do(Plan::Remove(*worst), OperatorKind::Remove)
+    }
+}
+
+/// Returns the peer to remove first. A lagging peer goes before any healthy one.
+fn worst<'a>(fit: &Fit<'a>, peers: impl Iterator<Item = (usize, &'a Peer)>) -> Option<&'a Peer> {
+    let worth = |peer: &&Peer| {
+        let tier = match fit.store_of(peer) {
+            None => 0,
+            Some(_) if !fit.is_healthy(peer) => 1,
+            Some(_) => 2,
+        };
+        (fit.has_caught_up(peer), tier, fit.is_leader(peer), peer.id)
+    };
+    peers.map(|(_, peer)| peer).min_by_key(worth)
+}
+
+/// Returns true if a peer that will remain is lagging or unreachable.
+fn has_lagging_peer(fit: &Fit<'_>) -> bool {
+    fit.assigned()
+        .any(|(_, peer, _)| fit.is_healthy(peer) && !fit.has_caught_up(peer))
+}
+
+/// Returns the best voter to transfer leadership to.
+pub fn next_leader<'a>(fit: &Fit<'a>) -> Option<(&'a Peer, &'a Candidate)> {
+    let others = fit.peers().iter().enumerate();
+    let others = others.filter(|(at, peer)| !fit.is_leader(peer) && peer.role() == PeerRole::Voter && fit.may_lead(*at));
+    let able = others.filter_map(|(_, peer)| Some((peer, fit.store_of(peer)?)));
+    let able = able.filter(|(peer, store)| store.may_lead() && fit.has_caught_up(peer));
+    able.min_by_key(|(peer, store)| (!store.grants, store.leaders, peer.id))
+}
+
+/// Transfers leadership if the rules, `evict-leader`, a drain or `grant-leader` require it.
+fn change_leader(fit: &Fit<'_>) -> Option<(Plan, OperatorKind)> {
+    let at = fit.peers().iter().position(|peer| fit.is_leader(peer))?;
+    let leads_on = fit.store_of(&fit.info.leader)?;
+    let (peer, to) = next_leader(fit)?;
+    let why = match leads_on {
+        _ if fit.rule_at(at).is_some() && !fit.may_lead(at) => OperatorKind::LeaderRule,
+        store if store.evicts || store.is_draining => OperatorKind::EvictLeader,
+        store if to.grants && !store.grants => OperatorKind::GrantLeader,
+        _ => return None,
+    };
+    Some((Plan::TransferLeader(*peer), why))
+}
+
+/// Moves a peer to a store that is better isolated from the other peers.
+fn spread(fit: &Fit<'_>) -> Verdict {
+    if !fit.all_caught_up() || !fit.is_exact() {
+        return Verdict::Fine;
+    }
+    for (at, peer, rule) in fit.assigned() {
+        let Some(store) = fit.store_of(peer) else { continue };
+        let others = fit.others_of(rule, Some(at));
+        let here = fit.isolation(store, others, rule);
+        if here == levels_of(store, rule) && here > 0 {
+            continue;
+        }
+        let is_better = |to: &&Candidate| fit.isolation(to, others, rule) > here && serves(to, rule);
+        if let Some(to) = fit.best_target(rule, others).filter(is_better) {
+            let instead_of = Some(StoreId(peer.store_id));
+            return Verdict::Do(
+                Plan::AddLearner {
+                    to: to.store,
+                    instead_of,
+                },
+                OperatorKind::Spread,
+            );
+        }
+    }
+    Verdict::Fine
+}
+
+#[cfg(test)]
+mod tests;

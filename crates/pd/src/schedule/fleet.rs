@@ -1,0 +1,303 @@
+//! The schedulers' view of the stores. It is updated incrementally, not rebuilt for each region heartbeat.
+//!
+//! [`Fleet::renew`] updates what depends on time, settings and store heartbeats. It runs once per second, and after a store or a
+//! setting changes. [`Fleet::recount`] updates the counts of only those stores that a region change affects.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::{MonoTime, StoreId};
+use proto::metapb::{Store, StoreLabel, StoreState};
+
+use crate::cluster::regions::Directory;
+use crate::cluster::stores::{Liveness, StoreHeartbeat, StoreHeartbeats};
+use crate::schedule::config::Scheduling;
+use crate::schedule::operator::Operators;
+use crate::schedule::pacing::Pacing;
+use crate::schedule::settings::Settings;
+
+/// The default limit on peers that move to one store concurrently. Each needs a Raft snapshot.
+pub const ARRIVING_MAX: u64 = 4;
+/// The weight of a region in addition to its size, so that stores with equal bytes are balanced by count.
+pub const REGION_WEIGHT: u64 = 8 << 20;
+/// A store gets no new peers when less than this fraction of its disk is free.
+const FULL_BELOW: f64 = 0.1;
+/// Below this fraction, a store moves peers to stores with more free space, so that it does not become full.
+const LOW_SPACE_BELOW: f64 = 0.15;
+/// From this fraction on, stores are compared only by weight. The wide margin keeps regions from returning after each compaction.
+pub const AMPLE_FROM: f64 = 0.25;
+/// The interval between rebuilds of the table.
+const RENEW: Duration = Duration::from_secs(1);
+
+/// Returns true if a store with the free fraction `left` may relieve one with `of_short`. The margin prevents endless swapping.
+pub fn has_clearly_more(left: f64, of_short: f64) -> bool {
+    left >= of_short + 0.05
+}
+
+/// A store's disk space, as of its last heartbeat.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DiskSpace {
+    /// Zero if the store did not report it.
+    pub capacity: u64,
+    pub available: u64,
+    /// The known bytes of regions on the disk at that time, including removed regions that still take space.
+    pub held: u64,
+}
+
+impl DiskSpace {
+    pub fn of(beat: &StoreHeartbeat) -> DiskSpace {
+        DiskSpace {
+            capacity: beat.stats.capacity,
+            available: beat.stats.available,
+            held: beat.held(),
+        }
+    }
+
+    /// Returns the free fraction of the disk after adding `more` bytes.
+    fn left_with(self, more: f64) -> f64 {
+        match self.capacity {
+            0 => 1.0,
+            capacity => (self.available as f64 - more) / capacity as f64,
+        }
+    }
+}
+
+/// A store as schedulers see it.
+#[derive(Clone, Debug)]
+pub struct Candidate {
+    pub store: StoreId,
+    pub liveness: Liveness,
+    /// How long a peer there must be unreachable before it is replaced.
+    pub down_after: Duration,
+    /// The number of peers, their weight, and the number of leaders. All three include the moves in flight.
+    pub regions: u64,
+    pub weight: u64,
+    pub leaders: u64,
+    /// The number of incoming peers, and its limit.
+    pub arriving: u64,
+    pub arriving_max: u64,
+    /// `None` until the store has sent a heartbeat to this PD leader.
+    pub room: Option<DiskSpace>,
+    /// The directory knew the store's regions at its last heartbeat.
+    pub is_known: bool,
+    /// The store is being drained.
+    pub is_draining: bool,
+    /// The store must not have leaders, because of `evict-leader` or because it is shutting down.
+    pub evicts: bool,
+    /// The store should lead all regions that it can (`grant-leader`).
+    pub grants: bool,
+    /// The hashes of its location labels, from the largest unit (such as a zone) to the smallest, up to the first missing one.
+    pub location: Vec<u64>,
+    pub labels: Arc<[StoreLabel]>,
+}
+
+impl Candidate {
+    /// Returns true if the store is neither down nor draining.
+    pub fn stays(&self) -> bool {
+        self.liveness != Liveness::Down && !self.is_draining
+    }
+
+    /// Returns true if the store can take another peer, now or after its incoming peers have arrived.
+    pub fn is_open(&self) -> bool {
+        self.liveness == Liveness::Up && !self.is_draining && self.room.is_some() && !self.is_full()
+    }
+
+    /// Returns true if the store reported so little free space that it may reject Raft snapshots.
+    pub fn is_full(&self) -> bool {
+        self.room.is_some_and(|room| room.left_with(0.0) < FULL_BELOW)
+    }
+
+    /// Returns true if the store is low on space and should give up peers.
+    pub fn is_low_on_space(&self) -> bool {
+        self.left_with(0.0) < LOW_SPACE_BELOW
+    }
+
+    /// Returns true if a peer of `size` that moves here from `from` would not move away again for lack of space.
+    pub fn keeps(&self, size: u64, from: &Candidate) -> bool {
+        let left = self.left_with(size as f64);
+        left >= LOW_SPACE_BELOW || !has_clearly_more(from.left_with(-(size as f64)), left)
+    }
+
+    /// Returns the free fraction of the disk after adding `more` bytes, once removed regions have been reclaimed. Moves in flight
+    /// count as done, so that no more regions move than necessary.
+    pub fn left_with(&self, more: f64) -> f64 {
+        let held = self.weight.saturating_sub(self.regions * REGION_WEIGHT) as f64;
+        self.room.map_or(1.0, |room| room.left_with(held - room.held as f64 + more))
+    }
+
+    /// Returns the store's score. The lowest is the best target for a peer: first by ample free space, then by weight.
+    pub fn region_score(&self) -> (bool, u64) {
+        (self.left_with(0.0) < AMPLE_FROM, self.weight)
+    }
+
+    /// Returns true if the store can take another peer now.
+    pub fn takes_peers(&self) -> bool {
+        self.is_open() && self.arriving < self.arriving_max
+    }
+
+    pub fn may_lead(&self) -> bool {
+        self.liveness == Liveness::Up && !self.is_draining && !self.evicts
+    }
+}
+
+/// Hashes the value of a label with FNV-1a, because locations are compared on every region heartbeat.
+pub fn location_unit(labels: &[StoreLabel], key: &str) -> Option<u64> {
+    let label = labels.iter().find(|label| label.key == key)?;
+    let mix = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+    Some(label.value.bytes().fold(0xcbf2_9ce4_8422_2325, mix))
+}
+
+/// The inputs of the table.
+#[derive(Clone, Copy)]
+pub struct Sources<'a> {
+    pub scheduling: &'a Scheduling,
+    pub heartbeats: &'a StoreHeartbeats,
+    pub regions: &'a Directory,
+    pub operators: &'a Operators,
+    pub settings: &'a Settings,
+    pub pacing: &'a Pacing,
+}
+
+/// The table of all stores that are not tombstones.
+#[derive(Debug, Default)]
+pub struct Fleet {
+    /// In ascending order of their ids.
+    stores: Vec<Candidate>,
+    knows_regions: bool,
+    least_weight: u64,
+    least_leaders: u64,
+    renewed: Option<MonoTime>,
+}
+
+impl Fleet {
+    /// Builds a fixed table, for tests and queries.
+    pub fn of(mut stores: Vec<Candidate>) -> Fleet {
+        stores.sort_by_key(|candidate| candidate.store);
+        let mut fleet = Fleet {
+            stores,
+            ..Fleet::default()
+        };
+        fleet.summarize();
+        fleet
+    }
+
+    /// Makes the next [`Fleet::renew`] rebuild the table.
+    pub fn invalidate(&mut self) {
+        self.renewed = None;
+    }
+
+    /// Rebuilds the table from `stores` if it is stale. The caller leaves out tombstones.
+    pub fn renew<'a>(&mut self, now: MonoTime, stores: impl Iterator<Item = &'a Store>, sources: Sources<'_>) {
+        if self.renewed.is_some_and(|at| now.since(at) < RENEW) {
+            return;
+        }
+        self.renewed = Some(now);
+        self.stores.clear();
+        for store in stores {
+            self.stores.push(candidate(now, store, sources));
+            self.count(self.stores.len() - 1, sources);
+        }
+        self.summarize();
+    }
+
+    /// Updates the counts of the `touched` stores.
+    pub fn recount(&mut self, touched: impl Iterator<Item = StoreId>, sources: Sources<'_>) {
+        let mut has_changed = false;
+        for store in touched {
+            if let Some(at) = self.index_of(store) {
+                self.count(at, sources);
+                has_changed = true;
+            }
+        }
+        if has_changed {
+            self.summarize();
+        }
+    }
+
+    /// All stores, in ascending order of their ids.
+    pub fn all(&self) -> &[Candidate] {
+        &self.stores
+    }
+
+    pub fn get(&self, store: StoreId) -> Option<&Candidate> {
+        self.index_of(store).map(|at| &self.stores[at])
+    }
+
+    /// Returns true if leaders should be on this store (`grant-leader`).
+    pub fn grants(&self, store: StoreId) -> bool {
+        self.get(store).is_some_and(|store| store.grants)
+    }
+
+    /// Returns true if the directory knew all the regions that the stores reported. A new PD leader learns the regions gradually,
+    /// and until then stores appear emptier than they are.
+    pub fn knows_regions(&self) -> bool {
+        self.knows_regions
+    }
+
+    /// Returns the lowest weight among the stores that can take a peer.
+    pub fn least_weight(&self) -> u64 {
+        self.least_weight
+    }
+
+    /// Returns the lowest leader count among the stores that may lead.
+    pub fn least_leaders(&self) -> u64 {
+        self.least_leaders
+    }
+
+    fn index_of(&self, store: StoreId) -> Option<usize> {
+        self.stores.binary_search_by_key(&store, |candidate| candidate.store).ok()
+    }
+
+    fn count(&mut self, at: usize, sources: Sources<'_>) {
+        let store = &mut self.stores[at];
+        let (load, moving) = (sources.regions.load(store.store), sources.operators.moving(store.store));
+        store.regions = (load.regions + moving.arriving).saturating_sub(moving.departing);
+        let weight = load.bytes + load.regions * REGION_WEIGHT;
+        store.weight = (weight + moving.arriving_weight).saturating_sub(moving.departing_weight);
+        store.leaders = load.leaders.saturating_add_signed(moving.leading);
+        store.arriving = moving.arriving + moving.catching_up;
+    }
+
+    /// Recomputes the values that summarize all stores.
+    fn summarize(&mut self) {
+        // A disconnected store cannot update its last report, so it does not count.
+        let mut connected = self.stores.iter().filter(|store| store.liveness == Liveness::Up);
+        self.knows_regions = connected.all(|store| store.is_known);
+        let (mut weight, mut leaders) = (u64::MAX, u64::MAX);
+        for store in &self.stores {
+            if store.takes_peers() {
+                weight = weight.min(store.weight);
+            }
+            if store.may_lead() {
+                leaders = leaders.min(store.leaders);
+            }
+        }
+        (self.least_weight, self.least_leaders) = (weight, leaders);
+    }
+}
+
+fn candidate(now: MonoTime, store: &Store, sources: Sources<'_>) -> Candidate {
+    let id = StoreId(store.id);
+    let beat = sources.heartbeats.last(id);
+    Candidate {
+        store: id,
+        liveness: sources.heartbeats.liveness(now, id, sources.settings.down_after()),
+        down_after: sources.settings.down_after(),
+        regions: 0,
+        weight: 0,
+        leaders: 0,
+        arriving: 0,
+        arriving_max: if sources.pacing.is_exhausted(now, id) {
+            0
+        } else {
+            sources.scheduling.arriving_max(id).unwrap_or(sources.settings.arriving_max)
+        },
+        room: beat.map(DiskSpace::of),
+        is_known: beat.is_some_and(StoreHeartbeat::is_known),
+        is_draining: store.state() == StoreState::Offline,
+        evicts: sources.scheduling.evicts(id) || beat.is_some_and(|beat| beat.stats.is_busy),
+        grants: sources.scheduling.grants(id),
+        location: sources.scheduling.location(store),
+        labels: store.labels.as_slice().into(),
+    }
+}
