@@ -19,7 +19,6 @@ use crate::cluster::regions::{Directory, KeyRange, Lookup, RegionInfo};
 use crate::cluster::rules::RuleSet;
 use crate::cluster::stores::{Liveness, StoreHeartbeats, StoreView};
 use crate::planted::{self, Bug};
-use crate::raft::log::{LogEvent, Proposal, ProposalId};
 use crate::request::{ClusterRequest, Reply, Request};
 use crate::schedule::fleet::Fleet;
 use crate::schedule::hot::Hot;
@@ -38,8 +37,12 @@ mod admin;
 mod cluster;
 mod etcd;
 mod gc;
+mod log;
 mod members;
+pub mod memory_log;
 mod schedule;
+
+pub use self::log::{LogEvent, Proposal, ProposalId};
 
 /// The number of ids per reservation. A restart wastes few, and requests rarely wait for the log.
 const ID_RESERVE: u64 = 100;

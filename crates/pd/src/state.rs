@@ -17,10 +17,10 @@ use proto::metapb::{NodeState, Region, Store, StoreState};
 
 use proto::ferrite_pd::schedule::Kind as Schedule;
 
-pub use self::stores::check_location_labels;
 use crate::cluster::keyspaces::Keyspaces;
 use crate::cluster::leases;
 use crate::cluster::regions::{Directory, RegionInfo};
+pub use crate::cluster::stores::check_location_labels;
 use crate::etcd::Etcd;
 use crate::gc::Gc;
 use crate::gc::clock::Gaps;
@@ -180,7 +180,7 @@ impl State {
             Schedule::Settings(patch) => return self.patch_settings(patch),
             Schedule::StorePatch(patch) => return self.patch_store(patch),
             Schedule::HideTombstones(_) => return Ok(self.hide_tombstones()),
-            _ => return self.scheduling.apply(kind),
+            _ => return self.scheduling.apply(kind).map(|()| Reply::Done),
         };
         let store = StoreId(store);
         let known = self.stores.get_mut(&store).ok_or(Error::StoreNotFound { store })?;
@@ -201,7 +201,7 @@ impl State {
                 known.physically_destroyed = true;
                 (StoreState::Tombstone, NodeState::Removed)
             }
-            _ => return self.scheduling.apply(kind),
+            _ => return self.scheduling.apply(kind).map(|()| Reply::Done),
         };
         known.set_state(state);
         known.set_node_state(node_state);

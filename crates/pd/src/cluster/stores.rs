@@ -1,4 +1,4 @@
-//! Store statistics and liveness. They are rebuilt from heartbeats, not replicated.
+//! Store statistics and liveness, which are rebuilt from heartbeats, and the limits on store labels.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,7 +7,8 @@ use base::{MonoTime, StoreId, WallTime};
 use proto::metapb::Store;
 use proto::pdpb::StoreStats;
 
-use crate::cluster::regions::StoreLoad;
+use crate::Error;
+use crate::cluster::regions::{StoreLoad, invalid_reason};
 
 /// Two missed heartbeats, which are sent every ten seconds.
 pub const DISCONNECTED_AFTER: Duration = Duration::from_secs(20);
@@ -17,6 +18,9 @@ pub const DOWN_AFTER: Duration = Duration::from_secs(30 * 60);
 /// Replaces the address of an [unconfirmed](crate::State::unconfirmed_stores) store. Nothing can listen on port 0, so clients
 /// treat the store as down and retry. They would reject an empty address.
 pub const UNKNOWN_ADDRESS: &str = "0.0.0.0:0";
+
+const LABELS_MAX: usize = 64;
+const LABEL_BYTES_MAX: usize = 256;
 
 /// Whether a store sends heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -131,4 +135,25 @@ impl StoreHeartbeats {
             load,
         }
     }
+}
+
+/// Validates the keys of the labels across which replicas are spread.
+pub fn check_location_labels(keys: &[String]) -> Result<(), Error> {
+    check_label_count(keys.len()).and_then(|()| check_label_texts(keys.iter()))
+}
+
+pub(crate) fn check_label_count(count: usize) -> Result<(), Error> {
+    if count > LABELS_MAX {
+        return Err(invalid_reason(format!("{count} labels exceed the limit of {LABELS_MAX}")));
+    }
+    Ok(())
+}
+
+pub(crate) fn check_label_texts<'a>(mut texts: impl Iterator<Item = &'a String>) -> Result<(), Error> {
+    if texts.any(|text| text.is_empty() || text.len() > LABEL_BYTES_MAX) {
+        return Err(invalid_reason(format!(
+            "label keys and values must have 1 to {LABEL_BYTES_MAX} bytes"
+        )));
+    }
+    Ok(())
 }

@@ -8,7 +8,7 @@ use proto::pdpb::StoreStats;
 use super::*;
 use crate::cluster::stores::Liveness;
 use crate::gc::{GC_WORKER, GcRequest, TTL_FOREVER};
-use crate::raft::log::memory::MemoryLog;
+use crate::machine::memory_log::MemoryLog;
 
 mod etcd;
 mod gc;

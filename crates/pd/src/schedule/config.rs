@@ -12,7 +12,6 @@ use crate::Error;
 use crate::cluster::labels::LabelRules;
 use crate::cluster::regions::invalid_reason;
 use crate::cluster::rules::{RuleSet, StoredRules};
-use crate::request::Reply;
 use crate::schedule::fleet::location_unit;
 use crate::schedule::settings::Overrides;
 
@@ -110,7 +109,7 @@ impl Scheduling {
     /// Applies the whole patch or nothing. The caller applies the replica count.
     pub(crate) fn patch(&mut self, patch: &record::SettingsPatch) -> Result<(), Error> {
         if let Some(labels) = &patch.location_labels {
-            crate::state::check_location_labels(&labels.keys)?;
+            crate::cluster::stores::check_location_labels(&labels.keys)?;
         }
         self.settings.apply(patch)?;
         if let Some(labels) = &patch.location_labels {
@@ -144,7 +143,7 @@ impl Scheduling {
     }
 
     /// Applies a change. Changes to store records and settings are applied by the caller, and are ignored here.
-    pub fn apply(&mut self, change: &Kind) -> Result<Reply, Error> {
+    pub fn apply(&mut self, change: &Kind) -> Result<(), Error> {
         match change {
             Kind::EvictLeaders(store) => drop(self.evict_leaders.insert(StoreId(*store))),
             Kind::AdmitLeaders(store) => drop(self.evict_leaders.remove(&StoreId(*store))),
@@ -171,7 +170,7 @@ impl Scheduling {
             | Kind::StorePatch(_)
             | Kind::HideTombstones(_) => {}
         }
-        Ok(Reply::Done)
+        Ok(())
     }
 
     fn switch(&mut self, scheduler: Scheduler, on: bool) -> Result<(), Error> {

@@ -5,9 +5,7 @@ use proto::metapb::StoreLabel;
 
 use super::*;
 use crate::cluster::regions::invalid_reason;
-
-const LABELS_MAX: usize = 64;
-const LABEL_BYTES_MAX: usize = 256;
+use crate::cluster::stores::{check_label_count, check_label_texts};
 
 impl State {
     /// Applies the whole patch or nothing.
@@ -57,27 +55,6 @@ impl State {
             }
         }
     }
-}
-
-/// Validates the keys of the labels across which replicas are spread.
-pub fn check_location_labels(keys: &[String]) -> Result<(), Error> {
-    check_label_count(keys.len()).and_then(|()| check_label_texts(keys.iter()))
-}
-
-fn check_label_count(count: usize) -> Result<(), Error> {
-    if count > LABELS_MAX {
-        return Err(invalid_reason(format!("{count} labels exceed the limit of {LABELS_MAX}")));
-    }
-    Ok(())
-}
-
-fn check_label_texts<'a>(mut texts: impl Iterator<Item = &'a String>) -> Result<(), Error> {
-    if texts.any(|text| text.is_empty() || text.len() > LABEL_BYTES_MAX) {
-        return Err(invalid_reason(format!(
-            "label keys and values must have 1 to {LABEL_BYTES_MAX} bytes"
-        )));
-    }
-    Ok(())
 }
 
 /// Safety checks depend on the first two labels, and clients choose their protocol by `engine`.
