@@ -30,6 +30,9 @@
 //! 4. The backup deletes its pin, and the next round advances both safe points to 90.
 
 pub mod clock;
+mod plan;
+mod scopes;
+mod tidb;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -37,6 +40,8 @@ use std::time::Duration;
 use base::Ts;
 use proto::ferrite_pd::{AdvanceTxnSafePoint, Pin, PutServiceSafePoint, TsoGap};
 
+pub(crate) use self::plan::{Decision, Planner};
+pub use self::scopes::Scopes;
 use crate::Error;
 
 /// A keyspace, or `None` for the shared scope: all keys that are not in a keyspace with its own GC state.
@@ -343,7 +348,7 @@ impl Gc {
 }
 
 /// How long a client that advances the txn safe point to `target` retains versions, capped at 30 days.
-pub(crate) fn retention_seconds(target: Ts, now_seconds: u64) -> u64 {
+fn retention_seconds(target: Ts, now_seconds: u64) -> u64 {
     now_seconds
         .saturating_sub(target.physical_ms() / 1000)
         .clamp(1, 30 * 24 * 3600)

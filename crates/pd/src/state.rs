@@ -4,12 +4,12 @@
 //! nothing, and is a normal result. Data that a restart may lose is not here: regions, store statistics, and the position of the
 //! TSO below its bound.
 
-mod gc;
 mod stores;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use base::{ClusterId, StoreId, Ts};
+use proto::etcdserverpb::PutRequest;
 use proto::ferrite_pd as record;
 use proto::ferrite_pd::change_member::Kind;
 use proto::ferrite_pd::command::Kind as Command;
@@ -22,8 +22,8 @@ use crate::cluster::leases;
 use crate::cluster::regions::{Directory, RegionInfo};
 pub use crate::cluster::stores::check_location_labels;
 use crate::etcd::Etcd;
-use crate::gc::Gc;
 use crate::gc::clock::Gaps;
+use crate::gc::{Gc, Scope, Scopes};
 use crate::request::Reply;
 use crate::schedule::config::Scheduling;
 use crate::{Error, MemberId};
@@ -49,9 +49,7 @@ pub struct State {
     /// The default replica count.
     pub max_peer_count: u32,
     /// The safe points and pins of all scopes.
-    pub gc: Gc,
-    pub keyspace_gc: BTreeMap<u32, Gc>,
-    pub tso_gaps: Gaps,
+    pub gc: Scopes,
     pub scheduling: Scheduling,
     /// The store behind the etcd API.
     pub etcd: Etcd,
@@ -74,9 +72,7 @@ impl Default for State {
             id_next: 1,
             tso_bound_ms: 0,
             max_peer_count: 0,
-            gc: Gc::default(),
-            keyspace_gc: BTreeMap::new(),
-            tso_gaps: Gaps::default(),
+            gc: Scopes::default(),
             scheduling: Scheduling::default(),
             etcd: Etcd::default(),
             keyspaces: Keyspaces::default(),
@@ -91,6 +87,11 @@ impl State {
         !self.first_regions.is_empty()
     }
 
+    /// Returns the etcd write that publishes the txn safe point of `scope`, unless etcd is up to date.
+    pub(crate) fn safe_point_to_publish(&self, scope: Scope) -> Option<PutRequest> {
+        self.gc.safe_point_to_publish(&self.etcd, scope)
+    }
+
     /// Applies one log command, and returns the reply for its proposer.
     pub fn apply(&mut self, command: &Command) -> Result<Reply, Error> {
         match command {
@@ -103,12 +104,12 @@ impl State {
             Command::ReserveIds(c) => return Ok(self.reserve_ids(c.count)),
             Command::ReserveTso(c) => self.reserve_tso(c),
             Command::PutClusterConfig(c) => self.max_peer_count = c.max_peer_count,
-            Command::UpdateGcSafePoint(c) => _ = self.gc.update(Ts(c.target), c.now_seconds),
-            Command::AdvanceGcSafePoint(c) => return self.advance_gc_safe_point(c).map(Reply::Advanced),
-            Command::AdvanceTxnSafePoint(c) => return self.advance_txn_safe_point(c).map(Reply::Advanced),
-            Command::PutPin(c) => self.put_pin(c)?,
-            Command::DropPin(c) => return Ok(Reply::Pin(self.drop_pin(c))),
-            Command::PutServiceSafePoint(c) => return self.put_service_safe_point(c).map(Reply::ServiceSafePoint),
+            Command::UpdateGcSafePoint(c) => _ = self.gc.shared.update(Ts(c.target), c.now_seconds),
+            Command::AdvanceGcSafePoint(c) => return self.gc.advance_gc_safe_point(c).map(Reply::Advanced),
+            Command::AdvanceTxnSafePoint(c) => return self.gc.advance_txn_safe_point(c).map(Reply::Advanced),
+            Command::PutPin(c) => self.gc.put_pin(c)?,
+            Command::DropPin(c) => return Ok(Reply::Pin(self.gc.drop_pin(c))),
+            Command::PutServiceSafePoint(c) => return self.gc.put_service_safe_point(c).map(Reply::ServiceSafePoint),
             Command::Etcd(c) => {
                 let answer = self.etcd.apply(c).map_err(Error::Etcd);
                 return answer.map(|answer| Reply::Etcd(Box::new(answer)));
@@ -258,7 +259,7 @@ impl State {
     fn reserve_tso(&mut self, command: &record::ReserveTso) {
         // A leader may propose a bound twice.
         if let Some(gap) = command.gap.filter(|gap| gap.to_ms > self.tso_bound_ms) {
-            self.skip_time(gap);
+            self.gc.skip_time(gap);
         }
         self.tso_bound_ms = self.tso_bound_ms.max(command.bound_ms);
     }
@@ -300,13 +301,13 @@ impl State {
             id_next: self.id_next,
             tso_bound_ms: self.tso_bound_ms,
             max_peer_count: self.max_peer_count,
-            gc_safe_point: self.gc.gc_safe_point.0,
-            txn_safe_point: self.gc.txn_safe_point.0,
-            pins: self.gc.pins().cloned().collect(),
-            client_collects: self.gc.client_until_seconds.is_some(),
-            client_until_seconds: self.gc.client_until_seconds.unwrap_or(0),
-            keyspace_gc: self.keyspace_gc.iter().map(keyspace_gc).collect(),
-            tso_gaps: self.tso_gaps.0.clone(),
+            gc_safe_point: self.gc.shared.gc_safe_point.0,
+            txn_safe_point: self.gc.shared.txn_safe_point.0,
+            pins: self.gc.shared.pins().cloned().collect(),
+            client_collects: self.gc.shared.client_until_seconds.is_some(),
+            client_until_seconds: self.gc.shared.client_until_seconds.unwrap_or(0),
+            keyspace_gc: self.gc.keyspaces.iter().map(keyspace_gc).collect(),
+            tso_gaps: self.gc.gaps.0.clone(),
             scheduling: Some(self.scheduling.to_record()),
             etcd: Some(self.etcd.to_record()),
             keyspaces: self.keyspaces.to_record(),
@@ -322,8 +323,6 @@ impl State {
             (gc.keyspace, state)
         };
         State {
-            keyspace_gc: record.keyspace_gc.into_iter().map(keyspace_gc).collect(),
-            tso_gaps: Gaps(record.tso_gaps),
             cluster: ClusterId(record.cluster_id),
             created_at_seconds: record.created_at_seconds,
             members: record
@@ -337,12 +336,16 @@ impl State {
             id_next: record.id_next,
             tso_bound_ms: record.tso_bound_ms,
             max_peer_count: record.max_peer_count,
-            gc: Gc::new(
-                Ts(record.gc_safe_point),
-                Ts(record.txn_safe_point),
-                record.client_collects.then_some(record.client_until_seconds),
-                record.pins,
-            ),
+            gc: Scopes {
+                shared: Gc::new(
+                    Ts(record.gc_safe_point),
+                    Ts(record.txn_safe_point),
+                    record.client_collects.then_some(record.client_until_seconds),
+                    record.pins,
+                ),
+                keyspaces: record.keyspace_gc.into_iter().map(keyspace_gc).collect(),
+                gaps: Gaps(record.tso_gaps),
+            },
             scheduling: Scheduling::from_record(record.scheduling.unwrap_or_default()),
             etcd: Etcd::from_record(record.etcd.unwrap_or_default()),
             keyspaces: Keyspaces::from_record(record.keyspaces, record.keyspace_id_next),

@@ -32,7 +32,7 @@ pub fn alone(stored: &Stored, now: WallTime) -> Result<Option<Stored>, Error> {
     state.id_next += IDS_SKIPPED;
     state.keyspaces.skip_ids(0);
     let gap = skipped_time(state.tso_bound_ms, now);
-    state.skip_time(gap);
+    state.gc.skip_time(gap);
     state.tso_bound_ms = gap.to_ms;
     Ok(Some(restart_alone(stored, me, &state)))
 }

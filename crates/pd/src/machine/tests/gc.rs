@@ -50,7 +50,7 @@ impl Bench {
     fn age(&mut self, scope: Scope) -> Ts {
         let now = self.must_tso(1);
         self.must_ask(Request::Gc(GcRequest::Age { scope, now, life: LIFE }));
-        self.machine.state().gc_of(scope).txn_safe_point
+        self.machine.state().gc.of(scope).txn_safe_point
     }
 
     fn must_advance(&mut self, scope: Scope, target: Ts) -> Advanced {
@@ -187,7 +187,7 @@ fn tidb_transactions_hold_the_scope_that_governs_their_keyspace() {
         [90, 40, 40]
     );
     bench.must_ask(service(Some(2), GC_WORKER, Ts(90), TTL_FOREVER));
-    assert_eq!(bench.machine.state().gc_of(Some(2)).txn_safe_point, Ts(40));
+    assert_eq!(bench.machine.state().gc.of(Some(2)).txn_safe_point, Ts(40));
     assert_eq!(
         bench.must_advance(None, Ts(90)).new,
         Ts(90),
