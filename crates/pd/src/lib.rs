@@ -27,6 +27,22 @@
 //! 5. The next request waits until B has committed `ReserveTso { bound_ms: 16_000 }`. It then gets `(13_000, 0)`, which is
 //!    greater than every timestamp that A could have issued.
 //!
+//! # Layout
+//!
+//! Each row uses only the rows above it, and a test enforces that.
+//!
+//! | Modules | Contents |
+//! |---|---|
+//! | [`etcd`], [`tokens`], [`upgrade`], [`metrics`], [`planted`] | Self-contained parts, including the etcd store |
+//! | `error` | [`Error`] and [`MemberId`] |
+//! | [`cluster`], [`tso`] | Regions, stores, labels, placement rules and keyspaces; timestamps |
+//! | [`gc`], [`schedule`] | All GC policy; operators, store scores and the schedulers |
+//! | [`request`], [`wire`] | Requests and replies; the wire form of heartbeats and operators |
+//! | [`state`] | The replicated state |
+//! | [`machine`] | The pure state machine |
+//! | [`raft`](self::raft) | The members' Raft group, its log, and recovery |
+//! | [`shell`] | Threads |
+//!
 //! # Invariants
 //!
 //! - Timestamps increase strictly and no id is issued twice, regardless of restarts, elections and the wall clock.
@@ -48,6 +64,8 @@ pub mod request;
 pub mod schedule;
 pub mod shell;
 pub mod state;
+#[cfg(test)]
+mod tests;
 pub mod tokens;
 pub mod tso;
 pub mod upgrade;
