@@ -18,6 +18,12 @@
 //! Each response carries the region's epoch, and a membership change raises the epoch, so a repeated operator takes effect at
 //! most once. Operators are not replicated: a new PD leader derives the next step from the region's next heartbeat.
 //!
+//! These invariants are asserted, in release builds too:
+//!
+//! - A new peer goes to a store without a peer of the region. Every other plan names existing peers.
+//! - Each running operator is counted once, and no count becomes negative.
+//! - A recorded result is final.
+//!
 //! # Example
 //!
 //! 1. Region 7 reports two of three peers at `conf_ver` 3. PD issues `AddLearner` with peer 50 on store 4, which now counts one
@@ -271,7 +277,7 @@ impl Operators {
 
     fn depart(&mut self, from: StoreId, weight: u64, by: i64) {
         let moving = self.moving.entry(from).or_default();
-        moving.departing = moving.departing.saturating_add_signed(by);
+        moving.departing = adjusted(moving.departing, by);
         moving.departing_weight = moving.departing_weight.saturating_add_signed(by * weight as i64);
         self.touched.push(from);
     }
@@ -315,7 +321,7 @@ impl Operators {
     fn end_catching_up(&mut self, region: RegionId) {
         if let Some(store) = self.catching_up.remove(&region) {
             let moving = self.moving.entry(store).or_default();
-            moving.catching_up = moving.catching_up.saturating_sub(1);
+            moving.catching_up = adjusted(moving.catching_up, -1);
             self.touched.push(store);
         }
     }
@@ -346,6 +352,7 @@ impl Operators {
                 return Some(issued.operator.clone());
             }
         }
+        assert_applies_to(&plan, info);
         let weight = info.approximate_bytes + REGION_WEIGHT;
         let operator = match plan.clone() {
             Plan::AddLearner { to, instead_of } => {
@@ -385,6 +392,11 @@ impl Operators {
         };
         self.count(&issued, 1);
         self.issued.insert(info.id(), issued);
+        assert_eq!(
+            self.running.values().sum::<u64>(),
+            self.issued.len() as u64,
+            "each running operator must be counted once"
+        );
         Some(operator)
     }
 
@@ -411,6 +423,7 @@ impl Operators {
 
     /// Records the result of an operator.
     pub fn remember(&mut self, region: RegionId, why: OperatorKind, end: Progress) {
+        assert_ne!(end, Progress::Running, "region {region}: a result must be final");
         if self.ended.insert(region, (why, end)).is_none() {
             self.ends.push_back(region);
         }
@@ -419,14 +432,19 @@ impl Operators {
         {
             self.ended.remove(&oldest);
         }
+        assert_eq!(
+            self.ended.len(),
+            self.ends.len(),
+            "each result must be queued for eviction once"
+        );
     }
 
     fn count(&mut self, issued: &Issued, by: i64) {
         let running = self.running.entry(issued.why).or_default();
-        *running = running.saturating_add_signed(by);
+        *running = adjusted(*running, by);
         if let Some(store) = issued.arrives_at() {
             let moving = self.moving.entry(store).or_default();
-            moving.arriving = moving.arriving.saturating_add_signed(by);
+            moving.arriving = adjusted(moving.arriving, by);
             moving.arriving_weight = moving.arriving_weight.saturating_add_signed(by * issued.weight as i64);
             self.touched.push(store);
         }
@@ -436,6 +454,27 @@ impl Operators {
             self.touched.extend([from, to]);
         }
     }
+}
+
+/// Adds `by` to a count. Every decrement undoes one earlier increment, so the count cannot become negative.
+fn adjusted(count: u64, by: i64) -> u64 {
+    count.checked_add_signed(by).expect("an operator is uncounted only once")
+}
+
+/// Asserts that a scheduler's plan fits the heartbeat that it was derived from, whatever that heartbeat contains.
+fn assert_applies_to(plan: &Plan, info: &RegionInfo) {
+    let peers = &info.region.peers;
+    let is_member = |peer: &Peer| peers.iter().any(|member| member.id == peer.id);
+    let applies = match plan {
+        Plan::AddLearner { to, .. } => peers.iter().all(|peer| peer.store_id != to.0),
+        Plan::Promote { peer, instead_of } => is_member(peer) && instead_of.as_ref().is_none_or(is_member),
+        Plan::Remove(peer) | Plan::TransferLeader(peer) => is_member(peer),
+    };
+    assert!(
+        applies,
+        "{plan:?} does not apply to region {} with the peers {peers:?}",
+        info.id()
+    );
 }
 
 fn is_pending(info: &RegionInfo, store: StoreId) -> bool {

@@ -70,3 +70,11 @@ fn a_new_peer_counts_until_it_has_data() {
     operators.review(now, &came);
     assert_eq!(in_flight(&operators), (0, 0));
 }
+
+#[test]
+#[should_panic(expected = "does not apply to region 7")]
+fn a_second_peer_on_one_store_is_a_bug() {
+    let (to, instead_of) = (StoreId(2), None);
+    let plan = (Plan::AddLearner { to, instead_of }, OperatorKind::Repair);
+    Operators::default().issue(MonoTime(0), &region("1 2"), plan, || Some(PeerId(50)));
+}
