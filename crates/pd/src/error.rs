@@ -1,12 +1,8 @@
-//! The errors of PD's requests, and the member id that they refer to.
+//! The errors of PD's requests.
 
 use base::{RegionId, StoreId, Ts};
 
-use crate::etcd;
-
-/// One member of the placement driver's group.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct MemberId(pub u64);
+use crate::{MemberId, etcd};
 
 /// Why a request was rejected. `pd-server` converts every variant to a wire error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -34,7 +34,7 @@
 //! | Modules | Contents |
 //! |---|---|
 //! | [`etcd`], [`tokens`], [`upgrade`], [`metrics`], [`planted`] | Self-contained parts, including the etcd store |
-//! | `error` | [`Error`] and [`MemberId`] |
+//! | `error` | [`Error`] |
 //! | [`cluster`], [`tso`] | Regions, stores, labels, placement rules and keyspaces; timestamps |
 //! | [`gc`], [`schedule`] | All GC policy; operators, store scores and the schedulers |
 //! | [`request`], [`wire`] | Requests and replies; the wire form of heartbeats and operators |
@@ -75,7 +75,7 @@ pub use self::cluster::leases::lease_label;
 pub use self::cluster::regions::{DownPeer, Flow, KeyRange, Lookup, RegionInfo};
 pub use self::cluster::stores::{Liveness, StoreView};
 pub use self::cluster::{rules, stores};
-pub use self::error::{Error, MemberId};
+pub use self::error::Error;
 pub use self::gc::GcRequest;
 pub use self::machine::{Effects, Event, Machine, Options, Status, Wanted};
 pub use self::raft::recovery as rescue;
@@ -85,3 +85,7 @@ pub use self::schedule::operator::{Operator, OperatorKind, Progress};
 pub use self::schedule::{merges, settings};
 pub use self::shell::{Handle, Pd, Transport};
 pub use self::state::State;
+
+/// One member of the placement driver's group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct MemberId(pub u64);

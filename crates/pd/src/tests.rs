@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// A top-level module may use itself and the layers before its own. `error` is used through its two re-exports.
+/// A top-level module may use itself and the layers before its own. `Error` and `MemberId` come from the crate root.
 const LAYERS: [&[&str]; 9] = [
-    &["etcd", "tokens", "upgrade", "metrics", "planted"],
-    &["error", "Error", "MemberId"],
+    &["etcd", "tokens", "upgrade", "metrics", "planted", "MemberId"],
+    &["error", "Error"],
     &["cluster", "tso"],
     &["gc", "schedule"],
     &["request", "wire"],

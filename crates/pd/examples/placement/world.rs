@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use base::{MonoTime, StoreId, WallTime};
 use bytes::Bytes;
-use pd::log::memory::MemoryLog;
+use pd::machine::memory_log::MemoryLog;
 use pd::{ClusterRequest, Effects, Event, Machine, MemberId, Operator, Options, RegionInfo, Reply, Request, State, Wanted};
 use proto::ferrite_pd::schedule::Kind;
 use proto::ferrite_pd::{LocationLabels, Schedule, StoreLimit};
