@@ -101,7 +101,7 @@ fn memory() -> u64 {
 fn print_result(name: &str, rest: &Convergence, world: &World) {
     let (weight, leaders) = unevenness(world);
     println!(
-        "{name}: rest after {} rounds of 1 s; {} peers moved where {} had to, {} leaders; a round took {:.1?} (median), {:.1?} at most; \
+        "{name}: converged after {} rounds of 1 s; {} peers moved where {} had to, {} leaders; a round took {:.1?} (median), {:.1?} at most; \
          {} heartbeats a second; fullest store {weight}% above its zone's mean, most leaders {leaders}% above the mean",
         rest.rounds,
         rest.peers_added,
@@ -123,7 +123,7 @@ fn goal(name: &str, found: u64, limit: u64, at_most: bool) -> bool {
 fn run(stores: u64, regions: usize) -> bool {
     let joining = (stores / 50).max(1);
     println!(
-        "{stores} stores in 3 zones, {joining} of them new, {regions} regions of 3 copies; {ARRIVING_MAX} copies on their way to a store"
+        "{stores} stores in 3 zones, {joining} of them new, {regions} regions with 3 replicas; up to {ARRIVING_MAX} incoming peers per store"
     );
     let mut world = World::new(stores, stores - joining, regions, MonoTime::now);
     let empty = memory();
@@ -134,7 +134,7 @@ fn run(stores: u64, regions: usize) -> bool {
     world.report_all();
     let again = world.spent - spent;
     println!(
-        "all regions told: {first:.2?} the first time, {again:.2?} again; {bytes} bytes of the placement driver for each ({} MiB)",
+        "all regions reported: {first:.2?} the first time, {again:.2?} again; {bytes} bytes of the placement driver for each ({} MiB)",
         (bytes * regions as u64) >> 20
     );
     world.limit(ARRIVING_MAX);
@@ -180,7 +180,7 @@ fn main() -> ExitCode {
         [] => (100, 1_000_000),
         [stores, regions] if *stores >= 6 && *regions >= 1 => (*stores, *regions as usize),
         _ => {
-            eprintln!("placement: wanted nothing, or a number of stores (6 at least) and one of regions");
+            eprintln!("placement: expected no arguments, or a store count of at least 6 and a region count");
             return ExitCode::from(2);
         }
     };

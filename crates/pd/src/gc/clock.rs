@@ -62,7 +62,7 @@ impl Gaps {
     }
 
     /// Corrects a client's GC target. A target inside a gap was never issued: the client subtracted its retention from a
-    /// timestamp after the gap, so the rest of the retention lies before the gap.
+    /// timestamp after the gap, so the rest of the retention is before the gap.
     pub fn correct(&self, target: Ts) -> Ts {
         let target_ms = target.physical_ms();
         match self.0.iter().find(|gap| (gap.from_ms..gap.to_ms).contains(&target_ms)) {
