@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{ClusterId, MonoTime, PeerId, RegionId, StoreId, Ts, WallTime};
+use base::{ClusterId, MonoTime, PeerId, RegionId, StoreId, WallTime};
 use proto::ferrite_pd as record;
 use proto::ferrite_pd::command::Kind as Command;
 use proto::metapb::{Store, StoreState};

@@ -72,10 +72,13 @@ fn check_learners(fit: &Fit<'_>) -> Verdict {
             Some(_) => true,
             None => fit.store_of(learner).is_some_and(may_vote),
         };
-        let verdict = match becomes_voter && fit.is_healthy(learner) && !fit.is_lost(learner) {
-            false => Verdict::Do(Plan::Remove(*learner), OperatorKind::Remove),
-            true if fit.has_caught_up(learner) => promote(fit, at),
-            true => Verdict::Wait,
+        let is_useful = becomes_voter && fit.is_healthy(learner) && !fit.is_lost(learner);
+        let verdict = if !is_useful {
+            Verdict::Do(Plan::Remove(*learner), OperatorKind::Remove)
+        } else if fit.has_caught_up(learner) {
+            promote(fit, at)
+        } else {
+            Verdict::Wait
         };
         // A peer that a move has demoted is removed as a surplus peer later, unless it can replace a dead voter.
         let is_demoted = fit.rule_at(at).is_none() && fit.is_move_source(learner);

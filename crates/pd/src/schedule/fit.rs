@@ -56,10 +56,10 @@ impl<'a> Fit<'a> {
     fn take(&mut self, rule_at: usize, learners_may_vote: bool) {
         let rule = &self.rules[rule_at];
         let vacancies = rule.count - usize::from(self.held[rule_at]);
-        let kind = match rule.votes() {
-            true if learners_may_vote => PeerRole::Learner,
-            true => PeerRole::Voter,
-            false => PeerRole::Learner,
+        let kind = if rule.votes() && !learners_may_vote {
+            PeerRole::Voter
+        } else {
+            PeerRole::Learner
         };
         let mut suits: Mask = 0;
         for (at, peer) in self.peers().iter().enumerate().take(PEERS_MAX) {

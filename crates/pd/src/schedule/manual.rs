@@ -240,12 +240,14 @@ impl ManualOperator {
         match self.leader.map(|leader| (leader, holds(leader))) {
             None => self.last_step.map_or(Next::End(self.why, Progress::Done), Next::Finish),
             Some((_, Some(peer))) if fit.is_leader(peer) => Next::End(self.why, Progress::Done),
-            Some((leader, Some(peer))) => match fit.fleet.get(leader).is_some_and(Candidate::may_lead) {
-                true if fit.has_caught_up(peer) => Next::Do(Plan::TransferLeader(*peer), self.why),
-                true => Next::Wait,
-                false => Next::End(self.why, Progress::Cancelled),
-            },
-            Some((_, None)) => Next::End(self.why, Progress::Cancelled),
+            Some((leader, Some(peer))) if fit.fleet.get(leader).is_some_and(Candidate::may_lead) => {
+                if fit.has_caught_up(peer) {
+                    Next::Do(Plan::TransferLeader(*peer), self.why)
+                } else {
+                    Next::Wait
+                }
+            }
+            Some(_) => Next::End(self.why, Progress::Cancelled),
         }
     }
 }
