@@ -206,8 +206,11 @@ async fn a_replica_without_the_file_catches_up_by_snapshot() {
     for (key, is_down) in [("a1", false), ("a2", true)] {
         let mut tool = Tool::connect(&setup).await;
         let (ts, absent) = (now(&client).await, setup.node_of(tool.store_ids[2]));
+        let installed = r#"ferrite_raftstore_region_events_total{kind="snapshot_installed"}"#;
+        let mut before = setup.cluster.nodes[absent].metric(installed);
         if is_down {
             setup.cluster.nodes[absent].kill();
+            before = 0.0;
         }
         for store in 0..2 {
             assert_eq!(tool.write(store, ts, &[put(key, "1")]).await.error, None);
@@ -216,7 +219,13 @@ async fn a_replica_without_the_file_catches_up_by_snapshot() {
         assert_eq!(client.snapshot(ts).get(key).await.expect("get"), Some("1".into()));
         if is_down {
             setup.cluster.nodes[absent].start();
+            setup.cluster.nodes[absent].must_be_ready();
         }
+        // A comparison would wait in vain for a digest whose entry the snapshot skips.
+        must_become("the snapshot is installed", async || {
+            setup.cluster.nodes[absent].metric(installed) > before
+        })
+        .await;
         must_be_equal_without_files(&setup).await;
     }
 }
