@@ -20,7 +20,7 @@ use super::forecast::Forecast;
 use super::read::read_failed;
 use super::{Raw, Result};
 use crate::call::{Act, Call};
-use crate::{ApiVersion, offload};
+use crate::{ApiVersion, offload, runtime};
 
 static EXPIRED_REMOVED: LazyLock<prometheus::IntCounter> = LazyLock::new(|| {
     base::metrics::counter(
@@ -73,7 +73,7 @@ impl Schedule {
     /// Returns the regions of `led` that need a sweep, and forgets all regions that are not in `led`.
     fn due(&self, led: Vec<kv::Context>, interval: Duration, wall: WallTime) -> Vec<(Reason, kv::Context)> {
         let mut regions = self.0.lock();
-        let (mut known, mut due, now) = (std::mem::take(&mut *regions), Vec::new(), MonoTime::now());
+        let (mut known, mut due, now) = (std::mem::take(&mut *regions), Vec::new(), runtime::now());
         for ctx in led {
             let last = known.remove(&ctx.region).filter(|last| last.version == ctx.epoch.version);
             let reason = match &last {
@@ -111,12 +111,12 @@ pub async fn run(raw: Arc<Raw>, led: impl Fn() -> Vec<kv::Context>, interval: Du
     }
 }
 
-/// Sweeps the regions that are due, and returns the number of removed values.
-async fn round(raw: &Raw, led: Vec<kv::Context>, interval: Duration, grace: Duration) -> usize {
+/// Sweeps the regions that are due, and returns the number of removed values. A value stays for `grace` after it has expired.
+pub async fn round(raw: &Raw, led: Vec<kv::Context>, interval: Duration, grace: Duration) -> usize {
     let (mut removed, mut routine_start) = (0, None);
     for (reason, ctx) in raw.sweeps.due(led, interval, wall_behind(grace)) {
         // Routine sweeps of a large store take long, and other regions may have become urgent.
-        let now = MonoTime::now();
+        let now = runtime::now();
         if reason != Reason::Expired && now.since(*routine_start.get_or_insert(now)) > POLL {
             break;
         }
@@ -135,7 +135,7 @@ async fn round(raw: &Raw, led: Vec<kv::Context>, interval: Duration, grace: Dura
 }
 
 fn wall_behind(grace: Duration) -> WallTime {
-    WallTime(WallTime::now().0.saturating_sub(grace.as_millis() as u64))
+    WallTime(runtime::wall().0.saturating_sub(grace.as_millis() as u64))
 }
 
 /// Where values that may expire lie.
@@ -188,7 +188,7 @@ impl Raw {
     async fn sweep(&self, ctx: &kv::Context, reason: Reason, grace: Duration) -> Result<usize> {
         let sweep = LastSweep {
             version: ctx.epoch.version,
-            started: MonoTime::now(),
+            started: runtime::now(),
             forecast: Forecast::default(),
         };
         self.sweeps.0.lock().insert(ctx.region, sweep);
@@ -196,13 +196,13 @@ impl Raw {
         for &cf in families(self.api) {
             let mut next = Some(Bytes::new());
             while let Some(from) = next {
-                let call = call(self.api, ctx.clone(), MonoTime::now(), grace);
+                let call = call(self.api, ctx.clone(), runtime::now(), grace);
                 let snapshot = self.snapshot(&call, call.now, Act::Read).await?;
                 let (api, wall) = (self.api, call.wall);
                 let read = move || read_slice(api, wall, &*snapshot, cf, &from);
                 let slice = offload::blocking(call.deadline, read).await.map_err(read_failed)??;
                 if reason != Reason::Expired && slice.next.is_some() {
-                    tokio::time::sleep((MonoTime::now().since(call.now) * REST).min(SLICE_WAIT / 10)).await;
+                    runtime::sleep((runtime::now().since(call.now) * REST).min(SLICE_WAIT / 10)).await;
                 }
                 self.sweeps.add(ctx.region, slice.live);
                 if !slice.expired.is_empty() {
@@ -218,7 +218,7 @@ impl Raw {
     async fn remove_expired(&self, call: &Call, cf: Cf, keys: Vec<Bytes>) -> Result<usize> {
         let latches = self.latches.swap(call.ctx.region, keys.iter().map(|key| &key[..]));
         let held = self.latched(call, Act::Read, latches).await?;
-        let snapshot = self.snapshot(call, MonoTime::now(), Act::Read).await?;
+        let snapshot = self.snapshot(call, runtime::now(), Act::Read).await?;
         let (api, wall, view) = (self.api, call.wall, snapshot.clone());
         let read = move || -> Result<Vec<Modify>> {
             let mut changes = Vec::with_capacity(keys.len());
