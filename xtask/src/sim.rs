@@ -11,11 +11,12 @@ use crate::workspace::{self, Profile};
 ///
 /// Builds `ferrite-sim` in release mode and passes it all arguments.
 ///
-///   cargo xtask sim --seeds 1000          raw operations
-///   cargo xtask sim txn --seeds 2000      transactions
-///   cargo xtask sim elastic --seeds 5000  region splits, merges and moves
-///   cargo xtask sim append --seed 51f2    replay one seed of one workload
-///   cargo xtask sim --planted             check that every injected bug is caught
+///   cargo xtask sim --seeds 1000             raw operations
+///   cargo xtask sim txn --seeds 2000         transactions
+///   cargo xtask sim elastic --seeds 5000     region splits, merges and moves
+///   cargo xtask sim combined --seconds 1200  all storage features on the real engine
+///   cargo xtask sim append --seed 51f2       replay one seed of one workload
+///   cargo xtask sim --planted                check that every injected bug is caught
 ///
 /// A failure prints the command that replays it.
 #[derive(clap::Args)]

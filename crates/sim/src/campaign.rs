@@ -7,7 +7,7 @@ use std::time::Duration;
 use base::MonoTime;
 use parking_lot::Mutex;
 
-use crate::counts::{Counts, sites};
+use crate::counts::{Counts, seeds_for_coverage, sites};
 use crate::options::Workload;
 use crate::planted::Bug;
 use crate::run::{Report, Task, run};
@@ -17,6 +17,8 @@ use crate::run::{Report, Task, run};
 pub struct Plan {
     pub start: u64,
     pub seeds: u64,
+    /// No seed starts after this much real time.
+    pub time_limit: Option<Duration>,
     pub jobs: u64,
     pub workload: Workload,
     pub planted: Option<Bug>,
@@ -60,6 +62,7 @@ impl Summary {
 pub fn campaign(plan: Plan, each: impl Fn(&Report) + Send + Sync + 'static) -> Summary {
     let shared = Arc::new(Shared {
         plan,
+        deadline: plan.time_limit.map(|limit| MonoTime::now() + limit),
         next: AtomicU64::new(0),
         stop: AtomicBool::new(false),
         summary: Mutex::default(),
@@ -79,6 +82,7 @@ pub fn campaign(plan: Plan, each: impl Fn(&Report) + Send + Sync + 'static) -> S
 
 struct Shared {
     plan: Plan,
+    deadline: Option<MonoTime>,
     next: AtomicU64,
     stop: AtomicBool,
     summary: Mutex<Summary>,
@@ -86,7 +90,7 @@ struct Shared {
 
 impl Shared {
     fn work(&self, each: &impl Fn(&Report)) {
-        while !self.stop.load(Ordering::Relaxed) {
+        while !self.stop.load(Ordering::Relaxed) && self.deadline.is_none_or(|deadline| MonoTime::now() < deadline) {
             let at = self.next.fetch_add(1, Ordering::Relaxed);
             if at >= self.plan.seeds {
                 return;
@@ -132,11 +136,12 @@ pub fn goals(plan: &Plan, summary: &Summary) -> (Vec<String>, bool) {
         return goals.done();
     }
     let failed = summary.failures.len() as u64;
+    let seeds = if plan.time_limit.is_some() { summary.runs } else { plan.seeds };
     goals.add(
         "seeds_clean",
         &(summary.runs - failed).to_string(),
-        &plan.seeds.to_string(),
-        failed == 0 && summary.runs == plan.seeds,
+        &seeds.to_string(),
+        failed == 0 && summary.runs == seeds,
     );
     if plan.twice {
         goals.add(
@@ -147,12 +152,13 @@ pub fn goals(plan: &Plan, summary: &Summary) -> (Vec<String>, bool) {
         );
     }
     // Speed is a goal of the optimised build; the tests' build comes so close that a busy machine would decide.
-    if !cfg!(debug_assertions) {
+    // `combined` spends most of its time in the engine's file operations.
+    if !cfg!(debug_assertions) && plan.workload != Workload::Combined {
         let speed = summary.speed();
         goals.add("speed_x_per_core", &format!("{speed:.0}"), ">= 100", speed >= 100.0);
     }
     // Fewer seeds need not reach every site.
-    if plan.seeds >= 100 {
+    if seeds >= seeds_for_coverage(plan.workload) {
         let sites = sites(plan.workload);
         let missing = summary.counts.missing(&sites);
         let reached = sites.len() - missing.len();
@@ -198,6 +204,7 @@ mod tests {
         Plan {
             start: 10,
             seeds: 2,
+            time_limit: None,
             jobs: 1,
             workload: Workload::All,
             planted,
@@ -233,6 +240,22 @@ mod tests {
         let (lines, met) = goals(&plan(None), &summary(true));
         assert!(!met);
         assert_eq!(lines[0], "goal seeds_clean: 1 (wanted 2): missed");
+    }
+
+    #[test]
+    fn a_campaign_ends_at_its_time_limit() {
+        let plan = Plan {
+            seeds: u64::MAX,
+            time_limit: Some(Duration::from_millis(1)),
+            workload: Workload::Members,
+            ..plan(None)
+        };
+        let summary = campaign(plan, |_| {});
+        let runs = summary.runs;
+        assert_eq!(
+            goals(&plan, &summary).0[0],
+            format!("goal seeds_clean: {runs} (wanted {runs}): met")
+        );
     }
 
     #[test]

@@ -10,12 +10,18 @@ use crate::options::Workload;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Counts(BTreeMap<&'static str, u64>);
 
+/// The number of seeds from which on a campaign must reach all of its [`sites`].
+pub fn seeds_for_coverage(workload: Workload) -> u64 {
+    if workload == Workload::Combined { 30 } else { 100 }
+}
+
 /// Moments in which a faulty system would go wrong. A campaign that never reached one of them has shown nothing about it.
 pub fn sites(workload: Workload) -> Vec<&'static str> {
     let points = fail::POINTS.map(|point| point.name);
     let all = FAULTS.iter().chain(&points).chain(&PLACEMENT);
     match workload {
         Workload::Members => MEMBERS.to_vec(),
+        Workload::Combined => COMBINED.to_vec(),
         Workload::Elastic => all.chain(&ELASTIC).copied().collect(),
         Workload::Txn => all.chain(&TRANSACTIONS).copied().collect(),
         _ if workload.is_transactional() => all.copied().collect(),
@@ -111,6 +117,36 @@ const ELASTIC: [&str; 7] = [
     "crash_in_joint_state",
     "crash_during_snapshot",
     "refused_stale_command",
+];
+
+/// The features that `combined` combines. Its seeds are slow, so the rare faults are left to the other workloads.
+const COMBINED: &[&str] = &[
+    "crash_cut_log_of_real_engine",
+    "partition",
+    "split_applied",
+    "merge_committed",
+    "peer_destroyed",
+    "raft_snapshot_installed",
+    "met_lock",
+    "version_collected",
+    "txn_data_in_three_levels",
+    "raw_data_in_three_levels",
+    "range_compacted",
+    "raw_file_ingested",
+    "txn_file_ingested",
+    "ingest_abandoned",
+    "raw_range_deleted",
+    "txn_range_deleted",
+    "restored_older_version_during_gc",
+    "raw_scan",
+    "raw_reverse_scan",
+    "txn_scan",
+    "txn_reverse_scan",
+    "scan_crossed_regions",
+    "read_of_old_snapshot",
+    "large_value_read",
+    "expired_value_hidden",
+    "expired_value_removed",
 ];
 
 /// Of the placement driver's members.

@@ -24,6 +24,7 @@ pub mod rng;
 pub mod routes;
 pub mod run;
 pub mod store;
+pub mod table_client;
 pub mod trace;
 pub mod txn_client;
 pub mod workload;

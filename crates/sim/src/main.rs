@@ -20,6 +20,9 @@ struct Args {
     /// Number of seeds; 100 by default. `--planted` runs up to 500, and stops at the first that catches the bug.
     #[arg(long)]
     seeds: Option<u64>,
+    /// Start new seeds for this many seconds, instead of a fixed number of them.
+    #[arg(long, conflicts_with_all = ["seeds", "seed", "planted"], value_parser = clap::value_parser!(u32).range(1..))]
+    seconds: Option<u32>,
     /// First seed, in hexadecimal.
     #[arg(long, default_value = "0", value_parser = parse_seed)]
     start: u64,
@@ -112,9 +115,16 @@ fn run_one(args: &Args, seed: u64, planted: Option<Bug>) -> bool {
 
 fn run_many(args: &Args, planted: Option<Bug>) -> bool {
     let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
+    let time_limit = args.seconds.map(|seconds| Duration::from_secs(seconds.into()));
+    let default_seeds = match (time_limit, planted) {
+        (Some(_), _) => u64::MAX,
+        (None, Some(_)) => 500,
+        (None, None) => 100,
+    };
     let plan = Plan {
         start: args.start.max(planted.map_or(0, Bug::first_seed)),
-        seeds: args.seeds.unwrap_or(if planted.is_some() { 500 } else { 100 }),
+        seeds: args.seeds.unwrap_or(default_seeds),
+        time_limit,
         jobs: args.jobs.unwrap_or(cores),
         workload: workload(args, planted),
         planted,
@@ -125,7 +135,7 @@ fn run_many(args: &Args, planted: Option<Bug>) -> bool {
     let done = AtomicU64::new(0);
     let summary = campaign(plan, move |report| {
         tell_failure(workload, report);
-        tell_progress(done.fetch_add(1, Ordering::Relaxed) + 1, plan.seeds, began);
+        tell_progress(done.fetch_add(1, Ordering::Relaxed) + 1, &plan, began);
     });
     let real = base::MonoTime::now().since(began);
     let seconds = |span: Duration| format!("{:.1}s", span.as_secs_f64());
@@ -144,12 +154,14 @@ fn run_many(args: &Args, planted: Option<Bug>) -> bool {
 }
 
 /// After each thousand seeds.
-fn tell_progress(done: u64, seeds: u64, began: base::MonoTime) {
-    if done.is_multiple_of(1000) && done < seeds {
-        let left = base::MonoTime::now()
-            .since(began)
-            .mul_f64((seeds - done) as f64 / done as f64);
-        eprintln!("{done} of {seeds} seeds, about {} min to go", left.as_secs().div_ceil(60));
+fn tell_progress(done: u64, plan: &Plan, began: base::MonoTime) {
+    if done.is_multiple_of(1000) && done < plan.seeds {
+        let elapsed = base::MonoTime::now().since(began);
+        let left = match plan.time_limit {
+            Some(limit) => limit.saturating_sub(elapsed),
+            None => elapsed.mul_f64((plan.seeds - done) as f64 / done as f64),
+        };
+        eprintln!("{done} seeds done, about {} min to go", left.as_secs().div_ceil(60));
     }
 }
 

@@ -18,6 +18,7 @@ use txn::scheduler::{Deadlock, Detect};
 use txn::{Command, Key, Output};
 
 use crate::placement;
+use crate::table_client::message::{TableRequest, TableResponse};
 
 /// A message of any process to any other.
 #[derive(Clone, Debug)]
@@ -41,6 +42,9 @@ pub enum Message {
     /// A client asks a store for a part of a transaction.
     TxnRequest(TxnRequest),
     TxnResponse(TxnResponse),
+    /// A request of a table client to a store.
+    TableRequest(Box<TableRequest>),
+    TableResponse(TableResponse),
     /// A follower asks the leader which index a read must wait for.
     AskReadIndex {
         id: u64,
@@ -145,6 +149,8 @@ impl Message {
             Message::Response(_) => "response",
             Message::TxnRequest(_) => "txn-request",
             Message::TxnResponse(_) => "txn-response",
+            Message::TableRequest(_) => "table-request",
+            Message::TableResponse(_) => "table-response",
             Message::AskReadIndex { .. } => "ask-read-index",
             Message::ReadIndex { .. } => "read-index",
             Message::AskSafeTs { .. } => "ask-safe-ts",

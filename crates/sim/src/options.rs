@@ -2,11 +2,18 @@
 //!
 //! A run with everything on at once hides what only shows when something else is quiet, so each seed draws its own mix.
 
+mod combined;
+
 use std::fmt;
 use std::time::Duration;
 
+use base::{ByteSize, codec};
+use bytes::Bytes;
 use clap::ValueEnum;
+use engine::EngineConfig;
+use storage::ApiVersion;
 
+pub use self::combined::TableOptions;
 use crate::disk::DiskOptions;
 use crate::network::NetworkOptions;
 use crate::rng::Rng;
@@ -36,6 +43,8 @@ pub enum Workload {
     Elastic,
     /// The placement driver's members alone: timestamps and ids.
     Members,
+    /// Transactions, GC, ingestion, range deletion, TTL, scans and large values at once, on the real engine with tiny files.
+    Combined,
 }
 
 impl Workload {
@@ -52,6 +61,7 @@ impl Workload {
             Workload::Txn => "txn",
             Workload::Elastic => "elastic",
             Workload::Members => "members",
+            Workload::Combined => "combined",
         }
     }
 
@@ -160,6 +170,8 @@ const COLLECTING: f64 = 0.15;
 const REAL_ENGINE_SEEDS: u64 = 23;
 /// One in this many seeds of raw operations stalls merges. Random faults rarely make a source give up.
 const STALLED_MERGE_SEEDS: u64 = 10;
+/// The memtable size of the real engine. A run fills some dozens.
+const MEMTABLE: ByteSize = ByteSize(16 << 10);
 /// More than a run ever writes.
 const SPLIT_KEYS: u64 = 960_000;
 
@@ -192,6 +204,11 @@ pub struct Options {
     pub disk: DiskOptions,
     /// Whether stores keep their data in the default engine, on files, rather than in memory.
     pub real_engine: bool,
+    pub engine: EngineConfig,
+    pub api: ApiVersion,
+    pub tables: TableOptions,
+    /// An operator compacts a part of a table.
+    pub compactions: Option<Recurring>,
     /// Share of calls that fail among those by which stores change their disks ([`crate::fail`]).
     pub failing_calls: f64,
     pub crashes: Option<Recurring>,
@@ -267,6 +284,13 @@ impl Options {
             network: NetworkOptions::healthy(),
             disk: DiskOptions::healthy(),
             real_engine: false,
+            engine: EngineConfig {
+                memtable_size: MEMTABLE,
+                ..EngineConfig::default()
+            },
+            api: ApiVersion::V1,
+            tables: TableOptions::default(),
+            compactions: None,
             failing_calls: 0.0,
             crashes: None,
             crashes_of_all: 0.0,
@@ -303,10 +327,20 @@ impl Options {
         }
     }
 
+    /// The region boundary before the keys that start with `letter`.
+    pub fn boundary(&self, letter: char) -> Bytes {
+        let key = [self.txn.key_prefix, letter.to_string().as_bytes()].concat();
+        match self.api {
+            ApiVersion::V1 | ApiVersion::V1Ttl => key.into(),
+            ApiVersion::V2 => codec::encode_bytes(&key).into(),
+        }
+    }
+
     /// The mix of `seed` for a workload.
     pub fn swarm_of(seed: u64, workload: Workload) -> Options {
         match workload {
             Workload::Elastic => Options::swarm_elastic(seed),
+            Workload::Combined => Options::swarm_combined(seed),
             _ if workload.is_transactional() => Options::swarm_transactional(seed),
             _ if seed % STALLED_MERGE_SEEDS == 4 => Options::swarm(seed).stalling_merges(),
             _ => Options::swarm(seed),
@@ -461,6 +495,7 @@ impl Options {
             wishes: maybe(rng, 0.7, (200, 3_000), (1, 2)),
             merge_after,
             region_split_keys,
+            ..Options::quiet()
         }
     }
 }
@@ -528,6 +563,9 @@ impl fmt::Display for Options {
         )?;
         write!(f, " sync={:?} stall={}", self.disk.sync_mean, self.disk.stall)?;
         write!(f, " real_engine={} failing_calls={}", self.real_engine, self.failing_calls)?;
+        write!(f, " memtable={} cache={}", self.engine.memtable_size, self.engine.cache_size)?;
+        write!(f, " api={} tables={:?}", self.api.name(), self.tables.rows)?;
+        write!(f, " collects={:?}", self.txn.collects)?;
         let recurring = [
             ("crashes", self.crashes),
             ("pauses", self.pauses),
@@ -542,6 +580,7 @@ impl fmt::Display for Options {
             ("naps", self.naps),
             ("member_faults", self.member_faults),
             ("wishes", self.wishes),
+            ("compactions", self.compactions),
         ];
         for (name, fault) in recurring {
             if let Some(fault) = fault {

@@ -6,6 +6,7 @@ use crate::options::Workload;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
     Raft(raftstore::planted::Bug),
+    Engine(engine::planted::Bug),
     Pd(pd::planted::Bug),
     Txn(txn::planted::Bug),
     Storage(storage::planted::Bug),
@@ -19,7 +20,9 @@ impl Bug {
         let txn = txn::planted::Bug::ALL.iter().copied().map(Bug::Txn);
         let pd = pd::planted::Bug::ALL.iter().copied().map(Bug::Pd);
         let storage = storage::planted::Bug::ALL.iter().copied().map(Bug::Storage);
+        let engine = engine::planted::Bug::ALL.iter().copied().map(Bug::Engine);
         raft.chain(txn)
+            .chain(engine)
             .chain(storage)
             .chain(pd)
             .chain([Bug::SecondaryBeforePrimary])
@@ -29,6 +32,7 @@ impl Bug {
     pub fn name(self) -> &'static str {
         match self {
             Bug::Raft(bug) => bug.name(),
+            Bug::Engine(bug) => bug.name(),
             Bug::Pd(bug) => bug.name(),
             Bug::Txn(bug) => bug.name(),
             Bug::Storage(bug) => bug.name(),
@@ -49,6 +53,7 @@ impl Bug {
                 Workload::Elastic
             }
             Bug::Raft(_) => Workload::All,
+            Bug::Engine(_) => Workload::Combined,
             Bug::Pd(pd::planted::Bug::TsoBoundNotPersisted) => Workload::Txn,
             Bug::Pd(_) => Workload::Members,
             Bug::Storage(storage::planted::Bug::SwapWithoutLatch) => Workload::Append,

@@ -13,7 +13,9 @@ pub mod ingest;
 mod orders;
 mod requests;
 mod service;
+mod tables;
 mod tasks;
+mod upkeep;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -33,6 +35,7 @@ use raftstore::snapshot::{Key, Snapshots};
 use raftstore::storage::LogPosition;
 use raftstore::store::{Decision, Store as Control};
 use raftstore::{Config, RaftMessage};
+use storage::ApiVersion;
 
 pub use self::data::Data;
 use self::host::{Host, LOCATE_ID};
@@ -129,6 +132,7 @@ pub struct Pace {
     pub carries_out_orders: bool,
     /// Whether some raw writes are ingested as files.
     pub ingests: bool,
+    pub api: ApiVersion,
     pub fail_points: Arc<FailPoints>,
 }
 
@@ -307,6 +311,7 @@ impl Store {
             Message::SnapshotDone { region, to_peer, ok } => self.end_stream(now, region, to_peer, ok, out),
             Message::Request(request) => self.service.on_raw_request(now, from, request),
             Message::TxnRequest(request) => self.service.on_txn_request(now, from, request),
+            Message::TableRequest(request) => self.service.on_table_request(now, from, *request),
             Message::Timestamp { id, .. }
             | Message::ReadIndex { id, .. }
             | Message::SafeTs { id, .. }

@@ -9,6 +9,7 @@ mod inspect;
 mod members;
 mod ranges;
 mod records;
+mod tables;
 mod txns;
 
 use std::collections::BTreeMap;
@@ -39,6 +40,7 @@ use crate::placement::{self, BEGIN, Members};
 use crate::queue::Queue;
 use crate::rng::Rng;
 use crate::store::{self, Data, Pace, Store, Timer};
+use crate::table_client::TableClient;
 use crate::trace::Trace;
 use crate::txn_client::collect::Pins;
 use crate::workload::txn::TxnGenerator;
@@ -117,6 +119,8 @@ pub enum Failure {
     Promise { client: u64, what: String },
     #[error("records of the stores: {what}")]
     Records { what: String },
+    #[error("table {table}: {what}")]
+    Table { table: char, what: String },
 }
 
 pub struct World {
@@ -135,6 +139,8 @@ pub struct World {
     /// Instead of `clients`, if the workload is transactional.
     txn_clients: Vec<TxnSlot>,
     txn_generator: TxnGenerator,
+    /// By ID. Their IDs follow those of the other clients.
+    table_clients: BTreeMap<u64, TableClient>,
     pins: Pins,
     pub history: History,
     observer: Observer,
@@ -170,7 +176,7 @@ fn first_regions(options: &Options) -> (Vec<Region>, Region) {
     let cut = |region: u64| match region {
         0 => Bytes::new(),
         region if region == options.regions => Bytes::new(),
-        region => Bytes::from(LETTERS[(region as usize * LETTERS.len()) / options.regions as usize].to_string()),
+        region => options.boundary(LETTERS[(region as usize * LETTERS.len()) / options.regions as usize]),
     };
     let region = |n: u64| Region {
         id: n + 1,
@@ -228,7 +234,11 @@ impl World {
             life: 0,
             disk: disk(&format!("disk{id}")),
             fail_points: FailPoints::new(Rng::stream(seed, &format!("fail points of store{id}"))),
-            state: State::Down(Data::bootstrap(StoreId(id), &regions, options.real_engine)),
+            state: State::Down(Data::bootstrap(
+                StoreId(id),
+                &regions,
+                options.real_engine.then_some(&options.engine),
+            )),
             inbox: None,
         };
         let state = placement::cluster(options.stores, options.replicas, &regions);
@@ -247,6 +257,7 @@ impl World {
             clients: Vec::new(),
             generator: Generator::new(workload, options.reads, options.value_bytes, options.key_operations),
             txn_clients: Vec::new(),
+            table_clients: BTreeMap::new(),
             pins: Pins::default(),
             txn_generator: TxnGenerator::new(
                 workload,
@@ -274,6 +285,7 @@ impl World {
             true => world.add_txn_clients(),
             false => world.add_clients(),
         }
+        world.add_table_clients();
         world
     }
 
@@ -362,6 +374,7 @@ impl World {
                 self.links.on_timer(now, node, &mut out);
                 self.carry_out_link(node, out);
             }
+            Event::ClientWake { client, number } if self.is_table_client(client) => self.wake_table_client(client, number)?,
             Event::ClientWake { client, number } if self.is_transactional() => self.wake_txn_client(client, number)?,
             Event::ClientWake { client, number } => self.wake_client(client, number),
             Event::ClientNext { client } if self.queue.now() < self.napping_until => {
@@ -391,6 +404,7 @@ impl World {
                     self.store_input(store, Input::Message(from, message))?;
                 }
             }
+            (Node::Client(client), message) if self.is_table_client(client) => self.table_client_message(client, message)?,
             (Node::Client(client), message) if self.is_transactional() => self.txn_client_message(client, message)?,
             (Node::Client(client), message) => self.client_message(client, message),
             (Node::Member(_) | Node::Pd, message) => unreachable!("{} went past the link", message.name()),
@@ -486,6 +500,7 @@ impl World {
             pessimistic_in_memory: in_memory,
             carries_out_orders: self.options.carries_out_orders,
             ingests: self.options.ingests,
+            api: self.options.api,
             apply_mean: self.options.apply_mean,
             batch_max: self.options.batch_max,
             flush_interval: self.options.flush_interval,
@@ -573,6 +588,13 @@ impl std::fmt::Display for Short<'_> {
                 )
             }
             Message::TxnResponse(response) => write!(f, "response {} {:?}", response.id, response.result),
+            Message::TableRequest(request) => {
+                let ctx = &request.ctx;
+                write!(f, "request {} r{} peer={} {}", request.id, ctx.region, ctx.peer, request.act)
+            }
+            Message::TableResponse(response) => {
+                write!(f, "response {} {:?}", response.id, response.result.as_ref().map(Vec::len))
+            }
             Message::Timestamp { id, ts } => write!(f, "timestamp {id} {ts}"),
             Message::Report(report) => write!(
                 f,

@@ -11,6 +11,7 @@ fn plan(workload: Workload, seeds: u64) -> Plan {
     Plan {
         start: 0,
         seeds,
+        time_limit: None,
         jobs: 1,
         workload,
         planted: None,
@@ -19,14 +20,15 @@ fn plan(workload: Workload, seeds: u64) -> Plan {
 }
 
 fn must_run_twice_alike(workload: Workload) {
+    let seeds = if workload == Workload::Combined { 4 } else { 20 };
     let summary = campaign(
         Plan {
             twice: true,
-            ..plan(workload, 20)
+            ..plan(workload, seeds)
         },
         |_| {},
     );
-    assert_eq!(summary.runs, 20);
+    assert_eq!(summary.runs, seeds);
     assert_eq!(summary.differing, Vec::<u64>::new(), "seeds whose second run was another one");
     assert!(summary.failures.is_empty(), "{:?}", summary.failures);
 }
@@ -49,6 +51,11 @@ fn seeds_of_regions_that_move_run_twice_are_equal() {
 #[test]
 fn seeds_of_members_run_twice_are_equal() {
     must_run_twice_alike(Workload::Members);
+}
+
+#[test]
+fn combined_seeds_are_deterministic() {
+    must_run_twice_alike(Workload::Combined);
 }
 
 /// Whether the bug shows, and only because of the bug: without it the same seed is clean.
@@ -124,6 +131,11 @@ fn write_over_split_is_caught() {
 #[test]
 fn lease_over_split_is_caught() {
     must_catch("lease-over-split");
+}
+
+#[test]
+fn filter_sees_deleted_pairs_is_caught() {
+    must_catch("filter-sees-deleted-pairs");
 }
 
 #[test]

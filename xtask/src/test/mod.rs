@@ -16,10 +16,11 @@ use crate::workspace::{self, Profile};
 use crate::{bindings, codegen, needs, sim, system, tools};
 
 /// Each simulator workload, with enough seeds to reach all of its coverage sites.
-const SIMULATIONS: [(&str, &[&str], &str); 3] = [
+const SIMULATIONS: [(&str, &[&str], &str); 4] = [
     ("simulation: raw operations", &[], "200"),
     ("simulation: transactions", &["txn"], "2000"),
     ("simulation: splits, merges and moves", &["elastic"], "300"),
+    ("simulation: combined features", &["combined"], "40"),
 ];
 const QUICK_SEEDS: &str = "4";
 const NEXTEST: &str = "cargo-nextest=0.9.132";

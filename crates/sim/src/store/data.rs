@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use base::{ByteSize, StoreId};
+use base::StoreId;
 use engine::staging::MemStaging;
 use engine::{Cf, Engine, EngineConfig, FjallEngine, MemEngine};
 use proto::metapb::Region;
@@ -14,8 +14,6 @@ use super::CLUSTER;
 use crate::counts::Counts;
 use crate::rng::Rng;
 
-/// Of the real engine: a run fills some dozens.
-const MEMTABLE: ByteSize = ByteSize(16 << 10);
 /// Where its files lie if the machine has it: syncs cost nothing there, and what they would keep is decided here.
 const IN_MEMORY: &str = "/dev/shm";
 
@@ -33,23 +31,24 @@ pub struct Data {
 #[derive(Clone)]
 enum Kind {
     Memory(MemEngine),
-    Real { engine: Arc<FjallEngine>, _dir: Arc<TempDir> },
+    Real {
+        engine: Arc<FjallEngine>,
+        config: EngineConfig,
+        _dir: Arc<TempDir>,
+    },
 }
 
 impl Kind {
     /// The real engine, over what `fill` puts into a new directory.
-    fn real(fill: impl FnOnce(&TempDir)) -> Kind {
+    fn real(config: &EngineConfig, fill: impl FnOnce(&TempDir)) -> Kind {
         let dir = TempDir::with_prefix_in("ferrite-sim-", IN_MEMORY).or_else(|_| TempDir::with_prefix("ferrite-sim-"));
         let dir = dir.expect("a temporary directory");
         fill(&dir);
-        let config = EngineConfig {
-            memtable_size: MEMTABLE,
-            ..EngineConfig::default()
-        };
-        let engine = FjallEngine::open_inline(dir.path(), &config);
+        let engine = FjallEngine::open_inline(dir.path(), config);
         let engine = engine.unwrap_or_else(|error| panic!("the engine does not open: {}", base::log::chain(&error)));
         Kind::Real {
             engine: Arc::new(engine),
+            config: config.clone(),
             _dir: Arc::new(dir),
         }
     }
@@ -70,11 +69,11 @@ impl Data {
         }
     }
 
-    /// The data of a store that is to hold its peers of `regions`, in the real engine or that in memory.
-    pub fn bootstrap(store: StoreId, regions: &[Region], is_real: bool) -> Data {
-        let kind = match is_real {
-            true => Kind::real(|_| {}),
-            false => Kind::Memory(MemEngine::new()),
+    /// The data of a store that is to hold its peers of `regions`, in the real engine if `real` configures one, and otherwise in memory.
+    pub fn bootstrap(store: StoreId, regions: &[Region], real: Option<&EngineConfig>) -> Data {
+        let kind = match real {
+            Some(config) => Kind::real(config, |_| {}),
+            None => Kind::Memory(MemEngine::new()),
         };
         let data = Data::new(kind, MemLog::new(), Arc::default(), MemStaging::default());
         let mine: Vec<_> = regions
@@ -97,7 +96,7 @@ impl Data {
         let log = self.log.crash(keep_of(self.log.unsynced(), "crash_lost_log_writes"));
         let kind = match &self.kind {
             Kind::Memory(engine) => Kind::Memory(engine.crash(keep_of(engine.unsynced(), "crash_lost_engine_batches"))),
-            Kind::Real { engine, .. } => Kind::real(|dir| {
+            Kind::Real { engine, config, .. } => Kind::real(config, |dir| {
                 let keep = |bytes| keep_of(bytes as usize, "crash_cut_log_of_real_engine") as u64;
                 engine.copy_as_cut(dir.path(), keep).expect("there is room for a copy");
             }),
@@ -118,6 +117,14 @@ impl Data {
         match &self.kind {
             Kind::Memory(engine) => engine.sync_to(mark),
             Kind::Real { engine, .. } => engine.sync(),
+        }
+    }
+
+    /// The real engine, if the store has it.
+    pub fn real_engine(&self) -> Option<&Arc<FjallEngine>> {
+        match &self.kind {
+            Kind::Memory(_) => None,
+            Kind::Real { engine, .. } => Some(engine),
         }
     }
 

@@ -1,12 +1,13 @@
-//! Performs a raw put or delete by ingestion, so that the linearizability checker covers it.
+//! Performs writes by ingestion.
 //!
-//! The leader's store plays the import tool. It stages the pair on each replica and does not check the outcome, so lost messages
+//! The leader's store plays the import tool. It stages the file on each replica and does not check the outcome, so lost messages
 //! and restarts leave replicas without the file.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::MonoTime;
+use base::{MonoTime, Ts};
 use bytes::Bytes;
 use engine::kv::{self, Context, Reply};
 use futures::FutureExt;
@@ -27,17 +28,69 @@ use crate::network::Node;
 const REPLICA_TIMEOUT: Duration = Duration::from_millis(100);
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A file with one put, or one delete.
 #[derive(Clone, Debug)]
 pub struct File {
     meta: SstMeta,
-    key: Bytes,
-    value: Option<Bytes>,
+    content: Content,
+}
+
+/// The pairs of a file, in key order.
+#[derive(Clone, Debug)]
+pub enum Content {
+    Raw(Vec<RawPair>),
+    /// The versions of one key go from new to old.
+    Txn(Vec<Version>),
+}
+
+#[derive(Clone, Debug)]
+pub struct RawPair {
+    pub key: Bytes,
+    /// `None` is a delete.
+    pub value: Option<Bytes>,
+    /// In seconds. Zero means none.
+    pub ttl: u64,
+}
+
+#[derive(Clone, Debug)]
+pub struct Version {
+    pub key: Bytes,
+    /// `None` is a delete.
+    pub value: Option<Bytes>,
+    /// Both the start and the commit timestamp.
+    pub ts: Ts,
+}
+
+impl Content {
+    /// One raw put or delete.
+    pub fn pair(key: Bytes, value: Option<Bytes>) -> Content {
+        Content::Raw(vec![RawPair { key, value, ttl: 0 }])
+    }
+}
+
+/// A summary for the trace.
+impl fmt::Display for Content {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Content::Raw(pairs) => write!(f, "{} pairs from {:?}", pairs.len(), pairs.first().map(|pair| &pair.key)),
+            Content::Txn(versions) => {
+                let first = versions.first().map(|version| (&version.key, version.ts));
+                write!(f, "{} versions from {first:?}", versions.len())
+            }
+        }
+    }
 }
 
 pub fn stage(importer: &Importer, file: File) {
     let mut writer = importer.writer(&file.meta).expect("memory has space");
-    writer.put_raw(file.key, file.value, 0).expect("the pair is valid");
+    let written = match file.content {
+        Content::Raw(pairs) => pairs
+            .into_iter()
+            .try_for_each(|pair| writer.put_raw(pair.key, pair.value, pair.ttl)),
+        Content::Txn(versions) => versions
+            .iter()
+            .try_for_each(|Version { key, value, ts }| writer.put_txn(key, value.as_deref(), *ts, *ts)),
+    };
+    written.expect("the pairs are valid");
     writer.finish().expect("memory has space");
 }
 
@@ -48,7 +101,10 @@ pub async fn sweep(importer: Arc<Importer>) {
     }
 }
 
-pub async fn write(host: &Host, importer: &Importer, call: &Call, key: Bytes, value: Option<Bytes>) -> Result<(), kv::Error> {
+pub async fn write(host: &Host, importer: &Importer, call: &Call, content: Content) -> Result<(), kv::Error> {
+    if matches!(&content, Content::Txn(versions) if versions.is_empty()) {
+        return Ok(());
+    }
     let region = call::snapshot(host, call, call.now).await?.region().clone();
     let meta = SstMeta {
         uuid: host.next_id().to_string().into(),
@@ -56,7 +112,7 @@ pub async fn write(host: &Host, importer: &Importer, call: &Call, key: Bytes, va
         region_epoch: region.region_epoch,
         ..SstMeta::default()
     };
-    let file = File { meta, key, value };
+    let file = File { meta, content };
     stage(importer, file.clone());
     let others = region.peers.iter().filter(|peer| peer.store_id != host.id().0);
     join_all(others.map(|peer| {
@@ -81,9 +137,11 @@ pub async fn write(host: &Host, importer: &Importer, call: &Call, key: Bytes, va
             Err(source)
         }
         // The client repeats the write, so the checker verifies that this attempt had no effect.
-        Err(Error::Region { .. } | Error::Replica { .. }) => Err(kv::Error::Busy {
-            reason: "the ingest command was not proposed",
-        }),
+        Err(Error::Region { .. } | Error::Replica { .. } | Error::Txn(storage::txn::Error::Txn(txn::Error::Region { .. }))) => {
+            Err(kv::Error::Busy {
+                reason: "the ingest command was not proposed",
+            })
+        }
         Err(other) => panic!("a valid ingestion failed: {}", base::log::chain(&other)),
     }
 }

@@ -25,7 +25,7 @@ use crate::client::LIST_SEPARATOR;
 use crate::message::{Act, TxnAct, TxnReply, TxnResult};
 
 /// Selects the default column family.
-const CF: &str = "";
+pub const CF: &str = "";
 const NO_TTL: u64 = 0;
 
 pub async fn raw(raw: &Raw, call: &Call, act: Act) -> Result<Option<Bytes>, kv::Error> {
@@ -180,7 +180,7 @@ fn region_error(error: &storage::txn::Error) -> Box<errorpb::Error> {
 }
 
 /// Passes the options through a request context, so that `storage` selects the isolation level.
-fn read_options(call: &Call, options: &ReadOptions) -> ReadOptions {
+pub fn read_options(call: &Call, options: &ReadOptions) -> ReadOptions {
     let list = |timestamps: &BTreeSet<Ts>| timestamps.iter().map(|ts| ts.0).collect();
     let mut context = kvrpcpb::Context {
         stale_read: call.stale,

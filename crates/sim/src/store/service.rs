@@ -8,20 +8,23 @@ use engine::Cf;
 use engine::kv::{self, Context};
 use futures::FutureExt;
 use raftstore::peer::Event;
-use storage::ApiVersion;
 use storage::call::Call;
 use storage::import::{self, Importer};
 use storage::raw::Raw;
 use storage::txn::{Parts, Txn, gc};
+use storage::{ApiVersion, runtime};
 use txn::scheduler::{self, Detect};
 
 use super::executor::Executor;
 use super::host::{Action, Host};
-use super::{Data, Out, Pace, Store, Timer, ingest, requests};
+use super::ingest::{self, Content};
+use super::tables::{self, Services};
+use super::{Data, Out, Pace, Store, Timer, requests};
 use crate::message::{Act, Message, Request, Response, TxnRequest, TxnResponse, Way};
 use crate::network::Node;
 use crate::placement::true_wall;
 use crate::rng::Rng;
+use crate::table_client::message::{TableRequest, TableResponse};
 
 /// The deadline of every request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,6 +33,7 @@ const STORE_LOCKS_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub struct Service {
     pub host: Host,
+    api: ApiVersion,
     actions: mpsc::Receiver<Action>,
     executor: Executor,
     /// The earliest [`Timer::Tasks`] that is scheduled.
@@ -49,7 +53,7 @@ impl Service {
         let txn = Arc::new(Txn::new(Parts {
             kv: shared.clone(),
             engine: data.engine.clone(),
-            api: ApiVersion::V1,
+            api: pace.api,
             timestamps: Arc::new(move |deadline| tso.clone().timestamp(deadline).boxed()),
             detectors: shared.clone(),
             leaders: shared.clone(),
@@ -60,11 +64,11 @@ impl Service {
             safe_point: Default::default(),
         }));
         executor.spawn(gc::run(txn.clone(), shared.clone()));
-        let raw = pace.ingests.then(|| Arc::new(Raw::new(shared.clone(), ApiVersion::V1)));
+        let raw = pace.ingests.then(|| Arc::new(Raw::new(shared.clone(), pace.api)));
         let importer = raw.clone().map(|raw| {
             Arc::new(Importer::new(import::Parts {
                 store: host.id(),
-                api: ApiVersion::V1,
+                api: pace.api,
                 kv: shared.clone(),
                 engine: data.engine.clone(),
                 staging: Arc::new(data.staging.clone()),
@@ -76,8 +80,12 @@ impl Service {
         if let Some(importer) = importer.clone() {
             executor.spawn(ingest::sweep(importer));
         }
+        if let Some(raw) = raw.clone().filter(|_| storage::raw::api::has_ttl(pace.api)) {
+            executor.spawn(tables::sweep_expired(host.clone(), raw));
+        }
         Service {
             host,
+            api: pace.api,
             actions,
             executor,
             wake_at: None,
@@ -89,18 +97,46 @@ impl Service {
 
     pub fn on_raw_request(&mut self, now: MonoTime, from: Node, request: Request) {
         let Request { id, ctx, act } = request;
-        let create = || Arc::new(Raw::new(Arc::new(self.host.clone()), ApiVersion::V1));
-        let (raw, call) = (self.raw.get_or_insert_with(create).clone(), call(now, ctx));
+        let create = || Arc::new(Raw::new(Arc::new(self.host.clone()), self.api));
+        let (raw, call) = (self.raw.get_or_insert_with(create).clone(), call(self.api, now, ctx));
         let (host, importer) = (self.host.clone(), self.importer.clone().filter(|_| id % 3 == 0));
         self.respond(from, async move {
             let result = match (importer, act) {
                 (Some(importer), Act::Put { key, value }) => {
-                    ingest::write(&host, &importer, &call, key, Some(value)).await.map(|()| None)
+                    ingest::write(&host, &importer, &call, Content::pair(key, Some(value)))
+                        .await
+                        .map(|()| None)
                 }
-                (Some(importer), Act::Delete { key }) => ingest::write(&host, &importer, &call, key, None).await.map(|()| None),
+                (Some(importer), Act::Delete { key }) => ingest::write(&host, &importer, &call, Content::pair(key, None))
+                    .await
+                    .map(|()| None),
                 (_, act) => requests::raw(&raw, &call, act).await,
             };
             Message::Response(Response { id, result })
+        });
+    }
+
+    /// The request is cancelled at its deadline, as gRPC would do it.
+    pub fn on_table_request(&mut self, now: MonoTime, from: Node, request: TableRequest) {
+        if now >= request.deadline {
+            return;
+        }
+        let call = Call {
+            stale: request.is_stale_read,
+            deadline: request.deadline,
+            ..call(self.api, now, request.ctx)
+        };
+        let services = Services {
+            host: self.host.clone(),
+            raw: self.raw.clone().expect("the run has ingestion"),
+            txn: self.txn.clone(),
+            importer: self.importer.clone().expect("the run has ingestion"),
+        };
+        let (id, act) = (request.id, request.act);
+        self.executor.spawn(async move {
+            if let Some(result) = runtime::timeout_at(call.deadline, services.serve(&call, act)).await {
+                services.host.send(from, Message::TableResponse(TableResponse { id, result }));
+            }
         });
     }
 
@@ -122,7 +158,7 @@ impl Service {
 
     pub fn on_txn_request(&mut self, now: MonoTime, from: Node, request: TxnRequest) {
         let TxnRequest { id, ctx, act, way } = request;
-        let (txn, mut call) = (self.txn.clone(), call(now, ctx));
+        let (txn, mut call) = (self.txn.clone(), call(self.api, now, ctx));
         call.stale = way == Way::Stale;
         self.respond(from, async move {
             let result = requests::transactional(&txn, &call, act).await;
@@ -138,7 +174,7 @@ impl Service {
             peer: base::PeerId(context.peer.unwrap_or_default().id),
             ..Context::default()
         };
-        let (txn, call) = (self.txn.clone(), call(now, ctx));
+        let (txn, call) = (self.txn.clone(), call(self.api, now, ctx));
         self.respond(from, async move {
             let response = requests::read_index(&txn, &call, request).await;
             Message::ReadIndex { id, response }
@@ -151,7 +187,7 @@ impl Service {
             epoch: request.epoch.unwrap_or_default(),
             ..Context::default()
         };
-        let (txn, call) = (self.txn.clone(), call(now, ctx));
+        let (txn, call) = (self.txn.clone(), call(self.api, now, ctx));
         self.respond(from, async move {
             let response = requests::safe_ts(&txn, &call).await;
             Message::SafeTs { id, response }
@@ -225,10 +261,10 @@ impl Store {
     }
 }
 
-fn call(now: MonoTime, ctx: Context) -> Call {
+fn call(api: ApiVersion, now: MonoTime, ctx: Context) -> Call {
     Call {
         ctx,
-        version: proto::kvrpcpb::ApiVersion::V1.into(),
+        version: storage::raw::api::wire_version(api).into(),
         stale: false,
         now,
         wall: true_wall(now),

@@ -11,6 +11,7 @@ use crate::client::{Client, Ended, Out, Patience};
 use crate::message::Message;
 use crate::network::Node;
 use crate::rng::Rng;
+use crate::table_client::{self, TableClient};
 use crate::workload::LETTERS;
 
 /// Share of operations before which a client forgets what it knew and believes what was true before the regions were split.
@@ -257,6 +258,7 @@ impl World {
     /// Forgets the progress that clients made so far.
     pub fn expect_progress(&mut self) {
         self.forget_txn_progress();
+        self.table_clients.values().for_each(TableClient::reset_progress);
         self.clients.iter_mut().for_each(|slot| slot.progress = 0);
     }
 
@@ -271,7 +273,9 @@ impl World {
                 .collect::<String>()
         };
         if self.is_transactional() {
-            return self.without_txn_progress();
+            let tables = self.table_clients.values().filter(|client| !client.has_progressed());
+            let tables = tables.map(|client| format!("table {}", client.table.name));
+            return self.without_txn_progress().into_iter().chain(tables).collect();
         }
         let named = self.clients.iter().enumerate().map(|(id, slot)| (id, missing(slot)));
         named
@@ -312,6 +316,7 @@ impl World {
     /// Resting clients go on with their work.
     pub fn work_clients(&mut self) {
         self.set_txn_goals(true);
+        self.set_table_goals(table_client::Goal::Work);
         for id in 0..self.clients.len() {
             if matches!(self.clients[id].goal, Goal::Rest) {
                 self.clients[id].goal = Goal::Work;
@@ -323,11 +328,13 @@ impl World {
     /// Clients begin nothing new.
     pub fn rest_clients(&mut self) {
         self.set_txn_goals(false);
+        self.set_table_goals(table_client::Goal::Stop);
         self.clients.iter_mut().for_each(|slot| slot.goal = Goal::Rest);
     }
 
     /// Clients read all keys ever used, each key one of them.
     pub fn read_all(&mut self) {
+        self.set_table_goals(table_client::Goal::Verify);
         if self.is_transactional() {
             return self.read_all_in_transactions();
         }
@@ -345,6 +352,7 @@ impl World {
     /// Whether no client has anything under way or before it.
     pub fn clients_are_done(&self) -> bool {
         self.txn_clients_are_done()
+            && self.table_clients.values().all(TableClient::has_stopped)
             && self.clients.iter().all(|slot| {
                 slot.client.is_idle()
                     && match &slot.goal {

@@ -57,6 +57,8 @@ pub enum Kind {
     Member,
     /// Somebody asks the placement driver for something to be changed.
     Wish,
+    /// An operator compacts a key range on one store.
+    Compaction,
 }
 
 /// Voters that a region keeps whatever the membership changes.
@@ -85,6 +87,7 @@ impl World {
             Kind::Nap,
             Kind::Member,
             Kind::Wish,
+            Kind::Compaction,
         ] {
             self.schedule(kind);
         }
@@ -105,6 +108,7 @@ impl World {
             Kind::Nap => self.options.naps,
             Kind::Member => self.options.member_faults,
             Kind::Wish => self.options.wishes,
+            Kind::Compaction => self.options.compactions,
         }
     }
 
@@ -221,11 +225,12 @@ impl World {
                 self.with_members(|members, now, network, out| members.fail(now, network, &stores, out));
             }
             Kind::Wish => self.wish_something(),
+            Kind::Compaction => self.compact_some_rows(),
         }
     }
 
     /// A running store, more often one that leads.
-    fn pick_store(&mut self) -> u64 {
+    pub(super) fn pick_store(&mut self) -> u64 {
         let ids = self.store_ids();
         let leading: Vec<u64> = ids.iter().copied().filter(|&id| self.leads_some(id)).collect();
         match !leading.is_empty() && self.rng_faults.chance(0.5) {
@@ -565,6 +570,7 @@ impl World {
         }
         counts.merge(&self.admin_outcomes.lock());
         counts.merge(&self.members.counts);
+        self.table_clients.values().for_each(|client| counts.merge(&client.counts()));
         counts.add_many("message_lost", self.network.lost);
         counts.add_many("message_duplicated", self.network.duplicated);
         counts.add_many("leader_elected", self.leaders());

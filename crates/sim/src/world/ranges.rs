@@ -35,7 +35,7 @@ impl World {
         }
         let (store, leader) = self.leader(region)?;
         let current = (**leader.region()).clone();
-        let mut borders: Vec<Bytes> = LETTERS.iter().map(|letter| Bytes::from(letter.to_string())).collect();
+        let mut borders: Vec<Bytes> = LETTERS.iter().map(|&letter| self.options.boundary(letter)).collect();
         let held = self.replica(store, region).map_or(Vec::new(), |replica| replica.pairs);
         let borders_of = |(cf, key, _): &(Cf, Bytes, Bytes)| border(*cf, keys::region_key(key), self.is_transactional());
         borders.extend(held.iter().filter_map(borders_of));
@@ -146,7 +146,7 @@ impl World {
 fn border(cf: Cf, key: Bytes, transactional: bool) -> Option<Bytes> {
     match (transactional, cf) {
         (true, Cf::Write) => Some(txn::Key::split(&key).ok()?.0.encoded().clone()),
+        (true, Cf::RawDefault) | (false, _) => Some(key),
         (true, _) => None,
-        (false, _) => Some(key),
     }
 }

@@ -30,7 +30,8 @@ impl World {
             let replica = leader.and_then(|store| self.replica(store, region));
             for (cf, key, value) in replica.into_iter().flat_map(|replica| replica.pairs) {
                 let key = keys::region_key(&key);
-                gather(&mut transactions, cf, &key, &value).map_err(|error| wrong(format!("{cf:?} {key:?}: {error}")))?;
+                self.gather(&mut transactions, cf, &key, &value)
+                    .map_err(|error| wrong(format!("{cf:?} {key:?}: {error}")))?;
             }
         }
         transactions
@@ -48,31 +49,38 @@ impl World {
         }
         Ok(())
     }
-}
 
-fn gather(transactions: &mut BTreeMap<Ts, Left>, cf: Cf, key: &Bytes, value: &Bytes) -> txn::Result<()> {
-    match cf {
-        Cf::Lock => {
-            let lock = Lock::decode(value)?;
-            if !lock.is_pessimistic() {
-                let key = Key::from_encoded(key.clone()).user()?;
-                transactions.entry(lock.start_ts).or_default().locked.insert(key);
-            }
-        }
-        Cf::Write => {
-            let ((key, commit_ts), write) = (Key::split(key)?, Write::decode(value)?);
-            let key = key.user()?;
-            if write.rolls_back() {
-                transactions.entry(commit_ts).or_default().rolled_back.insert(key.clone());
-            }
-            if write.kind != WriteKind::Rollback {
-                let left = transactions.entry(write.start_ts).or_default();
-                left.committed.insert(key, commit_ts);
-            }
-        }
-        Cf::Default | Cf::Local | Cf::RawDefault | Cf::RawLock | Cf::RawWrite => {}
+    /// The name of a key in the history, or `None` for the key of a table, which its own client checks.
+    fn name_of(&self, key: &Key) -> txn::Result<Option<Bytes>> {
+        let key = key.user()?;
+        Ok((!self.is_table_key(&key)).then(|| key.slice(self.options.txn.key_prefix.len()..)))
     }
-    Ok(())
+
+    fn gather(&self, transactions: &mut BTreeMap<Ts, Left>, cf: Cf, key: &Bytes, value: &Bytes) -> txn::Result<()> {
+        match cf {
+            Cf::Lock => {
+                let lock = Lock::decode(value)?;
+                if !lock.is_pessimistic()
+                    && let Some(key) = self.name_of(&Key::from_encoded(key.clone()))?
+                {
+                    transactions.entry(lock.start_ts).or_default().locked.insert(key);
+                }
+            }
+            Cf::Write => {
+                let ((key, commit_ts), write) = (Key::split(key)?, Write::decode(value)?);
+                let Some(key) = self.name_of(&key)? else { return Ok(()) };
+                if write.rolls_back() {
+                    transactions.entry(commit_ts).or_default().rolled_back.insert(key.clone());
+                }
+                if write.kind != WriteKind::Rollback {
+                    let left = transactions.entry(write.start_ts).or_default();
+                    left.committed.insert(key, commit_ts);
+                }
+            }
+            Cf::Default | Cf::Local | Cf::RawDefault | Cf::RawLock | Cf::RawWrite => {}
+        }
+        Ok(())
+    }
 }
 
 fn check_left(start_ts: Ts, left: &Left) -> Result<(), Failure> {
