@@ -135,6 +135,7 @@ const COMBINED: &[&str] = &[
     "raw_file_ingested",
     "txn_file_ingested",
     "ingest_abandoned",
+    "ingest_without_replica",
     "raw_range_deleted",
     "txn_range_deleted",
     "restored_older_version_during_gc",
@@ -147,6 +148,14 @@ const COMBINED: &[&str] = &[
     "large_value_read",
     "expired_value_hidden",
     "expired_value_removed",
+    "corruption_found_by_scrub",
+    "leader_corrupt",
+    "follower_corrupt",
+    "replica_repaired",
+    "write_rejected_on_full_disk",
+    "entries_withheld_from_full_store",
+    "sync_met_full_disk",
+    "crash_while_waiting_for_space",
 ];
 
 /// Of the placement driver's members.

@@ -101,9 +101,18 @@ impl FailPoints {
 
     /// Ends a store's process for this error. Where no call was made to fail, that ends the run.
     pub fn stop(&self, error: &dyn std::error::Error) -> ! {
-        let has_failed = self.0.lock().failed.is_some();
-        assert!(has_failed, "a store stops: {}", base::log::chain(error));
+        assert!(self.has_failed(), "a store stops: {}", base::log::chain(error));
         resume_unwind(Box::new(Stopped))
+    }
+
+    /// Returns true if the current step must end the store's process.
+    pub fn has_failed(&self) -> bool {
+        self.0.lock().failed.is_some()
+    }
+
+    /// Makes the current step end the store's process. It is counted as `name`.
+    pub fn fail(&self, name: &'static str) {
+        self.0.lock().failed.get_or_insert(name);
     }
 
     fn pass(&self, point: Point) -> Result<(), Why> {
@@ -118,12 +127,10 @@ impl FailPoints {
 
 const DIR: &str = "the simulator";
 
+/// A store survives an engine whose disk is full, so that is a fault of its own and not a fail point.
 impl From<Why> for engine::Error {
-    fn from(why: Why) -> engine::Error {
-        match why {
-            Why::Broken => engine::Error::Poisoned,
-            Why::Full => engine::Error::DiskFull { dir: DIR.into() },
-        }
+    fn from(_: Why) -> engine::Error {
+        engine::Error::Poisoned
     }
 }
 

@@ -209,6 +209,10 @@ pub struct Options {
     pub tables: TableOptions,
     /// An operator compacts a part of a table.
     pub compactions: Option<Recurring>,
+    /// In the SSTs of the real engine.
+    pub bit_flips: Option<Recurring>,
+    /// Of the real engine.
+    pub full_disks: Option<Recurring>,
     /// Share of calls that fail among those by which stores change their disks ([`crate::fail`]).
     pub failing_calls: f64,
     pub crashes: Option<Recurring>,
@@ -291,6 +295,8 @@ impl Options {
             api: ApiVersion::V1,
             tables: TableOptions::default(),
             compactions: None,
+            bit_flips: None,
+            full_disks: None,
             failing_calls: 0.0,
             crashes: None,
             crashes_of_all: 0.0,
@@ -581,6 +587,8 @@ impl fmt::Display for Options {
             ("member_faults", self.member_faults),
             ("wishes", self.wishes),
             ("compactions", self.compactions),
+            ("bit_flips", self.bit_flips),
+            ("full_disks", self.full_disks),
         ];
         for (name, fault) in recurring {
             if let Some(fault) = fault {

@@ -143,6 +143,8 @@ pub fn finish(world: &mut World) -> Result<(), Failure> {
             misplaced.unwrap_or_else(|| "wishes are not taken back".into())
         })?;
     }
+    let done = world.run_until(bound, |world| world.corrupt_store().is_none())?;
+    demand(done, bound, || "a corrupt store was not repaired".into())?;
     let done = world.run_until(bound, World::replicas_agree)?;
     demand(done, bound, || "replicas did not catch up".into())?;
     PROGRESS.set((world.step_number(), world.elapsed()));

@@ -41,6 +41,7 @@ pub use self::data::Data;
 use self::host::{Host, LOCATE_ID};
 use self::orders::Orders;
 use self::service::Service;
+use self::upkeep::Integrity;
 use crate::counts::Counts;
 use crate::disk::Disk;
 use crate::fail::{FailPoints, Failing};
@@ -174,6 +175,7 @@ pub struct Store {
     poll_due: bool,
     ticks: u64,
     beats: Beats,
+    integrity: Integrity,
     /// Raft log writes that wait for the sync under way to end.
     writes: Vec<RaftWrite>,
     /// Raft log writes under sync.
@@ -191,6 +193,8 @@ impl Store {
         let points = &pace.fail_points;
         let (engine, log) = (Failing::new(&data.engine, points), Failing::new(&data.log, points));
         let snapshots = Failing::new(&data.snapshots, points);
+        let seed = rng.seed();
+        let space = upkeep::wait_for_space(&data, points, Rng::stream(seed, "space"));
         let mut control = Control::new(
             id,
             config.clone(),
@@ -198,8 +202,9 @@ impl Store {
             log,
             snapshots,
             Arc::new(data.staging.clone()),
-            rng.seed(),
-        );
+            seed,
+        )
+        .with_space(space);
         let recovered = control.recover(now).unwrap_or_else(|error| points.stop(&error));
         let cells = recovered
             .into_iter()
@@ -225,6 +230,7 @@ impl Store {
             poll_due: false,
             ticks: 0,
             beats,
+            integrity: Integrity::default(),
             writes: Vec::new(),
             syncing: Vec::new(),
             streams: BTreeSet::new(),
@@ -432,18 +438,24 @@ impl Store {
                 out.wake.push((disk.sync(now), Timer::Flushed { mark, applied }));
                 out.wake.push((now + self.pace.flush_interval, Timer::Flush));
             }
-            Timer::Flushed { mark, applied } => {
-                self.data.end_sync(mark).unwrap_or_else(|error| self.stop(&error));
-                for (region, peer, applied) in applied {
-                    self.post_to(now, region, peer, Event::Durable { applied }, out);
-                }
-            }
+            Timer::Flushed { mark, applied } => self.on_flushed(now, mark, applied, out),
             Timer::Background(region, peer, work) => self.post_to(now, region, peer, work.call(), out),
             Timer::SnapshotOverdue(region, peer) => self.end_stream(now, region, peer, false, out),
             Timer::Tasks => {}
         }
         self.start_sync(now, disk, out);
         self.run_tasks(now, out);
+    }
+
+    fn on_flushed(&mut self, now: MonoTime, mark: u64, applied: Vec<(RegionId, PeerId, u64)>, out: &mut Out) {
+        match self.data.end_sync(mark) {
+            // The next sync makes up for this one.
+            Err(error) if error.is_transient() => return self.counts.add("sync_met_full_disk"),
+            synced => synced.unwrap_or_else(|error| self.stop(&error)),
+        }
+        for (region, peer, applied) in applied {
+            self.post_to(now, region, peer, Event::Durable { applied }, out);
+        }
     }
 
     /// Gives every mailbox its turn.
@@ -471,7 +483,7 @@ impl Store {
         }
     }
 
-    fn carry_out(&mut self, now: MonoTime, region: RegionId, fx: Effects, out: &mut Out) {
+    fn carry_out(&mut self, now: MonoTime, region: RegionId, mut fx: Effects, out: &mut Out) {
         let Some(cell) = self.cells.get_mut(&region) else { return };
         let peer = cell.peer.peer_id();
         for task in fx.apply {
@@ -501,6 +513,7 @@ impl Store {
             fx.writes.iter().filter(|write| write.compact_to.is_some()).count() as u64,
         );
         self.writes.extend(fx.writes);
+        self.withhold_from_full_stores(region, &mut fx.send);
         let tell = fx.tell.into_iter();
         fx.send
             .into_iter()

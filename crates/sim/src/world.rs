@@ -4,6 +4,7 @@
 //! run, and [`World::trace_hash`] tells whether two runs were the same.
 
 mod clients;
+mod disks;
 mod faults;
 mod inspect;
 mod members;

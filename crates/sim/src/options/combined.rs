@@ -33,7 +33,7 @@ impl Options {
             options.api = ApiVersion::V2;
             options.txn.key_prefix = KEYSPACE_PREFIX;
         }
-        // Ingestion needs all replicas at once, and would never succeed on the worst networks.
+        // Ingestion needs a majority of the replicas at once, and would never succeed on the worst networks.
         options.network.loss = options.network.loss.min(0.01);
         options.network.delay_mean = options.network.delay_mean.min(Duration::from_millis(5));
         // A column family gets a second level at 20 memtables, and a third at 200.
@@ -68,6 +68,8 @@ impl Options {
             crashes: maybe(rng, 0.7, (2_000, 8_000), (50, 1_000)),
             partitions: maybe(rng, 0.5, (3_000, 8_000), (300, 2_000)),
             compactions: maybe(rng, 0.5, (300, 3_000), (1, 2)),
+            bit_flips: maybe(rng, 0.6, (500, 3_000), (1, 2)),
+            full_disks: maybe(rng, 0.6, (1_000, 5_000), (300, 2_000)),
             splits: Some(recurring(rng, (1_000, 5_000), (1, 2))),
             merge_after,
             region_split_keys,

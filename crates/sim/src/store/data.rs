@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use base::StoreId;
+use engine::disk::Disk;
 use engine::staging::MemStaging;
 use engine::{Cf, Engine, EngineConfig, FjallEngine, MemEngine};
 use proto::metapb::Region;
@@ -17,6 +18,9 @@ use crate::rng::Rng;
 /// Where its files lie if the machine has it: syncs cost nothing there, and what they would keep is decided here.
 const IN_MEMORY: &str = "/dev/shm";
 
+/// The free space of a healthy disk. The engine chooses compactions by it, so the machine's own figure would break determinism.
+const HEALTHY_FREE_BYTES: u64 = 1 << 40;
+
 /// What outlives a store's process.
 #[derive(Clone)]
 pub struct Data {
@@ -24,6 +28,8 @@ pub struct Data {
     pub log: Arc<MemLog>,
     pub snapshots: Arc<MemSnapshots>,
     pub staging: MemStaging,
+    /// A bit was flipped, and the store has not finished its repair.
+    pub may_be_corrupt: bool,
     kind: Kind,
 }
 
@@ -34,21 +40,25 @@ enum Kind {
     Real {
         engine: Arc<FjallEngine>,
         config: EngineConfig,
+        disk: Disk,
         _dir: Arc<TempDir>,
     },
 }
 
 impl Kind {
     /// The real engine, over what `fill` puts into a new directory.
-    fn real(config: &EngineConfig, fill: impl FnOnce(&TempDir)) -> Kind {
+    fn real(config: &EngineConfig, free_bytes: Option<u64>, fill: impl FnOnce(&TempDir)) -> Kind {
         let dir = TempDir::with_prefix_in("ferrite-sim-", IN_MEMORY).or_else(|_| TempDir::with_prefix("ferrite-sim-"));
         let dir = dir.expect("a temporary directory");
         fill(&dir);
-        let engine = FjallEngine::open_inline(dir.path(), config);
+        let disk = Disk::new(dir.path());
+        disk.inject_free_bytes(Some(free_bytes.unwrap_or(HEALTHY_FREE_BYTES)));
+        let engine = FjallEngine::open_inline_on(&disk, dir.path(), config);
         let engine = engine.unwrap_or_else(|error| panic!("the engine does not open: {}", base::log::chain(&error)));
         Kind::Real {
             engine: Arc::new(engine),
             config: config.clone(),
+            disk,
             _dir: Arc::new(dir),
         }
     }
@@ -65,6 +75,7 @@ impl Data {
             log: Arc::new(log),
             snapshots,
             staging,
+            may_be_corrupt: false,
             kind,
         }
     }
@@ -72,7 +83,7 @@ impl Data {
     /// The data of a store that is to hold its peers of `regions`, in the real engine if `real` configures one, and otherwise in memory.
     pub fn bootstrap(store: StoreId, regions: &[Region], real: Option<&EngineConfig>) -> Data {
         let kind = match real {
-            Some(config) => Kind::real(config, |_| {}),
+            Some(config) => Kind::real(config, None, |_| {}),
             None => Kind::Memory(MemEngine::new()),
         };
         let data = Data::new(kind, MemLog::new(), Arc::default(), MemStaging::default());
@@ -96,12 +107,15 @@ impl Data {
         let log = self.log.crash(keep_of(self.log.unsynced(), "crash_lost_log_writes"));
         let kind = match &self.kind {
             Kind::Memory(engine) => Kind::Memory(engine.crash(keep_of(engine.unsynced(), "crash_lost_engine_batches"))),
-            Kind::Real { engine, config, .. } => Kind::real(config, |dir| {
+            Kind::Real { engine, config, .. } => Kind::real(config, self.free_bytes(), |dir| {
                 let keep = |bytes| keep_of(bytes as usize, "crash_cut_log_of_real_engine") as u64;
                 engine.copy_as_cut(dir.path(), keep).expect("there is room for a copy");
             }),
         };
-        Data::new(kind, log, self.snapshots.clone(), self.staging.clone())
+        Data {
+            may_be_corrupt: self.may_be_corrupt,
+            ..Data::new(kind, log, self.snapshots.clone(), self.staging.clone())
+        }
     }
 
     /// What [`Data::end_sync`] takes when a sync of the engine that begins now is done.
@@ -125,6 +139,20 @@ impl Data {
         match &self.kind {
             Kind::Memory(_) => None,
             Kind::Real { engine, .. } => Some(engine),
+        }
+    }
+
+    /// The space that is left while the disk is filled up.
+    pub fn free_bytes(&self) -> Option<u64> {
+        let Kind::Real { disk, .. } = &self.kind else { return None };
+        let bytes = disk.free_bytes().expect("the figure is injected");
+        (bytes < HEALTHY_FREE_BYTES / 2).then_some(bytes)
+    }
+
+    /// Fills the real engine's disk up to the last `bytes`, or with `None` empties it.
+    pub fn set_free_bytes(&self, bytes: Option<u64>) {
+        if let Kind::Real { disk, .. } = &self.kind {
+            disk.inject_free_bytes(Some(bytes.unwrap_or(HEALTHY_FREE_BYTES)));
         }
     }
 

@@ -9,7 +9,7 @@ impl Store {
     pub(super) fn tick(&mut self, now: MonoTime, out: &mut Out) {
         self.ticks += 1;
         self.maybe_tell_of_life(out);
-        self.tick_engine();
+        self.tick_engine(now, out);
         let registry = self.control.registry().clone();
         let beat = self.beats.on_tick(now, || registry.stores());
         beat.send.into_iter().for_each(|message| self.send_raft(message, out));

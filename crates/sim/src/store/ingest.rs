@@ -96,7 +96,10 @@ pub fn stage(importer: &Importer, file: File) {
 
 pub async fn sweep(importer: Arc<Importer>) {
     loop {
-        importer.sweep().await.expect("the sweep has no fail points");
+        match importer.sweep().await {
+            Err(Error::Engine(error)) if error.is_transient() => {}
+            swept => swept.expect("the sweep has no fail points"),
+        }
         runtime::sleep(SWEEP_INTERVAL).await;
     }
 }
@@ -142,6 +145,7 @@ pub async fn write(host: &Host, importer: &Importer, call: &Call, content: Conte
                 reason: "the ingest command was not proposed",
             })
         }
+        Err(Error::Engine(error)) if error.is_transient() => Err(kv::Error::DiskFull { store: host.id().0 }),
         Err(other) => panic!("a valid ingestion failed: {}", base::log::chain(&other)),
     }
 }

@@ -27,6 +27,10 @@ use crate::message::{Act, TxnAct, TxnReply, TxnResult};
 /// Selects the default column family.
 pub const CF: &str = "";
 const NO_TTL: u64 = 0;
+/// Makes the client retry a request that met corruption. The store asserts separately that a flipped bit explains it.
+pub const CORRUPT: kv::Error = kv::Error::Busy {
+    reason: "the replica is corrupt",
+};
 
 pub async fn raw(raw: &Raw, call: &Call, act: Act) -> Result<Option<Bytes>, kv::Error> {
     let is_write = !matches!(act, Act::Get { .. });
@@ -73,6 +77,10 @@ async fn append(raw: &Raw, call: &Call, key: Bytes, element: &Bytes) -> raw::Res
 
 pub async fn transactional(txn: &Txn, call: &Call, act: TxnAct) -> TxnResult {
     dispatch(txn, call, act).await.map_err(|error| match error {
+        storage::txn::Error::Txn(txn::Error::Engine(engine::Error::Corrupt { .. })) => Arc::new(txn::Error::Region {
+            proposed: false,
+            source: CORRUPT,
+        }),
         storage::txn::Error::Txn(error) => Arc::new(error),
         other => panic!("a valid transactional request failed: {}", base::log::chain(&other)),
     })

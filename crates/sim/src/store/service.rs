@@ -246,7 +246,16 @@ impl Store {
     }
 
     fn perform(&mut self, now: MonoTime, action: Action, out: &mut Out) {
+        let full_store = match &action {
+            Action::Post(region, event) => self.full_store(*region, event),
+            _ => None,
+        };
         match action {
+            Action::Post(_, Event::Write { reply, .. } | Event::Ingest { reply, .. }) if full_store.is_some() => {
+                self.counts.add("write_rejected_on_full_disk");
+                let store = full_store.expect("the guard checked it").0;
+                reply(Err(kv::Error::DiskFull { store }));
+            }
             Action::Send(to, message) => out.send.push((to, message)),
             Action::Post(region, event) if self.peer(region).is_some() => self.post(now, region, event, out),
             Action::Post(region, Event::Read { reply, .. }) => reply(Err(kv::Error::RegionNotFound { region })),

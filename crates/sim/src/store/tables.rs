@@ -15,7 +15,7 @@ use txn::mvcc::ReadOptions;
 
 use super::host::{Action, Host};
 use super::ingest::{self, RawPair};
-use super::requests::{self, CF};
+use super::requests::{self, CF, CORRUPT};
 use crate::table_client::message::{Pairs, ScanOptions, TableAct, TableError};
 
 /// The sweep's timing is scaled down to runs that last seconds.
@@ -161,6 +161,7 @@ impl From<raw::Error> for TableError {
     fn from(error: raw::Error) -> TableError {
         match error {
             raw::Error::Region { source, .. } => TableError::Region(source),
+            raw::Error::Engine(engine::Error::Corrupt { .. }) => TableError::Region(CORRUPT),
             other => TableError::Unexpected(base::log::chain(&other).to_string()),
         }
     }
@@ -170,6 +171,7 @@ impl From<storage::txn::Error> for TableError {
     fn from(error: storage::txn::Error) -> TableError {
         match error {
             storage::txn::Error::Txn(txn::Error::Region { source, .. }) => TableError::Region(source),
+            storage::txn::Error::Txn(txn::Error::Engine(engine::Error::Corrupt { .. })) => TableError::Region(CORRUPT),
             other => TableError::Unexpected(base::log::chain(&other).to_string()),
         }
     }

@@ -3,6 +3,7 @@
 use base::{MonoTime, RegionId};
 use engine::{Cf, keys};
 use raftstore::apply::ApplyTask;
+use raftstore::snapshot::Snapshots;
 
 use super::{Out, Store, Timer};
 
@@ -30,13 +31,18 @@ impl Store {
         let Some(cell) = self.cells.get(&region) else { return };
         let Some(task) = cell.tasks.front() else { return };
         let mut mean = self.pace.apply_mean;
-        if let ApplyTask::Install { region, .. } = task {
+        if let ApplyTask::Install { key, region, .. } = task
+            && self.data.snapshots.contains(*key)
+        {
             // Whoever looks meanwhile sees it half done.
             mean *= INSTALL_TASKS;
             let (start, end) = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));
             for cf in Cf::DATA {
-                let cleared = self.data.engine.delete_range(cf, &start, &end);
-                cleared.unwrap_or_else(|error| self.stop(&error));
+                match self.data.engine.delete_range(cf, &start, &end) {
+                    // The applier repeats it.
+                    Err(error) if error.is_transient() => {}
+                    cleared => cleared.unwrap_or_else(|error| self.stop(&error)),
+                }
             }
         }
         let took = self.rng.exponential(mean);

@@ -1,31 +1,153 @@
-//! The background work of the real engine, which has no threads in the simulator.
+//! The engine's background work, which has no threads in the simulator, and what a store does about corruption and a full disk.
 
-use engine::Cf;
+use std::sync::Arc;
 
-use super::Store;
+use base::{MonoTime, RegionId, StoreId};
+use engine::{Cf, Engine};
+use parking_lot::Mutex;
+use raftstore::RaftMessage;
+use raftstore::peer::Event;
+use raftstore::repair::{Repair, Status};
+use raftstore::space::{DiskSpace, Space};
+
+use super::{Data, Out, Store};
+use crate::fail::FailPoints;
+use crate::rng::Rng;
 
 /// The engine's background threads look for work once in this many Raft ticks, which is a second.
 const ENGINE_TICKS: u64 = 10;
+/// A store measures its free space once in this many ticks, so some writes meet a full disk unannounced.
+const SPACE_TICKS: u64 = 3;
+/// A disk with less free space is full, and one with less than [`ALMOST_FULL_BYTES`] is almost full.
+const FULL_BYTES: u64 = 1 << 20;
+const ALMOST_FULL_BYTES: u64 = 8 << 20;
+/// Per tick. A pass takes about a second, so that readers and compactions often find a flipped bit first.
+const SCRUB_BYTES: u64 = 48 << 10;
+/// The share of writes that wait for space and are ended by a crash.
+const CRASHES_WHILE_WAITING: f64 = 0.3;
+
+/// The search for corruption since the store started.
+#[derive(Default)]
+pub struct Integrity {
+    repair: Repair,
+    /// The scrub passes that have ended since a bit was flipped or corruption was seen.
+    clean_passes: u32,
+}
+
+/// A write that waits for space blocks a thread, which the simulator cannot do. The wait ends at once instead: either the disk gets
+/// space, or the process is killed.
+pub fn wait_for_space(data: &Data, points: &Arc<FailPoints>, rng: Rng) -> Space {
+    let (data, points, rng) = (data.clone(), points.clone(), Mutex::new(rng));
+    Space::new(move |_| {
+        if points.has_failed() {
+            return false;
+        }
+        assert!(
+            data.free_bytes().is_some(),
+            "a write waits for space on a disk that has enough"
+        );
+        if rng.lock().chance(CRASHES_WHILE_WAITING) {
+            points.fail("crash_while_waiting_for_space");
+            return false;
+        }
+        data.set_free_bytes(None);
+        true
+    })
+}
 
 impl Store {
-    pub(super) fn tick_engine(&mut self) {
-        let Some(engine) = self.data.real_engine().filter(|_| self.ticks.is_multiple_of(ENGINE_TICKS)) else {
+    pub(super) fn tick_engine(&mut self, now: MonoTime, out: &mut Out) {
+        let Some(engine) = self.data.real_engine().cloned() else {
             return;
         };
-        engine.tick().unwrap_or_else(|error| self.stop(&error));
-        for (cf, site) in [
-            (Cf::Write, "txn_data_in_three_levels"),
-            (Cf::RawDefault, "raw_data_in_three_levels"),
-        ] {
-            let levels = engine.level_bytes(cf).into_iter().filter(|&bytes| bytes > 0);
-            self.counts.add_many(site, u64::from(levels.count() >= 3));
+        if self.ticks.is_multiple_of(SPACE_TICKS) {
+            self.beats.set_space(match self.data.free_bytes() {
+                Some(..FULL_BYTES) => DiskSpace::Full,
+                Some(FULL_BYTES..ALMOST_FULL_BYTES) => DiskSpace::AlmostFull,
+                _ => DiskSpace::Enough,
+            });
+        }
+        if self.ticks.is_multiple_of(ENGINE_TICKS) {
+            engine.tick().unwrap_or_else(|error| self.stop(&error));
+            for (cf, site) in [
+                (Cf::Write, "txn_data_in_three_levels"),
+                (Cf::RawDefault, "raw_data_in_three_levels"),
+            ] {
+                let levels = engine.level_bytes(cf).into_iter().filter(|&bytes| bytes > 0);
+                self.counts.add_many(site, u64::from(levels.count() >= 3));
+            }
+        }
+        if self.data.may_be_corrupt {
+            self.scrub();
+            self.repair(now, out);
+        } else {
+            assert_eq!(engine.corruptions(), [], "store {} is corrupt without a flipped bit", self.id);
         }
     }
 
     /// Compacts the engine keys `[start, end)` into the bottom level.
     pub fn compact_range(&mut self, cf: Cf, start: &[u8], end: &[u8]) {
-        let compacted = self.data.engine.compact_range(cf, start, end);
-        compacted.unwrap_or_else(|error| self.stop(&error));
-        self.counts.add("range_compacted");
+        match self.data.engine.compact_range(cf, start, end) {
+            Ok(()) => self.counts.add("range_compacted"),
+            Err(error) if error.is_transient() || self.data.may_be_corrupt && matches!(error, engine::Error::Corrupt { .. }) => {}
+            Err(error) => self.stop(&error),
+        }
+    }
+
+    /// Flips a bit in an SST of user data. The store's own records have no replica from which they could be repaired.
+    pub fn flip_bit(&mut self, choice: u64) {
+        let engine = self.data.real_engine().expect("runs with bit flips use the real engine");
+        if engine.flip_bit(&Cf::DATA, choice).expect("the engine's files are writable") {
+            (self.data.may_be_corrupt, self.integrity.clean_passes) = (true, 0);
+            self.counts.add("bit_flipped");
+        }
+    }
+
+    fn scrub(&mut self) {
+        let was_intact = self.data.engine.corruptions().is_empty();
+        let scrubbed = self.data.engine.scrub(SCRUB_BYTES).unwrap_or_else(|error| self.stop(&error));
+        let is_intact = self.data.engine.corruptions().is_empty();
+        self.counts
+            .add_many("corruption_found_by_scrub", u64::from(was_intact && !is_intact));
+        self.integrity.clean_passes = match is_intact && self.integrity.repair.status() == Status::default() {
+            true => self.integrity.clean_passes + u32::from(scrubbed.is_pass_complete),
+            false => 0,
+        };
+        // The first pass may have begun before the flip.
+        self.data.may_be_corrupt = self.integrity.clean_passes < 2;
+    }
+
+    fn repair(&mut self, now: MonoTime, out: &mut Out) {
+        let events = self.integrity.repair.check(&self.control);
+        for (region, event) in events.unwrap_or_else(|error| self.stop(&error)) {
+            self.counts
+                .add(match (&event, self.peer(region).is_some_and(|peer| peer.is_leader())) {
+                    (Event::Corrupt(true), true) => "leader_corrupt",
+                    (Event::Corrupt(true), false) => "follower_corrupt",
+                    _ => "replica_repaired",
+                });
+            self.post(now, region, event, out);
+        }
+    }
+
+    /// The store because of whose disk a request to `region` must be rejected.
+    pub(super) fn full_store(&self, region: RegionId, event: &Event) -> Option<StoreId> {
+        let region = self.peer(region).filter(|peer| peer.is_leader())?.region();
+        match event {
+            Event::Write { ctx, changes, .. } => self.beats.rejects_write(region, ctx, changes),
+            Event::Ingest { .. } => self.beats.blocking_store(region, DiskSpace::Full),
+            _ => None,
+        }
+    }
+
+    /// Drops the entries for full followers that `region` can commit without.
+    pub(super) fn withhold_from_full_stores(&mut self, region: RegionId, messages: &mut Vec<RaftMessage>) {
+        let Some(peer) = self.peer(region).filter(|_| self.beats.is_any_full()) else {
+            return;
+        };
+        let withheld = messages
+            .extract_if(.., |message| self.beats.withholds(peer.region(), message))
+            .count();
+        self.counts.add_many("entries_withheld_from_full_store", withheld as u64);
     }
 }

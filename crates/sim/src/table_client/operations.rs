@@ -23,7 +23,7 @@ use crate::txn_client::collect::{Pin, Pins};
 /// Restored versions have timestamps up to this one, which is below every safe point. There are few, so that a restore often reuses
 /// the timestamp of a deleted version.
 const OLD_TS_MAX: u64 = 40;
-/// Ingestion needs every replica. The client abandons it after this many attempts, if none can have been applied.
+/// The client abandons an ingestion after this many attempts, if none can have been applied.
 const INGEST_ATTEMPTS: u32 = 4;
 /// The rows of one transaction or raw batch.
 const BATCH_ROWS_MAX: usize = 40;

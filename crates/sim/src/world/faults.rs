@@ -31,6 +31,8 @@ pub enum Fault {
     /// The member dies that leads the placement driver.
     PlacementCrash,
     DiskRecovers(u64),
+    /// A full disk gets space again.
+    DiskFreed(u64),
     /// Links are mended: one of them, or all.
     Mend {
         all: bool,
@@ -59,6 +61,8 @@ pub enum Kind {
     Wish,
     /// An operator compacts a key range on one store.
     Compaction,
+    BitFlip,
+    FullDisk,
 }
 
 /// Voters that a region keeps whatever the membership changes.
@@ -88,6 +92,8 @@ impl World {
             Kind::Member,
             Kind::Wish,
             Kind::Compaction,
+            Kind::BitFlip,
+            Kind::FullDisk,
         ] {
             self.schedule(kind);
         }
@@ -109,6 +115,8 @@ impl World {
             Kind::Member => self.options.member_faults,
             Kind::Wish => self.options.wishes,
             Kind::Compaction => self.options.compactions,
+            Kind::BitFlip => self.options.bit_flips,
+            Kind::FullDisk => self.options.full_disks,
         }
     }
 
@@ -142,6 +150,7 @@ impl World {
             let slot = self.stores.get_mut(&id).expect("listed above");
             (slot.disk.options, slot.disk.slowness) = (DiskOptions::healthy(), 1);
             slot.fail_points.set_share(0.0);
+            self.set_free_bytes(id, None);
             self.restart(id);
             self.resume(id).expect("stores that resume break no promise they kept so far");
         }
@@ -169,6 +178,7 @@ impl World {
             Fault::Restart(store) => self.restart(store),
             Fault::Resume(store) => self.resume(store)?,
             Fault::DiskRecovers(store) => self.stores.get_mut(&store).expect("stores are never removed").disk.slowness = 1,
+            Fault::DiskFreed(store) => self.set_free_bytes(store, None),
             Fault::Mend { all: true } => drop(self.mend()),
             Fault::Mend { all: false } => {
                 if self.network.mend_one() {
@@ -226,6 +236,11 @@ impl World {
             }
             Kind::Wish => self.wish_something(),
             Kind::Compaction => self.compact_some_rows(),
+            Kind::BitFlip => self.flip_some_bit(),
+            Kind::FullDisk => {
+                let lasts = self.lasting(kind);
+                self.fill_some_disk(lasts);
+            }
         }
     }
 

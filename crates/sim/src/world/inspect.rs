@@ -39,9 +39,9 @@ impl World {
         stores.filter_map(|&store| self.replica(store, region)).collect()
     }
 
-    /// A store's copy of a region.
+    /// A store's replica of a region. A store that may be corrupt is not read, because it must find the corruption by itself.
     pub fn replica(&self, store: u64, region: RegionId) -> Option<Replica> {
-        let running = self.running(store)?;
+        let running = self.running(store).filter(|running| !running.data().may_be_corrupt)?;
         let peer = running.peer(region).filter(|peer| peer.is_initialized())?;
         let range = running.region(region)?;
         let (start, end) = (keys::data_key(&range.start_key), keys::data_end_key(&range.end_key));

@@ -157,9 +157,11 @@ impl World {
     /// Fewer or more copies of a part of the keys, or one beside that does not vote. There are stores enough for it.
     fn draw_rule(&mut self, region: RegionId) -> PlacementRule {
         let (stores, replicas) = (self.options.stores, self.options.replicas);
+        // Corruption is repaired from other replicas.
+        let voters_min = if self.options.bit_flips.is_some() { replicas } else { 1 };
         let (role, count) = match stores > replicas && self.rng_faults.chance(0.5) {
             true => (Role::Learner, 1),
-            false => (Role::Voter, self.rng_faults.between(1, stores)),
+            false => (Role::Voter, self.rng_faults.between(voters_min, stores)),
         };
         let start_key = self
             .borders_within(region)
