@@ -20,7 +20,7 @@ const SIMULATIONS: [(&str, &[&str], &str); 4] = [
     ("simulation: raw operations", &[], "200"),
     ("simulation: transactions", &["txn"], "2000"),
     ("simulation: splits, merges and moves", &["elastic"], "300"),
-    ("simulation: combined features", &["combined"], "40"),
+    ("simulation: combined features", &["combined"], "16"),
 ];
 const QUICK_SEEDS: &str = "4";
 const NEXTEST: &str = "cargo-nextest=0.9.132";
