@@ -13,7 +13,9 @@ pub mod ingest;
 mod orders;
 mod requests;
 mod service;
+mod tables;
 mod tasks;
+mod upkeep;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -33,11 +35,13 @@ use raftstore::snapshot::{Key, Snapshots};
 use raftstore::storage::LogPosition;
 use raftstore::store::{Decision, Store as Control};
 use raftstore::{Config, RaftMessage};
+use storage::ApiVersion;
 
 pub use self::data::Data;
 use self::host::{Host, LOCATE_ID};
 use self::orders::Orders;
 use self::service::Service;
+use self::upkeep::Integrity;
 use crate::counts::Counts;
 use crate::disk::Disk;
 use crate::fail::{FailPoints, Failing};
@@ -129,6 +133,7 @@ pub struct Pace {
     pub carries_out_orders: bool,
     /// Whether some raw writes are ingested as files.
     pub ingests: bool,
+    pub api: ApiVersion,
     pub fail_points: Arc<FailPoints>,
 }
 
@@ -170,6 +175,7 @@ pub struct Store {
     poll_due: bool,
     ticks: u64,
     beats: Beats,
+    integrity: Integrity,
     /// Raft log writes that wait for the sync under way to end.
     writes: Vec<RaftWrite>,
     /// Raft log writes under sync.
@@ -187,6 +193,8 @@ impl Store {
         let points = &pace.fail_points;
         let (engine, log) = (Failing::new(&data.engine, points), Failing::new(&data.log, points));
         let snapshots = Failing::new(&data.snapshots, points);
+        let seed = rng.seed();
+        let space = upkeep::wait_for_space(&data, points, Rng::stream(seed, "space"));
         let mut control = Control::new(
             id,
             config.clone(),
@@ -194,8 +202,9 @@ impl Store {
             log,
             snapshots,
             Arc::new(data.staging.clone()),
-            rng.seed(),
-        );
+            seed,
+        )
+        .with_space(space);
         let recovered = control.recover(now).unwrap_or_else(|error| points.stop(&error));
         let cells = recovered
             .into_iter()
@@ -221,6 +230,7 @@ impl Store {
             poll_due: false,
             ticks: 0,
             beats,
+            integrity: Integrity::default(),
             writes: Vec::new(),
             syncing: Vec::new(),
             streams: BTreeSet::new(),
@@ -307,6 +317,7 @@ impl Store {
             Message::SnapshotDone { region, to_peer, ok } => self.end_stream(now, region, to_peer, ok, out),
             Message::Request(request) => self.service.on_raw_request(now, from, request),
             Message::TxnRequest(request) => self.service.on_txn_request(now, from, request),
+            Message::TableRequest(request) => self.service.on_table_request(now, from, *request),
             Message::Timestamp { id, .. }
             | Message::ReadIndex { id, .. }
             | Message::SafeTs { id, .. }
@@ -427,18 +438,24 @@ impl Store {
                 out.wake.push((disk.sync(now), Timer::Flushed { mark, applied }));
                 out.wake.push((now + self.pace.flush_interval, Timer::Flush));
             }
-            Timer::Flushed { mark, applied } => {
-                self.data.end_sync(mark).unwrap_or_else(|error| self.stop(&error));
-                for (region, peer, applied) in applied {
-                    self.post_to(now, region, peer, Event::Durable { applied }, out);
-                }
-            }
+            Timer::Flushed { mark, applied } => self.on_flushed(now, mark, applied, out),
             Timer::Background(region, peer, work) => self.post_to(now, region, peer, work.call(), out),
             Timer::SnapshotOverdue(region, peer) => self.end_stream(now, region, peer, false, out),
             Timer::Tasks => {}
         }
         self.start_sync(now, disk, out);
         self.run_tasks(now, out);
+    }
+
+    fn on_flushed(&mut self, now: MonoTime, mark: u64, applied: Vec<(RegionId, PeerId, u64)>, out: &mut Out) {
+        match self.data.end_sync(mark) {
+            // The next sync makes up for this one.
+            Err(error) if error.is_transient() => return self.counts.add("sync_met_full_disk"),
+            synced => synced.unwrap_or_else(|error| self.stop(&error)),
+        }
+        for (region, peer, applied) in applied {
+            self.post_to(now, region, peer, Event::Durable { applied }, out);
+        }
     }
 
     /// Gives every mailbox its turn.
@@ -466,7 +483,7 @@ impl Store {
         }
     }
 
-    fn carry_out(&mut self, now: MonoTime, region: RegionId, fx: Effects, out: &mut Out) {
+    fn carry_out(&mut self, now: MonoTime, region: RegionId, mut fx: Effects, out: &mut Out) {
         let Some(cell) = self.cells.get_mut(&region) else { return };
         let peer = cell.peer.peer_id();
         for task in fx.apply {
@@ -496,6 +513,7 @@ impl Store {
             fx.writes.iter().filter(|write| write.compact_to.is_some()).count() as u64,
         );
         self.writes.extend(fx.writes);
+        self.withhold_from_full_stores(region, &mut fx.send);
         let tell = fx.tell.into_iter();
         fx.send
             .into_iter()

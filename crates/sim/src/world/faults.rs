@@ -31,6 +31,8 @@ pub enum Fault {
     /// The member dies that leads the placement driver.
     PlacementCrash,
     DiskRecovers(u64),
+    /// A full disk gets space again.
+    DiskFreed(u64),
     /// Links are mended: one of them, or all.
     Mend {
         all: bool,
@@ -57,6 +59,10 @@ pub enum Kind {
     Member,
     /// Somebody asks the placement driver for something to be changed.
     Wish,
+    /// An operator compacts a key range on one store.
+    Compaction,
+    BitFlip,
+    FullDisk,
 }
 
 /// Voters that a region keeps whatever the membership changes.
@@ -85,6 +91,9 @@ impl World {
             Kind::Nap,
             Kind::Member,
             Kind::Wish,
+            Kind::Compaction,
+            Kind::BitFlip,
+            Kind::FullDisk,
         ] {
             self.schedule(kind);
         }
@@ -105,6 +114,9 @@ impl World {
             Kind::Nap => self.options.naps,
             Kind::Member => self.options.member_faults,
             Kind::Wish => self.options.wishes,
+            Kind::Compaction => self.options.compactions,
+            Kind::BitFlip => self.options.bit_flips,
+            Kind::FullDisk => self.options.full_disks,
         }
     }
 
@@ -138,6 +150,7 @@ impl World {
             let slot = self.stores.get_mut(&id).expect("listed above");
             (slot.disk.options, slot.disk.slowness) = (DiskOptions::healthy(), 1);
             slot.fail_points.set_share(0.0);
+            self.set_free_bytes(id, None);
             self.restart(id);
             self.resume(id).expect("stores that resume break no promise they kept so far");
         }
@@ -165,6 +178,7 @@ impl World {
             Fault::Restart(store) => self.restart(store),
             Fault::Resume(store) => self.resume(store)?,
             Fault::DiskRecovers(store) => self.stores.get_mut(&store).expect("stores are never removed").disk.slowness = 1,
+            Fault::DiskFreed(store) => self.set_free_bytes(store, None),
             Fault::Mend { all: true } => drop(self.mend()),
             Fault::Mend { all: false } => {
                 if self.network.mend_one() {
@@ -221,11 +235,17 @@ impl World {
                 self.with_members(|members, now, network, out| members.fail(now, network, &stores, out));
             }
             Kind::Wish => self.wish_something(),
+            Kind::Compaction => self.compact_some_rows(),
+            Kind::BitFlip => self.flip_some_bit(),
+            Kind::FullDisk => {
+                let lasts = self.lasting(kind);
+                self.fill_some_disk(lasts);
+            }
         }
     }
 
     /// A running store, more often one that leads.
-    fn pick_store(&mut self) -> u64 {
+    pub(super) fn pick_store(&mut self) -> u64 {
         let ids = self.store_ids();
         let leading: Vec<u64> = ids.iter().copied().filter(|&id| self.leads_some(id)).collect();
         match !leading.is_empty() && self.rng_faults.chance(0.5) {
@@ -565,6 +585,7 @@ impl World {
         }
         counts.merge(&self.admin_outcomes.lock());
         counts.merge(&self.members.counts);
+        self.table_clients.values().for_each(|client| counts.merge(&client.counts()));
         counts.add_many("message_lost", self.network.lost);
         counts.add_many("message_duplicated", self.network.duplicated);
         counts.add_many("leader_elected", self.leaders());

@@ -39,9 +39,9 @@ impl World {
         stores.filter_map(|&store| self.replica(store, region)).collect()
     }
 
-    /// A store's copy of a region.
+    /// A store's replica of a region. A store that may be corrupt is not read, because it must find the corruption by itself.
     pub fn replica(&self, store: u64, region: RegionId) -> Option<Replica> {
-        let running = self.running(store)?;
+        let running = self.running(store).filter(|running| !running.data().may_be_corrupt)?;
         let peer = running.peer(region).filter(|peer| peer.is_initialized())?;
         let range = running.region(region)?;
         let (start, end) = (keys::data_key(&range.start_key), keys::data_end_key(&range.end_key));
@@ -94,7 +94,9 @@ impl World {
     }
 
     fn check_region(&self, region: RegionId) -> Result<(), Failure> {
-        let replicas = self.replicas(region);
+        let mut replicas = self.replicas(region);
+        // A crash can keep the effect of a range deletion or an ingestion, and lose the applied index that covers it.
+        replicas.retain(|replica| self.table_clients.is_empty() || replica.applied == replica.last_index);
         for (at, one) in replicas.iter().enumerate() {
             for other in replicas[..at].iter().filter(|other| other.applied == one.applied) {
                 if let Some(what) = difference(one, other) {
