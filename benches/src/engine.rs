@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use base::MonoTime;
 use bytes::Bytes;
 use clap::ValueEnum;
-use engine::{Batch, Cf, Engine, EngineConfig, FjallEngine, MemEngine};
+use engine::{Batch, Cf, Engine, EngineConfig, LsmEngine, MemEngine};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, RngCore as _, SeedableRng as _};
 use serde_json::{Map, Value};
@@ -118,7 +118,7 @@ fn open(kind: Kind, dir: &Path) -> Result<Arc<dyn Engine>> {
     let config = EngineConfig::default();
     Ok(match kind {
         Kind::Memory => Arc::new(MemEngine::new()),
-        Kind::Fjall => Arc::new(FjallEngine::open(dir, &config)?),
+        Kind::Fjall => Arc::new(LsmEngine::open(dir, &config)?),
         #[cfg(feature = "rocksdb")]
         Kind::Rocksdb => Arc::new(engine::RocksEngine::open(dir, &config)?),
     })

@@ -40,7 +40,7 @@ pub use self::rocksdb::RocksEngine;
 pub use config::{Compression, EngineConfig, Kind};
 use disk::Disk;
 pub use filter::{Filter, Pass};
-pub use lsm::FjallEngine;
+pub use lsm::LsmEngine;
 pub use memory::{Fault, MemEngine};
 
 /// Opens the engine that wrote `dir`. For a new directory, creates the kind that `config` names.
@@ -57,7 +57,7 @@ pub fn open_on(disk: &Disk, dir: &Path, config: &EngineConfig) -> Result<Arc<dyn
         _ => config.kind,
     };
     match kind {
-        Kind::Lsm | Kind::Fjall => Ok(Arc::new(FjallEngine::open_on(disk, dir, config)?)),
+        Kind::Lsm | Kind::Fjall => Ok(Arc::new(LsmEngine::open_on(disk, dir, config)?)),
         #[cfg(feature = "rocksdb")]
         Kind::RocksDb => Ok(Arc::new(RocksEngine::open(dir, config)?)),
         #[cfg(not(feature = "rocksdb"))]

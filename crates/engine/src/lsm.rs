@@ -1,4 +1,4 @@
-//! [`FjallEngine`], the default engine: an LSM tree for each column family, with one WAL and one manifest for all.
+//! [`LsmEngine`], the default engine: an LSM tree for each column family, with one WAL and one manifest for all.
 //!
 //! The SST format comes from the fjall project's `lsm-tree` crate. The WAL, the memtables and the levels
 //! are our own; `docs/design/engine.md` explains why.
@@ -91,7 +91,7 @@ const ROWS_PART: u64 = 8;
 const SHARE_FROM: usize = 1024;
 
 /// The default on-disk engine. Dropping it stops its threads. The directory is unlocked once its snapshots are dropped too.
-pub struct FjallEngine {
+pub struct LsmEngine {
     core: Arc<Core>,
     threads: Vec<JoinHandle<()>>,
 }
@@ -139,17 +139,17 @@ impl AsMut<Writer> for Front {
     }
 }
 
-impl FjallEngine {
+impl LsmEngine {
     /// Opens or creates the engine in `dir`. Returns once all durable data is readable.
-    pub fn open(dir: &Path, config: &EngineConfig) -> Result<FjallEngine> {
-        FjallEngine::open_on(&Disk::new(dir), dir, config)
+    pub fn open(dir: &Path, config: &EngineConfig) -> Result<LsmEngine> {
+        LsmEngine::open_on(&Disk::new(dir), dir, config)
     }
 
-    /// As [`FjallEngine::open`], on a disk that is shared with other writers.
-    pub fn open_on(disk: &Disk, dir: &Path, config: &EngineConfig) -> Result<FjallEngine> {
+    /// As [`LsmEngine::open`], on a disk that is shared with other writers.
+    pub fn open_on(disk: &Disk, dir: &Path, config: &EngineConfig) -> Result<LsmEngine> {
         let core = Arc::new(Core::open(disk, dir, config, false)?);
         let threads = background::start(&core);
-        Ok(FjallEngine { core, threads })
+        Ok(LsmEngine { core, threads })
     }
 }
 
@@ -206,7 +206,7 @@ impl Core {
     }
 }
 
-impl Drop for FjallEngine {
+impl Drop for LsmEngine {
     fn drop(&mut self) {
         self.core.background.stop();
         for thread in self.threads.drain(..) {
@@ -220,9 +220,9 @@ impl Drop for FjallEngine {
     }
 }
 
-impl std::fmt::Debug for FjallEngine {
+impl std::fmt::Debug for LsmEngine {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("FjallEngine")
+        f.debug_struct("LsmEngine")
             .field("dir", &self.core.dir)
             .finish_non_exhaustive()
     }
@@ -282,7 +282,7 @@ fn ignore_transient(outcome: Result<()>) -> Result<()> {
     outcome.or_else(|error| if error.is_transient() { Ok(()) } else { Err(error) })
 }
 
-impl Engine for FjallEngine {
+impl Engine for LsmEngine {
     fn write(&self, batch: Batch) -> Result<()> {
         crate::check_keys(&batch)?;
         if batch.is_empty() {

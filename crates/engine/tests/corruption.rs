@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use base::{ByteSize, MonoTime};
 use bytes::Bytes;
-use engine::{Batch, Cf, Corruption, Engine, EngineConfig, Error, FjallEngine};
+use engine::{Batch, Cf, Corruption, Engine, EngineConfig, Error, LsmEngine};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 use tempfile::TempDir;
@@ -17,7 +17,7 @@ const KEYS: u32 = 3_000;
 
 /// An inline engine and the pairs that were written to it.
 struct Fixture {
-    engine: FjallEngine,
+    engine: LsmEngine,
     model: BTreeMap<Bytes, Bytes>,
     rng: SmallRng,
     dir: TempDir,
@@ -53,7 +53,7 @@ impl Fixture {
     fn new(seed: u64) -> Fixture {
         let dir = tempfile::tempdir().unwrap();
         let mut fixture = Fixture {
-            engine: FjallEngine::open_inline(dir.path(), &config()).unwrap(),
+            engine: LsmEngine::open_inline(dir.path(), &config()).unwrap(),
             model: BTreeMap::new(),
             rng: SmallRng::seed_from_u64(seed),
             dir,
@@ -65,7 +65,7 @@ impl Fixture {
 
     fn reopen(self) -> Fixture {
         drop(self.engine);
-        let engine = FjallEngine::open_inline(self.dir.path(), &config()).unwrap();
+        let engine = LsmEngine::open_inline(self.dir.path(), &config()).unwrap();
         Fixture { engine, ..self }
     }
 
@@ -173,7 +173,7 @@ fn the_background_scrub_finds_corruption_without_reads() {
     let fixture = Fixture::new(1);
     fixture.corrupt_a_data_block();
     drop(fixture.engine);
-    let engine = FjallEngine::open(fixture.dir.path(), &config()).unwrap();
+    let engine = LsmEngine::open(fixture.dir.path(), &config()).unwrap();
     let deadline = MonoTime::now() + Duration::from_secs(120);
     while engine.corruptions().is_empty() {
         assert!(MonoTime::now() < deadline, "the scrub has found nothing");

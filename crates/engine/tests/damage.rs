@@ -9,7 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use common::small;
-use engine::{Batch, Cf, Engine, Error, FjallEngine};
+use engine::{Batch, Cf, Engine, Error, LsmEngine};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
 /// Values that the store below holds.
@@ -21,7 +21,7 @@ const KEYS: u32 = 2000;
 
 /// A store with tables in each family and a log that is not flushed; every batch synced.
 fn store(dir: &Path) {
-    let engine = FjallEngine::open(dir, &small()).unwrap();
+    let engine = LsmEngine::open(dir, &small()).unwrap();
     for number in 0..KEYS {
         let mut batch = Batch::new();
         for cf in Cf::ALL {
@@ -57,7 +57,7 @@ fn copy(from: &Path, to: &Path) {
 
 /// Opens the engine, reads everything and returns the number of batches. Panics unless they are a correct prefix.
 fn read_all(dir: &Path) -> engine::Result<u32> {
-    let engine = FjallEngine::open(dir, &small())?;
+    let engine = LsmEngine::open(dir, &small())?;
     let snapshot = engine.snapshot();
     let mut counts = BTreeMap::new();
     for cf in Cf::ALL {
@@ -139,7 +139,7 @@ fn flipped_bits() {
 fn truncated_wal() {
     let whole = tempfile::tempdir().unwrap();
     {
-        let engine = FjallEngine::open(whole.path(), &Default::default()).unwrap();
+        let engine = LsmEngine::open(whole.path(), &Default::default()).unwrap();
         for number in 0..KEYS {
             let mut batch = Batch::new();
             for cf in Cf::ALL {
@@ -166,12 +166,12 @@ fn truncated_wal() {
         let about = (u64::from(KEYS) * cut / len) as u32;
         assert!(count.abs_diff(about) <= 20, "cut to {cut} of {len}: {count} batches");
         // The truncated batches stay lost, and new writes succeed.
-        let engine = FjallEngine::open(dir.path(), &small()).unwrap();
+        let engine = LsmEngine::open(dir.path(), &small()).unwrap();
         let mut batch = Batch::new();
         batch.put(Cf::Lock, "new", "batch");
         engine.write(batch).unwrap();
         drop(engine);
-        let engine = FjallEngine::open(dir.path(), &small()).unwrap();
+        let engine = LsmEngine::open(dir.path(), &small()).unwrap();
         assert!(engine.get(Cf::Lock, b"new").unwrap().is_some());
     }
 }
@@ -203,7 +203,7 @@ fn other_formats_are_rejected() {
     store(dir.path());
     for text in ["ferrite engine 2 key 00000001\n", "", "something else"] {
         fs::write(dir.path().join("FORMAT"), text).unwrap();
-        let error = FjallEngine::open(dir.path(), &small()).unwrap_err();
+        let error = LsmEngine::open(dir.path(), &small()).unwrap_err();
         assert!(matches!(error, Error::Format { .. }), "{text:?}: {error:?}");
     }
 }
@@ -211,7 +211,7 @@ fn other_formats_are_rejected() {
 #[test]
 fn an_interrupted_creation_is_begun_again() {
     let whole = tempfile::tempdir().unwrap();
-    FjallEngine::open(whole.path(), &small()).unwrap();
+    LsmEngine::open(whole.path(), &small()).unwrap();
     for keep in ["", "default", "log"] {
         let dir = tempfile::tempdir().unwrap();
         for file in files(whole.path()) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use base::ByteSize;
 use bytes::Bytes;
-use engine::{Batch, Cf, Engine, EngineConfig, FjallEngine};
+use engine::{Batch, Cf, Engine, EngineConfig, LsmEngine};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -23,13 +23,13 @@ fn value(bytes: usize) -> Bytes {
 }
 
 /// Opens an engine whose filter keeps only the first version that it sees of each row.
-fn open(dir: &std::path::Path) -> FjallEngine {
+fn open(dir: &std::path::Path) -> LsmEngine {
     let config = EngineConfig {
         memtable_size: ByteSize::kib(8),
         compression: engine::Compression::None,
         ..EngineConfig::default()
     };
-    let engine = FjallEngine::open_inline(dir, &config).unwrap();
+    let engine = LsmEngine::open_inline(dir, &config).unwrap();
     let filter = || -> engine::Pass {
         let mut row = None;
         Box::new(move |key, _| row.replace(key[0]) == Some(key[0]))
@@ -38,7 +38,7 @@ fn open(dir: &std::path::Path) -> FjallEngine {
     engine
 }
 
-fn newest(engine: &FjallEngine, row: u8) -> Option<u8> {
+fn newest(engine: &LsmEngine, row: u8) -> Option<u8> {
     let first = engine.snapshot().cursor(CF, &[row], &[row + 1]).unwrap().next().unwrap();
     first.map(|(key, _)| !key[1])
 }

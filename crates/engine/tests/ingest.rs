@@ -6,7 +6,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::{Batch, Cf, Engine, FjallEngine};
+use engine::{Batch, Cf, Engine, LsmEngine};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 
@@ -18,12 +18,12 @@ fn pair(number: u32, rng: &mut SmallRng) -> (Bytes, Bytes) {
 }
 
 /// Ingests pairs that are spread over the whole key range.
-fn ingest(engine: &FjallEngine, kib: u32, rng: &mut SmallRng) {
+fn ingest(engine: &LsmEngine, kib: u32, rng: &mut SmallRng) {
     let mut pairs = (0..kib).map(|at| pair(at * (u32::MAX / kib), rng));
     engine.ingest(Cf::Default, &mut pairs).expect("ingests");
 }
 
-fn write(engine: &FjallEngine, kib: u32, rng: &mut SmallRng) {
+fn write(engine: &LsmEngine, kib: u32, rng: &mut SmallRng) {
     let mut batch = Batch::new();
     for _ in 0..kib {
         let (key, value) = pair(rng.random(), rng);
@@ -38,7 +38,7 @@ fn writes_go_on_over_an_ingestion_far_larger_than_tables() {
     let (done, is_done) = mpsc::channel();
     base::thread::spawn("writer", move || {
         let (dir, rng) = (tempfile::tempdir().expect("a directory"), &mut SmallRng::seed_from_u64(1));
-        let engine = FjallEngine::open(dir.path(), &common::small()).expect("opens");
+        let engine = LsmEngine::open(dir.path(), &common::small()).expect("opens");
         ingest(&engine, 4000, rng);
         (0..200).for_each(|_| write(&engine, 64, rng));
         drop(engine);
@@ -51,7 +51,7 @@ fn writes_go_on_over_an_ingestion_far_larger_than_tables() {
 #[test]
 fn the_log_stays_short_between_ingestions() {
     let (dir, rng) = (tempfile::tempdir().expect("a directory"), &mut SmallRng::seed_from_u64(1));
-    let engine = FjallEngine::open(dir.path(), &common::small()).expect("opens");
+    let engine = LsmEngine::open(dir.path(), &common::small()).expect("opens");
     for _ in 0..25 {
         write(&engine, 32, rng);
         ingest(&engine, 1024, rng);

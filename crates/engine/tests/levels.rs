@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use base::{ByteSize, MonoTime};
 use bytes::Bytes;
-use engine::{Batch, Cf, Engine, EngineConfig, FjallEngine, Snapshot, nowait};
+use engine::{Batch, Cf, Engine, EngineConfig, LsmEngine, Snapshot, nowait};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 
@@ -38,7 +38,7 @@ fn value(rng: &mut SmallRng, bytes: usize) -> Bytes {
 }
 
 /// Writes `count` keys with values of 1,000 bytes, in scattered order.
-fn fill(engine: &FjallEngine, count: u32) {
+fn fill(engine: &LsmEngine, count: u32) {
     let rng = &mut SmallRng::seed_from_u64(1);
     for number in 0..count {
         let mut batch = Batch::new();
@@ -47,7 +47,7 @@ fn fill(engine: &FjallEngine, count: u32) {
     }
 }
 
-fn delete(engine: &FjallEngine, numbers: impl Iterator<Item = u32>) {
+fn delete(engine: &LsmEngine, numbers: impl Iterator<Item = u32>) {
     for number in numbers {
         let mut batch = Batch::new();
         batch.delete(CF, key(number));
@@ -97,13 +97,13 @@ fn count(snapshot: &dyn Snapshot) -> usize {
 #[test]
 fn range_deletion_frees_its_space_and_survives_a_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let engine = FjallEngine::open(dir.path(), &config(256)).unwrap();
+    let engine = LsmEngine::open(dir.path(), &config(256)).unwrap();
     fill(&engine, 10_000);
     engine.delete_range(CF, &key(100), &key(9_900)).unwrap();
     assert_eq!(count(&*engine.snapshot()), 200);
     wait_until_smaller(dir.path(), MIB);
     drop(engine);
-    let engine = FjallEngine::open(dir.path(), &config(256)).unwrap();
+    let engine = LsmEngine::open(dir.path(), &config(256)).unwrap();
     assert_eq!(count(&*engine.snapshot()), 200);
 }
 
@@ -112,7 +112,7 @@ fn point_deletes_free_their_space_without_further_writes() {
     // The tombstones fill several memtables in the first case, and stay in one in the second.
     for memtable_kib in [128, 2048] {
         let dir = tempfile::tempdir().unwrap();
-        let engine = FjallEngine::open(dir.path(), &config(memtable_kib)).unwrap();
+        let engine = LsmEngine::open(dir.path(), &config(memtable_kib)).unwrap();
         fill(&engine, 10_000);
         delete(
             &engine,
@@ -129,7 +129,7 @@ fn point_deletes_free_their_space_without_further_writes() {
 fn a_few_deleted_large_values_free_their_space_among_many_small_ones() {
     for is_compacted in [true, false] {
         let dir = tempfile::tempdir().unwrap();
-        let engine = FjallEngine::open_inline(dir.path(), &config(4 << 10)).unwrap();
+        let engine = LsmEngine::open_inline(dir.path(), &config(4 << 10)).unwrap();
         let (mut batch, rng) = (Batch::new(), &mut SmallRng::seed_from_u64(1));
         (0..20_000).for_each(|number| batch.put(CF, key(number), value(rng, 16)));
         engine.write(batch).unwrap();
@@ -154,7 +154,7 @@ fn a_few_deleted_large_values_free_their_space_among_many_small_ones() {
 #[test]
 fn snapshot_keeps_deleted_files_and_they_count_as_used() {
     let dir = tempfile::tempdir().unwrap();
-    let engine = FjallEngine::open(dir.path(), &config(256)).unwrap();
+    let engine = LsmEngine::open(dir.path(), &config(256)).unwrap();
     fill(&engine, 4_000);
     let snapshot = engine.snapshot();
     engine.delete_range(CF, b"", b"").unwrap();
@@ -169,7 +169,7 @@ fn snapshot_keeps_deleted_files_and_they_count_as_used() {
 #[test]
 fn scans_over_tombstones_get_them_compacted() {
     let dir = tempfile::tempdir().unwrap();
-    let engine = FjallEngine::open(dir.path(), &config(64 << 10)).unwrap();
+    let engine = LsmEngine::open(dir.path(), &config(64 << 10)).unwrap();
     fill(&engine, 1_001);
     engine.compact_range(CF, b"", b"").unwrap();
     // Too few to trigger a flush by themselves.
@@ -184,7 +184,7 @@ fn scans_over_tombstones_get_them_compacted() {
 #[test]
 fn overwritten_values_take_a_small_share_of_the_disk() {
     let dir = tempfile::tempdir().unwrap();
-    let engine = FjallEngine::open_inline(dir.path(), &config(128)).unwrap();
+    let engine = LsmEngine::open_inline(dir.path(), &config(128)).unwrap();
     (0..3).for_each(|_| fill(&engine, 8_000));
     let (bytes, live) = (directory_bytes(dir.path()), 8_000 * 1_010);
     assert!(bytes < live * 5 / 4, "{bytes} bytes on disk for {live}");
@@ -193,10 +193,10 @@ fn overwritten_values_take_a_small_share_of_the_disk() {
 #[test]
 fn start_deletes_partial_files() {
     let dir = tempfile::tempdir().unwrap();
-    fill(&FjallEngine::open(dir.path(), &config(64)).unwrap(), 500);
+    fill(&LsmEngine::open(dir.path(), &config(64)).unwrap(), 500);
     let partial = dir.path().join(CF.name()).join("tables/999999");
     std::fs::write(&partial, "left by a crash").unwrap();
-    let engine = FjallEngine::open(dir.path(), &config(64)).unwrap();
+    let engine = LsmEngine::open(dir.path(), &config(64)).unwrap();
     assert!(!partial.exists());
     assert_eq!(count(&*engine.snapshot()), 500);
 }
@@ -204,7 +204,7 @@ fn start_deletes_partial_files() {
 #[test]
 fn a_write_burst_loses_nothing_and_is_compacted_when_it_ends() {
     let dir = tempfile::tempdir().unwrap();
-    let engine = FjallEngine::open(dir.path(), &config(64)).unwrap();
+    let engine = LsmEngine::open(dir.path(), &config(64)).unwrap();
     let (mut model, rng) = (Model::new(), &mut SmallRng::seed_from_u64(1));
     for step in 1..=20_000 {
         let (first, mut batch) = (rng.random_range(0..KEYS / 2), Batch::new());
@@ -230,7 +230,7 @@ fn a_write_burst_loses_nothing_and_is_compacted_when_it_ends() {
 #[test]
 fn an_attempt_reads_only_cached_blocks() {
     let dir = tempfile::tempdir().unwrap();
-    let engine = FjallEngine::open_inline(dir.path(), &EngineConfig::default()).unwrap();
+    let engine = LsmEngine::open_inline(dir.path(), &EngineConfig::default()).unwrap();
     fill(&engine, 1_000);
     engine.compact_range(CF, b"", b"").unwrap();
     let read = |number| engine.snapshot().cursor(CF, &key(number), b"")?.next();
@@ -246,7 +246,7 @@ fn an_attempt_reads_only_cached_blocks() {
 #[test]
 fn a_cursor_can_bypass_the_block_cache() {
     let dir = tempfile::tempdir().unwrap();
-    let engine = FjallEngine::open_inline(dir.path(), &EngineConfig::default()).unwrap();
+    let engine = LsmEngine::open_inline(dir.path(), &EngineConfig::default()).unwrap();
     fill(&engine, 1_000);
     engine.compact_range(CF, b"", b"").unwrap();
     let mut cursor = engine.snapshot().cursor(CF, b"", b"").unwrap();
@@ -259,7 +259,7 @@ fn a_cursor_can_bypass_the_block_cache() {
 #[test]
 fn disjoint_ingestions_are_not_rewritten() {
     let dir = tempfile::tempdir().unwrap();
-    let engine = FjallEngine::open_inline(dir.path(), &config(256)).unwrap();
+    let engine = LsmEngine::open_inline(dir.path(), &config(256)).unwrap();
     let rng = &mut SmallRng::seed_from_u64(1);
     // Each one is a full SST and a short one.
     for first in (0..1_500).step_by(150) {
@@ -293,9 +293,9 @@ fn random_operations(seed: u64, threads: bool) {
     let dir = tempfile::tempdir().unwrap();
     let open = || {
         if threads {
-            FjallEngine::open(dir.path(), &config(32)).unwrap()
+            LsmEngine::open(dir.path(), &config(32)).unwrap()
         } else {
-            FjallEngine::open_inline(dir.path(), &config(32)).unwrap()
+            LsmEngine::open_inline(dir.path(), &config(32)).unwrap()
         }
     };
     let (mut engine, mut model, rng) = (open(), Model::new(), &mut SmallRng::seed_from_u64(seed));

@@ -1,6 +1,6 @@
 //! Opening a directory: engine detection, locking and leftover files.
 
-use engine::{Batch, Cf, Engine, EngineConfig, Error, FjallEngine, Kind};
+use engine::{Batch, Cf, Engine, EngineConfig, Error, Kind, LsmEngine};
 
 fn config(kind: Kind) -> EngineConfig {
     EngineConfig {
@@ -71,8 +71,8 @@ fn a_table_of_rocksdb_that_a_crash_left_under_two_names_is_not_written_over() {
 #[test]
 fn a_second_engine_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    let first = FjallEngine::open(dir.path(), &EngineConfig::default()).unwrap();
-    let error = FjallEngine::open(dir.path(), &EngineConfig::default()).unwrap_err();
+    let first = LsmEngine::open(dir.path(), &EngineConfig::default()).unwrap();
+    let error = LsmEngine::open(dir.path(), &EngineConfig::default()).unwrap_err();
     assert!(
         matches!(&error, Error::Locked { dir: reported } if *reported == dir.path().display().to_string()),
         "{error:?}"
@@ -81,19 +81,19 @@ fn a_second_engine_is_rejected() {
     drop(first);
     assert!(
         matches!(
-            FjallEngine::open(dir.path(), &EngineConfig::default()),
+            LsmEngine::open(dir.path(), &EngineConfig::default()),
             Err(Error::Locked { .. })
         ),
         "a snapshot still reads the files"
     );
     drop(snapshot);
-    FjallEngine::open(dir.path(), &EngineConfig::default()).unwrap();
+    LsmEngine::open(dir.path(), &EngineConfig::default()).unwrap();
 }
 
 #[test]
 fn a_new_directory_is_small() {
     let dir = tempfile::tempdir().unwrap();
-    let engine = FjallEngine::open(dir.path(), &Default::default()).unwrap();
+    let engine = LsmEngine::open(dir.path(), &Default::default()).unwrap();
     assert!(engine.disk_bytes() < 100_000, "{}", engine.disk_bytes());
     let files = walk_files(dir.path());
     assert!(files < 100_000, "{files} bytes in files");

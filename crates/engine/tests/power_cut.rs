@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use common::small;
-use engine::{Batch, Cf, Engine, Error, FjallEngine};
+use engine::{Batch, Cf, Engine, Error, LsmEngine};
 use rand::{Rng, RngCore, SeedableRng, rngs::StdRng};
 
 /// The environment variable with the number of cuts.
@@ -45,7 +45,7 @@ fn power_cut_leaves_a_prefix() {
         child.kill().unwrap();
         child.wait().unwrap();
         disk.remount();
-        let engine = FjallEngine::open(&disk.data(), &small()).unwrap();
+        let engine = LsmEngine::open(&disk.data(), &small()).unwrap();
         let found = writer::check(&engine, &format!("cut {cut}"));
         println!("cut {cut}: {acknowledged} batches synced, {found} found");
         assert!(
@@ -64,7 +64,7 @@ fn full_disk_rejects_writes_until_space_is_freed() {
     let ballast = disk.mount.join("ballast");
     let ballast_file = File::create(&ballast).unwrap();
     rustix::fs::fallocate(&ballast_file, rustix::fs::FallocateFlags::empty(), 0, 170 << 20).unwrap();
-    let engine = FjallEngine::open(&disk.data(), &small()).unwrap();
+    let engine = LsmEngine::open(&disk.data(), &small()).unwrap();
     let put = |number: u64| {
         let mut batch = Batch::new();
         let mut random = StdRng::seed_from_u64(number);
@@ -98,7 +98,7 @@ fn full_disk_rejects_writes_until_space_is_freed() {
     }
     engine.sync().unwrap();
     drop(engine);
-    let engine = FjallEngine::open(&disk.data(), &small()).unwrap();
+    let engine = LsmEngine::open(&disk.data(), &small()).unwrap();
     for number in 0..=held {
         assert!(
             engine.get(Cf::Default, &number.to_be_bytes()).unwrap().is_some(),
@@ -117,7 +117,7 @@ fn deleting_a_range_recovers_a_full_disk() {
         memtable_size: base::ByteSize::mib(1),
         ..small()
     };
-    let engine = FjallEngine::open(&disk.data(), &config).unwrap();
+    let engine = LsmEngine::open(&disk.data(), &config).unwrap();
     let mut random = StdRng::seed_from_u64(1);
     let mut put = || {
         let (mut batch, mut value) = (Batch::new(), vec![0; 8000]);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use base::{ByteSize, Ts, codec};
 use bytes::Bytes;
-use engine::{Batch, Cf, Engine, EngineConfig, FjallEngine, Result, keys};
+use engine::{Batch, Cf, Engine, EngineConfig, LsmEngine, Result, keys};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -16,7 +16,7 @@ fn version(number: u64, ts: u64) -> Bytes {
     keys::data_key(&key)
 }
 
-fn scan(engine: &FjallEngine, start: &[u8], end: &[u8], forward: bool) -> Result<BTreeSet<Bytes>> {
+fn scan(engine: &LsmEngine, start: &[u8], end: &[u8], forward: bool) -> Result<BTreeSet<Bytes>> {
     let mut found = BTreeSet::new();
     let mut cursor = engine.snapshot().cursor(Cf::Write, start, end)?;
     cursor.walk(forward, &mut |key, _| found.insert(Bytes::copy_from_slice(key)))?;
@@ -32,7 +32,7 @@ fn every_version_is_found_across_partitions_files_and_levels() {
         cache_size: ByteSize::kib(32),
         ..EngineConfig::default()
     };
-    let open = || FjallEngine::open_inline(dir.path(), &config).unwrap();
+    let open = || LsmEngine::open_inline(dir.path(), &config).unwrap();
     let (mut engine, mut model, rng) = (open(), BTreeSet::new(), &mut SmallRng::seed_from_u64(1));
     for ts in 1..=30_000 {
         // The versions of the middle key fill several partitions and files.
@@ -62,7 +62,7 @@ fn every_version_is_found_across_partitions_files_and_levels() {
 #[test]
 fn an_absent_key_needs_no_data_block() {
     let dir = tempfile::tempdir().unwrap();
-    let engine = FjallEngine::open_inline(dir.path(), &EngineConfig::default()).unwrap();
+    let engine = LsmEngine::open_inline(dir.path(), &EngineConfig::default()).unwrap();
     let mut pairs = (0..KEYS).step_by(2).map(|number| (version(number, 1), vec![0; 500].into()));
     engine.ingest(Cf::Write, &mut pairs).unwrap();
     let read = |number| scan(&engine, &version(number, u64::MAX), &version(number, 0), true);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use base::ByteSize;
 use bytes::Bytes;
-use engine::{Batch, Cf, Cursor, Engine, EngineConfig, FjallEngine, MemEngine, PUT_TAG};
+use engine::{Batch, Cf, Cursor, Engine, EngineConfig, LsmEngine, MemEngine, PUT_TAG};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -14,12 +14,12 @@ fn key(number: u32) -> Bytes {
     format!("key{number:05}").into()
 }
 
-fn open(dir: &std::path::Path, memtable_kib: u64) -> FjallEngine {
+fn open(dir: &std::path::Path, memtable_kib: u64) -> LsmEngine {
     let config = EngineConfig {
         memtable_size: ByteSize::kib(memtable_kib),
         ..EngineConfig::default()
     };
-    FjallEngine::open_inline(dir, &config).unwrap()
+    LsmEngine::open_inline(dir, &config).unwrap()
 }
 
 /// Repeats the search until it makes no progress. Returns its result and the number of searches.

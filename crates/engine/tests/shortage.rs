@@ -6,7 +6,7 @@ use std::time::Duration;
 use base::{ByteSize, MonoTime};
 use bytes::Bytes;
 use engine::disk::Disk;
-use engine::{Batch, Cf, Engine, EngineConfig, Error, FjallEngine};
+use engine::{Batch, Cf, Engine, EngineConfig, Error, LsmEngine};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 
@@ -29,14 +29,14 @@ fn pair(number: u32) -> (Bytes, Bytes) {
 }
 
 /// Writes pair number `count`, and counts it if that succeeds.
-fn put(engine: &FjallEngine, count: &mut u32) -> engine::Result<()> {
+fn put(engine: &LsmEngine, count: &mut u32) -> engine::Result<()> {
     let ((key, value), mut batch) = (pair(*count), Batch::new());
     batch.put(CF, key, value);
     engine.write(batch).map(|()| *count += 1)
 }
 
 /// Returns the number of pairs, after checking that they are the first ones.
-fn stored(engine: &FjallEngine) -> u32 {
+fn stored(engine: &LsmEngine) -> u32 {
     let mut cursor = engine.snapshot().cursor(CF, b"", b"").unwrap();
     let found: Vec<_> = std::iter::from_fn(|| cursor.next().unwrap()).collect();
     let mut expected: Vec<_> = (0..found.len() as u32).map(pair).collect();
@@ -54,11 +54,11 @@ fn retry(mut call: impl FnMut() -> engine::Result<()>) {
     }
 }
 
-fn open(disk: &Disk, dir: &Path, has_threads: bool) -> FjallEngine {
+fn open(disk: &Disk, dir: &Path, has_threads: bool) -> LsmEngine {
     if has_threads {
-        FjallEngine::open_on(disk, dir, &config()).unwrap()
+        LsmEngine::open_on(disk, dir, &config()).unwrap()
     } else {
-        FjallEngine::open_inline_on(disk, dir, &config()).unwrap()
+        LsmEngine::open_inline_on(disk, dir, &config()).unwrap()
     }
 }
 

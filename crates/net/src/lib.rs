@@ -11,4 +11,3 @@ pub mod listen;
 pub mod security;
 
 pub use id::random_id;
-pub use inline_wake as again;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::metadata::MetadataMap;
 
-pub use self::answers::{Room, Share, Turn, counted};
+pub use self::answers::{ResponseQuota, Share, Turn, counted};
 
 /// The maximum length of a key as the client sends it. Range bounds are limited only by the message size.
 pub const KEY_BYTES_MAX: usize = 8 << 10;
@@ -40,7 +40,7 @@ pub const DEADLINE_MAX: Duration = Duration::from_secs(600);
 
 /// The limit that a request exceeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum TooMuch {
+pub enum LimitExceeded {
     #[error("key of {0} bytes exceeds the limit of {max}", max = KEY_BYTES_MAX)]
     Key(usize),
     #[error("response exceeds the limit of {max} bytes: request less data", max = ANSWER_BYTES_MAX)]
@@ -50,15 +50,15 @@ pub enum TooMuch {
     Answers,
 }
 
-/// The reason in the `ServerIsBusy` error for [`TooMuch::Answers`].
+/// The reason in the `ServerIsBusy` error for [`LimitExceeded::Answers`].
 pub const ANSWERS_WAIT: &str = "too many large responses are in flight";
 
 /// Rejects a key that is too long.
-pub fn check_key(key: &[u8]) -> Result<(), TooMuch> {
+pub fn check_key(key: &[u8]) -> Result<(), LimitExceeded> {
     if key.len() <= KEY_BYTES_MAX {
         Ok(())
     } else {
-        Err(TooMuch::Key(key.len()))
+        Err(LimitExceeded::Key(key.len()))
     }
 }
 

@@ -1,48 +1,48 @@
-//! Runs reads under the memory budget of responses, which [`net::limits::Room`] accounts for.
+//! Runs reads under the memory budget of responses, which [`net::limits::ResponseQuota`] accounts for.
 
 use std::pin::pin;
 
 use base::MonoTime;
-use net::limits::{Room, TooMuch, Turn};
+use net::limits::{LimitExceeded, ResponseQuota, Turn};
 
 use crate::trace::{self, Stage};
 use crate::{raw, runtime, txn};
 
 /// An error that can report an exhausted budget.
-pub trait BudgetError: From<TooMuch> {
+pub trait BudgetError: From<LimitExceeded> {
     fn is_over_budget(&self) -> bool;
 }
 
 impl BudgetError for raw::Error {
     fn is_over_budget(&self) -> bool {
-        matches!(self, raw::Error::TooMuch(TooMuch::Answers))
+        matches!(self, raw::Error::LimitExceeded(LimitExceeded::Answers))
     }
 }
 
 impl BudgetError for txn::Error {
     fn is_over_budget(&self) -> bool {
-        matches!(self, txn::Error::TooMuch(TooMuch::Answers))
+        matches!(self, txn::Error::LimitExceeded(LimitExceeded::Answers))
     }
 }
 
 /// Runs `read`, which builds a response in the room that its argument creates. If the budget is used up, runs it again in its
 /// turn.
-pub async fn run<T, E, F>(deadline: MonoTime, read: impl Fn(fn() -> Room) -> F) -> Result<T, E>
+pub async fn run<T, E, F>(deadline: MonoTime, read: impl Fn(fn() -> ResponseQuota) -> F) -> Result<T, E>
 where
     E: BudgetError,
     F: Future<Output = Result<T, E>>,
 {
-    match read(Room::default).await {
+    match read(ResponseQuota::default).await {
         Err(error) if error.is_over_budget() => {}
         outcome => return outcome,
     }
     // Boxed, so that this rare path does not enlarge every request.
-    Box::pin(in_turn(deadline, read(Room::beyond_budget))).await
+    Box::pin(in_turn(deadline, read(ResponseQuota::beyond_budget))).await
 }
 
-/// Waits for the [`Turn`], and holds it while `read` runs. Fails with [`TooMuch::Answers`] if the deadline comes first.
+/// Waits for the [`Turn`], and holds it while `read` runs. Fails with [`LimitExceeded::Answers`] if the deadline comes first.
 pub(crate) async fn in_turn<T, E: BudgetError>(deadline: MonoTime, read: impl Future<Output = Result<T, E>>) -> Result<T, E> {
     let turn = trace::wait(Stage::Queue, pin!(runtime::timeout_at(deadline, Turn::wait()))).await;
-    let _turn = turn.ok_or(TooMuch::Answers)??;
+    let _turn = turn.ok_or(LimitExceeded::Answers)??;
     read.await
 }

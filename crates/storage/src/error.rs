@@ -15,7 +15,7 @@
 
 use base::codec;
 use engine::kv;
-use net::limits::{ANSWERS_WAIT, TooMuch};
+use net::limits::{ANSWERS_WAIT, LimitExceeded};
 use proto::errorpb;
 use proto::kvrpcpb::KeyError;
 use proto::metapb::Region;
@@ -69,7 +69,7 @@ pub fn of_raw(error: raw::Error) -> WireError {
     use raw::Error as E;
     match error {
         E::Region { act, source } => of_region(source, act),
-        E::TooMuch(TooMuch::Answers) => answers_wait(),
+        E::LimitExceeded(LimitExceeded::Answers) => answers_wait(),
         E::Engine(ref source) => {
             tracing::error!(error = %base::log::chain(source), "read storage engine");
             match source {
@@ -87,7 +87,7 @@ pub fn of_raw(error: raw::Error) -> WireError {
         | E::KeyMode
         | E::Cf
         | E::Panicked(_)
-        | E::TooMuch(_)
+        | E::LimitExceeded(_)
         | E::RangeTurned
         | E::TtlNotEnabled
         | E::TtlCount { .. }
@@ -101,10 +101,10 @@ pub fn of_transaction(error: transaction::Error) -> WireError {
     match error {
         E::Txn(txn::Error::Region { proposed, source }) => of_region_of_transaction(source, proposed),
         E::Txn(error) => WireError::Key(Box::new(key_error(error))),
-        E::TooMuch(TooMuch::Answers) => answers_wait(),
+        E::LimitExceeded(LimitExceeded::Answers) => answers_wait(),
         // Programs look for the first word.
-        E::TooMuch(TooMuch::Key(_)) => WireError::Text(format!("KeyTooLarge: {error}")),
-        E::ApiVersion { .. } | E::NoTransactions | E::KeyMode | E::Panicked(_) | E::TooMuch(_) | E::RangeTurned => {
+        E::LimitExceeded(LimitExceeded::Key(_)) => WireError::Text(format!("KeyTooLarge: {error}")),
+        E::ApiVersion { .. } | E::NoTransactions | E::KeyMode | E::Panicked(_) | E::LimitExceeded(_) | E::RangeTurned => {
             WireError::Text(error.to_string())
         }
     }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use base::MonoTime;
 use engine::{kv, nowait};
 use futures::FutureExt;
-use net::limits::Room;
+use net::limits::ResponseQuota;
 
 use crate::budget::{self, BudgetError};
 use crate::panic::{self, Panicked};
@@ -76,7 +76,7 @@ impl Scans {
     pub(crate) async fn run<T, E, F>(
         &self,
         deadline: MonoTime,
-        read: impl FnOnce(Room) -> F + Clone,
+        read: impl FnOnce(ResponseQuota) -> F + Clone,
         unavailable: fn(kv::Error) -> E,
     ) -> Result<T, E>
     where
@@ -118,7 +118,7 @@ impl Scans {
 fn run_slice<T, E: From<Panicked>>(scan: &mut (impl Future<Output = Result<T, E>> + Unpin)) -> Step<Result<T, E>> {
     match panic::contain(|| scan.poll_unpin(&mut Context::from_waker(Waker::noop()))) {
         Ok(Poll::Ready(output)) => Step::Done(output),
-        // `net::limits::Room` accounts for the response.
+        // `net::limits::ResponseQuota` accounts for the response.
         Ok(Poll::Pending) => Step::Pending { memory_bytes: 0 },
         Err(panicked) => Step::Done(Err(panicked.into())),
     }

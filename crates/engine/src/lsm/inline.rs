@@ -8,22 +8,22 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::version::BOTTOM;
-use super::{Core, FjallEngine};
+use super::{Core, LsmEngine};
 use crate::disk::Disk;
 use crate::{Cf, EngineConfig, Error, Result};
 
-impl FjallEngine {
-    /// As [`FjallEngine::open`], but the write that fills the memtables flushes and compacts them itself.
-    pub fn open_inline(dir: &Path, config: &EngineConfig) -> Result<FjallEngine> {
-        FjallEngine::open_inline_on(&Disk::new(dir), dir, config)
+impl LsmEngine {
+    /// As [`LsmEngine::open`], but the write that fills the memtables flushes and compacts them itself.
+    pub fn open_inline(dir: &Path, config: &EngineConfig) -> Result<LsmEngine> {
+        LsmEngine::open_inline_on(&Disk::new(dir), dir, config)
     }
 
-    /// As [`FjallEngine::open_inline`], on a disk into which the caller can inject faults.
-    pub fn open_inline_on(disk: &Disk, dir: &Path, config: &EngineConfig) -> Result<FjallEngine> {
+    /// As [`LsmEngine::open_inline`], on a disk into which the caller can inject faults.
+    pub fn open_inline_on(disk: &Disk, dir: &Path, config: &EngineConfig) -> Result<LsmEngine> {
         let core = Arc::new(Core::open(disk, dir, config, true)?);
         core.catch_up()?;
         let threads = Vec::new();
-        Ok(FjallEngine { core, threads })
+        Ok(LsmEngine { core, threads })
     }
 
     /// Does what the background threads do in a second, except for the scrub: resumes after a shortage, reclaims deleted
@@ -67,7 +67,7 @@ impl FjallEngine {
         Ok(true)
     }
 
-    /// Copies an [inline](FjallEngine::open_inline) engine to `dir` as a power cut would leave it. `keep` receives the number of
+    /// Copies an [inline](LsmEngine::open_inline) engine to `dir` as a power cut would leave it. `keep` receives the number of
     /// unsynced WAL bytes, and returns how many of them survive.
     pub fn copy_as_cut(&self, dir: &Path, keep: impl FnOnce(u64) -> u64) -> Result<()> {
         let unsynced_end = self.core.front.lock().log.unsynced_end()?;

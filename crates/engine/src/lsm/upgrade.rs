@@ -141,7 +141,7 @@ mod tests {
 
     use super::super::{format, log};
     use super::*;
-    use crate::{Batch, Engine, EngineConfig, FjallEngine};
+    use crate::{Batch, Engine, EngineConfig, LsmEngine};
 
     fn key(number: u32) -> Bytes {
         format!("{number:04}").into()
@@ -193,7 +193,7 @@ mod tests {
         model
     }
 
-    fn assert_holds(engine: &FjallEngine, model: &BTreeMap<Bytes, Bytes>) {
+    fn assert_holds(engine: &LsmEngine, model: &BTreeMap<Bytes, Bytes>) {
         let cursor = || engine.snapshot().cursor(Cf::Default, b"", b"").unwrap();
         let (mut forward, mut backward) = (cursor(), cursor());
         assert!(std::iter::from_fn(|| forward.next().unwrap()).eq(model.clone()));
@@ -209,7 +209,7 @@ mod tests {
         let model = write_format_1(dir.path());
         fs::write(dir.path().join("MANIFEST"), "from an interrupted upgrade").unwrap();
         for _ in 0..2 {
-            let engine = FjallEngine::open(dir.path(), &EngineConfig::default()).unwrap();
+            let engine = LsmEngine::open(dir.path(), &EngineConfig::default()).unwrap();
             assert_holds(&engine, &model);
             engine.compact_range(Cf::Default, b"", b"").unwrap();
             assert_holds(&engine, &model);
@@ -222,7 +222,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         write_format_1(dir.path());
         fs::write(dir.path().join("lock/v0"), "corrupt").unwrap();
-        let error = FjallEngine::open(dir.path(), &EngineConfig::default()).unwrap_err();
+        let error = LsmEngine::open(dir.path(), &EngineConfig::default()).unwrap_err();
         assert!(matches!(error, Error::Corrupt { .. }), "{error:?}");
         let format = fs::read_to_string(dir.path().join("FORMAT")).unwrap();
         assert!(format.starts_with(format::FORMAT_1));

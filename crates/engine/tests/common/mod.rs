@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use base::ByteSize;
 use bytes::Bytes;
-use engine::{Cf, Cursor, Engine, EngineConfig, FjallEngine, MemEngine, Snapshot};
+use engine::{Cf, Cursor, Engine, EngineConfig, LsmEngine, MemEngine, Snapshot};
 use tempfile::TempDir;
 
 /// Memtables so small that a few hundred writes pass through flushes and compactions.
@@ -50,7 +50,7 @@ impl Fixture {
     fn open(&self) -> Arc<dyn Engine> {
         match self.kind {
             Kind::Memory => Arc::new(self.memory.clone()),
-            Kind::Lsm => Arc::new(FjallEngine::open(self.dir.path(), &small()).unwrap()),
+            Kind::Lsm => Arc::new(LsmEngine::open(self.dir.path(), &small()).unwrap()),
             #[cfg(feature = "rocksdb")]
             Kind::RocksDb => Arc::new(engine::RocksEngine::open(self.dir.path(), &small()).unwrap()),
         }

@@ -7,7 +7,7 @@ use std::process::Output;
 
 use base::MonoTime;
 use client::RawClient;
-use engine::{Batch, Cf, Engine, EngineConfig, FjallEngine, keys};
+use engine::{Batch, Cf, Engine, EngineConfig, LsmEngine, keys};
 use serde_json::Value;
 
 use crate::common::{Cluster, PATIENCE, Part, rows};
@@ -516,7 +516,7 @@ async fn replicas_that_differ_or_are_away_are_told() {
         "{all:?}"
     );
     {
-        let disk = FjallEngine::open(&cluster.nodes[3].data_dir().join("store/engine"), &EngineConfig::default());
+        let disk = LsmEngine::open(&cluster.nodes[3].data_dir().join("store/engine"), &EngineConfig::default());
         let disk = disk.expect("the store has ended");
         let mut stray = Batch::new();
         stray.put(Cf::Default, keys::data_key(b"c-stray"), "no write brought it");

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, Stream, StreamExt as _};
-use net::again;
+use net::inline_wake;
 use net::limits::{JOINED_ANSWERS_BYTES, STREAM_COMMANDS_MAX, STREAM_LOCKS_MAX, Share};
 use prost::Message;
 use proto::kvrpcpb::{KeyError, RawGetRequest, RawGetResponse};
@@ -214,7 +214,7 @@ where
         self.writes.get_or_insert_with(|| {
             // Bounded by the commands of a stream that may wait.
             let (writes, begun) = mpsc::unbounded_channel();
-            tokio::spawn(again::at_once(await_writes(begun, self.answer.clone())));
+            tokio::spawn(inline_wake::at_once(await_writes(begun, self.answer.clone())));
             writes
         })
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use copr::{Failure, Job, Kind, Paging};
 use engine::kv;
 use futures::future::{join, join_all};
-use net::limits::Room;
+use net::limits::ResponseQuota;
 use proto::coprocessor::{KeyRange, Request, Response, StoreBatchTask, StoreBatchTaskResponse};
 use proto::kvrpcpb::{Context, ExecDetailsV2, ScanDetailV2, TimeDetail, TimeDetailV2};
 use storage::call::{Act, Call};
@@ -99,7 +99,7 @@ impl Handlers {
             let bounds: Vec<_> = ranges.iter().map(|range| (&range.start, &range.end)).collect();
             let (call, bounds, options, ranges) = (&call, &bounds, &options, &ranges);
             // The size of the response is known only at the end. If it does not fit the budget, the job runs again in its turn.
-            let respond = |room: fn() -> Room| async move {
+            let respond = |room: fn() -> ResponseQuota| async move {
                 let mut task = Task {
                     payload: payload.clone(),
                     paging,

@@ -1,6 +1,6 @@
 //! The memory budget of responses, which count from their first pair until the connection has sent them.
 //!
-//! The size of a response is not known in advance, so a read takes [`Room`] as its response grows. If the budget is used up, the
+//! The size of a response is not known in advance, so a read takes [`ResponseQuota`] as its response grows. If the budget is used up, the
 //! read drops what it has built and queues for the [`Turn`]. One read at a time holds the turn. It starts again once the total is
 //! within the budget, and may then exceed it. Memory is therefore bounded by the budget plus about one response, and a read that
 //! waits holds none, which rules out deadlocks.
@@ -14,7 +14,9 @@ use prometheus::IntGauge;
 use proto::kvrpcpb::KvPair;
 use tokio::sync::{Mutex, MutexGuard, Notify};
 
-use super::{ANSWER_BYTES_MAX, ANSWERS_BYTES_MAX, JOINED_ANSWERS_BYTES, RESPONSES_WAITING_MAX, SMALL_ANSWER_BYTES, TooMuch};
+use super::{
+    ANSWER_BYTES_MAX, ANSWERS_BYTES_MAX, JOINED_ANSWERS_BYTES, LimitExceeded, RESPONSES_WAITING_MAX, SMALL_ANSWER_BYTES,
+};
 
 /// Responses up to this size are not counted, because a stream has at most about a thousand pending.
 const UNCOUNTED_BYTES: usize = 2 << 10;
@@ -56,7 +58,7 @@ impl Budget {
         self.held.get() as usize + bytes <= self.bytes_max
     }
 
-    async fn wait_for_turn(&'static self) -> Result<Turn, TooMuch> {
+    async fn wait_for_turn(&'static self) -> Result<Turn, LimitExceeded> {
         struct Waiting(&'static IntGauge);
         impl Drop for Waiting {
             fn drop(&mut self) {
@@ -64,7 +66,7 @@ impl Budget {
             }
         }
         if self.waiting.get() as usize >= RESPONSES_WAITING_MAX {
-            return Err(TooMuch::Answers);
+            return Err(LimitExceeded::Answers);
         }
         self.waiting.inc();
         let _waiting = Waiting(&self.waiting);
@@ -76,14 +78,14 @@ impl Budget {
     }
 }
 
-/// The right to build one response that exceeds the budget, with [`Room::beyond_budget`].
+/// The right to build one response that exceeds the budget, with [`ResponseQuota::beyond_budget`].
 pub struct Turn {
     _guard: MutexGuard<'static, ()>,
 }
 
 impl Turn {
     /// Waits for earlier reads, and until responses are within the budget. Fails at once if too many reads wait.
-    pub async fn wait() -> Result<Turn, TooMuch> {
+    pub async fn wait() -> Result<Turn, LimitExceeded> {
         PROCESS.wait_for_turn().await
     }
 }
@@ -141,7 +143,7 @@ pub fn counted(bytes: Bytes) -> Bytes {
 }
 
 /// The remaining size allowance of a response that is being built.
-pub struct Room {
+pub struct ResponseQuota {
     /// Bytes of keys and values.
     left: usize,
     /// Memory that is not in `share` yet. The share grows in steps, and the first step is allowed even if the budget is used up.
@@ -151,16 +153,16 @@ pub struct Room {
     share: Share,
 }
 
-impl Default for Room {
-    fn default() -> Room {
-        Room::of(ANSWER_BYTES_MAX)
+impl Default for ResponseQuota {
+    fn default() -> ResponseQuota {
+        ResponseQuota::of(ANSWER_BYTES_MAX)
     }
 }
 
-impl Room {
+impl ResponseQuota {
     /// Allows `bytes` of keys and values.
-    pub fn of(bytes: usize) -> Room {
-        Room {
+    pub fn of(bytes: usize) -> ResponseQuota {
+        ResponseQuota {
             left: bytes,
             uncounted: 0,
             step: SMALL_ANSWER_BYTES,
@@ -171,28 +173,28 @@ impl Room {
 
     /// Creates the allowance for a batch of gets. Each value has its own limit, and the batch counts as small while it fits in
     /// one message.
-    pub fn of_gets() -> Room {
-        Room {
+    pub fn of_gets() -> ResponseQuota {
+        ResponseQuota {
             step: JOINED_ANSWERS_BYTES,
-            ..Room::of(usize::MAX)
+            ..ResponseQuota::of(usize::MAX)
         }
     }
 
     /// For the response of the read that holds the [`Turn`].
-    pub fn beyond_budget() -> Room {
-        Room {
+    pub fn beyond_budget() -> ResponseQuota {
+        ResponseQuota {
             may_exceed_budget: true,
-            ..Room::default()
+            ..ResponseQuota::default()
         }
     }
 
     /// Accounts for a pair of `bytes` bytes. A failure changes nothing.
-    pub fn take(&mut self, bytes: usize) -> Result<(), TooMuch> {
-        let left = self.left.checked_sub(bytes).ok_or(TooMuch::Answer)?;
+    pub fn take(&mut self, bytes: usize) -> Result<(), LimitExceeded> {
+        let left = self.left.checked_sub(bytes).ok_or(LimitExceeded::Answer)?;
         let mut uncounted = self.uncounted + size_of::<KvPair>() + bytes;
         if uncounted > self.step {
             if !self.may_exceed_budget && !self.share.budget.has_capacity_for(uncounted) {
-                return Err(TooMuch::Answers);
+                return Err(LimitExceeded::Answers);
             }
             self.share.grow(std::mem::take(&mut uncounted));
         }
@@ -216,23 +218,26 @@ mod tests {
         Box::leak(Box::new(Budget::new(bytes_max, gauge(), gauge())))
     }
 
-    fn within(budget: &'static Budget, room: Room) -> Room {
+    fn within(budget: &'static Budget, room: ResponseQuota) -> ResponseQuota {
         let share = Share::empty(budget);
-        Room { share, ..room }
+        ResponseQuota { share, ..room }
     }
 
     #[tokio::test]
     async fn large_responses_take_turns_and_small_ones_do_not_wait() {
         let budget = budget(4 * MIB);
-        assert_eq!(within(budget, Room::default()).take(5 * MIB), Err(TooMuch::Answers));
+        assert_eq!(
+            within(budget, ResponseQuota::default()).take(5 * MIB),
+            Err(LimitExceeded::Answers)
+        );
         let first = budget.wait_for_turn().await.expect("no read waits");
-        let mut unsent = within(budget, Room::beyond_budget());
+        let mut unsent = within(budget, ResponseQuota::beyond_budget());
         unsent.take(5 * MIB).expect("the holder of the turn may exceed the budget");
         let (mut second, mut third) = (pin!(budget.wait_for_turn()), pin!(budget.wait_for_turn()));
         assert!(poll!(&mut second).is_pending() && poll!(&mut third).is_pending());
         drop(first);
         assert!(poll!(&mut second).is_pending(), "the first response has not been sent");
-        within(budget, Room::default()).take(1000).expect("it is small");
+        within(budget, ResponseQuota::default()).take(1000).expect("it is small");
         drop(unsent);
         assert!(poll!(&mut third).is_pending(), "it arrived later");
         drop(second.await.expect("the memory is free"));
@@ -246,7 +251,7 @@ mod tests {
         let _turn = budget.wait_for_turn().await.expect("no read waits");
         let mut queue: Vec<_> = (0..RESPONSES_WAITING_MAX).map(|_| Box::pin(budget.wait_for_turn())).collect();
         assert!(queue.iter_mut().all(|read| read.now_or_never().is_none()));
-        assert_eq!(budget.wait_for_turn().await.err(), Some(TooMuch::Answers));
+        assert_eq!(budget.wait_for_turn().await.err(), Some(LimitExceeded::Answers));
         drop(queue);
         assert_eq!(budget.waiting.get(), 0);
     }

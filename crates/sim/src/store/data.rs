@@ -5,7 +5,7 @@ use std::sync::Arc;
 use base::StoreId;
 use engine::disk::Disk;
 use engine::staging::MemStaging;
-use engine::{Cf, Engine, EngineConfig, FjallEngine, MemEngine};
+use engine::{Cf, Engine, EngineConfig, LsmEngine, MemEngine};
 use proto::metapb::Region;
 use raftstore::log::MemLog;
 use raftstore::snapshot::MemSnapshots;
@@ -38,7 +38,7 @@ pub struct Data {
 enum Kind {
     Memory(MemEngine),
     Real {
-        engine: Arc<FjallEngine>,
+        engine: Arc<LsmEngine>,
         config: EngineConfig,
         disk: Disk,
         _dir: Arc<TempDir>,
@@ -53,7 +53,7 @@ impl Kind {
         fill(&dir);
         let disk = Disk::new(dir.path());
         disk.inject_free_bytes(Some(free_bytes.unwrap_or(HEALTHY_FREE_BYTES)));
-        let engine = FjallEngine::open_inline_on(&disk, dir.path(), config);
+        let engine = LsmEngine::open_inline_on(&disk, dir.path(), config);
         let engine = engine.unwrap_or_else(|error| panic!("the engine does not open: {}", base::log::chain(&error)));
         Kind::Real {
             engine: Arc::new(engine),
@@ -135,7 +135,7 @@ impl Data {
     }
 
     /// The real engine, if the store has it.
-    pub fn real_engine(&self) -> Option<&Arc<FjallEngine>> {
+    pub fn real_engine(&self) -> Option<&Arc<LsmEngine>> {
         match &self.kind {
             Kind::Memory(_) => None,
             Kind::Real { engine, .. } => Some(engine),

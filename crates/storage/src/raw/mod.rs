@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use base::MonoTime;
 use engine::kv::{self, Kv, RegionSnapshot, SnapshotRef, view};
-use net::limits::TooMuch;
+use net::limits::LimitExceeded;
 
 use crate::ApiVersion;
 use crate::call::{self, Act, Call};
@@ -45,7 +45,7 @@ pub enum Error {
     #[error("no such column family for raw data")]
     Cf,
     #[error(transparent)]
-    TooMuch(#[from] TooMuch),
+    LimitExceeded(#[from] LimitExceeded),
     #[error(transparent)]
     Panicked(#[from] crate::panic::Panicked),
     #[error("range ends before it starts")]

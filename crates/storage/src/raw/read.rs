@@ -9,7 +9,7 @@ use engine::kv::{self, RegionSnapshot, SnapshotRef};
 use engine::{Cf, Cursor};
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use net::limits::Room;
+use net::limits::ResponseQuota;
 use proto::kvrpcpb::{ChecksumAlgorithm, KeyRange, KvPair};
 
 use super::api::{self, Value};
@@ -69,7 +69,7 @@ impl Raw {
     pub async fn get(&self, call: &Call, cf: &str, key: Bytes) -> Result<Option<Bytes>> {
         let (snapshot, cf, key) = self.prepare_get(call, cf, key).await?;
         let (api, wall, deadline) = (self.api, call.wall, call.deadline);
-        let get = |room: fn() -> Room| {
+        let get = |room: fn() -> ResponseQuota| {
             let (snapshot, key) = (snapshot.clone(), key.clone());
             let read = move || read_value(api, wall, &*snapshot, cf, &key);
             offload::point(deadline, read).map(move |value| admit(value.map_err(read_failed)??, &mut room()))
@@ -80,7 +80,7 @@ impl Raw {
     /// As [`Raw::get`] for each by itself, out of one snapshot.
     pub async fn get_each(&self, call: &Call, gets: Vec<Get>) -> impl Iterator<Item = Fetch<Result<Option<Bytes>>>> {
         let snapshot = call::snapshot(&*self.kv, call, call.now).await;
-        let mut room = Room::of_gets();
+        let mut room = ResponseQuota::of_gets();
         let (api, wall, deadline) = (self.api, call.wall, call.deadline);
         let get = move |Get { key, cf }| {
             let cf = self.check(call, &cf)?;
@@ -93,14 +93,14 @@ impl Raw {
                 None => false,
             };
             let snapshot = snapshot.clone();
-            let get = move |room: fn() -> Room| {
+            let get = move |room: fn() -> ResponseQuota| {
                 let (snapshot, key) = (snapshot.clone(), key.clone());
                 let read = move || admit(read_value(api, wall, &*snapshot, cf, &key)?, &mut room());
                 offload::blocking(deadline, read).map(|done| done.map_err(read_failed)?)
             };
             // By itself the get could pass for small, and a group of such gets would escape the budget.
             Ok(Fetch::Pending(if is_over_budget {
-                budget::in_turn(deadline, get(Room::beyond_budget)).boxed()
+                budget::in_turn(deadline, get(ResponseQuota::beyond_budget)).boxed()
             } else {
                 budget::run(deadline, get).boxed()
             }))
@@ -274,7 +274,7 @@ fn read_value(api: ApiVersion, now: WallTime, snapshot: &dyn RegionSnapshot, cf:
 }
 
 /// What a get answers, if there is room for it.
-fn admit(value: Option<Value>, room: &mut Room) -> Result<Option<Bytes>> {
+fn admit(value: Option<Value>, room: &mut ResponseQuota) -> Result<Option<Bytes>> {
     let Some(Value { user, .. }) = value else { return Ok(None) };
     room.take(user.len())?;
     Ok(Some(user))
@@ -287,7 +287,7 @@ pub(super) fn read_failed(source: kv::Error) -> Error {
 /// Pairs of an answer, bounded in bytes.
 struct Answer {
     pairs: Vec<KvPair>,
-    room: Room,
+    room: ResponseQuota,
 }
 
 impl Answer {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use base::Ts;
 use engine::kv::{self, RegionView};
 use engine::{Cf, Engine, keys as engine_keys};
-use net::limits::Room;
+use net::limits::ResponseQuota;
 use proto::kvrpcpb::LockInfo;
 use proto::metapb::Region;
 use txn::Error as TxnError;
@@ -55,7 +55,9 @@ impl Txn {
             let whole = RegionView::new(engine.snapshot(), Arc::new(Region::default()), 0);
             let none_in_memory = BTreeMap::new();
             let locks = Locks::open(&whole, &none_in_memory, &start, b"")?;
-            gather(locks, limit, Room::default(), |locked| locked.lock.start_ts <= max_ts)
+            gather(locks, limit, ResponseQuota::default(), |locked| {
+                locked.lock.start_ts <= max_ts
+            })
         })
         .await
     }

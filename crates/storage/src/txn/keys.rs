@@ -122,7 +122,7 @@ pub fn border(key: &[u8]) -> Bytes {
 mod tests {
     use super::*;
     use ApiVersion::{V1, V1Ttl, V2};
-    use net::limits::{KEY_BYTES_MAX, TooMuch};
+    use net::limits::{KEY_BYTES_MAX, LimitExceeded};
 
     #[test]
     fn versions_of_stores_and_requests() {
@@ -164,7 +164,7 @@ mod tests {
         }
         assert!(matches!(
             Keys::All.key(&vec![b'k'; KEY_BYTES_MAX + 1]),
-            Err(Error::TooMuch(TooMuch::Key(_)))
+            Err(Error::LimitExceeded(LimitExceeded::Key(_)))
         ));
     }
 

@@ -23,7 +23,7 @@ use base::{MonoTime, RegionId, Ts};
 use engine::Engine;
 use engine::kv::{self, Kv};
 use futures::future::BoxFuture;
-use net::limits::TooMuch;
+use net::limits::LimitExceeded;
 use proto::deadlock::WaitForEntry;
 use proto::metapb::Region;
 use tokio::sync::oneshot;
@@ -55,7 +55,7 @@ pub enum Error {
     #[error("key is not a transactional key: API V2 requires the prefix `x` and a three-byte keyspace id")]
     KeyMode,
     #[error(transparent)]
-    TooMuch(#[from] TooMuch),
+    LimitExceeded(#[from] LimitExceeded),
     #[error(transparent)]
     Panicked(#[from] crate::panic::Panicked),
     #[error("range ends before it starts")]

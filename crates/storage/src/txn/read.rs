@@ -8,7 +8,7 @@ use std::sync::Arc;
 use base::{Ts, codec};
 use bytes::{BufMut, Bytes, BytesMut};
 use engine::kv::{self, RegionSnapshot, SnapshotRef, view};
-use net::limits::{ANSWER_BYTES_MAX, Room, TooMuch};
+use net::limits::{ANSWER_BYTES_MAX, LimitExceeded, ResponseQuota};
 use proto::kvrpcpb::{KeyRange, KvPair, LockInfo, MvccInfo};
 use txn::lock::Locked;
 use txn::mvcc::{self, Found, Locks, ReadOptions, Scanner};
@@ -52,7 +52,7 @@ impl Txn {
         self.concurrency.check_key(&key, &options)?;
         let snapshot = self.read_view(call, &mut options, || vec![range_of(&key)]).await?;
         check_key(&*snapshot, key.encoded())?;
-        let get = |room: fn() -> Room| {
+        let get = |room: fn() -> ResponseQuota| {
             let (snapshot, key, options) = (snapshot.clone(), key.clone(), options.clone());
             let read = move || offload::contained::<_, Error>(|| Ok(mvcc::get(&*snapshot, &key, &options)?));
             async move {
@@ -183,7 +183,7 @@ impl Txn {
             check_key(&*snapshot, &start)?;
         }
         let memory = memory.under(&*snapshot);
-        let scan = move |room: fn() -> Room| {
+        let scan = move |room: fn() -> ResponseQuota| {
             let locks = Locks::open(&*snapshot, &memory, &start, &end)?;
             gather(locks, limit, room(), |locked| {
                 locked.lock.start_ts <= max_ts && keys.may_name(&locked.key)
@@ -273,7 +273,7 @@ async fn history(call: &Call, snapshot: SnapshotRef, key: Key, memory: Option<Lo
         None => budget::in_turn(call.deadline, read(ANSWER_BYTES_MAX)).await?,
         small => small,
     };
-    let mut history = history.ok_or(TooMuch::Answer)?;
+    let mut history = history.ok_or(LimitExceeded::Answer)?;
     history.lock = history.lock.or(memory);
     Ok(wire::mvcc_info(history))
 }
@@ -304,7 +304,7 @@ fn check_meets(snapshot: &dyn RegionSnapshot, lower: &Bytes, upper: &Bytes, reve
 pub(super) fn gather(
     mut locks: Locks<'_>,
     limit: usize,
-    mut room: Room,
+    mut room: ResponseQuota,
     wanted: impl Fn(&Locked) -> bool,
 ) -> Result<Vec<LockInfo>> {
     let mut found = Vec::new();
@@ -325,11 +325,11 @@ pub(super) fn gather(
 struct Answer {
     pairs: Vec<KvPair>,
     with_ts: bool,
-    room: Room,
+    room: ResponseQuota,
 }
 
 impl Answer {
-    fn new(with_ts: bool, room: Room) -> Answer {
+    fn new(with_ts: bool, room: ResponseQuota) -> Answer {
         Answer {
             pairs: Vec::new(),
             with_ts,
@@ -387,7 +387,7 @@ mod tests {
         let gathered = |limit, room| {
             seen.set(0);
             let locks = Locks::open(&nothing_stored, &memory, b"", b"").expect("memory");
-            gather(locks, limit, Room::of(room), |_| {
+            gather(locks, limit, ResponseQuota::of(room), |_| {
                 seen.set(seen.get() + 1);
                 true
             })
@@ -395,7 +395,10 @@ mod tests {
         assert_eq!(gathered(0, 200_000).expect("all fit").len(), 100);
         assert_eq!(gathered(3, 5_000).expect("so few fit").len(), 3);
         let refused = gathered(0, 5_000);
-        assert!(matches!(refused, Err(Error::TooMuch(TooMuch::Answer))), "{refused:?}");
+        assert!(
+            matches!(refused, Err(Error::LimitExceeded(LimitExceeded::Answer))),
+            "{refused:?}"
+        );
         assert_eq!(seen.get(), 5, "what is behind the first that has no room is not looked at");
     }
 }
